@@ -43,7 +43,9 @@ pub(crate) async fn resolve_identity(
 /// have a copy too. kubeadm lists only the earlier members on each machine.
 pub(crate) fn check_list_for_copy(config: &Config) -> Result<(), StartError> {
     let Some(etcd) = &config.as_etcd else { return Ok(()) };
-    let (file, listed) = (config.data_dir.join(SOURCE_MEMBERS_FILE), config.cluster.len().max(1));
+    let file = config.data_dir.join(SOURCE_MEMBERS_FILE);
+    let listed = config.cluster.len().max(1);
+
     let reason = match std::fs::read_to_string(&file).unwrap_or_default().parse::<usize>() {
         Ok(had) if had > listed => {
             format!("the etcd had {had} members. For a smaller cluster, delete {}", file.display())
@@ -78,10 +80,8 @@ mod tests {
     fn a_copy_needs_as_many_members_as_its_source() {
         let directory = tempfile::tempdir().unwrap();
         let is_accepted = |listed, is_added| {
-            let (as_etcd, cluster) = (
-                Some(crate::AsEtcd { is_added, ..Default::default() }),
-                vec![String::new(); listed],
-            );
+            let as_etcd = Some(crate::AsEtcd { is_added, ..Default::default() });
+            let cluster = vec![String::new(); listed];
             check_list_for_copy(&Config {
                 data_dir: directory.path().into(),
                 as_etcd,

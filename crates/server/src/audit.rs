@@ -15,6 +15,7 @@ pub(crate) fn wrap_router(audit: &Arc<Audit>, router: &mut Router) {
             is_described(path),
             "{path} is not in `proto/`, so the audit log cannot find its names"
         );
+
         let audit = audit.clone();
         match method {
             Method::Unary(method) => {
@@ -22,28 +23,27 @@ pub(crate) fn wrap_router(audit: &Arc<Audit>, router: &mut Router) {
                     let record =
                         OpenRecord::new(audit.new_entry(path, call.peer, Some(message.clone())));
                     call.audit_entry = Some(record.entry.clone());
+
                     let method = method.clone();
                     Box::pin(async move {
-                        let response = match record.entry.must_be_refused() {
-                            true => Err(unaudited_status(path, &record.entry)),
-                            false => method(call, message).await,
+                        let response = if record.entry.must_be_refused() {
+                            Err(unaudited_status(path, &record.entry))
+                        } else {
+                            method(call, message).await
                         };
-                        end(
-                            record,
-                            response
-                                .as_ref()
-                                .map(UnaryResponse::head)
-                                .as_deref()
-                                .map_err(|status| *status),
-                        );
+
+                        let head = response.as_ref().map(UnaryResponse::head);
+                        end(record, head.as_deref().map_err(|status| *status));
                         response
                     })
                 }))
             }
+            // A stream's record stays open until the stream ends.
             Method::Stream(method) => {
                 Method::Stream(Arc::new(move |mut call: RequestMetadata, incoming, outgoing| {
                     let record = OpenRecord::new(audit.new_entry(path, call.peer, None));
                     call.audit_entry = Some(record.entry.clone());
+
                     let service = method(call, incoming, outgoing);
                     Box::pin(async move {
                         let ended = service.await;
@@ -59,9 +59,10 @@ pub(crate) fn wrap_router(audit: &Arc<Audit>, router: &mut Router) {
 /// The error for a change that could not be recorded, in the format of its API.
 fn unaudited_status(path: &str, entry: &AuditEntry) -> Status {
     let error = unaudited(&entry.file().to_string());
-    match path.starts_with("/tenure.") {
-        true => to_status(error),
-        false => Status::unavailable(format!("etcdserver: {}", error.message)),
+    if path.starts_with("/tenure.") {
+        to_status(error)
+    } else {
+        Status::unavailable(format!("etcdserver: {}", error.message))
     }
 }
 

@@ -43,13 +43,40 @@ const FAST_ROUNDS: u64 = 8;
 
 type Servers = BTreeMap<String, LanServer>;
 
+/// What the greetings have shown about servers outside of this cluster.
+#[derive(Default)]
+struct Outsiders {
+    /// The addresses that have been logged.
+    warned: BTreeSet<SocketAddr>,
+    /// The clusters in which another server has this one's name. They never miss this one.
+    unrelated_clusters: BTreeSet<u64>,
+}
+
+impl Outsiders {
+    /// Notes an address, and returns whether it is new, and so deserves a warning.
+    fn note_for_warning(&mut self, address: SocketAddr) -> bool {
+        self.warned.len() < KNOWN_MAX && self.warned.insert(address)
+    }
+}
+
+/// What follows from the reply to a greeting.
+enum ReplyOutcome {
+    /// It comes from a member of this cluster.
+    Member,
+    /// Nothing more is to be done with it.
+    Handled,
+    /// This server must end.
+    Exit(DriverExit),
+}
+
 fn to_json((name, server): (&String, &LanServer)) -> Value {
     json!({"Name": name, "Address": server.address, "Peer": server.peer, "Expect": server.expect})
 }
 
 fn parse(server: &Value) -> Option<(String, LanServer)> {
-    let text = |field: &str| server[field].as_str().filter(|it| it.len() <= 260).map(str::to_owned);
-    let expect = server["Expect"].as_u64().map(|it| it as usize);
+    let text =
+        |field: &str| server[field].as_str().filter(|text| text.len() <= 260).map(str::to_owned);
+    let expect = server["Expect"].as_u64().map(|count| count as usize);
     Some((
         text("Name")?,
         LanServer { address: text("Address")?.parse().ok()?, peer: text("Peer")?, expect },
@@ -73,7 +100,8 @@ pub(crate) fn load(config: &Config) -> Result<Servers, StartError> {
 /// datacenter.
 pub(crate) async fn find_members(lan: &ConsulLan, cluster: u64) -> Servers {
     let mut targets = resolve_seeds(lan).await;
-    targets.extend(lan.servers.borrow().values().map(|it| it.address));
+    targets.extend(lan.servers.borrow().values().map(|server| server.address));
+
     let greet = |address| timeout(HELLO_TIMEOUT, call(lan, address, HELLO, None, Value::Null));
     let replies = join_all(targets.into_iter().map(greet)).await.into_iter().flatten().flatten();
     replies
@@ -82,12 +110,35 @@ pub(crate) async fn find_members(lan: &ConsulLan, cluster: u64) -> Servers {
         .collect()
 }
 
+/// Adds the sender of a greeting to the known servers, if it is new, and both the source of its
+/// connection and its member record confirm what it says about itself.
+fn add_confirmed_caller(lan: &ConsulLan, caller: &Value, source: IpAddr, record: &MemberRecord) {
+    let Some((name, server)) = parse(caller) else { return };
+    let matches_record = record.is_live() && *record.name == name && server.is_at(&record.peer);
+    if server.address.ip() != source || !matches_record {
+        return;
+    }
+
+    lan.servers.send_if_modified(|servers| {
+        let is_new = !servers.contains_key(&name);
+        if is_new {
+            servers.insert(name, server);
+        }
+        is_new
+    });
+}
+
 impl LanApi {
     fn introduction(&self) -> Value {
-        let (identity, peer) = (&self.context.identity, self.context.settings.peer_urls.first());
+        let identity = &self.context.identity;
+        let peer = self.context.settings.peer_urls.first();
         json!({
-            "State": "member", "Cluster": identity.cluster(), "Member": identity.member(), "Name": self.config.name,
-            "Address": self.lan.address, "Peer": peer.map(|it| strip_scheme(it)),
+            "State": "member",
+            "Cluster": identity.cluster(),
+            "Member": identity.member(),
+            "Name": self.config.name,
+            "Address": self.lan.address,
+            "Peer": peer.map(|url| strip_scheme(url)),
             "Expect": self.config.returns_after_removal().then_some(self.lan.expect),
             "RestoredAt": identity.restored_at(),
         })
@@ -95,52 +146,55 @@ impl LanApi {
 
     /// The response to a greeting. `caller` is its body, if its sender is admitted.
     pub(crate) async fn hello(&self, source: IpAddr, caller: Option<Value>) -> Value {
-        let (mut reply, is_forming) =
-            (self.introduction(), self.lan.awaited_voters.load(Ordering::Relaxed) > 0);
+        let mut reply = self.introduction();
+        let is_forming = self.lan.awaited_voters.load(Ordering::Relaxed) > 0;
+
+        // Only an admitted caller learns of the other servers, and is greeted in return.
         if let Some(caller) = &caller {
             reply["Servers"] = self.lan.servers.borrow().iter().map(to_json).collect();
             self.greet_soon(parse(caller).into_iter());
         }
-        let (caller, lan) = (caller.unwrap_or_default(), self.lan.clone());
-        let read = move |View { machine, member, .. }: &View<'_>| {
+
+        let caller = caller.unwrap_or_default();
+        let lan = self.lan.clone();
+        let read_flags = move |View { machine, member, .. }: &View<'_>| {
+            // The caller is missed if the cluster lists it, but has no connection to it. It has a
+            // namesake if such a member is connected from another address.
             let status = member.status();
-            let is_caller = |it: &MemberRecord| {
-                caller["Name"] == *it.name || (it.is_live() && caller["Peer"] == *it.peer)
+            let is_caller = |record: &MemberRecord| {
+                caller["Name"] == *record.name
+                    || (record.is_live() && caller["Peer"] == *record.peer)
             };
-            let present = status.members.iter().find(|it| {
-                is_caller(&it.record) && (it.is_connected || it.record.id == status.member)
+            let connected = status.members.iter().find(|peer| {
+                is_caller(&peer.record) && (peer.is_connected || peer.record.id == status.member)
             });
             let is_missed =
-                has_majority(&status) && present.is_none() && machine.members().any(is_caller);
-            let has_namesake = present.is_some_and(|it| caller["Peer"] != *it.record.peer);
+                has_majority(&status) && connected.is_none() && machine.members().any(is_caller);
+            let has_namesake = connected.is_some_and(|peer| caller["Peer"] != *peer.record.peer);
+
+            // The caller's member id only counts on the same side of a restore.
             let is_same_restore =
                 caller["RestoredAt"].as_u64().unwrap_or(0) == machine.restored_at().0;
-            let record = caller["Member"]
-                .as_u64()
-                .filter(|_| is_same_restore)
-                .and_then(|id| machine.member(MemberId(id)));
-            if let Some((name, server)) = parse(&caller)
-                && server.address.ip() == source
-                && record
-                    .is_some_and(|it| it.is_live() && *it.name == name && server.is_at(&it.peer))
-            {
-                lan.servers.send_if_modified(|all| {
-                    !all.contains_key(&name) && all.insert(name, server).is_none()
-                });
+            let caller_id = caller["Member"].as_u64().filter(|_| is_same_restore);
+            let record = caller_id.and_then(|id| machine.member(MemberId(id)));
+            if let Some(record) = record {
+                add_confirmed_caller(&lan, &caller, source, record);
             }
+
             let is_complete = !is_forming && !machine.is_waiting_copy();
             [
                 ("Restoring", !is_complete && machine.restored_at().0 > 0),
                 ("Serving", is_complete && has_majority(&status)),
                 ("Missed", is_missed),
                 ("Namesake", has_namesake),
-                ("Removed", record.is_some_and(|it| !it.is_live())),
+                ("Removed", record.is_some_and(|record| !record.is_live())),
             ]
         };
-        for (name, flag) in
-            self.context.handle.query(Consistency::Stale, read).await.into_iter().flatten()
-        {
-            reply[name] = flag.into();
+
+        if let Ok(flags) = self.context.handle.query(Consistency::Stale, read_flags).await {
+            for (name, flag) in flags {
+                reply[name] = flag.into();
+            }
         }
         reply
     }
@@ -153,33 +207,27 @@ impl LanApi {
 
     /// Greets the other servers, until this one must end for the returned reason.
     pub(crate) async fn greet_servers(self: Arc<Self>) -> DriverExit {
-        let (mut warned, mut rounds, mut stored) = (BTreeSet::new(), 0, String::new());
-        // The clusters in which another server has this one's name. They never miss this one.
-        let mut unrelated = BTreeSet::new();
+        let mut outsiders = Outsiders::default();
+        let mut rounds = 0;
+        let mut stored = String::new();
         self.remember(&[], &mut stored).await;
+
         loop {
             let next_round = sleep(GREETING_INTERVAL / if rounds < FAST_ROUNDS { 8 } else { 1 });
             let seeds = resolve_seeds(&self.lan).await;
-            let peers =
-                self.context.handle.query(Consistency::Stale, |view| view.member.peers()).await;
-            let peers = peers
-                .into_iter()
-                .flatten()
-                .flat_map(|(.., addresses)| addresses)
-                .filter_map(|it| it.parse().ok());
-            trust(&self.lan, seeds.iter().copied().chain(peers).map(|address| address.ip()));
+            self.trust_seeds_and_peers(&seeds).await;
+
+            // Greet all servers that were mentioned, are known, or are seeds.
             let mut targets = std::mem::take(&mut *lock(&self.mentioned));
-            targets.extend(
-                self.lan
-                    .servers
-                    .borrow()
-                    .values()
-                    .map(|it| it.address)
-                    .chain(seeds.iter().copied()),
-            );
+            targets.extend(self.lan.servers.borrow().values().map(|server| server.address));
+            targets.extend(&seeds);
             targets.remove(&self.lan.address);
+
+            // Removed founders are greeted by name, since another server may have their address.
             let mut founders = self.removed_founders().await;
-            founders.retain(|address, _| *address != self.lan.address && targets.insert(*address));
+            founders
+                .retain(|address, _| *address != self.lan.address && !targets.contains(address));
+            targets.extend(founders.keys());
             let greet = async |address| {
                 let mut greeting = self.introduction();
                 greeting["For"] = json!(founders.get(&address));
@@ -187,61 +235,98 @@ impl LanApi {
                     timeout(HELLO_TIMEOUT, call(&self.lan, address, HELLO, None, greeting)).await;
                 Some((address, reply.ok()?.ok()?))
             };
-            let mut of_members = Vec::new();
+
+            let mut member_replies = Vec::new();
             // A silent address must not delay the reply that stops this server.
             let mut replies: FuturesUnordered<_> = targets.into_iter().map(greet).collect();
             while let Some(reply) = replies.next().await {
                 let Some((address, reply)) = reply else { continue };
-                let is_same_restore = reply["RestoredAt"].as_u64().unwrap_or(0)
-                    == self.context.identity.restored_at();
-                let clusters =
-                    [reply["Cluster"].as_u64().unwrap_or(0), self.context.identity.cluster()];
-                if reply["Namesake"] == true && unrelated.len() < KNOWN_MAX {
-                    unrelated.insert(clusters[0]);
-                }
-                if clusters.contains(&0) {
-                    continue;
-                } else if clusters[0] == clusters[1] && !is_same_restore {
-                    if let Some(exit) =
-                        self.compare_restores(address, seeds.contains(&address), &reply).await
-                    {
-                        return exit;
-                    }
-                    if warned.len() < KNOWN_MAX && warned.insert(address) {
-                        tracing::warn!(
-                            "{address} and this server are on different sides of a restore. If \
-                             both keep running, stop the servers of one side, and start them with \
-                             an empty `data_dir`"
-                        );
-                    }
-                } else if clusters[0] == clusters[1] {
-                    // A reply only speaks for the address that it came from.
-                    match parse(&reply).filter(|(_, server)| server.address != address) {
-                        Some(elsewhere) => self.greet_soon([elsewhere].into_iter()),
-                        None => of_members.push(reply),
-                    }
-                } else if reply["Missed"] == true
-                    && !unrelated.contains(&clusters[0])
-                    && self.must_give_way(seeds.contains(&address)).await
-                {
-                    return self.give_way(&format!(
-                        "has founded a second cluster, but the cluster of {address} lists it as a \
-                         member"
-                    ));
-                } else if warned.len() < KNOWN_MAX && warned.insert(address) {
-                    tracing::error!(
-                        "{address} belongs to another cluster. Choose the one to keep, and start \
-                         the servers of the other with an empty `data_dir` and without `bootstrap`"
-                    );
+                match self.handle_reply(address, &reply, &seeds, &mut outsiders).await {
+                    ReplyOutcome::Member => member_replies.push(reply),
+                    ReplyOutcome::Handled => {}
+                    ReplyOutcome::Exit(exit) => return exit,
                 }
             }
-            self.remember(&of_members, &mut stored).await;
-            if let Some(exit) = self.check_removal(&of_members).await {
+
+            self.remember(&member_replies, &mut stored).await;
+            if let Some(exit) = self.check_removal(&member_replies).await {
                 return exit;
             }
             rounds += 1;
             next_round.await;
         }
+    }
+
+    /// Admits the machines of the seeds and of the other members to the LAN port.
+    async fn trust_seeds_and_peers(&self, seeds: &BTreeSet<SocketAddr>) {
+        let peers = self.context.handle.query(Consistency::Stale, |view| view.member.peers()).await;
+        let addresses = peers.into_iter().flatten().flat_map(|(.., addresses)| addresses);
+        let addresses = addresses.filter_map(|address| address.parse().ok());
+        trust(&self.lan, seeds.iter().copied().chain(addresses).map(|address| address.ip()));
+    }
+
+    /// Handles the reply to a greeting, according to the cluster that its sender belongs to.
+    async fn handle_reply(
+        &self,
+        address: SocketAddr,
+        reply: &Value,
+        seeds: &BTreeSet<SocketAddr>,
+        outsiders: &mut Outsiders,
+    ) -> ReplyOutcome {
+        let identity = &self.context.identity;
+        let is_seed = seeds.contains(&address);
+        let is_same_restore = reply["RestoredAt"].as_u64().unwrap_or(0) == identity.restored_at();
+        let their_cluster = reply["Cluster"].as_u64().unwrap_or(0);
+        let our_cluster = identity.cluster();
+        if reply["Namesake"] == true && outsiders.unrelated_clusters.len() < KNOWN_MAX {
+            outsiders.unrelated_clusters.insert(their_cluster);
+        }
+
+        // One of the two servers has no cluster yet.
+        if their_cluster == 0 || our_cluster == 0 {
+            return ReplyOutcome::Handled;
+        }
+
+        // If another cluster misses this server, this one may have been founded by mistake.
+        if their_cluster != our_cluster {
+            let is_missed =
+                reply["Missed"] == true && !outsiders.unrelated_clusters.contains(&their_cluster);
+            if is_missed && self.must_give_way(is_seed).await {
+                return ReplyOutcome::Exit(self.give_way(&format!(
+                    "has founded a second cluster, but the cluster of {address} lists it as a \
+                     member"
+                )));
+            }
+            if outsiders.note_for_warning(address) {
+                tracing::error!(
+                    "{address} belongs to another cluster. Choose the one to keep, and start \
+                     the servers of the other with an empty `data_dir` and without `bootstrap`"
+                );
+            }
+            return ReplyOutcome::Handled;
+        }
+
+        if !is_same_restore {
+            if let Some(exit) = self.compare_restores(address, is_seed, reply).await {
+                return ReplyOutcome::Exit(exit);
+            }
+            if outsiders.note_for_warning(address) {
+                tracing::warn!(
+                    "{address} and this server are on different sides of a restore. If both keep \
+                     running, stop the servers of one side, and start them with an empty `data_dir`"
+                );
+            }
+            return ReplyOutcome::Handled;
+        }
+
+        // A reply only speaks for the address that it came from.
+        if let Some((name, server)) = parse(reply)
+            && server.address != address
+        {
+            self.greet_soon([(name, server)].into_iter());
+            return ReplyOutcome::Handled;
+        }
+        ReplyOutcome::Member
     }
 
     /// Handles the reply of a server on the other side of a restore. Returns how this server must
@@ -255,19 +340,22 @@ impl LanApi {
         let restored_at = reply["RestoredAt"].as_u64().filter(|_| reply["Serving"] == true)?;
         let handle = &self.context.handle;
 
-        // This only makes a waiting copy ask an operator, so it needs no proof.
+        // The older side still serves. Recording that only makes a waiting copy ask an operator, so
+        // it needs no proof.
         if restored_at < self.context.identity.restored_at() {
-            if handle.query(Consistency::Stale, |view| view.machine.watches_old_cluster()).await
-                == Ok(true)
-            {
+            let is_watching =
+                handle.query(Consistency::Stale, |view| view.machine.watches_old_cluster()).await;
+            if is_watching == Ok(true) {
                 self.context.clone().into_member().write_detached(Txn::of(Op::OldClusterServed));
             }
             return None;
         }
 
+        // A newer restore serves. This server retires, but only on the word of a trusted sender.
         if self.lan.tls.is_none() || !(is_seed || self.may_retire_servers(address).await) {
             return None;
         }
+
         let (name, _) = parse(reply)?;
         let reason = retirement_reason(&name.escape_default().to_string(), restored_at);
         // Without the file, the next start is retired in the same way.
@@ -296,14 +384,17 @@ impl LanApi {
         let port = self.lan.address.port();
         let read = move |View { machine, .. }: &View<'_>| {
             let is_gone = |old: &MemberRecord| {
-                !machine.members().any(|it| it.is_live() && it.name == old.name)
+                !machine.members().any(|record| record.is_live() && record.name == old.name)
             };
             let address = |old: &MemberRecord| {
                 Some(SocketAddr::new(old.peer.parse::<SocketAddr>().ok()?.ip(), port))
             };
-            let founders = machine.members().filter(|it| it.join == [0; 32] && is_gone(it));
+
+            // A founder is a member that had no join token.
+            let founders =
+                machine.members().filter(|record| record.join == [0; 32] && is_gone(record));
             founders
-                .filter_map(|it| Some((address(it)?, it.name.to_string())))
+                .filter_map(|founder| Some((address(founder)?, founder.name.to_string())))
                 .take(KNOWN_MAX)
                 .collect()
         };
@@ -319,9 +410,11 @@ impl LanApi {
         let peers =
             witnesses.iter().map(|(name, server)| (server.peer.clone(), name.clone())).collect();
         let reason = Rejoin::of(&self.config, &Vec::new()).ok()??.confirm_removal(peers).await?;
+
         // A removal is committed, so only the leader of a second cluster can be unaware of it.
         let id = MemberId(self.context.identity.member());
-        let is_live = move |view: &View<'_>| view.machine.member(id).is_some_and(|it| it.is_live());
+        let is_live =
+            move |view: &View<'_>| view.machine.member(id).is_some_and(|record| record.is_live());
         let read =
             timeout(HELLO_TIMEOUT, self.context.handle.query(Consistency::Linearizable, is_live));
         if self.context.has_leader() && read.await == Ok(Ok(true)) {
@@ -336,37 +429,49 @@ impl LanApi {
     /// Updates and stores the known servers, from the replies of this cluster's members. `stored`
     /// has the last contents of the file.
     async fn remember(&self, replies: &[Value], stored: &mut String) {
+        // A server is confirmed if the table of members has its name at the same address.
         let read = |view: &View<'_>| {
-            let live = view.machine.members().filter(|it| it.is_live());
-            live.map(|it| (it.name.to_string(), it.peer.to_string())).collect::<BTreeMap<_, _>>()
+            let live = view.machine.members().filter(|record| record.is_live());
+            live.map(|record| (record.name.to_string(), record.peer.to_string()))
+                .collect::<BTreeMap<_, _>>()
         };
         let Ok(members) = self.context.handle.query(Consistency::Stale, read).await else { return };
         let is_confirmed = |(name, server): &(String, LanServer)| {
             members.get(name).is_some_and(|peer| server.is_at(peer))
         };
+
+        // Merge three sources, of which the later ones win. First come the servers that confirmed
+        // members list, and then those that are already known.
         let confirmed =
             replies.iter().filter(|reply| parse(reply).as_ref().is_some_and(is_confirmed));
         let mut servers: Servers =
             confirmed.flat_map(|reply| parse_all(&reply["Servers"])).collect();
-        replies.iter().for_each(|reply| self.greet_soon(parse_all(&reply["Servers"])));
-        // Later entries win: what a server says about itself, above all if the table agrees.
+        for reply in replies {
+            self.greet_soon(parse_all(&reply["Servers"]));
+        }
         servers.extend(self.lan.servers.borrow().clone());
+
+        // Last comes what each server says about itself. An unconfirmed one cannot change `expect`.
         let mut direct: Vec<_> = replies.iter().filter_map(parse).collect();
         direct.sort_by_key(is_confirmed);
-        for (name, server) in direct.iter_mut().filter(|it| !is_confirmed(it)) {
-            server.expect = servers.get(name).and_then(|it| it.expect);
+        for (name, server) in direct.iter_mut().filter(|entry| !is_confirmed(entry)) {
+            server.expect = servers.get(name).and_then(|known| known.expect);
         }
-        // Without a leader, this member's table may be outdated.
-        let is_kept = |name: &String| {
-            members.contains_key(name)
-                || (!self.context.has_leader() && direct.iter().any(|it| it.0 == *name))
-        };
         servers.extend(direct.iter().cloned());
+
+        // Keep only members. Without a leader the table may be outdated, so a reply is enough.
+        let has_replied = |name: &String| direct.iter().any(|(sender, _)| sender == name);
+        let is_kept = |name: &String| {
+            members.contains_key(name) || (!self.context.has_leader() && has_replied(name))
+        };
         servers.retain(|name, _| is_kept(name));
         servers.extend(parse(&self.introduction()));
+
+        // Publish and store the result, if it has changed.
         let text = Value::from_iter(servers.iter().map(to_json)).to_string();
         self.lan.servers.send_if_modified(|known| std::mem::replace(known, servers) != *known);
-        if std::mem::replace(stored, text.clone()) != text {
+        if *stored != text {
+            stored.clone_from(&text);
             let config = self.config.clone();
             let writing = tokio::task::spawn_blocking(move || {
                 replace_file(&config, LAN_SERVERS_FILE, text.as_bytes())

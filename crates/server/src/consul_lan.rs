@@ -177,7 +177,8 @@ fn may_found(
     greeted: &BTreeMap<SocketAddr, Greeting>,
     contacted: &BTreeSet<SocketAddr>,
 ) -> bool {
-    let (mut waiting, mut mentioned) = (BTreeMap::from([(own.id, own)]), contacted.clone());
+    let mut waiting = BTreeMap::from([(own.id, own)]);
+    let mut mentioned = contacted.clone();
     for greeting in greeted.values() {
         match greeting {
             Greeting::Member { .. } | Greeting::Starting => return false,
@@ -188,13 +189,18 @@ fn may_found(
             Greeting::Absent(_) => {}
         }
     }
-    let first =
-        waiting.values().filter(|it| it.expect > 0).min_by_key(|it| (Reverse(it.copy_ms), it.id));
-    first == Some(&own)
-        && waiting.values().all(|it| waiting.len() >= it.expect)
-        && mentioned
-            .iter()
-            .all(|address| matches!(greeted.get(address), Some(Greeting::Waiting { .. })))
+
+    // Of the servers that may bootstrap, the founder has the newest copy, or else the lowest id.
+    let founder = waiting
+        .values()
+        .filter(|server| server.expect > 0)
+        .min_by_key(|server| (Reverse(server.copy_ms), server.id));
+    let has_enough_servers = waiting.values().all(|server| waiting.len() >= server.expect);
+    // A server that has not responded may be founding a cluster itself.
+    let are_all_waiting = mentioned
+        .iter()
+        .all(|address| matches!(greeted.get(address), Some(Greeting::Waiting { .. })));
+    founder == Some(&own) && has_enough_servers && are_all_waiting
 }
 
 /// Serves the LAN port and Consul's HTTP ports until there is a member.
@@ -214,23 +220,29 @@ pub(crate) async fn find_cluster(
     lan: Arc<ConsulLan>,
 ) -> Result<(), StartError> {
     let had_peers = has_had_peers(config);
+
+    // A cluster that was still forming at the last stop keeps waiting for its voters.
     let awaited = std::fs::read_to_string(config.data_dir.join(AWAITED_FILE))
         .ok()
-        .and_then(|it| it.parse().ok());
+        .and_then(|text| text.parse().ok());
     lan.awaited_voters.store(awaited.unwrap_or(0), Ordering::Relaxed);
+
+    // Decide how many servers this one needs to found a cluster. With 0, it may only join one.
     let has_data = !is_empty(config)?;
     let copy = RestoredCopy::read(&config.data_dir).filter(|_| has_data);
     let mut expect = match copy {
         Some(copy) => lan.expect.max(copy.voters),
+        None if has_data => return Ok(()),
         // A former member with the cluster's secret rejoins by itself.
-        None if has_data
-            || (had_peers && TrustSource::of(config).is_ok_and(|it| it.is_secure())) =>
-        {
+        None if had_peers && TrustSource::of(config).is_ok_and(|trust| trust.is_secure()) => {
             return Ok(());
         }
         None if had_peers || had_copy(&config.data_dir) => 0,
         None => lan.expect,
     };
+
+    // A server that needs no others may have lost its disk. If a cluster greets or dials it, it
+    // joins that cluster instead of founding a second one.
     let is_alone = expect == 1 && lock(&lan.seeds).is_empty();
     let (is_greeted, dialled) = tokio::join!(
         async { expect == 1 && !has_data && is_greeted_by_member(config, &lan).await },
@@ -242,23 +254,26 @@ pub(crate) async fn find_cluster(
                 lock(&lan.seeds).insert(SocketAddr::new(caller, lan.address.port()).to_string());
             }
             Ok(()) if is_greeted => {}
-            alone => return alone.and_then(|()| set_awaited_voters(config, &lan, 1)),
+            Ok(()) => return set_awaited_voters(config, &lan, 1),
+            Err(error) => return Err(error),
         }
         expect = 0;
     }
+
+    // Wait for the other servers, and respond to their greetings meanwhile.
     let id = getrandom::u64().map_err(StartError::Random)?;
-    let own = Candidate { id, expect, copy_ms: copy.map(|it| it.time_ms) };
-    let member = config.clone();
+    let own = Candidate { id, expect, copy_ms: copy.map(|copy| copy.time_ms) };
+    let initial_config = config.clone();
     let obstacle = Mutex::new(founding::first_obstacle(config).filter(|_| copy.is_none()));
     let lobby =
         Arc::new(Lobby { name: config.name.clone(), lan, own, obstacle, known: Mutex::default() });
     let waiting = async {
         tokio::select! {
             found = lobby.wait(config) => found,
-            Some(never) = lobby.watch_backup(&member), if copy.is_none() => match never {},
+            Some(never) = lobby.watch_backup(&initial_config), if copy.is_none() => match never {},
         }
     };
-    serve_while(&lobby, &member, waiting).await?
+    serve_while(&lobby, &initial_config, waiting).await?
 }
 
 /// Listens for a moment, before a server founds a cluster alone. It may be the wiped founder of one
@@ -292,7 +307,10 @@ async fn serve_while<T>(
     };
     let http = HttpServer::new(Router::new(), lobby.clone(), settings);
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let (stopped, mut serving) = (stopped.map(drop).shared(), Vec::new());
+    let stopped = stopped.map(drop).shared();
+
+    // Only the LAN port and Consul's HTTP port are open before there is a cluster.
+    let mut serving = Vec::new();
     for port in &config.ports {
         let (api, flag): (Arc<dyn HttpApi>, _) = match port.protocol {
             PortProtocol::ConsulLan => (lobby.clone(), LAN_FLAG),
@@ -302,18 +320,17 @@ async fn serve_while<T>(
             _ => continue,
         };
         let listener = advertise::listen(advertise::resolve(&port.address)?, flag)?;
-        let tls = lobby
-            .lan
-            .tls
-            .as_ref()
-            .filter(|_| port.protocol == PortProtocol::ConsulLan)
-            .map(ListenerTls::of_lan);
+        let is_lan = port.protocol == PortProtocol::ConsulLan;
+        let tls = lobby.lan.tls.as_ref().filter(|_| is_lan).map(ListenerTls::of_lan);
         serving.push(
             tenure_api_consul::dedicated_server(&http, api, tls)
                 .serve(listener, stopped.clone().boxed()),
         );
     }
-    Ok(tokio::join!(task.inspect(|_| drop(stop)), join_all(serving)).0)
+
+    // The end of the task stops the listeners. Wait for them, so that their ports are free again.
+    let (output, _) = tokio::join!(task.inspect(|_| drop(stop)), join_all(serving));
+    Ok(output)
 }
 
 /// Stores how many voters the cluster needs before this server serves clients.
@@ -342,17 +359,23 @@ impl Lobby {
         }
     }
 
+    /// Greets the other servers in rounds, until this one can join a cluster or may found one.
     async fn wait(&self, config: &mut Config) -> Result<(), StartError> {
-        let (mut mentioned, mut logged) = (BTreeSet::new(), String::new());
+        let mut mentioned = BTreeSet::new();
+        let mut logged = String::new();
         loop {
+            // Greet the seeds, the known servers, and those that the last round has mentioned.
             let mut targets = resolve_seeds(&self.lan).await;
             targets.extend(lock(&self.known).addresses().into_iter().chain(mentioned));
             trust(&self.lan, targets.iter().map(SocketAddr::ip));
             let greet = async |address| (address, self.greet(address).await);
             let greeted: BTreeMap<_, _> =
                 join_all(targets.into_iter().map(greet)).await.into_iter().collect();
+
+            // Join the first member that agrees, and count the servers that are waiting too.
             mentioned = BTreeSet::new();
-            let (mut ids, mut problems) = (BTreeSet::from([self.own.id]), Vec::new());
+            let mut waiting_ids = BTreeSet::from([self.own.id]);
+            let mut problems = Vec::new();
             for (&address, greeting) in &greeted {
                 match greeting {
                     Greeting::Member { is_restoring: false } if self.own.copy_ms.is_some() => {
@@ -375,42 +398,24 @@ impl Lobby {
                         Err(reason) => problems.push(format!("{address}: {reason}")),
                     },
                     Greeting::Waiting { candidate, known } => {
-                        ids.insert(candidate.id);
+                        waiting_ids.insert(candidate.id);
                         mentioned.extend(known);
                     }
                     Greeting::Starting => {}
                     Greeting::Absent(reason) => problems.push(format!("{address}: {reason}")),
                 }
             }
+
             if self.decide_to_found(&greeted) {
                 tracing::info!(
                     "this server founds the cluster, with {} others waiting",
-                    ids.len() - 1
+                    waiting_ids.len() - 1
                 );
                 set_awaited_voters(config, &self.lan, self.own.expect)?;
                 return check_not_dialled(config).await;
             }
-            let state = match self.own.expect {
-                0 => {
-                    "this server may not bootstrap, and waits to join a cluster: see `retry_join` \
-                    and `consul join`"
-                        .to_owned()
-                }
-                expect if self.own.copy_ms.is_some() => format!(
-                    "this server was restored, and {} of the {expect} servers that it waits for \
-                     have started. For a smaller cluster, restore with --members, and set \
-                     `bootstrap_expect` to match",
-                    ids.len()
-                ),
-                expect => format!(
-                    "{} of the {expect} servers of `bootstrap_expect` have started",
-                    ids.len()
-                ),
-            };
-            problems.extend(
-                lock(&self.obstacle).clone().map(|reason| Alarm::NotFounded { reason }.to_string()),
-            );
-            let state = [state].into_iter().chain(problems).collect::<Vec<_>>().join("; ");
+
+            let state = self.describe_wait(waiting_ids.len(), problems);
             if state != logged {
                 tracing::warn!("{state}");
                 logged = state;
@@ -419,20 +424,43 @@ impl Lobby {
         }
     }
 
+    /// Explains to the operator why this server has no cluster yet.
+    fn describe_wait(&self, started_servers: usize, mut problems: Vec<String>) -> String {
+        let state = match self.own.expect {
+            0 => "this server may not bootstrap, and waits to join a cluster: see `retry_join` \
+                    and `consul join`"
+                .to_owned(),
+            expect if self.own.copy_ms.is_some() => format!(
+                "this server was restored, and {} of the {expect} servers that it waits for \
+                     have started. For a smaller cluster, restore with --members, and set \
+                     `bootstrap_expect` to match",
+                started_servers
+            ),
+            expect => format!(
+                "{} of the {expect} servers of `bootstrap_expect` have started",
+                started_servers
+            ),
+        };
+
+        if let Some(reason) = lock(&self.obstacle).clone() {
+            problems.push(Alarm::NotFounded { reason }.to_string());
+        }
+        [state].into_iter().chain(problems).collect::<Vec<_>>().join("; ")
+    }
+
+    /// Greets one server, and returns what it says about its state.
     async fn greet(&self, address: SocketAddr) -> Greeting {
-        let reply = match timeout(
-            2 * HELLO_TIMEOUT,
-            call(&self.lan, address, HELLO, None, json!({"Address": self.lan.address})),
-        )
-        .await
-        {
+        let greeting = call(&self.lan, address, HELLO, None, json!({"Address": self.lan.address}));
+        let reply = match timeout(2 * HELLO_TIMEOUT, greeting).await {
             Ok(Ok(reply)) => reply,
             Ok(Err(reason)) => return Greeting::Absent(reason),
+            // A slow server may have a cluster, so it keeps this one from founding another.
             Err(_) => return Greeting::Starting,
         };
-        self.other_address(&reply["Address"])
-            .into_iter()
-            .for_each(|address| lock(&self.known).add(address));
+
+        if let Some(advertised) = self.other_address(&reply["Address"]) {
+            lock(&self.known).add(advertised);
+        }
         if self.own.copy_ms.is_some() {
             self.track_old_server(address, &reply);
         }
@@ -443,9 +471,12 @@ impl Lobby {
             Some("waiting") => {
                 let known = reply["Known"].as_array().into_iter().flatten().take(KNOWN_MAX);
                 let known = known.filter_map(|address| self.other_address(address)).collect();
-                let (id, expect, copy_ms) =
-                    (number("ID"), number("Expect") as usize, reply["Copy"].as_u64());
-                Greeting::Waiting { candidate: Candidate { id, expect, copy_ms }, known }
+                let candidate = Candidate {
+                    id: number("ID"),
+                    expect: number("Expect") as usize,
+                    copy_ms: reply["Copy"].as_u64(),
+                };
+                Greeting::Waiting { candidate, known }
             }
             _ => Greeting::Starting,
         }
@@ -486,6 +517,7 @@ impl Lobby {
         // Any admitted node can introduce itself as a member, so only the seeds get the password.
         let is_seed = resolve_seeds(&self.lan).await.contains(&member);
         let login = self.lan.login.as_deref().filter(|_| is_seed);
+
         let reply = match timeout(JOIN_TIMEOUT, call(&self.lan, member, JOIN, login, request)).await
         {
             Ok(Ok(reply)) => reply,
@@ -496,14 +528,20 @@ impl Lobby {
         let Some(name) = text(&reply["Name"]) else {
             return Ok(Err("its response has no name".to_owned()));
         };
+
+        // Another server's restored copy has founded the cluster, so this one's is not needed.
         if self.own.copy_ms.is_some() && !is_empty(config)? {
             set_copy_aside(config, &format!("the server at {member} was restored too"))?;
             RestoredCopy::forget(&config.data_dir)?;
         }
+
         set_awaited_voters(config, &self.lan, reply["Awaited"].as_u64().unwrap_or(0) as usize)?;
-        (config.name, config.join) = (name, text(&reply["Token"]));
+        config.name = name;
+        config.join = text(&reply["Token"]);
+
+        // A former member gets no token. With the secret and the list of its peers, it rejoins like
+        // any other member that has lost its data.
         if config.join.is_none() {
-            // With the secret and the list of its peers, the server rejoins like any other member.
             config.cluster_secret = text(&reply["Secret"]);
             let peers = reply["Peers"].as_object().into_iter().flatten();
             let peers = peers
@@ -515,12 +553,14 @@ impl Lobby {
                 return Ok(Err("the addresses of its members could not be stored".to_owned()));
             }
         }
+
         tracing::info!("joining the cluster of {member} as {}", config.name);
         Ok(Ok(()))
     }
 }
 
 impl HttpApi for Lobby {
+    /// Serves the LAN port of a server without a cluster, which only responds to greetings.
     fn serve(
         self: Arc<Self>,
         request: Request<Body>,
@@ -536,18 +576,29 @@ impl HttpApi for Lobby {
             if request.uri().path() != HELLO {
                 return plain(StatusCode::INTERNAL_SERVER_ERROR, NO_LEADER);
             }
+
             let caller = read_json(request).await;
             if caller["For"].as_str().is_some_and(|name| name != self.name) {
                 return plain(NOT_ADMITTED, "another server has this address now");
             }
-            let (address, mut known) = (self.other_address(&caller["Address"]), lock(&self.known));
+
+            // Note the caller and read the state under one lock, so that a decision to found the
+            // cluster either considers the caller or is reported to it.
+            let caller_address = self.other_address(&caller["Address"]);
+            let mut known = lock(&self.known);
             known.has_member |= caller["State"] == "member";
-            address.into_iter().for_each(|address| known.add(address));
+            if let Some(address) = caller_address {
+                known.add(address);
+            }
+
             let state = if known.is_founding { "starting" } else { "waiting" };
-            let (address, known) = (self.lan.address, known.addresses());
-            let Candidate { id, expect, copy_ms } = self.own;
             respond(&json!({
-                "State": state, "Address": address, "ID": id, "Expect": expect, "Copy": copy_ms, "Known": known,
+                "State": state,
+                "Address": self.lan.address,
+                "ID": self.own.id,
+                "Expect": self.own.expect,
+                "Copy": self.own.copy_ms,
+                "Known": known.addresses(),
             }))
         })
     }
@@ -574,19 +625,24 @@ pub(crate) struct ClientApi {
 }
 
 impl HttpApi for ClientApi {
+    /// Serves Consul's HTTP port. The real API takes over once the cluster has all its voters.
     fn serve(
         self: Arc<Self>,
         request: Request<Body>,
         peer: ClientInfo,
     ) -> BoxFuture<'static, Response<Body>> {
+        // With an `encrypt` key, agents must use the LAN port, which checks that key.
         if self.lan.tls.is_some() && request.headers().contains_key(LAN_HEADER) {
             return Box::pin(std::future::ready(plain(NOT_ADMITTED, OTHER_KEY)));
         }
-        if let Some(consul) =
-            self.consul.as_ref().filter(|_| self.lan.awaited_voters.load(Ordering::Relaxed) == 0)
+
+        if let Some(consul) = &self.consul
+            && self.lan.awaited_voters.load(Ordering::Relaxed) == 0
         {
             return consul.clone().serve(request, peer);
         }
+
+        // The cluster is still forming: report that it has no leader, and accept `consul join`.
         let path = request.uri().path();
         let response = match (path, path.strip_prefix("/v1/agent/join/")) {
             ("/v1/status/leader", _) => respond(&json!("")),
@@ -621,6 +677,7 @@ pub(crate) struct LanApi {
 }
 
 impl HttpApi for LanApi {
+    /// Serves the LAN port of a member: greetings, joins, and the requests that agents forward.
     fn serve(
         self: Arc<Self>,
         request: Request<Body>,
@@ -630,31 +687,29 @@ impl HttpApi for LanApi {
             if let Err(refusal) = check_key(&self.lan, &peer, request.headers()) {
                 return *refusal;
             }
+
             match request.uri().path() {
+                // Even a caller that is not admitted gets a reply, so that it founds no second
+                // cluster. What it says about itself is ignored.
                 HELLO => {
                     let caller = read_json(request).await;
-                    let is_meant =
+                    let is_for_this_server =
                         caller["For"].as_str().is_none_or(|name| name == self.config.name);
-                    respond(
-                        &self
-                            .hello(
-                                peer.address.ip().to_canonical(),
-                                (admits(&self.lan, &peer) && is_meant).then_some(caller),
-                            )
-                            .await,
-                    )
+                    let caller = (admits(&self.lan, &peer) && is_for_this_server).then_some(caller);
+                    respond(&self.hello(peer.address.ip().to_canonical(), caller).await)
                 }
                 _ if !admits(&self.lan, &peer) => plain(NOT_ADMITTED, CLOSED),
                 JOIN => {
                     let login = tenure_api_consul::login_of(request.headers());
                     let call = RequestMetadata::from_client(peer, Encoding::Grpc, login);
                     let awaited = self.lan.awaited_voters.load(Ordering::Relaxed);
-                    let mut joined = self.join(call, read_json(request).await).await;
-                    joined.iter_mut().for_each(|reply| reply["Awaited"] = json!(awaited));
-                    joined.map_or_else(
-                        |reason| plain(StatusCode::CONFLICT, reason),
-                        |reply| respond(&reply),
-                    )
+                    match self.join(call, read_json(request).await).await {
+                        Ok(mut reply) => {
+                            reply["Awaited"] = json!(awaited);
+                            respond(&reply)
+                        }
+                        Err(reason) => plain(StatusCode::CONFLICT, reason),
+                    }
                 }
                 _ if self.lan.awaited_voters.load(Ordering::Relaxed) > 0 => {
                     plain(StatusCode::INTERNAL_SERVER_ERROR, NO_LEADER)
@@ -666,33 +721,28 @@ impl HttpApi for LanApi {
 }
 
 impl LanApi {
-    /// Returns a join token for a new server. For
-    /// a known server that has lost its data, returns what it needs to ask for a rejoin. The caller
-    /// needs the permissions of `tenure member add`.
+    /// Returns a join token for a new server. For a known server that has lost its data, returns
+    /// what it needs to ask for a rejoin. The caller needs the permissions of `tenure member add`.
     async fn join(&self, call: RequestMetadata, request: Value) -> Result<Value, String> {
         let [name, peer] =
             ["Name", "Peer"].map(|field| request[field].as_str().unwrap_or_default().to_owned());
         self.report_old_servers().await?;
+
         let listed = self.native(&call, v1::MemberListRequest {}).await?;
-        let known = listed
-            .members
-            .iter()
-            .find(|it| it.peer == peer)
-            .or(listed.members.iter().find(|it| it.name == name));
-        match known {
+        let by_address = listed.members.iter().find(|member| member.peer == peer);
+        let by_name = listed.members.iter().find(|member| member.name == name);
+        match by_address.or(by_name) {
             None => {
-                let added = self
-                    .native(
-                        &call,
-                        v1::MemberAddRequest { name: name.clone(), peer, learner: false },
-                    )
-                    .await?;
+                let request = v1::MemberAddRequest { name: name.clone(), peer, learner: false };
+                let added = self.native(&call, request).await?;
                 Ok(json!({"Name": name, "Token": added.join_token}))
             }
+            // The server was added before, but has never started.
             Some(known) if !known.started && known.peer == peer => {
                 let invited = self.native(&call, v1::MemberTokenRequest { id: known.id }).await?;
                 Ok(json!({"Name": known.name, "Token": invited.join_token}))
             }
+            // The record belongs to another server, which is running or has yet to start.
             Some(known) if !known.started || known.connected || known.id == listed.member_id => {
                 Err(format!(
                     "the server at {} has the name {} or this address: each needs its own \
@@ -700,22 +750,28 @@ impl LanApi {
                     known.peer, known.name
                 ))
             }
+            // A former member has lost its data. No native call checks its permissions here.
             Some(known) => {
                 let admitted = self.context.clone().admit(&call, "/tenure.v1.Members/Add").await;
                 admitted.map_err(|refusal| refusal.message().to_owned())?;
+
                 let secret = self.context.settings.peer_tls.get().and_then(|tls| tls.secrets());
                 let secret = secret
                     .ok_or("the members have no cluster secret, so none can rejoin")?
                     .to_text();
-                let others = listed.members.iter().filter(|it| it.id != known.id);
-                let peers: BTreeMap<_, _> = others.map(|it| (&it.name, &it.peer)).collect();
+                let others = listed.members.iter().filter(|member| member.id != known.id);
+                let peers: BTreeMap<_, _> =
+                    others.map(|member| (&member.name, &member.peer)).collect();
                 tracing::warn!(
                     "the server at {peer} has no data, and may ask to rejoin as {}",
                     known.name
                 );
-                Ok(
-                    json!({"Name": known.name, "Secret": secret, "Cluster": listed.cluster_id, "Peers": peers}),
-                )
+                Ok(json!({
+                    "Name": known.name,
+                    "Secret": secret,
+                    "Cluster": listed.cluster_id,
+                    "Peers": peers,
+                }))
             }
         }
     }
@@ -738,10 +794,12 @@ impl LanApi {
 
     /// Opens the API once the new cluster has its voters.
     pub(crate) async fn await_voters(self: Arc<Self>) {
-        let (mut awaited, mut logged) = (self.lan.awaited_voters.load(Ordering::Relaxed), 0);
+        let mut awaited = self.lan.awaited_voters.load(Ordering::Relaxed);
         if awaited == 0 {
             return;
         }
+
+        let mut logged_voters = 0;
         let mut expected_before = 0;
         loop {
             let count = |view: &View<'_>| {
@@ -753,17 +811,22 @@ impl LanApi {
             };
             let counted = self.context.handle.query(Consistency::Stale, count).await;
             let (voters, expected, is_restoring) = counted.unwrap_or((0, expected_before, true));
-            // `tenure member expect` has lowered the number.
+
+            // During a restore, `tenure member expect` may lower the number of voters to wait for.
             if expected < expected_before {
                 awaited = expected as usize;
             }
             expected_before = if is_restoring { expected } else { 0 };
+
             if voters >= awaited {
                 // If the file survives a crash, the next start only counts again.
                 let _ = std::fs::remove_file(self.config.data_dir.join(AWAITED_FILE));
-                return self.lan.awaited_voters.store(0, Ordering::Relaxed);
+                self.lan.awaited_voters.store(0, Ordering::Relaxed);
+                return;
             }
-            if std::mem::replace(&mut logged, voters) != voters {
+
+            if voters != logged_voters {
+                logged_voters = voters;
                 tracing::info!(
                     "the new cluster has {voters} of {awaited} voters, and serves no client until \
                      it has all"
@@ -807,9 +870,10 @@ fn check_key(
     headers: &HeaderMap,
 ) -> Result<(), Box<Response<Body>>> {
     // Only a caller with a certificate has a subject.
-    if (lan.tls.is_none() || caller.subject.is_some())
-        && headers.get(LAN_HEADER).is_some_and(|it| *it == lan.datacenter_digest)
-    {
+    let has_key = lan.tls.is_none() || caller.subject.is_some();
+    let is_same_datacenter =
+        headers.get(LAN_HEADER).is_some_and(|digest| *digest == lan.datacenter_digest);
+    if has_key && is_same_datacenter {
         return Ok(());
     }
     Err(plain(NOT_ADMITTED, OTHER_KEY).into())
@@ -947,7 +1011,9 @@ mod tests {
         let all = [(1, None), (2, Some(5)), (3, Some(6)), (4, Some(6))];
         let all = all.map(|(id, copy_ms)| Candidate { id, expect: 3, copy_ms });
         let greeted = all
-            .map(|it| (address(it.id), Greeting::Waiting { candidate: it, known: BTreeSet::new() }))
+            .map(|candidate| {
+                (address(candidate.id), Greeting::Waiting { candidate, known: BTreeSet::new() })
+            })
             .into();
         assert_eq!(
             all.map(|own| may_found(own, &greeted, &BTreeSet::new())),
@@ -981,8 +1047,8 @@ mod tests {
             (1, 1, vec![(address(2), Greeting::Starting)], vec![], false),
             (1, 1, vec![(address(2), Greeting::Member { is_restoring: true })], vec![], false),
         ] {
-            let (greeted, contacted) =
-                (greeted.into_iter().collect(), contacted.into_iter().map(address).collect());
+            let greeted = greeted.into_iter().collect();
+            let contacted = contacted.into_iter().map(address).collect();
             assert_eq!(
                 may_found(Candidate { id: own, expect, copy_ms: None }, &greeted, &contacted),
                 expected,

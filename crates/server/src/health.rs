@@ -19,7 +19,7 @@ use tenure_machine::{
     AccessMode, BEGIN_OUTCOMES, FENCED_KINDS, JOB_STATES, MemberId, QUEUE_STATS_MAX, QueueStats,
     Usage, WAIT_BOUNDS_MS,
 };
-use tenure_replica::{Alarm, ProblemKind};
+use tenure_replica::{Alarm, ProblemKind, Status};
 use tenure_runtime::call::RequestMetadata;
 use tenure_runtime::clock::unix_ms;
 use tenure_runtime::driver::handle::{MemberStats, View};
@@ -42,6 +42,7 @@ pub(crate) async fn watch_files(context: Context, config: Config) {
     if ports.is_empty() && context.settings.audit.is_none() {
         return;
     }
+
     let alarm = |Expiry { file, at, has_expired }| Alarm::Certificate {
         file: file.display().to_string(),
         at,
@@ -49,22 +50,22 @@ pub(crate) async fn watch_files(context: Context, config: Config) {
     };
     let mut reported = Vec::new();
     loop {
-        let (now, within) = ((unix_ms() / 1000) as i64, config.cert_expiry_warning);
+        let now = (unix_ms() / 1000) as i64;
+        let within = config.cert_expiry_warning;
         let check = move || {
-            (
-                ports
-                    .iter_mut()
-                    .flat_map(|port| port.expiring(now, within))
-                    .collect::<BTreeSet<_>>(),
-                ports,
-            )
+            let expiring: BTreeSet<_> =
+                ports.iter_mut().flat_map(|port| port.expiring(now, within)).collect();
+            (expiring, ports)
         };
         // Read the files on a blocking thread, because a network file system may be slow.
         let Ok((expiring, checked)) = tokio::task::spawn_blocking(check).await else { return };
         ports = checked;
+
         let mut alarms: Vec<Alarm> = expiring.into_iter().map(alarm).collect();
-        let failing = context.settings.audit.iter().filter(|audit| !audit.is_writable());
-        alarms.extend(failing.map(|_| Alarm::AuditLog { is_required: config.audit_required }));
+        if context.settings.audit.as_ref().is_some_and(|audit| !audit.is_writable()) {
+            alarms.push(Alarm::AuditLog { is_required: config.audit_required });
+        }
+
         if alarms != reported {
             reported.clone_from(&alarms);
             context.set_server_alarms(alarms).await;
@@ -149,12 +150,11 @@ impl Health for MemberHealth {
                 }
                 // The published stats would be a second old, and a rolling replacement is faster.
                 "non_learner" => {
-                    match check(self, Consistency::Stale, |view| view.member.has_vote()).await? {
-                        true => Ok(()),
-                        false => {
-                            Err("this member is a learner or still catching up: it has no vote yet"
-                                .to_owned())
-                        }
+                    if check(self, Consistency::Stale, |view| view.member.has_vote()).await? {
+                        Ok(())
+                    } else {
+                        Err("this member is a learner or still catching up: it has no vote yet"
+                            .to_owned())
                     }
                 }
                 // `data_corruption` always passes, because a member with corrupt data does not run.
@@ -198,7 +198,8 @@ impl Health for MemberHealth {
 
     fn queue_metrics<'a>(&'a self, caller: Option<&'a RequestMetadata>) -> MetricsFuture<'a> {
         Box::pin(async move {
-            let (stats, mut out) = (self.stats(), Exposition::new());
+            let stats = self.stats();
+            let mut out = Exposition::new();
             let visible = if let Some(caller) = caller {
                 self.visible_queues(caller).await
             } else {
@@ -209,6 +210,8 @@ impl Health for MemberHealth {
         })
     }
 
+    /// Writes the member's metrics: first those from the driver's published stats, then the live
+    /// counters of this process. The `etcd_` metrics keep etcd's names, for existing dashboards.
     fn metrics(&self, out: &mut Exposition) {
         let stats = self.stats();
         namespaces(out, &stats, |_| true);
@@ -216,6 +219,7 @@ impl Health for MemberHealth {
         consensus(out, &stats);
         storage(out, &stats);
         primitives(out, &stats);
+
         let stored = stats.stored_records.unwrap_or(0) as f64;
         out.gauge(
             "tenure_stored_records",
@@ -223,12 +227,14 @@ impl Health for MemberHealth {
             &[],
             stored,
         );
+
         backups(out, &stats, (self.settings.clock)());
         if let Some(peers) = self.peers.get() {
             connections(out, &peers.stats());
         }
         self.write_api_metrics(out, &stats);
         let handle = &self.handle;
+
         for (member, times) in handle.peer_rtt.histograms() {
             let help = "Round-Trip-Time histogram between peers.";
             let to = format!("{:x}", member.0);
@@ -239,6 +245,7 @@ impl Health for MemberHealth {
                 &times,
             );
         }
+
         let load = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed) as f64;
         let help =
             "Open streams and long polls that watch or observe, including those of etcd clients.";
@@ -246,6 +253,7 @@ impl Health for MemberHealth {
         if let Some(audit) = &self.settings.audit {
             audit.metrics(out);
         }
+
         let metrics = &handle.metrics;
         out.counter(
             "tenure_requests_total",
@@ -255,6 +263,7 @@ impl Health for MemberHealth {
         );
         let help = "Requests refused because the queue was full.";
         out.counter("tenure_requests_overloaded_total", help, &[], load(&metrics.overloaded));
+
         let ticks = &metrics.schedules;
         for (result, count) in
             [("done", &ticks.done), ("skipped", &ticks.skipped), ("refused", &ticks.refused)]
@@ -262,6 +271,7 @@ impl Health for MemberHealth {
             let help = "Ticks of schedules that this member proposed as a leader, by result.";
             out.counter("tenure_schedule_ticks_total", help, &[("result", result)], load(count));
         }
+
         let help = "The latency distributions of fsync called by WAL.";
         out.histogram("etcd_disk_wal_fsync_duration_seconds", help, &[], &self.syncs.snapshot());
         let applying = &self.settings.crash_loop;
@@ -269,6 +279,7 @@ impl Health for MemberHealth {
         out.histogram("tenure_apply_duration_seconds", help, &[], &applying.times());
         let help = "The longest time for which a log entry has blocked all others since the start.";
         out.gauge("tenure_apply_duration_seconds_max", help, &[], applying.longest());
+
         let help = "Which version is running. 1 for 'server_version' label with current version.";
         out.gauge(
             "etcd_server_version",
@@ -285,17 +296,26 @@ impl Health for MemberHealth {
 fn namespaces(out: &mut Exposition, stats: &MemberStats, is_visible: impl Fn(&str) -> bool) {
     type NamespaceMetric = (&'static str, &'static str, fn(&(Box<str>, Usage, u64)) -> u64);
     let all: [NamespaceMetric; 3] = [
-        ("tenure_namespace_memory_bytes", "Bytes of state of a namespace as accounted.", |it| {
-            it.1.bytes
+        (
+            "tenure_namespace_memory_bytes",
+            "Bytes of state of a namespace as accounted.",
+            |(_, usage, _)| usage.bytes,
+        ),
+        (
+            "tenure_namespace_sessions",
+            "Live sessions and leases of a namespace.",
+            |(_, usage, _)| usage.sessions,
+        ),
+        ("tenure_namespace_jobs", "Jobs of a namespace that are not finished.", |(_, _, jobs)| {
+            *jobs
         }),
-        ("tenure_namespace_sessions", "Live sessions and leases of a namespace.", |it| {
-            it.1.sessions
-        }),
-        ("tenure_namespace_jobs", "Jobs of a namespace that are not finished.", |it| it.2),
     ];
+
     for (name, help, value_of) in all {
-        for it in stats.namespaces.iter().filter(|it| is_visible(&it.0)) {
-            out.gauge(name, help, &[("namespace", &it.0)], value_of(it) as f64);
+        for entry @ (namespace, ..) in &stats.namespaces {
+            if is_visible(namespace) {
+                out.gauge(name, help, &[("namespace", namespace)], value_of(entry) as f64);
+            }
         }
     }
 }
@@ -307,12 +327,13 @@ fn queues(out: &mut Exposition, queues: &[QueueStats], idle_ms: u64) {
             if queue.namespace_name.is_empty() { "default" } else { &queue.namespace_name };
         [("namespace", namespace), ("queue", &queue.name)]
     }
+
     for queue in queues {
         // How many finished jobs are kept says nothing about the queue.
         let is_exported = |(state, _): &(&str, u64)| !matches!(*state, "done" | "cancelled");
         for (state, count) in JOB_STATES.into_iter().zip(queue.jobs.states).filter(is_exported) {
-            let ([namespace, name], help) =
-                (labels(queue), "Jobs of a queue by state. Running jobs are `leased`.");
+            let [namespace, name] = labels(queue);
+            let help = "Jobs of a queue by state. Running jobs are `leased`.";
             out.gauge(
                 "tenure_queue_jobs",
                 help,
@@ -321,38 +342,44 @@ fn queues(out: &mut Exposition, queues: &[QueueStats], idle_ms: u64) {
             );
         }
     }
+
     type QueueMetric = (&'static str, &'static str, fn(&QueueStats, u64) -> f64);
     let all: [QueueMetric; 6] = [
-        ("tenure_queue_jobs_failing", "Unfinished jobs of a queue that keep failing.", |it, _| {
-            it.jobs.failing as f64
-        }),
-        ("tenure_queue_paused", "1 if an operator or its breaker has paused a queue.", |it, _| {
-            it.is_paused.into()
-        }),
+        (
+            "tenure_queue_jobs_failing",
+            "Unfinished jobs of a queue that keep failing.",
+            |queue, _| queue.jobs.failing as f64,
+        ),
+        (
+            "tenure_queue_paused",
+            "1 if an operator or its breaker has paused a queue.",
+            |queue, _| queue.is_paused.into(),
+        ),
         (
             "tenure_queue_oldest_ready_seconds",
             "The longest time for which a job of a queue has been ready; 0 if no job is ready.",
-            |it, idle_ms| seconds(it.jobs.oldest_ready_ms(idle_ms)),
+            |queue, idle_ms| seconds(queue.jobs.oldest_ready_ms(idle_ms)),
         ),
         (
             "tenure_queue_receivers",
             "Idle workers that are waiting for a job of a queue.",
-            |it, _| it.receivers as f64,
+            |queue, _| queue.receivers as f64,
         ),
-        ("tenure_queue_jobs_done_total", "Jobs of a queue that were acknowledged.", |it, _| {
-            it.succeeded as f64
+        ("tenure_queue_jobs_done_total", "Jobs of a queue that were acknowledged.", |queue, _| {
+            queue.succeeded as f64
         }),
         (
             "tenure_queue_attempts_failed_total",
             "Attempts in a queue that failed, or whose visibility timeout expired.",
-            |it, _| it.failed as f64,
+            |queue, _| queue.failed as f64,
         ),
     ];
+
     for (name, help, value_of) in all {
         let add = if name.ends_with("_total") { Exposition::counter } else { Exposition::gauge };
-        queues
-            .iter()
-            .for_each(|queue| add(out, name, help, &labels(queue), value_of(queue, idle_ms)));
+        for queue in queues {
+            add(out, name, help, &labels(queue), value_of(queue, idle_ms));
+        }
     }
 }
 
@@ -363,35 +390,39 @@ fn backups(out: &mut Exposition, stats: &MemberStats, now_ms: u64) {
         (
             "tenure_backup_lag_seconds",
             "How far a backup was behind at its last report.",
-            |it, _| it.lag_ms,
+            |backup, _| backup.lag_ms,
         ),
         (
             "tenure_backup_age_seconds",
             "The time since the newest write that a backup is known to have. It reports once a \
              minute.",
-            |it, now_ms| Some(now_ms.saturating_sub(it.stored_unix_ms)),
+            |backup, now_ms| Some(now_ms.saturating_sub(backup.stored_unix_ms)),
         ),
         (
             "tenure_backup_verified_timestamp_seconds",
             "When a backup last passed its verification; 0 if never.",
-            |it, _| Some(it.verified_unix_ms),
+            |backup, _| Some(backup.verified_unix_ms),
         ),
     ];
+
     for (name, help, ms_of) in all {
-        for (backup, ms) in stats.backups.iter().filter_map(|it| Some((it, ms_of(it, now_ms)?))) {
+        for backup in &stats.backups {
+            let Some(ms) = ms_of(backup, now_ms) else { continue };
             out.gauge(name, help, &[("name", &backup.name)], ms as f64 / 1e3);
         }
     }
 }
 
+/// The cluster's health as this member judges it, and which members keep up with the log.
 fn cluster_health(out: &mut Exposition, stats: &MemberStats) {
-    let (Some(status), Some((health, assessed_at))) = (&stats.status, stats.health.clone()) else {
-        return;
-    };
+    let Some(status) = &stats.status else { return };
+    let Some((health, assessed_at)) = stats.health.clone() else { return };
+
     // A driver whose disk hangs publishes nothing, and its last judgement may be "healthy".
     let age = assessed_at.elapsed();
     let health =
         if age >= STALLED_AFTER { health.stalled(&status.name, age.as_secs()) } else { health };
+
     let help = "The health of the cluster as this member judges it: 0 healthy, 1 warning, 2 \
         degraded, 3 unavailable.";
     out.gauge("tenure_health_level", help, &[], f64::from(health.level as u8));
@@ -400,14 +431,16 @@ fn cluster_health(out: &mut Exposition, stats: &MemberStats) {
         let help = "Problems of the cluster that this member knows of, by kind.";
         out.gauge("tenure_health_problems", help, &[("kind", kind.name())], count as f64);
     }
+
     out.gauge("tenure_voters", "Members that vote.", &[], health.voters as f64);
     let help = "Voters that keep up with the log, including the leader.";
     out.gauge("tenure_voters_synced", help, &[], health.synced_voters as f64);
     let help = "How many more voters may fail before writes stop.";
     out.gauge("tenure_tolerated_failures", help, &[], health.tolerated_failures as f64);
+
     // While a member rejoins, it has two records. Prometheus refuses a repeated series.
     let by_name: std::collections::BTreeMap<_, _> =
-        status.members.iter().map(|it| (&it.record.name, it)).collect();
+        status.members.iter().map(|peer| (&peer.record.name, peer)).collect();
     for peer in by_name.into_values() {
         let help = "Whether a member leads, or responds to the leader and keeps up with the log.";
         out.gauge(
@@ -419,10 +452,12 @@ fn cluster_health(out: &mut Exposition, stats: &MemberStats) {
     }
 }
 
+/// The member's role, its proposals, and the alarms.
 fn consensus(out: &mut Exposition, stats: &MemberStats) {
     let Some(status) = &stats.status else { return };
     let flag = |set: bool| if set { 1.0 } else { 0.0 };
     let is_leader = status.leader == Some(status.member);
+
     let help = "Whether or not a leader exists. 1 is existence, 0 is not.";
     out.gauge("etcd_server_has_leader", help, &[], flag(status.leader.is_some()));
     let help = "Whether or not this member is a leader. 1 if is, 0 otherwise.";
@@ -432,6 +467,7 @@ fn consensus(out: &mut Exposition, stats: &MemberStats) {
     out.gauge("etcd_server_is_learner", help, &[], flag(is_learner));
     let help = "The number of leader changes seen.";
     out.counter("etcd_server_leader_changes_seen_total", help, &[], status.leader_changes as f64);
+
     let help = "The total number of consensus proposals committed.";
     out.gauge("etcd_server_proposals_committed_total", help, &[], status.committed as f64);
     let help = "The total number of consensus proposals applied.";
@@ -440,6 +476,7 @@ fn consensus(out: &mut Exposition, stats: &MemberStats) {
     out.gauge("etcd_server_proposals_pending", help, &[], (status.queued + status.proposed) as f64);
     let help = "The total number of failed proposals seen.";
     out.counter("etcd_server_proposals_failed_total", help, &[], stats.failed as f64);
+
     let help = "Messages from other members that a correct member never sends.";
     out.counter("tenure_peer_messages_impossible_total", help, &[], status.refused_messages as f64);
     out.gauge(
@@ -461,43 +498,48 @@ fn consensus(out: &mut Exposition, stats: &MemberStats) {
 /// A metric for each peer: its name, its help text, its label, and its value in one lane.
 type PeerMetric = (&'static str, &'static str, &'static str, fn(&LaneStats) -> u64);
 
+/// The traffic to and from each other member, summed over both lanes, and the connections.
 fn connections(out: &mut Exposition, metrics: &PeerStats) {
     let stats: [PeerMetric; 8] = [
         (
             "etcd_network_peer_sent_failures_total",
             "The total number of send failures from peers.",
             "To",
-            |it| it.dropped_full + it.dropped_down,
+            |lane| lane.dropped_full + lane.dropped_down,
         ),
         (
             "etcd_network_peer_sent_bytes_total",
             "The total number of bytes sent to peers.",
             "To",
-            |it| it.sent_bytes,
+            |lane| lane.sent_bytes,
         ),
         (
             "etcd_network_peer_received_bytes_total",
             "The total number of bytes received from peers.",
             "From",
-            |it| it.received_bytes,
+            |lane| lane.received_bytes,
         ),
-        ("tenure_peer_messages_sent_total", "Messages sent to a member.", "to", |it| {
-            it.sent_frames
+        ("tenure_peer_messages_sent_total", "Messages sent to a member.", "to", |lane| {
+            lane.sent_frames
         }),
-        ("tenure_peer_messages_received_total", "Messages received from a member.", "from", |it| {
-            it.received_frames
-        }),
+        (
+            "tenure_peer_messages_received_total",
+            "Messages received from a member.",
+            "from",
+            |lane| lane.received_frames,
+        ),
         (
             "tenure_peer_messages_dropped_total",
             "Messages dropped because there was no connection or the queue was full.",
             "to",
-            |it| it.dropped_full + it.dropped_down,
+            |lane| lane.dropped_full + lane.dropped_down,
         ),
-        ("tenure_peer_connects_total", "Connections made to a member.", "to", |it| it.connects),
-        ("tenure_peer_queued_bytes", "Bytes that wait to be sent to a member.", "to", |it| {
-            it.queued_bytes as u64
+        ("tenure_peer_connects_total", "Connections made to a member.", "to", |lane| lane.connects),
+        ("tenure_peer_queued_bytes", "Bytes that wait to be sent to a member.", "to", |lane| {
+            lane.queued_bytes as u64
         }),
     ];
+
     for (name, help, label, value_of) in stats {
         let add = if name.ends_with("_total") { Exposition::counter } else { Exposition::gauge };
         for link in &metrics.links {
@@ -508,6 +550,7 @@ fn connections(out: &mut Exposition, metrics: &PeerStats) {
             add(out, name, help, labels, (value_of(&link.messages) + value_of(&link.bulk)) as f64);
         }
     }
+
     for link in &metrics.links {
         let labels = [("name", link.name.as_str()), ("address", link.address.as_str())];
         let help = "Whether there is a connection for messages to a member.";
@@ -518,19 +561,23 @@ fn connections(out: &mut Exposition, metrics: &PeerStats) {
             if link.is_connected { 1.0 } else { 0.0 },
         );
     }
+
     let help = "Connections from other members.";
     out.gauge("tenure_peer_connections_inbound", help, &[], metrics.inbound as f64);
     let help = "Unauthenticated connections that were closed at the connection limit, and messages \
         for unknown members.";
-    let refused = [("reason", "inbound"), ("reason", "unknown")];
-    out.counter("tenure_peer_refused_total", help, &refused[..1], metrics.inbound_excess as f64);
-    out.counter("tenure_peer_refused_total", help, &refused[1..], metrics.dropped_unknown as f64);
+    for (reason, count) in
+        [("inbound", metrics.inbound_excess), ("unknown", metrics.dropped_unknown)]
+    {
+        out.counter("tenure_peer_refused_total", help, &[("reason", reason)], count as f64);
+    }
 }
 
 /// Adds the metrics of the native primitives. The counters cover what this member has applied since
 /// it started. All members apply the same entries, so do not sum the counters across members.
 fn primitives(out: &mut Exposition, stats: &MemberStats) {
-    let (jobs, counters) = (&stats.jobs, &stats.counters);
+    let MemberStats { jobs, counters, .. } = stats;
+
     for (state, count) in JOB_STATES.iter().zip(jobs.states) {
         out.gauge("tenure_jobs", "Jobs of all queues by state.", &[("state", state)], count as f64);
     }
@@ -551,21 +598,25 @@ fn primitives(out: &mut Exposition, stats: &MemberStats) {
         "Queues that have no metrics of their own, because there are more than {QUEUE_STATS_MAX}."
     );
     out.gauge("tenure_queues_left_out", &help, &[], stats.queues_left_out as f64);
+
     let help = "Jobs delivered to workers.";
     out.counter("tenure_job_deliveries_total", help, &[], counters.deliveries as f64);
     let help = "Jobs delivered to workers again.";
     out.counter("tenure_job_redeliveries_total", help, &[], counters.redeliveries as f64);
+
     for (outcome, count) in BEGIN_OUTCOMES.iter().zip(counters.begins) {
         let help = "Attempts to begin under an idempotency key, by result.";
         out.counter("tenure_idempotency_begins_total", help, &[("outcome", outcome)], count as f64);
     }
     let help = "Idempotency records whose outcome is unknown, and that wait for a reconciliation.";
     out.gauge("tenure_idempotency_undecided", help, &[], stats.unknown_outcomes as f64);
+
     for kind in FENCED_KINDS {
         let count = counters.fenced.get(kind).copied().unwrap_or(0);
         let help = "Requests refused because of a stale token, by the kind of object.";
         out.counter("tenure_fenced_total", help, &[("kind", kind)], count as f64);
     }
+
     let waits = HistogramSnapshot {
         bounds: WAIT_BOUNDS_MS.map(seconds).into(),
         counts: counters.lock_waits.counts.into(),
@@ -583,9 +634,19 @@ fn seconds(ms: u64) -> f64 {
     ms as f64 / 1000.0
 }
 
+/// What the state contains, and how much memory and disk it takes.
 fn storage(out: &mut Exposition, stats: &MemberStats) {
     let Some(status) = &stats.status else { return };
-    let (memory, counts) = (&stats.memory, &stats.counts);
+    etcd_database(out, stats);
+    memory_use(out, stats, status);
+    object_counts(out, stats);
+    disk_use(out, status);
+}
+
+/// The size and the revisions of the state, under etcd's names.
+fn etcd_database(out: &mut Exposition, stats: &MemberStats) {
+    let MemberStats { memory, counts, .. } = stats;
+
     // Both database size metrics report the bytes that count towards the quota. They exclude the
     // log on disk, whose size changes with every snapshot: alerts would mistake that for a database
     // that needs defragmentation.
@@ -595,11 +656,17 @@ fn storage(out: &mut Exposition, stats: &MemberStats) {
     out.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", help, &[], memory.used as f64);
     let help = "Current backend storage quota size in bytes.";
     out.gauge("etcd_server_quota_backend_bytes", help, &[], memory.hard as f64);
+
     out.gauge("etcd_debugging_mvcc_keys_total", "Total number of keys.", &[], counts.keys as f64);
     let help = "The current revision of store.";
     out.gauge("etcd_debugging_mvcc_current_revision", help, &[], stats.revision as f64);
     let help = "The revision of the last compaction in store.";
     out.gauge("etcd_debugging_mvcc_compact_revision", help, &[], stats.compacted as f64);
+}
+
+/// The memory that the state takes, and how close it is to its limits.
+fn memory_use(out: &mut Exposition, stats: &MemberStats, status: &Status) {
+    let memory = &stats.memory;
     out.gauge("tenure_memory_used_bytes", "Bytes of state as accounted.", &[], memory.used as f64);
     out.gauge(
         "tenure_memory_history_bytes",
@@ -621,6 +688,7 @@ fn storage(out: &mut Exposition, stats: &MemberStats) {
             bytes as f64,
         );
     }
+
     let help = "0: normal. 1: filling up. 2: new data is refused. 3: new sessions and locks are \
         refused too.";
     out.gauge("tenure_memory_level", help, &[], f64::from(memory.level() as u8));
@@ -629,6 +697,7 @@ fn storage(out: &mut Exposition, stats: &MemberStats) {
             Absent without growth.";
         out.gauge("tenure_memory_full_in_seconds", help, &[], seconds as f64);
     }
+
     let is_full = status
         .alarms
         .iter()
@@ -639,12 +708,18 @@ fn storage(out: &mut Exposition, stats: &MemberStats) {
         &[],
         f64::from(u8::from(is_full)),
     );
+}
+
+/// The numbers of sessions, locks, waiters, deadlocks and remembered requests.
+fn object_counts(out: &mut Exposition, stats: &MemberStats) {
+    let counts = &stats.counts;
     out.gauge("tenure_sessions", "Live sessions and leases.", &[], counts.sessions as f64);
     out.gauge("tenure_locks_held", "Held locks.", &[], counts.locks_held as f64);
     out.gauge("tenure_lock_waiters", "Waiters of all locks.", &[], counts.lock_waiters as f64);
     let help =
         "Calls that are waiting for anything, such as a lock, a job or another caller's result.";
     out.gauge("tenure_waiters", help, &[], counts.waiters as f64);
+
     let locks = &stats.lock_counts;
     let help = "Waits for locks that were refused because of a deadlock.";
     out.counter("tenure_lock_deadlocks_total", help, &[], locks.deadlocks as f64);
@@ -655,12 +730,17 @@ fn storage(out: &mut Exposition, stats: &MemberStats) {
         &[],
         locks.searches_given_up as f64,
     );
+
     out.gauge(
         "tenure_remembered_requests",
         "Requests whose responses are remembered.",
         &[],
         counts.requests as f64,
     );
+}
+
+/// The files in the data directory, and their background verification.
+fn disk_use(out: &mut Exposition, status: &Status) {
     let on_disk = (status.log_file_bytes + status.snapshot_bytes + status.record_file_bytes) as f64;
     out.gauge(
         "tenure_disk_used_bytes",
@@ -668,13 +748,13 @@ fn storage(out: &mut Exposition, stats: &MemberStats) {
         &[],
         on_disk,
     );
-    let (archived, bytes) = (status.archived_records as f64, status.record_file_bytes as f64);
     out.gauge(
         "tenure_idempotency_archived",
         "Finished idempotency records that are in record files.",
         &[],
-        archived,
+        status.archived_records as f64,
     );
+    let bytes = status.record_file_bytes as f64;
     out.gauge("tenure_idempotency_file_bytes", "Bytes of the record files.", &[], bytes);
     out.gauge(
         "tenure_disk_free_bytes",
@@ -682,10 +762,12 @@ fn storage(out: &mut Exposition, stats: &MemberStats) {
         &[],
         status.disk_free as f64,
     );
+
     let help = "Bytes of the data directory that were reread and verified in the background.";
     out.counter("tenure_scrubbed_bytes_total", help, &[], status.scrubbed_bytes as f64);
     let help = "Damaged or missing files that this member has repaired.";
     out.counter("tenure_repaired_files_total", help, &[], status.repaired_files as f64);
+
     out.gauge("tenure_log_segments", "Files of the log.", &[], status.log_segments as f64);
     out.gauge(
         "tenure_snapshot_index",

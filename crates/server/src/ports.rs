@@ -55,6 +55,7 @@ fn is_lan_optional(config: &Config) -> bool {
 }
 
 impl Ports {
+    /// Binds all configured ports. An error names the flag that sets the port.
     pub(crate) async fn bind(config: &Config) -> Result<Self, StartError> {
         let mut ports = Vec::new();
         for port in &config.ports {
@@ -68,6 +69,7 @@ impl Ports {
                 })?;
                 Ok::<_, StartError>((address, Socket::Tcp(listener)))
             };
+
             let (address, socket) = match port.protocol {
                 PortProtocol::Client if config.as_etcd.is_some() => listen("--listen-client-urls")?,
                 PortProtocol::Client => listen("--listen")?,
@@ -82,9 +84,10 @@ impl Ports {
                     }
                     bound => bound?,
                 },
-                PortProtocol::Dns => DnsListener::bind(&port.address)
-                    .await
-                    .map(|it| (it.address, Socket::Dns(it)))?,
+                PortProtocol::Dns => {
+                    let listener = DnsListener::bind(&port.address).await?;
+                    (listener.address, Socket::Dns(listener))
+                }
             };
             ports.push(BoundPort { config: port.clone(), address, socket, tls: None });
         }
@@ -126,6 +129,8 @@ impl Ports {
     ) -> Result<(), StartError> {
         let hosts =
             advertise::certificate_hosts(config, self.0.iter().map(|port| port.address), own_peer);
+
+        // The TLS settings for a group of listeners, each with whether it accepts plain text.
         let load = |listeners: &[(SocketAddr, bool)]| {
             let Some(tls) = client_tls(config, listeners) else { return Ok(None) };
             // Like etcd, a member without a cluster secret signs its own certificate. No client can
@@ -133,11 +138,13 @@ impl Ports {
             let signs_itself = config.as_etcd.is_some()
                 && tls.pair.is_none()
                 && (!tls.client_cert_auth || tls.trusted_ca.is_some());
-            let own =
+            let own_secrets =
                 signs_itself.then(Secrets::generate).transpose().map_err(StartError::Random)?;
+
+            // The cluster secret is looked up on use, because it may not have arrived yet.
             let settings = settings.clone();
             let secrets = Box::new(move || {
-                settings.peer_tls.get().and_then(|tls| tls.secrets()).or(own.clone())
+                settings.peer_tls.get().and_then(|tls| tls.secrets()).or(own_secrets.clone())
             });
             ListenerTls::new(tls, hosts.clone(), secrets, is_joining)
                 .map(Some)
@@ -145,7 +152,8 @@ impl Ports {
         };
         let listener =
             |port: &BoundPort| (port.address, port.config.accepts_plain_text(port.address));
-        // One HTTP server serves all client ports.
+
+        // One HTTP server serves all client ports, so they share their settings.
         let of_clients = load(&self.of(PortProtocol::Client).map(listener).collect::<Vec<_>>())?;
         for port in &mut self.0 {
             port.tls = match (port.config.protocol, port.config.plain_text) {
@@ -172,13 +180,16 @@ impl Ports {
         stop: BoxFuture<'static, ()>,
         exit: &watch::Sender<Option<DriverExit>>,
     ) -> (JoinHandle<io::Result<()>>, Arc<ConsulApi>) {
+        // The client ports serve Consul's API too.
         let first = |protocol| self.of(protocol).next().map(|port| port.address);
         let addresses =
             ConsulAddresses { http: first(PortProtocol::Consul), dns: first(PortProtocol::Dns) };
         let consul = Arc::new(ConsulApi::new(context.clone(), config, addresses));
         http.mount(consul.clone());
+
         let lan = config.consul_lan();
-        let (stop, mut serving) = (stop.shared(), Vec::new());
+        let stop = stop.shared();
+        let mut serving = Vec::new();
         for BoundPort { config: port, address, socket, tls } in self.0 {
             let stop = stop.clone().boxed();
             match (port.protocol, socket) {
@@ -210,12 +221,10 @@ impl Ports {
                         services: http.clone(),
                         context: context.clone(),
                     });
+
                     let exit = exit.clone();
-                    tasks.push(tokio::spawn(
-                        api.clone()
-                            .greet_servers()
-                            .map(move |reason| drop(exit.send_replace(Some(reason)))),
-                    ));
+                    let set_exit = move |reason| drop(exit.send_replace(Some(reason)));
+                    tasks.push(tokio::spawn(api.clone().greet_servers().map(set_exit)));
                     tasks.push(tokio::spawn(consul.clone().run_autopilot()));
                     tasks.push(tokio::spawn(api.clone().await_voters()));
                     serving.push(
@@ -245,6 +254,8 @@ impl Ports {
                 }
             }
         }
+
+        // With a port for Consul or DNS, the member is also a node in Consul's catalog.
         if addresses.is_used() {
             tasks.push(tokio::spawn(consul.clone().keep_files_registered()));
             tasks.push(tokio::spawn(consul.clone().keep_node_registered()));

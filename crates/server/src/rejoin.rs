@@ -116,7 +116,7 @@ enum Outcome {
     Granted(Join, ClientRestrictions),
     /// The member has never started, or it may be new and no other member knows it.
     NeverStarted,
-    Undecided,
+    Pending,
 }
 
 /// The combined responses of all members to one request.
@@ -133,6 +133,13 @@ enum Verdict {
     },
 }
 
+/// Whether a server that asks to rejoin is known to have been a member.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum History {
+    WasMember,
+    MayBeNew,
+}
+
 impl Rejoin {
     /// Returns `None` for a member that never rejoins: it knows no other member, cannot prove that
     /// it belongs to them, or follows etcd's rules. `known` has the peers of its last run.
@@ -140,8 +147,10 @@ impl Rejoin {
         if config.as_etcd.is_some() {
             return Ok(None);
         }
-        let (mut cluster_token, mut listed) =
-            (config.cluster_token.clone(), static_members(config)?);
+
+        // The flags and the stored list describe the cluster. A join token replaces the flags.
+        let mut cluster_token = config.cluster_token.clone();
+        let mut listed = static_members(config)?;
         let stored = read_peers(config);
         let mut cluster = cluster_in(&stored);
         if let Some(token) = &config.join {
@@ -154,25 +163,29 @@ impl Rejoin {
             } else {
                 token.peer
             };
-            (cluster_token, cluster) = (token.cluster_token, cluster.or(Some(token.cluster)));
+            cluster_token = token.cluster_token;
+            cluster = cluster.or(Some(token.cluster));
             listed = [token.others, vec![(token.member, token.name, peer)]].concat();
         }
         let own = listed.iter().find(|(_, name, _)| *name == config.name);
         let peer = own.map(|(.., address)| address.clone()).unwrap_or_default();
-        let known =
-            known.iter().filter_map(|(_, name, addresses)| Some((&**name, &**addresses.first()?)));
-        let all = listed.iter().map(|(_, name, address)| (&**name, &**address)).chain(known);
-        let greeted =
+
+        // Any source may be outdated, so the other members are asked at all of their addresses.
+        let lan_servers =
             config.consul_lan().map(|lan| lan.servers.borrow().clone()).unwrap_or_default();
-        let all = all.chain(greeted.iter().map(|(name, server)| (&**name, &*server.peer)));
-        let others = all
-            .chain(stored.lines().filter_map(|line| line.split_once('=')))
-            .filter(|it| it.0 != config.name);
+        let from_settings = listed.iter().map(|(_, name, address)| (&**name, &**address));
+        let from_last_run =
+            known.iter().filter_map(|(_, name, addresses)| Some((&**name, &**addresses.first()?)));
+        let from_greetings = lan_servers.iter().map(|(name, server)| (&**name, &*server.peer));
+        let from_file = stored.lines().filter_map(|line| line.split_once('='));
+        let all = from_settings.chain(from_last_run).chain(from_greetings).chain(from_file);
+        let others = all.filter(|(name, _)| *name != config.name);
         let peers: BTreeMap<_, _> =
             others.map(|(name, address)| (address.to_owned(), name.to_owned())).collect();
         if peers.is_empty() {
             return Ok(None);
         }
+
         let request = RejoinRequest {
             cluster_token,
             name: config.name.clone(),
@@ -184,12 +197,14 @@ impl Rejoin {
             cluster: cluster.unwrap_or(0),
         };
         let credentials = PeerCredentials::of(config)?;
-        let (had_peers, is_secure) = (!stored.is_empty(), credentials.is_secure());
-        Ok(is_secure.then_some(Self {
+        if !credentials.is_secure() {
+            return Ok(None);
+        }
+        Ok(Some(Self {
             credentials,
             request,
             peers,
-            had_peers,
+            had_peers: !stored.is_empty(),
             lan: config.consul_lan().filter(|_| config.returns_after_removal()).cloned(),
             warn_at: None,
             connected_since: None,
@@ -207,7 +222,8 @@ impl Rejoin {
         mut self,
         peers: BTreeMap<String, String>,
     ) -> Option<String> {
-        (self.peers, self.lan) = (peers, None);
+        self.peers = peers;
+        self.lan = None;
         if let Verdict::Removed(reason) = self.request_all().await { Some(reason) } else { None }
     }
 
@@ -224,19 +240,24 @@ impl Rejoin {
         if !is_empty(config)? {
             return Ok(());
         }
-        let may_be_new = !self.had_peers || config.join.is_some();
-        // Otherwise each failed start would use up a member id.
+
+        // Check the ports first. Otherwise each failed start would use up a member id.
         crate::ports::Ports::bind(config).await?;
         if !config.cluster.is_empty() || config.join.is_some() {
             advertise::listen(advertise::resolve(&config.peer_listen)?, "--peer-listen")?;
         }
+
         let cause = "the data directory is empty";
+        let may_be_new = !self.had_peers || config.join.is_some();
         loop {
-            let outcome = self.ask(cause, may_be_new).await?;
+            let outcome = self
+                .ask(cause, if may_be_new { History::MayBeNew } else { History::WasMember })
+                .await?;
             // The volume may have been mounted meanwhile.
             if !is_empty(config)? {
                 return Ok(());
             }
+
             match outcome {
                 Outcome::Granted(join, restrictions) => {
                     let _lock = FsDisk::open(&config.data_dir, config.fsync)?;
@@ -248,7 +269,7 @@ impl Rejoin {
                         "its cluster has no member with this name that has started".to_owned();
                     return Err(StartError::Rejoin { cause: cause.to_owned(), reason });
                 }
-                Outcome::Undecided => {}
+                Outcome::Pending => {}
             }
         }
     }
@@ -265,6 +286,8 @@ impl Rejoin {
         if self.warn_at.is_none() {
             tracing::warn!("{cause}. Asking the other members to let this one rejoin");
         }
+
+        // Complete the request with what the old directory still shows.
         let mut disk = FsDisk::open(&config.data_dir, config.fsync)?;
         if let Ok(Some((_, token))) = tenure_replica::owner_of(&mut disk, &config.name)
             && self.request.cluster_token == DEFAULT_CLUSTER_TOKEN
@@ -279,24 +302,21 @@ impl Rejoin {
             _ if is_repeated(&set_aside_times(&config.data_dir), now_s) => DataLoss::DamagedAgain,
             _ => loss,
         };
-        let (join, restrictions) = match self.ask(cause, false).await? {
+
+        let (join, restrictions) = match self.ask(cause, History::WasMember).await? {
             Outcome::Granted(join, restrictions) => (join, restrictions),
             Outcome::NeverStarted => return Err(StartError::Lost(cause.to_owned())),
-            Outcome::Undecided => return Ok(false),
+            Outcome::Pending => return Ok(false),
         };
+
         // Without this file, a crash could leave what looks like the directory of a new cluster.
         let peers: Vec<_> =
             join.peers.iter().map(|(id, name, at)| (*id, name.clone(), vec![at.clone()])).collect();
         store_peers(config, join.cluster, &peers);
+
+        // Clear the directory for the state that the cluster will send.
         let label = if self.request.loss == DataLoss::Removed {
-            // Each long reboot of a spare server ends here, and must not fill its disk.
-            let earlier: Vec<_> = set_aside_labels(&config.data_dir)
-                .filter(|it| it.starts_with(REMOVED_LABEL))
-                .collect();
-            for label in earlier.iter().rev().skip(1) {
-                let _ =
-                    fs::remove_dir_all(config.data_dir.join(format!("{SET_ASIDE_PREFIX}{label}")));
-            }
+            prune_removed_directories(&config.data_dir);
             format!("{REMOVED_LABEL}{}", (config.clock)())
         } else {
             ((config.clock)() / 1_000).to_string()
@@ -315,7 +335,9 @@ impl Rejoin {
             reason: format!("its files cannot be set aside: {error}"),
         };
         cleared.map_err(failed)?;
-        self.accept(config, join, &restrictions).map(|()| true)
+
+        self.accept(config, join, &restrictions)?;
+        Ok(true)
     }
 
     /// Like [`Self::run`], for a directory that this release replays differently. It is intact for
@@ -379,15 +401,17 @@ impl Rejoin {
     }
 
     /// Repeats the request until it is decided, or for one `ROUND`.
-    async fn ask(&mut self, cause: &str, may_be_new: bool) -> Result<Outcome, StartError> {
+    async fn ask(&mut self, cause: &str, history: History) -> Result<Outcome, StartError> {
         let refused = |reason| Err(StartError::Rejoin { cause: cause.to_owned(), reason });
         let end = Instant::now() + ROUND;
         self.warn_at.get_or_insert(Instant::now() + FIRST_WARNING_AFTER);
+
         while Instant::now() < end {
             let reasons = match self.request_all().await {
                 Verdict::Granted(join, restrictions) => {
                     return Ok(Outcome::Granted(join, restrictions));
                 }
+                // A server of `consul agent` may return after a removal, so it asks for that.
                 Verdict::Removed(_)
                     if self.lan.is_some() && self.request.loss != DataLoss::Removed =>
                 {
@@ -396,7 +420,8 @@ impl Rejoin {
                 }
                 Verdict::Refused(reason) | Verdict::Removed(reason) => return refused(reason),
                 Verdict::NeverStarted => return Ok(Outcome::NeverStarted),
-                Verdict::Open { is_known: false, .. } if may_be_new => {
+                // No member knows this one, so this is taken as its first start.
+                Verdict::Open { is_known: false, .. } if history == History::MayBeNew => {
                     return Ok(Outcome::NeverStarted);
                 }
                 Verdict::Open { reasons, .. } => {
@@ -407,12 +432,12 @@ impl Rejoin {
                         reasons.join("; ")
                     )
                 }
+                // The connection may be a stale one of this member, so give it time to end.
                 Verdict::Connected => {
                     let reason =
                         format!("another process is connected as member `{}`", self.request.name);
-                    if self.connected_since.get_or_insert_with(Instant::now).elapsed()
-                        >= CONNECTED_TIMEOUT
-                    {
+                    let connected_since = self.connected_since.get_or_insert_with(Instant::now);
+                    if connected_since.elapsed() >= CONNECTED_TIMEOUT {
                         // A supervisor does not restart a process whose settings are wrong.
                         return Err(StartError::Setting(format!(
                             "{reason}: give each member its own --name"
@@ -421,17 +446,22 @@ impl Rejoin {
                     reason
                 }
             };
+
             if Some(Instant::now()) >= self.warn_at {
                 tracing::warn!("this member has lost its data, and waits to rejoin: {reasons}");
                 self.warn_at = Some(Instant::now() + WARNING_INTERVAL);
             }
             tokio::time::sleep(PAUSE).await;
         }
-        Ok(Outcome::Undecided)
+        Ok(Outcome::Pending)
     }
 
+    /// Sends the request to all known members at once, and combines their responses.
     async fn request_all(&mut self) -> Verdict {
-        if let Some(lan) = self.lan.as_ref().filter(|_| self.had_peers) {
+        // The servers of `consul agent` may have moved, so look for them first.
+        if let Some(lan) = &self.lan
+            && self.had_peers
+        {
             let members = crate::consul_discovery::find_members(lan, self.request.cluster).await;
             // The machine may have been given to another cluster, with its old directory.
             if members.is_empty() && self.request.loss == DataLoss::Removed {
@@ -442,14 +472,20 @@ impl Rejoin {
             let others = members.into_iter().filter(|(name, _)| *name != self.request.name);
             self.peers.extend(others.map(|(name, server)| (server.peer, name)));
         }
+
         let mut responses = FuturesUnordered::new();
-        let (credentials, request) = (&self.credentials, &self.request);
+        let credentials = &self.credentials;
+        let request = &self.request;
         for (address, name) in self.peers.clone() {
             responses.push(async move {
                 (credentials.request_rejoin(&address, request).await, name, address)
             });
         }
-        let (mut verdict, mut is_known, mut untrusted, mut reasons) = (None, false, 0, Vec::new());
+
+        let mut verdict = None;
+        let mut is_known = false;
+        let mut untrusted = 0;
+        let mut reasons = Vec::new();
         // A refusal does not end the round, because each member raises its own alarm.
         while let Some((response, name, address)) = responses.next().await {
             let mut explain = |reason: &str| reasons.push(format!("{name} at {address}: {reason}"));
@@ -483,9 +519,11 @@ impl Rejoin {
                 }
             }
         }
+
         reasons.sort();
-        // If only a minority has another secret, that one may be wrong.
-        if !is_known && 2 * untrusted > self.peers.len() + 1 {
+        // Give up if a majority has another secret. A minority may have the wrong one itself.
+        let is_majority_untrusted = 2 * untrusted > self.peers.len() + 1;
+        if !is_known && is_majority_untrusted {
             return Verdict::Refused(reasons.join("; "));
         }
         verdict.unwrap_or(Verdict::Open { is_known, reasons })
@@ -502,14 +540,16 @@ pub(crate) async fn check_not_dialled(config: &Config) -> Result<(), StartError>
     if !is_alone || config.peer_listen == Config::default().peer_listen || !is_empty(config)? {
         return Ok(());
     }
-    let address =
-        advertise::resolve(&config.peer_listen).ok().filter(|address| address.port() != 0);
-    // Consul's `testutil` sets such a port, and gives up on a server that takes two seconds.
-    let address =
-        address.filter(|address| !(config.as_consul.is_some() && address.ip().is_loopback()));
-    let Some(listener) = address.and_then(|it| advertise::listen(it, "--peer-listen").ok()) else {
+
+    let Ok(address) = advertise::resolve(&config.peer_listen) else { return Ok(()) };
+    // Consul's `testutil` sets a loopback port, and gives up on a server that takes two seconds.
+    let is_local_consul = config.as_consul.is_some() && address.ip().is_loopback();
+    if address.port() == 0 || is_local_consul {
         return Ok(());
-    };
+    }
+    let Ok(listener) = advertise::listen(address, "--peer-listen") else { return Ok(()) };
+
+    // Wait for a call from a member, and ignore all others.
     let call = async {
         loop {
             let (mut stream, caller) = listener.accept().await.ok()?;
@@ -517,7 +557,9 @@ pub(crate) async fn check_not_dialled(config: &Config) -> Result<(), StartError>
             let mut hello = [0; 4096];
             if let Ok(Ok(bytes)) =
                 tokio::time::timeout(DIAL_WAIT / 8, stream.read(&mut hello)).await
-                && hello[..bytes].windows(MEMBER_NAME.len()).any(|it| it == MEMBER_NAME.as_bytes())
+                && hello[..bytes]
+                    .windows(MEMBER_NAME.len())
+                    .any(|name| name == MEMBER_NAME.as_bytes())
             {
                 return Some(caller.ip());
             }
@@ -590,6 +632,16 @@ fn is_replaced(name: &str) -> bool {
     is_member_file(name) && record_file::id_of(name).is_none()
 }
 
+/// Deletes all but the last of the directories that were set aside after a removal. Each long
+/// reboot of a spare server adds one, and must not fill its disk.
+fn prune_removed_directories(data_dir: &Path) {
+    let labels: Vec<_> =
+        set_aside_labels(data_dir).filter(|label| label.starts_with(REMOVED_LABEL)).collect();
+    for label in labels.iter().rev().skip(1) {
+        let _ = fs::remove_dir_all(data_dir.join(format!("{SET_ASIDE_PREFIX}{label}")));
+    }
+}
+
 /// Moves the files that `moves` selects into a new subdirectory, and returns its path.
 fn set_aside(
     disk: &mut FsDisk,
@@ -597,20 +649,23 @@ fn set_aside(
     label: impl std::fmt::Display,
     moves: fn(&str) -> bool,
 ) -> io::Result<PathBuf> {
+    // The subdirectory gets its final name only when it is complete.
     let partial = data_dir.join(format!("{SET_ASIDE_PREFIX}partial"));
     DirBuilder::new().recursive(true).mode(0o700).create(&partial)?;
     let sync = || {
         [&partial, data_dir].into_iter().try_for_each(|directory| File::open(directory)?.sync_all())
     };
-    disk.list()?
-        .iter()
-        .filter(|name| is_spare_file(name))
-        .try_for_each(|name| disk.remove(name))?;
+
+    for name in disk.list()?.iter().filter(|name| is_spare_file(name)) {
+        disk.remove(name)?;
+    }
+
     // The identity moves first, so that the files that a crash leaves behind are never opened.
     let (identity, others): (Vec<_>, Vec<_>) =
         disk.list()?.into_iter().filter(|name| moves(name)).partition(|name| name == IDENTITY_FILE);
     for names in [identity, others] {
         for name in names {
+            // An interrupted attempt may have left a file with the same name.
             let mut target = partial.join(&name);
             while target.exists() {
                 target.as_mut_os_string().push(".newer");
@@ -619,6 +674,7 @@ fn set_aside(
         }
         sync()?;
     }
+
     let path = data_dir.join(format!("{SET_ASIDE_PREFIX}{label}"));
     fs::rename(&partial, &path)?;
     disk.sync_directory().map(|()| path)

@@ -148,20 +148,24 @@ impl Server {
         })
     }
 
+    /// Starts the member. If its data is lost or damaged, it first rejoins its cluster.
     async fn launch_or_rejoin(mut config: Config) -> Result<Self, StartError> {
         check(&config, TrustSource::of(&config)?.is_secure())?;
         ports::check(&config)?;
+
         let mut waiting = None;
         // Each round tries the directory again: the fault may have passed, or been repaired.
         loop {
             if let Some(rejoin) = Rejoin::of(&config, &Vec::new())? {
                 rejoin.run_if_wiped(&mut config).await?;
             }
+
             let (loss, error) = match Self::launch(config.clone()).await {
                 Err(StartError::Member(error)) if error.is_data_loss() => {
                     (DataLoss::Damaged, error.into())
                 }
                 Err(error @ StartError::JoinInterrupted) => (DataLoss::Empty, error),
+                // This release applies the log differently, so it needs the others' state.
                 Err(StartError::Member(error @ OpenError::OtherResult { .. })) => {
                     let Some(rejoin) = Rejoin::of(&config, &Vec::new())? else {
                         return Err(error.into());
@@ -172,9 +176,11 @@ impl Server {
                 }
                 started => return started,
             };
+
+            // The data is unusable. All rounds share one request to rejoin.
             if waiting.is_none() {
                 waiting = Rejoin::of(&config, &Vec::new())?
-                    .filter(|it| loss == DataLoss::Empty || it.owns_directory(&config));
+                    .filter(|rejoin| loss == DataLoss::Empty || rejoin.owns_directory(&config));
             }
             let Some(rejoin) = &mut waiting else { return Err(error) };
             if rejoin.run(&mut config, loss, &error.to_string()).await? {
@@ -183,15 +189,20 @@ impl Server {
         }
     }
 
+    /// Starts the member from its data directory as it is.
     async fn launch(mut config: Config) -> Result<Self, StartError> {
+        // Take the ports and the directory before anything runs.
         let trust = TrustSource::of(&config)?;
         let audit = open_audit(&config)?;
         let mut ports = Ports::bind(&config).await?;
-        let (address, port_numbers) = (ports.address(), ports.numbers(&config)?);
+        let address = ports.address();
+        let port_numbers = ports.numbers(&config)?;
         let OpenMember { member, disk, crash_loop, own_peer, peer_listener, trust, is_alone } =
             OpenMember::open(&mut config, trust, &ports).await?;
 
-        let (own_id, is_secure) = (member.status().member, !matches!(trust, PeerSecurity::Plain));
+        // Prepare the settings and certificates that all APIs share.
+        let own_id = member.status().member;
+        let is_secure = !matches!(trust, PeerSecurity::Plain);
         let was_removed = member.machine().member(own_id).is_some_and(|record| !record.is_live());
         let logins = Logins::new(&config, address).map_err(StartError::Logins)?;
         let settings = Arc::new(settings(
@@ -209,22 +220,30 @@ impl Server {
         if member.is_empty() {
             inherit_restrictions(&config).await;
         }
-        ports.load_tls(&config, &own_peer, &settings, matches!(trust, PeerSecurity::Join(_)))?;
+        let is_joining = matches!(trust, PeerSecurity::Join(_));
+        ports.load_tls(&config, &own_peer, &settings, is_joining)?;
 
+        // Hand the member to its driver.
         let checks_backup = member.is_empty() && founding::first_obstacle(&config).is_some();
         let (ready, is_ready) = oneshot::channel();
-        let (peers, (peer_list, wanted)) =
-            (Arc::new(OnceLock::new()), tokio::sync::watch::channel(Vec::new()));
+        let peers = Arc::new(OnceLock::new());
+        let (peer_list, wanted) = tokio::sync::watch::channel(Vec::new());
         let transport =
             PeerTransport { peers: peers.clone(), peer_rtt: Arc::default(), wanted: peer_list };
         let driver = Arc::new(
             Driver::start(member, disk, config.clock, transport, ready)
                 .map_err(StartError::Thread)?,
         );
-        let (handle, budget) = (driver.handle.clone(), ConnectionBudget::unlimited());
-        let context = Context { peers: peers.clone(), handle, settings, peer: None, budget };
-        // `internal` is the context for the member's own requests. The APIs authenticate each
-        // caller separately.
+        let context = Context {
+            peers: peers.clone(),
+            handle: driver.handle.clone(),
+            settings,
+            peer: None,
+            budget: ConnectionBudget::unlimited(),
+        };
+
+        // Start the background tasks. They act as the member itself, while the APIs authenticate
+        // each caller separately.
         let internal = context.clone().into_member();
         let may_be_called = is_alone && peer_listener.is_some();
         let connecting = tokio::spawn(maintain_peers(
@@ -235,31 +254,30 @@ impl Server {
             wanted.clone(),
             internal.clone(),
         ));
+        let waits_until_ready = is_alone && !checks_backup;
         let mut tasks = start_tasks(
             &config,
             &internal,
             &driver,
             is_ready,
-            is_alone && !checks_backup,
+            waits_until_ready,
             may_be_called,
             port_numbers,
         )
         .await?;
         tasks.push(connecting);
-        tasks.extend(
-            checks_backup.then(|| {
-                tokio::spawn(founding::watch_backup(config.clone(), driver.handle.clone()))
-            }),
-        );
+        if checks_backup {
+            tasks.push(tokio::spawn(founding::watch_backup(config.clone(), driver.handle.clone())));
+        }
 
+        // Begin to serve clients.
         let services =
             http_server(&config, &own_peer, ports.client_tls(), &context, audit.as_ref());
         let (stop_listeners, stopped) = oneshot::channel::<()>();
         let exit = tokio::sync::watch::Sender::new(None);
         let (listeners, consul) =
             ports.serve(&config, &context, &services, &mut tasks, stopped.map(drop).boxed(), &exit);
-        let (stop_listeners, listeners) =
-            (Mutex::new(Some(stop_listeners)), Mutex::new(Some(listeners)));
+
         Ok(Self {
             config,
             was_removed,
@@ -270,8 +288,8 @@ impl Server {
             wanted,
             exit,
             tasks,
-            stop_listeners,
-            listeners,
+            stop_listeners: Mutex::new(Some(stop_listeners)),
+            listeners: Mutex::new(Some(listeners)),
             audit,
             services,
         })
@@ -289,7 +307,8 @@ impl Server {
         &self,
     ) -> impl Fn(&str, Bytes) -> BoxFuture<'static, Result<Bytes, v1::Error>> + Send + Sync + use<>
     {
-        let (services, call) = (self.services.clone(), RequestMetadata::local(Encoding::Grpc));
+        let services = self.services.clone();
+        let call = RequestMetadata::local(Encoding::Grpc);
         move |path, message| {
             let response = services.unary(path, call.clone(), message);
             response
@@ -386,10 +405,12 @@ impl Server {
 
     /// Lets calls finish, then closes the data directory. Calling it again is harmless.
     pub async fn stop(&self) {
-        // A lone member must keep serving while it writes.
+        // Save the state first, because a lone member must keep serving while it writes.
         self.driver.save_state().await;
         // Transfer leadership before the ports close, so that the next requests find a leader.
         self.driver.begin_stop().await;
+
+        // Close the ports, and wait for the open calls. Streams would never end by themselves.
         if let Some(stop) = self.stop_listeners.lock().await.take() {
             let _ = stop.send(());
         }
@@ -401,12 +422,14 @@ impl Server {
                 Err(error) => tracing::warn!(%error, "the listener ended with an error"),
             }
         }
+
         if let DriverExit::Fault(reason) = self.driver.stop().await {
             tracing::error!(reason, "the member had already stopped");
         }
         if let Some(audit) = &self.audit {
             audit.finish().await;
         }
+
         self.tasks.iter().for_each(JoinHandle::abort);
         if let Some(peers) = self.peers.get() {
             peers.stop().await;
@@ -428,6 +451,8 @@ struct OpenMember {
 }
 
 impl OpenMember {
+    /// Opens the data directory, and the peer port if it is needed. Fails if the directory does not
+    /// fit the settings.
     async fn open(
         config: &mut Config,
         trust: TrustSource,
@@ -438,6 +463,7 @@ impl OpenMember {
         as_etcd::resolve_identity(config, &mut disk).await?;
         let is_new = tenure_replica::owner_of(&mut disk, &config.name)?.is_none();
         let crash_loop = CrashLoopGuard::open(&disk, &config.data_dir)?;
+
         let mut member_config =
             member_config(config, &mut disk, ports.address(), ports.numbers(config)?)?;
         member_config.had_copy = had_copy(&config.data_dir);
@@ -447,36 +473,38 @@ impl OpenMember {
         member_config.peers_authenticated = is_secure && !is_migrating;
         let own_peer = member_config.peers.iter().find(|(id, ..)| *id == member_config.member);
         let own_peer = own_peer.map_or_else(String::new, |(.., address)| address.clone());
-        let (own_id, has_token) = (member_config.member, member_config.join.is_some());
-        let mut peer_listener = match member_config.peers.len() > 1 || member_config.join.is_some()
-        {
-            true => Some(listen_for_peers(config, is_secure)?),
+        let own_id = member_config.member;
+        let has_token = member_config.join.is_some();
+
+        let mut peer_listener = None;
+        if member_config.peers.len() > 1 || has_token {
+            peer_listener = Some(listen_for_peers(config, is_secure)?);
+        } else if may_have_had_peers(config, &trust, is_new) {
             // A single member does not need the port, so another process may have it.
-            false if may_have_had_peers(config, &trust, is_new) => {
-                listen_for_peers(config, is_secure)
-                    .ok()
-                    .inspect(|_| member_config.listens_alone = true)
-            }
-            false => None,
-        };
+            peer_listener = listen_for_peers(config, is_secure).ok();
+            member_config.listens_alone |= peer_listener.is_some();
+        }
+
         let opened = disk.clone();
         // Reading a directory may take seconds, and must not block the runtime.
         let opening =
             tokio::task::spawn_blocking(move || Member::open(opened, member_config, clock::now()));
         let member = opening.await.map_err(|error| StartError::Fault(error.to_string()))??;
-        if member.is_empty()
-            && member.status().voters.is_empty()
-            && !has_token
-            && config.as_etcd.is_none()
-        {
+
+        // A join that has not received any state cannot continue without its token.
+        let is_joining = member.is_empty() && member.status().voters.is_empty();
+        if is_joining && !has_token && config.as_etcd.is_none() {
             return Err(StartError::JoinInterrupted);
         }
-        if member.machine().cluster() != 0
+
+        // Migrated or restored data has no log and no members before its first start.
+        let is_unused_copy = member.machine().cluster() != 0
             && member.status().snapshot_index == member.status().last_index
-            && member.machine().members().next().is_none()
-        {
+            && member.machine().members().next().is_none();
+        if is_unused_copy {
             as_etcd::check_list_for_copy(config)?;
         }
+
         RestoredCopy::forget(&config.data_dir)?;
         disk.make_private();
         if peer_listener.is_none() && is_secure && member.machine().restored_at().0 > 0 {
@@ -487,12 +515,10 @@ impl OpenMember {
         let status = member.status();
         log_start(config, &status, is_new);
         let is_alone = status.voters.len() == 1 && status.members.len() <= 1;
+
         // Records of removed members show that an operator has shrunk the ensemble on purpose.
-        if config.as_zookeeper.is_some()
-            && config.cluster.len() > 1
-            && is_alone
-            && member.machine().members().count() <= 1
-        {
+        let names_ensemble = config.as_zookeeper.is_some() && config.cluster.len() > 1;
+        if names_ensemble && is_alone && member.machine().members().count() <= 1 {
             return Err(StartError::Setting(format!(
                 "the file names an ensemble, but {} has run alone, and the others may have too. \
                  Migrate again into an empty directory. Or remove the other servers from the file, \
@@ -500,7 +526,8 @@ impl OpenMember {
                 config.data_dir.display()
             )));
         }
-        // These directories lack a secret, although they have never been part of a cluster.
+
+        // An empty directory or a copy lacks a secret too, but has never been part of a cluster.
         let is_migrating = is_migrating && !member.is_empty() && member.copy_revision().is_none();
         let trust = trust.resolve(config, own_id, is_alone, is_migrating)?;
         Ok(Self { member, disk, crash_loop, own_peer, peer_listener, trust, is_alone })
@@ -514,12 +541,12 @@ async fn start_tasks(
     internal: &Context,
     driver: &Driver,
     mut is_ready: oneshot::Receiver<()>,
-    is_alone: bool,
+    waits_until_ready: bool,
     may_be_called: bool,
     ports: Vec<u16>,
 ) -> Result<Vec<JoinHandle<()>>, StartError> {
     let mut tasks = Vec::new();
-    let serves = is_alone
+    let serves = waits_until_ready
         && tokio::select! {
             Ok(()) = &mut is_ready => true,
             () = tokio::time::sleep(CALLED_TIMEOUT), if may_be_called => false,
@@ -529,13 +556,16 @@ async fn start_tasks(
                 _ => Err(StartError::Fault(ending.to_string())),
             },
         };
+
+    // The configured transaction limits go into the log as soon as the member is ready.
     if serves {
         if let Err(failure) = propose_limits(internal, config).await {
             tracing::warn!(?failure, "could not set the transaction limits");
         }
     } else {
         // A member of a multi-member cluster starts at once, and becomes ready later.
-        let (context, config) = (internal.clone(), config.clone());
+        let context = internal.clone();
+        let config = config.clone();
         tasks.push(tokio::spawn(async move {
             if is_ready.await.is_err() {
                 return;
@@ -547,6 +577,7 @@ async fn start_tasks(
             }
         }));
     }
+
     tasks.push(tokio::spawn(missing_peers::watch(internal.handle.clone(), internal.peers.clone())));
     tasks.push(tokio::spawn(checks::run(internal.clone(), ports, config.active_checks)));
     let store = record_store::start(
@@ -640,6 +671,7 @@ async fn maintain_peers(
     mut wanted: tokio::sync::watch::Receiver<PeerList>,
     context: Context,
 ) {
+    // A joining member has no certificate until it has received the cluster secret.
     let send_event = context.peer_event_sender();
     let lacked_secret = matches!(trust, PeerSecurity::Join(_));
     let Ok(tls) = trust.wait(&config, own_id, &send_event).await else { return };
@@ -649,6 +681,7 @@ async fn maintain_peers(
     if let Some(tls) = &tls {
         context.settings.peer_tls.get_or_init(|| tls.clone());
     }
+
     let listener = match listener {
         Some(listener) => listener,
         None => {
@@ -666,37 +699,43 @@ async fn maintain_peers(
             }
         }
     };
-    let mut had_peers = false;
+
     let may_rejoin = tls.is_some() && config.as_etcd.is_none();
     let peers = Peers::start(listener, tls, PeerLimits::default(), send_event);
     let peers = context.peers.get_or_init(|| peers).clone();
-    let lan = config.consul_lan();
-    let mut found = lan.map_or_else(
-        || tokio::sync::watch::channel(Default::default()).1,
-        |it| it.servers.subscribe(),
-    );
+
+    // Pass on each change of the members, or of the addresses that greetings have found. Without a
+    // LAN port, the channel of those addresses is empty and closed.
+    let mut lan_servers = match config.consul_lan() {
+        Some(lan) => lan.servers.subscribe(),
+        None => tokio::sync::watch::Sender::new(Default::default()).subscribe(),
+    };
+    let mut had_peers = false;
     loop {
         let list = wanted.borrow_and_update().clone();
         // If all servers have new addresses, only their greetings lead to them. The handshake
         // checks who responds there.
         let mut dialled = list.clone();
         for (_, name, addresses) in &mut dialled {
-            let other = found
-                .borrow()
-                .get(name)
-                .map(|it: &LanServer| it.peer.clone())
-                .filter(|it| !addresses.contains(it));
-            addresses.extend(other);
+            if let Some(LanServer { peer, .. }) = lan_servers.borrow().get(name)
+                && !addresses.contains(peer)
+            {
+                addresses.push(peer.clone());
+            }
         }
         peers.set_peers(dialled);
-        // The list is also empty until the driver has published the first one.
+
+        // Store the list for a later rejoin, but not the empty one from before the driver has
+        // published any.
         had_peers |= !list.is_empty();
         if may_rejoin && had_peers {
-            let (config, cluster) = (config.clone(), context.identity.cluster());
+            let config = config.clone();
+            let cluster = context.identity.cluster();
             let _ = tokio::task::spawn_blocking(move || store_peers(&config, cluster, &list)).await;
         }
+
         tokio::select! {
-            Ok(()) = found.changed() => {}
+            Ok(()) = lan_servers.changed() => {}
             changed = wanted.changed() => if changed.is_err() {
                 return;
             },

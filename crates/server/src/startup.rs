@@ -15,69 +15,93 @@ use tenure_runtime::limits::probe_targets::ProbePolicy;
 use tenure_runtime::peers::join_token::JoinToken;
 use tenure_runtime::{StartError, advertise};
 
+/// Refuses settings with which a member cannot run. `is_secure` says whether its peers use TLS.
 pub(crate) fn check(config: &Config, is_secure: bool) -> Result<(), StartError> {
-    let wrong = |reason: &str| Err(StartError::Setting(reason.to_owned()));
+    check_values(config)?;
+    check_addresses(config, is_secure)
+}
+
+fn invalid_setting(reason: &str) -> Result<(), StartError> {
+    Err(StartError::Setting(reason.to_owned()))
+}
+
+/// Checks that each value is within its range, and fits the others.
+fn check_values(config: &Config) -> Result<(), StartError> {
     if config.memory_soft_limit > config.memory_hard_limit {
-        return wrong("the soft memory limit is above the hard one: raise --memory-hard-limit");
+        return invalid_setting(
+            "the soft memory limit is above the hard one: raise --memory-hard-limit",
+        );
     }
     if config.tick.is_zero()
         || config.election_timeout < config.heartbeat * 2
         || config.heartbeat < config.tick
     {
-        return wrong(
+        return invalid_setting(
             "the election timeout must be at least two heartbeats, and a heartbeat at least one \
              tick",
         );
     }
     if config.max_request_bytes == 0 || config.max_request_bytes > 64 << 20 {
-        return wrong("--max-request-bytes must be between 1 and 64MiB");
+        return invalid_setting("--max-request-bytes must be between 1 and 64MiB");
     }
-    if let Err(reason) = origin_check::validate_allowed_hosts(&config.allowed_hosts)
-        .and(ProbePolicy::new(&config.check_networks).map(drop))
-    {
-        return wrong(&reason);
-    }
+
+    origin_check::validate_allowed_hosts(&config.allowed_hosts).map_err(StartError::Setting)?;
+    ProbePolicy::new(&config.check_networks).map_err(StartError::Setting)?;
+
     let is_label =
-        |name: &str| name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it));
+        |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
     if !(1..64).contains(&config.consul_datacenter.len()) || !is_label(&config.consul_datacenter) {
-        return wrong("--consul-datacenter must have 1 to 63 letters, digits, `-` and `_`");
+        return invalid_setting(
+            "--consul-datacenter must have 1 to 63 letters, digits, `-` and `_`",
+        );
     }
-    let (shortest, longest) =
-        (config.zookeeper_min_session_timeout, config.zookeeper_max_session_timeout);
+
+    let shortest = config.zookeeper_min_session_timeout;
+    let longest = config.zookeeper_max_session_timeout;
     if shortest.as_millis() == 0 || shortest > longest || longest.as_millis() > i32::MAX as u128 {
-        return wrong(
+        return invalid_setting(
             "--zookeeper-min-session-timeout must be between 1ms and the maximum, which is at most \
              24d",
         );
     }
+
     if config.max_txn_ops == 0 {
-        return wrong("--max-txn-ops must be at least 1");
+        return invalid_setting("--max-txn-ops must be at least 1");
     }
     if config.max_txn_keys == 0 || config.max_txn_response_bytes == 0 {
-        return wrong("--max-txn-keys and --max-txn-answer-bytes must be at least 1");
+        return invalid_setting("--max-txn-keys and --max-txn-answer-bytes must be at least 1");
     }
+
     // The memory budget must fit the largest watch event: an event may hold two values and needs
     // three times its size until it is sent, and a single connection gets only half of the budget.
     if config.http.buffer_bytes_max < 16 * config.max_request_bytes as usize {
-        return wrong("--memory-buffer-limit must be at least sixteen times --max-request-bytes");
+        return invalid_setting(
+            "--memory-buffer-limit must be at least sixteen times --max-request-bytes",
+        );
     }
+
     if let Err(reason) = Jwt::of(&config.auth_token) {
         return Err(StartError::Unavailable(format!("--auth-token: {reason}")));
     }
     if !(4..=31).contains(&config.bcrypt_cost) {
-        return wrong("--bcrypt-cost must be between 4 and 31");
+        return invalid_setting("--bcrypt-cost must be between 4 and 31");
     }
     if config.audit_log.is_none() && (config.audit_reads || config.audit_required) {
-        return wrong("--audit-reads and --audit-required need --audit-log FILE");
+        return invalid_setting("--audit-reads and --audit-required need --audit-log FILE");
     }
     if config.max_watch_streams == 0 {
-        return wrong("--max-watch-streams must be at least 1");
+        return invalid_setting("--max-watch-streams must be at least 1");
     }
+    Ok(())
+}
+
+/// Checks that this member and the others, from the join token or the flags, can reach each other.
+fn check_addresses(config: &Config, is_secure: bool) -> Result<(), StartError> {
     let (own, others) = match &config.join {
         Some(token) => {
             let token = JoinToken::decode(token).map_err(StartError::Join)?;
             if token.tls && config.peer_tls.is_none() {
-                return wrong(
+                return invalid_setting(
                     "the members of this cluster use certificates: add --peer-cert, --peer-key and \
                      --peer-ca",
                 );
@@ -90,14 +114,18 @@ pub(crate) fn check(config: &Config, is_secure: bool) -> Result<(), StartError> 
             (own.into_iter().next().map_or_else(String::new, |(.., address)| address), others)
         }
     };
+
     if config.cluster.len() > 1 || config.join.is_some() {
-        config
-            .peer_addresses()
-            .try_for_each(|address| peer_listen_address(config, address, is_secure).map(drop))?;
+        for address in config.peer_addresses() {
+            peer_listen_address(config, address, is_secure)?;
+        }
     }
     if advertise::resolve(&config.peer_listen)?.port() == 0 {
-        return wrong("--peer-listen needs a fixed port, because other members must know it");
+        return invalid_setting(
+            "--peer-listen needs a fixed port, because other members must know it",
+        );
     }
+
     advertise::check_reachable(config, &own, &others)?;
     advertise::check_advertised("--advertise", config.advertise.as_ref())?;
     advertise::check_advertised("--peer-advertise", config.peer_advertise.as_ref())
@@ -119,9 +147,9 @@ pub(crate) fn static_members(
                 "`{entry}` is not an address where others can reach {name}: use its own address"
             )));
         }
-        if name.is_empty()
-            || address.rsplit_once(':').is_none_or(|(_, port)| port.parse::<u16>().is_err())
-        {
+        let has_port =
+            address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+        if name.is_empty() || !has_port {
             return Err(wrong(format!("`{entry}` is not a member: use name=host:port")));
         }
         if members.iter().any(|(_, known, at)| known == name || at == address) {
@@ -129,6 +157,8 @@ pub(crate) fn static_members(
         }
         members.push((member_id(name, &config.cluster_token), name.to_owned(), address.to_owned()));
     }
+
+    // Without a list, this member is a cluster of its own.
     if members.is_empty() {
         members.push((
             member_id(&config.name, &config.cluster_token),
@@ -136,11 +166,14 @@ pub(crate) fn static_members(
             advertise::peer_address(config)?,
         ));
     }
+
+    // `--peer-advertise` overrides this member's address in the list.
     if config.peer_advertise.is_some()
-        && let Some(own) = members.iter_mut().find(|(_, name, _)| *name == config.name)
+        && let Some((_, _, address)) = members.iter_mut().find(|(_, name, _)| *name == config.name)
     {
-        own.2 = advertise::peer_address(config)?;
+        *address = advertise::peer_address(config)?;
     }
+
     if !members.iter().any(|(_, name, _)| *name == config.name) {
         return Err(wrong(format!(
             "this member's name `{}` is not in the list: set it with --name",
@@ -167,18 +200,23 @@ pub(crate) fn peer_listen_address(
     Ok(address)
 }
 
-/// The settings of the replica. The flags, the join token and the data directory determine its
-/// member id and cluster.
-pub(crate) fn member_config(
-    config: &Config,
-    disk: &mut FsDisk,
-    address: SocketAddr,
-    ports: Vec<u16>,
-) -> Result<tenure_replica::Config, StartError> {
-    let known = tenure_replica::owner_of(disk, &config.name)?;
-    let (mut own, mut cluster_token) =
-        (member_id(&config.name, &config.cluster_token), config.cluster_token.clone());
-    let (mut peers, mut join) = (Vec::new(), None);
+/// Who a member is, and which cluster it belongs to.
+struct Membership {
+    id: MemberId,
+    cluster_token: String,
+    /// The members that are known at the start, including this one: id, name and address.
+    peers: Vec<(MemberId, String, String)>,
+    join: Option<tenure_replica::Join>,
+}
+
+/// Determines the membership from the join token or else the flags, and from the data directory.
+fn membership(config: &Config, disk: &mut FsDisk) -> Result<Membership, StartError> {
+    let owner = tenure_replica::owner_of(disk, &config.name)?;
+    let mut id = member_id(&config.name, &config.cluster_token);
+    let mut cluster_token = config.cluster_token.clone();
+    let mut peers = Vec::new();
+    let mut join = None;
+
     if let Some(text) = &config.join {
         let token = JoinToken::decode(text).map_err(StartError::Join)?;
         if token.name != config.name {
@@ -188,41 +226,59 @@ pub(crate) fn member_config(
             );
             return Err(StartError::Join(reason));
         }
+
         // A member that has rejoined since then has a newer id than its token.
-        own = known
-            .map(|(id, _)| id)
-            .filter(|id| RejoinRequest::is_new_id(*id))
-            .unwrap_or(token.member);
-        join = (own == token.member).then(|| token.join());
+        id = match owner {
+            Some((stored_id, _)) if RejoinRequest::is_new_id(stored_id) => stored_id,
+            _ => token.member,
+        };
+        join = (id == token.member).then(|| token.join());
         cluster_token = token.cluster_token;
         if !config.cluster.is_empty() {
-            peers.push((own, config.name.clone(), token.peer));
+            peers.push((id, config.name.clone(), token.peer));
         }
     } else {
         peers = static_members(config)?;
         // A data directory keeps the member id that it was created with. Its state lists the other
         // members.
-        if let Some((id, token)) = known.filter(|(id, _)| *id != own) {
-            peers.iter_mut().filter(|peer| peer.0 == own).for_each(|peer| peer.0 = id);
-            own = id;
+        if let Some((stored_id, stored_token)) = owner
+            && stored_id != id
+        {
+            for (peer_id, ..) in &mut peers {
+                if *peer_id == id {
+                    *peer_id = stored_id;
+                }
+            }
+            id = stored_id;
             if cluster_token == DEFAULT_CLUSTER_TOKEN {
-                cluster_token = token;
+                cluster_token = stored_token;
             }
         }
     }
+
     if peers.is_empty() {
-        peers.push((own, config.name.clone(), advertise::peer_address(config)?));
+        peers.push((id, config.name.clone(), advertise::peer_address(config)?));
     }
+    Ok(Membership { id, cluster_token, peers, join })
+}
+
+/// Translates the member's settings into those of the replica.
+pub(crate) fn member_config(
+    config: &Config,
+    disk: &mut FsDisk,
+    address: SocketAddr,
+    ports: Vec<u16>,
+) -> Result<tenure_replica::Config, StartError> {
+    let Membership { id, cluster_token, peers, join } = membership(config, disk)?;
+
     let mut random = [0; 32];
     getrandom::fill(&mut random).map_err(StartError::Random)?;
-    let number = || getrandom::u64().map_err(StartError::Random);
+    let random_number = || getrandom::u64().map_err(StartError::Random);
     let ticks = |length: Duration| (length.as_millis() / config.tick.as_millis()).max(1);
+    let absolute_dir = std::path::absolute(&config.data_dir);
+
     Ok(tenure_replica::Config {
-        data_dir: std::path::absolute(&config.data_dir)
-            .as_ref()
-            .unwrap_or(&config.data_dir)
-            .display()
-            .to_string(),
+        data_dir: absolute_dir.as_ref().unwrap_or(&config.data_dir).display().to_string(),
         cluster_token,
         peers,
         join,
@@ -236,7 +292,7 @@ pub(crate) fn member_config(
         tick_ms: config.tick.as_millis() as u64,
         election_ticks: ticks(config.election_timeout) as _,
         heartbeat_ticks: ticks(config.heartbeat) as _,
-        seed: number()?,
+        seed: random_number()?,
         snapshot_log_bytes: config.snapshot_log_bytes,
         disk_reserve_bytes: config.disk_reserve,
         // Allow some overhead: the APIs already check the size of incoming requests, and stored
@@ -245,7 +301,7 @@ pub(crate) fn member_config(
             .min(64 << 20),
         memory: MemoryLimits { soft: config.memory_soft_limit, hard: config.memory_hard_limit },
         autocompact: autocompact(config),
-        ..tenure_replica::Config::alone(own, &config.name, number()?, random)
+        ..tenure_replica::Config::alone(id, &config.name, random_number()?, random)
     })
 }
 

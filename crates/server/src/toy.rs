@@ -56,18 +56,20 @@ impl Protocol for Toy {
 }
 
 impl Toy {
+    /// Parses one line, and hands it to the driver. The response arrives at `receiver` with `tag`.
+    /// Returns `None` if the line is malformed, or the driver does not take it.
     async fn submit(&self, receiver: &ResponseReceiver, tag: Tag, request: &str) -> Option<()> {
         let mut words = request.splitn(3, ' ');
-        let (word, key) =
-            (words.next()?, Key::new(Space::Keys, NamespaceId::DEFAULT, words.next()?.as_bytes()));
-        let request = match word {
+        let command = words.next()?;
+        let key = Key::new(Space::Keys, NamespaceId::DEFAULT, words.next()?.as_bytes());
+
+        let request = match command {
             "get" => Request::Read(Read::Get(key), Consistency::Linearizable),
             "set" => {
-                let (value, session) = (words.next()?.as_bytes().into(), SessionId(0));
                 let put = Put {
                     key,
-                    value,
-                    session,
+                    value: words.next()?.as_bytes().into(),
+                    session: SessionId(0),
                     prev: false,
                     keep_value: false,
                     keep_session: false,
@@ -75,15 +77,12 @@ impl Toy {
                 Request::Write(Txn::of(Op::Put(put)))
             }
             "watch" => {
-                let (queue, span, principal) =
-                    (receiver.queue().clone(), Span::one(key), self.handle.principal.clone());
-                let from = Revision(0);
                 let watch = WatchRequest {
-                    queue,
+                    queue: receiver.queue().clone(),
                     tag,
-                    span,
-                    principal,
-                    from,
+                    span: Span::one(key),
+                    principal: self.handle.principal.clone(),
+                    from: Revision(0),
                     reads_history: true,
                     wants_progress: false,
                     budget: None,
@@ -125,6 +124,7 @@ async fn a_protocol_needs_only_this_directory() {
     let directory = tempfile::tempdir().unwrap();
     let config = tenure_runtime::Config::local(directory.path());
     let server = crate::Server::start(config).await.unwrap();
+
     let toy = Arc::new(Toy {
         port: Port::new(Default::default(), None),
         handle: server.driver.handle.clone(),
@@ -134,6 +134,7 @@ async fn a_protocol_needs_only_this_directory() {
     tokio::spawn(async move {
         tenure_runtime::listener::serve(&toy, listener, std::future::pending()).await
     });
+
     let (responses, mut requests) =
         tokio::net::TcpStream::connect(address).await.unwrap().into_split();
     let mut responses = BufReader::new(responses).lines();
@@ -150,5 +151,6 @@ async fn a_protocol_needs_only_this_directory() {
             assert_eq!(responses.next_line().await.unwrap().as_deref(), Some(*line), "{request}");
         }
     }
+
     server.stop().await;
 }

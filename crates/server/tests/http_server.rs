@@ -809,8 +809,10 @@ async fn native_json() {
     );
     let expected = json!({
         "header": {"cluster_id": token},
-        "type": "held", "title": "Held by another owner", "status": 409, "detail": "`held` is held by another", "code": "HELD",
-        "retryable": true, "outcome": "not_applied", "retry_after_ms": "1500", "facts": {"name": "held", "token": "42"},
+        "type": "held", "title": "Held by another owner", "status": 409,
+        "detail": "`held` is held by another", "code": "HELD",
+        "retryable": true, "outcome": "not_applied", "retry_after_ms": "1500",
+        "facts": {"name": "held", "token": "42"},
     });
     assert_eq!(serde_json::from_str::<Value>(&reply).unwrap(), expected);
 

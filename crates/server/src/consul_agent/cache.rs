@@ -31,19 +31,25 @@ pub(super) fn parameters<B>(request: &Request<B>) -> impl Iterator<Item = (&str,
 
 /// The key of a request's response, if it may be cached. Callers with other tokens do not share it.
 pub(super) fn key_of<B>(request: &Request<B>) -> Option<Vec<u8>> {
-    let path =
-        request.uri().path().strip_prefix("/v1/").filter(|_| request.method() == Method::GET)?;
+    if request.method() != Method::GET {
+        return None;
+    }
+    let path = request.uri().path().strip_prefix("/v1/")?;
     let has = |wanted| parameters(request).any(|(name, _)| name == wanted);
     let is_cached = path == "agent/members"
         || (tenure_api_consul::is_cacheable(path) && has("cached") && !has("consistent"));
+    if !is_cached {
+        return None;
+    }
+
+    // `index` and `wait` only decide when a response is sent, so they are not part of the key.
     let tokens = ["x-consul-token", AUTHORIZATION.as_str()]
         .map(|name| request.headers().get(name).map_or(&[][..], HeaderValue::as_bytes));
     let query = parameters(request)
         .filter(|(name, _)| !["index", "wait"].contains(name))
         .map(|(_, pair)| pair.as_bytes());
-    is_cached.then(|| {
-        tokens.into_iter().chain([path.as_bytes()]).chain(query).collect::<Vec<_>>().join(&b'\n')
-    })
+    let pieces: Vec<_> = tokens.into_iter().chain([path.as_bytes()]).chain(query).collect();
+    Some(pieces.join(&b'\n'))
 }
 
 impl Cache {
@@ -57,7 +63,8 @@ impl Cache {
             return;
         }
         if self.bytes + bytes > BYTES_MAX {
-            (self.generations[1], self.bytes) = (std::mem::take(&mut self.generations[0]), 0);
+            self.generations[1] = std::mem::take(&mut self.generations[0]);
+            self.bytes = 0;
         }
         self.bytes += bytes;
         // The original stays charged to its connection.
@@ -68,7 +75,8 @@ impl Cache {
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<Response<Body>> {
-        let (headers, body, at) = self.generations.iter().find_map(|it| it.get(key))?;
+        let (headers, body, at) =
+            self.generations.iter().find_map(|generation| generation.get(key))?;
         let mut response = Response::new(full(body.clone()));
         response.headers_mut().clone_from(headers);
         response.headers_mut().insert(AGE, at.elapsed().as_secs().into());

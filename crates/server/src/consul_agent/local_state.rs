@@ -39,7 +39,8 @@ impl LocalState {
     pub(super) fn update(&mut self, [mut services, checks, agent]: [Value; 3]) {
         self.probed.retain(|id, _| checks.get(id).is_some());
         self.services = services.as_array_mut().map(std::mem::take).unwrap_or_default();
-        (self.checks, self.agent) = (checks, agent);
+        self.checks = checks;
+        self.agent = agent;
     }
 
     pub(super) fn record_probe(&mut self, check: &str, status: &'static str, output: &str) {
@@ -53,13 +54,19 @@ impl LocalState {
         uri: &Uri,
         budget: &mut RequestBudget,
     ) -> Option<(StatusCode, Value)> {
+        // No member has described this agent yet.
+        if !self.agent.is_object() {
+            return None;
+        }
+
         let mut services = self
             .services
             .iter()
-            .filter_map(|it| Some((it["Service"]["ID"].as_str()?, it["Service"].clone())));
+            .filter_map(|entry| Some((entry["Service"]["ID"].as_str()?, entry["Service"].clone())));
         let query = uri.query().unwrap_or_default();
-        let body = match uri.path().strip_prefix("/v1/agent/").filter(|_| self.agent.is_object())? {
+        let body = match uri.path().strip_prefix("/v1/agent/")? {
             "self" => {
+                // The agent cannot reach a leader, so it names none.
                 let mut agent = self.agent.clone();
                 *agent.pointer_mut("/Stats/consul/leader_addr")? = "".into();
                 agent
@@ -71,42 +78,51 @@ impl LocalState {
                 filtered(checks, query, budget)?
             }
             path => match path.strip_prefix("service/").map(percent_decode) {
-                Some(wanted) => services.find(|(id, _)| id.as_bytes() == wanted)?.1,
+                Some(wanted) => {
+                    let (_, service) = services.find(|(id, _)| id.as_bytes() == wanted)?;
+                    service
+                }
                 None => return self.health(uri),
             },
         };
         Some((StatusCode::OK, body))
     }
 
+    /// Responds to `/v1/agent/health/service/id/ID` and `/v1/agent/health/service/name/NAME`.
     fn health(&self, uri: &Uri) -> Option<(StatusCode, Value)> {
         let (by, name) = uri.path().strip_prefix("/v1/agent/health/service/")?.split_once('/')?;
-        let field =
-            [("id", "ID"), ("name", "Service")].into_iter().find(|(known, _)| *known == by)?.1;
+        let field = match by {
+            "id" => "ID",
+            "name" => "Service",
+            _ => return None,
+        };
         let name = String::from_utf8(percent_decode(name)).ok()?;
         let wanted = self.services.iter().filter(|entry| entry["Service"][field] == name);
         let mut entries: Vec<_> = wanted.map(|entry| self.updated(entry.clone())).collect();
+
+        // The least healthy instance decides the HTTP status.
         let is_reported = |(status, _): &(&str, _)| {
             entries.iter().any(|entry| entry["AggregatedStatus"] == *status)
         };
         let (worst, status) = STATUSES.into_iter().find(is_reported)?;
+
         let is_text =
             uri.query().is_some_and(|query| query.split('&').any(|pair| pair == "format=text"));
-        Some((
-            status,
-            if is_text {
-                worst.into()
-            } else if by == "id" {
-                entries.remove(0)
-            } else {
-                entries.into()
-            },
-        ))
+        let body = if is_text {
+            worst.into()
+        } else if by == "id" {
+            entries.remove(0)
+        } else {
+            entries.into()
+        };
+        Some((status, body))
     }
 
     fn add_probe(&self, check: &mut Value) {
         if let Some((status, output)) = check["CheckID"].as_str().and_then(|id| self.probed.get(id))
         {
-            (check["Status"], check["Output"]) = ((*status).into(), output.as_str().into());
+            check["Status"] = (*status).into();
+            check["Output"] = output.as_str().into();
         }
     }
 
@@ -140,7 +156,11 @@ mod tests {
     fn the_newest_probe_decides_unless_the_service_is_in_maintenance() {
         let entry = |id: &str, status: &str| {
             let checks = [json!({"CheckID": format!("service:{id}"), "Status": "passing"})];
-            json!({"AggregatedStatus": status, "Service": {"ID": id, "Service": "web"}, "Checks": checks})
+            json!({
+                "AggregatedStatus": status,
+                "Service": {"ID": id, "Service": "web"},
+                "Checks": checks,
+            })
         };
         let mut health = LocalState::default();
         health.update([

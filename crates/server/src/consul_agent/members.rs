@@ -77,8 +77,9 @@ impl MemberPool {
 
     /// Adds a member, unless it is already known.
     pub(super) fn add(&self, address: &str) -> Result<(), String> {
-        let configure = |it: Endpoint| {
-            it.connect_timeout(PING_INTERVAL)
+        let configure = |endpoint: Endpoint| {
+            endpoint
+                .connect_timeout(PING_INTERVAL)
                 .http2_keep_alive_interval(PING_INTERVAL)
                 .keep_alive_timeout(PING_INTERVAL)
                 .tcp_nodelay(true)
@@ -86,20 +87,23 @@ impl MemberPool {
         let remote = Remote::new(address, self.credentials.tls.as_ref())
             .map_err(|error| error.to_string())?
             .with(configure);
+
         let mut known = lock(&self.known);
-        if known.len() < KNOWN_MAX
-            && known.iter().all(|(other, _)| other.authority() != remote.authority())
-        {
-            let channel = match self.credentials.lan_tls.clone() {
-                Some(tls) => {
-                    let endpoint = Endpoint::from_shared(format!("http://{}", remote.authority()));
-                    configure(endpoint.map_err(|error| error.to_string())?)
-                        .connect_with_connector_lazy(LanConnector(tls))
-                }
-                None => remote.connect_lazy(),
-            };
-            known.push((remote, channel));
+        let is_known = known.iter().any(|(other, _)| other.authority() == remote.authority());
+        if is_known || known.len() >= KNOWN_MAX {
+            return Ok(());
         }
+
+        let channel = match self.credentials.lan_tls.clone() {
+            // The connector does the TLS handshake itself, so the URL is a plain one.
+            Some(tls) => {
+                let endpoint = Endpoint::from_shared(format!("http://{}", remote.authority()));
+                configure(endpoint.map_err(|error| error.to_string())?)
+                    .connect_with_connector_lazy(LanConnector(tls))
+            }
+            None => remote.connect_lazy(),
+        };
+        known.push((remote, channel));
         Ok(())
     }
 
@@ -115,18 +119,23 @@ impl MemberPool {
         mut headers: HeaderMap,
         body: Bytes,
     ) -> Result<Response<Body>, String> {
+        // Add the agent's headers, and its default token if the request has none.
         headers.extend(lock(&self.headers).clone());
         let has_token = [TOKEN_HEADER, AUTHORIZATION.as_str()]
             .iter()
-            .any(|name| headers.get(*name).is_some_and(|it| !it.is_empty()));
-        if let Some(token) = self.token.as_ref().filter(|_| !has_token && !path.contains("token="))
+            .any(|name| headers.get(*name).is_some_and(|value| !value.is_empty()));
+        if let Some(token) = &self.token
+            && !has_token
+            && !path.contains("token=")
         {
             headers.insert(TOKEN_HEADER, token.clone());
         }
+
         let may_repeat = method.is_safe()
             || path.starts_with("/v1/session/renew/")
             || path.starts_with("/v1/tenure/");
-        let (known, mut reason) = (lock(&self.known).clone(), Vec::new());
+        let known = lock(&self.known).clone();
+        let mut reasons = Vec::new();
         for (remote, channel) in known {
             let request = Request::builder()
                 .method(method)
@@ -134,25 +143,29 @@ impl MemberPool {
                 .body(Body::new(Full::new(body.clone())));
             let mut request = request.map_err(|error| error.to_string())?;
             *request.headers_mut() = headers.clone();
+
             match exchange(channel, request).await {
                 Ok(response) => return Ok(response),
-                Err((failed, is_sent)) if is_sent && !may_repeat => {
+                Err(ExchangeError::OutcomeUnknown(reason)) if !may_repeat => {
                     return Err(format!(
-                        "the request may or may not have taken effect: {}: {failed}",
+                        "the request may or may not have taken effect: {}: {reason}",
                         remote.authority()
                     ));
                 }
-                Err((failed, _)) => {
-                    reason.push(format!("{}: {}", remote.authority(), remote.explain(failed)))
+                Err(ExchangeError::OutcomeUnknown(reason) | ExchangeError::NoEffect(reason)) => {
+                    reasons.push(format!("{}: {}", remote.authority(), remote.explain(reason)));
                 }
             }
+
             // Move the failed member to the end of the list.
             lock(&self.known).sort_by_key(|(other, _)| other.authority() == remote.authority());
         }
-        if !reason.is_empty() && reason.iter().all(|reason| reason.contains(REFUSES)) {
-            return Err(reason.join("; "));
+
+        // If all members refuse this agent, the cause is not a missing leader.
+        if !reasons.is_empty() && reasons.iter().all(|reason| reason.contains(REFUSES)) {
+            return Err(reasons.join("; "));
         }
-        Err(format!("{NO_LEADER}: no member with a majority responds ({})", reason.join("; ")))
+        Err(format!("{NO_LEADER}: no member with a majority responds ({})", reasons.join("; ")))
     }
 
     /// Sends a request and returns the response body. Any status other than 200 is an error.
@@ -201,10 +214,8 @@ impl tonic::codegen::Service<Uri> for LanConnector {
             let connect = |address| {
                 async move { handshake(tls, TcpStream::connect(address).await?).await }.boxed()
             };
-            let attempts: Vec<_> = lookup_host(uri.authority().map_or("", |it| it.as_str()))
-                .await?
-                .map(connect)
-                .collect();
+            let authority = uri.authority().map_or("", |authority| authority.as_str());
+            let attempts: Vec<_> = lookup_host(authority).await?.map(connect).collect();
             if attempts.is_empty() {
                 return Err(io::ErrorKind::NotFound.into());
             }
@@ -213,35 +224,60 @@ impl tonic::codegen::Service<Uri> for LanConnector {
     }
 }
 
-/// Sends a request to one member. The flag in the error is true if the request may have taken
-/// effect.
+/// Why one member has not served a request.
+enum ExchangeError {
+    /// The request was not sent, or the member has refused it.
+    NoEffect(String),
+    /// The request may have taken effect.
+    OutcomeUnknown(String),
+}
+
+/// An error and its causes, outermost first.
+fn causes(
+    error: &tonic::transport::Error,
+) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
+    std::iter::successors(Some(error as &(dyn std::error::Error + 'static)), |cause| cause.source())
+}
+
+fn root_cause(error: &tonic::transport::Error) -> String {
+    causes(error).last().map(ToString::to_string).unwrap_or_default()
+}
+
+/// Sends a request to one member.
 async fn exchange(
     mut channel: Channel,
     request: Request<Body>,
-) -> Result<Response<Body>, (String, bool)> {
-    let failed = |error: tonic::transport::Error| {
-        let causes = || {
-            std::iter::successors(Some(&error as &dyn std::error::Error), |cause| cause.source())
-        };
-        let reason = causes().last().map(ToString::to_string).unwrap_or_default();
-        (reason, !causes().any(|cause| cause.is::<tonic::ConnectError>()))
-    };
+) -> Result<Response<Body>, ExchangeError> {
     std::future::poll_fn(|cx| channel.poll_ready(cx))
         .await
-        .map_err(|error| (failed(error).0, false))?;
-    let response = channel.call(request).await.map_err(failed)?;
+        .map_err(|error| ExchangeError::NoEffect(root_cause(&error)))?;
+    let response = channel.call(request).await.map_err(|error| {
+        if causes(&error).any(|cause| cause.is::<tonic::ConnectError>()) {
+            ExchangeError::NoEffect(root_cause(&error))
+        } else {
+            ExchangeError::OutcomeUnknown(root_cause(&error))
+        }
+    })?;
     if ![StatusCode::INTERNAL_SERVER_ERROR, NOT_ADMITTED].contains(&response.status()) {
         return Ok(response);
     }
+
+    // Another member may serve the request if this one refuses agents or has no leader. Any other
+    // error is passed on to the client.
     let (head, body) = response.into_parts();
-    let text = body.collect().await.map_err(|error| (error.message().to_owned(), true))?.to_bytes();
-    match text.starts_with(NO_LEADER.as_bytes()) {
-        _ if head.status == NOT_ADMITTED => {
-            Err((format!("{REFUSES}: {}", String::from_utf8_lossy(&text)), false))
-        }
-        true => Err(("it has no majority".to_owned(), false)),
-        false => Ok(Response::from_parts(head, Body::new(Full::new(text)))),
+    let text = body
+        .collect()
+        .await
+        .map_err(|error| ExchangeError::OutcomeUnknown(error.message().to_owned()))?
+        .to_bytes();
+    if head.status == NOT_ADMITTED {
+        let reason = format!("{REFUSES}: {}", String::from_utf8_lossy(&text));
+        return Err(ExchangeError::NoEffect(reason));
     }
+    if text.starts_with(NO_LEADER.as_bytes()) {
+        return Err(ExchangeError::NoEffect("it has no majority".to_owned()));
+    }
+    Ok(Response::from_parts(head, Body::new(Full::new(text))))
 }
 
 /// Percent-encodes a name for use as a segment of a URL path.

@@ -113,7 +113,9 @@ pub struct AgentLan {
 impl AgentConfig {
     /// A file in the data directory, or null.
     fn load(&self, file: &str) -> Value {
-        let Some(Ok(bytes)) = self.data_dir.as_ref().map(|it| std::fs::read(it.join(file))) else {
+        let Some(Ok(bytes)) =
+            self.data_dir.as_ref().map(|directory| std::fs::read(directory.join(file)))
+        else {
             return Value::Null;
         };
         serde_json::from_slice(&bytes)
@@ -193,6 +195,7 @@ impl Agent {
                 datacenter_digest(&lan.datacenter).try_into().expect("it has only digits"),
             );
         }
+
         let listeners = config
             .http
             .iter()
@@ -202,6 +205,7 @@ impl Agent {
         for address in &config.dns {
             dns.push(DnsListener::bind(address).await?);
         }
+
         let http: Vec<_> = listeners.iter().flat_map(TcpListener::local_addr).collect();
         let dns_addresses: Vec<_> = dns.iter().map(|dns| dns.address).collect();
         let list = |all: &[SocketAddr]| {
@@ -216,6 +220,7 @@ impl Agent {
             "node {name}: clients of Consul connect to {}{and_dns}",
             list(&http)
         ));
+
         let copy = config.load(COPY_FILE);
         let memory = MemoryBudget::new(config.memory_buffer_limit as usize);
         let agent = Arc::new(Self {
@@ -235,9 +240,22 @@ impl Agent {
             health: Default::default(),
             health_changed: Notify::new(),
         });
+
         for listener in listeners {
             tokio::spawn(agent.clone().accept(listener, memory.clone()));
         }
+        agent.serve_dns(dns, &memory);
+
+        // The remembered addresses go first: those of the settings may belong to removed servers.
+        for address in &agent.config.join {
+            agent.members.remove(address);
+        }
+        agent.set_cluster(&mut *agent.node.lock().await, agent.config.load(CLUSTER_FILE));
+        Ok(agent)
+    }
+
+    /// Starts a task for each listener, which forwards its DNS questions to the members.
+    fn serve_dns(self: &Arc<Self>, listeners: Vec<DnsListener>, memory: &Arc<MemoryBudget>) {
         // DNS leaves most file descriptors to the HTTP API and the health checks.
         let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile)
             .current
@@ -248,33 +266,22 @@ impl Agent {
         };
         let mut dns_port = Port::new(limits, None);
         dns_port.memory_budget = memory.clone();
-        for dns in dns {
-            let resolver = agent.clone();
-            tokio::spawn(dns.serve(
+
+        for listener in listeners {
+            let agent = self.clone();
+            tokio::spawn(listener.serve(
                 dns_port.sibling(None),
                 Arc::new(move |question, transport| {
-                    let (agent, number) = (
-                        resolver.clone(),
-                        Transport::ALL.iter().position(|it| *it == transport).unwrap_or(0),
-                    );
+                    let agent = agent.clone();
+                    let number =
+                        Transport::ALL.iter().position(|known| *known == transport).unwrap_or(0);
                     Box::pin(async move {
-                        agent
-                            .members
-                            .call(
-                                Method::PUT,
-                                &format!("/v1/tenure/dns?transport={number}"),
-                                question,
-                            )
-                            .await
-                            .ok()
+                        let path = format!("/v1/tenure/dns?transport={number}");
+                        agent.members.call(Method::PUT, &path, question).await.ok()
                     })
                 }),
             ));
         }
-        // The remembered addresses go first: those of the settings may belong to removed servers.
-        agent.config.join.iter().for_each(|address| agent.members.remove(address));
-        agent.set_cluster(&mut *agent.node.lock().await, agent.config.load(CLUSTER_FILE));
-        Ok(agent)
     }
 
     /// Keeps the node registered and its checks running, until a client asks the agent to leave.
@@ -290,11 +297,14 @@ impl Agent {
     }
 
     async fn keep_node_registered(&self, on_registered: fn()) {
-        let (name, mut last) = (&self.config.name, None);
+        let name = &self.config.name;
+        let mut was_registered = None;
         loop {
             let result = self.synchronize(&mut *self.node.lock().await).await;
             let pause = if result.is_ok() { RENEW_EVERY } else { RETRY };
-            if last.replace(result.is_ok()) != Some(result.is_ok()) {
+
+            if was_registered != Some(result.is_ok()) {
+                was_registered = Some(result.is_ok());
                 match &result {
                     Ok(()) => {
                         (self.config.log)(&format!("node {name} is registered"));
@@ -305,6 +315,7 @@ impl Agent {
                     )),
                 }
             }
+
             self.attached.send_if_modified(|known| {
                 known.is_err() && std::mem::replace(known, result) != *known
             });
@@ -319,21 +330,30 @@ impl Agent {
             return Ok(());
         }
         let current = self.attach(node).await?;
-        let (created, mut result) = (&current["Created"], Ok(()));
+        let created = &current["Created"];
+        let mut result = Ok(());
         // Each attempt writes to the log, so do not repeat a hopeless one at every renewal.
         let may_try = node.problem.as_ref().is_none_or(|(_, at)| at.elapsed() >= 5 * RENEW_EVERY);
+
+        // Register the definitions of the files, if they have changed or the node is a new one.
         let files = self
             .config
             .files
             .as_ref()
             .map(|files| (created.clone(), files.definitions.borrow().clone()));
-        if let Some(files) = files.filter(|files| may_try && *files != node.applied_files) {
-            result = self
-                .members
-                .json(Method::PUT, "/v1/tenure/files", &files.1)
-                .await
-                .map(|_| node.applied_files = files);
+        if let Some(files) = files
+            && may_try
+            && files != node.applied_files
+        {
+            let (_, definitions) = &files;
+            match self.members.json(Method::PUT, "/v1/tenure/files", definitions).await {
+                Ok(_) => node.applied_files = files,
+                Err(reason) => result = Err(reason),
+            }
         }
+
+        // If the cluster has created the node again, its services and checks are restored from the
+        // copy. Otherwise the copy follows the cluster.
         if node.copy["Created"].is_null() || node.copy["Created"] == *created {
             self.keep_copy(node, current);
         } else if may_try {
@@ -344,11 +364,11 @@ impl Agent {
                 Err(reason) => result = Err(reason),
             }
         }
+
+        // Log each problem only once.
         if may_try {
-            if let Some(reason) = result
-                .as_ref()
-                .err()
-                .filter(|new| node.problem.as_ref().is_none_or(|old| old.0 != **new))
+            if let Err(reason) = &result
+                && node.problem.as_ref().is_none_or(|(previous, _)| previous != reason)
             {
                 (self.config.log)(&format!(
                     "warning: not all services and checks are registered, still trying: {reason}"
@@ -419,18 +439,26 @@ impl Agent {
             self.members
                 .set_header(RESTORE_HEADER, cluster["RestoredAt"].as_u64().unwrap_or(0).into());
         }
-        let kept = || texts(&cluster["Addresses"]).chain(self.config.join.iter().map(|it| &**it));
-        let gone = texts(&node.cluster["Addresses"])
-            .filter(|old| kept().all(|it| strip_scheme(it) != strip_scheme(old)));
-        gone.for_each(|address| self.members.remove(address));
-        kept().for_each(|address| drop(self.members.add(address)));
+
+        let kept =
+            || texts(&cluster["Addresses"]).chain(self.config.join.iter().map(String::as_str));
+        for old in texts(&node.cluster["Addresses"]) {
+            if kept().all(|address| strip_scheme(address) != strip_scheme(old)) {
+                self.members.remove(old);
+            }
+        }
+        for address in kept() {
+            let _ = self.members.add(address);
+        }
         node.cluster = cluster;
     }
 
+    /// Registers or renews the node, and learns the cluster's ports and addresses.
     /// Returns a member's description of the node, which has no definitions if the copy is current.
     async fn attach(&self, state: &mut NodeState) -> Result<Value, String> {
-        let (config, name, address, version) =
-            (&self.config, &self.config.name, &mut state.address, &state.copy["Version"]);
+        let config = &self.config;
+
+        // Unless it is known, the node's address is the one from which it reaches a member.
         let members: Vec<&str> = config
             .join
             .iter()
@@ -438,23 +466,30 @@ impl Agent {
             .chain(texts(&state.cluster["Addresses"]))
             .collect();
         for member in members {
-            if address.is_none() {
-                let found = tokio::net::lookup_host(strip_scheme(member))
-                    .await
-                    .ok()
-                    .and_then(|mut all| all.next());
-                *address = found.and_then(|member| source_for(member.ip()).ok());
+            if state.address.is_some() {
+                break;
             }
+            let resolved = tokio::net::lookup_host(strip_scheme(member)).await;
+            let first = resolved.ok().and_then(|mut all| all.next());
+            state.address = first.and_then(|member| source_for(member.ip()).ok());
         }
-        let address = address.ok_or("this machine has no route to any member of --join")?;
+        let address = state.address.ok_or("this machine has no route to any member of --join")?;
+
+        let [consul_port, dns_port] = self.own_ports;
         let node = json!({
-            "Node": name, "Address": address, "Meta": config.node_meta, "LeaveAfterMs": config.deregister_after.as_millis() as u64,
-            "ConsulPort": self.own_ports[0], "DnsPort": self.own_ports[1], "Version": version,
+            "Node": config.name,
+            "Address": address,
+            "Meta": config.node_meta,
+            "LeaveAfterMs": config.deregister_after.as_millis() as u64,
+            "ConsulPort": consul_port,
+            "DnsPort": dns_port,
+            "Version": state.copy["Version"],
         });
         let mut cluster = self.members.json(Method::PUT, "/v1/tenure/attach", &node).await?;
         self.cluster_ports.update(
             serde_json::from_value(cluster["Ports"].take()).map_err(|error| error.to_string())?,
         );
+
         // Skip the loopback addresses of remote members: here they would reach some other local
         // program.
         let is_reachable =
@@ -463,9 +498,15 @@ impl Agent {
             .filter(|_| config.credentials.lan_tls.is_none())
             .map(str::to_owned);
         let on_lan = texts(&cluster["Servers"])
-            .filter_map(|it| Some(with_default_port(it, config.lan.as_ref()?.port)));
+            .filter_map(|host| Some(with_default_port(host, config.lan.as_ref()?.port)));
         let addresses = Value::from_iter(urls.chain(on_lan).filter(is_reachable));
-        let known = json!({"ID": cluster["Cluster"], "RestoredAt": cluster["RestoredAt"], "Addresses": addresses});
+
+        // Remember the cluster across restarts.
+        let known = json!({
+            "ID": cluster["Cluster"],
+            "RestoredAt": cluster["RestoredAt"],
+            "Addresses": addresses,
+        });
         if known != state.cluster {
             config.store(CLUSTER_FILE, &known);
             self.set_cluster(state, known);
@@ -512,11 +553,8 @@ impl Agent {
             let serves = reply["Cluster"] == cluster["ID"] && reply["Serving"] == true;
             serves.then_some((reply["RestoredAt"].as_u64()?, address))
         };
-        futures_util::future::join_all(addresses.into_iter().map(greet))
-            .await
-            .into_iter()
-            .flatten()
-            .max()
+        let restores = futures_util::future::join_all(addresses.into_iter().map(greet)).await;
+        restores.into_iter().flatten().max()
     }
 
     /// Keeps the members' description of this node up to date.
@@ -555,28 +593,35 @@ impl Agent {
     /// Watches this node's checks and runs their probes. The probes keep running while no member
     /// responds.
     async fn run_probes(self: &Arc<Self>, node: &str) {
-        // Until then, the agent does not know which ports it must not probe.
+        // Until it has attached, the agent does not know which ports it must not probe.
         drop(self.attached.subscribe().wait_for(Result::is_ok).await);
+
+        // Each result is kept for local responses, and reported to a member.
         let reporter = self.clone();
         let mut scheduler = Scheduler::of_agent(
             self.cluster_ports.clone(),
             Box::new(move |ConsulCheck { id, token, .. }, result| {
-                let (agent, path) =
-                    (reporter.clone(), format!("/v1/tenure/probed/{}", percent_encode(id)));
+                let agent = reporter.clone();
+                let path = format!("/v1/tenure/probed/{}", percent_encode(id));
                 lock(&agent.health).record_probe(
                     id,
                     tenure_api_consul::status_text(result.status),
                     &result.output,
                 );
-                let report = json!({"Token": token, "Status": result.status as i32, "Output": result.output});
+                let report = json!({
+                    "Token": token,
+                    "Status": result.status as i32,
+                    "Output": result.output,
+                });
+
                 // During an outage, the next probe must not wait for this report.
                 Box::pin(async move {
-                    drop(
-                        timeout(RENEW_EVERY, agent.members.json(Method::PUT, &path, &report)).await,
-                    )
+                    let sending = agent.members.json(Method::PUT, &path, &report);
+                    let _ = timeout(RENEW_EVERY, sending).await;
                 })
             }),
         );
+
         let mut index = String::new();
         loop {
             match self.checks(node, &mut index).await {
@@ -589,18 +634,16 @@ impl Agent {
         }
     }
 
-    /// Waits until the checks differ from those at `index`.
+    /// Waits until the checks differ from those at `index`, returns them, and updates `index`.
+    /// Returns `None` after any failure.
     async fn checks(&self, node: &str, index: &mut String) -> Option<Vec<ConsulCheck>> {
         let path = format!("/v1/tenure/probes?index={index}");
-        let (head, body) = self
-            .members
-            .send((&Method::GET, &path), Default::default(), Default::default())
-            .await
-            .ok()?
-            .into_parts();
+        let sending = self.members.send((&Method::GET, &path), Default::default(), Bytes::new());
+        let (head, body) = sending.await.ok()?.into_parts();
         let checks: Vec<Value> =
             serde_json::from_slice(&body.collect().await.ok()?.to_bytes()).ok()?;
         head.headers.get("x-consul-index")?.to_str().ok()?.clone_into(index);
+
         let read = |check: &Value| {
             let text = |name: &str| check[name].as_str().map(Box::from);
             let result = CheckResult {
@@ -619,6 +662,7 @@ impl Agent {
         checks.iter().map(read).collect()
     }
 
+    /// Accepts HTTP connections, and serves each in its own task, within the memory budget.
     async fn accept(self: Arc<Self>, listener: TcpListener, memory: Arc<MemoryBudget>) {
         loop {
             let budget = memory.connection_budget();
@@ -632,9 +676,11 @@ impl Agent {
                 continue;
             };
             configure_socket(&stream, UNREAD_TIME);
+
             let agent = self.clone();
             let service = hyper::service::service_fn(move |request| {
-                let (agent, budget) = (agent.clone(), budget.clone());
+                let agent = agent.clone();
+                let budget = budget.clone();
                 async move {
                     let response = agent.respond(request, caller.ip(), &budget).await;
                     Ok::<_, Infallible>(
@@ -642,22 +688,29 @@ impl Agent {
                     )
                 }
             });
+
             let mut http = hyper::server::conn::http1::Builder::new();
             http.title_case_headers(true).max_buf_size(CONNECTION_BYTES);
             let connection = http
                 .timer(TokioTimer::new())
                 .header_read_timeout(IDLE)
                 .serve_connection(TokioIo::new(stream), service);
-            tokio::spawn(async move { drop((connection.await, permit)) });
+            tokio::spawn(async move {
+                let _ = connection.await;
+                drop(permit);
+            });
         }
     }
 
+    /// Serves one request. It is forwarded to a member, but during an outage a read may be served
+    /// from the cache or from the agent's local state.
     async fn respond(
         &self,
         request: Request<Incoming>,
         caller: IpAddr,
         budget: &Arc<ConnectionBudget>,
     ) -> Result<Response<Body>, (StatusCode, String)> {
+        // Refuse requests from foreign web pages, and from health probes.
         let hosts = [if self.config.is_open { "*" } else { ".consul" }.to_owned()];
         OriginCheck::new(&hosts)
             .check(&request)
@@ -668,9 +721,13 @@ impl Agent {
         if let Some(redirect) = tenure_api_consul::redirect_to_tidy_path(request.uri()) {
             return Ok(redirect);
         }
-        let (method, uri) = (request.method().clone(), request.uri().clone());
-        if let (&Method::PUT, Some(server), Some(AgentLan { port, .. })) =
-            (&method, uri.path().strip_prefix("/v1/agent/join/"), &self.config.lan)
+
+        // `consul join` only adds a server to this agent's list.
+        let method = request.method().clone();
+        let uri = request.uri().clone();
+        if method == Method::PUT
+            && let Some(server) = uri.path().strip_prefix("/v1/agent/join/")
+            && let Some(AgentLan { port, .. }) = &self.config.lan
         {
             // That server will receive the tokens of all callers.
             if !caller.to_canonical().is_loopback() {
@@ -681,24 +738,33 @@ impl Agent {
                 .map(|()| plain(StatusCode::OK, ""))
                 .map_err(|reason| (StatusCode::BAD_REQUEST, reason));
         }
+
         let cache_key = cache::key_of(&request);
-        let waits = cache::parameters(&request).any(|(name, _)| name == "index" || name == "hash");
+        let is_blocking_query =
+            cache::parameters(&request).any(|(name, _)| name == "index" || name == "hash");
         let fallback = || match &cache_key {
             Some(key) => lock(&self.cache).get(key),
-            None => self.local_response(Some(&uri).filter(|_| method.is_safe())?, budget),
+            None if method.is_safe() => self.local_response(&uri, budget),
+            None => None,
         };
+
+        // Use the fallback if the members are slow, unless the request is meant to wait.
         let patience =
             if uri.path().starts_with("/v1/agent/health/") { HEALTH_WAIT } else { RENEW_EVERY };
         let forwarded = tokio::select! {
             forwarded = self.forward(request, budget) => forwarded,
-            Some(response) = async { sleep(patience).await; fallback() }, if !waits => return Ok(response),
+            Some(response) = async {
+                sleep(patience).await;
+                fallback()
+            }, if !is_blocking_query => return Ok(response),
         };
-        if forwarded.as_ref().map_or_else(|(status, _)| *status, Response::status)
-            == StatusCode::INTERNAL_SERVER_ERROR
-        {
+
+        // Use it too if they have failed. Otherwise keep their response for the next outage.
+        let status = forwarded.as_ref().map_or_else(|(status, _)| *status, Response::status);
+        if status == StatusCode::INTERNAL_SERVER_ERROR {
             if let Some(response) = fallback() {
                 // A watcher would otherwise ask again without a pause.
-                sleep(if waits { RENEW_EVERY } else { Duration::ZERO }).await;
+                sleep(if is_blocking_query { RENEW_EVERY } else { Duration::ZERO }).await;
                 return Ok(response);
             }
         } else if let (Some(key), Ok(response)) = (cache_key, &forwarded) {
@@ -724,6 +790,8 @@ impl Agent {
         }
     }
 
+    /// Sends a request to a member, and reads the whole response. If the request changes this node,
+    /// the agent also updates its own state.
     async fn forward(
         &self,
         request: Request<Incoming>,
@@ -738,23 +806,30 @@ impl Agent {
                 "Invalid URL path: it is for the agent itself".to_owned(),
             ));
         }
+
         let max = if head.uri.path() == "/v1/snapshot" { SNAPSHOT_MAX } else { BODY_MAX };
         let body =
             timeout(BODY_TIME, buffer(body.map_err(Into::into).boxed_unsync(), max, budget)).await;
         let body = body.map_err(|_| {
             (StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time".to_owned())
         })??;
+
+        // An agent that has just started gets a moment to join.
         let mut attached = self.attached.subscribe();
         let _ = timeout(RENEW_EVERY, async { drop(attached.wait_for(Result::is_ok).await) }).await;
         attached
             .borrow()
             .clone()
             .map_err(|reason| failed(format!("this agent has not joined yet: {reason}")))?;
+
+        // Of the client's headers, only the credentials are passed on.
         let names = [HeaderName::from_static("x-consul-token"), AUTHORIZATION];
         let headers = names
             .into_iter()
             .filter_map(|name| Some((name.clone(), head.headers.get(name)?.clone())))
             .collect();
+
+        // A leave holds the node's lock throughout, so that no renewal registers the node again.
         let action =
             head.uri.path().strip_prefix("/v1/agent/").filter(|_| head.method == Method::PUT);
         let mut leaving = if action == Some("leave") { Some(self.node.lock().await) } else { None };
@@ -767,20 +842,14 @@ impl Agent {
             .await
             .map_err(failed)?
             .into_parts();
+
+        // Do the agent's own part of a successful action.
         match (action.filter(|_| response.status == StatusCode::OK), leaving) {
             (Some(_), Some(mut node)) => {
                 node.has_left = true;
                 self.left.notify_one();
             }
-            (Some("reload"), _) => {
-                self.config.files.iter().try_for_each(ConsulFiles::reload).map_err(failed)?;
-                let mut node = self.node.lock().await;
-                (node.problem, node.applied_files) = Default::default();
-                self.synchronize(&mut node).await.map_err(failed)?;
-                if let Some((reason, _)) = &node.problem {
-                    return Err(failed(reason.clone()));
-                }
-            }
+            (Some("reload"), _) => self.reload_files().await.map_err(failed)?,
             (Some(action), _) if action.contains("register") || action.contains("maintenance") => {
                 // The change is committed, so it succeeds even if the agent learns of it later.
                 let learned = timeout(RENEW_EVERY, self.learn_change()).await;
@@ -790,6 +859,7 @@ impl Agent {
             }
             _ => {}
         }
+
         let body = buffer(body.map_err(Into::into).boxed_unsync(), usize::MAX, budget).await;
         let outcome =
             if head.method.is_safe() { "" } else { "the request may have taken effect, but " };
@@ -797,6 +867,22 @@ impl Agent {
             failed(format!("{outcome}the agent cannot pass on the response: {reason}"))
         })?;
         Ok(Response::from_parts(response, body))
+    }
+
+    /// Reads the configuration files again, and registers their services and checks at once.
+    async fn reload_files(&self) -> Result<(), String> {
+        if let Some(files) = &self.config.files {
+            files.reload()?;
+        }
+
+        let mut node = self.node.lock().await;
+        node.problem = None;
+        node.applied_files = Default::default();
+        self.synchronize(&mut node).await?;
+        match &node.problem {
+            Some((reason, _)) => Err(reason.clone()),
+            None => Ok(()),
+        }
     }
 }
 

@@ -204,7 +204,10 @@ async fn a_namespace_has_its_rate_and_releases_are_free() {
     let mut responses = all.exchange(once).await.unwrap().into_inner();
     let mut limited = 0;
     while let Some(replies) = responses.message().await.unwrap() {
-        let is_limited = |reply: &&v1::Reply| matches!(&reply.result, Some(v1::reply::Result::Error(error)) if error.code == "RATE_LIMITED");
+        let is_limited = |reply: &&v1::Reply| match &reply.result {
+            Some(v1::reply::Result::Error(error)) => error.code == "RATE_LIMITED",
+            _ => false,
+        };
         limited += replies.replies.iter().filter(is_limited).count();
     }
     // The rate limit admits a burst of five requests, plus one every 200 ms.
