@@ -57,17 +57,22 @@ impl Backlog {
     /// # Errors
     /// If the application has closed the connection, or after [`Self::close`].
     pub(crate) async fn wait_for_accept(&self, stream: &TcpStream) -> io::Result<()> {
-        let (own, peer) = (stream.local_addr()?, stream.peer_addr()?);
+        let own = stream.local_addr()?;
+        let peer = stream.peer_addr()?;
         if peer_socket(own, peer).ok() != Some(PeerSocket::InBacklog) {
             return Ok(());
         }
-        let (mut turn, mut permit) = (std::pin::pin!(self.0.acquire()), None);
+
+        // Only the connections that have waited longest get a permit, and are checked often.
+        let mut turn = std::pin::pin!(self.0.acquire());
+        let mut permit = None;
         loop {
             match permit {
                 None => permit = timeout(CHECK_OTHERS_EVERY, &mut turn).await.ok(),
                 // The timer rounds this up to its next millisecond.
                 Some(_) => sleep(CHECK_FIRST_EVERY).await,
             }
+
             if self.0.is_closed() {
                 return Err(io::Error::other("the gate is stopping"));
             }
@@ -80,16 +85,20 @@ impl Backlog {
     }
 }
 
-/// Looks up one TCP socket, as sock_diag(7) describes. This needs no privileges.
+/// Asks the kernel about the application's end of a connection, as sock_diag(7) describes. This
+/// needs no privileges.
 fn peer_socket(own: SocketAddr, peer: SocketAddr) -> io::Result<PeerSocket> {
     const AF_NETLINK: i32 = 16;
     const NETLINK_SOCK_DIAG: i32 = 4;
     const SOCK_DIAG_BY_FAMILY: [u8; 2] = 20_u16.to_ne_bytes();
     const NLM_F_REQUEST: [u8; 2] = 1_u16.to_ne_bytes();
     const TCP_ESTABLISHED: u8 = 1;
+
     if !cfg!(target_os = "linux") {
         return Err(io::ErrorKind::Unsupported.into());
     }
+
+    // An address field has 16 bytes, of which IPv4 uses the first four.
     let ip = |address: SocketAddr| match address.ip() {
         IpAddr::V4(ip) => (u128::from(ip.to_bits()) << 96).to_be_bytes(),
         IpAddr::V6(ip) => ip.octets(),
@@ -111,19 +120,23 @@ fn peer_socket(own: SocketAddr, peer: SocketAddr) -> io::Result<PeerSocket> {
         &[0; 4],
         &[0xff; 8],
     ];
+
     let mut kernel = Socket::new(AF_NETLINK.into(), Type::DGRAM, Some(NETLINK_SOCK_DIAG.into()))?;
     // The kernel queues its response during the send.
     kernel.set_nonblocking(true)?;
     kernel.send(&request.concat())?;
     let mut response = [0; 88];
     let len = kernel.read(&mut response)?;
+
     // After `nlmsghdr` comes `inet_diag_msg`. A socket gets its inode from `accept`.
-    let (kind, state, inode) = (&response[4..6], response[17], &response[84..88]);
-    Ok(match len == response.len() && kind == SOCK_DIAG_BY_FAMILY && state == TCP_ESTABLISHED {
-        true if inode == [0; 4] => PeerSocket::InBacklog,
-        true => PeerSocket::Accepted,
-        false => PeerSocket::Absent,
-    })
+    let kind = &response[4..6];
+    let state = response[17];
+    let inode = &response[84..88];
+    let is_found = len == response.len() && kind == SOCK_DIAG_BY_FAMILY;
+    if !is_found || state != TCP_ESTABLISHED {
+        return Ok(PeerSocket::Absent);
+    }
+    Ok(if inode == [0; 4] { PeerSocket::InBacklog } else { PeerSocket::Accepted })
 }
 
 #[cfg(all(test, target_os = "linux"))]
@@ -134,22 +147,28 @@ mod tests {
 
     #[tokio::test]
     async fn connections_wait_until_they_are_accepted_or_reset() {
-        let (listener, backlog) = (TcpListener::bind("127.0.0.1:0").unwrap(), Backlog::new());
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let backlog = Backlog::new();
         let mut streams = Vec::new();
         for _ in 0..2 * FIRST_CONNECTIONS {
             streams.push(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
         }
+
         let mut waits: Vec<_> =
             streams.iter().map(|stream| Box::pin(backlog.wait_for_accept(stream))).collect();
         for wait in &mut waits {
             assert!(timeout(Duration::ZERO, wait).await.is_err());
         }
+
+        // The application accepts some connections, and resets the rest when it stops.
         let accepted: Vec<_> =
             (0..=FIRST_CONNECTIONS).map(|_| listener.accept().unwrap()).collect();
         drop(listener);
         for (number, wait) in waits.into_iter().enumerate().rev() {
             assert_eq!(wait.await.is_ok(), number < accepted.len(), "connection {number}");
         }
+
+        // A gate that stops ends the wait too.
         let busy = TcpListener::bind("127.0.0.1:0").unwrap();
         let stream = TcpStream::connect(busy.local_addr().unwrap()).await.unwrap();
         assert!(

@@ -97,6 +97,7 @@ impl Caller {
 
     /// The caller of a request. `in_query` has the credentials from its query.
     pub(crate) fn of(route: &Route, headers: &HeaderMap, in_query: &str) -> Self {
+        // The route may say how to identify its callers.
         match &route.caller {
             Some(config::CallerSource::Header(name)) => {
                 return Self::named(&String::from_utf8_lossy(&joined(headers, name)));
@@ -112,6 +113,9 @@ impl Caller {
             }
             Some(config::CallerSource::Check(_)) | None => {}
         }
+
+        // Otherwise the proof covers all credentials in the query and the headers, in a fixed
+        // order. The header with the idempotency key is not a credential, whatever its name.
         let has_key =
             |name: &HeaderName| matches!(&route.key, KeyLocation::Header(key) if key == name);
         let is_relevant = |name: &HeaderName| {
@@ -125,6 +129,8 @@ impl Caller {
             credentials.extend_from_slice(&joined(headers, name));
             credentials.push(b'\n');
         }
+
+        // Cookies only count without `Authorization`. A caller without any credentials is a guest.
         let authorization = joined(headers, &AUTHORIZATION);
         if is_missing(&authorization) {
             credentials.extend_from_slice(
@@ -133,6 +139,8 @@ impl Caller {
             let name = credentials.is_empty().then(|| GUEST.to_owned());
             return Self::new(name, &credentials);
         }
+
+        // Basic logins and JWTs contain a name. Other tokens are opaque.
         let text = String::from_utf8_lossy(&authorization);
         let (scheme, rest) = text.split_once(' ').unwrap_or((&text, ""));
         let name = match scheme.to_ascii_lowercase().as_str() {
@@ -147,7 +155,8 @@ impl Caller {
 /// Splits a query into the parameters that identify the request, and the credentials. Parameters in
 /// `ignored` are dropped.
 pub(crate) fn split_query(query: &str, ignored: &[String]) -> (String, String) {
-    let (mut counted, mut credentials) = (Vec::new(), Vec::new());
+    let mut counted = Vec::new();
+    let mut credentials = Vec::new();
     for parameter in query.split('&') {
         let name = parameter.split('=').next().unwrap_or_default();
         if has_word(name, &QUERY_WORDS) {
@@ -220,11 +229,13 @@ fn basic_user(encoded: &str) -> Option<String> {
 /// The issuer and the subject of a JWT.
 fn jwt_subject(token: &str) -> Option<String> {
     let mut parts = token.split('.');
-    let (Some(_), Some(claims), Some(_), None) =
-        (parts.next(), parts.next(), parts.next(), parts.next())
-    else {
+    let _header = parts.next()?;
+    let claims = parts.next()?;
+    let _signature = parts.next()?;
+    if parts.next().is_some() {
         return None;
-    };
+    }
+
     let claims = URL_SAFE_NO_PAD.decode(claims.trim_end_matches('=')).ok()?;
     let claims: serde_json::Value = serde_json::from_slice(&claims).ok()?;
     let subject = claims.get("sub")?.as_str()?;
@@ -258,9 +269,8 @@ mod tests {
         let basic = |text: &str| {
             format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(text))
         };
-        let (one, other) = (basic("ann:1"), basic("ann:2"));
-        let (one, other) =
-            (caller(&[("authorization", &one)]), caller(&[("authorization", &other)]));
+        let one = caller(&[("authorization", &basic("ann:1"))]);
+        let other = caller(&[("authorization", &basic("ann:2"))]);
         assert_eq!((one.name.as_deref(), one.name == other.name), (Some("basic ann"), true));
         assert_ne!(one.proof, other.proof);
 

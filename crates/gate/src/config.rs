@@ -189,9 +189,11 @@ impl Route {
     /// Rejects settings that have no effect. `given` contains only the settings of this route,
     /// without inherited ones.
     fn check_effects(&self, given: &toml::Table) -> Result<(), String> {
-        let none = |name: &str, reason: &str| {
+        let no_effect = |name: &str, reason: &str| {
             Err(format!("`{name}` has no effect {reason}: remove one of them"))
         };
+
+        // Most settings are about keys, and so are useless on a route that has none.
         let names = || {
             given.keys().filter(|name| !["match", "timeout", "ignore_key"].contains(&name.as_str()))
         };
@@ -205,11 +207,13 @@ impl Route {
         if self.ignore_key == Some(true)
             && let Some(name) = names().find(|name| *name != "fence")
         {
-            return none(name, "with `ignore_key = true`");
+            return no_effect(name, "with `ignore_key = true`");
         }
+
+        // Each row has a setting, whether another one cancels it, and the words for that case.
         let is_event = self.profile == Profile::Webhook;
         let has_field = self.ignore_fields.iter().any(|field| field.starts_with('/'));
-        let pairs = [
+        let conflicts = [
             (
                 "keep_cookies",
                 self.keep_cookies && self.store == Store::Status,
@@ -238,10 +242,12 @@ impl Route {
                 "where it is shorter than `retention`",
             ),
         ];
-        match pairs.into_iter().find(|(name, is_void, _)| *is_void && given.contains_key(*name)) {
-            Some((name, _, reason)) => none(name, reason),
-            None => Ok(()),
+        for (name, is_cancelled, reason) in conflicts {
+            if is_cancelled && given.contains_key(name) {
+                return no_effect(name, reason);
+            }
         }
+        Ok(())
     }
 
     /// Whether this route identifies callers by a name that stays the same across retries.
@@ -480,6 +486,8 @@ impl Settings {
     pub fn read(text: &str) -> Result<Self, String> {
         let mut common: toml::Table =
             text.parse().map_err(|error: toml::de::Error| error.to_string())?;
+
+        // Take out the settings of the gate as a whole. The rest are defaults for each route.
         let upstream = match common.remove("upstream") {
             None => None,
             Some(toml::Value::String(upstream)) => Some(upstream),
@@ -498,6 +506,7 @@ impl Settings {
         let documentation = link
             .and_then(|link| HeaderValue::from_str(&link).ok())
             .ok_or("`documentation` must be a string such as \"https://example.org/keys\"")?;
+
         let listed = match common.remove("route") {
             None => Vec::new(),
             Some(toml::Value::Array(listed)) => listed,
@@ -509,39 +518,8 @@ impl Settings {
                  requests".to_owned()
             );
         }
-        let mut routes: Vec<Arc<Route>> = Vec::new();
-        for (number, route) in listed.into_iter().enumerate() {
-            let wrong = |reason: String| format!("route {}: {}", number + 1, reason.trim_end());
-            let toml::Value::Table(route) = route else {
-                return Err(wrong("it is not a table".to_owned()));
-            };
-            if !route.contains_key("match") {
-                let reason =
-                    "it has no `match`. Move settings for all requests above the first route";
-                return Err(wrong(reason.to_owned()));
-            }
-            let mut whole = common.clone();
-            whole.extend(route.clone());
-            let mut read = parse_route(whole).map_err(wrong)?;
-            read.check_effects(&route).map_err(wrong)?;
-            if let Some(first) =
-                routes.iter().position(|earlier| earlier.pattern.covers(&read.pattern))
-            {
-                return Err(wrong(format!(
-                    "it has no effect, because route {} matches all of its requests",
-                    first + 1
-                )));
-            }
-            // Login routes ignore idempotency keys by default, but not if the route has explicit
-            // key settings.
-            if route.keys().any(|name| !["match", "timeout", "fence"].contains(&name.as_str())) {
-                read.ignore_key.get_or_insert(false);
-            }
-            routes.push(Arc::new(read));
-        }
-        let rest = parse_route(common.clone())?;
-        rest.check_effects(&common)?;
-        routes.push(Arc::new(rest));
+
+        let routes = parse_routes(listed, &common)?;
         Ok(Self { upstream, trusted_proxies, documentation, routes })
     }
 
@@ -555,10 +533,54 @@ impl Settings {
     }
 }
 
+/// Parses the listed routes, which inherit from `common`, and adds a last route for all other
+/// requests.
+fn parse_routes(listed: Vec<toml::Value>, common: &toml::Table) -> Result<Vec<Arc<Route>>, String> {
+    let mut routes: Vec<Arc<Route>> = Vec::new();
+    for (number, given) in listed.into_iter().enumerate() {
+        let wrong = |reason: String| format!("route {}: {}", number + 1, reason.trim_end());
+        let toml::Value::Table(given) = given else {
+            return Err(wrong("it is not a table".to_owned()));
+        };
+        if !given.contains_key("match") {
+            let reason = "it has no `match`. Move settings for all requests above the first route";
+            return Err(wrong(reason.to_owned()));
+        }
+
+        let mut merged = common.clone();
+        merged.extend(given.clone());
+        let mut route = parse_route(merged).map_err(wrong)?;
+        route.check_effects(&given).map_err(wrong)?;
+        if let Some(first) =
+            routes.iter().position(|earlier| earlier.pattern.covers(&route.pattern))
+        {
+            return Err(wrong(format!(
+                "it has no effect, because route {} matches all of its requests",
+                first + 1
+            )));
+        }
+
+        // Login routes ignore idempotency keys by default, but not if the route has explicit key
+        // settings.
+        if given.keys().any(|name| !["match", "timeout", "fence"].contains(&name.as_str())) {
+            route.ignore_key.get_or_insert(false);
+        }
+        routes.push(Arc::new(route));
+    }
+
+    let default_route = parse_route(common.clone())?;
+    default_route.check_effects(common)?;
+    routes.push(Arc::new(default_route));
+    Ok(routes)
+}
+
+/// Parses the settings of one route, and checks their values.
 fn parse_route(table: toml::Table) -> Result<Route, String> {
     let route: Route = table
         .try_into()
         .map_err(|error: toml::de::Error| error.to_string().trim().replace('\n', " "))?;
+
+    // Each placeholder in `fence` refers to a star, so none may remain once they are filled in.
     let stars = vec![""; route.pattern.pieces.len().saturating_sub(1)];
     if route.fence.as_ref().is_some_and(|name| fill_in(name, &stars).contains('{')) {
         return Err(format!(
@@ -566,9 +588,11 @@ fn parse_route(table: toml::Table) -> Result<Route, String> {
             stars.len()
         ));
     }
+
     if matches!(route.caller, Some(CallerSource::Check(_))) && route.check.is_none() {
         return Err("`caller` uses the response of `check`: set `check`, too".to_owned());
     }
+
     let in_range = |time: Duration| (60..=36_525 * 24 * 3_600).contains(&time.as_secs());
     if !in_range(route.retention) || !in_range(route.key_retention) {
         return Err(
@@ -578,6 +602,7 @@ fn parse_route(table: toml::Table) -> Result<Route, String> {
     if route.timeout.is_zero() {
         return Err("`timeout` must be greater than zero".to_owned());
     }
+
     if let Some(url) = &route.settle {
         crate::upstream::Upstream::new(url).map_err(|reason| format!("`settle`: {reason}"))?;
     }

@@ -39,52 +39,43 @@ pub(crate) fn token_in(
 ) -> Result<Option<(String, u64)>, Rejection> {
     let mut values = headers.get_all(FENCING_TOKEN).iter();
     let Some(value) = values.next() else {
-        return match resource {
-            None => Ok(None),
-            Some(resource) => {
-                let reason = format!(
-                    "writes to `{resource}` need the token of its lock: send `Fencing-Token: TOKEN`"
-                );
-                Err(Rejection::new(
-                    StatusCode::BAD_REQUEST,
-                    "guard:token-missing",
-                    Retry::SameKey,
-                    reason,
-                ))
-            }
-        };
+        let Some(resource) = resource else { return Ok(None) };
+        let reason = format!(
+            "writes to `{resource}` need the token of its lock: send `Fencing-Token: TOKEN`"
+        );
+        return Err(Rejection::new(
+            StatusCode::BAD_REQUEST,
+            "guard:token-missing",
+            Retry::SameKey,
+            reason,
+        ));
     };
+
     // The names of locks may have non-ASCII characters, such as `büro`.
     let text = std::str::from_utf8(value.as_bytes()).unwrap_or_default().trim();
     let (named, token) = match text.rsplit_once(';') {
+        // A token for another resource than the route's counts as malformed.
         Some((named, _)) if resource.as_ref().is_some_and(|resource| resource != named.trim()) => {
             (None, "")
         }
         Some((named, token)) => (Some(named.trim().to_owned()), token),
         None => (resource.clone(), text),
     };
-    match (named, token.trim().parse()) {
-        (Some(resource), Ok(token))
-            if (1..=RESOURCE_BYTES_MAX).contains(&resource.len())
-                && token > 0
-                && values.next().is_none() =>
-        {
-            Ok(Some((resource, token)))
-        }
-        _ => {
-            let resource = resource.as_deref().unwrap_or("reports/nightly");
-            let reason = format!(
-                "send one header `Fencing-Token: RESOURCE;TOKEN` with the token of the lock, such \
-                 as `{resource};34`"
-            );
-            Err(Rejection::new(
-                StatusCode::BAD_REQUEST,
-                "guard:token-malformed",
-                Retry::SameKey,
-                reason,
-            ))
-        }
+    let is_only_header = values.next().is_none();
+    if let Some(resource) = named
+        && let Ok(token @ 1..) = token.trim().parse::<u64>()
+        && (1..=RESOURCE_BYTES_MAX).contains(&resource.len())
+        && is_only_header
+    {
+        return Ok(Some((resource, token)));
     }
+
+    let resource = resource.as_deref().unwrap_or("reports/nightly");
+    let reason = format!(
+        "send one header `Fencing-Token: RESOURCE;TOKEN` with the token of the lock, such \
+                 as `{resource};34`"
+    );
+    Err(Rejection::new(StatusCode::BAD_REQUEST, "guard:token-malformed", Retry::SameKey, reason))
 }
 
 impl Fences {
@@ -96,14 +87,17 @@ impl Fences {
         fence: Option<&(String, u64)>,
     ) -> Result<Option<OwnedMutexGuard<()>>, Rejection> {
         let Some((resource, token)) = fence else { return Ok(None) };
+
         let mutex = {
             let mut mutexes = self.mutexes.lock().unwrap_or_else(PoisonError::into_inner);
+            // Keep the table small: forget the resources that no request is using.
             if mutexes.len() > 1_000 {
                 mutexes.retain(|_, mutex| Arc::strong_count(mutex) > 1);
             }
             mutexes.entry(resource.clone()).or_default().clone()
         };
         let guard = mutex.lock_owned().await;
+
         match raise(client, resource, *token).await {
             Ok(highest) if highest > *token => {
                 let reason = format!(

@@ -70,7 +70,7 @@ use crate::config::{self, KeyLocation, Route, Store};
 use crate::header_case;
 use crate::metrics::Outcome;
 use crate::proxy::{GateState, ResponseBody, without_hops};
-use crate::spool::{BufferedBody, Relay, Spool};
+use crate::spool::{BufferedBody, OnDisconnect, Relay, Spool};
 use crate::upstream::{Failure, Reuse, Upstream, UpstreamRequestBody, UpstreamResponseBody, drain};
 
 /// The header that passes the effect key to the application. It is not called `Idempotency-Key`,
@@ -121,6 +121,8 @@ const COMPARED_BYTES_MAX: u64 = 16 << 20;
 pub(crate) const READING_KIB_MAX: usize = 512 << 10;
 /// The maximum length of an idempotency record's note, in bytes.
 const NOTE_BYTES_MAX: usize = 256;
+/// How often one request tries to begin an attempt.
+const BEGIN_TRIES: usize = 6;
 
 /// The error for every request with an idempotency key after the server has lost the gate's
 /// records.
@@ -158,9 +160,20 @@ struct Run {
     draining: watch::Receiver<bool>,
 }
 
+/// The result of beginning an attempt on one record.
+type BeginResult = Result<BeginOutcome, Error>;
+
+/// How the application's response reaches the client.
+enum Delivery {
+    /// Nothing has been sent yet.
+    Held(oneshot::Sender<Response<ResponseBody>>),
+    /// The head has been sent, and the body is on its way.
+    Streaming(Relay),
+}
+
 impl GateState {
-    /// Reads the whole request and finds its idempotency key. If it has none, the inner `Err`
-    /// returns the request.
+    /// Reads the whole request, and determines its idempotency key, its caller and its records. If
+    /// it has no key, the inner `Err` returns the request.
     pub(crate) async fn read(
         &self,
         route: &Arc<Route>,
@@ -170,10 +183,12 @@ impl GateState {
         fence: Option<(String, u64)>,
     ) -> Result<Result<KeyedRequest, (Parts, BufferedBody)>, Response<ResponseBody>> {
         let body = self.body(body, route.max_body).await.map_err(Rejection::into_response)?;
-        let (text, reading) = self
+        let (text, memory_permit) = self
             .text(route, &parts, &body)
             .await
             .map_err(|error| spool_full(&error).into_response())?;
+
+        // Unless a header had the key, the body may have it.
         let key = match (&route.key, key) {
             (_, Some(key)) => key,
             (KeyLocation::Body(pointer), None) => {
@@ -189,100 +204,46 @@ impl GateState {
             }
             (KeyLocation::Header(_), None) => return Ok(Err((parts, body))),
         };
-        let (query, in_query) =
+
+        // The fingerprint sees the URL without credentials and ignored parameters.
+        let (query, query_credentials) =
             split_query(parts.uri.query().unwrap_or_default(), &route.ignore_fields);
-        let whole = parts.uri.clone();
-        let path = whole.path();
-        let counted = if query.is_empty() { path.to_owned() } else { format!("{path}?{query}") };
-        parts.uri = counted.parse().unwrap_or(parts.uri);
+        let original_uri = parts.uri.clone();
+        let path = original_uri.path();
+        let compared_uri =
+            if query.is_empty() { path.to_owned() } else { format!("{path}?{query}") };
+        parts.uri = compared_uri.parse().unwrap_or(parts.uri);
+
         // A webhook provider may change everything except the event id between attempts. It sends
         // an event to each registered URL, so the whole URL is part of the scope.
         let is_event = route.profile == config::Profile::Webhook;
-        let address = if is_event { counted } else { path.to_owned() };
-        let content = match is_event {
-            true => fingerprint(&Request::new(()).into_parts().0, &[], &Bytes::new(), &[]),
-            false => {
-                let operations = OPERATIONS.map(HeaderName::from_static);
-                let operations: Vec<_> = operations
-                    .into_iter()
-                    .filter(|name| parts.headers.contains_key(name))
-                    .collect();
-                let compare = || fingerprint(&parts, &operations, &text, &route.ignore_fields);
-                if reading.is_some() { block_in_place(compare) } else { compare() }
-            }
+        let address = if is_event { compared_uri } else { path.to_owned() };
+        let content = if is_event {
+            fingerprint(&Request::new(()).into_parts().0, &[], &Bytes::new(), &[])
+        } else if memory_permit.is_some() {
+            // The body is large, so this takes a while.
+            block_in_place(|| content_fingerprint(route, &parts, &text))
+        } else {
+            content_fingerprint(route, &parts, &text)
         };
         let has_forgery_token = has_forgery_token(&parts.headers, &text);
-        drop((text, reading));
-        parts.uri = whole;
+        drop((text, memory_permit));
+        parts.uri = original_uri;
+
         let caller = match &route.caller {
             Some(config::CallerSource::Check(pointer)) => {
-                let response = Box::pin(self.check(route, &parts)).await?;
-                let (head, body) = response.into_parts();
-                let body = Limited::new(body, SHORT_RESPONSE_MAX).collect().await;
-                let body = body.map(http_body_util::Collected::to_bytes).unwrap_or_default();
-                match serde_json::from_slice(&body)
-                    .ok()
-                    .and_then(|response| in_json(response, pointer))
-                {
-                    Some(name) => Caller::named(&name),
-                    None => {
-                        let reason = format!(
-                            "the response {} to `check` has no `{pointer}`, which names the caller",
-                            head.status
-                        );
-                        return Err(Rejection::new(
-                            StatusCode::BAD_GATEWAY,
-                            "caller-unknown",
-                            Retry::SameKey,
-                            reason,
-                        )
-                        .into_response());
-                    }
-                }
+                self.caller_from_check(route, &parts, pointer).await?
             }
-            _ => Caller::of(route, &parts.headers, &in_query),
+            _ => Caller::of(route, &parts.headers, &query_credentials),
         };
         // Event ids may be short, because a single provider chooses all of them.
         if caller.name.as_deref() == Some(GUEST) && !is_event {
             check_guest_key(&key).map_err(|reason| Rejection::malformed(reason).into_response())?;
         }
-        let scope = |caller: &str| self.scope(route, &parts, caller, &address);
-        let of_content = format!("content {}", hex(&content.digest[..16]));
-        let remember = |owner: &str, print: Fingerprint, how_long: Duration| {
-            let records = self.client.idempotent(scope(owner)).fingerprint(print);
-            records.on_unknown(OnUnknown::Retry).retention(how_long)
-        };
-        let (owner, second) = match &caller.name {
-            // This route identifies every caller by a stable name, so one idempotency record is
-            // enough.
-            Some(name) if route.names_callers() => (scope(name), None),
-            Some(name) => {
-                let print = if name == GUEST {
-                    with_proof(&content, &caller, &key)
-                } else {
-                    content.clone()
-                };
-                (scope(name), Some(remember(&of_content, print, route.retention)))
-            }
-            None => {
-                let of_token = format!("token {}", hex(&caller.proof));
-                (
-                    scope(&of_content),
-                    Some(remember(&of_token, content.clone(), route.key_retention)),
-                )
-            }
-        };
-        let note = note(&parts);
-        let records = self
-            .client
-            .idempotent(owner)
-            .fingerprint(with_proof(&content, &caller, &key))
-            .note(&note[..note.floor_char_boundary(NOTE_BYTES_MAX)]);
-        let records = records.on_unknown(route.on_unknown()).has_settle(route.settle.is_some());
-        let records = records.retention(route.retention).key_retention(route.key_retention);
-        let route = route.clone();
+
+        let (records, second) = self.records_for(route, &parts, &address, &caller, &content, &key);
         Ok(Ok(KeyedRequest {
-            route,
+            route: route.clone(),
             parts,
             body,
             has_forgery_token,
@@ -293,6 +254,79 @@ impl GateState {
             second,
             fence,
         }))
+    }
+
+    /// Asks the application who the caller is. Its JSON response has the name at `pointer`.
+    async fn caller_from_check(
+        &self,
+        route: &Route,
+        parts: &Parts,
+        pointer: &str,
+    ) -> Result<Caller, Response<ResponseBody>> {
+        let response = Box::pin(self.check(route, parts)).await?;
+        let (head, body) = response.into_parts();
+        let body = Limited::new(body, SHORT_RESPONSE_MAX).collect().await;
+        let body = body.map(http_body_util::Collected::to_bytes).unwrap_or_default();
+
+        let json = serde_json::from_slice(&body).ok();
+        let Some(name) = json.and_then(|json| in_json(json, pointer)) else {
+            let reason = format!(
+                "the response {} to `check` has no `{pointer}`, which names the caller",
+                head.status
+            );
+            let refusal =
+                Rejection::new(StatusCode::BAD_GATEWAY, "caller-unknown", Retry::SameKey, reason);
+            return Err(refusal.into_response());
+        };
+        Ok(Caller::named(&name))
+    }
+
+    /// The main record of a request, and its second record if it needs one. The module header
+    /// explains which record detects what.
+    fn records_for(
+        &self,
+        route: &Route,
+        parts: &Parts,
+        address: &str,
+        caller: &Caller,
+        content: &Fingerprint,
+        key: &str,
+    ) -> (Idempotent, Option<Idempotent>) {
+        let scope = |owner: &str| self.scope(route, parts, owner, address);
+        let content_owner = format!("content {}", hex(&content.digest[..16]));
+        let second_record = |owner: &str, fingerprint: Fingerprint, retention: Duration| {
+            let records = self.client.idempotent(scope(owner)).fingerprint(fingerprint);
+            records.on_unknown(OnUnknown::Retry).retention(retention)
+        };
+
+        let (main_scope, second) = match &caller.name {
+            // This route identifies every caller by a stable name, so one record is enough.
+            Some(name) if route.names_callers() => (scope(name), None),
+            // The retry may come with an opaque token, so mark the record that it would use.
+            Some(name) => {
+                let fingerprint =
+                    if name == GUEST { with_proof(content, caller, key) } else { content.clone() };
+                (scope(name), Some(second_record(&content_owner, fingerprint, route.retention)))
+            }
+            // An opaque token may change before the retry, so the content owns the main record.
+            None => {
+                let token_owner = format!("token {}", hex(&caller.proof));
+                let second = second_record(&token_owner, content.clone(), route.key_retention);
+                (scope(&content_owner), Some(second))
+            }
+        };
+
+        let note = note(parts);
+        let records = self
+            .client
+            .idempotent(main_scope)
+            .fingerprint(with_proof(content, caller, key))
+            .note(&note[..note.floor_char_boundary(NOTE_BYTES_MAX)])
+            .on_unknown(route.on_unknown())
+            .has_settle(route.settle.is_some())
+            .retention(route.retention)
+            .key_retention(route.key_retention);
+        (records, second)
     }
 
     /// The scope of a key: service, caller, method and path. The route may add headers to the
@@ -316,7 +350,8 @@ impl GateState {
         }
     }
 
-    /// Reads the body of a request with a key.
+    /// Reads a whole request body of at most `max` bytes. The rest of a refused body is drained, so
+    /// that the client can finish sending and see the response.
     pub(crate) async fn body(
         &self,
         mut body: Incoming,
@@ -338,38 +373,32 @@ impl GateState {
         if http_body::Body::size_hint(&body).lower() > max {
             return Err(too_large(body));
         }
-        let mut all = Spool::new(&self.spool_dir);
+
+        let unreadable = |status, reason: &'static str| {
+            Rejection::new(status, "request-unreadable", Retry::SameKey, reason)
+        };
+        let mut spool = Spool::new(&self.spool_dir);
         loop {
-            let frame = timeout(BODY_PAUSE_MAX, body.frame()).await.map_err(|_| {
-                let reason = "the rest of the request did not arrive in time: nothing was done";
-                Rejection::new(
-                    StatusCode::REQUEST_TIMEOUT,
-                    "request-unreadable",
-                    Retry::SameKey,
-                    reason,
-                )
-            })?;
-            match frame {
-                None => return Ok(all.finish()),
-                Some(Ok(frame)) => {
-                    let Ok(data) = frame.into_data() else { continue };
-                    if all.len() + data.len() as u64 > max {
-                        return Err(too_large(body));
-                    }
-                    if let Err(error) = all.push(&data) {
-                        drain(body);
-                        return Err(spool_full(&error));
-                    }
-                }
-                Some(Err(_)) => {
+            let frame = match timeout(BODY_PAUSE_MAX, body.frame()).await {
+                Ok(Some(Ok(frame))) => frame,
+                Ok(None) => return Ok(spool.finish()),
+                Ok(Some(Err(_))) => {
                     let reason = "the request is incomplete: nothing was done";
-                    return Err(Rejection::new(
-                        StatusCode::BAD_REQUEST,
-                        "request-unreadable",
-                        Retry::SameKey,
-                        reason,
-                    ));
+                    return Err(unreadable(StatusCode::BAD_REQUEST, reason));
                 }
+                Err(_) => {
+                    let reason = "the rest of the request did not arrive in time: nothing was done";
+                    return Err(unreadable(StatusCode::REQUEST_TIMEOUT, reason));
+                }
+            };
+
+            let Ok(data) = frame.into_data() else { continue };
+            if spool.len() + data.len() as u64 > max {
+                return Err(too_large(body));
+            }
+            if let Err(error) = spool.push(&data) {
+                drain(body);
+                return Err(spool_full(&error));
             }
         }
     }
@@ -385,13 +414,14 @@ impl GateState {
         if let BufferedBody::Memory(body) = body {
             return Ok((body.clone(), None));
         }
+
         // A multipart form has a new boundary in each retry, so its digest would differ.
         let is_form = parts
             .headers
             .get(CONTENT_TYPE)
             .is_some_and(|kind| kind.as_bytes().starts_with(b"multipart/"));
-        if body.len() > COMPARED_BYTES_MAX && !is_form && !matches!(route.key, KeyLocation::Body(_))
-        {
+        let must_be_parsed = is_form || matches!(route.key, KeyLocation::Body(_));
+        if body.len() > COMPARED_BYTES_MAX && !must_be_parsed {
             let mut digest = Sha256::new();
             let mut at = 0;
             while at < body.len() {
@@ -401,10 +431,11 @@ impl GateState {
             }
             return Ok((digest.finalize().to_vec().into(), None));
         }
-        // Parsed JSON needs several times the size of its text.
-        let size = (body.len() >> 8).min(READING_KIB_MAX as u64) as u32;
-        let reading = self.reading.acquire_many(size).await.expect("the semaphore is never closed");
-        Ok((body.bytes()?, Some(reading)))
+
+        // Parsed JSON needs several times the size of its text, so reserve four times as much.
+        let kib = (body.len() >> 8).min(READING_KIB_MAX as u64) as u32;
+        let permit = self.reading.acquire_many(kib).await.expect("the semaphore is never closed");
+        Ok((body.bytes()?, Some(permit)))
     }
 
     /// Runs a request once for its key.
@@ -441,184 +472,229 @@ impl GateState {
 
     /// Begins an attempt. If the request must not run, returns its response.
     async fn begin(&self, keyed: &KeyedRequest) -> Result<Run, Response<ResponseBody>> {
-        let (known, draining) = (self.tokens.newest(), self.draining.subscribe());
+        let newest_token = self.tokens.newest();
+        let draining = self.draining.subscribe();
         let mut records = keyed.records.clone();
-        let (mut is_accepted, mut has_waited) = (false, keyed.route.wait().is_zero());
-        let (first, second, key) = (records.clone(), keyed.second.clone(), keyed.key.clone());
-        let beginning = async move {
-            // Begin both records concurrently, so that they share one disk sync.
-            let second = async {
-                if let Some(second) = &second { Some(second.begin(&key).await) } else { None }
-            };
-            tokio::join!(first.begin(&key), second)
-        };
-        let running = draining.clone();
-        // If the client disconnects, undo the attempts.
-        let (begun, second) = finish_if_dropped(&self.client, beginning, |beginning| async move {
-            let _running = running;
-            let (first, second) = beginning.await;
-            for begun in [Some(first), second].into_iter().flatten().flatten() {
-                if let BeginOutcome::Granted(attempt) = begun {
-                    let _ = retry_until_response(|| attempt.nothing_ran()).await;
-                }
-            }
-        })
-        .await;
+        let (outcome, second_outcome) = self.begin_both(keyed, &draining).await;
+
+        let mut second = None;
         let mut second_age = None;
-        let (second, other) = match second {
-            Some(Ok(BeginOutcome::Granted(second))) => (Some(second), None),
-            Some(Ok(BeginOutcome::Replay(replay))) => {
-                second_age = Some(replay.finished);
-                (None, None)
-            }
+        let mut second_error = None;
+        match second_outcome {
+            Some(Ok(BeginOutcome::Granted(attempt))) => second = Some(attempt),
+            Some(Ok(BeginOutcome::Replay(replay))) => second_age = Some(replay.finished),
             Some(Err(error)) if error.code() != Some(Code::ResultNotRetained) => {
-                (None, Some(error))
+                second_error = Some(error)
             }
-            _ => (None, None),
-        };
+            _ => {}
+        }
+
+        // An error from the second record refuses the request. But a named caller gets its own
+        // stored response, even if another caller has sent the same request with the same key.
         let has_name = keyed.caller.name.is_some();
-        // An identified caller gets its own stored response, even if another caller has sent the
-        // same request with the same key.
-        if let Some(error) = other
-            && !(has_name && matches!(begun, Ok(BeginOutcome::Replay(_))))
+        let has_own_response = has_name && matches!(outcome, Ok(BeginOutcome::Replay(_)));
+        if let Some(error) = second_error
+            && !has_own_response
         {
-            if let Ok(BeginOutcome::Granted(attempt)) = begun {
-                Run { attempt, second: None, shared: None, draining }
-                    .end(AttemptEnd::NothingRan)
-                    .await;
+            if let Ok(BeginOutcome::Granted(attempt)) = outcome {
+                let run = Run { attempt, second: None, shared: None, draining };
+                run.end(AttemptEnd::NothingRan).await;
             }
             let is_same_request = has_name && error.code() == Some(Code::Mismatch);
-            return Err(self.refuse(if is_same_request {
-                caller_unsure(keyed)
-            } else {
-                Rejection::of(&error)
-            }));
+            let refusal =
+                if is_same_request { caller_unsure(keyed) } else { Rejection::of(&error) };
+            return Err(self.refuse(refusal));
         }
-        // Loop a few times: each iteration handles one reason why the attempt was not granted, and
-        // a record may disappear between two calls.
-        let mut first = Some(begun);
-        for _ in 0..6 {
-            let begun = match first.take() {
-                Some(begun) => begun,
+
+        // Each round either returns, or removes one reason why the attempt was not granted. A
+        // record may also disappear between two calls.
+        let mut first_outcome = Some(outcome);
+        let mut has_passed_check = false;
+        let mut has_waited = keyed.route.wait().is_zero();
+        for _ in 0..BEGIN_TRIES {
+            let outcome = match first_outcome.take() {
+                Some(outcome) => outcome,
                 None => Box::pin(records.begin(&keyed.key)).await,
             };
-            let error = match begun {
+            match outcome {
                 Ok(BeginOutcome::Granted(attempt)) => {
-                    if let Some(url) =
-                        keyed.route.settle.as_ref().filter(|_| attempt.since_restore().is_some())
-                    {
-                        // The application will not see this request if the hook completes it.
-                        let mut denial = None;
-                        let slot = &mut denial;
-                        let ask = |unknown| async move {
-                            if keyed.route.check.is_some() {
-                                *slot = self.check(&keyed.route, &keyed.parts).await.err();
-                            }
-                            let unknown = UnknownOutcome { reason: String::new(), ..unknown };
-                            if slot.is_some() {
-                                Ok(None)
-                            } else {
-                                ask_hook(url, keyed, unknown).await
-                            }
-                        };
-                        match Box::pin(records.settle_grant(attempt.clone(), ask)).await {
-                            Ok(Some(_)) => {}
-                            Ok(None) => continue,
-                            Err(error) => {
-                                release_second(second.as_ref()).await;
-                                return Err(
-                                    denial.unwrap_or_else(|| self.refuse(Rejection::of(&error)))
-                                );
-                            }
-                        }
+                    let must_run = self
+                        .settle_after_restore(keyed, &records, &attempt, second.as_ref())
+                        .await?;
+                    if !must_run {
+                        continue;
                     }
+
                     // Named callers share the second record, so it must last as long as the newest
                     // of their responses.
                     let shared = keyed.second.clone().zip(second_age);
                     let shared =
                         shared.map(|(records, age)| records.retention(age + keyed.route.retention));
                     let run = Run { attempt, second, shared, draining };
-                    if self.tokens.observe(known, run.attempt.token()) {
+
+                    // A token that has not grown shows that the records were lost or rolled back.
+                    let are_records_intact = self.tokens.observe(newest_token, run.attempt.token());
+                    if are_records_intact {
                         return Ok(run);
                     }
                     run.end(AttemptEnd::NothingRan).await;
                     tracing::error!("{REPLACED}");
                     return Err(self.refuse(Rejection::unavailable(REPLACED)));
                 }
+
+                // Wait only after the key is known to be in flight. If the first call waited, an
+                // outage would delay the error by the whole wait.
                 Ok(BeginOutcome::InFlight(_)) if !has_waited => {
-                    // Wait only after the key is known to be in flight. If the first call waited,
-                    // an outage would delay the error by the whole wait.
                     records = records.wait(keyed.route.wait());
                     has_waited = true;
-                    continue;
                 }
                 Ok(BeginOutcome::InFlight(flight)) => {
                     return Err(self.refuse(Rejection::in_flight(&flight)));
                 }
+
                 Ok(BeginOutcome::Replay(replay)) => {
-                    // The replayed response is a rejection, so release the second idempotency
-                    // record: a corrected request must still be able to use the key.
+                    // After a stored rejection, a corrected request must be able to use the key.
                     if replay.result.replaceable {
                         release_second(second.as_ref()).await;
                     } else {
                         finish_second(second.as_ref()).await;
                     }
-                    if keyed.route.check.is_some() && !is_accepted {
+                    if keyed.route.check.is_some() && !has_passed_check {
                         Box::pin(self.check(&keyed.route, &keyed.parts)).await?;
                     }
                     self.metrics.count(Outcome::Replayed);
                     return Err(Box::pin(replay_response(&keyed.route, &replay)).await);
                 }
-                Err(error) => error,
-            };
-            match error.code() {
-                Some(Code::Mismatch) => {}
-                Some(Code::NeedsReconcile) => {
-                    match Box::pin(self.run_settle_hook(keyed, &records, &error)).await {
+
+                // An earlier attempt has an unknown outcome, which the route's hook may settle.
+                Err(error) if error.code() == Some(Code::NeedsReconcile) => {
+                    let is_settled = Box::pin(self.run_settle_hook(keyed, &records, &error)).await;
+                    let refusal = match is_settled {
                         Some(true) => continue,
-                        Some(false) => return Err(self.refuse(self.unknown_outcome(keyed, &error))),
-                        None => {
-                            return Err(
-                                self.refuse(self.unknown_outcome(keyed, &error).until_settled())
-                            );
-                        }
+                        Some(false) => self.unknown_outcome(keyed, &error),
+                        None => self.unknown_outcome(keyed, &error).until_settled(),
+                    };
+                    return Err(self.refuse(refusal));
+                }
+
+                // The key was used with other content, or with other credentials.
+                Err(error) if error.code() == Some(Code::Mismatch) => {
+                    let Some(stored) = self.stored_fingerprint(&records, &keyed.key).await? else {
+                        continue;
+                    };
+                    let content = &keyed.content.digest;
+                    let is_same_content =
+                        stored.digest.starts_with(content) || stored.digest.ends_with(content);
+                    if !is_same_content {
+                        release_second(second.as_ref()).await;
+                        return Err(self.refuse(Rejection::of(&error)));
                     }
+
+                    // A named caller may use its record if the application accepts the new
+                    // credentials.
+                    if !has_name || keyed.route.check.is_none() || has_passed_check {
+                        return Err(self.refuse(caller_unsure(keyed)));
+                    }
+                    Box::pin(self.check(&keyed.route, &keyed.parts)).await?;
+                    has_passed_check = true;
+                    records = records.fingerprint(stored);
                 }
-                _ => return Err(self.refuse(Rejection::of(&error))),
-            }
-            let stored = match Box::pin(records.get(&keyed.key)).await {
-                Ok(record) => record.fingerprint.map(Fingerprint::from),
-                Err(error) if error.code() == Some(Code::NotFound) => continue,
                 Err(error) => return Err(self.refuse(Rejection::of(&error))),
-            };
-            // The record's file is lost, so this may be the same request with other credentials.
-            let Some(stored) = stored else {
-                let reason = "a request with this key has run, but its details are lost: read what \
-                    it has changed";
-                return Err(self.refuse(Rejection::new(
-                    StatusCode::CONFLICT,
-                    "result-not-retained",
-                    Retry::Ask,
-                    reason,
-                )));
-            };
-            let content = &keyed.content.digest;
-            if stored.digest.starts_with(content) || stored.digest.ends_with(content) {
-                // The request is the same, but the credentials differ.
-                if keyed.caller.name.is_none() || keyed.route.check.is_none() || is_accepted {
-                    return Err(self.refuse(caller_unsure(keyed)));
-                }
-                Box::pin(self.check(&keyed.route, &keyed.parts)).await?;
-                is_accepted = true;
-                records = records.fingerprint(stored);
-            } else {
-                release_second(second.as_ref()).await;
-                return Err(self.refuse(Rejection::of(&error)));
             }
         }
-        Err(self.refuse(Rejection::unavailable(
-            "the record of the key kept changing: nothing was done",
-        )))
+
+        let reason = "the record of the key kept changing: nothing was done";
+        Err(self.refuse(Rejection::unavailable(reason)))
+    }
+
+    /// Begins the main record and the second one concurrently, so that they share one disk sync.
+    async fn begin_both(
+        &self,
+        keyed: &KeyedRequest,
+        draining: &watch::Receiver<bool>,
+    ) -> (BeginResult, Option<BeginResult>) {
+        let main = keyed.records.clone();
+        let second = keyed.second.clone();
+        let key = keyed.key.clone();
+        let beginning = async move {
+            let second = async {
+                if let Some(second) = &second { Some(second.begin(&key).await) } else { None }
+            };
+            tokio::join!(main.begin(&key), second)
+        };
+
+        // If the client disconnects, undo the attempts. The gate keeps running until that is done.
+        let running = draining.clone();
+        finish_if_dropped(&self.client, beginning, |beginning| async move {
+            let _running = running;
+            let (main, second) = beginning.await;
+            for outcome in [Some(main), second] {
+                if let Some(Ok(BeginOutcome::Granted(attempt))) = outcome {
+                    let _ = retry_until_response(|| attempt.nothing_ran()).await;
+                }
+            }
+        })
+        .await
+    }
+
+    /// A restore may have lost the record of a request that has run, so the route's `settle` hook
+    /// is asked first. Returns true if the request must run, and false if the key now has a result.
+    async fn settle_after_restore(
+        &self,
+        keyed: &KeyedRequest,
+        records: &Idempotent,
+        attempt: &Attempt,
+        second: Option<&Attempt>,
+    ) -> Result<bool, Response<ResponseBody>> {
+        let Some(url) = &keyed.route.settle else { return Ok(true) };
+        if attempt.since_restore().is_none() {
+            return Ok(true);
+        }
+
+        // The application will not see this request if the hook completes it, so it must accept the
+        // caller first.
+        let mut denial = None;
+        let denial_slot = &mut denial;
+        let ask = |unknown| async move {
+            if keyed.route.check.is_some() {
+                *denial_slot = self.check(&keyed.route, &keyed.parts).await.err();
+            }
+            if denial_slot.is_some() {
+                return Ok(None);
+            }
+            ask_hook(url, keyed, UnknownOutcome { reason: String::new(), ..unknown }).await
+        };
+
+        match Box::pin(records.settle_grant(attempt.clone(), ask)).await {
+            Ok(granted) => Ok(granted.is_some()),
+            Err(error) => {
+                release_second(second).await;
+                Err(denial.unwrap_or_else(|| self.refuse(Rejection::of(&error))))
+            }
+        }
+    }
+
+    /// The fingerprint in the record of a key, or `None` if the record has disappeared.
+    async fn stored_fingerprint(
+        &self,
+        records: &Idempotent,
+        key: &str,
+    ) -> Result<Option<Fingerprint>, Response<ResponseBody>> {
+        let stored = match Box::pin(records.get(key)).await {
+            Ok(record) => record.fingerprint.map(Fingerprint::from),
+            Err(error) if error.code() == Some(Code::NotFound) => return Ok(None),
+            Err(error) => return Err(self.refuse(Rejection::of(&error))),
+        };
+
+        // The record's file is lost, so this may be the same request with other credentials.
+        if stored.is_none() {
+            let reason = "a request with this key has run, but its details are lost: read what \
+                it has changed";
+            let refusal =
+                Rejection::new(StatusCode::CONFLICT, "result-not-retained", Retry::Ask, reason);
+            return Err(self.refuse(refusal));
+        }
+        Ok(stored)
     }
 
     /// Asks the application whether it still accepts the caller. If not, `Err` contains the
@@ -633,6 +709,7 @@ impl GateState {
         *request.method_mut() = check.method.clone();
         *request.uri_mut() = check.path.parse().expect("the settings were checked");
         *request.headers_mut() = parts.headers.clone();
+
         // These headers apply to the original request, not to the `check` request.
         let of_request =
             ["content-length", "content-type", "content-encoding", "accept-encoding", "range"];
@@ -641,6 +718,7 @@ impl GateState {
         for name in of_request.into_iter().chain(conditions).chain(HIDDEN_KEYS) {
             request.headers_mut().remove(name);
         }
+
         match timeout(route.timeout, self.upstream.send(request, Reuse::Any)).await {
             Ok(Ok(response)) if response.status().is_success() => Ok(response),
             Ok(Ok(response)) => Err(without_hops(response).map(ResponseBody::App)),
@@ -661,42 +739,49 @@ impl GateState {
         run: Run,
         reply: oneshot::Sender<Response<ResponseBody>>,
     ) {
+        // Until the request is sent, a refusal frees its key.
         let _fence_guard = match self.fences.admit(&self.client, keyed.fence.as_ref()).await {
             Ok(guard) => guard,
             Err(refusal) => {
                 run.end(AttemptEnd::NothingRan).await;
-                return drop(reply.send(self.refuse(refusal)));
+                let _ = reply.send(self.refuse(refusal));
+                return;
             }
         };
         if *run.draining.borrow() {
             run.end(AttemptEnd::NothingRan).await;
-            return drop(reply.send(
-                self.refuse(Rejection::unavailable("the gate is stopping: nothing was done")),
-            ));
+            let refusal = Rejection::unavailable("the gate is stopping: nothing was done");
+            let _ = reply.send(self.refuse(refusal));
+            return;
         }
+
         let sending = self.upstream.send(request(&keyed, &run.attempt), Reuse::Never);
         let response = tokio::select! {
-            _ = run.attempt.superseded() => return drop(reply.send(Rejection::superseded().into_response())),
+            _ = run.attempt.superseded() => {
+                let _ = reply.send(Rejection::superseded().into_response());
+                return;
+            }
             response = timeout(RUN_MAX, sending) => response,
         };
+
         match response {
             Ok(Ok(response)) => self.store(&keyed, run, without_hops(response), reply).await,
-            Ok(Err(failure @ (Failure::NotSent(_) | Failure::OtherProtocol))) => {
-                run.end(AttemptEnd::NothingRan).await;
-                drop(reply.send(
-                    self.upstream_refusal(&failure, keyed.route.retry_if_unknown()).into_response(),
-                ));
-            }
             Ok(Err(failure)) => {
-                self.unknown(&keyed, &run, &failure.to_string()).await;
-                drop(reply.send(
-                    self.upstream_refusal(&failure, keyed.route.retry_if_unknown()).into_response(),
-                ));
+                // The key is only free again if the application cannot have seen the request.
+                if matches!(failure, Failure::NotSent(_) | Failure::OtherProtocol) {
+                    run.end(AttemptEnd::NothingRan).await;
+                } else {
+                    self.unknown(&keyed, &run, &failure.to_string()).await;
+                }
+                let refusal = self.upstream_refusal(&failure, keyed.route.retry_if_unknown());
+                let _ = reply.send(refusal.into_response());
             }
             Err(_) => self.unknown(&keyed, &run, "no response within an hour").await,
         }
     }
 
+    /// Ends the attempt according to the application's response, and passes that response on. If it
+    /// is to be stored, the client sees its end only afterwards.
     async fn store(
         &self,
         keyed: &KeyedRequest,
@@ -704,6 +789,7 @@ impl GateState {
         response: Response<UpstreamResponseBody>,
         reply: oneshot::Sender<Response<ResponseBody>>,
     ) {
+        // The application may state whether to store its response. Otherwise the status decides.
         let (mut parts, mut body) = response.into_parts();
         let stated = take_outcome_header(&mut parts.headers);
         let verdict_for = |status| {
@@ -718,6 +804,7 @@ impl GateState {
             drop(reply.send(Response::from_parts(parts, ResponseBody::App(body))));
             return;
         }
+
         let mut head = StoredResult {
             status: u32::from(parts.status.as_u16()),
             headers: headers_to_store(&keyed.route, &parts).await,
@@ -730,8 +817,8 @@ impl GateState {
             .headers
             .insert(EXPIRES, http_date(keyed.route.key_retention.max(keyed.route.retention)));
 
-        // A short response is stored before it is sent.
-        let (mut sink, mut held, mut size) = (BodySink::default(), VecDeque::new(), 0);
+        // Collect the body and the trailers for the record, as they pass.
+        let mut sink = BodySink::default();
         let mut trailers = HeaderMap::new();
         let mut keep = |frame: &Frame<Bytes>| {
             if let Some(data) = frame.data_ref().filter(|_| keyed.route.store == Store::Response) {
@@ -739,46 +826,29 @@ impl GateState {
             }
             trailers.extend(frame.trailers_ref().cloned().unwrap_or_default());
         };
-        // Event streams must reach the client without buffering.
-        let is_events = |kind: &HeaderValue| kind.as_bytes().starts_with(b"text/event-stream");
-        let hold = if parts.headers.get(CONTENT_TYPE).is_some_and(is_events) {
-            Duration::ZERO
-        } else {
-            HOLD
-        };
-        let until = Instant::now() + hold;
-        let end = loop {
-            match timeout_at(until, body.frame()).await {
-                Err(_) => break None,
-                Ok(None) => break Some(Ok(())),
-                Ok(Some(Err(error))) => break Some(Err(error)),
-                Ok(Some(Ok(frame))) => {
-                    keep(&frame);
-                    size += frame.data_ref().map_or(0, Bytes::len);
-                    held.push_back(frame);
-                    if size > BODY_BYTES_MAX {
-                        break None;
-                    }
-                }
-            }
-        };
-        let (end, relay, reply) = match end {
-            Some(end) => (end, None, Some(reply)),
+
+        // A short response is held back until it is stored. A slow or large one is streamed.
+        let mut held = VecDeque::new();
+        let end = hold_body(&parts.headers, &mut body, &mut held, &mut keep).await;
+        let (end, delivery) = match end {
+            Some(end) => (end, Delivery::Held(reply)),
             None => {
                 let (mut relay, rest) = Relay::new(&self.spool_dir);
-                let (held, rest) = (std::mem::take(&mut held), Some(rest));
-                drop(reply.send(Response::from_parts(
-                    parts.clone(),
-                    ResponseBody::Buffered { buffered: held, rest },
-                )));
-                (relay.read(&mut body, false, keep).await, Some(relay), None)
+                let streamed = ResponseBody::Buffered {
+                    buffered: std::mem::take(&mut held),
+                    rest: Some(rest),
+                };
+                let _ = reply.send(Response::from_parts(parts.clone(), streamed));
+                let end = relay.read(&mut body, OnDisconnect::KeepReading, keep).await;
+                (end, Delivery::Streaming(relay))
             }
         };
         drop(body);
-        // A gRPC call has its status in the trailers.
+
+        // End the attempt. The verdict may change, because gRPC has its status in the trailers.
         let status = call_status(&trailers).unwrap_or(status);
         let verdict = verdict_for(status);
-        let mut is_fenced = false;
+        let mut is_superseded = false;
         if end.is_err() {
             self.unknown(keyed, &run, "an incomplete response").await;
         } else if verdict != Verdict::Store {
@@ -788,36 +858,36 @@ impl GateState {
             self.metrics.count(Outcome::Executed);
             head.headers.extend(stored_trailers(&trailers));
             let StoredResult { body, not_retained, .. } = sink.finish();
-            is_fenced =
+            is_superseded =
                 run.end(AttemptEnd::Result(StoredResult { body, not_retained, ..head })).await;
         }
-        if let Some(relay) = relay {
+
+        let reply = match delivery {
             // Let the client see the end of the response only now that it is stored.
-            relay.finish(end).await;
-        } else if let Some(reply) = reply {
-            // Send the response even if storing it takes too long. The request has run, and after
-            // an error the client would repeat it.
-            let response = match end {
-                Err(error) => {
-                    let reason = format!(
-                        "the response is incomplete, so it is unknown what was done: {error}"
-                    );
-                    Rejection::new(
-                        StatusCode::BAD_GATEWAY,
-                        "response-broken",
-                        keyed.route.retry_if_unknown(),
-                        reason,
-                    )
-                    .into_response()
-                }
-                Ok(()) if is_fenced => Rejection::superseded().into_response(),
-                Ok(()) => Response::from_parts(
-                    parts,
-                    ResponseBody::Buffered { buffered: held, rest: None },
-                ),
-            };
-            drop(reply.send(response));
-        }
+            Delivery::Streaming(relay) => return relay.finish(end).await,
+            Delivery::Held(reply) => reply,
+        };
+
+        // Send the response even if storing it takes too long. The request has run, and after
+        // an error the client would repeat it.
+        let response = match end {
+            Err(error) => {
+                let reason =
+                    format!("the response is incomplete, so it is unknown what was done: {error}");
+                Rejection::new(
+                    StatusCode::BAD_GATEWAY,
+                    "response-broken",
+                    keyed.route.retry_if_unknown(),
+                    reason,
+                )
+                .into_response()
+            }
+            Ok(()) if is_superseded => Rejection::superseded().into_response(),
+            Ok(()) => {
+                Response::from_parts(parts, ResponseBody::Buffered { buffered: held, rest: None })
+            }
+        };
+        let _ = reply.send(response);
     }
 
     /// Ends an attempt whose response is not stored. `is_stated` means that the application has set
@@ -842,9 +912,16 @@ impl GateState {
     /// Marks the outcome of a sent request as unknown.
     async fn unknown(&self, keyed: &KeyedRequest, run: &Run, response: &str) {
         self.metrics.count(Outcome::Unknown);
-        let (settle, effect_key) =
-            (settle_command(&keyed.key, &self.command), run.attempt.effect_key());
-        tracing::warn!(key = keyed.key, effect_key, request = %note(&keyed.parts), response, %settle, "the outcome of a request is unknown");
+        let settle = settle_command(&keyed.key, &self.command);
+        let effect_key = run.attempt.effect_key();
+        tracing::warn!(
+            key = keyed.key,
+            effect_key,
+            request = %note(&keyed.parts),
+            response,
+            %settle,
+            "the outcome of a request is unknown"
+        );
         run.end(AttemptEnd::Unknown(response.to_owned())).await;
     }
 
@@ -898,6 +975,43 @@ impl GateState {
     }
 }
 
+/// The fingerprint of a request's content, including the headers that name its operation.
+fn content_fingerprint(route: &Route, parts: &Parts, text: &Bytes) -> Fingerprint {
+    let operations = OPERATIONS.map(HeaderName::from_static);
+    let operations: Vec<_> =
+        operations.into_iter().filter(|name| parts.headers.contains_key(name)).collect();
+    fingerprint(parts, &operations, text, &route.ignore_fields)
+}
+
+/// Reads a response body into `held`, and calls `each` with each frame. Returns how the body has
+/// ended, or `None` if it is too slow or too large to be held back.
+async fn hold_body(
+    headers: &HeaderMap,
+    body: &mut UpstreamResponseBody,
+    held: &mut VecDeque<Frame<Bytes>>,
+    mut each: impl FnMut(&Frame<Bytes>),
+) -> Option<Result<(), hyper::Error>> {
+    // Event streams must reach the client without buffering.
+    let is_event_stream = headers
+        .get(CONTENT_TYPE)
+        .is_some_and(|kind| kind.as_bytes().starts_with(b"text/event-stream"));
+    let deadline = Instant::now() + if is_event_stream { Duration::ZERO } else { HOLD };
+
+    let mut size = 0;
+    while size <= BODY_BYTES_MAX {
+        let frame = match timeout_at(deadline, body.frame()).await {
+            Ok(Some(Ok(frame))) => frame,
+            Ok(Some(Err(error))) => return Some(Err(error)),
+            Ok(None) => return Some(Ok(())),
+            Err(_) => return None,
+        };
+        each(&frame);
+        size += frame.data_ref().map_or(0, Bytes::len);
+        held.push_back(frame);
+    }
+    None
+}
+
 async fn ask_hook(url: &str, keyed: &KeyedRequest, unknown: UnknownOutcome) -> Settlement {
     let facts = serde_json::json!({
         "response_status": response_status(&unknown.reason),
@@ -935,6 +1049,7 @@ fn request(keyed: &KeyedRequest, attempt: &Attempt) -> Request<UpstreamRequestBo
     request
 }
 
+/// Builds the response to a retry from the stored result.
 async fn replay_response(route: &Route, replay: &Replay) -> Response<ResponseBody> {
     let mut response = replayed(replay, ResponseBody::from(replay.result.body.clone()));
     let trailers = replayed_trailers(replay);
@@ -942,6 +1057,8 @@ async fn replay_response(route: &Route, replay: &Replay) -> Response<ResponseBod
         let held = [Frame::data(replay.result.body.clone()), Frame::trailers(trailers)].into();
         *response.body_mut() = ResponseBody::Buffered { buffered: held, rest: None };
     }
+
+    // Restore the original case of the header names.
     let names = replay
         .result
         .headers
@@ -953,11 +1070,15 @@ async fn replay_response(route: &Route, replay: &Replay) -> Response<ResponseBod
     {
         response.extensions_mut().extend(casing);
     }
+
+    // The key may be remembered for longer than its response.
     let longer = route.key_retention.saturating_sub(route.retention);
     response.headers_mut().insert(EXPIRES, http_date(replay.retention_remaining + longer));
     response
 }
 
+/// The headers for the record of a response, in their original case. `OMITTED` headers name what a
+/// replay will lack.
 async fn headers_to_store(
     route: &Route,
     response: &http::response::Parts,
@@ -966,16 +1087,22 @@ async fn headers_to_store(
     let excluded = NOT_STORED_HEADERS.map(HeaderName::from_static);
     let excluded: Vec<HeaderName> =
         excluded.into_iter().filter(|name| !(route.keep_cookies && name == SET_COOKIE)).collect();
+
+    // Headers that are never stored are not reported as omitted, except for cookies.
     let is_text = |value: &HeaderValue| std::str::from_utf8(value.as_bytes()).is_ok();
-    let is_kept = |name: &HeaderName, value: &HeaderValue| match name == SET_COOKIE {
-        true => route.keep_cookies,
-        false => excluded.contains(name) || (is_text(value) && route.store == Store::Response),
+    let is_omitted = |name: &HeaderName, value: &HeaderValue| {
+        if name == SET_COOKIE {
+            return !route.keep_cookies;
+        }
+        let is_stored = is_text(value) && route.store == Store::Response;
+        !is_stored && !excluded.contains(name)
     };
-    let omitted = headers.iter().filter(|(name, value)| !is_kept(name, value));
+    let omitted = headers.iter().filter(|(name, value)| is_omitted(name, value));
     let omitted = omitted.map(|(name, _)| (OMITTED.to_string(), name.to_string()));
     if route.store == Store::Status {
         return omitted.chain([(OMITTED.to_string(), "body".to_owned())]).collect();
     }
+
     let casing = header_case::original_names(response).await;
     let kept = stored_headers(headers, &excluded).into_iter();
     kept.map(|(name, value)| (casing.get(&name).cloned().unwrap_or(name), value))
@@ -1088,11 +1215,13 @@ fn in_json(mut value: &RawValue, pointer: &str) -> Option<String> {
 async fn hook(url: &str, facts: &serde_json::Value) -> Result<Option<Decision>, String> {
     let hook = Arc::new(Upstream::new(url)?);
     let body = Bytes::from(facts.to_string());
-    let request = Request::post(hook.path()).header(http::header::HOST, hook.authority());
-    let request =
-        request.header(CONTENT_TYPE, "application/json").header(CONTENT_LENGTH, body.len());
-    let request =
-        request.body(UpstreamRequestBody::from(body)).map_err(|error| error.to_string())?;
+    let request = Request::post(hook.path())
+        .header(http::header::HOST, hook.authority())
+        .header(CONTENT_TYPE, "application/json")
+        .header(CONTENT_LENGTH, body.len())
+        .body(UpstreamRequestBody::from(body))
+        .map_err(|error| error.to_string())?;
+
     let asking = async {
         let response =
             hook.send(request, Reuse::Never).await.map_err(|failure| failure.to_string())?;
@@ -1104,35 +1233,41 @@ async fn hook(url: &str, facts: &serde_json::Value) -> Result<Option<Decision>, 
     };
     let response =
         timeout(STORE_WAIT, asking).await.map_err(|_| "no response in time".to_owned())??;
+
     let response: serde_json::Value =
         serde_json::from_slice(&response).map_err(|error| error.to_string())?;
     match response["decision"].as_str() {
-        Some("complete") => {
-            let status =
-                if response["status"].is_null() { Some(200) } else { response["status"].as_u64() };
-            let Some(status @ 200..600) = status else {
-                return Err("`status` must be a number from 200 to 599".to_owned());
-            };
-            let body = match &response["body"] {
-                serde_json::Value::String(text) => text.clone(),
-                serde_json::Value::Null => String::new(),
-                other => other.to_string(),
-            };
-            let headers = response["headers"].as_object().into_iter().flatten();
-            let headers = headers
-                .filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned())))
-                .collect();
-            let replaceable = (400..500).contains(&status);
-            Ok(Some(Decision::Complete(StoredResult {
-                headers,
-                replaceable,
-                ..StoredResult::new(body).status(status as u32)
-            })))
-        }
+        Some("complete") => Ok(Some(Decision::Complete(result_from_hook(&response)?))),
         Some("release") => Ok(Some(Decision::Release)),
         Some("ask") => Ok(None),
-        _ => Err("`decision` must be complete, release or ask".to_owned()),
+        _ => {
+            let reason = "`decision` must be complete, release (free the key, so that the \
+                request runs again) or ask";
+            Err(reason.to_owned())
+        }
     }
+}
+
+/// The response that a `settle` hook wants stored for a request that has run.
+fn result_from_hook(response: &serde_json::Value) -> Result<StoredResult, String> {
+    let status = if response["status"].is_null() { Some(200) } else { response["status"].as_u64() };
+    let Some(status @ 200..600) = status else {
+        return Err("`status` must be a number from 200 to 599".to_owned());
+    };
+
+    let body = match &response["body"] {
+        serde_json::Value::String(text) => text.clone(),
+        serde_json::Value::Null => String::new(),
+        other => other.to_string(),
+    };
+    let headers = response["headers"].as_object().into_iter().flatten();
+    let headers = headers
+        .filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned())))
+        .collect();
+
+    // After a client error, a corrected request may use the key again.
+    let replaceable = (400..500).contains(&status);
+    Ok(StoredResult { headers, replaceable, ..StoredResult::new(body).status(status as u32) })
 }
 
 /// How an attempt ends.
@@ -1148,43 +1283,54 @@ impl Run {
     /// Ends the attempt. Returns true if a newer attempt has replaced it. This retries until the
     /// Tenure server has stored the outcome, but the client waits only briefly.
     async fn end(&self, end: AttemptEnd) -> bool {
-        let (attempt, second, shared) =
-            (self.attempt.clone(), self.second.clone(), self.shared.clone());
+        let attempt = self.attempt.clone();
+        let second = self.second.clone();
+        let shared = self.shared.clone();
         let running = self.draining.clone();
+
         let storing = tokio::spawn(async move {
             let _running = running;
+
+            // If the key becomes free, free its second record first, so that it refuses no retry.
             let frees_key = match &end {
                 AttemptEnd::NothingRan | AttemptEnd::Released => true,
                 AttemptEnd::Unknown(_) => false,
                 AttemptEnd::Result(result) => result.replaceable,
             };
-            if let Some(second) = second.as_ref().filter(|_| frees_key)
+            if frees_key
+                && let Some(second) = &second
                 && let Err(error) = retry_until_response(|| second.nothing_ran()).await
             {
                 tracing::debug!(%error, "a second record stays");
             }
+
             let stored = match end {
                 AttemptEnd::NothingRan => retry_until_response(|| attempt.nothing_ran()).await,
                 AttemptEnd::Released => retry_until_response(|| attempt.release()).await,
                 AttemptEnd::Result(result) => {
                     // Concurrently, so that they share one disk sync.
                     let second = finish_second(second.as_ref().filter(|_| !frees_key));
-                    tokio::join!(attempt.deliver(&result, false), second).0
+                    let (stored, _) = tokio::join!(attempt.deliver(&result, false), second);
+                    stored
                 }
                 AttemptEnd::Unknown(reason) => {
                     retry_until_response(|| attempt.abandon(&reason)).await
                 }
             };
+
+            // Beginning a shared second record again extends its retention.
             if let Some(shared) = shared.filter(|_| !frees_key)
                 && let Err(error) = Box::pin(shared.begin(attempt.key())).await
             {
                 tracing::debug!(%error, "a second record keeps its retention");
             }
+
             if let Err(error) = &stored {
                 tracing::warn!(%error, key = attempt.key(), "the end of an attempt was not stored");
             }
             stored.is_err_and(|error| error.problem().is_some_and(Problem::is_superseded))
         });
+
         matches!(timeout(STORE_WAIT, storing).await, Ok(Ok(true)))
     }
 }

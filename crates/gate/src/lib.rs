@@ -105,9 +105,11 @@ impl Gate {
         let (busy, idle) = mpsc::channel(1);
         let draining = watch::Sender::new(false);
         let request_limit = request_limit(&config.settings);
+
         let upstream = Arc::new(config.upstream);
         let mut tasks = JoinSet::new();
         tasks.spawn(upstream.clone().close_idle());
+
         let gate = Arc::new(proxy::GateState {
             client: config.client,
             upstream: upstream.clone(),
@@ -122,6 +124,8 @@ impl Gate {
             busy,
             draining: draining.clone(),
         });
+
+        // Serve both ports, with one task for each connection.
         let pages_gate = gate.clone();
         tasks.spawn(accept(config.pages, move |stream, _| {
             drop(tokio::spawn(pages::serve(pages_gate.clone(), stream)))

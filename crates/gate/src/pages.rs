@@ -52,7 +52,8 @@ async fn page(
 /// Checks that the Tenure server and the application can be reached. This does not check the disk:
 /// requests without an idempotency key work even if it is full.
 async fn ready(gate: &GateState) -> (StatusCode, String) {
-    // A gate that is not ready gets no requests, so their tokens cannot show a restore.
+    // After a loss of the records, the gate is not ready and gets no requests whose tokens could
+    // show a restore. So ask the server for its revision instead.
     if gate.tokens.are_replaced()
         && let Ok(Ok(status)) =
             timeout(CHECK_TIMEOUT, gate.client.read(tenure_client::v1::StatusGetRequest::default()))
@@ -60,6 +61,7 @@ async fn ready(gate: &GateState) -> (StatusCode, String) {
     {
         gate.tokens.observe(0, status.revision);
     }
+
     let (records, application) = tokio::join!(
         timeout(CHECK_TIMEOUT, gate.client.get("tenure/gate/ready")),
         timeout(CHECK_TIMEOUT, gate.upstream.probe()),
@@ -75,6 +77,7 @@ async fn ready(gate: &GateState) -> (StatusCode, String) {
         Ok(Err(failure)) => failure.to_string(),
         Err(_) => "no connection in time".to_owned(),
     };
+
     let is_ready = records == "ok" && application == "ok";
     let status = if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (status, format!("records: {records}\napplication: {application}\n"))

@@ -45,7 +45,7 @@ use crate::fence::{FENCING_TOKEN, Fences, token_in};
 use crate::keyed::{HIDDEN_KEYS, TENURE_KEY};
 use crate::metrics::{Metrics, Outcome};
 use crate::records::TokenTracker;
-use crate::spool::{BoxError, MEMORY_BYTES_MAX, Relay, SpoolDir};
+use crate::spool::{BoxError, MEMORY_BYTES_MAX, OnDisconnect, Relay, SpoolDir};
 use crate::upstream::{
     Progress, Reuse, Upstream, UpstreamRequestBody, UpstreamResponseBody, drain, is_grpc,
     with_idle_timeout,
@@ -163,6 +163,57 @@ impl Routes {
     }
 }
 
+/// What is needed to ask the application whether a web page may read the response to a request.
+struct BrowserRequest {
+    origin: HeaderValue,
+    method: Method,
+    uri: http::Uri,
+    host: Option<HeaderValue>,
+}
+
+impl BrowserRequest {
+    fn of(parts: &Parts) -> Option<Self> {
+        Some(Self {
+            origin: parts.headers.get(ORIGIN)?.clone(),
+            method: parts.method.clone(),
+            uri: parts.uri.clone(),
+            host: parts.headers.get(HOST).cloned(),
+        })
+    }
+
+    fn is_same_origin(&self) -> bool {
+        let Some(host) = &self.host else { return false };
+        let scheme = self.origin.as_bytes().strip_suffix(host.as_bytes());
+        scheme.is_some_and(|scheme| scheme.ends_with(b"//"))
+    }
+
+    /// The CORS preflight that a browser would send for this request.
+    fn into_preflight(self) -> Request<UpstreamRequestBody> {
+        let mut preflight = Request::new(UpstreamRequestBody::from(Bytes::new()));
+        *preflight.method_mut() = Method::OPTIONS;
+        *preflight.uri_mut() = self.uri;
+
+        let method = HeaderValue::from_str(self.method.as_str()).expect("a method is printable");
+        let headers = preflight.headers_mut();
+        headers.insert(ORIGIN, self.origin);
+        headers.insert(ACCESS_CONTROL_REQUEST_METHOD, method);
+        headers.insert(ACCESS_CONTROL_REQUEST_HEADERS, HeaderValue::from_static("content-type"));
+        if let Some(host) = self.host {
+            headers.insert(HOST, host);
+        }
+        preflight
+    }
+}
+
+/// The idempotency key in the headers of a request, if that is where the route expects it.
+fn key_from_header(route: &Route, parts: &Parts) -> Result<Option<String>, Rejection> {
+    let KeyLocation::Header(name) = &route.key else { return Ok(None) };
+    match key_in(&parts.headers, key_header(name, &parts.headers)) {
+        Ok(None) if route.requires_key(&parts.method) => Err(Rejection::missing(name.as_str())),
+        key => key.map_err(Rejection::malformed),
+    }
+}
+
 impl GateState {
     /// Serves a client connection until it ends or the gate stops.
     pub(crate) async fn connection(
@@ -174,28 +225,31 @@ impl GateState {
         let _running = self.busy.clone();
         let _ = stream.set_nodelay(true);
         self.metrics.connections.inc();
+
         let mut settings = auto::Builder::new(TokioExecutor::new());
         settings
             .http1()
             .timer(TokioTimer::new())
-            .header_read_timeout(self.routes.head_timeout(peer));
-        settings
-            .http1()
+            .header_read_timeout(self.routes.head_timeout(peer))
             .max_headers(HEADERS_MAX)
             .max_buf_size(HEAD_BYTES_MAX)
-            .auto_date_header(false);
-        settings.http1().preserve_header_case(true).title_case_headers(true);
+            .auto_date_header(false)
+            .preserve_header_case(true)
+            .title_case_headers(true);
         settings
             .http2()
             .timer(TokioTimer::new())
             .max_concurrent_streams(256)
             .auto_date_header(false);
+
         let service = service_fn(|request| {
             let gate = self.clone();
             async move { Ok::<_, Infallible>(gate.serve(request, peer).await) }
         });
         let connection = settings.serve_connection_with_upgrades(TokioIo::new(stream), service);
         let mut connection = std::pin::pin!(connection);
+
+        // When the gate stops, the requests in progress may still finish.
         let stopped = async { drop(stop.wait_for(|stop| *stop).await) };
         let ended = tokio::select! {
             ended = &mut connection => ended,
@@ -204,12 +258,15 @@ impl GateState {
                 connection.await
             }
         };
+
         if let Err(error) = ended {
             tracing::debug!(%error, %peer, "a client connection ended");
         }
         self.metrics.connections.dec();
     }
 
+    /// Serves one request: prepares it for the application, passes it on, and adapts the response
+    /// to the kind of client.
     async fn serve(
         self: Arc<Self>,
         mut request: Request<Incoming>,
@@ -220,10 +277,10 @@ impl GateState {
         let version = parts.version;
         let is_preflight = parts.method == Method::OPTIONS
             && parts.headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD);
-        let is_call = is_grpc(&parts.headers);
-        if let Err(reason) =
-            normalize(&mut parts, upgrade.as_ref().map(|(protocol, _)| protocol), &self.routes)
-        {
+        let is_grpc_call = is_grpc(&parts.headers);
+
+        let protocol = upgrade.as_ref().map(|(protocol, _)| protocol);
+        if let Err(reason) = normalize(&mut parts, protocol, &self.routes) {
             self.metrics.count(Outcome::Refused);
             drain(body);
             return bad_request(reason);
@@ -232,17 +289,17 @@ impl GateState {
         if is_preflight {
             without_own_names(&mut parts.headers);
         }
+
         let may_change = !parts.method.is_safe();
         // Remember the origin of a browser request, to add CORS headers if the gate refuses it.
-        let page = parts.headers.get(ORIGIN).filter(|_| may_change).cloned();
-        let page = page.map(|origin| {
-            (origin, parts.method.clone(), parts.uri.clone(), parts.headers.get(HOST).cloned())
-        });
-
-        let mut response = match may_change {
-            true => self.change(parts, body, upgrade).await,
-            false => self.forward(parts, UpstreamRequestBody::stream(body), upgrade).await,
+        let browser_request = if may_change { BrowserRequest::of(&parts) } else { None };
+        let mut response = if may_change {
+            self.change(parts, body, upgrade).await
+        } else {
+            self.forward(parts, UpstreamRequestBody::stream(body), upgrade).await
         };
+
+        // Adapt the response. `IDEMPOTENCY_RETRY` marks the gate's own refusals.
         *response.version_mut() = version;
         if is_preflight {
             allow_own_names(response.headers_mut());
@@ -250,17 +307,18 @@ impl GateState {
         if response.headers().contains_key(IDEMPOTENCY_RETRY) {
             response.headers_mut().append(LINK, self.routes.settings.documentation.clone());
         }
-        if let Some(page) = page {
-            Box::pin(self.add_cors_headers(&mut response, page)).await;
+        if let Some(request) = browser_request {
+            Box::pin(self.add_cors_headers(&mut response, request)).await;
         }
-        if is_call && response.headers().contains_key(IDEMPOTENCY_RETRY) {
+        if is_grpc_call && response.headers().contains_key(IDEMPOTENCY_RETRY) {
             to_grpc_error(response).await
         } else {
             response
         }
     }
 
-    /// Serves a request that may have side effects.
+    /// Serves a request that may have side effects. With an idempotency key, it runs once.
+    /// Otherwise it is forwarded, after a check of its fencing token.
     async fn change(
         self: &Arc<Self>,
         mut parts: Parts,
@@ -275,53 +333,39 @@ impl GateState {
             Ok(fence) => fence,
             Err(refusal) => return self.refuse_unread(Some(body), refusal).await,
         };
-        let mut body = Some(body);
+
         if route.ignores_keys(&path) {
             if !route.pass_key {
-                HIDDEN_KEYS.iter().for_each(|name| drop(parts.headers.remove(*name)));
+                for name in HIDDEN_KEYS {
+                    parts.headers.remove(name);
+                }
             }
         } else {
-            let key = match &route.key {
-                KeyLocation::Header(name) => {
-                    match key_in(&parts.headers, key_header(name, &parts.headers)) {
-                        Ok(None) if route.requires_key(&parts.method) => {
-                            Err(Rejection::missing(name.as_str()))
-                        }
-                        key => key.map_err(Rejection::malformed),
-                    }
-                }
-                KeyLocation::Body(_) => Ok(None),
-            };
-            let key = match key {
+            let key = match key_from_header(route, &parts) {
                 Ok(key) => key,
-                Err(refusal) => return self.refuse_unread(body, refusal).await,
+                Err(refusal) => return self.refuse_unread(Some(body), refusal).await,
             };
-            if key.is_some()
-                || (matches!(route.key, KeyLocation::Body(_)) && route.is_for(&parts.method))
-            {
+            let may_have_key_in_body =
+                matches!(route.key, KeyLocation::Body(_)) && route.is_for(&parts.method);
+            if key.is_some() || may_have_key_in_body {
                 // A request with an idempotency key has a single response, so it cannot upgrade the
                 // connection.
-                [CONNECTION, UPGRADE].iter().for_each(|name| drop(parts.headers.remove(name)));
-                let body = body.take().expect("the body has not been read");
-                match self.read(route, parts, body, key, fence.clone()).await {
+                parts.headers.remove(CONNECTION);
+                parts.headers.remove(UPGRADE);
+
+                return match self.read(route, parts, body, key, fence.clone()).await {
                     // Boxed, so that requests without a key need not allocate and copy this future.
-                    Ok(Ok(ask)) => return Box::pin(self.once(ask)).await,
-                    Ok(Err((without_key, read))) => {
-                        parts = without_key;
-                        return self
-                            .forward_fenced(
-                                parts,
-                                (UpstreamRequestBody::from(read), None),
-                                None,
-                                fence,
-                            )
-                            .await;
+                    Ok(Ok(keyed)) => Box::pin(self.once(keyed)).await,
+                    // The body has no key after all.
+                    Ok(Err((parts, body))) => {
+                        let body = (UpstreamRequestBody::from(body), None);
+                        self.forward_fenced(parts, body, None, fence).await
                     }
-                    Err(response) => return response,
-                }
+                    Err(response) => response,
+                };
             }
         }
-        let body = body.expect("the body has not been read");
+
         let body = match body.size_hint().exact() {
             // A small body has usually arrived already. Then head and body are sent together.
             Some(1..=SMALL_BODY_BYTES) => match self.body(body, SMALL_BODY_BYTES).await {
@@ -389,19 +433,23 @@ impl GateState {
         upgrade: Option<(HeaderValue, OnUpgrade)>,
     ) -> Response<ResponseBody> {
         let limit = self.routes.of(&parts.method, &normalize_path(parts.uri.path())).0.timeout;
-        let reuse = match parts.method.is_safe() {
-            _ if upgrade.is_some() => Reuse::Never,
-            true => Reuse::Any,
-            false => Reuse::Recent,
+        // The application may close an idle connection at any time, and only reads can be repeated.
+        let reuse = if upgrade.is_some() {
+            Reuse::Never
+        } else if parts.method.is_safe() {
+            Reuse::Any
+        } else {
+            Reuse::Recent
         };
+
         let _running = self.draining.subscribe();
         let request = Request::from_parts(parts, body);
         let sending = std::pin::pin!(self.upstream.send(request, reuse));
+        let is_body_broken = |progress: &Progress| progress.lock().is_ok_and(|body| body.is_broken);
         let response = match with_idle_timeout(sending, limit, progress.as_ref()).await {
             Some(Ok(response)) => response,
-            Some(Err(_))
-                if progress.as_ref().is_some_and(|it| it.lock().is_ok_and(|it| it.is_broken)) =>
-            {
+            // The fault is the client's, not the application's.
+            Some(Err(_)) if progress.as_ref().is_some_and(is_body_broken) => {
                 self.metrics.count(Outcome::Refused);
                 return bad_request("the body of the request is incomplete or malformed");
             }
@@ -419,6 +467,7 @@ impl GateState {
                 ));
             }
         };
+
         self.metrics.count(Outcome::Passed);
         match upgrade {
             Some((_, client)) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
@@ -439,7 +488,7 @@ impl GateState {
             let (mut relay, frames) = Relay::new(&self.spool_dir);
             let running = self.busy.clone();
             tokio::spawn(async move {
-                let ended = relay.read(&mut body, true, |_| ()).await;
+                let ended = relay.read(&mut body, OnDisconnect::Stop, |_| ()).await;
                 drop(body);
                 relay.finish(ended).await;
                 drop(running);
@@ -456,7 +505,11 @@ impl GateState {
     ) -> Response<ResponseBody> {
         let application = hyper::upgrade::on(&mut response);
         tokio::spawn(async move {
-            let (Ok(client), Ok(application)) = (client.await, application.await) else { return };
+            let client = client.await;
+            let application = application.await;
+            let Ok(client) = client else { return };
+            let Ok(application) = application else { return };
+
             let _ = tokio::io::copy_bidirectional(
                 &mut TokioIo::new(client),
                 &mut TokioIo::new(application),
@@ -472,30 +525,23 @@ impl GateState {
     async fn add_cors_headers(
         &self,
         response: &mut Response<ResponseBody>,
-        page: (HeaderValue, Method, http::Uri, Option<HeaderValue>),
+        request: BrowserRequest,
     ) {
-        let (origin, method, uri, host) = page;
         let headers = response.headers();
         // A replayed response may have CORS headers for another origin, or none if an operator
         // settled its outcome. Same-origin requests need no CORS headers.
-        let scheme = host.as_ref().and_then(|host| origin.as_bytes().strip_suffix(host.as_bytes()));
-        let is_own = scheme.is_some_and(|scheme| scheme.ends_with(b"//"));
-        let is_for_another = headers.contains_key(IDEMPOTENT_REPLAYED)
-            && headers
-                .get(ACCESS_CONTROL_ALLOW_ORIGIN)
-                .map_or(!is_own, |allowed| allowed != "*" && allowed != origin);
-        if headers.contains_key(IDEMPOTENCY_RETRY) || is_for_another {
+        let has_wrong_origin = match headers.get(ACCESS_CONTROL_ALLOW_ORIGIN) {
+            Some(allowed) => allowed != "*" && allowed != request.origin,
+            None => !request.is_same_origin(),
+        };
+        let is_replay = headers.contains_key(IDEMPOTENT_REPLAYED);
+        let is_refusal = headers.contains_key(IDEMPOTENCY_RETRY);
+
+        // Ask the application with a preflight, and copy what it allows.
+        if is_refusal || (is_replay && has_wrong_origin) {
             response.headers_mut().remove(ACCESS_CONTROL_ALLOW_ORIGIN);
             response.headers_mut().remove(ALLOW_CREDENTIALS);
-            let mut preflight = Request::new(UpstreamRequestBody::from(Bytes::new()));
-            (*preflight.method_mut(), *preflight.uri_mut()) = (Method::OPTIONS, uri);
-            let headers = preflight.headers_mut();
-            headers.insert(ORIGIN, origin);
-            let method = HeaderValue::from_str(method.as_str()).expect("a method is printable");
-            headers.insert(ACCESS_CONTROL_REQUEST_METHOD, method);
-            headers
-                .insert(ACCESS_CONTROL_REQUEST_HEADERS, HeaderValue::from_static("content-type"));
-            host.map(|host| headers.insert(HOST, host));
+            let preflight = request.into_preflight();
             if let Ok(Ok(allowed)) =
                 timeout(Duration::from_secs(5), self.upstream.send(preflight, Reuse::Any)).await
             {
@@ -508,6 +554,8 @@ impl GateState {
                 }
             }
         }
+
+        // A page that may read the response may also read the gate's headers.
         if response.headers().contains_key(ACCESS_CONTROL_ALLOW_ORIGIN) {
             let names = "retry-after, age, idempotent-replayed, idempotency-retry, \
                 idempotency-key-expires, idempotency-first-seen, idempotency-omitted";
@@ -523,6 +571,7 @@ async fn to_grpc_error(response: Response<ResponseBody>) -> Response<ResponseBod
     let (mut parts, body) = response.into_parts();
     let body = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
     let problem: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
+
     let status = match parts.headers.get(IDEMPOTENCY_RETRY).map(HeaderValue::as_bytes) {
         // UNAVAILABLE: most clients retry such a call automatically.
         Some(b"same-key") => "14",
@@ -531,9 +580,12 @@ async fn to_grpc_error(response: Response<ResponseBody>) -> Response<ResponseBod
         // FAILED_PRECONDITION.
         _ => "9",
     };
+
     parts.status = StatusCode::OK;
     parts.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     parts.headers.insert("grpc-status", HeaderValue::from_static(status));
+
+    // gRPC requires its message to be percent-encoded.
     let reason = problem["detail"].as_str().unwrap_or_default().bytes();
     let reason = reason.map(|byte| match byte {
         b' '..=b'~' if byte != b'%' => char::from(byte).to_string(),
@@ -612,9 +664,11 @@ fn normalize(
     // Many applications treat `post` like POST, but the gate would ignore the idempotency key of
     // such a request.
     let method = parts.method.as_str();
-    if METHODS.iter().any(|tokens| *tokens != method && tokens.eq_ignore_ascii_case(method)) {
+    if METHODS.iter().any(|known| *known != method && known.eq_ignore_ascii_case(method)) {
         return Err("the method must be in upper case, such as `POST`");
     }
+
+    // The application gets exactly one host.
     let mut hosts = parts.headers.get_all(HOST).iter();
     let host = hosts.next().cloned();
     if hosts.next().is_some() {
@@ -633,18 +687,19 @@ fn normalize(
         None if parts.version == Version::HTTP_11 => return Err("a request must have a `Host`"),
         None => {}
     }
+
+    // The gate and the application must agree on where the body ends.
     let mut lengths = parts.headers.get_all(CONTENT_LENGTH).iter();
     if let Some(length) = lengths.next()
         && lengths.any(|other| other != length)
     {
         return Err("a request must have only one `Content-Length`");
     }
-    if names_in(&parts.headers, &TRANSFER_ENCODING)
-        .iter()
-        .any(|name| !name.eq_ignore_ascii_case("chunked"))
-    {
+    let encodings = names_in(&parts.headers, &TRANSFER_ENCODING);
+    if encodings.iter().any(|name| !name.eq_ignore_ascii_case("chunked")) {
         return Err("the `Transfer-Encoding` of a request must be `chunked`");
     }
+
     // HTTP/2 may send each cookie in its own header. HTTP/1.1 applications expect a single one (RFC
     // 9113, 8.2.3).
     if parts.headers.get_all(COOKIE).iter().nth(1).is_some() {
@@ -654,11 +709,14 @@ fn normalize(
             .map_err(|_| "a cookie is malformed")?;
         parts.headers.insert(COOKIE, cookies);
     }
+
     // Only the gate may set the `TENURE_KEY` header, so remove the client's value.
     parts.headers.remove(TENURE_KEY);
     // CGI and PHP treat these names as the same header.
     parts.headers.remove("tenure_key");
     parts.headers.remove("tenure.key");
+
+    // Remove the headers of the client's connection, but keep its wish for trailers or an upgrade.
     let wants_trailers = names_in(&parts.headers, &TE).iter().any(|name| name == "trailers");
     without_hops_in(&mut parts.headers, |name| routes.is_protected(name));
     parts.headers.remove(EXPECT);
@@ -669,6 +727,8 @@ fn normalize(
         parts.headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
         parts.headers.insert(UPGRADE, protocol.clone());
     }
+
+    // The result is an HTTP/1.1 request whose target has only a path and a query.
     if parts.uri.scheme().is_some() || parts.uri.authority().is_some() {
         let target = parts
             .uri

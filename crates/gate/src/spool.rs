@@ -178,6 +178,13 @@ impl Spool {
     }
 }
 
+/// What a relay does with the rest of a response when its client disconnects.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnDisconnect {
+    Stop,
+    KeepReading,
+}
+
 /// A response that is being passed from the application to a client.
 #[derive(Debug)]
 pub(crate) struct Relay {
@@ -198,29 +205,32 @@ impl Relay {
         spool_dir: &Arc<SpoolDir>,
     ) -> (Self, mpsc::Receiver<Result<Frame<Bytes>, BoxError>>) {
         let (to_client, frames) = mpsc::channel(1);
-        let (first, last) = (VecDeque::new(), VecDeque::new());
         let relay = Self {
             spool_dir: spool_dir.clone(),
             to_client,
-            first,
+            first: VecDeque::new(),
             first_bytes: 0,
             spilled: None,
             read: 0,
-            last,
+            last: VecDeque::new(),
         };
         (relay, frames)
     }
 
-    /// Reads the response to its end, and calls `each` with each frame. With `needs_client`, it
-    /// returns early if the client disconnects.
+    /// Reads the response to its end, and calls `each` with each frame. Meanwhile, it passes
+    /// buffered frames to the client as fast as the client takes them.
     pub(crate) async fn read(
         &mut self,
         body: &mut (impl Body<Data = Bytes, Error = hyper::Error> + Unpin),
-        needs_client: bool,
+        on_disconnect: OnDisconnect,
         mut each: impl FnMut(&Frame<Bytes>),
     ) -> Result<(), hyper::Error> {
+        let needs_client = on_disconnect == OnDisconnect::Stop;
         loop {
-            let (has_more, is_full) = (self.has_more(), self.last.iter().any(Frame::is_data));
+            let has_more = self.has_more();
+            // Data only waits in `last` if the file could not take it. Then the application waits.
+            let is_full = self.last.iter().any(Frame::is_data);
+
             tokio::select! {
                 frame = body.frame(), if !is_full => match frame {
                     Some(frame) => {
@@ -306,6 +316,7 @@ impl Relay {
     /// Drops all buffered response data, because the client has disconnected.
     fn forget(&mut self) {
         (self.first, self.last, self.spilled) = Default::default();
-        (self.first_bytes, self.read) = (0, 0);
+        self.first_bytes = 0;
+        self.read = 0;
     }
 }

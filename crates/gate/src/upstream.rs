@@ -138,6 +138,8 @@ impl Upstream {
             }
             _ => return Err(wrong()),
         }
+
+        // A URL has brackets around an IPv6 address, which a lookup does not accept.
         let host = uri.host().filter(|host| !host.is_empty()).ok_or_else(wrong)?;
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         let path = uri.path_and_query().map_or("/", PathAndQuery::as_str).to_owned();
@@ -203,7 +205,10 @@ impl Upstream {
 
         let remembered = self.addresses().await?;
         let connected = connect_in_time(&remembered).await;
-        let (Err(_), Some(name)) = (&connected, &self.host_name) else { return connected };
+        if connected.is_ok() {
+            return connected;
+        }
+        let Some(name) = &self.host_name else { return connected };
 
         let _ = timeout(CONNECT_TIMEOUT, name.look_up_again()).await;
         let current = self.addresses().await?;
@@ -307,11 +312,14 @@ impl Upstream {
         request: Request<UpstreamRequestBody>,
         reuse: Reuse,
     ) -> Result<Response<UpstreamResponseBody>, Failure> {
+        // gRPC needs HTTP/2, and an upgrade needs HTTP/1.1. Other requests can use either.
         let is_fixed = is_grpc(request.headers()) || request.headers().contains_key(UPGRADE);
-        let by_http2 = match is_fixed {
-            true => is_grpc(request.headers()),
-            false => self.speaks_http2.load(Ordering::Relaxed),
+        let by_http2 = if is_fixed {
+            is_grpc(request.headers())
+        } else {
+            self.speaks_http2.load(Ordering::Relaxed)
         };
+
         let again = copy(&request).filter(|_| !is_fixed);
         match self.send_by(by_http2, request, reuse).await {
             Err(Failure::OtherProtocol) if !is_fixed => {
@@ -342,32 +350,37 @@ impl Upstream {
         }
     }
 
+    /// Sends a request with HTTP/1.1, on an idle connection if `reuse` allows it, or on a new one.
     async fn send_http1(
         self: &Arc<Self>,
         mut request: Request<UpstreamRequestBody>,
         reuse: Reuse,
     ) -> Result<Response<UpstreamResponseBody>, Failure> {
-        while let Some((mut sender, unused)) = self.idle(reuse) {
+        while let Some((mut sender, idle_time)) = self.idle(reuse) {
             if sender.ready().await.is_err() {
                 continue;
             }
-            let may_repeat = reuse == Reuse::Any && unused > FRESH && request.body().is_empty();
-            let again = if may_repeat { copy(&request) } else { None };
+
+            // The application may be closing an older connection just now, so keep a copy of a
+            // read.
+            let may_repeat = reuse == Reuse::Any && idle_time > FRESH && request.body().is_empty();
+            let spare = if may_repeat { copy(&request) } else { None };
             match sender.try_send_request(request).await {
                 Ok(response) => return Ok(self.from_app(sender, response, reuse)),
-                Err(mut error) => match error.take_message().or(again) {
+                Err(mut error) => match error.take_message().or(spare) {
                     // Retrying is safe: the request was never sent, or may be sent twice.
                     Some(unsent) => request = unsent,
                     None => return Err(no_response(error.error())),
                 },
             }
         }
-        let (mut sender, first) = self.connect_http1(reuse).await?;
+
+        let (mut sender, first_byte) = self.connect_http1(reuse).await?;
         match sender.try_send_request(request).await {
             Ok(response) => Ok(self.from_app(sender, response, reuse)),
             // An HTTP/2 frame starts with its length, which is below 65,536 here. So its first byte
             // is zero.
-            Err(_) if first.get() == Some(&0) => Err(Failure::OtherProtocol),
+            Err(_) if first_byte.get() == Some(&0) => Err(Failure::OtherProtocol),
             Err(error) if error.message().is_some() => {
                 Err(Failure::NotSent(error.error().to_string()))
             }
@@ -375,6 +388,7 @@ impl Upstream {
         }
     }
 
+    /// Sends a request with HTTP/2, on the shared connection if `reuse` allows it, or on a new one.
     async fn send_http2(
         &self,
         request: Request<UpstreamRequestBody>,
@@ -386,13 +400,14 @@ impl Upstream {
             let open =
                 shared().clone().filter(|(sender, _)| reuse != Reuse::Never && !sender.is_closed());
             let is_new = open.is_none();
-            let (mut sender, first) = match open {
+            let (mut sender, first_byte) = match open {
                 Some(open) => open,
                 None => self.connect_http2(reuse).await?,
             };
             if is_new && reuse != Reuse::Never {
-                *shared() = Some((sender.clone(), first.clone()));
+                *shared() = Some((sender.clone(), first_byte.clone()));
             }
+
             let mut error = match sender.try_send_request(request).await {
                 Ok(response) => {
                     return Ok(response.map(|body| {
@@ -402,10 +417,15 @@ impl Upstream {
                 }
                 Err(error) => error,
             };
-            if first.get() == Some(&b'H') {
+
+            // An HTTP/1.1 server responds with a status line, which begins with `HTTP`.
+            if first_byte.get() == Some(&b'H') {
                 return Err(Failure::OtherProtocol);
             }
-            let (failure, was_refused) = (no_response(error.error()), was_refused(error.error()));
+
+            // Try again only if the shared connection has closed before it took the request.
+            let failure = no_response(error.error());
+            let was_refused = was_refused(error.error());
             match error.take_message() {
                 Some(unsent) if !is_new => request = unsent,
                 Some(_) => return Err(Failure::NotSent(failure.to_string())),
@@ -453,7 +473,8 @@ fn for_http2(mut request: Request<UpstreamRequestBody>) -> Request<UpstreamReque
     let host =
         request.headers().get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
     let target = request.uri().path_and_query().cloned();
-    if let (Some(host), Some(target)) = (host, target)
+    if let Some(host) = host
+        && let Some(target) = target
         && let Ok(uri) =
             Uri::builder().scheme(Scheme::HTTP).authority(host).path_and_query(target).build()
     {
@@ -587,6 +608,7 @@ impl Body for UpstreamRequestBody {
     type Data = Bytes;
     type Error = BoxError;
 
+    /// Yields the next piece of a buffered body, or the next frame from the client.
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -604,6 +626,8 @@ impl Body for UpstreamRequestBody {
                 if !matches!(frame, Some(Ok(_))) {
                     from.body = None;
                 }
+
+                // The sender uses this for its idle timeout, and to recognize a client's fault.
                 let mut progress = from.progress.lock().unwrap_or_else(PoisonError::into_inner);
                 *progress = BodyProgress {
                     last_progress: Instant::now(),
