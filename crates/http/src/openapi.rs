@@ -19,6 +19,8 @@ pub(crate) fn document(transcoder: &Transcoder) -> String {
     let descriptions: Descriptions =
         tenure_wire::DESCRIPTIONS.lines().filter_map(|line| line.split_once('\t')).collect();
     let mut schemas = Schemas::new(&descriptions, transcoder);
+
+    // Each HTTP rule becomes an operation, and adds the schemas that it uses.
     let mut paths: BTreeMap<String, Map<String, Value>> = BTreeMap::new();
     let mut services = BTreeSet::new();
     let mut ids = BTreeSet::new();
@@ -29,6 +31,8 @@ pub(crate) fn document(transcoder: &Transcoder) -> String {
         paths.entry(path).or_default().insert(rule.verb.as_str().to_ascii_lowercase(), operation);
     }
     paths.entry(batch::PATH.to_owned()).or_default().insert("post".to_owned(), batch_operation());
+
+    // Operations are grouped by one tag for each service.
     let tags: Vec<Value> = services
         .iter()
         .map(|service| {
@@ -36,6 +40,7 @@ pub(crate) fn document(transcoder: &Transcoder) -> String {
             with_description(json!({ "name": name }), descriptions.get(service.as_str()))
         })
         .collect();
+
     let schemas = schemas.finish();
     json!({
         "openapi": "3.1.0",
@@ -89,6 +94,7 @@ fn id(rule: &HttpRule, ids: &mut BTreeSet<String>) -> String {
     free
 }
 
+/// Describes one HTTP rule: its parameters, its body and its responses.
 fn operation(rule: &HttpRule, variables: &[&str], id: String, schemas: &mut Schemas<'_>) -> Value {
     let service = rule.method.parent_service();
     let mut operation = json!({
@@ -99,6 +105,7 @@ fn operation(rule: &HttpRule, variables: &[&str], id: String, schemas: &mut Sche
             "default": error_response(),
         },
     });
+
     let parameters = parameters(rule, variables, schemas);
     if !parameters.is_empty() {
         operation["parameters"] = parameters.into();
@@ -112,27 +119,36 @@ fn operation(rule: &HttpRule, variables: &[&str], id: String, schemas: &mut Sche
         let description = "Nothing has changed since the tag in If-None-Match.";
         operation["responses"]["304"] = json!({ "description": description });
     }
+
     with_description(operation, schemas.descriptions.get(rule.method.full_name()))
 }
 
 /// The operation for `/v1/batch`, written by hand because a batch is not a gRPC method.
 fn batch_operation() -> Value {
+    // Both bodies are an object with a single list of objects.
     let list = |name: &str, required: &[&str], properties: Value| {
         let item = json!({ "type": "object", "required": required, "properties": properties });
         let list =
             json!({ "type": "array", "minItems": 1, "maxItems": batch::CALLS_MAX, "items": item });
-        json!({ "application/json": { "schema": { "type": "object", "required": [name], "properties": { name: list } } } })
+        let schema = json!({ "type": "object", "required": [name], "properties": { name: list } });
+        json!({ "application/json": { "schema": schema } })
     };
-    let (text, object) = (json!({ "type": "string" }), json!({ "type": "object" }));
+
+    let text = json!({ "type": "string" });
+    let object = json!({ "type": "object" });
     let calls = json!({ "method": text, "path": text, "body": object, "idempotency_key": text });
     let responses = json!({ "status": { "type": "integer" }, "body": object });
+
     json!({
         "operationId": "Batch",
         "description": "Makes several independent calls at once. Streams and calls that may wait \
             are refused.",
         "requestBody": { "required": true, "content": list("calls", &["path"], calls) },
         "responses": {
-            "200": { "description": "A response for each call, in order.", "content": list("replies", &["status", "body"], responses) },
+            "200": {
+                "description": "A response for each call, in order.",
+                "content": list("replies", &["status", "body"], responses),
+            },
             "default": error_response(),
         },
     })
@@ -149,7 +165,10 @@ fn error_response() -> Value {
 fn success_response(rule: &HttpRule, schemas: &mut Schemas<'_>) -> Value {
     let message = schemas.message(&rule.method.output(), Direction::Response);
     if !rule.method.is_server_streaming() {
-        let mut response = json!({ "description": "Done.", "content": { "application/json": { "schema": message } } });
+        let mut response = json!({
+            "description": "Done.",
+            "content": { "application/json": { "schema": message } },
+        });
         if has_etag(rule) {
             let description = "The `mod_revision` of the key, or the version of the configuration.";
             response["headers"] =
@@ -179,12 +198,22 @@ fn has_etag(rule: &HttpRule) -> bool {
 }
 
 fn header(name: &str, description: &str) -> Value {
-    json!({ "name": name, "in": "header", "required": false, "description": description, "schema": { "type": "string" } })
+    json!({
+        "name": name,
+        "in": "header",
+        "required": false,
+        "description": description,
+        "schema": { "type": "string" },
+    })
 }
 
+/// Describes what a call takes from its path, its query and its headers.
 fn parameters(rule: &HttpRule, variables: &[&str], schemas: &mut Schemas<'_>) -> Vec<Value> {
+    let input = rule.method.input();
     let mut parameters = Vec::new();
-    for field in rule.method.input().fields() {
+
+    // A call without a body takes its scalar fields from the query.
+    for field in input.fields() {
         let in_path = variables.contains(&field.name());
         let is_scalar = !matches!(field.kind(), Kind::Message(_)) && !field.is_map();
         if in_path || (!rule.has_body && is_scalar) {
@@ -197,32 +226,32 @@ fn parameters(rule: &HttpRule, variables: &[&str], schemas: &mut Schemas<'_>) ->
             parameters.push(with_description(parameter, describe(schemas.descriptions, &field)));
         }
     }
-    if rule.method.input().get_field_by_name("request").is_some() {
+
+    // A header is listed only if the call has the field that the header stands for.
+    if input.get_field_by_name("request").is_some() {
         parameters.push(header(
             "Idempotency-Key",
             "The request id: 32 hexadecimal digits, hyphens allowed.",
         ));
     }
-    if rule.method.is_server_streaming()
-        && rule.method.input().get_field_by_name("resume").is_some()
-    {
+    if rule.method.is_server_streaming() && input.get_field_by_name("resume").is_some() {
         parameters.push(header(
             "Last-Event-ID",
             "The `resume` to continue from, as browsers send it. It overrides the one in the URL.",
         ));
     }
-    let kind = rule.method.input();
     if has_etag(rule) && rule.verb == http::Method::GET {
         parameters.push(header(
             "If-None-Match",
             "The tag that you already have. The response is 304 if nothing has changed.",
         ));
     }
+
     let is_expect = |field: &FieldDescriptor| {
         field.name() == "expect_version"
             || field.kind().as_message().is_some_and(|kind| kind.full_name() == "tenure.v1.Expect")
     };
-    if kind.fields().any(|field| is_expect(&field)) {
+    if input.fields().any(|field| is_expect(&field)) {
         parameters.push(header(
             "If-Match",
             "Change it only if it has this tag. For keys, `*` means only if it exists.",
@@ -324,6 +353,7 @@ impl<'p> Schemas<'p> {
         if field.is_list() { json!({ "type": "array", "items": item }) } else { item }
     }
 
+    /// The schema of a protobuf type, in the form in which `json` writes its values.
     fn kind(&mut self, kind: &Kind, direction: Direction) -> Value {
         match kind {
             Kind::Message(kind) => self.message(kind, direction),
@@ -382,7 +412,10 @@ fn problem() -> Value {
     json!({
         "type": "object",
         "description": "Why a call was refused.",
-        "required": ["type", "title", "status", "detail", "code", "retryable", "outcome", "retry_after_ms", "facts"],
+        "required": [
+            "type", "title", "status", "detail", "code", "retryable", "outcome", "retry_after_ms",
+            "facts",
+        ],
         "properties": {
             "type": { "type": "string" },
             "title": { "type": "string" },

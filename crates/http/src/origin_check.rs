@@ -48,7 +48,8 @@ impl OriginCheck {
         let headers = request.headers();
         let authority = request.uri().authority().map(|authority| authority.as_str());
         let hosts = headers.get_all(header::HOST).iter().map(|host| host.to_str().unwrap_or("?.?"));
-        // Load balancers may use any name for health checks.
+
+        // Stop DNS rebinding. Load balancers may use any name for health checks.
         for host in authority.into_iter().chain(hosts) {
             if !self.is_allowed_host(host_of(host)) && !is_probe(request.uri().path()) {
                 let host: String = host_of(host).chars().take(255).collect();
@@ -58,24 +59,28 @@ impl OriginCheck {
                 ));
             }
         }
+
+        if is_cross_site(request.method(), headers) {
+            return Err("requests from pages of other sites are refused".to_owned());
+        }
+
+        // `Origin` must name the host that the request was sent to.
         let host =
             headers.get(header::HOST).map(HeaderValue::as_bytes).or(authority.map(str::as_bytes));
         let origin = headers.get(header::ORIGIN);
         let is_foreign = |origin| site_of(origin).is_none_or(|site| Some(site) != host);
-        if is_cross_site(request.method(), headers) {
-            return Err("requests from pages of other sites are refused".to_owned());
-        }
         // A proxy may have rewritten `Host`, so that it differs from `Origin`. `Sec-Fetch-Site`
         // still has the browser's own comparison, and pages cannot set it.
-        let is_own = || headers.get(&FETCH_SITE).is_some_and(|site| site == "same-origin");
+        let is_same_origin = || headers.get(&FETCH_SITE).is_some_and(|site| site == "same-origin");
         // The files of the web page are public, so that the page can load and show why its calls
         // are rejected.
         let is_file = is_web_ui_path(request.uri().path());
-        if origin.is_some_and(is_foreign) && !is_own() && !is_file {
+        if origin.is_some_and(is_foreign) && !is_same_origin() && !is_file {
             return Err("requests from pages of other sites are refused: if there is a proxy in \
                 between, let it forward `Host`, and start the member with --allowed-hosts"
                 .to_owned());
         }
+
         Ok(())
     }
 

@@ -79,21 +79,16 @@ pub trait Health: Send + Sync + 'static {
     fn metrics(&self, out: &mut Exposition);
 }
 
+/// Serves a request that belongs to no API: one of the pages, a redirect, or an error.
 pub(crate) async fn serve(state: &ServerState, head: Parts, peer: ClientInfo) -> Response<Body> {
-    let (verb, uri) = (&head.method, &head.uri);
+    let verb = &head.method;
+    let uri = &head.uri;
     let path = uri.path();
     if path.starts_with("//") {
         // Clients send such paths if their endpoint ends with a slash. etcd redirects them too.
-        let all = uri.path_and_query().map_or("", |all| all.as_str());
-        let mut response = plain(StatusCode::TEMPORARY_REDIRECT, "");
-        // A location that starts with two slashes would name another server.
-        if let Ok(location) =
-            HeaderValue::try_from(format!("/{}", all.trim_start_matches(['/', '\\'])))
-        {
-            response.headers_mut().insert(LOCATION, location);
-        }
-        return response;
+        return redirect_to_single_slash(uri);
     }
+
     if let Some(tour) = state.config.tour.filter(|_| !state.is_for_pages()) {
         if path == "/tour" {
             let mut response = plain(StatusCode::TEMPORARY_REDIRECT, "");
@@ -108,14 +103,16 @@ pub(crate) async fn serve(state: &ServerState, head: Parts, peer: ClientInfo) ->
             return tour(verb, below, may_run).map(|body| body.map_err(Into::into).boxed_unsync());
         }
     }
+
+    // All other pages have fixed paths, and only support GET.
     let is_web_page = is_web_ui_path(path);
-    let known = is_web_page
+    let is_known = is_web_page
         || matches!(
             path,
             "/version" | "/health" | "/livez" | "/readyz" | "/metrics" | "/openapi.json"
         );
     let subpath = path.strip_prefix("/livez/").or_else(|| path.strip_prefix("/readyz/"));
-    if !known && subpath.is_none() {
+    if !is_known && subpath.is_none() {
         return plain(StatusCode::NOT_FOUND, "404 page not found\n");
     }
     if is_web_page && *verb != Method::GET {
@@ -127,6 +124,7 @@ pub(crate) async fn serve(state: &ServerState, head: Parts, peer: ClientInfo) ->
         response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
         return response;
     }
+
     let query = uri.query().unwrap_or_default();
     match path {
         path if is_web_page => crate::web::serve(path),
@@ -136,6 +134,18 @@ pub(crate) async fn serve(state: &ServerState, head: Parts, peer: ClientInfo) ->
         "/openapi.json" => with_content_type("application/json", openapi(state)),
         _ => checks(state, path.starts_with("/livez"), subpath, query).await,
     }
+}
+
+fn redirect_to_single_slash(uri: &http::Uri) -> Response<Body> {
+    // A location that starts with two slashes would name another server.
+    let target = uri.path_and_query().map_or("", |target| target.as_str());
+    let location = format!("/{}", target.trim_start_matches(['/', '\\']));
+
+    let mut response = plain(StatusCode::TEMPORARY_REDIRECT, "");
+    if let Ok(location) = HeaderValue::try_from(location) {
+        response.headers_mut().insert(LOCATION, location);
+    }
+    response
 }
 
 fn with_content_type(kind: &'static str, body: impl Into<Bytes>) -> Response<Body> {
@@ -169,7 +179,8 @@ fn openapi(state: &ServerState) -> Bytes {
 }
 
 fn version() -> String {
-    let (server, cluster) = (ETCD_VERSION, ETCD_CLUSTER_VERSION);
+    let server = ETCD_VERSION;
+    let cluster = ETCD_CLUSTER_VERSION;
     format!(r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}","storage":"{cluster}"}}"#)
 }
 
@@ -193,18 +204,21 @@ async fn checks(
     only: Option<&str>,
     query: &str,
 ) -> Response<Body> {
-    let mut wanted = CHECKS.to_vec();
-    wanted.retain(|name| !live || *name == LIVE_CHECK);
-    match only {
-        Some(only) => wanted.retain(|name| *name == only),
-        None => wanted.retain(|name| parameter(query, "exclude").all(|excluded| excluded != *name)),
+    let mut names = CHECKS.to_vec();
+    if live {
+        names.retain(|name| *name == LIVE_CHECK);
     }
-    if only.is_some() && wanted.is_empty() {
+    match only {
+        Some(only) => names.retain(|name| *name == only),
+        None => names.retain(|name| parameter(query, "exclude").all(|excluded| excluded != *name)),
+    }
+    if only.is_some() && names.is_empty() {
         return plain(StatusCode::NOT_FOUND, "404 page not found\n");
     }
+
     let mut report = String::new();
     let mut is_healthy = true;
-    for name in wanted {
+    for name in names {
         // Writing to a `String` cannot fail.
         let _ = match with_timeout(state.health.run(name)).await {
             Ok(()) => writeln!(report, "[+]{name} ok"),
@@ -214,6 +228,7 @@ async fn checks(
             }
         };
     }
+
     if !is_healthy {
         return plain(StatusCode::SERVICE_UNAVAILABLE, report + "\n");
     }

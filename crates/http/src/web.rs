@@ -23,9 +23,9 @@ macro_rules! files {
 }
 
 const FILES: [(&str, &str); 21] = files! {
-    "data.js" "diff.js" "dom.js" "events.js" "icon.svg" "lanes.js" "lists.js" "live.js" "locks.js" "login.js"
-    "main.js" "members.js" "now.js" "dialog.js" "permissions.js" "search.js" "server.js" "services.js" "style.css"
-    "users.js" "work.js"
+    "data.js" "diff.js" "dom.js" "events.js" "icon.svg" "lanes.js" "lists.js" "live.js"
+    "locks.js" "login.js" "main.js" "members.js" "now.js" "dialog.js" "permissions.js" "search.js"
+    "server.js" "services.js" "style.css" "users.js" "work.js"
 };
 
 /// The data derived from the embedded files, computed once.
@@ -38,15 +38,19 @@ struct Site {
     policy: HeaderValue,
 }
 
+/// The files as they are served, and their content security policy. Prepared on first use.
 fn site() -> &'static Site {
     static SITE: OnceLock<Site> = OnceLock::new();
     SITE.get_or_init(|| {
-        let mut all = Sha256::new();
-        FILES.iter().for_each(|(name, text)| {
-            all.update([name.as_bytes(), &[0], text.as_bytes(), &[0]].concat())
-        });
-        let build: String = all.finalize()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
+        // The build id is a digest of the files.
+        let mut hasher = Sha256::new();
+        for (name, text) in FILES.iter() {
+            hasher.update([name.as_bytes(), &[0], text.as_bytes(), &[0]].concat());
+        }
+        let build: String =
+            hasher.finalize()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
         let index = INDEX.replace("BUILD", &build);
+
         // The policy allows the inline script of the page by its digest.
         let script = index
             .split_once("<script type=\"module\">")
@@ -60,6 +64,7 @@ fn site() -> &'static Site {
         );
         let policy =
             HeaderValue::try_from(policy).unwrap_or(HeaderValue::from_static("default-src 'none'"));
+
         let texts = FILES.iter().map(|(_, text)| without_comments(text).into()).collect();
         Site { build, index, texts, policy }
     })

@@ -333,7 +333,8 @@ mod tests {
     #[test]
     fn fields_without_presence_are_always_written() {
         let pool = json!({
-            "name": "", "capacity": "0", "held": "0", "confirmed": "0", "available": "0", "waiter_count": "0",
+            "name": "", "capacity": "0", "held": "0", "confirmed": "0",
+            "available": "0", "waiter_count": "0",
             "create_revision": "0", "waited_ms": "0",
         });
         assert_eq!(written("Pool", &v1::Pool::default()), pool);

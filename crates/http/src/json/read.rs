@@ -22,7 +22,7 @@ const EXACT_FLOAT_MAX: f64 = (1_u64 << 53) as f64;
 
 /// Encodes a message of `tenure.v1`.
 pub fn read(layout: &'static MessageLayout, text: &[u8]) -> Result<Vec<u8>, serde_json::Error> {
-    encode(layout, text, false)
+    encode(layout, text, Strictness::Strict)
 }
 
 /// Like [`read`], but follows etcd's gateway: it ignores unknown fields and unknown enum names, and
@@ -31,17 +31,29 @@ pub(crate) fn read_lenient(
     layout: &'static MessageLayout,
     text: &[u8],
 ) -> Result<Vec<u8>, serde_json::Error> {
-    encode(layout, text, true)
+    encode(layout, text, Strictness::Lenient)
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Strictness {
+    Strict,
+    Lenient,
 }
 
 fn encode(
     layout: &'static MessageLayout,
     text: &[u8],
-    is_lenient: bool,
+    strictness: Strictness,
 ) -> Result<Vec<u8>, serde_json::Error> {
-    let (message, given) = (Vec::with_capacity(text.len()), Vec::with_capacity(16));
-    let mut reader =
-        MessageEncoder { message, given, values: ValueCounter::default(), depth: 0, is_lenient };
+    let is_lenient = strictness == Strictness::Lenient;
+    let mut reader = MessageEncoder {
+        message: Vec::with_capacity(text.len()),
+        given: Vec::with_capacity(16),
+        values: ValueCounter::default(),
+        depth: 0,
+        is_lenient,
+    };
+
     let mut text = serde_json::Deserializer::from_slice(text);
     if is_lenient {
         // serde_json's own limit also counts lists, so it would stop before `DEPTH_MAX`.
@@ -49,6 +61,7 @@ fn encode(
     }
     text.deserialize_any(RootVisitor(&mut reader, layout))?;
     text.end()?;
+
     // Free the spare capacity: a waiting call keeps this buffer, and the memory budget is only
     // charged for its length.
     reader.message.shrink_to_fit();
@@ -70,6 +83,7 @@ struct MessageEncoder {
 struct JsonKey<'t>(#[serde(borrow)] Cow<'t, str>);
 
 impl MessageEncoder {
+    /// Encodes the fields of a JSON object as a message with this layout.
     fn fields<'de, A: MapAccess<'de>>(
         &mut self,
         layout: &'static MessageLayout,
@@ -80,7 +94,10 @@ impl MessageEncoder {
         if self.depth > DEPTH_MAX {
             return Err(Error::custom(format!("messages are nested more than {DEPTH_MAX} deep")));
         }
-        let (first, start) = (self.given.len(), self.message.len());
+
+        // Both buffers are shared with the enclosing messages, so note where this one begins.
+        let first = self.given.len();
+        let start = self.message.len();
         while let Some(JsonKey(name)) = object.next_key()? {
             let field =
                 layout.fields.iter().find(|field| field.name == name || field.json_name == name);
@@ -93,6 +110,7 @@ impl MessageEncoder {
             if self.given[first..].iter().any(|(other, _)| other.number == field.number) {
                 return Err(duplicate_name(&field.name));
             }
+
             let before = self.message.len();
             object.next_value_seed(FieldVisitor {
                 reader: self,
@@ -102,6 +120,8 @@ impl MessageEncoder {
                 form: field.form,
             })?;
             let bytes = before..self.message.len();
+
+            // Only one field of a `oneof` may be set. A field that wrote no bytes does not count.
             let is_same_oneof = |(other, bytes): &&(&Field, Range<usize>)| {
                 other.oneof == field.oneof && !bytes.is_empty()
             };
@@ -116,18 +136,28 @@ impl MessageEncoder {
             }
             self.given.push((field, bytes));
         }
-        // Sort the fields by number: the audit log only reads the start of a long message, and
-        // needs to find the names there.
-        let given = &mut self.given[first..];
-        if !given.is_sorted_by_key(|(field, _)| field.number) {
-            given.sort_unstable_by_key(|(field, _)| field.number);
-            let end = self.message.len();
-            given.iter().for_each(|(_, bytes)| self.message.extend_from_within(bytes.clone()));
-            self.message.drain(start..end);
-        }
+
+        self.sort_fields(first, start);
         self.given.truncate(first);
         self.depth -= 1;
         Ok(())
+    }
+
+    /// Sorts the fields of the innermost message by number: the audit log only reads the start of a
+    /// long message, and needs to find the names there. The message begins at index `first` of
+    /// `given`, and at byte `start`.
+    fn sort_fields(&mut self, first: usize, start: usize) {
+        let given = &mut self.given[first..];
+        if given.is_sorted_by_key(|(field, _)| field.number) {
+            return;
+        }
+
+        given.sort_unstable_by_key(|(field, _)| field.number);
+        let end = self.message.len();
+        for (_, bytes) in given {
+            self.message.extend_from_within(bytes.clone());
+        }
+        self.message.drain(start..end);
     }
 
     /// Encodes a field with the bytes that `content` appends.
@@ -289,6 +319,8 @@ impl<'de> Visitor<'de> for FieldVisitor<'_> {
         } else {
             Unexpected::Other("a long string")
         };
+
+        // Text and bytes are written at once. Any other string must stand for a number.
         let number = match self.single() {
             Some(FieldType::String) if text.is_empty() && self.field.is_never_empty => {
                 return Err(E::custom(empty_field_message(&self.field.name)));
@@ -305,6 +337,7 @@ impl<'de> Visitor<'de> for FieldVisitor<'_> {
             _ if self.reader.is_lenient => quoted_integer(text),
             _ => text.parse().ok(),
         };
+
         match number {
             Some(number) => self.integer(number, found),
             None => Err(E::invalid_value(found, &self)),
@@ -327,15 +360,18 @@ impl<'de> Visitor<'de> for FieldVisitor<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<(), A::Error> {
-        let (FieldType::Message(inner), false) = (self.kind, self.form == Cardinality::List) else {
-            return Err(Error::invalid_type(Unexpected::Other("an object"), &self));
+        let layout = match self.kind {
+            FieldType::Message(inner) if self.form != Cardinality::List => inner.layout(),
+            _ => return Err(Error::invalid_type(Unexpected::Other("an object"), &self)),
         };
-        let (Self { reader, field, number, .. }, layout) = (self, inner.layout());
+        let Self { reader, field, number, .. } = self;
         if field.form != Cardinality::Map {
             return reader.inner(number, |reader| reader.fields(layout, object));
         }
+
+        // Protobuf encodes each entry of a map as a message: field 1 is the key, and 2 the value.
         reader.values.object().map_err(Error::custom)?;
-        let mut seen = BTreeSet::new();
+        let mut keys = BTreeSet::new();
         while let Some(JsonKey(key)) = object.next_key()? {
             reader.values.name().map_err(Error::custom)?;
             reader.inner(number, |reader| {
@@ -348,7 +384,8 @@ impl<'de> Visitor<'de> for FieldVisitor<'_> {
                     form: Cardinality::Plain,
                 })
             })?;
-            if let Some(key) = seen.replace(key) {
+            let duplicate = keys.replace(key);
+            if let Some(key) = duplicate {
                 return Err(duplicate_name(&key));
             }
         }

@@ -29,13 +29,19 @@ struct JsonWriter<'m> {
 }
 
 impl<'m> JsonWriter<'m> {
+    /// Writes a message as an object. Returns `None` if its encoding is malformed.
     fn message(&mut self, layout: &MessageLayout, mut message: &'m [u8]) -> Option<()> {
         if layout.name == ERROR {
             return self.plain(&problem_of(&v1::Error::decode(message).ok()?));
         }
+
+        // Collect the encoded fields first, because they may come in any order and may repeat.
         let first = self.found.len();
         self.found.extend(std::iter::from_fn(|| next_field(&mut message)));
-        message.is_empty().then_some(())?;
+        if !message.is_empty() {
+            return None;
+        }
+
         self.text.push(b'{');
         for field in &layout.fields {
             let last = |number| {
@@ -45,6 +51,9 @@ impl<'m> JsonWriter<'m> {
                 !matches!(raw, None | Some(RawValue::Number(0) | RawValue::Bytes([])))
             };
             let raw = last(field.number);
+
+            // The native API writes default values, but etcd's gateway omits them. Of a text field
+            // and its twin for bytes, only one is written.
             let is_written = match (field.form, field.twin) {
                 (Cardinality::Optional, _) => raw.is_some(),
                 (Cardinality::List | Cardinality::Map, _) => layout.is_native || raw.is_some(),
@@ -58,6 +67,7 @@ impl<'m> JsonWriter<'m> {
             if !is_written {
                 continue;
             }
+
             for part in [b"\"", field.name.as_bytes(), b"\":"] {
                 self.text.extend_from_slice(part);
             }
@@ -67,6 +77,7 @@ impl<'m> JsonWriter<'m> {
             }
             self.text.push(b',');
         }
+
         self.found.truncate(first);
         self.close(b'}');
         Some(())
@@ -78,27 +89,31 @@ impl<'m> JsonWriter<'m> {
         let (open, close) =
             if field.form == Cardinality::Map { (b'{', b'}') } else { (b'[', b']') };
         self.text.push(open);
+
         for at in first..self.found.len() {
-            match (self.found[at], &field.kind) {
-                ((number, _), _) if number != field.number => continue,
-                ((_, RawValue::Bytes(entry)), FieldType::Message(inner))
+            let (number, raw) = self.found[at];
+            if number != field.number {
+                continue;
+            }
+
+            let is_numeric =
+                !matches!(field.kind, FieldType::String | FieldType::Bytes | FieldType::Message(_));
+            match (raw, &field.kind) {
+                (RawValue::Bytes(entry), FieldType::Message(inner))
                     if field.form == Cardinality::Map =>
                 {
                     self.entry(inner.layout(), entry)?;
                 }
-                ((_, RawValue::Bytes(mut packed)), kind)
-                    if !matches!(
-                        kind,
-                        FieldType::String | FieldType::Bytes | FieldType::Message(_)
-                    ) =>
-                {
+                // Protobuf packs a list of numbers into one field.
+                (RawValue::Bytes(mut packed), kind) if is_numeric => {
                     while !packed.is_empty() {
-                        self.value(kind, Some(RawValue::Number(decode_varint(&mut packed).ok()?)))?;
+                        let item = decode_varint(&mut packed).ok()?;
+                        self.value(kind, Some(RawValue::Number(item)))?;
                         self.text.push(b',');
                     }
                     continue;
                 }
-                ((_, raw), kind) => self.value(kind, Some(raw))?,
+                (raw, kind) => self.value(kind, Some(raw))?,
             }
             self.text.push(b',');
         }
@@ -107,10 +122,16 @@ impl<'m> JsonWriter<'m> {
     }
 
     fn entry(&mut self, layout: &MessageLayout, mut entry: &'m [u8]) -> Option<()> {
-        let (mut key, mut value) = (None, None);
+        let mut key = None;
+        let mut value = None;
         while let Some((number, raw)) = next_field(&mut entry) {
-            *(if number == 1 { &mut key } else { &mut value }) = Some(raw);
+            if number == 1 {
+                key = Some(raw);
+            } else {
+                value = Some(raw);
+            }
         }
+
         self.value(&FieldType::String, key)?;
         self.text.push(b':');
         self.value(&layout.fields[1].kind, value)
@@ -123,6 +144,8 @@ impl<'m> JsonWriter<'m> {
             Some(RawValue::Bytes(bytes)) => (None, Some(bytes)),
             None => (Some(0), Some(&[][..])),
         };
+
+        // Each `?` fails if the value's wire type does not fit the field's type.
         match kind {
             FieldType::Bool => self.plain(&(number? != 0)),
             FieldType::Int32 => self.plain(&(number? as i32)),

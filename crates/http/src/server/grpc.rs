@@ -52,6 +52,7 @@ pub(super) fn service_of(path: &str) -> &str {
     path.strip_prefix('/').and_then(|rest| rest.rsplit_once('/')).map_or("", |(service, _)| service)
 }
 
+/// Serves one gRPC call: checks its head, runs its method, and records its metrics.
 pub(super) async fn call(
     state: &Arc<ServerState>,
     peer: ClientInfo,
@@ -66,6 +67,7 @@ pub(super) async fn call(
         let _ = respond.send_response(response, true);
         return;
     }
+
     let path = head.uri.path();
     if let Some(rejection) = peer.rejection {
         refuse(&mut respond, &rejection.status());
@@ -82,6 +84,7 @@ pub(super) async fn call(
             return;
         }
     };
+
     let metrics = state.calls.get(path).map(|metrics| (metrics, metrics.start()));
     let message_bytes_max = state.config.message_bytes_max_of(path);
     let call = RequestMetadata {
@@ -89,10 +92,12 @@ pub(super) async fn call(
         ..RequestMetadata::from_client(peer, Encoding::Grpc, head.headers)
     };
     let is_unary = matches!(method, Method::Unary(_));
+    // A stream may leave its requests unread, so their bytes count against the memory budget.
     let _recv_backlog = (!is_unary).then(|| RecvBacklog::add(&call.budget, &mut body));
     let timeout = state.config.request_timeout;
     let incoming =
         Incoming::from_h2(body, message_bytes_max, call.budget.clone(), timeout, is_unary);
+
     let code = match method {
         Method::Unary(method) => unary(state, method, call, incoming, &mut respond).await,
         Method::Stream(method) => {
@@ -103,6 +108,7 @@ pub(super) async fn call(
             Box::pin(stream(state, service, reader, deadline, respond, budget)).await
         }
     };
+
     if let Some((metrics, started_at)) = metrics {
         metrics.end(started_at, code);
     }
@@ -156,7 +162,9 @@ async fn unary(
     mut incoming: Incoming,
     respond: &mut SendResponse<Payload>,
 ) -> Code {
-    let (deadline, budget) = (call.deadline, call.budget.clone());
+    let deadline = call.deadline;
+    let budget = call.budget.clone();
+
     let response = async {
         match incoming.next().await {
             Some(Ok(message)) => {
@@ -174,6 +182,8 @@ async fn unary(
             None => Err(Status::internal("EOF")),
         }
     };
+
+    // Wait for the response, a reset by the caller (`None`), or the deadline.
     let mut response = std::pin::pin!(response);
     let mut timer: Option<Pin<Box<Sleep>>> =
         deadline.map(|deadline| Box::pin(tokio::time::sleep_until(deadline)));
@@ -192,6 +202,7 @@ async fn unary(
         Poll::Pending
     })
     .await;
+
     match response {
         Some(Ok(UnaryResponse::Whole(message))) if budget.can_buffer_whole(message.len()) => {
             reply(respond, message, budget);
@@ -259,27 +270,31 @@ async fn send_with_backpressure(
         refuse(respond, &Status::new(Code::ResourceExhausted, text));
         return Code::ResourceExhausted;
     }
+
     let Ok(mut send) = respond.send_response(head(), false) else { return Code::Cancelled };
-    let mut outlet = ResponseSender::new(&mut send, &budget, state.config.unread_timeout);
+    let mut sender = ResponseSender::new(&mut send, &budget, state.config.unread_timeout);
     // A write that has taken effect must not be reported as rejected.
-    let code = if response.is_range() { Code::ResourceExhausted } else { Code::Unknown };
-    let sent = outlet.send_message(response).await;
-    let has_started = outlet.has_started;
-    let Err(error) = sent else {
+    let error_code = if response.is_range() { Code::ResourceExhausted } else { Code::Unknown };
+    let result = sender.send_message(response).await;
+    let has_started = sender.has_started;
+    let Err(error) = result else {
         let _ = send.send_trailers(success());
         return Code::Ok;
     };
+
     let reason = state.record_unsent(&error);
     if let SendError::Closed = error {
         return Code::Cancelled;
     }
+
     // Once part of a message has been sent, the client cannot read a status, so reset the stream.
     let mut trailers = HeaderMap::with_capacity(2);
-    put_status(&mut trailers, &Status::new(code, error.to_string()));
-    if has_started || send.send_trailers(trailers).is_err() {
+    put_status(&mut trailers, &Status::new(error_code, error.to_string()));
+    let has_sent_status = !has_started && send.send_trailers(trailers).is_ok();
+    if !has_sent_status {
         send.send_reset(reason);
     }
-    code
+    error_code
 }
 
 /// Sends the error of a call that has sent nothing yet.
@@ -343,15 +358,18 @@ async fn stream(
         budget,
         stall_timer,
     };
+
     std::future::poll_fn(|cx| {
+        // A shutdown still lets queued messages be sent, but the deadline ends the call at once.
         let is_stopping = shutdown.is_triggered(&state.stop, cx);
-        let late = timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready());
+        let is_expired = timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready());
         if is_stopping && pump.ended.is_none() {
             pump.ended = Some(Err(Status::unavailable("etcdserver: server stopped")));
         }
-        if late {
+        if is_expired {
             return Poll::Ready(pump.finish(Err(deadline_exceeded())));
         }
+
         match pump.poll(cx) {
             Poll::Ready(Some(result)) => Poll::Ready(pump.finish(result)),
             Poll::Ready(None) => Poll::Ready(Code::Cancelled),

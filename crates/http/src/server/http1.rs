@@ -26,6 +26,7 @@ const BUFFER_BYTES_MAX: usize = 64 << 10;
 /// How long a client may continue to send a request that was refused.
 const LINGER: Duration = Duration::from_secs(30);
 
+/// Serves the requests of one connection, until it closes or the server stops.
 pub(super) async fn serve(
     state: Arc<ServerState>,
     mut socket: Socket,
@@ -33,19 +34,24 @@ pub(super) async fn serve(
     usage: Arc<ConnectionUsage>,
 ) {
     socket.charge_headers(usage.clone());
-    let (shared, address) = (state.clone(), peer.address);
+    let shared = state.clone();
+    let address = peer.address;
+
     // Whether the last request had a body and was rejected, possibly before the body was fully
     // read.
     let refused_body = Arc::new(AtomicBool::new(false));
     let flag = refused_body.clone();
     let service = hyper::service::service_fn(move |request: Request<hyper::body::Incoming>| {
-        let (state, peer, open, refused_body) =
-            (shared.clone(), peer.clone(), usage.call(), flag.clone());
+        let state = shared.clone();
+        let peer = peer.clone();
+        let open = usage.call();
+        let refused_body = flag.clone();
         async move {
             let has_body = !request.body().is_end_stream();
             let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
             let response = handle_request(&state, request, peer).await;
             refused_body.store(has_body && !response.status().is_success(), Ordering::Relaxed);
+
             Ok::<_, Infallible>(response.map(|body| match body.size_hint().exact() {
                 Some(len) if len <= SMALL as u64 => body,
                 // Sending a large body may take a while, and the connection counts as busy until
@@ -54,6 +60,7 @@ pub(super) async fn serve(
             }))
         }
     });
+
     let mut connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(state.config.header_timeout)
@@ -62,9 +69,11 @@ pub(super) async fn serve(
         .title_case_headers(state.is_dedicated)
         .max_buf_size(BUFFER_BYTES_MAX)
         .serve_connection(TokioIo::new(socket), service);
+
+    // When the server stops, the request in progress may still finish.
     let mut shutdown = state.stop.signal();
     let mut stopping = false;
-    let served = std::future::poll_fn(|cx| {
+    let result = std::future::poll_fn(|cx| {
         if !stopping && shutdown.is_triggered(&state.stop, cx) {
             stopping = true;
             Pin::new(&mut connection).graceful_shutdown();
@@ -72,7 +81,8 @@ pub(super) async fn serve(
         Pin::new(&mut connection).poll(cx)
     })
     .await;
-    if let Err(error) = served {
+
+    if let Err(error) = result {
         tracing::debug!(peer = %address, %error, "an HTTP/1.1 connection ended early");
     } else if !stopping && refused_body.load(Ordering::Relaxed) {
         // Closing a socket with unread data resets the connection. A client that is still sending

@@ -70,6 +70,7 @@ const HEADER_BYTES: usize = 96;
 /// The receive backlog is measured again each time this many more bytes have been read.
 const RECV_BACKLOG_STEP: u64 = 256 << 10;
 
+/// Performs the handshake, and then runs the connection until it ends.
 pub(super) async fn serve(
     state: Arc<ServerState>,
     socket: Socket,
@@ -77,7 +78,9 @@ pub(super) async fn serve(
     usage: Arc<ConnectionUsage>,
 ) {
     let config = &state.config;
-    let (read, read_until) = (socket.read_counter(), socket.read_until());
+    let read = socket.read_counter();
+    let read_until = socket.read_until();
+
     let handshake = h2::server::Builder::new()
         .initial_window_size(config.stream_window)
         .initial_connection_window_size(config.connection_window)
@@ -90,6 +93,7 @@ pub(super) async fn serve(
         .max_local_error_reset_streams(Some(STRAY_FRAMES_MAX))
         .handshake::<_, Payload>(socket);
     let Ok(Ok(h2)) = tokio::time::timeout(config.header_timeout, handshake).await else { return };
+
     let mut connection = Http2Connection {
         keepalive: KeepAlive::new(&state, read.clone()),
         calls: FuturesUnordered::new(),
@@ -108,6 +112,7 @@ pub(super) async fn serve(
         peer,
         h2,
     };
+
     let mut shutdown = state.stop.signal();
     let iterations = tenure_poll_loop::poll_loop(|cx| {
         if !connection.stopping && shutdown.is_triggered(&state.stop, cx) {
@@ -115,6 +120,8 @@ pub(super) async fn serve(
         }
         connection.iterate(cx, call)
     });
+
+    // Limit what one poll may read, so that a fast sender cannot keep the thread to itself.
     let mut iterations = std::pin::pin!(iterations);
     std::future::poll_fn(|cx| {
         read_until.store(read.get() + READ_BYTES_PER_POLL, Ordering::Relaxed);
@@ -143,12 +150,13 @@ struct Http2Connection<F> {
 impl<F: Future<Output = ()>> Http2Connection<F> {
     /// Runs one iteration: polls ready calls, then reads and writes. Ready when the connection has
     /// ended.
-    fn iterate(
-        &mut self,
-        cx: &mut Context<'_>,
-        call: impl Fn(Arc<ServerState>, ClientInfo, Request<RecvStream>, SendResponse<Payload>) -> F,
-    ) -> Poll<()> {
+    fn iterate<C>(&mut self, cx: &mut Context<'_>, call: C) -> Poll<()>
+    where
+        C: Fn(Arc<ServerState>, ClientInfo, Request<RecvStream>, SendResponse<Payload>) -> F,
+    {
         self.run_calls(cx);
+
+        // Accept new calls. Polling `h2` also writes the responses that are queued.
         loop {
             match self.h2.poll_accept(cx) {
                 Poll::Ready(Some(Ok((mut request, respond)))) => {
@@ -162,29 +170,35 @@ impl<F: Future<Output = ()>> Http2Connection<F> {
                     cx.waker().wake_by_ref();
                 }
                 Poll::Ready(Some(Err(error))) => {
-                    tracing::debug!(peer = %self.peer.address, %error, "an HTTP/2 connection ended early");
+                    let peer = &self.peer.address;
+                    tracing::debug!(%peer, %error, "an HTTP/2 connection ended early");
                     return Poll::Ready(());
                 }
                 Poll::Ready(None) => return Poll::Ready(()),
                 Poll::Pending => break,
             }
         }
+
         self.usage.set(self.calls_started, self.calls.len());
         if self.calls_permit.is_some() {
             self.shrink_calls_permit();
         }
+
+        // Close the connection if the request data that its streams have not consumed exceeds the
+        // budget.
         let budget = &self.peer.budget;
-        if !self.stopping
-            && budget.recv_backlog.streams() > 0
-            && self.recv_backlog.recount(budget).is_err()
-        {
+        let must_recount = !self.stopping && budget.recv_backlog.streams() > 0;
+        let is_over_budget = must_recount && self.recv_backlog.recount(budget).is_err();
+        if is_over_budget {
             // Shut down only once: a client that reads nothing does not read the GOAWAY frame
             // either.
             self.stopping = true;
-            tracing::debug!(peer = %self.peer.address, "a connection ends: it sends more than its streams can take");
+            let peer = &self.peer.address;
+            tracing::debug!(%peer, "a connection ends: it sends more than its streams can take");
             self.h2.abrupt_shutdown(Reason::ENHANCE_YOUR_CALM);
             cx.waker().wake_by_ref();
         }
+
         if self.peer.budget.send_backlog.has_buffered() {
             self.check_stalled(cx);
         }
@@ -211,20 +225,23 @@ impl<F: Future<Output = ()>> Http2Connection<F> {
     fn admit(&mut self, request: &mut Request<RecvStream>) -> Result<(), BudgetExceeded> {
         self.calls_started += 1;
         let budget = &self.peer.budget;
-        let counted = self.calls_permit.as_ref().map_or(0, MemoryPermit::bytes) / CALL_BYTES;
-        if self.calls.len() >= CALLS_UNCOUNTED + counted {
-            let bytes = (counted + CALLS_STEP) * CALL_BYTES;
+
+        // One permit covers all calls of the connection, and grows by several calls at a time.
+        let calls_covered = self.calls_permit.as_ref().map_or(0, MemoryPermit::bytes) / CALL_BYTES;
+        if self.calls.len() >= CALLS_UNCOUNTED + calls_covered {
+            let bytes = (calls_covered + CALLS_STEP) * CALL_BYTES;
             match &mut self.calls_permit {
                 Some(permit) => permit.resize(bytes)?,
                 None => self.calls_permit = Some(budget.reserve(MemoryUse::Request, bytes)?),
             }
         }
+
         let headers = request.headers();
-        let values: usize = headers.values().map(http::HeaderValue::len).sum();
-        let head = request.uri().path().len() + values + headers.len() * HEADER_BYTES;
-        if head > HEAD_UNCOUNTED_BYTES {
+        let value_bytes: usize = headers.values().map(http::HeaderValue::len).sum();
+        let head_bytes = request.uri().path().len() + value_bytes + headers.len() * HEADER_BYTES;
+        if head_bytes > HEAD_UNCOUNTED_BYTES {
             // Store the permit in the request, so that both are dropped together.
-            let permit = Arc::new(budget.reserve(MemoryUse::Request, head)?);
+            let permit = Arc::new(budget.reserve(MemoryUse::Request, head_bytes)?);
             request.extensions_mut().insert(permit);
         }
         Ok(())
@@ -260,7 +277,10 @@ impl<F: Future<Output = ()>> Http2Connection<F> {
                 cx.waker().wake_by_ref();
                 return;
             }
-            tracing::debug!(peer = %self.peer.address, "a connection ends: its peer did not read the responses");
+            tracing::debug!(
+                peer = %self.peer.address,
+                "a connection ends: its peer did not read the responses"
+            );
             self.state.stats.unread_connections.add(1);
             self.h2.abrupt_shutdown(Reason::ENHANCE_YOUR_CALM);
             cx.waker().wake_by_ref();
@@ -296,7 +316,8 @@ impl RecvBacklogCharge {
         if !is_due {
             return Ok(());
         }
-        (self.iterations, self.read_before) = (0, self.read.get());
+        self.iterations = 0;
+        self.read_before = self.read.get();
         let bytes = budget.recv_backlog.bytes();
         match &mut self.permit {
             _ if bytes <= SMALL => self.permit = None,
@@ -412,8 +433,11 @@ async fn http(
     mut respond: SendResponse<Payload>,
 ) {
     let budget = peer.budget.clone();
+    // Long headers stay charged until the call ends, even if the request is dropped earlier.
     let _permit = request.extensions().get::<Arc<MemoryPermit>>().cloned();
     let request = request.map(|body| H2Body::new(body, &budget).boxed_unsync());
+
+    // Drop the handler if the caller resets the stream.
     let response = {
         let mut routing = std::pin::pin!(handle_request(&state, request, peer));
         let finished = std::future::poll_fn(|cx| {
@@ -425,6 +449,7 @@ async fn http(
         let Some(response) = finished.await else { return };
         response
     };
+
     let (head, body) = response.into_parts();
     let is_empty = body.is_end_stream();
     // An error here or below means that the stream is closed, so no response is possible.
@@ -434,15 +459,16 @@ async fn http(
     if is_empty {
         return;
     }
+
     let mut shutdown = state.stop.signal();
     let mut outlet = ResponseSender::new(&mut send, &budget, state.config.unread_timeout);
-    let sent = tokio::select! {
+    let result = tokio::select! {
         biased;
-        sent = send_body(&mut outlet, body) => sent,
+        result = send_body(&mut outlet, body) => result,
         // An endless response must not delay shutdown.
         () = shutdown.wait(&state.stop) => Err(SendError::Closed),
     };
-    if let Err(error) = sent {
+    if let Err(error) = result {
         send.send_reset(state.record_unsent(&error));
     }
 }
@@ -452,13 +478,16 @@ async fn send_body(outlet: &mut ResponseSender<'_>, mut body: Body) -> Result<()
     // `route::handle_request` has already charged large bodies of known length to the memory
     // budget.
     let is_counted = body.size_hint().exact().is_some_and(|len| len as usize > SMALL);
+
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|_| SendError::Closed)?;
         match frame.into_data() {
+            // The last frame ends the stream at once if it fits into the buffer.
             Ok(data) if body.is_end_stream() && outlet.budget.can_buffer_whole(data.len()) => {
                 let payload = Payload::plain(data, outlet.budget);
                 return outlet.send.send_data(payload, true).map_err(|_| SendError::Closed);
             }
+            // Other data is sent as fast as the caller reads.
             Ok(data) => {
                 let uncounted = if is_counted { 0 } else { data.len() };
                 let _permit = outlet
@@ -474,5 +503,6 @@ async fn send_body(outlet: &mut ResponseSender<'_>, mut body: Body) -> Result<()
             }
         }
     }
+
     outlet.send.send_data(Payload::end(), true).map_err(|_| SendError::Closed)
 }

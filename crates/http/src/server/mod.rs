@@ -302,8 +302,10 @@ impl ServerState {
         if let Some(other) = &self.metrics_source {
             return other.metrics();
         }
+
         let mut out = Exposition::new();
         self.calls_metrics(&mut out);
+
         let stats = &self.stats;
         let help = "The total number of bytes received from grpc clients.";
         out.counter(
@@ -319,20 +321,24 @@ impl ServerState {
             &[],
             stats.sent_bytes.get() as f64,
         );
+
         let help = "Open client connections.";
         out.gauge("tenure_client_connections", help, &[], self.connections.get() as f64);
         self.memory_budget.metrics(&mut out);
+
         let help = "Streams and connections ended because the caller did not read the responses.";
         for (kind, count) in
             [("stream", &stats.unread_streams), ("connection", &stats.unread_connections)]
         {
             out.counter("tenure_unread_ended_total", help, &[("kind", kind)], count.get() as f64);
         }
+
         self.health.metrics(&mut out);
         tenure_runtime::metrics::process(&mut out);
         out.into_text()
     }
 
+    /// Writes how many calls of each method have started and ended, and how long they took.
     fn calls_metrics(&self, out: &mut Exposition) {
         let mut calls: Vec<_> = self.calls.iter().collect();
         calls.sort_unstable_by_key(|(path, _)| **path);
@@ -345,6 +351,7 @@ impl ServerState {
             };
             [("grpc_method", method), ("grpc_service", service), ("grpc_type", kind)]
         };
+
         for (path, stats) in &calls {
             let help = "Total number of RPCs started on the server.";
             out.counter(
@@ -354,6 +361,7 @@ impl ServerState {
                 stats.started.get() as f64,
             );
         }
+
         for (path, stats) in &calls {
             let [method, service, kind] = labels(path);
             for code in Code::ALL {
@@ -369,6 +377,7 @@ impl ServerState {
                 out.counter("grpc_server_handled_total", help, &labels, count as f64);
             }
         }
+
         // A histogram takes fourteen lines, so list only the methods that have been called.
         for (path, stats) in calls.iter().filter(|(_, stats)| stats.started.get() > 0) {
             let help = "Histogram of response latency (seconds) of gRPC that had been \

@@ -89,11 +89,15 @@ pub(super) async fn handle_request(
     mut request: Request<Body>,
     peer: ClientInfo,
 ) -> Response<Body> {
-    let (budget, is_head, is_read) =
-        (peer.budget.clone(), request.method() == Method::HEAD, request.method().is_safe());
+    let budget = peer.budget.clone();
+    let is_read = request.method().is_safe();
+
+    // HEAD is served as GET, and the body is dropped afterwards.
+    let is_head = request.method() == Method::HEAD;
     if is_head {
         *request.method_mut() = Method::GET;
     }
+
     let mounted =
         state.mounted.get().filter(|api| state.is_dedicated || api.claims(request.headers()));
     // The members of another cluster may check whether this member is healthy, but nothing more.
@@ -102,14 +106,16 @@ pub(super) async fn handle_request(
     {
         return plain(StatusCode::FORBIDDEN, NEVER_PROBED);
     }
+
     let uri = mounted.is_none().then(|| request.uri().clone());
     // Both are boxed, so that a connection keeps no memory for the branch it does not take.
     let response = match mounted {
         Some(api) => {
-            match peer
-                .rejection
-                .map_or_else(|| state.origin_check.check(&request), |it| Err(it.status().message))
-            {
+            let admission = match peer.rejection {
+                Some(rejection) => Err(rejection.status().message),
+                None => state.origin_check.check(&request),
+            };
+            match admission {
                 Ok(()) => api.clone().serve(request, peer).await,
                 Err(reason) => plain(StatusCode::FORBIDDEN, reason),
             }
@@ -119,6 +125,7 @@ pub(super) async fn handle_request(
     if is_head {
         return without_body(response);
     }
+
     let len = response.body().size_hint().exact().unwrap_or(0) as usize;
     if len <= SMALL {
         return response;
@@ -132,6 +139,7 @@ pub(super) async fn handle_request(
             Response::from_parts(head, full(permit.attach(data)))
         }
         Err(exceeded) => {
+            // Refuse in the style of the API that was called. For a mounted API, `uri` is `None`.
             let status = Status::no_memory_for_response(exceeded, is_read);
             match uri {
                 Some(uri) if crate::transcode::is_json_path(uri.path()) => {
@@ -153,28 +161,21 @@ fn without_body(response: Response<Body>) -> Response<Body> {
     Response::from_parts(head, full(""))
 }
 
+/// Passes a request to a generated gRPC service, the JSON API or a page, if its caller may send it.
 async fn dispatch(
     state: &Arc<ServerState>,
     request: Request<Body>,
     peer: ClientInfo,
 ) -> Response<Body> {
     let path = request.uri().path();
-    if let Some(rejection) = peer
-        .rejection
-        .filter(|rejection| *rejection != TlsRejection::NoCertificate || !is_health(path))
+
+    // Health checks work without a client certificate.
+    if let Some(rejection) = peer.rejection
+        && (rejection != TlsRejection::NoCertificate || !is_health(path))
     {
-        let status = rejection.status();
-        return match (grpc::is_grpc(&request), crate::transcode::is_json_path(path)) {
-            (true, _) => trailers_only(&status),
-            (false, true) => crate::transcode::refuse(path, &status),
-            (false, false) if rejection == TlsRejection::NoCertificate => {
-                let advice = "A browser or Prometheus needs one too. `tenure certs client NAME` \
-                    creates it, and \"Monitor a cluster\" in the manual shows how to install it.";
-                plain(status.code.http(), format!("{}\n{advice}\n", status.message))
-            }
-            (false, false) => plain(status.code.http(), status.message + "\n"),
-        };
+        return refuse_tls(&request, rejection);
     }
+
     if grpc::is_grpc(&request) {
         // Hand-written gRPC methods over HTTP/2 are handled earlier, in `http2.rs`.
         return match state.tower().get(grpc::service_of(path)) {
@@ -185,12 +186,15 @@ async fn dispatch(
             _ => plain(StatusCode::HTTP_VERSION_NOT_SUPPORTED, "gRPC requires HTTP/2\n"),
         };
     }
+
     if let Err(reason) = state.origin_check.check(&request) {
-        return match crate::transcode::is_json_path(path) {
-            true => crate::transcode::refuse(path, &Status::new(Code::PermissionDenied, reason)),
-            false => plain(StatusCode::FORBIDDEN, reason + "\n"),
-        };
+        if crate::transcode::is_json_path(path) {
+            return crate::transcode::refuse(path, &Status::new(Code::PermissionDenied, reason));
+        }
+        return plain(StatusCode::FORBIDDEN, reason + "\n");
     }
+
+    // The path is a gRPC method's, but the request is not gRPC.
     if state.router.find(path).is_some() {
         let kind = request
             .headers()
@@ -201,11 +205,29 @@ async fn dispatch(
             format!("invalid gRPC request content-type {kind:?}\n"),
         );
     }
+
     if crate::transcode::is_json_path(path) {
         return crate::transcode::serve(state, request, peer).await;
     }
     let (head, _) = request.into_parts();
     crate::pages::serve(state, head, peer).await
+}
+
+/// Explains why the connection is rejected, in the format that the caller expects.
+fn refuse_tls(request: &Request<Body>, rejection: TlsRejection) -> Response<Body> {
+    let path = request.uri().path();
+    let status = rejection.status();
+    if grpc::is_grpc(request) {
+        trailers_only(&status)
+    } else if crate::transcode::is_json_path(path) {
+        crate::transcode::refuse(path, &status)
+    } else if rejection == TlsRejection::NoCertificate {
+        let advice = "A browser or Prometheus needs one too. `tenure certs client NAME` \
+            creates it, and \"Monitor a cluster\" in the manual shows how to install it.";
+        plain(status.code.http(), format!("{}\n{advice}\n", status.message))
+    } else {
+        plain(status.code.http(), status.message + "\n")
+    }
 }
 
 /// The response for a rejected gRPC call: headers only, without a message.

@@ -111,8 +111,9 @@ impl StallTimer {
         let next = || Instant::now() + self.interval;
         let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(next())));
         if !self.is_waiting {
-            (self.is_waiting, self.checks, self.progress_count) =
-                (true, 0, budget.send_backlog.chunks_accepted());
+            self.is_waiting = true;
+            self.checks = 0;
+            self.progress_count = budget.send_backlog.chunks_accepted();
             timer.as_mut().reset(next());
         }
         ready!(timer.as_mut().poll(cx));

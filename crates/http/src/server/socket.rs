@@ -61,7 +61,9 @@ impl HeaderCharge {
     fn add(&mut self, bytes: usize, budget: &Arc<ConnectionBudget>) -> io::Result<()> {
         let (started, ended) = self.usage.calls();
         if started != ended || started != self.started {
-            (self.started, self.bytes, self.permit) = (started, 0, None);
+            self.started = started;
+            self.bytes = 0;
+            self.permit = None;
         }
         // During a call, the reader of the body charges the bytes instead.
         if started == ended {
@@ -152,6 +154,9 @@ impl Socket {
         if self.delayed.ack.is_empty() {
             return Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
         }
+
+        // Continue until some of `parts` is written, because the caller takes 0 for a closed
+        // socket.
         loop {
             let mut slices = [IoSlice::new(&[]); SLICES];
             slices[0] = IoSlice::new(&self.delayed.ack);
@@ -159,11 +164,12 @@ impl Socket {
             slices[1..=count].copy_from_slice(&parts[..count]);
             let written =
                 ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, &slices[..=count]))?;
+
             let ack_bytes = written.min(self.delayed.ack.len());
             self.delayed.ack.advance(ack_bytes);
-            if written > ack_bytes
-                || (self.delayed.ack.is_empty() && parts.iter().all(|part| part.is_empty()))
-            {
+            let is_complete =
+                || self.delayed.ack.is_empty() && parts.iter().all(|part| part.is_empty());
+            if written > ack_bytes || is_complete() {
                 return Poll::Ready(Ok(written - ack_bytes));
             }
             if written == 0 {
@@ -236,23 +242,30 @@ impl AsyncRead for Socket {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
+
+        // First return the bytes that were read to detect the HTTP version.
         if !this.sniffed.is_empty() {
             let count = this.sniffed.len().min(buf.remaining());
             buf.put_slice(&this.sniffed[..count]);
             this.sniffed.advance(count);
             return Poll::Ready(Ok(()));
         }
+
         // The connection reads each time it is polled, so check the delayed acknowledgement here.
         this.poll_release(cx)?;
+
+        // Yield to other tasks once this poll has read its share.
         if this.read.get() >= this.read_until.load(Ordering::Relaxed) {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
+
         let before = buf.filled().len();
         let result = ready!(Pin::new(&mut this.stream).poll_read(cx, buf));
         if let Err(error) = &result {
             this.record_error(error);
         }
+
         let read = (buf.filled().len() - before) as u64;
         this.read.add(read);
         this.state.stats.received_bytes.add(read);

@@ -10,7 +10,7 @@
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Response, StatusCode};
-use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, ReflectMessage as _, Value};
+use prost_reflect::{DynamicMessage, FieldDescriptor, ReflectMessage as _, Value};
 use tenure_runtime::call::Status;
 
 use super::HttpRule;
@@ -41,23 +41,13 @@ pub(super) fn expect(
         // For reads, `matches_if_none_match` checks `If-None-Match` against the response.
         return Ok(());
     }
-    let precondition =
-        match (tags(headers, &header::IF_MATCH)?, tags(headers, &header::IF_NONE_MATCH)?) {
-            (None, None) => return Ok(()),
-            (Some(_), Some(_)) => {
-                return Err(Status::invalid_argument("use If-Match or If-None-Match, not both"));
-            }
-            (Some(EntityTags::Any), None) => Precondition::Exists,
-            (Some(EntityTags::List(tags)), None) => Precondition::OneOf(tags),
-            (None, Some(EntityTags::Any)) => Precondition::Absent,
-            // A write cannot express `If-None-Match` with a specific ETag.
-            (None, Some(_)) => {
-                return Err(Status::invalid_argument("a change only supports `If-None-Match: *`"));
-            }
-        };
+    let Some(precondition) = precondition_of(headers)? else { return Ok(()) };
+
     let named = |name: &str| message.descriptor().get_field_by_name(name);
-    let of_a_key = |field: &FieldDescriptor| matches!(field.kind(), Kind::Message(kind) if kind.full_name() == "tenure.v1.Expect");
-    let Some(field) = named("expect").filter(of_a_key).or_else(|| named("expect_version")) else {
+    let is_for_key = |field: &FieldDescriptor| {
+        field.kind().as_message().is_some_and(|kind| kind.full_name() == "tenure.v1.Expect")
+    };
+    let Some(field) = named("expect").filter(is_for_key).or_else(|| named("expect_version")) else {
         return Err(Status::invalid_argument(
             "this call supports neither If-Match nor `If-None-Match: *`",
         ));
@@ -67,7 +57,9 @@ pub(super) fn expect(
             "set the expectation in the body or in a header, not in both",
         ));
     }
-    if of_a_key(&field) {
+
+    // The expectation for a key can express every precondition.
+    if is_for_key(&field) {
         if let Value::Message(expect) = message.get_field_mut(&field) {
             match precondition {
                 Precondition::Exists => expect.set_field_by_name("absent", Value::Bool(false)),
@@ -80,6 +72,8 @@ pub(super) fn expect(
         }
         return Ok(());
     }
+
+    // A configuration can only expect one version, where 0 means that it does not exist.
     let version = match precondition {
         Precondition::Absent => 0,
         Precondition::OneOf(tags) if tags.len() == 1 => tags[0],
@@ -91,6 +85,23 @@ pub(super) fn expect(
     };
     message.set_field(&field, Value::U64(version));
     Ok(())
+}
+
+/// Reads the precondition of a write from its headers.
+fn precondition_of(headers: &HeaderMap) -> Result<Option<Precondition>, Status> {
+    match (tags(headers, &header::IF_MATCH)?, tags(headers, &header::IF_NONE_MATCH)?) {
+        (None, None) => Ok(None),
+        (Some(_), Some(_)) => {
+            Err(Status::invalid_argument("use If-Match or If-None-Match, not both"))
+        }
+        (Some(EntityTags::Any), None) => Ok(Some(Precondition::Exists)),
+        (Some(EntityTags::List(tags)), None) => Ok(Some(Precondition::OneOf(tags))),
+        (None, Some(EntityTags::Any)) => Ok(Some(Precondition::Absent)),
+        // A write cannot express `If-None-Match` with a specific ETag.
+        (None, Some(_)) => {
+            Err(Status::invalid_argument("a change only supports `If-None-Match: *`"))
+        }
+    }
 }
 
 fn set_any_revision(expect: &mut DynamicMessage, tags: Vec<u64>) {

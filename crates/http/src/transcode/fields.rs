@@ -84,12 +84,14 @@ pub(super) fn set(message: &mut DynamicMessage, name: &str, value: &[u8]) -> Res
     let field = field(&message.descriptor(), first);
     let field =
         field.ok_or_else(|| Status::invalid_argument(format!("unknown parameter `{name}`")))?;
+
     if let Some(rest) = rest {
         return match message.get_field_mut(&field) {
             Value::Message(inner) => set(inner, rest, value),
             _ => Err(Status::invalid_argument(format!("parameter `{first}` has no fields"))),
         };
     }
+
     let value = scalar(&field, value)
         .map_err(|reason| Status::invalid_argument(format!("parameter `{name}`: {reason}")))?;
     if field.is_list() {
@@ -98,6 +100,8 @@ pub(super) fn set(message: &mut DynamicMessage, name: &str, value: &[u8]) -> Res
         }
         return Ok(());
     }
+
+    // Setting a field of a `oneof` would silently clear the one that is already set.
     let choices = field.containing_oneof();
     let other = choices.and_then(|choices| {
         choices.fields().find(|other| *other != field && message.has_field(other))
@@ -113,11 +117,13 @@ pub(super) fn set(message: &mut DynamicMessage, name: &str, value: &[u8]) -> Res
     Ok(())
 }
 
+/// Parses the text from a URL as a value of the field's type.
 fn scalar(field: &FieldDescriptor, raw: &[u8]) -> Result<Value, String> {
-    let text = std::str::from_utf8(raw).map_err(|_| "the value is not UTF-8".to_owned())?;
     fn number<N: std::str::FromStr>(text: &str) -> Result<N, String> {
         text.parse().map_err(|_| format!("`{text}` is not a number of its kind"))
     }
+
+    let text = std::str::from_utf8(raw).map_err(|_| "the value is not UTF-8".to_owned())?;
     Ok(match field.kind() {
         Kind::String => {
             json::check_given(field, text)?;
@@ -134,10 +140,10 @@ fn scalar(field: &FieldDescriptor, raw: &[u8]) -> Result<Value, String> {
         Kind::Int32 | Kind::Sint32 | Kind::Sfixed32 => Value::I32(number(text)?),
         Kind::Int64 | Kind::Sint64 | Kind::Sfixed64 => Value::I64(number(text)?),
         Kind::Bytes => Value::Bytes(json::base64(text)?.into()),
-        Kind::Enum(kind) => {
-            let known = kind.get_value_by_name(text).map(|value| value.number());
-            Value::EnumNumber(known.map_or_else(|| number(text), Ok)?)
-        }
+        Kind::Enum(kind) => match kind.get_value_by_name(text) {
+            Some(value) => Value::EnumNumber(value.number()),
+            None => Value::EnumNumber(number(text)?),
+        },
         Kind::Float | Kind::Double | Kind::Message(_) => {
             return Err("it cannot be given in a URL".to_owned());
         }

@@ -105,9 +105,11 @@ enum RouteMatch<'t> {
 
 impl Transcoder {
     pub(crate) fn new() -> Self {
-        let (pool, mut transcoder) = (json::descriptors(), Self::default());
+        let pool = json::descriptors();
         let http =
             pool.get_extension_by_name("google.api.http").expect("the proto files import it");
+
+        let mut transcoder = Self::default();
         for method in pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
             let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
             let options = method.options();
@@ -127,6 +129,7 @@ impl Transcoder {
         transcoder
     }
 
+    /// Adds the route of a `google.api.http` annotation. `path` is the method's gRPC path.
     fn add(&mut self, method: &MethodDescriptor, path: &str, rule: &DynamicMessage) {
         let verbs = [
             ("get", Verb::GET),
@@ -139,6 +142,8 @@ impl Transcoder {
                 .and_then(|value| value.as_str().map(str::to_owned))
                 .unwrap_or_default()
         };
+
+        // The annotation has a field for each verb, and one of them holds the path template.
         let Some((verb, template)) = verbs
             .into_iter()
             .map(|(name, verb)| (verb, text(name)))
@@ -146,12 +151,15 @@ impl Transcoder {
         else {
             return;
         };
+
+        // A path without variables can be looked up directly.
         let template = PathTemplate::parse(&template);
         let index = self.rules.len();
         match template.as_literal() {
             Some(path) => self.literal.entry(path).or_default().push(index),
             None => self.variable.push(index),
         }
+
         let encoding = if template.text.starts_with("/v3/") {
             Encoding::EtcdJson
         } else {
@@ -289,6 +297,7 @@ pub(crate) fn refuse(path: &str, status: &Status) -> Response<Body> {
     error_response(encoding_of(path), status)
 }
 
+/// Serves a JSON call, and formats its error in the style of its API.
 pub(crate) async fn serve(
     state: &Arc<ServerState>,
     request: Request<Body>,
@@ -303,11 +312,13 @@ pub(crate) async fn serve(
     if encoding == Encoding::NativeJson && !may_be_json(request.headers()) {
         return wrong_type();
     }
+
     if path == batch::PATH {
         // Boxed, so that the future of a single call stays small.
-        let served = Box::pin(run_batch(state, request, peer)).await;
-        return served.unwrap_or_else(|status| problem_response(&status, state.health.cluster()));
+        let result = Box::pin(run_batch(state, request, peer)).await;
+        return result.unwrap_or_else(|status| problem_response(&status, state.health.cluster()));
     }
+
     match state.transcoder().find(&verb, &path) {
         RouteMatch::HttpRule(rule, variables) => {
             match run(state, rule, variables, request, peer).await {
@@ -363,6 +374,7 @@ fn wrong_verb(verbs: &[&Verb]) -> Response<Body> {
     response
 }
 
+/// Converts a JSON request into its message, and calls the rule's method with it.
 async fn run(
     state: &Arc<ServerState>,
     rule: &HttpRule,
@@ -373,23 +385,29 @@ async fn run(
     let Some(method) = state.router.find(&rule.grpc_path) else {
         return Err(state.router.unknown(&rule.grpc_path));
     };
+
     let (head, body) = request.into_parts();
     let wants_events = head.headers.get(header::ACCEPT).is_some_and(|accept| {
         accept.to_str().is_ok_and(|accept| accept.contains("text/event-stream"))
     });
     let call = request_metadata(rule.encoding, head.headers, peer)?;
+
+    // The body of an etcd stream may hold many requests, so it is decoded as it arrives.
     if let Method::Stream(method) = method
         && rule.encoding == Encoding::EtcdJson
     {
         let requests = StreamRequests::of_body(state, rule, body, &call.budget);
         return Ok(stream_response(state, rule, method, call, requests, wants_events).await);
     }
+
     let max = state.config.message_bytes_max_of(&rule.grpc_path);
     let mut permit = None;
     let Some(body) = read_body(state, body, max * JSON_FACTOR, &call.budget, &mut permit).await?
     else {
         return Ok(request_timeout(state, rule.encoding));
     };
+
+    // Parsing a large body here would hold up the other calls on this thread.
     let read = || request_message(rule, &variables, head.uri.query(), &call.metadata, &body);
     let message = if body.len() > LARGE_REQUEST_BYTES {
         offload::run_blocking_exclusive(read).await?
@@ -400,16 +418,12 @@ async fn run(
     check_size(message.len(), max)?;
     // From here on, only the encoded message is in memory, not the JSON text.
     reserve_for_request(&mut permit, &call.budget, message.len())?;
+
     match method {
-        Method::Stream(method) => Ok(stream_response(
-            state,
-            rule,
-            method,
-            call,
-            StreamRequests::one(message),
-            wants_events,
-        )
-        .await),
+        Method::Stream(method) => {
+            let requests = StreamRequests::one(message);
+            Ok(stream_response(state, rule, method, call, requests, wants_events).await)
+        }
         Method::Unary(method) => match permit {
             Some(permit) => {
                 Box::pin(memory_budget::with_call_permit(
@@ -423,6 +437,7 @@ async fn run(
     }
 }
 
+/// Serves `/v1/batch`: reads a list of independent calls, and runs them with the batch's headers.
 async fn run_batch(
     state: &Arc<ServerState>,
     request: Request<Body>,
@@ -439,6 +454,7 @@ async fn run_batch(
             "a batch cannot have `{name}`: set it in the body of each call"
         )));
     }
+
     let call = request_metadata(Encoding::NativeJson, head.headers, peer)?;
     let mut permit = None;
     let Some(text) =
@@ -447,21 +463,24 @@ async fn run_batch(
         return Ok(request_timeout(state, Encoding::NativeJson));
     };
     reserve_for_request(&mut permit, &call.budget, text.len())?;
+
     let parse = || batch::parse(&text);
     let calls = if text.len() > LARGE_REQUEST_BYTES {
         offload::run_blocking_exclusive(parse).await?
     } else {
         parse()?
     };
+
     let calls = calls.into_iter().map(|one| run_in_batch(state, one, call.clone())).collect();
     let responding = offload::run_call(
         Box::pin(batch::run_all(calls, &call.budget, state.health.cluster())),
         text.len(),
     );
-    Ok(json_response(match permit {
+    let replies = match permit {
         Some(permit) => memory_budget::with_call_permit(permit, responding).await,
         None => responding.await,
-    }))
+    };
+    Ok(json_response(replies))
 }
 
 /// Runs one call of a batch. Returns its response, and whether the call only reads.
@@ -473,8 +492,10 @@ async fn run_in_batch(
     let verb = one.method.as_deref().map_or(Ok(Verb::POST), str::parse);
     let verb =
         verb.map_err(|_| Status::invalid_argument("`method` must be GET, POST, PUT or DELETE"))?;
-    let (path, query) =
-        one.path.split_once('?').map_or((&*one.path, None), |(path, query)| (path, Some(query)));
+    let (path, query) = match one.path.split_once('?') {
+        Some((path, query)) => (path, Some(query)),
+        None => (&*one.path, None),
+    };
     let (rule, variables) = match state.transcoder().find(&verb, path) {
         RouteMatch::HttpRule(rule, variables) if rule.encoding == Encoding::NativeJson => {
             (rule, variables)
@@ -482,6 +503,7 @@ async fn run_in_batch(
         RouteMatch::OtherVerbs(verbs) => return Ok((wrong_verb(&verbs), false)),
         _ => return Err(Status::not_found("Not Found")),
     };
+
     if let Some(key) = &one.idempotency_key {
         let key = HeaderValue::try_from(key)
             .map_err(|_| Status::invalid_argument("`idempotency_key` is not text"))?;
@@ -489,6 +511,7 @@ async fn run_in_batch(
     }
     let body = one.body.map_or("", |body| body.get());
     let message = native_request(rule, &variables, query, &call.metadata, body.as_bytes())?;
+
     let may_wait = batch::may_wait(rule.input, &message);
     let Some(Method::Unary(method)) = state.router.find(&rule.grpc_path).filter(|_| !may_wait)
     else {
@@ -496,8 +519,10 @@ async fn run_in_batch(
             "a batch cannot have a stream or a call that may wait: send it alone",
         ));
     };
+
     check_size(message.len(), state.config.message_bytes_max_of(&rule.grpc_path))?;
-    Ok((unary(state, rule, method, call, message).await?, rule.is_read()))
+    let response = unary(state, rule, method, call, message).await?;
+    Ok((response, rule.is_read()))
 }
 
 fn request_metadata(
@@ -563,6 +588,7 @@ fn request_message(
     }
 }
 
+/// Builds the encoded request of a `/v1` call from its body or query, its path and its headers.
 fn native_request(
     rule: &HttpRule,
     variables: &[(String, String)],
@@ -577,7 +603,11 @@ fn native_request(
         } else {
             json::read(rule.input, body).map_err(invalid_body)?
         };
-        if variables.is_empty() && !headers.keys().any(|name| FIELD_HEADERS.contains(name)) {
+
+        // Decode the message again only if the path or a header adds to it.
+        let is_complete =
+            variables.is_empty() && !headers.keys().any(|name| FIELD_HEADERS.contains(name));
+        if is_complete {
             return Ok(message.into());
         }
         DynamicMessage::decode(rule.method.input(), Bytes::from(message)).map_err(invalid_body)?
@@ -588,6 +618,7 @@ fn native_request(
             "this call has no body: send its fields as query parameters",
         ));
     };
+
     for (name, value) in variables {
         fields::set_from_path(&mut message, name, &percent_decode(value))?;
     }
@@ -605,15 +636,17 @@ fn is_blank(body: &[u8]) -> bool {
 fn idempotency_key(message: &mut DynamicMessage, headers: &HeaderMap) -> Result<(), Status> {
     let Some(key) = headers.get(IDEMPOTENCY_KEY) else { return Ok(()) };
     let Some(field) = message.descriptor().get_field_by_name("request") else { return Ok(()) };
-    let key = unquoted(
-        key.to_str().map_err(|_| Status::invalid_argument("Idempotency-Key is not text"))?,
-    );
+    let key = key.to_str().map_err(|_| Status::invalid_argument("Idempotency-Key is not text"))?;
+    let key = unquoted(key);
+
     if is_work_key(message, key) {
         return Err(Status::invalid_argument(
             "Idempotency-Key must identify this call, not the work: two callers with the same key \
              would both do the work. Send a new UUID with each call, or leave it out",
         ));
     }
+
+    // If the body has a request id too, it must be the same UUID.
     let Value::Message(request) = message.get_field_mut(&field) else { return Ok(()) };
     let differs =
         || Status::invalid_argument("Idempotency-Key differs from the request id in the body");
@@ -623,12 +656,13 @@ fn idempotency_key(message: &mut DynamicMessage, headers: &HeaderMap) -> Result<
         }
     }
     let digits = |text: &str| text.replace('-', "").to_ascii_lowercase();
-    if let Some(uuid) =
-        request.get_field_by_name("uuid").filter(|_| request.has_field_by_name("uuid"))
+    if request.has_field_by_name("uuid")
+        && let Some(uuid) = request.get_field_by_name("uuid")
         && uuid.as_str().is_some_and(|uuid| digits(uuid) != digits(key))
     {
         return Err(differs());
     }
+
     request.set_field_by_name("uuid", Value::String(key.to_owned()));
     Ok(())
 }
@@ -666,6 +700,7 @@ fn last_event_id(message: &mut DynamicMessage, headers: &HeaderMap) -> Result<()
     Ok(())
 }
 
+/// Calls a unary method, and converts its reply into a JSON response.
 async fn unary(
     state: &Arc<ServerState>,
     rule: &HttpRule,
@@ -675,7 +710,7 @@ async fn unary(
 ) -> Result<Response<Body>, Status> {
     let metrics =
         state.calls.get(rule.grpc_path.as_str()).map(|metrics| (metrics, metrics.start()));
-    let conditional =
+    let conditional_headers =
         call.metadata.contains_key(header::IF_NONE_MATCH).then(|| call.metadata.clone());
     let bytes = message.len();
     let result =
@@ -683,6 +718,8 @@ async fn unary(
     if let Some((metrics, started_at)) = metrics {
         metrics.end(started_at, result.as_ref().map_or_else(|status| status.code, |_| Code::Ok));
     }
+
+    // Rendering a large reply here would hold up the other calls on this thread.
     let encoded = match result? {
         UnaryResponse::Whole(message) => message,
         UnaryResponse::Chunked(chunked) => return chunked::response(rule, chunked),
@@ -690,27 +727,30 @@ async fn unary(
     let text = if encoded.len() < LARGE_BYTES {
         to_json(rule.output, &encoded)?
     } else {
-        let (layout, encoded) = (rule.output, encoded.clone());
+        let layout = rule.output;
+        let encoded = encoded.clone();
         Box::pin(try_offload(move || to_json(layout, &encoded)))
             .await
             .ok_or_else(response_not_sent)??
     };
-    let etag =
-        if rule.encoding == Encoding::NativeJson { conditions::etag(rule, &encoded) } else { None };
+
+    // A caller that already has this version gets no body.
+    let is_native = rule.encoding == Encoding::NativeJson;
+    let etag = if is_native { conditions::etag(rule, &encoded) } else { None };
     if let Some(etag) = etag
         && rule.verb == Verb::GET
-        && conditional.is_some_and(|headers| conditions::matches_if_none_match(etag, &headers))
+        && conditional_headers
+            .is_some_and(|headers| conditions::matches_if_none_match(etag, &headers))
     {
         return Ok(conditions::not_modified(etag));
     }
+
     let mut response = json_response(text);
     let headers = response.headers_mut();
     if let Some(etag) = etag {
         headers.insert(header::ETAG, conditions::header_value(etag));
     }
-    if rule.encoding == Encoding::NativeJson
-        && rule.output.number(&encoded, "header.replayed") == Some(1)
-    {
+    if is_native && rule.output.number(&encoded, "header.replayed") == Some(1) {
         headers.insert(IDEMPOTENT_REPLAYED, HeaderValue::from_static("true"));
     }
     Ok(response)

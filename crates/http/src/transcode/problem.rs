@@ -58,11 +58,14 @@ pub(crate) fn problem_of(error: &Error) -> Value {
 }
 
 fn problem(error: &Error, http: StatusCode) -> Value {
+    // The standard members of RFC 9457.
     let mut members = Map::new();
     members.insert("type".into(), error.code.to_ascii_lowercase().replace('_', "-").into());
     members.insert("title".into(), title(&error.code).into());
     members.insert("status".into(), http.as_u16().into());
     members.insert("detail".into(), detail(error).into());
+
+    // Tenure's extensions.
     members.insert("code".into(), error.code.clone().into());
     members.insert("retryable".into(), error.retryable.into());
     members.insert("outcome".into(), outcome(error).into());
@@ -121,6 +124,7 @@ fn plain_error(status: &Status) -> Error {
         Code::Internal | Code::Unknown | Code::DataLoss => ("INTERNAL", false),
         _ => ("INVALID", false),
     };
+
     // After a timeout, cancellation or server failure, the call may have started, so its outcome is
     // unknown.
     let outcome = match status.code {
@@ -131,6 +135,7 @@ fn plain_error(status: &Status) -> Error {
         | Code::Unavailable => Outcome::Unknown,
         _ => Outcome::NotApplied,
     };
+
     Error {
         code: code.into(),
         message: status.message.clone(),

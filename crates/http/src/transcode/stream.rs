@@ -45,6 +45,8 @@ const FIRST_EVENT_TIMEOUT: Duration = Duration::from_millis(250);
 /// A stream of events sends a comment after this time without an event.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 
+/// Starts a streaming call, and returns a response whose body carries its messages: as server-sent
+/// events if `events` is set, and otherwise as lines.
 pub(super) async fn stream_response(
     state: &Arc<ServerState>,
     rule: &HttpRule,
@@ -53,12 +55,13 @@ pub(super) async fn stream_response(
     StreamRequests(requests): StreamRequests,
     events: bool,
 ) -> Response<Body> {
-    let (encoding, deadline, peer) = (call.encoding, call.deadline, call.peer);
+    let RequestMetadata { encoding, deadline, peer, .. } = call;
     let (outgoing, reader) = Outgoing::new(state.config.outgoing_bytes_max, call.budget.clone());
     let started_at = match state.calls.get(rule.grpc_path.as_str()) {
         Some(metrics) => metrics.start(),
         None => tokio::time::Instant::now(),
     };
+
     let mut responses = JsonResponses {
         service: method(call, requests, outgoing),
         reader,
@@ -81,6 +84,7 @@ pub(super) async fn stream_response(
             started_at,
         },
     };
+
     // Delay the HTTP status until the first message, so that a rejected call gets its error status.
     // For event streams, wait only briefly, because their clients want to know that they are
     // connected.
@@ -94,6 +98,7 @@ pub(super) async fn stream_response(
     let (status, first) = match first {
         Ok(first) => (StatusCode::OK, first.unwrap_or_default()),
         Err(status) if events && status.code == Code::Unavailable => {
+            // Browsers only reconnect after a success.
             (StatusCode::OK, responses.error_line(&status))
         }
         Err(status) if encoding == Encoding::NativeJson => {
@@ -101,6 +106,7 @@ pub(super) async fn stream_response(
         }
         Err(status) => (status.code.http(), responses.error_line(&status)),
     };
+
     let mut response = Response::new(JsonBody { first, responses }.boxed_unsync());
     *response.status_mut() = status;
     let kind = if events { "text/event-stream" } else { "application/json" };
@@ -173,12 +179,15 @@ impl tokio_stream::Stream for JsonMessages {
         loop {
             if let Some(message) = this.decoder.next(this.layout)? {
                 this.count += 1;
-                (this.permit, this.timer) = (None, None);
+                this.permit = None;
+                this.timer = None;
                 return Poll::Ready(Some(Ok(message)));
             }
             if this.ended {
                 return this.end();
             }
+
+            // The next message is incomplete, so read more of the body.
             match Pin::new(&mut this.body).poll_frame(cx) {
                 Poll::Pending => return this.poll_incomplete(cx),
                 Poll::Ready(None) => this.ended = true,
@@ -287,26 +296,22 @@ impl Drop for CallEnd {
         if let Some(metrics) = self.state.calls.get(self.path.as_str()) {
             metrics.end(self.started_at, self.code);
         }
-        tracing::trace!(peer = ?self.peer, path = self.path, code = self.code.name(), "a JSON stream ended");
+        tracing::trace!(
+            peer = ?self.peer,
+            path = self.path,
+            code = self.code.name(),
+            "a JSON stream ended"
+        );
     }
 }
 
 impl JsonResponses {
     /// The next chunk of lines. Returns `None` at the end, or the error that the stream ended with.
     fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
-        if matches!(self.phase, Phase::Running) {
-            if let Poll::Ready(result) = self.service.as_mut().poll(cx) {
-                self.phase = Phase::Draining(result);
-            } else if self.shutdown.is_triggered(&self.end.state.stop, cx) {
-                self.phase =
-                    Phase::Draining(Err(Status::unavailable("etcdserver: server stopped")));
-            } else if self.timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
-                self.phase = Phase::Draining(Err(Status::new(
-                    Code::DeadlineExceeded,
-                    "context deadline exceeded",
-                )));
-            }
-        }
+        self.poll_service(cx);
+
+        // Fill the chunk. Each round advances the message that is closest to being written. For
+        // etcd, each message is a chunk of its own.
         let mut chunk = BytesMut::new();
         let mut memory = None;
         let enough = if self.encoding == Encoding::EtcdJson { 1 } else { CHUNK_BYTES };
@@ -319,34 +324,39 @@ impl JsonResponses {
                 self.line(&text, &message, &mut chunk);
                 continue;
             }
+
             // Thousands of streams may share the parts of a response. Joining them makes a copy, so
             // the memory must be reserved first.
-            if let Some(len) = self
-                .deframer
-                .message_len()?
-                .filter(|len| *len >= LARGE_BYTES && self.reserved.is_none())
+            if let Some(len) = self.deframer.message_len()?
+                && len >= LARGE_BYTES
+                && self.reserved.is_none()
             {
                 let budget = self.reader.budget().clone();
                 let reserving = self.reserving.get_or_insert_with(|| {
                     Box::pin(async move { reserve(&budget, 3 * len).await })
                 });
                 let Poll::Ready(permit) = reserving.as_mut().poll(cx) else { break };
-                (self.reserving, self.reserved) = (None, permit);
+                self.reserving = None;
+                self.reserved = permit;
             }
+
             if let Some(message) = self.deframer.next_message()? {
                 if message.len() >= LARGE_BYTES {
                     self.rendering =
                         Some(Box::pin(render_large(self.reserved.take(), self.layout, message)));
-                    continue;
+                } else {
+                    let text = to_json(self.layout, &message)?;
+                    self.line(&text, &message, &mut chunk);
                 }
-                self.line(&to_json(self.layout, &message)?, &message, &mut chunk);
                 continue;
             }
+
             match self.reader.poll_take(cx) {
                 Poll::Ready(frames) => self.deframer.push(frames),
                 Poll::Pending => break,
             }
         }
+
         if chunk.is_empty() && self.events && self.heartbeat.as_mut().poll(cx).is_ready() {
             chunk.put_slice(b": still here\n\n");
         }
@@ -354,6 +364,9 @@ impl JsonResponses {
             self.heartbeat.as_mut().reset(tokio::time::Instant::now() + HEARTBEAT_INTERVAL);
             return Poll::Ready(Ok(Some(attach_permit(chunk.freeze(), memory))));
         }
+
+        // Nothing is ready. The stream ends once the service has ended and no message is in
+        // progress.
         if self.reserving.is_some() || self.rendering.is_some() {
             return Poll::Pending;
         }
@@ -372,6 +385,24 @@ impl JsonResponses {
             }
             Phase::Done => Poll::Ready(Ok(None)),
         }
+    }
+
+    /// Runs the service. Begins to drain when it returns, the server stops or the deadline passes.
+    fn poll_service(&mut self, cx: &mut Context<'_>) {
+        if !matches!(self.phase, Phase::Running) {
+            return;
+        }
+
+        let result = if let Poll::Ready(result) = self.service.as_mut().poll(cx) {
+            result
+        } else if self.shutdown.is_triggered(&self.end.state.stop, cx) {
+            Err(Status::unavailable("etcdserver: server stopped"))
+        } else if self.timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
+            Err(Status::new(Code::DeadlineExceeded, "context deadline exceeded"))
+        } else {
+            return;
+        };
+        self.phase = Phase::Draining(result);
     }
 
     fn line(&self, json: &[u8], message: &[u8], out: &mut BytesMut) {
