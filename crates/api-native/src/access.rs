@@ -19,10 +19,13 @@ fn auth_error(error: AuthError) -> ApiError {
     Box::new(errors::from_auth_error(error))
 }
 
+/// Issues a token in exchange for a user's password. Without a user name, issues a new token for
+/// the caller's current login.
 async fn login(context: Context, request: v1::LoginRequest) -> Result<v1::LoginReply, ApiError> {
     if context.access.borrow().mode == AccessMode::Off {
         return Err(Box::new(errors::no_users()));
     }
+
     let (user, since, login) = match &*request.user {
         // Certificate users get no token, because it would outlive an expired or revoked
         // certificate.
@@ -39,6 +42,7 @@ async fn login(context: Context, request: v1::LoginRequest) -> Result<v1::LoginR
             None,
         ),
     };
+
     if request.ttl_ms == Some(0) {
         return Err(invalid_field(
             "ttl_ms",

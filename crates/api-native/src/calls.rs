@@ -55,16 +55,18 @@ pub(crate) fn plan(
     let namespace = namespace(context, &envelope.namespace)?;
     let mut request = request_id(envelope.request.as_ref(), caller)?;
     call.prepare().map_err(to_error)?;
+
+    // A waiting call is identified by its request id. If the client sent none, let the call adapt
+    // to that, with a random id and the time until the caller's deadline.
     if request.is_none() && call.may_wait() {
-        let remaining =
-            |at: tokio::time::Instant| at.saturating_duration_since(tokio::time::Instant::now());
         let random_id = id_for(None)?.0;
-        call.without_request_id(
-            caller.deadline.map(|at| remaining(at).as_millis() as u64),
-            random_id,
-        );
+        let remaining_ms = caller.deadline.map(|deadline| {
+            deadline.saturating_duration_since(tokio::time::Instant::now()).as_millis() as u64
+        });
+        call.without_request_id(remaining_ms, random_id);
         request = call.generated_id(random_id);
     }
+
     let (op, pending_state) = op(context, caller.address, namespace, call, request.as_ref())?;
     let txn = Txn { namespace, request, ..Txn::of(op) };
     access::plan(context, txn, ResponseEncoder::Change(pending_state))
@@ -91,8 +93,11 @@ fn op(
     mut call: Call,
     request: Option<&RequestId>,
 ) -> Result<(Op, PendingState), ApiError> {
-    let (mut pending_state, mut server_input) = (PendingState::Empty, ServerInput::Nothing);
+    let mut pending_state = PendingState::Empty;
+    let mut server_input = ServerInput::Nothing;
+
     match &mut call {
+        // A lock request with a TTL and no session creates its own session, which needs an id.
         Call::LockAcquire(v1::LockAcquireRequest {
             session: 0,
             ttl_ms: ttl_ms @ 1..,
@@ -116,55 +121,79 @@ fn op(
                 (id, Some(_)) => SessionId(id),
             };
             server_input = ServerInput::Session(session);
+
             // A chosen id may be used again, so a replayed timeout must not end its session.
             if *session_id == 0 {
                 pending_state = PendingState::Session(namespace, session);
             }
         }
-        Call::LockForceRelease(it) => {
+        Call::LockForceRelease(release) => {
             tracing::warn!(
-                lock = it.name,
-                token = it.expected_token,
-                reason = it.reason,
+                lock = release.name,
+                token = release.expected_token,
+                reason = release.reason,
                 "a caller requests the forced release of a lock"
             );
         }
-        Call::ServiceRegister(it) => registry::check_probe_target(context, caller, it)?,
-        Call::SchedulePut(it) => pending_state = PendingState::Ticks(schedules::ticks_of(it)?),
+        Call::ServiceRegister(register) => registry::check_probe_target(context, caller, register)?,
+        Call::SchedulePut(put) => pending_state = PendingState::Ticks(schedules::ticks_of(put)?),
         _ => {}
     }
+
     Ok((Op::Call(Box::new(LoggedCall { call, server_input })), pending_state))
 }
 
+/// Serves a read-only call: runs it on the state machine, and encodes the response.
 async fn run_query(context: &Context, path: &str, message: Bytes) -> Result<Bytes, ApiError> {
     let request =
         Query::read(path, message).map_err(|error| invalid_field("body", error.to_string()))?;
     let namespace =
         crate::in_namespace(context, || namespace(context, request.namespace())).await?;
+
+    // A service lookup may be a long poll, which first waits for a change.
     if let Query::ServiceGet(get) = &request {
         registry::wait(context, get).await?;
     }
+
     let consistency = Consistency::stale_if(request.is_stale());
     check_rate_limit(context, namespace, CallKind::Read)?;
     let connection = context.budget.clone();
-    let found = query(context, consistency, move |view: &View<'_>| {
-        // All other lists have pages.
+    let read = query(context, consistency, move |view: &View<'_>| {
+        // Only a service's instances need reserved memory: all other lists have pages.
         let permit = match &request {
             Query::ServiceGet(get) => registry::reserve_for_get(view, namespace, get, &connection)?,
             _ => None,
         };
-        let found = with_query_context(view, namespace, |state| request.run(state));
-        Ok((request, found, header_of(view, consistency).unwrap_or_default(), permit))
+        let result = with_query_context(view, namespace, |state| request.run(state));
+        Ok((request, result, header_of(view, consistency).unwrap_or_default(), permit))
     });
-    let (request, found, header, permit): (_, _, v1::Header, _) =
-        found.await?.map_err(errors::limit_exceeded)?;
-    let mut found = records::complete(context, namespace, &request, found).await?;
-    if let (Query::QueueGet(get), QueryReply::QueueGet(reply)) = (&request, &mut found)
+    let (request, result, header, permit): (_, _, v1::Header, _) =
+        read.await?.map_err(errors::limit_exceeded)?;
+
+    // Add what the state machine does not hold.
+    let mut reply = records::complete(context, namespace, &request, result).await?;
+    fill_queue_load(context, namespace, &request, &mut reply);
+    fill_remaining_from_leader(context, consistency, holder_times(&mut reply)).await;
+
+    let is_large = permit.as_ref().is_some_and(|permit| permit.bytes() > 16 * LARGE_BYTES);
+    let encode = move || schedules::with_next(reply).encode(&header);
+    Ok(if is_large { run_blocking(encode) } else { encode() })
+}
+
+/// Adds this member's load measurements to the queues in a reply.
+fn fill_queue_load(
+    context: &Context,
+    namespace: NamespaceId,
+    request: &Query,
+    reply: &mut QueryReply,
+) {
+    if let (Query::QueueGet(get), QueryReply::QueueGet(reply)) = (request, &mut *reply)
         && get.samples
     {
         reply.samples = context.settings.load.of_queue(namespace, &get.name);
     }
-    let queues = match &mut found {
+
+    let queues = match reply {
         QueryReply::QueueGet(reply) => reply.queue.as_mut_slice(),
         QueryReply::QueueList(reply) => &mut reply.queues,
         _ => &mut [],
@@ -172,19 +201,16 @@ async fn run_query(context: &Context, path: &str, message: Bytes) -> Result<Byte
     if !queues.is_empty() {
         context.settings.load.fill_rates(&context.stats().queues, namespace, queues);
     }
-    let locks = match &mut found {
+}
+
+/// The session of each lock holder in a reply, with the field for its remaining time.
+fn holder_times(reply: &mut QueryReply) -> Vec<(u64, &mut u64)> {
+    let locks = match reply {
         QueryReply::LockGet(reply) => reply.lock.as_mut_slice(),
         QueryReply::LockList(reply) => &mut reply.locks,
         _ => &mut [],
     };
     let holders =
         locks.iter_mut().flat_map(|lock| &mut lock.holders).filter(|holder| holder.depth > 0);
-    let times = holders.map(|holder| (holder.session, &mut holder.remaining_ms)).collect();
-    fill_remaining_from_leader(context, consistency, times).await;
-    let encode = move || schedules::with_next(found).encode(&header);
-    Ok(if permit.as_ref().is_some_and(|it| it.bytes() > 16 * LARGE_BYTES) {
-        run_blocking(encode)
-    } else {
-        encode()
-    })
+    holders.map(|holder| (holder.session, &mut holder.remaining_ms)).collect()
 }

@@ -118,23 +118,32 @@ fn key_to_check(call: &Call) -> Option<(&str, u64)> {
 async fn check(context: &Context, txn: &mut Txn) -> Result<(), ApiError> {
     // Attach the caller's identity first, because it is part of the digest that identifies a retry.
     context.principal.attach_to(txn);
-    let (namespace, principal, whole) = (txn.namespace, txn.principal.clone(), txn.clone());
+    let namespace = txn.namespace;
+    let principal = txn.principal.clone();
+    let whole_txn = txn.clone();
     let request = txn.request.map(|request| (request, txn.digest()));
+
+    // Read each key's configuration, which has the schema, and the content that a rollback would
+    // restore.
     let contents = contents(txn);
     let keys = contents.iter().filter_map(|logged| key_to_check(&logged.call));
     let keys: Vec<(String, u64)> = keys.map(|(key, version)| (key.to_owned(), version)).collect();
-    let found = query(context, Consistency::Linearizable, move |view| {
+    let read = query(context, Consistency::Linearizable, move |view| {
         let machine = view.machine;
+
         // Skip validation for a retry, which gets the stored reply to its first attempt.
-        if request.is_some_and(|(request, digest)| {
+        let is_retry = request.is_some_and(|(request, digest)| {
             machine.remembered_reply(&principal, &request, digest).is_some()
-        }) {
+        });
+        if is_retry {
             return Ok(Vec::new());
         }
+
         // Authorize first: a validation error quotes the content, which only callers that may make
         // the change should see.
-        machine.may_change(&whole)?;
-        let one = |(key, version): &(String, u64)| {
+        machine.may_change(&whole_txn)?;
+
+        let read_key = |(key, version): &(String, u64)| {
             let config =
                 machine.object::<Config>(namespace, key.as_bytes()).cloned().unwrap_or_default();
             let copied = machine
@@ -142,13 +151,15 @@ async fn check(context: &Context, txn: &mut Txn) -> Result<(), ApiError> {
                 .map(|version| version.content.clone());
             (config, copied)
         };
-        Ok::<Vec<_>, Rejection>(keys.iter().map(one).collect())
+        Ok::<Vec<_>, Rejection>(keys.iter().map(read_key).collect())
     });
-    let refused = |rejection: Rejection| {
+    let configs = read.await?.map_err(|rejection| {
         Box::new(errors::from_rejection(&rejection, CallKind::Change, context.identity.stamp()))
-    };
-    for (logged, (config, copied)) in contents.into_iter().zip(found.await?.map_err(refused)?) {
-        logged.server_input = ServerInput::check(check_one(&logged.call, config, copied).await?);
+    })?;
+
+    for (logged, (config, copied)) in contents.into_iter().zip(configs) {
+        let checked_with = check_one(&logged.call, config, copied).await?;
+        logged.server_input = ServerInput::check(checked_with);
     }
     Ok(())
 }
@@ -164,12 +175,15 @@ async fn check_one(
     match call {
         Call::ConfigPublish(publish) => {
             let content = content_of(publish)?;
-            let is_json_now = || current.is_some_and(|current| is_json_media_type(&current.media));
-            if is_json_media_type(&publish.media_type)
-                || publish.media_type.is_empty() && is_json_now()
-            {
+
+            // Content without a media type has that of the current version.
+            let is_json = is_json_media_type(&publish.media_type)
+                || (publish.media_type.is_empty()
+                    && current.is_some_and(|current| is_json_media_type(&current.media)));
+            if is_json {
                 check_json(content)?;
             }
+
             check_against_schema(schema, || content.into(), "content").await
         }
         Call::ConfigRollback(_) => match copied {
@@ -177,6 +191,7 @@ async fn check_one(
             // The state machine refuses to restore a version that does not exist.
             None => Ok(schema.map_or(0, |schema| schema.number)),
         },
+        // A new schema must accept the current content, so the result is that content's version.
         Call::ConfigSetSchema(set) => {
             let (version, content) =
                 current.map(|current| (current.number, current.content)).unzip();
@@ -263,19 +278,16 @@ async fn run_check(
     verdict.await.map_err(|_| failed())?
 }
 
+/// Checks that `schema` is a usable JSON Schema and that `content` satisfies it. Errors in the
+/// content are reported for `field`.
 fn validate(schema: &[u8], content: Option<&[u8]>, field: &str) -> Result<(), ApiError> {
     let schema = value(schema).map_err(|error| {
         invalid_field("schema", format!("the schema is not valid JSON: {error}"))
     })?;
-    let schema = Schema::read(&schema).map_err(|Violation { at, problem }| {
-        let mut refused = invalid_field(
-            "schema",
-            format!("this JSON Schema cannot be used: at `{at}`: {problem}"),
-        );
-        refused.facts.insert("at".to_owned(), at);
-        refused.facts.insert("problem".to_owned(), problem);
-        refused
+    let schema = Schema::read(&schema).map_err(|violation| {
+        violation_error("schema", "this JSON Schema cannot be used:", violation)
     })?;
+
     let Some(content) = content else { return Ok(()) };
     let content = value(content).map_err(|error| {
         invalid_field(
@@ -283,20 +295,22 @@ fn validate(schema: &[u8], content: Option<&[u8]>, field: &str) -> Result<(), Ap
             format!("the key has a schema, but the content is not valid JSON: {error}"),
         )
     })?;
+
     schema.check(&content).map_err(|rule_error| match rule_error {
         ValidationError::Schema(endless) => {
             invalid_field(field, format!("{endless}: make the schema simpler"))
         }
-        ValidationError::Content(Violation { at, problem }) => {
-            let mut refused = invalid_field(
-                field,
-                format!("the content does not satisfy the schema at `{at}`: {problem}"),
-            );
-            refused.facts.insert("at".to_owned(), at);
-            refused.facts.insert("problem".to_owned(), problem);
-            refused
+        ValidationError::Content(violation) => {
+            violation_error(field, "the content does not satisfy the schema", violation)
         }
     })
+}
+
+fn violation_error(field: &str, summary: &str, Violation { at, problem }: Violation) -> ApiError {
+    let mut error = invalid_field(field, format!("{summary} at `{at}`: {problem}"));
+    error.facts.insert("at".to_owned(), at);
+    error.facts.insert("problem".to_owned(), problem);
+    error
 }
 
 fn value(text: &[u8]) -> Result<Value, serde_json::Error> {
@@ -345,6 +359,9 @@ struct ConfigWatcher<'a> {
     sent: BTreeMap<String, (u64, u64)>,
     batcher: MessageBatcher<'a>,
 }
+
+/// Keys with their configurations, in key order.
+type ConfigPage = Vec<(Box<[u8]>, Config)>;
 
 impl<'a> ConfigWatcher<'a> {
     fn read(
@@ -399,7 +416,10 @@ impl<'a> ConfigWatcher<'a> {
         };
         loop {
             let lowest = self.follow(after).await?;
-            tracing::debug!(key = self.key, %after, %lowest, "a watch of configuration starts again");
+            tracing::debug!(
+                key = self.key, %after, %lowest,
+                "a watch of configuration starts again"
+            );
             after = self.restart().await?;
         }
     }
@@ -412,55 +432,67 @@ impl<'a> ConfigWatcher<'a> {
 
     /// Sends all keys, page by page. Changes that happen meanwhile are sent afterwards.
     async fn send_all(&mut self) -> Result<Revision, Status> {
-        let (mut after, mut first) = (None::<Box<[u8]>>, None);
+        let mut after: Option<Box<[u8]>> = None;
+        let mut first_revision = None;
+
         loop {
-            let (ns, key, prefix) = (self.namespace, self.key.clone(), self.prefix);
-            let is_first = first.is_none();
-            let from = after.take();
-            let read = move |view: &View<'_>| {
-                authorize(
-                    view.machine,
-                    view.principal,
-                    &object_span(ns, Config::KIND, key.as_bytes(), prefix),
-                )?;
-                let page: Vec<(Box<[u8]>, Config)> = if prefix {
-                    let page = view.machine.objects::<Config>(
-                        ns,
-                        key.as_bytes(),
-                        from.as_deref(),
-                        KEYS_PER_PAGE,
-                    );
-                    page.into_iter().map(|(key, config)| (key, config.clone())).collect()
-                } else {
-                    let found = view.machine.object::<Config>(ns, key.as_bytes());
-                    found
-                        .map(|config| (key.as_bytes().into(), config.clone()))
-                        .into_iter()
-                        .collect()
-                };
-                Ok((page, view.machine.revision()))
-            };
-            let page = self.context.query(Consistency::stale_if(!is_first), read).await;
-            let page: Result<_, Box<tenure_machine::RuleError>> = page.map_err(crate::failed)?;
-            let (page, revision) =
-                page.map_err(|denied| crate::failed(RequestError::Denied(denied)))?;
-            let first = *first.get_or_insert(revision);
+            // Once the first read has been linearizable, this member's state is new enough.
+            let consistency = Consistency::stale_if(first_revision.is_some());
+            let (page, revision) = self.read_page(after.take(), consistency).await?;
+            let start = *first_revision.get_or_insert(revision);
+
             // A client that is just starting does not need to know about deleted keys.
             for (key, config) in page.iter().filter(|(_, config)| config.current.is_some()) {
                 self.send(&text(key), Some(config), String::new()).await?;
             }
+
+            // Continue after a full page. Otherwise the watch follows on from the first page's
+            // revision, so that it misses no change between the pages.
             match page.into_iter().nth(KEYS_PER_PAGE - 1) {
-                Some((last, _)) if prefix => after = Some(last),
+                Some((last, _)) if self.prefix => after = Some(last),
                 _ => {
                     let synced = Type::Synced.into();
-                    let resume = first.0.to_string();
+                    let resume = start.0.to_string();
                     self.put(v1::ConfigWatchReply { r#type: synced, resume, ..Default::default() })
                         .await?;
                     self.flush().await?;
-                    return Ok(first);
+                    return Ok(start);
                 }
             }
         }
+    }
+
+    /// Reads the watched keys that follow `after`, and the revision of that read.
+    async fn read_page(
+        &self,
+        after: Option<Box<[u8]>>,
+        consistency: Consistency,
+    ) -> Result<(ConfigPage, Revision), Status> {
+        let ns = self.namespace;
+        let key = self.key.clone();
+        let prefix = self.prefix;
+
+        let read = move |view: &View<'_>| {
+            let span = object_span(ns, Config::KIND, key.as_bytes(), prefix);
+            authorize(view.machine, view.principal, &span)?;
+
+            let page: ConfigPage = if prefix {
+                let page = view.machine.objects::<Config>(
+                    ns,
+                    key.as_bytes(),
+                    after.as_deref(),
+                    KEYS_PER_PAGE,
+                );
+                page.into_iter().map(|(key, config)| (key, config.clone())).collect()
+            } else {
+                let found = view.machine.object::<Config>(ns, key.as_bytes());
+                found.map(|config| (key.as_bytes().into(), config.clone())).into_iter().collect()
+            };
+            Ok((page, view.machine.revision()))
+        };
+
+        let page = self.context.query(consistency, read).await.map_err(crate::failed)?;
+        page.map_err(|denied| crate::failed(RequestError::Denied(denied)))
     }
 
     /// Streams every change after a revision. Returns only if the next changes have been compacted,
@@ -470,6 +502,7 @@ impl<'a> ConfigWatcher<'a> {
         let subscription =
             Subscription::new(&self.context.handle, span, after.next(), PROGRESS_INTERVAL);
         let mut subscription = subscription.with_budget(self.batcher.outgoing.budget());
+
         loop {
             match subscription.next().await.map_err(crate::failed)? {
                 SubscriptionEvent::Changes(changes) => {
@@ -481,6 +514,7 @@ impl<'a> ConfigWatcher<'a> {
                         let is_whole =
                             index == last || changes[index + 1].record.mod_revision() > revision;
                         let resume = if is_whole { revision.to_string() } else { String::new() };
+
                         let config = match Object::from_record(record.value()) {
                             Some(Object::Config(config)) => Some(config),
                             _ => None,
@@ -491,13 +525,12 @@ impl<'a> ConfigWatcher<'a> {
                     }
                 }
                 SubscriptionEvent::Progress(revision) => {
-                    let (bookmark, resume) = (Type::Bookmark.into(), revision.to_string());
-                    self.put(v1::ConfigWatchReply {
-                        r#type: bookmark,
-                        resume,
+                    let bookmark = v1::ConfigWatchReply {
+                        r#type: Type::Bookmark.into(),
+                        resume: revision.to_string(),
                         ..Default::default()
-                    })
-                    .await?;
+                    };
+                    self.put(bookmark).await?;
                 }
                 SubscriptionEvent::Compacted(lowest) => return Ok(lowest),
             }
@@ -516,10 +549,12 @@ impl<'a> ConfigWatcher<'a> {
         let memory = self.batcher.reserve(config.map_or(0, content_bytes)).await?;
         let version = config
             .and_then(|config| config.message_for_instance(key, &self.instance, &self.labels));
+
         let reply = match version {
             Some(version) => {
-                let now = (version.version, version.revision);
-                if self.sent.insert(key.to_owned(), now) == Some(now) {
+                let current = (version.version, version.revision);
+                let previous = self.sent.insert(key.to_owned(), current);
+                if previous == Some(current) {
                     return Ok(());
                 }
                 v1::ConfigWatchReply { r#type: Type::Put.into(), version: Some(version), resume }
@@ -531,6 +566,7 @@ impl<'a> ConfigWatcher<'a> {
                 v1::ConfigWatchReply { r#type: Type::Deleted.into(), version: Some(gone), resume }
             }
         };
+
         self.put_reserved(reply, memory).await
     }
 

@@ -191,6 +191,8 @@ pub(crate) fn limit_exceeded(exceeded: LimitExceeded) -> Box<v1::Error> {
 /// compute ages in the error details.
 pub(crate) fn from_rejection(rejection: &Rejection, kind: CallKind, stamp: LogTime) -> v1::Error {
     let mut e = error(code_of(rejection), rejection.to_string(), kind);
+
+    // Add the rejection's values as facts, so that clients need not parse the message.
     match rejection {
         Rejection::At { position, reason } => {
             e = from_rejection(reason, kind, stamp);
@@ -222,7 +224,9 @@ pub(crate) fn from_rejection(rejection: &Rejection, kind: CallKind, stamp: LogTi
         Rejection::TimeoutWaiting { name, waited_ms, holder } => {
             add_fact(&mut e, "name", text(name));
             add_fact(&mut e, "waited_ms", waited_ms);
-            holder.iter().for_each(|holder| describe_holder(&mut e, holder, stamp));
+            if let Some(holder) = holder {
+                describe_holder(&mut e, holder, stamp);
+            }
         }
         Rejection::Cancelled { name } => add_fact(&mut e, "name", text(name)),
         Rejection::Deadlock { name, holder } => {
@@ -233,7 +237,9 @@ pub(crate) fn from_rejection(rejection: &Rejection, kind: CallKind, stamp: LogTi
             add_fact(&mut e, "name", text(name));
             add_fact(&mut e, "presented", presented);
             add_fact(&mut e, "newest", newest);
-            holder.iter().for_each(|holder| describe_holder(&mut e, holder, stamp));
+            if let Some(holder) = holder {
+                describe_holder(&mut e, holder, stamp);
+            }
         }
         Rejection::NotFound { name, .. } => add_fact(&mut e, "name", text(name)),
         Rejection::MemberExists { id, name, peer, .. } => {
@@ -250,10 +256,14 @@ pub(crate) fn from_rejection(rejection: &Rejection, kind: CallKind, stamp: LogTi
             add_fact(&mut e, "recorded", recorded);
         }
         Rejection::Refused(rule_error) => {
-            rule_error.facts.iter().for_each(|(name, value)| add_fact(&mut e, name, value));
+            for (name, value) in &rule_error.facts {
+                add_fact(&mut e, name, value);
+            }
             if rule_error.retry_after_ms > 0 {
                 e.retry_after_ms = rule_error.retry_after_ms;
             }
+
+            // Two refusals do not mean that the call had no effect.
             if rejection.is_outcome_unknown() && kind == CallKind::Change {
                 e.outcome = v1::Outcome::Unknown.into();
             }
@@ -268,6 +278,7 @@ pub(crate) fn from_rejection(rejection: &Rejection, kind: CallKind, stamp: LogTi
         | Rejection::Invalid { .. }
         | Rejection::NotYetSupported { .. } => {}
     }
+
     e
 }
 
@@ -283,6 +294,7 @@ fn describe_holder(e: &mut v1::Error, holder: &Holder, stamp: LogTime) {
 /// Converts a request failure to a native error. A write's outcome is unknown only if its response
 /// was lost.
 pub(crate) fn from_request_error(failure: &RequestError, kind: CallKind) -> v1::Error {
+    // Choose the code and, if a limit was reached, the server flag that sets it.
     let (code, flag) = match failure {
         // These two errors report no ages, so they need no log time.
         RequestError::Denied(rule_error) => {
@@ -312,6 +324,7 @@ pub(crate) fn from_request_error(failure: &RequestError, kind: CallKind) -> v1::
             ("TOO_LARGE", Some("--max-request-bytes"))
         }
     };
+
     let mut e = error(code, failure.to_string(), kind);
     if let Some(flag) = flag {
         add_fact(&mut e, "flag", flag);
@@ -414,19 +427,19 @@ pub fn to_status(error: v1::Error) -> Status {
     let code = grpc_code(&error.code);
     let shorter = (error.encoded_len() > ERROR_BYTES_MAX).then(|| shortened(error.clone()));
     let sent = shorter.as_ref().unwrap_or(&error);
-    let (message, details) = (sent.message.clone(), details(code, sent));
+    let message = sent.message.clone();
+    let details = details(code, sent);
     Status { code, message, details, problem: Some(Box::new(error)) }
 }
 
 fn shortened(mut error: v1::Error) -> v1::Error {
     let text = &error.message;
     if text.len() > 2 * MESSAGE_ENDS {
-        let (begin, end) = (
-            text.floor_char_boundary(MESSAGE_ENDS),
-            text.ceil_char_boundary(text.len() - MESSAGE_ENDS),
-        );
+        let begin = text.floor_char_boundary(MESSAGE_ENDS);
+        let end = text.ceil_char_boundary(text.len() - MESSAGE_ENDS);
         error.message = format!("{}...{}", &text[..begin], &text[end..]);
     }
+
     if error.encoded_len() > ERROR_BYTES_MAX {
         error.current.iter_mut().filter(|current| current.size.is_none()).for_each(omit_value);
     }

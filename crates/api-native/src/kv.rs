@@ -151,7 +151,9 @@ fn expectations(key: &Key, fact: &v1::expect::Fact) -> Vec<Compare> {
     use v1::expect::Fact;
     let compare = |relation, target| Compare { span: Span::one(key.clone()), relation, target };
     let equal = |target| vec![compare(Relation::Equal, target)];
+
     match fact {
+        // A key that does not exist has version 0.
         Fact::Absent(true) => equal(CompareTarget::Version(0)),
         Fact::Absent(false) => vec![compare(Relation::Greater, CompareTarget::Version(0))],
         Fact::Version(n) => equal(CompareTarget::Version(signed(*n))),
@@ -278,6 +280,8 @@ fn range_op(namespace: NamespaceId, request: &v1::RangeRequest) -> Result<Range,
             "`limit` must be greater than zero: to get only the count, set `count_only`",
         ));
     }
+
+    // Without `prefix` or `end`, the range extends to the last key of the namespace.
     let start = either("key", &request.key, &request.key_bytes)?;
     let end = either("end", &request.end, &request.end_bytes)?;
     let span = match (request.prefix, end.is_empty()) {
@@ -288,6 +292,7 @@ fn range_op(namespace: NamespaceId, request: &v1::RangeRequest) -> Result<Range,
             Span { start: first(namespace, start), end: Some(Key::end_of(Space::Keys, namespace)) }
         }
     };
+
     Ok(Range {
         revision: revision(request.revision)?,
         order: if request.descending { Order::Descending } else { Order::None },
@@ -360,8 +365,10 @@ pub(crate) fn omit_value(message: &mut v1::Record) {
     message.value_bytes = Bytes::new();
 }
 
+/// Converts a transaction's compare, which tests one key, a prefix or a range of keys.
 pub(crate) fn compare(namespace: NamespaceId, request: &v1::Compare) -> Result<Compare, ApiError> {
     use v1::compare::{Fact, Relation as Wire};
+
     let start = either("compares.key", &request.key, &request.key_bytes)?;
     let end = either("compares.end", &request.end, &request.end_bytes)?;
     let span = match (request.prefix, end.is_empty()) {
@@ -372,6 +379,7 @@ pub(crate) fn compare(namespace: NamespaceId, request: &v1::Compare) -> Result<C
         (false, false) => Span { start: key(namespace, start), end: Some(key(namespace, end)) },
         (false, true) => Span::one(key(namespace, non_empty_key(start)?)),
     };
+
     let relation = match Wire::try_from(request.relation) {
         Ok(Wire::Equal) => Relation::Equal,
         Ok(Wire::NotEqual) => Relation::NotEqual,
@@ -379,6 +387,7 @@ pub(crate) fn compare(namespace: NamespaceId, request: &v1::Compare) -> Result<C
         Ok(Wire::Less) => Relation::Less,
         Err(_) => return Err(invalid_field("compares.relation", "unknown relation")),
     };
+
     let target = match &request.fact {
         Some(Fact::Version(n)) => CompareTarget::Version(signed(*n)),
         Some(Fact::CreateRevision(n)) => CompareTarget::CreateRevision(signed(*n)),
@@ -395,6 +404,7 @@ pub(crate) fn compare(namespace: NamespaceId, request: &v1::Compare) -> Result<C
             ));
         }
     };
+
     Ok(Compare { span, relation, target })
 }
 
@@ -470,7 +480,8 @@ mod tests {
     fn huge_numbers_compare_as_the_maximum() {
         use v1::compare::{Fact, Relation as Wire};
         let read = |fact| {
-            let (key, relation) = ("a".to_owned(), Wire::Less.into());
+            let key = "a".to_owned();
+            let relation = Wire::Less.into();
             compare(
                 NamespaceId::DEFAULT,
                 &v1::Compare { key, relation, fact: Some(fact), ..Default::default() },

@@ -97,7 +97,9 @@ pub enum PendingState {
 impl PendingState {
     /// Adds the upcoming run times to the response for a new schedule.
     fn complete(self, mut response: CallReply) -> CallReply {
-        if let (Self::Ticks(ticks), CallReply::SchedulePut(reply)) = (self, &mut response) {
+        if let Self::Ticks(ticks) = self
+            && let CallReply::SchedulePut(reply) = &mut response
+        {
             reply.next_unix_ms = ticks.into();
         }
         response
@@ -180,17 +182,22 @@ pub(crate) fn check_call_fields(
 /// [`Plan`].
 fn mount_planned(router: &mut Routes<'_>, context: &Context, path: &'static str, planned: PlanFn) {
     router.plans.insert(path, planned.clone());
+
     let context = context.clone();
     router.unary(path, move |call, message| {
-        let (context, planned) = (context.clone(), planned.clone());
+        let context = context.clone();
+        let planned = planned.clone();
         async move {
             let context = admit(context, &call, path).await?;
             check_size(&context, message.len())?;
             check_call_fields(&call, path, &message)?;
+
             let caller = Caller::of(&call);
             let plan = in_namespace(&context, || planned(&context, &caller, message.clone()))
                 .await
                 .map_err(into_status)?;
+
+            // If the client disconnects, dropping `waits` cancels a wait that it cannot resume.
             let waits = waits::OpenWaits::of(&context);
             if let Plan::Ready(request, _) = &plan {
                 waits.register(0, request);
@@ -226,13 +233,16 @@ pub(crate) fn stream<F, R>(
 {
     let context = context.clone();
     router.router.stream(path, move |call, incoming, outgoing| {
-        let (context, method) = (context.clone(), method.clone());
+        let context = context.clone();
+        let method = method.clone();
         async move {
             let context = admit(context, &call, path).await?;
             let caller = context.clone();
             tokio::select! {
                 ended = method(context, call, incoming, outgoing) => ended,
-                () = caller.invalidated() => Err(into_status(Box::new(errors::from_auth_error(AuthError::Token)))),
+                () = caller.invalidated() => {
+                    Err(into_status(Box::new(errors::from_auth_error(AuthError::Token))))
+                }
             }
         }
     });
@@ -413,6 +423,8 @@ pub(crate) async fn complete(
 }
 
 impl ResponseEncoder {
+    /// Encodes the driver's reply as the response to this call. For a stale read, `stale` is the
+    /// last contact with the leader, whose age goes into the header.
     fn encode(
         self,
         context: &Context,
@@ -427,15 +439,13 @@ impl ResponseEncoder {
             };
             Box::new(errors::from_request_error(&failure, kind))
         })?;
+
         match driver_reply {
             DriverReply::Write(written) => self.encode_write(context, written),
             DriverReply::Read(found, revision) => {
                 let stale_ms = stale.map_or(0, LastContact::age_ms);
-                self.encode_read(
-                    context,
-                    found,
-                    v1::Header { stale_ms, ..header(&context.identity, revision) },
-                )
+                let header = v1::Header { stale_ms, ..header(&context.identity, revision) };
+                self.encode_read(context, found, header)
             }
             DriverReply::Renewed(replies, revision) => {
                 let Self::SessionRenew(ids) = self else { return Err(wrong_reply_kind()) };
@@ -468,10 +478,12 @@ impl ResponseEncoder {
         }
     }
 
+    /// Encodes the result of a committed write, or converts its rejection to an error.
     fn encode_write(self, context: &Context, written: WriteResult) -> Result<Bytes, ApiError> {
         let WriteResult { reply, remaining_ms } = written;
         let header =
             v1::Header { replayed: reply.replayed, ..header(&context.identity, reply.revision) };
+
         let result = match reply.result {
             Ok(result) => result,
             Err(rejection) => {
@@ -487,6 +499,9 @@ impl ResponseEncoder {
                 return Err(error);
             }
         };
+
+        // This is a retry whose first result was not kept. All that is known is whether its
+        // `expect` condition held.
         if let [OpReply::ResultNotRetained] = result.results[..] {
             return Err(Box::new(match self {
                 Self::Change(PendingState::Expectation { is_negated })
@@ -497,20 +512,19 @@ impl ResponseEncoder {
                 _ => errors::not_retained(),
             }));
         }
+
         let pending_state = match self {
             Self::Txn(steps) => {
-                let v1::TxnBodyReply { succeeded, replies: responses, failed } =
+                let v1::TxnBodyReply { succeeded, replies, failed } =
                     steps.response(result, remaining_ms)?;
-                return Ok(encoded(&v1::TxnRunReply {
-                    header: Some(header),
-                    succeeded,
-                    replies: responses,
-                    failed,
-                }));
+                let response = v1::TxnRunReply { header: Some(header), succeeded, replies, failed };
+                return Ok(encoded(&response));
             }
             Self::Change(pending_state) => pending_state,
             _ => return Err(wrong_reply_kind()),
         };
+
+        // Every other write is a single call, whose result comes last.
         let mut results = result.results;
         match results.pop().ok_or_else(wrong_reply_kind)? {
             OpReply::Call(reply) => {
@@ -540,6 +554,8 @@ impl ResponseEncoder {
         }
     }
 
+    /// Converts a write's rejection to an error. Also ends the session that a lock request created
+    /// for itself, if its wait has failed.
     fn rejection_error(&self, context: &Context, rejection: Rejection) -> ApiError {
         // End the implicitly created session only if the call waited. A call that was rejected
         // immediately may be a late duplicate of a call whose session is alive, or a different
@@ -557,23 +573,24 @@ impl ResponseEncoder {
             let end = Op::SessionEnd { session: *session, token: None };
             context.write_detached(Txn { namespace: *namespace, ..Txn::of(end) });
         }
+
         let mut error =
             errors::from_rejection(&rejection, CallKind::Change, context.identity.stamp());
         // The session of the caller has ended, so a retry cannot help.
         if error.code == "SESSION_EXPIRED" && error.facts.is_empty() {
             error.retryable = false;
         }
+
         // The caller can only renew a session that this call created if it has chosen the id.
-        if let (
-            Self::Change(PendingState::Session(_, created)),
-            Rejection::SessionExpired { session },
-        ) = (self, &rejection)
+        if let Self::Change(PendingState::Session(_, created)) = self
+            && let Rejection::SessionExpired { session } = &rejection
             && created == session
         {
             error.message = "the session that was made for `ttl_ms` ended while this call waited: \
                 to wait longer, renew it during the wait; `session_id` lets you choose its id"
                 .to_owned();
         }
+
         Box::new(error)
     }
 }

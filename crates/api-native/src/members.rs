@@ -65,16 +65,20 @@ pub(crate) fn is_encrypted(context: &Context) -> bool {
     context.settings.peer_tls.get().is_some()
 }
 
+/// Describes `peer` as this member sees it. `status` and `memory` are this member's own.
 fn to_member(status: &Status, memory: u64, peer: &PeerStatus) -> v1::Member {
     let record = &peer.record;
+
+    // This member knows its own figures. For the others, use what they last reported.
     let is_this = record.id == status.member;
-    let facts = peer.stats.as_ref();
-    let own = |value: u64, reported: Option<u64>| if is_this { Some(value) } else { reported };
-    let alarms = match facts {
+    let stats = peer.stats.as_ref();
+    let local_or = |local: u64, reported: Option<u64>| if is_this { Some(local) } else { reported };
+    let alarms = match stats {
         _ if is_this => status.alarms.iter().map(ToString::to_string).collect(),
-        Some(facts) => facts.alarms.iter().map(|(_, text)| text.clone()).collect(),
+        Some(stats) => stats.alarms.iter().map(|(_, text)| text.clone()).collect(),
         None => Vec::new(),
     };
+
     v1::Member {
         id: record.id.0,
         name: record.name.to_string(),
@@ -86,11 +90,11 @@ fn to_member(status: &Status, memory: u64, peer: &PeerStatus) -> v1::Member {
         leader: status.leader == Some(record.id),
         started: record.has_registered(),
         connected: peer.is_connected,
-        last_contact_ms: own(0, peer.last_contact_ms),
+        last_contact_ms: local_or(0, peer.last_contact_ms),
         lag: lag(status, peer),
-        disk_free_bytes: own(status.disk_free, facts.map(|f| f.disk_free)),
-        log_bytes: own(status.log_file_bytes, facts.map(|f| f.log_bytes)),
-        memory_used_bytes: own(memory, facts.map(|f| f.memory)),
+        disk_free_bytes: local_or(status.disk_free, stats.map(|stats| stats.disk_free)),
+        log_bytes: local_or(status.log_file_bytes, stats.map(|stats| stats.log_bytes)),
+        memory_used_bytes: local_or(memory, stats.map(|stats| stats.memory)),
         version: record.release.to_string(),
         cluster_version: record.cluster_version.into(),
         clock_skew_ms: peer.skew_ms,
@@ -298,7 +302,9 @@ async fn replace(
             new learner";
         return Err(crate::invalid_field("id", reason));
     }
-    let (name, peer) = (name(&request.name)?, peer_address(&request.peer)?);
+
+    let name = name(&request.name)?;
+    let peer = peer_address(&request.peer)?;
     add_member(&context, name, peer, MemberRole::Voter, Some(leaving.id)).await
 }
 
@@ -346,7 +352,9 @@ async fn token_for(
     secret: [u8; 16],
 ) -> Result<String, ApiError> {
     let record = record.clone();
-    let found = context.peers.get().map_or_else(Vec::new, |peers| peers.stats().links);
+    let links = context.peers.get().map_or_else(Vec::new, |peers| peers.stats().links);
+
+    // The token also tells the new member how the peers secure their connections.
     let is_secure = context.settings.peer_urls.iter().any(|url| url.starts_with("https://"));
     let authority = match secrets(context) {
         Some(secrets) => Some(
@@ -356,35 +364,33 @@ async fn token_for(
         ),
         None => None,
     };
+
     let read = move |view: &View<'_>| {
-        let own = view.member.hello(0);
-        let others = view
-            .machine
-            .members()
-            .filter(|other| other.is_live() && other.id != record.id)
-            .flat_map(|other| {
-                let links =
-                    found.iter().filter(|link| link.member == other.id && link.is_connected);
-                let own = own.addresses.iter().filter(|_| other.id == own.member);
-                let mut at = vec![other.peer.to_string()];
-                at.extend(
-                    links
-                        .map(|link| link.address.clone())
-                        .chain(own.cloned())
-                        .filter(|more| **more != *other.peer),
-                );
-                at.into_iter()
-                    .map(|address| (other.id, other.name.to_string(), address))
-                    .collect::<Vec<_>>()
-            });
+        let hello = view.member.hello(0);
+        let mut others = Vec::new();
+        for other in view.machine.members().filter(|other| other.is_live() && other.id != record.id)
+        {
+            others.push((other.id, other.name.to_string(), other.peer.to_string()));
+
+            // This member has no link to itself, so it lists the addresses that it announces.
+            let connected =
+                links.iter().filter(|link| link.member == other.id && link.is_connected);
+            let announced = hello.addresses.iter().filter(|_| other.id == hello.member);
+            for address in connected.map(|link| &link.address).chain(announced) {
+                if **address != *other.peer {
+                    others.push((other.id, other.name.to_string(), address.clone()));
+                }
+            }
+        }
+
         JoinToken {
-            cluster_token: own.cluster_token.clone(),
+            cluster_token: hello.cluster_token.clone(),
             member: record.id,
             name: record.name.to_string(),
             peer: record.peer.to_string(),
             cluster: view.machine.cluster(),
             secret,
-            others: others.collect(),
+            others,
             tls: is_secure && authority.is_none(),
             authority,
         }
@@ -458,17 +464,20 @@ async fn remove(
     Ok(v1::MemberRemoveReply { done })
 }
 
+/// Changes the peer address of a member.
 async fn update(
     context: Context,
     request: v1::MemberUpdateRequest,
 ) -> Result<v1::MemberUpdateReply, ApiError> {
-    let (before, peer) = (record(&context, request.id).await?, peer_address(&request.peer)?);
+    let before = record(&context, request.id).await?;
+    let peer = peer_address(&request.peer)?;
     let id = before.id;
-    let others = query(&context, Consistency::Stale, move |view| {
-        view.machine.members().any(|m| m.is_live() && m.id != id)
+
+    let has_others = query(&context, Consistency::Stale, move |view| {
+        view.machine.members().any(|member| member.is_live() && member.id != id)
     })
     .await?;
-    if !others {
+    if !has_others {
         let reason = format!(
             "member `{}` is alone, and its address comes from its own flags: restart it with \
              --peer-advertise {peer} or another --peer-listen",
@@ -477,17 +486,18 @@ async fn update(
         return Err(crate::invalid_field("id", reason));
     }
     check_reachable(&context, &peer, &[id]).await?;
+
     let was_at = connected_address(&context, id);
     apply_change(&context, Op::MemberUpdate { id, peer: peer.clone() }).await?;
+
     if let Some(was_at) = was_at.filter(|was_at| **was_at != *peer) {
         // The member is running, so wait for it to connect at the new address, and undo the change
         // if it does not.
-        let end = tokio::time::Instant::now() + NEW_ADDRESS_TIMEOUT;
-        while connected_address(&context, id).is_none_or(|at| *at != *peer) {
-            if tokio::time::Instant::now() >= end {
-                after_change(
-                    apply_change(&context, Op::MemberUpdate { id, peer: before.peer }).await,
-                )?;
+        let deadline = tokio::time::Instant::now() + NEW_ADDRESS_TIMEOUT;
+        while connected_address(&context, id).is_none_or(|address| *address != *peer) {
+            if tokio::time::Instant::now() >= deadline {
+                let undo = Op::MemberUpdate { id, peer: before.peer };
+                after_change(apply_change(&context, undo).await)?;
                 let reason = format!(
                     "member `{}` does not respond at {peer} and is still connected at {was_at}, so \
                      nothing was changed. A member that moves is found automatically when it \
@@ -499,20 +509,27 @@ async fn update(
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
+
     Ok(v1::MemberUpdateReply { member: after_change(get_member(&context, id).await)? })
 }
 
+/// Transfers leadership to the given member, or to any other voter, and returns the new leader.
 async fn move_leader(
     context: Context,
     request: v1::MoveLeaderRequest,
 ) -> Result<v1::MoveLeaderReply, ApiError> {
     let to = request.id.map(MemberId);
+
     // A linearizable read ensures that this member knows the leader.
     let before =
         query(&context, Consistency::Linearizable, |view| view.member.status().leader).await?;
-    if let Some(leader) = to.filter(|_| to == before) {
+    if let Some(leader) = before
+        && to == before
+    {
         return Ok(v1::MoveLeaderReply { leader: leader.0 });
     }
+
+    // The lookup refuses an unknown member.
     if let Some(id) = to {
         record(&context, id.0).await?;
     }
@@ -522,13 +539,13 @@ async fn move_leader(
         }
         other => failed(&other),
     })?;
-    let moved = move |status: &Status| status.leader.is_some() && status.leader != before;
-    if !wait_until(&context, CHANGE_TIMEOUT, moved)
-        .await
-        .map_err(|_| failed(&RequestError::Unknown))?
-    {
+
+    // The transfer has begun, so its outcome is unknown unless a new leader appears in time.
+    let has_moved = move |status: &Status| status.leader.is_some() && status.leader != before;
+    let Ok(true) = wait_until(&context, CHANGE_TIMEOUT, has_moved).await else {
         return Err(failed(&RequestError::Unknown));
-    }
+    };
+
     let leader = after_change(
         query(&context, Consistency::Stale, |view| view.member.status().leader).await,
     )?;

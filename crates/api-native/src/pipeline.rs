@@ -254,8 +254,11 @@ impl Pipeline {
 
     /// Submits requests to the driver, waiting for free slots if too many are open.
     async fn submit_all(&self, batch: RequestBatch) -> Result<(), Status> {
-        let (mut planned, mut refused) = (batch.planned.into_iter(), batch.refused);
+        let mut planned = batch.planned.into_iter();
+        let mut refused = batch.refused;
+
         loop {
+            // Open as many requests as there are free slots.
             let mut requests = Vec::with_capacity(planned.len().min(OPEN_MAX));
             while self.open.has_capacity()
                 && let Some((responder, bytes, plan)) = planned.next()
@@ -272,12 +275,16 @@ impl Pipeline {
                     Err(refusal) => refused.push(refusal),
                 }
             }
+
             if !refused.is_empty() {
                 self.send_errors(std::mem::take(&mut refused)).await?;
             }
             if !requests.is_empty() {
                 self.context.request_all_audited(&self.queue, requests).await.map_err(stopping)?;
             }
+
+            // Wait even after the last request: the stream is not read while it has no free slots,
+            // or while the client is not reading its responses.
             while !self.open.has_capacity() || self.open.is_blocked.load(Ordering::Relaxed) {
                 self.open.slot_freed.notified().await;
             }
@@ -302,6 +309,7 @@ impl Pipeline {
     ) -> Result<(), Status> {
         let mut plans = JoinSet::new();
         loop {
+            // Start each new plan as a task, until one of them finishes.
             let (responder, bytes, planned) = tokio::select! {
                 Some((responder, bytes, plan)) = to_plan.recv() => {
                     plans.spawn(async move { (responder, bytes, plan.await) });
@@ -309,6 +317,7 @@ impl Pipeline {
                 }
                 Some(planned) = plans.join_next() => planned.map_err(|_| stopped_status())?,
             };
+
             let opened = match planned {
                 Ok(plan) => open_request(&self.context, &self.open, responder, bytes, plan),
                 Err(error) => {
@@ -324,6 +333,7 @@ impl Pipeline {
                     .map_err(stopping)?,
                 Err(refusal) => self.send_errors(vec![refusal]).await?,
             }
+
             // Release the slot that the request held while it was being planned. By now
             // `open_request` has taken new slots for it, or has rejected it.
             self.open.requests.fetch_sub(1, Ordering::Relaxed);
@@ -337,7 +347,10 @@ impl Pipeline {
         loop {
             tokio::select! {
                 biased;
-                () = receiver.ready() => send_ready_responses(&self.context, &self.open, &mut receiver, &self.outgoing).await?,
+                () = receiver.ready() => {
+                    let Self { context, open, outgoing, .. } = self;
+                    send_ready_responses(context, open, &mut receiver, outgoing).await?;
+                }
                 () = interruption.wait_for_shutdown() => return Err(stopped_status()),
             }
         }
@@ -351,39 +364,57 @@ async fn send_ready_responses(
     receiver: &mut ResponseReceiver,
     outgoing: &Outgoing,
 ) -> Result<(), Status> {
-    let (mut replies, mut completed) = (ResponseFrame::new(outgoing.budget()), [0; 2]);
+    let mut replies = ResponseFrame::new(outgoing.budget());
+    let mut completed = CompletedSlots::default();
+
     while let Some((tag, item)) = receiver.try_next() {
         let StreamItem::Reply(outcome) = item else { continue };
         let OpenRequest { responder, encoder, stale, waits, slots, bytes } = open.take(tag);
-        completed[usize::from(waits)] += slots;
+        if waits {
+            completed.waiting += slots;
+        } else {
+            completed.ordinary += slots;
+        }
         open.bytes.remove(bytes);
         open.waiting.complete(responder.id);
+
         let is_write = matches!(outcome, Ok(DriverReply::Write(_)));
         let kind = if is_write { errors::CallKind::Change } else { errors::CallKind::Read };
-        replies.push(responder, complete(context, encoder, outcome, stale).await, kind);
+        let response = complete(context, encoder, outcome, stale).await;
+        replies.push(responder, response, kind);
+
         if replies.bytes.len() >= REPLIES_BYTES {
             let full = std::mem::replace(&mut replies, ResponseFrame::new(outgoing.budget()));
             send(open, full.finish(), std::mem::take(&mut completed), outgoing).await?;
         }
     }
+
     send(open, replies.finish(), completed, outgoing).await
 }
 
+/// The slots of requests whose responses are about to be sent.
+#[derive(Default)]
+struct CompletedSlots {
+    ordinary: usize,
+    /// The slots of requests that may wait, which are counted separately.
+    waiting: usize,
+}
+
 /// Sends responses, and only then frees their slots, because the stream may end once no request is
-/// open. `completed` has two slot counts: for ordinary requests, and for requests that may wait.
+/// open.
 async fn send(
     open: &OpenRequests,
     replies: Bytes,
-    completed: [usize; 2],
+    completed: CompletedSlots,
     outgoing: &Outgoing,
 ) -> Result<(), Status> {
     // Pause `submit_all` while waiting for the client to read.
     open.is_blocked.store(true, Ordering::Relaxed);
     outgoing.send_framed(replies).await?;
     open.is_blocked.store(false, Ordering::Relaxed);
-    for (waits, count) in [false, true].into_iter().zip(completed) {
-        open.counter(waits).fetch_sub(count, Ordering::Relaxed);
-    }
+
+    open.requests.fetch_sub(completed.ordinary, Ordering::Relaxed);
+    open.waits.fetch_sub(completed.waiting, Ordering::Relaxed);
     open.slot_freed.notify_one();
     Ok(())
 }
@@ -417,6 +448,8 @@ impl<'a> ResponseFrame<'a> {
         Ok(())
     }
 
+    /// Ends a request's audit record and appends its response. If the response does not fit into
+    /// the memory budget, appends an error instead.
     fn push(
         &mut self,
         responder: Responder,
@@ -427,6 +460,7 @@ impl<'a> ResponseFrame<'a> {
         if let Some(record) = record {
             record.end(response.clone().map_err(crate::into_status).as_deref());
         }
+
         // A small response is sent in any case: its error would save little.
         if let Ok(message) = &response
             && let Err(exceeded) = self.reserve(message.len())
@@ -437,9 +471,12 @@ impl<'a> ResponseFrame<'a> {
                 _ => errors::response_not_built(),
             }));
         }
-        let result =
-            Some(response.map_or_else(|error| ReplyResult::Error(*error), ReplyResult::Message));
-        let reply = v1::Reply { id, result };
+
+        let result = match response {
+            Ok(message) => ReplyResult::Message(message),
+            Err(error) => ReplyResult::Error(*error),
+        };
+        let reply = v1::Reply { id, result: Some(result) };
         let len = reply.encoded_len();
         self.bytes.reserve(len + 8);
         protobuf::put_message_head(&mut self.bytes, 1, len);
@@ -464,27 +501,35 @@ struct RequestBatch {
 }
 
 impl RequestBatch {
+    /// Decodes one message of the stream, and adds each of its requests as planned or refused.
     fn add(&mut self, pipeline: &Pipeline, message: Bytes) -> Result<(), Status> {
         let Pipeline { context, plans, caller, open, .. } = pipeline;
-        let whole = message.len();
-        let read = || v1::Requests::decode(message);
-        let message = if whole > LARGE_REQUEST_BYTES { run_blocking(read) } else { read() };
+        let total_bytes = message.len();
+        let decode = || v1::Requests::decode(message);
+        let message =
+            if total_bytes > LARGE_REQUEST_BYTES { run_blocking(decode) } else { decode() };
         let message = message.map_err(|error| Status::undecodable(&error))?;
-        let bytes = whole / message.requests.len().max(1);
+
+        // Each request is charged an equal share of the message until it is answered.
+        let bytes = total_bytes / message.requests.len().max(1);
         if let Err(exceeded) = open.bytes.add(bytes * message.requests.len()) {
             let error = || Box::new(errors::budget_exceeded(&exceeded, errors::CallKind::Change));
-            self.refused.extend(
-                message.requests.iter().map(|it| (Responder { id: it.id, record: None }, error())),
-            );
+            let responders =
+                message.requests.iter().map(|request| Responder { id: request.id, record: None });
+            self.refused.extend(responders.map(|responder| (responder, error())));
             return Ok(());
         }
+
         self.planned.reserve(message.requests.len());
         for request in message.requests {
+            // If the stream is audited, each request gets its own entry.
             let entry = context.audit_entry.as_ref().and_then(|stream| {
                 let (path, _) = plans.get_key_value(&request.method[..])?;
                 Some(stream.for_request(path, Some(request.body.clone())))
             });
-            let (len, max) = (request.body.len(), context.settings.max_request_bytes);
+
+            let len = request.body.len();
+            let max = context.settings.max_request_bytes;
             let planned = match &entry {
                 _ if len > max => Err(Box::new(errors::too_large(len, max))),
                 Some(entry) if entry.must_be_refused() => {
@@ -492,9 +537,11 @@ impl RequestBatch {
                 }
                 _ => plan(context, plans, caller, &request),
             };
+
             let responder = Responder { id: request.id, record: entry.map(OpenRecord::new) };
             match planned {
                 Ok(plan) => self.planned.push((responder, bytes, plan)),
+                // The namespace may be so new that this member has to catch up first.
                 Err(error) if is_unknown_namespace(&error) => {
                     let plan = plan_later(context.clone(), plans.clone(), caller.clone(), request);
                     self.planned.push((responder, bytes, Plan::Pending(Box::pin(plan))));
@@ -505,10 +552,13 @@ impl RequestBatch {
                 }
             }
         }
+
         Ok(())
     }
 }
 
+/// Admits a planned request, and returns it with the tag that the driver's reply will carry. A
+/// refusal releases the `bytes` that were charged for the request.
 fn open_request(
     context: &Context,
     open: &OpenRequests,
@@ -520,6 +570,7 @@ fn open_request(
         open.bytes.remove(bytes);
         (responder, error)
     };
+
     if let Err(error) = crate::check_plan_rate_limit(context, &plan) {
         return Err(refuse(responder, error));
     }
@@ -532,6 +583,8 @@ fn open_request(
         let error = errors::from_request_error(&RequestError::Overloaded, errors::CallKind::Change);
         return Err(refuse(responder, Box::new(error)));
     }
+
+    // Take the request's slots, and keep what is needed to encode its response.
     let slots = slots(&request) + bytes / BYTES_PER_SLOT;
     open.counter(waits).fetch_add(slots, Ordering::Relaxed);
     open.waiting.register(responder.id, &request);

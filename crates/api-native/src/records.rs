@@ -75,12 +75,14 @@ impl Reader<'_> {
                     .store
                     .query(wanted)
                     .await
-                    .map_err(|it| ReadError::Member(refusal(it)))?,
+                    .map_err(|error| ReadError::Member(refusal(error)))?,
             ),
             None => None,
         };
+
         // Only a state that is at least as new as the marks can recognise them.
-        let (namespace, consistency) = (self.namespace, Consistency::stale_if(stored.is_none()));
+        let consistency = Consistency::stale_if(stored.is_none());
+        let namespace = self.namespace;
         let found = query(self.context, consistency, move |view| {
             with_query_context(view, namespace, |state| {
                 read(&QueryContext { stored: stored.as_ref(), ..*state })
@@ -110,6 +112,7 @@ impl Reader<'_> {
         self.add_archived(self.read(wanted, move |state| request.run(state)).await?).await
     }
 
+    /// Completes a reply with the idempotency records that have moved from memory to record files.
     async fn add_archived(&self, mut reply: QueryReply) -> Result<QueryReply, ReadError> {
         match (self.request, &mut reply) {
             (
@@ -121,6 +124,7 @@ impl Reader<'_> {
                 *record = Box::pin(self.resolve(std::mem::take(record))).await?;
             }
             (Query::IdempotencyList(request), QueryReply::IdempotencyList(page)) => {
+                // Fill the page from one file after another, with a limit on the disk reads.
                 for _ in 0..FILES_PER_PAGE {
                     let Some(file) = file_of_page(request, page) else { break };
                     *page = Box::pin(self.extend_page(request.clone(), std::mem::take(page), file))
@@ -128,13 +132,17 @@ impl Reader<'_> {
                 }
             }
             (Query::Search(request), QueryReply::Search(page)) => {
-                let (request, mut found, mut records) =
-                    (request.clone(), std::mem::take(page), Vec::new());
+                let request = request.clone();
+                let mut found = std::mem::take(page);
+
+                // Load the candidates that only refer to a file, so that the search can check them.
+                let mut records = Vec::new();
                 for candidate in &found.records {
                     if let Some(reference) = RecordRef::of(candidate.result.as_ref()) {
                         records.extend(self.read_file(reference.file, Some(reference.name)).await?);
                     }
                 }
+
                 *page = self
                     .read(None, move |state| {
                         state.finish_search(&request, &mut found, &records).map(|()| found)
@@ -143,6 +151,7 @@ impl Reader<'_> {
             }
             _ => {}
         }
+
         Ok(reply)
     }
 

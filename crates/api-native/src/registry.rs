@@ -67,11 +67,14 @@ pub(crate) async fn wait(
     if query_request.wait_ms == 0 {
         return Ok(());
     }
+
     check_get(query_request).map_err(to_error)?;
     let deadline = Instant::now() + Duration::from_millis(query_request.wait_ms);
     let _slot = context.acquire_stream_permit(None).map_err(errors::no_stream_permit)?;
-    let (namespace, after) =
-        (namespace(context, &query_request.namespace)?, Revision(query_request.after));
+    let namespace = namespace(context, &query_request.namespace)?;
+    let after = Revision(query_request.after);
+
+    // Read when the service last changed (`index`), and the current revision (`at`).
     let service = query_request.service.clone();
     let found = query(context, Consistency::Linearizable, move |view| {
         authorize(view.machine, view.principal, &service_span(namespace, &service))?;
@@ -82,6 +85,7 @@ pub(crate) async fn wait(
     });
     let (index, at) =
         found.await?.map_err(|denied: Box<tenure_machine::RuleError>| to_error(*denied))?;
+
     if index > after.0 {
         return Ok(());
     }
@@ -91,6 +95,7 @@ pub(crate) async fn wait(
         );
         return Err(invalid_field("after", reason));
     }
+
     // Watching the service is enough, because it changes whenever one of its instances does.
     let mut subscription = Subscription::new(
         &context.handle,
@@ -103,6 +108,7 @@ pub(crate) async fn wait(
         Ok::<_, RequestError>(())
     };
     match tokio::time::timeout_at(deadline, changed).await {
+        // A timeout is not an error: the caller then gets the unchanged service.
         Err(_) | Ok(Ok(())) => Ok(()),
         Ok(Err(failure)) => Err(Box::new(errors::from_request_error(&failure, CallKind::Read))),
     }
@@ -116,6 +122,7 @@ fn instances_span(namespace: NamespaceId, service: &str) -> Span {
     object_span(namespace, Instance::KIND, &[service.as_bytes(), &[0]].concat(), true)
 }
 
+/// Streams the instances of a service: first all of them, then their changes.
 async fn watch(
     context: Context,
     _: RequestMetadata,
@@ -130,24 +137,29 @@ async fn watch(
         request;
     let query_request =
         v1::ServiceGetRequest { service, health, tags, all, namespace, ..Default::default() };
-    check_get(&query_request).map_err(|wrong| into_status(to_error(wrong)))?;
+    check_get(&query_request).map_err(|error| into_status(to_error(error)))?;
+
     let _slot = context
         .acquire_stream_permit(Some(outgoing.budget()))
         .map_err(errors::no_stream_permit)
         .map_err(into_status)?;
+
     let run = async {
         loop {
-            let (mut followed, first) =
+            let (mut watch, first) =
                 ServiceWatch::start(&context, &query_request, outgoing.budget())
                     .await
                     .map_err(into_status)?;
+
             // Skip the first response if the caller is up to date, for example after this member
             // restarted.
-            if std::mem::take(&mut known) != first.resume {
+            let known = std::mem::take(&mut known);
+            if known != first.resume {
                 outgoing.send_message(first, None).await?;
             }
-            while let Some(response) = followed.next().await.map_err(failed)? {
-                followed.recount().map_err(|exceeded| {
+
+            while let Some(response) = watch.next().await.map_err(failed)? {
+                watch.recount().map_err(|exceeded| {
                     into_status(Box::new(errors::budget_exceeded(&exceeded, CallKind::Read)))
                 })?;
                 let resume = resume_after(&context, Revision(response.index));
@@ -156,6 +168,7 @@ async fn watch(
             // The next changes have been compacted, so send all instances again.
         }
     };
+
     tokio::select! {
         ended = run => ended,
         () = outgoing.closed() => Err(Closed.into()),
@@ -221,36 +234,41 @@ pub(crate) fn reserve_for_get(
 }
 
 impl ServiceWatch {
+    /// Starts a watch, and returns it with its first response, which lists all wanted instances.
     async fn start(
         context: &Context,
         query_request: &v1::ServiceGetRequest,
         budget: &Arc<ConnectionBudget>,
     ) -> Result<(Self, v1::ServiceWatchReply), ApiError> {
-        let (namespace, service, budget) = (
-            namespace(context, &query_request.namespace)?,
-            query_request.service.clone(),
-            budget.clone(),
-        );
+        let namespace = namespace(context, &query_request.namespace)?;
+        let service = query_request.service.clone();
+        let budget = budget.clone();
+
+        // The watch keeps a copy of the instances, which is charged to the memory budget.
         let found = query(context, Consistency::Linearizable, move |view| {
             let machine = view.machine;
             authorize(machine, view.principal, &service_span(namespace, &service))
                 .map_err(|denied| to_error(*denied))?;
-            let all = machine.instances(namespace, &service);
+
+            let instances = machine.instances(namespace, &service);
+            let bytes = instances.iter().map(|(_, instance, _)| instance_bytes(instance)).sum();
             let permit = budget
-                .reserve(MemoryUse::Watch, all.iter().map(|(_, one, _)| instance_bytes(one)).sum());
-            let permit = permit
+                .reserve(MemoryUse::Watch, bytes)
                 .map_err(|exceeded| Box::new(errors::budget_exceeded(&exceeded, CallKind::Read)))?;
-            let all: BTreeMap<_, _> = all
+            let instances: BTreeMap<_, _> = instances
                 .into_iter()
-                .map(|(id, one, _)| (id.to_owned(), Arc::new(one.clone())))
+                .map(|(id, instance, _)| (id.to_owned(), Arc::new(instance.clone())))
                 .collect();
+
             let service =
                 machine.object::<Service>(namespace, service.as_bytes()).cloned().map(Arc::new);
             let index = service.as_ref().map_or(machine.revision(), |service| service.index);
-            Ok::<_, ApiError>((machine.revision(), index, service, all, permit))
+            Ok::<_, ApiError>((machine.revision(), index, service, instances, permit))
         })
         .await?;
         let (at, index, service, instances, permit) = found?;
+
+        // Follow the changes from right after that read.
         let follow = |span| Subscription::new(&context.handle, span, at.next(), PROGRESS_INTERVAL);
         let mut watch_state = Self {
             query_request: query_request.clone(),
@@ -262,6 +280,7 @@ impl ServiceWatch {
             changes: follow(instances_span(namespace, &query_request.service)),
             permit,
         };
+
         let changed = watch_state.instances.keys().cloned().collect();
         let response = watch_state.build_response(changed);
         // A service that does not exist has no revision.
@@ -280,13 +299,15 @@ impl ServiceWatch {
     /// Waits for the next change that the caller can see. Returns `None` if changes were lost.
     async fn next(&mut self) -> Result<Option<v1::ServiceWatchReply>, RequestError> {
         loop {
-            let mut followed = Some(self.services.next().await?);
-            let (mut at, mut changed) = (Revision(0), BTreeSet::new());
+            let mut next_event = Some(self.services.next().await?);
+            let mut at = Revision(0);
+            let mut changed = BTreeSet::new();
+
             // The service and its instances change in one commit, but either subscription may be
             // ahead. So drain both. A change left behind would only be sent together with the next
             // change.
-            while let Some(of_service) = followed.take() {
-                match of_service {
+            while let Some(service_event) = next_event.take() {
+                match service_event {
                     SubscriptionEvent::Progress(_) => {}
                     SubscriptionEvent::Compacted(_) => return Ok(None),
                     SubscriptionEvent::Changes(changes) => {
@@ -294,8 +315,9 @@ impl ServiceWatch {
                         self.services.wait_until_published(at).await;
                     }
                 }
-                while let Some(of_instances) = self.changes.try_next().await? {
-                    match of_instances {
+
+                while let Some(instance_event) = self.changes.try_next().await? {
+                    match instance_event {
                         SubscriptionEvent::Progress(_) => {}
                         SubscriptionEvent::Compacted(_) => return Ok(None),
                         SubscriptionEvent::Changes(changes) => {
@@ -303,17 +325,19 @@ impl ServiceWatch {
                         }
                     }
                 }
-                followed = self.services.try_next().await?;
+                next_event = self.services.try_next().await?;
             }
             if at == Revision(0) {
+                // There were only progress events.
                 continue;
             }
+
             let was_guarded = self.guarded;
             let response = self.build_response(changed);
-            if !response.instances.is_empty()
+            let is_visible_change = !response.instances.is_empty()
                 || !response.removed.is_empty()
-                || was_guarded != response.guarded
-            {
+                || was_guarded != response.guarded;
+            if is_visible_change {
                 return Ok(Some(v1::ServiceWatchReply { index: at.0, ..response }));
             }
         }
@@ -353,10 +377,14 @@ impl ServiceWatch {
     fn build_response(&mut self, mut changed: BTreeSet<String>) -> v1::ServiceWatchReply {
         self.guarded = self.service.as_ref().is_some_and(|service| service.guarded.is_some());
         for (id, instance) in &self.instances {
-            if self.is_kept(instance) != self.sent.get(id).copied().unwrap_or(false) {
+            let was_kept = self.sent.get(id).copied().unwrap_or(false);
+            if self.is_kept(instance) != was_kept {
                 changed.insert(id.clone());
             }
         }
+
+        // Send the instances that match the request. Report any other as removed if the client has
+        // it.
         let mut response = v1::ServiceWatchReply { guarded: self.guarded, ..Default::default() };
         for id in changed {
             match self.instances.get(&id).map(|instance| (instance, self.is_kept(instance))) {
@@ -364,8 +392,12 @@ impl ServiceWatch {
                     response.instances.push(instance.to_message(&id, kept));
                     self.sent.insert(id, kept);
                 }
-                _ if self.sent.remove(&id).is_some() => response.removed.push(id),
-                _ => {}
+                _ => {
+                    let was_sent = self.sent.remove(&id).is_some();
+                    if was_sent {
+                        response.removed.push(id);
+                    }
+                }
             }
         }
         response

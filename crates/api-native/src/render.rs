@@ -134,6 +134,7 @@ pub(crate) fn facts(record: &Record) -> BTreeMap<String, String> {
     facts.0
 }
 
+/// Adds the facts that a watch event shows for each kind of object.
 fn render_object(object: &Object, facts: &mut FactMap) {
     match object {
         Object::Instance(instance) => {
@@ -152,6 +153,8 @@ fn render_object(object: &Object, facts: &mut FactMap) {
         Object::Config(config) => {
             facts.put("revision", config.revision);
             facts.put("newest", config.newest);
+
+            // A deleted key has no current version.
             let Some(current) = &config.current else { return };
             facts.put("version", current.number);
             facts.put("author", &current.author);

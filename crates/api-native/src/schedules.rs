@@ -21,8 +21,16 @@ pub(crate) fn ticks_of(put: &v1::SchedulePutRequest) -> Result<Box<[u64]>, ApiEr
 /// Adds the upcoming run times to each schedule in a response.
 pub(crate) fn with_next(mut found: QueryReply) -> QueryReply {
     match &mut found {
-        QueryReply::ScheduleGet(reply) => reply.schedule.iter_mut().for_each(|it| fill(it, TICKS)),
-        QueryReply::ScheduleList(reply) => reply.schedules.iter_mut().for_each(|it| fill(it, 1)),
+        QueryReply::ScheduleGet(reply) => {
+            if let Some(schedule) = &mut reply.schedule {
+                fill(schedule, TICKS);
+            }
+        }
+        QueryReply::ScheduleList(reply) => {
+            for schedule in &mut reply.schedules {
+                fill(schedule, 1);
+            }
+        }
         _ => {}
     }
     found

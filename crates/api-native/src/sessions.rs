@@ -220,6 +220,7 @@ pub(crate) fn require_any_renewed(
     }
 }
 
+/// Builds the response to a renewal of the sessions `ids`. Each session succeeds or fails alone.
 pub(crate) fn renew_response(
     context: &Context,
     ids: &[u64],
@@ -227,7 +228,8 @@ pub(crate) fn renew_response(
 ) -> Result<v1::SessionRenewReply, ApiError> {
     let (replies, revision) =
         replies.map_err(|failure| errors::from_request_error(&failure, CallKind::Change))?;
-    let one = |(&id, reply): (&u64, _)| match reply {
+
+    let to_renewal = |(&id, reply): (&u64, _)| match reply {
         Ok(RenewedSession {
             renewal: tenure_replica::Renewal { session, token, ttl_ms },
             yields,
@@ -244,18 +246,16 @@ pub(crate) fn renew_response(
             }
         }
         Err(rejection) => {
-            let error = match errors::from_rejection(
-                &rejection,
-                CallKind::Change,
-                context.identity.stamp(),
-            ) {
-                error if error.code == "SESSION_EXPIRED" => errors::session_expired(id),
-                error => error,
-            };
+            let mut error =
+                errors::from_rejection(&rejection, CallKind::Change, context.identity.stamp());
+            if error.code == "SESSION_EXPIRED" {
+                error = errors::session_expired(id);
+            }
             v1::SessionRenewal { id, error: Some(error), ..Default::default() }
         }
     };
-    let renewals = ids.iter().zip(replies).map(one).collect();
+
+    let renewals = ids.iter().zip(replies).map(to_renewal).collect();
     Ok(v1::SessionRenewReply { header: Some(crate::header(&context.identity, revision)), renewals })
 }
 
@@ -285,8 +285,10 @@ async fn get(
     request: v1::SessionGetRequest,
 ) -> Result<v1::SessionGetReply, ApiError> {
     let id = SessionId(request.id);
-    let (owned, consistency) = (request.owned, Consistency::stale_if(request.stale));
+    let owned = request.owned;
+    let consistency = Consistency::stale_if(request.stale);
     let namespace = namespace(&context, &request.namespace)?;
+
     let read = move |view: &View<'_>| {
         let found = view.machine.visible_session(view.principal, namespace, id).map(|info| {
             let mut session = to_session(view, &info);
@@ -298,21 +300,17 @@ async fn get(
         (found, header_of(view, consistency))
     };
     let (found, header) = query(&context, consistency, read).await?;
-    match found {
-        Some(mut session) => {
-            fill_remaining_from_leader(
-                &context,
-                consistency,
-                vec![(session.id, &mut session.remaining_ms)],
-            )
-            .await;
-            Ok(v1::SessionGetReply { header, session: Some(session) })
-        }
-        None => Err(Box::new(errors::not_found(
+    let Some(mut session) = found else {
+        return Err(Box::new(errors::not_found(
             &format!("session {} does not exist", request.id),
             &[("session", request.id.to_string())],
-        ))),
-    }
+        )));
+    };
+
+    // Only the leader keeps the deadlines of sessions.
+    let times = vec![(session.id, &mut session.remaining_ms)];
+    fill_remaining_from_leader(&context, consistency, times).await;
+    Ok(v1::SessionGetReply { header, session: Some(session) })
 }
 
 async fn list(
@@ -320,8 +318,10 @@ async fn list(
     request: v1::SessionListRequest,
 ) -> Result<v1::SessionListReply, ApiError> {
     let max = page_limit(request.limit).map_err(to_error)?;
-    let (after, consistency) = (SessionId(request.after), Consistency::stale_if(request.stale));
+    let after = SessionId(request.after);
+    let consistency = Consistency::stale_if(request.stale);
     let namespace = namespace(&context, &request.namespace)?;
+
     let read = move |view: &View<'_>| {
         let page = view
             .machine
@@ -329,12 +329,10 @@ async fn list(
         (page, header_of(view, consistency))
     };
     let ((mut sessions, next), header) = query(&context, consistency, read).await?;
-    fill_remaining_from_leader(
-        &context,
-        consistency,
-        sessions.iter_mut().map(|it| (it.id, &mut it.remaining_ms)).collect(),
-    )
-    .await;
+
+    let times =
+        sessions.iter_mut().map(|session| (session.id, &mut session.remaining_ms)).collect();
+    fill_remaining_from_leader(&context, consistency, times).await;
     Ok(v1::SessionListReply { header, sessions, next })
 }
 
@@ -404,11 +402,12 @@ fn owned_objects(view: &View<'_>, id: SessionId) -> Vec<v1::Owned> {
     let machine = view.machine;
     let is_own = machine.is_own_session(view.principal, id);
     let is_visible = |key: &Key| is_own || machine.can_read_record(view.principal, key.as_bytes());
+
     let owned = |kind: Kind, name: &[u8], token: Revision| {
         let (name, name_bytes) = crate::text_or_bytes(name);
         v1::Owned { kind: kind.into(), name, name_bytes, token: token.0 }
     };
-    let object = |object: SessionResource| {
+    let describe_object = |object: SessionResource| {
         let kind = match object.kind {
             ResourceKind::Lock => Kind::Lock,
             ResourceKind::Reservation => Kind::Reservation,
@@ -420,17 +419,18 @@ fn owned_objects(view: &View<'_>, id: SessionId) -> Vec<v1::Owned> {
         };
         owned(kind, &object.name, object.token)
     };
-    let key = |key: &Key| {
-        owned(
-            Kind::Key,
-            key.name(),
-            machine.get(key).map(|record| record.meta().mod_revision).unwrap_or_default(),
-        )
+    let describe_key = |key: &Key| {
+        let token = machine.get(key).map(|record| record.meta().mod_revision).unwrap_or_default();
+        owned(Kind::Key, key.name(), token)
     };
+
     // Keys come last: there may be many, and they matter least.
-    let objects =
-        machine.session_resources(id).into_iter().filter(|it| is_visible(&it.key)).map(object);
-    let keys = machine.session_keys(id).filter(|key| is_visible(key)).map(key);
+    let objects = machine
+        .session_resources(id)
+        .into_iter()
+        .filter(|object| is_visible(&object.key))
+        .map(describe_object);
+    let keys = machine.session_keys(id).filter(|key| is_visible(key)).map(describe_key);
     objects.chain(keys).take(OWNED_MAX).collect()
 }
 

@@ -55,6 +55,8 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     );
 }
 
+/// Streams the log entries from the requested index on, for a continuous backup. Index 0 starts at
+/// the newest entry.
 async fn follow(
     context: Context,
     mut incoming: Incoming,
@@ -64,11 +66,13 @@ async fn follow(
     let mut next = v1::SnapshotFollowRequest::decode(message?)
         .map_err(|error| Status::undecodable(&error))?
         .index;
+
     // After a linearizable read, an entry that is not applied here is not part of this history.
     let read = |view: &View<'_>| (view.member.status(), view.machine.is_waiting_copy());
     let (newest, is_waiting_copy) =
         query(&context, Consistency::Linearizable, read).await.map_err(into_status)?;
-    // Such a copy may yet be discarded, and its chain would rival that of the real cluster.
+    // A copy of a cluster that still waits for its members may yet be discarded, and its backup
+    // chain would compete with that of the real cluster.
     if is_waiting_copy {
         return Err(Status::unavailable(
             tenure_replica::AdmissionError::AwaitingMembers.to_string(),
@@ -80,21 +84,26 @@ async fn follow(
     if next == 0 {
         next = newest.applied.max(newest.first_index);
     }
+
     let mut sent_at: Option<Instant> = None;
     loop {
         // A stale read would make a member that lags look as if it had everything.
-        let asked_at = Instant::now();
+        let read_at = Instant::now();
         let read =
             context.expensive_query(Consistency::Linearizable, move |view| read_log(view, next));
         let reply = read.await.map_err(failed)??;
-        let is_behind = asked_at.elapsed() > LAG_MAX;
+        let is_behind = read_at.elapsed() > LAG_MAX;
         next += reply.entries.len() as u64;
         let is_caught_up = next > reply.applied_index;
-        if !reply.entries.is_empty() || sent_at.is_none_or(|at| at.elapsed() >= HEARTBEAT_INTERVAL)
-        {
+
+        let is_heartbeat_due = || sent_at.is_none_or(|at| at.elapsed() >= HEARTBEAT_INTERVAL);
+        if !reply.entries.is_empty() || is_heartbeat_due() {
             send(&outgoing, reply).await?;
             sent_at = Some(Instant::now());
         }
+
+        // A slow read means that this member lags. Once it has sent all that it has, end the stream
+        // so that the caller can try another member.
         if is_caught_up && is_behind {
             return Err(Status::unavailable("this member is behind the leader"));
         }
@@ -126,32 +135,34 @@ fn missing_entry(index: u64) -> Status {
     into_status(to_error(RuleError::new(RuleErrorCode::Compacted, reason)))
 }
 
+/// Streams a backup: a new snapshot, followed by the files of idempotency records.
 async fn save(context: Context, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
     let Some(message) = incoming.next().await else { return Ok(()) };
     let request =
         v1::SnapshotSaveRequest::decode(message?).map_err(|error| Status::undecodable(&error))?;
     let consistency = Consistency::stale_if(request.stale);
-    let pin = Arc::new(
-        query(&context, consistency, |view| view.member.pin_record_files())
-            .await
-            .map_err(into_status)?,
-    );
+
+    // Pin the record files first, so that those to which the snapshot refers are not deleted.
+    let pin = query(&context, consistency, |view| view.member.pin_record_files());
+    let pin = Arc::new(pin.await.map_err(into_status)?);
     let (mut index, mut file, mut remaining) = take_snapshot(&context, failed).await?;
     let files = query(&context, Consistency::Stale, |view| view.member.record_file_ids())
         .await
         .map_err(into_status)?;
-    let (files, mut total_bytes) = (pin.files(files), remaining);
+    let files = pin.files(files);
+
+    // Send the snapshot. Only its first chunk carries the log index.
+    let mut total_bytes = remaining;
     while remaining > 0 {
-        let (back, bytes) =
-            read(file, remaining.min(CHUNK_BYTES as u64) as usize).await.map_err(unreadable)?;
-        file = back;
+        let len = remaining.min(CHUNK_BYTES as u64) as usize;
+        let bytes;
+        (file, bytes) = read(file, len).await.map_err(unreadable)?;
         remaining -= bytes.len() as u64;
-        send(
-            &outgoing,
-            v1::SnapshotSaveReply { index: std::mem::take(&mut index), bytes, total_bytes: 0 },
-        )
-        .await?;
+        send(&outgoing, v1::SnapshotSaveReply { index, bytes, total_bytes: 0 }).await?;
+        index = 0;
     }
+
+    // Send the live records of each record file as one part.
     for &id in &files {
         let records = context.read_records(id, None, consistency).await.map_err(failed)?;
         let pin = pin.clone();
@@ -163,12 +174,11 @@ async fn save(context: Context, mut incoming: Incoming, outgoing: Outgoing) -> R
             send(&outgoing, v1::SnapshotSaveReply { bytes, ..Default::default() }).await?;
         }
     }
+
+    // The part with id 0 ends the record files. The total size marks the last message.
     let bytes = if files.is_empty() { Bytes::new() } else { backup_part(0, &[]).into() };
-    send(
-        &outgoing,
-        v1::SnapshotSaveReply { index: 0, total_bytes: total_bytes + bytes.len() as u64, bytes },
-    )
-    .await
+    total_bytes += bytes.len() as u64;
+    send(&outgoing, v1::SnapshotSaveReply { index: 0, total_bytes, bytes }).await
 }
 
 async fn send(outgoing: &Outgoing, message: impl prost::Message) -> Result<(), Status> {

@@ -33,13 +33,16 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
         router,
         context,
         "/tenure.v1.Status/History",
-        async |context: Context, it: v1::StatusHistoryRequest| {
-            Ok(v1::StatusHistoryReply { samples: context.settings.load.after(it.after_unix_ms) })
+        async |context: Context, request: v1::StatusHistoryRequest| {
+            Ok(v1::StatusHistoryReply {
+                samples: context.settings.load.after(request.after_unix_ms),
+            })
         },
     );
     crate::stream(router, context, "/tenure.v1.Status/Watch", watch);
 }
 
+/// Polls the status, and sends it whenever its summary has changed or a heartbeat is due.
 async fn watch(
     context: Context,
     _: RequestMetadata,
@@ -61,22 +64,27 @@ async fn watch(
             )));
         }
     };
+
     let _slot = context
         .acquire_stream_permit(Some(outgoing.budget()))
         .map_err(errors::no_stream_permit)
         .map_err(into_status)?;
+
     let run = async {
-        let (mut last, mut sent_at) = (None, tokio::time::Instant::now());
+        let mut last = None;
+        let mut sent_at = tokio::time::Instant::now();
         loop {
             let status = get(context.clone(), Consistency::Stale).await.map_err(into_status)?;
             let summary = StatusSummary::of(&status);
             if last.as_ref() != Some(&summary) || sent_at.elapsed() >= HEARTBEAT_INTERVAL {
-                (last, sent_at) = (Some(summary), tokio::time::Instant::now());
+                last = Some(summary);
+                sent_at = tokio::time::Instant::now();
                 outgoing.send_message(status, None).await?;
             }
             tokio::time::sleep(every).await;
         }
     };
+
     tokio::select! {
         ended = run => ended,
         () = outgoing.closed() => Err(Closed.into()),
@@ -110,49 +118,59 @@ impl StatusSummary {
     }
 }
 
+/// Collects the status of this member from the server, the replica and the state machine.
 async fn get(context: Context, consistency: Consistency) -> Result<v1::StatusGetReply, ApiError> {
+    // Gather what the server knows outside of the driver.
     let apis = context.api_status();
-    let (watchers, requests) = (
-        apis.etcd_watchers,
-        context.metrics.client_requests.load(std::sync::atomic::Ordering::Relaxed),
-    );
+    let watchers = apis.etcd_watchers;
+    let requests = context.metrics.client_requests.load(std::sync::atomic::Ordering::Relaxed);
     let syncs = context.syncs.snapshot();
-    let (label, unix_ms) = (context.settings.label.clone(), (context.settings.clock)());
+    let label = context.settings.label.clone();
+    let unix_ms = (context.settings.clock)();
     let uptime_ms = context.settings.started.elapsed().as_millis() as u64;
     let encrypted = members::is_encrypted(&context);
-    let (address, connections) = (apis.zookeeper_address, apis.zookeeper_connections);
-    let watches = if address.is_some() { context.stats().znode_watches } else { 0 };
-    let ports = [apis.consul_address, apis.dns_address]
-        .map(|port| port.map(|it| it.to_string()).unwrap_or_default());
+    let znode_watches =
+        if apis.zookeeper_address.is_some() { context.stats().znode_watches } else { 0 };
+    let address_text = |address: Option<std::net::SocketAddr>| {
+        address.map(|address| address.to_string()).unwrap_or_default()
+    };
+
     let read = move |view: &View<'_>| {
         let status = view.member.status();
         let machine = view.machine;
         let memory = machine.memory();
+
         // The counts cover all namespaces, so not everyone may see them.
         let may_see_stats = machine.can_read_all_metrics(view.principal);
         let counts =
             if may_see_stats { machine.counts() } else { tenure_machine::Counts::default() };
-        let zookeeper = (address.is_some() || machine.znode_count() > 0).then(|| {
-            let stats =
-                if may_see_stats { [connections, watches, machine.znode_count()] } else { [0; 3] };
-            let [connections, watches, nodes] = stats;
-            let address = address.map(|address| address.to_string()).unwrap_or_default();
-            v1::ZookeeperStatus { address, connections, watches, nodes }
+
+        // The ZooKeeper and Consul sections only appear if that API is enabled or has data.
+        let uses_zookeeper = apis.zookeeper_address.is_some() || machine.znode_count() > 0;
+        let visible = |count| if may_see_stats { count } else { 0 };
+        let zookeeper = uses_zookeeper.then(|| v1::ZookeeperStatus {
+            address: address_text(apis.zookeeper_address),
+            connections: visible(apis.zookeeper_connections),
+            watches: visible(znode_watches),
+            nodes: visible(machine.znode_count()),
         });
+
         let (node, endless_sessions) =
             machine.most_sessions_without_ttl().filter(|_| may_see_stats).unwrap_or_default();
-        let [address, dns_address] = ports.clone();
         let (keys, services) = if may_see_stats { machine.consul_counts() } else { (0, 0) };
         let consul = v1::ConsulStatus {
             keys,
             services,
-            address,
-            dns_address,
+            address: address_text(apis.consul_address),
+            dns_address: address_text(apis.dns_address),
             endless_node: node.to_owned(),
             endless_sessions,
         };
-        // A guard would take the zeros of an empty state for an issuer, and refuse the real one.
+
+        // Report no issuer before the cluster has formed. A fencing guard would remember the zeros
+        // of the empty state, and later refuse the real issuer.
         let issuer = Some(machine.issuer()).filter(|_| machine.cluster() != 0);
+
         v1::StatusGetReply {
             consul: Some(consul).filter(|consul| *consul != v1::ConsulStatus::default()),
             health: Some(to_health(view.member.health())),
@@ -191,8 +209,8 @@ async fn get(context: Context, consistency: Consistency) -> Result<v1::StatusGet
             has_majority: quorum_loss::has_majority(&status),
             transferring_leadership: status.transferring_leadership,
             disk_free_bytes: status.disk_free,
-            fetched_bytes: status.snapshot_progress.map_or(0, |(here, _)| here),
-            fetch_bytes: status.snapshot_progress.map_or(0, |(_, all)| all),
+            fetched_bytes: status.snapshot_progress.map_or(0, |(fetched, _)| fetched),
+            fetch_bytes: status.snapshot_progress.map_or(0, |(_, total)| total),
             alarm_texts: status.alarms.iter().map(ToString::to_string).collect(),
             members: members::to_members(&status, memory.used, encrypted),
             label,

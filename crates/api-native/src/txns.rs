@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use tenure_machine::{
     Call, CallReply, Compare, CompareTarget, Condition, CounterWithin, FailedCompare, HeldAttempt,
-    HeldLock, JobId, NamespaceId, Op, OpReply, Receipt, RecordName, Relation, RequestId,
-    RequireLock, Revision, SessionId, Span, SubTxn, Txn, TxnReply,
+    HeldLock, JobId, LoggedCall, NamespaceId, Op, OpReply, Receipt, RecordName, Relation,
+    RequestId, RequireLock, Revision, ServerInput, SessionId, Span, SubTxn, Txn, TxnReply,
 };
 use tenure_runtime::Context;
 use tenure_wire::tenure::v1;
@@ -31,12 +31,16 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     });
 }
 
+/// Converts a request to a state machine transaction, with the steps that build its response.
 fn plan(context: &Context, caller: &Caller, request: &v1::TxnRunRequest) -> Result<Plan, ApiError> {
     let request_id = request_id(request.request.as_ref(), caller)?;
     let namespace = namespace(context, &request.namespace)?;
     let mut planner = Planner { context, caller: caller.address, namespace, request_id, count: 0 };
     let depth = context.settings.max_txn_ops;
     let mut txn = Txn { namespace: planner.namespace, request: request_id, ..Txn::default() };
+
+    // A transaction has a field for required locks. Every other precondition becomes an operation
+    // at the start of both branches.
     let mut required = Vec::new();
     for check in &request.requires {
         match planner.required(check)? {
@@ -50,17 +54,20 @@ fn plan(context: &Context, caller: &Caller, request: &v1::TxnRunRequest) -> Resu
             other => required.push(Op::Require(Box::new(other))),
         }
     }
+
     let (sub, mut steps) =
         planner.lists(&request.compares, &request.then, &request.otherwise, depth)?;
     txn.compares = sub.compares;
     steps.required = required.len();
     txn.otherwise = required.iter().cloned().chain(sub.otherwise).collect();
     txn.then = required.into_iter().chain(sub.then).collect();
+
     // `Op::Explain`, which finds the failed compare, must be first in the branch. Preconditions can
     // only reject the transaction, so they may run after it.
     if steps.explains {
         txn.otherwise.swap(0, steps.required);
     }
+
     configs::planned(context, txn, ResponseEncoder::Txn(Box::new(steps)))
 }
 
@@ -117,6 +124,7 @@ impl Planner<'_> {
         Ok((SubTxn { compares, then, otherwise }, steps))
     }
 
+    /// Plans the operations of one branch. Each has a step, which later converts its result.
     fn ops(
         &mut self,
         requested: &[v1::TxnOp],
@@ -124,36 +132,46 @@ impl Planner<'_> {
     ) -> Result<(Vec<Op>, Vec<Step>), ApiError> {
         let mut steps = Vec::with_capacity(requested.len());
         let mut ops = Vec::with_capacity(requested.len());
-        for one in requested {
+
+        for wire_op in requested {
             self.count += 1;
-            let one =
-                one.op.as_ref().ok_or_else(|| invalid_field("op", "the operation is empty"))?;
-            let (op, step) = self.op(one, depth)?;
-            let required = match (one, &op) {
-                (WireOp::Put(it), Op::Put(put)) => {
-                    kv::requirements(&put.key, it.expect.as_ref(), &it.require_locks)?
+            let wire_op =
+                wire_op.op.as_ref().ok_or_else(|| invalid_field("op", "the operation is empty"))?;
+            let (op, step) = self.op(wire_op, depth)?;
+
+            // The conditions of a put or delete become separate operations that run just before it.
+            let required = match (wire_op, &op) {
+                (WireOp::Put(request), Op::Put(put)) => {
+                    kv::requirements(&put.key, request.expect.as_ref(), &request.require_locks)?
                 }
-                (WireOp::Delete(it), Op::Delete(delete)) => {
-                    kv::requirements(&delete.span.start, it.expect.as_ref(), &it.require_locks)?
-                }
+                (WireOp::Delete(request), Op::Delete(delete)) => kv::requirements(
+                    &delete.span.start,
+                    request.expect.as_ref(),
+                    &request.require_locks,
+                )?,
                 _ => Vec::new(),
             };
             for condition in required {
                 ops.push(Op::Require(Box::new(condition)));
                 steps.push(Step::Required);
             }
+
             ops.push(op);
             steps.push(step);
         }
+
         Ok((ops, steps))
     }
 
+    /// Plans one operation, and the step that later converts its result. `depth` is how many more
+    /// levels of nesting are allowed.
     fn op(&mut self, requested: &WireOp, depth: usize) -> Result<(Op, Step), ApiError> {
         let deeper = || {
             depth
                 .checked_sub(1)
                 .ok_or_else(|| invalid_field("op", "transactions are nested too deeply"))
         };
+
         match requested {
             WireOp::Put(put) => {
                 reject_txn_level_fields(&put.namespace, put.request.is_some())?;
@@ -161,10 +179,8 @@ impl Planner<'_> {
             }
             WireOp::Delete(delete) => {
                 reject_txn_level_fields(&delete.namespace, delete.request.is_some())?;
-                Ok((
-                    Op::Delete(kv::delete_op(self.namespace, delete)?),
-                    Step::Reply(PendingState::Empty),
-                ))
+                let op = Op::Delete(kv::delete_op(self.namespace, delete)?);
+                Ok((op, Step::Reply(PendingState::Empty)))
             }
             WireOp::Range(range) if range.stale => {
                 Err(invalid_field("stale", "a transaction cannot read stale data"))
@@ -175,11 +191,8 @@ impl Planner<'_> {
             }
             WireOp::SessionCreate(create) => {
                 reject_txn_level_fields(&create.namespace, create.request.is_some())?;
-                let op = sessions::create_op(
-                    self.context,
-                    self.op_request_id()?.as_ref(),
-                    create.clone(),
-                )?;
+                let id = self.op_request_id()?;
+                let op = sessions::create_op(self.context, id.as_ref(), create.clone())?;
                 Ok((op, Step::Reply(PendingState::Empty)))
             }
             WireOp::SessionEnd(end) => {
@@ -192,11 +205,13 @@ impl Planner<'_> {
                 Ok((Op::Txn(Box::new(sub)), Step::Txn(Box::new(steps))))
             }
             WireOp::Once(once) => self.once(once, deeper()?),
+            // The operations of all other primitives go into the log as calls.
             call => {
-                let cannot =
-                    |_| invalid_field("op", "this operation cannot be part of a transaction");
-                let (mut call, frame) = Call::of_txn(call.clone()).map_err(cannot)?;
-                reject_txn_level_fields(&frame.namespace, frame.request.is_some())?;
+                let (mut call, envelope) = Call::of_txn(call.clone()).map_err(|_| {
+                    invalid_field("op", "this operation cannot be part of a transaction")
+                })?;
+                reject_txn_level_fields(&envelope.namespace, envelope.request.is_some())?;
+
                 if self.request_id.is_none() {
                     call.without_request_id(None, sessions::id_for(None)?.0);
                 }
@@ -216,19 +231,19 @@ impl Planner<'_> {
         reject_txn_level_fields(&request.namespace, request.request.is_some())?;
         let mut call = Call::IdempotencyOnce(request.clone());
         call.prepare().map_err(to_error)?;
+
         let Call::IdempotencyOnce(request) = &call else { return Err(wrong_reply_kind()) };
         let name = RecordName::new(&request.scope, &request.key);
         let absent = condition(Condition::NotDone(name), Relation::Equal);
         let (mut then, steps) = self.ops(&once.ops, depth)?;
-        let decided = |done| {
-            let added = tenure_machine::ServerInput::WasDone(done);
-            Op::Call(Box::new(tenure_machine::LoggedCall {
-                call: call.clone(),
-                server_input: added,
-            }))
-        };
-        then.insert(0, decided(false));
-        let sub = SubTxn { compares: vec![absent], then, otherwise: vec![decided(true)] };
+
+        // Both branches start with the record's call, which learns what the compare has found.
+        let record_op =
+            |server_input| Op::Call(Box::new(LoggedCall { call: call.clone(), server_input }));
+        then.insert(0, record_op(ServerInput::WasDone(false)));
+        let otherwise = vec![record_op(ServerInput::WasDone(true))];
+
+        let sub = SubTxn { compares: vec![absent], then, otherwise };
         Ok((Op::Txn(Box::new(sub)), Step::Once(steps)))
     }
 
@@ -239,7 +254,8 @@ impl Planner<'_> {
         let session = sessions::id_for(Some(id))?;
         let half =
             |seq| sessions::id_for(Some(&RequestId::Session { session, seq, acked_below: 0 }));
-        let (high, low) = (half(2 * self.count)?, half(2 * self.count + 1)?);
+        let high = half(2 * self.count)?;
+        let low = half(2 * self.count + 1)?;
         Ok(Some(RequestId::Uuid((u128::from(high.0) << 64 | u128::from(low.0)).to_be_bytes())))
     }
 
@@ -256,13 +272,16 @@ impl Planner<'_> {
         }
     }
 
+    /// Validates one check of a transaction, and converts it to a compare. Every fact that is not
+    /// about keys becomes a [`Condition`], which `not` can negate.
     fn compare(&self, check: &v1::Check) -> Result<Compare, ApiError> {
         use v1::check::Fact;
-        let about = match check
+
+        let fact = check
             .fact
             .as_ref()
-            .ok_or_else(|| invalid_field("compares.fact", "a check needs a fact"))?
-        {
+            .ok_or_else(|| invalid_field("compares.fact", "a check needs a fact"))?;
+        let predicate = match fact {
             Fact::Key(_) if check.not => {
                 return Err(invalid_field(
                     "compares.not",
@@ -270,17 +289,14 @@ impl Planner<'_> {
                 ));
             }
             Fact::Key(key) => return kv::compare(self.namespace, key),
-            Fact::SessionAlive(alive) => Condition::SessionAlive(
-                match session_id("compares.session_alive.session", alive.session)? {
-                    SessionId(0) => {
-                        return Err(invalid_field(
-                            "compares.session_alive.session",
-                            "set the session",
-                        ));
-                    }
-                    id => id,
-                },
-            ),
+            Fact::SessionAlive(alive) => {
+                let field = "compares.session_alive.session";
+                let session = session_id(field, alive.session)?;
+                if session == SessionId(0) {
+                    return Err(invalid_field(field, "set the session"));
+                }
+                Condition::SessionAlive(session)
+            }
             Fact::LockHeld(lock) if lock.name.is_empty() => {
                 return Err(invalid_field(
                     "compares.lock_held.name",
@@ -295,17 +311,18 @@ impl Planner<'_> {
                     session,
                 })
             }
-            Fact::NotDone(of) => Condition::NotDone(RecordName::sorted(&of.scope, &of.key)),
-            Fact::AttemptValid(of) => {
-                let name = RecordName::sorted(&of.scope, &of.key);
-                Condition::AttemptValid(HeldAttempt { name, attempt: Revision(of.attempt) })
+            Fact::NotDone(record) => {
+                Condition::NotDone(RecordName::sorted(&record.scope, &record.key))
             }
-            Fact::ReceiptValid(of) => {
-                let id = JobId::parse(&of.id);
-                let id = id.ok_or_else(|| {
+            Fact::AttemptValid(record) => {
+                let name = RecordName::sorted(&record.scope, &record.key);
+                Condition::AttemptValid(HeldAttempt { name, attempt: Revision(record.attempt) })
+            }
+            Fact::ReceiptValid(receipt) => {
+                let id = JobId::parse(&receipt.id).ok_or_else(|| {
                     invalid_field("compares.receipt_valid.id", "this is not the id of a job")
                 })?;
-                Condition::ReceiptValid(Receipt { id, token: Revision(of.token) })
+                Condition::ReceiptValid(Receipt { id, token: Revision(receipt.token) })
             }
             Fact::Counter(range) if range.name.is_empty() => {
                 return Err(invalid_field("compares.counter.name", "set the name of the counter"));
@@ -319,8 +336,9 @@ impl Planner<'_> {
             Fact::Schedule(at) => Condition::ScheduleAt(at.clone()),
             Fact::Registered(requested) => Condition::Registered(requested.clone()),
         };
-        about.check().map_err(to_error)?;
-        Ok(condition(about, if check.not { Relation::NotEqual } else { Relation::Equal }))
+
+        predicate.check().map_err(to_error)?;
+        Ok(condition(predicate, if check.not { Relation::NotEqual } else { Relation::Equal }))
     }
 }
 
@@ -377,6 +395,7 @@ fn op_responses(
 }
 
 impl Step {
+    /// Converts the result of this step's operation to its part of the transaction's response.
     fn response(self, result: OpReply, remaining_ms: u64) -> Result<WireReply, ApiError> {
         match (self, result) {
             (Self::Reply(pending_state), OpReply::Call(reply)) => pending_state
@@ -393,13 +412,12 @@ impl Step {
                 Ok(WireReply::Range(kv::range_reply(&range)))
             }
             (Self::Reply(_), OpReply::SessionCreated { id, token, ttl_ms }) => {
-                let (header, remaining_ms) = (None, remaining_ms.min(ttl_ms));
                 Ok(WireReply::SessionCreate(v1::SessionCreateReply {
-                    header,
+                    header: None,
                     id: id.0,
                     token,
                     ttl_ms,
-                    remaining_ms,
+                    remaining_ms: remaining_ms.min(ttl_ms),
                 }))
             }
             (Self::Reply(_), OpReply::SessionEnded) => {
@@ -409,6 +427,8 @@ impl Step {
                 steps.response(reply, remaining_ms).map(WireReply::Txn)
             }
             (Self::Once(steps), OpReply::Txn(reply)) => {
+                // The first result is the idempotency record's. The client's operations follow, but
+                // only ran if the record was new.
                 let mut results = reply.results.into_iter();
                 let Some(OpReply::Call(put)) = results.next() else {
                     return Err(wrong_reply_kind());
@@ -416,15 +436,11 @@ impl Step {
                 let CallReply::IdempotencyOnce(put) = Arc::unwrap_or_clone(put) else {
                     return Err(wrong_reply_kind());
                 };
+
                 let v1::IdempotencyOnceReply { already_done, record, unconfirmed, .. } = put;
                 let steps = if reply.succeeded { steps } else { Vec::new() };
-                let responses = op_responses(steps, results, remaining_ms)?;
-                Ok(WireReply::Once(v1::TxnOnceReply {
-                    already_done,
-                    record,
-                    replies: responses,
-                    unconfirmed,
-                }))
+                let replies = op_responses(steps, results, remaining_ms)?;
+                Ok(WireReply::Once(v1::TxnOnceReply { already_done, record, replies, unconfirmed }))
             }
             _ => Err(wrong_reply_kind()),
         }

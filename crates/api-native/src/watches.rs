@@ -114,10 +114,12 @@ struct WatchSpec {
 }
 
 impl WatchSpec {
+    /// Validates a request, and determines what to watch and where to start.
     fn read(context: &Context, request: &v1::WatchRequest) -> Result<Self, ApiError> {
         let namespace = namespace(context, &request.namespace)?;
         let is_keys = matches!(request.kind.as_str(), "" | "key");
         let span = if is_keys { keys(namespace, request)? } else { of_kind(namespace, request)? };
+
         if request.revision == Some(0) {
             return Err(invalid_field(
                 "revision",
@@ -130,6 +132,9 @@ impl WatchSpec {
                 "a snapshot shows the current state: leave out `revision`",
             ));
         }
+
+        // A watch starts at `revision`, after `resume`, or else now. The mark at the end of
+        // `resume` identifies the cluster that issued it.
         let (resume, mark) = split_cluster_suffix(&request.resume);
         let after = match (request.revision, resume) {
             (None, "") => None,
@@ -149,11 +154,13 @@ impl WatchSpec {
         };
         let mark = mark.map(str::to_owned);
         let field = if resume.is_empty() { "revision" } else { "resume" };
+
         let bookmark_ms = request.bookmark_ms.unwrap_or(BOOKMARK_DEFAULT_MS);
         if !BOOKMARK_MS.contains(&bookmark_ms) {
             return Err(invalid_field("bookmark_ms", "`bookmark_ms` must be from 100 to 600000"));
         }
         let bookmark_interval = Duration::from_millis(bookmark_ms);
+
         Ok(Self {
             span,
             is_keys,
@@ -191,6 +198,7 @@ impl WatchSpec {
     }
 }
 
+/// The span that a watch of keys covers: one key, a prefix or a range.
 fn keys(
     namespace: tenure_machine::NamespaceId,
     request: &v1::WatchRequest,
@@ -198,11 +206,13 @@ fn keys(
     if !request.name.is_empty() {
         return Err(invalid_field("name", "a watch of keys uses `key`, not `name`"));
     }
+
     let key = either("key", &request.key, &request.key_bytes)?;
     let end = either("end", &request.end, &request.end_bytes)?;
     if key.len().max(end.len()) > KEY_BYTES_MAX {
         return Err(invalid_field("key", format!("a key has at most {KEY_BYTES_MAX} bytes")));
     }
+
     let start = Key::new(Space::Keys, namespace, key);
     match (request.prefix, end) {
         (true, []) => Ok(Span { end: Some(prefix_end(&start)), start }),
@@ -214,6 +224,7 @@ fn keys(
     }
 }
 
+/// The span that a watch of native objects covers: all kinds, or a name or prefix of one kind.
 fn of_kind(
     namespace: tenure_machine::NamespaceId,
     request: &v1::WatchRequest,
@@ -228,6 +239,7 @@ fn of_kind(
     if request.name.len() > KEY_BYTES_MAX {
         return Err(invalid_field("name", format!("a name has at most {KEY_BYTES_MAX} bytes")));
     }
+
     if request.kind == "any" {
         if !request.name.is_empty() {
             return Err(invalid_field("name", "a watch of kind `any` has no name"));
@@ -235,6 +247,7 @@ fn of_kind(
         let start = Key::new(Space::Native, namespace, b"");
         return Ok(Span { end: Some(Key::end_of(Space::Native, namespace)), start });
     }
+
     let letter = render::kind_byte(&request.kind)?;
     if request.name.is_empty() && !request.prefix {
         return Err(invalid_field("name", "set `name` or `prefix`"));
@@ -336,6 +349,7 @@ async fn follow(
     from: Option<Position>,
     sender: &mut EventSender<'_>,
 ) -> Result<Revision, Status> {
+    // Subscribe, and tell the client where it starts: with a snapshot or with a bookmark.
     let (mut after, mut subscription, mut first) = match from {
         None if spec.snapshot => match snapshot(context, spec, sender).await? {
             (_, _, Some(lowest)) => return Ok(lowest),
@@ -360,17 +374,18 @@ async fn follow(
             (after, subscription, first)
         }
     };
+
     loop {
-        let followed = match first.take() {
-            Some(followed) => followed,
+        let event = match first.take() {
+            Some(event) => event,
             None => subscription.next().await.map_err(failed)?,
         };
-        match followed {
+        match event {
             SubscriptionEvent::Changes(changes) => {
+                // A watch that resumes within a revision already has some of its changes.
                 for change in changes.iter().filter(|change| Position::of(&change.record) > after) {
-                    sender
-                        .put_with(change_bytes(change), || change_event(change, spec.prev))
-                        .await?;
+                    let reply = || change_event(change, spec.prev);
+                    sender.put_with(change_bytes(change), reply).await?;
                 }
                 after = changes.last().map_or(after, |last| after.max(Position::of(&last.record)));
             }
@@ -413,7 +428,9 @@ async fn snapshot(
 ) -> Result<(Position, Subscription, Option<Revision>), Status> {
     let mut page = charged_page(context, spec, None, sender).await?;
     let start = Position::end_of(page.revision);
-    let (mut subscription, mut after) = (spec.stream_subscription(context, start, sender), start);
+    let mut subscription = spec.stream_subscription(context, start, sender);
+    let mut after = start;
+
     loop {
         for record in &page.records {
             sender
@@ -422,12 +439,14 @@ async fn snapshot(
         }
         sender.flush().await?;
         after = after.max(Position::end_of(page.revision));
+
         // Release this page's memory before reserving memory for the next page, because other
         // streams may be waiting for it.
         drop((page.records, page._permit));
         let Some(next) = page.next else { break };
         page = charged_page(context, spec, Some((start, next)), sender).await?;
     }
+
     // Native objects have no history to page through, so the pages may be from different revisions.
     // Send the changes between those revisions. The subscription already has them, because the
     // pages reflect them.
@@ -452,6 +471,7 @@ async fn snapshot(
             None => break,
         }
     }
+
     sender.put(position_event(Type::Synced, after)).await?;
     sender.flush().await?;
     Ok((after, subscription, None))
@@ -469,17 +489,19 @@ struct SnapshotPage {
 async fn charged_page(
     context: &Context,
     spec: &WatchSpec,
-    on: Option<(Position, Key)>,
+    cursor: Option<(Position, Key)>,
     sender: &EventSender<'_>,
 ) -> Result<SnapshotPage, Status> {
     let mut permit = sender.batcher.outgoing.reserve(PAGE_BYTES).await;
-    let page = page(context, spec, on, PAGE_BYTES).await?;
+    let page = page(context, spec, cursor, PAGE_BYTES).await?;
+
     if let Some(permit) = &mut permit {
         // The budget must also cover encoding the longest record, as in
         // `ConnectionBudget::reserve_with_headroom`. If it cannot, leave the page uncharged: its
         // records are shared with the state.
         let lens = || page.records.iter().map(|record| record.as_bytes().len());
-        let (all, longest) = (lens().sum::<usize>(), lens().max().unwrap_or(0));
+        let all: usize = lens().sum();
+        let longest = lens().max().unwrap_or(0);
         let has_memory = permit.resize(all + 2 * longest).is_ok();
         let _ = permit.resize(if has_memory { all } else { 0 });
     }
@@ -488,34 +510,45 @@ async fn charged_page(
 
 /// Reads a page of a snapshot. The first page is a linearizable read. Later pages of keys are read
 /// at the same revision, and later pages of native objects at the current revision.
+/// Their `cursor` has the position of the first page, and the key after which to continue.
 async fn page(
     context: &Context,
     spec: &WatchSpec,
-    on: Option<(Position, Key)>,
+    cursor: Option<(Position, Key)>,
     bytes_max: usize,
 ) -> Result<SnapshotPage, Status> {
-    let (span, is_keys, is_first) = (spec.span.clone(), spec.is_keys, on.is_none());
-    let page = move |view: &tenure_runtime::driver::handle::View<'_>| {
+    let span = spec.span.clone();
+    let is_keys = spec.is_keys;
+    let is_first = cursor.is_none();
+
+    let read = move |view: &View<'_>| {
         let machine = view.machine;
         authorize(machine, view.principal, &span)
             .map_err(|rule_error| failed(RequestError::Denied(rule_error)))?;
-        let (pinned, after) = on.map_or((machine.revision(), None), |(start, key)| {
-            (Revision(start.revision), Some(key))
-        });
+
+        let (pinned, after) = match cursor {
+            Some((start, key)) => (Revision(start.revision), Some(key)),
+            None => (machine.revision(), None),
+        };
         let lowest = machine.compacted_for_key(&span.start);
         if is_keys && pinned < lowest {
             return Err(compacted(lowest));
         }
         let revision = if is_keys { pinned } else { machine.revision() };
+
+        // Add slices until the page is full or the span ends.
         let mut page = SnapshotPage { records: Vec::new(), revision, next: after, _permit: None };
         let mut bytes = 0;
         loop {
             let after = page.next.as_ref();
-            let (records, next) = match is_keys {
-                true => machine.range_slice(&span, pinned, after, PAGE_STEP),
-                false => machine.native_slice(&span, after, PAGE_STEP),
+            let (records, next) = if is_keys {
+                machine.range_slice(&span, pinned, after, PAGE_STEP)
+            } else {
+                machine.native_slice(&span, after, PAGE_STEP)
             };
             bytes += records.iter().map(|record| record.as_bytes().len()).sum::<usize>();
+
+            // A watch of all kinds only shows the objects that the caller may read.
             let is_visible = |record: &Record| {
                 !is_of_all_kinds(&span) || machine.can_read_record(view.principal, record.key())
             };
@@ -526,7 +559,8 @@ async fn page(
             }
         }
     };
-    context.query(Consistency::stale_if(!is_first), page).await.map_err(failed)?
+
+    context.query(Consistency::stale_if(!is_first), read).await.map_err(failed)?
 }
 
 fn compacted(lowest: Revision) -> Status {
@@ -601,6 +635,7 @@ fn with_record(mut reply: v1::WatchReply, record: &Record) -> v1::WatchReply {
     reply
 }
 
+/// Serves a long poll: a watch that ends with its first events, or after `wait_ms`.
 async fn poll(
     context: Context,
     request: v1::WatchPollRequest,
@@ -609,6 +644,7 @@ async fn poll(
     if wait > POLL_MAX_MS {
         return Err(invalid_field("wait_ms", format!("a poll waits at most {POLL_MAX_MS} ms")));
     }
+
     let brief = request.brief;
     let request = v1::WatchRequest {
         key: request.key,
@@ -625,39 +661,57 @@ async fn poll(
         bookmark_ms: None,
         namespace: request.namespace,
     };
+
     let mut spec = WatchSpec::read(&context, &request)?;
+    // The first bookmark ends the poll, so its interval acts as the timeout.
     spec.bookmark_interval = Duration::from_millis(wait);
     let _slot = context.acquire_stream_permit(None).map_err(errors::no_stream_permit)?;
     let refused =
         |status: Status| status.problem.unwrap_or_else(|| invalid_field("watch", status.message));
     let (mut events, after) = poll_events(&context, &spec).await.map_err(refused)?;
-    let is_change = |event: &v1::WatchReply| matches!(event.r#type(), Type::Put | Type::Delete);
-    let changes: Vec<_> = events.iter_mut().filter(|event| is_change(event)).collect();
-    if !changes.is_empty() {
-        let revisions: Vec<_> = changes.iter().map(|event| Revision(event.revision)).collect();
-        let times = move |view: &View<'_>| {
-            revisions
-                .iter()
-                .map(|revision| view.machine.time_of(*revision).map_or(0, |at| at.0))
-                .collect::<Vec<_>>()
-        };
-        let times = sessions::query(&context, Consistency::Stale, times).await?;
-        changes.into_iter().zip(times).for_each(|(event, at)| event.unix_ms = at);
-    }
+    add_commit_times(&context, &mut events).await?;
+
     if brief {
         events.iter_mut().for_each(omit_values);
     }
+
+    // Mark every resume position as this cluster's.
     let mut resume = after.text();
-    events
-        .iter_mut()
-        .map(|event| &mut event.resume)
-        .chain([&mut resume])
-        .for_each(|resume| append_cluster_suffix(&context.handle, resume));
+    for event in &mut events {
+        append_cluster_suffix(&context.handle, &mut event.resume);
+    }
+    append_cluster_suffix(&context.handle, &mut resume);
+
     Ok(v1::WatchPollReply {
         header: Some(header(&context.identity, Revision(after.revision))),
         events,
         resume,
     })
+}
+
+/// Sets the time of each put and delete, if the state still knows the time of its revision.
+async fn add_commit_times(
+    context: &Context,
+    events: &mut [v1::WatchReply],
+) -> Result<(), ApiError> {
+    let is_change = |event: &v1::WatchReply| matches!(event.r#type(), Type::Put | Type::Delete);
+    let changes: Vec<_> = events.iter_mut().filter(|event| is_change(event)).collect();
+    if changes.is_empty() {
+        return Ok(());
+    }
+
+    let revisions: Vec<_> = changes.iter().map(|event| Revision(event.revision)).collect();
+    let read = move |view: &View<'_>| {
+        let time_of =
+            |revision: &Revision| view.machine.time_of(*revision).map_or(0, |time| time.0);
+        revisions.iter().map(time_of).collect::<Vec<_>>()
+    };
+    let times = sessions::query(context, Consistency::Stale, read).await?;
+
+    for (event, unix_ms) in changes.into_iter().zip(times) {
+        event.unix_ms = unix_ms;
+    }
+    Ok(())
 }
 
 /// Replaces values by their sizes, for tools that show changes but must not show secrets.
@@ -674,10 +728,12 @@ fn omit_values(event: &mut v1::WatchReply) {
     }
 }
 
+/// Waits for the events of one poll, and returns them with the position for the next poll.
 async fn poll_events(
     context: &Context,
     spec: &WatchSpec,
 ) -> Result<(Vec<v1::WatchReply>, Position), Status> {
+    // A first poll returns at once, with a snapshot or just the current position.
     let Some(after) = spec.after else {
         return if spec.snapshot {
             poll_snapshot(context, spec).await
@@ -686,30 +742,32 @@ async fn poll_events(
             Ok((Vec::new(), now.map_err(|newest| spec.never_reached(newest))?))
         };
     };
+
+    // If this cluster never reached the position, only a new snapshot can help.
     match start_position(context, spec, Some(after)).await? {
         Ok(_) => {}
         Err(newest) if spec.snapshot => return poll_resync(context, spec, newest.next()).await,
         Err(newest) => return Err(spec.never_reached(newest)),
     }
+
     let mut subscription = spec.subscription(context, after);
     loop {
         match subscription.next().await.map_err(failed)? {
             SubscriptionEvent::Changes(changes) => {
-                let mut new = changes
-                    .iter()
-                    .filter(|change| Position::of(&change.record) > after)
-                    .take(POLL_EVENTS)
-                    .peekable();
-                // Skip a batch of changes that the client has already received.
-                if new.peek().is_none() {
-                    continue;
+                let mut events = Vec::new();
+                let mut last = after;
+                let new = changes.iter().filter(|change| Position::of(&change.record) > after);
+                for change in new.take(POLL_EVENTS) {
+                    last = Position::of(&change.record);
+                    events.push(change_event(change, spec.prev));
                 }
-                let events: Vec<_> = new
-                    .map(|change| (Position::of(&change.record), change_event(change, spec.prev)))
-                    .collect();
-                let after = events.last().map_or(after, |(position, _)| *position);
-                return Ok((events.into_iter().map(|(_, event)| event).collect(), after));
+
+                // Keep waiting if the client has already received the whole batch.
+                if !events.is_empty() {
+                    return Ok((events, last));
+                }
             }
+            // The wait has ended without a change.
             SubscriptionEvent::Progress(revision) => {
                 return Ok((Vec::new(), after.max(Position::end_of(revision))));
             }
