@@ -148,6 +148,7 @@ async fn auth_disable(
     })
 }
 
+/// Checks a user's password and issues a token.
 async fn authenticate(
     context: Context,
     request: pb::AuthenticateRequest,
@@ -156,20 +157,23 @@ async fn authenticate(
     let read = move |view: &View<'_>| {
         (view.machine.access_mode(), view.machine.user(&name).is_some_and(|user| user.no_password))
     };
-    match context.query(Consistency::Linearizable, read).await.map_err(failed)? {
-        (AccessMode::Off, _) => return Err(errors::AUTH_NOT_ENABLED.into()),
-        // etcd returns this error without a gRPC code, so clients see Unknown.
-        (_, true) => {
-            let reason = "auth: authentication failed, password was given for no password user";
-            return Err(Status::new(Code::Unknown, reason));
-        }
-        _ => {}
+    let (mode, has_no_password) =
+        context.query(Consistency::Linearizable, read).await.map_err(failed)?;
+    if mode == AccessMode::Off {
+        return Err(errors::AUTH_NOT_ENABLED.into());
     }
+    if has_no_password {
+        // etcd returns this error without a gRPC code, so clients see Unknown.
+        let reason = "auth: authentication failed, password was given for no password user";
+        return Err(Status::new(Code::Unknown, reason));
+    }
+
     let since =
         context.check_password(&request.name, &request.password).await.map_err(from_auth_error)?;
     let ttl = context.settings.logins.tokens.ttl(None);
     let token =
         context.issue_token(&request.name, since, None, ttl).await.map_err(from_auth_error)?;
+
     let revision =
         context.query(Consistency::Stale, |view| view.machine.revision()).await.map_err(failed)?;
     Ok(pb::AuthenticateResponse {
@@ -258,16 +262,18 @@ async fn user_change_password(
     // In etcd, a user that was created without a password never gets one.
     let name = request.name.clone();
     let read = move |view: &View<'_>| view.machine.user(&name).is_some_and(|user| user.no_password);
-    let password_hash =
-        match context.query(Consistency::Linearizable, read).await.map_err(failed)? {
-            true => String::new(),
-            // In etcd, changing to an empty password makes every login fail. A random password has
-            // the same effect.
-            false if request.password.is_empty() => {
-                hash(&context, format!("{:x}{:x}", random_id()?.0, random_id()?.0)).await?
-            }
-            false => hash(&context, request.password).await?,
-        };
+    let has_no_password = context.query(Consistency::Linearizable, read).await.map_err(failed)?;
+
+    let password_hash = if has_no_password {
+        String::new()
+    } else if request.password.is_empty() {
+        // In etcd, changing to an empty password makes every login fail. A random password has the
+        // same effect.
+        hash(&context, format!("{:x}{:x}", random_id()?.0, random_id()?.0)).await?
+    } else {
+        hash(&context, request.password).await?
+    };
+
     let set =
         v1::UserSetPasswordRequest { name: request.name, password_hash, ..Default::default() };
     Ok(pb::AuthUserChangePasswordResponse { header: change(&context, set, not_found_error).await? })
@@ -310,14 +316,18 @@ async fn role_add(
     Ok(pb::AuthRoleAddResponse { header: change(&context, add, exists).await? })
 }
 
+/// Lists the permissions of a role that etcd can express: those for keys of the default namespace.
 async fn role_get(
     context: Context,
     request: pb::AuthRoleGetRequest,
 ) -> Result<pb::AuthRoleGetResponse, Status> {
+    // The native lookup checks that the role exists and that the caller may see it.
     let name = request.role.clone();
     let get = v1::RoleGetRequest { name: request.role, ..Default::default() };
     let (_, revision) = lookup(&context, Query::RoleGet(get)).await?;
+
     let perm = if name == ROOT {
+        // Root may read and write all keys: a range end of one zero byte means no upper bound.
         let range_end = [0].as_slice().to_vec().into();
         vec![authpb::Permission {
             perm_type: authpb::permission::Type::Readwrite.into(),
@@ -331,13 +341,15 @@ async fn role_get(
             context.query(Consistency::Stale, rights).await.map_err(failed)?.unwrap_or_default();
         let of_keys = rights
             .iter()
-            .filter(|it| it.kind == Kind::Keys && it.namespace == NamespaceId::DEFAULT);
+            .filter(|right| right.kind == Kind::Keys && right.namespace == NamespaceId::DEFAULT);
         of_keys.filter_map(permission).collect()
     };
+
     Ok(pb::AuthRoleGetResponse { header: Some(encode::header(&context.identity, revision)), perm })
 }
 
-fn permission(right: &tenure_machine::Permission) -> Option<authpb::Permission> {
+/// Converts a permission for keys. Returns `None` if it allows neither reads nor writes.
+pub(crate) fn permission(right: &tenure_machine::Permission) -> Option<authpb::Permission> {
     use authpb::permission::Type;
     let may = |verb: Verb| right.verbs & verb as u8 != 0;
     let perm_type = match (may(Verb::Read), may(Verb::Write)) {
@@ -346,8 +358,11 @@ fn permission(right: &tenure_machine::Permission) -> Option<authpb::Permission> 
         (false, true) => Type::Write,
         (false, false) => return None,
     };
-    let (key, range_end) = (right.key.to_vec().into(), right.range_end.to_vec().into());
-    Some(authpb::Permission { perm_type: perm_type.into(), key, range_end })
+    Some(authpb::Permission {
+        perm_type: perm_type.into(),
+        key: right.key.to_vec().into(),
+        range_end: right.range_end.to_vec().into(),
+    })
 }
 
 async fn role_list(
@@ -372,12 +387,15 @@ async fn role_grant_permission(
     request: pb::AuthRoleGrantPermissionRequest,
 ) -> Result<pb::AuthRoleGrantPermissionResponse, Status> {
     use authpb::permission::Type;
+
     let Some(perm) = request.perm else { return Err(errors::PERMISSION_NOT_GIVEN.into()) };
+    // An empty end means a single key, and one zero byte means no upper bound.
     let is_range =
         perm.range_end.is_empty() || perm.range_end[..] == [0] || perm.key < perm.range_end;
     if perm.key.is_empty() || !is_range {
         return Err(errors::INVALID_AUTH_MGMT.into());
     }
+
     let kind = Type::try_from(perm.perm_type).unwrap_or(Type::Read);
     let permission = v1::Permission {
         kind: Kind::Keys.name().to_owned(),
@@ -387,14 +405,14 @@ async fn role_grant_permission(
         write: kind != Type::Read,
         ..Default::default()
     };
+
     let grant = v1::RoleGrantRequest {
         name: request.name,
         permission: Some(permission),
         ..Default::default()
     };
-    Ok(pb::AuthRoleGrantPermissionResponse {
-        header: change(&context, grant, not_found_error).await?,
-    })
+    let header = change(&context, grant, not_found_error).await?;
+    Ok(pb::AuthRoleGrantPermissionResponse { header })
 }
 
 async fn role_revoke_permission(

@@ -96,11 +96,10 @@ pub(crate) async fn build(
     records: usize,
     make: impl FnOnce() -> Result<ChunkedList, BudgetExceeded> + Send + 'static,
 ) -> Result<UnaryResponse, Status> {
-    let response = match records > MANY_RECORDS {
-        true => {
-            offload(make).await.ok_or_else(|| Status::internal("the response could not be made"))?
-        }
-        false => make(),
+    let response = if records > MANY_RECORDS {
+        offload(make).await.ok_or_else(|| Status::internal("the response could not be made"))?
+    } else {
+        make()
     };
     Ok(UnaryResponse::Chunked(Box::new(response?)))
 }
@@ -161,12 +160,16 @@ impl ChunkedList {
     ) -> Result<Self, BudgetExceeded> {
         let list_bytes = list_bytes(&records);
         reservation.permit().resize(list_bytes)?;
-        let (mut len, mut json_len) = (rest.len(), records.len().saturating_sub(1));
+
+        let mut len = rest.len();
+        // JSON has a comma between any two records.
+        let mut json_len = records.len().saturating_sub(1);
         for record in &records {
             let kv = KeyValueRef::new(record, fields);
             len += kv.embedded_len();
             json_len += self::json_len(&kv);
         }
+
         Ok(Self {
             rest,
             field,
@@ -209,14 +212,19 @@ impl ChunkedResponse for ChunkedList {
         self.reservation.permit().resize(self.list_bytes + pinned)
     }
 
+    /// Encodes the next chunk of the response as protobuf.
     fn next_chunk(&mut self) -> Option<Bytes> {
+        // The fields other than the list are already encoded, and go first.
         if !self.rest.is_empty() {
             self.remaining -= self.rest.len();
             return Some(std::mem::take(&mut self.rest));
         }
+
         let mut out = BytesMut::with_capacity(self.remaining.min(CHUNK_BYTES + 1024));
         while out.len() < CHUNK_BYTES {
             let available = CHUNK_BYTES - out.len();
+
+            // Continue with a value that did not fit.
             if let Some((record, at)) = self.value.take() {
                 let value = &record.value()[at..];
                 out.extend_from_slice(&value[..value.len().min(available)]);
@@ -225,6 +233,8 @@ impl ChunkedResponse for ChunkedList {
                 }
                 continue;
             }
+
+            // Start the next record.
             let Some(record) = self.records.next() else { break };
             let kv = KeyValueRef::new(&record, self.fields);
             kv.put_head(&mut out, self.field);
@@ -234,13 +244,16 @@ impl ChunkedResponse for ChunkedList {
                 self.value = Some((record, 0));
             }
         }
+
         self.remaining -= out.len();
         (!out.is_empty()).then(|| out.freeze())
     }
 
+    /// Encodes the next chunk of the list as JSON. A large value spans several chunks.
     fn next_json(&mut self, is_first: bool) -> Option<Bytes> {
         let mut out = String::with_capacity(CHUNK_BYTES + 1024);
         while out.len() < CHUNK_BYTES {
+            // Continue with the current record's value, whose last piece closes the object.
             if let Some((record, at)) = self.value.take() {
                 let value = &record.value()[at..];
                 STANDARD.encode_string(&value[..value.len().min(JSON_VALUE_BYTES)], &mut out);
@@ -251,8 +264,11 @@ impl ChunkedResponse for ChunkedList {
                 }
                 continue;
             }
+
+            // Start the next record, up to the beginning of its value.
             let Some(record) = self.records.next() else { break };
-            if !(is_first && out.is_empty()) {
+            let is_first_record = is_first && out.is_empty();
+            if !is_first_record {
                 out.push(',');
             }
             let kv = KeyValueRef::new(&record, self.fields);
@@ -262,6 +278,7 @@ impl ChunkedResponse for ChunkedList {
                 self.value = Some((record, 0));
             }
         }
+
         (!out.is_empty()).then(|| out.into())
     }
 }
@@ -354,10 +371,12 @@ mod tests {
 
     #[test]
     fn chunks_concatenate_to_the_message() {
-        let (budget, identity) = (MemoryBudget::new(usize::MAX).connection_budget(), identity());
+        let budget = MemoryBudget::new(usize::MAX).connection_budget();
+        let identity = identity();
         for fields in [KeyFields::All, KeyFields::Keys, KeyFields::KeysAndLease] {
             let mut response = long(&budget, &identity, fields);
-            let (len, mut whole) = (response.message_len(), Vec::new());
+            let len = response.message_len();
+            let mut whole = Vec::new();
             while let Some(chunk) = response.next_chunk() {
                 assert!(chunk.len() < CHUNK_BYTES + 100);
                 whole.extend_from_slice(&chunk);
@@ -373,7 +392,8 @@ mod tests {
 
     #[test]
     fn json_chunks_match_the_records() {
-        let (budget, identity) = (MemoryBudget::new(usize::MAX).connection_budget(), identity());
+        let budget = MemoryBudget::new(usize::MAX).connection_budget();
+        let identity = identity();
         let mut response = long(&budget, &identity, KeyFields::All);
         let len = response.json_len();
         let mut text = b"[".to_vec();
@@ -397,7 +417,8 @@ mod tests {
 
     #[test]
     fn records_dropped_from_the_state_are_charged() {
-        let (account, identity) = (MemoryBudget::new(2 << 20), identity());
+        let account = MemoryBudget::new(2 << 20);
+        let identity = identity();
         let budget = account.connection_budget();
         let mut response = long(&budget, &identity, KeyFields::All);
         let list = account.used();

@@ -208,15 +208,15 @@ async fn member_add(
     if context.settings.strict_reconfig {
         check_add(&context, request.is_learner).await?;
     }
+
     let id = MemberId(random_id()?.0);
     let role = if request.is_learner { MemberRole::Learner } else { MemberRole::Voter };
     // In etcd, a member gets its name when it starts. Tenure needs a name now, so generate one.
     let name = format!("m{:016x}", id.0).into();
-    let record = apply_change(
-        &context,
-        Op::MemberAdd { id, name, peer, role, replaces: None, join: [0; 32] },
-    )
-    .await?;
+    let add = Op::MemberAdd { id, name, peer, role, replaces: None, join: [0; 32] };
+    let record = apply_change(&context, add).await?;
+
+    // Describe the member as etcd does before its first start: without a name or client URLs.
     let member = pb::Member {
         id: id.0,
         name: String::new(),
@@ -262,24 +262,29 @@ async fn member_update(
     Ok(pb::MemberUpdateResponse { header: header(&context), members: members(&context).await? })
 }
 
+/// Promotes a learner, and waits until it votes.
 async fn member_promote(
     context: Context,
     request: pb::MemberPromoteRequest,
 ) -> Result<pb::MemberPromoteResponse, Status> {
     let record = live_member(&context, request.id).await?;
     let id = record.id;
+
     let votes = move |status: &MemberStatus| is_voter(status, id);
-    if context
+    let already_votes = context
         .query(Consistency::Stale, move |view| votes(&view.member.status()))
         .await
-        .map_err(failed)?
-    {
+        .map_err(failed)?;
+    if already_votes {
         return Err(errors::MEMBER_NOT_LEARNER.into());
     }
+
     // As in etcd, a member that has never started cannot be promoted.
     if !record.has_registered() {
         return Err(LEARNER_NOT_READY.into());
     }
+
+    // A member that is recorded as a voter only has to catch up.
     if record.role == MemberRole::Learner {
         apply_change(&context, Op::MemberPromote { id }).await?;
     }

@@ -25,7 +25,10 @@ pub(crate) fn header(identity: &Identity, revision: Revision) -> pb::ResponseHea
 
 /// Writes the whole header, field 1 of every response.
 pub(crate) fn put_header(out: &mut BytesMut, identity: &Identity, revision: u64) {
-    let (cluster, member, term) = (identity.cluster(), identity.member(), identity.term());
+    let cluster = identity.cluster();
+    let member = identity.member();
+    let term = identity.term();
+
     put_message_head(
         out,
         1,
@@ -256,6 +259,13 @@ fn op_body(
     op: &Request,
     tracker: &mut RevisionTracker,
 ) -> u8 {
+    const RESPONSE_RANGE: u8 = 1;
+    const RESPONSE_PUT: u8 = 2;
+    const RESPONSE_DELETE_RANGE: u8 = 3;
+    const RESPONSE_TXN: u8 = 4;
+
+    // Each response has its own header, whose revision depends on whether the transaction has
+    // changed anything so far.
     match (result, op) {
         (OpReply::Put { prev }, _) => {
             tracker.changed = true;
@@ -263,29 +273,29 @@ fn op_body(
             if let Some(prev) = prev {
                 put_key_value(out, 2, prev, KeyFields::All);
             }
-            2
+            RESPONSE_PUT
         }
         (OpReply::Delete { deleted, prev }, _) => {
             tracker.changed |= *deleted > 0;
             put_inner_header(out, tracker.revision());
             delete_body(out, *deleted, prev);
-            3
+            RESPONSE_DELETE_RANGE
         }
         (OpReply::Txn(inner), Request::RequestTxn(request)) => {
             put_inner_header(out, 0);
             txn_body(out, inner, request, tracker);
-            4
+            RESPONSE_TXN
         }
         (OpReply::Range(reply), Request::RequestRange(range)) => {
             put_inner_header(out, tracker.revision());
             range_body(out, reply, KeyFields::of(reply.keys_only, range.sort_target));
-            1
+            RESPONSE_RANGE
         }
         // Unreachable: etcd transactions contain only the operations above. Write an empty range
         // response to be safe.
         _ => {
             put_inner_header(out, tracker.revision());
-            1
+            RESPONSE_RANGE
         }
     }
 }

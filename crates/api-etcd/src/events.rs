@@ -198,7 +198,8 @@ mod tests {
     #[test]
     fn a_large_value_is_shared_and_counted_once() {
         let account = MemoryBudget::new(64 << 20);
-        let (large, small) = (vec![7; 1 << 20], vec![8; 100]);
+        let large = vec![7; 1 << 20];
+        let small = vec![8; 100];
         let changes = [
             Change {
                 record: record("a", &large, 8, false),
@@ -211,7 +212,8 @@ mod tests {
         ];
         let events: Vec<EventRef<'_>> =
             changes.iter().map(|change| EventRef::new(change, true)).collect();
-        let (identity, values) = (Identity::default(), Arc::default());
+        let identity = Identity::default();
+        let values = Arc::default();
         let tail = |budget| {
             EventEncoder { identity: &identity, values: &values, budget }.tails(
                 Revision(8),

@@ -59,6 +59,8 @@ impl HashCache {
     }
 }
 
+/// Hashes the history up to the requested revision, where 0 means the current one. Starts again if
+/// a compaction interrupts it.
 pub(crate) async fn hash_kv(
     context: Context,
     request: pb::HashKvRequest,
@@ -74,6 +76,8 @@ pub(crate) async fn hash_kv(
             compact_revision: hash.compacted,
             hash_revision: hash.revision,
         };
+
+        // After a compaction, only the cache has the hash that etcd would return.
         let is_compacted = requested > 0 && requested <= compacted.0 as i64;
         if let Some(hash) = cache.find(requested).filter(|_| is_compacted) {
             return Ok(to_response(hash));
@@ -84,18 +88,17 @@ pub(crate) async fn hash_kv(
         if requested > current.0 as i64 {
             return Err(errors::FUTURE_REVISION.into());
         }
+
         let revision = if requested == 0 { current.0 as i64 } else { requested };
-        match sum(&context, compacted, revision).await? {
-            Some(sum) => {
-                let compacted = if compacted.0 == 0 { -1 } else { compacted.0 as i64 };
-                let hash = KvHash { revision, compacted, sum };
-                cache.insert(hash);
-                return Ok(to_response(hash));
-            }
-            // The history was compacted meanwhile.
-            None => continue,
-        }
+        let Some(sum) = sum(&context, compacted, revision).await? else { continue };
+
+        // etcd reports -1 if nothing has been compacted.
+        let compacted = if compacted.0 == 0 { -1 } else { compacted.0 as i64 };
+        let hash = KvHash { revision, compacted, sum };
+        cache.insert(hash);
+        return Ok(to_response(hash));
     }
+
     Err(errors::COMPACTED.into())
 }
 
@@ -108,9 +111,12 @@ fn all_keys() -> Span {
 
 /// Computes the hash at `revision`. Returns `None` if the history was compacted meanwhile.
 async fn sum(context: &Context, compacted: Revision, revision: i64) -> Result<Option<u32>, Status> {
+    // etcd starts with the name of the bucket that holds its versions.
     let mut sum = crc32c::crc32c(b"key");
     // In etcd, a negative revision is before all changes.
     let Ok(revision) = u64::try_from(revision) else { return Ok(Some(sum)) };
+
+    // Add the versions that survived the compaction, in revision order.
     if compacted.0 > 0 {
         let Some(mut live) = live_at(context, revision).await? else { return Ok(None) };
         if live.is_empty() {
@@ -123,6 +129,8 @@ async fn sum(context: &Context, compacted: Revision, revision: i64) -> Result<Op
         live.sort_unstable_by_key(|record| (record.mod_revision(), record.meta().index));
         sum = live.iter().fold(sum, add);
     }
+
+    // Add every change since the compaction, one slice at a time.
     let mut from = compacted.next();
     while from.0 <= revision {
         let read = move |view: &View<'_>| view.machine.changes(&all_keys(), from, SLICE_BYTES);
@@ -131,10 +139,11 @@ async fn sum(context: &Context, compacted: Revision, revision: i64) -> Result<Op
             Err(Rejection::Compacted { .. }) => return Ok(None),
             Err(rejection) => return Err(from_rejection(&rejection)),
         };
-        let counted = slice.changes.iter().map(|change| &change.record);
-        sum = counted.take_while(|record| record.mod_revision().0 <= revision).fold(sum, add);
+        let records = slice.changes.iter().map(|change| &change.record);
+        sum = records.take_while(|record| record.mod_revision().0 <= revision).fold(sum, add);
         from = slice.next;
     }
+
     Ok(Some(sum))
 }
 

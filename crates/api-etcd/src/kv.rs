@@ -141,31 +141,28 @@ async fn delete_range(
     let request: pb::DeleteRangeRequest = decode(message)?;
     check_delete(&request)?;
     check_size(&context, size)?;
+
     let reply = write(&context, Txn::of(delete_op(&request))).await?;
-    match results(&reply)? {
-        [OpReply::Delete { deleted, prev }]
-            if protobuf::records_capacity(prev) > CHUNKED_BYTES_MIN =>
-        {
-            let response = ChunkedList::delete(
-                &context.identity,
-                &call.budget,
-                reply.revision,
-                *deleted,
-                prev.clone(),
-            );
-            let failed = |exceeded| {
-                Status::new(
-                    Code::Unknown,
-                    format!("the keys are deleted, but cannot be returned: {exceeded}"),
-                )
-            };
-            Ok(UnaryResponse::Chunked(Box::new(response.map_err(failed)?)))
-        }
-        [OpReply::Delete { deleted, prev }] => {
-            Ok(encode::delete(&context.identity, reply.revision, *deleted, prev).into())
-        }
-        _ => Err(unexpected()),
+    let [OpReply::Delete { deleted, prev }] = results(&reply)? else {
+        return Err(unexpected());
+    };
+    if protobuf::records_capacity(prev) <= CHUNKED_BYTES_MIN {
+        return Ok(encode::delete(&context.identity, reply.revision, *deleted, prev).into());
     }
+
+    // A long list of deleted records is encoded in chunks, as the client reads it.
+    let response = ChunkedList::delete(
+        &context.identity,
+        &call.budget,
+        reply.revision,
+        *deleted,
+        prev.clone(),
+    );
+    let response = response.map_err(|exceeded| {
+        let reason = format!("the keys are deleted, but cannot be returned: {exceeded}");
+        Status::new(Code::Unknown, reason)
+    })?;
+    Ok(UnaryResponse::Chunked(Box::new(response)))
 }
 
 async fn txn(context: Context, call: RequestMetadata, message: Bytes) -> Result<Bytes, Status> {
@@ -174,17 +171,21 @@ async fn txn(context: Context, call: RequestMetadata, message: Bytes) -> Result<
     let size = message.len();
     let request: pb::TxnRequest = decode(message)?;
     check_txn(&request, context.settings.max_txn_ops)?;
+
     let txn = Txn {
         compares: request.compare.iter().filter_map(compare).collect(),
         then: request.success.iter().filter_map(op).collect(),
         otherwise: request.failure.iter().filter_map(op).collect(),
         ..Txn::default()
     };
+
+    // A transaction that only reads does not go through the log.
     if is_read_only(&request) {
-        let (reply, revision) =
-            read(context.read_txn(txn, Consistency::stale_if(is_serializable(&request))).await)?;
+        let consistency = Consistency::stale_if(is_serializable(&request));
+        let (reply, revision) = read(context.read_txn(txn, consistency).await)?;
         return txn_response(&context, revision, reply, request).await;
     }
+
     check_size(&context, size)?;
     let reply = write(&context, txn).await?;
     match reply.result {
@@ -247,10 +248,10 @@ async fn range_stream(
     if has_revision_filters(&request) {
         return Err(Status::unimplemented("RangeStream does not support revision filters"));
     }
+
+    let consistency = Consistency::stale_if(request.serializable);
     if request.count_only {
-        let (reply, revision) = read(
-            context.range(range_op(&request), Consistency::stale_if(request.serializable)).await,
-        )?;
+        let (reply, revision) = read(context.range(range_op(&request), consistency).await)?;
         let range_response = pb::RangeResponse {
             header: Some(encode::header(&context.identity, revision)),
             count: reply.count as i64,
@@ -259,13 +260,15 @@ async fn range_stream(
         let response = encoded(&pb::RangeStreamResponse { range_response: Some(range_response) });
         return outgoing.send(response).await;
     }
+
     let span = key_span(&request.key, &request.range_end);
-    let mut slices = context
-        .slices(span, request.revision, Consistency::stale_if(request.serializable))
-        .map_err(failed)?;
+    let mut slices = context.slices(span, request.revision, consistency).map_err(failed)?;
     let limit = if request.limit > 0 { request.limit as u64 } else { u64::MAX };
     let fields = KeyFields::of(request.keys_only, request.sort_target);
-    let (mut count, mut sent) = (0u64, 0u64);
+
+    // Read the whole range, because `count` includes the records beyond the limit.
+    let mut count = 0u64;
+    let mut sent = 0u64;
     while let Some(slice) = slices.next().await {
         let mut slice = slice.map_err(|rejection| from_rejection(&rejection))?;
         count += slice.records.len() as u64;
@@ -274,6 +277,7 @@ async fn range_stream(
         let read = (wanted as usize + 1).min(slice.records.len());
         sort_chunk(&mut slice.records[..read], request.sort_target);
         sent += wanted;
+
         let mut body = BytesMut::new();
         for record in &slice.records[..wanted as usize] {
             encode::put_key_value(&mut body, 2, record, fields);
@@ -282,20 +286,20 @@ async fn range_stream(
                 body.clear();
             }
         }
+
         if slice.is_last {
+            let has_more = count > sent;
             encode::put_header(&mut body, &context.identity, slice.current.0);
-            protobuf::put_number(&mut body, 3, u64::from(count > sent));
+            protobuf::put_number(&mut body, 3, u64::from(has_more));
             protobuf::put_number(&mut body, 4, count);
-        } else if body.is_empty() {
-            // Nothing is buffered: the records were all sent, or are beyond the limit and only
-            // counted.
-            continue;
-        }
-        outgoing.send_chunk(framed_range(&body)).await?;
-        if slice.is_last {
+            outgoing.send_chunk(framed_range(&body)).await?;
             return Ok(());
         }
+        if !body.is_empty() {
+            outgoing.send_chunk(framed_range(&body)).await?;
+        }
     }
+
     Err(errors::STOPPED.into())
 }
 
@@ -483,6 +487,8 @@ fn op(op: &pb::RequestOp) -> Option<Op> {
 /// Converts a compare. Returns `None` if it is always true, as etcd treats an unknown relation.
 fn compare(compare: &pb::Compare) -> Option<Compare> {
     use pb::compare::{CompareResult, CompareTarget as Target, TargetUnion};
+
+    // An operand that is missing, or is meant for another target, counts as zero or empty.
     let target = match (Target::try_from(compare.target).ok(), &compare.target_union) {
         (Some(Target::Version), Some(TargetUnion::Version(n))) => Some(CompareTarget::Version(*n)),
         (Some(Target::Version), _) => Some(CompareTarget::Version(0)),
@@ -503,6 +509,7 @@ fn compare(compare: &pb::Compare) -> Option<Compare> {
         // An unknown target compares as equal.
         (None, _) => None,
     };
+
     let relation = match CompareResult::try_from(compare.result) {
         Ok(CompareResult::Equal) => Some(Relation::Equal),
         Ok(CompareResult::Greater) => Some(Relation::Greater),
@@ -510,6 +517,8 @@ fn compare(compare: &pb::Compare) -> Option<Compare> {
         Ok(CompareResult::NotEqual) => Some(Relation::NotEqual),
         Err(_) => None,
     };
+
+    // etcd does not reject an unknown relation or target, so imitate the result that it computes.
     let (relation, target) = match (relation, target) {
         (Some(relation), Some(target)) => (relation, target),
         // As in etcd, a value compare fails for a missing key even if its relation is unknown, so

@@ -35,6 +35,7 @@ pub(crate) fn mount(router: &mut Router, context: &Context) {
     crate::stream(router, context, "/etcdserverpb.Lease/LeaseKeepAlive", keep_alive);
 }
 
+/// Creates a lease as a session. A TTL below the minimum is raised, and id 0 asks for a random id.
 pub(crate) async fn grant(
     context: Context,
     request: pb::LeaseGrantRequest,
@@ -42,6 +43,7 @@ pub(crate) async fn grant(
     if request.ttl > TTL_MAX {
         return Err(errors::LEASE_TTL_TOO_LARGE.into());
     }
+
     let ttl = request.ttl.max(context.settings.min_lease_ttl);
     let id =
         if request.id == 0 { tenure_runtime::random_id()? } else { SessionId(request.id as u64) };
@@ -56,6 +58,7 @@ pub(crate) async fn grant(
     };
     let reply = context.write(Txn::of(Op::SessionCreate(create))).await.map_err(failed)?;
     reply.result.map_err(|rejection| from_rejection(&rejection))?;
+
     Ok(pb::LeaseGrantResponse {
         header: Some(encode::header(&context.identity, reply.revision)),
         id: id.0 as i64,
@@ -81,21 +84,29 @@ async fn revoke(
     Ok(pb::LeaseRevokeResponse { header: Some(encode::header(&context.identity, reply.revision)) })
 }
 
+/// Returns the remaining and the granted TTL of a lease, and its keys if requested. A lease that
+/// does not exist has a TTL of -1.
 async fn time_to_live(
     context: Context,
     request: pb::LeaseTimeToLiveRequest,
 ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
     let id = SessionId(request.id as u64);
-    let (with_keys, connection) = (request.keys, context.budget.clone());
+    let with_keys = request.keys;
+    let connection = context.budget.clone();
+
     let read = move |view: &View<'_>| {
-        let (mut budget, mut keys) = (RequestBudget::on_driver(&connection), Vec::new());
-        for key in with_keys.then(|| view.machine.session_keys(id)).into_iter().flatten() {
-            let allowed = view.machine.may_read_span(view.principal, &Span::one(key.clone()));
-            allowed.map_err(|refusal| errors::from_denial(&refusal))?;
-            // The name is in memory twice: in the list, and in the encoded response.
-            budget.charge(2 * key.name().len() + 64)?;
-            keys.push(Bytes::copy_from_slice(key.name()));
+        let mut budget = RequestBudget::on_driver(&connection);
+        let mut keys = Vec::new();
+        if with_keys {
+            for key in view.machine.session_keys(id) {
+                let allowed = view.machine.may_read_span(view.principal, &Span::one(key.clone()));
+                allowed.map_err(|refusal| errors::from_denial(&refusal))?;
+                // The name is in memory twice: in the list, and in the encoded response.
+                budget.charge(2 * key.name().len() + 64)?;
+                keys.push(Bytes::copy_from_slice(key.name()));
+            }
         }
+
         let is_lease = view.machine.session_exists(SessionApi::Etcd, NamespaceId::DEFAULT, id);
         let lease = view.machine.session(id).filter(|_| is_lease);
         let found = lease.map(|info| (info.ttl_ms, view.member.remaining_ms(id, view.now), keys));
@@ -103,6 +114,7 @@ async fn time_to_live(
     };
     let (found, revision, _permit) =
         context.expensive_query(Consistency::Linearizable, read).await.map_err(failed)??;
+
     let header = Some(encode::header(&context.identity, revision));
     let Some((ttl_ms, remaining_ms, keys)) = found else {
         return Ok(pb::LeaseTimeToLiveResponse {
@@ -112,14 +124,14 @@ async fn time_to_live(
             ..Default::default()
         });
     };
+
+    // Only the leader keeps the deadlines, so a follower has to ask it.
     let remaining_ms = match remaining_ms {
         Some(remaining_ms) => remaining_ms,
-        None => context
-            .remaining_ms_at_leader([id])
-            .await
-            .map_err(failed)?
-            .remove(&id)
-            .unwrap_or(ttl_ms),
+        None => {
+            let mut at_leader = context.remaining_ms_at_leader([id]).await.map_err(failed)?;
+            at_leader.remove(&id).unwrap_or(ttl_ms)
+        }
     };
     Ok(pb::LeaseTimeToLiveResponse {
         header,
@@ -130,13 +142,15 @@ async fn time_to_live(
     })
 }
 
+/// Lists the ids of all leases.
 async fn leases(
     context: Context,
     _: pb::LeaseLeasesRequest,
 ) -> Result<pb::LeaseLeasesResponse, Status> {
+    // Collect the remaining time and id of each lease, one page of sessions at a time.
     let mut found: Vec<(u64, i64)> = Vec::new();
     let mut after = SessionId(0);
-    loop {
+    let revision = loop {
         let read = move |view: &View<'_>| {
             let page = view.machine.sessions(after, LIST_PAGE_SIZE);
             let last = page.last().map(|info| info.id).filter(|_| page.len() == LIST_PAGE_SIZE);
@@ -149,44 +163,47 @@ async fn leases(
                 .filter(is_lease)
                 .map(|info| (remaining(info), info.id.0 as i64))
                 .collect();
+
             // As in etcd, the caller needs read permission on every key that is attached to a
             // lease.
             if view.machine.require_root(view.principal).is_err() {
-                let mut keys = page
-                    .iter()
-                    .filter(is_lease)
-                    .flat_map(|info| view.machine.session_keys(info.id));
-                keys.try_for_each(|key| {
-                    view.machine.may_read_span(view.principal, &Span::one(key.clone()))
-                })?;
+                for lease in page.iter().filter(is_lease) {
+                    for key in view.machine.session_keys(lease.id) {
+                        view.machine.may_read_span(view.principal, &Span::one(key.clone()))?;
+                    }
+                }
             }
+
             Ok((leases, last, view.machine.revision()))
         };
+
         let listed = context.expensive_query(Consistency::Stale, read).await.map_err(failed)?;
         let (mut leases, last, revision) =
             listed.map_err(|refusal: RuleError| errors::from_denial(&refusal))?;
         found.append(&mut leases);
         match last {
             Some(id) => after = id,
-            None => {
-                // As in etcd, the list is sorted by remaining time.
-                found.sort_unstable();
-                let leases = found.into_iter().map(|(_, id)| pb::LeaseStatus { id }).collect();
-                return Ok(pb::LeaseLeasesResponse {
-                    header: Some(encode::header(&context.identity, revision)),
-                    leases,
-                });
-            }
+            None => break revision,
         }
-    }
+    };
+
+    // As in etcd, the list is sorted by remaining time.
+    found.sort_unstable();
+    let leases = found.into_iter().map(|(_, id)| pb::LeaseStatus { id }).collect();
+    Ok(pb::LeaseLeasesResponse {
+        header: Some(encode::header(&context.identity, revision)),
+        leases,
+    })
 }
 
+/// Renews the leases that a client names on its stream, with one response for each request.
 async fn keep_alive(
     context: Context,
     mut incoming: Incoming,
     outgoing: Outgoing,
 ) -> Result<(), Status> {
     while let Some(message) = incoming.next().await {
+        // Requests that have already arrived share one round of renewal.
         let mut ids = vec![keep_alive_id(message?)?];
         while ids.len() < KEEP_ALIVES_MAX
             && let Some(message) = incoming.try_next_ready()
@@ -196,6 +213,8 @@ async fn keep_alive(
         let sessions: Vec<_> = ids.iter().map(|&id| (SessionId(id as u64), 0)).collect();
         let (renewals, revision) =
             context.renew(Renewals::of(SessionApi::Etcd, sessions)).await.map_err(failed)?;
+
+        // Send all responses in one write. A TTL of 0 tells the client that its lease is gone.
         let mut frames = BytesMut::with_capacity(ids.len() * 48);
         for (&id, renewal) in ids.iter().zip(&renewals) {
             let ttl = match renewal {
@@ -204,6 +223,8 @@ async fn keep_alive(
                 Err(rejection) => return Err(from_rejection(rejection)),
             };
             let response = encode::keep_alive(&context.identity, revision, id, ttl);
+
+            // A gRPC frame has a compression flag, a length and the message.
             frames.reserve(FRAME_HEAD + response.len());
             frames.put_u8(0);
             frames.put_u32(response.len() as u32);

@@ -84,11 +84,14 @@ where
 {
     let context = context.clone();
     router.stream(path, move |call, incoming, outgoing| {
-        let (context, method) = (context.clone(), method.clone());
+        let context = context.clone();
+        let method = method.clone();
         async move {
             require_leader(&context, &call)?;
             let context = admit(context, &call, path).await?;
-            let (mut interruption, caller) = (Interruption::of(&context.handle), context.clone());
+
+            let mut interruption = Interruption::of(&context.handle);
+            let caller = context.clone();
             let requires_leader = requires_leader(&call);
             tokio::select! {
                 ended = method(context, incoming, outgoing) => ended,
@@ -113,7 +116,8 @@ pub(crate) fn unary<Q, A, F, R>(
 {
     let context = context.clone();
     router.unary(path, move |call, message| {
-        let (context, method) = (context.clone(), method.clone());
+        let context = context.clone();
+        let method = method.clone();
         async move {
             require_leader(&context, &call)?;
             let context = admit(context, &call, path).await?;

@@ -38,6 +38,7 @@ pub(crate) fn mount(router: &mut Router, context: &Context) {
     crate::stream(router, context, "/etcdserverpb.Maintenance/Snapshot", crate::snapshot::send);
 }
 
+/// Reports this member's status in etcd's terms. Works without a quorum.
 async fn member_status(
     context: Context,
     _: pb::StatusRequest,
@@ -47,6 +48,7 @@ async fn member_status(
     let (status, revision, memory) =
         context.query(Consistency::Stale, read).await.map_err(failed)?;
     let leader = status.leader.map_or(0, |leader| leader.0);
+
     let mut errors: Vec<String> = Vec::new();
     if leader == 0 {
         errors.push("etcdserver: no leader".to_owned());
@@ -54,6 +56,7 @@ async fn member_status(
     if is_out_of_space(&status.alarms, &memory) {
         errors.push(format!("memberID:{} alarm:NOSPACE ", context.identity.member()));
     }
+
     Ok(pb::StatusResponse {
         header: Some(encode::header(&context.identity, revision)),
         version: ETCD_VERSION.to_owned(),
@@ -82,13 +85,12 @@ pub fn is_out_of_space(alarms: &[Alarm], memory: &Memory) -> bool {
 /// but does not clear it.
 async fn alarm(context: Context, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Status> {
     use pb::alarm_request::AlarmAction;
-    if request.action != AlarmAction::Get as i32 {
-        let may = context
-            .query(Consistency::Stale, |view| {
-                view.machine.may_manage(view.principal, Kind::Members)
-            })
-            .await;
-        may.map_err(failed)?.map_err(|refusal| errors::from_denial(&refusal))?;
+
+    let is_get = request.action == AlarmAction::Get as i32;
+    if !is_get {
+        let authorize = |view: &View<'_>| view.machine.may_manage(view.principal, Kind::Members);
+        let allowed = context.query(Consistency::Stale, authorize).await.map_err(failed)?;
+        allowed.map_err(|refusal| errors::from_denial(&refusal))?;
     }
     if request.action == AlarmAction::Activate as i32 && request.alarm != pb::AlarmType::None as i32
     {
@@ -96,6 +98,8 @@ async fn alarm(context: Context, request: pb::AlarmRequest) -> Result<pb::AlarmR
             "tenure: alarms cannot be raised by clients, only by the member with the problem",
         ));
     }
+
+    // The only alarm that this API reports is NOSPACE, for this member.
     let read = |view: &View<'_>| {
         (
             is_out_of_space(&view.member.status().alarms, &view.machine.memory()),
@@ -103,14 +107,16 @@ async fn alarm(context: Context, request: pb::AlarmRequest) -> Result<pb::AlarmR
         )
     };
     let (is_full, revision) = context.query(Consistency::Stale, read).await.map_err(failed)?;
-    let (own, is_get) = (context.identity.member(), request.action == AlarmAction::Get as i32);
+    let member_id = context.identity.member();
+
     // Only the GET action may omit the alarm type.
     let is_requested = request.alarm == pb::AlarmType::Nospace as i32
         || (is_get && request.alarm == pb::AlarmType::None as i32);
-    let is_this_member = is_get || request.member_id == own;
+    let is_this_member = is_get || request.member_id == member_id;
+
     let mut alarms = Vec::new();
     if is_full && is_requested && is_this_member {
-        alarms.push(pb::AlarmMember { member_id: own, alarm: pb::AlarmType::Nospace.into() });
+        alarms.push(pb::AlarmMember { member_id, alarm: pb::AlarmType::Nospace.into() });
     }
     Ok(pb::AlarmResponse { header: Some(encode::header(&context.identity, revision)), alarms })
 }
@@ -136,6 +142,7 @@ fn fold(sum: u64) -> u32 {
     (sum ^ (sum >> 32)) as u32
 }
 
+/// Transfers leadership, and waits until the target leads. Only the leader accepts this call.
 async fn move_leader(
     context: Context,
     request: pb::MoveLeaderRequest,
@@ -145,6 +152,7 @@ async fn move_leader(
     if status.role != Role::Leader {
         return Err(errors::NOT_LEADER.into());
     }
+
     let to = MemberId(request.target_id);
     // As in etcd, transferring leadership to the current leader succeeds.
     if to == status.member {
@@ -153,17 +161,20 @@ async fn move_leader(
     if !is_voter(&status, to) {
         return Err(errors::BAD_LEADER_TRANSFEREE.into());
     }
+
     match context.transfer_leadership(Some(to)).await {
         Ok(()) => {}
         // The intended new leader is a voter, but it is not connected.
         Err(RequestError::Refused(AdmissionError::NoQuorum)) => return Err(UNHEALTHY.into()),
         Err(failure) => return Err(failed(failure)),
     }
-    let moved = move |status: &tenure_replica::Status| status.leader == Some(to);
-    match wait_until(&context, CHANGE_TIMEOUT, moved).await.map_err(failed)? {
-        true => Ok(pb::MoveLeaderResponse { header: None }),
-        false => Err(TIMEOUT_LEADER_TRANSFER.into()),
+
+    let target_leads = move |status: &tenure_replica::Status| status.leader == Some(to);
+    let has_moved = wait_until(&context, CHANGE_TIMEOUT, target_leads).await.map_err(failed)?;
+    if !has_moved {
+        return Err(TIMEOUT_LEADER_TRANSFER.into());
     }
+    Ok(pb::MoveLeaderResponse { header: None })
 }
 
 async fn downgrade(
@@ -179,10 +190,12 @@ async fn downgrade(
             if !(2..=3).contains(&parts) || !request.version.split('.').all(is_number) {
                 return Err(errors::WRONG_DOWNGRADE_VERSION_FORMAT.into());
             }
+
             // Tenure cannot downgrade to any etcd version, so return etcd's error for an invalid
             // target.
             Err(INVALID_DOWNGRADE_TARGET_VERSION.into())
         }
+        // There is never a downgrade to cancel. The response has the version as `major.minor`.
         Ok(DowngradeAction::Cancel) => {
             let revision = context
                 .query(Consistency::Stale, |view| view.machine.revision())

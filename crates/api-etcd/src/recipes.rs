@@ -46,17 +46,20 @@ async fn acquire_lock(
 ) -> Result<lock::LockResponse, Status> {
     let lease = lease_or_grant(&context, request.lease).await?;
     let (contender, _) = Contender::enqueue(&context, &request.name, lease, Bytes::new()).await?;
-    let (mut revision, key) = (contender.revision, contender.key.clone());
-    if contender.wait().await? {
+    let mut revision = contender.revision;
+    let key = contender.key.clone();
+
+    let has_waited = contender.wait().await?;
+    if has_waited {
         // Check that the lock key still exists, because its lease may have expired during the wait.
-        let own =
-            first_record(&context, &pb::RangeRequest { key: key.clone(), ..Default::default() })
-                .await?;
-        if own.0.is_none() {
+        let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
+        let (record, read_at) = first_record(&context, &get).await?;
+        if record.is_none() {
             return Err(Status::new(Code::Unknown, "mutex: session is expired"));
         }
-        revision = own.1;
+        revision = read_at;
     }
+
     contender.keep();
     Ok(lock::LockResponse { header: Some(encode::header(&context.identity, revision)), key })
 }
@@ -157,8 +160,10 @@ async fn observe(
         outgoing.send(encoded(&leader_response(&context, revision, leader))).await
     };
     let all = oldest_key_request(&request.name);
+
     let run = async {
         loop {
+            // The oldest key is the leader's. If there is none, wait for the first candidate.
             let (found, revision) = first_record(&context, &all).await?;
             let (leader, revision) = match found {
                 Some(leader) => (leader, revision),
@@ -175,19 +180,20 @@ async fn observe(
                 }
             };
             send(revision, &leader).await?;
+
+            // Send each new value of the leader's key, until the key is deleted.
             let mut changes = subscribe(&context, leader.name(), b"", revision.next());
-            let mut leads = true;
-            while leads && let Some(records) = next_changes(&mut changes).await? {
+            'term: while let Some(records) = next_changes(&mut changes).await? {
                 for record in records {
-                    leads = !record.is_tombstone();
-                    if !leads {
-                        break;
+                    if record.is_tombstone() {
+                        break 'term;
                     }
                     send(record.mod_revision(), &record).await?;
                 }
             }
         }
     };
+
     tokio::select! {
         ended = run => ended,
         () = outgoing.closed() => Err(Closed.into()),
@@ -264,33 +270,37 @@ impl Contender {
         let key = Bytes::from(
             [&prefix[..], format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat(),
         );
+
+        // Create the key, or read it if it exists. Both branches then read the lock owner's key.
         let put = put_op(&pb::PutRequest { key: key.clone(), value, lease, ..Default::default() });
         let owner = || Op::Range(range_op(&oldest_key_request(name)));
         let mut txn = if_created_at(&key, 0, put);
         txn.then.push(owner());
-        let own = pb::RangeRequest { key: key.clone(), ..Default::default() };
-        txn.otherwise = vec![Op::Range(range_op(&own)), owner()];
+        let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
+        txn.otherwise = vec![Op::Range(range_op(&get)), owner()];
         let (revision, _, results) = write(context, txn).await?;
+
         let mut records = results.into_iter().map(|result| match result {
             OpReply::Range(mut range) => range.records.pop(),
             _ => None,
         });
-        let (existing, owner) = (records.next().flatten(), records.next().flatten());
+        let existing = records.next().flatten();
+        let owner = records.next().flatten();
+
+        // The revision that created the key is its position in the queue.
         let create_revision =
             existing.as_ref().map_or(revision, |existing| existing.meta().create_revision);
         let is_first = owner.is_none_or(|owner| owner.meta().create_revision == create_revision);
-        Ok((
-            Self {
-                context: context.clone(),
-                prefix,
-                key,
-                create_revision,
-                revision,
-                is_first,
-                is_kept: false,
-            },
-            existing,
-        ))
+        let contender = Self {
+            context: context.clone(),
+            prefix,
+            key,
+            create_revision,
+            revision,
+            is_first,
+            is_kept: false,
+        };
+        Ok((contender, existing))
     }
 
     /// Waits until the queue has no older key. Returns whether it had to wait.
@@ -340,13 +350,12 @@ async fn lease_or_grant(context: &Context, lease: i64) -> Result<i64, Status> {
 fn oldest_key_request(name: &[u8]) -> pb::RangeRequest {
     use pb::range_request::{SortOrder, SortTarget};
     let prefix = Bytes::from([name, b"/"].concat());
-    let (sort_order, sort_target) = (SortOrder::Ascend.into(), SortTarget::Create.into());
     pb::RangeRequest {
         range_end: prefix_end(&prefix),
         key: prefix,
         limit: 1,
-        sort_order,
-        sort_target,
+        sort_order: SortOrder::Ascend.into(),
+        sort_target: SortTarget::Create.into(),
         ..Default::default()
     }
 }
@@ -357,9 +366,9 @@ fn prefix_end(prefix: &[u8]) -> Bytes {
 }
 
 fn if_created_at(key: &[u8], revision: i64, then: Op) -> Txn {
-    let (relation, target) = (Relation::Equal, CompareTarget::CreateRevision(revision));
+    let target = CompareTarget::CreateRevision(revision);
     Txn {
-        compares: vec![Compare { span: key_span(key, b""), relation, target }],
+        compares: vec![Compare { span: key_span(key, b""), relation: Relation::Equal, target }],
         then: vec![then],
         ..Txn::default()
     }

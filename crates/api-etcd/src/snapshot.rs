@@ -25,7 +25,7 @@ use tenure_bolt::etcd::{self, Lease, Metadata, RevisionId};
 use tenure_http::pages::ETCD_CLUSTER_VERSION;
 use tenure_machine::{
     AccessMode, Kind, NamespaceId, OnExpire, Permission, Record, Role, SessionApi, SessionId,
-    SnapshotItem, User, Verb,
+    SnapshotItem, User,
 };
 use tenure_runtime::backup::ReadOnlyDisk;
 use tenure_runtime::call::{Code, Incoming, Outgoing, Status, frame_message};
@@ -42,6 +42,7 @@ const MESSAGE_BYTES: usize = 32 << 10;
 /// How many bytes of the file are generated at a time.
 const CHUNK_BYTES: usize = 256 << 10;
 
+/// Streams the state as an etcd database file, followed by its SHA-256, as etcd does.
 pub(crate) async fn send(
     context: Context,
     mut incoming: Incoming,
@@ -49,6 +50,8 @@ pub(crate) async fn send(
 ) -> Result<(), Status> {
     let Some(message) = incoming.next().await else { return Ok(()) };
     crate::decode::<pb::SnapshotRequest>(message?)?;
+
+    // The export keeps an index entry in memory for each version of a key.
     let versions =
         |view: &tenure_runtime::driver::handle::View<'_>| view.machine.counts().revisions_kept;
     let versions = context.query(Consistency::Stale, versions).await.map_err(crate::failed)?;
@@ -61,25 +64,30 @@ pub(crate) async fn send(
         );
         Status::new(Code::ResourceExhausted, reason)
     })?;
+
     let (_, file, _) = take_snapshot(&context, crate::failed).await?;
     let mut export = run_blocking(move || EtcdExport::open(file)).await.map_err(unreadable)?;
+
     let mut remaining = export.bytes;
     let mut sum = Sha256::new();
     while remaining > 0 {
-        let (back, hashed, chunk) = run_blocking(move || {
+        // The export and the hash move to a blocking thread, and come back with each chunk.
+        let chunk;
+        (export, sum, chunk) = run_blocking(move || {
             let chunk = export.chunk()?;
             sum.update(&chunk);
             Ok((export, sum, Bytes::from(chunk)))
         })
         .await
         .map_err(unreadable)?;
-        (export, sum) = (back, hashed);
+
         for at in (0..chunk.len()).step_by(MESSAGE_BYTES) {
             let blob = chunk.slice(at..chunk.len().min(at + MESSAGE_BYTES));
             remaining = remaining.saturating_sub(blob.len() as u64);
             send_blob(&outgoing, remaining, blob).await?;
         }
     }
+
     send_blob(&outgoing, 0, Bytes::copy_from_slice(&sum.finalize())).await
 }
 
@@ -120,7 +128,9 @@ struct EtcdExport {
 }
 
 impl EtcdExport {
+    /// Prepares the export of a Tenure snapshot file, and writes the part before the keys.
     fn open(file: File) -> io::Result<Self> {
+        // Scan the snapshot for the positions of its keys, and for its leases, users and roles.
         let mut scan = SnapshotScan::default();
         let blocks = |offset: u64, block: &[u8]| {
             let each = SnapshotItem::for_each(block, |part| scan.add(offset, part));
@@ -129,15 +139,19 @@ impl EtcdExport {
         let source = &mut ReadOnlyDisk::File(file.try_clone()?);
         tenure_replica::read_blocks(source, "the snapshot", blocks).map_err(io::Error::other)?;
         let (entries, metadata, releasing) = scan.finish();
+
+        // The first page states the size of the database, so measure it in a dry run.
         let mut size = Writer::measuring();
         etcd::write_before_keys(&mut size, &metadata.access)?;
         for entry in &entries {
+            // A key that outlives its session gets no lease, because etcd would delete it.
             let lease = if releasing.contains(&entry.owner) { SessionId(0) } else { entry.owner };
             let lease_bytes = if lease.0 == 0 { 0 } else { 1 + varint_len(lease.0) };
             size.sized(&entry.name(), entry.value_bytes as usize + lease_bytes)?;
         }
         etcd::write_after_keys(&mut size, &metadata)?;
         let bytes = size.finish()?;
+
         let mut writer = Writer::new(Vec::new(), bytes)?;
         etcd::write_before_keys(&mut writer, &metadata.access)?;
         Ok(Self { bytes, file, entries, next: 0, metadata, releasing, writer })
@@ -220,22 +234,11 @@ fn user_for_etcd(name: String, user: &User) -> authpb::User {
 /// Converts a role. Only its permissions for keys in the default namespace are kept, because etcd
 /// has no other kind.
 fn role_for_etcd(name: String, role: &Role) -> authpb::Role {
-    let has = |right: &Permission, verb: Verb| right.verbs & verb as u8 != 0;
-    let permission = |right: &Permission| {
-        use authpb::permission::Type;
-        let perm_type = match (has(right, Verb::Read), has(right, Verb::Write)) {
-            (true, true) => Type::Readwrite,
-            (true, false) => Type::Read,
-            (false, true) => Type::Write,
-            (false, false) => return None,
-        };
-        let (key, range_end) = (right.key.to_vec().into(), right.range_end.to_vec().into());
-        Some(authpb::Permission { perm_type: perm_type.into(), key, range_end })
-    };
     let of_keys =
         |right: &&Permission| right.kind == Kind::Keys && right.namespace == NamespaceId::DEFAULT;
     let mut key_permission: Vec<_> =
-        role.permissions.iter().filter(of_keys).filter_map(permission).collect();
+        role.permissions.iter().filter(of_keys).filter_map(crate::auth::permission).collect();
+
     // etcd requires the permissions to be sorted.
     key_permission.sort_by(|a, b| (&a.key, &a.range_end).cmp(&(&b.key, &b.range_end)));
     authpb::Role { name: name.into(), key_permission }
@@ -252,13 +255,16 @@ struct SnapshotScan {
 }
 
 impl SnapshotScan {
+    /// Notes what the export needs from one item of the snapshot block at `offset`.
     fn add(&mut self, offset: u64, part: SnapshotItem) {
         match part {
             SnapshotItem::State { position, revision, compacted, .. } => {
-                (self.metadata.index, self.metadata.term) = (position.index.0, position.term.0);
+                self.metadata.index = position.index.0;
+                self.metadata.term = position.term.0;
                 self.metadata.compacted = Some(compacted.0).filter(|revision| *revision > 0);
                 self.revision = revision.0;
             }
+            // Keep only the position and size. The record is read again when it is exported.
             SnapshotItem::Key { at, record } => {
                 let owner = record.meta().owner;
                 self.owners.insert(owner);
@@ -280,10 +286,12 @@ impl SnapshotScan {
             SnapshotItem::Role(name, role) => {
                 self.metadata.access.roles.push(role_for_etcd(name, &role))
             }
+            // etcd has no lease whose keys outlive it.
             SnapshotItem::Session { id, on_expire: OnExpire::Release, .. } => {
                 self.releasing.insert(id);
             }
             SnapshotItem::Session { id, api, ttl_ms, .. } => {
+                // The session of another API only becomes a lease if it owns keys.
                 if api == SessionApi::Etcd || self.owners.contains(&id) {
                     let ttl = ttl_ms.div_ceil(1000).max(1) as i64;
                     self.metadata.leases.push(Lease { id: id.0 as i64, ttl, remaining_ttl: 0 });

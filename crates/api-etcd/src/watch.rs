@@ -39,6 +39,12 @@ use tokio::time::Instant;
 use crate::events::{EventEncoder, EventRef, ResponseTail};
 use crate::{decode, encode, errors, failed};
 
+// Field numbers of `WatchResponse`.
+const FIELD_CREATED: u8 = 3;
+const FIELD_CANCELED: u8 = 4;
+const FIELD_COMPACT_REVISION: u8 = 5;
+const FIELD_CANCEL_REASON: u8 = 6;
+
 /// The maximum number of client requests read in one batch.
 const REQUESTS_MAX: usize = 64;
 /// The maximum number of concurrent history reads per stream, for watchers that are catching up.
@@ -150,6 +156,15 @@ struct EncodedEvents {
     tails: Vec<ResponseTail>,
 }
 
+/// Where a watcher's events come from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum EventSource {
+    /// Changes as they are committed.
+    Live,
+    /// Retained changes, for a watcher that is behind.
+    History,
+}
+
 impl WatchStream {
     fn new(context: Context, metrics: Arc<WatchMetrics>, outgoing: Outgoing) -> Self {
         let opened = metrics.streams.fetch_add(1, Ordering::Relaxed);
@@ -180,36 +195,57 @@ impl WatchStream {
         }
     }
 
+    /// Serves the stream until it fails or the server stops.
     async fn run(mut self, incoming: Incoming) -> Result<(), Status> {
         let mut interruption = Interruption::of(&self.context.handle);
         let mut incoming = Some(incoming);
+
         loop {
+            // Do all the work that is ready, and pass its responses on.
             self.handle_items().await?;
             self.handle_requests().await?;
             self.request_history().await?;
             self.last = None;
             self.metrics.events.fetch_add(std::mem::take(&mut self.events), Ordering::Relaxed);
             self.flush()?;
+
+            // Wait for more. While the client is not reading, avoid work that only adds responses.
             let may_read = self.requests.is_empty() && self.reserve_for_responses();
             let is_blocked = !self.unsent.is_empty();
+            let wants_items = self.wants_items();
             tokio::select! {
-                () = self.receiver.ready(), if !is_blocked || self.starting > 0 || !self.history_pending.is_empty() => {}
+                () = self.receiver.ready(), if wants_items => {}
                 message = next_message(&mut incoming), if may_read => {
-                    let mut message = Some(message?);
-                    // Requests that arrived together are handled together.
-                    while let Some(some) = message {
-                        self.requests.extend(decode::<pb::WatchRequest>(some)?.request_union);
-                        let next = if self.requests.len() < REQUESTS_MAX { incoming.as_mut() } else { None };
-                        message = next.and_then(Incoming::try_next_ready).transpose()?;
-                    }
+                    self.queue_requests(message?, &mut incoming)?;
                 }
                 sent = send(&self.outgoing, self.unsent.front().map(|(response, _)| response)) => {
                     sent?;
                     self.unsent_bytes -= self.unsent.pop_front().map_or(0, |(_, bytes)| bytes);
                 }
-                () = tokio::time::sleep_until(self.report_at), if !is_blocked => self.report_progress().await?,
+                () = tokio::time::sleep_until(self.report_at), if !is_blocked => {
+                    self.report_progress().await?;
+                }
                 () = interruption.wait_for_shutdown() => return Err(errors::STOPPED.into()),
             }
+        }
+    }
+
+    /// Queues a request and those that arrived with it, so that they are handled together.
+    fn queue_requests(
+        &mut self,
+        mut message: Bytes,
+        incoming: &mut Option<Incoming>,
+    ) -> Result<(), Status> {
+        loop {
+            self.requests.extend(decode::<pb::WatchRequest>(message)?.request_union);
+            if self.requests.len() >= REQUESTS_MAX {
+                return Ok(());
+            }
+
+            let Some(next) = incoming.as_mut().and_then(Incoming::try_next_ready) else {
+                return Ok(());
+            };
+            message = next?;
         }
     }
 
@@ -232,53 +268,19 @@ impl WatchStream {
         }
     }
 
-    /// Handles the items in the response queue. While the client is not reading, the queue is only
-    /// drained as needed to start new watchers and to release requested history.
+    /// While the client is not reading, the response queue is only drained as needed to start new
+    /// watchers and to release requested history.
+    fn wants_items(&self) -> bool {
+        self.unsent.is_empty() || self.starting > 0 || !self.history_pending.is_empty()
+    }
+
+    /// Handles the items in the response queue.
     async fn handle_items(&mut self) -> Result<(), Status> {
-        while self.unsent.is_empty() || self.starting > 0 || !self.history_pending.is_empty() {
+        while self.wants_items() {
             let Some((tag, item)) = self.receiver.try_next() else { break };
             match item {
                 StreamItem::Change(change, others) => {
-                    let revision = change.record.mod_revision();
-                    // Within one revision, changes may be interleaved with `Behind` items for other
-                    // watchers.
-                    let of_revision = |item: &StreamItem| match item {
-                        StreamItem::Change(change, _) => change.record.mod_revision() == revision,
-                        StreamItem::Behind(at) => *at == revision,
-                        _ => false,
-                    };
-                    let mut changes = vec![change];
-                    // Pairs of a watcher and the index of its change in `changes`.
-                    let mut wanted: Vec<(Tag, usize)> =
-                        iter::once(tag).chain(others).map(|tag| (tag, 0)).collect();
-                    while let Some((tag, item)) = self.receiver.try_next_if(of_revision) {
-                        match item {
-                            StreamItem::Change(change, others) => {
-                                wanted.extend(
-                                    iter::once(tag).chain(others).map(|tag| (tag, changes.len())),
-                                );
-                                changes.push(change);
-                            }
-                            _ => self.fall_behind(tag, revision),
-                        }
-                    }
-                    // Each watcher gets its changes in one response.
-                    wanted.sort_unstable();
-                    for of_one in wanted.chunk_by(|one, next| one.0 == next.0) {
-                        let tag = of_one[0].0;
-                        let events = of_one.iter().map(|(_, at)| &changes[*at]);
-                        if !self.send_events(tag, revision, events, false)?
-                            && let Some(Watcher { state: WatcherState::Live(at), .. }) =
-                                self.watchers.get(&tag)
-                        {
-                            self.context
-                                .unwatch(self.receiver.queue(), tag, *at)
-                                .await
-                                .map_err(failed)?;
-                            self.fall_behind(tag, revision);
-                        }
-                    }
-                    self.received = self.received.max(revision);
+                    self.handle_revision(change, iter::once(tag).chain(others)).await?;
                 }
                 StreamItem::Behind(revision) => self.fall_behind(tag, revision),
                 StreamItem::History(history) => self.handle_history(tag, history).await?,
@@ -289,33 +291,83 @@ impl WatchStream {
         Ok(())
     }
 
+    /// Sends the changes of one revision: `first`, which is for the watchers `tags`, and those that
+    /// follow it in the response queue.
+    async fn handle_revision(
+        &mut self,
+        first: Change,
+        tags: impl Iterator<Item = Tag>,
+    ) -> Result<(), Status> {
+        let revision = first.record.mod_revision();
+        let mut changes = vec![first];
+        // Pairs of a watcher and the index of its change in `changes`.
+        let mut deliveries: Vec<(Tag, usize)> = tags.map(|tag| (tag, 0)).collect();
+
+        // Collect the other changes, which may be interleaved with `Behind` items for other
+        // watchers.
+        let of_revision = |item: &StreamItem| match item {
+            StreamItem::Change(change, _) => change.record.mod_revision() == revision,
+            StreamItem::Behind(at) => *at == revision,
+            _ => false,
+        };
+        while let Some((tag, item)) = self.receiver.try_next_if(of_revision) {
+            match item {
+                StreamItem::Change(change, others) => {
+                    let tags = iter::once(tag).chain(others);
+                    deliveries.extend(tags.map(|tag| (tag, changes.len())));
+                    changes.push(change);
+                }
+                _ => self.fall_behind(tag, revision),
+            }
+        }
+
+        // Each watcher gets its changes in one response. If that cannot be queued now, the watcher
+        // catches up from history later.
+        deliveries.sort_unstable();
+        for of_watcher in deliveries.chunk_by(|(tag, _), (next_tag, _)| tag == next_tag) {
+            let (tag, _) = of_watcher[0];
+            let events = of_watcher.iter().map(|(_, index)| &changes[*index]);
+            let is_queued = self.send_events(tag, revision, events, EventSource::Live)?;
+            if !is_queued
+                && let Some(Watcher { state: WatcherState::Live(at), .. }) = self.watchers.get(&tag)
+            {
+                self.context.unwatch(self.receiver.queue(), tag, *at).await.map_err(failed)?;
+                self.fall_behind(tag, revision);
+            }
+        }
+
+        self.received = self.received.max(revision);
+        Ok(())
+    }
+
     /// Marks a live watcher as behind: it will read `revision` and everything after it from
     /// history.
     fn fall_behind(&mut self, tag: Tag, revision: Revision) {
         if let Some(watcher) = self.watchers.get_mut(&tag)
             && matches!(watcher.state, WatcherState::Live(_))
         {
-            (watcher.state, watcher.next) = (WatcherState::Behind, revision);
+            watcher.state = WatcherState::Behind;
+            watcher.next = revision;
             self.behind.insert((revision, tag));
             self.metrics.slow_watchers.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Queues the events that pass a watcher's filters, with `revision` in the header. A lagging
-    /// watcher only accepts events replayed from history (`history` is set). Returns false if the
-    /// events cannot be queued now.
+    /// watcher only accepts events from history. Returns false if the events cannot be queued now.
     fn send_events<'c>(
         &mut self,
         tag: Tag,
         revision: Revision,
         changes: impl Iterator<Item = &'c Change> + Clone,
-        history: bool,
+        source: EventSource,
     ) -> Result<bool, Status> {
         let Some(watcher) = self.watchers.get_mut(&tag) else { return Ok(true) };
-        if !history && !matches!(watcher.state, WatcherState::Live(_)) {
+        if source == EventSource::Live && !matches!(watcher.state, WatcherState::Live(_)) {
             return Ok(true);
         }
-        let (no_put, no_delete) = (watcher.no_put, watcher.no_delete);
+
+        let Watcher { id, no_put, no_delete, prev_kv, fragment, .. } = *watcher;
         let is_wanted =
             move |change: &&Change| if change.record.is_tombstone() { !no_delete } else { !no_put };
         let changes = changes.filter(is_wanted);
@@ -323,21 +375,25 @@ impl WatchStream {
         if count == 0 {
             return Ok(true);
         }
+
+        // The client has to read the earlier responses first.
         if !self.unsent.is_empty() {
             return Ok(false);
         }
         watcher.had_events = true;
-        let (id, prev_kv, fragment) = (watcher.id, watcher.prev_kv, watcher.fragment);
-        let last = self
+
+        // Watchers often get the same events, so reuse the last encoding if it matches.
+        let cached = self
             .last
             .take()
             .filter(|last| last.matches(changes.clone(), revision, prev_kv, fragment));
         let encode = || self.encode(changes.cloned().collect(), revision, prev_kv, fragment);
-        let Some(last) = last.or_else(encode) else { return Ok(false) };
-        for tail in &last.tails {
+        let Some(encoded) = cached.or_else(encode) else { return Ok(false) };
+
+        for tail in &encoded.tails {
             self.put(id, tail)?;
         }
-        self.last = Some(last);
+        self.last = Some(encoded);
         self.events += count as u64;
         Ok(true)
     }
@@ -351,8 +407,10 @@ impl WatchStream {
         fragment: bool,
     ) -> Option<EncodedEvents> {
         let settings = &self.context.settings;
-        let (identity, values, budget) =
-            (&self.context.identity, &settings.shared_values, self.outgoing.budget());
+        let identity = &self.context.identity;
+        let values = &settings.shared_values;
+        let budget = self.outgoing.budget();
+
         let events: Vec<EventRef<'_>> =
             changes.iter().map(|change| EventRef::new(change, prev_kv)).collect();
         let max = if fragment { settings.fragment_bytes } else { usize::MAX };
@@ -360,13 +418,16 @@ impl WatchStream {
         Some(EncodedEvents { changes, revision, prev_kv, fragment, tails })
     }
 
+    /// Handles the driver's reply to a request to start a watcher, or to read its history.
     async fn handle_history(
         &mut self,
         tag: Tag,
         history: Result<HistorySlice, WatchError>,
     ) -> Result<(), Status> {
         self.history_pending.remove(&tag);
+
         match (self.watchers.get(&tag).map(|watcher| watcher.state), history) {
+            // The watcher was cancelled meanwhile, but the dispatcher has just registered it.
             (None, Ok(HistorySlice { live: Some(at), .. })) => {
                 self.context.unwatch(self.receiver.queue(), tag, at).await.map_err(failed)?;
             }
@@ -375,6 +436,7 @@ impl WatchStream {
                 self.starting -= 1;
                 let live = history.as_ref().ok().and_then(|history| history.live);
                 self.on_started(tag, history);
+
                 // If `on_started` rejected the watcher because its id is in use, unregister it from
                 // the dispatcher.
                 if let Some(at) = live
@@ -383,50 +445,8 @@ impl WatchStream {
                     self.context.unwatch(self.receiver.queue(), tag, at).await.map_err(failed)?;
                 }
             }
-            (Some(_), Ok(HistorySlice { changes, next, now, live, memory: permit })) => {
-                let Some(from) = self.watchers.get(&tag).map(|watcher| watcher.next) else {
-                    return Ok(());
-                };
-                let is_complete = self.send_events(tag, now, changes.iter(), true)?;
-                let (mut is_sent, mut next) = (is_complete, next);
-                // If the memory budget is too small for the whole batch of history, try sending
-                // only its first revision.
-                if !is_complete
-                    && self.unsent.is_empty()
-                    && let Some(first) = changes.first().map(|change| change.record.mod_revision())
-                {
-                    let of_first =
-                        changes.iter().take_while(|change| change.record.mod_revision() == first);
-                    is_sent = self.send_events(tag, now, of_first, true)?;
-                    next = first.next();
-                }
-                drop((changes, permit));
-                let made_progress = is_sent && (next > from || live.is_some());
-                let Some(watcher) = self.watchers.get_mut(&tag) else { return Ok(()) };
-                match live {
-                    Some(at) if is_complete => {
-                        (watcher.next, watcher.state) = (next, WatcherState::Live(at));
-                        // The response queue is ordered, so all changes queued before this batch of
-                        // history have been handled.
-                        self.received = self.received.max(now);
-                        self.metrics.slow_watchers.fetch_sub(1, Ordering::Relaxed);
-                    }
-                    _ => {
-                        watcher.next = if is_sent { next } else { from };
-                        self.behind.insert((watcher.next, tag));
-                        if let Some(at) = live {
-                            self.context
-                                .unwatch(self.receiver.queue(), tag, at)
-                                .await
-                                .map_err(failed)?;
-                        }
-                    }
-                }
-                if !made_progress && self.unsent.is_empty() {
-                    self.flush()?;
-                    tokio::time::sleep(MEMORY_RETRY_INTERVAL).await;
-                }
-            }
+            (Some(_), Ok(slice)) => self.send_history(tag, slice).await?,
+            // Both errors cancel the watcher. After a compaction, its id stays in use.
             (Some(_), Err(WatchError::Compacted(lowest))) => {
                 let Some((id, mut permit)) = self.remove(tag) else { return Ok(()) };
                 // Shrinking a permit never fails.
@@ -434,17 +454,66 @@ impl WatchStream {
                 self.ids.insert(id, WatchIdEntry::Cancelled { _permit: permit });
                 // etcd sends this compaction response without a revision in its header.
                 self.send_control(0, id, |out| {
-                    put_flag(out, 4);
-                    protobuf::put_number(out, 5, lowest.0);
+                    put_flag(out, FIELD_CANCELED);
+                    protobuf::put_number(out, FIELD_COMPACT_REVISION, lowest.0);
                 });
             }
             (Some(_), Err(WatchError::Denied(refusal))) => {
                 let Some((id, _)) = self.remove(tag) else { return Ok(()) };
                 self.send_control(self.newest().0, id, |out| {
-                    put_flag(out, 4);
-                    protobuf::put_bytes(out, 6, errors::watch_denial_reason(&refusal).as_bytes());
+                    put_flag(out, FIELD_CANCELED);
+                    let reason = errors::watch_denial_reason(&refusal);
+                    protobuf::put_bytes(out, FIELD_CANCEL_REASON, reason.as_bytes());
                 });
             }
+        }
+        Ok(())
+    }
+
+    /// Sends a slice of history to a watcher that is behind.
+    async fn send_history(&mut self, tag: Tag, slice: HistorySlice) -> Result<(), Status> {
+        let HistorySlice { changes, mut next, now, live, memory: permit } = slice;
+        let Some(from) = self.watchers.get(&tag).map(|watcher| watcher.next) else {
+            return Ok(());
+        };
+
+        // If the memory budget is too small for the whole slice, try only its first revision.
+        let is_complete = self.send_events(tag, now, changes.iter(), EventSource::History)?;
+        let mut is_sent = is_complete;
+        if !is_complete
+            && self.unsent.is_empty()
+            && let Some(first) = changes.first().map(|change| change.record.mod_revision())
+        {
+            let of_first =
+                changes.iter().take_while(|change| change.record.mod_revision() == first);
+            is_sent = self.send_events(tag, now, of_first, EventSource::History)?;
+            next = first.next();
+        }
+        drop((changes, permit));
+
+        // If the slice reaches the present, the dispatcher has made the watcher live. That only
+        // stands if the whole slice was sent.
+        let Some(watcher) = self.watchers.get_mut(&tag) else { return Ok(()) };
+        if is_complete && let Some(at) = live {
+            watcher.next = next;
+            watcher.state = WatcherState::Live(at);
+            // The response queue is ordered, so all changes queued before this slice have been
+            // handled.
+            self.received = self.received.max(now);
+            self.metrics.slow_watchers.fetch_sub(1, Ordering::Relaxed);
+        } else {
+            watcher.next = if is_sent { next } else { from };
+            self.behind.insert((watcher.next, tag));
+            if let Some(at) = live {
+                self.context.unwatch(self.receiver.queue(), tag, at).await.map_err(failed)?;
+            }
+        }
+
+        // If the client is not the obstacle, memory is. Pause instead of retrying at once.
+        let made_progress = is_sent && (next > from || live.is_some());
+        if !made_progress && self.unsent.is_empty() {
+            self.flush()?;
+            tokio::time::sleep(MEMORY_RETRY_INTERVAL).await;
         }
         Ok(())
     }
@@ -463,6 +532,8 @@ impl WatchStream {
                 return self.refuse(&errors::watch_denial_reason(&refusal));
             }
         };
+
+        // The client may choose the id. Zero asks for the next free one.
         let id = match watcher.id {
             0 => {
                 while self.ids.contains_key(&self.next_id) {
@@ -478,8 +549,11 @@ impl WatchStream {
             id => id,
         };
         self.ids.insert(id, WatchIdEntry::Watcher(tag));
+
+        // A watcher that starts in the past first has to catch up from history.
         let Some(watcher) = self.watchers.get_mut(&tag) else { return };
-        (watcher.id, watcher.next) = (id, next);
+        watcher.id = id;
+        watcher.next = next;
         let metrics = &self.metrics;
         metrics.watchers.fetch_add(1, Ordering::Relaxed);
         watcher.state = match live {
@@ -490,8 +564,9 @@ impl WatchStream {
                 WatcherState::Behind
             }
         };
+
         self.received = self.received.max(now);
-        self.send_control(now.0, id, |out| put_flag(out, 3));
+        self.send_control(now.0, id, |out| put_flag(out, FIELD_CREATED));
     }
 
     /// Removes a started watcher, and returns its id and its memory permit.
@@ -503,9 +578,12 @@ impl WatchStream {
         Some((watcher.id, watcher.permit))
     }
 
+    /// Handles the client's requests in order. Consecutive create requests go to the driver as one
+    /// batch, and later requests wait until those watchers have started.
     async fn handle_requests(&mut self) -> Result<(), Status> {
         use pb::watch_request::RequestUnion;
-        let mut started = Vec::new();
+
+        let mut batch = Vec::new();
         while self.starting == 0
             && let Some(request) = self.requests.pop_front()
         {
@@ -513,14 +591,14 @@ impl WatchStream {
                 RequestUnion::CreateRequest(create) => match self.watcher(&create) {
                     Ok((watch, watcher)) => {
                         self.watchers.insert(watch.tag, watcher);
-                        started.push(watch);
+                        batch.push(watch);
                         if matches!(self.requests.front(), Some(RequestUnion::CreateRequest(_))) {
                             continue;
                         }
                     }
                     // Postpone the rejection until earlier create requests have their responses, to
                     // keep the order.
-                    Err(_) if !started.is_empty() => {
+                    Err(_) if !batch.is_empty() => {
                         self.requests.push_front(RequestUnion::CreateRequest(create))
                     }
                     Err(reason) => {
@@ -537,8 +615,10 @@ impl WatchStream {
                     continue;
                 }
             }
-            self.starting = started.len();
-            self.context.watch(std::mem::take(&mut started)).await.map_err(failed)?;
+
+            // The run of create requests has ended.
+            self.starting = batch.len();
+            self.context.watch(std::mem::take(&mut batch)).await.map_err(failed)?;
         }
         Ok(())
     }
@@ -552,12 +632,14 @@ impl WatchStream {
         if create.start_revision < 0 {
             return Err("etcdserver: mvcc: required revision has been compacted".to_owned());
         }
+
         // An empty key means the smallest possible key.
         let key: &[u8] = if create.key.is_empty() { &[0] } else { &create.key };
         let is_open_ended = create.range_end[..] == [0];
         if !is_open_ended && !create.range_end.is_empty() && key >= &create.range_end[..] {
             return Err("mvcc: watcher range is empty".to_owned());
         }
+
         let budget = self.outgoing.budget();
         // Charge the key bytes to the memory budget several times: the span, the index and the
         // request each hold a copy.
@@ -565,6 +647,7 @@ impl WatchStream {
             .reserve(MemoryUse::Watch, WATCHER_BYTES + 4 * (key.len() + create.range_end.len()));
         let permit =
             permit.map_err(|exceeded| format!("etcdserver: too many watchers: {exceeded}"))?;
+
         let span = Span::etcd(Space::Keys, NamespaceId::DEFAULT, key, &create.range_end);
         self.next_tag += 1;
         let next = Revision(create.start_revision as u64);
@@ -583,20 +666,19 @@ impl WatchStream {
             had_events: false,
             permit,
         };
-        Ok((self.watch(self.next_tag, span, next, false), watcher))
+        Ok((self.watch(self.next_tag, span, next, EventSource::Live), watcher))
     }
 
-    fn watch(&self, tag: Tag, span: Span, from: Revision, reads: bool) -> WatchRequest {
-        let (queue, principal) = (self.receiver.queue().clone(), self.context.principal.clone());
+    fn watch(&self, tag: Tag, span: Span, from: Revision, source: EventSource) -> WatchRequest {
         // Batches of history are not charged to the memory budget: this task handles them at once,
         // and they share their values with the state.
         WatchRequest {
-            queue,
+            queue: self.receiver.queue().clone(),
             tag,
             span,
-            principal,
+            principal: self.context.principal.clone(),
             from,
-            reads_history: reads,
+            reads_history: source == EventSource::History,
             wants_progress: false,
             budget: None,
         }
@@ -615,7 +697,7 @@ impl WatchStream {
                 }
             }
         }
-        self.send_control(self.newest().0, id, |out| put_flag(out, 4));
+        self.send_control(self.newest().0, id, |out| put_flag(out, FIELD_CANCELED));
         Ok(())
     }
 
@@ -669,7 +751,7 @@ impl WatchStream {
             && let Some((from, tag)) = self.behind.pop_first()
         {
             let Some(watcher) = self.watchers.get(&tag) else { continue };
-            watches.push(self.watch(tag, watcher.span.clone(), from, true));
+            watches.push(self.watch(tag, watcher.span.clone(), from, EventSource::History));
             self.history_pending.insert(tag);
         }
         if watches.is_empty() { Ok(()) } else { self.context.watch(watches).await.map_err(failed) }
@@ -677,9 +759,9 @@ impl WatchStream {
 
     fn refuse(&mut self, reason: &str) {
         self.send_control(self.newest().0, -1, |out| {
-            put_flag(out, 3);
-            put_flag(out, 4);
-            protobuf::put_bytes(out, 6, reason.as_bytes());
+            put_flag(out, FIELD_CREATED);
+            put_flag(out, FIELD_CANCELED);
+            protobuf::put_bytes(out, FIELD_CANCEL_REASON, reason.as_bytes());
         });
     }
 
