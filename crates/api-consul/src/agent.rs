@@ -20,7 +20,7 @@ use tenure_runtime::tasks::checks::is_multi_host;
 use tenure_runtime::tasks::probes::{HttpRequest, Probe, ProbeProtocol, escape_url};
 
 use crate::api::{self, CONSUL_VERSION, ConsulError, agent_node, new_uuid};
-use crate::blocking::{QueryResult, topic};
+use crate::blocking::{QueryResult, prefix_topic, topic};
 use crate::call::{Call, HandlerResult, JSON, Payload, TEXT};
 use crate::catalog::{any_change, charge_entry, removal};
 use crate::catalog_json::{self, millis};
@@ -49,21 +49,24 @@ fn leader_address(view: &View<'_>) -> Box<str> {
         .leader()
         .0
         .and_then(|id| view.machine.member(id))
-        .map(|it| it.peer.clone())
+        .map(|member| member.peer.clone())
         .unwrap_or_default()
 }
 
 pub(crate) async fn peers(call: &Call) -> HandlerResult {
     let voters = |view: &View<'_>| {
-        let voters = view.machine.members().filter(|it| it.role == MemberRole::Voter);
-        json!(voters.map(|it| &it.peer).collect::<std::collections::BTreeSet<_>>())
+        let voters = view.machine.members().filter(|member| member.role == MemberRole::Voter);
+        json!(voters.map(|voter| &voter.peer).collect::<std::collections::BTreeSet<_>>())
     };
     call.reply(&call.context.query(Consistency::Stale, voters).await?)
 }
 
+/// Describes the agent that the client talks to: a `tenure agent`, or else this member.
 pub(crate) async fn agent_self(call: &Call) -> HandlerResult {
     let name = call.node();
-    let own = call.agent.is_none().then(|| {
+
+    // A member knows its own node, even if a client has just removed it from the catalog.
+    let fallback = call.agent.is_none().then(|| {
         let agent = Some(Agent {
             session: UNKNOWN_SESSION,
             is_member: true,
@@ -77,9 +80,9 @@ pub(crate) async fn agent_self(call: &Call) -> HandlerResult {
             ..CatalogNode::default()
         })
     });
+
     let read = move |view: &View<'_>, _: &mut RequestBudget| {
-        // A member knows its own node, even if a client has just removed it from the catalog.
-        let node = view.machine.catalog_node(&name).or(own.as_ref());
+        let node = view.machine.catalog_node(&name).or(fallback.as_ref());
         let node = node.map(|node| view.machine.visible_node(view.principal, node));
         Ok((node, view.member.is_leader(), leader_address(view)))
     };
@@ -87,7 +90,9 @@ pub(crate) async fn agent_self(call: &Call) -> HandlerResult {
     let ((node, leads, leader), _) = call.expensive_query(Consistency::Stale, read).await?;
     let node =
         node.ok_or_else(|| ConsulError::internal("the node of this agent is not registered yet"))?;
-    let (datacenter, leads) = (call.api.datacenter.clone(), leads && call.agent.is_none());
+
+    let datacenter = call.api.datacenter.clone();
+    let leads = leads && call.agent.is_none();
     call.render(move |budget| {
         render::row(&node, budget, || describe_agent(&node, &datacenter, leads, &leader))
     })
@@ -96,20 +101,39 @@ pub(crate) async fn agent_self(call: &Call) -> HandlerResult {
 
 fn describe_agent(node: &CatalogNode, datacenter: &str, leads: bool, leader: &str) -> Value {
     let config = json!({
-        "Datacenter": datacenter, "PrimaryDatacenter": datacenter, "NodeName": node.spec.name, "NodeID": node.spec.id,
-        "Server": node.is_member(), "Version": CONSUL_VERSION, "Revision": format!("tenure-{}", env!("CARGO_PKG_VERSION")),
+        "Datacenter": datacenter,
+        "PrimaryDatacenter": datacenter,
+        "NodeName": node.spec.name,
+        "NodeID": node.spec.id,
+        "Server": node.is_member(),
+        "Version": CONSUL_VERSION,
+        "Revision": format!("tenure-{}", env!("CARGO_PKG_VERSION")),
     });
-    let debug = json!({"NodeName": node.spec.name, "Datacenter": datacenter, "AdvertiseAddrLAN": node.spec.address});
-    let (server, leads) = (node.is_member().to_string(), leads.to_string());
+    let debug = json!({
+        "NodeName": node.spec.name,
+        "Datacenter": datacenter,
+        "AdvertiseAddrLAN": node.spec.address,
+    });
+    let server = node.is_member().to_string();
+    let leads = leads.to_string();
+
     json!({
-        "Config": config, "DebugConfig": debug, "Member": member(node, datacenter), "Meta": catalog_json::node(node, "")["Meta"],
-        "Stats": {"consul": {"server": server, "leader": leads, "leader_addr": leader}}, "Coord": null, "xDS": null,
+        "Config": config,
+        "DebugConfig": debug,
+        "Member": member(node, datacenter),
+        "Meta": catalog_json::node(node, "")["Meta"],
+        "Stats": {"consul": {"server": server, "leader": leads, "leader_addr": leader}},
+        "Coord": null,
+        "xDS": null,
     })
 }
 
+/// Lists the nodes that have an agent. With `wan`, lists only the servers, as `NAME.DATACENTER`.
 pub(crate) async fn members(call: &Call) -> HandlerResult {
-    let (is_wan, filter, datacenter) =
-        (call.params.flag("wan")?, call.filter(), call.api.datacenter.clone());
+    let is_wan = call.params.flag("wan")?;
+    let filter = call.filter();
+    let datacenter = call.api.datacenter.clone();
+
     let agents = move |view: &View<'_>, budget: &mut RequestBudget| {
         let is_listed = |node: &CatalogNode| {
             node.agent.is_some()
@@ -119,6 +143,7 @@ pub(crate) async fn members(call: &Call) -> HandlerResult {
         Ok(collect(view.machine.consul_objects::<CatalogNode>(), budget, is_listed)?)
     };
     let (nodes, _permit) = call.expensive_query(Consistency::Stale, agents).await?;
+
     call.render(move |budget| {
         render::rows(&nodes, (&Filter::parse(&filter, budget)?, None), budget, |node| {
             let mut rendered = member(node, &datacenter);
@@ -137,14 +162,16 @@ fn member(node: &CatalogNode, datacenter: &str) -> Value {
     const FAILED: u8 = 4;
     let role = if node.is_member() { "consul" } else { "node" };
     let tags = json!({
-        "role": role, "dc": datacenter, "id": node.spec.id, "build": format!("{CONSUL_VERSION}:tenure"), "vsn": "2",
-        "segment": "",
+        "role": role, "dc": datacenter, "id": node.spec.id,
+        "build": format!("{CONSUL_VERSION}:tenure"), "vsn": "2", "segment": "",
     });
     let status = if node.is_attached { ALIVE } else { FAILED };
     // The versions of Consul's gossip protocols, which typed clients require.
     json!({
-        "Name": node.spec.name, "Addr": node.spec.address, "Port": 0, "Tags": tags, "Status": status,
-        "ProtocolMin": 1, "ProtocolMax": 5, "ProtocolCur": 2, "DelegateMin": 2, "DelegateMax": 5, "DelegateCur": 4,
+        "Name": node.spec.name, "Addr": node.spec.address, "Port": 0,
+        "Tags": tags, "Status": status,
+        "ProtocolMin": 1, "ProtocolMax": 5, "ProtocolCur": 2,
+        "DelegateMin": 2, "DelegateMax": 5, "DelegateCur": 4,
     })
 }
 
@@ -182,6 +209,8 @@ pub(crate) async fn force_leave(call: &Call) -> HandlerResult {
 /// Returns a placeholder CA root that signs nothing, because some clients wait for a service mesh
 /// root before they start.
 pub(crate) async fn roots(call: &Call) -> HandlerResult {
+    // Derive the root from the cluster's secret, or else from one that lasts as long as this
+    // process.
     static WITHOUT_SECRET: std::sync::OnceLock<Option<ClusterSecret>> = std::sync::OnceLock::new();
     let secret =
         call.context.settings.peer_tls.get().and_then(|tls| Some(tls.secrets()?.first().clone()));
@@ -189,14 +218,18 @@ pub(crate) async fn roots(call: &Call) -> HandlerResult {
         secret.or_else(|| WITHOUT_SECRET.get_or_init(|| ClusterSecret::generate().ok()).clone());
     let secret = secret.ok_or_else(|| ConsulError::internal("there are no random numbers"))?;
     let (id, pem) = unused_root(&secret).map_err(ConsulError::internal)?;
+
     let root = json!({
-        "ID": id, "Name": "Tenure", "RootCert": pem, "Active": true, "CreateIndex": 1, "ModifyIndex": 1,
+        "ID": id, "Name": "Tenure", "RootCert": pem, "Active": true,
+        "CreateIndex": 1, "ModifyIndex": 1,
         "NotBefore": "1975-01-01T00:00:00Z", "NotAfter": "4096-01-01T00:00:00Z",
     });
     let roots = json!({"ActiveRootID": id, "TrustDomain": format!("{id}.consul"), "Roots": [root]});
+
+    // The root never changes, so a blocking query waits until it times out.
     let query = call.blocking_query(move |_, _| {
         let text = roots.to_string();
-        Ok(QueryResult::new((1, topic::<CatalogNode>("", false)), move |_| {
+        Ok(QueryResult::new((1, topic::<CatalogNode>("")), move |_| {
             Ok(Payload::new(JSON, text.clone()))
         }))
     });
@@ -214,11 +247,17 @@ async fn local_services(
     let read = move |View { machine, principal, .. }: &View<'_>, budget: &mut RequestBudget| {
         let mut all = Vec::new();
         let Some(node) = machine.catalog_node(&name) else { return Ok(all) };
-        let is_listed = |it: &CatalogService| {
-            let is_own = !(node.is_member() && &*it.spec.id == MEMBERS_SERVICE);
-            is_own && is_wanted(it) && machine.can_list(*principal, Kind::Services, &it.spec.name)
+
+        // The service that stands for the members themselves is only listed in the catalog.
+        let is_listed = |service: &CatalogService| {
+            let is_built_in = node.is_member() && &*service.spec.id == MEMBERS_SERVICE;
+            !is_built_in
+                && is_wanted(service)
+                && machine.can_list(*principal, Kind::Services, &service.spec.name)
         };
+
         for service in collect(machine.on_node::<CatalogService>(&name), budget, is_listed)? {
+            // The check of the agent's own liveness is not one of its local checks.
             let checks: Vec<_> = machine
                 .checks_of(node, &service)
                 .filter(|check| &*check.spec.id != SERF_CHECK)
@@ -254,10 +293,12 @@ fn render_check(check: &CatalogCheck) -> Value {
 
 pub(crate) async fn services(call: &Call) -> HandlerResult {
     let (all, _permit) = local_services(call, |_| true).await?;
-    let (filter, datacenter) = (call.filter(), call.api.datacenter.clone());
+    let filter = call.filter();
+    let datacenter = call.api.datacenter.clone();
+
     call.render(move |budget| {
-        let (services, filter) =
-            (all.iter().map(|it| &it.service), Filter::parse(&filter, budget)?);
+        let services = all.iter().map(|entry| &entry.service);
+        let filter = Filter::parse(&filter, budget)?;
         render::rows(services, (&filter, Some("ID")), budget, |service| {
             render_service(service, &datacenter)
         })
@@ -268,16 +309,21 @@ pub(crate) async fn services(call: &Call) -> HandlerResult {
 /// Returns one service of the agent. Blocking queries pass the `hash` parameter, for which Tenure
 /// uses the query index instead of a content hash.
 pub(crate) async fn service(call: &Call) -> HandlerResult {
-    let (id, node, datacenter) =
-        (call.required_name("service ID")?, call.node(), call.api.datacenter.clone());
+    let id = call.required_name("service ID")?;
+    let node = call.node();
+    let datacenter = call.api.datacenter.clone();
+
     let mut query = call.blocking_query(move |View { machine, principal, .. }, _| {
         let service = machine
             .agent_service(&node, &id)
-            .filter(|it| machine.can_list(*principal, Kind::Services, &it.spec.name));
+            .filter(|service| machine.can_list(*principal, Kind::Services, &service.spec.name));
         let service =
             service.ok_or_else(|| ConsulError::not_found(format!("unknown service ID: {id}")))?;
-        let (service, datacenter) = (service.clone(), datacenter.clone());
-        Ok(QueryResult::new((service.modified.0, any_change(machine).1), move |budget| {
+
+        let service = service.clone();
+        let datacenter = datacenter.clone();
+        let (_, topic) = any_change(machine);
+        Ok(QueryResult::new((service.modified.0, topic), move |budget| {
             render::row(&service, budget, || {
                 let mut rendered = render_service(&service, &datacenter);
                 rendered["ContentHash"] = json!(service.modified.to_string());
@@ -286,22 +332,25 @@ pub(crate) async fn service(call: &Call) -> HandlerResult {
         }))
     })?;
     query.client_index = call.params.get("hash").and_then(|hash| hash.parse().ok()).unwrap_or(0);
+
     let mut response = call.run_query(query).await?;
     let hash: Option<HeaderValue> = response.headers().get("x-consul-index").cloned();
-    response
-        .headers_mut()
-        .extend(hash.map(|hash| (http::HeaderName::from_static("x-consul-contenthash"), hash)));
+    if let Some(hash) = hash {
+        response.headers_mut().insert("x-consul-contenthash", hash);
+    }
     Ok(response)
 }
 
 pub(crate) async fn checks(call: &Call) -> HandlerResult {
-    let (node, filter) = (call.node(), call.filter());
+    let node = call.node();
+    let filter = call.filter();
     let read = move |View { machine, principal, .. }: &View<'_>, budget: &mut RequestBudget| {
-        let is_visible = |it: &CatalogCheck| machine.can_read_check(*principal, it);
-        Ok(collect(machine.on_node::<CatalogCheck>(&node), budget, |it| {
-            &*it.spec.id != SERF_CHECK && is_visible(it)
-        })?)
+        let is_listed = |check: &CatalogCheck| {
+            &*check.spec.id != SERF_CHECK && machine.can_read_check(*principal, check)
+        };
+        Ok(collect(machine.on_node::<CatalogCheck>(&node), budget, is_listed)?)
     };
+
     let (checks, _permit) = call.expensive_query(agent_consistency(call), read).await?;
     call.render(move |budget| {
         render::rows(
@@ -316,29 +365,33 @@ pub(crate) async fn checks(call: &Call) -> HandlerResult {
 
 pub(crate) async fn health_by_id(call: &Call) -> HandlerResult {
     let id = call.required_name("service ID")?;
-    health(call, local_services(call, move |service| *service.spec.id == *id).await?, true).await
+    let instances = local_services(call, move |service| *service.spec.id == *id).await?;
+    health(call, instances, HealthFormat::One).await
 }
 
 pub(crate) async fn health_by_name(call: &Call) -> HandlerResult {
     let name = call.required_name("service name")?;
-    health(call, local_services(call, move |service| *service.spec.name == *name).await?, false)
-        .await
+    let instances = local_services(call, move |service| *service.spec.name == *name).await?;
+    health(call, instances, HealthFormat::List).await
 }
 
 /// The health of all services of an agent, which it keeps for outages.
 pub(crate) async fn health_of_all(call: &Call) -> HandlerResult {
-    let ((all, _permit), datacenter) =
-        (local_services(call, |_| true).await?, call.api.datacenter.clone());
+    let (all, _permit) = local_services(call, |_| true).await?;
+    let datacenter = call.api.datacenter.clone();
     call.render(move |budget| {
-        render::rows(&all, (&Filter::default(), None), budget, |it| render_health(it, &datacenter))
+        render::rows(&all, (&Filter::default(), None), budget, |entry| {
+            render_health(entry, &datacenter)
+        })
     })
     .await
 }
 
 fn status_of(instance: &ServiceEntry) -> &'static str {
-    match instance.checks.iter().any(|check| check.is_maintenance()) {
-        true => "maintenance",
-        false => catalog_json::status_text(instance.health()),
+    if instance.checks.iter().any(|check| check.is_maintenance()) {
+        "maintenance"
+    } else {
+        catalog_json::status_text(instance.health())
     }
 }
 
@@ -348,33 +401,44 @@ fn render_health(instance: &ServiceEntry, datacenter: &str) -> Value {
     json!({"AggregatedStatus": status_of(instance), "Service": service, "Checks": checks})
 }
 
+/// Whether a health response is a single instance or a list.
+#[derive(Clone, Copy)]
+enum HealthFormat {
+    One,
+    List,
+}
+
 /// Reports the health of instances. The HTTP status reflects the worst instance, for load
 /// balancers.
 async fn health(
     call: &Call,
     (instances, _permit): Computed<Vec<ServiceEntry>>,
-    is_one: bool,
+    format: HealthFormat,
 ) -> HandlerResult {
-    let has = |status: &(&str, StatusCode)| instances.iter().any(|it| status_of(it) == status.0);
-    let statuses = [
+    let worst_first = [
         ("maintenance", StatusCode::SERVICE_UNAVAILABLE),
         ("critical", StatusCode::SERVICE_UNAVAILABLE),
         ("warning", StatusCode::TOO_MANY_REQUESTS),
         ("passing", StatusCode::OK),
     ];
-    let worst = statuses.into_iter().find(has);
+    let worst = worst_first
+        .into_iter()
+        .find(|(name, _)| instances.iter().any(|entry| status_of(entry) == *name));
     let (worst, status) =
         worst.ok_or_else(|| ConsulError::not_found(format!("Service {} not found", call.name)))?;
     if call.params.get("format") == Some("text") {
         return Ok(call.respond(Payload { status, ..Payload::new(TEXT, worst) }));
     }
+
     let datacenter = call.api.datacenter.clone();
-    let rendered = move |it: &ServiceEntry| render_health(it, &datacenter);
+    let to_json = move |entry: &ServiceEntry| render_health(entry, &datacenter);
     call.render(move |budget| {
-        let page = match is_one {
-            true => render::row(&instances[0], budget, || rendered(&instances[0]))?,
-            false => {
-                render::rows(&instances, (&Filter::default(), None), budget, |it| rendered(it))?
+        let page = match format {
+            HealthFormat::One => render::row(&instances[0], budget, || to_json(&instances[0]))?,
+            HealthFormat::List => {
+                render::rows(&instances, (&Filter::default(), None), budget, |entry| {
+                    to_json(entry)
+                })?
             }
         };
         Ok(Payload { status, ..page })
@@ -400,27 +464,37 @@ fn id_in_path(call: &Call, label: &str) -> Result<Box<str>, ConsulError> {
 
 pub(crate) async fn register_service(call: &Call) -> HandlerResult {
     let (spec, checks) = read_service(call.fields().await?)?;
-    add_service(call, spec, checks, call.params.flag("replace-existing-checks")?).await
+    let replaces = call.params.flag("replace-existing-checks")?;
+    let existing = if replaces { ExistingChecks::Replace } else { ExistingChecks::Keep };
+    add_service(call, spec, checks, existing).await
 }
 
 /// Parses the definition of a service with its checks.
 pub(crate) fn read_service(
     mut fields: Fields,
 ) -> Result<(ServiceSpec, Vec<NewCheck>), ConsulError> {
-    let (one, more) = (fields.object("Check")?, fields.objects("Checks")?);
+    let single_check = fields.object("Check")?;
+    let check_list = fields.objects("Checks")?;
     let spec = catalog_json::read_service(&mut fields, catalog_json::ServiceFormat::Agent)?;
     fields.finish(&["Token", "Namespace", "Partition"])?;
+
     if spec.name.is_empty() {
         return Err(ConsulError::bad_request("Missing service name"));
     }
-    if spec.details.to_ascii_lowercase().replace('_', "").contains("\"sidecarservice\":{") {
+    let has_sidecar =
+        spec.details.to_ascii_lowercase().replace('_', "").contains("\"sidecarservice\":{");
+    if has_sidecar {
         return Err(ConsulError::bad_request(
             "Invalid Connect.SidecarService: Tenure has no service mesh",
         ));
     }
-    let given: Vec<_> = [one].into_iter().chain(more).filter(|check| !check.is_blank()).collect();
-    let (count, mut checks) = (given.len(), Vec::new());
-    for (number, check) in (1..).zip(given) {
+
+    // A check without an id or a name gets Consul's default.
+    let definitions: Vec<_> =
+        [single_check].into_iter().chain(check_list).filter(|check| !check.is_blank()).collect();
+    let count = definitions.len();
+    let mut checks = Vec::new();
+    for (number, check) in (1..).zip(definitions) {
         let NewCheck { spec: mut check, result, probe } = read_check(check)?;
         if check.id.is_empty() {
             let suffix = if count > 1 { format!(":{number}") } else { String::new() };
@@ -438,16 +512,25 @@ pub(crate) fn read_service(
     Ok((spec, checks))
 }
 
+/// What happens to the checks that a service has from earlier registrations.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ExistingChecks {
+    Keep,
+    Replace,
+}
+
 pub(crate) async fn add_service(
     call: &Call,
     spec: ServiceSpec,
     new: Vec<NewCheck>,
-    replaces: bool,
+    existing: ExistingChecks,
 ) -> HandlerResult {
     let mut checks = Vec::new();
     for check in new {
         checks.push(check.admit(call).await?);
     }
+
+    let replaces = existing == ExistingChecks::Replace;
     change(call, AgentOp::AddService { spec, checks, replaces }).await
 }
 
@@ -555,8 +638,8 @@ impl NewCheck {
     }
 }
 
-/// Parses the definition of a check that an agent runs. The id and the name may be empty.
-fn read_check(mut fields: Fields) -> Result<NewCheck, ConsulError> {
+/// Refuses the kinds of checks that Tenure does not run, and consumes their fields.
+fn reject_unsupported_check(fields: &mut Fields) -> Result<(), ConsulError> {
     let mut is_set = |name: &&str| !is_blank(&fields.take(name));
     if let Some(name) =
         ["Args", "ScriptArgs", "Script", "DockerContainerID"].into_iter().find(&mut is_set)
@@ -572,20 +655,33 @@ fn read_check(mut fields: Fields) -> Result<NewCheck, ConsulError> {
             "Invalid check: {name} is not supported: use TTL, HTTP, TCP or GRPC"
         )));
     }
-    let (id, other_id) = (fields.name("CheckID")?, fields.name("ID")?);
-    let id = if id.is_empty() { other_id } else { id };
+    Ok(())
+}
+
+/// Parses the definition of a check that an agent runs. The id and the name may be empty.
+fn read_check(mut fields: Fields) -> Result<NewCheck, ConsulError> {
+    reject_unsupported_check(&mut fields)?;
+
+    let check_id = fields.name("CheckID")?;
+    let plain_id = fields.name("ID")?;
+    let id = if check_id.is_empty() { plain_id } else { check_id };
     catalog_json::check_own_id(&id)?;
-    let (name, service, notes) =
-        (fields.text("Name")?, fields.name("ServiceID")?, fields.text("Notes")?);
-    let (ttl, after) =
-        (fields.duration("TTL")?, fields.duration("DeregisterCriticalServiceAfter")?);
-    let deregister_after_ms = if after.is_zero() { 0 } else { millis(after.max(DEREGISTER_MIN)) };
+
+    let name = fields.text("Name")?;
+    let service = fields.name("ServiceID")?;
+    let notes = fields.text("Notes")?;
+    let ttl = fields.duration("TTL")?;
+    let deregister_after = fields.duration("DeregisterCriticalServiceAfter")?;
+    let deregister_after_ms =
+        if deregister_after.is_zero() { 0 } else { millis(deregister_after.max(DEREGISTER_MIN)) };
     let result = CheckResult {
         output: Box::default(),
         ..catalog_json::read_result(&fields.text("Status")?, "")?
     };
     let probe = read_probe(&mut fields)?;
     fields.finish(&IGNORED)?;
+
+    // Either the client reports the status within a TTL, or the agent probes the service.
     let (runner, details) = match &probe {
         None if !ttl.is_zero() => {
             (CheckRunner::Ttl(millis(ttl)), catalog_json::details([("Type", json!("ttl"))]))
@@ -605,6 +701,7 @@ fn read_check(mut fields: Fields) -> Result<NewCheck, ConsulError> {
             ));
         }
     };
+
     Ok(NewCheck {
         spec: CheckSpec { id, name, service, notes, runner, deregister_after_ms, details },
         result,
@@ -628,26 +725,37 @@ async fn runner_of(call: &Call, probe: &Probe) -> Result<CheckRunner, ConsulErro
     Ok(if is_local { CheckRunner::Agent } else { CheckRunner::Leader })
 }
 
+/// Parses the HTTP, TCP or gRPC probe of a check. Returns `None` if the check has none.
 fn read_probe(fields: &mut Fields) -> Result<Option<Probe>, ConsulError> {
     let invalid = |reason: &str| ConsulError::bad_request(format!("Invalid check: {reason}"));
-    let (http, tcp, grpc) = (fields.text("HTTP")?, fields.text("TCP")?, fields.text("GRPC")?);
-    let (method, headers, body) =
-        (fields.text("Method")?, fields.take("Header"), fields.text("Body")?);
-    let wants_tls = fields.flag("TCPUseTLS")? | fields.flag("GRPCUseTLS")?;
-    let (server_name, skips_verify) =
-        (fields.text("TLSServerName")?.into(), fields.flag("TLSSkipVerify")?);
-    let (interval, timeout) = (fields.duration("Interval")?, fields.duration("Timeout")?);
+
+    // Consume every field even if there is no probe, because the caller refuses leftover fields.
+    let http = fields.text("HTTP")?;
+    let tcp = fields.text("TCP")?;
+    let grpc = fields.text("GRPC")?;
+    let method = fields.text("Method")?;
+    let headers = fields.take("Header");
+    let body = fields.text("Body")?;
+    let tcp_uses_tls = fields.flag("TCPUseTLS")?;
+    let grpc_uses_tls = fields.flag("GRPCUseTLS")?;
+    let server_name = fields.text("TLSServerName")?.into();
+    let skips_verify = fields.flag("TLSSkipVerify")?;
+    let interval = fields.duration("Interval")?;
+    let timeout = fields.duration("Timeout")?;
     let follows_redirects = !fields.flag("DisableRedirects")?;
     let successes = fields.number_u16("SuccessBeforePassing")?;
-    let (warns, failures) =
-        (fields.number_u16("FailuresBeforeWarning")?, fields.number_u16("FailuresBeforeCritical")?);
-    let (url, is_http) = match (&*http, &*tcp, &*grpc) {
+    let warn_after = fields.number_u16("FailuresBeforeWarning")?;
+    let fail_after = fields.number_u16("FailuresBeforeCritical")?;
+
+    // Write every kind of target as a URL, so that one parser finds its host and port.
+    let is_http = !http.is_empty();
+    let url = match (&*http, &*tcp, &*grpc) {
         ("", "", "") => return Ok(None),
-        (url, "", "") => (escape_url(url.trim()), true),
+        (url, "", "") => escape_url(url.trim()),
         ("", target, "") | ("", "", target) if target.starts_with(':') => {
-            (format!("tcp://localhost{target}"), false)
+            format!("tcp://localhost{target}")
         }
-        ("", target, "") | ("", "", target) => (format!("tcp://{target}"), false),
+        ("", target, "") | ("", "", target) => format!("tcp://{target}"),
         _ => return Err(invalid("specify only one of HTTP, TCP and GRPC")),
     };
     let url: Uri = url.parse().map_err(|_| invalid("its address is not valid"))?;
@@ -655,7 +763,7 @@ fn read_probe(fields: &mut Fields) -> Result<Option<Probe>, ConsulError> {
         Some("http") => (false, Some(80)),
         Some("https") => (true, Some(443)),
         _ if is_http => return Err(invalid("HTTP must begin with http:// or https://")),
-        _ => (wants_tls, None),
+        _ => (tcp_uses_tls || grpc_uses_tls, None),
     };
     let (Some(host), Some(port)) = (url.host(), url.port_u16().or(default_port)) else {
         return Err(invalid("its address needs a host and a port"));
@@ -663,18 +771,21 @@ fn read_probe(fields: &mut Fields) -> Result<Option<Probe>, ConsulError> {
     if interval.is_zero() {
         return Err(invalid("Interval must be > 0 for HTTP, TCP and GRPC checks"));
     }
-    let protocol = match (is_http, grpc.is_empty()) {
-        (true, _) => ProbeProtocol::Http(
-            http_request(&url, &method, headers, &body)
-                .ok_or_else(|| invalid("its Method or Header is not valid"))?,
-        ),
-        (false, true) => ProbeProtocol::Tcp,
-        (false, false) => ProbeProtocol::Grpc(url.path().trim_start_matches('/').to_owned()),
+
+    let protocol = if is_http {
+        let request = http_request(&url, &method, headers, &body);
+        ProbeProtocol::Http(request.ok_or_else(|| invalid("its Method or Header is not valid"))?)
+    } else if grpc.is_empty() {
+        ProbeProtocol::Tcp
+    } else {
+        ProbeProtocol::Grpc(url.path().trim_start_matches('/').to_owned())
     };
+
     // A server that listens on all interfaces is often registered with its wildcard bind address.
     let host = host.trim_matches(['[', ']']);
     let host =
         if host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) { "localhost" } else { host };
+
     Ok(Some(Probe {
         protocol,
         host: host.to_owned(),
@@ -685,7 +796,7 @@ fn read_probe(fields: &mut Fields) -> Result<Option<Probe>, ConsulError> {
         interval: interval.max(INTERVAL_MIN),
         timeout: if timeout.is_zero() { TIMEOUT } else { timeout.min(Duration::from_secs(60)) },
         successes,
-        failures: (if warns == 0 { failures } else { warns }, failures),
+        failures: (if warn_after == 0 { fail_after } else { warn_after }, fail_after),
         is_of_consul: true,
         follows_redirects,
         caller: None,
@@ -698,13 +809,18 @@ fn read_probe(fields: &mut Fields) -> Result<Option<Probe>, ConsulError> {
 fn http_request(url: &Uri, method: &str, headers: Value, body: &str) -> Option<HttpRequest> {
     use base64::Engine as _;
     let method: http::Method = if method.is_empty() { "GET" } else { method }.parse().ok()?;
+
     let mut all = http::HeaderMap::new();
     for (name, values) in headers.as_object().into_iter().flatten() {
         for value in values.as_array()? {
-            all.try_append(name.parse::<http::HeaderName>().ok()?, value.as_str()?.parse().ok()?)
-                .ok()?;
+            let name: http::HeaderName = name.parse().ok()?;
+            let value = value.as_str()?.parse().ok()?;
+            all.try_append(name, value).ok()?;
         }
     }
+
+    // Add the default headers that the check does not set. Credentials in the URL become basic
+    // authentication.
     let authority = url.authority()?.as_str();
     let (login, host) =
         authority.rsplit_once('@').map_or((None, authority), |(login, host)| (Some(login), host));
@@ -722,11 +838,14 @@ fn http_request(url: &Uri, method: &str, headers: Value, body: &str) -> Option<H
     {
         all.entry(name).or_insert(value.parse().ok()?);
     }
+
+    // A check cannot choose how its request is framed.
     let headers = all.iter().filter(|(name, _)| {
         !["transfer-encoding", "content-length", "connection"].contains(&name.as_str())
     });
     let headers =
         headers.map(|(name, value)| Some((name.to_string(), value.to_str().ok()?.to_owned())));
+
     let target =
         url.query().map_or(url.path().to_owned(), |query| format!("{}?{query}", url.path()));
     Some(HttpRequest {
@@ -743,18 +862,25 @@ fn http_request(url: &Uri, method: &str, headers: Value, body: &str) -> Option<H
 /// members, the ports that the agent must not probe, and the definitions on its node.
 pub(crate) async fn attach(call: &Call) -> HandlerResult {
     let mut fields = call.fields().await?;
-    let (name, address) = (fields.name("Node")?, fields.name("Address")?);
+    let name = fields.name("Node")?;
+    let address = fields.name("Address")?;
     if name.is_empty() || address.is_empty() {
         return Err(ConsulError::bad_request("an agent needs a name and an address"));
     }
+
     // The node id is derived from the node name, so that it survives restarts of the stateless
     // agent.
     let digest = <sha2::Sha256 as sha2::Digest>::digest(name.as_bytes());
     let id = tenure_machine::consul::Uuid { bytes: std::array::from_fn(|at| digest[at]) };
+
     // Use the address of the connection. If the caller could choose it, it could stop the probes of
     // any other machine.
-    let source: Box<str> =
-        call.context.peer.map(|it| it.ip().to_canonical().to_string()).unwrap_or_default().into();
+    let source: Box<str> = call
+        .context
+        .peer
+        .map(|peer| peer.ip().to_canonical().to_string())
+        .unwrap_or_default()
+        .into();
     let ports = [fields.number_u16("ConsulPort")?, fields.number_u16("DnsPort")?];
     // The ports cannot be verified, and a false one would make another user's service critical.
     let is_trusted = call
@@ -762,40 +888,45 @@ pub(crate) async fn attach(call: &Call) -> HandlerResult {
         .await?;
     let listeners =
         ports.into_iter().filter(|_| is_trusted).map(|port| (source.clone(), port)).collect();
+
     let remove_after_ms = fields.number("LeaveAfterMs")?;
     let agent = Agent { session: new_uuid()?, is_member: false, remove_after_ms, listeners };
-    api::attach(
-        &call.context,
-        agent_node(&name, &id.to_string(), &address, json!(fields.map("Meta")?)),
-        agent,
-        0,
-    )
-    .await??;
-    let (servers, is_dev) = (
-        call.api.lan.as_ref().map(|lan| lan.servers.borrow().clone()).unwrap_or_default(),
-        call.api.is_dev,
-    );
+    let node = agent_node(&name, &id.to_string(), &address, json!(fields.map("Meta")?));
+    api::attach(&call.context, node, agent, 0).await??;
+
+    let mut reply = describe_cluster(call, source).await?;
+    reply["Node"] = crate::definitions::export(call, name, fields.take("Version")).await?;
+    call.reply(&reply)
+}
+
+/// Tells the agent at the address `source` which cluster this is, how to reach its members, and
+/// which ports it must not probe.
+async fn describe_cluster(call: &Call, source: Box<str>) -> Result<Value, ConsulError> {
+    let servers = call.api.lan.as_ref().map(|lan| lan.servers.borrow().clone()).unwrap_or_default();
+    let is_dev = call.api.is_dev;
+
     let read = move |View { machine, .. }: &View<'_>| {
-        let members = || machine.members().filter(|it| it.is_live());
-        let urls: Vec<_> = members().flat_map(|it| it.clients.first()).collect();
-        // The agent sends passwords there, so the host always comes from the table. It adds its own
-        // LAN port if none is known.
+        let members = || machine.members().filter(|member| member.is_live());
+        let urls: Vec<_> = members().flat_map(|member| member.clients.first()).collect();
+
+        // The agent sends passwords to these addresses, so the host always comes from the
+        // membership table. If no LAN port is known, the agent adds its own.
         let lan = members().map(|member| {
-            match servers.get(&*member.name).filter(|it| it.is_at(&member.peer)) {
+            match servers.get(&*member.name).filter(|server| server.is_at(&member.peer)) {
                 Some(server) => server.address.to_string(),
                 None => tenure_runtime::advertise::host_of(&member.peer).to_owned(),
             }
         });
-        let (cluster, ports) =
-            ((!is_dev).then(|| machine.cluster()), cluster_ports(machine, Some(&source)));
+
+        let cluster = (!is_dev).then(|| machine.cluster());
+        let ports = cluster_ports(machine, Some(&source));
         json!({
             "Cluster": cluster, "RestoredAt": machine.restored_at().0, "Members": urls,
             "Servers": Value::from_iter(lan), "Ports": ports,
         })
     };
-    let mut reply = call.query(Consistency::Stale, read).await?;
-    reply["Node"] = crate::definitions::export(call, name, fields.take("Version")).await?;
-    call.reply(&reply)
+
+    call.query(Consistency::Stale, read).await
 }
 
 /// The checks that the agent has to run.
@@ -805,21 +936,29 @@ pub(crate) async fn probes(call: &Call) -> HandlerResult {
         // The probes contain secrets. A member runs its own, so no caller gets those.
         machine.may_write_node(*principal, &node)?;
         let is_member = machine.catalog_node(&node).is_some_and(|node| node.is_member());
-        let is_listed = |it: &CatalogCheck| it.spec.runner == CheckRunner::Agent && !is_member;
-        let own = collect(machine.on_node::<CatalogCheck>(&node), budget, is_listed)?;
-        let rendered = |check: &CatalogCheck| {
-            let (status, details) = (check.result.status as i32, &check.spec.details);
-            json!({
-                "ID": check.spec.id, "Service": check.service_name, "Token": check.token.0, "Status": status,
-                "Output": check.result.output, "Details": details,
-            })
-        };
-        let changes = (any_change(machine).0, topic::<CatalogCheck>(&format!("{}\0", node.to_ascii_lowercase()), true));
-        Ok(QueryResult::new(changes, move |budget| {
-            render::rows(&own, (&Filter::default(), None), budget, |it| rendered(it))
+        let is_listed =
+            |check: &CatalogCheck| check.spec.runner == CheckRunner::Agent && !is_member;
+        let checks = collect(machine.on_node::<CatalogCheck>(&node), budget, is_listed)?;
+
+        // Only changes to this node's checks wake the query.
+        let (index, _) = any_change(machine);
+        let topic = prefix_topic::<CatalogCheck>(&format!("{}\0", node.to_ascii_lowercase()));
+        Ok(QueryResult::new((index, topic), move |budget| {
+            render::rows(&checks, (&Filter::default(), None), budget, |check| render_probe(check))
         }))
     });
     call.run_query(query?).await
+}
+
+fn render_probe(check: &CatalogCheck) -> Value {
+    json!({
+        "ID": check.spec.id,
+        "Service": check.service_name,
+        "Token": check.token.0,
+        "Status": check.result.status as i32,
+        "Output": check.result.output,
+        "Details": check.spec.details,
+    })
 }
 
 pub(crate) async fn report_probe(call: &Call) -> HandlerResult {

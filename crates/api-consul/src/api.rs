@@ -94,7 +94,8 @@ impl ApiMetrics for ConsulMetrics {
     }
 
     fn report(&self, status: &mut ApiStatus) {
-        (status.consul_address, status.dns_address) = (self.addresses.http, self.addresses.dns);
+        status.consul_address = self.addresses.http;
+        status.dns_address = self.addresses.dns;
     }
 }
 
@@ -139,6 +140,9 @@ impl ConsulApi {
             dns_queries: Counter::default(),
         });
         context.register_metrics(metrics.clone());
+
+        // Choose the address of this member's node: the advertised one, or else the first of its
+        // addresses that other machines can reach.
         let settings = &context.settings;
         let listens = addresses
             .http
@@ -156,12 +160,13 @@ impl ConsulApi {
             .rsplit_once(':')
             .map_or(reached_at, |(host, _)| host)
             .trim_matches(['[', ']']);
-        let id = config.consul_node_id.clone().unwrap_or(node_id(context.identity.member()));
-        let advertised =
-            config.as_consul.as_ref().and_then(|it| it.advertise).map(|ip| ip.to_string());
+        let as_consul = config.as_consul.as_ref();
+        let advertised = as_consul.and_then(|consul| consul.advertise).map(|ip| ip.to_string());
         let host = advertised.as_deref().unwrap_or(host);
+
+        let id = config.consul_node_id.clone().unwrap_or(node_id(context.identity.member()));
         Self {
-            files: config.as_consul.as_ref().map(|it| it.files.clone()),
+            files: as_consul.map(|consul| consul.files.clone()),
             lan: config.consul_lan().cloned(),
             datacenter: config.consul_datacenter.to_ascii_lowercase().into(),
             max_wait: config.consul_max_wait,
@@ -172,7 +177,7 @@ impl ConsulApi {
             addresses,
             is_attached: AtomicBool::new(false),
             attaching: Default::default(),
-            is_dev: config.as_consul.as_ref().is_some_and(|it| it.is_dev),
+            is_dev: as_consul.is_some_and(|consul| consul.is_dev),
             returns_after_removal: config.returns_after_removal(),
             is_leaving: AtomicBool::new(false),
             digests: Mutex::default(),
@@ -263,7 +268,12 @@ pub(crate) fn node_id(member: u64) -> String {
 /// Builds the catalog entry for a node that runs an agent.
 pub(crate) fn agent_node(name: &str, id: &str, address: &str, mut meta: Value) -> NodeSpec {
     let family = if address.contains(':') { "ipv6" } else { "ipv4" };
-    let tagged = json!({"lan": address, "wan": address, format!("lan_{family}"): address, format!("wan_{family}"): address});
+    let tagged = json!({
+        "lan": address,
+        "wan": address,
+        format!("lan_{family}"): address,
+        format!("wan_{family}"): address,
+    });
     meta["consul-network-segment"] = json!("");
     meta["consul-version"] = json!(CONSUL_VERSION);
     let details = json!({"TaggedAddresses": tagged, "Meta": meta}).to_string().into();
@@ -278,36 +288,45 @@ pub(crate) async fn attach(
     agent: Agent,
     port: u16,
 ) -> Result<Result<(), Rejection>, ConsulError> {
-    let (wanted, settings) = (spec.clone(), agent.clone());
-    let current = move |view: &View<'_>| {
-        let (machine, name) = (view.machine, &wanted.name);
+    // Find the agent's session, provided that its registration is up to date.
+    let wanted = spec.clone();
+    let settings = agent.clone();
+    let current_session = move |view: &View<'_>| {
+        let machine = view.machine;
+        let name = &wanted.name;
         let node =
             machine.catalog_node(name).filter(|node| node.is_attached && node.spec == wanted)?;
         let known = node
             .agent
             .as_ref()
             .filter(|known| Agent { session: known.session, ..settings } == **known)?;
+
         // A member also re-registers its node in each new Raft term, which restarts the TTLs of
         // health checks.
         let is_term_recorded = machine.table_index(TableIndex::TERM) == machine.position().term.0;
-        let is_listed = machine
-            .catalog_service(name, MEMBERS_SERVICE)
-            .is_some_and(|it| &*it.spec.name == MEMBERS_SERVICE && it.spec.port == port);
+        let is_listed = machine.catalog_service(name, MEMBERS_SERVICE).is_some_and(|service| {
+            &*service.spec.name == MEMBERS_SERVICE && service.spec.port == port
+        });
         let is_alive = machine
             .catalog_check(name, SERF_CHECK)
-            .is_some_and(|it| it.result.status == Health::Passing);
-        (is_alive && (!known.is_member || (is_term_recorded && is_listed))).then_some(known.session)
+            .is_some_and(|check| check.result.status == Health::Passing);
+        let is_up_to_date = is_alive && (!known.is_member || (is_term_recorded && is_listed));
+        is_up_to_date.then_some(known.session)
     };
     let session = retry_during_election(context, || {
-        context.query(Consistency::Linearizable, current.clone())
+        context.query(Consistency::Linearizable, current_session.clone())
     })
     .await?;
-    if let Some(session) = session
-        && renew(context, session).await?
-    {
-        return Ok(Ok(()));
+
+    if let Some(session) = session {
+        let is_renewed = renew(context, session).await?;
+        if is_renewed {
+            return Ok(Ok(()));
+        }
     }
-    Ok(write(context, ConsulWrite::of(ConsulOp::Attach { spec, agent, port })).await?.map(drop))
+
+    let reply = write(context, ConsulWrite::of(ConsulOp::Attach { spec, agent, port })).await?;
+    Ok(reply.map(drop))
 }
 
 /// Renews a session. Only a part of the UUID is compared, so the caller must know that it exists.
@@ -359,6 +378,7 @@ fn add_names(entry: &AuditEntry, op: &ConsulOp) {
         | ConsulOp::Invalid(_)
         | ConsulOp::RaiseIndex(_) => return,
     };
+
     entry.add_name("node", node);
     entry.add_name(field, name);
 }

@@ -77,26 +77,29 @@ struct Server {
     silence: Duration,
 }
 
+/// Describes each member as a Consul server, from its Raft status and its catalog node.
 fn servers(view: &View<'_>) -> Vec<Server> {
     let status = view.member.status();
     let all = status.members.iter().map(|peer| {
-        let (record, node) = (&peer.record, view.machine.catalog_node(&peer.record.name));
+        let record = &peer.record;
+        let is_own = record.id == status.member;
+        let is_connected = peer.is_connected || is_own;
+
+        // A server that leaves puts a mark in its node's metadata.
+        let node = view.machine.catalog_node(&record.name);
         let details: Option<Value> =
-            node.and_then(|it| serde_json::from_str(&it.spec.details).ok());
-        let (has_left, is_own) =
-            (details.is_some_and(|it| it["Meta"][LEFT_META] == "true"), record.id == status.member);
+            node.and_then(|node| serde_json::from_str(&node.spec.details).ok());
+        let has_left = details.is_some_and(|details| details["Meta"][LEFT_META] == "true");
+
         Server {
             id: record.id.0,
             name: record.name.to_string(),
-            node_id: node.map_or_else(|| node_id(record.id.0), |it| it.spec.id.to_string()),
+            node_id: node.map_or_else(|| node_id(record.id.0), |node| node.spec.id.to_string()),
             peer: record.peer.to_string(),
             is_leader: status.leader == Some(record.id),
             votes: status.voters.contains(&record.id),
-            is_connected: peer.is_connected || is_own,
-            is_healthy: (peer.is_connected || is_own)
-                && peer.is_synced
-                && record.is_live()
-                && !has_left,
+            is_connected,
+            is_healthy: is_connected && peer.is_synced && record.is_live() && !has_left,
             has_left,
             is_synced: peer.is_synced,
             is_being_removed: !record.is_live(),
@@ -111,7 +114,7 @@ fn servers(view: &View<'_>) -> Vec<Server> {
             last_index: if is_own {
                 status.last_index
             } else {
-                peer.stats.as_ref().map_or(0, |it| it.last_index)
+                peer.stats.as_ref().map_or(0, |stats| stats.last_index)
             },
         }
     });
@@ -121,21 +124,22 @@ fn servers(view: &View<'_>) -> Vec<Server> {
 /// What the leader must write so that the services of removed servers are no longer listed as
 /// healthy. A node keeps passing if its session ended while it was a member.
 fn failures_of_removed_nodes(View { machine, member, .. }: &View<'_>) -> Vec<ConsulOp> {
-    let removed = machine.members().filter(|it| member.is_leader() && !it.is_live());
+    if !member.is_leader() {
+        return Vec::new();
+    }
+
+    let removed = machine.members().filter(|record| !record.is_live());
     let failures = removed.filter_map(|old| {
-        let node = machine
-            .catalog_node(&old.name)
-            .filter(|it| it.is_member() && !it.is_attached)?
-            .spec
-            .name
-            .clone();
-        let spec = machine
+        let node =
+            machine.catalog_node(&old.name).filter(|node| node.is_member() && !node.is_attached)?;
+        let node = node.spec.name.clone();
+        let check = machine
             .catalog_check(&node, SERF_CHECK)
-            .filter(|it| it.result.status == Health::Passing)?
-            .spec
-            .clone();
+            .filter(|check| check.result.status == Health::Passing)?;
+
+        let spec = check.spec.clone();
         let result = CheckResult { status: Health::Critical, output: "Server was removed".into() };
-        let is_back = machine.members().any(|it| it.is_live() && it.name == old.name);
+        let is_back = machine.members().any(|record| record.is_live() && record.name == old.name);
         (!is_back).then_some(ConsulOp::Check { verb: CatalogVerb::Set(None), node, spec, result })
     });
     failures.collect()
@@ -143,16 +147,17 @@ fn failures_of_removed_nodes(View { machine, member, .. }: &View<'_>) -> Vec<Con
 
 /// The numbers of healthy voters other than `without`, and of all voters.
 fn count_voters(all: &[Server], without: u64) -> (usize, usize) {
-    let voters = all.iter().filter(|it| it.votes);
-    (voters.clone().filter(|it| it.is_healthy && it.id != without).count(), voters.count())
+    let voters = all.iter().filter(|server| server.votes);
+    let healthy = voters.clone().filter(|server| server.is_healthy && server.id != without);
+    (healthy.count(), voters.count())
 }
 
 /// How many healthy voters must remain. `expects` has each `bootstrap_expect`, by the server's
 /// name.
 fn voters_needed(all: &[Server], expects: &BTreeMap<String, usize>) -> usize {
     all.iter()
-        .filter(|it| it.is_healthy)
-        .filter_map(|it| expects.get(&it.name).copied())
+        .filter(|server| server.is_healthy)
+        .filter_map(|server| expects.get(&server.name).copied())
         .fold(VOTERS_MIN, usize::max)
 }
 
@@ -166,8 +171,9 @@ enum LeaveStep {
     Done,
 }
 
-/// Plans for the server `own`. Only voters that have sent a message `within` that time count,
-/// because one that has just failed still looks connected.
+/// Decides the next step for the server `own`, which wants to give up its vote. Only voters that
+/// have sent a message `within` that time count, because one that has just failed still looks
+/// connected.
 fn plan_leave(all: &[Server], own: u64, within: Duration) -> LeaveStep {
     if all.len() == 1 || all.iter().all(|server| server.id != own) {
         return LeaveStep::Done;
@@ -186,6 +192,7 @@ fn plan_leave(all: &[Server], own: u64, within: Duration) -> LeaveStep {
     if is_enough(remaining.len()) {
         LeaveStep::Remove(remaining)
     } else if is_enough(connected().count()) {
+        // Enough voters are connected, so they may yet prove healthy.
         LeaveStep::Wait
     } else {
         LeaveStep::KeepVote
@@ -204,17 +211,21 @@ impl Absences {
         all: &'a [Server],
         expects: &BTreeMap<String, usize>,
     ) -> Option<&'a Server> {
-        let absent = all.iter().filter(|it| !it.is_connected);
-        self.0 = absent
-            .clone()
-            .map(|it| (it.id, self.0.get(&it.id).map_or(1, |n| n.saturating_add(1))))
-            .collect();
+        // Count the consecutive checks that each server has missed.
+        let absent = all.iter().filter(|server| !server.is_connected);
+        let missed = |id| self.0.get(&id).map_or(1, |count| count.saturating_add(1));
+        self.0 = absent.clone().map(|server| (server.id, missed(server.id))).collect();
+
         // Removing the old id of a server would cancel its rejoin.
         let is_rejoining =
-            |old: &Server| all.iter().any(|it| it.name == old.name && it.is_connected);
-        let mut gone = absent.filter(|it| it.has_left || self.0[&it.id] >= DEAD_CHECKS);
-        gone.find(|it| it.is_removable && expects.contains_key(&it.name) && !is_rejoining(it))
-            .filter(|it| count_voters(all, it.id).0 >= voters_needed(all, expects))
+            |old: &Server| all.iter().any(|server| server.name == old.name && server.is_connected);
+        let mut gone = absent.filter(|server| server.has_left || self.0[&server.id] >= DEAD_CHECKS);
+        let candidate = gone.find(|server| {
+            server.is_removable && expects.contains_key(&server.name) && !is_rejoining(server)
+        })?;
+
+        let (healthy, _) = count_voters(all, candidate.id);
+        (healthy >= voters_needed(all, expects)).then_some(candidate)
     }
 }
 
@@ -230,19 +241,19 @@ impl ConsulApi {
         let mut absences = Absences::default();
         let mut replaceable = BTreeSet::new();
         let mut logged_failure = None;
+
         loop {
             sleep(INTERVAL).await;
+
+            // Tell the driver which members run as `consul agent`, and so can rejoin.
             let expects = self.expects();
             if !expects.keys().eq(&replaceable) {
                 replaceable = expects.keys().cloned().collect();
                 context.handle.set_replaceable_members(replaceable.clone()).await;
             }
 
-            for op in context
-                .query(Consistency::Stale, failures_of_removed_nodes)
-                .await
-                .unwrap_or_default()
-            {
+            let failures = context.query(Consistency::Stale, failures_of_removed_nodes).await;
+            for op in failures.unwrap_or_default() {
                 let _ = Call::own(self.clone()).write(op).await;
             }
 
@@ -251,8 +262,11 @@ impl ConsulApi {
             let all = context.query(Consistency::Stale, of_leader).await.unwrap_or_default();
             let Some(gone) = absences.check(&all, &expects) else { continue };
 
+            // A removal that fails is tried again in each round, so only log a new reason.
             let failure = self.remove_absent(gone, &all).await.err();
-            if let Some(failure) = failure.as_ref().filter(|_| failure != logged_failure) {
+            if failure != logged_failure
+                && let Some(failure) = &failure
+            {
                 tracing::warn!("{failure}");
             }
             logged_failure = failure;
@@ -317,11 +331,14 @@ impl ConsulApi {
                  is replaced"
             ))
         };
+
         let context = self.context.clone().into_member();
         let own = context.identity.member();
         let began = Instant::now();
         let mut obstacle = "the other servers have not responded in time".to_owned();
 
+        // Plan again after each step, until the vote is gone or has to stay. A timeout reports the
+        // last obstacle.
         let attempts = async {
             loop {
                 let waited = began.elapsed();
@@ -334,14 +351,16 @@ impl ConsulApi {
                         continue;
                     }
                 };
+
                 match plan_leave(&all, own, waited) {
                     LeaveStep::Done => return Vote::Gone,
                     _ if !self.can_rejoin() => return stays("it could not rejoin by itself"),
                     LeaveStep::KeepVote => return stays("too few healthy voters would remain"),
                     LeaveStep::Wait => {}
                     LeaveStep::Remove(remaining) => {
-                        match self.propose_removal(MemberId(own), Remover::Itself, remaining).await
-                        {
+                        let removal =
+                            self.propose_removal(MemberId(own), Remover::Itself, remaining);
+                        match removal.await {
                             Ok(()) => tracing::info!(
                                 "this server gives up its vote. If it is started again, it rejoins"
                             ),
@@ -361,24 +380,35 @@ impl ConsulApi {
         self: &Arc<Self>,
         may_give_up_vote: bool,
     ) -> Result<(), ConsulError> {
-        let (call, until) = (Call::own(self.clone()), Instant::now() + LEAVE_WAIT);
+        let call = Call::own(self.clone());
+        let deadline = Instant::now() + LEAVE_WAIT;
+
         loop {
+            // Mark first and count afterwards, so that servers that leave together see each other.
             self.set_left(true).await?;
             let marked = Instant::now();
             let mut all = call.query(Consistency::Linearizable, servers).await?;
-            // A server that has just failed still counts as connected. Each speaks up or times out.
+
+            // A server that has just failed still counts as connected. Wait until each has sent a
+            // message since the mark, or has timed out.
             let mut waited = Duration::ZERO;
-            while all.iter().any(|it| it.is_healthy && it.silence > waited) && waited < LEAVE_WAIT {
+            while all.iter().any(|server| server.is_healthy && server.silence > waited)
+                && waited < LEAVE_WAIT
+            {
                 sleep(INTERVAL).await;
                 waited = marked.elapsed();
                 all = call.query(Consistency::Stale, servers).await?;
             }
+
             let (healthy, voters) = count_voters(&all, self.context.identity.member());
             let votes_after =
                 if may_give_up_vote && healthy >= VOTERS_MIN { voters - 1 } else { voters };
             if all.len() == 1 || healthy > votes_after / 2 {
                 return Ok(());
             }
+
+            // Leaving now would cost the majority. Take the mark back, and only try again if the
+            // membership is about to change.
             self.set_left(false).await?;
             let own = self.context.identity.member();
             let is_joining = |server: &Server| server.is_connected && !server.votes;
@@ -387,14 +417,15 @@ impl ConsulApi {
             let may_improve = healthy >= voters_needed(&all, &self.expects())
                 || all.iter().any(is_joining)
                 || (voters > VOTERS_MIN && all.iter().any(is_leaving));
-            if !may_improve || Instant::now() >= until {
+            if !may_improve || Instant::now() >= deadline {
                 return Err(ConsulError::internal(format!(
                     "this server stays, because only {healthy} of {voters} voters would remain, \
                      which is not a majority. Start another server first, or shrink the cluster \
                      with `consul operator raft remove-peer`. SIGTERM stops this one in any case"
                 )));
             }
-            // Servers that leave at the same time must take turns.
+
+            // A random delay makes servers that leave at the same time take turns.
             sleep(INTERVAL + Duration::from_millis(2 * u64::from(new_uuid()?.bytes[0]))).await;
         }
     }
@@ -402,34 +433,45 @@ impl ConsulApi {
 
 pub(crate) async fn raft_configuration(call: &Call) -> HandlerResult {
     let all = call.query(call.consistency()?, servers).await?;
-    let rendered = all.iter().map(|it| {
+    let rendered = all.iter().map(|server| {
         json!({
-            "ID": it.node_id, "Node": it.name, "Address": it.peer, "Leader": it.is_leader, "Voter": it.votes,
-            "ProtocolVersion": "3", "LastIndex": it.last_index,
+            "ID": server.node_id,
+            "Node": server.name,
+            "Address": server.peer,
+            "Leader": server.is_leader,
+            "Voter": server.votes,
+            "ProtocolVersion": "3",
+            "LastIndex": server.last_index,
         })
     });
     call.reply(&json!({"Servers": Value::from_iter(rendered), "Index": 0}))
 }
 
+/// Removes the server with the given node id or peer address, unless that would cost the quorum.
 pub(crate) async fn remove_peer(call: &Call) -> HandlerResult {
-    let [id, address] = ["id", "address"].map(|name| call.params.get(name));
+    let id = call.params.get("id");
+    let address = call.params.get("address");
     let name = id
         .xor(address)
         .ok_or_else(|| ConsulError::bad_request("specify either ?id or ?address"))?;
+
     let read = |view: &View<'_>| {
         view.machine.may_manage(view.principal, Kind::Members).map(|()| servers(view))
     };
     let all = call.query(Consistency::Linearizable, read).await??;
-    let found = all.iter().find(|it| Some(&*it.node_id) == id || Some(&*it.peer) == address);
+    let found =
+        all.iter().find(|server| Some(&*server.node_id) == id || Some(&*server.peer) == address);
     let missing =
         || ConsulError::internal(format!("{name:?} was not found in the Raft configuration"));
     let id = MemberId(found.ok_or_else(missing)?.id);
+
     let checked = call
         .query(Consistency::Stale, move |view| check_quorum_without(&view.member.status(), id))
         .await?;
     checked.map_err(ConsulError::internal)?;
     change(&call.context, Op::remove_member(id)).await??;
-    // The removal is committed, and this member may be the removed one.
+
+    // Ignore a failed wait: the removal is committed, and this member may be the removed one.
     let _ = wait_until(&call.context, CHANGE_TIMEOUT, move |status| is_removed(status, id)).await;
     Ok(call.respond(Payload::empty(StatusCode::OK)))
 }
@@ -473,8 +515,10 @@ mod tests {
 
     fn removes(absences: &mut Absences, states: &str, expect: usize) -> bool {
         let all = cluster(states);
-        let expects =
-            all.iter().filter(|it| !it.name.starts_with('x')).map(|it| (it.name.clone(), expect));
+        let expects = all
+            .iter()
+            .filter(|server| !server.name.starts_with('x'))
+            .map(|server| (server.name.clone(), expect));
         absences.check(&all, &expects.collect()).is_some()
     }
 

@@ -61,17 +61,22 @@ impl QueryResult {
     }
 
     /// A result whose index is derived from its response.
-    pub(crate) fn with_own_index(
-        topic: Span,
-        render: impl FnMut(&mut RequestBudget) -> Result<(u64, Payload), ConsulError> + Send + 'static,
-    ) -> Self {
+    pub(crate) fn with_own_index<F>(topic: Span, render: F) -> Self
+    where
+        F: FnMut(&mut RequestBudget) -> Result<(u64, Payload), ConsulError> + Send + 'static,
+    {
         Self { changed: None, topic, render: Box::new(render) }
     }
 }
 
-/// The key span to watch for objects of type `T` with this name, or with this name prefix.
-pub(crate) fn topic<T: Stored>(name: &str, is_prefix: bool) -> Span {
-    object_span(NamespaceId::DEFAULT, T::KIND, name.as_bytes(), is_prefix)
+/// The key span to watch for the object of type `T` with this name.
+pub(crate) fn topic<T: Stored>(name: &str) -> Span {
+    object_span(NamespaceId::DEFAULT, T::KIND, name.as_bytes(), false)
+}
+
+/// The key span to watch for the objects of type `T` whose names start with `prefix`.
+pub(crate) fn prefix_topic<T: Stored>(prefix: &str) -> Span {
+    object_span(NamespaceId::DEFAULT, T::KIND, prefix.as_bytes(), true)
 }
 
 type ReadFn =
@@ -96,6 +101,19 @@ struct RenderedResult {
     digest: u64,
 }
 
+fn too_many_queries(error: StreamPermitError) -> ConsulError {
+    let reason = match error {
+        StreamPermitError::Streams(full) => {
+            format!("the limit is {}; --max-watch-streams raises it", full.limit)
+        }
+        StreamPermitError::Memory(exceeded) => exceeded.to_string(),
+    };
+    ConsulError(
+        StatusCode::TOO_MANY_REQUESTS,
+        format!("too many blocking queries are waiting: {reason}"),
+    )
+}
+
 impl Call {
     pub(crate) fn blocking_query(
         &self,
@@ -112,13 +130,17 @@ impl Call {
     /// Runs a read. Responds at once, or for a blocking query when the result changes or the wait
     /// times out.
     pub(crate) async fn run_query(&self, query: BlockingQuery) -> HandlerResult {
-        let (consistency, client_index) = (self.consistency()?, query.client_index);
+        let consistency = self.consistency()?;
+        let client_index = query.client_index;
         let wait =
             self.params.duration("wait")?.filter(|wait| !wait.is_zero()).unwrap_or(DEFAULT_WAIT);
+
+        // Even a stale response must not be older than the client's index.
         let mut current = self.evaluate(&query, consistency).await?;
         if consistency.is_stale() && current.revision < client_index {
             current = self.evaluate(&query, Consistency::Linearizable).await?;
         }
+
         let is_unchanged = || {
             current.changed <= client_index
                 || self.api.cached_digest(self.query_key(client_index)) == Some(current.digest)
@@ -126,35 +148,26 @@ impl Call {
         if client_index == 0 || !is_unchanged() {
             return Ok(self.with_index(current.index, current, consistency));
         }
-        let _slot = self.context.acquire_stream_permit(None).map_err(|full| {
-            let reason = match full {
-                StreamPermitError::Streams(full) => {
-                    format!("the limit is {}; --max-watch-streams raises it", full.limit)
-                }
-                StreamPermitError::Memory(spent) => spent.to_string(),
-            };
-            ConsulError(
-                StatusCode::TOO_MANY_REQUESTS,
-                format!("too many blocking queries are waiting: {reason}"),
-            )
-        })?;
+
+        let _slot = self.context.acquire_stream_permit(None).map_err(too_many_queries)?;
+
         // An index above the current revision comes from another cluster, or from before a restore.
         let is_foreign = client_index > current.revision;
-        let (until, before) = (Instant::now() + self.jittered_wait(wait), current.digest);
+        let until = Instant::now() + self.jittered_wait(wait);
+        let first_digest = current.digest;
         let mut watch = None;
         loop {
+            // The braces move the result, which frees its rendered page before the wait.
             let RenderedResult { topic, revision, .. } = { current };
             let timed_out =
                 self.wait(&mut watch, topic, Revision(revision), until, consistency).await?;
+
             // The state only moves forward, so after the first read a stale read is sufficient.
             current = self.evaluate(&query, Consistency::Stale).await?;
-            let has_changed = current.digest != before;
+            let has_changed = current.digest != first_digest;
             if has_changed || timed_out {
-                return Ok(self.with_index(
-                    if has_changed || is_foreign { current.index } else { client_index },
-                    current,
-                    consistency,
-                ));
+                let index = if has_changed || is_foreign { current.index } else { client_index };
+                return Ok(self.with_index(index, current, consistency));
             }
         }
     }
@@ -174,18 +187,17 @@ impl Call {
         until: Instant,
         consistency: Consistency,
     ) -> Result<bool, ConsulError> {
+        // Keep the watch of the previous wait, unless the topic has changed.
         if watch.as_ref().is_none_or(|(watched, _)| *watched != topic) {
             let receiver = ResponseReceiver::new(None);
-            let (queue, span) = (receiver.queue().clone(), topic.clone());
             // The watch only wakes the blocked query, so it can use the member's own permissions.
             // Each read checks the caller's permissions.
-            let (principal, from) = (Principal::Member, Revision(0));
             let begin = WatchRequest {
-                queue,
+                queue: receiver.queue().clone(),
                 tag: 0,
-                span,
-                principal,
-                from,
+                span: topic.clone(),
+                principal: Principal::Member,
+                from: Revision(0),
                 reads_history: false,
                 wants_progress: false,
                 budget: None,
@@ -194,6 +206,8 @@ impl Call {
             *watch = Some((topic, receiver));
         }
         let (_, receiver) = watch.as_mut().expect("it was just set");
+
+        // A stale query keeps waiting without a quorum, so only a shutdown interrupts it.
         let mut interruption = Interruption::of(&self.context);
         let interrupted = async {
             if consistency.is_stale() {
@@ -201,8 +215,12 @@ impl Call {
             }
             interruption.wait().await
         };
+
+        // Every item wakes the query, except the notice that the watch has started right at
+        // `after`, which means that it has missed nothing.
         let woken = async {
-            let (mut is_woken, mut is_live) = (false, true);
+            let mut is_woken = false;
+            let mut is_live = true;
             while !is_woken {
                 receiver.ready().await;
                 while let Some((_, item)) = receiver.try_next() {
@@ -213,17 +231,22 @@ impl Call {
             }
             is_live
         };
+
         let is_live = tokio::select! {
             is_live = woken => is_live,
             failure = interrupted => return Err(failure.into()),
             () = tokio::time::sleep_until(until) => return Ok(true),
         };
+
+        // A watch that has fallen behind gets no more changes, so the next wait needs a new one.
         if !is_live {
             *watch = None;
         }
         Ok(Instant::now() >= until)
     }
 
+    /// Runs a query once: reads the state on the driver's thread, then renders the response
+    /// elsewhere.
     async fn evaluate(
         &self,
         query: &BlockingQuery,
@@ -238,12 +261,16 @@ impl Call {
         } else {
             self.expensive_query(consistency, read).await?
         };
+
         let is_pretty = self.params.has("pretty");
         let render = move |budget: &mut RequestBudget| {
             let (index, page) = render(budget)?;
             Ok::<_, ConsulError>((index, digest(&page), page.indented_if(is_pretty, budget)?))
         };
         let ((index, digest, page), _) = self.context.compute(render).await?;
+
+        // A query with its own kind of index has no revision of its last change. It counts as
+        // changed whenever its index differs from the client's.
         let changed = changed.unwrap_or(if index == query.client_index { 0 } else { u64::MAX });
         Ok(RenderedResult { index, changed, topic, revision, page, digest })
     }
@@ -282,13 +309,15 @@ impl Call {
         index: u64,
         consistency: Consistency,
     ) {
-        let (headers, text) = (response.headers_mut(), HeaderValue::from_static);
+        let headers = response.headers_mut();
+        let text = HeaderValue::from_static;
         let has_leader = !consistency.is_stale() || self.context.has_leader();
         let age_ms = if consistency.is_stale() {
             self.context.identity.contact().age_ms().min(u32::MAX.into())
         } else {
             0
         };
+
         headers.insert("x-consul-index", index.into());
         headers.insert("x-consul-knownleader", text(if has_leader { "true" } else { "false" }));
         headers.insert("x-consul-lastcontact", age_ms.into());

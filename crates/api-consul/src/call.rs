@@ -39,15 +39,14 @@ pub(crate) struct Call {
 impl Call {
     /// A call of the member itself, with all permissions.
     pub(crate) fn own(api: Arc<ConsulApi>) -> Self {
-        let (context, params, name, body) =
-            (api.context.clone().into_member(), Params::of(""), String::new(), Bytes::new());
+        let context = api.context.clone().into_member();
         Self {
             api,
             context,
             path: "",
-            name,
-            params,
-            body,
+            name: String::new(),
+            params: Params::of(""),
+            body: Bytes::new(),
             agent: None,
             decoded: OnceLock::new(),
             _permit: None,
@@ -148,7 +147,8 @@ impl Call {
         + 'static,
     ) -> Result<Computed<T>, ConsulError> {
         self.api.ensure_attached().await?;
-        let (context, read) = (&self.context, self.with_budget(read));
+        let context = &self.context;
+        let read = self.with_budget(read);
         let attempt = async || {
             context.expensive_query(consistency, read.clone()).await.map_err(unknown_as_retryable)
         };
@@ -308,12 +308,12 @@ impl ConsulApi {
     }
 
     pub(crate) fn check_datacenter(&self, name: &str) -> Result<(), ConsulError> {
-        match name.is_empty() || name.eq_ignore_ascii_case(&self.datacenter) {
-            true => Ok(()),
-            false => Err(ConsulError::internal(format!(
-                "No path to datacenter: this is {}, the only one",
-                self.datacenter
-            ))),
+        if name.is_empty() || name.eq_ignore_ascii_case(&self.datacenter) {
+            return Ok(());
         }
+        Err(ConsulError::internal(format!(
+            "No path to datacenter: this is {}, the only one",
+            self.datacenter
+        )))
     }
 }

@@ -31,7 +31,8 @@ pub(crate) async fn register(call: &Call) -> HandlerResult {
         let mut fields = Fields::of(body)?;
         api.check_datacenter(&fields.text("Datacenter")?)?;
         let ops = catalog_json::read_registration(fields)?;
-        if matches!(&ops[0], ConsulOp::Node { verb: CatalogVerb::Set(_), spec } if spec.address.is_empty())
+        if let ConsulOp::Node { verb: CatalogVerb::Set(_), spec } = &ops[0]
+            && spec.address.is_empty()
         {
             return Err(ConsulError::bad_request(
                 "Must provide address if SkipNodeUpdate is not set",
@@ -46,11 +47,13 @@ pub(crate) async fn register(call: &Call) -> HandlerResult {
 pub(crate) async fn deregister(call: &Call) -> HandlerResult {
     let mut fields = call.fields().await?;
     call.api.check_datacenter(&fields.text("Datacenter")?)?;
-    let (node, service, check) =
-        (fields.name("Node")?, fields.name("ServiceID")?, fields.check_id()?);
+    let node = fields.name("Node")?;
+    let service = fields.name("ServiceID")?;
+    let check = fields.check_id()?;
     if node.is_empty() {
         return Err(ConsulError::bad_request("Must provide node"));
     }
+
     call.write(removal(node, service, check)).await?;
     call.reply(&json!(true))
 }
@@ -158,22 +161,30 @@ pub(crate) fn charge_entry(
     checks: &[Arc<CatalogCheck>],
     budget: &mut RequestBudget,
 ) -> Result<(), LimitExceeded> {
-    let copied =
-        services.first().filter(|service| Arc::strong_count(service) == 1).map_or(0, |service| {
-            let ServiceSpec { tags, meta, .. } = &service.spec;
-            let texts = tags.iter().chain(meta.iter().flat_map(|(key, value)| [key, value]));
-            (1 + checks.len()) * (1_024 + texts.map(|text| 32 + text.len()).sum::<usize>())
-        });
-    let redacted = checks
-        .iter()
-        .filter(|check| check.spec.service.is_empty() && Arc::strong_count(check) == 1);
-    let copied = copied + redacted.map(|check| 1_024 + 2 * check.spec.id.len()).sum::<usize>();
-    budget.charge(ENTRY_BYTES + copied + 2 * size_of::<usize>() * (services.len() + checks.len()))
+    // An object with a single reference was built for this read.
+    let mut copied_bytes = 0;
+    if let Some(service) = services.first()
+        && Arc::strong_count(service) == 1
+    {
+        let ServiceSpec { tags, meta, .. } = &service.spec;
+        let texts = tags.iter().chain(meta.iter().flat_map(|(key, value)| [key, value]));
+        let text_bytes: usize = texts.map(|text| 32 + text.len()).sum();
+        copied_bytes += (1 + checks.len()) * (1_024 + text_bytes);
+    }
+    for check in checks {
+        let is_redacted = check.spec.service.is_empty() && Arc::strong_count(check) == 1;
+        if is_redacted {
+            copied_bytes += 1_024 + 2 * check.spec.id.len();
+        }
+    }
+
+    let pointer_bytes = 2 * size_of::<usize>() * (services.len() + checks.len());
+    budget.charge(ENTRY_BYTES + copied_bytes + pointer_bytes)
 }
 
 /// The catalog's current index, and the key span to watch for any change in the catalog.
 pub(crate) fn any_change(machine: &Machine) -> (u64, Span) {
-    (machine.table_index(TableIndex::CATALOG), topic::<TableIndex>(TableIndex::CATALOG, false))
+    (machine.table_index(TableIndex::CATALOG), topic::<TableIndex>(TableIndex::CATALOG))
 }
 
 // ---- By service ----
@@ -182,27 +193,36 @@ type RenderInstances = fn(&Selection, Vec<&ServiceEntry>, &mut RequestBudget) ->
 
 /// Responds with the instances of the service in the path, sorted by node and id.
 async fn by_service(call: &Call, render: RenderInstances) -> HandlerResult {
-    let (name, selection) = (call.required_name("service name")?, Selection::of(call)?);
+    let name = call.required_name("service name")?;
+    let selection = Selection::of(call)?;
+
     let query = call.blocking_query(move |View { machine, principal, .. }, budget| {
+        // Names ignore case. Unless exactly one service matches, watch the whole catalog.
         let spellings = machine.services_ignoring_case(&name);
         let changes = match &spellings[..] {
-            [(only, index)] => (index.0, topic::<Service>(only, false)),
+            [(only, index)] => (index.0, topic::<Service>(only)),
             _ => any_change(machine),
         };
+
         let visible =
             spellings.iter().filter(|(name, _)| machine.can_list(*principal, Kind::Services, name));
-        let (mut all, selection) = (Vec::new(), selection.clone());
+        let mut all = Vec::new();
         for listed in visible.flat_map(|(name, _)| machine.service_entries(name)) {
             let listed = machine.visible_instance(*principal, listed);
             charge_entry(std::slice::from_ref(&listed.service), &listed.checks, budget)?;
             all.push(listed);
         }
+
+        // Filtering and rendering happen later, off the driver's thread.
+        let selection = selection.clone();
         Ok(QueryResult::new(changes, move |budget| {
             // This also moves a long sort off the network thread.
             budget.charge(ENTRY_BYTES * all.len())?;
             let mut wanted = Vec::new();
             for listed in &all {
-                wanted.extend(selection.has_instance(listed, budget)?.then_some(listed));
+                if selection.has_instance(listed, budget)? {
+                    wanted.push(listed);
+                }
             }
             wanted.sort_by(|a, b| {
                 (&a.service.node, &a.service.spec.id).cmp(&(&b.service.node, &b.service.spec.id))
@@ -214,10 +234,10 @@ async fn by_service(call: &Call, render: RenderInstances) -> HandlerResult {
 }
 
 pub(crate) async fn service(call: &Call) -> HandlerResult {
-    by_service(call, |it, all, budget| {
+    by_service(call, |selection, all, budget| {
         let rows = all.iter().map(|one| (&one.node, &one.service));
-        it.list(rows, budget, |(node, service)| {
-            catalog_json::service_on_node(node, service, &it.datacenter)
+        selection.list(rows, budget, |(node, service)| {
+            catalog_json::service_on_node(node, service, &selection.datacenter)
         })
     })
     .await
@@ -225,22 +245,22 @@ pub(crate) async fn service(call: &Call) -> HandlerResult {
 
 pub(crate) async fn health_of_service(call: &Call) -> HandlerResult {
     fn render<const ONLY_PASSING: bool>(
-        it: &Selection,
+        selection: &Selection,
         all: Vec<&ServiceEntry>,
         budget: &mut RequestBudget,
     ) -> Rendered {
         let wanted = all.into_iter().filter(|one| !ONLY_PASSING || one.health() == Health::Passing);
-        it.list(wanted, budget, |one| catalog_json::health(one, &it.datacenter))
+        selection.list(wanted, budget, |one| catalog_json::health(one, &selection.datacenter))
     }
     by_service(call, if call.params.flag("passing")? { render::<true> } else { render::<false> })
         .await
 }
 
 pub(crate) async fn checks_of_service(call: &Call) -> HandlerResult {
-    by_service(call, |it, all, budget| {
+    by_service(call, |selection, all, budget| {
         let own =
             all.iter().flat_map(|one| &one.checks).filter(|check| !check.spec.service.is_empty());
-        it.list(own, budget, |check| catalog_json::check(check))
+        selection.list(own, budget, |check| catalog_json::check(check))
     })
     .await
 }
@@ -269,15 +289,17 @@ async fn by_node(
 ) -> HandlerResult {
     let selection = Selection::of(call)?;
     let query = call.blocking_query(move |View { machine, principal, .. }, budget| {
-        let (mut all, selection) = (BTreeMap::new(), selection.clone());
+        // Collect what the caller may see. Entries whose names differ only in case are merged.
+        let mut all = BTreeMap::new();
         let is_visible = |name: &str| machine.can_list(*principal, Kind::Services, name);
         for NodeEntry { node, services, checks } in machine.node_entries(only.as_deref()) {
             charge_entry(&services, &checks, budget)?;
             if subject == Subject::Nodes && !machine.can_read_node(*principal, &node) {
                 continue;
             }
-            let (name, node) =
-                (node.spec.name.to_ascii_lowercase(), machine.visible_node(*principal, &node));
+
+            let name = node.spec.name.to_ascii_lowercase();
+            let node = machine.visible_node(*principal, &node);
             let entry = all.entry(name).or_insert(NodeEntry {
                 node,
                 services: Vec::new(),
@@ -285,18 +307,27 @@ async fn by_node(
             });
             for service in services {
                 budget.check_time()?;
-                entry.services.extend(is_visible(&service.spec.name).then_some(service));
+                if is_visible(&service.spec.name) {
+                    entry.services.push(service);
+                }
             }
             for check in checks {
                 budget.check_time()?;
-                entry.checks.extend(machine.can_read_check(*principal, &check).then_some(check));
+                if machine.can_read_check(*principal, &check) {
+                    entry.checks.push(check);
+                }
             }
         }
+
+        // Filtering and rendering happen later, off the driver's thread.
+        let selection = selection.clone();
         Ok(QueryResult::new(any_change(machine), move |budget| {
             budget.charge(ENTRY_BYTES * all.len())?;
             let mut wanted = Vec::new();
             for entry in all.values() {
-                wanted.extend(selection.has_node(&entry.node, budget)?.then_some(entry));
+                if selection.has_node(&entry.node, budget)? {
+                    wanted.push(entry);
+                }
             }
             render(&selection, wanted, budget)
         }))
@@ -305,9 +336,9 @@ async fn by_node(
 }
 
 pub(crate) async fn nodes(call: &Call) -> HandlerResult {
-    by_node(call, None, Subject::Nodes, |it, all, budget| {
-        it.list(all.iter().map(|one| &one.node), budget, |node| {
-            catalog_json::node(node, &it.datacenter)
+    by_node(call, None, Subject::Nodes, |selection, all, budget| {
+        selection.list(all.iter().map(|one| &one.node), budget, |node| {
+            catalog_json::node(node, &selection.datacenter)
         })
     })
     .await
@@ -315,44 +346,51 @@ pub(crate) async fn nodes(call: &Call) -> HandlerResult {
 
 /// The names of services, each with the tags of all its instances.
 pub(crate) async fn services(call: &Call) -> HandlerResult {
-    by_node(call, None, Subject::ServicesOrChecks, |it, all, budget| {
-        let (filter, mut tags) =
-            (Filter::parse(&it.filter, budget)?, BTreeMap::<&str, BTreeSet<&str>>::new());
-        for (node, service) in
-            all.iter().flat_map(|one| one.services.iter().map(|service| (&one.node, service)))
-        {
-            let matches = |budget: &mut RequestBudget| {
-                filter
-                    .matches(&catalog_json::service_on_node(node, service, &it.datacenter), budget)
-            };
-            if filter.is_empty() || with_row((node, service), budget, matches)? {
-                budget.charge(if tags.contains_key(&*service.spec.name) {
-                    0
-                } else {
-                    2 * ENTRY_BYTES
-                })?;
-                let known = tags.entry(&service.spec.name).or_default();
+    by_node(call, None, Subject::ServicesOrChecks, |selection, nodes, budget| {
+        let filter = Filter::parse(&selection.filter, budget)?;
+        let mut tags = BTreeMap::<&str, BTreeSet<&str>>::new();
+
+        for NodeEntry { node, services, .. } in nodes {
+            for service in services {
+                let matches = |budget: &mut RequestBudget| {
+                    let row = catalog_json::service_on_node(node, service, &selection.datacenter);
+                    filter.matches(&row, budget)
+                };
+                if !filter.is_empty() && !with_row((node, service), budget, matches)? {
+                    continue;
+                }
+
+                // Only new names and tags take memory.
+                let is_new_name = !tags.contains_key(&*service.spec.name);
+                budget.charge(if is_new_name { 2 * ENTRY_BYTES } else { 0 })?;
+                let service_tags = tags.entry(&service.spec.name).or_default();
                 for tag in &service.spec.tags {
-                    budget.charge(if known.insert(tag) { ENTRY_BYTES / 2 } else { 0 })?;
+                    let is_new_tag = service_tags.insert(tag);
+                    budget.charge(if is_new_tag { ENTRY_BYTES / 2 } else { 0 })?;
                 }
             }
         }
-        let mut out = JsonWriter::default();
-        out.raw("{", budget)?;
-        for (name, tags) in tags {
-            out.element(budget)?;
-            out.string(name);
-            out.raw(":[", budget)?;
-            for tag in tags {
-                out.element(budget)?;
-                out.string(tag);
-            }
-            out.raw("]", budget)?;
-        }
-        out.raw("}", budget)?;
-        Ok(out.finish())
+
+        render_tags(tags, budget)
     })
     .await
+}
+
+fn render_tags(tags: BTreeMap<&str, BTreeSet<&str>>, budget: &mut RequestBudget) -> Rendered {
+    let mut out = JsonWriter::default();
+    out.raw("{", budget)?;
+    for (name, tags) in tags {
+        out.element(budget)?;
+        out.string(name);
+        out.raw(":[", budget)?;
+        for tag in tags {
+            out.element(budget)?;
+            out.string(tag);
+        }
+        out.raw("]", budget)?;
+    }
+    out.raw("}", budget)?;
+    Ok(out.finish())
 }
 
 pub(crate) async fn node(call: &Call) -> HandlerResult {
@@ -370,11 +408,14 @@ async fn node_with_services(
     key: Option<&'static str>,
     missing: &'static str,
 ) -> HandlerResult {
-    by_node(call, Some(call.required_name("node name")?), Subject::Nodes, move |it, all, budget| {
-        let (filter, mut out) = (Filter::parse(&it.filter, budget)?, JsonWriter::default());
+    let name = call.required_name("node name")?;
+    by_node(call, Some(name), Subject::Nodes, move |selection, all, budget| {
+        let filter = Filter::parse(&selection.filter, budget)?;
         let Some(one) = all.first() else { return Ok(Payload::new(JSON, missing)) };
+
+        let mut out = JsonWriter::default();
         out.raw(r#"{"Node":"#, budget)?;
-        out.row(&one.node, budget, || catalog_json::node(&one.node, &it.datacenter))?;
+        out.row(&one.node, budget, || catalog_json::node(&one.node, &selection.datacenter))?;
         out.raw(r#","Services":"#, budget)?;
         out.rows(&one.services, (&filter, key), budget, |service| catalog_json::service(service))?;
         out.raw("}", budget)?;
@@ -395,10 +436,10 @@ pub(crate) async fn checks_in_state(call: &Call) -> HandlerResult {
 }
 
 async fn checks(call: &Call, node: Option<Arc<str>>, status: Option<Health>) -> HandlerResult {
-    by_node(call, node, Subject::ServicesOrChecks, move |it, all, budget| {
+    by_node(call, node, Subject::ServicesOrChecks, move |selection, all, budget| {
         let is_wanted =
             |check: &&Arc<CatalogCheck>| status.is_none_or(|status| check.result.status == status);
-        it.list(all.iter().flat_map(|one| &one.checks).filter(is_wanted), budget, |check| {
+        selection.list(all.iter().flat_map(|one| &one.checks).filter(is_wanted), budget, |check| {
             catalog_json::check(check)
         })
     })

@@ -77,8 +77,8 @@ const FIELD_TYPES: [(&str, HasType, &str); 7] = [
 // ---- Reading ----
 
 fn is_header_map(value: &Value) -> bool {
-    let is_texts = |it: &Value| {
-        it.is_null() || it.as_array().is_some_and(|list| list.iter().all(Value::is_string))
+    let is_texts = |values: &Value| {
+        values.is_null() || values.as_array().is_some_and(|list| list.iter().all(Value::is_string))
     };
     value.as_object().is_some_and(|map| map.values().all(is_texts))
 }
@@ -91,11 +91,14 @@ fn check_opaque(name: Option<&str>, value: &Value, depth: usize) -> Result<(), C
             "Request decode failed: more than {DEPTH_MAX} levels of nesting"
         )));
     }
+
+    // Clients decode well-known fields into fixed types, and would fail on any other type.
     let normalized = name.map(normalize);
-    let known = normalized
-        .as_ref()
-        .and_then(|name| FIELD_TYPES.iter().find(|it| it.2.split(' ').any(|own| own == name)));
-    if let (Some(name), Some((kind, has_type, _))) = (name, known)
+    let known = normalized.as_ref().and_then(|name| {
+        FIELD_TYPES.iter().find(|(_, _, names)| names.split(' ').any(|known| known == name))
+    });
+    if let Some(name) = name
+        && let Some((kind, has_type, _)) = known
         && !value.is_null()
         && !has_type(value)
     {
@@ -103,6 +106,8 @@ fn check_opaque(name: Option<&str>, value: &Value, depth: usize) -> Result<(), C
             "Request decode failed: {name} must be {kind}"
         )));
     }
+
+    // Check the nested fields. In unknown fields and free-form maps, only the depth matters.
     let is_typed = known.is_some()
         && !matches!(normalized.as_deref(), Some("config" | "arguments" | "header"));
     let check_fields = |fields: &Map<String, Value>, depth| {
@@ -133,13 +138,16 @@ pub(crate) fn check_size(op: &ConsulOp) -> Result<(), ConsulError> {
 
 /// Parses a catalog node. `meta` is the name of the JSON field that holds its metadata.
 pub(crate) fn read_node(fields: &mut Fields, meta: &str) -> Result<NodeSpec, ConsulError> {
-    let (name, id, address) = (fields.name("Node")?, fields.name("ID")?, fields.name("Address")?);
+    let name = fields.name("Node")?;
+    let id = fields.name("ID")?;
+    let address = fields.name("Address")?;
     if name.is_empty() {
         return Err(ConsulError::bad_request("Must provide node"));
     }
     if !id.is_empty() && Uuid::parse(&id).is_none() {
         return Err(ConsulError::bad_request("Bad node ID: it must be a UUID"));
     }
+
     let details = details([
         ("TaggedAddresses", json!(fields.map("TaggedAddresses")?)),
         ("Meta", json!(fields.map(meta)?)),
@@ -154,45 +162,41 @@ pub(crate) enum ServiceFormat {
     Catalog,
 }
 
+/// Parses and validates a service, as the agent API or the catalog API writes it.
 pub(crate) fn read_service(
     fields: &mut Fields,
     format: ServiceFormat,
 ) -> Result<ServiceSpec, ConsulError> {
-    let name = if format == ServiceFormat::Agent { "Name" } else { "Service" };
-    let (name, id, address) = (fields.name(name)?, fields.name("ID")?, fields.name("Address")?);
+    let name = fields.name(if format == ServiceFormat::Agent { "Name" } else { "Service" })?;
+    let id = fields.name("ID")?;
+    let address = fields.name("Address")?;
     if address.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {
         return Err(ConsulError::bad_request(
             "Invalid service address: specify one at which callers can reach it",
         ));
     }
+
     let meta = fields.map("Meta")?;
     if meta.len() > META_MAX {
         return Err(ConsulError::bad_request(format!(
             "Invalid Service Meta: it can have at most {META_MAX} entries"
         )));
     }
+
     let mut weights = fields.object("Weights")?;
-    let weights = if weights.is_blank() {
+    let (passing, warning) = if weights.is_blank() {
         (1, 1)
     } else {
         (weights.number_u16("Passing")?, weights.number_u16("Warning")?)
     };
-    if weights.0 == 0 {
+    if passing == 0 {
         return Err(ConsulError::bad_request("Invalid Weights: Passing must be greater than 0"));
     }
-    let (port, mut tagged) = (fields.number_u16("Port")?, Map::new());
-    if let (ServiceFormat::Agent, Ok(ip)) = (format, address.parse::<IpAddr>()) {
-        let names = if ip.is_ipv4() { ["lan_ipv4", "wan_ipv4"] } else { ["lan_ipv6", "wan_ipv6"] };
-        tagged
-            .extend(names.map(|name| (name.to_owned(), json!({"Address": address, "Port": port}))));
-    }
-    for (name, given) in fields.object("TaggedAddresses")?.into_rest() {
-        let mut given = Fields::of(given)?;
-        tagged.insert(
-            name,
-            json!({"Address": given.name("Address")?, "Port": given.number_u16("Port")?}),
-        );
-    }
+
+    let port = fields.number_u16("Port")?;
+    let tagged = read_tagged_addresses(fields, format, &address, port)?;
+
+    // The remaining fields are kept as JSON, to be returned to clients.
     let typed = [
         ("TaggedAddresses", tagged.into()),
         ("Kind", json!(fields.text("Kind")?)),
@@ -200,7 +204,10 @@ pub(crate) fn read_service(
         ("EnableTagOverride", json!(fields.flag("EnableTagOverride")?)),
     ];
     let opaque = SERVICE_DETAILS.map(|name| (name, fields.take(name)));
-    opaque.iter().try_for_each(|(name, value)| check_opaque(Some(name), value, 0))?;
+    for (name, value) in &opaque {
+        check_opaque(Some(name), value, 0)?;
+    }
+
     Ok(ServiceSpec {
         id: if id.is_empty() { name.clone() } else { id },
         name,
@@ -208,41 +215,81 @@ pub(crate) fn read_service(
         address,
         port,
         meta: meta.into_iter().collect(),
-        weights,
+        weights: (passing, warning),
         details: details(typed.into_iter().chain(opaque)),
     })
 }
 
+/// Parses a service's `TaggedAddresses`. For an agent, the service's IP address is the default for
+/// the LAN and the WAN.
+fn read_tagged_addresses(
+    fields: &mut Fields,
+    format: ServiceFormat,
+    address: &str,
+    port: u16,
+) -> Result<Map<String, Value>, ConsulError> {
+    let mut tagged = Map::new();
+    if format == ServiceFormat::Agent
+        && let Ok(ip) = address.parse::<IpAddr>()
+    {
+        let names = if ip.is_ipv4() { ["lan_ipv4", "wan_ipv4"] } else { ["lan_ipv6", "wan_ipv6"] };
+        for name in names {
+            tagged.insert(name.to_owned(), json!({"Address": address, "Port": port}));
+        }
+    }
+
+    for (name, value) in fields.object("TaggedAddresses")?.into_rest() {
+        let mut entry = Fields::of(value)?;
+        let address = entry.name("Address")?;
+        let port = entry.number_u16("Port")?;
+        tagged.insert(name, json!({"Address": address, "Port": port}));
+    }
+    Ok(tagged)
+}
+
 /// Parses a catalog check. Tenure does not run it: another program reports its status.
 pub(crate) fn read_check(fields: &mut Fields) -> Result<(CheckSpec, CheckResult), ConsulError> {
-    let (name, id) = (fields.text("Name")?, fields.check_id()?);
-    let id = if id.is_empty() {
-        crate::fields::check_name("Name", &name).map(|()| name.clone())?
-    } else {
-        id
-    };
+    let name = fields.text("Name")?;
+    let mut id = fields.check_id()?;
+    if id.is_empty() {
+        crate::fields::check_name("Name", &name)?;
+        id = name.clone();
+    }
     if id.is_empty() {
         return Err(ConsulError::bad_request("Must provide a CheckID or a Name for each check"));
     }
-    let mut given = fields.object("Definition")?;
-    let mut definition: Map<_, _> =
-        DEFINITION.split(' ').map(|name| (name.to_owned(), given.take(name))).collect();
-    definition.retain(|_, value| !is_blank(value));
-    definition.iter().try_for_each(|(name, value)| check_opaque(Some(name), value, 0))?;
-    for name in DEFINITION_DURATIONS {
-        let duration = given.duration(name)?.max(given.duration(&format!("{name}Duration"))?);
-        definition.extend(
-            (!duration.is_zero()).then(|| (name.to_owned(), json!(duration_text(duration)))),
-        );
-    }
+
+    // The type follows from the definition's protocol, if it has one.
+    let definition = read_definition(fields.object("Definition")?)?;
     let defined = ["HTTP", "TCP", "UDP", "GRPC", "H2PING"]
         .into_iter()
         .find(|name| definition.contains_key(*name));
     let kind = defined.map_or(fields.text("Type")?.into(), str::to_ascii_lowercase);
     let details = details([("Type", json!(kind)), ("Definition", definition.into())]);
-    let (service, notes) = (fields.name("ServiceID")?, fields.text("Notes")?);
+
+    let service = fields.name("ServiceID")?;
+    let notes = fields.text("Notes")?;
     let result = read_result(&fields.text("Status")?, &fields.text("Output")?)?;
     Ok((CheckSpec { id, name, service, notes, details, ..CheckSpec::default() }, result))
+}
+
+/// Keeps the fields of a catalog check's `Definition` that are known and set.
+fn read_definition(mut fields: Fields) -> Result<Map<String, Value>, ConsulError> {
+    let mut definition: Map<_, _> =
+        DEFINITION.split(' ').map(|name| (name.to_owned(), fields.take(name))).collect();
+    definition.retain(|_, value| !is_blank(value));
+    for (name, value) in &definition {
+        check_opaque(Some(name), value, 0)?;
+    }
+
+    // Each duration has two spellings, such as `Interval` and `IntervalDuration`.
+    for name in DEFINITION_DURATIONS {
+        let duration = fields.duration(name)?.max(fields.duration(&format!("{name}Duration"))?);
+        if !duration.is_zero() {
+            definition.insert(name.to_owned(), json!(duration_text(duration)));
+        }
+    }
+    Ok(definition)
 }
 
 /// Parses the status and output of a health check. An empty status means critical.
@@ -265,10 +312,12 @@ pub(crate) fn read_result(status: &str, output: &str) -> Result<CheckResult, Con
 
 /// Parses a catalog registration into the operations that apply it. The first is for its node.
 pub(crate) fn read_registration(mut fields: Fields) -> Result<Vec<ConsulOp>, ConsulError> {
-    let (spec, set) = (read_node(&mut fields, "NodeMeta")?, CatalogVerb::Set(None));
+    let spec = read_node(&mut fields, "NodeMeta")?;
+    let set = CatalogVerb::Set(None);
     let verb = if fields.flag("SkipNodeUpdate")? { CatalogVerb::Ensure } else { set };
     let node = spec.name.clone();
     let mut ops = vec![ConsulOp::Node { verb, spec }];
+
     if fields.has("Service") {
         let spec = read_service(&mut fields.object("Service")?, ServiceFormat::Catalog)?;
         if spec.name.is_empty() {
@@ -276,11 +325,9 @@ pub(crate) fn read_registration(mut fields: Fields) -> Result<Vec<ConsulOp>, Con
         }
         ops.push(ConsulOp::Service { verb: set, node: node.clone(), spec });
     }
-    for mut check in [fields.object("Check")?]
-        .into_iter()
-        .chain(fields.objects("Checks")?)
-        .filter(|it| !it.is_blank())
-    {
+
+    let checks = [fields.object("Check")?].into_iter().chain(fields.objects("Checks")?);
+    for mut check in checks.filter(|check| !check.is_blank()) {
         let (spec, result) = read_check(&mut check)?;
         ops.push(ConsulOp::Check { verb: set, node: node.clone(), spec, result });
     }
@@ -320,7 +367,8 @@ pub(crate) fn millis(duration: Duration) -> u64 {
 
 /// Merges the fields that [`details`] has stored into a JSON object.
 pub(crate) fn with_details(mut rendered: Value, details: &str) -> Value {
-    if let (Value::Object(rendered), Ok(Value::Object(details))) = (&mut rendered, details.parse())
+    if let Value::Object(rendered) = &mut rendered
+        && let Ok(Value::Object(details)) = details.parse()
     {
         rendered.extend(details.into_iter().filter(|(name, _)| name != FROM_FILE));
     }
@@ -338,7 +386,8 @@ pub fn status_text(status: Health) -> &'static str {
 pub(crate) fn node(node: &CatalogNode, datacenter: &str) -> Value {
     let NodeSpec { name, id, address, details } = &node.spec;
     let rendered = json!({
-        "ID": id, "Node": name, "Address": address, "Datacenter": datacenter, "TaggedAddresses": null, "Meta": null,
+        "ID": id, "Node": name, "Address": address, "Datacenter": datacenter,
+        "TaggedAddresses": null, "Meta": null,
         "CreateIndex": node.created.0, "ModifyIndex": node.modified.0,
     });
     with_details(rendered, details)
@@ -369,10 +418,11 @@ pub(crate) fn agent_service(service: &CatalogService) -> Value {
 
 /// A service and its node in one object, as the catalog lists them.
 pub(crate) fn service_on_node(on: &CatalogNode, of: &CatalogService, datacenter: &str) -> Value {
-    let (Value::Object(mut rendered), Value::Object(service)) = (node(on, datacenter), service(of))
-    else {
-        unreachable!("both are objects")
+    let Value::Object(mut rendered) = node(on, datacenter) else {
+        unreachable!("a node is an object")
     };
+    let Value::Object(service) = service(of) else { unreachable!("a service is an object") };
+
     let meta = rendered.remove("Meta");
     rendered.insert("NodeMeta".into(), meta.into());
     rendered.extend(["ServiceKind", "ServiceSocketPath"].map(|name| (name.to_owned(), json!(""))));
@@ -414,11 +464,13 @@ fn remove_userinfo(url: &mut String) {
 pub(crate) fn check_with_secrets(check: &CatalogCheck) -> Value {
     let CheckSpec { id, name, service, notes, details, .. } = &check.spec;
     let rendered = json!({
-        "Node": check.node, "CheckID": id, "Name": name, "Status": status_text(check.result.status), "Notes": notes,
+        "Node": check.node, "CheckID": id, "Name": name,
+        "Status": status_text(check.result.status), "Notes": notes,
         "Output": check.result.output, "ServiceID": service, "ServiceName": check.service_name,
         "ServiceTags": (!service.is_empty()).then_some(&check.service_tags),
         "Type": if check.is_maintenance() { "maintenance" } else { "" },
-        "Interval": "", "Timeout": "", "Definition": {}, "CreateIndex": check.created.0, "ModifyIndex": check.modified.0,
+        "Interval": "", "Timeout": "", "Definition": {},
+        "CreateIndex": check.created.0, "ModifyIndex": check.modified.0,
     });
     let mut rendered = with_details(rendered, details);
     // Only the process that runs the probe gets its request, which may contain secrets.
@@ -427,6 +479,10 @@ pub(crate) fn check_with_secrets(check: &CatalogCheck) -> Value {
 }
 
 pub(crate) fn health(listed: &ServiceEntry, datacenter: &str) -> Value {
-    let checks: Vec<_> = listed.checks.iter().map(|it| check(it)).collect();
-    json!({"Node": node(&listed.node, datacenter), "Service": service(&listed.service), "Checks": checks})
+    let checks: Vec<_> = listed.checks.iter().map(|entry| check(entry)).collect();
+    json!({
+        "Node": node(&listed.node, datacenter),
+        "Service": service(&listed.service),
+        "Checks": checks,
+    })
 }

@@ -17,7 +17,7 @@ use tenure_runtime::driver::handle::View;
 use tenure_runtime::limits::request_budget::RequestBudget;
 use tenure_runtime::tasks::probes::{HttpRequest, Probe, ProbeProtocol};
 
-use crate::agent::{NewCheck, add_service, change, read_named_check, read_service};
+use crate::agent::{ExistingChecks, NewCheck, add_service, change, read_named_check, read_service};
 use crate::api::{ConsulApi, ConsulError};
 use crate::autopilot::Vote;
 use crate::call::{Call, HandlerResult, Payload};
@@ -125,17 +125,21 @@ async fn apply_files(
     Definitions { mut services, checks, .. }: Definitions,
 ) -> HandlerResult {
     let _lock = if call.is_own() { Some(call.api.applying_files.lock().await) } else { None };
-    let (before, mut outcome) = (registered(call, call.node()).await?, Outcome::default());
-    // A service must not be listed before its checks exist.
+    let before = registered(call, call.node()).await?;
+    let mut outcome = Outcome::default();
+
+    // Group the checks with their services, which must not be listed before their checks exist.
     let mut others = Vec::new();
     for check in checks {
-        services
-            .iter_mut()
-            .find(|it| it.0.id == check.spec.service)
-            .map_or(&mut others, |it| &mut it.1)
-            .push(check);
+        match services.iter_mut().find(|(service, _)| service.id == check.spec.service) {
+            Some((_, service_checks)) => service_checks.push(check),
+            None => others.push(check),
+        }
     }
-    let (mut service_ids, mut check_ids) = (BTreeSet::new(), BTreeSet::new());
+
+    // Register everything with a mark, by which the next reload knows that it came from a file.
+    let mut service_ids = BTreeSet::new();
+    let mut check_ids = BTreeSet::new();
     for check in services.iter_mut().flat_map(|(_, checks)| checks).chain(&mut others) {
         add_detail(&mut check.spec.details, FROM_FILE, json!(true));
         check_ids.insert(check.spec.id.clone());
@@ -146,8 +150,10 @@ async fn apply_files(
     for (mut spec, checks) in services {
         add_detail(&mut spec.details, FROM_FILE, json!(true));
         service_ids.insert(spec.id.clone());
-        outcome.add(&spec.id.clone(), add_service(call, spec, checks, false).await);
+        outcome.add(&spec.id.clone(), add_service(call, spec, checks, ExistingChecks::Keep).await);
     }
+
+    // Remove what the files no longer define. A service takes its checks with it.
     let mut removed = BTreeSet::new();
     for ServiceSpec { id, details, .. } in before.services.iter().map(|service| &service.spec) {
         if is_from_file(details) && !service_ids.contains(id) {
@@ -163,6 +169,7 @@ async fn apply_files(
             outcome.add(&spec.id, change(call, AgentOp::RemoveCheck(spec.id.clone())).await);
         }
     }
+
     outcome.finish(call)
 }
 
@@ -177,14 +184,17 @@ impl ConsulApi {
         else {
             return;
         };
-        let (call, mut logged) = (Call::own(self), String::new());
+        let call = Call::own(self);
+        let mut logged = String::new();
+
         loop {
             let current = definitions.borrow_and_update().clone();
             match async { apply_files(&call, Definitions::read(current)?).await }.await.map(drop) {
                 // `call` keeps the sender alive.
                 Ok(()) => drop(definitions.changed().await),
                 Err(ConsulError(_, reason)) => {
-                    if std::mem::replace(&mut logged, reason) != logged {
+                    if reason != logged {
+                        logged = reason;
                         tracing::warn!(
                             "the services and checks of the files are not all registered yet: \
                              {logged}"
@@ -282,45 +292,66 @@ pub(crate) async fn export(
     known: Value,
 ) -> Result<Value, ConsulError> {
     let Registered { created, services, checks } = registered(call, name).await?;
-    let newest = services
-        .iter()
-        .map(|it| it.modified.0)
-        .chain(checks.iter().map(|it| it.modified.0.max(it.token.0)))
-        .max();
+
+    // Every change raises the newest revision, except a removal, which lowers a count.
+    let service_revisions = services.iter().map(|service| service.modified.0);
+    let check_revisions = checks.iter().map(|check| check.modified.0.max(check.token.0));
+    let newest = service_revisions.chain(check_revisions).max();
     let version = json!([created, newest, services.len(), checks.len()]);
     if version == known {
         return Ok(json!({"Created": created}));
     }
+
     let render = move |budget: &mut RequestBudget| {
-        services.iter().try_for_each(|it| it.charge(budget))?;
-        checks.iter().try_for_each(|it| it.charge(budget))?;
-        let maintenance = checks
-            .iter()
-            .filter(|it| it.is_maintenance())
-            .map(|it| (&*it.spec.service, &*it.spec.notes));
-        // Without the checks that other programs report, a service could return healthier.
-        let external = checks
-            .iter()
-            .filter(|it| it.spec.runner == CheckRunner::External && !it.is_maintenance());
-        let external: BTreeSet<_> = external.map(|it| &it.spec.service).collect();
-        let services = services
-            .iter()
-            .filter(|it| !is_from_file(&it.spec.details) && !external.contains(&it.spec.id))
-            .map(|service| {
-                let mut definition = catalog_json::agent_service(service);
-                definition["Name"] = definition["Service"].take();
-                definition
-            });
-        let checks = checks
-            .iter()
-            .filter(|it| !is_from_file(&it.spec.details))
-            .filter_map(|it| check_definition(it));
-        let definitions = json!({"Services": Value::from_iter(services), "Checks": Value::from_iter(checks), "Maintenance": Value::from_iter(maintenance)});
+        for service in &services {
+            service.charge(budget)?;
+        }
+        for check in &checks {
+            check.charge(budget)?;
+        }
+        let definitions = restorable_definitions(&services, &checks);
         Ok::<_, ConsulError>(
             json!({"Created": created, "Version": version, "Definitions": definitions}),
         )
     };
-    Ok(call.context.compute(render).await?.0)
+    let (description, _) = call.context.compute(render).await?;
+    Ok(description)
+}
+
+/// The definitions that an agent keeps, to register them again if its node is removed. Those from
+/// its files are left out, because it still has the files.
+fn restorable_definitions(services: &[Arc<CatalogService>], checks: &[Arc<CatalogCheck>]) -> Value {
+    let maintenance = checks
+        .iter()
+        .filter(|check| check.is_maintenance())
+        .map(|check| (&*check.spec.service, &*check.spec.notes));
+
+    // Leave out services with checks that other programs report. Those checks are not restored, so
+    // the service could return healthier than it is.
+    let externally_checked: BTreeSet<_> = checks
+        .iter()
+        .filter(|check| check.spec.runner == CheckRunner::External && !check.is_maintenance())
+        .map(|check| &check.spec.service)
+        .collect();
+    let services = services
+        .iter()
+        .filter(|service| !is_from_file(&service.spec.details))
+        .filter(|service| !externally_checked.contains(&service.spec.id))
+        .map(|service| {
+            let mut definition = catalog_json::agent_service(service);
+            definition["Name"] = definition["Service"].take();
+            definition
+        });
+
+    let checks = checks
+        .iter()
+        .filter(|check| !is_from_file(&check.spec.details))
+        .filter_map(|check| check_definition(check));
+    json!({
+        "Services": Value::from_iter(services),
+        "Checks": Value::from_iter(checks),
+        "Maintenance": Value::from_iter(maintenance),
+    })
 }
 
 /// The definition that registers a check again. `None` if no agent runs the check.
@@ -343,54 +374,72 @@ fn check_definition(CatalogCheck { spec, .. }: &CatalogCheck) -> Option<Value> {
     Some(it)
 }
 
+/// Writes a probe as the fields of a check definition, so that it can be registered again.
 fn probe_definition(probe: &Probe) -> Option<Value> {
-    let mut it = json!({
-        "Interval": format!("{}ms", probe.interval.as_millis()), "Timeout": format!("{}ms", probe.timeout.as_millis()),
-        "TCPUseTLS": probe.uses_tls, "TLSServerName": probe.server_name, "TLSSkipVerify": probe.skips_verify,
-        "SuccessBeforePassing": probe.successes, "FailuresBeforeWarning": probe.failures.0,
-        "FailuresBeforeCritical": probe.failures.1, "DisableRedirects": !probe.follows_redirects,
+    let (warn_after, fail_after) = probe.failures;
+    let mut definition = json!({
+        "Interval": format!("{}ms", probe.interval.as_millis()),
+        "Timeout": format!("{}ms", probe.timeout.as_millis()),
+        "TCPUseTLS": probe.uses_tls,
+        "TLSServerName": probe.server_name,
+        "TLSSkipVerify": probe.skips_verify,
+        "SuccessBeforePassing": probe.successes,
+        "FailuresBeforeWarning": warn_after,
+        "FailuresBeforeCritical": fail_after,
+        "DisableRedirects": !probe.follows_redirects,
     });
+
     match &probe.protocol {
-        ProbeProtocol::Tcp => it["TCP"] = json!(probe.authority()),
+        ProbeProtocol::Tcp => definition["TCP"] = json!(probe.authority()),
         ProbeProtocol::Grpc(service) => {
-            it["GRPC"] = json!(format!("{}/{service}", probe.authority()))
+            definition["GRPC"] = json!(format!("{}/{service}", probe.authority()))
         }
         ProbeProtocol::Http(HttpRequest { method, target, headers, body }) => {
-            it["HTTP"] = json!(format!("{}://{}{target}", probe.scheme(), probe.authority()));
-            (it["Method"], it["Body"]) = (json!(method), json!(body));
-            for same in headers.chunk_by(|one, next| one.0 == next.0) {
-                it["Header"][&same[0].0] = same.iter().map(|(_, value)| &**value).collect();
+            definition["HTTP"] =
+                json!(format!("{}://{}{target}", probe.scheme(), probe.authority()));
+            definition["Method"] = json!(method);
+            definition["Body"] = json!(body);
+            for group in headers.chunk_by(|(name, _), (next_name, _)| name == next_name) {
+                let (name, _) = &group[0];
+                definition["Header"][name] = group.iter().map(|(_, value)| &**value).collect();
             }
         }
     }
-    Some(it)
+    Some(definition)
 }
 
 /// Registers what an agent has kept, unless a client has registered it again meanwhile.
 pub(crate) async fn restore(call: &Call) -> HandlerResult {
     let Definitions { services, mut checks, mut maintenance } =
         call.decode(Definitions::read).await?;
-    let (now, mut outcome) = (registered(call, call.node()).await?, Outcome::default());
-    let exists = |id: &str| id.is_empty() || now.services.iter().any(|it| *it.spec.id == *id);
+    let current = registered(call, call.node()).await?;
+    let mut outcome = Outcome::default();
+
+    // An empty service id stands for the node itself.
+    let exists =
+        |id: &str| id.is_empty() || current.services.iter().any(|service| *service.spec.id == *id);
     let maintain =
         |(service, reason)| change(call, AgentOp::Maintenance { service, reason: Some(reason) });
-    checks.retain(|check| now.checks.iter().all(|it| it.spec.id != check.spec.id));
-    // Begin with what keeps services out of the lists.
+    checks.retain(|check| current.checks.iter().all(|existing| existing.spec.id != check.spec.id));
+
+    // Begin with the maintenance and checks of what exists already, because they keep unhealthy
+    // services from being listed.
     for entry in maintenance.clone().into_iter().filter(|(id, _)| exists(id)) {
         outcome.add("maintenance", maintain(entry).await);
     }
     for check in checks.extract_if(.., |check| exists(&check.spec.service)).collect::<Vec<_>>() {
         outcome.add_check(call, check).await;
     }
+
+    // Add each missing service together with its checks.
     for (spec, _) in services.into_iter().filter(|(spec, _)| !exists(&spec.id)) {
-        let (id, own) = (
-            spec.id.clone(),
-            checks.extract_if(.., |check| check.spec.service == spec.id).collect(),
-        );
-        outcome.add(&id, add_service(call, spec, own, false).await);
+        let id = spec.id.clone();
+        let service_checks = checks.extract_if(.., |check| check.spec.service == id).collect();
+        outcome.add(&id, add_service(call, spec, service_checks, ExistingChecks::Keep).await);
         if let Some(entry) = maintenance.remove_entry(&id) {
             outcome.add(&id, maintain(entry).await);
         }
     }
+
     outcome.finish(call)
 }

@@ -102,11 +102,14 @@ impl DnsListener {
         Self::bind_with(advertise::resolve(address)?, UdpSocket::bind).await
     }
 
+    /// Binds the same port for TCP and UDP. If the OS chooses the port, tries again until it finds
+    /// one that is free for both.
     async fn bind_with<F: Future<Output = io::Result<UdpSocket>>>(
         wanted: SocketAddr,
         mut bind_udp: impl FnMut(SocketAddr) -> F,
     ) -> Result<Self, StartError> {
         const FLAG: &str = "--dns";
+
         // Rejected listeners stay open, so that the OS does not pick their ports again.
         let mut rejected = Vec::new();
         let (udp, tcp, address) = loop {
@@ -121,6 +124,7 @@ impl DnsListener {
                 Err(_) => return Err(StartError::AddressInUse { address, flag: FLAG }),
             }
         };
+
         // The default receive buffer drops packets during bursts. The OS may grant less than
         // requested.
         let _ = socket2::SockRef::from(&udp).set_recv_buffer_size(4 << 20);
@@ -136,13 +140,17 @@ impl DnsListener {
 }
 
 async fn serve_udp(socket: Arc<UdpSocket>, resolver: Resolver) {
-    let (permits, mut buffer) = (Arc::new(Semaphore::new(QUESTIONS_MAX)), [0; QUESTION_MAX]);
+    let permits = Arc::new(Semaphore::new(QUESTIONS_MAX));
+    let mut buffer = [0; QUESTION_MAX];
+
     loop {
         let Ok((len, from)) = socket.recv_from(&mut buffer).await else { continue };
         // Under overload, drop the query: the client will retry.
         let Ok(permit) = permits.clone().try_acquire_owned() else { continue };
-        let (socket, resolver, question) =
-            (socket.clone(), resolver.clone(), Bytes::copy_from_slice(&buffer[..len]));
+
+        let socket = socket.clone();
+        let resolver = resolver.clone();
+        let question = Bytes::copy_from_slice(&buffer[..len]);
         tokio::spawn(async move {
             if let Some(response) =
                 resolve(&resolver, question, Transport::of_datagram(from.ip())).await
@@ -247,6 +255,7 @@ enum LookupTarget {
 
 /// Parses a queried name. `labels` must be lowercase and must not include the domain.
 fn lookup_target(labels: &[&str], datacenter: &str) -> LookupTarget {
+    // Strip the optional datacenter.
     let labels = match labels {
         [rest @ .., "service" | "node" | "addr", last] if *last == datacenter => {
             &labels[..=rest.len()]
@@ -254,9 +263,12 @@ fn lookup_target(labels: &[&str], datacenter: &str) -> LookupTarget {
         [only] if *only == datacenter => &[],
         _ => labels,
     };
+
     match labels {
+        // These names have no records, but names below them do.
         [] | ["service" | "node" | "addr"] => LookupTarget::Inner,
         [only, "service"] if only.starts_with('_') => LookupTarget::Inner,
+        // RFC 2782's form, `_NAME._TAG`, in which `_tcp` means any tag.
         [name, tag, "service"] if name.starts_with('_') && tag.starts_with('_') => {
             LookupTarget::Service {
                 name: name[1..].into(),
@@ -300,6 +312,7 @@ fn targets(
     let readable_node = |name: &str| {
         machine.catalog_node(name).filter(|node| machine.can_read_node(*principal, node))
     };
+
     let (name, tag) = match lookup_target {
         LookupTarget::Service { name, tag } => (name, tag),
         LookupTarget::Node(name) => {
@@ -309,24 +322,29 @@ fn targets(
         LookupTarget::Inner => return Ok(Some(Vec::new())),
         LookupTarget::Unknown => return Ok(None),
     };
+
+    // Collect the instances that have the tag and can take requests.
     let spellings = machine.services_ignoring_case(name);
     let visible =
         spellings.iter().filter(|(name, _)| machine.can_list(*principal, Kind::Services, name));
     let mut specs = Vec::new();
-    for (_, it, is_kept) in
+    for (_, instance, is_kept) in
         visible.flat_map(|(name, _)| machine.instances(NamespaceId::DEFAULT, name))
     {
         budget.check_time()?;
-        let is_serving = !it.draining && (it.checked != Health::Critical || is_kept);
-        if is_serving
-            && (tag.is_empty() || it.spec.tags.iter().any(|own| own.eq_ignore_ascii_case(tag)))
-        {
-            specs.push(&it.spec);
+        let is_serving = !instance.draining && (instance.checked != Health::Critical || is_kept);
+        let has_tag = || instance.spec.tags.iter().any(|other| other.eq_ignore_ascii_case(tag));
+        if is_serving && (tag.is_empty() || has_tag()) {
+            specs.push(&instance.spec);
         }
     }
-    let (random, is_srv) = (RandomState::new(), kind == QTYPE::TYPE(TYPE::SRV));
-    let (mut chosen, mut known, mut alias) = (Vec::new(), HashSet::new(), None);
-    // A Fisher-Yates shuffle that stops when it has enough.
+
+    // Choose among them with a Fisher-Yates shuffle that stops when it has enough.
+    let random = RandomState::new();
+    let is_srv = kind == QTYPE::TYPE(TYPE::SRV);
+    let mut chosen = Vec::new();
+    let mut ips = HashSet::new();
+    let mut alias = None;
     for at in 0..specs.len() {
         if chosen.len() == max {
             break;
@@ -335,11 +353,13 @@ fn targets(
         let other = at + random.hash_one(at) as usize % (specs.len() - at);
         specs.swap(at, other);
         let spec = specs[at];
+
+        // An SRV query takes any host. An address query takes each IP of its family once.
         let is_usable = match spec.address.parse::<IpAddr>() {
+            Ok(_) if is_srv => true,
             Ok(ip) => {
-                is_srv
-                    || (known.insert(ip)
-                        && record(Name::new_unchecked(""), address_data(ip)).match_qtype(kind))
+                let is_new = ips.insert(ip);
+                is_new && record(Name::new_unchecked(""), address_data(ip)).match_qtype(kind)
             }
             Err(_) if is_srv => is_host_name(&spec.address),
             Err(_) => {
@@ -347,21 +367,30 @@ fn targets(
                 false
             }
         };
-        if is_usable {
-            let node = is_srv.then(|| readable_node(&spec.host)).flatten();
-            let node = node
-                .filter(|node| *node.spec.address == *spec.address)
-                .map(|node| node.spec.name.clone());
-            budget.charge(2 * size_of::<ResolvedHost>() + spec.address.len() + spec.host.len())?;
-            chosen.push(ResolvedHost {
-                node,
-                port: spec.port as u16,
-                weight: spec.weight as u16,
-                ..only(&spec.address)
-            });
+        if !is_usable {
+            continue;
         }
+
+        // An SRV record can name the instance's node, if both have the same address.
+        let node = is_srv.then(|| readable_node(&spec.host)).flatten();
+        let node = node
+            .filter(|node| *node.spec.address == *spec.address)
+            .map(|node| node.spec.name.clone());
+        budget.charge(2 * size_of::<ResolvedHost>() + spec.address.len() + spec.host.len())?;
+        chosen.push(ResolvedHost {
+            node,
+            port: spec.port as u16,
+            weight: spec.weight as u16,
+            ..only(&spec.address)
+        });
     }
-    chosen.extend(alias.filter(|_| known.is_empty()).map(|address| only(address)));
+
+    // A CNAME cannot stand beside addresses, so a host name only counts if no instance has an IP.
+    if ips.is_empty()
+        && let Some(alias) = alias
+    {
+        chosen.push(only(alias));
+    }
     Ok((!specs.is_empty()).then_some(chosen))
 }
 
@@ -374,11 +403,14 @@ impl ConsulApi {
         let context = Arc::new(Context { budget, ..self.context.clone().into_member() });
         Arc::new(move |message, transport| {
             self.metrics.dns_queries.add(1);
-            let (api, context) = (self.clone(), context.clone());
+            let api = self.clone();
+            let context = context.clone();
             async move { api.respond(&context, message, transport).await }.boxed()
         })
     }
 
+    /// Answers one DNS query. Returns `None` to drop it: if it is malformed, or if this member
+    /// cannot serve it now.
     async fn respond(
         &self,
         context: &Context,
@@ -386,34 +418,28 @@ impl ConsulApi {
         transport: Transport,
     ) -> Option<Bytes> {
         let question = parse(&message)?;
-        let (name, kind) = question.questions.first().map(|it| (&it.qname, it.qtype))?;
+        let (name, kind) = question.questions.first().map(|first| (&first.qname, first.qtype))?;
         let lower = name.to_string().to_ascii_lowercase();
         let labels: Vec<_> = lower.split('.').collect();
+
         let refusal = |code| reply_to(&question, code).build_bytes_vec().ok().map(Into::into);
-        let ([labels @ .., "consul"], OPCODE::StandardQuery) = (&labels[..], question.opcode())
-        else {
-            return refusal(if question.opcode() == OPCODE::StandardQuery {
-                RCODE::Refused
-            } else {
-                RCODE::NotImplemented
-            });
+        if question.opcode() != OPCODE::StandardQuery {
+            return refusal(RCODE::NotImplemented);
+        }
+        let [labels @ .., "consul"] = &labels[..] else {
+            return refusal(RCODE::Refused);
         };
+
         self.ensure_attached().await.ok()?;
         let lookup_target = lookup_target(labels, &self.datacenter);
         let is_srv =
             kind == QTYPE::TYPE(TYPE::SRV) && matches!(lookup_target, LookupTarget::Service { .. });
         let is_soa = kind == QTYPE::TYPE(TYPE::SOA) && labels.is_empty();
-        let offered = question
-            .opt()
-            .map_or(0, |opt| usize::from(opt.udp_packet_size))
-            .clamp(PLAIN_BYTES, DATAGRAM_MAX);
-        let limit = match transport {
-            Transport::Tcp => usize::from(u16::MAX),
-            Transport::PrivateUdp => offered,
-            Transport::PublicUdp => offered.min(2 * message.len()),
-        };
+
+        // Look up one host more than fits, so that the response is marked as truncated. A plain
+        // query is a datagram without EDNS.
+        let limit = response_limit(&question, message.len(), transport);
         let is_plain = transport != Transport::Tcp && question.opt().is_none();
-        // One more than fits, so that the response is marked as truncated.
         let max = 1 + if is_plain { PLAIN_RECORDS } else { limit / RECORD_MIN };
         let connection = context.budget.clone();
         let find = move |view: &View<'_>| {
@@ -423,28 +449,32 @@ impl ConsulApi {
         };
         let (targets, _permit) =
             context.expensive_query(Consistency::Stale, find).await.ok()?.ok()?;
+
         // Each record has a copy of the queried name, with a pointer for each label.
         let record_bytes = RECORD_MEMORY + 32 * labels.len();
-        let (message, datacenter) = (message.clone(), self.datacenter.clone());
+        let message = message.clone();
+        let datacenter = self.datacenter.clone();
         let build = move |budget: &mut RequestBudget| {
             let question = parse(&message).expect("it was parsed before");
-            let mut reply = reply_to(
-                &question,
-                if targets.is_some() { RCODE::NoError } else { RCODE::NameError },
-            );
+            let code = if targets.is_some() { RCODE::NoError } else { RCODE::NameError };
+            let mut reply = reply_to(&question, code);
             reply.set_flags(PacketFlag::AUTHORITATIVE_ANSWER);
-            let (name, targets) =
-                (&question.questions[0].qname, targets.as_deref().unwrap_or_default());
+
+            let name = &question.questions[0].qname;
+            let targets = targets.as_deref().unwrap_or_default();
             budget.charge(record_bytes * targets.len())?;
             if is_srv {
-                targets
-                    .iter()
-                    .for_each(|target| add_service_record(&mut reply, name, target, &datacenter));
+                for target in targets {
+                    add_service_record(&mut reply, name, target, &datacenter);
+                }
             } else {
                 add_addresses(&mut reply, name, kind, targets);
             }
+
+            // An empty response carries the SOA record, which sets its caching time.
             if reply.answers.is_empty() {
-                if is_soa { &mut reply.answers } else { &mut reply.name_servers }.push(authority());
+                let section = if is_soa { &mut reply.answers } else { &mut reply.name_servers };
+                section.push(authority());
             }
             if is_plain && reply.answers.len() > PLAIN_RECORDS {
                 // For an address query, any three records are enough. An SRV client wants all
@@ -454,15 +484,30 @@ impl ConsulApi {
                 }
                 truncate_records(&mut reply, PLAIN_RECORDS);
             }
+
             let response = encode_within(reply, limit);
             budget.release(record_bytes * targets.len());
             budget.charge(response.as_ref().map_or(0, Bytes::len))?;
             Ok::<_, LimitExceeded>(response)
         };
+
         match context.compute(build).await.ok()? {
             (Some(response), Some(permit)) => Some(permit.attach(response)),
             (response, _) => response,
         }
+    }
+}
+
+/// The most bytes that the response to a query of `query_len` bytes may have.
+fn response_limit(query: &Packet<'_>, query_len: usize, transport: Transport) -> usize {
+    let offered = query
+        .opt()
+        .map_or(0, |opt| usize::from(opt.udp_packet_size))
+        .clamp(PLAIN_BYTES, DATAGRAM_MAX);
+    match transport {
+        Transport::Tcp => usize::from(u16::MAX),
+        Transport::PrivateUdp => offered,
+        Transport::PublicUdp => offered.min(2 * query_len),
     }
 }
 
@@ -489,10 +534,15 @@ fn add_service_record<'a>(
             host_name(&format!("{:032x}.addr.{datacenter}.consul", ip.to_bits()))
         }
     };
+
     let Some(host) = host else { return };
     let srv = SRV { priority: 1, weight: target.weight, port: target.port, target: host.clone() };
     reply.answers.push(record(name.clone(), RData::SRV(srv)));
-    reply.additional_records.extend(ip.map(|ip| record(host, address_data(ip))));
+
+    // Include the address, which saves the client a second query.
+    if let Some(ip) = ip {
+        reply.additional_records.push(record(host, address_data(ip)));
+    }
 }
 
 /// Resolves a DNS query that `tenure agent` has forwarded.
@@ -530,7 +580,7 @@ fn add_addresses<'a>(
 fn is_host_name(text: &str) -> bool {
     let is_label = |label: &str| {
         (1..64).contains(&label.len())
-            && label.bytes().all(|it| it.is_ascii_graphic() && it != b'\\')
+            && label.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\')
     };
     let text = text.trim_end_matches('.');
     text.len() <= 253 && text.split('.').all(is_label)
@@ -553,8 +603,8 @@ fn address_data(ip: IpAddr) -> RData<'static> {
 
 /// The SOA record of the domain. Its `minimum` field is the negative caching TTL.
 fn authority() -> ResourceRecord<'static> {
-    let (mname, rname) =
-        (Name::new_unchecked("ns.consul"), Name::new_unchecked("hostmaster.consul"));
+    let mname = Name::new_unchecked("ns.consul");
+    let rname = Name::new_unchecked("hostmaster.consul");
     let soa =
         SOA { mname, rname, serial: 1, refresh: 3_600, retry: 600, expire: 86_400, minimum: 0 };
     record(Name::new_unchecked("consul"), RData::SOA(soa))
@@ -564,8 +614,9 @@ fn authority() -> ResourceRecord<'static> {
 /// each host that they name.
 fn truncate_records(reply: &mut Packet<'_>, count: usize) {
     reply.answers.truncate(count);
-    let hosts = reply.answers.iter().filter_map(|it| {
-        if let RData::SRV(srv) = &it.rdata { Some(srv.target.to_string()) } else { None }
+    let hosts = reply.answers.iter().filter_map(|answer| match &answer.rdata {
+        RData::SRV(srv) => Some(srv.target.to_string()),
+        _ => None,
     });
     let mut hosts: HashSet<_> = hosts.collect();
     reply.additional_records.retain(|address| hosts.remove(&address.name.to_string()));
@@ -600,7 +651,8 @@ mod tests {
     #[test]
     fn names() {
         let of = |name: &str| {
-            lookup_target(&name.split('.').filter(|it| !it.is_empty()).collect::<Vec<_>>(), "dc1")
+            let labels: Vec<_> = name.split('.').filter(|label| !label.is_empty()).collect();
+            lookup_target(&labels, "dc1")
         };
         let service =
             |name: &str, tag: &str| LookupTarget::Service { name: name.into(), tag: tag.into() };

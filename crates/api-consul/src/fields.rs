@@ -114,7 +114,7 @@ impl Fields {
 
     pub(crate) fn objects(&mut self, name: &str) -> Result<Vec<Self>, ConsulError> {
         self.typed(name, "a list of objects", |value| {
-            list(value)?.into_iter().map(|it| Self::of(it).ok()).collect()
+            list(value)?.into_iter().map(|element| Self::of(element).ok()).collect()
         })
     }
 
@@ -173,53 +173,57 @@ pub(crate) fn check_name(field: &str, name: &str) -> Result<(), ConsulError> {
 }
 
 fn check_length(field: &str, name: &str, max: usize) -> Result<(), ConsulError> {
-    match name.len() <= max && !name.contains(char::is_control) {
-        true => Ok(()),
-        false => Err(ConsulError::bad_request(format!(
-            "Invalid {field}: it can have at most {max} bytes and no control characters"
-        ))),
+    if name.len() <= max && !name.contains(char::is_control) {
+        return Ok(());
     }
+    Err(ConsulError::bad_request(format!(
+        "Invalid {field}: it can have at most {max} bytes and no control characters"
+    )))
 }
 
 /// Parses a duration in Go's syntax, such as `1m30s` or `1.5h`.
 pub(crate) fn duration(field: &str, text: &str) -> Result<Duration, ConsulError> {
-    let parse = |mut rest: &str| {
-        let mut nanos = 0.0;
-        loop {
-            let (number, tail) =
-                rest.split_at(rest.find(|it: char| !it.is_ascii_digit() && it != '.')?);
-            let (unit, tail) = tail.split_at(
-                tail.find(|it: char| it.is_ascii_digit() || it == '.').unwrap_or(tail.len()),
-            );
-            let units = [
-                ("ns", 1.0),
-                ("us", 1e3),
-                ("\u{b5}s", 1e3),
-                ("ms", 1e6),
-                ("s", 1e9),
-                ("m", 60e9),
-                ("h", 3_600e9),
-            ];
-            nanos += number.parse::<f64>().ok()? * units.iter().find(|(name, _)| *name == unit)?.1;
-            if tail.is_empty() {
-                return (nanos < i64::MAX as f64)
-                    .then(|| Duration::from_nanos(nanos.round() as u64));
-            }
-            rest = tail;
-        }
-    };
-    let found = if text == "0" { Some(Duration::ZERO) } else { parse(text) };
-    found.ok_or_else(|| {
+    parse_duration(text).ok_or_else(|| {
         ConsulError::bad_request(format!(
             "Invalid {field}: invalid duration {text:?}; write it like 10s or 1m30s"
         ))
     })
 }
 
+fn parse_duration(mut text: &str) -> Option<Duration> {
+    // Only zero needs no unit.
+    if text == "0" {
+        return Some(Duration::ZERO);
+    }
+
+    // Add up the pairs of a number and a unit.
+    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
+    let mut nanos = 0.0;
+    loop {
+        let (number, rest) = text.split_at(text.find(|c| !is_numeric(c))?);
+        let (unit, rest) = rest.split_at(rest.find(is_numeric).unwrap_or(rest.len()));
+        let unit_nanos = match unit {
+            "ns" => 1.0,
+            "us" | "\u{b5}s" => 1e3,
+            "ms" => 1e6,
+            "s" => 1e9,
+            "m" => 60e9,
+            "h" => 3_600e9,
+            _ => return None,
+        };
+        nanos += number.parse::<f64>().ok()? * unit_nanos;
+
+        if rest.is_empty() {
+            return (nanos < i64::MAX as f64).then(|| Duration::from_nanos(nanos.round() as u64));
+        }
+        text = rest;
+    }
+}
+
 /// Writes a duration as Go does.
 pub(crate) fn duration_text(duration: Duration) -> String {
-    let (minutes, seconds) =
-        (duration.as_secs() / 60, (duration.as_millis() % 60_000) as f64 / 1e3);
+    let minutes = duration.as_secs() / 60;
+    let seconds = (duration.as_millis() % 60_000) as f64 / 1e3;
     match (minutes / 60, minutes % 60) {
         (0, 0) if duration.as_secs() == 0 && !duration.is_zero() => {
             format!("{}ms", duration.as_secs_f64() * 1e3)

@@ -97,13 +97,20 @@ impl Expression {
             Self::Not(inner) => Ok(!inner.holds(row, budget)?),
             Self::Match { selector, test, is_negated } => {
                 budget.check_time()?;
-                select(row, selector, false, &mut |it| {
+                select(row, selector, Container::Struct, &mut |field| {
                     budget.check_time()?;
-                    Ok(test.holds(it)? != *is_negated)
+                    Ok(test.holds(field)? != *is_negated)
                 })
             }
         }
     }
+}
+
+/// What a JSON object stands for in Consul's types.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Container {
+    Struct,
+    Map,
 }
 
 /// Applies `test` to the field that `selector` names. A missing key is allowed in a map, but is an
@@ -111,41 +118,50 @@ impl Expression {
 fn select(
     value: &Value,
     selector: &[String],
-    is_map: bool,
+    container: Container,
     test: &mut dyn FnMut(&Value) -> Result<bool, ConsulError>,
 ) -> Result<bool, ConsulError> {
     let Some((name, rest)) = selector.split_first() else { return test(value) };
+
     match (value, value.get(name)) {
-        (Value::Array(list), _) => list
-            .iter()
-            .try_fold(false, |holds, it| Ok(select(it, selector, is_map, test)? || holds)),
-        (_, Some(field)) => {
-            let is_open = ["Meta", "Addresses", "Proxy", "Connect", "Definition"]
-                .iter()
-                .any(|end| name.ends_with(end));
-            select(field, rest, is_map || is_open, test)
+        // One matching element is enough, but an error in any element counts.
+        (Value::Array(list), _) => {
+            let mut holds = false;
+            for element in list {
+                holds |= select(element, selector, container, test)?;
+            }
+            Ok(holds)
         }
-        _ if is_map || value.is_null() => test(&Value::Null),
+        (_, Some(field)) => {
+            let is_map = ["Meta", "Addresses", "Proxy", "Connect", "Definition"]
+                .iter()
+                .any(|suffix| name.ends_with(suffix));
+            select(field, rest, if is_map { Container::Map } else { container }, test)
+        }
+        _ if container == Container::Map || value.is_null() => test(&Value::Null),
+        // An optional field that the response leaves out counts as empty.
         _ if OPTIONAL.contains(&name.trim_start_matches("Service")) => {
-            select(&"".into(), rest, true, test)
+            select(&"".into(), rest, Container::Map, test)
         }
         _ => Err(invalid_filter(format!("Selector {name:?} is not valid"))),
     }
 }
 
 impl Predicate {
+    /// Tests a field's value. A predicate that does not apply to the value's type is false.
     fn holds(&self, value: &Value) -> Result<bool, ConsulError> {
         Ok(match (self, value) {
             (Self::Equals(literal), value) => literal.equals(value),
             (Self::Contains(literal), Value::Array(list)) => {
-                list.iter().any(|it| literal.equals(it))
+                list.iter().any(|element| literal.equals(element))
             }
             (Self::Contains(literal), Value::Object(map)) => map.contains_key(&literal.text),
             (Self::Contains(literal), Value::String(value)) => value.contains(&literal.text),
             (Self::IsEmpty, Value::Object(map)) => map.is_empty(),
             (Self::IsEmpty, value) => is_blank(value),
             (Self::Matches(regex), Value::String(value)) => {
-                let found = regex.is_match(value, &mut { MATCH_BUDGET });
+                let mut budget = MATCH_BUDGET;
+                let found = regex.is_match(value, &mut budget);
                 found.ok_or_else(|| invalid_filter("the regular expression takes too long"))?
             }
             _ => false,
@@ -167,20 +183,23 @@ impl Literal {
     }
 }
 
+/// Splits a filter into signs, words and strings. A string in backticks is raw, and one in double
+/// quotes has JSON's escapes.
 fn tokens(mut text: &str) -> Result<Vec<Token>, String> {
     if text.len() > TEXT_MAX {
         return Err(format!("a filter can have at most {TEXT_MAX} bytes"));
     }
+
     let mut tokens = Vec::new();
     loop {
         text = text.trim_start();
         let Some(first) = text.chars().next() else { return Ok(tokens) };
         let (token, len) = match first {
             '(' | ')' | '[' | ']' | '=' | '!' => (Token::Sign(first), 1),
-            '`' => text[1..]
-                .find('`')
-                .map(|end| (Token::Quoted(text[1..=end].into()), end + 2))
-                .ok_or("a ` is not closed")?,
+            '`' => {
+                let (string, _) = text[1..].split_once('`').ok_or("a ` is not closed")?;
+                (Token::Quoted(string.into()), string.len() + 2)
+            }
             '"' => {
                 let mut strings = serde_json::Deserializer::from_str(text).into_iter::<String>();
                 let string = strings.next().and_then(Result::ok).ok_or("a string is not valid")?;
@@ -188,11 +207,12 @@ fn tokens(mut text: &str) -> Result<Vec<Token>, String> {
             }
             _ => {
                 let len = text
-                    .find(|it: char| it.is_whitespace() || "()[]=!`\"".contains(it))
+                    .find(|c: char| c.is_whitespace() || "()[]=!`\"".contains(c))
                     .unwrap_or(text.len());
                 (Token::Word(text[..len].into()), len)
             }
         };
+
         tokens.push(token);
         if tokens.len() > TOKENS_MAX {
             return Err(format!("a filter can have at most {TOKENS_MAX} words and signs"));
@@ -240,13 +260,19 @@ impl Parser<'_> {
         Ok(Expression::Any(any))
     }
 
+    /// Parses a negation, an expression in parentheses, or one comparison. `word` and `sign`
+    /// consume the next token if it matches.
     fn term(&mut self) -> Result<Expression, ConsulError> {
         if self.word("not") {
             return Ok(Expression::Not(self.term()?.into()));
         }
         if self.sign('(') {
-            return self.any().and_then(|inner| self.expect(')').map(|()| inner));
+            let inner = self.any()?;
+            self.expect(')')?;
+            return Ok(inner);
         }
+
+        // A comparison starts with its selector, except for `VALUE in SELECTOR`.
         let first = self.value()?;
         let mut selector = self.selector(&first)?;
         let mut is_negated = self.word("not");
@@ -260,10 +286,12 @@ impl Parser<'_> {
             Predicate::Matches(self.pattern()?)
         } else if !is_negated && self.word("is") {
             is_negated = self.word("not");
-            self.word("empty")
-                .then_some(Predicate::IsEmpty)
-                .ok_or_else(|| invalid_filter("expected `empty`"))?
+            if !self.word("empty") {
+                return Err(invalid_filter("expected `empty`"));
+            }
+            Predicate::IsEmpty
         } else {
+            // Only `==` and `!=` remain. Each is two signs, and cannot follow `not`.
             let is_unequal = self.sign('!');
             if is_negated || !(is_unequal || self.sign('=')) || !self.sign('=') {
                 return Err(invalid_filter(format!(
@@ -273,6 +301,7 @@ impl Parser<'_> {
             is_negated = is_unequal;
             Predicate::Equals(Literal::new(self.value()?))
         };
+
         Ok(Expression::Match { selector, test, is_negated })
     }
 
@@ -294,8 +323,9 @@ impl Parser<'_> {
         while self.sign('[') {
             selector.push(self.value()?);
             self.expect(']')?;
-            if let Some(Token::Word(more)) =
-                self.tokens.next_if(|next| matches!(next, Token::Word(it) if it.starts_with('.')))
+            if let Some(Token::Word(more)) = self
+                .tokens
+                .next_if(|next| matches!(next, Token::Word(word) if word.starts_with('.')))
             {
                 selector.extend(more[1..].split('.').map(Into::into));
             }
@@ -314,7 +344,8 @@ mod tests {
 
     fn keeps(text: &str) -> Result<bool, ConsulError> {
         let row = serde_json::json!({
-            "Node": "web-1", "Port": 80, "Tags": ["a", "v2"], "Meta": {"os": "linux", "a b": "1"}, "Notes": "",
+            "Node": "web-1", "Port": 80, "Tags": ["a", "v2"],
+            "Meta": {"os": "linux", "a b": "1"}, "Notes": "",
             "Checks": [{"Status": "passing"}, {"Status": "warning"}],
         });
         let budget =
@@ -389,11 +420,12 @@ mod tests {
 
     #[test]
     fn the_time_limit_ends_a_filter_within_one_row() {
-        let row = serde_json::json!({"Checks": vec![serde_json::json!({"Output": "a".repeat(250)}); 10_000]});
+        let check = serde_json::json!({"Output": "a".repeat(250)});
+        let row = serde_json::json!({"Checks": vec![check; 10_000]});
         let budget =
             &mut RequestBudget::new(&ConnectionBudget::unlimited(), Duration::from_millis(20));
         let matched = Filter::parse("Checks.Output matches `(a?){200}b`", budget)
-            .and_then(|it| it.matches(&row, budget));
+            .and_then(|filter| filter.matches(&row, budget));
         assert!(matched.unwrap_err().1.contains("CPU time"));
     }
 }

@@ -16,7 +16,7 @@ use tenure_runtime::driver::handle::View;
 use tenure_runtime::limits::request_budget::RequestBudget;
 
 use crate::api::{self, ConsulError};
-use crate::blocking::{QueryResult, topic};
+use crate::blocking::{QueryResult, prefix_topic, topic};
 use crate::call::{Call, HandlerResult, JSON, Payload, TEXT};
 use crate::catalog_json;
 use crate::fields::Fields;
@@ -43,19 +43,22 @@ enum ReadMode {
     Changes(u64),
 }
 
+/// Reads one key, or the keys with a prefix, in the form that the query parameters select.
 pub(crate) async fn get(call: &Call) -> HandlerResult {
     let params = &call.params;
-    let mode = match () {
-        () if params.has("keys") => {
-            ReadMode::Keys(params.get("separator").or(params.get("seperator")).unwrap_or("").into())
-        }
-        () if params.has("recurse") && params.has("changes") => {
-            ReadMode::Changes(params.number("index")?.unwrap_or(0))
-        }
-        () if params.has("recurse") => ReadMode::Tree,
-        () if params.has("raw") => ReadMode::Raw,
-        () => ReadMode::One,
+    let mode = if params.has("keys") {
+        // Consul also accepts the misspelled name.
+        ReadMode::Keys(params.get("separator").or(params.get("seperator")).unwrap_or("").into())
+    } else if params.has("recurse") && params.has("changes") {
+        ReadMode::Changes(params.number("index")?.unwrap_or(0))
+    } else if params.has("recurse") {
+        ReadMode::Tree
+    } else if params.has("raw") {
+        ReadMode::Raw
+    } else {
+        ReadMode::One
     };
+
     let is_one = matches!(mode, ReadMode::One | ReadMode::Raw);
     let key = if is_one { call.required_name("key name")? } else { call.name.as_str().into() };
     let mut query =
@@ -64,13 +67,16 @@ pub(crate) async fn get(call: &Call) -> HandlerResult {
     call.run_query(query).await
 }
 
+/// Collects the keys of a read, and the index at which they last changed.
 fn read(
     view: &View<'_>,
     key: Arc<str>,
     mode: ReadMode,
     budget: &mut RequestBudget,
 ) -> Result<QueryResult, ConsulError> {
-    let (machine, is_one) = (view.machine, matches!(mode, ReadMode::One | ReadMode::Raw));
+    let machine = view.machine;
+    let is_one = matches!(mode, ReadMode::One | ReadMode::Raw);
+
     let mut pairs: Vec<_> = if is_one {
         machine.may_read(
             view.principal,
@@ -84,14 +90,18 @@ fn read(
             machine.can_list(view.principal, Kind::Keys, &pair.key)
         })?
     };
-    let exact = pairs.iter().map(|pair| pair.modified.0).max().unwrap_or(0);
-    // The queried range may have had deletions whose tombstones have since been purged.
-    let forgotten =
-        if is_one && exact > 0 { 0 } else { machine.table_index(TableIndex::REAPED_TOMBSTONES) };
-    let index = if exact > 0 && exact >= forgotten { exact } else { machine.revision().0 };
+
+    // The index is that of the newest change, including deletions. If a newer deletion may have
+    // lost its tombstone, only the current revision is safe.
+    let newest = pairs.iter().map(|pair| pair.modified.0).max().unwrap_or(0);
+    let purged =
+        if is_one && newest > 0 { 0 } else { machine.table_index(TableIndex::REAPED_TOMBSTONES) };
+    let index = if newest > 0 && newest >= purged { newest } else { machine.revision().0 };
+
+    // Only a list of changes shows deleted keys.
     match mode {
         ReadMode::Changes(after)
-            if after > 0 && (after < forgotten || after > machine.revision().0) =>
+            if after > 0 && (after < purged || after > machine.revision().0) =>
         {
             let reason = format!(
                 "the changes after index {after} are not known: read the tree again with index=0"
@@ -101,12 +111,14 @@ fn read(
         ReadMode::Changes(after) if after > 0 => pairs.retain(|pair| pair.modified.0 > after),
         _ => pairs.retain(|pair| !pair.is_deleted),
     }
-    let topic = topic::<ConsulKey>(&key, !is_one);
+
+    let topic = if is_one { topic::<ConsulKey>(&key) } else { prefix_topic::<ConsulKey>(&key) };
     let result =
         QueryResult::new((index, topic), move |budget| render(&pairs, &key, &mode, budget));
-    Ok(QueryResult { changed: Some(exact.max(forgotten)), ..result })
+    Ok(QueryResult { changed: Some(newest.max(purged)), ..result })
 }
 
+/// Renders the keys of a read: as a raw value, a list of names, or a list of whole entries.
 fn render(
     pairs: &[Arc<ConsulKey>],
     prefix: &str,
@@ -129,6 +141,7 @@ fn render(
             JsonWriter::with_capacity(bytes, budget)?
         }
     };
+
     out.raw("[", budget)?;
     let mut previous = None;
     for pair in pairs {
@@ -137,13 +150,17 @@ fn render(
             write_pair(&mut out, pair);
             continue;
         };
+
+        // Cut each name after the first separator below the prefix, like a directory listing. The
+        // keys are sorted, so equal names are adjacent.
         budget.check_time()?;
         let name =
             match pair.key[prefix.len()..].find(&**separator).filter(|_| !separator.is_empty()) {
                 Some(at) => &pair.key[..prefix.len() + at + separator.len()],
                 None => &*pair.key,
             };
-        if previous.replace(name) != Some(name) {
+        if previous != Some(name) {
+            previous = Some(name);
             out.element(budget)?;
             out.string(name);
         }
@@ -165,13 +182,11 @@ fn write_pair(out: &mut JsonWriter, pair: &ConsulKey) {
     let _ = write!(out.text, r#"{{"LockIndex":{lock_index},"Key":"#);
     out.string(&pair.key);
     let out = &mut out.text;
-    let _ = match pair.value.is_empty() {
-        true => write!(out, r#","Flags":{flags},"Value":null"#),
-        false => write!(
-            out,
-            r#","Flags":{flags},"Value":"{}""#,
-            Base64Display::new(&pair.value, &STANDARD)
-        ),
+    let _ = if pair.value.is_empty() {
+        write!(out, r#","Flags":{flags},"Value":null"#)
+    } else {
+        let value = Base64Display::new(&pair.value, &STANDARD);
+        write!(out, r#","Flags":{flags},"Value":"{value}""#)
     };
     if let Some(holder) = pair.holder {
         let _ = write!(out, r#","Session":"{holder}""#);
@@ -180,6 +195,7 @@ fn write_pair(out: &mut JsonWriter, pair: &ConsulKey) {
     let _ = write!(out, r#","CreateIndex":{created},"ModifyIndex":{modified}{deleted}}}"#);
 }
 
+/// Writes a key. A parameter can make that a compare-and-set, or acquire or release the key's lock.
 pub(crate) async fn put(call: &Call) -> HandlerResult {
     let params = &call.params;
     let verb = one_of(
@@ -187,17 +203,20 @@ pub(crate) async fn put(call: &Call) -> HandlerResult {
         &[("cas", KeyVerb::Cas), ("acquire", KeyVerb::Lock), ("release", KeyVerb::Unlock)],
     )?;
     let verb = verb.unwrap_or(KeyVerb::Set);
+
     let ttl_ms = params.duration("ttl")?.map(catalog_json::millis);
     if ttl_ms == Some(0) || (ttl_ms.is_some() && verb == KeyVerb::Lock) {
         return Err(ConsulError::bad_request(
             "Invalid ttl: it must be greater than zero, and a lock ends with its session instead",
         ));
     }
+
     let op = KeyOp {
         value: call.body[..].into(),
         flags: params.number("flags")?.unwrap_or(0),
         index: Revision(params.number("cas")?.unwrap_or(0)),
         session: match params.get("release") {
+            // A malformed id is no error here: it just names a session that does not hold the lock.
             Some(id) => session(id).unwrap_or(Some(UNKNOWN_SESSION)),
             None => session(params.get("acquire").unwrap_or(""))?,
         },
@@ -249,9 +268,12 @@ fn session(text: &str) -> Result<Option<Uuid>, ConsulError> {
 
 // ---- Transactions ----
 
+/// Runs a transaction on keys and the catalog. One that only reads does not go through the log.
 pub(crate) async fn txn(call: &Call) -> HandlerResult {
     let ops = call.decode(read_ops).await?;
-    let (only_reads, consistency) = (ops.iter().all(ConsulOp::only_reads), call.consistency()?);
+    let only_reads = ops.iter().all(ConsulOp::only_reads);
+    let consistency = call.consistency()?;
+
     let ((result, revision), _permit) = if only_reads {
         let ops = Arc::new(ops);
         let read_txn = move |view: &View<'_>, budget: &mut RequestBudget| {
@@ -264,28 +286,29 @@ pub(crate) async fn txn(call: &Call) -> HandlerResult {
     } else {
         call.api.ensure_attached().await?;
         let reply = api::write(&call.context, ConsulWrite { ops, is_txn: true }).await?;
-        (
-            (
-                reply.map(
-                    |reply| if let ConsulReply::Done(rows) = reply { rows } else { Vec::new() },
-                ),
-                0,
-            ),
-            None,
-        )
+        let rows = reply.map(|reply| match reply {
+            ConsulReply::Done(rows) => rows,
+            _ => Vec::new(),
+        });
+        // The response to a write reports no revision.
+        ((rows, 0), None)
     };
+
     let mut response = match result {
         Ok(rows) => {
             let datacenter = call.api.datacenter.clone();
             let rendered =
                 call.render(move |budget| render_results(&rows, &datacenter, budget)).await;
-            rendered.map_err(|ConsulError(status, reason)| match only_reads {
-                true => ConsulError(status, reason),
-                false => ConsulError::internal(format!(
-                    "the transaction was committed, but its response cannot be sent: {reason}"
-                )),
-            })?
+            match rendered {
+                Err(ConsulError(_, reason)) if !only_reads => {
+                    return Err(ConsulError::internal(format!(
+                        "the transaction was committed, but its response cannot be sent: {reason}"
+                    )));
+                }
+                rendered => rendered?,
+            }
         }
+        // The facts of a conflict have the message of each failed operation, by its index.
         Err(Rejection::Refused(refusal)) if refusal.code == RuleErrorCode::Conflict => {
             let errors = refusal
                 .facts
@@ -298,12 +321,14 @@ pub(crate) async fn txn(call: &Call) -> HandlerResult {
         }
         Err(rejection) => return Err(rejection.into()),
     };
+
     if only_reads {
         call.add_meta(&mut response, revision, consistency);
     }
     Ok(response)
 }
 
+/// Renders the response to a successful transaction, with each row under the name of its kind.
 fn render_results(
     rows: &[Row],
     datacenter: &str,
@@ -311,6 +336,7 @@ fn render_results(
 ) -> Result<Payload, ConsulError> {
     let bytes = rows.iter().map(|row| if let Row::Key(pair) = row { pair_bytes(pair) } else { 0 });
     let mut out = JsonWriter::with_capacity(bytes.sum(), budget)?;
+
     out.raw(r#"{"Results":["#, budget)?;
     for row in rows {
         out.element(budget)?;
@@ -351,17 +377,22 @@ fn read_ops(body: Value) -> Result<Vec<ConsulOp>, ConsulError> {
     ops.iter().try_for_each(catalog_json::check_size).map(|()| ops)
 }
 
+/// Parses one operation of a transaction, such as `{"KV": {"Verb": "set", ...}}`.
 fn read_op(mut op: Fields) -> Result<ConsulOp, ConsulError> {
     let kind = ["KV", "Node", "Service", "Check"].into_iter().find(|kind| op.has(kind));
     let kind = kind.ok_or_else(|| {
         ConsulError::bad_request("no operation specified: each needs KV, Node, Service or Check")
     })?;
     let mut op = op.object(kind)?;
+
+    // An unknown verb becomes an operation that fails, so that the response has its index.
     let verb = op.text("Verb")?;
     let unknown = || Ok(ConsulOp::Invalid(format!("unknown {kind} verb {verb:?}").into()));
     if kind == "KV" {
         return key_verb(&verb).map_or_else(unknown, |verb| read_key_op(verb, op));
     }
+
+    // A catalog operation repeats its kind: `{"Node": {"Verb": "set", "Node": {...}}}`.
     let mut object = op.object(kind)?;
     let index = Some(Revision(object.number("ModifyIndex")?));
     let verb = match &*verb {
@@ -372,19 +403,19 @@ fn read_op(mut op: Fields) -> Result<ConsulOp, ConsulError> {
         "delete-cas" => CatalogVerb::Delete(index),
         _ => return unknown(),
     };
+
     Ok(match kind {
         "Node" => ConsulOp::Node { verb, spec: catalog_json::read_node(&mut object, "Meta")? },
         "Service" => {
-            match catalog_json::read_service(&mut object, catalog_json::ServiceFormat::Catalog)? {
-                spec if spec.id.is_empty()
-                    || (spec.name.is_empty() && matches!(verb, CatalogVerb::Set(_))) =>
-                {
-                    return Err(ConsulError::bad_request(
-                        "Must provide service name (Service.Service)",
-                    ));
-                }
-                spec => ConsulOp::Service { verb, node: op.name("Node")?, spec },
+            let spec =
+                catalog_json::read_service(&mut object, catalog_json::ServiceFormat::Catalog)?;
+            let needs_name = matches!(verb, CatalogVerb::Set(_));
+            if spec.id.is_empty() || (needs_name && spec.name.is_empty()) {
+                return Err(ConsulError::bad_request(
+                    "Must provide service name (Service.Service)",
+                ));
             }
+            ConsulOp::Service { verb, node: op.name("Node")?, spec }
         }
         _ => {
             let (spec, result) = catalog_json::read_check(&mut object)?;
@@ -412,15 +443,20 @@ fn key_verb(name: &str) -> Option<KeyVerb> {
     })
 }
 
+/// Parses the fields of a transaction's `KV` operation.
 fn read_key_op(verb: KeyVerb, mut op: Fields) -> Result<ConsulOp, ConsulError> {
-    let (key, value) = (op.text("Key")?, op.bytes("Value")?);
+    let key = op.text("Key")?;
+    let value = op.bytes("Value")?;
     if value.len() > VALUE_MAX {
         return Err(ConsulError::too_large(format!(
             "Value for key {key:?} is too large ({} > {VALUE_MAX} bytes)",
             value.len()
         )));
     }
-    let (flags, index) = (op.number("Flags")?, Revision(op.number("Index")?));
+
+    let flags = op.number("Flags")?;
+    let index = Revision(op.number("Index")?);
+
     // An invalid key or session fails like any other operation, so that the response includes the
     // operation's index.
     let base = if key.is_empty() { Ok(KeyOp::new(verb, "")) } else { key_op(verb, &key) };

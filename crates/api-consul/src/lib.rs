@@ -179,6 +179,7 @@ fn endpoint<'a>(
     method: &Method,
     path: &'a str,
 ) -> Result<(&'static Endpoint, &'a str), Box<Response<Body>>> {
+    // Only an endpoint whose path ends in a slash takes a name.
     let name_in = |endpoint: &Endpoint| {
         let name = path.strip_prefix("/v1/")?.strip_prefix(endpoint.path)?;
         (name.is_empty() || endpoint.path.ends_with('/')).then_some(name)
@@ -190,35 +191,39 @@ fn endpoint<'a>(
             that it serves";
         return Err(plain(StatusCode::NOT_FOUND, reason).into());
     };
+
     let of_path = || ENDPOINTS.iter().filter(|endpoint| endpoint.path == first.path);
-    of_path()
-        .find(|endpoint| endpoint.method == method)
-        .map(|endpoint| (endpoint, name))
-        .ok_or_else(|| {
-            let allowed = of_path()
-                .fold("OPTIONS".to_owned(), |all, endpoint| format!("{all},{}", endpoint.method));
-            let mut response = match *method {
-                Method::OPTIONS => plain(StatusCode::OK, ""),
-                _ => plain(StatusCode::METHOD_NOT_ALLOWED, format!("method {method} not allowed")),
-            };
-            response
-                .headers_mut()
-                .extend(HeaderValue::from_str(&allowed).ok().map(|allowed| (ALLOW, allowed)));
-            response.into()
-        })
+    if let Some(endpoint) = of_path().find(|endpoint| endpoint.method == method) {
+        return Ok((endpoint, name));
+    }
+
+    // The path exists, but not with this method, so list the methods that it has.
+    let allowed =
+        of_path().fold("OPTIONS".to_owned(), |all, endpoint| format!("{all},{}", endpoint.method));
+    let mut response = match *method {
+        Method::OPTIONS => plain(StatusCode::OK, ""),
+        _ => plain(StatusCode::METHOD_NOT_ALLOWED, format!("method {method} not allowed")),
+    };
+    if let Ok(allowed) = HeaderValue::from_str(&allowed) {
+        response.headers_mut().insert(ALLOW, allowed);
+    }
+    Err(response.into())
 }
 
 /// Redirects a request whose path has `//`, `.` or `..`, or lacks the slash before a name, as Go's
 /// HTTP router does for Consul. Clients would take a 404 to mean that a key does not exist.
 pub fn redirect_to_tidy_path(uri: &http::Uri) -> Option<Response<Body>> {
     let path = uri.path();
-    let has_name = |it: &Endpoint| it.path.strip_suffix('/') == path.strip_prefix("/v1/");
+    let matches_with_slash =
+        |endpoint: &Endpoint| endpoint.path.strip_suffix('/') == path.strip_prefix("/v1/");
     let lacks_slash = path.starts_with("/v1/")
-        && ENDPOINTS.iter().any(has_name)
-        && endpoint(&Method::GET, path).is_err_and(|it| it.status() == StatusCode::NOT_FOUND);
+        && ENDPOINTS.iter().any(matches_with_slash)
+        && endpoint(&Method::GET, path)
+            .is_err_and(|response| response.status() == StatusCode::NOT_FOUND);
     if !(lacks_slash || path.contains("//") || path.contains("/.")) {
         return None;
     }
+
     let mut segments = Vec::new();
     for segment in path.split('/') {
         match segment {
@@ -228,7 +233,11 @@ pub fn redirect_to_tidy_path(uri: &http::Uri) -> Option<Response<Body>> {
         }
     }
     let slash = if !segments.is_empty() && (lacks_slash || path.ends_with('/')) { "/" } else { "" };
-    let tidy = Some(format!("/{}{slash}", segments.join("/"))).filter(|tidy| tidy != path)?;
+    let tidy = format!("/{}{slash}", segments.join("/"));
+    if tidy == path {
+        return None;
+    }
+
     let location = uri.query().map_or(tidy.clone(), |query| format!("{tidy}?{query}"));
     let mut response = plain(StatusCode::MOVED_PERMANENTLY, "");
     response.headers_mut().insert(http::header::LOCATION, location.try_into().ok()?);
@@ -283,14 +292,15 @@ impl ConsulApi {
         let cluster = self.context.identity.cluster();
         let followed_restore =
             headers.get(RESTORE_HEADER).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
+
         if self.addresses.http.is_none() {
             Some("Consul's API is turned off at this member: start it with --consul")
         } else if headers
             .get(LAN_HEADER)
-            .is_some_and(|it| *it != datacenter_digest(&self.datacenter))
+            .is_some_and(|digest| *digest != datacenter_digest(&self.datacenter))
         {
             Some("it has another `datacenter`")
-        } else if headers.get(CLUSTER_HEADER).is_some_and(|it| *it != HeaderValue::from(cluster)) {
+        } else if headers.get(CLUSTER_HEADER).is_some_and(|id| *id != HeaderValue::from(cluster)) {
             Some(if cluster == 0 {
                 "it has no cluster yet"
             } else {
@@ -331,53 +341,57 @@ impl HttpApi for ConsulApi {
     }
 }
 
+/// Serves one HTTP request: finds its endpoint, runs the handler, and audits the outcome.
 async fn serve(api: &Arc<ConsulApi>, request: Request<Body>, peer: ClientInfo) -> Response<Body> {
     if let Some(redirect) = redirect_to_tidy_path(request.uri()) {
         return redirect;
     }
     if request.uri().path().split('/').nth(1) == Some("ui") {
-        let (url, name) =
-            (api.context.settings.client_urls.first().map_or("", |it| it), &api.node.name);
-        let tunnel = if tenure_replica::is_loopback(tenure_runtime::strip_scheme(url)) {
-            " From another machine, forward that port with `ssh -L`."
-        } else {
-            ""
-        };
-        return plain(
-            StatusCode::OK,
-            format!("This is Tenure. Its page is at {url}/ on the server {name}.{tunnel}\n"),
-        );
+        return point_to_web_page(api);
     }
+
     let (endpoint, name) = match endpoint(request.method(), request.uri().path()) {
         Ok((endpoint, name)) => (endpoint, String::from_utf8(percent_decode(name))),
         Err(response) => return *response,
     };
     let Ok(name) = name else { return ConsulError::bad_request("the path is not UTF-8").into() };
+
     let record = api.context.settings.audit.as_ref().map(|audit| {
         let entry = audit.new_entry(audit_path(endpoint), Some(peer.address), None);
         entry.add_name("path", &format!("/v1/{}{name}", endpoint.path));
         OpenRecord::new(entry)
     });
+
     // Boxed, so that a blocking query does not keep this future's memory while it waits.
-    let reading = read_call(
-        api,
-        request,
-        peer,
-        (endpoint, name),
-        record.as_ref().map(|record| record.entry.clone()),
-    )
-    .boxed();
+    let audit_entry = record.as_ref().map(|record| record.entry.clone());
+    let reading = read_call(api, request, peer, (endpoint, name), audit_entry).boxed();
     let result = match reading.await {
         Ok(call) => (endpoint.handler)(&call).await,
         Err(problem) => Err(problem),
     };
     let response = result.unwrap_or_else(Into::into);
+
     if let Some(record) = record {
         let status = response.status();
         record
             .end_as(status.canonical_reason().unwrap_or_default(), status == StatusCode::FORBIDDEN);
     }
     response
+}
+
+/// Tells a visitor of Consul's `/ui` where Tenure's own page is.
+fn point_to_web_page(api: &ConsulApi) -> Response<Body> {
+    let url = api.context.settings.client_urls.first().map_or("", |url| url);
+    let name = &api.node.name;
+    let tunnel = if tenure_replica::is_loopback(tenure_runtime::strip_scheme(url)) {
+        " From another machine, forward that port with `ssh -L`."
+    } else {
+        ""
+    };
+    plain(
+        StatusCode::OK,
+        format!("This is Tenure. Its page is at {url}/ on the server {name}.{tunnel}\n"),
+    )
 }
 
 /// The name of an endpoint in the audit log, which treats heartbeats as reads.
@@ -415,58 +429,63 @@ async fn read_call(
             entry.file()
         )));
     }
+
     let metadata = credentials(&head.headers, &params);
     let caller = RequestMetadata {
         audit_entry,
         ..RequestMetadata::from_client(peer, Encoding::Grpc, metadata)
     };
-    // As in Consul, anyone may read the `status/` endpoints.
-    let need = if endpoint.path.starts_with("status/") {
+    // Admit the caller as for a comparable native method. As in Consul, anyone may read the
+    // `status/` endpoints.
+    let method = if endpoint.path.starts_with("status/") {
         "/tenure.v1.Kv/Get"
     } else {
         "/tenure.v1.Sessions/Create"
     };
     let context =
-        api.context.clone().admit(&caller, need).await.map_err(|auth_error| match auth_error {
-            AuthError::Failed(failure) => ConsulError::from(failure),
-            AuthError::Busy => {
-                ConsulError(StatusCode::TOO_MANY_REQUESTS, auth_error.message().into())
-            }
-            auth_error => ConsulError::denied(auth_error.message()),
-        })?;
-    let (mut permit, max) = (None, endpoint.body_max);
-    let body = match head.method {
-        Method::PUT => {
-            tokio::time::timeout(
-                api.request_timeout,
-                read_whole(body, max, &caller.budget, &mut permit),
-            )
+        api.context.clone().admit(&caller, method).await.map_err(
+            |auth_error| match auth_error {
+                AuthError::Failed(failure) => ConsulError::from(failure),
+                AuthError::Busy => {
+                    ConsulError(StatusCode::TOO_MANY_REQUESTS, auth_error.message().into())
+                }
+                auth_error => ConsulError::denied(auth_error.message()),
+            },
+        )?;
+
+    // Only PUT has a body. It stays charged to the memory budget as long as the call lasts.
+    let mut permit = None;
+    let body = if head.method == Method::PUT {
+        let max = endpoint.body_max;
+        let read = read_whole(body, max, &caller.budget, &mut permit);
+        tokio::time::timeout(api.request_timeout, read)
             .await
-        }
-        _ => Ok(Ok(Ok(Bytes::new()))),
+            .map_err(|_| {
+                ConsulError(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time".into())
+            })?
+            .map_err(|status| ConsulError::internal(status.message))?
+            .map_err(|_| {
+                ConsulError::too_large(format!("Request body too large, max size: {max} bytes"))
+            })?
+    } else {
+        Bytes::new()
     };
-    let body = body.map_err(|_| {
-        ConsulError(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time".into())
-    })?;
-    let body = body.map_err(|status| ConsulError::internal(status.message))?;
-    let body = body.map_err(|_| {
-        ConsulError::too_large(format!("Request body too large, max size: {max} bytes"))
-    })?;
+
+    // An agent that forwards a request names its node.
     let agent = head
         .headers
         .get(AGENT_HEADER)
         .and_then(|node| node.to_str().ok())
         .filter(|node| !node.is_empty());
-    let (api, agent, decoded) = (api.clone(), agent.map(Into::into), OnceLock::new());
     Ok(Box::new(Call {
-        api,
+        api: api.clone(),
         context,
         path: endpoint.path,
         name,
         params,
         body,
-        agent,
-        decoded,
+        agent: agent.map(Into::into),
+        decoded: OnceLock::new(),
         _permit: permit,
     }))
 }
@@ -505,7 +524,9 @@ pub fn fuzz(input: &[u8]) {
     dns::fuzz(input);
     let _ = snapshot::read_state(&mut &*input, &mut budget());
     if let Ok(filter) = filter::Filter::parse(&String::from_utf8_lossy(input), &mut budget()) {
-        let row = serde_json::json!({"Node": "n1", "Tags": ["x"], "Meta": {"a": "b"}, "Checks": [{"Port": 1}]});
+        let row = serde_json::json!({
+            "Node": "n1", "Tags": ["x"], "Meta": {"a": "b"}, "Checks": [{"Port": 1}],
+        });
         let _ = filter.matches(&row, &mut budget());
     }
     if let Ok(value) = serde_json::from_slice(input) {

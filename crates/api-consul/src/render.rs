@@ -223,17 +223,25 @@ impl JsonWriter {
         render: impl Fn(&R) -> Value,
     ) -> Result<(), ConsulError> {
         self.raw(if key.is_some() { "{" } else { "[" }, budget)?;
+
         let mut names = HashSet::new();
         for row in rows {
             with_row(&row, budget, |budget| {
                 let rendered = render(&row);
-                let name = key.map(|key| rendered[key].as_str().unwrap_or_default());
-                // Native instances of different services may have the same id.
-                if !filter.matches(&rendered, budget)?
-                    || name.is_some_and(|name| !names.insert(name.to_owned()))
-                {
+                if !filter.matches(&rendered, budget)? {
                     return Ok(());
                 }
+
+                // Native instances of different services may have the same id. A map keeps the
+                // first.
+                let name = key.map(|key| rendered[key].as_str().unwrap_or_default());
+                if let Some(name) = name {
+                    let is_new = names.insert(name.to_owned());
+                    if !is_new {
+                        return Ok(());
+                    }
+                }
+
                 self.element(budget)?;
                 if let Some(name) = name {
                     budget.charge(ELEMENT_BYTES + name.len())?;
@@ -243,8 +251,10 @@ impl JsonWriter {
                 self.value(&rendered);
                 Ok(())
             })?;
+            // An empty write charges the budget for the text so far.
             self.raw("", budget)?;
         }
+
         Ok(self.raw(if key.is_some() { "}" } else { "]" }, budget)?)
     }
 
@@ -279,17 +289,23 @@ pub(crate) fn row(
 /// Indents JSON text that has no white space between its tokens.
 pub(crate) fn indent(json: &[u8], budget: &mut RequestBudget) -> Result<Payload, LimitExceeded> {
     let mut out = JsonWriter::with_capacity(json.len(), budget)?;
-    let (mut depth, mut in_string, mut is_escaped, mut previous) = (0, false, false, 0);
+    let mut depth = 0;
+    let mut in_string = false;
+    let mut is_escaped = false;
+    let mut previous = 0;
+
     for chunk in json.chunks(1 << 10) {
         for &byte in chunk {
             if in_string {
-                (in_string, is_escaped) =
-                    (is_escaped || byte != b'"', !is_escaped && byte == b'\\');
+                in_string = is_escaped || byte != b'"';
+                is_escaped = !is_escaped && byte == b'\\';
                 out.text.push(byte);
                 continue;
             }
-            let (has_opened, closes) =
-                (matches!(previous, b'[' | b'{'), matches!(byte, b']' | b'}'));
+
+            // Break the line after a comma and inside brackets, but keep `[]` and `{}` together.
+            let has_opened = matches!(previous, b'[' | b'{');
+            let closes = matches!(byte, b']' | b'}');
             depth = depth + usize::from(has_opened) - usize::from(closes);
             if has_opened != closes || previous == b',' {
                 out.text.push(b'\n');
@@ -297,11 +313,16 @@ pub(crate) fn indent(json: &[u8], budget: &mut RequestBudget) -> Result<Payload,
             } else if previous == b':' {
                 out.text.push(b' ');
             }
+
             out.text.push(byte);
-            (in_string, previous) = (byte == b'"', byte);
+            in_string = byte == b'"';
+            previous = byte;
         }
+
+        // An empty write charges the budget for the text so far.
         out.raw("", budget)?;
     }
+
     out.raw("\n", budget)?;
     Ok(out.finish())
 }
@@ -324,7 +345,11 @@ pub(crate) mod tests {
 
     #[test]
     fn text_is_indented_like_its_tree() {
-        let value = json!([{"a": [], "b": {}, "c\"": ["x,\\", "{[:", {"d": null}], "e": 1.5}, [[1, true]], ""]);
+        let value = json!([
+            {"a": [], "b": {}, "c\"": ["x,\\", "{[:", {"d": null}], "e": 1.5},
+            [[1, true]],
+            "",
+        ]);
         let indented = indent(value.to_string().as_bytes(), &mut budget_of(1 << 20)).unwrap();
         assert_eq!(indented.body, format!("{value:#}\n"));
     }

@@ -16,10 +16,10 @@ use tenure_runtime::driver::handle::View;
 use tenure_runtime::limits::request_budget::RequestBudget;
 
 use crate::api::{self, ConsulError, new_uuid};
-use crate::blocking::{QueryResult, topic};
+use crate::blocking::{QueryResult, prefix_topic, topic};
 use crate::call::{Call, HandlerResult};
 use crate::catalog_json::{millis, with_details};
-use crate::fields::{check_name, duration};
+use crate::fields::{Fields, check_name, duration};
 use crate::filter::Filter;
 use crate::kv::UNKNOWN_SESSION;
 use crate::render::{self, collect};
@@ -32,41 +32,23 @@ const TTL_MAX: Duration = Duration::from_secs(86_400);
 /// is not listed, so that it cannot keep the other events from their readers.
 const EVENT_BUDGET: u64 = 100_000;
 
+/// Creates a session, which ends when its TTL expires or one of its health checks fails.
 pub(crate) async fn create(call: &Call) -> HandlerResult {
     let mut fields = call.fields().await?;
-    let lock_delay =
-        match fields.has("LockDelay").then(|| fields.duration("LockDelay")).transpose()? {
-            None => LOCK_DELAY,
-            // Consul interprets values below 1,000 as seconds, not nanoseconds.
-            Some(delay) if delay.as_nanos() < 1_000 => delay * 1_000_000_000,
-            Some(delay) => delay,
-        };
+    let lock_delay = read_lock_delay(&mut fields)?;
     let deletes = match &*fields.text("Behavior")? {
         "" | "release" => false,
         "delete" => true,
         other => return Err(ConsulError::internal(format!("Invalid Behavior setting '{other}'"))),
     };
     let ttl_text = fields.text("TTL")?;
-    let invalid = |_| {
-        ConsulError::internal(format!(
-            "Session TTL '{ttl_text}' invalid: write it like 15s or 1m30s"
-        ))
-    };
-    let ttl = if ttl_text.is_empty() {
-        Duration::ZERO
-    } else {
-        duration("TTL", &ttl_text).map_err(invalid)?
-    };
-    if !ttl.is_zero() && !(TTL_MIN..=TTL_MAX).contains(&ttl) {
-        return Err(ConsulError::internal(format!(
-            "Invalid Session TTL '{}', must be between [10s=24h0m0s]",
-            ttl.as_nanos()
-        )));
-    }
+    let ttl = parse_ttl(&ttl_text)?;
+
     // `Checks` is the older name. As in Consul, an empty list under either name means no check.
     let serf = || vec![Box::from(SERF_CHECK)];
     let mut list = |name| if fields.has(name) { fields.texts(name) } else { Ok(serf()) };
-    let (mut old, mut of_node) = (list("Checks")?, list("NodeChecks")?);
+    let mut old = list("Checks")?;
+    let mut of_node = list("NodeChecks")?;
     if old.is_empty() {
         of_node.clear();
     } else if old == serf() || of_node.is_empty() {
@@ -75,6 +57,8 @@ pub(crate) async fn create(call: &Call) -> HandlerResult {
     let of_services =
         fields.objects("ServiceChecks")?.into_iter().map(|mut check| check.text("ID"));
     let of_services = of_services.collect::<Result<Vec<_>, _>>()?;
+
+    // Keep the TTL and the checks in the form in which reads return them.
     let rendered: Vec<_> =
         of_services.iter().map(|id| json!({"ID": id, "Namespace": ""})).collect();
     let rendered = (!rendered.is_empty()).then_some(rendered);
@@ -82,7 +66,9 @@ pub(crate) async fn create(call: &Call) -> HandlerResult {
     if !old.is_empty() {
         details["Checks"] = json!(old);
     }
-    let (id, node) = (new_uuid()?, fields.name("Node")?);
+
+    let id = new_uuid()?;
+    let node = fields.name("Node")?;
     let new = ConsulSession {
         id,
         name: fields.text("Name")?,
@@ -96,6 +82,34 @@ pub(crate) async fn create(call: &Call) -> HandlerResult {
     };
     call.write(ConsulOp::SessionCreate(new)).await?;
     call.reply(&json!({"ID": id.to_string()}))
+}
+
+fn read_lock_delay(fields: &mut Fields) -> Result<Duration, ConsulError> {
+    if !fields.has("LockDelay") {
+        return Ok(LOCK_DELAY);
+    }
+
+    // Consul interprets values below 1,000 as seconds, not nanoseconds.
+    let delay = fields.duration("LockDelay")?;
+    Ok(if delay.as_nanos() < 1_000 { delay * 1_000_000_000 } else { delay })
+}
+
+/// Parses a session's TTL. Zero means that it has none.
+fn parse_ttl(text: &str) -> Result<Duration, ConsulError> {
+    if text.is_empty() {
+        return Ok(Duration::ZERO);
+    }
+
+    let ttl = duration("TTL", text).map_err(|_| {
+        ConsulError::internal(format!("Session TTL '{text}' invalid: write it like 15s or 1m30s"))
+    })?;
+    if !ttl.is_zero() && !(TTL_MIN..=TTL_MAX).contains(&ttl) {
+        return Err(ConsulError::internal(format!(
+            "Invalid Session TTL '{}', must be between [10s=24h0m0s]",
+            ttl.as_nanos()
+        )));
+    }
+    Ok(ttl)
 }
 
 fn named_session(call: &Call) -> Result<Uuid, ConsulError> {
@@ -157,16 +171,19 @@ async fn sessions(
     find: impl Fn(&Machine) -> Vec<&Arc<ConsulSession>> + Send + Sync + 'static,
 ) -> HandlerResult {
     let query = call.blocking_query(move |View { machine, principal, .. }, budget| {
-        let is_visible = |it: &ConsulSession| {
-            machine.visible_session(*principal, NamespaceId::DEFAULT, it.id.session()).is_some()
+        let is_visible = |session: &ConsulSession| {
+            machine
+                .visible_session(*principal, NamespaceId::DEFAULT, session.id.session())
+                .is_some()
         };
         let found = collect(find(machine), budget, is_visible)?;
-        let changes = (
-            machine.table_index(TableIndex::SESSIONS),
-            topic::<TableIndex>(TableIndex::SESSIONS, false),
-        );
+
+        let changes =
+            (machine.table_index(TableIndex::SESSIONS), topic::<TableIndex>(TableIndex::SESSIONS));
         Ok(QueryResult::new(changes, move |budget| {
-            render::rows(&found, (&Filter::default(), None), budget, |it| render_session(it))
+            render::rows(&found, (&Filter::default(), None), budget, |session| {
+                render_session(session)
+            })
         }))
     });
     call.run_query(query?).await
@@ -174,7 +191,8 @@ async fn sessions(
 
 fn render_session(session: &ConsulSession) -> Value {
     let rendered = json!({
-        "ID": session.id.to_string(), "Name": session.name, "Node": session.node, "LockDelay": session.lock_delay_ns,
+        "ID": session.id.to_string(), "Name": session.name, "Node": session.node,
+        "LockDelay": session.lock_delay_ns,
         "Behavior": if session.deletes { "delete" } else { "release" },
         "CreateIndex": session.created.0, "ModifyIndex": session.created.0,
     });
@@ -183,9 +201,12 @@ fn render_session(session: &ConsulSession) -> Value {
 
 // ---- Events ----
 
+/// Fires a user event. Its filters are regular expressions that select the nodes that see it.
 pub(crate) async fn fire(call: &Call) -> HandlerResult {
     let name = call.required_name("name")?;
     check_name("name", &name)?;
+
+    // Compile the filters only to validate them. That can be slow, so leave the network thread.
     let filter = |of: &str| {
         let pattern = call.params.get(of).unwrap_or_default();
         check_name(of, pattern).map(|()| Box::<str>::from(pattern))
@@ -202,6 +223,7 @@ pub(crate) async fn fire(call: &Call) -> HandlerResult {
         Ok::<_, ConsulError>(())
     };
     call.context.compute(compile).await?;
+
     let event = Event {
         id: new_uuid()?,
         name: (*name).into(),
@@ -214,6 +236,7 @@ pub(crate) async fn fire(call: &Call) -> HandlerResult {
     if event.service_filter.is_empty() && !event.tag_filter.is_empty() {
         return Err(ConsulError::bad_request("Cannot provide tag filter without service filter"));
     }
+
     let ConsulReply::Done(rows) = call.write(ConsulOp::Fire(event)).await? else {
         unreachable!("an event has no condition")
     };
@@ -224,38 +247,46 @@ pub(crate) async fn fire(call: &Call) -> HandlerResult {
 /// Lists events. As in Consul, the index of the list is not a revision: it is derived from the last
 /// event's id.
 pub(crate) async fn events(call: &Call) -> HandlerResult {
-    let (name, node) = (call.params.get("name").unwrap_or_default().to_owned(), call.node());
+    let name = call.params.get("name").unwrap_or_default().to_owned();
+    let node = call.node();
+
     let query = call.blocking_query(move |View { machine, principal, .. }, budget| {
         let is_listed = |event: &Event| {
             (name.is_empty() || *event.name == *name)
                 && machine.can_list(*principal, Kind::Keys, &event.name)
         };
         let events = collect(machine.consul_objects::<Event>(), budget, is_listed)?;
+
+        // An event's service filter is matched against the services on the caller's node.
         let needs_services = events.iter().any(|event| !event.service_filter.is_empty());
         let services =
             needs_services.then(|| machine.on_node::<CatalogService>(&node)).into_iter().flatten();
-        // Whether an event is listed would reveal the names and tags of other services.
+        // Use only readable services: a match would reveal the names and tags of the others.
         let is_readable = |service: &CatalogService| {
             machine.can_list(*principal, Kind::Services, &service.spec.name)
         };
-        let (services, node) = (collect(services, budget, is_readable)?, node.clone());
-        Ok(QueryResult::with_own_index(topic::<Event>("", true), move |budget| {
+        let services = collect(services, budget, is_readable)?;
+
+        let node = node.clone();
+        Ok(QueryResult::with_own_index(prefix_topic::<Event>(""), move |budget| {
             let mut listed = Vec::new();
             for event in &events {
+                // Filters are regular expressions, which can be slow.
                 if !(event.node_filter.is_empty() && event.service_filter.is_empty()) {
                     budget.leave_network_thread()?;
                     budget.check_time()?;
                 }
-                listed.extend(
-                    targets_node(event, &node, &services).unwrap_or(false).then_some(event),
-                );
+                if targets_node(event, &node, &services).unwrap_or(false) {
+                    listed.push(event);
+                }
             }
+
             let id = listed.last().map(|last| u128::from_be_bytes(last.id.bytes));
             let index = id.map_or(1, |id| (id >> 64) as u64 ^ id as u64);
-            Ok((
-                index,
-                render::rows(listed, (&Filter::default(), None), budget, |it| render_event(it))?,
-            ))
+            let page = render::rows(listed, (&Filter::default(), None), budget, |event| {
+                render_event(event)
+            })?;
+            Ok((index, page))
         }))
     });
     call.run_query(query?).await
@@ -290,7 +321,8 @@ fn targets_node(event: &Event, node: &str, services: &[Arc<CatalogService>]) -> 
 fn render_event(event: &Event) -> Value {
     let payload = (!event.payload.is_empty()).then(|| STANDARD.encode(&event.payload));
     json!({
-        "ID": event.id.to_string(), "Name": event.name, "Payload": payload, "NodeFilter": event.node_filter,
-        "ServiceFilter": event.service_filter, "TagFilter": event.tag_filter, "Version": 1, "LTime": event.fired.0,
+        "ID": event.id.to_string(), "Name": event.name, "Payload": payload,
+        "NodeFilter": event.node_filter, "ServiceFilter": event.service_filter,
+        "TagFilter": event.tag_filter, "Version": 1, "LTime": event.fired.0,
     })
 }

@@ -87,13 +87,16 @@ fn contents(machine: &Machine, budget: &mut RequestBudget) -> Result<Contents, C
 
 // ---- Saving ----
 
+/// Responds with a snapshot file in Consul's format.
 pub(crate) async fn save(call: &Call) -> HandlerResult {
     let read = |View { machine, principal, .. }: &View<'_>, budget: &mut RequestBudget| {
         machine.may_read(*principal, NamespaceId::DEFAULT, Kind::Backups, NameSet::Prefix(b""))?;
         Ok((contents(machine, budget)?, machine.revision().0, machine.position().term.0))
     };
-    let (consistency, datacenter) = (call.consistency()?, call.api.datacenter.clone());
+    let consistency = call.consistency()?;
+    let datacenter = call.api.datacenter.clone();
     let ((contents, index, term), _permit) = call.expensive_query(consistency, read).await?;
+
     let write =
         move |budget: &mut RequestBudget| write_file(&contents, &datacenter, (index, term), budget);
     let (file, _) =
@@ -106,6 +109,7 @@ pub(crate) async fn save(call: &Call) -> HandlerResult {
                 ),
             )
         })?;
+
     let mut response = call.respond(Payload::new("application/x-gzip", file));
     call.add_meta(&mut response, index, consistency);
     Ok(response)
@@ -132,6 +136,7 @@ fn write_file(
     Ok(file)
 }
 
+/// Encodes `state.bin`: a header with the index, then the catalog, then the keys.
 fn encode_state(
     Contents { pairs, nodes }: &Contents,
     datacenter: &str,
@@ -150,47 +155,51 @@ fn encode_state(
             Ok(budget.charge(state.len() - before)?)
         };
     add(None, json_to_msgpack(json!({"LastIndex": index})), budget)?;
+
+    // Each node, service and check is a separate registration, which repeats the node's fields.
     for NodeEntry { node, services, checks } in nodes {
         let record = |field: &str, part: Value| {
             let mut record = catalog_json::node(node, datacenter);
             record["NodeMeta"] = record["Meta"].take();
-            (record[EXTERNAL], record[field]) = (true.into(), part);
+            record[EXTERNAL] = true.into();
+            record[field] = part;
             json_to_msgpack(record)
         };
         with_row(node, budget, |budget| {
             add(Some(REGISTRATION), record("Service", Value::Null), budget)
         })?;
+
         // The checks of the node come first, because adding one rewrites all services of the node.
         let (of_node, of_services): (Vec<_>, Vec<_>) =
             checks.iter().partition(|check| check.spec.service.is_empty());
-        for (checks, services) in [(of_node, &services[..]), (of_services, &[][..])] {
-            for check in checks {
-                let part = || record("Check", check_record(check));
-                with_row((node, check), budget, |budget| add(Some(REGISTRATION), part(), budget))?;
-            }
-            for service in services {
-                let part = || record("Service", catalog_json::service(service));
-                with_row((node, service), budget, |budget| {
-                    add(Some(REGISTRATION), part(), budget)
-                })?;
-            }
+        for check in of_node {
+            let part = || record("Check", check_record(check));
+            with_row((node, check), budget, |budget| add(Some(REGISTRATION), part(), budget))?;
+        }
+        for service in services {
+            let part = || record("Service", catalog_json::service(service));
+            with_row((node, service), budget, |budget| add(Some(REGISTRATION), part(), budget))?;
+        }
+        for check in of_services {
+            let part = || record("Check", check_record(check));
+            with_row((node, check), budget, |budget| add(Some(REGISTRATION), part(), budget))?;
         }
     }
+
     for pair in pairs {
-        let numbers = [
-            ("Flags", pair.flags),
-            ("CreateIndex", pair.created.0),
-            ("ModifyIndex", pair.modified.0),
-        ];
-        let fields = [("Key", Packed::from(&*pair.key)), ("Value", Packed::from(&pair.value[..]))];
-        let fields = fields.into_iter().chain(numbers.map(|(name, number)| (name, number.into())));
-        add(
-            Some(KEY),
-            Packed::Map(fields.map(|(name, value)| (name.into(), value)).collect()),
-            budget,
-        )?;
+        add(Some(KEY), key_record(pair), budget)?;
     }
     Ok(state)
+}
+
+fn key_record(pair: &ConsulKey) -> Packed {
+    Packed::Map(vec![
+        ("Key".into(), Packed::from(&*pair.key)),
+        ("Value".into(), Packed::from(&pair.value[..])),
+        ("Flags".into(), pair.flags.into()),
+        ("CreateIndex".into(), pair.created.0.into()),
+        ("ModifyIndex".into(), pair.modified.0.into()),
+    ])
 }
 
 /// A check as a snapshot has it: with durations in nanoseconds.
@@ -204,14 +213,22 @@ fn check_record(check: &CatalogCheck) -> Value {
     rendered
 }
 
+/// Packs the state into a gzipped tar archive, with the metadata and checksums that Consul expects.
 fn archive(state: &[u8], index: u64, term: u64, budget: &mut RequestBudget) -> io::Result<Vec<u8>> {
-    let meta = json!({"Version": 1, "ID": format!("{term}-{index}"), "Index": index, "Term": term, "Size": state.len()});
+    let meta = json!({
+        "Version": 1,
+        "ID": format!("{term}-{index}"),
+        "Index": index,
+        "Term": term,
+        "Size": state.len(),
+    });
     let meta = meta.to_string();
     let files = [("meta.json", meta.as_bytes()), ("state.bin", state)];
     let sums: String = files
         .iter()
         .map(|(name, bytes)| sum_line(name, Sha256::new_with_prefix(bytes)) + "\n")
         .collect();
+
     let mut file = Vec::new();
     let mut archive = tar::Builder::new(GzEncoder::new(
         Charged { inner: &mut file, budget },
@@ -276,22 +293,29 @@ impl<R: Read> Read for Hashed<R> {
 
 // ---- Restoring ----
 
+/// Replaces the keys and external nodes with those of a snapshot file, through ordinary writes.
 pub(crate) async fn restore(call: &Call) -> HandlerResult {
     let read = |view: &View<'_>, budget: &mut RequestBudget| {
         view.machine.require_root(view.principal)?;
         Ok((contents(view.machine, budget)?, view.machine.revision()))
     };
-    let (((current, revision), _current_permit), file) =
-        (call.expensive_query(Consistency::Linearizable, read).await?, call.body.clone());
+    let ((current, revision), _current_permit) =
+        call.expensive_query(Consistency::Linearizable, read).await?;
+
+    // Plan to remove what the file lacks, and then to write what it has.
+    let file = call.body.clone();
     let plan = move |budget: &mut RequestBudget| {
         let (index, ops) = read_file(&file, budget)?;
         Ok::<_, ConsulError>((index, [removals(&ops, &current, budget)?, ops]))
     };
     let ((index, plan), _permit) = call.context.compute_bulk(plan).await?;
-    // A snapshot of this cluster needs no jump.
+
+    // Lock holders use the index as a fencing token, so it must not fall behind the file's. A
+    // snapshot of this cluster needs no jump.
     if index > revision.0 {
         raise_index(call, index).await?;
     }
+
     for ops in &plan {
         write_in_batches(call, ops).await.map_err(|ConsulError(status, reason)| {
             ConsulError(status, format!("the restore is incomplete, so repeat it: {reason}"))
@@ -320,19 +344,28 @@ async fn raise_index(call: &Call, index: u64) -> Result<(), ConsulError> {
 async fn write_in_batches(call: &Call, mut ops: &[ConsulOp]) -> Result<(), ConsulError> {
     const PAUSE: Duration = Duration::from_millis(200);
     const PAUSES_MAX: u32 = 150;
-    let (mut count_max, mut pauses) = (usize::MAX, 0);
+
+    let mut count_max = usize::MAX;
+    let mut pauses = 0;
     while !ops.is_empty() {
+        // Take the operations that fit, but at least one.
         let mut bytes = 0;
-        let fits = |op: &&ConsulOp| {
+        let mut count = 0;
+        for op in ops.iter().take(count_max) {
             bytes += op.weight();
-            bytes <= BATCH_BYTES
-        };
-        let (batch, rest) =
-            ops.split_at(ops.iter().take(count_max).take_while(fits).count().max(1));
+            if bytes > BATCH_BYTES {
+                break;
+            }
+            count += 1;
+        }
+        let (batch, rest) = ops.split_at(count.max(1));
+
         match call.write_all(ConsulWrite { ops: batch.to_vec(), is_txn: false }).await {
             Ok(_) => {
-                (ops, count_max, pauses) =
-                    (rest, count_max.saturating_add(count_max.div_ceil(4)), 0)
+                ops = rest;
+                pauses = 0;
+                // Let a halved limit grow back by a quarter.
+                count_max = count_max.saturating_add(count_max.div_ceil(4));
             }
             Err(ConsulError(StatusCode::TOO_MANY_REQUESTS, _)) if pauses < PAUSES_MAX => {
                 pauses += 1;
@@ -355,11 +388,14 @@ fn read_file(file: &[u8], budget: &mut RequestBudget) -> Result<(u64, Vec<Consul
     if unpacked.limit() == 0 { Err(too_large_state()) } else { ops }
 }
 
+/// Reads the index and operations from a snapshot's tar archive, and verifies their checksum.
 fn read_archive(
     unpacked: &mut impl Read,
     budget: &mut RequestBudget,
 ) -> Result<(u64, Vec<ConsulOp>), ConsulError> {
-    let (mut state, mut sums) = (None, Vec::new());
+    let mut state = None;
+    let mut sums = Vec::new();
+
     // Raw entries, because the library would read an extension header of any size into memory.
     for entry in tar::Archive::new(&mut *unpacked).entries().map_err(unreadable)?.raw(true) {
         let entry = entry.map_err(unreadable)?;
@@ -367,11 +403,13 @@ fn read_archive(
         if name == b"state.bin" && state.is_none() {
             let mut reader = BufReader::new(Hashed(entry, Sha256::new()));
             let ops = read_state(&mut reader, budget)?;
-            state = Some((ops, sum_line("state.bin", reader.into_inner().1)));
+            let Hashed(_, hasher) = reader.into_inner();
+            state = Some((ops, sum_line("state.bin", hasher)));
         } else if name == b"SHA256SUMS" && sums.is_empty() {
             entry.take(4 << 10).read_to_end(&mut sums).map_err(unreadable)?;
         }
     }
+
     // The end of the stream has a checksum too.
     io::copy(unpacked, &mut io::sink()).map_err(unreadable)?;
     let (ops, expected) = state.ok_or_else(|| unreadable("it is not a snapshot of Consul"))?;
@@ -388,33 +426,43 @@ pub(crate) fn read_state(
     state: &mut impl io::BufRead,
     budget: &mut RequestBudget,
 ) -> Result<(u64, Vec<ConsulOp>), ConsulError> {
-    let (mut ops, mut catalog, mut agents) = (Vec::new(), Vec::new(), BTreeSet::new());
-    // The header has no kind.
-    let (mut kind, mut index) = (None, 0);
+    let mut index = 0;
+    let mut ops = Vec::new();
+    let mut catalog = Vec::new();
+    let mut agents = BTreeSet::new();
+
+    // A byte for its kind precedes each record, except the header. Other kinds than keys and local
+    // registrations are skipped.
+    let mut kind = None;
     loop {
+        // A decoded record is charged to the budget until it has been converted.
         let before = budget.bytes();
         let record = rmpv::decode::read_value_with_max_depth(
             &mut Charged { inner: &mut *state, budget },
             DEPTH_MAX,
         );
-        let (record, decoded) = (record.map_err(unreadable)?, budget.bytes() - before);
+        let record = record.map_err(unreadable)?;
+        let decoded_bytes = budget.bytes() - before;
+
         if kind.is_none() {
             index = record["LastIndex"].as_u64().unwrap_or(0);
         } else if kind == Some(KEY) {
-            let (value, flags) =
-                (record["Value"].as_slice().unwrap_or_default().into(), record["Flags"].as_u64());
+            let value = record["Value"].as_slice().unwrap_or_default().into();
+            let flags = record["Flags"].as_u64().unwrap_or(0);
             let op = key_op(KeyVerb::SetFree, record["Key"].as_str().unwrap_or_default())?;
-            let op = ConsulOp::Key(KeyOp { value, flags: flags.unwrap_or(0), ..op });
+            let op = ConsulOp::Key(KeyOp { value, flags, ..op });
             budget.charge(OP_BYTES + op.weight())?;
             ops.push(op);
         } else if kind == Some(REGISTRATION)
             && record["PeerName"].as_str().is_none_or(str::is_empty)
         {
             let node = record["Node"].as_str().unwrap_or_default().to_owned();
-            if record["Check"]["CheckID"].as_str() == Some(SERF_CHECK) && record[EXTERNAL].is_nil()
-            {
+            let has_agent = record["Check"]["CheckID"].as_str() == Some(SERF_CHECK)
+                && record[EXTERNAL].is_nil();
+            if has_agent {
                 agents.insert(node.clone());
             }
+
             // An error only counts if the node turns out to have no agent.
             let parsed =
                 Fields::of(msgpack_to_json(record)).and_then(catalog_json::read_registration);
@@ -425,11 +473,14 @@ pub(crate) fn read_state(
             budget.charge(2 * (OP_BYTES + node.len()) + bytes)?;
             catalog.push((node, parsed));
         }
-        budget.release(decoded);
+        budget.release(decoded_bytes);
+
         let Some(next) = state.fill_buf().map_err(unreadable)?.first() else { break };
         kind = Some(*next);
         state.consume(1);
     }
+
+    // Only external nodes are restored. An agent registers its own node.
     for (_, parsed) in catalog.into_iter().filter(|(node, _)| !agents.contains(node)) {
         ops.extend(parsed?);
     }
@@ -452,7 +503,9 @@ fn removals(
     current: &Contents,
     budget: &mut RequestBudget,
 ) -> Result<Vec<ConsulOp>, ConsulError> {
-    let (mut keys, mut catalog) = (BTreeSet::new(), BTreeSet::new());
+    // Note what `ops` write. A catalog entry is named by `[node, service, check]`.
+    let mut keys = BTreeSet::new();
+    let mut catalog = BTreeSet::new();
     for op in ops {
         match op {
             ConsulOp::Key(op) => keys.insert(&*op.key),
@@ -462,24 +515,28 @@ fn removals(
             _ => false,
         };
     }
+
     let of_keys =
         current.pairs.iter().filter(|pair| pair.holder.is_none() && !keys.contains(&*pair.key));
     let of_keys = of_keys.map(|pair| ConsulOp::Key(KeyOp::new(KeyVerb::DeleteFree, &pair.key)));
+
     let entries = current.nodes.iter().flat_map(|NodeEntry { node, services, checks }| {
         let node = &*node.spec.name;
-        let services = services.iter().map(move |it| [node, &*it.spec.id, ""]);
+        let services = services.iter().map(move |service| [node, &*service.spec.id, ""]);
+        let checks = checks.iter().map(move |check| [node, "", &*check.spec.id]);
         // The node comes last, so that its removal is a small commit.
-        services
-            .chain(checks.iter().map(move |it| [node, "", &*it.spec.id]))
-            .chain([[node, "", ""]])
+        services.chain(checks).chain([[node, "", ""]])
     });
     let of_catalog = entries.filter(|names| !catalog.contains(names));
     let of_catalog =
         of_catalog.map(|[node, service, check]| removal(node.into(), service.into(), check.into()));
-    of_keys
-        .chain(of_catalog)
-        .map(|op| Ok(budget.charge(OP_BYTES + op.weight()).map(|()| op)?))
-        .collect()
+
+    let mut removals = Vec::new();
+    for op in of_keys.chain(of_catalog) {
+        budget.charge(OP_BYTES + op.weight())?;
+        removals.push(op);
+    }
+    Ok(removals)
 }
 
 /// Converts JSON to MessagePack, omitting `null` fields.
@@ -496,7 +553,7 @@ fn json_to_msgpack(value: Value) -> Packed {
         Value::Array(list) => Packed::Array(list.into_iter().map(json_to_msgpack).collect()),
         Value::Object(map) => Packed::Map(
             map.into_iter()
-                .filter(|(_, it)| !it.is_null())
+                .filter(|(_, value)| !value.is_null())
                 .map(|(name, it)| (name.into(), json_to_msgpack(it)))
                 .collect(),
         ),
