@@ -67,23 +67,29 @@ impl Rebalancer {
     ) {
         let connected = || links.iter().filter_map(|(member, time)| Some((*member, (*time)?)));
         let share = connections / (connected().count() as u64 + 1);
+
+        // Start a plan when a member has returned: its link is younger than the last tick that saw
+        // it.
         for (member, time) in connected() {
-            let Some((left_at, arrivals)) = self.seen.insert(member, (now, self.arrivals)) else {
-                continue;
-            };
+            let previous = self.seen.insert(member, (now, self.arrivals));
+            let Some((left_at, arrivals)) = previous else { continue };
+            let has_returned = time < now - left_at;
+
+            // Shed that member's share, but no more clients than arrived while it was away.
             let excess = share.min(self.arrivals - arrivals);
-            if time < now - left_at && excess >= 2 {
-                let (keep, per_tick) = (connections - excess, (excess / 20).max(2));
+            if has_returned && excess >= 2 {
                 self.plan = Some(RebalancePlan {
                     left_at,
                     returned_at: now,
-                    keep,
-                    per_tick,
+                    keep: connections - excess,
+                    per_tick: (excess / 20).max(2),
                     permits: 0,
                     moved: HashSet::new(),
                 });
             }
         }
+
+        // Drop a plan that is too old, or else allow it this tick's moves.
         self.plan.take_if(|plan| now - plan.returned_at > GIVE_UP_AFTER);
         if let Some(plan) = &mut self.plan {
             // While a member is missing, moved clients would only circulate among the remaining
@@ -122,7 +128,8 @@ mod tests {
     /// Simulates a member with 10 clients. Another member is down from second 1 to second 60, while
     /// 20 more clients arrive. Returns the seconds at which clients are disconnected.
     fn moves(is_resumed: bool, has_ephemerals: bool) -> Vec<u64> {
-        let (start, mut balance) = (Instant::now(), Rebalancer::default());
+        let start = Instant::now();
+        let mut balance = Rebalancer::default();
         let client = |n, at| Candidate {
             session: SessionId(n),
             since: start + TICK * at,

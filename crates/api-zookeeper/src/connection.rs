@@ -106,9 +106,19 @@ enum RequestState {
     Syncing(Vec<u8>),
     Pinging,
     Closing,
-    /// The response is ready and waits for earlier responses. If the flag is set, the connection
-    /// closes after it.
-    Responded(Vec<u8>, bool),
+    /// The response is ready and waits for earlier responses. If `is_last`, the connection closes
+    /// after it.
+    Responded {
+        response: Vec<u8>,
+        is_last: bool,
+    },
+}
+
+impl RequestState {
+    /// A ready response after which the connection stays open.
+    fn responded(response: Vec<u8>) -> Self {
+        Self::Responded { response, is_last: false }
+    }
 }
 
 impl<'a> ClientConnection<'a> {
@@ -122,6 +132,9 @@ impl<'a> ClientConnection<'a> {
         let metrics = &*server.metrics;
         metrics.connections.add(1);
         lock(&server.balance).record_connection();
+
+        // For ACLs, a client starts with its IP address as an identity, and with its certificate's
+        // subject if it has one.
         let identities: Arc<[_]> =
             Arc::new([("ip".into(), peer.address.ip().to_canonical().to_string().into())]);
         let mut connection = Self {
@@ -181,12 +194,15 @@ impl<'a> ClientConnection<'a> {
         }
     }
 
+    /// The connection's event loop. It only ends with a reason to close the connection.
     async fn run(&mut self) -> Result<(), CloseReason> {
         let mut interruption = Interruption::of(&self.context.handle);
         let mut interrupted = pin!(interruption.wait());
         let mut renewal = pin!(tokio::time::sleep(Duration::ZERO));
         let renew_every = RENEW_INTERVAL.min(Duration::from_millis(self.session.ttl_ms / 6));
+
         loop {
+            // Do all the work that is ready. Replies wait while the client is not reading.
             while self.socket.unsent() < UNSENT_MAX
                 && let Some((tag, item)) = self.session.receiver.try_next()
             {
@@ -195,13 +211,17 @@ impl<'a> ClientConnection<'a> {
             self.read_requests()?;
             self.start_requests().await?;
             self.charge_memory()?;
+
+            // Any request keeps the session alive, but one renewal per interval is enough.
             let renew_at = tokio::time::Instant::from(self.renewed + renew_every);
             if self.must_renew && renew_at <= tokio::time::Instant::now() {
                 self.renew(RENEWAL).await?;
             } else if self.must_renew && renewal.deadline() != renew_at {
                 renewal.as_mut().reset(renew_at);
             }
-            let (may_read, may_respond) = (self.may_read(), self.socket.unsent() < UNSENT_MAX);
+
+            let may_read = self.may_read();
+            let may_respond = self.socket.unsent() < UNSENT_MAX;
             tokio::select! {
                 biased;
                 exchanged = self.socket.exchange(may_read) => exchanged?,
@@ -232,26 +252,37 @@ impl<'a> ClientConnection<'a> {
         counted.map_err(|_| CloseReason::Refused(format!("it needs {bytes} bytes {reason}")))
     }
 
+    /// Decodes the requests that have arrived in full, and queues them to be started.
     fn read_requests(&mut self) -> Result<(), CloseReason> {
-        let (before, write_max) = (self.open.len(), self.server.write_max);
+        let before = self.open.len();
+        let write_max = self.server.write_max;
+
         while self.may_read()
             && let Some(frame) = self.socket.try_frame(FRAME_MAX.max(write_max + JUTE_MAX))?
         {
-            let (bytes, r) = (frame.len(), &mut Reader(frame));
-            let (xid, number) = (r.int()?, r.int()?);
-            let mut work = requests::decode(number, r)
+            let bytes = frame.len();
+            let reader = &mut Reader(frame);
+            let xid = reader.int()?;
+            let opcode = reader.int()?;
+            let mut work = requests::decode(opcode, reader)
                 .unwrap_or(DecodedRequest::Respond(requests::MARSHALLING));
+
+            // The client only gets an error code for a write that is too large, so log the reason.
             if let DecodedRequest::Write(changes, _) = &work
                 && bytes > write_max
             {
                 if self.server.may_log("write") {
-                    let (client, path) =
-                        (self.address, changes.first().map_or("", TreeChange::path));
+                    let client = self.address;
+                    let path = changes.first().map_or("", TreeChange::path);
                     let limit = format!("the limit is {write_max} (--max-request-bytes)");
-                    tracing::warn!(%client, "refused a write of {bytes} bytes to {path:.500}: {limit}");
+                    tracing::warn!(
+                        %client,
+                        "refused a write of {bytes} bytes to {path:.500}: {limit}"
+                    );
                 }
                 work = DecodedRequest::Respond(requests::BAD_ARGUMENTS);
             }
+
             self.open_bytes += bytes;
             self.open.push_back(OpenRequest {
                 xid,
@@ -260,6 +291,8 @@ impl<'a> ClientConnection<'a> {
                 state: RequestState::Waiting(work),
             });
         }
+
+        // Any request shows that the client is alive.
         if self.open.len() > before {
             self.metrics.received.add((self.open.len() - before) as u64);
             self.must_renew = true;
@@ -301,7 +334,8 @@ impl<'a> ClientConnection<'a> {
             }
             self.sent += 1;
         }
-        (reads.zxid, reads.identities) = (self.zxid, self.identities.clone());
+        reads.zxid = self.zxid;
+        reads.identities = self.identities.clone();
         let batch = vec![(READS, Request::Read(Read::Custom(reads), Consistency::Stale))];
         Ok(self.context.request_all(self.session.receiver.queue(), batch).await?)
     }
@@ -313,17 +347,18 @@ impl<'a> ClientConnection<'a> {
             && let Some(open) = self.open.get_mut(self.sent)
             && !matches!(open.state, RequestState::Waiting(DecodedRequest::Read(_)))
         {
+            // Take the request out of its slot. `Reading` is only a placeholder here.
             let tag = self.first + self.sent as u64;
             let RequestState::Waiting(work) =
                 std::mem::replace(&mut open.state, RequestState::Reading)
             else {
                 panic!("a request has begun twice")
             };
+
+            // Logins and errors are answered here. Writes and syncs go to the driver as one batch.
             self.open[self.sent].state = match work {
                 DecodedRequest::Read(_) => panic!("reads begin in batches"),
-                DecodedRequest::Respond(code) => {
-                    RequestState::Responded(requests::code_only(code), false)
-                }
+                DecodedRequest::Respond(code) => RequestState::responded(requests::code_only(code)),
                 DecodedRequest::Refuse(code) => self.refuse(code),
                 DecodedRequest::Digest(credentials) => {
                     let is_added = credentials.len() <= CREDENTIALS_MAX
@@ -343,11 +378,8 @@ impl<'a> ClientConnection<'a> {
                 }
                 DecodedRequest::Sync(response) => {
                     // A sync is a linearizable read of an empty transaction.
-                    requests.push((
-                        tag,
-                        Request::Read(Read::Txn(Txn::default()), Consistency::Linearizable),
-                        None,
-                    ));
+                    let read = Request::Read(Read::Txn(Txn::default()), Consistency::Linearizable);
+                    requests.push((tag, read, None));
                     RequestState::Syncing(response)
                 }
                 // Only the leader can renew the session, so a partitioned member does not respond
@@ -358,28 +390,32 @@ impl<'a> ClientConnection<'a> {
                 }
                 DecodedRequest::Close => {
                     self.submit(std::mem::take(&mut requests)).await?;
-                    let entry = self.audit_entry(
-                        "/zookeeper/Close",
-                        "session",
-                        [&*self.session.id.0.to_string()],
-                    )?;
-                    (self.is_closing, self.must_renew) = (true, false);
-                    // Precede the session's end with an empty write, which fails if the session has
-                    // moved to another connection.
-                    let then = vec![
-                        self.write(Vec::new()),
-                        Op::SessionEnd { session: self.session.id, token: None },
-                    ];
-                    let end = Request::Write(Txn { then, ..Txn::default() });
-                    let queue = self.session.receiver.queue();
-                    self.context.request_all_audited(queue, vec![(tag, end, entry)]).await?;
+                    self.start_close(tag).await?;
                     RequestState::Closing
                 }
             };
+
             self.sent += 1;
             self.require_login();
         }
         self.submit(requests).await
+    }
+
+    /// Submits the end of the session. No later request is started.
+    async fn start_close(&mut self, tag: Tag) -> Result<(), CloseReason> {
+        let entry =
+            self.audit_entry("/zookeeper/Close", "session", [&*self.session.id.0.to_string()])?;
+        self.is_closing = true;
+        self.must_renew = false;
+
+        // Precede the session's end with an empty write, which fails if the session has moved to
+        // another connection.
+        let then =
+            vec![self.write(Vec::new()), Op::SessionEnd { session: self.session.id, token: None }];
+        let end = Request::Write(Txn { then, ..Txn::default() });
+        let queue = self.session.receiver.queue();
+        self.context.request_all_audited(queue, vec![(tag, end, entry)]).await?;
+        Ok(())
     }
 
     async fn submit(&mut self, requests: Vec<AuditedRequest>) -> Result<(), CloseReason> {
@@ -390,7 +426,8 @@ impl<'a> ClientConnection<'a> {
     }
 
     async fn renew(&mut self, tag: Tag) -> Result<(), RequestError> {
-        (self.renewed, self.must_renew) = (Instant::now(), false);
+        self.renewed = Instant::now();
+        self.must_renew = false;
         let renewal = Request::Renew(renewal_of(self.session.id));
         self.context.request_all(self.session.receiver.queue(), vec![(tag, renewal)]).await
     }
@@ -399,7 +436,7 @@ impl<'a> ClientConnection<'a> {
     /// starts.
     fn refuse(&mut self, code: i32) -> RequestState {
         self.is_closing = true;
-        RequestState::Responded(requests::code_only(code), true)
+        RequestState::Responded { response: requests::code_only(code), is_last: true }
     }
 
     /// Adds an identity that the client has proved. Returns false if it has too many.
@@ -427,7 +464,7 @@ impl<'a> ClientConnection<'a> {
 
     fn respond_to_login(&mut self, is_valid: bool) -> RequestState {
         if is_valid {
-            RequestState::Responded(requests::code_only(0), false)
+            RequestState::responded(requests::code_only(0))
         } else {
             self.refuse(requests::AUTH_FAILED)
         }
@@ -448,7 +485,7 @@ impl<'a> ClientConnection<'a> {
                 }
                 let mut response = requests::code_only(0);
                 response.text(&token);
-                RequestState::Responded(response, false)
+                RequestState::responded(response)
             }
             Err(reason) => {
                 if self.server.may_log("sasl") {
@@ -456,9 +493,7 @@ impl<'a> ClientConnection<'a> {
                 }
                 match self.server.logins.passwords {
                     Some(_) => self.refuse(requests::AUTH_FAILED),
-                    None => {
-                        RequestState::Responded(requests::code_only(requests::UNIMPLEMENTED), false)
-                    }
+                    None => RequestState::responded(requests::code_only(requests::UNIMPLEMENTED)),
                 }
             }
         }
@@ -481,13 +516,20 @@ impl<'a> ClientConnection<'a> {
     }
 
     fn write(&mut self, changes: Vec<TreeChange>) -> Op {
-        let is_ephemeral = |change: &TreeChange| matches!(change, TreeChange::Create(new) if new.lifetime == ZnodeLifetime::Session);
+        let is_ephemeral = |change: &TreeChange| match change {
+            TreeChange::Create(new) => new.lifetime == ZnodeLifetime::Session,
+            _ => false,
+        };
         self.has_ephemerals |= changes.iter().any(is_ephemeral);
-        let (Session { id, connection, .. }, number) = (&self.session, self.writes);
+
+        let write = TreeWrite {
+            session: self.session.id,
+            connection: self.session.connection,
+            number: self.writes,
+            identities: self.identities.to_vec(),
+            changes,
+        };
         self.writes += 1;
-        let identities = self.identities.to_vec();
-        let write =
-            TreeWrite { session: *id, connection: *connection, number, identities, changes };
         Op::Tree(Box::new(write))
     }
 
@@ -516,16 +558,11 @@ impl<'a> ClientConnection<'a> {
         match item {
             StreamItem::Reply(outcome) => return self.handle_reply(tag, outcome),
             StreamItem::Znodes(events) => {
-                for event in events
-                    .iter()
-                    .filter(|event| acl_allows(&event.acl, &self.identities, perms::READ))
-                {
-                    requests::put_event(
-                        &mut self.socket.out,
-                        event.kind,
-                        &event.path,
-                        event.revision.0 as i64,
-                    );
+                for event in events.iter() {
+                    if acl_allows(&event.acl, &self.identities, perms::READ) {
+                        let zxid = event.revision.0 as i64;
+                        requests::put_event(&mut self.socket.out, event.kind, &event.path, zxid);
+                    }
                 }
                 self.metrics.sent.add(events.len() as u64);
             }
@@ -544,14 +581,16 @@ impl<'a> ClientConnection<'a> {
         Ok(())
     }
 
+    /// Handles the driver's reply to a renewal, a batch of reads, or a single request.
     fn handle_reply(&mut self, tag: Tag, outcome: Outcome) -> Result<(), CloseReason> {
-        let reply = match outcome? {
+        match outcome? {
+            // The session has ended.
             DriverReply::Renewed(replies, _)
                 if !replies.iter().all(Result::is_ok) && !self.is_closing =>
             {
-                return Err(CloseReason::Normal);
+                Err(CloseReason::Normal)
             }
-            DriverReply::Renewed(..) if tag == RENEWAL => return Ok(()),
+            DriverReply::Renewed(..) if tag == RENEWAL => Ok(()),
             DriverReply::Read(Ok(ReadResult::Custom(reads)), _) => {
                 let reads: Box<dyn std::any::Any> = reads;
                 let reads: Box<ReadBatch> =
@@ -562,20 +601,25 @@ impl<'a> ClientConnection<'a> {
                     )));
                 }
                 self.finish_reads(reads);
-                return Ok(());
+                Ok(())
             }
-            reply => reply,
-        };
+            reply => self.finish_request(tag, reply),
+        }
+    }
+
+    /// Turns the reply to the open request `tag` into its response, and sends the responses that
+    /// are next in order.
+    fn finish_request(&mut self, tag: Tag, reply: DriverReply) -> Result<(), CloseReason> {
         let index = (tag - self.first) as usize;
         let is_only_one = self.sent == 1;
+
+        // If `is_last`, the connection closes after the response.
         let (response, revision, is_last) = match (&self.open[index].state, reply) {
             (RequestState::Writing(kind), DriverReply::Write(written)) => {
                 let Reply { revision, result, .. } = written.reply;
-                let response = match result
-                    .as_ref()
-                    .map(|done| done.results.first())
-                    .map_err(Rejection::cause)
-                {
+                let result =
+                    result.as_ref().map(|done| done.results.first()).map_err(Rejection::cause);
+                let response = match result {
                     Ok(Some(OpReply::Tree(reply))) => kind.encode_response(reply),
                     // The user lacks the permission. The write did not consume its sequence number,
                     // so the next write reuses it. That only works if no later write is in flight.
@@ -585,6 +629,8 @@ impl<'a> ClientConnection<'a> {
                         self.writes -= 1;
                         requests::code_only(requests::NO_AUTH)
                     }
+                    // The session has ended, or the write came out of order or on an old
+                    // connection.
                     Err(Rejection::SessionExpired { .. }) => return Err(CloseReason::Normal),
                     Err(Rejection::Refused(refusal)) if refusal.code == RuleErrorCode::Fenced => {
                         return Err(CloseReason::Normal);
@@ -597,6 +643,7 @@ impl<'a> ClientConnection<'a> {
             (RequestState::Syncing(response), DriverReply::Read(_, revision)) => {
                 (response.clone(), revision, false)
             }
+            // A ping is the moment at which an idle client can be moved to another member.
             (RequestState::Pinging, DriverReply::Renewed(_, revision)) => {
                 (requests::code_only(0), revision, self.should_move())
             }
@@ -610,8 +657,9 @@ impl<'a> ClientConnection<'a> {
             }
             _ => panic!("the response does not belong to request {tag}"),
         };
+
         self.zxid = self.zxid.max(revision.0);
-        self.open[index].state = RequestState::Responded(response, is_last);
+        self.open[index].state = RequestState::Responded { response, is_last };
         self.send_responses()
     }
 
@@ -633,20 +681,28 @@ impl<'a> ClientConnection<'a> {
     }
 
     fn finish_reads(&mut self, mut reads: Box<ReadBatch>) {
-        match self.socket.out.is_empty() {
-            true => std::mem::swap(&mut self.socket.out, &mut reads.out),
-            false => self.socket.out.append(&mut std::mem::take(&mut reads.out)),
+        if self.socket.out.is_empty() {
+            std::mem::swap(&mut self.socket.out, &mut reads.out);
+        } else {
+            self.socket.out.append(&mut std::mem::take(&mut reads.out));
         }
         while self.sent > reads.waiting.len() {
             self.finish_first();
         }
-        (self.zxid, self.watch_bytes, reads.permit) = (reads.zxid, reads.watch_bytes, None);
+
+        self.zxid = reads.zxid;
+        self.watch_bytes = reads.watch_bytes;
+        reads.permit = None;
+
         if let Some((path, bytes)) =
             reads.longest.take().filter(|(_, bytes)| *bytes > self.server.write_max)
             && self.server.may_log("response")
         {
             let hint = "clients may refuse that (jute.maxbuffer)";
-            tracing::warn!(client = %self.address, "the response for {path:.500} has {bytes} bytes: {hint}");
+            tracing::warn!(
+                client = %self.address,
+                "the response for {path:.500} has {bytes} bytes: {hint}"
+            );
         }
         self.reads = Some(reads);
     }
@@ -654,7 +710,9 @@ impl<'a> ClientConnection<'a> {
     /// Sends the ready responses that have no pending request before them.
     fn send_responses(&mut self) -> Result<(), CloseReason> {
         while let Some(OpenRequest {
-            xid, state: RequestState::Responded(response, is_last), ..
+            xid,
+            state: RequestState::Responded { response, is_last },
+            ..
         }) = self.open.front()
         {
             let is_last = *is_last;
@@ -671,7 +729,8 @@ impl<'a> ClientConnection<'a> {
 
     fn finish_first(&mut self) {
         let done = self.open.pop_front().expect("a request gets one response");
-        (self.first, self.sent) = (self.first + 1, self.sent - 1);
+        self.first += 1;
+        self.sent -= 1;
         self.open_bytes -= done.bytes;
         let took = done.since.elapsed().as_micros() as u64;
         self.metrics.sent.add(1);

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use tenure_replica::Role;
+use tenure_replica::{Health, Role, Status};
 use tenure_runtime::Consistency;
 use tenure_runtime::driver::handle::{RequestError, View};
 use tenure_runtime::tasks::quorum_loss::has_majority;
@@ -28,11 +28,14 @@ pub(crate) fn parse(head: [u8; 4]) -> Option<&'static str> {
 }
 
 pub(crate) async fn respond(word: &str, server: &ZooKeeperApi) -> Result<String, RequestError> {
-    if REFUSED.contains(&word)
-        || server.allowed_words.as_ref().is_some_and(|all| !all.iter().any(|it| it == word))
-    {
+    let is_allowed = server
+        .allowed_words
+        .as_ref()
+        .is_none_or(|words| words.iter().any(|allowed| allowed == word));
+    if REFUSED.contains(&word) || !is_allowed {
         return Ok(format!("{word} is not executed because it is not in the whitelist.\n"));
     }
+
     Ok(match word {
         "ruok" => "imok".to_owned(),
         "envi" => {
@@ -54,8 +57,10 @@ pub(crate) async fn respond(word: &str, server: &ZooKeeperApi) -> Result<String,
     })
 }
 
+/// Responds to the words that report this member's state, in ZooKeeper's text formats: `isro`,
+/// `wchs`, `mntr`, `srvr` and `stat`.
 async fn render_stats(word: &str, server: &ZooKeeperApi) -> Result<String, RequestError> {
-    let own = server.context.clone().into_member();
+    let context = server.context.clone().into_member();
     let read = |view: &View<'_>| {
         let View { member, machine, .. } = view;
         (
@@ -66,24 +71,29 @@ async fn render_stats(word: &str, server: &ZooKeeperApi) -> Result<String, Reque
             machine.revision().0,
         )
     };
-    let (status, health, nodes, ephemerals, zxid) = own.query(Consistency::Stale, read).await?;
+    let (status, health, nodes, ephemerals, zxid) = context.query(Consistency::Stale, read).await?;
     if !has_majority(&status) {
         return Ok(if word == "isro" { "null" } else { NOT_SERVING }.to_owned());
     }
+
     let mode = match status.role {
         // The membership table is briefly empty after the first election.
         _ if status.voters.len() + status.learners.len() <= 1 => "standalone",
         Role::Leader => "leader",
         _ => "follower",
     };
-    let (metrics, stats) = (&server.metrics, own.stats());
-    let (received, sent, connections) =
-        (metrics.received.get(), metrics.sent.get(), metrics.connections.get());
+
+    let metrics = &server.metrics;
+    let stats = context.stats();
+    let received = metrics.received.get();
+    let sent = metrics.sent.get();
+    let connections = metrics.connections.get();
     // Whole milliseconds, as older clients expect.
     let mean = metrics.latency.get() / received.max(1) / 1_000;
-    let (longest, watches) =
-        (metrics.latency_max.load(Ordering::Relaxed) / 1_000, stats.znode_watches);
+    let longest = metrics.latency_max.load(Ordering::Relaxed) / 1_000;
+    let watches = stats.znode_watches;
     let outstanding = (status.queued + status.proposed) as u64;
+
     Ok(match word {
         "isro" => "rw".to_owned(),
         "wchs" => {
@@ -103,29 +113,19 @@ async fn render_stats(word: &str, server: &ZooKeeperApi) -> Result<String, Reque
                 ("watch_count", watches),
                 ("ephemerals_count", ephemerals),
                 ("approximate_data_size", stats.memory.used),
-                ("uptime", own.settings.started.elapsed().as_millis() as u64),
+                ("uptime", context.settings.started.elapsed().as_millis() as u64),
                 ("health_level", health.level as u64),
             ];
             let (open, limit) = tenure_runtime::metrics::file_descriptors();
             numbers.extend(open.map(|open| ("open_file_descriptor_count", open)));
             numbers.extend(limit.map(|limit| ("max_file_descriptor_count", limit)));
-            numbers.extend(
-                (mode != "standalone").then_some(("quorum_size", status.voters.len() as u64)),
-            );
-            if mode == "leader" {
-                let others = status.members.iter().filter(|peer| peer.record.id != status.member);
-                let followers = others
-                    .filter(|peer| peer.is_connected && status.voters.contains(&peer.record.id));
-                let synced = health.synced_voters.saturating_sub(1);
-                let followers = followers.count() as u64;
-                numbers.extend([
-                    ("followers", followers),
-                    ("learners", followers),
-                    ("synced_followers", synced as u64),
-                ]);
-                // No follower waits in a queue of the leader for its `sync`.
-                numbers.push(("pending_syncs", 0));
+            if mode != "standalone" {
+                numbers.push(("quorum_size", status.voters.len() as u64));
             }
+            if mode == "leader" {
+                numbers.extend(leader_numbers(&status, &health));
+            }
+
             let lines: String =
                 numbers.iter().map(|(name, number)| format!("zk_{name}\t{number}\n")).collect();
             // Readiness probes wait for `broadcast`, the phase in which a server handles requests.
@@ -144,4 +144,19 @@ async fn render_stats(word: &str, server: &ZooKeeperApi) -> Result<String, Reque
             if word == "stat" { "Clients:\n\n" } else { "" },
         ),
     })
+}
+
+/// The lines of `mntr` that only a leader reports.
+fn leader_numbers(status: &Status, health: &Health) -> [(&'static str, u64); 4] {
+    let others = status.members.iter().filter(|peer| peer.record.id != status.member);
+    let followers =
+        others.filter(|peer| peer.is_connected && status.voters.contains(&peer.record.id));
+    let followers = followers.count() as u64;
+    [
+        ("followers", followers),
+        ("learners", followers),
+        ("synced_followers", health.synced_voters.saturating_sub(1) as u64),
+        // The leader has no queue in which a follower's `sync` could wait.
+        ("pending_syncs", 0),
+    ]
 }

@@ -128,13 +128,15 @@ impl ZooKeeperApi {
             let links = peers.stats().links;
             let links: Vec<_> = links
                 .iter()
-                .map(|it| (it.member, it.is_connected.then_some(it.connected_for)))
+                .map(|link| (link.member, link.is_connected.then_some(link.connected_for)))
                 .collect();
             let connections = self.metrics.connections.get();
             lock(&self.balance).tick(Instant::now(), &links, connections);
         }
     }
 
+    /// Serves a new connection, which sends either a four-letter word or a request for a session.
+    /// That first message must arrive by `deadline`.
     async fn serve_connection(
         &self,
         socket: &mut Socket,
@@ -142,8 +144,10 @@ impl ZooKeeperApi {
         deadline: tokio::time::Instant,
     ) -> Result<(), CloseReason> {
         let _counted = self.count_address(peer.address.ip().to_canonical())?;
+
         // Load balancers connect and send nothing, which is not worth logging.
         let head = timeout_at(deadline, socket.head()).await.map_err(|_| CloseReason::Normal)??;
+        // Even a connection that the listener has rejected may ask whether the server is alive.
         if let Some(rejection) = peer.rejection.filter(|_| head != *b"ruok") {
             return Err(CloseReason::Refused(rejection.status().message));
         }
@@ -151,28 +155,30 @@ impl ZooKeeperApi {
             socket.out.extend_from_slice(four_letter_words::respond(word, self).await?.as_bytes());
             return Ok(());
         }
+
         let hello = timeout_at(deadline, socket.frame(CONNECT_REQUEST_MAX))
             .await
             .map_err(|_| CloseReason::Normal)??;
         let hello = ConnectRequest::read(hello)?;
+
+        // Authenticate the client and open its session. One audit record covers both.
         let audit = self.context.settings.audit.as_ref();
-        let record = audit.map(|it| {
-            OpenRecord::new(it.new_entry("/zookeeper/Connect", Some(peer.address), None))
+        let record = audit.map(|audit| {
+            OpenRecord::new(audit.new_entry("/zookeeper/Connect", Some(peer.address), None))
         });
-        let context =
-            match self.admit(&peer, record.as_ref().map(|record| record.entry.clone())).await {
-                Ok(context) => context,
-                Err(reason) => {
-                    let is_refused = matches!(reason, CloseReason::Refused(_));
-                    if let Some(record) = record {
-                        record.end_as(
-                            if is_refused { "Unauthenticated" } else { "Unavailable" },
-                            is_refused,
-                        );
-                    }
-                    return Err(reason);
+        let audit_entry = record.as_ref().map(|record| record.entry.clone());
+        let context = match self.admit(&peer, audit_entry).await {
+            Ok(context) => context,
+            Err(reason) => {
+                let is_refused = matches!(reason, CloseReason::Refused(_));
+                if let Some(record) = record {
+                    let code = if is_refused { "Unauthenticated" } else { "Unavailable" };
+                    record.end_as(code, is_refused);
                 }
-            };
+                return Err(reason);
+            }
+        };
+
         let session = Session::open(self, &context, &hello, &peer, socket).await;
         if let Some(record) = record {
             let code = match &session {
@@ -185,6 +191,7 @@ impl ZooKeeperApi {
             };
             record.end_as(code, false);
         }
+
         let session = session?;
         ClientConnection::new(self, context, session, peer, socket).serve().await
     }
@@ -227,7 +234,8 @@ impl ZooKeeperApi {
         let mut logged = lock(&self.logged);
         let (since, lines) = logged.entry(topic).or_insert_with(|| (Instant::now(), 0));
         if since.elapsed() > Duration::from_secs(60) {
-            (*since, *lines) = (Instant::now(), 0);
+            *since = Instant::now();
+            *lines = 0;
         }
         *lines = lines.saturating_add(1);
         *lines <= 10
@@ -256,7 +264,8 @@ impl Protocol for ZooKeeperApi {
         self: Arc<Self>,
         AcceptedConnection { stream, peer, usage, deadline }: AcceptedConnection,
     ) {
-        let (client, mut socket) = (peer.address, Socket::new(stream, usage));
+        let client = peer.address;
+        let mut socket = Socket::new(stream, usage);
         match self.serve_connection(&mut socket, peer, deadline).await {
             Err(CloseReason::Refused(reason)) if self.may_log("closed") => {
                 tracing::warn!(%client, "closed the connection of a ZooKeeper client: {reason}");

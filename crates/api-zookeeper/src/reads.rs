@@ -54,9 +54,13 @@ impl CustomRead for ReadBatch {
         self.waiting.iter().any(|(_, request)| matches!(request, ReadRequest::Many(_)))
     }
 
+    /// Responds to the waiting reads in order, until the batch reaches a limit of memory, size or
+    /// time.
     fn run(&mut self, view: &View<'_>, mut watcher: ZnodeWatcher<'_>) {
-        let (started_at, mut out) = (Instant::now(), std::mem::take(&mut self.out));
+        let started_at = Instant::now();
+        let mut out = std::mem::take(&mut self.out);
         let mut budget = RequestBudget::on_driver(&self.budget);
+
         while let Some((xid, lookup)) = self.waiting.pop_front() {
             match &lookup {
                 // Do not advance the zxid. A client may send its watches in several requests, and
@@ -67,6 +71,8 @@ impl CustomRead for ReadBatch {
                 }
                 _ => self.zxid = view.machine.revision().0,
             }
+
+            // Write the response as a success. If the read fails, replace it with the error code.
             let start = out.len();
             requests::put_frame(&mut out, xid, self.zxid as i64, |out| {
                 let start = out.len();
@@ -77,22 +83,31 @@ impl CustomRead for ReadBatch {
                     out.int(code);
                 }
             });
+
+            // A single read that exceeds the budget closes the connection. A multi-read has its
+            // error code.
             if let Some(exceeded) = budget.exceeded() {
                 self.refusal = matches!(lookup, ReadRequest::Node { .. }).then_some(exceeded);
                 break;
             }
+
+            // Note a response that is larger than clients accept by default.
             if let ReadRequest::Node { path, .. } = lookup
                 && out.len() - start > JUTE_MAX
             {
                 self.longest = Some((path, out.len() - start));
             }
+
             if out.len() >= BATCH_BYTES
                 || (!self.waiting.is_empty() && started_at.elapsed() >= BATCH_TIME)
             {
                 break;
             }
         }
-        (self.out, self.watch_bytes, self.permit) = (out, watcher.bytes(), budget.into_permit());
+
+        self.out = out;
+        self.watch_bytes = watcher.bytes();
+        self.permit = budget.into_permit();
     }
 }
 
@@ -131,38 +146,17 @@ impl ReadBatch {
         match lookup {
             ReadRequest::Node { number, path, watches } => {
                 let read = self.read_node(view, *number, path, budget, out);
+
                 // Only `exists` sets a watch on a znode that does not exist.
-                if *watches
-                    && (read.is_ok() || (*number, read) == (op::EXISTS, Err(ZnodeError::NoNode)))
-                {
-                    watcher.add(
-                        path,
-                        if [op::EXISTS, op::GET_DATA].contains(number) { DATA } else { CHILDREN },
-                    );
+                let awaits_creation = *number == op::EXISTS && read == Err(ZnodeError::NoNode);
+                if *watches && (read.is_ok() || awaits_creation) {
+                    let kinds =
+                        if [op::EXISTS, op::GET_DATA].contains(number) { DATA } else { CHILDREN };
+                    watcher.add(path, kinds);
                 }
                 read.map_err(requests::code)?;
             }
-            ReadRequest::Many(parts) => {
-                let start = out.len();
-                for (number, path) in parts {
-                    if out.len() - start > MULTI_BYTES || budget.check_time().is_err() {
-                        return Err(requests::BAD_ARGUMENTS);
-                    }
-                    let head = out.len();
-                    requests::put_part(out, Ok(*number));
-                    match self.read_node(view, *number, path, budget, out) {
-                        Ok(()) => {}
-                        Err(_) if budget.exceeded().is_some() => {
-                            return Err(requests::BAD_ARGUMENTS);
-                        }
-                        Err(error) => {
-                            out.truncate(head);
-                            requests::put_part(out, Err(requests::code(error)));
-                        }
-                    }
-                }
-                requests::end_parts(out);
-            }
+            ReadRequest::Many(parts) => self.read_many(view, parts, budget, out)?,
             ReadRequest::Ephemerals(prefix) => {
                 let mut paths = view.machine.ephemeral_znodes(self.session);
                 paths.retain(|path| path.starts_with(&**prefix));
@@ -172,13 +166,14 @@ impl ReadBatch {
                 out.int(self.identities.len() as i32);
                 for (scheme, id) in self.identities.iter() {
                     out.text(scheme);
-                    out.text(
-                        id.split_once(':')
-                            .filter(|_| **scheme == *"digest")
-                            .map_or(id, |(name, _)| name),
-                    );
+                    // A digest identity is `user:hash`, and the hash is not shown.
+                    match id.split_once(':') {
+                        Some((user, _)) if **scheme == *"digest" => out.text(user),
+                        _ => out.text(id),
+                    }
                 }
             }
+            // `run` has already set the watches.
             ReadRequest::SetWatches { .. } => {}
             ReadRequest::AddWatch(path, kinds) => {
                 watcher.add(path, *kinds);
@@ -186,7 +181,9 @@ impl ReadBatch {
                 out.int(0);
             }
             ReadRequest::RemoveWatch { path, kinds, only_checks } => {
-                if watcher.remove(path, if *only_checks { 0 } else { *kinds }) & kinds == 0 {
+                let to_remove = if *only_checks { 0 } else { *kinds };
+                let previous_kinds = watcher.remove(path, to_remove);
+                if previous_kinds & kinds == 0 {
                     return Err(requests::NO_WATCHER);
                 }
             }
@@ -194,7 +191,41 @@ impl ReadBatch {
         Ok(())
     }
 
-    /// Fails with `BadArguments` if the budget does not cover the response.
+    /// Appends the response to a multi-read. Each part succeeds or fails alone, and only a limit
+    /// fails the whole request.
+    fn read_many(
+        &self,
+        view: &View<'_>,
+        parts: &[(i32, Box<str>)],
+        budget: &mut RequestBudget,
+        out: &mut Vec<u8>,
+    ) -> Result<(), i32> {
+        let start = out.len();
+        for (number, path) in parts {
+            if out.len() - start > MULTI_BYTES || budget.check_time().is_err() {
+                return Err(requests::BAD_ARGUMENTS);
+            }
+
+            let head = out.len();
+            requests::put_part(out, Ok(*number));
+            match self.read_node(view, *number, path, budget, out) {
+                Ok(()) => {}
+                Err(_) if budget.exceeded().is_some() => {
+                    return Err(requests::BAD_ARGUMENTS);
+                }
+                Err(error) => {
+                    out.truncate(head);
+                    requests::put_part(out, Err(requests::code(error)));
+                }
+            }
+        }
+
+        requests::end_parts(out);
+        Ok(())
+    }
+
+    /// Appends the response to a read of one znode, whose opcode is `number`. Fails with
+    /// `BadArguments` if the budget does not cover the response.
     fn read_node(
         &self,
         view: &View<'_>,
@@ -203,11 +234,9 @@ impl ReadBatch {
         budget: &mut RequestBudget,
         out: &mut Vec<u8>,
     ) -> Result<(), ZnodeError> {
-        let node = self.node(
-            view,
-            path,
-            if number == op::GET_ACL { perms::READ | perms::ADMIN } else { perms::READ },
-        );
+        let permissions =
+            if number == op::GET_ACL { perms::READ | perms::ADMIN } else { perms::READ };
+        let node = self.node(view, path, permissions);
         if let Some(entry) = &self.audit_entry {
             let is_refused = node == Err(ZnodeError::NoAuth);
             let code =
@@ -215,6 +244,7 @@ impl ReadBatch {
             entry.for_request("/zookeeper/Get", None).end_read(code, is_refused, path);
         }
         let node = node?;
+
         let mut charge = |bytes| budget.charge(bytes).map_err(|_| ZnodeError::BadArguments);
         match number {
             op::GET_DATA => {
@@ -233,6 +263,8 @@ impl ReadBatch {
             op::GET_ALL_CHILDREN_NUMBER => out.int(view.machine.znodes_below(path).count() as i32),
             _ => {}
         }
+
+        // Most responses end with the znode's stat. For `exists`, that is the whole response.
         if ![op::GET_CHILDREN, op::GET_ALL_CHILDREN_NUMBER].contains(&number) {
             out.stat(node);
         }
@@ -264,6 +296,7 @@ impl ReadBatch {
     ) {
         // A restore may have taken back what the client saw, so any znode may differ.
         let is_lost = seen < view.machine.restored_at().0;
+
         for (path, missed) in watches {
             // As in ZooKeeper, skip the ACL check: a client may authenticate after this request.
             let (kind, zxid) = match (self.node(view, path, 0), missed) {

@@ -205,6 +205,7 @@ pub(crate) fn decode(number: i32, r: &mut Reader<'_>) -> Result<DecodedRequest, 
         }
         op::PING => DecodedRequest::Ping,
         op::CLOSE => DecodedRequest::Close,
+
         op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL => {
             match create(number, r)? {
                 Some(create) => DecodedRequest::Write(vec![create], WriteKind::One(number)),
@@ -215,6 +216,7 @@ pub(crate) fn decode(number: i32, r: &mut Reader<'_>) -> Result<DecodedRequest, 
             DecodedRequest::Write(vec![change(number, r)?], WriteKind::One(number))
         }
         op::MULTI => multi(r)?,
+
         op::MULTI_READ => DecodedRequest::Read(multi_read(r)?),
         op::EXISTS | op::GET_DATA | op::GET_CHILDREN | op::GET_CHILDREN2 => {
             DecodedRequest::Read(ReadRequest::Node {
@@ -230,6 +232,7 @@ pub(crate) fn decode(number: i32, r: &mut Reader<'_>) -> Result<DecodedRequest, 
         }),
         op::GET_EPHEMERALS => DecodedRequest::Read(ReadRequest::Ephemerals(r.text()?.into())),
         op::WHO_AM_I => DecodedRequest::Read(ReadRequest::WhoAmI),
+
         op::SYNC => {
             let mut out = code_only(0);
             out.text(r.text()?);
@@ -244,61 +247,70 @@ pub(crate) fn decode(number: i32, r: &mut Reader<'_>) -> Result<DecodedRequest, 
             (_, "ip" | "world", _) => DecodedRequest::Respond(0),
             _ => DecodedRequest::Refuse(AUTH_FAILED),
         },
-        op::SET_WATCHES | op::SET_WATCHES2 => {
-            let (seen, mut watches) = (r.long()?.max(0) as u64, Vec::new());
-            let persistent = [PERSISTENT, RECURSIVE]
-                .map(RestoredWatch::Persistent)
-                .into_iter()
-                .filter(|_| number == op::SET_WATCHES2);
-            for missed in [RestoredWatch::Data, RestoredWatch::Creation, RestoredWatch::Children]
-                .into_iter()
-                .chain(persistent)
-            {
-                watches.extend(r.list(|r| Ok((r.text()?.into(), missed)))?);
-            }
-            DecodedRequest::Read(ReadRequest::SetWatches { seen, watches })
-        }
+
+        op::SET_WATCHES | op::SET_WATCHES2 => DecodedRequest::Read(set_watches(number, r)?),
         op::ADD_WATCH => match (r.text()?.into(), r.int()?) {
             (path, 0) => DecodedRequest::Read(ReadRequest::AddWatch(path, PERSISTENT)),
             (path, 1) => DecodedRequest::Read(ReadRequest::AddWatch(path, RECURSIVE)),
             _ => DecodedRequest::Respond(BAD_ARGUMENTS),
         },
-        op::CHECK_WATCHES | op::REMOVE_WATCHES => {
-            let path = r.text()?.into();
-            let kinds = match r.int()? {
-                1 => CHILDREN,
-                2 => DATA,
-                3 => CHILDREN | DATA | PERSISTENT | RECURSIVE,
-                4 => PERSISTENT,
-                5 => RECURSIVE,
-                _ => 0,
-            };
-            DecodedRequest::Read(ReadRequest::RemoveWatch {
-                path,
-                kinds,
-                only_checks: number == op::CHECK_WATCHES,
-            })
-        }
+        op::CHECK_WATCHES | op::REMOVE_WATCHES => DecodedRequest::Read(remove_watch(number, r)?),
+
         op::SASL => DecodedRequest::Sasl(r.bytes()?.unwrap_or_default().to_vec()),
-        // `reconfig`.
+        // The only other known opcode is `reconfig`.
         _ => DecodedRequest::Respond(UNIMPLEMENTED),
     })
+}
+
+/// Decodes the watches that a client restores after it reconnects: the last zxid that it saw, and a
+/// list of paths for each kind of watch.
+fn set_watches(number: i32, r: &mut Reader<'_>) -> Result<ReadRequest, Malformed> {
+    let seen = r.long()?.max(0) as u64;
+
+    let mut watches = Vec::new();
+    for kind in [RestoredWatch::Data, RestoredWatch::Creation, RestoredWatch::Children] {
+        watches.extend(r.list(|r| Ok((r.text()?.into(), kind)))?);
+    }
+    if number == op::SET_WATCHES2 {
+        for kind in [PERSISTENT, RECURSIVE].map(RestoredWatch::Persistent) {
+            watches.extend(r.list(|r| Ok((r.text()?.into(), kind)))?);
+        }
+    }
+    Ok(ReadRequest::SetWatches { seen, watches })
+}
+
+/// Decodes a request to remove the watches on a path, or only to check that they exist.
+fn remove_watch(number: i32, r: &mut Reader<'_>) -> Result<ReadRequest, Malformed> {
+    let path = r.text()?.into();
+    // The values of ZooKeeper's `WatcherType`.
+    let kinds = match r.int()? {
+        1 => CHILDREN,
+        2 => DATA,
+        3 => CHILDREN | DATA | PERSISTENT | RECURSIVE,
+        4 => PERSISTENT,
+        5 => RECURSIVE,
+        _ => 0,
+    };
+    Ok(ReadRequest::RemoveWatch { path, kinds, only_checks: number == op::CHECK_WATCHES })
 }
 
 /// Decodes a create request. Returns `None` if the flags are unknown, or need a TTL that the
 /// request lacks.
 fn create(number: i32, r: &mut Reader<'_>) -> Result<Option<TreeChange>, Malformed> {
-    let (path, data, acl, flags) =
-        (r.text()?.into(), r.bytes()?.map(Into::into), r.acl()?, r.int()?);
+    let path = r.text()?.into();
+    let data = r.bytes()?.map(Into::into);
+    let acl = r.acl()?;
+    let flags = r.int()?;
     let ttl = if number == op::CREATE_TTL { r.long()? } else { 0 };
-    let (lasts, is_sequential) = match flags {
+
+    let (lifetime, is_sequential) = match flags {
         0 | 2 => (ZnodeLifetime::UntilDeleted, flags == 2),
         1 | 3 => (ZnodeLifetime::Session, flags == 3),
         4 => (ZnodeLifetime::Children, false),
         5 | 6 if ttl > 0 => (ZnodeLifetime::Unused(ttl as u64), flags == 6),
         _ => return Ok(None),
     };
-    Ok(Some(TreeChange::Create(NewZnode { path, data, acl, lifetime: lasts, is_sequential })))
+    Ok(Some(TreeChange::Create(NewZnode { path, data, acl, lifetime, is_sequential })))
 }
 
 fn change(number: i32, r: &mut Reader<'_>) -> Result<TreeChange, Malformed> {
@@ -317,12 +329,15 @@ fn change(number: i32, r: &mut Reader<'_>) -> Result<TreeChange, Malformed> {
 /// Reads the header of the next operation in a `multi`. Returns its opcode, or `None` at the end
 /// marker.
 fn next_part(r: &mut Reader<'_>) -> Result<Option<i32>, Malformed> {
-    let (number, is_over, _) = (r.int()?, r.flag()?, r.int()?);
+    let number = r.int()?;
+    let is_over = r.flag()?;
+    let _error_code = r.int()?;
     Ok((!is_over).then_some(number))
 }
 
 fn multi(r: &mut Reader<'_>) -> Result<DecodedRequest, Malformed> {
-    let (mut changes, mut numbers) = (Vec::new(), Vec::new());
+    let mut changes = Vec::new();
+    let mut numbers = Vec::new();
     while let Some(number) = next_part(r)? {
         changes.push(match number {
             op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL => {
@@ -379,12 +394,16 @@ impl WriteKind {
         }
     }
 
+    /// Encodes the response to a write. A `multi` has the code for success even if it has failed:
+    /// its errors are in the parts, one for each operation.
     pub(crate) fn encode_response(&self, reply: &TreeReply) -> Vec<u8> {
         match (self, reply) {
             (Self::One(_), TreeReply::Failed { reason, .. }) => code_only(code(*reason)),
             (Self::One(number), TreeReply::Done(results)) => {
                 let mut out = code_only(0);
-                results.iter().for_each(|result| put_result(&mut out, *number, result));
+                for result in results {
+                    put_result(&mut out, *number, result);
+                }
                 out
             }
             (Self::Many(numbers), reply) => {
@@ -396,6 +415,7 @@ impl WriteKind {
                     } else {
                         *number
                     };
+
                     match reply {
                         TreeReply::Done(results) => {
                             put_part(&mut out, Ok(number));

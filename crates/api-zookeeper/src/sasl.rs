@@ -55,15 +55,20 @@ fn verify(
     nonce: &str,
     passwords: &BTreeMap<String, String>,
 ) -> Option<(String, String)> {
-    let fields = parse(std::str::from_utf8(token).ok().filter(|text| text.len() <= RESPONSE_MAX)?)?;
-    let (user, cnonce, uri) =
-        (fields.get("username")?, fields.get("cnonce")?, fields.get("digest-uri")?);
+    let text = std::str::from_utf8(token).ok().filter(|text| text.len() <= RESPONSE_MAX)?;
+    let fields = parse(text)?;
+    let user = fields.get("username")?;
+    let cnonce = fields.get("cnonce")?;
+    let uri = fields.get("digest-uri")?;
     let acts_as = fields.get("authzid");
     let realm = fields.get("realm").map_or("", String::as_str);
+
+    // Both sides derive a secret from the password and the nonces: H(A1) in RFC 2831. Their proofs
+    // differ only in the method, which is empty for the server.
     let login =
         Md5::digest([user, realm, passwords.get(user)?].map(latin1_if_possible).join(&b':'));
     let rest =
-        format!(":{nonce}:{cnonce}{}", acts_as.map(|it| format!(":{it}")).unwrap_or_default());
+        format!(":{nonce}:{cnonce}{}", acts_as.map(|name| format!(":{name}")).unwrap_or_default());
     let secret = md5_hex([&login[..], rest.as_bytes()].concat());
     let proof = |method| {
         md5_hex(format!(
@@ -71,9 +76,10 @@ fn verify(
             md5_hex(format!("{method}:{uri}"))
         ))
     };
+
     // The time of this comparison reveals nothing, because the nonce is never used again.
-    let is_valid =
-        *fields.get("response")? == proof("AUTHENTICATE") && acts_as.is_none_or(|it| it == user);
+    let is_valid = *fields.get("response")? == proof("AUTHENTICATE")
+        && acts_as.is_none_or(|name| name == user);
     is_valid.then(|| (proof(""), user.clone()))
 }
 
@@ -87,10 +93,13 @@ fn latin1_if_possible(text: &str) -> Vec<u8> {
 
 /// Parses `name=value,name="value"`. Returns `None` if a name is repeated.
 fn parse(text: &str) -> Option<BTreeMap<String, String>> {
-    let (mut fields, mut letters) = (BTreeMap::new(), text.chars());
+    let mut fields = BTreeMap::new();
+    let mut letters = text.chars();
     while !letters.as_str().is_empty() {
         let name: String = letters.by_ref().take_while(|letter| *letter != '=').collect();
-        let (mut value, mut is_quoted) = (String::new(), false);
+
+        let mut value = String::new();
+        let mut is_quoted = false;
         while let Some(letter) = letters.next().filter(|letter| is_quoted || *letter != ',') {
             match letter {
                 '"' => is_quoted = !is_quoted,
@@ -98,6 +107,7 @@ fn parse(text: &str) -> Option<BTreeMap<String, String>> {
                 letter => value.push(letter),
             }
         }
+
         if fields.insert(name.trim().to_lowercase(), value).is_some() {
             return None;
         }
@@ -115,7 +125,8 @@ mod tests {
         let with = |password: &str| BTreeMap::from([("chris".to_owned(), password.to_owned())]);
         let challenged = || SaslLogin { nonce: Some("OA6MG9tEQGm2hh".to_owned()) };
         assert!(challenged().step(response, &with("other")).is_err());
-        let (mut login, passwords) = (challenged(), with("secret"));
+        let mut login = challenged();
+        let passwords = with("secret");
         let expected =
             ("rspauth=ea40f60335c427b5527b84dbabcdfffd".to_owned(), Some("chris".to_owned()));
         assert_eq!(login.step(response, &passwords), Ok(expected));

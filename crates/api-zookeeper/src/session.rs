@@ -39,10 +39,13 @@ pub(crate) struct ConnectRequest {
 impl ConnectRequest {
     pub(crate) fn read(frame: &[u8]) -> Result<Self, Malformed> {
         let r = &mut Reader(frame);
-        let (version, seen) = (r.int()?, Revision(r.long()?.max(0) as u64));
-        let (timeout_ms, session) = (r.int()?.max(0) as u64, SessionId(r.long()? as u64));
+        let version = r.int()?;
+        let seen = Revision(r.long()?.max(0) as u64);
+        let timeout_ms = r.int()?.max(0) as u64;
+        let session = SessionId(r.long()? as u64);
         // A password of the wrong length is treated like any other wrong password.
         let secret = r.bytes()?.unwrap_or_default().try_into().unwrap_or_default();
+
         if version != 0 || r.0.len() > 1 {
             return Err(Malformed);
         }
@@ -84,39 +87,46 @@ impl Session {
         peer: &ClientInfo,
         socket: &mut Socket,
     ) -> Result<Self, CloseReason> {
+        let is_resumed = connect_request.session != SessionId(0);
+
         // If this member has stalled, the client may have moved to another member long ago. Do not
         // take the session away from the client's new connection.
-        if connect_request.session != SessionId(0) && socket.has_hung_up() {
+        if is_resumed && socket.has_hung_up() {
             return Err(CloseReason::Normal);
         }
-        let create = (connect_request.session == SessionId(0))
-            .then(|| new_session(server, connect_request, peer))
-            .transpose()?;
+
+        let create =
+            if is_resumed { None } else { Some(new_session(server, connect_request, peer)?) };
         let (id, secret) = match &create {
             Some(create) => (create.id, create.secret.unwrap_or_default()),
             None => (connect_request.session, connect_request.secret),
         };
-        // The client needs no permission to read sessions: this watch only closes its connection.
-        let (member_context, receiver) =
-            (context.clone().into_member(), ResponseReceiver::new(Some(peer.budget.clone())));
+
+        // Watch the session, to close this connection when the session ends or moves. The client
+        // needs no permission for that.
+        let member_context = context.clone().into_member();
+        let receiver = ResponseReceiver::new(Some(peer.budget.clone()));
         member_context.watch(vec![watch_of(id, &member_context, &receiver)]).await?;
-        let is_resumed = create.is_none();
+
+        // Bind the session to this connection. A response of zeros means that it has expired.
         let seen = if is_resumed { connect_request.seen } else { Revision(0) };
-        let then = create.map(Op::SessionCreate).into_iter().chain([Op::TreeConnect {
-            session: id,
-            secret,
-            seen,
-        }]);
+        let bind = Op::TreeConnect { session: id, secret, seen };
+        let then = create.map(Op::SessionCreate).into_iter().chain([bind]);
         let Some((mut connection, ttl_ms)) = connect(context, then.collect()).await? else {
             connect_request.respond(&mut socket.out, 0, SessionId(0), [0; 16]);
             return Err(CloseReason::Normal);
         };
+
         // Renew the session, because the client expects a full timeout from the moment of the
         // response.
-        if is_resumed && !context.renew(renewal_of(id)).await?.0.iter().all(Result::is_ok) {
-            return Err(CloseReason::Normal);
+        if is_resumed {
+            let (renewals, _) = context.renew(renewal_of(id)).await?;
+            if !renewals.iter().all(Result::is_ok) {
+                return Err(CloseReason::Normal);
+            }
         }
         connect_request.respond(&mut socket.out, ttl_ms, id, secret);
+
         if connection == Revision(0) {
             // The session has a connection that is newer than this connect request. Take the
             // session over only after a first request proves that the client still uses this
@@ -133,6 +143,7 @@ impl Session {
             let again = vec![Op::TreeConnect { session: id, secret, seen: Revision(0) }];
             (connection, _) = connect(context, again).await?.ok_or(CloseReason::Normal)?;
         }
+
         let seen = if is_resumed { seen.min(connection) } else { connection };
         Ok(Self { id, ttl_ms, connection, seen, is_resumed, receiver })
     }
@@ -150,13 +161,16 @@ fn new_session(
 ) -> Result<SessionCreate, CloseReason> {
     let mut secret = [0; 16];
     getrandom::fill(&mut secret).map_err(|error| CloseReason::Refused(error.to_string()))?;
-    let (requested_ms, client) = (connect_request.timeout_ms, peer.address);
+
+    let requested_ms = connect_request.timeout_ms;
+    let client = peer.address;
     let ttl_ms = requested_ms.clamp(*server.timeouts.start(), *server.timeouts.end());
     if ttl_ms < requested_ms && server.may_log("timeout") {
         let flag = "--zookeeper-max-session-timeout";
         tracing::info!(%client, "a ZooKeeper client asked for a timeout of {requested_ms} ms and \
             gets {ttl_ms} ms ({flag})");
     }
+
     Ok(SessionCreate {
         id: random_id().map_err(|status| CloseReason::Refused(status.message))?,
         api: SessionApi::ZooKeeper,
@@ -175,12 +189,11 @@ fn watch_of(
 ) -> WatchRequest {
     let name = [&b"s"[..], &session.0.to_be_bytes()].concat();
     let span = Span::one(Key::new(Space::Native, NamespaceId::DEFAULT, &name));
-    let (queue, principal) = (receiver.queue().clone(), member_context.principal.clone());
     WatchRequest {
-        queue,
+        queue: receiver.queue().clone(),
         tag: 0,
         span,
-        principal,
+        principal: member_context.principal.clone(),
         from: Revision(0),
         reads_history: false,
         wants_progress: false,

@@ -66,8 +66,16 @@ pub(crate) struct Socket {
 
 impl Socket {
     pub(crate) fn new(stream: MaybeTlsStream, usage: Arc<ConnectionUsage>) -> Self {
-        let (received, out) = (Vec::new(), Vec::new());
-        Self { stream, received, consumed: 0, out, sent: 0, must_flush: false, usage, in_use: None }
+        Self {
+            stream,
+            received: Vec::new(),
+            consumed: 0,
+            out: Vec::new(),
+            sent: 0,
+            must_flush: false,
+            usage,
+            in_use: None,
+        }
     }
 
     /// Peeks at the first four bytes of the connection without consuming them.
