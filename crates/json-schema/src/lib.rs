@@ -212,7 +212,14 @@ mod tests {
     fn every_check_terminates() {
         let doubling = |keyword: &str, last: Value| {
             let mut defs: serde_json::Map<String, Value> = (0..40)
-                .map(|n| (format!("a{n}"), json!({ keyword: [{"$ref": format!("#/$defs/a{}", n + 1)}, {"$ref": format!("#/$defs/a{}", n + 1)}] })))
+                .map(|n| {
+                    (
+                        format!("a{n}"),
+                        json!({ keyword: [{"$ref": format!(
+                    "#/$defs/a{}", n + 1
+                )}, {"$ref": format!("#/$defs/a{}", n + 1)}] }),
+                    )
+                })
                 .collect();
             defs.insert("a40".to_owned(), last);
             json!({"$defs": defs, "$ref": "#/$defs/a0"})

@@ -52,6 +52,8 @@ impl Pattern {
         let text = translated(text);
         let parsed = ast::parse::ParserBuilder::new().nest_limit(NESTED_MAX).build().parse(&text);
         let parsed = parsed.map_err(|error| error.kind().to_string())?;
+
+        // Translating the character classes is expensive, so it is paid for in advance.
         let pattern = Self { program: Vec::new(), classes: Vec::new(), is_anchored: false };
         let mut compiler = Compiler { pattern, known: HashMap::new(), budget };
         let Ok(cost) = ast::visit(&parsed, ClassCost::default());
@@ -59,6 +61,7 @@ impl Pattern {
         let hir = Translator::new()
             .translate(&text, &parsed)
             .map_err(|error| error.kind().to_string())?;
+
         compiler.pattern.is_anchored = hir.properties().look_set_prefix().contains(Look::Start);
         compiler.add(&hir)?;
         compiler.push(Instruction::Match)?;
@@ -68,22 +71,25 @@ impl Pattern {
     /// True if the pattern matches somewhere in the text.
     pub(crate) fn is_match(&self, text: &str, budget: &mut Budget) -> Result<bool, LimitExceeded> {
         budget.take(1 + self.program.len() / 8)?;
-        let (mut now, mut next) =
-            (Threads::new(self.program.len()), Threads::new(self.program.len()));
+        let mut now = Threads::new(self.program.len());
+        let mut next = Threads::new(self.program.len());
         let mut rest = text.chars();
         let mut before = None;
+
         loop {
             let after = rest.clone().next();
             // An unanchored match may start at any position.
-            if (before.is_none() || !self.is_anchored)
-                && self.follow(&mut now, 0, (before, after), budget)?
-            {
+            let may_start_here = before.is_none() || !self.is_anchored;
+            if may_start_here && self.follow(&mut now, 0, (before, after), budget)? {
                 return Ok(true);
             }
+
             let Some(char) = rest.next() else { return Ok(false) };
             if now.list.is_empty() && self.is_anchored {
                 return Ok(false);
             }
+
+            // The threads that accept this character advance. All others end.
             let around = (Some(char), rest.clone().next());
             next.clear();
             budget.take_quarters(1 + now.list.len())?;
@@ -97,6 +103,7 @@ impl Pattern {
                     return Ok(true);
                 }
             }
+
             std::mem::swap(&mut now, &mut next);
             before = Some(char);
         }
@@ -114,10 +121,12 @@ impl Pattern {
         threads.open.push(from);
         while let Some(at) = threads.open.pop() {
             budget.take_quarters(1)?;
+            // Visiting each instruction once per position is what keeps the matching linear.
             if threads.seen[at] == threads.generation {
                 continue;
             }
             threads.seen[at] = threads.generation;
+
             match &self.program[at] {
                 Instruction::Char(_) | Instruction::Class(_) => threads.list.push(at),
                 Instruction::Assert(assertion) if holds(*assertion, before, after) => {
@@ -161,15 +170,18 @@ fn is_in(ranges: &[(char, char)], char: char) -> bool {
     ranges.get(index).is_some_and(|(first, _)| *first <= char)
 }
 
+/// Whether an assertion such as `^` or `\b` holds between two characters.
 fn holds(assertion: Look, before: Option<char>, after: Option<char>) -> bool {
     // As in JavaScript, words consist of ASCII characters, whatever the flags are.
     let is_word =
         |char: Option<char>| char.is_some_and(|char| char.is_ascii_alphanumeric() || char == '_');
+
     match assertion {
         Look::Start => before.is_none(),
         Look::End => after.is_none(),
         Look::StartLF | Look::StartCRLF => before.is_none_or(|char| char == '\n'),
         Look::EndLF | Look::EndCRLF => after.is_none_or(|char| char == '\n'),
+
         Look::WordAscii | Look::WordUnicode => is_word(before) != is_word(after),
         Look::WordAsciiNegate | Look::WordUnicodeNegate => is_word(before) == is_word(after),
         Look::WordStartAscii | Look::WordStartUnicode => !is_word(before) && is_word(after),
@@ -256,6 +268,7 @@ impl Compiler<'_> {
         self.pattern.program.len()
     }
 
+    /// Appends the instructions for a part of the pattern.
     fn add(&mut self, hir: &Hir) -> Result<(), String> {
         match hir.kind() {
             HirKind::Empty => {}
@@ -273,9 +286,12 @@ impl Compiler<'_> {
             HirKind::Look(assertion) => {
                 self.push(Instruction::Assert(*assertion))?;
             }
+
             HirKind::Capture(capture) => self.add(&capture.sub)?,
             HirKind::Concat(parts) => parts.iter().try_for_each(|part| self.add(part))?,
             HirKind::Alternation(choices) => self.choose(choices)?,
+
+            // The required repeats are written out. Each costs something, even if it is empty.
             HirKind::Repetition(repetition) => {
                 for _ in 0..repetition.min {
                     self.take(1)?;
@@ -355,9 +371,11 @@ fn translated(pattern: &str) -> String {
     let mut out = String::with_capacity(pattern.len() + 8);
     let mut chars = pattern.chars().peekable();
     let mut in_class = false;
+
     while let Some(char) = chars.next() {
         match char {
             '\\' => match chars.next() {
+                // In JavaScript these classes are fixed, where `regex-syntax` would follow Unicode.
                 Some('d') => out.push_str("[0-9]"),
                 Some('D') => out.push_str("[^0-9]"),
                 Some('w') => out.push_str("[0-9A-Za-z_]"),
@@ -374,6 +392,8 @@ fn translated(pattern: &str) -> String {
                 Some(other) => out.extend(['\\', other]),
                 None => out.push('\\'),
             },
+
+            // `regex-syntax` would read these as a nested class, or as operations on sets.
             '[' if in_class => out.push_str(r"\["),
             '&' | '~' if in_class => out.extend(['\\', char]),
             '[' => {

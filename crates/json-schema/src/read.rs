@@ -164,13 +164,17 @@ fn child_pointer(at: &str, name: &str) -> String {
 }
 
 impl<'s> SchemaCompiler<'s> {
+    /// Compiles a subschema once, and returns its id. `at` is its JSON pointer, for errors.
     fn node(&mut self, schema: &'s Value, resource: usize, at: &str) -> Result<Id, Violation> {
         if let Some((known, _)) = self.known.get(&std::ptr::from_ref(schema)) {
             return Ok(*known);
         }
+
+        // The id comes before the rules, because the schema may refer to itself.
         let id = self.rules.len();
         self.known.insert(std::ptr::from_ref(schema), (id, resource));
         self.rules.push(Vec::new());
+
         let rules = match schema {
             Value::Bool(true) => Vec::new(),
             Value::Bool(false) => vec![Rule::Never],
@@ -203,6 +207,8 @@ impl<'s> SchemaCompiler<'s> {
                 format!("unknown version of JSON Schema: {known}"),
             ));
         }
+
+        // An `$id` begins a new resource, against which the references inside it resolve.
         let address =
             text("$id").and_then(|own| own.split('#').next()).filter(|address| !address.is_empty());
         if let Some(address) = address {
@@ -220,7 +226,9 @@ impl<'s> SchemaCompiler<'s> {
                 resource = self.resources.len() - 1;
             }
         }
-        let (anchor, dynamic) = (text("$anchor"), text("$dynamicAnchor"));
+
+        let anchor = text("$anchor");
+        let dynamic = text("$dynamicAnchor");
         // A unique dynamic anchor resolves to the same schema in all scopes, so `$dynamicRef` works
         // like `$ref`.
         if dynamic.is_some_and(|anchor| !self.dynamic.insert(anchor)) {
@@ -235,97 +243,118 @@ impl<'s> SchemaCompiler<'s> {
         Ok(resource)
     }
 
+    /// Compiles the keywords of the schema `id`.
     fn rules(&mut self, keywords: &Keywords<'s, '_>, id: Id) -> Result<Vec<Rule<'s>>, Violation> {
         let resource = keywords.resource;
-        let size = |of, is_most, limit| Rule::Size { of, is_most, limit };
         let mut rules = Vec::new();
         for (name, value) in keywords.all {
             let at = &child_pointer(keywords.at, name);
-            let rule = match name.as_str() {
+            match name.as_str() {
+                // References are resolved at the end, when all their targets are known.
                 "$ref" | "$dynamicRef" => {
                     let to =
                         value.as_str().ok_or_else(|| violation(at, "a reference must be text"))?;
                     self.references.push(Reference { from: id, resource, to, at: at.clone() });
-                    continue;
                 }
                 "$recursiveRef" => {
                     return Err(violation(at, "2020-12 does not have this keyword: use `$ref`"));
                 }
                 "$defs" | "definitions" => {
                     self.by_name(value, resource, at)?;
-                    continue;
                 }
-                "type" => Rule::Types(types(value, at)?),
-                "const" => among(std::slice::from_ref(value)),
-                "enum" => among(
-                    value
-                        .as_array()
-                        .ok_or_else(|| violation(at, "`enum` must be a list of values"))?,
-                ),
-                "maximum" => Rule::Bound(Bound::AtMost, number(value, at)?),
-                "minimum" => Rule::Bound(Bound::AtLeast, number(value, at)?),
-                "exclusiveMaximum" => Rule::Bound(Bound::Below, number(value, at)?),
-                "exclusiveMinimum" => Rule::Bound(Bound::Above, number(value, at)?),
-                "multipleOf" => match number(value, at)? {
-                    number if number.as_f64().is_some_and(|number| number > 0.0) => {
-                        Rule::MultipleOf(number)
-                    }
-                    _ => return Err(violation(at, "must be greater than 0")),
-                },
-                "minLength" => size(Size::Characters, false, count(value, at)?),
-                "maxLength" => size(Size::Characters, true, count(value, at)?),
-                "minItems" => size(Size::Items, false, count(value, at)?),
-                "maxItems" => size(Size::Items, true, count(value, at)?),
-                "minProperties" => size(Size::Properties, false, count(value, at)?),
-                "maxProperties" => size(Size::Properties, true, count(value, at)?),
-                "pattern" => {
-                    let text =
-                        value.as_str().ok_or_else(|| violation(at, "a pattern must be text"))?;
-                    Rule::Pattern(text, self.pattern(text, at)?)
-                }
-                "uniqueItems" => match value {
-                    Value::Bool(true) => Rule::Unique,
-                    Value::Bool(false) => continue,
-                    _ => return Err(violation(at, "must be `true` or `false`")),
-                },
-                "required" => Rule::Required(names(value, at)?),
+
                 "dependentRequired" | "dependentSchemas" | "dependencies" => {
-                    rules.extend(self.dependencies(value, resource, at)?);
-                    continue;
+                    rules.extend(self.dependencies(value, resource, at)?)
                 }
-                "propertyNames" => Rule::PropertyNames(self.node(value, resource, at)?),
-                "allOf" => Rule::All(self.list(value, resource, at)?),
-                "anyOf" => Rule::Any(self.list(value, resource, at)?),
-                "oneOf" => Rule::One(self.list(value, resource, at)?),
-                "not" => Rule::Not(self.node(value, resource, at)?),
-                "unevaluatedItems" => Rule::UnevaluatedItems(self.node(value, resource, at)?),
-                "unevaluatedProperties" => {
-                    Rule::UnevaluatedProperties(self.node(value, resource, at)?)
-                }
-                // `format` and unknown keywords are only annotations. The keywords that depend on
-                // each other are compiled together below.
-                _ => continue,
-            };
-            rules.push(rule);
+                name => rules.extend(self.single_keyword(name, value, resource, at)?),
+            }
         }
+
+        // Each of these rules combines several keywords.
         rules.extend(self.properties(keywords)?);
         rules.extend(self.items(keywords)?);
-        if let Some(schema) = self.optional(keywords, "contains")? {
-            let bound = |name: &str| {
-                keywords
-                    .all
-                    .get(name)
-                    .map(|bound| count(bound, &child_pointer(keywords.at, name)))
-                    .transpose()
-            };
-            let (least, most) = (bound("minContains")?.unwrap_or(1), bound("maxContains")?);
-            rules.push(Rule::Contains { schema, least, most });
-        }
-        let (then, otherwise) =
-            (self.optional(keywords, "then")?, self.optional(keywords, "else")?);
-        let condition = self.optional(keywords, "if")?;
-        rules.extend(condition.map(|condition| Rule::If { condition, then, otherwise }));
+        rules.extend(self.contains(keywords)?);
+        rules.extend(self.conditional(keywords)?);
         Ok(rules)
+    }
+
+    /// The rule for a keyword that depends on no other. `None` for all other keywords, including
+    /// `format` and unknown ones, which are only annotations.
+    fn single_keyword(
+        &mut self,
+        name: &str,
+        value: &'s Value,
+        resource: usize,
+        at: &str,
+    ) -> Result<Option<Rule<'s>>, Violation> {
+        let at_least = |of, limit| Rule::Size { of, is_most: false, limit };
+        let at_most = |of, limit| Rule::Size { of, is_most: true, limit };
+
+        let rule = match name {
+            "type" => Rule::Types(types(value, at)?),
+            "const" => among(std::slice::from_ref(value)),
+            "enum" => among(
+                value.as_array().ok_or_else(|| violation(at, "`enum` must be a list of values"))?,
+            ),
+
+            "maximum" => Rule::Bound(Bound::AtMost, number(value, at)?),
+            "minimum" => Rule::Bound(Bound::AtLeast, number(value, at)?),
+            "exclusiveMaximum" => Rule::Bound(Bound::Below, number(value, at)?),
+            "exclusiveMinimum" => Rule::Bound(Bound::Above, number(value, at)?),
+            "multipleOf" => match number(value, at)? {
+                number if number.as_f64().is_some_and(|number| number > 0.0) => {
+                    Rule::MultipleOf(number)
+                }
+                _ => return Err(violation(at, "must be greater than 0")),
+            },
+
+            "minLength" => at_least(Size::Characters, count(value, at)?),
+            "maxLength" => at_most(Size::Characters, count(value, at)?),
+            "minItems" => at_least(Size::Items, count(value, at)?),
+            "maxItems" => at_most(Size::Items, count(value, at)?),
+            "minProperties" => at_least(Size::Properties, count(value, at)?),
+            "maxProperties" => at_most(Size::Properties, count(value, at)?),
+
+            "pattern" => {
+                let text = value.as_str().ok_or_else(|| violation(at, "a pattern must be text"))?;
+                Rule::Pattern(text, self.pattern(text, at)?)
+            }
+            "uniqueItems" => match value {
+                Value::Bool(true) => Rule::Unique,
+                Value::Bool(false) => return Ok(None),
+                _ => return Err(violation(at, "must be `true` or `false`")),
+            },
+            "required" => Rule::Required(names(value, at)?),
+
+            "propertyNames" => Rule::PropertyNames(self.node(value, resource, at)?),
+            "allOf" => Rule::All(self.list(value, resource, at)?),
+            "anyOf" => Rule::Any(self.list(value, resource, at)?),
+            "oneOf" => Rule::One(self.list(value, resource, at)?),
+            "not" => Rule::Not(self.node(value, resource, at)?),
+            "unevaluatedItems" => Rule::UnevaluatedItems(self.node(value, resource, at)?),
+            "unevaluatedProperties" => Rule::UnevaluatedProperties(self.node(value, resource, at)?),
+            _ => return Ok(None),
+        };
+        Ok(Some(rule))
+    }
+
+    fn contains(&mut self, keywords: &Keywords<'s, '_>) -> Result<Option<Rule<'s>>, Violation> {
+        let Some(schema) = self.optional(keywords, "contains")? else { return Ok(None) };
+        let bound = |name: &str| {
+            let value = keywords.all.get(name);
+            value.map(|value| count(value, &child_pointer(keywords.at, name))).transpose()
+        };
+
+        let least = bound("minContains")?.unwrap_or(1);
+        let most = bound("maxContains")?;
+        Ok(Some(Rule::Contains { schema, least, most }))
+    }
+
+    fn conditional(&mut self, keywords: &Keywords<'s, '_>) -> Result<Option<Rule<'s>>, Violation> {
+        let then = self.optional(keywords, "then")?;
+        let otherwise = self.optional(keywords, "else")?;
+        let condition = self.optional(keywords, "if")?;
+        Ok(condition.map(|condition| Rule::If { condition, then, otherwise }))
     }
 
     fn pattern(&mut self, text: &str, at: &str) -> Result<Pattern, Violation> {
@@ -389,6 +418,8 @@ impl<'s> SchemaCompiler<'s> {
         all.iter().map(read).collect()
     }
 
+    /// One rule for the three keywords about members, because `additionalProperties` applies to
+    /// what the other two leave.
     fn properties(&mut self, keywords: &Keywords<'s, '_>) -> Result<Option<Rule<'s>>, Violation> {
         let mut read = |name: &str| match keywords.all.get(name) {
             Some(schemas) => {
@@ -396,11 +427,14 @@ impl<'s> SchemaCompiler<'s> {
             }
             None => Ok(BTreeMap::new()),
         };
-        let (named, by_pattern) = (read("properties")?, read("patternProperties")?);
+        let named = read("properties")?;
+        let by_pattern = read("patternProperties")?;
+
         let at = child_pointer(keywords.at, "patternProperties");
         let pattern = |(text, id)| Ok((self.pattern(text, &child_pointer(&at, text))?, id));
         let patterns =
             by_pattern.into_iter().map(pattern).collect::<Result<Vec<_>, Violation>>()?;
+
         let rest = self.optional(keywords, "additionalProperties")?;
         let is_empty = named.is_empty() && patterns.is_empty() && rest.is_none();
         Ok((!is_empty).then_some(Rule::Properties { named, patterns, rest }))
@@ -423,6 +457,7 @@ impl<'s> SchemaCompiler<'s> {
 
     // ---- References ----
 
+    /// Finds the subschema that a reference names, within this document.
     fn resolve(&mut self, reference: &Reference<'s>) -> Result<Id, Violation> {
         let at = &reference.at;
         let nothing = || {
@@ -431,11 +466,14 @@ impl<'s> SchemaCompiler<'s> {
                 format!("`{}` is not in this schema, and nothing is fetched", reference.to),
             )
         };
+
         let base = &self.resources[reference.resource].uri;
         let (address, fragment) = reference.to.split_once('#').unwrap_or((reference.to, ""));
         let uri = resolve_uri(base, address);
         let resource =
             self.resources.iter().position(|known| known.uri == uri).ok_or_else(nothing)?;
+
+        // The fragment is a JSON pointer, nothing, or the name of an anchor.
         let fragment = percent_decode_str(fragment).decode_utf8().map_err(|_| nothing())?;
         match fragment.strip_prefix('/') {
             Some(pointer) => self.resolve_pointer(resource, pointer, at)?.ok_or_else(nothing),
@@ -473,28 +511,43 @@ impl<'s> SchemaCompiler<'s> {
 
 /// Resolves a URI reference against a base (RFC 3986, section 5.2), without its fragment.
 fn resolve_uri(base: &str, address: &str) -> String {
-    let scheme = |text: &str| {
+    let end_of_scheme = |text: &str| {
         let end = text.find(|c: char| !c.is_ascii_alphanumeric() && !"+-.".contains(c))?;
         (end > 0 && text[end..].starts_with(':')).then_some(end + 1)
     };
-    if address.is_empty() || scheme(address).is_some() {
-        return if address.is_empty() { base } else { address }.to_owned();
+
+    // The reference inherits from the base whatever it lacks at its front.
+    if address.is_empty() {
+        return base.to_owned();
     }
-    let after_scheme = scheme(base).unwrap_or(0);
+    if end_of_scheme(address).is_some() {
+        return address.to_owned();
+    }
+    let after_scheme = end_of_scheme(base).unwrap_or(0);
     if address.starts_with("//") {
         return format!("{}{address}", &base[..after_scheme]);
     }
-    let path = match base[after_scheme..].strip_prefix("//") {
+
+    let path_start = match base[after_scheme..].strip_prefix("//") {
         Some(rest) => base.len() - rest.len() + rest.find('/').unwrap_or(rest.len()),
         None => after_scheme,
     };
-    let (root, old) = base.split_at(path);
-    let directory = old.rfind('/').map_or("/", |end| &old[..=end]);
-    let directory = if root.is_empty() && !old.contains('/') { "" } else { directory };
-    let whole =
-        if address.starts_with('/') { address.to_owned() } else { format!("{directory}{address}") };
+    let (origin, base_path) = base.split_at(path_start);
+
+    // A relative path replaces the last segment of the base's path.
+    let directory = match base_path.rfind('/') {
+        _ if address.starts_with('/') => "",
+        Some(end) => &base_path[..=end],
+        None if origin.is_empty() => "",
+        None => "/",
+    };
+    format!("{origin}{}", remove_dot_segments(&format!("{directory}{address}")))
+}
+
+/// Resolves `.` and `..` in a path (RFC 3986, section 5.2.4).
+fn remove_dot_segments(path: &str) -> String {
     let mut kept: Vec<&str> = Vec::new();
-    let parts: Vec<&str> = whole.split('/').collect();
+    let parts: Vec<&str> = path.split('/').collect();
     for (index, part) in parts.iter().enumerate() {
         match *part {
             "." | ".." => {
@@ -508,7 +561,7 @@ fn resolve_uri(base: &str, address: &str) -> String {
             part => kept.push(part),
         }
     }
-    format!("{root}{}", kept.join("/"))
+    kept.join("/")
 }
 
 // ---- Values of keywords ----

@@ -209,6 +209,8 @@ impl Validator<'_> {
         Ok(holds)
     }
 
+    /// Checks one rule. A rule about one type, such as numbers, accepts values of all other types.
+    /// `marks` collects which items or members were evaluated, if an `unevaluated` rule needs that.
     fn rule(
         &mut self,
         rule: &Rule<'_>,
@@ -222,21 +224,8 @@ impl Validator<'_> {
             Rule::Types(types) => {
                 self.fail(at, || format!("{} is not of type {}", quoted(value), types.join(" or ")))
             }
-            Rule::Among { values, heaviest } => {
-                self.budget.take((values.len().max(1).ilog2() as usize + 1) * heaviest)?;
-                if values.binary_search_by(|known| order(known, value)).is_ok() {
-                    return Ok(());
-                }
-                self.fail(at, || match &values[..] {
-                    [only] => format!("{} is not {}", quoted(value), quoted(only)),
-                    _ => {
-                        let all: Vec<_> =
-                            values.iter().take(10).map(|known| quoted(known)).collect();
-                        let more = if values.len() > 10 { ", ..." } else { "" };
-                        format!("{} is not one of {}{more}", quoted(value), all.join(", "))
-                    }
-                })
-            }
+            Rule::Among { values, heaviest } => self.among(values, *heaviest, value, at),
+
             Rule::Bound(bound, than) => match value {
                 Value::Number(number) => self.bound(*bound, number, than, at),
                 _ => Ok(()),
@@ -244,20 +233,19 @@ impl Validator<'_> {
             Rule::MultipleOf(of) => {
                 let Value::Number(number) = value else { return Ok(()) };
                 self.budget.take(DIVISION_COST)?;
-                match is_multiple(number, of) {
-                    true => Ok(()),
-                    false => self.fail(at, || format!("{number} is not a multiple of {of}")),
-                }
+                self.require(is_multiple(number, of), at, || {
+                    format!("{number} is not a multiple of {of}")
+                })
             }
             Rule::Size { of, is_most, limit } => self.size(*of, *is_most, *limit, value, at),
-            Rule::Pattern(text, pattern) => match value {
-                Value::String(string) if !pattern.is_match(string, &mut self.budget)? => self
-                    .fail(at, || {
-                        format!("{} does not match the pattern {}", quoted(value), short(text))
-                    }),
-                _ => Ok(()),
-            },
-            Rule::Unique => self.unique(value, at),
+            Rule::Pattern(text, pattern) => {
+                let Value::String(string) = value else { return Ok(()) };
+                let is_match = pattern.is_match(string, &mut self.budget)?;
+                self.require(is_match, at, || {
+                    format!("{} does not match the pattern {}", quoted(value), short(text))
+                })
+            }
+
             Rule::Required(names) => self.required(names, value, at),
             Rule::With(name, schema) => match value.get(name) {
                 Some(_) => self.node(*schema, value, at, marks),
@@ -271,102 +259,188 @@ impl Validator<'_> {
                 };
                 members.keys().try_for_each(name_fits)
             }
-            Rule::Items { first, rest } => {
-                let Value::Array(items) = value else { return Ok(()) };
-                for (index, item) in items.iter().enumerate() {
-                    let Some(schema) = first.get(index).or(rest.as_ref()) else { break };
-                    self.member(*schema, item, at, PathSegment::Index(index))?;
-                    mark(&mut marks, index);
-                }
-                Ok(())
+            Rule::UnevaluatedProperties(schema) => {
+                self.unevaluated_members(*schema, value, at, marks)
             }
-            Rule::Contains { schema, least, most } => {
-                let Value::Array(items) = value else { return Ok(()) };
-                let mut found = 0;
-                for (index, item) in items.iter().enumerate() {
-                    if self.holds(*schema, item, at, None)? {
-                        found += 1;
-                        mark(&mut marks, index);
-                    }
-                }
-                if found < *least {
-                    return self.fail(at, || {
-                        format!("{found} of the items match `contains`, but at least {least} must")
-                    });
-                }
-                match most {
-                    Some(most) if found > *most => self.fail(at, || {
-                        format!("{found} of the items match `contains`, but at most {most} may")
-                    }),
-                    _ => Ok(()),
-                }
-            }
+
+            Rule::Unique => self.unique(value, at),
+            Rule::Items { first, rest } => self.items(first, *rest, value, at, marks),
+            Rule::Contains { .. } => self.contains(rule, value, at, marks),
+            Rule::UnevaluatedItems(schema) => self.unevaluated_items(*schema, value, at, marks),
+
+            // These apply further schemas to the same value.
             Rule::All(schemas) => schemas
                 .iter()
                 .try_for_each(|schema| self.node(*schema, value, at, marks.as_deref_mut())),
-            Rule::Any(schemas) => {
-                let mut fits = false;
-                for schema in schemas {
-                    fits |= self.try_subschema(*schema, value, at, &mut marks)?;
-                    if fits && marks.is_none() {
-                        break;
-                    }
-                }
-                let all = schemas.len();
-                match fits {
-                    true => Ok(()),
-                    false => self.fail(at, || {
-                        format!("{} matches none of the {all} schemas in `anyOf`", quoted(value))
-                    }),
-                }
+            Rule::Any(schemas) => self.any_of(schemas, value, at, marks),
+            Rule::One(schemas) => self.one_of(schemas, value, at, marks),
+            Rule::Not(schema) => {
+                let holds = self.holds(*schema, value, at, None)?;
+                self.require(!holds, at, || format!("{} is excluded by `not`", quoted(value)))
             }
-            Rule::One(schemas) => {
-                let mut fitting = 0;
-                for schema in schemas {
-                    fitting += usize::from(self.try_subschema(*schema, value, at, &mut marks)?);
-                }
-                let (all, suffix) = (schemas.len(), "schemas in `oneOf`, not exactly 1");
-                match fitting {
-                    1 => Ok(()),
-                    _ => self.fail(at, || {
-                        format!("{} matches {fitting} of the {all} {suffix}", quoted(value))
-                    }),
-                }
-            }
-            Rule::Not(schema) => match self.holds(*schema, value, at, None)? {
-                true => self.fail(at, || format!("{} is excluded by `not`", quoted(value))),
-                false => Ok(()),
-            },
             Rule::If { condition, then, otherwise } => {
-                let next = if self.try_subschema(*condition, value, at, &mut marks)? {
-                    then
-                } else {
-                    otherwise
-                };
-                next.map_or(Ok(()), |schema| self.node(schema, value, at, marks))
+                let holds = self.try_subschema(*condition, value, at, &mut marks)?;
+                let branch = if holds { then } else { otherwise };
+                branch.map_or(Ok(()), |schema| self.node(schema, value, at, marks))
             }
             Rule::Reference(schema) => self.follow(*schema, value, at, marks),
-            Rule::UnevaluatedItems(schema) => {
-                let Value::Array(items) = value else { return Ok(()) };
-                let Some(marks) = marks else { return Ok(()) };
-                for (index, item) in items.iter().enumerate().filter(|(index, _)| !marks[*index]) {
-                    self.member(*schema, item, at, PathSegment::Index(index))?;
-                }
-                marks.fill(true);
-                Ok(())
+        }
+    }
+
+    fn require(
+        &mut self,
+        holds: bool,
+        at: Location<'_>,
+        reason: impl FnOnce() -> String,
+    ) -> Result<(), RuleFailure> {
+        if holds { Ok(()) } else { self.fail(at, reason) }
+    }
+
+    /// `enum` and `const`. `values` are sorted, and `heaviest` is the cost of comparing with one.
+    fn among(
+        &mut self,
+        values: &[&Value],
+        heaviest: usize,
+        value: &Value,
+        at: Location<'_>,
+    ) -> Result<(), RuleFailure> {
+        let comparisons = values.len().max(1).ilog2() as usize + 1;
+        self.budget.take(comparisons * heaviest)?;
+        let is_among = values.binary_search_by(|known| order(known, value)).is_ok();
+
+        self.require(is_among, at, || {
+            if let [only] = values {
+                return format!("{} is not {}", quoted(value), quoted(only));
             }
-            Rule::UnevaluatedProperties(schema) => {
-                let Value::Object(members) = value else { return Ok(()) };
-                let Some(marks) = marks else { return Ok(()) };
-                for (_, (name, member)) in
-                    members.iter().enumerate().filter(|(index, _)| !marks[*index])
-                {
-                    self.member(*schema, member, at, PathSegment::Name(name))?;
-                }
-                marks.fill(true);
-                Ok(())
+            let all: Vec<_> = values.iter().take(10).map(|known| quoted(known)).collect();
+            let more = if values.len() > 10 { ", ..." } else { "" };
+            format!("{} is not one of {}{more}", quoted(value), all.join(", "))
+        })
+    }
+
+    /// Checks the first items against a schema each, and all further ones against `rest`.
+    fn items(
+        &mut self,
+        first: &[Id],
+        rest: Option<Id>,
+        value: &Value,
+        at: Location<'_>,
+        mut marks: Option<&mut EvaluatedFlags>,
+    ) -> Result<(), RuleFailure> {
+        let Value::Array(items) = value else { return Ok(()) };
+        for (index, item) in items.iter().enumerate() {
+            let Some(schema) = first.get(index).copied().or(rest) else { break };
+            self.member(schema, item, at, PathSegment::Index(index))?;
+            mark(&mut marks, index);
+        }
+        Ok(())
+    }
+
+    /// Counts the items that match the schema of `contains`, and checks the bounds of that count.
+    fn contains(
+        &mut self,
+        rule: &Rule<'_>,
+        value: &Value,
+        at: Location<'_>,
+        mut marks: Option<&mut EvaluatedFlags>,
+    ) -> Result<(), RuleFailure> {
+        let &Rule::Contains { schema, least, most } = rule else { return Ok(()) };
+        let Value::Array(items) = value else { return Ok(()) };
+
+        let mut found = 0;
+        for (index, item) in items.iter().enumerate() {
+            if self.holds(schema, item, at, None)? {
+                found += 1;
+                mark(&mut marks, index);
             }
         }
+
+        self.require(found >= least, at, || {
+            format!("{found} of the items match `contains`, but at least {least} must")
+        })?;
+        let Some(most) = most else { return Ok(()) };
+        self.require(found <= most, at, || {
+            format!("{found} of the items match `contains`, but at most {most} may")
+        })
+    }
+
+    fn any_of(
+        &mut self,
+        schemas: &[Id],
+        value: &Value,
+        at: Location<'_>,
+        mut marks: Option<&mut EvaluatedFlags>,
+    ) -> Result<(), RuleFailure> {
+        let mut fits = false;
+        for schema in schemas {
+            fits |= self.try_subschema(*schema, value, at, &mut marks)?;
+            // Every schema that fits adds its marks, so with marks all must be tried.
+            if fits && marks.is_none() {
+                break;
+            }
+        }
+
+        let all = schemas.len();
+        self.require(fits, at, || {
+            format!("{} matches none of the {all} schemas in `anyOf`", quoted(value))
+        })
+    }
+
+    fn one_of(
+        &mut self,
+        schemas: &[Id],
+        value: &Value,
+        at: Location<'_>,
+        mut marks: Option<&mut EvaluatedFlags>,
+    ) -> Result<(), RuleFailure> {
+        let mut fitting = 0;
+        for schema in schemas {
+            fitting += usize::from(self.try_subschema(*schema, value, at, &mut marks)?);
+        }
+
+        let all = schemas.len();
+        self.require(fitting == 1, at, || {
+            let value = quoted(value);
+            format!("{value} matches {fitting} of the {all} schemas in `oneOf`, not exactly 1")
+        })
+    }
+
+    fn unevaluated_items(
+        &mut self,
+        schema: Id,
+        value: &Value,
+        at: Location<'_>,
+        marks: Option<&mut EvaluatedFlags>,
+    ) -> Result<(), RuleFailure> {
+        let Value::Array(items) = value else { return Ok(()) };
+        let Some(marks) = marks else { return Ok(()) };
+
+        for (index, item) in items.iter().enumerate() {
+            if !marks[index] {
+                self.member(schema, item, at, PathSegment::Index(index))?;
+            }
+        }
+        marks.fill(true);
+        Ok(())
+    }
+
+    fn unevaluated_members(
+        &mut self,
+        schema: Id,
+        value: &Value,
+        at: Location<'_>,
+        marks: Option<&mut EvaluatedFlags>,
+    ) -> Result<(), RuleFailure> {
+        let Value::Object(members) = value else { return Ok(()) };
+        let Some(marks) = marks else { return Ok(()) };
+
+        for (index, (name, member)) in members.iter().enumerate() {
+            if !marks[index] {
+                self.member(schema, member, at, PathSegment::Name(name))?;
+            }
+        }
+        marks.fill(true);
+        Ok(())
     }
 
     /// Follows a reference. If it leads back to itself for the same value, there is nothing more to
@@ -393,6 +467,7 @@ impl Validator<'_> {
         ended
     }
 
+    /// Checks each member against the schema for its name, and those of all patterns that match.
     fn properties(
         &mut self,
         rule: &Rule<'_>,
@@ -402,6 +477,7 @@ impl Validator<'_> {
     ) -> Result<(), RuleFailure> {
         let Rule::Properties { named, patterns, rest } = rule else { return Ok(()) };
         let Value::Object(members) = value else { return Ok(()) };
+
         for (index, (name, member)) in members.iter().enumerate() {
             self.budget.take(1)?;
             let mut is_known = false;
@@ -415,7 +491,9 @@ impl Validator<'_> {
                     self.member(*schema, member, at, PathSegment::Name(name))?;
                 }
             }
-            if let Some(rest) = rest.filter(|_| !is_known) {
+
+            // `additionalProperties` only applies to the other members.
+            if !is_known && let Some(rest) = *rest {
                 is_known = true;
                 self.member(rest, member, at, PathSegment::Name(name))?;
             }
@@ -469,6 +547,7 @@ impl Validator<'_> {
         if holds { Ok(()) } else { self.fail(at, || format!("{number} {words} {than}")) }
     }
 
+    /// Checks the length of a text, an array or an object against a maximum or a minimum.
     fn size(
         &mut self,
         of: Size,
@@ -486,14 +565,15 @@ impl Validator<'_> {
             (Size::Properties, Value::Object(members)) => (members.len() as u64, "properties"),
             _ => return Ok(()),
         };
-        match is_most {
-            true if found > limit => {
-                self.fail(at, || format!("{} has more than {limit} {unit}", quoted(value)))
-            }
-            false if found < limit => {
-                self.fail(at, || format!("{} has fewer than {limit} {unit}", quoted(value)))
-            }
-            _ => Ok(()),
+
+        if is_most {
+            self.require(found <= limit, at, || {
+                format!("{} has more than {limit} {unit}", quoted(value))
+            })
+        } else {
+            self.require(found >= limit, at, || {
+                format!("{} has fewer than {limit} {unit}", quoted(value))
+            })
         }
     }
 }
@@ -574,6 +654,7 @@ pub(crate) fn order(a: &Value, b: &Value) -> Ordering {
         Value::Array(_) => 4,
         Value::Object(_) => 5,
     };
+
     match (a, b) {
         (Value::Bool(a), Value::Bool(b)) => a.cmp(b),
         (Value::Number(a), Value::Number(b)) => order_of_numbers(a, b),
@@ -608,7 +689,8 @@ fn decimal(number: &Number) -> (u128, i32) {
 /// The remainder of `number * 10^power` divided by `of`. Both are below 2^64, so no product
 /// overflows.
 fn rest(number: u128, mut power: u32, of: u128) -> u128 {
-    let (mut rest, mut ten) = (number % of, 10 % of);
+    let mut rest = number % of;
+    let mut ten = 10 % of;
     while power > 0 {
         if power % 2 == 1 {
             rest = rest * ten % of;
@@ -620,7 +702,8 @@ fn rest(number: u128, mut power: u32, of: u128) -> u128 {
 }
 
 fn is_multiple(number: &Number, of: &Number) -> bool {
-    let ((number, power), (of, of_power)) = (decimal(number), decimal(of));
+    let (number, power) = decimal(number);
+    let (of, of_power) = decimal(of);
     if number == 0 || of == 0 {
         return number == 0;
     }
