@@ -67,6 +67,7 @@ pub struct Access {
 /// Writes the buckets that precede the keys. Afterwards, write each key change as one item, named
 /// by [`change_key`].
 pub fn write_before_keys<W: Write>(file: &mut Writer<W>, access: &Access) -> io::Result<()> {
+    // Buckets and their items must be written in the order of their names.
     file.bucket(b"alarm")?;
     file.bucket(AUTH)?;
     // An auth revision of 0 means that no user has ever existed.
@@ -74,18 +75,21 @@ pub fn write_before_keys<W: Write>(file: &mut Writer<W>, access: &Access) -> io:
         file.item(b"authEnabled", &[u8::from(access.enabled)])?;
         file.item(b"authRevision", &access.revision.to_be_bytes())?;
     }
+
     file.bucket(ROLES)?;
     let mut roles: Vec<&Role> = access.roles.iter().collect();
     roles.sort_by(|a, b| a.name.cmp(&b.name));
     for role in roles {
         file.item(&role.name, &role.encode_to_vec())?;
     }
+
     file.bucket(USERS)?;
     let mut users: Vec<&User> = access.users.iter().collect();
     users.sort_by(|a, b| a.name.cmp(&b.name));
     for user in users {
         file.item(&user.name, &user.encode_to_vec())?;
     }
+
     file.bucket(b"cluster")?;
     file.bucket(KEYS)
 }
@@ -145,10 +149,12 @@ pub fn read<R: Read + Seek>(
         }
         Ok(())
     })?;
+
     file.for_each(LEASES, |_, value| {
         metadata.leases.push(message(value, "a lease")?);
         Ok(())
     })?;
+
     let access = &mut metadata.access;
     file.for_each(AUTH, |name, value| {
         match name {
@@ -166,6 +172,7 @@ pub fn read<R: Read + Seek>(
         access.roles.push(message(value, "a role")?);
         Ok(())
     })?;
+
     file.for_each(KEYS, |name, value| {
         let (at, is_deletion) = parse_revision(name)?;
         change(at, is_deletion, message(value, "a key")?)
@@ -192,9 +199,10 @@ fn parse_revision(name: &[u8]) -> Result<(RevisionId, bool), String> {
     let parts = rest
         .split_at_checked(8)
         .and_then(|(revision, rest)| Some((revision, rest.strip_prefix(b"_")?)));
-    let (Some((revision, sub)), 17) = (parts, rest.len()) else {
+    let Some((revision, sub)) = parts.filter(|_| rest.len() == 17) else {
         return Err(format!("`{}` is not a revision", name.escape_ascii()));
     };
+
     let at = RevisionId { revision: number(revision)?, sub: number(sub)? };
     if at.revision > i64::MAX as u64 || at.sub > i64::MAX as u64 {
         return Err("a revision is negative".to_owned());

@@ -181,22 +181,27 @@ fn damaged(offset: u64, reason: &str) -> Error {
     Error::Damaged { offset, reason: reason.to_owned() }
 }
 
+/// Passes each item of a leaf page to the walk. `offset` is the page's position in the file.
 fn leaf(page: &[u8], offset: u64, walk: &mut Walk<'_>) -> Result<(), Error> {
     for index in 0..count(page) {
         let element = element(page, offset, index)?;
         let [flags, position, key_bytes, value_bytes] = [0, 4, 8, 12].map(|at| u32_at(element, at));
-        let at = HEAD + index * ELEMENT;
-        let key = at + position as usize;
-        let value = key + key_bytes as usize;
-        let end = value + value_bytes as usize;
-        let at = offset + at as u64;
-        let (Some(key), Some(value)) = (page.get(key..value), page.get(value..end)) else {
+
+        // An element gives the position of its key relative to itself. The value follows the key.
+        let element_start = HEAD + index * ELEMENT;
+        let key_start = element_start + position as usize;
+        let end = key_start + key_bytes as usize + value_bytes as usize;
+        let at = offset + element_start as u64;
+        let Some(item) = page.get(key_start..end) else {
             return Err(damaged(at, "an item reaches beyond its page"));
         };
+        let (key, value) = item.split_at(key_bytes as usize);
+
         if key.is_empty() || walk.last.as_deref().is_some_and(|last| last >= key) {
             return Err(damaged(at, "the items are not in order"));
         }
         (walk.item)(Item { flags, key, value, offset: at })?;
+
         let last = walk.last.get_or_insert_default();
         last.clear();
         last.extend_from_slice(key);
@@ -257,6 +262,7 @@ fn meta(file: &mut (impl Read + Seek), page_at: u64, bytes: u64) -> Result<Optio
     if page_at + whole as u64 > bytes {
         return Ok(None);
     }
+
     let page = read(file, page_at, whole)?;
     let meta = &page[HEAD..];
     let page_bytes = u64::from(u32_at(meta, 8));
@@ -269,8 +275,13 @@ fn meta(file: &mut (impl Read + Seek), page_at: u64, bytes: u64) -> Result<Optio
             "the database has an unsupported version of bbolt: only version 2 can be read",
         ));
     }
-    let (root, pages, transaction) = (u64_at(meta, 16), u64_at(meta, 40), u64_at(meta, 48));
-    Ok(is_valid.then_some(Meta { page_bytes, root, pages, transaction }))
+
+    Ok(is_valid.then(|| Meta {
+        page_bytes,
+        root: u64_at(meta, 16),
+        pages: u64_at(meta, 40),
+        transaction: u64_at(meta, 48),
+    }))
 }
 
 fn read(file: &mut (impl Read + Seek), offset: u64, length: usize) -> Result<Vec<u8>, Error> {

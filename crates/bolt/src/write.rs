@@ -231,6 +231,7 @@ fn kind(depth: usize) -> u16 {
     if depth == 0 { LEAF } else { BRANCH }
 }
 
+/// Encodes a branch or leaf page: its header, a table of elements, then their keys and values.
 fn page(number: u64, kind: u16, level: &Level) -> Vec<u8> {
     let mut page = Vec::with_capacity(level.pages() * PAGE);
     page.extend_from_slice(&number.to_le_bytes());
@@ -238,10 +239,12 @@ fn page(number: u64, kind: u16, level: &Level) -> Vec<u8> {
     // The cast is safe: a page of 4096 bytes holds at most 255 elements.
     page.extend_from_slice(&(level.elements.len() as u16).to_le_bytes());
     page.extend_from_slice(&(level.pages() as u32 - 1).to_le_bytes());
+
     // Positions are relative to the element itself.
     let mut position = level.elements.len() * ELEMENT;
     for element in &level.elements {
-        let (key_bytes, value_bytes) = (element.key.len(), element.value_bytes);
+        let key_bytes = element.key.len();
+        let value_bytes = element.value_bytes;
         if kind == BRANCH {
             page.extend_from_slice(&(position as u32).to_le_bytes());
             page.extend_from_slice(&(key_bytes as u32).to_le_bytes());
@@ -253,6 +256,7 @@ fn page(number: u64, kind: u16, level: &Level) -> Vec<u8> {
         }
         position = position - ELEMENT + key_bytes + value_bytes;
     }
+
     for element in &level.elements {
         page.extend_from_slice(&element.key);
         page.extend_from_slice(&element.value);
