@@ -183,11 +183,16 @@ impl Authority {
         let uri = format!("tenure://{:016x}/member/{:016x}", fingerprint(&self.key), member.0);
         params.subject_alt_names =
             vec![SanType::DnsName(MEMBER_NAME.try_into()?), SanType::URI(uri.try_into()?)];
+
+        // A member both accepts and opens connections.
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        let (epoch, now) = (rcgen::date_time_ymd(1970, 1, 1), now.min(TIME_MAX));
+
+        let epoch = rcgen::date_time_ymd(1970, 1, 1);
+        let now = now.min(TIME_MAX);
         params.not_before = epoch + now.saturating_sub(lifetime);
         params.not_after = epoch + (now + lifetime);
+
         let certificate = params.signed_by(&key, &self.issuer)?;
         Ok((certificate.der().clone(), PrivatePkcs8KeyDer::from(key.serialize_der()).into()))
     }

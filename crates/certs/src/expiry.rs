@@ -53,14 +53,16 @@ impl CertFiles {
 
     fn read_times(&self) -> Option<Vec<(PathBuf, i64)>> {
         let times_in =
-            |file: &Path| Some(CertInfo::read(file).ok()?.into_iter().map(|it| it.not_after));
+            |file: &Path| Some(CertInfo::read(file).ok()?.into_iter().map(|info| info.not_after));
+
         let mut times = Vec::new();
         if let Some((cert, key_file)) = &self.pair {
-            let (chain, key) =
-                (own_chain(cert, &read(cert).ok()?), key(key_file, &read(key_file).ok()?));
-            CertifiedKey::from_der(chain.ok()?, key.ok()?, &ring::default_provider()).ok()?;
+            let chain = own_chain(cert, &read(cert).ok()?).ok()?;
+            let key = key(key_file, &read(key_file).ok()?).ok()?;
+            CertifiedKey::from_der(chain, key, &ring::default_provider()).ok()?;
             times.push((cert.clone(), times_in(cert)?.min()?));
         }
+
         if let Some(file) = &self.authorities {
             times.push((file.clone(), times_in(file)?.max()?));
         }

@@ -85,17 +85,23 @@ impl ClientPortAuthority {
             |error: rcgen::Error| format!("cannot derive a key from the secret: {error}");
         let fingerprint = Authority::of(secret)?.fingerprint();
         let key = key_pair(secret).ok_or("cannot derive a key from the secret")?;
+
         let mut params = CertificateParams::default();
         params.distinguished_name =
             distinguished_name(&format!("Tenure cluster {fingerprint:016x}, clients"));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.serial_number = Some(SerialNumber::from(1_u64));
-        (params.not_before, params.not_after) =
-            (date_time_ymd(2020, 1, 1), date_time_ymd(2120, 1, 1));
+        params.not_before = date_time_ymd(2020, 1, 1);
+        params.not_after = date_time_ymd(2120, 1, 1);
+
         let root = params.self_signed(&key).map_err(unusable)?;
-        let (root, root_pem) = (root.der().clone(), root.pem());
-        Ok(Self { issuer: Issuer::new(params, key), root, root_pem, fingerprint })
+        Ok(Self {
+            issuer: Issuer::new(params, key),
+            root: root.der().clone(),
+            root_pem: root.pem(),
+            fingerprint,
+        })
     }
 
     /// Adds this authority to `roots`, which then trusts its certificates of every role.
@@ -116,6 +122,7 @@ impl ClientPortAuthority {
         Ok((certificate.der().clone(), PrivatePkcs8KeyDer::from(key.serialize_der()).into()))
     }
 
+    /// Generates a key, and signs a certificate for it. `now` is the time since 1970.
     fn issue(
         &self,
         role: Role,
@@ -128,6 +135,8 @@ impl ClientPortAuthority {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
         let mut params = CertificateParams::default();
         params.distinguished_name = distinguished_name(name);
+
+        // A certificate has one role, so that a client cannot pose as a server.
         let (uri_path, usage) = match role {
             Role::Client => (
                 format!("client/{}", utf8_percent_encode(name, IN_URI)),
@@ -136,6 +145,7 @@ impl ClientPortAuthority {
             _ => ("door".to_owned(), ExtendedKeyUsagePurpose::ServerAuth),
         };
         let uri = format!("tenure://{:016x}/{uri_path}", self.fingerprint);
+
         for host in hosts {
             let wrong = |_| {
                 format!("`{host}` is neither a name nor an address that a certificate can have")
@@ -146,17 +156,20 @@ impl ClientPortAuthority {
             });
         }
         params.subject_alt_names.push(SanType::URI(uri.try_into().map_err(failed)?));
+
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![usage];
         params.use_authority_key_identifier_extension = true;
         let epoch = date_time_ymd(1970, 1, 1);
         params.not_before = epoch + now.saturating_sub(CLOCK_SKEW);
         params.not_after = epoch + (now + lifetime);
+
         let certificate = params.signed_by(&key, &self.issuer).map_err(failed)?;
         Ok((certificate, key))
     }
 }
 
+/// Derives the authority's key from the secret, so that every member gets the same one.
 fn key_pair(secret: &ClusterSecret) -> Option<KeyPair> {
     // The fixed PKCS #8 bytes that surround a P-256 private key and its public key.
     const HEAD: [u8; 36] = [
@@ -164,9 +177,11 @@ fn key_pair(secret: &ClusterSecret) -> Option<KeyPair> {
         0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7, 4, 0x6d, 0x30, 0x6b, 2, 1, 1, 4, 0x20,
     ];
     const BETWEEN: [u8; 5] = [0xa1, 0x44, 3, 0x42, 0];
+
     // About one number in four billion is not a valid P-256 key; then try the next one.
     let number = |n: u8| secret.derive(&[&b"tenure doors"[..], &[n]].concat());
     let scalar = (0..u8::MAX).find_map(|n| p256::SecretKey::from_slice(&number(n)).ok())?;
+
     let public =
         p256::elliptic_curve::sec1::ToEncodedPoint::to_encoded_point(&scalar.public_key(), false);
     let der = [&HEAD[..], scalar.to_bytes().as_slice(), &BETWEEN, public.as_bytes()].concat();
@@ -256,8 +271,10 @@ impl Certs {
         if list.exists() {
             revoked.add(list, &read(list).map_err(CertsError)?).map_err(CertsError)?;
         }
+
         let pem = read(certificates).map_err(CertsError)?;
-        let (mut added, file) = (Vec::new(), certificates.display());
+        let file = certificates.display();
+        let mut added = Vec::new();
         for certificate in chain(certificates, &pem).map_err(CertsError)? {
             let parts = CertFields::of(&certificate)
                 .ok_or_else(|| CertsError(format!("{file} cannot be read")))?;
@@ -267,16 +284,20 @@ impl Certs {
                      from its issuer, and use that with --client-crl-file"
                 )));
             }
+
             // The CA file is next to the other certificates, so a `*.crt` glob matches it too.
             if parts.subject == parts.issuer {
                 let reason = "is the authority itself, and without it no client could connect: do \
                     not revoke it";
                 return Err(CertsError(format!("{file} {reason}")));
             }
+
             let owner = crate::common_name(parts.subject).unwrap_or_default();
             added.push(format!("{owner} ({})", hex(parts.serial)));
             revoked.0.insert((parts.issuer.into(), parts.serial.into()));
         }
+
+        // Each authority signs its own list, and the file has them all.
         let lists = self.authorities.iter().map(|authority| authority.revocation_list(&revoked));
         Ok((lists.collect::<Result<String, _>>().map_err(CertsError)?, added))
     }

@@ -36,11 +36,14 @@ impl LanTls {
         .map_err(io::Error::other)
     }
 
+    /// Configures both sides of mutual TLS, with one certificate from the secret's authority.
     fn build(secret: &ClusterSecret) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
-        let (authority, provider) = (Authority::of(secret)?, Arc::new(default_provider()));
+        let authority = Authority::of(secret)?;
+        let provider = Arc::new(default_provider());
         // An expiry would protect nothing, and would shut out a node whose clock is wrong.
         let (certificate, key) = authority.certificate(MemberId(0), Duration::ZERO, TIME_MAX)?;
         let roots = roots(&[authority.key]);
+
         let verifier =
             WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build()?;
         let server = ServerConfig::builder_with_provider(provider.clone())
@@ -49,12 +52,14 @@ impl LanTls {
             .with_client_cert_verifier(verifier)
             .with_single_cert(vec![certificate.clone()], key.clone_key())?;
         server.send_tls13_tickets = 0;
+
         let client =
             ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13])?;
         let mut client =
             client.with_root_certificates(roots).with_client_auth_cert(vec![certificate], key)?;
         // A peer port would take this name for a call from a former cluster.
         client.enable_sni = false;
+
         Ok(Self { server: server.into(), client: client.into(), name: MEMBER_NAME.try_into()? })
     }
 }

@@ -78,6 +78,7 @@ fn check_key(file: &Path, certificate: &[u8]) -> Result<(), String> {
     ))
 }
 
+/// Describes a certificate's key if TLS cannot use it, for an error message.
 fn unsupported_key(certificate: &[u8]) -> Option<&'static str> {
     // The DER object identifiers of RFC 3279, 5480 and 8410.
     const RSA: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 1];
@@ -85,10 +86,14 @@ fn unsupported_key(certificate: &[u8]) -> Option<&'static str> {
     const P256: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7];
     const P384: &[u8] = &[0x2b, 0x81, 4, 0, 0x22];
     const P521: &[u8] = &[0x2b, 0x81, 4, 0, 0x23];
+
     let [algorithm, key] = elements(CertFields::of(certificate)?.public_key)?[..] else {
         return None;
     };
-    match elements(algorithm.value())?.iter().map(|it| it.value()).collect::<Vec<_>>()[..] {
+
+    // The algorithm is followed by its parameter, which for an elliptic curve names the curve.
+    let identifiers: Vec<_> = elements(algorithm.value())?.iter().map(|id| id.value()).collect();
+    match identifiers[..] {
         [RSA, ..] => (key.value().len() < 2048 / 8).then_some("a short RSA key"),
         [ED25519] | [_, P256 | P384] => None,
         [_, P521] => Some("a key on the curve P-521"),
@@ -461,7 +466,8 @@ fn decode_text(value: AnyRef<'_>) -> Option<String> {
 /// The subject of a certificate as Java writes it (RFC 2253), such as `CN=kafka,O=Acme`.
 pub fn distinguished_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let part = |set: &AnyRef<'_>| {
-        let attributes = elements(set.value())?.into_iter().map(|it| name_attribute(it.value()));
+        let attributes =
+            elements(set.value())?.into_iter().map(|element| name_attribute(element.value()));
         Some(attributes.collect::<Option<Vec<_>>>()?.join("+"))
     };
     let parts = elements(CertFields::of(certificate)?.subject)?
@@ -472,6 +478,7 @@ pub fn distinguished_name(certificate: &CertificateDer<'_>) -> Option<String> {
     Some(parts.join(",")).filter(|name| !name.is_empty())
 }
 
+/// Formats one attribute of a name as RFC 2253 does, such as `CN=kafka`.
 fn name_attribute(encoded: &[u8]) -> Option<String> {
     const KEYWORDS: [(&str, &str); 9] = [
         ("2.5.4.3", "CN"),
@@ -484,22 +491,28 @@ fn name_attribute(encoded: &[u8]) -> Option<String> {
         ("0.9.2342.19200300.100.1.1", "UID"),
         ("0.9.2342.19200300.100.1.25", "DC"),
     ];
+
     let mut reader = SliceReader::new(encoded).ok()?;
     let id = reader.decode::<der::asn1::ObjectIdentifier>().ok()?.to_string();
     let value = reader.read_slice(reader.remaining_len()).ok()?;
+
+    // An attribute without a keyword, or without a text, is written in hexadecimal.
     let keyword = KEYWORDS.iter().find(|(known, _)| *known == id).map(|(_, keyword)| *keyword);
-    let (Some(keyword), Some(text)) = (keyword, AnyRef::from_der(value).ok().and_then(decode_text))
-    else {
+    let text = AnyRef::from_der(value).ok().and_then(decode_text);
+    let Some((keyword, text)) = keyword.zip(text) else {
         return Some(format!("{}=#{}", keyword.unwrap_or(&id), hex(value)));
     };
+
+    // Special characters are escaped, and so are spaces at either end.
     let inner = text.len() - text.trim_start_matches(' ').len()..text.trim_end_matches(' ').len();
-    let escape = |(at, letter): (usize, char)| {
-        (",=+<>#;\"\\".contains(letter) || !inner.contains(&at))
-            .then_some('\\')
-            .into_iter()
-            .chain([letter])
-    };
-    Some(format!("{keyword}={}", text.char_indices().flat_map(escape).collect::<String>()))
+    let mut attribute = format!("{keyword}=");
+    for (at, letter) in text.char_indices() {
+        if ",=+<>#;\"\\".contains(letter) || !inner.contains(&at) {
+            attribute.push('\\');
+        }
+        attribute.push(letter);
+    }
+    Some(attribute)
 }
 
 /// The user that a certificate's common name identifies, as in etcd. The name reserved for members
@@ -512,7 +525,10 @@ pub fn owner(certificate: &CertificateDer<'_>) -> Option<Arc<str>> {
 /// Whether TLS failed because the peer's certificate has an old X.509 version.
 pub fn is_unsupported_version(error: &CertificateError) -> bool {
     // `rustls` has no name for this error of `webpki`.
-    matches!(error, CertificateError::Other(reason) if reason.to_string().contains("UnsupportedCertVersion"))
+    matches!(
+        error,
+        CertificateError::Other(reason) if reason.to_string().contains("UnsupportedCertVersion")
+    )
 }
 
 /// Completes a sentence about a certificate for which [`is_unsupported_algorithm`] holds.
