@@ -225,32 +225,34 @@ impl OffsetPeriod {
 }
 
 impl Cron {
-    /// The first tick after `at` and before `until`, if it is in this period.
+    /// The first tick after `at` and before `until`, if it is in this period between two clock
+    /// changes.
     fn first_in(&self, period: &OffsetPeriod, at: i64, until: i64) -> Option<i64> {
         let mut from = period.begins.max(at + 1);
+
+        // The clock has jumped forward. The ticks that it has skipped run first, spread over a
+        // minute together with the ticks in the minute of the change.
         if !self.follows_clock && period.step() > 0 {
-            // The ticks that the clock change has skipped run first, together with the ticks in the
-            // minute of the change.
-            let (first, behind) = (
-                minute_up(period.begins + period.before),
-                minute_up(period.begins + period.offset) + 1,
-            );
-            let skipped = std::iter::successors(self.next_minute(first, behind), |last| {
-                self.next_minute(last + 1, behind)
-            });
-            let count = skipped.clone().count() as i64;
+            let gap_start = minute_up(period.begins + period.before);
+            let gap_end = minute_up(period.begins + period.offset) + 1;
+            let first = self.next_minute(gap_start, gap_end);
+            let skipped = std::iter::successors(first, |last| self.next_minute(last + 1, gap_end));
+            let count = skipped.count() as i64;
+
             let spacing = CATCH_UP_SPACING.min(MINUTE as i64 / count.max(1));
-            if let Some(tick) =
-                (0..count).map(|n| period.begins + n * spacing).find(|tick| *tick > at)
-            {
+            let mut ticks = (0..count).map(|n| period.begins + n * spacing);
+            if let Some(tick) = ticks.find(|tick| *tick > at) {
                 return Some(tick);
             }
-            from = from.max(behind * MINUTE as i64 - period.offset);
+            from = from.max(gap_end * MINUTE as i64 - period.offset);
         }
+
+        // The clock has jumped back, so the first times of day have already occurred once.
         if !self.follows_clock && period.step() < 0 {
-            // These times of day have already occurred once, before the clock change.
             from = from.max(period.begins - period.step());
         }
+
+        // The pattern is matched in local time.
         let ends = period.ends.min(until);
         if from >= ends {
             return None;
@@ -285,12 +287,14 @@ fn read_zone(name: &str) -> Result<TimeZone, CalendarError> {
     jiff::tz::db().get(name).map_err(|_| CalendarError { field: "time_zone", reason: reason() })
 }
 
+/// Parses an interval, a name such as `@daily`, or five fields. Refuses a calendar without ticks.
 fn read_rule(text: &str) -> Result<CalendarRule, String> {
     let text = text.trim();
     let (name, length) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
     if name.eq_ignore_ascii_case("@every") {
         return read_every(length.trim()).map(CalendarRule::Every);
     }
+
     let fields = match NAMES.iter().find(|(name, _)| name.eq_ignore_ascii_case(text)) {
         Some((_, fields)) => fields,
         None if text.eq_ignore_ascii_case("@reboot") => {
@@ -305,6 +309,7 @@ fn read_rule(text: &str) -> Result<CalendarRule, String> {
         None => text,
     };
     let cron = read_fields(fields)?;
+
     // A search in vain ends only in `croner`'s last year, so it begins a century before that.
     let start = Date::constant(croner::YEAR_UPPER_LIMIT as i16 - 100, 1, 1).at(0, 0, 0, 0);
     match cron.pattern.find_next_occurrence(&start, true) {
@@ -317,7 +322,9 @@ fn read_rule(text: &str) -> Result<CalendarRule, String> {
 fn read_every(text: &str) -> Result<u64, String> {
     let wrong =
         || format!("`@every {text}` needs a length of whole numbers, such as 90s, 15m or 1h30m");
-    let (mut rest, mut total) = (text, 0_u64);
+
+    let mut rest = text;
+    let mut total = 0_u64;
     while !rest.is_empty() {
         let digits = rest.find(|c: char| !c.is_ascii_digit()).ok_or_else(wrong)?;
         let number: u64 = rest[..digits].parse().map_err(|_| wrong())?;
@@ -332,6 +339,7 @@ fn read_every(text: &str) -> Result<u64, String> {
             number.checked_mul(unit).and_then(|more| total.checked_add(more)).ok_or_else(wrong)?;
         rest = &rest[digits + 1..];
     }
+
     match total {
         0 if text.is_empty() => Err(wrong()),
         SECOND..=EVERY_MAX => Ok(total),
@@ -339,6 +347,7 @@ fn read_every(text: &str) -> Result<u64, String> {
     }
 }
 
+/// Parses the five fields of a cron expression. An error names the wrong field.
 fn read_fields(text: &str) -> Result<Cron, String> {
     let texts: Vec<&str> = text.split_whitespace().collect();
     if let Some(zone) = texts.iter().find(|text| text.contains('=')) {
@@ -351,11 +360,14 @@ fn read_fields(text: &str) -> Result<Cron, String> {
         return Err(format!("expected 5 fields ({names}), found {}{more}", texts.len()));
     };
     let in_field = |index: usize| {
-        let (CronField { name, min, max, .. }, text) = (&FIELDS[index], texts[index]);
+        let CronField { name, min, max, .. } = &FIELDS[index];
+        let text = texts[index];
         move |reason: String| {
             format!("field {}, the {name} ({min} to {max}), is `{text}`: {reason}", index + 1)
         }
     };
+
+    // As in cron(8), either of the two day fields suffices, unless one begins with a star.
     let has_star = |field: &str| field.starts_with(['*', '?']);
     let needs_both_days = has_star(day) || has_star(weekday) || weekday.starts_with('+');
     let parser = CronParser::builder().sloppy_ranges(true).dom_and_dow(needs_both_days).build();
@@ -369,6 +381,7 @@ fn read_fields(text: &str) -> Result<Cron, String> {
             }
         })
     };
+
     let days_early = read_days_early(day, weekday).map_err(in_field(2))?;
     let mut fields = Vec::new();
     for (index, field) in FIELDS.iter().enumerate() {
@@ -384,6 +397,8 @@ fn read_fields(text: &str) -> Result<Cron, String> {
         parse(alone.join(" ")).map_err(in_field(index))?;
         fields.push(text);
     }
+
+    // Only a calendar with fixed hours and minutes makes up for a clock change.
     let follows_clock =
         [minute, hour].iter().any(|field| has_star(field) || field.starts_with("0/"));
     Ok(Cron { pattern: parse(fields.join(" "))?, days_early, follows_clock })
@@ -433,7 +448,9 @@ impl CronField {
             named.or(text.parse().ok()).filter(|value| (self.min..=self.max).contains(value))
         };
         let (first, last) = range.split_once('-')?;
-        let (first, last) = (value(first)?, value(last)?);
+        let first = value(first)?;
+        let last = value(last)?;
+
         let values = (first..=last + self.cycle)
             .step_by(step)
             .map(|value| self.min + (value - self.min) % self.cycle);
