@@ -151,24 +151,29 @@ pub fn read(mut file: File, path: &Path, unhashed: bool) -> Result<ImportedState
             .len(),
         checked => checked?,
     };
+
     let damaged = |error| ImportError::Damaged { path: path.to_owned(), error };
     let mut database = Reader::open(file, length).map_err(damaged)?;
     let mut imported = ImportedState::default();
     let metadata =
         etcd::read(&mut database, |at, is_deletion, key| imported.add(at, is_deletion, &key))
             .map_err(damaged)?;
-    let (state, compacted) = (&mut imported.state, metadata.compacted.unwrap_or(0));
+
+    let state = &mut imported.state;
     for lease in metadata.leases {
-        state
-            .leases
-            .insert(SessionId(lease.id as u64), (lease.ttl.max(1) as u64).saturating_mul(1000));
+        let ttl_ms = (lease.ttl.max(1) as u64).saturating_mul(1000);
+        state.leases.insert(SessionId(lease.id as u64), ttl_ms);
     }
+
+    // A compaction may have removed the newest changes, if they were deletions.
+    let compacted = metadata.compacted.unwrap_or(0);
     state.revision = state.revision.max(Revision(compacted.max(1)));
     // Keep the Raft index increasing too, because clients may compare it with indexes from etcd.
     let index = Index(metadata.index.max(state.revision.0));
     state.position = Position { index, term: Term(metadata.term.max(1)) };
     state.compact(Revision(compacted));
     imported.take_access(metadata.access);
+
     let count = |_: &[u8], _: &[u8]| {
         imported.source_members += 1;
         Ok(())
@@ -201,16 +206,20 @@ fn user_of(user: &authpb::User) -> User {
 fn role_of(role: &authpb::Role) -> Role {
     let right = |permission: &authpb::Permission| {
         use authpb::permission::Type;
-        let (read, write) = (Verb::Read as u8, Verb::Write as u8);
-        let may = match Type::try_from(permission.perm_type) {
-            Ok(Type::Read) => read,
-            Ok(Type::Write) => write,
-            Ok(Type::Readwrite) => read | write,
+        let verbs = match Type::try_from(permission.perm_type) {
+            Ok(Type::Read) => Verb::Read as u8,
+            Ok(Type::Write) => Verb::Write as u8,
+            Ok(Type::Readwrite) => Verb::Read as u8 | Verb::Write as u8,
             // An unknown permission type from a later etcd release grants nothing.
             Err(_) => 0,
         };
-        let (key, range_end) = (permission.key[..].into(), permission.range_end[..].into());
-        Permission { namespace: NamespaceId::DEFAULT, kind: Kind::Keys, key, range_end, verbs: may }
+        Permission {
+            namespace: NamespaceId::DEFAULT,
+            kind: Kind::Keys,
+            key: permission.key[..].into(),
+            range_end: permission.range_end[..].into(),
+            verbs,
+        }
     };
     Role { permissions: role.key_permission.iter().map(right).collect() }
 }
@@ -318,6 +327,7 @@ impl ImportedState {
         self.state.compact(Revision(to));
     }
 
+    /// Adds one change of a key from etcd's history. Changes must arrive in order.
     fn add(&mut self, at: RevisionId, is_deletion: bool, key: &KeyValue) -> Result<(), String> {
         if at <= self.newest {
             return Err(format!(
@@ -327,29 +337,28 @@ impl ImportedState {
         }
         self.newest = at;
         self.state.revision = Revision(at.revision);
+
         // `etcdutl snapshot restore --bump-revision` leaves an empty key.
         if key.key.is_empty() {
             return Ok(());
         }
+
         let number =
             |n: i64| u64::try_from(n).map_err(|_| "a key has a negative revision".to_owned());
         let index =
             u32::try_from(at.sub).map_err(|_| "a revision has too many changes".to_owned())?;
-        let meta = Meta {
+        let mut meta = Meta {
             tombstone: is_deletion,
             mod_revision: Revision(at.revision),
             index,
             ..Meta::default()
         };
-        let meta = match is_deletion {
-            true => meta,
-            false => Meta {
-                create_revision: Revision(number(key.create_revision)?),
-                version: number(key.version)?,
-                owner: SessionId(key.lease as u64),
-                ..meta
-            },
-        };
+        if !is_deletion {
+            meta.create_revision = Revision(number(key.create_revision)?);
+            meta.version = number(key.version)?;
+            meta.owner = SessionId(key.lease as u64);
+        }
+
         let name = Key::new(Space::Keys, NamespaceId::DEFAULT, &key.key);
         let value: &[u8] = if is_deletion { b"" } else { &key.value };
         self.state.records.push(Record::new(name.as_bytes(), meta, b"", value));
@@ -391,9 +400,12 @@ impl ImportedState {
         cluster_token: &str,
     ) -> Result<NewCluster, ImportError> {
         backup::check_empty(data_dir)?;
-        let (read, storage) = (self.sum(), backup::random()?);
+        let read = self.sum();
+        let storage = backup::random()?;
+
         let mut machine = self.into_machine()?;
-        let (cluster, issuer, revision) = (machine.cluster(), machine.issuer(), machine.revision());
+        let cluster = machine.cluster();
+        let issuer = machine.issuer();
         let index = machine.position().index.0;
         let member = member_id(name, cluster_token);
         let restore = RestoreOptions {
@@ -401,21 +413,20 @@ impl ImportedState {
             member,
             name: name.to_owned(),
             cluster_token: cluster_token.to_owned(),
-            revision,
+            revision: machine.revision(),
             identity: None,
             storage,
         };
+
         let mut directory = FsDisk::open(data_dir, true).map_err(RestoreError::from)?;
-        let written: Result<(), BackupError> =
-            create_from_import(&mut directory, &mut machine, &restore);
-        written.map_err(RestoreError::Backup)?;
+        create_from_import(&mut directory, &mut machine, &restore).map_err(RestoreError::Backup)?;
         directory.make_private();
-        // Free the state first, so that it is not in memory twice.
+
+        // Read the result back, and compare it with the source. Free the state first, so that it is
+        // not in memory twice.
         drop(machine);
-        let written = sum_of(
-            &load(&mut directory, &format!("snapshot-{index:016x}"))
-                .map_err(RestoreError::Backup)?,
-        );
+        let loaded = load(&mut directory, &format!("snapshot-{index:016x}"));
+        let written = sum_of(&loaded.map_err(RestoreError::Backup)?);
         if written != read {
             return Err(ImportError::Differs { directory: data_dir.to_owned(), read, written });
         }

@@ -110,8 +110,11 @@ pub struct Address {
 impl FromStr for Address {
     type Err = String;
 
+    /// Parses a connection string: hosts with optional ports, and an optional chroot.
     fn from_str(text: &str) -> Result<Self, String> {
         let (hosts, root) = text.find('/').map_or((text, "/"), |at| text.split_at(at));
+
+        // The colons within the brackets of an IPv6 address separate no port.
         let host = |host: &str| match host.rsplit_once(':').filter(|_| !host.ends_with(']')) {
             Some((name, port)) if !name.is_empty() && port.parse::<u16>().is_ok() => {
                 Ok(host.to_owned())
@@ -120,9 +123,10 @@ impl FromStr for Address {
             _ => Err(format!("`{text}` is not the address of a ZooKeeper")),
         };
         let hosts = hosts.split(',').map(str::trim).map(host).collect::<Result<_, _>>()?;
-        if is_system_path(root)
-            || (root != "/" && root[1..].split('/').any(|name| matches!(name, "" | "." | "..")))
-        {
+
+        let is_bad_name = |name| matches!(name, "" | "." | "..");
+        let is_malformed = root != "/" && root[1..].split('/').any(is_bad_name);
+        if is_system_path(root) || is_malformed {
             return Err(format!("`{root}` is not a valid chroot"));
         }
         Ok(Self { hosts, root: root.into() })
@@ -248,14 +252,15 @@ impl Mirror {
     /// work. If no work remains, waits briefly for more events.
     pub async fn step(&mut self) -> Result<(), SourceError> {
         self.read_changed().await?;
-        let some =
+
+        let take_batch =
             |paths: &mut Vec<Box<str>>| paths.split_off(paths.len().saturating_sub(BATCH_SIZE));
         if !self.unread.is_empty() {
-            let paths = some(&mut self.unread);
+            let paths = take_batch(&mut self.unread);
             return self.read(paths).await;
         }
         if !self.unlisted.is_empty() {
-            let children = self.connection.children(&some(&mut self.unlisted)).await?;
+            let children = self.connection.children(&take_batch(&mut self.unlisted)).await?;
             self.unread.extend(
                 children
                     .into_iter()
@@ -263,6 +268,8 @@ impl Mirror {
             );
             return Ok(());
         }
+
+        // With nothing left to copy, a running comparison continues, and may find more.
         match replace(&mut self.comparison, Comparison::Done) {
             Comparison::Nodes { from } => self.compare(from).await?,
             Comparison::Children => self.unlisted = self.miscounted().map(Into::into).collect(),
@@ -303,25 +310,29 @@ impl Mirror {
     /// Takes the copied tree. Afterwards, only [`Self::wait`] and [`Self::close`] may be called.
     pub async fn take_tree(&mut self) -> Result<Tree, SourceError> {
         let mut tree = Tree { zxid: self.zxid(), ..Tree::default() };
-        let own = self.connection.system_znodes().await?;
-        tree.skipped =
-            own.iter().filter_map(|path| describe_skipped(path, &self.address.root)).collect();
+        let system_paths = self.connection.system_znodes().await?;
+        tree.skipped = system_paths
+            .iter()
+            .filter_map(|path| describe_skipped(path, &self.address.root))
+            .collect();
+
+        // Ephemeral znodes stay behind, because their sessions cannot move.
         let mut nodes = take(&mut self.ancestors);
         for (path, entry) in take(&mut self.nodes) {
             if is_ephemeral(&entry.node) {
                 self.nodes.insert(path, entry);
                 continue;
             }
-            for unknown in
-                entry.node.acl.iter().filter(|it| {
-                    !matches!(&*it.scheme, "world" | "digest" | "ip" | "x509" | "sasl")
-                })
-            {
-                *tree.unknown_schemes.entry(unknown.scheme.clone()).or_default() += 1;
+            for AclEntry { scheme, .. } in &entry.node.acl {
+                if !matches!(&**scheme, "world" | "digest" | "ip" | "x509" | "sasl") {
+                    *tree.unknown_schemes.entry(scheme.clone()).or_default() += 1;
+                }
             }
             nodes.push((path, entry.node));
         }
-        (tree.nodes, tree.ephemeral) = (nodes.into_iter().collect(), self.nodes.len() as u64);
+
+        tree.nodes = nodes.into_iter().collect();
+        tree.ephemeral = self.nodes.len() as u64;
         Ok(tree)
     }
 
@@ -415,13 +426,17 @@ impl Mirror {
     async fn compare(&mut self, from: Bound<Box<str>>) -> Result<(), SourceError> {
         // `multiRead` was added in the same release as recursive watches.
         let is_multi = self.is_watching();
-        let (requests, bytes) =
-            if is_multi { (MULTI_READS, MULTI_READ_BYTES) } else { (BATCH_SIZE, 0) };
+        let requests_max = if is_multi { MULTI_READS } else { BATCH_SIZE };
+        let bytes_max = if is_multi { MULTI_READ_BYTES } else { 0 };
+
+        // Queue all requests first. Each reads a group of znodes, or just one without `multiRead`.
         let mut rest = self.nodes.range((from, Bound::Unbounded)).peekable();
         let mut groups = Vec::new();
-        while groups.len() < requests && rest.peek().is_some() {
-            let (mut group, mut body, mut size) = (Vec::new(), Vec::new(), 0);
-            while size <= bytes
+        while groups.len() < requests_max && rest.peek().is_some() {
+            let mut group = Vec::new();
+            let mut body = Vec::new();
+            let mut size = 0;
+            while size <= bytes_max
                 && let Some((path, MirroredZnode { node, .. })) = rest.next()
             {
                 if is_multi {
@@ -438,24 +453,20 @@ impl Mirror {
             self.connection.request(if is_multi { op::MULTI_READ } else { op::GET_DATA }, &body);
             groups.push(group);
         }
+
         self.comparison = match rest.next() {
             Some((path, _)) => Comparison::Nodes { from: Bound::Included(path.clone()) },
             None => Comparison::Children,
         };
+
+        // The responses arrive in the same order.
         let mut stat = Vec::new();
         for group in groups {
             let (code, body) = self.connection.response().await?;
             let r = &mut Reader(&body);
             for (path, node) in group {
-                let is_equal = code == 0 && (!is_multi || is_part_found(r)?) && {
-                    let data = r.bytes()?;
-                    let (theirs, rest) = r.0.split_at_checked(STAT_BYTES).ok_or(Malformed)?;
-                    r.0 = rest;
-                    stat.clear();
-                    stat.stat(node);
-                    data == node.data.as_deref() && theirs == stat
-                };
-                if !is_equal {
+                let is_found = code == 0 && (!is_multi || is_part_found(r)?);
+                if !is_found || !equals_response(node, r, &mut stat)? {
                     self.unread.push(path.clone());
                 }
             }
@@ -497,7 +508,9 @@ impl SourceConnection {
                 body.text(&address.root);
                 body.int(RECURSIVE);
                 connection.request(op::ADD_WATCH, &body);
-                connection.is_watching = connection.response().await?.0 == 0;
+                let (code, _) = connection.response().await?;
+                connection.is_watching = code == 0;
+
                 // ZooKeeper closes the connection after an unknown opcode, so reconnect if
                 // `addWatch` failed.
                 if connection.is_watching {
@@ -506,6 +519,9 @@ impl SourceConnection {
                     Self::log_in(host, logins, zxid).await
                 }
             };
+
+            // Only a failure of this host is a reason to try the next. A wrong login, for example,
+            // is not.
             reasons.push(match timeout(CONNECT_TIMEOUT, connect).await {
                 Ok(Err(error @ (SourceError::Lost(_) | SourceError::Malformed))) => {
                     format!("{host}: {error}")
@@ -517,30 +533,35 @@ impl SourceConnection {
         Err(SourceError::Lost(reasons.join("; ")))
     }
 
+    /// Opens a new session at a host, and authenticates with each `digest` login.
     async fn log_in(host: &str, logins: &[String], zxid: u64) -> Result<Self, SourceError> {
         let stream = TcpStream::connect(host).await?;
         stream.set_nodelay(true)?;
         let stream = BufReader::with_capacity(64 << 10, stream);
         let mut connection =
             Self { stream, out: Vec::new(), zxid, is_watching: false, changed: BTreeMap::new() };
+
         let mut hello = Vec::new();
-        hello.int(0);
+        hello.int(0); // protocol version
         hello.long(zxid as i64);
         hello.int(SESSION_MS);
-        hello.long(0);
-        hello.bytes(Some(&[0; 16]));
-        hello.flag(false);
+        hello.long(0); // no session yet
+        hello.bytes(Some(&[0; 16])); // and so no password
+        hello.flag(false); // no read-only server
         connection.out.bytes(Some(&hello));
+        // Old releases omit the last byte of the response.
         if connection.frame(37).await?.len() < 36 {
             return Err(SourceError::Malformed);
         }
+
         for login in logins {
             let mut body = Vec::new();
             body.int(0);
             body.text("digest");
             body.text(login);
             connection.request(op::AUTH, &body);
-            if connection.response().await?.0 == AUTH_FAILED {
+            let (code, _) = connection.response().await?;
+            if code == AUTH_FAILED {
                 return Err(SourceError::Login);
             }
         }
@@ -559,28 +580,37 @@ impl SourceConnection {
             self.request_for(op::GET_ACL, path);
             self.request_for(op::GET_DATA, path);
         }
+
         let mut nodes = Vec::with_capacity(paths.len());
         for path in paths {
-            let (Some(acl), Some(data)) =
-                (self.response_for(path).await?, self.response_for(path).await?)
-            else {
+            let acl = self.response_for(path).await?;
+            let data = self.response_for(path).await?;
+            let Some((acl, data)) = acl.zip(data) else {
                 nodes.push(None);
                 continue;
             };
-            let (acl, data) = (&mut Reader(&acl), &mut Reader(&data));
-            let (mut entries, earlier) = (acl.acl()?, node_of(acl)?);
+
+            // Both responses end with the znode's stat.
+            let acl = &mut Reader(&acl);
+            let mut entries = acl.acl()?;
+            let earlier = node_of(acl)?;
+            let data = &mut Reader(&data);
             let bytes = data.bytes()?;
             let mut node = Znode { data: bytes.map(Into::into), ..node_of(data)? };
+
             if is_hidden(&entries) && !is_ephemeral(&earlier) {
                 return Err(SourceError::HiddenAcl(path.clone()));
             }
+            // Tenure stores an ACL that allows everything as an empty one.
             if matches!(&entries[..], [all] if all.perms == perms::ALL && &*all.scheme == "world") {
                 entries.clear();
             }
+
             // The ACL may have changed between the two responses. Keep the version that belongs to
             // the ACL that was read, so that the next comparison detects such a change.
-            (node.acl, node.acl_version, node.created) =
-                (entries, earlier.acl_version, earlier.created);
+            node.acl = entries;
+            node.acl_version = earlier.acl_version;
+            node.created = earlier.created;
             nodes.push(Some(node));
         }
         Ok(nodes)
@@ -604,7 +634,8 @@ impl SourceConnection {
 
     /// The znodes below `/zookeeper`, as far as the login may read them.
     async fn system_znodes(&mut self) -> Result<BTreeSet<Box<str>>, SourceError> {
-        let (mut found, mut unlisted) = (BTreeSet::new(), vec![Box::<str>::from(SYSTEM_ROOT)]);
+        let mut found = BTreeSet::new();
+        let mut unlisted = vec![Box::<str>::from(SYSTEM_ROOT)];
         while let Some(path) = unlisted.pop() {
             match self.children(std::slice::from_ref(&path)).await {
                 Err(SourceError::Unreadable(_)) => {}
@@ -653,19 +684,26 @@ impl SourceConnection {
                 |_| SourceError::Lost(format!("no response for {} s", RESPONSE_TIMEOUT.as_secs()));
             let frame =
                 timeout(RESPONSE_TIMEOUT, self.frame(FRAME_MAX)).await.map_err(silent)??;
+
             let r = &mut Reader(&frame);
-            let (xid, zxid, code) = (r.int()?, r.long()?, r.int()?);
+            let xid = r.int()?;
+            let zxid = r.long()?;
+            let code = r.int()?;
             if xid != EVENT {
                 self.zxid = self.zxid.max(zxid.max(0) as u64);
                 return Ok((code, r.0.to_vec()));
             }
-            let (kind, _state, path) = (r.int()?, r.int()?, r.text()?);
+
+            let kind = r.int()?;
+            let _state = r.int()?;
+            let path = r.text()?;
             if self.changed.len() >= CHANGED_MAX {
                 return Err(SourceError::Lost(
                     "its nodes change faster than they can be read".to_owned(),
                 ));
             }
             if path.starts_with('/') && !is_system_path(path) {
+                // A creation or a deletion also changes the parent.
                 *self.changed.entry(path.into()).or_default() |= kind != DATA_CHANGED;
             }
         }
@@ -690,24 +728,49 @@ fn part_header(body: &mut Vec<u8>, number: i32, is_end: bool) {
     body.int(-1);
 }
 
+/// Reads the data and the stat of a response, and compares them with the copy of the znode. `stat`
+/// is a buffer to reuse.
+fn equals_response(
+    node: &Znode,
+    r: &mut Reader<'_>,
+    stat: &mut Vec<u8>,
+) -> Result<bool, Malformed> {
+    let data = r.bytes()?;
+    let (source_stat, rest) = r.0.split_at_checked(STAT_BYTES).ok_or(Malformed)?;
+    r.0 = rest;
+
+    stat.clear();
+    stat.stat(node);
+    Ok(data == node.data.as_deref() && source_stat == &stat[..])
+}
+
 /// Reads the header of one result in a `multiRead` response, and returns whether the znode was
 /// found.
 fn is_part_found(r: &mut Reader<'_>) -> Result<bool, Malformed> {
-    let (number, _is_end, _code) = (r.int()?, r.flag()?, r.int()?);
+    let number = r.int()?;
+    let _is_end = r.flag()?;
+    let _code = r.int()?;
     if number == op::GET_DATA { Ok(true) } else { r.int().map(|_| false) }
 }
 
 /// Reads a `Stat` into a znode without data and ACL.
 fn node_of(r: &mut Reader<'_>) -> Result<Znode, Malformed> {
-    let (created, changed) = (Revision(r.long()? as u64), Revision(r.long()? as u64));
-    let (created_at, changed_at) = (WallTime(r.long()? as u64), WallTime(r.long()? as u64));
-    let (version, children_version, acl_version) = (r.int()?, r.int()?, r.int()?);
+    let created = Revision(r.long()? as u64);
+    let changed = Revision(r.long()? as u64);
+    let created_at = WallTime(r.long()? as u64);
+    let changed_at = WallTime(r.long()? as u64);
+    let version = r.int()?;
+    let children_version = r.int()?;
+    let acl_version = r.int()?;
     let owner = r.long()? as u64;
-    let (_len, children) = (r.int()?, r.int()?);
+    let _data_len = r.int()?;
+    let children = r.int()?;
+    let children_changed = Revision(r.long()? as u64);
+
     Ok(Znode {
         created,
         changed,
-        children_changed: Revision(r.long()? as u64),
+        children_changed,
         created_at,
         changed_at,
         version,
@@ -733,9 +796,10 @@ fn is_ephemeral(node: &Znode) -> bool {
 /// ZooKeeper replaces password hashes by `x` for clients without the ADMIN permission. A copy of
 /// such an ACL would lock its users out.
 fn is_hidden(acl: &[AclEntry]) -> bool {
-    let is_public = acl.iter().any(|it| &*it.scheme == "world" && it.perms & perms::ADMIN != 0);
-    let mut digests = acl.iter().filter(|it| &*it.scheme == "digest").peekable();
-    !is_public && digests.peek().is_some() && digests.all(|it| it.id.ends_with(":x"))
+    let is_public =
+        acl.iter().any(|entry| &*entry.scheme == "world" && entry.perms & perms::ADMIN != 0);
+    let mut digests = acl.iter().filter(|entry| &*entry.scheme == "digest").peekable();
+    !is_public && digests.peek().is_some() && digests.all(|entry| entry.id.ends_with(":x"))
 }
 
 /// Describes a znode below `/zookeeper` for the list of skipped items, if a client created it and
