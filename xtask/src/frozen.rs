@@ -84,6 +84,7 @@ fn prove(t: &Runner, args: &[&str]) -> Result {
     for (name, file, edits, tests) in
         PLANTS.into_iter().filter(|(name, ..)| args.is_empty() || args.contains(name))
     {
+        // A change of the API only takes effect when its code is generated again.
         let write = |text: &str| {
             fs::write(root().join(file), text).map_err(|error| format!("{file}: {error}"))?;
             if file.starts_with("proto/") {
@@ -92,6 +93,7 @@ fn prove(t: &Runner, args: &[&str]) -> Result {
                 Ok(())
             }
         };
+
         let original =
             fs::read_to_string(root().join(file)).map_err(|error| format!("{file}: {error}"))?;
         let edit = |text: String, (old, new): &(&str, &str)| match text.matches(old).count() {
@@ -101,10 +103,12 @@ fn prove(t: &Runner, args: &[&str]) -> Result {
             }
         };
         let planted = edits.iter().try_fold(original.clone(), edit)?;
+
         // These failures are expected, so they are counted apart.
         let trial = Runner::with_prefix(format!("[{name}] "));
         let result = write(&planted).and_then(|()| trial.cargo(&format!("test {tests}"), &[]));
         write(&original)?;
+
         if trial.results().failures.is_empty() {
             return Err(format!("no test has noticed the planted {name}: {result:?}"));
         }

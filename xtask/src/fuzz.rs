@@ -20,22 +20,24 @@ fn fuzz(t: &Runner, args: &[&str]) -> Result {
     let program = build(t)?;
     let (flags, selected): (Vec<&str>, Vec<&str>) =
         args.iter().partition(|arg| arg.starts_with('-'));
+
     for choice in if selected.is_empty() { &TARGETS[..] } else { &selected } {
         let name = choice.rsplit('/').next().unwrap_or_default();
         let target = TARGETS.into_iter().find(|target| name.starts_with(target));
         let target = target
             .ok_or_else(|| format!("{choice} does not begin with {}", TARGETS.join(" or ")))?;
-        let (t, crashes) = (
-            t.with("FUZZ_TARGET", target),
-            format!("-artifact_prefix={}", directory(target) + "-"),
-        );
         t.print(&format!("fuzzing {choice}"));
+
+        // A target works on its corpus. A file is only run again.
         let corpus = directory(target);
-        let (t, input) = if *choice == target {
-            (t.with("FUZZ_CORPUS", &corpus), &*corpus)
-        } else {
-            (t, *choice)
-        };
+        let mut t = t.with("FUZZ_TARGET", target);
+        let mut input = *choice;
+        if *choice == target {
+            t = t.with("FUZZ_CORPUS", &corpus);
+            input = &corpus;
+        }
+
+        let crashes = format!("-artifact_prefix={corpus}-");
         let result = t.run(&program, FLAGS, &[&flags[..], &[&crashes, input]].concat());
         let hint = "`cargo xtask proof fuzz FILE` repeats it; add FILE to crates/fuzz/regressions \
             with the fix";

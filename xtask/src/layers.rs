@@ -11,6 +11,10 @@ const MACHINE: &str = "types release entry < tables < state metrics commit < rul
 
 /// Returns a message for each violation. `files` are all files of the repository.
 pub(crate) fn check(root: &Path, files: &[&str]) -> Vec<String> {
+    [dependencies_between_apis(root, files), upward_imports(root, files)].concat()
+}
+
+fn dependencies_between_apis(root: &Path, files: &[&str]) -> Vec<String> {
     let mut problems = Vec::new();
     for manifest in
         files.iter().filter(|file| file.starts_with("crates/api-") && file.ends_with("/Cargo.toml"))
@@ -23,25 +27,31 @@ pub(crate) fn check(root: &Path, files: &[&str]) -> Vec<String> {
             ));
         }
     }
+    problems
+}
+
+/// A message for each import in `machine` that comes from a higher layer.
+fn upward_imports(root: &Path, files: &[&str]) -> Vec<String> {
     let source = "crates/machine/src/";
     let files = files.iter().filter_map(|file| file.strip_prefix(source)?.strip_suffix(".rs"));
     let files: BTreeSet<&str> =
         files.filter(|file| *file != "lib" && !file.ends_with("tests")).collect();
+
     // A file that is assigned to no layer may not import from any layer.
     let is_in =
         |layer: &str, file: &str| layer.split(' ').any(|name| file.split('/').next() == Some(name));
     let layer_of = |file: &str| MACHINE.split(" < ").position(|layer| is_in(layer, file));
+
+    let mut problems = Vec::new();
     for file in &files {
         let text =
             std::fs::read_to_string(root.join(format!("{source}{file}.rs"))).unwrap_or_default();
-        let above = imports(&text, file, &files)
-            .into_iter()
-            .filter(|(_, target)| layer_of(target) > layer_of(file));
-        problems.extend(
-            above.map(|(line, it)| {
-                format!("{source}{file}.rs:{line}: imports from the higher `{it}`")
-            }),
-        );
+        for (line, target) in imports(&text, file, &files) {
+            if layer_of(target) > layer_of(file) {
+                problems
+                    .push(format!("{source}{file}.rs:{line}: imports from the higher `{target}`"));
+            }
+        }
     }
     problems
 }
@@ -50,14 +60,22 @@ pub(crate) fn check(root: &Path, files: &[&str]) -> Vec<String> {
 fn imports<'a>(text: &str, file: &str, files: &BTreeSet<&'a str>) -> BTreeSet<(usize, &'a str)> {
     let is_end = |letter: char| !letter.is_alphanumeric() && letter != '_' && letter != ':';
     // The path prefix of each open brace: `a::{b, c::{d}}` is `a::b` and `a::c::d`.
-    let (mut prefixes, mut before, mut found) = (Vec::new(), "", BTreeSet::new());
+    let mut prefixes = Vec::new();
+    let mut previous_name = "";
+    let mut found = BTreeSet::new();
+
     let lines = text.lines().zip(1..).take_while(|(line, _)| *line != "mod tests {");
     for (line, number) in lines.filter(|(line, _)| !line.trim_start().starts_with("//")) {
+        // Each piece is a path, or nothing, followed by one other character.
         for piece in line.split_inclusive(is_end) {
             let name = piece.trim_end_matches(is_end);
-            let prefix =
-                if before == "use" { "self::" } else { prefixes.last().map_or("", String::as_str) };
+            let prefix = if previous_name == "use" {
+                "self::"
+            } else {
+                prefixes.last().map_or("", String::as_str)
+            };
             let path = format!("{prefix}{name}");
+
             if piece.ends_with('{') {
                 prefixes.push(if path.ends_with("::") { path } else { String::new() });
             } else if !name.is_empty()
@@ -68,7 +86,9 @@ fn imports<'a>(text: &str, file: &str, files: &BTreeSet<&'a str>) -> BTreeSet<(u
             if piece.ends_with('}') {
                 prefixes.pop();
             }
-            before = if name.is_empty() { before } else { name };
+            if !name.is_empty() {
+                previous_name = name;
+            }
         }
     }
     found

@@ -156,8 +156,10 @@ fn proofs() -> Vec<Suite> {
         zookeeper::KAZOO.named("latency/kazoo"),
         etcd::CLUSTER.named("latency/cluster"),
     ];
-    let latency = latency
-        .map(|it| it.with_environment(&[("TENURE_TIME_LIMITS", "1"), ("RUST_TEST_THREADS", "2")]));
+    let latency = latency.map(|suite| {
+        suite.with_environment(&[("TENURE_TIME_LIMITS", "1"), ("RUST_TEST_THREADS", "2")])
+    });
+
     let of_protocols = [etcd::PROOFS, zookeeper::PROOFS, consul::PROOFS].concat();
     [
         rust::PROOFS,
@@ -173,6 +175,7 @@ fn proofs() -> Vec<Suite> {
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
+
     let (command, all, name, args) = match &args[..] {
         ["test"] => return tiers::test(false),
         ["test", "--all"] => return tiers::test(true),
@@ -189,6 +192,8 @@ fn main() -> ExitCode {
         ["proof", name, args @ ..] => ("cargo xtask proof", proofs(), name, args),
         [name, args @ ..] => ("cargo xtask", tasks(), name, args),
     };
+
+    // The name of a group selects all of its suites.
     let suites = select(&all, name);
     if suites.is_empty() {
         return usage_error(&format!("`{command} {name}` does not exist."));
@@ -200,8 +205,11 @@ fn main() -> ExitCode {
             names.join(", ")
         ));
     }
+
     let session = Session::new(command, &suites);
-    suites.iter().for_each(|suite| _ = session.run(suite, args));
+    for suite in &suites {
+        session.run(suite, args);
+    }
     session.close()
 }
 

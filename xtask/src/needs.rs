@@ -162,11 +162,14 @@ pub(crate) fn install(needs: &[&Need]) {
     if missing.is_empty() {
         return;
     }
+
     // Print the list to standard error, next to the prompt, even if standard output is redirected.
     eprintln!("These programs are missing. The Debian packages on the right provide them:");
     for need in &missing {
         eprintln!("  {:<18} {}", need.description(), need.packages);
     }
+
+    // A person at a terminal is asked first. Without one, only root installs anything.
     let is_root = ROOT.is_met();
     let refusal = if !succeeds("command -v apt-get") {
         Some("this system has no apt")
@@ -182,6 +185,7 @@ pub(crate) fn install(needs: &[&Need]) {
             "Installing no system packages: {reason}. Suites that need them are skipped."
         );
     }
+
     let words = ["sudo", "sh", "-c", INSTALL, "sh"];
     let words = if is_root { &words[1..] } else { &words[..] };
     let packages = missing.iter().flat_map(|need| need.packages.split(' '));

@@ -36,9 +36,10 @@ pub(crate) struct FailedTest {
 }
 
 impl Results {
-    /// Records a line of standard output.
+    /// Records a line of standard output, if it has totals or names a failed or skipped test.
     pub(crate) fn parse(&mut self, line: &str) {
         self.remember(line);
+
         if let Some((passed, failed)) = totals(line) {
             self.passed += passed;
             self.failed += failed;
@@ -47,15 +48,16 @@ impl Results {
             // Some runners name a failed test twice.
             self.failures.retain(|earlier| *earlier != failure);
             self.failures.push(failure);
-        } else if let (Some(args), Some(failure)) =
-            (line.trim().strip_prefix("repeat: "), self.failures.last_mut())
+        } else if let Some(args) = line.trim().strip_prefix("repeat: ")
+            && let Some(failure) = self.failures.last_mut()
         {
             args.clone_into(&mut failure.selection);
-        } else if let Some((_, test)) = line.split_once("] ").filter(|_| is_skipped_by_pytest(line))
+        } else if is_skipped_by_pytest(line)
+            && let Some((_, test)) = line.split_once("] ")
         {
             self.skipped.push(test.to_owned());
-        } else if let Some((name, reason)) =
-            line.strip_prefix("test ").and_then(|it| it.split_once(" ... ignored"))
+        } else if let Some(rest) = line.strip_prefix("test ")
+            && let Some((name, reason)) = rest.split_once(" ... ignored")
         {
             self.ignored.push((name.to_owned(), reason.trim_start_matches(", ").to_owned()));
         }
@@ -76,27 +78,32 @@ impl Results {
     }
 }
 
+/// The failed test that a line names, with the arguments that run only that test. It tries the
+/// formats of cargo, `go test`, pytest and our own programs, in this order.
 fn failed_test(line: &str) -> Option<FailedTest> {
     let test = |name: &str, selection| Some(FailedTest { name: name.to_owned(), selection });
+
     if let Some(name) = line.strip_prefix("test ").and_then(|rest| rest.strip_suffix(" ... FAILED"))
     {
         let name = name.trim_end_matches(" - should panic");
-        // rustdoc splits its filter at spaces, so an example is selected by its file.
-        return test(
-            name,
-            name.split_once(' ')
-                .map_or_else(|| format!("--exact {name}"), |(file, _)| quoted(file)),
-        );
+        return match name.split_once(' ') {
+            // rustdoc splits its filter at spaces, so an example is selected by its file.
+            Some((file, _)) => test(name, quoted(file)),
+            None => test(name, format!("--exact {name}")),
+        };
     }
+
     if let Some(rest) = line.strip_prefix("--- FAIL: ") {
         let name = rest.split(' ').next()?;
         return test(name, format!("-run {}", quoted(&format!("^{name}$"))));
     }
+
     let by_pytest = line.strip_prefix("FAILED ").or_else(|| line.strip_prefix("ERROR "));
     let is_test = |id: &str| id.contains(".py::") || id.ends_with(".py");
     if let Some(with_reason) = by_pytest.filter(|text| is_test(pytest_id(text))) {
         return test(with_reason, quoted(pytest_id(with_reason)));
     }
+
     test(line.trim_start().strip_prefix("FAIL ")?, String::new())
 }
 

@@ -142,13 +142,17 @@ impl Runner {
             command.stderr(Stdio::piped());
         }
         let mut child = command.spawn().map_err(|error| format!("cannot start {name}: {error}"))?;
+
         // The channel closes when both threads have read to the end.
         let (open, closed) = mpsc::channel::<()>();
         self.copy(child.stdout.take(), Results::parse, open.clone());
         self.copy(child.stderr.take(), Results::remember, open);
+
         let cpu_time = cpu_time_at_exit(child.id());
         self.results().cpu_time += cpu_time.unwrap_or_default();
         let status = child.wait().map_err(|error| format!("{name}: {error}"))?;
+
+        // If the output stays open after the exit, a descendant of the program still has it.
         if closed.recv_timeout(OUTPUT_LIMIT) == Err(RecvTimeoutError::Timeout) {
             return Err(format!("{name} ended with {status} and left processes running"));
         }
@@ -187,7 +191,8 @@ impl Runner {
         record: fn(&mut Results, &str),
         open: mpsc::Sender<()>,
     ) {
-        let (Some(output), runner) = (output, self.clone()) else { return };
+        let Some(output) = output else { return };
+        let runner = self.clone();
         std::thread::spawn(move || {
             for bytes in BufReader::new(output).split(b'\n').map_while(std::io::Result::ok) {
                 let line = String::from_utf8_lossy(&bytes);

@@ -129,12 +129,16 @@ fn tests(t: &Runner, args: &[&str]) -> Result {
     {
         return Err(format!("{flag} is not supported, because it hides which tests are ignored"));
     }
+
     tools::build(t)?;
     let cargo_test = "test --no-fail-fast --tests --";
     let plain = t.cargo(cargo_test, args);
+
+    // The reason for which a test was ignored names what it needs.
     let ignored = std::mem::take(&mut t.results().ignored);
-    let (mut runnable, mut used, mut skipped) =
-        (Vec::new(), Vec::new(), BTreeMap::<String, usize>::new());
+    let mut runnable = Vec::new();
+    let mut used = Vec::new();
+    let mut skipped = BTreeMap::<String, usize>::new();
     for (name, reason) in &ignored {
         let needs = needs::parse(reason).map_err(|error| format!("{name} is ignored, so {error}"));
         let Some(needs) = t.or_fail(needs) else { continue };
@@ -153,20 +157,28 @@ fn tests(t: &Runner, args: &[&str]) -> Result {
     if runnable.is_empty() {
         return plain;
     }
+
+    let t = with_test_programs(t, &used);
+    runnable.extend(args.iter().find(|arg| **arg == "--nocapture"));
+    plain.and(t.cargo(&format!("{cargo_test} --ignored --exact"), &runnable))
+}
+
+/// Installs the programs for tests with these needs, and passes their paths in the environment.
+fn with_test_programs(t: &Runner, used: &[&needs::Need]) -> Runner {
     let programs: [(_, _, Install); 4] = [
         (&PYTHON, "OPENAPI_VALIDATOR", tools::openapi_validator),
         (&PYTHON, "GUNICORN", tools::gunicorn),
         (&PYTHON, "TENURE_JSON_SCHEMA_SUITE", tools::json_schema_suite),
         (&GO, "GATE_PROXY", tools::gate_proxy),
     ];
+
     let mut t = t.clone();
     for (_, variable, install) in programs.into_iter().filter(|(need, ..)| used.contains(need)) {
         if let Some(program) = t.or_fail(install(&t)) {
             t = t.with(variable, &program);
         }
     }
-    runnable.extend(args.iter().find(|arg| **arg == "--nocapture"));
-    plain.and(t.cargo(&format!("{cargo_test} --ignored --exact"), &runnable))
+    t
 }
 
 /// A committed file with the git hashes of the inputs that a check has last accepted. It saves the
@@ -208,7 +220,8 @@ impl Stamp {
     }
 
     fn is_current(&self, t: &Runner) -> Result<bool> {
-        let (now, last) = (self.hashes()?, std::fs::read_to_string(root().join(self.file)));
+        let now = self.hashes()?;
+        let last = std::fs::read_to_string(root().join(self.file));
         let is_current = !now.is_empty() && last.is_ok_and(|last| last == now);
         if is_current {
             t.print(&format!("Unchanged since the last check: {}.", self.inputs.join(", ")));

@@ -129,10 +129,11 @@ impl Session {
     /// Runs a suite, and returns false if it fails.
     pub(crate) fn run(&self, suite: &Suite, args: &[&str]) -> bool {
         let prefix = if self.has_prefix { format!("[{}] ", suite.name) } else { String::new() };
-        let runner = suite
-            .environment
-            .iter()
-            .fold(Runner::with_prefix(prefix), |t, (name, value)| t.with(name, value));
+        let mut runner = Runner::with_prefix(prefix);
+        for (name, value) in suite.environment {
+            runner = runner.with(name, value);
+        }
+
         let began = Instant::now();
         let default_args: Vec<&str> = suite.default_args.split_whitespace().collect();
         let mut error = None;
@@ -140,25 +141,34 @@ impl Session {
             runner.results().skipped.push(format!("needs {unmet}"));
         } else {
             error = (suite.run)(&runner, if args.is_empty() { &default_args } else { args }).err();
-            let mut results = runner.results();
-            results.failed =
-                results.failed.max(error.is_some().into()).max(results.failures.len() as u64);
-            match (results.passed, results.failed, results.skipped.len(), results.has_totals) {
-                (0, 0, 0, true) => {
-                    (results.failed, error) = (1, Some("no test matches".to_owned()))
-                }
-                // A check such as `format` counts as one test.
-                (0, 0, 0, false) => results.passed = 1,
-                _ => {}
-            }
+            Self::complete_counts(&mut runner.results(), &mut error);
         }
-        let (results, time) = (std::mem::take(&mut *runner.results()), began.elapsed());
+        let time = began.elapsed();
+
+        let results = std::mem::take(&mut *runner.results());
         let has_passed = results.failed == 0;
         if self.has_prefix {
             runner.print(&format!("{} after {}", verdict(&results), minutes(time)));
         }
         lock(&self.finished).push(SuiteReport { name: suite.name, time, results, error });
         has_passed
+    }
+
+    /// Makes the counts agree with how the suite has ended, even if its output had no totals.
+    fn complete_counts(results: &mut Results, error: &mut Option<String>) {
+        results.failed =
+            results.failed.max(error.is_some().into()).max(results.failures.len() as u64);
+        if results.passed > 0 || results.failed > 0 || !results.skipped.is_empty() {
+            return;
+        }
+
+        if results.has_totals {
+            results.failed = 1;
+            *error = Some("no test matches".to_owned());
+        } else {
+            // A check such as `format` counts as one test.
+            results.passed = 1;
+        }
     }
 
     /// Runs up to `workers` groups at once, and starts them in the given order.
@@ -176,8 +186,10 @@ impl Session {
 
     /// Adds a row to the report with the sum of the suites since the last such row.
     pub(crate) fn subtotal(&self, name: &'static str) {
-        let (mut finished, mut subtotals) = (lock(&self.finished), lock(&self.subtotals));
-        finished[subtotals.last().map_or(0, |last| last.end)..].sort_by_key(|suite| suite.name);
+        let mut finished = lock(&self.finished);
+        let mut subtotals = lock(&self.subtotals);
+        let start = subtotals.last().map_or(0, |last| last.end);
+        finished[start..].sort_by_key(|suite| suite.name);
         subtotals.push(Subtotal { name, end: finished.len(), elapsed: self.began.elapsed() });
     }
 
@@ -200,12 +212,14 @@ impl Session {
 fn report(finished: &[SuiteReport], table: &str, command: &str, is_ci: bool) -> (String, u64) {
     let mut text = String::new();
     let failures = || finished.iter().filter(|suite| suite.results.failed > 0);
+
     // If only one suite ran, its output is directly above, so do not repeat it.
     for suite in failures().filter(|_| finished.len() > 1) {
         let _ = writeln!(text, "\nThe end of {}:", suite.name);
         text.extend(suite.results.last_lines.iter().map(|line| format!("  | {line}\n")));
     }
     let _ = writeln!(text, "\n{table}");
+
     let mut failed: u64 = finished.iter().map(|suite| suite.results.failed).sum();
     for suite in finished {
         for skipped in &suite.results.skipped {
@@ -214,41 +228,50 @@ fn report(finished: &[SuiteReport], table: &str, command: &str, is_ci: bool) -> 
             failed += u64::from(is_ci);
         }
     }
+
+    // Each failure comes with the command that repeats it.
     for SuiteReport { name, results, error, .. } in failures() {
         let mut failure = |description: &str, selection: &str| {
             let repeat = format!("{command} {name} {selection}");
             let _ = writeln!(text, "FAILED {name}: {description}\n    {}", repeat.trim_end());
         };
-        results.failures.iter().for_each(|test| failure(&test.name, &test.selection));
+        for test in &results.failures {
+            failure(&test.name, &test.selection);
+        }
         if results.failures.is_empty() {
             failure(error.as_deref().unwrap_or("tests failed"), "");
         }
     }
+
     let passed: u64 = finished.iter().map(|suite| suite.results.passed).sum();
     (text + &format!("{passed} passed, {failed} failed"), failed)
 }
 
+/// One row for each suite, each subtotal, and the whole run.
 fn table(finished: &[SuiteReport], subtotals: &[Subtotal], elapsed: Duration) -> String {
     let row = |name: &str, suites: &[SuiteReport], time: Duration, verdict: &str| {
         let results = || suites.iter().map(|suite| &suite.results);
-        let (passed, failed): (u64, u64) =
-            (results().map(|it| it.passed).sum(), results().map(|it| it.failed).sum());
-        let (time, cpu) = (minutes(time), minutes(results().map(|it| it.cpu_time).sum()));
-        format!("{name:<30}{passed:>7}{failed:>8}{time:>8}{cpu:>8}  {verdict}")
-            .trim_end()
-            .to_owned()
-            + "\n"
+        let passed: u64 = results().map(|results| results.passed).sum();
+        let failed: u64 = results().map(|results| results.failed).sum();
+        let time = minutes(time);
+        let cpu = minutes(results().map(|results| results.cpu_time).sum());
+        let line = format!("{name:<30}{passed:>7}{failed:>8}{time:>8}{cpu:>8}  {verdict}");
+        format!("{}\n", line.trim_end())
     };
+
     let mut text = format!("{:<30} passed  failed    time     CPU\n", "suite");
-    let (mut start, mut started) = (0, Duration::ZERO);
+    let mut section_start = 0;
+    let mut section_began = Duration::ZERO;
     for (index, suite) in finished.iter().enumerate() {
         text += &row(suite.name, std::slice::from_ref(suite), suite.time, verdict(&suite.results));
-        if let Some(Subtotal { name, end, elapsed }) =
-            subtotals.iter().find(|it| it.end == index + 1)
-        {
-            text +=
-                &(row(&format!("= {name}"), &finished[start..*end], *elapsed - started, "") + "\n");
-            (start, started) = (*end, *elapsed);
+
+        let subtotal = subtotals.iter().find(|subtotal| subtotal.end == index + 1);
+        if let Some(&Subtotal { name, end, elapsed }) = subtotal {
+            let section = &finished[section_start..end];
+            text += &row(&format!("= {name}"), section, elapsed - section_began, "");
+            text.push('\n');
+            section_start = end;
+            section_began = elapsed;
         }
     }
     text + &row("whole run", finished, elapsed, "")

@@ -9,45 +9,53 @@ use std::process::Command;
 /// The maximum width of a comment line.
 const COMMENT_COLUMNS: usize = 100;
 
+/// Lints every file that git tracks, and prints the complaints.
 pub(crate) fn check(t: &Runner, root: &Path) -> Result {
     let listed = Command::new("git").args(["ls-files", "-z"]).current_dir(root).output();
     let listed =
         listed.map(|git| String::from_utf8_lossy(&git.stdout).into_owned()).unwrap_or_default();
     let files: Vec<&str> =
         listed.split('\0').filter(|name| !name.is_empty() && !name.ends_with(".lock")).collect();
+
     let mut complaints = layers::check(root, &files);
     if files.is_empty() {
         complaints.push("git lists no files".to_owned());
     }
     for name in &files {
         let Ok(text) = std::fs::read_to_string(root.join(name)) else { continue };
-        for line in wide_comments(&text, comment_mark(name)) {
-            complaints.push(format!(
-                "{name}:{line}: a comment has more than {COMMENT_COLUMNS} columns: wrap it"
-            ));
-        }
-        if name.ends_with(".md") {
-            let dead = dead_links(&root.join(name), &text).into_iter();
-            complaints.extend(
-                dead.map(|link| format!("{name}: the target of this link does not exist: {link}")),
-            );
-        }
-        if needs_header(name) && !text.trim_start().starts_with("//!") {
-            complaints.push(format!("{name}: has no module header (`//!`)"));
-        }
-        if comment_mark(name).is_some() {
-            complaints.extend(
-                missing_files(&text, &files)
-                    .iter()
-                    .map(|it| format!("{name}: `{it}` does not exist")),
-            );
-        }
+        complaints.extend(lint_file(root, name, &text, &files));
     }
+
     for complaint in &complaints {
         t.print(complaint);
         t.results().remember(complaint);
     }
     if complaints.is_empty() { Ok(()) } else { Err(format!("{} complaints", complaints.len())) }
+}
+
+fn lint_file(root: &Path, name: &str, text: &str, files: &[&str]) -> Vec<String> {
+    let mut complaints = Vec::new();
+    for line in wide_comments(text, comment_mark(name)) {
+        complaints.push(format!(
+            "{name}:{line}: a comment has more than {COMMENT_COLUMNS} columns: wrap it"
+        ));
+    }
+
+    if name.ends_with(".md") {
+        for link in dead_links(&root.join(name), text) {
+            complaints.push(format!("{name}: the target of this link does not exist: {link}"));
+        }
+    }
+
+    if needs_header(name) && !text.trim_start().starts_with("//!") {
+        complaints.push(format!("{name}: has no module header (`//!`)"));
+    }
+    if comment_mark(name).is_some() {
+        for file in missing_files(text, files) {
+            complaints.push(format!("{name}: `{file}` does not exist"));
+        }
+    }
+    complaints
 }
 
 /// Whether a file is generated, or comes from another project.
@@ -71,7 +79,7 @@ fn missing_files<'a>(text: &'a str, files: &[&str]) -> Vec<&'a str> {
     let comments = text.lines().filter(|line| line.trim_start().starts_with("//"));
     let quoted = comments.flat_map(|line| line.split('`').skip(1).step_by(2));
     let exists = |name: &str| files.iter().any(|file| Path::new(file).ends_with(name));
-    quoted.filter(|it| it.ends_with(".rs") && !it.contains(' ') && !exists(it)).collect()
+    quoted.filter(|name| name.ends_with(".rs") && !name.contains(' ') && !exists(name)).collect()
 }
 
 fn needs_header(name: &str) -> bool {

@@ -142,6 +142,7 @@ impl Tier {
             &[etcd::UPGRADE, etcd::UPGRADE_SELFCHECK],
             &[etcd::DIFF, dist::MONITORING, dist::RESTORE, etcd::KILL_LOOP, rust::TOOL_TESTS],
         ];
+
         Self {
             suites: groups.concat(),
             page: clients::PAGE.with_more_args("--ignore=", PAGE_SAMPLE),
@@ -200,21 +201,28 @@ fn download(t: &Runner, downloads: &[Download]) -> Result {
     Ok(())
 }
 
-/// Runs the first tier, and with `all` the second one too.
-pub(crate) fn test(all: bool) -> ExitCode {
-    let (first, second) = (Tier::first(), all.then(Tier::second));
-    let mut downloads = [FIRST_DOWNLOADS, if all { SECOND_DOWNLOADS } else { &[] }].concat();
-    downloads.sort_by_key(|(need, ..)| need.name);
+fn announce_downloads(mut downloads: Vec<Download>) {
     eprintln!(
         "The suites download these tools, without root, into target/, node_modules/ and your \
          package caches:"
     );
-    for downloads in downloads.chunk_by(|a, b| a.0 == b.0) {
-        let names: Vec<&str> = downloads.iter().map(|(_, name, _)| *name).collect();
-        eprintln!("  {:<18} {}", downloads[0].0.name, names.join(", "));
+
+    downloads.sort_by_key(|(need, ..)| need.name);
+    for group in downloads.chunk_by(|(a, ..), (b, ..)| a == b) {
+        let (need, ..) = group[0];
+        let names: Vec<&str> = group.iter().map(|(_, name, _)| *name).collect();
+        eprintln!("  {:<18} {}", need.name, names.join(", "));
     }
+}
+
+/// Runs the first tier, and with `all` the second one too.
+pub(crate) fn test(all: bool) -> ExitCode {
+    let first = Tier::first();
+    let second = all.then(Tier::second);
+    announce_downloads([FIRST_DOWNLOADS, if all { SECOND_DOWNLOADS } else { &[] }].concat());
     let suites = [CHECKS.to_vec(), first.all(), second.as_ref().map(Tier::all).unwrap_or_default()];
     let session = Session::new("cargo xtask", &suites.concat());
+
     let is_built = std::thread::scope(|scope| {
         // Downloads mostly wait for the network, so they run during the build.
         scope.spawn(|| session.run(&TOOLS[0], &[]));
@@ -226,9 +234,11 @@ pub(crate) fn test(all: bool) -> ExitCode {
         eprintln!("The other suites do not run, because the build has failed.");
         return session.close();
     }
+
     session.run(&rust::GENERATED_PAGES, &[]);
     first.run(&session);
     session.subtotal("first tier");
+
     if let Some(second) = second {
         session.run(&TOOLS[1], &[]);
         second.run(&session);

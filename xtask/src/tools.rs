@@ -178,9 +178,10 @@ pub(crate) fn python_packaging(t: &Runner) -> Result<String> {
 
 pub(crate) fn actionlint(t: &Runner) -> Result<String> {
     let module = "github.com/rhysd/actionlint/cmd/actionlint@v1.7.12";
-    Ok(installed("target/tools/actionlint", module, |it| {
-        t.plain().with("GOBIN", it).run("go", "install", &[module])
-    })? + "/actionlint")
+    let directory = installed("target/tools/actionlint", module, |directory| {
+        t.plain().with("GOBIN", directory).run("go", "install", &[module])
+    })?;
+    Ok(directory + "/actionlint")
 }
 
 pub(crate) fn cargo_deny(t: &Runner) -> Result<String> {

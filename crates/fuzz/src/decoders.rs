@@ -42,7 +42,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let numbered = DECODERS.iter().zip(0..);
     numbered
         .flat_map(|((_, seeds), number)| {
-            seeds().into_iter().map(move |it| [vec![number], it].concat())
+            seeds().into_iter().map(move |seed| [vec![number], seed].concat())
         })
         .collect()
 }

@@ -26,7 +26,7 @@ pub static TARGETS: [Target; 3] = [
 fn golden(prefix: &str) -> impl Iterator<Item = Vec<u8>> {
     let lines = include_str!("../../machine/tests/it/golden.txt")
         .lines()
-        .filter(move |it| it.starts_with(prefix));
+        .filter(move |line| line.starts_with(prefix));
     lines.filter_map(|line| line.rsplit_once(": ")).map(|(_, hex)| {
         (0..hex.len())
             .step_by(2)

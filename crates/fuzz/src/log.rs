@@ -25,7 +25,7 @@ const WALL_MS: u64 = 1_800_000_000_000;
 
 fn steps(mut input: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
-        let end = input.windows(SEPARATOR.len()).position(|it| it == SEPARATOR)?;
+        let end = input.windows(SEPARATOR.len()).position(|window| window == SEPARATOR)?;
         let step = &input[..end];
         input = &input[end + SEPARATOR.len()..];
         Some(step)
@@ -126,8 +126,10 @@ fn check_memory(machine: &Machine) {
 /// Submits the steps to a single member, which adds admission, deadlines, the log and snapshots.
 /// After a restart, the member must have every revision.
 pub(crate) fn submit(input: &[u8]) {
-    let (disk, mut now) = (SimDisk::new(Random::new(1)), 0);
+    let disk = SimDisk::new(Random::new(1));
+    let mut now = 0;
     let mut member = open(&disk, 1);
+
     for step in steps(input) {
         let Some((pause_ms, txns)) = decode_or_read(member.machine(), step) else { continue };
         txns.into_iter().for_each(|txn| _ = member.submit(txn));
@@ -135,6 +137,7 @@ pub(crate) fn submit(input: &[u8]) {
         poll(&mut member, &disk, now);
         check_memory(member.machine());
     }
+
     let revision = member.machine().revision();
     drop(member);
     assert!(open(&disk, 2).machine().revision() >= revision);
@@ -163,28 +166,31 @@ fn poll(member: &mut Member<SimDisk>, disk: &SimDisk, now: u64) {
 /// One input for each kind of operation and of read, and what the clients of a few simulated
 /// members sent.
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
+    // The simulator's hook is a plain function, so it records into a static.
     static SENT: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
     fn record(request: &mut world::ApiRequest<'_>) {
         let batch =
             Batch { stamp: LogTime(200), txns: vec![request.txn.clone()], ..Batch::default() };
         SENT.lock().expect("no thread has panicked").push(batch.encode());
     }
+
     let join =
         |steps: &[Vec<u8>]| steps.iter().flat_map(|step| [step, &SEPARATOR[..]].concat()).collect();
     let mut seeds: Vec<Vec<u8>> = golden("batch").map(|batch| join(&[batch])).collect();
-    seeds.push(join(
-        &(0..=u8::MAX).take(Query::PATHS.len()).map(|number| vec![number]).collect::<Vec<_>>(),
-    ));
+    let reads: Vec<_> = (0..=u8::MAX).take(Query::PATHS.len()).map(|number| vec![number]).collect();
+    seeds.push(join(&reads));
+
     for seed in 0..6 {
-        let (tree, consul) = (seed % 3 == 1, seed % 3 == 2);
         let options = Options {
             alone: true,
-            tree,
-            consul,
+            tree: seed % 3 == 1,
+            consul: seed % 3 == 2,
             tamper_request: Some(record),
             ..Options::default()
         };
         world::run(seed, options).expect("the simulation passes");
+
+        // A fuzzer works best from short inputs.
         let mut sent = std::mem::take(&mut *SENT.lock().expect("no thread has panicked"));
         sent.retain(|step| step.len() < 1 << 10);
         seeds.extend(sent.chunks(60).take(8).map(join));

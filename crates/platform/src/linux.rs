@@ -117,11 +117,10 @@ impl Platform for Linux {
         let mut fields =
             std::str::from_utf8(&stat[name_end + 1..]).ok()?.split_whitespace().skip(1);
         let mut next = || fields.next()?.parse().ok();
-        let (parent, group) = (next()?, next()?);
         Some(Process {
             pid,
-            parent,
-            group,
+            parent: next()?,
+            group: next()?,
             session: fields.next()?.to_owned(),
             started: fields.nth(15)?.to_owned(),
         })

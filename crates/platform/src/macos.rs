@@ -116,8 +116,12 @@ fn run<'a>(program: &str, args: impl IntoIterator<Item = &'a str>) -> io::Result
 fn parse_process(line: &str) -> Option<Process> {
     let mut fields = line.split_whitespace();
     let mut next = || fields.next()?.parse().ok();
-    let (pid, parent, group) = (Pid::from_raw(next()?)?, next()?, next()?);
-    let (is_zombie, session) = (fields.next()?.starts_with('Z'), fields.next()?.to_owned());
+    let pid = Pid::from_raw(next()?)?;
+    let parent = next()?;
+    let group = next()?;
+    let is_zombie = fields.next()?.starts_with('Z');
+    let session = fields.next()?.to_owned();
+
     (!is_zombie).then(|| Process {
         pid,
         parent,

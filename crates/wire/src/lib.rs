@@ -156,7 +156,10 @@ pub mod tenure {
     #[allow(clippy::all, rustdoc::all, unreachable_pub)]
     pub mod v1 {
         include!("gen/tenure.v1.rs");
-        plain!(BackupStatus ClusterRestart ConfigAt ConfigRollout EnqueuedJob Header NamespaceQuota NewJob QueueSettings RegisteredInstance Schedule ScheduleAt ServiceInstance);
+        plain!(
+            BackupStatus ClusterRestart ConfigAt ConfigRollout EnqueuedJob Header NamespaceQuota
+            NewJob QueueSettings RegisteredInstance Schedule ScheduleAt ServiceInstance
+        );
     }
 }
 
