@@ -171,7 +171,10 @@ pub enum Problem {
     )]
     Busy(Option<u32>),
     /// The stored token cannot be read, so no token can be compared with it.
-    #[error("{} is damaged: write a line into it with the highest token, such as `34 -`", .0.display())]
+    #[error(
+        "{} is damaged: write a line into it with the highest token, such as `34 -`",
+        .0.display()
+    )]
     Damaged(PathBuf),
     /// The `.fence` directory was deleted or moved during this write, so another write may have
     /// started.
@@ -392,7 +395,10 @@ fn sync_directory_of(path: &Path) -> io::Result<()> {
 
 fn is_same(open: &File, name: &Path) -> bool {
     let id = |file: fs::Metadata| (file.dev(), file.ino());
-    matches!((open.metadata().map(id), name.metadata().map(id)), (Ok(open), Ok(named)) if open == named)
+    matches!(
+        (open.metadata().map(id), name.metadata().map(id)),
+        (Ok(open), Ok(named)) if open == named
+    )
 }
 
 /// True for NFS, SMB and CIFS.
@@ -436,11 +442,13 @@ fn holder(_: &File) -> Option<u32> {
 #[cfg(target_os = "linux")]
 fn holder(lock: &File) -> Option<u32> {
     let lock = lock.metadata().ok()?;
-    let (major, minor) = (rustix::fs::major(lock.dev()), rustix::fs::minor(lock.dev()));
+    let major = rustix::fs::major(lock.dev());
+    let minor = rustix::fs::minor(lock.dev());
     let id = format!("{major:02x}:{minor:02x}:{}", lock.ino());
+
     fs::read_to_string("/proc/locks").ok()?.lines().find_map(|line| {
         let mut words = line.split_whitespace().skip_while(|word| *word != "FLOCK").skip(3);
         let pid = words.next()?;
-        (words.next()? == id).then(|| pid.parse().ok()).flatten()
+        if words.next()? == id { pid.parse().ok() } else { None }
     })
 }

@@ -14,10 +14,11 @@
 //! # let s3 = Arc::new(object_store::memory::InMemory::new());
 //! let token = Token::new(34); // the number in TENURE_TOKEN
 //! let store = GuardedStore::new(s3);
-//! let mut report = store.open("reports/nightly", token).await?; // from here on no older worker
-//! can write let last = report.read().await?; report.write([&last[..], b"one line
-//! more\n"].concat()).await?; assert!(store.open("reports/nightly",
-//! Token::new(33)).await.is_err());
+//! // From here on, no older worker can write.
+//! let mut report = store.open("reports/nightly", token).await?;
+//! let last = report.read().await?;
+//! report.write([&last[..], b"one line more\n"].concat()).await?;
+//! assert!(store.open("reports/nightly", Token::new(33)).await.is_err());
 //! # Ok(())
 //! # }
 //! ```
@@ -155,6 +156,13 @@ struct FenceLine {
     writes: u64,
 }
 
+/// What to do with an object that has no fence, or a fence from another issuer.
+#[derive(Clone, Copy, PartialEq)]
+enum Foreign {
+    Refuse,
+    Adopt,
+}
+
 impl GuardedStore {
     /// Creates a guard for the objects in this store. It sends nothing before the first object is
     /// opened.
@@ -166,7 +174,7 @@ impl GuardedStore {
     /// object if it does not exist.
     pub async fn open(&self, path: impl Into<Path>, token: Token) -> Result<GuardedObject, Error> {
         let path = path.into();
-        self.open_as(&path, token, false).await.map_err(|problem| Error { path, problem })
+        self.open_as(&path, token, Foreign::Refuse).await.map_err(|problem| Error { path, problem })
     }
 
     /// Like [`open`](Self::open), for an object without a guard, or with a token from another
@@ -176,7 +184,7 @@ impl GuardedStore {
     /// worker still writes the object without a token, or with a token from the old issuer.
     pub async fn adopt(&self, path: impl Into<Path>, token: Token) -> Result<GuardedObject, Error> {
         let path = path.into();
-        self.open_as(&path, token, true).await.map_err(|problem| Error { path, problem })
+        self.open_as(&path, token, Foreign::Adopt).await.map_err(|problem| Error { path, problem })
     }
 
     /// The content of an object, for readers without a token. It is empty if the object does not
@@ -189,27 +197,35 @@ impl GuardedStore {
         }
     }
 
+    /// Opens an object, and raises its fence to `token`.
     async fn open_as(
         &self,
         path: &Path,
         token: Token,
-        adopt: bool,
+        foreign: Foreign,
     ) -> Result<GuardedObject, ObjectProblem> {
+        // The store is tested on first use.
         let etags = match self.tested.get() {
             Some(etags) => *etags,
             None => {
-                let etags =
-                    self.test_conditions(&path.parent().unwrap_or_default().join(PROBE)).await?;
+                let probe = path.parent().unwrap_or_default().join(PROBE);
+                let etags = self.test_conditions(&probe).await?;
                 *self.tested.get_or_init(|| etags)
             }
         };
+
         let (known, mut content) = self.get_version(path).await?;
         match known.fence.map(|fence| token.check(fence.highest)) {
-            Some(Err(Rejection::OtherIssuer { .. })) if adopt => {}
+            Some(Err(Rejection::OtherIssuer { .. })) if foreign == Foreign::Adopt => {}
             Some(checked) => checked?,
-            None if known.version.is_some() && !adopt => return Err(ObjectProblem::NotGuarded),
+            None if known.version.is_some() && foreign == Foreign::Refuse => {
+                return Err(ObjectProblem::NotGuarded);
+            }
             None => {}
         }
+
+        // Write the content back under this token. If another write comes first, repeat with its
+        // content.
         let mut object =
             GuardedObject { store: self.clone(), etags, path: path.clone(), token, known };
         while object.known.fence.is_none_or(|fence| fence.highest != token) {
@@ -218,7 +234,10 @@ impl GuardedStore {
                 Ok(Some(newer)) => content = newer,
                 // The object was deleted after it was read here. Continue as if it had never
                 // existed.
-                Err(ObjectProblem::Deleted) => (object.known, content) = Default::default(),
+                Err(ObjectProblem::Deleted) => {
+                    object.known = ObjectVersion::default();
+                    content = Bytes::new();
+                }
                 Err(problem) => return Err(problem),
             }
         }
@@ -268,40 +287,25 @@ impl GuardedStore {
 
     /// Tests that this store refuses conflicting writes, and accepts others.
     async fn test_conditions(&self, probe: &Path) -> Result<Etags, ObjectProblem> {
-        let (mut etags, mut refusals) = (Etags::Quoted, 0);
+        let mut etags = Etags::Quoted;
+        let mut refusals = 0;
         loop {
-            // If the probe object does not exist yet, the concurrent writes race to create it.
             let (known, _) = self.get_version(probe).await?;
             let is_new = known.version.is_none();
-            let mut winners = 0;
-            for won in join_all(
-                (0..PROBE_WRITERS).map(|rival| self.write_probe(probe, &known, etags, rival)),
-            )
-            .await
-            {
-                winners += u64::from(won?);
-            }
-            match winners {
-                0 | 1 => {}
-                _ if is_new => {
-                    return Err(ObjectProblem::CannotGuard("it ignores `If-None-Match`"));
-                }
-                _ => {
-                    return Err(ObjectProblem::CannotGuard(
-                        "several writes with one ETag in `If-Match` succeed",
-                    ));
-                }
-            }
+            let has_winner = self.race_probe_writes(probe, &known, etags).await?;
+
+            // The test is passed once an existing object was replaced with this form of ETags.
             let (now, content) = self.get_version(probe).await?;
             let is_changed = now.fence != known.fence;
             // Another process may have tested the store concurrently, and written the probe object
             // first. The probe's content shows which form of ETags that process used.
-            if !is_new
-                && (winners == 1
-                    || is_changed && content.starts_with(format!("{etags:?}").as_bytes()))
-            {
+            let is_replaced =
+                has_winner || (is_changed && content.starts_with(format!("{etags:?}").as_bytes()));
+            if !is_new && is_replaced {
                 break;
             }
+
+            // If the store keeps refusing all writes, it may want its ETags without quotes.
             refusals = if is_changed { 0 } else { refusals + 1 };
             match etags {
                 _ if refusals < CONFLICT_RETRIES => {}
@@ -310,7 +314,10 @@ impl GuardedStore {
                         "it refuses `If-None-Match` for a new object",
                     ));
                 }
-                Etags::Quoted => (etags, refusals) = (Etags::Bare, 0),
+                Etags::Quoted => {
+                    etags = Etags::Bare;
+                    refusals = 0;
+                }
                 Etags::Bare => {
                     return Err(ObjectProblem::CannotGuard(
                         "it refuses the right ETag in `If-Match`",
@@ -318,11 +325,38 @@ impl GuardedStore {
                 }
             }
         }
+
         // The probe object exists now, so a create-only write must be refused.
         if self.write_probe(probe, &ObjectVersion::default(), etags, 0).await? {
             return Err(ObjectProblem::CannotGuard("it ignores `If-None-Match`"));
         }
         Ok(etags)
+    }
+
+    /// Sends concurrent writes that all replace the version `known`, or all create the object.
+    /// Returns whether one of them has succeeded, and fails if several have.
+    async fn race_probe_writes(
+        &self,
+        probe: &Path,
+        known: &ObjectVersion,
+        etags: Etags,
+    ) -> Result<bool, ObjectProblem> {
+        let writes = (0..PROBE_WRITERS).map(|rival| self.write_probe(probe, known, etags, rival));
+        let mut winners = 0;
+        for has_won in join_all(writes).await {
+            winners += u64::from(has_won?);
+        }
+
+        match winners {
+            0 => Ok(false),
+            1 => Ok(true),
+            _ if known.version.is_none() => {
+                Err(ObjectProblem::CannotGuard("it ignores `If-None-Match`"))
+            }
+            _ => Err(ObjectProblem::CannotGuard(
+                "several writes with one ETag in `If-Match` succeed",
+            )),
+        }
     }
 
     /// Returns true if the probe was written, and false if the write was refused.
@@ -387,30 +421,31 @@ impl GuardedObject {
         let fence = FenceLine { highest: self.token, writes: self.known.next() };
         let mut refusals = 0;
         loop {
-            let error = match self
-                .store
-                .replace(&self.path, &self.known, self.etags, fence, content.clone())
-                .await
-            {
+            let write =
+                self.store.replace(&self.path, &self.known, self.etags, fence, content.clone());
+            let error = match write.await {
                 Ok(version) => {
                     self.known = ObjectVersion { version: Some(version), fence: Some(fence) };
                     return Ok(None);
                 }
                 Err(error) => error,
             };
+
             // The write may have succeeded although its response was lost. So read the object
             // first.
-            let Ok((now, found)) = self.store.get_version(&self.path).await else {
+            let Ok((current, current_content)) = self.store.get_version(&self.path).await else {
                 return Err(error.into());
             };
-            if now.fence != self.known.fence
-                || now.version.is_some() != self.known.version.is_some()
-            {
-                self.check(&now)?;
-                let is_own = now.fence == Some(fence) && found == content;
-                self.known = now;
-                return Ok((!is_own).then_some(found));
+            let is_changed = current.fence != self.known.fence
+                || current.version.is_some() != self.known.version.is_some();
+            if is_changed {
+                self.check(&current)?;
+                let is_this_write = current.fence == Some(fence) && current_content == content;
+                self.known = current;
+                return Ok(if is_this_write { None } else { Some(current_content) });
             }
+
+            // Nothing has changed, so a refused write may succeed when it is sent again.
             refusals += 1;
             if !is_refusal(&error) || refusals == CONFLICT_RETRIES {
                 return Err(error.into());

@@ -107,20 +107,23 @@ impl<DB: Dialect> Relay<DB> {
     /// Sends messages until an error needs an operator's attention. Retries if the database or
     /// Tenure is unreachable.
     pub async fn run(&self) -> Error {
-        let (mut pause, mut last) = (IDLE, SweepStats::default());
+        let mut pause = IDLE;
+        let mut last = SweepStats::default();
         loop {
             let mut closed = HashMap::new();
             match self.sweep_open_queues(&mut closed).await {
                 Ok(stats) => {
-                    if let Some((queue, reason)) =
-                        closed.iter().next().filter(|_| last.remaining == 0)
+                    // Report a backlog only when it begins.
+                    if last.remaining == 0
+                        && let Some((queue, reason)) = closed.iter().next()
                     {
                         eprintln!(
                             "tenure-relay: {} messages are waiting. Queue `{queue}`: {reason}",
                             stats.remaining
                         );
                     }
-                    (pause, last) = (if stats.remaining > 0 { IDLE * 4 } else { IDLE }, stats);
+                    pause = if stats.remaining > 0 { IDLE * 4 } else { IDLE };
+                    last = stats;
                 }
                 Err(error @ (Error::OtherIssuer { .. } | Error::Database(tx::Error::Pack(..)))) => {
                     return error;
@@ -149,23 +152,29 @@ impl<DB: Dialect> Relay<DB> {
         &self,
         closed: &mut HashMap<String, String>,
     ) -> Result<SweepStats, Error> {
-        let (mut all, mut after) = (SweepStats::default(), i64::MIN);
-        let newest = "select cast(max(id) as char(20)) from tenure_outbox where refused is null";
-        let newest = self.read(newest, &[]).await?.into_iter().flatten().flatten().next();
-        let Some(newest) = newest.and_then(|id| id.trim().parse().ok()) else { return Ok(all) };
+        let mut total = SweepStats::default();
+
+        // Stop at the row that is the newest now, so that the pass ends even while rows are added.
+        let query = "select cast(max(id) as char(20)) from tenure_outbox where refused is null";
+        let newest = self.read(query, &[]).await?.into_iter().flatten().flatten().next();
+        let Some(newest) = newest.and_then(|id| id.trim().parse().ok()) else { return Ok(total) };
         self.check_permissions().await?;
+
+        let mut after = i64::MIN;
         loop {
             let mut page = self.page(after, newest).await?;
-            let Some(last) = page.last() else { return Ok(all) };
+            let Some(last) = page.last() else { return Ok(total) };
             after = last.id;
             self.check_issuer().await?;
+
             let count = page.len();
             page.retain(|message| !closed.contains_key(&message.queue));
-            all.remaining += count - page.len();
+            total.remaining += count - page.len();
+
             let stats = self.send(page, closed).await?;
-            all.sent += stats.sent;
-            all.refused += stats.refused;
-            all.remaining += stats.remaining;
+            total.sent += stats.sent;
+            total.refused += stats.refused;
+            total.remaining += stats.remaining;
         }
     }
 
@@ -248,8 +257,12 @@ impl<DB: Dialect> Relay<DB> {
                 (message.key, message.queue, outcome)
             });
         }
-        let (mut stats, mut last_error) = (SweepStats::default(), None);
         let outcomes = sending.join_all().await;
+
+        // Delete the rows that were sent, and mark the refused ones. The rest waits for the next
+        // pass.
+        let mut stats = SweepStats::default();
+        let mut last_error = None;
         let mut tx = Tx::begin(&self.pool).await?;
         for (key, queue, outcome) in outcomes {
             let key = Value::Text(Some(&key));
@@ -275,6 +288,7 @@ impl<DB: Dialect> Relay<DB> {
             }
         }
         tx.commit().await?;
+
         match last_error {
             // The service cannot be reached, so do not try the other pages.
             Some(error) if error.problem().is_none() => Err(service(error)),

@@ -119,6 +119,8 @@ impl<DB: Dialect> Tx<DB> {
         self.fence_as(resource, token, Some(number)).await
     }
 
+    /// Raises the fence of `resource` to `token` in this transaction, or fails if the token is
+    /// stale.
     async fn fence_as(
         mut self,
         resource: &str,
@@ -137,15 +139,17 @@ impl<DB: Dialect> Tx<DB> {
             Value::Number(operation.map(|operation| number(&operation.to_string())).transpose()?),
             Value::Text(Some(issuer).filter(|issuer| *issuer != "-")),
         ];
+
         match (self.execute(DB::FENCE, &values).await, DB::USED) {
-            (Err(Error::Fenced(reason)), Some(used)) => {
-                let used = DB::fetch(&mut self.0, used, &values[..1]).await.unwrap_or_default();
-                let used = used.into_iter().flatten().flatten().next().unwrap_or_default();
+            // This dialect's error does not name the tokens, so look up the highest one.
+            (Err(Error::Fenced(reason)), Some(query)) => {
+                let rows = DB::fetch(&mut self.0, query, &values[..1]).await.unwrap_or_default();
+                let highest = rows.into_iter().flatten().flatten().next().unwrap_or_default();
                 Err(Error::Fenced(format!(
-                    "{reason}. `{resource}` has been used with token {used}, but this is {token}"
+                    "{reason}. `{resource}` has been used with token {highest}, but this is {token}"
                 )))
             }
-            (done, _) => done.map(|_| self),
+            (result, _) => result.map(|_| self),
         }
     }
 

@@ -69,9 +69,11 @@ async fn main() -> ExitCode {
     ExitCode::FAILURE
 }
 
+/// Runs the relay, and returns the error that has stopped it. Fails if the database URL is invalid.
 async fn run(args: Args) -> sqlx::Result<Error> {
     let Args { database, endpoints, user, password_file, cacert, cert, key, namespace, allow } =
         args;
+
     let mut options = ClientOptions::default().namespace(namespace);
     if let Some((user, file)) = user.zip(password_file) {
         options = options.user_with_file(user, file);
@@ -86,10 +88,13 @@ async fn run(args: Args) -> sqlx::Result<Error> {
         }
         options = options.tls(tls);
     }
+
     let client = match Client::with_options(&endpoints, options) {
         Ok(client) => client,
         Err(error) => return Ok(Error::Service(error.to_string())),
     };
+
+    // Each kind of database has its own type of pool, and so of relay.
     Ok(match database.split(':').next() {
         Some("postgres" | "postgresql") => {
             // PgBouncer refuses settings that it does not know.
