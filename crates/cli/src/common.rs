@@ -16,7 +16,7 @@ pub(crate) use tenure_client::units::duration;
 use crate::error::{Failure, exit, print_failure};
 
 /// Parses a duration into milliseconds, the unit used in API messages.
-pub(crate) fn duration_ms(text: &str) -> Result<u64, String> {
+pub(crate) fn duration_ms(text: &str) -> Result<u64, tenure_client::units::ParseError> {
     duration(text).map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
 }
 
@@ -44,16 +44,22 @@ macro_rules! row {
 /// Reads the first `limit` items of a list, and shows a row for each, as in
 /// `list!(client, PoolListRequest { prefix: "a" } => pools, limit, HEADINGS, row)`.
 macro_rules! list {
-    ($client:expr, $request:ident { $($field:ident: $value:expr),* } => $items:ident $(if $keep:expr)?,
+    ($client:expr, $request:ident { $($field:ident: $value:expr),* }
+     => $items:ident $(if $keep:expr)?,
      $limit:expr, $headings:expr, $row:expr $(,)?) => {{
         type Reply = <tenure_wire::tenure::v1::$request as tenure_wire::Method>::Reply;
-        let mut listing = $crate::output::listing::Listing::new($headings, stringify!($items), $limit);
-        let mut request = tenure_wire::tenure::v1::$request { $($field: $value.to_owned(),)* ..Default::default() };
+        let mut listing =
+            $crate::output::listing::Listing::new($headings, stringify!($items), $limit);
+        let mut request = tenure_wire::tenure::v1::$request {
+            $($field: $value.to_owned(),)*
+            ..Default::default()
+        };
         while let limit @ Some(_) = listing.page_size() {
             request.limit = limit;
             let reply = $client.read(request.clone()).await?;
             $(
-                let reply = Reply { $items: reply.$items.into_iter().filter($keep).collect(), ..reply };
+                let reply =
+                    Reply { $items: reply.$items.into_iter().filter($keep).collect(), ..reply };
                 $crate::output::replace_response(&reply);
             )?
             listing.print_response::<Reply>(reply.$items.iter().map($row).collect())?;
@@ -62,7 +68,11 @@ macro_rules! list {
                 break;
             }
         }
-        listing.finish(!$crate::common::is_default(&request.after))
+        if $crate::common::is_default(&request.after) {
+            listing.finish()
+        } else {
+            listing.finish_truncated()
+        }
     }};
 }
 
@@ -77,9 +87,10 @@ pub(crate) fn print_line(text: fmt::Arguments<'_>) {
 /// Writes bytes to standard output. On a terminal, control characters are escaped.
 pub(crate) fn print_raw(bytes: &[u8]) {
     let mut out = std::io::stdout().lock();
-    let written = match out.is_terminal() {
-        true => out.write_all(readable(bytes, &['\n', '\t']).as_bytes()),
-        false => out.write_all(bytes),
+    let written = if out.is_terminal() {
+        out.write_all(readable(bytes, &['\n', '\t']).as_bytes())
+    } else {
+        out.write_all(bytes)
     };
     match written.and_then(|()| out.flush()) {
         Ok(()) => {}
@@ -178,14 +189,16 @@ pub(crate) fn payload(argument: OsString) -> Result<Vec<u8>, Failure> {
 pub(crate) fn read_file(path: &Path) -> Result<Vec<u8>, Failure> {
     /// The maximum number of bytes read from the file. It exceeds what any server accepts.
     const BYTES_MAX: usize = 64 << 20;
-    let (mut bytes, limit) = (Vec::new(), BYTES_MAX as u64 + 1);
-    let read = match path.as_os_str() == "-" {
-        true => std::io::stdin().lock().take(limit).read_to_end(&mut bytes),
-        false => {
-            std::fs::File::open(path).and_then(|file| file.take(limit).read_to_end(&mut bytes))
-        }
+
+    let mut bytes = Vec::new();
+    let limit = BYTES_MAX as u64 + 1;
+    let read = if path.as_os_str() == "-" {
+        std::io::stdin().lock().take(limit).read_to_end(&mut bytes)
+    } else {
+        std::fs::File::open(path).and_then(|file| file.take(limit).read_to_end(&mut bytes))
     };
     read.map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))?;
+
     if bytes.len() > BYTES_MAX {
         return Err(Failure::usage(format!("{} is larger than 64 MiB", path.display())));
     }

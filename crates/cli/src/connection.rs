@@ -57,10 +57,22 @@ const PASSWORD: &str = "connection_password";
 #[derive(Clone, Args)]
 pub(crate) struct CommonArgs {
     /// Members to talk to, as host:port, comma separated
-    #[arg(long, env = "TENURE_ENDPOINTS", value_delimiter = ',', default_value = ENDPOINT, value_name = "HOST:PORT,...")]
+    #[arg(
+        long,
+        env = "TENURE_ENDPOINTS",
+        value_delimiter = ',',
+        default_value = ENDPOINT,
+        value_name = "HOST:PORT,..."
+    )]
     pub(crate) endpoints: Vec<String>,
     /// Time limit of a request, including its retries
-    #[arg(long, env = "TENURE_COMMAND_TIMEOUT", default_value = "5s", value_name = "DURATION", value_parser = duration)]
+    #[arg(
+        long,
+        env = "TENURE_COMMAND_TIMEOUT",
+        default_value = "5s",
+        value_name = "DURATION",
+        value_parser = duration
+    )]
     pub(crate) command_timeout: Duration,
     /// Authorities whose servers are trusted (PEM) [default: those of the system]
     ///
@@ -166,7 +178,8 @@ pub(crate) fn with_flags(command: Command) -> Command {
 /// before it, and both win over a variable.
 fn explicit_flags(matches: &ArgMatches) -> Result<BTreeMap<String, FlagValue>, Failure> {
     let flags = flags();
-    let (mut all, mut level) = (BTreeMap::new(), Some(matches));
+    let mut all = BTreeMap::new();
+    let mut level = Some(matches);
     while let Some(matches) = level {
         for flag in &flags {
             let id = flag.get_id().as_str();
@@ -179,6 +192,7 @@ fn explicit_flags(matches: &ArgMatches) -> Result<BTreeMap<String, FlagValue>, F
             if id == PASSWORD {
                 return Err(password_on_command_line());
             }
+
             let is_file = flag.get_value_names().is_some_and(|names| names[0].as_str() == "FILE");
             let value = |value: &OsStr| match std::path::absolute(value) {
                 // Make file paths absolute, because they will be used from other working
@@ -230,64 +244,85 @@ const LOGIN_FLAGS: [&str; 2] = ["user", "password-file"];
 pub(crate) fn read(matches: &ArgMatches) -> Result<CommonArgs, Failure> {
     let command = matches.subcommand_name().unwrap_or_default();
     let mut given = explicit_flags(matches)?;
-    let is_for_clients = |flag: &str| given.get(flag).is_some_and(|it| it.is_flag);
+    let is_for_clients = |flag: &str| given.get(flag).is_some_and(|setting| setting.is_flag);
     if command == "serve" && ["cacert", "cert", "key"].into_iter().any(is_for_clients) {
         let reason = "--cert, --key and --cacert are for clients: for a server, use --cert-file, \
             --key-file and --trusted-ca-file";
         return Err(Failure::usage(reason));
     }
-    let named = given.remove("context").filter(|it| !it.value.is_empty());
+
+    // Choose the context: the one that the user selected, or else the current one.
+    let selection = given.remove("context").filter(|setting| !setting.value.is_empty());
     let is_ignored = WITHOUT_CONTEXT.split(", ").any(|other| other == command);
     let contexts = if is_ignored { Contexts::default() } else { Contexts::read()? };
-    let name = match &named {
+    let name = match &selection {
         _ if is_ignored => None,
         // `tenure login` may create the context.
-        Some(it) if command == "login" && !contexts.all.contains_key(&it.value) => None,
-        Some(it) => Some(it.value.clone()),
+        Some(setting) if command == "login" && !contexts.all.contains_key(&setting.value) => None,
+        Some(setting) => Some(setting.value.clone()),
         None => contexts.current.clone(),
     };
-    let context =
-        name.as_ref().map_or(Ok(Context::default()), |name| contexts.get(name).cloned())?;
-    let is_named = named.as_ref().is_some_and(|it| it.is_flag);
-    let name_in_use = name.as_deref().unwrap_or_default();
-    let (flags, token) = merge(name_in_use, &context, &mut given, is_named);
-
-    let wrong = |reason: String| {
-        file_failure(&contexts.path, &format!("context `{name_in_use}`: {reason}"))
+    let context = match &name {
+        Some(name) => contexts.get(name)?.clone(),
+        None => Context::default(),
     };
-    let known: Vec<Arg> = self::flags();
-    let is_known =
-        |flag: &str| known.iter().any(|it| it.get_long() == Some(flag) && it.get_id() != PASSWORD);
-    if let Some(flag) = flags.keys().find(|flag| *flag == "context" || !is_known(flag)) {
-        return Err(wrong(format!("`{flag}` is not a connection flag")));
+
+    // Merge and parse. The command line was checked before, so only the context can be invalid.
+    let context_flag = selection.as_ref().filter(|setting| setting.is_flag);
+    let name_in_use = name.as_deref().unwrap_or_default();
+    let (flags, token) = merge(name_in_use, &context, &mut given, context_flag.is_some());
+    let mut common = parse_merged(&flags).map_err(|reason| {
+        file_failure(&contexts.path, &format!("context `{name_in_use}`: {reason}"))
+    })?;
+
+    normalize_identity(&mut common.identity, &given)?;
+    // Do not use the context's stored login for a different user.
+    let is_context_user =
+        common.identity.user.as_deref().is_none_or(|user| user == context.flag("user"));
+    common.identity.token = token.filter(|_| is_context_user);
+
+    // Remember what the user chose explicitly, for hints and for commands that depend on it.
+    set_command_prefixes(context_flag, name.is_some() || selection.is_some(), &given);
+    let is_explicit = selection.is_some() || given.contains_key("endpoints");
+    common.endpoints_given = is_explicit && flags.contains_key("endpoints");
+    common.identity.context = name.or(selection.map(|setting| setting.value));
+    common.given = given;
+    Ok(common)
+}
+
+/// Parses the result of `merge`, which may have any key from the file of contexts.
+fn parse_merged(merged: &BTreeMap<String, String>) -> Result<CommonArgs, String> {
+    let known = flags();
+    let is_known = |flag: &str| {
+        known.iter().any(|arg| arg.get_long() == Some(flag) && arg.get_id() != PASSWORD)
+    };
+    if let Some(flag) = merged.keys().find(|flag| *flag == "context" || !is_known(flag)) {
+        return Err(format!("`{flag}` is not a connection flag"));
     }
-    // The command line was checked before, so only the context can have an invalid value.
-    let mut common = CommonArgs::parse(&flags).map_err(|error| wrong(error.to_string()))?;
-    let identity = &mut common.identity;
+    CommonArgs::parse(merged).map_err(|error| error.to_string())
+}
+
+/// Checks the user's name, and drops the settings that are empty or meant for another user.
+fn normalize_identity(
+    identity: &mut Identity,
+    given: &BTreeMap<String, FlagValue>,
+) -> Result<(), Failure> {
     // An empty value overrides the context's value and leaves the setting unset.
     for value in [&mut identity.namespace, &mut identity.user, &mut identity.password_file] {
         value.take_if(|text| text.is_empty());
     }
-    identity.user.as_deref().map_or(Ok(()), check_name)?;
+    if let Some(user) = &identity.user {
+        check_name(user)?;
+    }
+
     // If TENURE_USER is set, TENURE_PASSWORD_FILE belongs to that user only.
     let env_user = std::env::var("TENURE_USER").ok().filter(|name| !name.is_empty());
     let is_for_another_user = env_user.is_some_and(|name| identity.user.as_ref() != Some(&name));
-    identity.password_file.take_if(|_| {
-        is_for_another_user && given.get("password-file").is_some_and(|it| !it.is_flag)
-    });
-    // Do not use the context's stored login for a different user.
-    identity.token =
-        token.filter(|_| identity.user.as_deref().is_none_or(|user| user == context.flag("user")));
-    set_command_prefixes(
-        named.as_ref().filter(|it| it.is_flag),
-        name.is_some() || named.is_some(),
-        &given,
-    );
-    let is_named = named.is_some() || given.contains_key("endpoints");
-    common.endpoints_given = is_named && flags.contains_key("endpoints");
-    common.identity.context = name.or(named.map(|it| it.value));
-    common.given = given;
-    Ok(common)
+    let is_from_variable = given.get("password-file").is_some_and(|setting| !setting.is_flag);
+    if is_for_another_user && is_from_variable {
+        identity.password_file = None;
+    }
+    Ok(())
 }
 
 /// Merges a context's settings with the given flags and environment variables. Returns all flags,
@@ -299,32 +334,42 @@ fn merge(
     given: &mut BTreeMap<String, FlagValue>,
     is_named: bool,
 ) -> (BTreeMap<String, String>, Option<String>) {
-    let (own_user, mut flags, mut token) =
-        (context.flag("user"), context.flags.clone(), context.token.clone());
-    let user = given.get("user").filter(|it| it.is_flag || !is_named);
-    if user.is_some_and(|it| !own_user.is_empty() && it.value != own_user) {
+    let mut flags = context.flags.clone();
+    let mut token = context.token.clone();
+
+    let context_user = context.flag("user");
+    let user = given.get("user").filter(|setting| setting.is_flag || !is_named);
+    if user.is_some_and(|user| !context_user.is_empty() && user.value != context_user) {
         // The context's password file is only valid for the context's user.
         flags.remove("password-file");
     }
+
     if is_named {
         // An explicitly named context overrides variables. If the variables name other servers, the
         // user and namespace in the variables are meant for those servers and are ignored too.
-        let endpoints =
-            given.get("endpoints").filter(|it| !it.is_flag && flags.contains_key("endpoints"));
-        let are_elsewhere = endpoints.is_some_and(|it| !context.has_endpoints(&it.value));
+        let endpoints = given
+            .get("endpoints")
+            .filter(|setting| !setting.is_flag && flags.contains_key("endpoints"));
+        let are_elsewhere = endpoints.is_some_and(|setting| !context.has_endpoints(&setting.value));
         let is_elsewhere =
             |flag: &str| are_elsewhere && (flag == "namespace" || LOGIN_FLAGS.contains(&flag));
-        given.retain(|flag, it| it.is_flag || !(flags.contains_key(flag) || is_elsewhere(flag)));
+        given.retain(|flag, setting| {
+            setting.is_flag || !(flags.contains_key(flag) || is_elsewhere(flag))
+        });
     }
-    // The flags and variables that remain in `given` override the context.
-    if let Some(others) = given.get("endpoints").filter(|it| !context.has_endpoints(&it.value)) {
+
+    // Withhold the context's login from other servers, which could use it to act as this user.
+    if let Some(others) = given.get("endpoints")
+        && !context.has_endpoints(&others.value)
+    {
         let has_login = token.is_some() || flags.contains_key("password-file");
         if has_login && !given.contains_key("user") {
-            let (own, others) = (context.endpoints(), &others.value);
+            let own = context.endpoints();
+            let others = &others.value;
             let login = format!(
                 "tenure --endpoints {} --context NAME login {}",
                 quoted(others),
-                quoted(own_user)
+                quoted(context_user)
             );
             let _ = WITHHELD_LOGIN_HINT.set(format!(
                 "the login of context `{name}` is sent only to {own}. To log in at {others}: \
@@ -334,7 +379,9 @@ fn merge(
         flags.retain(|flag, _| !LOGIN_FLAGS.contains(&flag.as_str()));
         token = None;
     }
-    flags.extend(given.iter().map(|(flag, it)| (flag.clone(), it.value.clone())));
+
+    // The flags and variables that remain in `given` override the context.
+    flags.extend(given.iter().map(|(flag, setting)| (flag.clone(), setting.value.clone())));
     (flags, token)
 }
 
@@ -381,7 +428,7 @@ impl CommonArgs {
         if self.ca.is_none() && self.cert.is_none() && !skip {
             return Ok(None);
         }
-        let mut tls = TlsOptions::default().with(&self.ca, |it, ca| it.ca_file(ca));
+        let mut tls = TlsOptions::default().with(&self.ca, |tls, ca| tls.ca_file(ca));
         if let Some(cert) = &self.cert {
             let key = self.key.as_ref().unwrap_or(cert);
             tenure_certs::check_pair(cert, key).map_err(Failure::usage)?;
@@ -399,10 +446,13 @@ impl CommonArgs {
     fn options(&self) -> Result<ClientOptions, Failure> {
         let Identity { namespace, user, password_file, token, .. } = &self.identity;
         let options = ClientOptions::default()
-            .set_if(self.command_timeout != DEFAULT_TIMEOUT, |it| it.timeout(self.command_timeout))
+            .set_if(self.command_timeout != DEFAULT_TIMEOUT, |options| {
+                options.timeout(self.command_timeout)
+            })
             .namespace(namespace.clone().unwrap_or_default())
-            .with(self.tls()?, |it, tls| it.tls(tls))
-            .with(token, |it, token| it.token(token));
+            .with(self.tls()?, |options, tls| options.tls(tls))
+            .with(token, |options, token| options.token(token));
+
         // Do not prompt for a password if the user name only comes from the context: that user may
         // have logged out.
         let may_prompt = token.is_none() && self.given.contains_key("user");
@@ -436,13 +486,11 @@ impl CommonArgs {
     /// A client for a worker or a watcher. It waits for a server without a time limit, and reports
     /// outages on standard error.
     pub(crate) fn retrying_client(&self) -> Result<Client, Failure> {
-        let options = self.options()?.on_outage(report_outage);
-        Ok(Client::with_options(
-            &self.endpoints,
-            options.set_if(output_format() != OutputFormat::Table, |it| {
-                it.on_response(record_response)
-            }),
-        )?)
+        let mut options = self.options()?.on_outage(report_outage);
+        if output_format() != OutputFormat::Table {
+            options = options.on_response(record_response);
+        }
+        Ok(Client::with_options(&self.endpoints, options)?)
     }
 
     /// Returns a client for a process that serves other programs. It does not report outages,
@@ -469,7 +517,8 @@ impl CommonArgs {
     /// Connects to the first member that accepts a connection. `wait` is added to the command
     /// timeout of each request.
     pub(crate) async fn connect(&self, wait: Duration) -> Result<(Remote, Channel), Failure> {
-        let (mut reason, tls) = (Vec::new(), self.tls()?);
+        let tls = self.tls()?;
+        let mut reason = Vec::new();
         for endpoint in &self.endpoints {
             match dial(endpoint, tls.as_ref(), self.command_timeout, wait).await {
                 Ok(connected) => return Ok(connected),
@@ -494,6 +543,7 @@ impl CommonArgs {
         // that the child does not fall back to the context's.
         let namespace =
             namespace.clone().or_else(|| context.as_ref().map(|_| "default".to_owned()));
+
         let path = |file: &Option<PathBuf>| file.clone().map(PathBuf::into_os_string);
         let switch = |value: Option<bool>| value.map(|value| value.to_string().into());
         let all = [
@@ -520,7 +570,7 @@ pub(crate) async fn dial(
 ) -> Result<(Remote, Channel), String> {
     let remote = Remote::new(endpoint, tls).map_err(|error| error.to_string())?;
     let remote = remote.with(|endpoint| endpoint.connect_timeout(timeout).timeout(timeout + wait));
-    let channel = remote.connect().await?;
+    let channel = remote.connect().await.map_err(|error| error.to_string())?;
     Ok((remote, channel))
 }
 
@@ -553,7 +603,7 @@ impl Identity {
         }
         let password = match &self.password_file {
             Some(file) => read_password_file(Path::new(file))?,
-            None => prompt(&format!("Password for {user}: "), true)?,
+            None => prompt(&format!("Password for {user}: "), Echo::Off)?,
         };
         let file = PLATFORM.share_secret(password.as_bytes());
         *cached = Some(CachedPassword { user: user.to_owned(), password: password.clone(), file });
@@ -595,10 +645,10 @@ pub(crate) fn new_password(user: &str, file: Option<&Path>) -> Result<String, Fa
     }
     let mut question = format!("New password for {user}: ");
     for _ in 0..3 {
-        let first = prompt(&question, true)?;
+        let first = prompt(&question, Echo::Off)?;
         let reason = match first.is_empty() {
             true => "The password must not be empty.",
-            false if prompt("Repeat the password: ", true)? == first => return Ok(first),
+            false if prompt("Repeat the password: ", Echo::Off)? == first => return Ok(first),
             false => "The passwords do not match. Try again.",
         };
         question = format!("{reason}\nNew password for {user}: ");
@@ -606,18 +656,25 @@ pub(crate) fn new_password(user: &str, file: Option<&Path>) -> Result<String, Fa
     Err(Failure::usage("the passwords did not match; nothing was changed"))
 }
 
-/// Prompts on `/dev/tty`, because standard input may be redirected. Echo is turned off for a
-/// secret.
-fn prompt(question: &str, is_secret: bool) -> Result<String, Failure> {
+/// Whether the terminal shows what the user types.
+#[derive(Clone, Copy, PartialEq)]
+enum Echo {
+    On,
+    Off,
+}
+
+/// Prompts on `/dev/tty`, because standard input may be redirected.
+fn prompt(question: &str, echo: Echo) -> Result<String, Failure> {
     const INTERRUPT: u8 = 3;
     const QUIT: u8 = 28;
     let mut terminal = File::options().read(true).write(true).open("/dev/tty").map_err(|_| {
         Failure::usage("cannot ask for a password without a terminal")
             .hint("use --password-file FILE or TENURE_PASSWORD_FILE; `-` is standard input")
     })?;
+
     let before = tcgetattr(&terminal).map_err(io::Error::from)?;
     let mut modes = before.clone();
-    if is_secret {
+    if echo == Echo::Off {
         // SIGINT from Ctrl-C would kill this process and leave echo turned off. So disable signals,
         // and let the key end the line instead.
         modes.local_modes -= LocalModes::ECHO | LocalModes::ISIG;
@@ -626,6 +683,7 @@ fn prompt(question: &str, is_secret: bool) -> Result<String, Failure> {
         // Backspace removes a whole character.
         modes.input_modes |= InputModes::IUTF8;
     }
+
     // Change the terminal modes before printing the prompt, so that fast input is neither echoed
     // nor discarded.
     tcsetattr(&terminal, OptionalActions::Flush, &modes).map_err(io::Error::from)?;
@@ -635,9 +693,10 @@ fn prompt(question: &str, is_secret: bool) -> Result<String, Failure> {
         .write_all(escaped(question, &['\n']).as_bytes())
         .and_then(|()| terminal.read(&mut typed));
     let _ = tcsetattr(&terminal, OptionalActions::Now, &before);
-    if is_secret {
+    if echo == Echo::Off {
         terminal.write_all(b"\n")?;
     }
+
     let line = match &typed[..read?] {
         // The exit code that shells report for an interrupted program.
         [] | [.., INTERRUPT | QUIT] => return Err(Failure::new(130, "")),
@@ -678,10 +737,11 @@ fn set_command_prefixes(
         context.map_or_else(String::new, |name| format!(" --context={}", quoted(&name.value)));
     let command = |is_repeated: &dyn Fn(&str) -> bool| {
         // A password from standard input cannot be read a second time.
-        let flags =
-            given.iter().filter(|(flag, it)| it.is_flag && it.value != "-" && is_repeated(flag));
+        let flags = given
+            .iter()
+            .filter(|(flag, setting)| setting.is_flag && setting.value != "-" && is_repeated(flag));
         let flags: String =
-            flags.map(|(flag, it)| format!(" --{flag}={}", quoted(&it.value))).collect();
+            flags.map(|(flag, setting)| format!(" --{flag}={}", quoted(&setting.value))).collect();
         format!("tenure{context}{flags}")
     };
     let _ = COMMAND_PREFIX.set(command(&|flag| flag != "command-timeout"));
@@ -709,6 +769,8 @@ pub(crate) fn hint(problem: &Problem) -> Option<String> {
             || format!("log in with `{} login {user}`, or use --user NAME", login_command_prefix());
         return Some(WITHHELD_LOGIN_HINT.get().cloned().unwrap_or_else(login));
     }
+
+    // A permission is missing, so suggest the command that grants it.
     let right = fact("permission")?;
     let names = match (fact("name"), fact("prefix")) {
         (Some(name), _) => format!(" --name {}", quoted(name)),
@@ -778,6 +840,7 @@ struct Contexts {
 }
 
 impl Contexts {
+    /// Reads the user's file of contexts. If it is missing or not accessible, there are none.
     fn read() -> Result<Self, Failure> {
         let directory = |name: &str| {
             std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
@@ -789,6 +852,7 @@ impl Contexts {
             // different file in each directory.
             config.unwrap_or_else(|| "/nonexistent".into()).join("tenure/contexts.toml")
         });
+
         let text = match fs::read_to_string(&path) {
             // The file may be in the home directory of another user, as with `sudo`.
             Err(error)
@@ -799,6 +863,7 @@ impl Contexts {
             read => read.map_err(|error| file_failure(&path, &error))?,
         };
         let contexts: Self = toml::from_str(&text).map_err(|error| file_failure(&path, &error))?;
+
         let has_secrets = contexts.all.values().any(|context| context.token.is_some());
         if has_secrets
             && fs::metadata(&path).is_ok_and(|file| file.permissions().mode() & 0o077 != 0)
@@ -817,8 +882,9 @@ impl Contexts {
                 &"it is not a regular file, so contexts cannot be stored there",
             ));
         }
+
         let text = toml::to_string(self).map_err(|error| file_failure(&self.path, &error))?;
-        let written = || {
+        let replace = || {
             if let Some(directory) = self.path.parent() {
                 fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
             }
@@ -828,11 +894,12 @@ impl Contexts {
             if is_public && self.all.values().any(|context| context.token.is_some()) {
                 fs::set_permissions(&self.path, fs::Permissions::from_mode(0o600))?;
             }
+
             let mut file = NewFile::create(&self.path)?;
             write!(file, "# Written by `tenure context` and `tenure login`.\n{text}")?;
             file.commit()
         };
-        written().map_err(|error| file_failure(&self.path, &error))
+        replace().map_err(|error| file_failure(&self.path, &error))
     }
 
     fn get(&self, name: &str) -> Result<&Context, Failure> {
@@ -882,40 +949,18 @@ pub(crate) enum ContextCommand {
     Delete { name: String },
 }
 
+/// Runs `tenure context`. The subcommands that change something write the file at the end.
 pub(crate) fn run(common: &CommonArgs, command: ContextCommand) -> CommandResult {
     let mut contexts = Contexts::read()?;
     match command {
-        ContextCommand::List => {
-            let all = || {
-                contexts
-                    .all
-                    .iter()
-                    .map(|(name, context)| (name, context, contexts.is_current(name)))
-            };
-            let documents: Vec<Value> =
-                all().map(|(name, context, current)| context.document(name, current)).collect();
-            return show_all("name", &documents, || {
-                let yes = |yes: bool| if yes { "yes" } else { "" };
-                let rows = all().map(|(name, it, current)| {
-                    let [endpoints, namespace, user] =
-                        ["endpoints", "namespace", "user"].map(|flag| it.flag(flag));
-                    row![name, yes(current), endpoints, namespace, user, yes(it.token.is_some())]
-                });
-                print_table("NAME, IN USE, ENDPOINTS, NAMESPACE, USER, LOGGED IN", rows);
-            });
-        }
+        ContextCommand::List => return list_contexts(&contexts),
         ContextCommand::Get { name } => {
             let context = contexts.get(&name)?;
-            return crate::output::show_document(
-                &name,
-                context.document(&name, contexts.is_current(&name)),
-                || {
-                    print_table(
-                        "FLAG, VALUE",
-                        context.flags.iter().map(|(flag, value)| row![flag, value]),
-                    );
-                },
-            );
+            let document = context.document(&name, contexts.is_current(&name));
+            let rows = context.flags.iter().map(|(flag, value)| row![flag, value]);
+            return crate::output::show_document(&name, document, || {
+                print_table("FLAG, VALUE", rows)
+            });
         }
         ContextCommand::Use { name } => {
             contexts.get(&name)?;
@@ -924,32 +969,59 @@ pub(crate) fn run(common: &CommonArgs, command: ContextCommand) -> CommandResult
         }
         ContextCommand::Put { name } => {
             let context = contexts.all.entry(name.clone()).or_default();
-            for (flag, FlagValue { value, .. }) in
-                common.given.iter().filter(|(_, given)| given.is_flag)
-            {
-                match value.as_str() {
-                    "" => drop(context.flags.remove(flag)),
-                    "-" => {
-                        return Err(Failure::usage(
-                            "`-` cannot be stored in a context: name a file",
-                        ));
-                    }
-                    value => drop(context.flags.insert(flag.clone(), value.to_owned())),
-                }
-                // A login belongs to one user of one cluster.
-                context.token.take_if(|_| ["endpoints", "user"].contains(&flag.as_str()));
-            }
+            store_flags(context, &common.given)?;
             contexts.current.get_or_insert_with(|| name.clone());
             let used = if contexts.is_current(&name) { ", and is in use" } else { "" };
             out!("context `{name}` is in {}{used}", contexts.path.display());
         }
         ContextCommand::Delete { name } => {
-            print_deleted(contexts.all.remove(&name).is_some());
+            let existed = contexts.all.remove(&name).is_some();
+            print_deleted(existed);
             contexts.current.take_if(|current| *current == name);
         }
     }
+
     contexts.write()?;
     Ok(ExitCode::SUCCESS)
+}
+
+fn list_contexts(contexts: &Contexts) -> CommandResult {
+    let documents: Vec<Value> = contexts
+        .all
+        .iter()
+        .map(|(name, context)| context.document(name, contexts.is_current(name)))
+        .collect();
+    show_all("name", &documents, || {
+        let yes = |yes: bool| if yes { "yes" } else { "" };
+        let rows = contexts.all.iter().map(|(name, context)| {
+            row![
+                name,
+                yes(contexts.is_current(name)),
+                context.flag("endpoints"),
+                context.flag("namespace"),
+                context.flag("user"),
+                yes(context.token.is_some())
+            ]
+        });
+        print_table("NAME, IN USE, ENDPOINTS, NAMESPACE, USER, LOGGED IN", rows);
+    })
+}
+
+/// Stores the command line's flags in a context, but not variables. An empty value removes a flag.
+fn store_flags(context: &mut Context, given: &BTreeMap<String, FlagValue>) -> Result<(), Failure> {
+    for (flag, setting) in given.iter().filter(|(_, setting)| setting.is_flag) {
+        match setting.value.as_str() {
+            "" => drop(context.flags.remove(flag)),
+            "-" => return Err(Failure::usage("`-` cannot be stored in a context: name a file")),
+            value => drop(context.flags.insert(flag.clone(), value.to_owned())),
+        }
+
+        // A login belongs to one user of one cluster.
+        if flag == "endpoints" || flag == "user" {
+            context.token = None;
+        }
+    }
+    Ok(())
 }
 
 // ---- `tenure login` and `tenure logout` ----
@@ -979,17 +1051,24 @@ const STORED_FLAGS: [&str; 7] = [
     "insecure-skip-tls-verify",
 ];
 
+/// Exchanges a password for a login token, and stores that in a context.
 pub(crate) async fn log_in(common: &CommonArgs, args: LoginArgs) -> CommandResult {
-    let named = args.name.or_else(|| common.identity.user.clone());
-    let user = named.map_or_else(|| prompt("User: ", false), Ok)?;
+    let user = match args.name.or_else(|| common.identity.user.clone()) {
+        Some(user) => user,
+        None => prompt("User: ", Echo::On)?,
+    };
     check_name(&user)?;
     let client = CommonArgs { identity: Identity::default(), ..common.clone() }.client()?;
+
     // The context or the environment may name another user's password file.
     let mut identity = common.identity.clone();
     let is_for_login = |file: &FlagValue| file.is_flag || !common.given.contains_key("user");
-    let is_own = identity.user.as_ref() == Some(&user)
+    let is_users_file = identity.user.as_ref() == Some(&user)
         || common.given.get("password-file").is_some_and(is_for_login);
-    identity.password_file.take_if(|_| !is_own);
+    if !is_users_file {
+        identity.password_file = None;
+    }
+
     let ttl_ms = Some(LOGIN_IDLE_TIMEOUT.as_millis() as u64);
     let request =
         v1::LoginRequest { user: user.clone(), password: identity.password(&user)?, ttl_ms };
@@ -1000,6 +1079,7 @@ pub(crate) async fn log_in(common: &CommonArgs, args: LoginArgs) -> CommandResul
         _ => error.into(),
     })?;
 
+    // Store the token together with the connection flags that it was obtained with.
     let mut contexts = Contexts::read()?;
     let name = common.identity.context.clone().or_else(|| contexts.current.clone());
     let name = name.unwrap_or_else(|| DEFAULT.to_owned());
@@ -1009,7 +1089,8 @@ pub(crate) async fn log_in(common: &CommonArgs, args: LoginArgs) -> CommandResul
     {
         context.flags.insert(flag.clone(), given.value.clone());
     }
-    if !["", user.as_str()].contains(&context.flag("user")) {
+    let had_other_user = !["", user.as_str()].contains(&context.flag("user"));
+    if had_other_user {
         context.flags.remove("password-file");
     }
     context.flags.insert("user".to_owned(), user.clone());
@@ -1017,6 +1098,7 @@ pub(crate) async fn log_in(common: &CommonArgs, args: LoginArgs) -> CommandResul
     let namespace = context.flags.get("namespace").filter(|name| *name != "default").cloned();
     contexts.current.get_or_insert_with(|| name.clone());
     contexts.write()?;
+
     out!("{user} is logged in. The login is stored in context `{name}`.");
     // Print the namespace, because it may remain from an earlier login. Otherwise the user's
     // objects would seem to be missing.
@@ -1039,18 +1121,20 @@ pub(crate) async fn log_out(common: &CommonArgs) -> CommandResult {
     let name = common.identity.context.clone().unwrap_or_else(|| DEFAULT.to_owned());
     let context = contexts.all.get_mut(&name);
     let Some((token, endpoints)) =
-        context.and_then(|it| Some((it.token.take()?, it.endpoints().to_owned())))
+        context.and_then(|context| Some((context.token.take()?, context.endpoints().to_owned())))
     else {
         out!("context `{name}` was not logged in");
         return Ok(ExitCode::SUCCESS);
     };
     contexts.write()?;
+
     // Send the token to the context's endpoints, even if the command line names others.
     let endpoints = endpoints.split(',').map(str::to_owned).collect();
     let identity = Identity { token: Some(token), ..Identity::default() };
-    let mut own = CommonArgs { endpoints, identity, ..common.clone() };
-    own.add_scheme();
-    if let Err(error) = own.client()?.read(v1::LogoutRequest {}).await
+    let mut connection = CommonArgs { endpoints, identity, ..common.clone() };
+    connection.add_scheme();
+    let response = connection.client()?.read(v1::LogoutRequest {}).await;
+    if let Err(error) = response
         && error.code() != Some(Code::Unauthenticated)
     {
         err!("warning: the login was deleted here, but a copy of it would still work: {error}");
@@ -1078,6 +1162,7 @@ impl AsMember {
     pub(crate) fn apply(&self, common: &CommonArgs) -> Result<CommonArgs, Failure> {
         let mut common = common.clone();
         let Some(directory) = &self.data_dir else { return Ok(common) };
+
         // The member writes this file at each start: a secret, and its address on the second line.
         let path = directory.join("admin.token");
         let text = fs::read_to_string(&path).map_err(|error| {
@@ -1092,6 +1177,7 @@ impl AsMember {
                 directory.display()
             ))
         })?;
+
         let mut lines = text.lines().map(|line| line.trim().to_owned());
         let token = Some(lines.next().unwrap_or_default());
         // Only this member accepts the secret. So use its address instead of endpoints from the
@@ -1128,16 +1214,18 @@ fn variables_of(command: &Command) -> BTreeSet<String> {
 /// Kubernetes sets variables for each service. Those of a service named `tenure` have our prefix,
 /// such as `TENURE_PORT=tcp://10.0.0.1:2379`.
 pub(crate) fn variable_warnings() -> Vec<String> {
-    let own =
-        std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value)));
-    let own: BTreeMap<String, OsString> =
-        own.filter(|(name, _)| name.starts_with(PREFIX)).collect();
-    if own.is_empty() {
+    let variables: BTreeMap<String, OsString> = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value)))
+        .filter(|(name, _)| name.starts_with(PREFIX))
+        .collect();
+    if variables.is_empty() {
         return Vec::new();
     }
+
     let with_flag = variables_of(&crate::Cli::command().args(flags()));
-    let (mut links, mut unknown, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
-    for (variable, value) in &own {
+    let mut links = Vec::new();
+    let mut unknown = Vec::new();
+    for (variable, value) in &variables {
         let name = variable.trim_start_matches(PREFIX);
         let is_without_flag =
             name.starts_with("HEADER_") || WITHOUT_FLAG.split(' ').any(|other| other == name);
@@ -1147,6 +1235,8 @@ pub(crate) fn variable_warnings() -> Vec<String> {
             links.push(variable.as_str());
         }
     }
+
+    let mut warnings = Vec::new();
     if !links.is_empty() {
         warnings.push(format!(
             "ignored {}, which Kubernetes sets to the address of a service",
@@ -1156,12 +1246,11 @@ pub(crate) fn variable_warnings() -> Vec<String> {
     if !unknown.is_empty() {
         let is_of_kubernetes =
             unknown.iter().any(|name| name.ends_with("_SERVICE_HOST") || name.ends_with("_PORT"));
-        let reason = match is_of_kubernetes {
-            true => {
-                " (Kubernetes sets some for its services, unless a pod says `enableServiceLinks: \
-                 false`)"
-            }
-            false => "",
+        let reason = if is_of_kubernetes {
+            " (Kubernetes sets some for its services, unless a pod says `enableServiceLinks: \
+             false`)"
+        } else {
+            ""
         };
         warnings.push(format!("unknown variables are ignored: {}{reason}", unknown.join(", ")));
     }
@@ -1177,13 +1266,10 @@ fn is_service_link(value: &OsStr) -> bool {
 /// Makes flags ignore variables that are empty or hold the address of a Kubernetes service.
 pub(crate) fn ignore_unusable_variables(command: Command) -> Command {
     let is_useless = |variable: &OsStr| {
-        std::env::var_os(variable).is_some_and(|it| it.is_empty() || is_service_link(&it))
+        std::env::var_os(variable).is_some_and(|value| value.is_empty() || is_service_link(&value))
     };
     command.mut_subcommands(ignore_unusable_variables).mut_args(|flag| {
-        match flag.get_env().is_some_and(is_useless) {
-            true => flag.env(None::<&'static str>),
-            false => flag,
-        }
+        if flag.get_env().is_some_and(is_useless) { flag.env(None::<&'static str>) } else { flag }
     })
 }
 

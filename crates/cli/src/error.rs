@@ -109,12 +109,13 @@ pub(crate) fn unreachable_failure(reason: &[String]) -> Failure {
         "certificate is not trusted",
         "use one of these names",
     ];
-    let failure = match refusals.iter().any(|words| reason.contains(words)) {
-        true => Failure::new(
+    let failure = if refusals.iter().any(|words| reason.contains(words)) {
+        Failure::new(
             exit::DENIED,
             format!("a member is reachable, but not with these TLS settings ({reason})"),
-        ),
-        false => Failure::new(exit::UNAVAILABLE, format!("no member responded ({reason})")),
+        )
+    } else {
+        Failure::new(exit::UNAVAILABLE, format!("no member responded ({reason})"))
     };
     failure.hint_if(unreachable_hint(&reason))
 }
@@ -211,8 +212,10 @@ pub(crate) const NO_CERTIFICATE: &str = "if the cluster makes its own certificat
     certs client NAME --data-dir DIR` on the machine of a member to get new files for --cacert, \
     --cert and --key; also check that the clocks agree";
 
+/// What the user can do about a client error, if there is advice that fits every command.
 fn hint_for(error: &Error) -> Option<String> {
     const UNKNOWN: &str = "the change may have happened: check before you try again";
+
     let hint = match error {
         Error::Unavailable { reason } => return unreachable_hint(reason).map(str::to_owned),
         Error::Unknown { .. } => UNKNOWN,
@@ -258,11 +261,11 @@ pub(crate) fn fenced_by_lock(error: Error) -> Failure {
         {
             Some(_) => {
                 "another holder has taken over, so stop working. This token will not become \
-            valid again"
+                 valid again"
             }
             None => {
                 "the lock was lost or released: stop, and take it again. This token will not \
-            become valid again"
+                 become valid again"
             }
         });
     Failure::from(error).hint_if(hint)

@@ -318,10 +318,11 @@ pub fn command_line() -> clap::Command {
 /// to all subcommands would take longer than most commands run.
 fn command_line_for(all: &[OsString]) -> clap::Command {
     // `Cli::command` builds all subcommands, which would take a fifth of a member's startup time.
-    let cli = match all.get(1).is_some_and(|word| word == "serve") {
-        true => clap::Command::new("tenure")
-            .subcommand(serve::ServeCommand::augment_args(clap::Command::new("serve"))),
-        false => Cli::command(),
+    let cli = if all.get(1).is_some_and(|word| word == "serve") {
+        clap::Command::new("tenure")
+            .subcommand(serve::ServeCommand::augment_args(clap::Command::new("serve")))
+    } else {
+        Cli::command()
     };
     let is_named = |command: &&clap::Command| {
         command
@@ -347,15 +348,21 @@ fn parse() -> Result<(CommonArgs, CliCommand), Failure> {
     // Rendering help or an error needs the complete command line.
     let matches = cli.try_get_matches_from_mut(&all).unwrap_or_else(|_| matches(&all));
     let common = connection::read(&matches)?;
-    let matches =
-        serve::merge_config_file(&all, &matches)?.map_or(matches, |more| self::matches(&more));
+    let matches = match serve::merge_config_file(&all, &matches)? {
+        Some(merged) => self::matches(&merged),
+        None => matches,
+    };
+
     verbs::refuse_ambiguous(&cli, &matches, &all)?;
     zero::refuse_zero_values(&cli, &matches)?;
     output::apply_output_flag(&matches);
     let Cli { command } = Cli::from_arg_matches(&matches).unwrap_or_else(|e| e.exit());
+
     // `tenure serve` writes these warnings to its log.
     if !matches!(command, CliCommand::Serve(_) | CliCommand::Zookeeper(_)) {
-        connection::variable_warnings().iter().for_each(|warning| err!("warning: {warning}"));
+        for warning in connection::variable_warnings() {
+            err!("warning: {warning}");
+        }
     }
     Ok((common, command))
 }
@@ -364,21 +371,26 @@ fn parse() -> Result<(CommonArgs, CliCommand), Failure> {
 fn help(all: &[OsString]) -> String {
     let mut command = command_line();
     command.build();
-    let (mut found, mut path) = (&mut command, "tenure".to_owned());
+    let mut found = &mut command;
+    let mut path = "tenure".to_owned();
     for word in all.iter().skip(1).filter_map(|word| word.to_str()) {
         if word != "help" && found.find_subcommand(word).is_some() {
             found = found.find_subcommand_mut(word).expect("it was just found");
             path = format!("{path} {word}");
         }
     }
+
     let is_short = all.len() < 2 || all.iter().any(|word| word == "-h");
     if path == "tenure" && is_short {
         return overview();
     }
+
+    // The connection flags are the same everywhere, so they have their own page.
     let has_connection = found.get_arguments().any(is_connection);
     let options = if has_connection { "`tenure options` lists the connection flags." } else { "" };
     let mut found =
         found.clone().mut_args(|arg| if is_connection(&arg) { arg.hide(true) } else { arg });
+
     if is_short && path == "tenure serve" {
         found = found.mut_args(|arg| {
             if serve::BASIC_FLAGS.contains(&arg.get_id().as_str()) { arg } else { arg.hide(true) }
@@ -427,6 +439,7 @@ fn with_usages(command: clap::Command) -> clap::Command {
     command.override_usage(usage)
 }
 
+/// Parses the arguments with all commands defined, or prints the help or an error and exits.
 fn matches(all: &[OsString]) -> clap::ArgMatches {
     command_line().try_get_matches_from(all).unwrap_or_else(|mut e| {
         // Without arguments, show the help.
@@ -438,6 +451,9 @@ fn matches(all: &[OsString]) -> clap::ArgMatches {
             err!("{}", help(all).trim_end());
             std::process::exit(crate::error::exit::USAGE.into());
         }
+
+        // Parse again with fixed usage lines. If there is a hint, it replaces all but
+        // the first paragraph.
         if e.use_stderr() {
             let mut cli = command_line();
             cli.build();
@@ -449,6 +465,7 @@ fn matches(all: &[OsString]) -> clap::ArgMatches {
                 std::process::exit(crate::error::exit::USAGE.into());
             }
         }
+
         // The exit code for invalid arguments is always 64. Help and version are not errors.
         let code = if e.use_stderr() { crate::error::exit::USAGE } else { 0 };
         let _ = e.print();
@@ -456,6 +473,7 @@ fn matches(all: &[OsString]) -> clap::ArgMatches {
     })
 }
 
+/// Dispatches a command to its module.
 fn run(common: &CommonArgs, command: CliCommand) -> CommandResult {
     match command {
         CliCommand::Lock(args) => block_on_calls(common, lock::run(common, args)),
@@ -482,6 +500,7 @@ fn run(common: &CommonArgs, command: CliCommand) -> CommandResult {
         CliCommand::Txn(args) => block_on_calls(common, call::transact(common, args)),
         CliCommand::Gate(args) => gate::run(common, *args),
         CliCommand::Guard(args) => guard::run(args),
+
         CliCommand::Serve(args) => serve::run(*args),
         CliCommand::Etcd { words } => etcd::run(&words),
         CliCommand::Zookeeper(args) => zookeeper::run(args),
@@ -502,6 +521,7 @@ fn run(common: &CommonArgs, command: CliCommand) -> CommandResult {
         CliCommand::Log(args) => log::run(args),
         CliCommand::Restore(args) => block_on(snapshot::restore(args)),
         CliCommand::Migrate(args) => block_on(migrate::run(common, args)),
+
         CliCommand::Tour(args) => block_on(tour::run(*args)),
         CliCommand::Simulate(args) => simulate::run(args),
         CliCommand::Completion { shell } => completion::print_script(shell),
@@ -568,8 +588,8 @@ mod tests {
             let all: Vec<OsString> = line.split(' ').map(OsString::from).collect();
             let short = command_line_for(&all);
             assert!(short.get_subcommands().count() <= 3, "{line}");
-            let (short, whole) =
-                (short.try_get_matches_from(&all), command_line().try_get_matches_from(&all));
+            let short = short.try_get_matches_from(&all);
+            let whole = command_line().try_get_matches_from(&all);
             assert_eq!(short.unwrap().subcommand(), whole.unwrap().subcommand(), "{line}");
         }
     }

@@ -68,7 +68,12 @@ fn no_core_job_allocates_a_tenth_more_than_its_budget() {
 
 fn once(caller: &mut Caller, round: u64) {
     let key = format!("order-{round}");
-    let begin = json!({"key": key, "note": "test", "attempt_ttl_ms": 3_600_000, "waiter": format!("{round}")});
+    let begin = json!({
+        "key": key,
+        "note": "test",
+        "attempt_ttl_ms": 3_600_000,
+        "waiter": format!("{round}"),
+    });
     let attempt = caller.change("idempotency:begin", begin)["granted"]["attempt"].take();
     caller.change(
         "idempotency:complete",
@@ -79,7 +84,12 @@ fn once(caller: &mut Caller, round: u64) {
 fn job(caller: &mut Caller, round: u64) {
     caller
         .change("queues:enqueue", json!({"queue": "jobs", "jobs": [{"payload": "x".repeat(256)}]}));
-    let receive = json!({"queues": ["jobs"], "receiver": format!("{round}"), "visibility_ms": 3_600_000, "wait_ms": 20_000});
+    let receive = json!({
+        "queues": ["jobs"],
+        "receiver": format!("{round}"),
+        "visibility_ms": 3_600_000,
+        "wait_ms": 20_000,
+    });
     let reply = match caller.receipt.take() {
         None => caller.post("/v1/queues:receive", "", &receive),
         Some(receipt) => {
@@ -92,8 +102,18 @@ fn job(caller: &mut Caller, round: u64) {
 
 fn lock(caller: &mut Caller, session: u64) {
     let process = json!({"host": "test", "pid": "4711"});
-    let acquire = json!({"name": "l", "owner_id": "test", "ttl_ms": 3_600_000, "session_id": session, "session_metadata": process});
-    let held = json!({"name": "l", "session": session, "token": caller.change("locks:acquire", acquire)["token"]});
+    let acquire = json!({
+        "name": "l",
+        "owner_id": "test",
+        "ttl_ms": 3_600_000,
+        "session_id": session,
+        "session_metadata": process,
+    });
+    let held = json!({
+        "name": "l",
+        "session": session,
+        "token": caller.change("locks:acquire", acquire)["token"],
+    });
     caller.change(
         "txn:run",
         json!({"requires": [{"lock_held": held}], "then": [{"session_end": {"id": session}}]}),
@@ -135,7 +155,10 @@ fn application() -> SocketAddr {
         for mut stream in listener.incoming().flatten() {
             if read_message(&mut stream, &mut [0; 4096]).is_some() {
                 stream
-                    .write_all(b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 2\r\n\r\n{}")
+                    .write_all(
+                        b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n\
+                          Content-Length: 2\r\n\r\n{}",
+                    )
                     .unwrap();
             }
         }

@@ -194,9 +194,10 @@ impl Driver {
             "get" => {
                 let record = client.get(text("key")).await?;
                 let revision = record.as_ref().map_or(0, |record| record.mod_revision);
-                Ok(
-                    json!({"value": record.as_ref().and_then(|record| record.value_str()), "revision": revision}),
-                )
+                Ok(json!({
+                    "value": record.as_ref().and_then(|record| record.value_str()),
+                    "revision": revision,
+                }))
             }
             "counter.add" => {
                 let by = args["by"].as_i64().unwrap_or_default();
@@ -275,9 +276,10 @@ impl Driver {
                     Err(classify(error.into()))
                 };
                 let ran = records.run(text("key"), effect).await?;
-                Ok(
-                    json!({"result": String::from_utf8_lossy(&ran.result.body), "ran": !ran.replayed}),
-                )
+                Ok(json!({
+                    "result": String::from_utf8_lossy(&ran.result.body),
+                    "ran": !ran.replayed,
+                }))
             }
             "once.json" => {
                 let ran = client
@@ -289,8 +291,8 @@ impl Driver {
             "idempotent" => pay(&client, args).await,
             "enqueue" => {
                 let trace = HashMap::from([("traceparent".to_owned(), text("traceparent"))]);
-                let (queue, context) =
-                    (client.queue(text("queue")), TraceContextPropagator::new().extract(&trace));
+                let queue = client.queue(text("queue"));
+                let context = TraceContextPropagator::new().extract(&trace);
                 let job =
                     args["key"].as_str().into_iter().fold(NewJob::new(text("body")), NewJob::key);
                 let job = args["merge_key"].as_str().into_iter().fold(job, NewJob::merge_key);
@@ -341,9 +343,9 @@ impl Driver {
                 Ok(json!({}))
             }
             "work.generated" => work_on_generated(&client, args).map(|()| json!({})),
-            "pool.take" => Ok(
-                json!({"taken": client.pool(text("pool")).take(text("key"), number("amount")).await?}),
-            ),
+            "pool.take" => Ok(json!({
+                "taken": client.pool(text("pool")).take(text("key"), number("amount")).await?,
+            })),
             "reserve" => {
                 let reserve = client
                     .reserve(text("pool"), number("amount"))
@@ -351,7 +353,11 @@ impl Driver {
                     .renew(args["renew"] != false);
                 let held =
                     args["key"].as_str().into_iter().fold(reserve, |it, key| it.key(key)).await?;
-                let reply = json!({"token": held.token(), "confirmed": held.is_confirmed(), "effect_key": held.effect_key()});
+                let reply = json!({
+                    "token": held.token(),
+                    "confirmed": held.is_confirmed(),
+                    "effect_key": held.effect_key(),
+                });
                 self.keep(call, Handle::Reservation(held));
                 Ok(reply)
             }
@@ -385,7 +391,8 @@ impl Driver {
                 Ok(json!({"revision": client.update(text("key"), append).await?}))
             }
             "watch" => {
-                let (mut existing, mut from) = (Vec::new(), args["from_revision"].as_u64());
+                let mut existing = Vec::new();
+                let mut from = args["from_revision"].as_u64();
                 if args["existing"] == true {
                     let list = client.range(text("prefix")).prefix().all().await?;
                     (existing, from) = (list.records, Some(list.revision + 1));
@@ -410,9 +417,12 @@ impl Driver {
                 };
                 self.keep(&json!({"as": call["on"]}), Handle::Watch(existing, watch));
                 let kind = if kind == EventKind::Put { "put" } else { "delete" };
-                Ok(
-                    json!({"type": kind, "key": record.key_str(), "value": record.value_str(), "revision": record.mod_revision}),
-                )
+                Ok(json!({
+                    "type": kind,
+                    "key": record.key_str(),
+                    "value": record.value_str(),
+                    "revision": record.mod_revision,
+                }))
             }
             "enqueue.options" => {
                 Ok(json!({"id": client.queue(text("queue")).enqueue(job_of(args)?).await?.id}))
@@ -431,9 +441,9 @@ impl Driver {
                     .map_or_else(|| queue.job_result(text("key")), |id| client.job_result(id));
                 let result = read.wait(time("wait_ms")).await?;
                 let text = (!result.is_empty()).then(|| String::from_utf8_lossy(&result));
-                Ok(
-                    json!({"result": serde_json::from_slice(&result).unwrap_or_else(|_| json!(text))}),
-                )
+                Ok(json!({
+                    "result": serde_json::from_slice(&result).unwrap_or_else(|_| json!(text)),
+                }))
             }
             "schedule.put" => {
                 let schedule = client.schedule(text("name"));
@@ -531,8 +541,8 @@ fn tags(args: &Value) -> impl Iterator<Item = &str> {
 fn job_of(args: &Value) -> Result<NewJob, Failure> {
     let mut job = NewJob::new(name(&args["body"]));
     for (option, value) in args.as_object().into_iter().flatten() {
-        let (number, time) =
-            (value.as_i64().unwrap_or(0), Duration::from_millis(value.as_u64().unwrap_or(0)));
+        let number = value.as_i64().unwrap_or(0);
+        let time = Duration::from_millis(value.as_u64().unwrap_or(0));
         job = match (option.as_str(), name(value)) {
             ("merge_key", key) => job.merge_key(key),
             ("merge_until", "done") => job.merge_until(MergeScope::UntilDone),
@@ -897,8 +907,8 @@ async fn pay(client: &Client, args: &Value) -> Result<Value, Failure> {
         request = request.header(IDEMPOTENCY_KEY, key);
     }
     let response = service.call(request.body(Body::from(name(&args["body"]).to_owned()))?).await?;
-    let (status, replayed) =
-        (response.status().as_u16(), response.headers().contains_key(IDEMPOTENT_REPLAYED));
+    let status = response.status().as_u16();
+    let replayed = response.headers().contains_key(IDEMPOTENT_REPLAYED);
     let body = to_bytes(response.into_body(), 1 << 20).await?;
     Ok(json!({"status": status, "body": String::from_utf8_lossy(&body), "replayed": replayed}))
 }

@@ -75,7 +75,7 @@ pub(crate) fn may_hide_outcome(error: &(dyn StdError + 'static)) -> bool {
         return true;
     }
 
-    let is_own = error.is::<Error>()
+    let is_from_tenure = error.is::<Error>()
         || error.is::<RunError>()
         || error.is::<RetryableError>()
         || error.is::<Snooze>();
@@ -84,8 +84,10 @@ pub(crate) fn may_hide_outcome(error: &(dyn StdError + 'static)) -> bool {
     let is_http = error.is::<hyper::Error>() || error.is::<hyper_util::client::legacy::Error>();
     let is_io =
         error.downcast_ref().is_some_and(|error: &io::Error| error.kind() != ErrorKind::Other);
+
+    // Errors of other libraries can only be recognized by their messages.
     let message = message_of(error).to_lowercase();
-    is_own
+    is_from_tenure
         || is_interrupted
         || is_http
         || is_io

@@ -353,8 +353,8 @@ impl Client {
 
     /// All members with their indexes, starting with the member that responded last.
     pub(crate) fn members_in_order(&self) -> impl Iterator<Item = (usize, &(Remote, Channel))> {
-        let (first, members) =
-            (self.inner.last_member.load(Ordering::Relaxed), &self.inner.members);
+        let first = self.inner.last_member.load(Ordering::Relaxed);
+        let members = &self.inner.members;
         (first..first + members.len())
             .map(|number| number % members.len())
             .map(|number| (number, &members[number]))
@@ -440,23 +440,26 @@ impl Client {
 
     /// Sends a call. If the login has expired, logs in and sends it again.
     async fn send(&self, call: Call) -> Result<CallResponse, SendError> {
-        let (credentials, pipeline) = (&self.inner.credentials, &self.inner.pipeline);
+        let credentials = &self.inner.credentials;
+        let pipeline = &self.inner.pipeline;
         if !credentials.can_log_in() {
             return pipeline.send(call).await;
         }
+
         let mut logins = 0;
         loop {
             let login = credentials.current();
-            let refused = pipeline.send(call.clone()).await;
-            let link = match &refused {
+            let outcome = pipeline.send(call.clone()).await;
+            let stale_link = match &outcome {
                 Err(SendError::Refused(problem)) if problem.code == Code::Unauthenticated => None,
                 Ok(CallResponse { result: Err(error), link })
                     if error.code == Code::Unauthenticated.name() =>
                 {
                     Some(*link)
                 }
-                _ => return refused,
+                _ => return outcome,
             };
+
             // A password change invalidates all tokens at once. So even a newer token, or the next
             // connection, may have to be replaced.
             logins += 1;
@@ -468,10 +471,13 @@ impl Client {
                 renewed => renewed?,
             };
             if logins > LOGINS_MAX || !renewed {
-                return refused;
+                return outcome;
             }
+
             // The connection was opened with the old login, or before the service had users.
-            link.into_iter().for_each(|link| pipeline.disconnect(link));
+            if let Some(link) = stale_link {
+                pipeline.disconnect(link);
+            }
         }
     }
 
@@ -548,7 +554,7 @@ impl Client {
         let began = Instant::now();
         let mut pause = BACKOFF_MIN;
         loop {
-            let asked_at = Instant::now();
+            let sent_at = Instant::now();
             let error = match attempt(until).await {
                 Err(error) if is_unavailable(&error) => error,
                 done => return done,
@@ -557,11 +563,12 @@ impl Client {
                 self.record_outage(&error.reason());
             }
 
+            // Work that has begun waits out an outage, so each failure moves its deadline.
             let was_refused = error.code().is_some();
-            let give_up_at = if let Some(left) = outage_wait_left(self, began) {
-                until = Instant::now() + left.min(pause + self.timeout());
+            let give_up_at = if let Some(remaining) = outage_wait_left(self, began) {
+                until = Instant::now() + remaining.min(pause + self.timeout());
                 until
-            } else if !was_refused && self.is_slow(asked_at) {
+            } else if !was_refused && self.is_slow(sent_at) {
                 until
             } else {
                 self.give_up_at(began, until, was_refused)
@@ -630,6 +637,7 @@ impl Client {
                 Ok(Err(SendError::NotSent(reason))) => tries.reason = reason,
                 Ok(Err(SendError::Refused(problem))) => return Err(tries.refused(*problem)),
                 Ok(Err(SendError::Broken(reason))) => tries.lost(reason),
+                // This try has timed out.
                 Err(_) => {
                     if self.inner.pipeline.was_disconnected_since(epoch) {
                         tries.not_sent(&self.connect_timeout_reason());
@@ -644,6 +652,7 @@ impl Client {
                 }
             }
 
+            // Pause before the next try, if there is time for one.
             if tries.store_refusal.is_none() {
                 self.record_outage(&tries.reason);
             }
@@ -698,9 +707,9 @@ impl Client {
             if !self.is_live_member(channel.clone()).await {
                 continue;
             }
-            if !tries.may_resend(BootTime::now())
-                || Instant::now() + self.member_timeout() > tries.until
-            {
+            let has_time = tries.may_resend(BootTime::now())
+                && Instant::now() + self.member_timeout() <= tries.until;
+            if !has_time {
                 break;
             }
 
@@ -725,7 +734,8 @@ impl Client {
         let auth_token = self.inner.credentials.current().auth_token;
         let asking = grpc::call(channel, &auth_token, v1::StatusGetRequest::default());
         let status = tokio::time::timeout(self.inner.options.connect_timeout, asking).await;
-        matches!(status, Ok(Ok(status)) if wrong_cluster(status.cluster_id, self.inner.pipeline.cluster()).is_none())
+        let Ok(Ok(status)) = status else { return false };
+        wrong_cluster(status.cluster_id, self.inner.pipeline.cluster()).is_none()
     }
 
     /// Reads keys over the pipeline.
@@ -855,6 +865,7 @@ impl Client {
                 &mut body,
             );
         }
+
         // A waiting call gets no request id, so that the server ends the wait when the caller
         // disconnects.
         let id = if changes && wait.is_zero() { Some(self.request_id()?) } else { None };
@@ -862,6 +873,7 @@ impl Client {
             prost::encoding::message::encode(REQUEST_FIELD, &id.meta(), &mut body);
         }
         let request = Bytes::from([&body, request].concat());
+
         if !changes {
             let attempt = |channel: Channel| {
                 let request = request.clone();
@@ -879,6 +891,7 @@ impl Client {
             };
             return self.first_response(attempt).await;
         }
+
         let plan = CallPlan {
             name: path,
             sent_once: id.is_none(),
@@ -907,15 +920,15 @@ impl Client {
     where
         Fut: Future<Output = Result<T, Error>>,
     {
-        let (mut reasons, mut last) =
-            (Vec::new(), Error::Unavailable { reason: "no response in time".to_owned() });
+        let timed_out = || Error::Unavailable { reason: "no response in time".to_owned() };
+        let mut reasons = Vec::new();
+        let mut last_error = timed_out();
+
         for (number, (remote, channel)) in self.members_in_order() {
-            let late = |_| Err(Error::Unavailable { reason: "no response in time".to_owned() });
-            let asking = timeout_at(
-                until.min(Instant::now() + self.member_timeout()),
-                attempt(channel.clone()),
-            );
-            last = match asking.await.unwrap_or_else(late) {
+            let deadline = until.min(Instant::now() + self.member_timeout());
+            let response = timeout_at(deadline, attempt(channel.clone())).await;
+            last_error = match response.unwrap_or_else(|_| Err(timed_out())) {
+                // The error lists every member that could not be reached.
                 Err(Error::Unavailable { reason }) => {
                     reasons.push(remote.failure(reason));
                     Error::Unavailable { reason: reasons.join("; ") }
@@ -927,11 +940,12 @@ impl Client {
                     return response;
                 }
             };
+
             if Instant::now() >= until {
                 break;
             }
         }
-        Err(last)
+        Err(last_error)
     }
 }
 
@@ -943,7 +957,8 @@ impl Client {
     /// ```no_run
     /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
     /// use tenure_client::v1;
-    /// let page = |after, limit| v1::QueueListRequest { after, limit: Some(limit), ..Default::default() };
+    /// let page =
+    ///     |after, limit| v1::QueueListRequest { after, limit: Some(limit), ..Default::default() };
     /// for queue in client.list(usize::MAX, page, |reply| (reply.queues, reply.next)).await? {
     ///     println!("{} has {} jobs that are ready", queue.name, queue.ready);
     /// }
@@ -962,7 +977,8 @@ impl Client {
         Q: Method + Clone + 'static,
         P: Clone + Default + PartialEq,
     {
-        let (mut all, mut after) = (Vec::new(), P::default());
+        let mut all = Vec::new();
+        let mut after = P::default();
         while all.len() < max {
             let limit = (max - all.len()).min(1_000) as u32;
             let (found, next) = part(self.read(page(after.clone(), limit)).await?);

@@ -41,8 +41,8 @@ impl BootTime {
     /// and for other processes on this machine.
     #[must_use]
     pub fn unix_ms(self) -> u64 {
-        let (now, wall) =
-            (Self::now(), SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
+        let now = Self::now();
+        let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let at = (wall + self.since(now)).saturating_sub(now.since(self));
         millis(at)
     }

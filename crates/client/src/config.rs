@@ -91,8 +91,9 @@ impl Client {
     /// stored on disk.
     ///
     /// ```no_run
-    /// # async fn example(client: tenure_client::Client) -> Result<(), Box<dyn std::error::Error>>
-    /// { let limit = client
+    /// # async fn example(client: tenure_client::Client)
+    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// let limit = client
     ///     .settings("app/limit")
     ///     .instance("web-7")
     ///     .cache("/var/lib/app/limit.config")
@@ -165,11 +166,10 @@ impl WatchConfig {
     #[must_use]
     pub fn open(self) -> ConfigWatch {
         let Self { client, request } = self;
-        let (known, unconfirmed) = (BTreeMap::new(), BTreeSet::new());
         ConfigWatch {
             stream: ResumableStream::new(&client, request),
-            known,
-            unconfirmed,
+            known: BTreeMap::new(),
+            unconfirmed: BTreeSet::new(),
             events: VecDeque::new(),
         }
     }
@@ -292,12 +292,15 @@ impl FollowConfig {
         R: Fn(&[u8]) -> Option<T> + Send + Sync + 'static,
     {
         let Self { client, request, cache, default, startup_timeout } = self;
-        let valid = |version: ConfigVersion| Some((read(&version.content)?, version));
-        let stored = cache.as_deref().and_then(|file| load(file, &request.key)).and_then(valid);
-        let stored = stored.or_else(|| {
+
+        // The fallback is the last good version on the disk, or else the default.
+        let parse = |version: ConfigVersion| Some((read(&version.content)?, version));
+        let cached = cache.as_deref().and_then(|file| load(file, &request.key));
+        let fallback = cached.and_then(parse).or_else(|| {
             let content = default?;
-            valid(ConfigVersion { key: request.key.clone(), content, ..Default::default() })
+            parse(ConfigVersion { key: request.key.clone(), content, ..Default::default() })
         });
+
         let get = v1::ConfigGetRequest {
             key: request.key.clone(),
             instance: request.instance.clone(),
@@ -311,11 +314,11 @@ impl FollowConfig {
                 reason: format!("no response within {startup_timeout:?}"),
             }),
         };
-        let version = version.map(ConfigVersion::from);
-        let (value, version, stale) = match (
-            version.map(|version| (read(&version.content), version)),
-            stored,
-        ) {
+        let current =
+            version.map(ConfigVersion::from).map(|version| (read(&version.content), version));
+
+        // Prefer the service's version, if it arrived and the application can read it.
+        let (value, version, stale) = match (current, fallback) {
             (Ok((Some(value), version)), _) => {
                 store(cache.as_deref(), &version);
                 (value, version, false)
@@ -329,6 +332,7 @@ impl FollowConfig {
             }
             (Err(error), None) => return Err(error),
         };
+
         let (sender, receiver) = watch::channel(ConfigState {
             value: Arc::new(value),
             version: Arc::new(version),
@@ -361,10 +365,9 @@ impl<T> Clone for Config<T> {
 impl<T> std::fmt::Debug for Config<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let current = self.receiver.borrow();
-        let (key, version) = (&current.version.key, current.version.version);
         f.debug_struct("Config")
-            .field("key", key)
-            .field("version", &version)
+            .field("key", &current.version.key)
+            .field("version", &current.version.version)
             .field("stale", &current.stale)
             .finish()
     }
@@ -412,20 +415,21 @@ async fn keep_updated<T, R>(
     let mut is_valid = true;
     loop {
         let progress = watch.advance().await;
+
         // The application keeps its value when the key is deleted.
         while let Some(event) = watch.events.pop_front() {
             let ConfigEvent::Put(version) = event else { continue };
             let value = read(&version.content);
             is_valid = value.is_some();
             let Some(value) = value else {
-                let (key, version) = (version.key, version.version);
                 tracing::warn!(
-                    key,
-                    version,
+                    key = version.key,
+                    version = version.version,
                     "a new version is not valid for this program, which keeps the old one"
                 );
                 continue;
             };
+
             let known = sender.borrow().version.clone();
             if (known.version, known.revision) != (version.version, version.revision) {
                 store(cache.as_deref(), &version);
@@ -436,6 +440,8 @@ async fn keep_updated<T, R>(
                 });
             }
         }
+
+        // The value is stale if the stream is lost, or its newest version is deleted or invalid.
         let stale = match &progress {
             // After a reset, the stream reports the current state again, so wait for that.
             Ok(Some(Type::Reset)) => continue,
@@ -444,6 +450,7 @@ async fn keep_updated<T, R>(
             Ok(None) | Err(_) => true,
         };
         sender.send_if_modified(|current| std::mem::replace(&mut current.stale, stale) != stale);
+
         if let Err(error) = progress {
             // Keep retrying, because the key may exist again later.
             tracing::warn!(%error, key = watch.stream.request.key, "cannot watch a configuration");
@@ -473,19 +480,25 @@ fn write(file: &Path, version: &ConfigVersion) -> io::Result<()> {
 
 /// Returns `None` if the file is missing, damaged or belongs to another key.
 fn load(file: &Path, key: &str) -> Option<ConfigVersion> {
+    // The first line is the SHA-256 of the rest, in hex.
+    const CHECKSUM_LINE_LEN: usize = 65;
     let all = fs::read(file).ok()?;
-    let (sum, text) = all.split_at_checked(65)?;
+    let (sum, text) = all.split_at_checked(CHECKSUM_LINE_LEN)?;
     if sum != format!("{:x}\n", Sha256::digest(text)).as_bytes() {
         tracing::warn!(file = %file.display(), "ignoring a stored configuration that is damaged");
         return None;
     }
+
     let mut parts = text.splitn(5, |&byte| byte == b'\n');
     let mut line = || parts.next().and_then(|part| std::str::from_utf8(part).ok());
-    let (magic, version, revision, stored) =
-        (line()?, line()?.parse().ok()?, line()?.parse().ok()?, line()?);
-    if magic != MAGIC || stored != key {
+    let magic = line()?;
+    let version = line()?.parse().ok()?;
+    let revision = line()?.parse().ok()?;
+    let stored_key = line()?;
+    if magic != MAGIC || stored_key != key {
         return None;
     }
+
     let content = Bytes::copy_from_slice(parts.next()?);
     Some(ConfigVersion { key: key.to_owned(), version, revision, content, ..Default::default() })
 }

@@ -212,49 +212,54 @@ impl CredentialsInner {
             // A valid token can be exchanged for a new one.
             None => (v1::LoginRequest::default(), self.state.borrow().login.auth_token.clone()),
         };
+
         let until = Instant::now() + LOGIN_MAX;
         loop {
-            let (mut last, mut pause) =
-                (Error::Unavailable { reason: "no endpoint".to_owned() }, None);
+            let mut last_error = Error::Unavailable { reason: "no endpoint".to_owned() };
+            let mut pause = None;
             for (remote, channel) in &self.members {
-                last = match timeout(
+                last_error = match timeout(
                     TRY_TIMEOUT,
                     grpc::call(channel.clone(), &auth_token, request.clone()),
                 )
                 .await
                 {
                     Ok(Ok(reply)) => {
-                        return Ok(Some((
-                            bearer(&reply.token)?,
-                            Duration::from_millis(reply.ttl_ms),
-                        )));
+                        let ttl = Duration::from_millis(reply.ttl_ms);
+                        return Ok(Some((bearer(&reply.token)?, ttl)));
                     }
                     Ok(Err(status)) => read_error(&status),
                     Err(_) => {
                         Error::Unavailable { reason: "no response to a login in time".to_owned() }
                     }
                 };
-                if let Error::Unavailable { reason } = last {
-                    last = Error::Unavailable { reason: remote.failure(reason) };
+                if let Error::Unavailable { reason } = last_error {
+                    last_error = Error::Unavailable { reason: remote.failure(reason) };
                 }
-                match last.code() {
+
+                match last_error.code() {
+                    // Access control is off.
                     Some(Code::Conflict) => return Ok(None),
                     Some(Code::RateLimited | Code::NoQuorum) => {
-                        pause = Some(
-                            last.problem().and_then(|problem| problem.retry_after).unwrap_or(PAUSE),
-                        );
+                        let retry_after =
+                            last_error.problem().and_then(|problem| problem.retry_after);
+                        pause = Some(retry_after.unwrap_or(PAUSE));
                     }
                     Some(Code::Unauthenticated) if !enforces_permissions(channel).await => {
-                        tracing::warn!(reason = %last, "login refused: calls will fail once access control is on");
+                        tracing::warn!(
+                            reason = %last_error,
+                            "login refused: calls will fail once access control is on"
+                        );
                         return Ok(None);
                     }
-                    Some(_) => return Err(last),
+                    Some(_) => return Err(last_error),
                     None => {}
                 }
             }
+
             // If no member responded, return the error: the callers do their own retries.
             let Some(pause) = pause.filter(|pause| Instant::now() + *pause < until) else {
-                return Err(last);
+                return Err(last_error);
             };
             sleep(pause).await;
         }
@@ -275,13 +280,16 @@ impl LoginState {
         let now = Instant::now();
         match outcome {
             Ok(Some((auth_token, ttl))) => {
-                (self.login.auth_token, self.is_ready, self.failed) =
-                    (Some(auth_token), true, None);
+                self.login.auth_token = Some(auth_token);
+                self.is_ready = true;
+                self.failed = None;
                 self.due = Some(now + ttl / 2);
             }
             Ok(None) => {
                 self.login.auth_token = None;
-                (self.is_ready, self.failed, self.due) = (true, None, Some(now + RECHECK_INTERVAL));
+                self.is_ready = true;
+                self.failed = None;
+                self.due = Some(now + RECHECK_INTERVAL);
             }
             Err(error) => {
                 tracing::debug!(%error, "the login failed");

@@ -63,7 +63,9 @@ macro_rules! mirror {
         impl From<$wire> for $name {
             fn from($message: $wire) -> Self {
                 Self {$(
-                    $field: $crate::declare::FromWire::from_wire($crate::declare::field!($message $field $(, $from)?)),
+                    $field: $crate::declare::FromWire::from_wire(
+                        $crate::declare::field!($message $field $(, $from)?)
+                    ),
                 )*}
             }
         }
@@ -101,7 +103,8 @@ macro_rules! identity_from_wire {
         }
     )*};
 }
-identity_from_wire!(bool, u32, u64, String, Bytes, BTreeMap<String, String>, v1::IdempotencyBodyLost);
+identity_from_wire!(bool, u32, u64, String, Bytes);
+identity_from_wire!(BTreeMap<String, String>, v1::IdempotencyBodyLost);
 
 /// Durations are sent in milliseconds.
 impl FromWire<u64> for Duration {

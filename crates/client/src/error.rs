@@ -251,11 +251,14 @@ pub(crate) fn read_error(status: &tonic::Status) -> Error {
     if let Some(problem) = problem_of(status) {
         return Error::Refused(Box::new(problem));
     }
+
     // An error with a source does not come from the server: the connection broke, or the stream was
     // reset.
     if let Some(cause) = std::error::Error::source(status) {
         return Error::Unavailable { reason: root_cause(cause) };
     }
+
+    // Without details from the server, only the gRPC code says what went wrong.
     let code = match status.code() {
         tonic::Code::Unavailable | tonic::Code::DeadlineExceeded => {
             return Error::Unavailable { reason: status.message().to_owned() };

@@ -33,6 +33,8 @@ impl NewFile {
             let file = File::from(std::os::fd::AsFd::as_fd(&stdout).try_clone_to_owned()?);
             return Ok(Self { file, names: None });
         }
+
+        // Find the regular file to replace or create. Anything else is written directly.
         let target = match fs::metadata(path) {
             Ok(existing) if existing.is_dir() => {
                 return Err(io::Error::new(
@@ -44,11 +46,11 @@ impl NewFile {
                 let target = fs::canonicalize(path)?;
                 // `/dev/stdout` and similar paths can lead to an open file that no longer has a
                 // name.
-                if !fs::metadata(&target).is_ok_and(|found| found.ino() == existing.ino()) {
-                    return Ok(Self {
-                        file: OpenOptions::new().write(true).truncate(true).open(path)?,
-                        names: None,
-                    });
+                let has_name =
+                    fs::metadata(&target).is_ok_and(|named| named.ino() == existing.ino());
+                if !has_name {
+                    let file = OpenOptions::new().write(true).truncate(true).open(path)?;
+                    return Ok(Self { file, names: None });
                 }
                 target
             }
@@ -58,6 +60,7 @@ impl NewFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => resolve_links(path)?,
             Err(error) => return Err(error),
         };
+
         remove_stale_temp_files(&target);
         let (file, temp_path) = create_temp(&target)?;
         Ok(Self { file, names: Some((temp_path, target)) })
@@ -108,14 +111,15 @@ impl Drop for NewFile {
 fn copy_access(old_path: &Path, new: &File) -> io::Result<()> {
     const STICKY: u32 = 0o1000;
     let Ok(old) = fs::metadata(old_path) else { return Ok(()) };
+
     // In a directory such as /tmp, anyone could have created the old file in order to read a
     // backup, so do not copy its owner.
     let directory = fs::metadata(directory_of(old_path))?;
-    if directory.mode() & STICKY != 0
-        && ![directory.uid(), new.metadata()?.uid()].contains(&old.uid())
-    {
+    let is_shared = directory.mode() & STICKY != 0;
+    if is_shared && ![directory.uid(), new.metadata()?.uid()].contains(&old.uid()) {
         return Ok(());
     }
+
     // Only root may set the owner, but every member of a group may set that group.
     let has_owner = fchown(new, Some(old.uid()), None).is_ok();
     let has_group = fchown(new, None, Some(old.gid())).is_ok();
@@ -125,6 +129,7 @@ fn copy_access(old_path: &Path, new: &File) -> io::Result<()> {
         // The file keeps this process's group, which gets only the permissions that all users had.
         (_, false) => (old.mode() & 0o707) | ((old.mode() & 0o007) << 3),
     };
+
     #[cfg(target_os = "linux")]
     if has_group {
         // If the file has an ACL, the mode's group bits are the ACL mask: an upper bound for the
@@ -135,6 +140,7 @@ fn copy_access(old_path: &Path, new: &File) -> io::Result<()> {
             rustix::fs::fsetxattr(new, ACL, &acl[..length], rustix::fs::XattrFlags::empty())?;
         }
     }
+
     // Some file systems have one mode for all files, and refuse to set it.
     if new.metadata()?.mode() & 0o7777 == mode {
         Ok(())
@@ -256,7 +262,8 @@ mod tests {
     fn a_file_that_is_replaced_keeps_its_mode_and_owner() {
         let directory = directory("mode");
         let file = directory.join("settings");
-        let access = || fs::metadata(&file).map(|it| (it.mode(), it.uid(), it.gid())).unwrap();
+        let access =
+            || fs::metadata(&file).map(|file| (file.mode(), file.uid(), file.gid())).unwrap();
         fs::write(&file, "old").unwrap();
         // Only root can change the owner, so ignore a failure.
         let _ = chown(&file, Some(65_534), Some(65_534));

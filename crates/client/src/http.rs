@@ -267,21 +267,56 @@ pub fn take_outcome_header(headers: &mut HeaderMap) -> Option<Verdict> {
     }
 }
 
+/// What is wrong with an idempotency key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum KeyError {
+    /// The header appears more than once.
+    #[error("a request must have only one idempotency key")]
+    Repeated,
+    /// The header is not text.
+    #[error("the key has characters that are not printable ASCII")]
+    NotAscii,
+    /// The key begins with a quote, but is not a valid quoted string.
+    #[error("the key has wrong quotes")]
+    Quotes,
+    /// The key is empty, too long or not printable.
+    #[error("a key must have 1 to 255 printable ASCII characters")]
+    Malformed,
+    /// See [`is_placeholder`].
+    #[error(
+        "the key looks like a missing value, so other clients may send the same: \
+         use a random one, such as a UUID"
+    )]
+    Placeholder,
+    /// See [`check_guest_key`].
+    #[error("without a login, a key needs at least 16 random characters: use a UUID")]
+    Guessable,
+}
+
+/// Lets the error be the reason of a [`Rejection`].
+impl From<KeyError> for String {
+    fn from(error: KeyError) -> Self {
+        error.to_string()
+    }
+}
+
 /// Returns the key from a header, with or without quotes, or `None` if the header is missing.
 ///
 /// # Errors
-/// A message that explains what is wrong with the key.
-pub fn key_in(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>, &'static str> {
+/// The header is repeated or malformed, or the key fails [`check_key`].
+pub fn key_in(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>, KeyError> {
     let mut values = headers.get_all(name).iter();
     let Some(value) = values.next() else { return Ok(None) };
     if values.next().is_some() {
-        return Err("a request must have only one idempotency key");
+        return Err(KeyError::Repeated);
     }
-    let text =
-        value.to_str().map_err(|_| "the key has characters that are not printable ASCII")?.trim();
-    let key = match text.starts_with('"') {
-        true => unquoted(text).ok_or("the key has wrong quotes")?,
-        false => text.to_owned(),
+
+    let text = value.to_str().map_err(|_| KeyError::NotAscii)?.trim();
+    let key = if text.starts_with('"') {
+        unquoted(text).ok_or(KeyError::Quotes)?
+    } else {
+        text.to_owned()
     };
     check_key(&key)?;
     Ok(Some(key))
@@ -291,13 +326,12 @@ pub fn key_in(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>, 
 ///
 /// # Errors
 /// The key is empty, too long or not printable, or looks like a missing value ([`is_placeholder`]).
-pub fn check_key(key: &str) -> Result<(), &'static str> {
+pub fn check_key(key: &str) -> Result<(), KeyError> {
     if !(1..=255).contains(&key.len()) || !key.bytes().all(|b| (b' '..=b'~').contains(&b)) {
-        return Err("a key must have 1 to 255 printable ASCII characters");
+        return Err(KeyError::Malformed);
     }
     if is_placeholder(key) {
-        return Err("the key looks like a missing value, so other clients may send the same: \
-                    use a random one, such as a UUID");
+        return Err(KeyError::Placeholder);
     }
     Ok(())
 }
@@ -307,10 +341,10 @@ pub fn check_key(key: &str) -> Result<(), &'static str> {
 ///
 /// # Errors
 /// The key is too short, or has fewer than four different letters and digits.
-pub fn check_guest_key(key: &str) -> Result<(), &'static str> {
+pub fn check_guest_key(key: &str) -> Result<(), KeyError> {
     let kinds: BTreeSet<u8> = key.bytes().filter(u8::is_ascii_alphanumeric).collect();
     if key.len() < GUEST_KEY_MIN || kinds.len() < 4 {
-        return Err("without a login, a key needs at least 16 random characters: use a UUID");
+        return Err(KeyError::Guessable);
     }
     Ok(())
 }
@@ -324,27 +358,30 @@ pub fn is_placeholder(text: &str) -> bool {
         .split(|c: char| c.is_ascii() && !c.is_ascii_alphanumeric())
         .filter(|word| !word.is_empty())
         .collect();
-    let has = |open: &str, close: &str| {
+    let letters = words.concat();
+
+    let is_missing_value = words.iter().any(|word| MISSING_VALUES.contains(word))
+        || words.iter().all(|word| EMPTY_WORDS.contains(word));
+    let repeats_one_character =
+        letters.len() >= GUEST_KEY_MIN && letters.bytes().all(|b| b == letters.as_bytes()[0]);
+    is_missing_value || lower.contains("[object ") || is_unexpanded(text) || repeats_one_character
+}
+
+/// Whether `text` has a variable that a shell or a template should have replaced.
+fn is_unexpanded(text: &str) -> bool {
+    let name = text.strip_prefix('$').unwrap_or_default();
+    let is_variable =
+        !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
+
+    let contains_pair = |(open, close): (&str, &str)| {
         text.split_once(open).is_some_and(|(_, rest)| rest.contains(close))
     };
-    let is_in =
-        |open: char, close: char| text.len() > 2 && text.starts_with(open) && text.ends_with(close);
-    let is_variable = || {
-        let name = text.strip_prefix('$').unwrap_or_default();
-        !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_')
+    let is_enclosed = |(open, close): (char, char)| {
+        text.len() > 2 && text.starts_with(open) && text.ends_with(close)
     };
-    let letters = words.concat();
-    words.iter().any(|word| MISSING_VALUES.contains(word))
-        || words.iter().all(|word| EMPTY_WORDS.contains(word))
-        || lower.contains("[object ")
-        || is_variable()
-        || has("${", "}")
-        || has("$(", ")")
-        || has("{{", "}}")
-        || is_in('{', '}')
-        || is_in('<', '>')
-        || is_in('%', '%')
-        || letters.len() >= GUEST_KEY_MIN && letters.bytes().all(|b| b == letters.as_bytes()[0])
+    is_variable
+        || [("${", "}"), ("$(", ")"), ("{{", "}}")].into_iter().any(contains_pair)
+        || [('{', '}'), ('<', '>'), ('%', '%')].into_iter().any(is_enclosed)
 }
 
 /// Whether this is a name that services commonly give to all anonymous callers.
@@ -439,12 +476,13 @@ pub fn replayed_trailers(replay: &Replay) -> HeaderMap {
 #[must_use]
 pub fn replayed<B>(replay: &Replay, body: B) -> Response<B> {
     let mut response = Response::new(body);
+
     // An operator may have stored the result, with any status or none.
     let status = u16::try_from(replay.result.status).ok().filter(|code| (200..600).contains(code));
     let status = status.and_then(|code| StatusCode::from_u16(code).ok());
-    // An operator may have decided the outcome without giving a status.
     let default = if replay.failed { StatusCode::INTERNAL_SERVER_ERROR } else { StatusCode::OK };
     *response.status_mut() = status.unwrap_or(default);
+
     let headers = response.headers_mut();
     for (name, value) in &replay.result.headers {
         if let (Ok(name), Ok(value)) =
@@ -453,9 +491,11 @@ pub fn replayed<B>(replay: &Replay, body: B) -> Response<B> {
             headers.append(name, value);
         }
     }
+
     // The body alone determines these, and an operator's value could contradict it.
     headers.remove(http::header::CONTENT_LENGTH);
     headers.remove(http::header::TRANSFER_ENCODING);
+
     headers.insert(IDEMPOTENT_REPLAYED, HeaderValue::from_static("true"));
     headers.insert(AGE, HeaderValue::from(replay.finished.as_secs()));
     headers.insert(IDEMPOTENCY_FIRST_SEEN, HeaderValue::from(replay.first_seen.as_secs()));
@@ -609,6 +649,7 @@ impl Rejection {
                 // Only log the details: the HTTP client must not see internal addresses and host
                 // names.
                 tracing::warn!(%error, "a request is refused because its key cannot be checked");
+
                 // The error messages only claim that this attempt did not run, because an earlier
                 // attempt may have done the work.
                 Self::unavailable(match code {
@@ -640,11 +681,13 @@ impl Rejection {
         for (name, value) in self.facts {
             problem[name] = value;
         }
+
         let mut response = Response::new(B::from(problem.to_string().into()));
         *response.status_mut() = self.status;
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
         headers.insert(IDEMPOTENCY_RETRY, HeaderValue::from_static(self.retry.name()));
+
         if let Some(after) = self.retry_after {
             let seconds = after.as_millis().div_ceil(1_000).max(1);
             headers.insert(RETRY_AFTER, HeaderValue::from(u64::try_from(seconds).unwrap_or(1)));
@@ -675,38 +718,48 @@ pub fn fingerprint(
         let values = parts.headers.get_all(name);
         add(&mut all, values.iter().map(HeaderValue::as_bytes).collect::<Vec<_>>().join(&b'\n'));
     }
+
     let media =
         parts.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let kind = media.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
     add(&mut all, &kind);
-    let content = if kind.starts_with("multipart/") {
-        // Compare multipart forms by their fields, because each retry has a different boundary.
-        let field = |(head, value): (&[u8], &'_ [u8])| FormField {
+    let content = canonical_body(media, &kind, body, without).or_else(|| without_gzip_time(body));
+    add(&mut all, content.as_deref().unwrap_or(body));
+
+    Fingerprint { algorithm: ALGORITHM.to_owned(), digest: Sha256::digest(all).to_vec() }
+}
+
+/// The canonical form of a JSON document or a form, or `None` for any other body. `media` is the
+/// whole content type, and `kind` is the part before its parameters.
+fn canonical_body(media: &str, kind: &str, body: &Bytes, without: &[String]) -> Option<Vec<u8>> {
+    // Compare multipart forms by their fields, because each retry has a different boundary.
+    if kind.starts_with("multipart/") {
+        let fields = parts_of(media, body)?.into_iter().map(|(head, value)| FormField {
             name: parameter(head, "name").unwrap_or_else(|| head.to_vec()),
             file: parameter(head, "filename").unwrap_or_default(),
             digest: Sha256::digest(value).to_vec(),
-        };
-        parts_of(media, body).map(|parts| form(parts.into_iter().map(field), without))
-    } else {
-        // Many clients send JSON with the wrong content type: `curl -d` always declares a form.
-        let is_json =
-            kind.contains("json") || matches!(body.trim_ascii_start().first(), Some(b'{' | b'['));
-        let json = is_json.then(|| json(body, without)).flatten().map(String::into_bytes);
-        json.or_else(|| {
-            let fields = body.split(|byte| *byte == b'&').filter(|field| !field.is_empty());
-            (kind == "application/x-www-form-urlencoded")
-                .then(|| form(fields.map(FormField::read), without))
-        })
-    };
-    // Some compressors write the time into the header of a gzip body.
-    let content = content.or_else(|| match &body[..] {
-        [0x1f, 0x8b, 8, flags, _, _, _, _, rest @ ..] => {
-            Some([&[0x1f, 0x8b, 8, *flags, 0, 0, 0, 0][..], rest].concat())
-        }
-        _ => None,
-    });
-    add(&mut all, content.as_deref().unwrap_or(body));
-    Fingerprint { algorithm: ALGORITHM.to_owned(), digest: Sha256::digest(all).to_vec() }
+        });
+        return Some(form(fields, without));
+    }
+
+    // Many clients send JSON with the wrong content type: `curl -d` always declares a form.
+    let is_json =
+        kind.contains("json") || matches!(body.trim_ascii_start().first(), Some(b'{' | b'['));
+    if is_json && let Some(canonical) = json(body, without) {
+        return Some(canonical.into_bytes());
+    }
+
+    if kind == "application/x-www-form-urlencoded" {
+        let fields = body.split(|byte| *byte == b'&').filter(|field| !field.is_empty());
+        return Some(form(fields.map(FormField::read), without));
+    }
+    None
+}
+
+/// Clears the time that some compressors write into the header of a gzip body.
+fn without_gzip_time(body: &[u8]) -> Option<Vec<u8>> {
+    let [0x1f, 0x8b, 8, flags, _, _, _, _, rest @ ..] = body else { return None };
+    Some([&[0x1f, 0x8b, 8, *flags, 0, 0, 0, 0][..], rest].concat())
 }
 
 /// Appends one fingerprint input, prefixed with its length.
@@ -808,19 +861,21 @@ fn parameter(head: &[u8], name: &str) -> Option<Vec<u8>> {
 /// Returns the headers and the content of each part of a form, or `None` if the body is not a valid
 /// multipart form.
 fn parts_of<'a>(media: &str, body: &'a [u8]) -> Option<Vec<(&'a [u8], &'a [u8])>> {
-    let given = media.split(';').skip(1).find_map(|parameter| {
+    let boundary = media.split(';').skip(1).find_map(|parameter| {
         let (name, value) = parameter.split_once('=')?;
         name.trim().eq_ignore_ascii_case("boundary").then(|| value.trim().trim_matches('"'))
     })?;
-    let boundary = format!("--{given}");
+    let boundary = format!("--{boundary}");
+
+    // A boundary is followed by a line break and a part, or by `--` at the end of the form.
     let mut rest = body.strip_prefix(boundary.as_bytes())?;
-    let next = format!("\r\n{boundary}");
+    let delimiter = format!("\r\n{boundary}");
     let mut parts = Vec::new();
     while let Some(part) = rest.strip_prefix(b"\r\n") {
-        let end = find(part, next.as_bytes())?;
-        let head = find(&part[..end], b"\r\n\r\n")?;
-        rest = &part[end + next.len()..];
-        parts.push((&part[..head], &part[head + 4..end]));
+        let end = find(part, delimiter.as_bytes())?;
+        let head_end = find(&part[..end], b"\r\n\r\n")?;
+        rest = &part[end + delimiter.len()..];
+        parts.push((&part[..head_end], &part[head_end + 4..end]));
     }
     rest.starts_with(b"--").then_some(parts)
 }
@@ -905,6 +960,8 @@ impl JsonCanonicalizer<'_> {
         }
     }
 
+    /// Reads an object, and returns it with its fields sorted and the ignored ones left out.
+    /// `pointer` is the object's position in the document.
     fn object(&mut self, pointer: &mut String, depth: usize) -> Option<String> {
         self.at += 1;
         let mut fields = Vec::new();
@@ -912,22 +969,26 @@ impl JsonCanonicalizer<'_> {
             self.peek()?;
             let name = self.string()?;
             self.take(b':');
-            let len = pointer.len();
+
+            let parent_len = pointer.len();
             pointer.push('/');
             pointer.push_str(&name.replace('~', "~0").replace('/', "~1"));
             let value = self.value(pointer, depth + 1)?;
             if !self.without.contains(pointer) {
                 fields.push((name, value));
             }
-            pointer.truncate(len);
+            pointer.truncate(parent_len);
             self.take(b',');
         }
-        fields.sort_by(|a, b| a.0.encode_utf16().cmp(b.0.encode_utf16()));
+
+        // RFC 8785 sorts names by their UTF-16 code units.
+        fields.sort_by(|(a, _), (b, _)| a.encode_utf16().cmp(b.encode_utf16()));
         // Services disagree on which value of a duplicate name to use, so there is no canonical
         // form.
         if fields.windows(2).any(|pair| pair[0].0 == pair[1].0) {
             return None;
         }
+
         let fields: Vec<String> = fields
             .into_iter()
             .map(|(name, value)| format!("{}:{value}", serde_json::Value::String(name)))
@@ -940,20 +1001,25 @@ impl JsonCanonicalizer<'_> {
 /// digits.
 fn number(text: &str) -> Option<String> {
     let value: f64 = text.parse().ok().filter(|value: &f64| value.is_finite())?;
-    let written =
+    let decimal =
         if value.abs() < EXACT_MAX { format!("{value:e}") } else { text.to_ascii_lowercase() };
-    let (sign, written) = written.strip_prefix('-').map_or(("", &*written), |rest| ("-", rest));
-    let (written, exponent) = written.split_once('e').unwrap_or((written, "0"));
-    let (whole, fraction) = written.split_once('.').unwrap_or((written, ""));
+
+    // Reduce the number to its sign, its significant digits and its exponent.
+    let (sign, magnitude) = decimal.strip_prefix('-').map_or(("", &*decimal), |rest| ("-", rest));
+    let (mantissa, exponent) = magnitude.split_once('e').unwrap_or((magnitude, "0"));
+    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
     let all = format!("{whole}{fraction}");
     let significant = all.trim_start_matches('0');
     let digits = significant.trim_end_matches('0');
     if digits.is_empty() {
         return Some("0".to_owned());
     }
+
     // The position of the decimal point, counted from the first digit.
     let point =
         exponent.parse::<i64>().ok()? + (whole.len() + significant.len()) as i64 - all.len() as i64;
+
+    // JavaScript writes an exponent only below 1e-6, and from 1e21 on.
     let count = digits.len() as i64;
     let zeros = |count: i64| "0".repeat(usize::try_from(count).unwrap_or(0));
     Some(match point {

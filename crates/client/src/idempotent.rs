@@ -285,8 +285,9 @@ impl fmt::Display for InFlight {
 /// Runs work once per key. Created by [`Client::idempotent`].
 ///
 /// ```no_run
-/// # async fn charge(attempt: u64) -> Result<String, tenure_client::Error> { Ok(format!("charged
-/// under {attempt}")) }
+/// # async fn charge(attempt: u64) -> Result<String, tenure_client::Error> {
+/// #     Ok(format!("charged under {attempt}"))
+/// # }
 /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::RunError> {
 /// use tenure_client::{Fingerprint, StoredResult};
 ///
@@ -445,7 +446,7 @@ impl RunError {
     fn of_begin(error: Error) -> Self {
         let is_failure = |problem: &&Problem| {
             problem.code == Code::ResultNotRetained
-                && problem.facts.get("failed").is_some_and(|it| it == "true")
+                && problem.facts.get("failed").is_some_and(|failed| failed == "true")
         };
         let Some(problem) = error.problem().filter(is_failure) else { return Self::Service(error) };
         let status = problem
@@ -488,14 +489,18 @@ const ATTEMPT_TTL: Duration = Duration::from_secs(15);
 setters! { impl Idempotent;
     /// Identifies the request: a different one under the same key is refused with
     /// [`Code::Mismatch`].
-    fn fingerprint(it, fingerprint: Fingerprint) { it.request.fingerprint = Some(fingerprint.into()) }
+    fn fingerprint(it, fingerprint: Fingerprint) {
+        it.request.fingerprint = Some(fingerprint.into())
+    }
 
     /// The lease of an attempt, which heartbeats extend: 1 s to 1 h, 15 s by default.
     fn attempt_ttl(it, ttl: Duration) { it.request.attempt_ttl_ms = unless_zero(millis(ttl)) }
 
     /// How long the result is stored after its completion: 1 minute to [`FOREVER`], 30 days by
     /// default. A longer retention in a later call extends it, and no call shortens it.
-    fn retention(it, retention: Duration) { it.request.retention_ms = unless_zero(millis(retention)) }
+    fn retention(it, retention: Duration) {
+        it.request.retention_ms = unless_zero(millis(retention))
+    }
 
     /// How long the key is remembered after its completion, if that is longer than the result's
     /// retention. Once the result has expired, callers get [`Code::ResultNotRetained`].
@@ -598,7 +603,9 @@ impl Idempotent {
         Fut: Future<Output = Settlement>,
     {
         let Some(age) = attempt.since_restore() else { return Ok(Some(attempt)) };
-        let (key, mut unused) = (attempt.key(), UndoOnDrop(Some(attempt.clone())));
+        let key = attempt.key();
+        let mut unused = UndoOnDrop(Some(attempt.clone()));
+
         let unknown = UnknownOutcome {
             key: key.to_owned(),
             effect_key: attempt.effect_key().to_owned(),
@@ -620,9 +627,11 @@ impl Idempotent {
             }
             Settlement::Ok(decision)
         };
+
         match settling.await {
             Ok(Some(decision)) => {
-                return Ok(unused.0.take().filter(|_| decision == Decision::Release));
+                let attempt = unused.0.take();
+                return Ok(if decision == Decision::Release { attempt } else { None });
             }
             Ok(None) => {}
             Err(error) => tracing::warn!(
@@ -631,6 +640,8 @@ impl Idempotent {
                 "`settle` has not decided whether work ran before the restore"
             ),
         }
+
+        // Nothing was decided, so undo the attempt. If that fails, dropping `unused` tries again.
         if undo(|| attempt.nothing_ran()).await.is_some() {
             unused.0 = None;
         }
@@ -638,15 +649,14 @@ impl Idempotent {
             "`{key}` may have run before the cluster was restored, and settle has not decided yet: \
              try again later"
         );
-        let retry_after = Some(UNDECIDED_DELAY);
-        Err(Problem {
+        let problem = Problem {
             code: Code::InFlight,
             message,
             retryable: true,
-            retry_after,
+            retry_after: Some(UNDECIDED_DELAY),
             ..Problem::default()
-        }
-        .undecided())
+        };
+        Err(problem.undecided())
     }
 
     /// Asks `settle` about the attempt that a [`Code::NeedsReconcile`] names, and stores its
@@ -664,34 +674,31 @@ impl Idempotent {
         let attempt = refusal.problem()?.number("attempt")?;
         let settling = async {
             let record = self.get(key).await?;
-            if record.attempt != attempt
-                || !["needs-reconcile", "abandoned"].contains(&&*record.state)
-            {
+            let is_unknown = ["needs-reconcile", "abandoned"].contains(&&*record.state);
+            if record.attempt != attempt || !is_unknown {
                 return Ok(true);
             }
+
             let Some(decision) = settle(record.into()).await? else { return Ok(false) };
-            match self.reconcile(key, attempt, decision).await {
-                Err(error)
-                    if !matches!(
-                        error.code(),
-                        Some(Code::Conflict | Code::Fenced | Code::NotFound | Code::InFlight)
-                    ) =>
-                {
-                    Err(BoxError::from(error))
-                }
-                _ => Ok(true),
+            let Err(error) = self.reconcile(key, attempt, decision).await else { return Ok(true) };
+            match error.code() {
+                // The record has changed meanwhile, so this attempt no longer needs a decision.
+                Some(Code::Conflict | Code::Fenced | Code::NotFound | Code::InFlight) => Ok(true),
+                _ => Err(BoxError::from(error)),
             }
         };
-        settling
-            .await
-            .inspect_err(|error| {
+
+        match settling.await {
+            Ok(is_decided) => Some(is_decided),
+            Err(error) => {
                 tracing::warn!(
                     key,
-                    error = describe(&**error),
+                    error = describe(&*error),
                     "`settle` has not decided an unknown outcome"
-                )
-            })
-            .ok()
+                );
+                None
+            }
+        }
     }
 
     /// Requests an attempt to do the work for an idempotency key. If the attempt is granted,
@@ -708,17 +715,21 @@ impl Idempotent {
                 "`settle` is only called if `on_unknown` is `Ask`".to_owned(),
             ));
         }
+
         loop {
             match (self.try_begin(key).await, settle.take()) {
+                // An earlier attempt has an unknown outcome. Ask `settle` once, and begin again.
                 (Err(error), Some(SettleHook(settle)))
                     if error.code() == Some(Code::NeedsReconcile) =>
                 {
-                    if self.try_settle(key, &error, |unknown| settle(unknown)).boxed().await
-                        != Some(true)
-                    {
+                    let is_decided =
+                        self.try_settle(key, &error, |unknown| settle(unknown)).boxed().await;
+                    if is_decided != Some(true) {
                         return Err(error.problem().cloned().map_or(error, Problem::undecided));
                     }
                 }
+                // The work may have run before a restore. If `settle` finds its result, the next
+                // round replays it.
                 (Ok(BeginOutcome::Granted(attempt)), _) if attempt.since_restore().is_some() => {
                     let Some(SettleHook(settle)) = &self.settle else {
                         return Ok(BeginOutcome::Granted(attempt));
@@ -729,7 +740,7 @@ impl Idempotent {
                         return Ok(BeginOutcome::Granted(attempt));
                     }
                 }
-                (begun, _) => return begun,
+                (outcome, _) => return outcome,
             }
         }
     }
@@ -753,14 +764,20 @@ impl Idempotent {
         &self,
         mut begin: v1::IdempotencyBeginRequest,
     ) -> Result<BeginOutcome, Error> {
-        let (records, id) = (self.clone(), Arc::new(self.client.request_id()?));
+        let records = self.clone();
+        let id = Arc::new(self.client.request_id()?);
         begin.waiter = id.name();
         let cancel = self.canceller(&begin);
         let send = move || {
-            let (records, id, begin) = (records.clone(), id.clone(), begin.clone());
+            let records = records.clone();
+            let id = id.clone();
+            let begin = begin.clone();
             async move { records.send(begin, Some(&id)).await }
         };
         let beginning = send();
+
+        // If the caller never gets the response, find out whether an attempt was granted, and undo
+        // it.
         let undo_begin = |beginning: BoxFuture<'static, Result<BeginOutcome, Error>>| async move {
             let outcome = match beginning.await {
                 Err(error) if error.outcome() == Outcome::Unknown => undo_persistently(send).await,
@@ -792,8 +809,10 @@ impl Idempotent {
             begin.waiter = random_name()?;
             begin.wait_ms = millis(end.saturating_duration_since(Instant::now()));
             let cancel = self.canceller(&begin);
-            let (records, sent) = (self.clone(), begin.clone());
-            let beginning = async move { records.send(sent, None).await };
+
+            let records = self.clone();
+            let request = begin.clone();
+            let beginning = async move { records.send(request, None).await };
             match undo_if_lost(&self.client, beginning, |_| cancel()).await {
                 Err(error) if error.outcome() == Outcome::Unknown && Instant::now() < end => {
                     tracing::debug!(%error, key = begin.key, "a wait was lost; another one begins");
@@ -809,9 +828,12 @@ impl Idempotent {
         &self,
         begin: &v1::IdempotencyBeginRequest,
     ) -> impl FnOnce() -> BoxFuture<'static, ()> + Clone + use<> {
-        let (client, scope, key, waiter) =
-            (self.client.clone(), begin.scope.clone(), begin.key.clone(), begin.waiter.clone());
+        let client = self.client.clone();
+        let scope = begin.scope.clone();
+        let key = begin.key.clone();
+        let waiter = begin.waiter.clone();
         let returning = client.returning();
+
         move || {
             Box::pin(async move {
                 let _returning = returning;
@@ -828,15 +850,17 @@ impl Idempotent {
         }
     }
 
+    /// Sends `begin`, and starts the attempt if it is granted. Without a request id, a retry would
+    /// be a new request, so it is sent only once.
     async fn send(
         &self,
         begin: v1::IdempotencyBeginRequest,
         id: Option<&RequestId>,
     ) -> Result<BeginOutcome, Error> {
-        let (key, sent) = (begin.key.clone(), BootTime::now());
-        let plan = self
-            .client
-            .waiting_plan::<v1::IdempotencyBeginRequest>(Duration::from_millis(begin.wait_ms));
+        let key = begin.key.clone();
+        let sent = BootTime::now();
+        let wait = Duration::from_millis(begin.wait_ms);
+        let plan = self.client.waiting_plan::<v1::IdempotencyBeginRequest>(wait);
         let reply = match id {
             Some(id) => {
                 self.client
@@ -845,6 +869,7 @@ impl Idempotent {
             }
             None => self.client.change_raw(CallPlan { sent_once: true, ..plan }, begin).await?,
         };
+
         match reply.result {
             Some(Begin::Granted(granted)) => {
                 Ok(BeginOutcome::Granted(self.granted(&key, sent, granted).await?))
@@ -880,10 +905,8 @@ impl Idempotent {
         sent: BootTime,
         granted: v1::IdempotencyGranted,
     ) -> Result<Attempt, Error> {
-        let (may_repeat, ttl) = (
-            self.request.on_unknown() == OnUnknown::Retry,
-            Duration::from_millis(granted.attempt_ttl_ms),
-        );
+        let may_repeat = self.request.on_unknown() == OnUnknown::Retry;
+        let ttl = Duration::from_millis(granted.attempt_ttl_ms);
         let inner = Arc::new(AttemptInner {
             number: granted.attempt_no,
             effect_key: granted.effect_key,
@@ -897,15 +920,17 @@ impl Idempotent {
             }),
             ..self.inner(key, granted.attempt)
         });
+
         let heartbeat_task =
             Arc::new(AbortOnDropHandle::new(tokio::spawn(keep_alive(inner.clone(), ttl))));
         let attempt = Attempt { inner, heartbeat_task: Some(heartbeat_task) };
+
         // The lease began when the attempt was granted, at an unknown time during the wait. Send a
         // heartbeat to get an exact deadline. A grant that arrives late may even have been
         // replaced.
-        if (may_repeat && self.request.wait_ms > 0)
-            || BootTime::now().since(sent) > ttl.max(TTL_MIN) / 2
-        {
+        let may_have_waited = self.request.wait_ms > 0;
+        let is_late = || BootTime::now().since(sent) > ttl.max(TTL_MIN) / 2;
+        if (may_repeat && may_have_waited) || is_late() {
             attempt.heartbeat(None, None).boxed().await?;
         }
         Ok(attempt)
@@ -952,7 +977,8 @@ impl Idempotent {
         Fut: Future<Output = Result<StoredResult, Failure>>,
     {
         let key = key.to_string();
-        let (span, ran) = (Span::internal("once", "tenure.once.key", &key), AtomicBool::new(false));
+        let span = Span::internal("once", "tenure.once.key", &key);
+        let ran = AtomicBool::new(false);
         let work = |attempt| {
             ran.store(true, Ordering::Relaxed);
             work(attempt)
@@ -965,13 +991,16 @@ impl Idempotent {
 
         span.set("tenure.once.ran", ran.into_inner());
         outcome.inspect_err(|error| {
-            span.fail(
-                if let RunError::Service(it) = error { it.kind_name() } else { "_OTHER" },
-                &describe(error),
-            )
+            let kind = match error {
+                RunError::Service(error) => error.kind_name(),
+                _ => "_OTHER",
+            };
+            span.fail(kind, &describe(error));
         })
     }
 
+    /// Gets an attempt, runs `work` in it, and reports how it ended. Returns the stored outcome
+    /// instead if the key has one.
     async fn begin_and_run<F, Fut>(
         &self,
         key: &str,
@@ -996,6 +1025,8 @@ impl Idempotent {
             }
         };
 
+        // Inside a job, the work begins only while the job's lease holds. Until then, the attempt
+        // can be undone.
         let mut unused = UndoOnDrop(Some(attempt.clone()));
         if let Err(lost) = run.confirm_lease().await {
             drop(unused);
@@ -1004,6 +1035,8 @@ impl Idempotent {
         }
         unused.0 = None;
 
+        // Run the work until it ends, another attempt replaces this one, or the job loses its
+        // lease.
         let may_repeat = self.request.on_unknown() == OnUnknown::Retry || self.request.has_settle;
         let scope = if may_repeat {
             Scope::repeatable_work(&self.client)
@@ -1099,9 +1132,8 @@ impl Idempotent {
             let result = result.clone();
             async move { retry_until_response(|| attempt.store(&result, failed)).await }
         };
-        let is_retained = match finish_if_dropped(&self.client, delivering, |rest| rest.map(drop))
-            .await
-        {
+        let delivery = finish_if_dropped(&self.client, delivering, |rest| rest.map(drop)).await;
+        let is_retained = match delivery {
             Err(Error::Refused(problem))
                 if problem.code == Code::Fenced && !problem.is_superseded() && !self.is_step() =>
             {
@@ -1111,7 +1143,7 @@ impl Idempotent {
                 );
                 false
             }
-            delivered => delivered?,
+            delivery => delivery?,
         };
 
         // The first attempt of a job must not see more than later ones, or they could branch apart.
@@ -1170,12 +1202,12 @@ impl Idempotent {
     /// # Errors
     /// [`Code::NotFound`].
     pub async fn get(&self, key: &str) -> Result<v1::IdempotencyRecord, Error> {
-        let (key, scope) = (key.to_owned(), self.request.scope.clone());
-        let record = self
-            .client
-            .read(v1::IdempotencyGetRequest { key, scope, ..Default::default() })
-            .await?
-            .record;
+        let request = v1::IdempotencyGetRequest {
+            key: key.to_owned(),
+            scope: self.request.scope.clone(),
+            ..Default::default()
+        };
+        let record = self.client.read(request).await?.record;
         record.ok_or_else(|| wrong_response_type("get record"))
     }
 
@@ -1412,7 +1444,11 @@ impl Attempt {
     async fn store(&self, result: &StoredResult, failed: bool) -> Result<bool, Error> {
         match self.finish_as(result, failed).await {
             Err(Error::Refused(problem)) if problem.code != Code::Fenced && !problem.retryable => {
-                tracing::warn!(%problem, key = self.key(), "could not store a result: it will not be replayed");
+                tracing::warn!(
+                    %problem,
+                    key = self.key(),
+                    "could not store a result: it will not be replayed"
+                );
                 self.finish_as(&result.without_content(), failed).await
             }
             finished => finished,
@@ -1428,13 +1464,11 @@ impl Attempt {
     }
 
     async fn finish_as(&self, result: &StoredResult, failed: bool) -> Result<bool, Error> {
-        let not_retained = match failed {
-            true => {
-                self.end(v1::idempotency_fail_request::How::Final(result.wire()), "")
-                    .await?
-                    .not_retained
-            }
-            false => self.inner.client.change(self.completion(result)).await?.not_retained,
+        let not_retained = if failed {
+            let how = v1::idempotency_fail_request::How::Final(result.wire());
+            self.end(how, "").await?.not_retained
+        } else {
+            self.inner.client.change(self.completion(result)).await?.not_retained
         };
         Ok(!not_retained)
     }

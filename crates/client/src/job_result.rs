@@ -95,7 +95,8 @@ setters! { impl ReadJobResult<'_>;
 
 impl ReadJobResult<'_> {
     async fn run(self) -> Result<Bytes, JobResultError> {
-        let (began, mut pause) = (Instant::now(), PAUSE.0);
+        let began = Instant::now();
+        let (mut pause, pause_max) = PAUSE;
         loop {
             match self.read().await {
                 Err(JobResultError::Service(error))
@@ -103,35 +104,34 @@ impl ReadJobResult<'_> {
                 read => return read,
             }
             sleep(pause.min(self.wait.saturating_sub(began.elapsed()))).await;
-            pause = (pause * 3 / 2).min(PAUSE.1);
+            pause = (pause * 3 / 2).min(pause_max);
         }
     }
 
+    /// Reads the result once. A job that has not finished gives a retryable error.
     async fn read(&self) -> Result<Bytes, JobResultError> {
         let job = self.client.read(self.request.clone()).await?.job.unwrap_or_default();
         let v1::Job { id, state, reason, mut attempts, result, result_bytes, .. } = job;
+
         let (code, message) = match &*state {
             "done" if reason.is_empty() => return Ok(either(result, result_bytes)),
             "done" => (Code::ResultNotRetained, format!("job {id} is done, but {reason}")),
             "dead" | "cancelled" => {
-                let error = attempts
-                    .pop()
-                    .map(|last| last.error)
-                    .filter(|it| state == "dead" && !it.is_empty());
+                let last_error = attempts.pop().map(|attempt| attempt.error);
+                let error = last_error.filter(|error| state == "dead" && !error.is_empty());
                 return Err(JobResultError::Failed { id, state, error: error.unwrap_or(reason) });
             }
             _ => (Code::InFlight, format!("job {id} has not finished: its state is {state}")),
         };
-        let (retryable, facts) =
-            (code == Code::InFlight, [("job".to_owned(), id), ("state".to_owned(), state)].into());
-        Err(Error::Refused(Box::new(Problem {
+
+        let problem = Problem {
             code,
             message,
-            retryable,
-            facts,
+            retryable: code == Code::InFlight,
+            facts: [("job".to_owned(), id), ("state".to_owned(), state)].into(),
             ..Problem::default()
-        }))
-        .into())
+        };
+        Err(Error::Refused(Box::new(problem)).into())
     }
 }
 

@@ -24,12 +24,13 @@ impl Idempotent {
     /// get [`Code::ResultNotRetained`](crate::Code::ResultNotRetained).
     ///
     /// ```no_run
-    /// # async fn charge(_: &str) -> Result<(String, u32), std::io::Error> { Ok(Default::default())
-    /// }
-    /// # async fn example(client: tenure_client::Client, order_id: u64) -> Result<(),
-    /// tenure_client::RunError> { let charges =
-    /// client.idempotent("charges").retention(tenure_client::FOREVER); let ran =
-    /// charges.run_json(order_id, async |attempt| Ok(charge(attempt.effect_key()).await?)).await?;
+    /// # async fn charge(_: &str) -> std::io::Result<(String, u32)> { Ok(Default::default()) }
+    /// # async fn example(client: tenure_client::Client, order_id: u64)
+    /// #     -> Result<(), tenure_client::RunError> {
+    /// let charges = client.idempotent("charges").retention(tenure_client::FOREVER);
+    /// let ran = charges
+    ///     .run_json(order_id, async |attempt| Ok(charge(attempt.effect_key()).await?))
+    ///     .await?;
     /// let (charge_id, cents) = ran.result;
     /// # Ok(()) }
     /// ```
@@ -48,25 +49,29 @@ impl Idempotent {
         F: FnOnce(Attempt) -> Fut,
         Fut: Future<Output = Result<T, Failure>>,
     {
-        let mut first = None;
-        let slot = &mut first;
+        // If the work runs in this call, keep its value, because storing it may fail.
+        let mut fresh_value = None;
+        let slot = &mut fresh_value;
         let store = |attempt: Attempt| async move {
             let value = work(attempt.clone()).await?;
-            let (stored, value) = match encode(&value)
-                .and_then(|stored| Ok((decode(&stored)?, stored)))
-            {
-                Ok((read, stored)) => (stored, read),
+            let round_trip = encode(&value).and_then(|stored| Ok((decode(&stored)?, stored)));
+            let (stored, value) = match round_trip {
+                Ok((decoded, stored)) => (stored, decoded),
                 Err(error) => {
-                    let key = attempt.key();
-                    tracing::warn!(key, %error, "JSON cannot represent a result: later callers get an error");
+                    tracing::warn!(
+                        key = attempt.key(),
+                        %error,
+                        "JSON cannot represent a result: later callers get an error"
+                    );
                     (StoredResult::default().without_content(), value)
                 }
             };
             *slot = Some(value);
             Ok(stored)
         };
+
         let RunOutcome { result, replayed, unconfirmed } = self.run(key, store).await?;
-        let result = match first {
+        let result = match fresh_value {
             Some(value) => value,
             None if unconfirmed => {
                 T::deserialize(Value::Null).map_err(|_| RunError::Unconfirmed)?

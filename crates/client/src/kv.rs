@@ -123,6 +123,7 @@ impl Client {
     ) -> Result<u64, Error> {
         let key = key.into();
         let mut current = self.get(key.clone()).await?;
+
         for tries in 1.. {
             let Some(value) = change(current.as_ref()) else { break };
             let put = self.put(key.clone(), value);
@@ -130,6 +131,7 @@ impl Client {
                 Some(record) => put.expect_mod_revision(record.mod_revision),
                 None => put.expect_absent(),
             };
+
             match put.await {
                 Err(Error::Refused(problem))
                     if problem.code == Code::Conflict && tries < UPDATE_TRIES =>
@@ -138,6 +140,8 @@ impl Client {
                 }
                 done => return done.map(|reply| reply.revision),
             }
+
+            // A random pause that grows with each try spreads out the competing callers.
             sleep(Duration::from_millis(tries * u64::from(jitter()) / 25)).await;
         }
         Ok(current.map_or(0, |record| record.mod_revision))
@@ -203,7 +207,9 @@ setters! { impl Put<'_>;
 
     /// Writes only if this lock is held under this token. Otherwise, the call is refused with
     /// [`Code::Fenced`](crate::Code::Fenced).
-    fn require_lock(it, auth_token: impl Into<LockProof>) { it.request.require_locks.push(auth_token.into().into()) }
+    fn require_lock(it, proof: impl Into<LockProof>) {
+        it.request.require_locks.push(proof.into().into())
+    }
 
     /// Writes only if the key does not exist. Otherwise, the call is refused with
     /// [`Code::Conflict`](crate::Code::Conflict) and the current record.
@@ -213,10 +219,14 @@ setters! { impl Put<'_>;
     fn expect_version(it, version: u64) { it.request.expect = expect(Fact::Version(version)) }
 
     /// Writes only if the last change of the key has this revision.
-    fn expect_mod_revision(it, revision: u64) { it.request.expect = expect(Fact::ModRevision(revision)) }
+    fn expect_mod_revision(it, revision: u64) {
+        it.request.expect = expect(Fact::ModRevision(revision))
+    }
 
     /// Writes only if the key has this value.
-    fn expect_value(it, value: impl Into<Bytes>) { it.request.expect = expect(Fact::ValueBytes(value.into())) }
+    fn expect_value(it, value: impl Into<Bytes>) {
+        it.request.expect = expect(Fact::ValueBytes(value.into()))
+    }
 
     /// Returns the previous record.
     fn prev(it) { it.request.prev = true }
@@ -262,13 +272,17 @@ setters! { impl Delete<'_>;
 
     /// Deletes only if this lock is held under this token. Otherwise, the call is refused with
     /// [`Code::Fenced`](crate::Code::Fenced).
-    fn require_lock(it, auth_token: impl Into<LockProof>) { it.request.require_locks.push(auth_token.into().into()) }
+    fn require_lock(it, proof: impl Into<LockProof>) {
+        it.request.require_locks.push(proof.into().into())
+    }
 
     /// Deletes only if the key has this version. Not for ranges.
     fn expect_version(it, version: u64) { it.request.expect = expect(Fact::Version(version)) }
 
     /// Deletes only if the last change of the key has this revision. Not for ranges.
-    fn expect_mod_revision(it, revision: u64) { it.request.expect = expect(Fact::ModRevision(revision)) }
+    fn expect_mod_revision(it, revision: u64) {
+        it.request.expect = expect(Fact::ModRevision(revision))
+    }
 
     /// Returns the deleted records.
     fn prev(it) { it.request.prev = true }

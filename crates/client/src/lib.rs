@@ -28,7 +28,8 @@
 //!     reason = guard.lost() => eprintln!("stopped: {reason}"),
 //!     result = async {
 //!         // The server checks the lock and writes in one step, so the write of an old owner is
-//!         refused. client.put("reports/last", "2026-01-31").require_lock(&guard).await
+//!         // refused.
+//!         client.put("reports/last", "2026-01-31").require_lock(&guard).await
 //!     } => println!("written at revision {}", result?.revision),
 //! }
 //! guard.release().await?;
@@ -133,9 +134,9 @@ pub use registry::{
     FindInstances, FollowInstances, RegisterInstance, Registration, Registry, ServiceCache,
     ServiceCheck, ServiceInstance, ServiceInstances,
 };
-#[doc(hidden)]
-pub use remote::Remote;
 pub use remote::TlsOptions;
+#[doc(hidden)]
+pub use remote::{ConnectError, Remote};
 pub use reservation::{Pool, Reservation, Reserve};
 pub use schedule::{PutSchedule, Schedule};
 #[doc(hidden)]

@@ -68,9 +68,10 @@ impl Session {
     /// ```no_run
     /// # async fn example(session: tenure_client::Session) -> Result<(), tenure_client::Error> {
     /// use std::time::Duration;
-    /// let both = session.acquire_many(["accounts/1",
-    /// "accounts/2"]).wait(Duration::from_secs(10)).await?; println!("both are held under token
-    /// {}", both.token()); both.release().await
+    /// let accounts = ["accounts/1", "accounts/2"];
+    /// let both = session.acquire_many(accounts).wait(Duration::from_secs(10)).await?;
+    /// println!("both are held under token {}", both.token());
+    /// both.release().await
     /// # }
     /// ```
     #[must_use = "the locks are acquired by .await"]
@@ -118,7 +119,9 @@ setters! { impl Acquire<'_>;
     /// # }
     /// ```
     fn permits(it, count: u32, of: u32) {
-        (it.request.mode, it.request.permits, it.request.of) = (v1::LockMode::Permits.into(), count, of);
+        it.request.mode = v1::LockMode::Permits.into();
+        it.request.permits = count;
+        it.request.of = of;
     }
 
     /// Callers with a higher priority get the lock first. Default: 0.
@@ -197,9 +200,11 @@ impl<'a> Acquire<'a> {
         Ok(guard)
     }
 
+    /// Requests the locks, and waits until they are granted or the session is lost.
     async fn wait_for_grant(self) -> Result<LockGuard, Error> {
         let Self { session, names, many, mut request } = self;
         session.check()?;
+
         let client = session.client();
         let id = if request.wait.is_some() { client.wait_id()? } else { client.request_id()? };
         if request.owner_id.is_empty() {
@@ -210,7 +215,10 @@ impl<'a> Acquire<'a> {
             request.owner_id = format!("{host}/{}/{}", std::process::id(), random_name()?);
         }
         request.name = names.first().cloned().unwrap_or_default();
-        (request.session, request.request) = (session.id(), Some(id.meta()));
+        request.session = session.id();
+        request.request = Some(id.meta());
+
+        // If the caller never gets the response, leave the queue, or release what was granted.
         let waiter = Arc::new(Waiter { core: Arc::clone(session.core()), names, request, _id: id });
         let waiting = Arc::clone(&waiter);
         let acquiring = async move {
@@ -223,6 +231,7 @@ impl<'a> Acquire<'a> {
             cancel_or_release(waiter.clone(), acquiring)
         })
         .await?;
+
         let guard = LockGuard::new(session, &waiter, grant);
         // Check the new guard, because this process may have been frozen for longer than the lease.
         guard.check()?;
@@ -245,7 +254,8 @@ struct Waiter {
 /// Acquires one lock, or all of them together.
 async fn acquire(waiter: &Waiter, many: bool) -> Result<v1::LockAcquireReply, Error> {
     use v1::lock_acquire_many_request::Wait as WaitForAll;
-    let (client, one) = (&waiter.core.client, waiter.request.clone());
+    let client = &waiter.core.client;
+    let one = waiter.request.clone();
     let plan = match one.wait {
         // The service ends the wait. The client adds its usual timeout for the response.
         Some(Wait::WaitMs(ms)) => {
@@ -257,6 +267,8 @@ async fn acquire(waiter: &Waiter, many: bool) -> Result<v1::LockAcquireReply, Er
     if !many {
         return client.change_raw(plan, one).await;
     }
+
+    // Several locks have their own call, so convert the request, and then the reply.
     let v1::LockAcquireRequest { mode, permits, of, .. } = one;
     let request = v1::LockAcquireManyRequest {
         locks: waiter
@@ -277,6 +289,7 @@ async fn acquire(waiter: &Waiter, many: bool) -> Result<v1::LockAcquireReply, Er
         request: one.request,
         ..Default::default()
     };
+
     let reply = client.change_raw(plan, request).await?;
     Ok(v1::LockAcquireReply {
         token: reply.token,
@@ -369,7 +382,7 @@ impl PendingRelease {
         let mut result = Ok(());
         let mut at = 0;
         while let Some((name, id)) = self.remaining.get_mut(at) {
-            let tried = async {
+            let releasing = async {
                 let id = match id {
                     Some(id) => id,
                     None => id.insert(core.client.request_id()?),
@@ -386,13 +399,18 @@ impl PendingRelease {
                     .await
                     .map(drop)
             };
-            let tried = tried.await;
-            match &tried {
+            let outcome = releasing.await;
+
+            // A name stays in the list if its release is worth retrying.
+            match &outcome {
                 Err(error) if error.retryable() => {
                     // A refusal means that no attempt took effect. Retrying with the same request
                     // id would only get the same refusal.
-                    if matches!(error, Error::Refused(problem) if problem.outcome == Outcome::NotApplied)
-                    {
+                    let is_refusal = matches!(
+                        error,
+                        Error::Refused(problem) if problem.outcome == Outcome::NotApplied
+                    );
+                    if is_refusal {
                         *id = None;
                     }
                     at += 1;
@@ -400,7 +418,7 @@ impl PendingRelease {
                 // The lock is released, or was no longer held.
                 _ => drop(self.remaining.remove(at)),
             }
-            result = result.and(tried);
+            result = result.and(outcome);
         }
         result
     }
@@ -410,7 +428,12 @@ impl PendingRelease {
         loop {
             if let Err(error) = self.try_release(core).await {
                 let name = self.remaining.first().map_or("", |(name, _)| name);
-                tracing::debug!(lock = name, token = self.token, %error, "could not release a lock yet");
+                tracing::debug!(
+                    lock = name,
+                    token = self.token,
+                    %error,
+                    "could not release a lock yet"
+                );
             }
             if self.remaining.is_empty() {
                 return;
@@ -451,12 +474,16 @@ impl fmt::Debug for LockGuard {
 
 impl LockGuard {
     fn new(session: &Session, waiter: &Waiter, grant: v1::LockAcquireReply) -> Self {
-        let ((revoked, is_revoked), mut watchers) = (watch::channel(false), JoinSet::new());
+        let (revoked, is_revoked) = watch::channel(false);
+        let mut watchers = JoinSet::new();
         for name in waiter.names.clone() {
             // Do not clone the session into the task: the session must end when its last owner is
             // dropped.
-            let (client, session, token, revoked) =
-                (session.client().clone(), session.id(), grant.token, revoked.clone());
+            let client = session.client().clone();
+            let session = session.id();
+            let token = grant.token;
+            let revoked = revoked.clone();
+
             watchers.spawn(async move {
                 let mut hints = Hints::of(&client, "lock", &*name);
                 loop {
@@ -467,6 +494,7 @@ impl LockGuard {
                 }
             });
         }
+
         Self {
             session: session.clone(),
             names: waiter.names.clone(),
@@ -594,8 +622,10 @@ impl Drop for LockGuard {
         if self.release.remaining.is_empty() || self.state() == LeaseState::Lost {
             return;
         }
+
+        let release = std::mem::take(&mut self.release);
         // The clone keeps the session alive until the lock is released.
-        let (release, session) = (std::mem::take(&mut self.release), self.session.clone());
+        let session = self.session.clone();
         self.session.client().spawn(async move { release.finish(session.core()).await });
     }
 }

@@ -21,9 +21,15 @@ pub fn check_once_key(key: &str) -> Result<(), Error> {
 }
 
 fn mistake_in(key: &str) -> Option<String> {
+    empty_value_in(key).or_else(|| misprinted_value_in(key))
+}
+
+/// Describes a gap that an empty variable has left in the key, as in `order=` or `order-`.
+fn empty_value_in(key: &str) -> Option<String> {
     if key.trim().is_empty() {
         return Some("the key is empty: is a variable not set?".to_owned());
     }
+
     let mut fields = key.split(',').filter_map(|field| field.split_once('='));
     // Check the field name too, because a Base64 key can also end with `=`.
     let is_name = |name: &str| name.chars().all(|c| c.is_ascii_lowercase() || "_-. ".contains(c));
@@ -33,6 +39,7 @@ fn mistake_in(key: &str) -> Option<String> {
             name.trim()
         ));
     }
+
     // Random ids can also end with `-`, but they have capitals or digits.
     let is_plain =
         |start: &str| start.chars().all(|c| c.is_ascii_lowercase() || "-_:/.".contains(c));
@@ -41,6 +48,11 @@ fn mistake_in(key: &str) -> Option<String> {
             "the key `{key}` ends where a value should follow: is a variable not set?"
         ));
     }
+    None
+}
+
+/// Describes something that was printed in place of a value, as in `order-null` or `${ID}`.
+fn misprinted_value_in(key: &str) -> Option<String> {
     let refuse =
         |mistake: &str, advice: &str| Some(format!("the key `{key}` contains {mistake}: {advice}"));
     let contains = |parts: &[&'static str]| parts.iter().copied().find(|part| key.contains(part));
@@ -51,13 +63,15 @@ fn mistake_in(key: &str) -> Option<String> {
     let is_missing = |(before, word): &(&&str, &&str)| {
         matches!(**word, "undefined" | "None" | "NaN") || **word == "null" && **before != "not"
     };
-    let missing = [""].iter().chain(&words).zip(&words).find(is_missing).map(|(_, word)| *word);
+    let previous_words = [""].iter().chain(&words);
+    let missing = previous_words.zip(&words).find(is_missing).map(|(_, word)| *word);
     if let Some(missing) = missing.or_else(|| contains(&["<nil>", "%!"])) {
         return refuse(
             &format!("`{missing}`"),
             "a value is probably missing, so other work would get the same key",
         );
     }
+
     let is_address = |word: &&str| {
         let digits = word.strip_prefix("0x").unwrap_or_default();
         (10..=12).contains(&digits.len()) && digits.bytes().all(|b| b.is_ascii_hexdigit())
@@ -65,12 +79,15 @@ fn mistake_in(key: &str) -> Option<String> {
     if contains(&["[object ", " at 0x"]).is_some() || words.iter().any(is_address) {
         return refuse("a printed object or its address", "use the object's id instead");
     }
+
     let is_variable = key
         .strip_prefix('$')
         .is_some_and(|name| name.starts_with(|c: char| c.is_ascii_alphabetic()));
     if is_variable || contains(&["${", "$(", "{{"]).is_some() {
         return refuse("a variable that was not expanded", "check the quotes or the template");
     }
+
+    // A set is printed as `{a, b}`. With a colon, it is a map.
     let mut braces = key.split('{').skip(1).filter_map(|rest| Some(rest.split_once('}')?.0));
     if braces.any(|inside| inside.contains(", ") && !inside.contains(':')) {
         return refuse(

@@ -30,7 +30,7 @@ use crate::credentials::Credentials;
 use crate::error::{Error, Outcome, Problem};
 use crate::executor::{in_one_task, spawner};
 use crate::grpc;
-use crate::remote::Remote;
+use crate::remote::{ConnectError, Remote};
 
 /// The maximum number of in-flight requests, not counting requests that wait for a lock. The server
 /// stops reading at 4,096.
@@ -163,7 +163,8 @@ impl Pipeline {
             |remote: Remote| remote.with(|endpoint| endpoint.executor(spawner.clone()));
         let remotes = remotes.into_iter().map(in_this_task).collect();
         drop(spawner);
-        let (info, current_timeout) = (Arc::<ConnectionInfo>::default(), connect_timeout);
+
+        let info = Arc::<ConnectionInfo>::default();
         let dispatcher = Dispatcher {
             queue,
             remotes,
@@ -171,7 +172,7 @@ impl Pipeline {
             links: 0,
             info: info.clone(),
             connect_timeout,
-            current_timeout,
+            current_timeout: connect_timeout,
             credentials,
         };
         tokio::spawn(in_one_task(dispatcher.run(), spawned));
@@ -339,23 +340,28 @@ impl Dispatcher {
 
     /// Tries each endpoint once, starting with the last endpoint that worked.
     async fn connect(&mut self) -> Result<Link, SendError> {
-        let mut ours = self.info.cluster.load(Ordering::Relaxed);
-        if ours == 0 && self.remotes.len() > 1 {
-            let chosen =
+        // The endpoints may belong to different clusters, so choose one before the first
+        // connection.
+        let mut cluster = self.info.cluster.load(Ordering::Relaxed);
+        if cluster == 0 && self.remotes.len() > 1 {
+            let choice =
                 choose_cluster(&self.remotes, &self.credentials, self.current_timeout).await;
-            ours = chosen.map_err(SendError::NotSent)?;
+            cluster = choice.map_err(SendError::NotSent)?;
         }
-        let (mut failures, mut slow) = (Vec::new(), 0);
+
+        let mut failures = Vec::new();
+        let mut timeouts = 0;
         for _ in 0..self.remotes.len() {
             let remote = &self.remotes[self.next % self.remotes.len()];
             let endpoint = remote.authority();
             match timeout(self.current_timeout, open(remote, &self.credentials)).await {
                 Ok(Ok(link)) => {
-                    if let Err(reason) = self.adopt(&link.identity, ours) {
+                    if let Err(reason) = self.adopt(&link.identity, cluster) {
                         failures.push(format!("{endpoint}: {reason}"));
                         self.next += 1;
                         continue;
                     }
+
                     self.links += 1;
                     self.current_timeout = self.connect_timeout;
                     tracing::debug!(endpoint, link = self.links, "connected");
@@ -365,7 +371,7 @@ impl Dispatcher {
                 Ok(Err(Error::Refused(problem))) => return Err(SendError::Refused(problem)),
                 Ok(Err(error)) => failures.push(format!("{endpoint}: {}", error.reason())),
                 Err(_) => {
-                    slow += 1;
+                    timeouts += 1;
                     failures.push(
                         remote.failure(format!("no response within {:?}", self.current_timeout)),
                     );
@@ -373,7 +379,9 @@ impl Dispatcher {
             }
             self.next += 1;
         }
-        if slow == self.remotes.len() {
+
+        // If every endpoint timed out, the network may just be slow, so allow more time next round.
+        if timeouts == self.remotes.len() {
             self.current_timeout =
                 (self.current_timeout * 2).min(self.connect_timeout * CONNECT_TIMEOUT_FACTOR_MAX);
         }
@@ -393,9 +401,12 @@ impl Dispatcher {
             if needs_login && self.credentials.current().auth_token.is_some() {
                 return;
             }
+
             if let Err(reason) = state.handle_commands(waiting) {
                 break reason;
             }
+
+            // Write the next message, take more commands, or read responses, whichever is ready.
             let has_capacity = state.open.len() - state.waits < OPEN_MAX;
             tokio::select! {
                 // If the request stream is closed, the response stream reports the reason, which
@@ -403,16 +414,20 @@ impl Dispatcher {
                 Ok(permit) = link.requests.reserve(), if !state.unsent.is_empty() => {
                     permit.send(v1::Requests { requests: state.next_message() });
                 }
-                taken = self.queue.recv_many(waiting, MESSAGE_REQUESTS), if has_capacity => {
-                    if taken == 0 {
+                count = self.queue.recv_many(waiting, MESSAGE_REQUESTS), if has_capacity => {
+                    // The last handle of the pipeline was dropped.
+                    if count == 0 {
                         return;
                     }
+
                     // Callers that got their responses together will send their next requests
                     // together. Let them run first, and send one message.
                     if state.woken > 1 {
                         tokio::task::yield_now().await;
                     }
-                    while waiting.len() < MESSAGE_REQUESTS && let Ok(command) = self.queue.try_recv() {
+                    while waiting.len() < MESSAGE_REQUESTS
+                        && let Ok(command) = self.queue.try_recv()
+                    {
                         waiting.push(command);
                     }
                 }
@@ -429,6 +444,7 @@ impl Dispatcher {
                 },
             }
         };
+
         tracing::debug!(link = self.links, reason, "connection given up");
         self.next += 1;
         state.fail(&reason, denial);
@@ -465,6 +481,8 @@ impl ConnectionState {
     /// Processes commands. Returns an error if a command requires closing the connection. Calls
     /// that arrived together with that command stay in the list, and use the next connection.
     fn handle_commands(&mut self, commands: &mut Vec<Command>) -> Result<(), String> {
+        // A complaint is out of date if a response has arrived since, or if it is about an earlier
+        // connection.
         let reason = commands.iter().find_map(|command| match command {
             Command::Suspect(sent) if self.last_reply < *sent => Some("no response in time"),
             Command::Disconnect(link) if *link == self.link => Some("the member cannot serve"),
@@ -474,6 +492,7 @@ impl ConnectionState {
             commands.retain(|command| matches!(command, Command::Call(_) | Command::Probe(_)));
             return Err(reason.to_owned());
         }
+
         for command in commands.drain(..) {
             match command {
                 // The caller has stopped waiting, so its request is not sent.
@@ -587,6 +606,8 @@ async fn choose_cluster(
 ) -> Result<u64, String> {
     let mut opening: FuturesUnordered<_> =
         remotes.iter().map(|remote| timeout(limit, open(remote, credentials))).collect();
+
+    // Stop as soon as one cluster has a majority of the endpoints.
     let mut votes = BTreeMap::new();
     while let Some(opened) = opening.next().await {
         let Ok(Ok(Link { identity: Identity { cluster: cluster @ 1.., .. }, .. })) = opened else {
@@ -598,6 +619,8 @@ async fn choose_cluster(
             return Ok(cluster);
         }
     }
+
+    // Otherwise the cluster with the most votes wins, and a tie is an error.
     let most = votes.values().copied().max().unwrap_or_default();
     votes.retain(|_, count| *count == most);
     match votes.len() {
@@ -609,20 +632,26 @@ async fn choose_cluster(
     }
 }
 
+/// Connects to a member, opens the stream of requests, and learns which cluster the member serves.
 async fn open(remote: &Remote, credentials: &Credentials) -> Result<Link, Error> {
-    let channel = remote.connect().await.map_err(|reason| Error::Unavailable { reason })?;
+    let channel =
+        remote.connect().await.map_err(|ConnectError(reason)| Error::Unavailable { reason })?;
     let (requests, outgoing) = mpsc::channel(4);
     let auth_token = credentials.current().auth_token;
+
     // Open the stream and fetch the status concurrently, to avoid an extra round trip.
     let (opened, status) = tokio::join!(
         grpc::exchange(channel.clone(), &auth_token, ReceiverStream::new(outgoing)),
         grpc::call(channel.clone(), &auth_token, v1::StatusGetRequest::default()),
     );
+
     let unavailable = |status: &tonic::Status| Error::Unavailable {
         reason: remote.explain(status_message(status)),
     };
     let replies =
         opened.map_err(|status| grpc::denial(&status).unwrap_or_else(|| unavailable(&status)))?;
+
+    // A member that does not know its cluster yet is asked again when it responds.
     let ask_again = status.as_ref().is_ok_and(|status| status.cluster_id == 0).then_some(channel);
     let v1::StatusGetReply { cluster_id: cluster, issuer_id: issuer, .. } =
         status.unwrap_or_default();

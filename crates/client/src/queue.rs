@@ -55,7 +55,8 @@ impl Client {
     /// use tenure_client::NewJob;
     /// let mail = client.queue("mail");
     /// mail.enqueue("to=ada").await?;
-    /// mail.enqueue(NewJob::new("to=bob").key("welcome/bob").delay(Duration::from_secs(60))).await?;
+    /// let welcome = NewJob::new("to=bob").key("welcome/bob").delay(Duration::from_secs(60));
+    /// mail.enqueue(welcome).await?;
     /// for job in mail.receive().wait(Duration::from_secs(20)).await? {
     ///     println!("{} {}", job.id(), job.payload_str().unwrap_or("?"));
     ///     job.ack().await?;
@@ -100,23 +101,25 @@ impl Queue {
         jobs: impl IntoIterator<Item = NewJob>,
     ) -> Result<Vec<v1::EnqueuedJob>, Error> {
         let mut jobs: Vec<_> = jobs.into_iter().map(|job| job.0).collect();
-        jobs.iter()
-            .filter(|job| !job.key.is_empty() || job.key_retention_ms.is_some())
-            .try_for_each(|job| check_once_key(&job.key))?;
+        for job in &jobs {
+            if !job.key.is_empty() || job.key_retention_ms.is_some() {
+                check_once_key(&job.key)?;
+            }
+        }
+
         let span = Span::send(&self.name);
         let sending = span.around(async {
             jobs.iter_mut().for_each(trace::propagate);
-            let queue = self.name.clone();
-            self.client
-                .change(v1::EnqueueRequest {
-                    queue,
-                    jobs,
-                    parent_job: parent_job(),
-                    ..Default::default()
-                })
-                .await
+            let request = v1::EnqueueRequest {
+                queue: self.name.clone(),
+                jobs,
+                parent_job: parent_job(),
+                ..Default::default()
+            };
+            self.client.change(request).await
         });
         let enqueued = sending.await.inspect_err(|error| span.fail(error.kind_name(), error))?.jobs;
+
         match &enqueued[..] {
             [job] => span.set("messaging.message.id", job.id.clone()),
             all => span.set("messaging.batch.message_count", all.len() as i64),
@@ -130,11 +133,12 @@ impl Queue {
     /// # Errors
     /// INVALID for a value that is out of range.
     pub async fn configure(&self, settings: v1::QueueSettings) -> Result<(), Error> {
-        let (queue, settings) = (self.name.clone(), Some(settings));
-        self.client
-            .change(v1::QueueConfigureRequest { queue, settings, ..Default::default() })
-            .await
-            .map(drop)
+        let request = v1::QueueConfigureRequest {
+            queue: self.name.clone(),
+            settings: Some(settings),
+            ..Default::default()
+        };
+        self.client.change(request).await.map(drop)
     }
 
     /// Receives jobs. If there are none, the result is empty. If a response is lost, its jobs lose
@@ -262,6 +266,7 @@ setters! { impl Receive;
 }
 
 impl Receive {
+    /// Receives jobs, and sends any acknowledgements in the same call.
     async fn send(self) -> Result<Vec<Delivery>, Error> {
         let client = &self.client;
         client.await_dns().await;
@@ -269,8 +274,10 @@ impl Receive {
         let mut plan =
             client.waiting_plan::<v1::ReceiveRequest>(Duration::from_millis(self.request.wait_ms));
         if let Some(limit) = self.single_try {
-            (plan.until, plan.sent_once) = (tokio::time::Instant::now() + limit, true);
+            plan.until = tokio::time::Instant::now() + limit;
+            plan.sent_once = true;
         }
+
         let sent = BootTime::now();
         // Send no request id, because the server would remember the response for minutes.
         let reply = if self.acks.is_empty() {
@@ -280,6 +287,8 @@ impl Receive {
             let request = v1::AckRequest { receipts: self.acks, receive, ..Default::default() };
             client.change_raw(plan, request).await?
         };
+
+        // The server started the deliveries no earlier than the send time plus the wait.
         let began = sent.plus(Duration::from_millis(reply.waited_ms));
         Ok(reply.jobs.into_iter().map(|job| Delivery::new(client.clone(), job, began)).collect())
     }
@@ -293,6 +302,7 @@ impl IntoFuture for Receive {
         if self.request.wait_ms == 0 {
             return Box::pin(self.send());
         }
+
         // Name the receiver here; otherwise the server would choose a different name for each retry
         // of this call.
         if self.request.receiver.is_empty()
@@ -300,8 +310,10 @@ impl IntoFuture for Receive {
         {
             self.request.receiver = receiver;
         }
+
         Box::pin(async move {
-            let (client, receiver) = (self.client.clone(), self.request.receiver.clone());
+            let client = self.client.clone();
+            let receiver = self.request.receiver.clone();
             finish_if_dropped(&client.clone(), self.send(), |receiving| {
                 abandon_receive(client, receiver, receiving)
             })
@@ -555,10 +567,15 @@ impl Delivery {
     /// FENCED if another delivery has replaced this one, and the errors of every change.
     pub async fn heartbeat(&self, progress: &str) -> Result<(), Error> {
         let sent = BootTime::now();
-        let (id, token, progress) = (self.job.id.clone(), self.job.token, progress.to_owned());
-        let request = v1::JobHeartbeatRequest { id, token, progress, ..Default::default() };
+        let request = v1::JobHeartbeatRequest {
+            id: self.job.id.clone(),
+            token: self.job.token,
+            progress: progress.to_owned(),
+            ..Default::default()
+        };
         let beat =
             self.client.change_raw(self.client.plan::<v1::JobHeartbeatRequest>(), request).await?;
+
         self.cancelled.fetch_or(beat.cancel_requested, Ordering::Relaxed);
         self.yielding.store(beat.should_yield, Ordering::Relaxed);
         self.lease.renewed(sent, Duration::from_millis(beat.remaining_ms));
@@ -620,48 +637,51 @@ impl Delivery {
     /// # Errors
     /// FENCED if another delivery has replaced this one, and the errors of every change.
     pub async fn nack(&self, failed: impl Into<JobFailure>) -> Result<(), Error> {
-        let failed = failed.into().classified();
-        let (id, token, reason, action) =
-            (self.job.id.clone(), self.job.token, failed.reason(), failed.action);
-        let (abandoned, unconfirmed) =
-            (self.abandonment.check().is_err(), action == JobAction::Unconfirmed);
-        let (delay_ms, dead) = match action {
-            JobAction::Retry(delay) => (delay.map(millis), false),
-            JobAction::Reject | JobAction::Unconfirmed => (None, true),
+        let failure = failed.into().classified();
+        let id = self.job.id.clone();
+        let token = self.job.token;
+        let reason = failure.reason();
+        let action = failure.action;
+        let abandoned = self.abandonment.check().is_err();
+        let delay_ms = match action {
+            JobAction::Retry(delay) => delay.map(millis),
+            JobAction::Snooze(delay) => Some(millis(delay)),
+            _ => None,
+        };
+
+        match action {
+            // The attempt counts as failed.
+            JobAction::Retry(_) | JobAction::Reject | JobAction::Unconfirmed => {
+                let request = v1::NackRequest {
+                    id,
+                    token,
+                    delay_ms,
+                    reason,
+                    dead: !matches!(action, JobAction::Retry(_)),
+                    abandoned,
+                    unconfirmed: action == JobAction::Unconfirmed,
+                    ..Default::default()
+                };
+                self.client.change(request).await.map(drop)
+            }
+            // The job is given back without using an attempt.
             JobAction::Release
             | JobAction::PutBack
             | JobAction::Snooze(_)
             | JobAction::AwaitDecision => {
-                let (stopping, awaits_decision) =
-                    (action == JobAction::PutBack, action == JobAction::AwaitDecision);
-                let delay_ms =
-                    if let JobAction::Snooze(delay) = action { Some(millis(delay)) } else { None };
                 let request = v1::JobReleaseRequest {
                     id,
                     token,
-                    stopping,
+                    stopping: action == JobAction::PutBack,
                     abandoned,
                     delay_ms,
                     reason,
-                    awaits_decision,
+                    awaits_decision: action == JobAction::AwaitDecision,
                     ..Default::default()
                 };
-                return self.client.change(request).await.map(drop);
+                self.client.change(request).await.map(drop)
             }
-        };
-        self.client
-            .change(v1::NackRequest {
-                id,
-                token,
-                delay_ms,
-                reason,
-                dead,
-                abandoned,
-                unconfirmed,
-                ..Default::default()
-            })
-            .await
-            .map(drop)
+        }
     }
 }
 
@@ -724,6 +744,8 @@ impl JobAction {
         chain(error).find_map(Self::of_error)
     }
 
+    /// The action that this error calls for, apart from its sources, or `None` for an ordinary
+    /// error.
     fn of_error(error: &(dyn std::error::Error + 'static)) -> Option<Self> {
         if error.is::<Handover>() {
             return Some(Self::PutBack);
@@ -734,6 +756,7 @@ impl JobAction {
         if let Some(RetryableError { delay, .. }) = error.downcast_ref() {
             return Some(Self::Retry(*delay));
         }
+
         match error.downcast_ref() {
             Some(RunError::Failed(_)) => return Some(Self::Reject),
             Some(RunError::AttemptEnded(cause)) => {
@@ -744,10 +767,10 @@ impl JobAction {
 
         // A release restarts the handler without using an attempt. Only a handler with steps is
         // written for that.
-        let problem = error
-            .downcast_ref::<Error>()?
-            .problem()
-            .filter(|problem| problem.facts.contains_key("step"))?;
+        let problem = error.downcast_ref::<Error>()?.problem()?;
+        if !problem.facts.contains_key("step") {
+            return None;
+        }
         match problem.code {
             _ if problem.is_undecided() => Some(Self::Release),
             Code::NeedsReconcile => Some(Self::AwaitDecision),

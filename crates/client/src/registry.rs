@@ -42,7 +42,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// use std::time::Duration;
 /// use tenure_client::ServiceCheck;
 ///
-/// let check = ServiceCheck::http("/healthz").interval(Duration::from_secs(5)).failures_before_critical(2);
+/// let check =
+///     ServiceCheck::http("/healthz").interval(Duration::from_secs(5)).failures_before_critical(2);
 /// ```
 #[derive(Clone, Debug, PartialEq)]
 pub struct ServiceCheck(v1::ServiceCheck);
@@ -58,7 +59,9 @@ setters! { impl ServiceCheck;
     fn timeout(it, timeout: Duration) { it.0.timeout_ms = Some(millis(timeout)) }
 
     /// How many consecutive checks must fail before the instance is critical. Default: 3.
-    fn failures_before_critical(it, failures: u32) { it.0.failures_before_critical = Some(failures) }
+    fn failures_before_critical(it, failures: u32) {
+        it.0.failures_before_critical = Some(failures)
+    }
 
     /// How many consecutive checks must succeed before the instance is passing. Default: 1.
     fn success_before_passing(it, successes: u32) { it.0.success_before_passing = Some(successes) }
@@ -68,7 +71,9 @@ setters! { impl ServiceCheck;
     fn tls(it) { it.0.tls.get_or_insert_default(); }
 
     /// Probes over TLS, and expects this name in the certificate instead of the address.
-    fn tls_server_name(it, name: impl Into<String>) { it.0.tls.get_or_insert_default().server_name = name.into() }
+    fn tls_server_name(it, name: impl Into<String>) {
+        it.0.tls.get_or_insert_default().server_name = name.into()
+    }
 
     /// Probes over TLS, and accepts any certificate.
     fn tls_skip_verify(it) { it.0.tls.get_or_insert_default().skip_verify = true }
@@ -201,7 +206,8 @@ impl ServiceInstances {
         self.instances.retain(|one| !is_old(one));
         self.instances.extend(response.instances.into_iter().map(ServiceInstance::from));
         self.instances.sort_by(|a, b| a.instance.cmp(&b.instance));
-        (self.index, self.guarded) = (response.index, response.guarded);
+        self.index = response.index;
+        self.guarded = response.guarded;
     }
 
     fn at(
@@ -229,10 +235,11 @@ impl Client {
     /// ```no_run
     /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
     /// let registry = client.registry();
-    /// let registered = registry.register("billing", "billing-1", "10.0.0.7",
-    /// 8080).tag("blue").await?; // In another program: a cache that is kept up to date, and a
-    /// random instance. let billing = registry.follow("billing").await?; if let Some(instance) =
-    /// billing.now().pick() {
+    /// let registered =
+    ///     registry.register("billing", "billing-1", "10.0.0.7", 8080).tag("blue").await?;
+    /// // In another program: a cache that is kept up to date, and a random instance.
+    /// let billing = registry.follow("billing").await?;
+    /// if let Some(instance) = billing.now().pick() {
     ///     println!("call {}", instance.authority());
     /// }
     /// registered.drain().await?; // no new callers
@@ -332,15 +339,18 @@ setters! { impl RegisterInstance<'_>;
 }
 
 impl RegisterInstance<'_> {
+    /// Registers the instance, and starts the task that keeps it registered.
     async fn run(self) -> Result<Registration, Error> {
         let Self { client, mut request } = self;
         if request.session == 0 && request.check.is_none() {
             request.check = Some(ServiceCheck::ttl(TTL_DEFAULT).0);
         }
+
         let reply = client.change(request.clone()).await?;
         // Only the first registration may replace another process's, so clear the token for
         // re-registrations.
         request.replace_token = None;
+
         let ttl = request.check.as_ref().and_then(|check| match check.kind {
             Some(v1::service_check::Kind::TtlMs(ms)) => Some(Duration::from_millis(ms)),
             _ => None,
@@ -353,11 +363,15 @@ impl RegisterInstance<'_> {
             replaced: watch::Sender::new(false),
             pending_request: Mutex::new(None),
         });
+
         // A registration with only a session needs no heartbeats.
-        let every =
-            ttl.map(|ttl| ttl / 3).or_else(|| core.request.check.is_some().then_some(CHECK_EVERY));
-        let heartbeat_task = every.map(|every| {
-            AbortOnDropHandle::new(tokio::spawn(keep_alive(core.clone(), every, ttl.is_some())))
+        let interval = match ttl {
+            Some(ttl) => Some(ttl / 3),
+            None if core.request.check.is_some() => Some(CHECK_EVERY),
+            None => None,
+        };
+        let heartbeat_task = interval.map(|interval| {
+            AbortOnDropHandle::new(tokio::spawn(keep_alive(core.clone(), interval, ttl.is_some())))
         });
         Ok(Registration { core, heartbeat_task, leave_on_drop: AtomicBool::new(false) })
     }
@@ -488,12 +502,12 @@ impl RegistrationCore {
     }
 
     async fn heartbeat(&self, health: Health, reason: String) -> Result<(), Error> {
-        let ((service, instance, token), health) = (self.identity(), health.into());
+        let (service, instance, token) = self.identity();
         let request = v1::ServiceHeartbeatRequest {
             service,
             instance,
             token,
-            health,
+            health: health.into(),
             reason,
             ..Default::default()
         };
@@ -533,14 +547,22 @@ impl RegistrationCore {
         }
     }
 
+    /// Registers the instance again. Returns `false` if another process has taken its place.
     async fn reregister(&self) -> Result<bool, Error> {
-        let earlier = self.pending_request();
-        let is_first = earlier.is_none();
-        let id = earlier.map_or_else(|| self.client.request_id().map(Arc::new), Ok)?;
-        if is_first {
-            // Store the request id before sending, because this future may be dropped.
-            self.set_pending_request(Some((id.clone(), Instant::now())));
-        }
+        // Repeat a request whose outcome is unknown under its id. If it has succeeded, a new
+        // request would be refused as if another process held the instance.
+        let pending_id = self.pending_request();
+        let is_first = pending_id.is_none();
+        let id = match pending_id {
+            Some(id) => id,
+            None => {
+                // Store the request id before sending, because this future may be dropped.
+                let id = Arc::new(self.client.request_id()?);
+                self.set_pending_request(Some((id.clone(), Instant::now())));
+                id
+            }
+        };
+
         let plan = self.client.plan::<v1::ServiceRegisterRequest>();
         let result = self.client.change_as(&id, plan, self.request.clone()).await;
         let is_outcome_known = match &result {
@@ -551,6 +573,7 @@ impl RegistrationCore {
         if is_outcome_known {
             self.set_pending_request(None);
         }
+
         match result {
             Ok(reply) => {
                 self.token.send_replace(reply.token);
@@ -598,11 +621,11 @@ async fn keep_alive(core: Arc<RegistrationCore>, every: Duration, beats: bool) {
     loop {
         sleep(every).await;
         let keeping = async {
-            match core.resolve_pending().await? {
-                true if beats => core.send_heartbeat().await,
-                true => core.check_registration().await,
-                false => Ok(false),
+            let is_ours = core.resolve_pending().await?;
+            if !is_ours {
+                return Ok(false);
             }
+            if beats { core.send_heartbeat().await } else { core.check_registration().await }
         };
         match timeout(every, keeping).await {
             Ok(Ok(true)) => {}
@@ -611,7 +634,11 @@ async fn keep_alive(core: Arc<RegistrationCore>, every: Duration, beats: bool) {
                 return;
             }
             Ok(Err(error)) => {
-                tracing::warn!(%error, instance = core.request.instance, "could not keep a registration")
+                tracing::warn!(
+                    %error,
+                    instance = core.request.instance,
+                    "could not keep a registration"
+                )
             }
             Err(_) => {
                 tracing::warn!(
@@ -670,9 +697,10 @@ filters!(FollowInstances);
 
 impl FollowInstances<'_> {
     async fn run(self) -> Result<ServiceCache, Error> {
-        let (mut stream, mut first) =
-            (ResumableStream::new(self.client, self.request), ServiceInstances::default());
+        let mut stream = ResumableStream::new(self.client, self.request);
+        let mut first = ServiceInstances::default();
         first.update(stream.start().await?);
+
         let (sender, now) = watch::channel(Arc::new(first));
         Ok(ServiceCache {
             now,
@@ -735,7 +763,11 @@ async fn follow(
             // The server accepted the same watch request earlier, so treat this refusal as
             // temporary.
             Err(error) => {
-                tracing::warn!(%error, service = stream.request.service, "cannot watch the instances of a service");
+                tracing::warn!(
+                    %error,
+                    service = stream.request.service,
+                    "cannot watch the instances of a service"
+                );
                 sleep(PAUSE_MAX).await;
             }
         }

@@ -39,6 +39,11 @@ use crate::declare::setters;
 use crate::dns::{HostName, Resolver};
 use crate::error::{Error, root_cause};
 
+/// A connection could not be made. The message explains why, and often what to do.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct ConnectError(pub(crate) String);
+
 /// Certificates and other settings for TLS.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsOptions {
@@ -54,7 +59,9 @@ setters! { impl TlsOptions;
 
     /// The client's certificate and private key, as PEM files. The certificate's common name is the
     /// user name.
-    fn cert_files(it, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) { it.pair = Some((cert.into(), key.into())) }
+    fn cert_files(it, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) {
+        it.pair = Some((cert.into(), key.into()))
+    }
 
     /// The name that the server's certificate must contain, instead of the endpoint's host.
     fn server_name(it, name: impl Into<String>) { it.server_name = Some(name.into()) }
@@ -88,39 +95,44 @@ impl Remote {
     /// [`Error::Invalid`] if `text` is malformed.
     pub fn new(text: &str, tls: Option<&TlsOptions>) -> Result<Self, Error> {
         let text = text.trim();
-        let (scheme, bare) = match text.split_once("://") {
-            Some((scheme @ ("http" | "https"), bare)) => (scheme, bare),
+        let (scheme, authority) = match text.split_once("://") {
+            Some((scheme @ ("http" | "https"), authority)) => (scheme, authority),
             Some((scheme, _)) => {
                 return Err(Error::Invalid(format!(
                     "`{text}`: unknown scheme `{scheme}`: use http or https"
                 )));
             }
-            None => (if tls.is_some() { "https" } else { "http" }, text),
+            None if tls.is_some() => ("https", text),
+            None => ("http", text),
         };
-        let bare = bare.trim_end_matches('/');
-        let host = bare
+
+        let authority = authority.trim_end_matches('/');
+        let host_and_port = authority
             .rsplit_once(':')
             .filter(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
-        let Some((host, _)) = host else {
+        let Some((host, _)) = host_and_port else {
             return Err(Error::Invalid(format!(
                 "`{text}` is not an endpoint: write host:port, such as 127.0.0.1:2379"
             )));
         };
-        let wrong = |error: &dyn std::fmt::Display| {
+
+        let invalid = |error: &dyn std::fmt::Display| {
             Error::Invalid(format!("`{text}` is not an endpoint: {error}"))
         };
         // This module handles TLS, so `tonic` must not.
-        let endpoint =
-            Endpoint::from_shared(format!("http://{bare}")).map_err(|error| wrong(&error))?;
+        let endpoint = Endpoint::from_shared(format!("http://{authority}"))
+            .map_err(|error| invalid(&error))?;
         let host = host.trim_matches(['[', ']']);
         let host_name = HostName::new(host);
         if scheme == "http" {
             return Ok(Self { endpoint, host_name, tls: None });
         }
-        let origin = format!("https://{bare}").parse::<Uri>().map_err(|error| wrong(&error))?;
+
+        let origin =
+            format!("https://{authority}").parse::<Uri>().map_err(|error| invalid(&error))?;
         let options = tls.cloned().unwrap_or_default();
         let name = options.server_name.as_deref().unwrap_or(host).to_owned();
-        let name = ServerName::try_from(name).map_err(|error| wrong(&error))?;
+        let name = ServerName::try_from(name).map_err(|error| invalid(&error))?;
         let tls = Tls { options, name, last_error: Arc::default() };
         Ok(Self { endpoint: endpoint.origin(origin), host_name, tls: Some(tls) })
     }
@@ -160,8 +172,8 @@ impl Remote {
     /// Connects to the server.
     ///
     /// # Errors
-    /// A human-readable message.
-    pub async fn connect(&self) -> Result<Channel, String> {
+    /// The server cannot be reached, or TLS fails.
+    pub async fn connect(&self) -> Result<Channel, ConnectError> {
         // The lookup must not count against the connect timeout.
         if let Some(host_name) = &self.host_name {
             host_name.await_first_lookup().await;
@@ -172,7 +184,7 @@ impl Remote {
             None => self.endpoint.connect_with_connector(tcp).await,
             Some(tls) => self.endpoint.connect_with_connector(Connector { tcp, tls }).await,
         };
-        connected.map_err(|error| self.explain(root_cause(&error)))
+        connected.map_err(|error| ConnectError(self.explain(root_cause(&error))))
     }
 
     /// Formats a failed call as the server's address and the reason.
@@ -276,6 +288,7 @@ impl Tls {
                 _ => error.to_string(),
             };
         };
+
         let clocks = "it has expired, or the clocks of the two machines differ";
         match cause {
             TlsError::InvalidMessage(_) | TlsError::AlertReceived(Alert::InsufficientSecurity) => {
@@ -283,6 +296,8 @@ impl Tls {
                  address, or give the server certificates (--auto-tls)"
                     .to_owned()
             }
+
+            // This client refuses the server's certificate.
             TlsError::InvalidCertificate(
                 CertificateError::UnknownIssuer | CertificateError::BadSignature,
             ) => "the authority of the server's certificate is not trusted: set --cacert FILE \
@@ -323,6 +338,8 @@ impl Tls {
                  with extensions"
                     .to_owned()
             }
+
+            // The server refuses this client's certificate.
             TlsError::AlertReceived(Alert::CertificateExpired) => {
                 format!("the server refuses this client's certificate: {clocks}")
             }
@@ -342,6 +359,7 @@ impl Tls {
                  --key"
                     .to_owned()
             }
+
             cause => cause.to_string(),
         }
     }
@@ -420,7 +438,8 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
 }
 
 fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
-    let (pem, file) = (read(file)?, file.display());
+    let pem = read(file)?;
+    let file = file.display();
     if pem.windows(9).any(|word| word == b"ENCRYPTED") {
         return Err(format!(
             "the private key in {file} is encrypted: decrypt it with `openssl pkey -in {file} -out \
@@ -450,10 +469,10 @@ fn system_roots() -> Result<Arc<RootCertStore>, String> {
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         Arc::new(roots)
     });
-    match roots.is_empty() {
-        true => Err("this system trusts no certificate authorities: set --cacert FILE".to_owned()),
-        false => Ok(roots.clone()),
+    if roots.is_empty() {
+        return Err("this system trusts no certificate authorities: set --cacert FILE".to_owned());
     }
+    Ok(roots.clone())
 }
 
 /// A verifier that accepts any certificate, as long as the server proves that it has the private

@@ -110,9 +110,10 @@ impl Client {
     /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
     /// use std::time::Duration;
     /// # async fn pay(_: &str) -> Result<bool, tenure_client::Error> { Ok(true) }
-    /// let mut seats = client.reserve("concert/row-1",
-    /// 2).key("order-7").wait(Duration::from_secs(10)).await?; seats.confirm().await?; // first, so
-    /// that a crash cannot free seats that are paid for if !pay(seats.effect_key()).await? {
+    /// let wait = Duration::from_secs(10);
+    /// let mut seats = client.reserve("concert/row-1", 2).key("order-7").wait(wait).await?;
+    /// seats.confirm().await?; // first, so that a crash cannot free seats that are paid for
+    /// if !pay(seats.effect_key()).await? {
     ///     seats.give_back().await?; // the card was declined, and the next one needs a new key
     /// }
     /// # Ok(()) }
@@ -159,7 +160,9 @@ setters! { impl Reserve<'_>;
 
     /// How long the key stays used after the confirmation: a minute to 100 years, 7 days by
     /// default.
-    fn key_retention(it, retention: Duration) { it.request.key_retention_ms = Some(millis(retention)) }
+    fn key_retention(it, retention: Duration) {
+        it.request.key_retention_ms = Some(millis(retention))
+    }
 
     /// Waits in the pool's queue for at most `wait`, up to a day.
     fn wait(it, wait: Duration) {
@@ -184,8 +187,10 @@ impl<'a> Reserve<'a> {
         if self.request.key_retention_ms.is_some() {
             check_once_key(&self.request.key)?;
         }
+
         let hold = Duration::from_millis(self.request.hold_ms.unwrap_or(HOLD_DEFAULT_MS));
-        let (began, limit) = (Instant::now(), self.wait + hold + REPEAT_MARGIN);
+        let began = Instant::now();
+        let limit = self.wait + hold + REPEAT_MARGIN;
         loop {
             match self.clone().try_once().await {
                 Err(error) if error.code() == Some(Code::InFlight) && began.elapsed() < limit => {
@@ -196,34 +201,45 @@ impl<'a> Reserve<'a> {
         }
     }
 
+    /// Sends one request for the units, and returns a guard that renews the hold.
     async fn try_once(self) -> Result<Reservation, Error> {
         let Self { client, mut request, wait, renew } = self;
         let key = request.key.clone();
-        let (id, plan) = match wait.is_zero() {
-            true => (client.request_id()?, client.plan::<v1::ReserveRequest>()),
-            false => (client.wait_id()?, client.waiting_plan::<v1::ReserveRequest>(wait)),
+        let (id, plan) = if wait.is_zero() {
+            (client.request_id()?, client.plan::<v1::ReserveRequest>())
+        } else {
+            (client.wait_id()?, client.waiting_plan::<v1::ReserveRequest>(wait))
         };
         request.request = Some(id.meta());
+
         let first_sent = BootTime::now();
-        let (sender, sent) = (client.clone(), request.clone());
-        let reserving = async move { sender.change_raw(plan, sent).await };
-        // Keep the request id open until the last attempt.
-        let (canceller, open) = (client.clone(), Arc::new((id, client.returning())));
+        let reserving = {
+            let client = client.clone();
+            let request = request.clone();
+            async move { client.change_raw(plan, request).await }
+        };
+
+        // If the caller never gets the response, cancel the request. That needs the request id, so
+        // keep it open until the last attempt.
+        let canceller = client.clone();
+        let open = Arc::new((id, client.returning()));
         let undo = |_| async move {
             undo(|| cancel(&canceller, &request)).await;
             drop(open);
         };
         let grant = undo_if_lost(client, reserving, undo).await?;
+
         // The server started the hold no earlier than the send time plus the wait.
         let deadline = first_sent.plus(Duration::from_millis(grant.waited_ms + grant.hold_ms));
-        let (state, resolved) =
-            (Mutex::new(HoldState { deadline, refusal: None }), grant.confirmed);
+        let resolved = grant.confirmed;
         let hold = Arc::new(Hold {
             client: client.clone(),
             grant,
-            state,
+            state: Mutex::new(HoldState { deadline, refusal: None }),
             abandonment: Abandonment::current(),
         });
+
+        // A grant that is already confirmed does not expire, so it needs no further care.
         let renewals = (renew && !resolved)
             .then(|| AbortOnDropHandle::new(tokio::spawn(keep_alive(hold.clone()))));
         let open_in_scope = Scope::of_call().filter(|_| !resolved).map(|scope| scope.track_hold());
@@ -248,11 +264,15 @@ async fn cancel(client: &Client, request: &v1::ReserveRequest) -> Result<(), Err
         return Ok(());
     }
 
-    let (pool, reserve) = (request.pool.clone(), request.request.clone());
-    let cancel_wait = v1::ReservationCancelWaitRequest { pool, reserve, ..Default::default() };
+    let cancel_wait = v1::ReservationCancelWaitRequest {
+        pool: request.pool.clone(),
+        reserve: request.request.clone(),
+        ..Default::default()
+    };
     if client.change(cancel_wait).await.is_ok_and(|reply| reply.waits > 0) {
         return Ok(());
     }
+
     // The reserve request was granted or refused, or has not reached the server yet. Repeat it
     // under the same id to get its response, and cancel the hold if it was granted.
     let grant = match client.change_raw(client.plan::<v1::ReserveRequest>(), request.clone()).await
@@ -312,11 +332,16 @@ impl Hold {
     }
 
     async fn extend(&self, hold: Duration) -> Result<(), Error> {
-        let (sent, pool, hold_ms) = (BootTime::now(), self.grant.pool.clone(), Some(millis(hold)));
-        let (id, token) = (self.grant.id, self.grant.token);
-        self.client
-            .change(v1::ReservationExtendRequest { pool, id, token, hold_ms, ..Default::default() })
-            .await?;
+        let sent = BootTime::now();
+        let request = v1::ReservationExtendRequest {
+            pool: self.grant.pool.clone(),
+            id: self.grant.id,
+            token: self.grant.token,
+            hold_ms: Some(millis(hold)),
+            ..Default::default()
+        };
+        self.client.change(request).await?;
+
         let mut state = self.state();
         state.deadline = state.deadline.max(sent.plus(hold));
         Ok(())
@@ -417,7 +442,9 @@ impl Reservation {
     /// worker has abandoned the handler that took the hold.
     pub fn check(&self) -> Result<(), Error> {
         self.hold.abandonment.check()?;
-        let (state, now) = (self.hold.state(), BootTime::now());
+
+        let state = self.hold.state();
+        let now = BootTime::now();
         match &state.refusal {
             _ if self.is_confirmed => Ok(()),
             Some(problem) => Err(Error::Refused(problem.clone())),
@@ -438,8 +465,9 @@ impl Reservation {
     pub async fn confirm(&mut self) -> Result<(), Error> {
         self.resolved = true;
         if !self.is_confirmed() {
-            let (client, request, renewals) =
-                (self.hold.client.clone(), self.confirmation(), self.renewals.take());
+            let client = self.hold.client.clone();
+            let request = self.confirmation();
+            let renewals = self.renewals.take();
             let confirming = async move {
                 let _renewals = renewals;
                 retry_until_response(|| client.change(request.clone())).await
@@ -447,6 +475,7 @@ impl Reservation {
             finish_if_dropped(&self.hold.client, confirming, |rest| async { drop(rest.await) })
                 .await?;
         }
+
         self.is_confirmed = true;
         self.open_in_scope = None;
         Ok(())
@@ -469,9 +498,13 @@ impl Reservation {
     }
 
     pub(crate) fn confirmation(&self) -> v1::ReservationConfirmRequest {
-        let (pool, id, token) =
-            (self.hold.grant.pool.clone(), self.hold.grant.id, self.hold.grant.token);
-        v1::ReservationConfirmRequest { pool, id, token, ..Default::default() }
+        let grant = &self.hold.grant;
+        v1::ReservationConfirmRequest {
+            pool: grant.pool.clone(),
+            id: grant.id,
+            token: grant.token,
+            ..Default::default()
+        }
     }
 
     /// Cancels the hold. The next waiter gets the units in the same commit.
@@ -499,11 +532,10 @@ impl Drop for Reservation {
         if self.resolved {
             return;
         }
-        let (client, open, request) = (
-            self.hold.client.clone(),
-            self.hold.client.returning(),
-            cancellation(&self.hold.grant),
-        );
+
+        let client = self.hold.client.clone();
+        let open = self.hold.client.returning();
+        let request = cancellation(&self.hold.grant);
         self.hold.client.spawn(async move {
             if let Err(error) = client.change(request).await {
                 tracing::debug!(%error, "could not cancel a hold: it will expire");

@@ -15,8 +15,8 @@ impl Client {
     ///
     /// ```no_run
     /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
-    /// client.schedule("nightly").put("0 3 * * *", "reports",
-    /// "sales").time_zone("Europe/Berlin").await
+    /// let nightly = client.schedule("nightly");
+    /// nightly.put("0 3 * * *", "reports", "sales").time_zone("Europe/Berlin").await
     /// # }
     /// ```
     #[must_use]
@@ -45,9 +45,13 @@ impl Schedule {
         queue: impl Into<String>,
         job: impl Into<NewJob>,
     ) -> PutSchedule<'_> {
-        let (name, calendar, queue, job) =
-            (self.name.clone(), calendar.into(), queue.into(), Some(job.into().0));
-        let request = v1::SchedulePutRequest { name, calendar, queue, job, ..Default::default() };
+        let request = v1::SchedulePutRequest {
+            name: self.name.clone(),
+            calendar: calendar.into(),
+            queue: queue.into(),
+            job: Some(job.into().0),
+            ..Default::default()
+        };
         PutSchedule { client: &self.client, request }
     }
 

@@ -46,9 +46,10 @@ impl Client {
     ///
     /// ```no_run
     /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
-    /// let session = client.session().ttl(std::time::Duration::from_secs(10)).name("worker
-    /// 7").await?; client.put("workers/7", "10.0.0.7:80").session(session.id()).await?; // deleted
-    /// when the session ends
+    /// let ttl = std::time::Duration::from_secs(10);
+    /// let session = client.session().ttl(ttl).name("worker 7").await?;
+    /// // This key is deleted when the session ends.
+    /// client.put("workers/7", "10.0.0.7:80").session(session.id()).await?;
     /// # Ok(()) }
     /// ```
     #[must_use = "no session is created before .await"]
@@ -262,7 +263,11 @@ impl Drop for SessionOwner {
         // If the process ends first, the session ends with its TTL.
         self.core.client.spawn(async move {
             if let Err(error) = core.end_at_service().await {
-                tracing::debug!(session = core.id, %error, "could not end a dropped session: its TTL will end it");
+                tracing::debug!(
+                    session = core.id,
+                    %error,
+                    "could not end a dropped session: its TTL will end it"
+                );
             }
         });
     }
@@ -281,7 +286,12 @@ impl SessionCore {
         // Publish the state under the mutex, so that two threads cannot publish their states in the
         // wrong order.
         if self.state.send_if_modified(|known| std::mem::replace(known, state) != state) {
-            tracing::debug!(session = self.id, %state, lost = ?lease.lost(), "the state of a session has changed");
+            tracing::debug!(
+                session = self.id,
+                %state,
+                lost = ?lease.lost(),
+                "the state of a session has changed"
+            );
         }
         state
     }
@@ -353,9 +363,15 @@ async fn watch_time(core: &SessionCore) {
     }
 }
 
+/// Renews the session whenever that is due, until the server reports that it has ended.
 async fn renew_forever(core: &SessionCore) {
+    const RETRY_PAUSE_MIN: Duration = Duration::from_millis(20);
+    const RETRY_PAUSE_MAX: Duration = Duration::from_millis(500);
+
     let mut spread = jitter();
     loop {
+        // Wait until a renewal is due or requested. Sleep in short stretches, because timers do not
+        // count the time that the machine is suspended.
         let (renewed_at, timing) = {
             let lease = core.lease();
             (lease.renewed_at(), lease.timing())
@@ -367,7 +383,9 @@ async fn renew_forever(core: &SessionCore) {
                 () = core.renew_now.notified() => {}
             }
         }
-        let (sent, sent_at) = (BootTime::now(), Instant::now());
+
+        let sent = BootTime::now();
+        let sent_at = Instant::now();
         match timeout(timing.try_timeout(), renew_once(core)).await {
             Ok(Ok(renewal)) => {
                 core.renewed(sent, renewal);
@@ -381,11 +399,7 @@ async fn renew_forever(core: &SessionCore) {
             // Retry even if the login was refused: it may work again before the session expires.
             Ok(Err(error)) => {
                 tracing::debug!(session = core.id, %error, "renewal failed");
-                sleep(
-                    (timing.ttl() / 30)
-                        .clamp(Duration::from_millis(20), Duration::from_millis(500)),
-                )
-                .await;
+                sleep((timing.ttl() / 30).clamp(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX)).await;
             }
             Err(_) => {
                 tracing::debug!(session = core.id, "a renewal got no response");

@@ -49,8 +49,9 @@ impl Delivery {
     /// ```no_run
     /// # #[derive(Debug, thiserror::Error)] #[error("declined")] struct CardError { code: String }
     /// # async fn pay(_: &str) -> Result<String, CardError> { Ok(String::new()) }
-    /// # async fn checkout(job: tenure_client::Delivery) -> Result<&'static str,
-    /// tenure_client::RunError> { use tenure_client::{OnUnknown, RunError, StoredResult};
+    /// # async fn checkout(job: tenure_client::Delivery)
+    /// #     -> Result<&'static str, tenure_client::RunError> {
+    /// use tenure_client::{OnUnknown, RunError, StoredResult};
     ///
     /// let charge = job.step("charge").on_unknown(OnUnknown::Retry);
     /// let charge = charge.fails_with(|error: &CardError| Some(error.code.clone()));
@@ -90,13 +91,16 @@ impl Delivery {
             ));
         }
 
+        // A step without a stored outcome has ended the attempt, whatever the handler returned.
         let progress = self.steps.progress.borrow();
         if let Some(failure) = &progress.failure {
             return Err(failure.clone());
         }
+
         // A handler that fails drops its other steps, so its own error comes first.
         if let Err(failure) = &outcome {
-            if let Some(step) = failed_step(failure).filter(|_| failure.action == JobAction::Reject)
+            if let Some(step) = failed_step(failure)
+                && failure.action == JobAction::Reject
             {
                 return Err(failure.clone().with_hint(self.hint_for_failure(step, &progress)));
             }
@@ -104,6 +108,7 @@ impl Delivery {
                 return outcome;
             }
         }
+
         match &progress.dropped {
             Some(step) => {
                 Err(JobFailure::retry(format!("the step `{step}` was cancelled while it ran")))
@@ -265,6 +270,7 @@ impl JobStep<'_> {
         }
         scope.check().map_err(|ended| RunError::AttemptEnded(Arc::new(ended.into())))?;
 
+        // A stopping worker hands the job over instead of beginning another step.
         let mut running = RunningStep::new(steps, &scope, &self.name);
         let outcome = match steps.claim(&self.name) {
             Ok(()) if steps.scope.runs_in_progress() == 0 && self.is_handover_due() => {
@@ -312,6 +318,7 @@ impl JobStep<'_> {
             return RunError::AttemptEnded(error);
         }
 
+        // If a retry cannot get past this step, tell the operator how to continue.
         let mut failure = JobFailure::retry(RunError::AttemptEnded(error.clone())).classified();
         if matches!(*error, RunError::Decode(_)) {
             failure = failure.with_hint(format!(
@@ -327,13 +334,14 @@ impl JobStep<'_> {
             ));
         }
 
-        // A snooze must not let another step fail for ever without using up the attempts.
+        // The first failure counts, unless it is only a release: a snooze must not let another step
+        // fail for ever without using up the attempts.
         self.job.steps.progress.send_modify(|progress| {
-            if progress
-                .failure
-                .as_ref()
-                .is_none_or(|first| first.is_release() && !failure.is_release())
-            {
+            let takes_precedence = match &progress.failure {
+                Some(first) => first.is_release() && !failure.is_release(),
+                None => true,
+            };
+            if takes_precedence {
                 progress.failure = Some(failure);
             }
         });

@@ -134,20 +134,25 @@ impl<Q: ResumableRequest> ResumableStream<Q> {
                 opened => opened,
             };
         };
+
         let silence_max = if Q::SENDS_CHANGES { SILENCE_MAX } else { Duration::MAX };
         let reason = match timeout(silence_max, responses.message()).await {
             Ok(Ok(Some(reply))) => return Ok(Some(self.record_message(reply))),
             Ok(Ok(None)) => "the server closed the stream".to_owned(),
             Ok(Err(status)) => {
-                if let Err(error) = check_permanent(&status)
-                    && !self.try_relogin(&error).await
-                {
-                    return Err(error);
+                // An expired login is not permanent if the client can log in again.
+                if let Err(error) = check_permanent(&status) {
+                    let has_new_login = self.try_relogin(&error).await;
+                    if !has_new_login {
+                        return Err(error);
+                    }
                 }
                 read_error(&status).reason()
             }
             Err(_) => "the server sent nothing in time".to_owned(),
         };
+
+        // Drop the stream, so that the next call opens a new one.
         tracing::debug!(method = Q::PATH, reason, "stream lost");
         if self.tries > 0 {
             // The member opened the stream, and then sent nothing.
@@ -161,43 +166,50 @@ impl<Q: ResumableRequest> ResumableStream<Q> {
     /// sent at once.
     async fn open(&mut self) -> Result<Option<Q::Reply>, Error> {
         self.login = self.client.credentials().ensure_login().await?;
-        let (client, mut reason) = (self.client.clone(), String::new());
+        let client = self.client.clone();
         let limit = OPEN_TIMEOUT.min(client.member_timeout());
+
         let mut members: Vec<_> = client.members_in_order().collect();
         // Do not begin with a member that opened the last stream and then sent nothing.
         let offset = self.tries.saturating_sub(1) as usize % members.len();
         members.rotate_left(offset);
+
+        let mut reason = String::new();
         for (number, (remote, channel)) in members {
-            let (request, auth_token) = (self.request.clone(), self.login.auth_token.clone());
+            let request = self.request.clone();
+            let auth_token = self.login.auth_token.clone();
             let opening = async {
                 let mut responses = grpc::stream(channel.clone(), &auth_token, request).await?;
                 let first = if Q::RESPONDS_IMMEDIATELY { responses.message().await? } else { None };
                 Ok::<_, tonic::Status>((responses, first))
             };
             let wrong_cluster = client.wrong_cluster(channel.clone());
-            reason = remote.failure(
-                match timeout(limit, async { tokio::join!(opening, wrong_cluster) }).await {
-                    Ok((_, Some(wrong_cluster))) => wrong_cluster,
-                    Ok((Ok((responses, first)), None))
-                        if first.is_some() || !Q::RESPONDS_IMMEDIATELY =>
-                    {
-                        self.responses = Some(responses);
-                        return Ok(first.map(|first| {
-                            client.set_last_member(number);
-                            client.record_response();
-                            self.record_message(first)
-                        }));
+
+            let failure = match timeout(limit, async { tokio::join!(opening, wrong_cluster) }).await
+            {
+                Ok((_, Some(wrong_cluster))) => wrong_cluster,
+                Ok((Ok((responses, first)), None))
+                    if first.is_some() || !Q::RESPONDS_IMMEDIATELY =>
+                {
+                    self.responses = Some(responses);
+                    let Some(first) = first else { return Ok(None) };
+                    client.set_last_member(number);
+                    client.record_response();
+                    return Ok(Some(self.record_message(first)));
+                }
+                Ok((Ok(_), None)) => "the server closed the stream".to_owned(),
+                Ok((Err(status), None)) => match check_permanent(&status) {
+                    Ok(()) => read_error(&status).reason(),
+                    Err(error) => {
+                        let has_new_login = self.try_relogin(&error).await;
+                        return if has_new_login { Ok(None) } else { Err(error) };
                     }
-                    Ok((Ok(_), None)) => "the server closed the stream".to_owned(),
-                    Ok((Err(status), None)) => match check_permanent(&status) {
-                        Ok(()) => read_error(&status).reason(),
-                        Err(error) if self.try_relogin(&error).await => return Ok(None),
-                        Err(error) => return Err(error),
-                    },
-                    Err(_) => format!("no response within {limit:?}"),
                 },
-            );
+                Err(_) => format!("no response within {limit:?}"),
+            };
+            reason = remote.failure(failure);
         }
+
         self.client.record_outage(&reason);
         Err(Error::Unavailable { reason })
     }

@@ -64,19 +64,19 @@ impl TestServer {
         let program = program();
         let mut command = Command::new(&program);
         command.args(["serve", "--dev", "--listen", "127.0.0.1:0", "--stop-on-eof"]);
-        for (name, _) in
-            env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"TENURE_"))
-        {
-            command.env_remove(name);
+        for (name, _) in env::vars_os() {
+            if name.as_encoded_bytes().starts_with(b"TENURE_") {
+                command.env_remove(name);
+            }
         }
-        let started =
-            command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-        let mut process = started.unwrap_or_else(|error| {
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut process = command.spawn().unwrap_or_else(|error| {
             panic!(
                 "cannot run `{}`: {error}. Install Tenure, or set TENURE_BINARY to its path",
                 program.display()
             )
         });
+
         // Forward the log with `eprintln!`, which unlike inherited output is only shown if the test
         // fails.
         let mut log = BufReader::new(process.stderr.take().expect("it is piped")).lines();
@@ -85,6 +85,8 @@ impl TestServer {
                 eprintln!("tenure: {line}");
             }
         });
+
+        // The server prints its address when it is ready.
         let mut output = BufReader::new(process.stdout.take().expect("it is piped")).lines();
         let line =
             timeout(TIMEOUT, output.next_line()).await.expect("the server did not start in time");
@@ -95,6 +97,7 @@ impl TestServer {
                 program.display()
             );
         };
+
         let client = Client::with_options([&endpoint], ClientOptions::default().timeout(TIMEOUT));
         let client = client.expect("the server prints its address");
         let issuer = client.issuer().await.expect("the server responds");
@@ -129,25 +132,30 @@ impl TestServer {
             ..Default::default()
         };
         let running = self.client.list(usize::MAX, page, |reply| (reply.records, reply.next)).await;
+
         let mut found = false;
         for record in running.expect("the server responds") {
             let records = self.client.idempotent(&record.scope);
             let is_named_step =
                 record.scope.starts_with("job-steps/") && step_name(&record.key) == key;
             // Let the server compare the keys, because their fields may be in any order.
-            if is_named_step || records.get(&key).await.is_ok_and(|meant| meant.key == record.key) {
-                let attempt = records.attempt(&record.key, record.attempt);
-                if record.on_unknown() == v1::OnUnknown::Skip {
-                    // This policy does not cover a reported error, so the lease must really expire.
-                    expire_lease(&self.client, &attempt).await;
-                } else {
-                    attempt
-                        .abandon("a test has expired the attempt")
-                        .await
-                        .expect("the attempt is still running");
-                }
-                found = true;
+            let is_match = is_named_step
+                || records.get(&key).await.is_ok_and(|target| target.key == record.key);
+            if !is_match {
+                continue;
             }
+
+            let attempt = records.attempt(&record.key, record.attempt);
+            if record.on_unknown() == v1::OnUnknown::Skip {
+                // This policy does not cover a reported error, so the lease must really expire.
+                expire_lease(&self.client, &attempt).await;
+            } else {
+                attempt
+                    .abandon("a test has expired the attempt")
+                    .await
+                    .expect("the attempt is still running");
+            }
+            found = true;
         }
         assert!(found, "no attempt at the key `{key}` is running");
     }
@@ -187,13 +195,17 @@ impl TestServer {
     pub async fn revoke_lock(&self, name: &str) {
         let holders = self.client.lock_info(name).await.expect("the server responds").holders;
         assert!(!holders.is_empty(), "the lock `{name}` is not held");
+
         // Holders of a shared lock may have the same token, so release each token only once.
-        for expected_token in
-            holders.iter().map(|holder| holder.token).collect::<std::collections::BTreeSet<_>>()
-        {
-            let (name, reason) = (name.to_owned(), "revoked by a test".to_owned());
-            let request =
-                v1::LockForceReleaseRequest { name, expected_token, reason, ..Default::default() };
+        let tokens: std::collections::BTreeSet<_> =
+            holders.iter().map(|holder| holder.token).collect();
+        for expected_token in tokens {
+            let request = v1::LockForceReleaseRequest {
+                name: name.to_owned(),
+                expected_token,
+                reason: "revoked by a test".to_owned(),
+                ..Default::default()
+            };
             self.client.change(request).await.expect("the lock is still held");
         }
     }

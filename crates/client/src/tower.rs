@@ -35,8 +35,9 @@
 //! }
 //!
 //! let client = Client::connect(["127.0.0.1:2379"]).await?;
-//! let keys =
-//!     IdempotencyLayer::new(&client, |request| request.headers.get("x-user")?.to_str().ok().map(str::to_owned));
+//! let keys = IdempotencyLayer::new(&client, |request| {
+//!     request.headers.get("x-user")?.to_str().ok().map(str::to_owned)
+//! });
 //! let app = Router::new().route("/orders", post(create_order)).layer(keys);
 //!
 //! // On SIGTERM, finish the running requests.
@@ -317,9 +318,12 @@ where
         // place.
         let spare = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, spare);
+
         let settings = self.settings.clone();
         let (mut parts, body) = request.into_parts();
         let cors = settings.cors.entry(&parts);
+
+        // A request that needs no idempotency passes straight through.
         let Some(key) = key_of(&settings, &parts).transpose() else {
             return Box::pin(inner.call(Request::from_parts(parts, body)).map(move |response| {
                 let response = response?;
@@ -327,8 +331,10 @@ where
                 Ok(response.map(|body| ResponseBody::new(boxed(body), None)))
             }));
         };
+
         let body = boxed(body);
         Box::pin(async move {
+            // A replay or a refusal is sent without calling the service.
             let (attempt, body) = match begin(&settings, &parts, body, key).await {
                 Ok(granted) => granted,
                 Err(mut response) => {
@@ -336,6 +342,7 @@ where
                     return Ok(response.map(|body| ResponseBody::new(body, None)));
                 }
             };
+
             // The stored response must not be compressed, because a retry may not accept that.
             parts.headers.remove(ACCEPT_ENCODING);
             parts.extensions.insert(attempt.clone());
@@ -345,16 +352,20 @@ where
                 status_policy: settings.status_policy,
                 not_stored_headers: settings.not_stored_headers.clone(),
             };
+
+            // Call the service and record its response, unless another attempt replaces this one.
             let scope = Scope::request(&settings.records.client);
             let work = async move {
                 let call =
                     async move { inner.call(Request::from_parts(parts, B::from(body))).await };
                 let call = AssertUnwindSafe(scope.around(call));
-                let called = tokio::select! {
+                let outcome = tokio::select! {
                     _ = recorder.attempt.superseded() => None,
-                    called = call.catch_unwind() => Some(called.map(|result| result.map(|it| it.map(boxed)))),
+                    outcome = call.catch_unwind() => {
+                        Some(outcome.map(|result| result.map(|response| response.map(boxed))))
+                    }
                 };
-                match called {
+                match outcome {
                     Some(Ok(Ok(response))) => {
                         cors.learn(response.headers());
                         Ok(recorder.record(response).await)
@@ -374,6 +385,7 @@ where
                     }
                 }
             };
+
             // The work continues if the client disconnects. Its logs still belong to the request.
             let (response, on_discard) = match tokio::spawn(work.in_current_span()).await {
                 Ok(recorded) => recorded?,
@@ -393,13 +405,13 @@ async fn begin(
     mut body: BoxBody,
     key: Result<KeySource, Rejection>,
 ) -> Result<(Attempt, Bytes), Response<BoxBody>> {
-    let read = async {
+    let reading = async {
         match key? {
-            KeySource::Header(key) => Ok((
-                scope_of(settings, parts, &key)?,
-                key,
-                read(&mut body, settings.request_bytes_max).await?,
-            )),
+            KeySource::Header(key) => {
+                let scope = scope_of(settings, parts, &key)?;
+                let content = read(&mut body, settings.request_bytes_max).await?;
+                Ok((scope, key, content))
+            }
             KeySource::Event(event_id) => {
                 let content = read(&mut body, settings.request_bytes_max).await?;
                 let key = event_id(parts, &content)
@@ -409,7 +421,7 @@ async fn begin(
             }
         }
     };
-    let (scope, key, content) = read.await.map_err(|refusal| {
+    let (scope, key, content) = reading.await.map_err(|refusal| {
         // Drain the body. Otherwise the connection would be reset while the client is still
         // sending, and the client would not get the refusal.
         tokio::spawn(tokio::time::timeout(DRAIN_TIMEOUT, async move {
@@ -417,29 +429,28 @@ async fn begin(
         }));
         refuse(refusal)
     })?;
+
     let mut records = settings.records.clone().scope(scope);
     // A provider may change everything except the id between two deliveries of an event.
     if settings.event_id.is_none() {
-        records = records.fingerprint(fingerprint(
-            parts,
-            &settings.headers,
-            &content,
-            &settings.ignored_fields,
-        ));
+        let fingerprint = fingerprint(parts, &settings.headers, &content, &settings.ignored_fields);
+        records = records.fingerprint(fingerprint);
     }
     if let Some(settle) = settings.settle.clone() {
         let request = Request::from_parts(parts.clone(), content.clone());
         records = records.settle(move |unknown| settle(unknown, request.clone()));
     }
-    let begun = match records.begin(&key).await {
+
+    let outcome = match records.begin(&key).await {
         // Wait only after the key is known to be in flight. If the first call waited, an outage
         // would delay the error by the whole wait.
         Ok(BeginOutcome::InFlight(_)) if !settings.wait.is_zero() => {
             records.wait(settings.wait).begin(&key).await
         }
-        begun => begun,
+        outcome => outcome,
     };
-    match begun {
+
+    match outcome {
         Ok(BeginOutcome::Granted(attempt)) => Ok((attempt, content)),
         Ok(BeginOutcome::Replay(stored)) => Err(replay(&stored)),
         Ok(BeginOutcome::InFlight(flight)) => Err(refuse(Rejection::in_flight(&flight))),
@@ -481,7 +492,8 @@ async fn read(body: &mut BoxBody, max: usize) -> Result<Bytes, Rejection> {
 }
 
 fn replay(stored: &Replay) -> Response<BoxBody> {
-    let (body, trailers) = (Full::new(stored.result.body.clone()), replayed_trailers(stored));
+    let body = Full::new(stored.result.body.clone());
+    let trailers = replayed_trailers(stored);
     if trailers.is_empty() {
         return replayed(stored, boxed(body));
     }
@@ -522,14 +534,20 @@ fn key_of(settings: &IdempotencyLayer, parts: &Parts) -> Result<Option<KeySource
 
 /// The scope of an idempotency key, which identifies the key's owner.
 fn scope_of(settings: &IdempotencyLayer, parts: &Parts, key: &str) -> Result<String, Rejection> {
-    let caller =
-        (settings.principal)(parts).filter(|name| !is_placeholder(name)).ok_or_else(|| {
-            let reason = "a request with a key needs a known caller";
-            Rejection::new(StatusCode::UNAUTHORIZED, "caller-missing", Retry::SameKey, reason)
-        })?;
+    let Some(caller) = (settings.principal)(parts).filter(|name| !is_placeholder(name)) else {
+        let reason = "a request with a key needs a known caller";
+        return Err(Rejection::new(
+            StatusCode::UNAUTHORIZED,
+            "caller-missing",
+            Retry::SameKey,
+            reason,
+        ));
+    };
     if is_guest(&caller) {
         check_guest_key(key).map_err(Rejection::malformed)?;
     }
+
+    // A service without a configured name is named after its host, or else after this program.
     let service = settings.service.clone().or_else(|| {
         let host = parts.uri.host().or_else(|| parts.headers.get(HOST)?.to_str().ok());
         service_of_host(host?)
@@ -540,12 +558,11 @@ fn scope_of(settings: &IdempotencyLayer, parts: &Parts, key: &str) -> Result<Str
             .and_then(|path| Some(path.file_name()?.to_string_lossy().into_owned()))
             .unwrap_or_default()
     });
+
     // A provider sends an event to each registered URL, and URLs may differ only in their query.
-    let with_query = parts.uri.path_and_query().filter(|_| settings.event_id.is_some());
-    Ok(scope(
-        &service,
-        &caller,
-        parts.method.as_str(),
-        with_query.map_or(parts.uri.path(), |it| it.as_str()),
-    ))
+    let path = match parts.uri.path_and_query() {
+        Some(with_query) if settings.event_id.is_some() => with_query.as_str(),
+        _ => parts.uri.path(),
+    };
+    Ok(scope(&service, &caller, parts.method.as_str(), path))
 }

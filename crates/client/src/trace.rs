@@ -97,12 +97,13 @@ mod enabled {
     pub(crate) fn propagate(job: &mut v1::NewJob) {
         let current = Context::map_current(|context| context.span().span_context().clone());
         if current.is_valid() && job.traceparent.is_empty() {
-            let (trace, span, flags) =
-                (current.trace_id(), current.span_id(), current.trace_flags());
+            let trace = current.trace_id();
+            let span = current.span_id();
+            let flags = current.trace_flags();
             job.traceparent = format!("00-{trace}-{span}-{flags:02x}");
-            job.tracestate = Some(current.trace_state().header())
-                .filter(|it| it.len() <= TRACESTATE_MAX)
-                .unwrap_or_default();
+
+            let state = current.trace_state().header();
+            job.tracestate = if state.len() <= TRACESTATE_MAX { state } else { String::new() };
         }
     }
 
@@ -113,11 +114,14 @@ mod enabled {
         let mut next = |len| {
             fields
                 .next()
-                .filter(|it| it.len() == len && it.bytes().all(|it| it.is_ascii_hexdigit()))
+                .filter(|field| field.len() == len && field.bytes().all(|b| b.is_ascii_hexdigit()))
         };
+
         next(2).filter(|version| *version != "ff")?;
-        let (trace, span) = (TraceId::from_hex(next(32)?).ok()?, SpanId::from_hex(next(16)?).ok()?);
+        let trace = TraceId::from_hex(next(32)?).ok()?;
+        let span = SpanId::from_hex(next(16)?).ok()?;
         let flags = TraceFlags::new(u8::from_str_radix(next(2)?, 16).ok()?);
+
         let context =
             SpanContext::new(trace, span, flags, true, tracestate.parse().unwrap_or_default());
         context.is_valid().then_some(context)

@@ -46,9 +46,11 @@ impl Client {
     /// It can also check locks, run steps only once, and much more:
     ///
     /// ```no_run
-    /// # async fn example(client: tenure_client::Client, guard: tenure_client::LockGuard) ->
-    /// Result<(), tenure_client::Error> { use tenure_client::{Check, Step}; let mails =
-    /// client.idempotent("mails").note("job-900"); let reply = client
+    /// # async fn example(client: tenure_client::Client, guard: tenure_client::LockGuard)
+    /// #     -> Result<(), tenure_client::Error> {
+    /// use tenure_client::{Check, Step};
+    /// let mails = client.idempotent("mails").note("job-900");
+    /// let reply = client
     ///     .transaction()
     ///     .require(Check::lock_held(&guard))
     ///     .when(Check::not_done(&mails, "type=welcome,user=43"))
@@ -116,9 +118,12 @@ impl Check {
     /// Checks that the attempt is the newest one for its idempotency key, and has not ended.
     #[must_use]
     pub fn attempt_valid(attempt: &Attempt) -> Self {
-        let (scope, key, attempt) =
-            (attempt.scope().to_owned(), attempt.key().to_owned(), attempt.token());
-        Fact::AttemptValid(v1::HeldAttempt { scope, key, attempt }).into()
+        let held = v1::HeldAttempt {
+            scope: attempt.scope().to_owned(),
+            key: attempt.key().to_owned(),
+            attempt: attempt.token(),
+        };
+        Fact::AttemptValid(held).into()
     }
 
     /// Checks that the counter is within these bounds. A missing counter counts as 0.
@@ -168,8 +173,9 @@ impl Check {
 ///
 /// ```no_run
 /// # async fn example(
-/// #     client: tenure_client::Client, job: tenure_client::Delivery, attempt:
-/// tenure_client::Attempt,
+/// #     client: tenure_client::Client,
+/// #     job: tenure_client::Delivery,
+/// #     attempt: tenure_client::Attempt,
 /// #     leader: tenure_client::LockGuard,
 /// # ) -> Result<(), tenure_client::Error> {
 /// use tenure_client::{Check, Step, StoredResult, v1};
@@ -191,8 +197,12 @@ impl Check {
 /// }
 ///
 /// // Reserves two seats, takes a ticket number and publishes a configuration, or does nothing.
-/// let flags = v1::ConfigPublishRequest { key: "flags".into(), content: "sold: true".into(),
-/// ..Default::default() }; client
+/// let flags = v1::ConfigPublishRequest {
+///     key: "flags".into(),
+///     content: "sold: true".into(),
+///     ..Default::default()
+/// };
+/// client
 ///     .transaction()
 ///     .when(Check::counter_within("sold", ..200))
 ///     .then(client.reserve("concert/row-1", 2))

@@ -2,20 +2,30 @@
 
 use std::time::Duration;
 
+/// A text that is not a duration or a size. The message explains how to write one.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ParseError {
+    /// The text is not a duration.
+    #[error("`{0}` is not a duration: write 500ms, 15s, 1m30s, 7d or a number of seconds")]
+    Duration(String),
+    /// The text is not a size.
+    #[error("`{0}` is not a size: write 64MiB, 3GiB or a number of bytes")]
+    Size(String),
+}
+
 /// Parses a duration such as `500ms`, `15s`, `1m30s` or `7d`. A plain number is in seconds, as for
 /// `flock -w`. Requests have whole milliseconds, and zero often has a special meaning. So a
 /// duration between zero and a millisecond becomes a millisecond.
 ///
 /// # Errors
-/// A message that explains how to write a duration.
-pub fn duration(text: &str) -> Result<Duration, String> {
+/// [`ParseError::Duration`].
+pub fn duration(text: &str) -> Result<Duration, ParseError> {
     let seconds = text.parse().ok().or_else(|| seconds(text));
     match seconds.map(Duration::try_from_secs_f64) {
         Some(Ok(time)) if seconds > Some(0.0) => Ok(time.max(Duration::from_millis(1))),
         Some(Ok(time)) => Ok(time),
-        _ => Err(format!(
-            "`{text}` is not a duration: write 500ms, 15s, 1m30s, 7d or a number of seconds"
-        )),
+        _ => Err(ParseError::Duration(text.to_owned())),
     }
 }
 
@@ -46,9 +56,9 @@ fn seconds(mut text: &str) -> Option<f64> {
 /// Parses a size such as `64MiB`, `1536KiB` or a number of bytes.
 ///
 /// # Errors
-/// A message that explains how to write a size.
-pub fn bytes(text: &str) -> Result<u64, String> {
-    let wrong = || format!("`{text}` is not a size: write 64MiB, 3GiB or a number of bytes");
+/// [`ParseError::Size`].
+pub fn bytes(text: &str) -> Result<u64, ParseError> {
+    let wrong = || ParseError::Size(text.to_owned());
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
     let shift = match unit {

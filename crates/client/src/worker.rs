@@ -90,17 +90,17 @@ impl Queue {
         let handler: Handler = Arc::new(move |job| {
             let running = handler(job.clone());
             Box::pin(async move {
-                running.await.map(|it| _ = job.result.set(it.into_bytes())).map_err(Into::into)
+                let result = running.await.map_err(Into::<JobFailure>::into)?;
+                let _ = job.result.set(result.into_bytes());
+                Ok(())
             })
         });
+
         let uname = rustix::system::uname();
+        let name = format!("{}/{}", uname.nodename().to_string_lossy(), std::process::id());
         Work {
             queue: self.clone(),
-            receive: self.receive().wait(RECEIVE_WAIT).worker(format!(
-                "{}/{}",
-                uname.nodename().to_string_lossy(),
-                std::process::id()
-            )),
+            receive: self.receive().wait(RECEIVE_WAIT).worker(name),
             handler,
             on_error: Arc::new(|_, _| {}),
             concurrency: 1,
@@ -170,7 +170,9 @@ setters! { impl Work;
 
     /// The visibility timeout: how long a delivery lasts after the last heartbeat. Overrides the
     /// job's or the queue's setting.
-    fn visibility(it, visibility: Duration) { it.receive.request.visibility_ms = Some(millis(visibility)) }
+    fn visibility(it, visibility: Duration) {
+        it.receive.request.visibility_ms = Some(millis(visibility))
+    }
 
     /// The time limit of each attempt: 30 minutes by default. With `None` or zero, only the
     /// server's limit of 12 hours applies.
@@ -184,7 +186,9 @@ setters! { impl Work;
     /// fails for them. The handler's own attempts and holds expire, but not its sessions, which
     /// other work may share. If it returns `Ok` after all, the job is
     /// [done](Delivery::mark_finished).
-    fn job_timeout(it, limit: impl Into<Option<Duration>>) { it.job_timeout = limit.into().filter(|it| !it.is_zero()) }
+    fn job_timeout(it, limit: impl Into<Option<Duration>>) {
+        it.job_timeout = limit.into().filter(|limit| !limit.is_zero())
+    }
 
     /// How long running jobs may continue after the worker was stopped: 30 s by default.
     ///
@@ -199,7 +203,9 @@ setters! { impl Work;
 
     /// Called with each error, panic or timeout of the handler after it was logged, for example for
     /// an error tracker. If the hook panics, that is logged, and the worker continues.
-    fn on_error(it, hook: impl Fn(&DynError, &Delivery) + Send + Sync + 'static) { it.on_error = Arc::new(hook) }
+    fn on_error(it, hook: impl Fn(&DynError, &Delivery) + Send + Sync + 'static) {
+        it.on_error = Arc::new(hook)
+    }
 }
 
 impl Work {
@@ -235,38 +241,47 @@ impl Work {
         stopped: watch::Receiver<Option<Instant>>,
     ) -> Result<WorkStats, Error> {
         let _outages = AbortOnDropHandle::new(tokio::spawn(log_outages(self.queue.clone())));
+
+        // Each loop receives and runs one job at a time.
         let work = Arc::new(self);
         let mut loops = tokio::task::JoinSet::new();
         for _ in 0..work.concurrency {
-            let (work, stopped) = (work.clone(), stopped.clone());
+            let work = work.clone();
+            let stopped = stopped.clone();
             loops.spawn(async move { work.run_loop(stopped).await });
         }
-        let (mut all, mut refused) = (WorkStats::default(), None);
-        while let Some(ended) = loops.join_next().await {
-            match ended {
-                Ok(Ok(done)) => {
-                    all.acked += done.acked;
-                    all.failed += done.failed;
-                    all.lost += done.lost;
-                    all.released += done.released;
+
+        let mut total = WorkStats::default();
+        let mut refusal = None;
+        while let Some(outcome) = loops.join_next().await {
+            match outcome {
+                Ok(Ok(stats)) => {
+                    total.acked += stats.acked;
+                    total.failed += stats.failed;
+                    total.lost += stats.lost;
+                    total.released += stats.released;
                 }
-                Ok(Err(error)) => refused = Some(error),
+                Ok(Err(error)) => refusal = Some(error),
                 Err(error) => {
-                    tracing::error!(queue = work.queue.name, %error, "a task of a worker has ended early")
+                    let queue = &work.queue.name;
+                    tracing::error!(queue, %error, "a task of a worker has ended early");
                 }
             }
         }
-        refused.map_or(Ok(all), Err)
+        refusal.map_or(Ok(total), Err)
     }
 
+    /// Receives and runs one job after another, until the worker is stopped or refused for good.
     async fn run_loop(&self, mut stopped: StopSignal) -> Result<WorkStats, Error> {
-        let mut done = WorkStats::default();
+        let mut stats = WorkStats::default();
         let mut pause = PAUSE_MIN;
-        let (mut receive, mut timeouts) = (self.receive.clone(), 0);
+        let mut timeouts = 0;
+        let mut receive = self.receive.clone();
         // Use one receiver name, so that a new call replaces a call whose response was lost.
         receive.request.receiver = random_name()?;
         // A finished job, whose ack is piggybacked on the next receive call.
         let mut finished: Option<Arc<Delivery>> = None;
+
         // Also stop if the sender was dropped, because nothing could stop the worker any more.
         while stopped.borrow().is_none() && stopped.has_changed().is_ok() {
             receive.request.sequence += 1;
@@ -279,6 +294,7 @@ impl Work {
                 RECEIVE_SLACK + self.queue.client.timeout()
             };
             receive.single_try = Some(RECEIVE_WAIT + slack);
+
             let due = Instant::now() + RECEIVE_WAIT;
             let call = match &finished {
                 Some(job) => receive.clone().ack(job),
@@ -290,25 +306,31 @@ impl Work {
                 // The call may hang on a silent connection, with the ack in it.
                 Some(never) = OptionFuture::from(finished.as_deref().map(keep_alive)) => never,
             };
+
             let jobs = match received {
                 Ok(jobs) => jobs,
                 Err(error) => {
-                    tracing::debug!(queue = self.queue.name, %error, "a call of a worker has failed");
+                    let queue = &self.queue.name;
+                    tracing::debug!(queue, %error, "a call of a worker has failed");
                     if due.elapsed() >= slack {
                         timeouts += 1;
                         self.queue.client.suspect(due);
                     }
+
                     if let Some(job) = finished.take() {
+                        // Only the ack was refused, so receive again at once.
                         if error.code() == Some(Code::Fenced) {
-                            done.finished(was_acked(&error, &job));
+                            stats.finished(was_acked(&error, &job));
                             continue;
                         }
                         // The receive call that carried the ack failed, but the job is done:
                         // acknowledge it separately.
-                        done.finished(self.ack(&job, &mut stopped).await);
+                        let is_acked = self.ack(&job, &mut stopped).await;
+                        stats.finished(is_acked);
                     }
+
                     if is_permanent(&error) {
-                        tracing::error!(queue = self.queue.name, %error, "a worker cannot receive jobs, and stops");
+                        tracing::error!(queue, %error, "a worker cannot receive jobs, and stops");
                         return Err(error);
                     }
                     let _ = timeout(pause, stopped.changed()).await;
@@ -316,60 +338,32 @@ impl Work {
                     continue;
                 }
             };
-            (pause, timeouts) = (PAUSE_MIN, 0);
+
+            // The call has succeeded, and so has the ack that it carried.
+            pause = PAUSE_MIN;
+            timeouts = 0;
             receive.request.last_received = receive.request.sequence;
-            done.acked += u64::from(finished.take().is_some());
+            stats.acked += u64::from(finished.is_some());
+            finished = None;
+
             for job in jobs {
                 let job = Arc::new(job);
-                let put_back = JobFailure::put_back();
-                if stopped.borrow().is_some() {
-                    done.released += u64::from(self.nack(&job, &put_back, &mut stopped).await);
-                    continue;
-                }
-                match self.attempt(&job, &mut stopped).await {
-                    JobOutcome::Done => finished = Some(job),
-                    JobOutcome::Failed(failed) => {
-                        let is_release = failed.is_release();
-                        done.released += u64::from(is_release);
-                        done.failed += u64::from(!is_release);
-                        let stops =
-                            failed.action == JobAction::Release && stopped.borrow().is_some();
-                        self.nack(&job, if stops { &put_back } else { &failed }, &mut stopped)
-                            .await;
-                    }
-                    JobOutcome::TimedOut(failed) => {
-                        done.failed += 1;
-                        job.lease.end(LostReason::TimedOut);
-                        self.nack(&job, &failed, &mut stopped).await;
-                    }
-                    JobOutcome::Cancelled => {
-                        done.lost += 1;
-                        self.nack(&job, &JobFailure::retry("cancelled"), &mut stopped).await;
-                    }
-                    JobOutcome::Fenced => done.lost += 1,
-                    JobOutcome::Lost => {
-                        done.lost += 1;
-                        let failed =
-                            JobFailure::interrupted("the worker could not renew the job in time");
-                        self.nack(&job, &failed, &mut stopped).await;
-                    }
-                    JobOutcome::OutOfGrace => {
-                        done.failed += 1;
-                        let failed = JobFailure::interrupted(
-                            "the worker stopped before the handler had finished",
-                        );
-                        report(&failed, &job, &self.on_error);
-                        self.nack(&job, &failed, &mut stopped).await;
-                    }
+                let needs_ack = self.process(&job, &mut stats, &mut stopped).await;
+                if needs_ack {
+                    finished = Some(job);
                 }
             }
         }
+
+        // No further receive call will carry the last ack.
         if let Some(job) = finished {
-            done.finished(self.ack(&job, &mut stopped).await);
+            let is_acked = self.ack(&job, &mut stopped).await;
+            stats.finished(is_acked);
         }
+
         let v1::ReceiveRequest { receiver, sequence, last_received, .. } = receive.request;
         if last_received < sequence {
-            // The last call may have been given a job.
+            // The last call got no response, but it may have been given a job.
             let cancel = v1::QueueCancelWaitRequest {
                 receiver,
                 sequence: sequence + 1,
@@ -378,7 +372,61 @@ impl Work {
             };
             let _ = timeout(self.cancel_limit(), self.queue.client.change(cancel)).await;
         }
-        Ok(done)
+        Ok(stats)
+    }
+
+    /// Runs a job, or puts it back if the worker is stopping. Returns `true` if the job is done,
+    /// and the caller must acknowledge it. Every other outcome is reported and counted here.
+    async fn process(
+        &self,
+        job: &Arc<Delivery>,
+        stats: &mut WorkStats,
+        stopped: &mut StopSignal,
+    ) -> bool {
+        let put_back = JobFailure::put_back();
+        if stopped.borrow().is_some() {
+            let is_released = self.nack(job, &put_back, stopped).await;
+            stats.released += u64::from(is_released);
+            return false;
+        }
+
+        match self.attempt(job, stopped).await {
+            JobOutcome::Done => return true,
+            JobOutcome::Failed(failure) => {
+                if failure.is_release() {
+                    stats.released += 1;
+                } else {
+                    stats.failed += 1;
+                }
+                let should_put_back =
+                    failure.action == JobAction::Release && stopped.borrow().is_some();
+                let failure = if should_put_back { &put_back } else { &failure };
+                self.nack(job, failure, stopped).await;
+            }
+            JobOutcome::TimedOut(failure) => {
+                stats.failed += 1;
+                job.lease.end(LostReason::TimedOut);
+                self.nack(job, &failure, stopped).await;
+            }
+            JobOutcome::Cancelled => {
+                stats.lost += 1;
+                self.nack(job, &JobFailure::retry("cancelled"), stopped).await;
+            }
+            JobOutcome::Fenced => stats.lost += 1,
+            JobOutcome::Lost => {
+                stats.lost += 1;
+                let failure = JobFailure::interrupted("the worker could not renew the job in time");
+                self.nack(job, &failure, stopped).await;
+            }
+            JobOutcome::OutOfGrace => {
+                stats.failed += 1;
+                let failure =
+                    JobFailure::interrupted("the worker stopped before the handler had finished");
+                report(&failure, job, &self.on_error);
+                self.nack(job, &failure, stopped).await;
+            }
+        }
+        false
     }
 
     fn cancel_limit(&self) -> Duration {
@@ -395,13 +443,17 @@ impl Work {
     ) -> Result<Vec<Delivery>, Error> {
         let mut call = pin!(receive.into_future());
         tokio::select! {
-            got = &mut call => return got,
+            jobs = &mut call => return jobs,
             () = async { drop(stopped.wait_for(Option::is_some).await) } => {}
         }
+
+        // The worker is stopping. Cancel the wait instead of dropping the call, whose response may
+        // already carry a job.
         let timeout_error = || Error::Unavailable {
             reason: "no member has cancelled the wait for jobs".to_owned(),
         };
-        let (limit, sent) = (self.cancel_limit(), Instant::now());
+        let limit = self.cancel_limit();
+        let sent = Instant::now();
         match timeout(limit, cancel_wait(&self.queue.client, receiver))
             .await
             .unwrap_or_else(|_| Err(timeout_error()))
@@ -409,7 +461,7 @@ impl Work {
             Ok(_) => call.await,
             // The service did not cancel the wait, so continue to wait while there is time.
             Err(error @ Error::Refused(_)) => tokio::select! {
-                got = call => got,
+                jobs = call => jobs,
                 () = out_of_time(stopped) => Err(error),
             },
             // The server ends the wait when the connection closes. Further calls need another
@@ -459,7 +511,12 @@ impl Work {
         match &outcome {
             Some(Ok(())) => {}
             Some(Err(error)) => {
-                tracing::warn!(queue = self.queue.name, job = job.id(), %error, "the outcome of a job was refused");
+                tracing::warn!(
+                    queue = self.queue.name,
+                    job = job.id(),
+                    %error,
+                    "the outcome of a job was refused"
+                );
             }
             None => tracing::warn!(
                 queue = self.queue.name,
@@ -512,6 +569,8 @@ impl Work {
         let handling = handle(self.handler.clone(), self.on_error.clone(), job.clone(), given_up);
         let handling = ABANDONMENT.scope(job.abandonment.clone(), handling);
         let mut running = AbortOnDropHandle::new(tokio::spawn(span.around(handling)));
+
+        // Wait until the handler returns, or until there is a reason to end it.
         let mut time_limit = pin!(self.time_limit());
         let outcome = tokio::select! {
             biased;
@@ -527,6 +586,8 @@ impl Work {
         if matches!(outcome, JobOutcome::Fenced) {
             job.lease.end(LostReason::EndedByServer);
         }
+
+        // The job may belong to another worker by now, so tell the handler's task to give up.
         if matches!(outcome, JobOutcome::Lost | JobOutcome::Fenced) && !gets_stop_time {
             // If the process was paused, whatever the handler awaits may be ready too. Let the
             // runtime notice that first.
@@ -551,19 +612,18 @@ impl Work {
             );
             return outcome;
         }
+
+        // Otherwise ask the handler to stop, and give it `stop_time` to do so.
         let is_timeout = matches!(outcome, JobOutcome::TimedOut(_));
         job.stopping.store(true, Ordering::Relaxed);
         let stopping = tokio::select! {
             ended = timeout(self.stop_time, &mut running) => ended,
             never = keep_alive(job) => never,
         };
-        match stopping {
-            Ok(Ok(Ok(()))) => return JobOutcome::Done,
-            // Respect the handler's explicit decision, even though it had to stop.
-            Ok(Ok(Err(failed))) if failed.is_explicit() => return JobOutcome::Failed(failed),
-            Ok(_) => return outcome,
-            Err(_) => {}
+        if let Ok(ended) = stopping {
+            return outcome.unless_handler_decided(ended);
         }
+
         // An aborted handler runs until its next `.await`. Wait for that, so that no other worker
         // gets the job earlier.
         running.abort();
@@ -574,9 +634,7 @@ impl Work {
             never = keep_alive(job), if is_timeout => never,
         };
         match ended {
-            Ok(Ok(Ok(()))) => JobOutcome::Done,
-            Ok(Ok(Err(failed))) if failed.is_explicit() => JobOutcome::Failed(failed),
-            Ok(_) => outcome,
+            Ok(ended) => outcome.unless_handler_decided(ended),
             Err(_) => {
                 abandon(job, running);
                 outcome
@@ -619,22 +677,26 @@ async fn handle(
 
 /// Logs the error of an attempt, and passes it to the hook.
 fn report(failed: &JobFailure, job: &Delivery, on_error: &ErrorHook) {
-    if let Some(error) = failed.error.as_deref() {
-        let (queue, id, attempt) = (job.queue(), job.id(), job.attempt());
-        if failed.is_release() {
-            return tracing::info!(queue, job = id, reason = %failed.reason(), "a job is postponed");
-        }
-        // With `anyhow`, the details contain the backtrace.
-        let details = unless_panic(|| format!("{error:?}")).unwrap_or_default();
-        tracing::error!(queue, job = id, attempt, error = %failed.reason(), %details, "a job has failed");
-        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| on_error(error, job))) {
-            tracing::error!(
-                queue,
-                job = id,
-                panic = message(&*panic),
-                "the hook `on_error` panicked"
-            );
-        }
+    let Some(error) = failed.error.as_deref() else { return };
+    let queue = job.queue();
+    let id = job.id();
+    if failed.is_release() {
+        return tracing::info!(queue, job = id, reason = %failed.reason(), "a job is postponed");
+    }
+
+    // With `anyhow`, the details contain the backtrace.
+    let details = unless_panic(|| format!("{error:?}")).unwrap_or_default();
+    tracing::error!(
+        queue,
+        job = id,
+        attempt = job.attempt(),
+        error = %failed.reason(),
+        %details,
+        "a job has failed"
+    );
+
+    if let Err(panic) = catch_unwind(AssertUnwindSafe(|| on_error(error, job))) {
+        tracing::error!(queue, job = id, panic = message(&*panic), "the hook `on_error` panicked");
     }
 }
 
@@ -735,6 +797,18 @@ enum JobOutcome {
 }
 
 impl JobOutcome {
+    /// Respects a success or an explicit decision of the handler, even though it had to stop.
+    fn unless_handler_decided(
+        self,
+        ended: Result<Result<(), JobFailure>, tokio::task::JoinError>,
+    ) -> Self {
+        match ended {
+            Ok(Ok(())) => Self::Done,
+            Ok(Err(failure)) if failure.is_explicit() => Self::Failed(failure),
+            _ => self,
+        }
+    }
+
     fn of(ended: Result<Result<(), JobFailure>, tokio::task::JoinError>) -> Self {
         match ended {
             Ok(Ok(())) => Self::Done,
@@ -813,7 +887,12 @@ fn abandon(job: &Arc<Delivery>, running: AbortOnDropHandle<Result<(), JobFailure
         if let Ok(Ok(())) = running.await
             && let Err(error) = retry_until_response(|| job.ack()).await
         {
-            tracing::warn!(queue = job.queue(), job = job.id(), %error, "the late success of a job was refused");
+            tracing::warn!(
+                queue = job.queue(),
+                job = job.id(),
+                %error,
+                "the late success of a job was refused"
+            );
         }
     });
 }

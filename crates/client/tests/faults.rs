@@ -55,7 +55,9 @@ macro_rules! calls {
         impl From<v1::Request> for Call {
             fn from(request: v1::Request) -> Self {
                 match &request.method[..] {
-                    $(v1::$request::PATH => Self::$name(v1::$request::decode(request.body).unwrap()),)*
+                    $(v1::$request::PATH => {
+                        Self::$name(v1::$request::decode(request.body).unwrap())
+                    })*
                     _ => Self::Other(request),
                 }
             }
@@ -115,7 +117,8 @@ async fn connection(socket: TcpStream, script: Script) {
         tokio::select! {
             accepted = connection.accept() => match accepted {
                 Some(Ok((request, respond))) => {
-                    tokio::spawn(stream(request.into_body(), respond, Arc::clone(&script), break_off.clone()));
+                    let body = request.into_body();
+                    tokio::spawn(stream(body, respond, Arc::clone(&script), break_off.clone()));
                 }
                 _ => return,
             },

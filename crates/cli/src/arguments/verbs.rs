@@ -205,8 +205,12 @@ impl CommandLine {
         if let Some(verb) = resolve_verb(command, word) {
             return format!("did you mean `{}`?", self.corrected(written, name, verb));
         }
-        let verbs: Vec<&str> =
-            command.get_subcommands().map(Command::get_name).filter(|it| *it != "help").collect();
+
+        let verbs: Vec<&str> = command
+            .get_subcommands()
+            .map(Command::get_name)
+            .filter(|verb| *verb != "help")
+            .collect();
         let form = NAME_COMMANDS.iter().find(|(other, _)| *other == name);
         let form =
             form.map_or_else(String::new, |(_, form)| format!("use `tenure {name} {form}`, or "));
@@ -241,21 +245,24 @@ pub(crate) fn refuse_ambiguous(
     let command = cli.find_subcommand(name).expect("its arguments were just read");
     let verb = matches.subcommand_name().and_then(|verb| command.find_subcommand(verb));
     let matches = matches.subcommand().map_or(matches, |(_, inner)| inner);
+
     let positionals = verb.unwrap_or(command).get_positionals();
     let values = positionals.filter_map(|arg| matches.get_raw(arg.get_id().as_str())).flatten();
     let values: Vec<_> = values.map(|value| value.to_string_lossy()).collect();
     let escaped = all.iter().skip_while(|word| *word != "--").skip(1).count();
     // The arguments before `--`.
     let plain = &values[..values.len().saturating_sub(escaped)];
-    let (Some(first), line) = (plain.first(), CommandLine::new(all)) else { return Ok(()) };
+    let line = CommandLine::new(all);
+    let Some(first) = plain.first() else { return Ok(()) };
 
     // `tenure delete queue reports` would delete all keys from "queue" to "reports".
     if ["get", "del", "watch"].contains(&name)
         && values.len() == 2
         && let Some(kind) = kind_named(&crate::command_line(), first)
     {
-        let is_verb =
-            |word: &&String| cli.find_subcommand(word).is_some_and(|it| it.get_name() == name);
+        let is_verb = |word: &&String| {
+            cli.find_subcommand(word).is_some_and(|other| other.get_name() == name)
+        };
         let verb = line.0.iter().find(is_verb).map_or(name, String::as_str);
         let range = format!(
             "for the range of keys, put the flags first, then `--`: `tenure {verb} -- {first} ...`"
@@ -270,7 +277,7 @@ pub(crate) fn refuse_ambiguous(
     // for a range.
     let deletes_keys = name == "del"
         || name == "kv" && verb.is_some_and(|verb| ["del", "delete"].contains(&verb.get_name()));
-    if let (true, [_, end]) = (deletes_keys, &values[..]) {
+    if deletes_keys && let [_, end] = &values[..] {
         let reason = format!(
             "this would delete the whole range of keys from `{first}` to just before `{end}`"
         );
@@ -296,6 +303,8 @@ pub(crate) fn refuse_ambiguous(
     if !takes_a_name {
         return Ok(());
     }
+
+    // In `tenure lock NAME COMMAND` and its like, either word may have been meant as a verb.
     let is_verb = |word: &str| {
         let is_synonym = SYNONYMS.iter().any(|(words, _)| contains(words, word));
         is_synonym
@@ -329,8 +338,9 @@ pub(crate) fn refuse_ambiguous(
 }
 
 fn is_program(name: &str) -> bool {
-    std::env::var_os("PATH")
-        .is_none_or(|path| std::env::split_paths(&path).any(|it| it.join(name).is_file()))
+    std::env::var_os("PATH").is_none_or(|path| {
+        std::env::split_paths(&path).any(|directory| directory.join(name).is_file())
+    })
 }
 
 // ---- Command lines that do not parse ----
@@ -344,6 +354,8 @@ pub(crate) fn suggest(cli: &Command, error: &mut clap::Error, all: &[OsString]) 
         _ => None,
     };
     let wrong = text(ContextKind::InvalidSubcommand).or_else(|| text(ContextKind::InvalidArg))?;
+
+    // Follow the subcommands up to the wrong word.
     let mut command = cli;
     let mut path = Vec::new();
     for word in line.0.iter().take_while(|word| **word != wrong) {
@@ -352,6 +364,7 @@ pub(crate) fn suggest(cli: &Command, error: &mut clap::Error, all: &[OsString]) 
             path.push(word.as_str());
         }
     }
+
     match (error.kind(), &path[..]) {
         (ErrorKind::UnknownArgument, [name, verb])
             if NAME_COMMANDS.iter().any(|(other, _)| other == name) =>
@@ -370,6 +383,7 @@ pub(crate) fn suggest(cli: &Command, error: &mut clap::Error, all: &[OsString]) 
         _ => return None,
     }
 
+    // The subcommand is unknown. The user may have put the verb before the kind of object.
     let is_root = path.is_empty();
     let next = line.0.iter().skip_while(|word| **word != wrong).nth(1);
     if is_root
@@ -380,6 +394,7 @@ pub(crate) fn suggest(cli: &Command, error: &mut clap::Error, all: &[OsString]) 
     if let Some(hint) = explanation(if is_root { "" } else { command.get_name() }, &wrong) {
         return Some(hint.to_owned());
     }
+
     // clap's own suggestions are too loose: it offers `pause` for `unpause`.
     let is_meant = |name: &&str| {
         strsim::osa_distance(name, &wrong) == 1 || wrong.len() > 2 && name.starts_with(&wrong)
@@ -390,6 +405,7 @@ pub(crate) fn suggest(cli: &Command, error: &mut clap::Error, all: &[OsString]) 
         error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(similar));
         return None;
     }
+
     if let Some(written) = path.last() {
         return Some(line.hint([written, &wrong], command, &wrong));
     }

@@ -24,7 +24,8 @@ impl ArgExt for ZeroIsAValue {}
 /// Fails if an argument is zero or empty and not marked with [`ZeroIsAValue`].
 pub(crate) fn refuse_zero_values(cli: &Command, matches: &ArgMatches) -> Result<(), Failure> {
     let mut known: BTreeMap<&str, &Arg> = BTreeMap::new();
-    let (mut command, mut matches) = (cli, matches);
+    let mut command = cli;
+    let mut matches = matches;
     loop {
         known.extend(command.get_arguments().map(|arg| (arg.get_id().as_str(), arg)));
         for arg in matches.ids().filter_map(|id| known.get(Id::as_str(id))) {
@@ -36,14 +37,16 @@ pub(crate) fn refuse_zero_values(cli: &Command, matches: &ArgMatches) -> Result<
     }
 }
 
+/// Fails if the user set `arg` to zero or to an empty string. Defaults are not checked.
 fn check(arg: &Arg, matches: &ArgMatches) -> Result<(), Failure> {
     let id = arg.get_id().as_str();
     let source = matches.value_source(id);
     let is_flag = source == Some(ValueSource::CommandLine);
-    if arg.get::<ZeroIsAValue>().is_some() || !(is_flag || source == Some(ValueSource::EnvVariable))
-    {
+    let is_given = is_flag || source == Some(ValueSource::EnvVariable);
+    if arg.get::<ZeroIsAValue>().is_some() || !is_given {
         return Ok(());
     }
+
     let is_zero = has(matches, id, Duration::is_zero)
         || has(matches, id, |number: &u16| *number == 0)
         || has(matches, id, |number: &u32| *number == 0)
@@ -53,6 +56,7 @@ fn check(arg: &Arg, matches: &ArgMatches) -> Result<(), Failure> {
     // variables, which count as unset.
     let is_empty =
         is_flag && arg.get_help_heading() != Some(HEADING) && has(matches, id, String::is_empty);
+
     let positional = || arg.to_string().trim_matches(['<', '>', '[', ']', '.']).to_owned();
     let name = arg.get_long().map_or_else(positional, |long| format!("--{long}"));
     let failure = match (is_zero, is_empty) {
@@ -60,10 +64,10 @@ fn check(arg: &Arg, matches: &ArgMatches) -> Result<(), Failure> {
         (_, true) => Failure::usage(format!("{name} is empty")),
         _ => return Ok(()),
     };
-    Err(match arg.is_required_set() {
-        true => failure,
-        false => failure.hint("leave it out if you mean the default"),
-    })
+    if arg.is_required_set() {
+        return Err(failure);
+    }
+    Err(failure.hint("leave it out if you mean the default"))
 }
 
 /// Whether the argument `id` has type `T` and a value that satisfies the predicate.

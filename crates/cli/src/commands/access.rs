@@ -117,6 +117,7 @@ pub(crate) async fn user(common: &CommonArgs, args: UserArgs) -> CommandResult {
     match args.command {
         UserCommand::Add { name, role, password, no_password } => {
             let secret = if no_password { String::new() } else { password.read(&name)? };
+            // The root user gets the root role by default.
             let is_root = name == ROOT && role.is_empty();
             let roles = if is_root { vec![ROOT.to_owned()] } else { role };
             let add = v1::UserAddRequest {
@@ -126,20 +127,25 @@ pub(crate) async fn user(common: &CommonArgs, args: UserArgs) -> CommandResult {
                 roles,
                 ..Default::default()
             };
-            let added = client.change(add).await?.user.unwrap_or_default();
-            show::<v1::UserAddReply>(&name, || match added.roles.join(", ") {
-                roles if roles.is_empty() => {
+            let user = client.change(add).await?.user.unwrap_or_default();
+
+            show::<v1::UserAddReply>(&name, || {
+                let roles = user.roles.join(", ");
+                if roles.is_empty() {
                     out!(
                         "added user `{name}`. It has no role yet: `{} user grant {} ROLE`",
                         command_prefix(),
                         quoted(&name)
                     );
+                } else {
+                    out!("added user `{name}` with role {roles}");
                 }
-                roles => out!("added user `{name}` with role {roles}"),
             })
         }
         UserCommand::List(ListArgs { prefix, limit }) => {
-            list!(client, UserListRequest { prefix: prefix } => users, limit, USER_HEADINGS, user_row)
+            list!(
+                client, UserListRequest { prefix: prefix } => users, limit, USER_HEADINGS, user_row
+            )
         }
         UserCommand::Get { name } => {
             let reply =
@@ -148,10 +154,8 @@ pub(crate) async fn user(common: &CommonArgs, args: UserArgs) -> CommandResult {
             show::<v1::UserGetReply>(name, || print_table(USER_HEADINGS, user.iter().map(user_row)))
         }
         UserCommand::Delete { name } => {
-            let existed = optional(
-                client.change(v1::UserDeleteRequest { name: name.clone(), request: None }).await,
-            )?
-            .is_some();
+            let delete = v1::UserDeleteRequest { name: name.clone(), request: None };
+            let existed = optional(client.change(delete).await)?.is_some();
             show::<v1::UserDeleteReply>(name, || print_deleted(existed))
         }
         UserCommand::Password { name, password } => {
@@ -170,13 +174,9 @@ pub(crate) async fn user(common: &CommonArgs, args: UserArgs) -> CommandResult {
             show::<v1::UserGrantReply>(&name, || out!("user `{name}` now has role `{role}`"))
         }
         UserCommand::Revoke { name, role } => {
-            client
-                .change(v1::UserRevokeRequest {
-                    name: name.clone(),
-                    role: role.clone(),
-                    request: None,
-                })
-                .await?;
+            let revoke =
+                v1::UserRevokeRequest { name: name.clone(), role: role.clone(), request: None };
+            client.change(revoke).await?;
             show::<v1::UserRevokeReply>(&name, || out!("user `{name}` no longer has role `{role}`"))
         }
     }
@@ -184,8 +184,12 @@ pub(crate) async fn user(common: &CommonArgs, args: UserArgs) -> CommandResult {
 
 const USER_HEADINGS: &str = "NAME, ROLES, IDENTIFIED BY";
 
-fn user_row(it: &v1::User) -> Vec<String> {
-    row![it.name, it.roles.join(", "), if it.no_password { "certificate" } else { "password" }]
+fn user_row(user: &v1::User) -> Vec<String> {
+    row![
+        user.name,
+        user.roles.join(", "),
+        if user.no_password { "certificate" } else { "password" }
+    ]
 }
 
 // ---- Roles ----
@@ -246,10 +250,20 @@ enum Verb {
 #[derive(Debug, Args)]
 struct PermissionArgs {
     /// read, write, manage or all; separate several with commas
-    #[arg(value_name = "VERB,...", value_delimiter = ',', num_args = 1, action = ArgAction::Set, required = true)]
+    #[arg(
+        value_name = "VERB,...",
+        value_delimiter = ',',
+        num_args = 1,
+        action = ArgAction::Set,
+        required = true
+    )]
     verbs: Vec<Verb>,
     /// Kind of object; `all` means all kinds of named objects
-    #[arg(value_parser = PossibleValuesParser::new(KINDS.into_iter().chain(["all"]).chain(CLUSTER_KINDS)))]
+    #[arg(
+        value_parser = PossibleValuesParser::new(
+            KINDS.into_iter().chain(["all"]).chain(CLUSTER_KINDS)
+        )
+    )]
     kind: String,
     /// Only objects whose names begin with this
     #[arg(
@@ -292,6 +306,7 @@ impl PermissionArgs {
 pub(crate) async fn role(common: &CommonArgs, args: RoleArgs) -> CommandResult {
     let common = &args.as_member.apply(common)?;
     let client = common.client()?;
+
     match args.command {
         RoleCommand::Add { name } => {
             client.change(v1::RoleAddRequest { name: name.clone(), ..Default::default() }).await?;
@@ -304,8 +319,9 @@ pub(crate) async fn role(common: &CommonArgs, args: RoleArgs) -> CommandResult {
             })
         }
         RoleCommand::List(ListArgs { prefix, limit }) => {
-            list!(client, RoleListRequest { prefix: prefix } => roles, limit, "NAME, PERMISSIONS", |it| {
-                row![it.name, it.permissions.len()]
+            let headings = "NAME, PERMISSIONS";
+            list!(client, RoleListRequest { prefix: prefix } => roles, limit, headings, |role| {
+                row![role.name, role.permissions.len()]
             })
         }
         RoleCommand::Grant { name, permission } => {
@@ -336,6 +352,7 @@ pub(crate) async fn role(common: &CommonArgs, args: RoleArgs) -> CommandResult {
                     result => results.push(result),
                 }
             }
+
             // Succeed if any revocation did: with `all`, the role may have had permissions for only
             // some kinds of objects.
             results.into_iter().reduce(Result::or).transpose()?;
@@ -343,9 +360,8 @@ pub(crate) async fn role(common: &CommonArgs, args: RoleArgs) -> CommandResult {
         }
         RoleCommand::Get { name } => show_role(&client, &name).await,
         RoleCommand::Delete { name } => {
-            let reply = optional(
-                client.change(v1::RoleDeleteRequest { name: name.clone(), request: None }).await,
-            )?;
+            let delete = v1::RoleDeleteRequest { name: name.clone(), request: None };
+            let reply = optional(client.change(delete).await)?;
             show::<v1::RoleDeleteReply>(name, || print_deleted(reply.is_some()))
         }
     }
@@ -377,11 +393,14 @@ async fn read_permissions(client: &Client, role: &str) -> Result<Vec<Permission>
     }
 }
 
+/// Formats a permission as a table row: its verbs, its kind of object, the names or key range that
+/// it covers, and its namespace.
 fn permission_row(permission: &Permission) -> Vec<String> {
     let verbs =
         [(permission.read, "read"), (permission.write, "write"), (permission.manage, "manage")];
     let verbs: Vec<&str> =
         verbs.into_iter().filter(|(may, _)| *may).map(|(_, verb)| verb).collect();
+
     let names = match (&*permission.name, &*permission.prefix) {
         _ if !permission.key.is_empty() => match &*permission.range_end {
             [] => permission.key.escape_ascii().to_string(),
@@ -394,6 +413,7 @@ fn permission_row(permission: &Permission) -> Vec<String> {
         ("", prefix) => format!("{prefix}*"),
         (name, _) => name.to_owned(),
     };
+
     let (names, namespace) = match &*permission.namespace {
         _ if CLUSTER_KINDS.contains(&&*permission.kind) => (String::new(), ""),
         "" => (names, "default"),
@@ -435,28 +455,33 @@ pub(crate) async fn access(common: &CommonArgs, args: AccessArgs) -> CommandResu
     let client = args.as_member.apply(common)?.client()?;
     match args.command {
         AccessCommand::Status => {
-            let now = client.read(v1::AccessStatusRequest::default()).await?;
-            show::<v1::AccessStatusReply>(&now.mode, || {
-                let roles = now.roles.join(", ");
+            let status = client.read(v1::AccessStatusRequest::default()).await?;
+            show::<v1::AccessStatusReply>(&status.mode, || {
                 print_fields(&[
-                    ("access control", now.mode.clone()),
-                    ("user", now.user.clone()),
-                    ("roles", roles),
+                    ("access control", status.mode.clone()),
+                    ("user", status.user.clone()),
+                    ("roles", status.roles.join(", ")),
                 ]);
-                print_extra_table(PERMISSION_HEADINGS, now.permissions.iter().map(permission_row));
+                print_extra_table(
+                    PERMISSION_HEADINGS,
+                    status.permissions.iter().map(permission_row),
+                );
+
                 let name = |user: &str| {
                     if user.is_empty() { "(no login)".to_owned() } else { user.to_owned() }
                 };
-                let counts = now.would_refuse.iter().map(|(user, count)| row![name(user), count]);
+                let counts =
+                    status.would_refuse.iter().map(|(user, count)| row![name(user), count]);
                 print_extra_table("USER, WOULD BE REFUSED", counts);
             })
         }
         AccessCommand::Enable { observe } => {
-            let now = client.read(v1::AccessStatusRequest::default()).await?;
-            check_root(&client, &now, observe).await?;
+            let status = client.read(v1::AccessStatusRequest::default()).await?;
+            check_root(&client, &status, observe).await?;
             client.change(v1::AccessEnableRequest { observe, request: None }).await?;
-            show::<v1::AccessEnableReply>("access", || match observe {
-                true => {
+
+            show::<v1::AccessEnableReply>("access", || {
+                if observe {
                     out!(
                         "Nothing is refused yet. Each member counts by user what would be refused:"
                     );
@@ -469,11 +494,11 @@ pub(crate) async fn access(common: &CommonArgs, args: AccessArgs) -> CommandResu
                         "As soon as the counts stop growing, run `{} access enable`.",
                         command_prefix()
                     );
-                }
-                false if now.user.is_empty() => {
+                } else if status.user.is_empty() {
                     out!("Access control is on. Next: `{} login {ROOT}`", login_command_prefix());
+                } else {
+                    out!("Access control is on. You are `{}`.", status.user);
                 }
-                false => out!("Access control is on. You are `{}`.", now.user),
             })
         }
         AccessCommand::Disable => {

@@ -207,7 +207,8 @@ pub(crate) async fn run(common: &CommonArgs, command: BackupCommand) -> CommandR
         }
         BackupCommand::Forget { name } => {
             let request = v1::BackupForgetRequest { name: name.clone(), ..Default::default() };
-            if !common.client()?.change(request).await?.existed {
+            let reply = common.client()?.change(request).await?;
+            if !reply.existed {
                 let failure =
                     Failure::new(exit::NOT_FOUND, format!("the cluster knows no backup `{name}`"));
                 return Err(failure.hint("`tenure status` shows the names"));
@@ -227,24 +228,27 @@ pub(crate) async fn run(common: &CommonArgs, command: BackupCommand) -> CommandR
                 ),
             })
         }
-        BackupCommand::SettlePeriod { remaining } => {
-            let client = common.client()?;
-            let ms = match remaining.map(|it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX)) {
-                Some(ms) => {
-                    let request = v1::RestoreConfigureRequest {
-                        settle_remaining_ms: Some(ms),
-                        ..Default::default()
-                    };
-                    client.change(request).await.map(|_| ms)?
-                }
-                None => client.read(v1::StatusGetRequest::default()).await?.settle_remaining_ms,
-            };
-            show_document(ms, json!({ "settle_remaining_ms": ms.to_string() }), || {
-                out!("{}", settle_period(ms))
-            })
-        }
+        BackupCommand::SettlePeriod { remaining } => run_settle_period(common, remaining).await,
         BackupCommand::File(command) => snapshot::run(common, command).await,
     }
+}
+
+/// Shows what is left of the settle period, after setting it to `remaining` if that is given.
+async fn run_settle_period(common: &CommonArgs, remaining: Option<Duration>) -> CommandResult {
+    let client = common.client()?;
+    let ms = match remaining {
+        Some(remaining) => {
+            let ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
+            let request =
+                v1::RestoreConfigureRequest { settle_remaining_ms: Some(ms), ..Default::default() };
+            client.change(request).await?;
+            ms
+        }
+        None => client.read(v1::StatusGetRequest::default()).await?.settle_remaining_ms,
+    };
+
+    let document = json!({ "settle_remaining_ms": ms.to_string() });
+    show_document(ms, document, || out!("{}", settle_period(ms)))
 }
 
 pub(crate) fn settle_period(remaining_ms: u64) -> String {
@@ -274,12 +278,16 @@ impl Environment for Process<'_> {
             exit::DENIED => Error::Setting(failure.message),
             _ => Error::Unavailable(failure.message),
         };
-        let (endpoint, tls) = (&self.common.endpoints[member], self.common.tls().map_err(failed)?);
+
+        let endpoint = &self.common.endpoints[member];
+        let tls = self.common.tls().map_err(failed)?;
         // The writer has its own time limits for calls.
         let dialled =
             dial(endpoint, tls.as_ref(), CONNECT_TIMEOUT, Duration::from_secs(3_600)).await;
         let (_, channel) =
             dialled.map_err(|reason| Error::Unavailable(format!("{endpoint}: {reason}")))?;
+
+        // An ordinary client logs in, and the writer only takes its token.
         let client = self.common.quiet_client(std::slice::from_ref(endpoint)).map_err(failed)?;
         let token = tokio::time::timeout(self.common.command_timeout, client.auth_token()).await;
         let token = token
@@ -304,24 +312,22 @@ impl Environment for Process<'_> {
         if let Some(file) = &self.args.key.key_file {
             child.arg("--key-file").arg(file);
         }
-        let output = child
-            .args(["--", &self.args.url])
-            .stdin(Stdio::null())
-            .kill_on_drop(true)
-            .output()
-            .await;
+        child.args(["--", &self.args.url]).stdin(Stdio::null()).kill_on_drop(true);
+        let output = child.output().await;
         let output = output.map_err(|error| {
             Error::Unavailable(format!("cannot start the verification: {error}"))
         })?;
+
+        // Pass on the child's warnings, and take the reason for a failure from its error line.
         let errors = String::from_utf8_lossy(&output.stderr);
-        errors
-            .lines()
-            .filter_map(|line| line.strip_prefix("warning: "))
-            .for_each(|text| tracing::warn!("{text}"));
+        for warning in errors.lines().filter_map(|line| line.strip_prefix("warning: ")) {
+            tracing::warn!("{warning}");
+        }
         let reason =
             errors.lines().find_map(|line| line.strip_prefix("error: ")).map(str::to_owned);
         let reason = reason
             .unwrap_or_else(|| format!("it ended with {}; it may need more memory", output.status));
+
         match output.status.code() {
             Some(0) => Ok(()),
             Some(code) if code == i32::from(exit::DAMAGED) => Err(Error::Damaged(reason)),
@@ -330,6 +336,7 @@ impl Environment for Process<'_> {
     }
 }
 
+/// Runs `tenure backup run`: writes a continuous backup until SIGTERM, and then flushes it.
 async fn keep_up_to_date(common: &CommonArgs, args: &RunArgs) -> CommandResult {
     let key = args.key.read()?;
     if Store::is_url(&args.url) && key.is_none() && !args.unencrypted {
@@ -338,7 +345,7 @@ async fn keep_up_to_date(common: &CommonArgs, args: &RunArgs) -> CommandResult {
         )
         .hint(
             "`openssl rand -hex 32 > FILE` makes a key; keep a copy where the loss of the \
-                members spares it",
+             members spares it",
         ));
     }
     if !(Duration::from_millis(10)..=REPORT_INTERVAL).contains(&args.interval)
@@ -350,6 +357,7 @@ async fn keep_up_to_date(common: &CommonArgs, args: &RunArgs) -> CommandResult {
     }
     // A wrong setting must fail now, instead of being retried.
     common.client()?;
+
     // The directory may exist already, and be open to other users.
     rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
     let store = Store::open(&args.url, key.clone(), true)?;
@@ -360,17 +368,20 @@ async fn keep_up_to_date(common: &CommonArgs, args: &RunArgs) -> CommandResult {
         .with_target(false)
         .log_internal_errors(false)
         .init();
+
     if let Some(address) = &args.listen {
         let listener = tokio::net::TcpListener::bind(address).await;
         let listener = listener
             .map_err(|error| Failure::new(exit::FAILURE, format!("--listen {address}: {error}")))?;
         tokio::spawn(super::backup_owner::serve(listener, store.clone()));
     }
+
     let RunArgs { retention, base_interval, interval, .. } = *args;
     let name = args.name.clone().unwrap_or_else(|| store.location().to_owned());
     let options =
         Options { name, interval, base_interval, retention, report_interval: REPORT_INTERVAL };
     let writer = Writer::new(store, Process { common, args, key }, options);
+
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     crate::supervise::signals::mark_handled(&[rustix::process::Signal::TERM]);
     notify_systemd("READY=1");
@@ -378,6 +389,7 @@ async fn keep_up_to_date(common: &CommonArgs, args: &RunArgs) -> CommandResult {
         terminate.recv().await;
         writer.flushed().await;
     };
+
     let writing = async {
         loop {
             let error = writer.run().await;
@@ -395,14 +407,20 @@ async fn keep_up_to_date(common: &CommonArgs, args: &RunArgs) -> CommandResult {
     }
 }
 
+/// Lists the chains of the backup at `url`, with the period that each can restore.
 async fn list(url: &str) -> CommandResult {
     let chains = Chain::list(&Store::open(url, None, false)?).await?;
     let from = |chain: &Chain| chain.bases.first().map(|base| exact_time(base.time_ms));
-    let newest = |chain: &Chain| chain.bases.last().map_or(0, |base| base.bytes);
+    let base_bytes = |chain: &Chain| chain.bases.last().map_or(0, |base| base.bytes);
+
     let document = |chain: &Chain| {
         json!({
-            "chain": chain.name, "from": from(chain), "until": exact_time(chain.last_time_ms),
-            "last_index": chain.last_index.to_string(), "bases": chain.bases.len(), "base_bytes": newest(chain).to_string(),
+            "chain": chain.name,
+            "from": from(chain),
+            "until": exact_time(chain.last_time_ms),
+            "last_index": chain.last_index.to_string(),
+            "bases": chain.bases.len(),
+            "base_bytes": base_bytes(chain).to_string(),
         })
     };
     let row = |chain: &Chain| {
@@ -412,9 +430,10 @@ async fn list(url: &str) -> CommandResult {
             from,
             exact_time(chain.last_time_ms),
             chain.bases.len(),
-            format_size(newest(chain))
+            format_size(base_bytes(chain))
         ]
     };
+
     show_all("chain", &chains.iter().map(document).collect::<Vec<_>>(), || {
         print_table("CHAIN, FROM, UNTIL, BASES, BASE SIZE", chains.iter().map(row));
     })
@@ -435,6 +454,7 @@ fn print_events() -> impl Fn(Event<'_>) {
     }
 }
 
+/// Replays a chain to check that it reaches the cluster's checksums, and shows what it contains.
 async fn verify(url: &str, source: &SourceArgs, bases: usize) -> CommandResult {
     let store = Store::open(url, source.key.read()?, false)?;
     let chains = Chain::list(&store).await?;
@@ -442,7 +462,9 @@ async fn verify(url: &str, source: &SourceArgs, bases: usize) -> CommandResult {
     let replayer =
         Replayer { store: &store, temp_dir: &std::env::temp_dir(), on_event: &print_events() };
     let state = replayer.verify(chain, bases).await?;
-    let (machine, lost) = (&state.machine, state.records()?.1);
+    let machine = &state.machine;
+
+    let (_, lost) = state.records()?;
     if lost > 0 {
         // The objects are intact, so no new base could be better.
         err!(
@@ -450,6 +472,7 @@ async fn verify(url: &str, source: &SourceArgs, bases: usize) -> CommandResult {
              backup lacks them too"
         );
     }
+
     let verdict = format!("release {} reaches the cluster's checksums", tenure_machine::release());
     let mut document = snapshot::contents_document(machine);
     document["chain"] = chain.name.clone().into();
@@ -493,7 +516,8 @@ pub(crate) async fn read(
     let related = of_same_cluster(&chains, chain);
 
     let temp_dir = std::path::absolute(data_dir)?;
-    let temp_dir = temp_dir.ancestors().find(|it| it.is_dir()).unwrap_or(&temp_dir);
+    // The data directory may not exist yet.
+    let temp_dir = temp_dir.ancestors().find(|path| path.is_dir()).unwrap_or(&temp_dir);
     let replayer = Replayer { store: &store, temp_dir, on_event: &print_events() };
     let state = replay(&replayer, chain, &intent).await?;
     if let Until::Revision(wanted) = intent.until
@@ -513,7 +537,10 @@ pub(crate) async fn read(
         .filter(|other| other.name >= chain.name || other.last_index >= chain.last_index);
     let newest_ms = newer.map(|other| other.last_time_ms).max().unwrap_or(0);
     if intent.replaces {
-        if tenure_runtime::clock::unix_ms() < newest_ms + REPORT_INTERVAL.as_millis() as u64 {
+        // The old cluster must be gone. If its backup is recent, give it time to show new writes.
+        let is_recent =
+            tenure_runtime::clock::unix_ms() < newest_ms + REPORT_INTERVAL.as_millis() as u64;
+        if is_recent {
             tokio::time::sleep_until(listed_at + GROWTH_WAIT).await;
         }
         check_not_grown(&related, &of_same_cluster(&Chain::list(&store).await?, chain))?;
@@ -521,7 +548,7 @@ pub(crate) async fn read(
     }
 
     let newest_revision =
-        related.iter().flat_map(|it| &it.bases).map(|base| base.revision).max().unwrap_or(0);
+        related.iter().flat_map(|chain| &chain.bases).map(|base| base.revision).max().unwrap_or(0);
     Ok(Restorable { state, newest_ms, newest_revision })
 }
 
@@ -552,6 +579,7 @@ async fn check_one_history(
     if heads.len() < 2 {
         return Ok(());
     }
+
     let choice = |chain: &&Chain| {
         format!("\n  --chain {}  (until {})", chain.name, exact_time(chain.last_time_ms))
     };
@@ -609,12 +637,13 @@ async fn check_forgotten_writes(
     intent: &Intent,
 ) -> Result<(), Failure> {
     let lineages = Lineage::read_all(replayer.store, related).await?;
-    let own = lineages.iter().find(|lineage| lineage.chain.name == chain.name);
+    let lineage = lineages.iter().find(|lineage| lineage.chain.name == chain.name);
     let mut same_history = related.to_vec();
     let mut losses = Vec::new();
 
+    // A chain that forked from this one loses its writes since the fork.
     for other in &lineages {
-        let Some(fork) = own.and_then(|own| own.fork_from(other)) else { continue };
+        let Some(fork) = lineage.and_then(|lineage| lineage.fork_from(other)) else { continue };
         same_history.retain(|chain| chain.name != other.chain.name);
         if other.revision > fork.revision {
             let work =
@@ -629,6 +658,7 @@ async fn check_forgotten_writes(
         }
     }
 
+    // The other chains lose their writes after the point that is restored.
     let index = state.machine.position().index.0;
     if same_history.iter().any(|chain| chain.last_index > index) {
         let work = replayer.later_work(&same_history, index).await?;
@@ -646,7 +676,7 @@ async fn check_forgotten_writes(
     if !intent.accepts_loss {
         return Err(Failure::new(exit::CONFLICT, loss).hint(
             "to recover deleted data, restore with --clone and copy it from there. \
-                --accept-loss forgets them",
+             --accept-loss forgets them",
         ));
     }
     err!("warning: {loss}");

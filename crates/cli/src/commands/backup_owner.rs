@@ -67,42 +67,39 @@ impl BackupLocation for Location {
         &self,
         member: &Config,
     ) -> Pin<Box<dyn Future<Output = Option<String>> + Send + '_>> {
-        let (directory, name) =
-            (quoted(&member.data_dir.display().to_string()), quoted(&member.name));
+        let directory = quoted(&member.data_dir.display().to_string());
+        let name = quoted(&member.name);
         let flags = format!(
             "--data-dir {directory} --name {name} --cluster-token {}",
             quoted(&member.cluster_token)
         );
-        let others = match member.cluster.len() > 1 || member.consul_lan().is_some() {
-            true => "restore ONE member, and the others get its data, if none of them has --join",
-            false => {
-                "restore this member. If it had peers, first give all of them the same --cluster \
-                 and secret, without --join"
-            }
+        let has_peers = member.cluster.len() > 1 || member.consul_lan().is_some();
+        let others = if has_peers {
+            "restore ONE member, and the others get its data, if none of them has --join"
+        } else {
+            "restore this member. If it had peers, first give all of them the same --cluster \
+             and secret, without --join"
         };
+
         Box::pin(async move {
             let location = &self.0;
             let source =
                 if self.is_port() { "BACKUP".to_owned() } else { quoted(location).to_string() };
-            Some(
-                match timeout(TIMEOUT, self.owner())
-                    .await
-                    .unwrap_or_else(|_| Err("no response".into()))
-                {
-                    Ok(owner) => format!(
-                        "{location} has a backup of cluster {}, whose finished work would run \
-                         again. If that cluster is lost, {others}. Stop it, empty its directory, \
-                         and run `tenure restore {source} {flags} --replace`. The Helm chart's \
-                         README has its own steps. To start afresh instead, give the backup an \
-                         empty location",
-                        owner?
-                    ),
-                    Err(error) => format!(
-                        "{location} may have a backup, and cannot be read: {error}. Start `tenure \
-                         backup run`, or correct --backup"
-                    ),
-                },
-            )
+            let owner = timeout(TIMEOUT, self.owner()).await;
+            match owner.unwrap_or_else(|_| Err("no response".into())) {
+                Ok(None) => None,
+                Ok(Some(owner)) => Some(format!(
+                    "{location} has a backup of cluster {owner}, whose finished work would run \
+                     again. If that cluster is lost, {others}. Stop it, empty its directory, \
+                     and run `tenure restore {source} {flags} --replace`. The Helm chart's \
+                     README has its own steps. To start afresh instead, give the backup an \
+                     empty location"
+                )),
+                Err(error) => Some(format!(
+                    "{location} may have a backup, and cannot be read: {error}. Start `tenure \
+                     backup run`, or correct --backup"
+                )),
+            }
         })
     }
 }
@@ -112,20 +109,24 @@ async fn owner_of(store: &Store) -> Result<Option<String>, BoxError> {
     Ok(chains.iter().find(|chain| !chain.bases.is_empty()).map(|chain| chain.cluster().to_owned()))
 }
 
+/// Asks the port of `tenure backup run --listen` which cluster its backup belongs to, if any.
 async fn ask(url: Uri) -> Result<Option<String>, BoxError> {
     let address = url.authority().ok_or("it has no host")?.as_str();
     let stream = TokioIo::new(TcpStream::connect(address).await?);
     let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
+
     let request = Request::get("/").header("host", address).body(Empty::<Bytes>::new())?;
     let response = async move {
         let (head, body) = sender.send_request(request).await?.into_parts();
-        Ok::<_, BoxError>((
-            head.status,
-            Limited::new(body, RESPONSE_BYTES_MAX).collect().await?.to_bytes(),
-        ))
+        let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await?.to_bytes();
+        Ok::<_, BoxError>((head.status, body))
     };
-    let (status, body) = tokio::join!(response, connection).0?;
-    match (status, serde_json::from_slice::<Value>(&body).unwrap_or_default().get("cluster")) {
+    // The request only makes progress while the connection is polled.
+    let (response, _) = tokio::join!(response, connection);
+    let (status, body) = response?;
+
+    let document: Value = serde_json::from_slice(&body).unwrap_or_default();
+    match (status, document.get("cluster")) {
         (StatusCode::OK, Some(Value::Null)) => Ok(None),
         (StatusCode::OK, Some(Value::String(cluster))) => {
             Ok(Some(cluster.escape_default().to_string()))
@@ -139,16 +140,18 @@ async fn ask(url: Uri) -> Result<Option<String>, BoxError> {
 
 /// Reports the owner of `store` to every caller, until the process ends.
 pub(crate) async fn serve(listener: TcpListener, store: Store) {
-    let (shared, slots) =
-        (Arc::new((store, Mutex::new(None))), Arc::new(Semaphore::new(CONNECTIONS_MAX)));
+    let shared = Arc::new((store, Mutex::new(None)));
+    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     while let Ok(slot) = slots.clone().acquire_owned().await {
         let Ok((stream, _)) = listener.accept().await else {
             sleep(CACHE_TIME).await;
             continue;
         };
+
         let shared = shared.clone();
         tokio::spawn(async move {
-            let service = hyper::service::service_fn(|_| respond(&shared.0, &shared.1));
+            let (store, cache) = &*shared;
+            let service = hyper::service::service_fn(|_| respond(store, cache));
             let mut http = hyper::server::conn::http1::Builder::new();
             let _ = timeout(
                 TIMEOUT,

@@ -62,18 +62,23 @@ fn name_of(pool: &DescriptorPool, method: &MethodDescriptor) -> Option<String> {
     let options = method.options();
     let rule = options.get_extension(&http);
     let rule = rule.as_message()?;
-    let more = rule.get_field_by_name("additional_bindings")?;
-    let more = more.as_list().into_iter().flatten().filter_map(prost_reflect::Value::as_message);
-    let paths = std::iter::once(rule).chain(more).flat_map(|rule| {
+
+    // A method can be bound to several paths.
+    let bindings = rule.get_field_by_name("additional_bindings")?;
+    let bindings =
+        bindings.as_list().into_iter().flatten().filter_map(prost_reflect::Value::as_message);
+    let mut paths = Vec::new();
+    for rule in std::iter::once(rule).chain(bindings) {
         let path =
             |verb| rule.get_field_by_name(verb)?.as_str()?.strip_prefix("/v1/").map(str::to_owned);
-        ["post", "get", "put", "delete"].into_iter().filter_map(path).collect::<Vec<_>>()
-    });
-    let paths: Vec<String> = paths.collect();
-    let literal = paths.iter().find(|path| !path.contains('{')).cloned();
-    literal.or_else(|| {
-        Some(format!("{}:{}", paths.first()?.split('/').next()?, method.name().to_lowercase()))
-    })
+        paths.extend(["post", "get", "put", "delete"].into_iter().filter_map(path));
+    }
+
+    if let Some(literal) = paths.iter().find(|path| !path.contains('{')) {
+        return Some(literal.clone());
+    }
+    let collection = paths.first()?.split('/').next()?;
+    Some(format!("{collection}:{}", method.name().to_lowercase()))
 }
 
 pub(crate) async fn run(common: &CommonArgs, args: CallArgs) -> CommandResult {
@@ -105,13 +110,15 @@ async fn invoke(common: &CommonArgs, name: &str, request: &[u8]) -> Result<Value
         });
         Failure::usage(format!("unknown call `{name}`")).hint(hint)
     })?;
+
     let shape = MessageLayout::named(method.input().full_name());
     let request = json::read(shape, request)
         .map_err(|error| Failure::usage(format!("invalid request for {name}: {error}")))?;
+
     let is_write = method.input().get_field(REQUEST_FIELD).is_some();
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
-    let (client, wait) =
-        (common.client()?, Duration::from_millis(shape.number(&request, "wait_ms").unwrap_or(0)));
+    let client = common.client()?;
+    let wait = Duration::from_millis(shape.number(&request, "wait_ms").unwrap_or(0));
     // `leak` is fine, because the program makes only one call.
     let reply = client
         .call_encoded(path.leak(), &request, (is_write, shape.has("namespace")), wait)

@@ -108,12 +108,10 @@ pub(crate) fn run(command: CertsCommand) -> CommandResult {
     match command {
         CertsCommand::Ca(secret_source) => out!("{}", secret_source.certs()?.ca().trim_end()),
         CertsCommand::Client { name, issue } => {
-            let files = issue
-                .secret_source
-                .certs()?
-                .client(&name, issue.valid_for)
-                .map_err(usage_failure)?;
+            let certs = issue.secret_source.certs()?;
+            let files = certs.client(&name, issue.valid_for).map_err(usage_failure)?;
             let [cert, key, ca] = issue.write(&name, &files)?;
+
             out!("client `{name}`: {cert}, {key}; the members' authority: {ca}");
             out!(
                 "try it: tenure --cacert {ca} --cert {cert} --key {key} --endpoints \
@@ -121,18 +119,16 @@ pub(crate) fn run(command: CertsCommand) -> CommandResult {
             );
         }
         CertsCommand::Server { host, issue } => {
-            let files = issue
-                .secret_source
-                .certs()?
-                .server(&host, issue.valid_for)
-                .map_err(usage_failure)?;
+            let certs = issue.secret_source.certs()?;
+            let files = certs.server(&host, issue.valid_for).map_err(usage_failure)?;
             let [cert, key, ca] = issue.write(&host[0], &files)?;
+
             out!("for {}: {cert}, {key}; clients trust it with --cacert {ca}", host.join(", "));
             out!("start a member with it: tenure serve --cert-file {cert} --key-file {key}");
         }
         CertsCommand::Show { file } => {
-            for facts in CertInfo::read(&file).map_err(Failure::usage)? {
-                show(&facts);
+            for info in CertInfo::read(&file).map_err(Failure::usage)? {
+                show(&info);
             }
         }
         CertsCommand::Revoke { files, secret_source, crl } => {
@@ -141,7 +137,9 @@ pub(crate) fn run(command: CertsCommand) -> CommandResult {
             for file in files {
                 let (text, revoked) = certs.revoke(&list, &file).map_err(usage_failure)?;
                 write_for_member(&list, &text)?;
-                revoked.iter().for_each(|one| out!("revoked: {one}"));
+                for certificate in &revoked {
+                    out!("revoked: {certificate}");
+                }
             }
             out!("the list is {}: every member needs it", list.display());
         }
@@ -176,11 +174,15 @@ impl IssueArgs {
         let stem = file_stem(name);
         std::fs::create_dir_all(&self.out).map_err(|error| cannot_write(&self.out, &error))?;
         let path = |ending: &str| self.out.join(format!("{stem}{ending}"));
-        let (cert, key, ca) = (path(".crt"), path(".key"), self.out.join("ca.crt"));
+        let cert = path(".crt");
+        let key = path(".key");
+        let ca = self.out.join("ca.crt");
+
         // Write the key first, so that a program that waits for the certificate finds both files.
         write(&key, &files.key, 0o600)?;
         write(&cert, &files.cert, 0o644)?;
         write(&ca, &files.ca, 0o644)?;
+
         // The names appear in printed commands that people copy into a shell.
         Ok([cert, key, ca].map(|file| quoted(&file.display().to_string())))
     }
@@ -196,9 +198,12 @@ fn file_stem(name: &str) -> String {
     let is_plain = |at: usize, c: char| {
         c.is_alphanumeric() || matches!(c, '-' | '_' | '@') || (c == '.' && at > 0)
     };
-    let word = |(at, c): (usize, char)| match is_plain(at, c) {
-        true => c.to_string(),
-        false => c.to_string().bytes().map(|byte| format!("%{byte:02X}")).collect(),
+    let word = |(at, c): (usize, char)| {
+        if is_plain(at, c) {
+            c.to_string()
+        } else {
+            c.to_string().bytes().map(|byte| format!("%{byte:02X}")).collect()
+        }
     };
     name.char_indices().map(word).collect()
 }

@@ -113,12 +113,15 @@ fn list_command(arg: &clap::Arg, path: &str) -> Option<&'static str> {
     NAMES.iter().find(fits).map(|(_, _, list)| *list)
 }
 
+/// Completes `prefix` with names from the server, by running this program with the arguments in
+/// `list`. Any failure gives no candidates.
 fn names(list: &str, prefix: &OsStr) -> Vec<CompletionCandidate> {
     let Some(prefix) = prefix.to_str() else { return Vec::new() };
     // The shell passes the line after `--`.
     let line: Vec<OsString> = std::env::args_os().skip_while(|word| word != "--").skip(1).collect();
     let Some(connection) = flags_for_completion(&line) else { return Vec::new() };
     let Ok(program) = std::env::current_exe() else { return Vec::new() };
+
     let mut command = Command::new(program);
     command
         .args(connection)
@@ -127,9 +130,10 @@ fn names(list: &str, prefix: &OsStr) -> Vec<CompletionCandidate> {
     let limit = time_limit(&std::env::var(TIMEOUT).unwrap_or_default());
     let response = command.env(TIMEOUT, limit).stdin(Stdio::null()).stderr(Stdio::null()).output();
     let response = response.map(|response| response.stdout).unwrap_or_default();
+
     let names = String::from_utf8_lossy(&response);
-    let fitting = names.lines().filter(|name| name.starts_with(prefix) && is_plain(name));
-    fitting.map(CompletionCandidate::new).collect()
+    let candidates = names.lines().filter(|name| name.starts_with(prefix) && is_plain(name));
+    candidates.map(CompletionCandidate::new).collect()
 }
 
 /// Derives the timeout of a completion from the command timeout.

@@ -64,7 +64,12 @@ pub(crate) enum ConfigCommand {
         #[arg(long, value_name = "PERCENT", value_parser = parse_percentage, add = ZeroIsAValue)]
         candidate: Option<u32>,
         /// Only for instances with this label; repeatable
-        #[arg(long = "label", value_name = "NAME=VALUE", value_parser = parse_pair, requires = "candidate")]
+        #[arg(
+            long = "label",
+            value_name = "NAME=VALUE",
+            value_parser = parse_pair,
+            requires = "candidate"
+        )]
         labels: Vec<(String, String)>,
     },
     /// Print the content of a key
@@ -225,7 +230,15 @@ pub(crate) struct ChangeNote {
     #[arg(value_name = "NAME", add = ZeroIsAValue)]
     by: String,
     /// Why the change is made
-    #[arg(long, short = 'm', alias = "message", default_value = "", hide_default_value = true, value_name = "TEXT", add = ZeroIsAValue)]
+    #[arg(
+        long,
+        short = 'm',
+        alias = "message",
+        default_value = "",
+        hide_default_value = true,
+        value_name = "TEXT",
+        add = ZeroIsAValue
+    )]
     reason: String,
 }
 
@@ -250,8 +263,13 @@ impl Instance {
         version: Option<u64>,
     ) -> Result<Option<v1::ConfigVersion>, Error> {
         let labels = self.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        let (key, instance) = (key.to_owned(), self.instance.clone());
-        let request = v1::ConfigGetRequest { key, version, instance, labels, ..Default::default() };
+        let request = v1::ConfigGetRequest {
+            key: key.to_owned(),
+            version,
+            instance: self.instance.clone(),
+            labels,
+            ..Default::default()
+        };
         Ok(optional(client.read(request).await)?.and_then(|reply| reply.version))
     }
 
@@ -259,7 +277,7 @@ impl Instance {
         client
             .watch_config(key)
             .instance(&self.instance)
-            .with(&self.labels, |it, (name, value)| it.label(name, value))
+            .with(&self.labels, |watch, (name, value)| watch.label(name, value))
     }
 }
 
@@ -281,40 +299,26 @@ pub(crate) async fn run(common: &CommonArgs, command: ConfigCommand) -> CommandR
             show_change_result("published", &key, client.change(request).await)
         }
         ConfigCommand::Get { key, schema: true, .. } => {
-            let reply = client
-                .read(v1::ConfigGetRequest { key: key.clone(), schema: true, ..Default::default() })
-                .await?;
-            let text = found(
-                Some(reply.schema_text).filter(|text| !text.is_empty()),
-                "a schema of",
-                &key,
-            )?;
+            let request =
+                v1::ConfigGetRequest { key: key.clone(), schema: true, ..Default::default() };
+            let reply = client.read(request).await?;
+            let schema = Some(reply.schema_text).filter(|text| !text.is_empty());
+            let text = found(schema, "a schema of", &key)?;
             show::<v1::ConfigGetReply>(key, || print_value(text.as_bytes()))
         }
         ConfigCommand::Get { key, version, instance, .. } => {
-            let it = instance
-                .read(&client, &key, version)
-                .await
-                .map_err(|error| config_failure(&key, error))?;
-            let it = it.ok_or_else(|| not_found(&key, version))?;
+            let reply = instance.read(&client, &key, version).await;
+            let config = reply.map_err(|error| config_failure(&key, error))?;
+            let config = config.ok_or_else(|| not_found(&key, version))?;
             show::<v1::ConfigGetReply>(key, || {
-                print_value(text_or_bytes(&it.content, &it.content_bytes))
+                print_value(text_or_bytes(&config.content, &config.content_bytes))
             })
         }
         ConfigCommand::History { key } => {
             let versions =
                 history(&client, &key).await.map_err(|error| config_failure(&key, error))?.versions;
             let headings = "VERSION, STATE, PUBLISHED, DIGEST, AUTHOR, COMMENT";
-            list::<v1::ConfigHistoryReply, _>(&versions, headings, |it| {
-                let state = match it {
-                    it if it.deleted => "deleted".to_owned(),
-                    it if it.candidate => "candidate".to_owned(),
-                    it if it.copy_of > 0 => format!("copy of {}", it.copy_of),
-                    _ => "-".to_owned(),
-                };
-                let digest = it.digest.get(..12).unwrap_or("-");
-                row![it.version, state, format_timestamp(it.time_ms), digest, it.author, it.comment]
-            })
+            list::<v1::ConfigHistoryReply, _>(&versions, headings, history_row)
         }
         ConfigCommand::Rollback { key, version, expect, note } => {
             let request = v1::ConfigRollbackRequest {
@@ -327,23 +331,29 @@ pub(crate) async fn run(common: &CommonArgs, command: ConfigCommand) -> CommandR
             };
             show_change_result("rolled back", &key, client.change(request).await)
         }
+
+        // A candidate is a version that only some instances get, until it is promoted or aborted.
         ConfigCommand::Stage { candidate, percent, labels } => {
-            let (key, version) = (candidate.key.clone(), candidate.version(&client).await?);
+            let key = candidate.key.clone();
+            let version = candidate.version(&client).await?;
             let rollout =
                 Some(v1::ConfigRollout { share: percent, labels: labels.into_iter().collect() });
             let request = v1::ConfigStageRequest { key, version, rollout, ..Default::default() };
             show_change_result("staged", &candidate.key, client.change(request).await)
         }
         ConfigCommand::Promote(candidate) => {
-            let (key, version) = (candidate.key.clone(), candidate.version(&client).await?);
+            let key = candidate.key.clone();
+            let version = candidate.version(&client).await?;
             let request = v1::ConfigPromoteRequest { key, version, ..Default::default() };
             show_change_result("promoted", &candidate.key, client.change(request).await)
         }
         ConfigCommand::Abort(candidate) => {
-            let (key, version) = (candidate.key.clone(), candidate.version(&client).await?);
+            let key = candidate.key.clone();
+            let version = candidate.version(&client).await?;
             let request = v1::ConfigAbortRequest { key, version, ..Default::default() };
             show_change_result("aborted", &candidate.key, client.change(request).await)
         }
+
         ConfigCommand::SetSchema { key, content } => {
             let schema = String::from_utf8(content.read()?)
                 .map_err(|_| Failure::usage("the schema is not UTF-8"))?;
@@ -367,6 +377,7 @@ pub(crate) async fn run(common: &CommonArgs, command: ConfigCommand) -> CommandR
                     ..request
                 }
             };
+
             let reply = optional(client.change(request).await)
                 .map_err(|error| config_failure(&key, error))?;
             show::<v1::ConfigChangeReply>(key, || print_deleted(reply.is_some()))
@@ -382,15 +393,43 @@ pub(crate) async fn run(common: &CommonArgs, command: ConfigCommand) -> CommandR
     }
 }
 
+fn history_row(config: &v1::ConfigVersion) -> Vec<String> {
+    let state = if config.deleted {
+        "deleted".to_owned()
+    } else if config.candidate {
+        "candidate".to_owned()
+    } else if config.copy_of > 0 {
+        format!("copy of {}", config.copy_of)
+    } else {
+        "-".to_owned()
+    };
+    let digest = config.digest.get(..12).unwrap_or("-");
+    let time = format_timestamp(config.time_ms);
+    row![config.version, state, time, digest, config.author, config.comment]
+}
+
+fn key_row(config: &v1::ConfigVersion) -> Vec<String> {
+    let state = if config.deleted {
+        " (deleted)"
+    } else if config.candidate {
+        " (candidate)"
+    } else {
+        ""
+    };
+    let version = format!("{}{state}", config.version);
+    let schema = if config.schema == 0 { "-".to_owned() } else { config.schema.to_string() };
+    let media = if config.media_type.is_empty() { "-" } else { &config.media_type };
+    row![config.key, version, schema, media, format_timestamp(config.time_ms), config.author]
+}
+
 async fn list_keys(client: &Client, of: &ListArgs, all: bool) -> CommandResult {
     let headings = "KEY, VERSION, SCHEMA, TYPE, PUBLISHED, AUTHOR";
-    let exit_code = list!(client, ConfigListRequest { prefix: of.prefix, deleted: all } => configs, of.limit, headings, |it| {
-        let state = if it.deleted { " (deleted)" } else if it.candidate { " (candidate)" } else { "" };
-        let version = format!("{}{state}", it.version);
-        let schema = if it.schema == 0 { "-".to_owned() } else { it.schema.to_string() };
-        let media = if it.media_type.is_empty() { "-" } else { &it.media_type };
-        row![it.key, version, schema, media, format_timestamp(it.time_ms), it.author]
-    })?;
+    let exit_code = list!(
+        client, ConfigListRequest { prefix: of.prefix, deleted: all } => configs,
+        of.limit, headings, key_row
+    )?;
+
+    // The list looks complete, so add a note if --all would show more keys.
     if !all && of.limit.is_none() {
         let request = v1::ConfigListRequest {
             prefix: of.prefix.clone(),
@@ -401,10 +440,8 @@ async fn list_keys(client: &Client, of: &ListArgs, all: bool) -> CommandResult {
             |after, limit| v1::ConfigListRequest { after, limit: Some(limit), ..request.clone() };
         crate::output::stop_recording();
         let hidden = |reply: v1::ConfigListReply| {
-            (
-                reply.configs.iter().filter(|it| it.deleted || it.candidate).map(|_| ()).collect(),
-                reply.next,
-            )
+            let configs = reply.configs.iter().filter(|config| config.deleted || config.candidate);
+            (configs.map(|_| ()).collect(), reply.next)
         };
         if !client.list(usize::MAX, page, hidden).await?.is_empty() {
             err!(
@@ -432,18 +469,20 @@ fn show_change_result(
         } else {
             number("version", now.current_version)
         };
-        let (candidate_label, schema) =
-            (number(", candidate", now.candidate_version), number(", schema", now.schema));
+        let candidate_label = number(", candidate", now.candidate_version);
+        let schema = number(", schema", now.schema);
         out!("{done} (current: {current}{candidate_label}{schema})");
     })
 }
 
+/// Prints each new version and each deletion, until `limit` events have arrived.
 async fn watch(watching: WatchConfig, key: &str, limit: Option<u64>) -> CommandResult {
     let mut watching = watching.open();
     let mut remaining = limit.unwrap_or(u64::MAX);
     while remaining > 0 {
         let event = watching.next().await.map_err(|error| config_failure(key, error))?;
         remaining -= 1;
+
         match &event {
             ConfigEvent::Put(version) => {
                 let document =
@@ -591,16 +630,22 @@ async fn run_once(
     changes: &mut ConfigWatch,
     signals: &mut Signals,
 ) -> Result<Option<CommandExit>, Failure> {
+    // The supervisor stops the command for a restart once this flag is set.
     let outdated = Arc::new(AtomicBool::new(false));
     let is_outdated = Arc::clone(&outdated);
     let command = supervise::Command::new(common, &args.command)
         .env("TENURE_FILE", &args.file)
-        .with_lease(move || match is_outdated.load(Ordering::Relaxed) {
-            true => LeaseStatus::StopRequested("the settings have changed".to_owned()),
-            false => LeaseStatus::Unlimited,
+        .with_lease(move || {
+            if is_outdated.load(Ordering::Relaxed) {
+                LeaseStatus::StopRequested("the settings have changed".to_owned())
+            } else {
+                LeaseStatus::Unlimited
+            }
         });
     let mut running = std::pin::pin!(command.run());
-    let (mut is_ending, mut is_watching) = (false, true);
+
+    let mut is_ending = false;
+    let mut is_watching = true;
     loop {
         let event = tokio::select! {
             // Poll the command first, because its first poll opens the socket through which signals
@@ -617,6 +662,7 @@ async fn run_once(
             }
             event = changes.next(), if is_watching => event,
         };
+
         let event = match event {
             Ok(event) => event,
             // The watch retries during outages, so an error means that the server refused it. Keep
@@ -636,6 +682,8 @@ async fn run_once(
             ));
             continue;
         };
+
+        // If the file's content changes, the command gets its reload signal or is restarted.
         match store(&args.file, &version.content) {
             Ok(false) => {}
             Ok(true) => match args.signal {

@@ -73,10 +73,21 @@ pub(crate) struct NextArgs {
     #[arg(value_name = "SEQUENCE")]
     name: String,
     /// How many numbers; prints the first one and the last one
-    #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
+    #[arg(
+        long,
+        default_value_t = 1,
+        value_name = "N",
+        value_parser = clap::value_parser!(u64).range(1..=1_000_000_000)
+    )]
     block: u64,
     /// Skip all numbers below this
-    #[arg(long, default_value_t = 0, value_name = "N", hide_default_value = true, add = ZeroIsAValue)]
+    #[arg(
+        long,
+        default_value_t = 0,
+        value_name = "N",
+        hide_default_value = true,
+        add = ZeroIsAValue
+    )]
     at_least: u64,
 }
 
@@ -93,8 +104,8 @@ pub(crate) async fn run(common: &CommonArgs, command: CounterCommand) -> Command
             show::<v1::CounterAddReply>(name, || out!("{}", sum.value))
         }
         CounterCommand::Get { name } => {
-            let it = found(client.counter(&name).get().await?, "counter", &name)?;
-            show::<v1::CounterGetReply>(name, || out!("{}", it.value))
+            let counter = found(client.counter(&name).get().await?, "counter", &name)?;
+            show::<v1::CounterGetReply>(name, || out!("{}", counter.value))
         }
         CounterCommand::Set { name, value, if_value } => {
             let expect = if_value.map(|value| v1::CounterExpect { fact: Some(Fact::Value(value)) });
@@ -108,9 +119,11 @@ pub(crate) async fn run(common: &CommonArgs, command: CounterCommand) -> Command
             show::<v1::CounterSetReply>(name, || out!("{value}"))
         }
         CounterCommand::List(ListArgs { prefix, limit }) => {
-            let exit_code = list!(client, CounterListRequest { prefix: prefix } => counters, limit, "COUNTER, VALUE", |it| {
-                row![it.name, it.value]
-            })?;
+            let exit_code = list!(
+                client, CounterListRequest { prefix: prefix } => counters, limit,
+                "COUNTER, VALUE", |counter| row![counter.name, counter.value]
+            )?;
+
             // Users of `counter next` would expect its sequences in this list, so point them to
             // `sequence list`.
             let sequences =
@@ -121,9 +134,8 @@ pub(crate) async fn run(common: &CommonArgs, command: CounterCommand) -> Command
             Ok(exit_code)
         }
         CounterCommand::Delete { name } => {
-            let reply = client
-                .change(v1::CounterDeleteRequest { name: name.clone(), ..Default::default() })
-                .await?;
+            let request = v1::CounterDeleteRequest { name: name.clone(), ..Default::default() };
+            let reply = client.change(request).await?;
             show::<v1::CounterDeleteReply>(name, || print_deleted(reply.deleted))
         }
         CounterCommand::Next(args) => sequence(common, SequenceCommand::Next(args)).await,
@@ -134,17 +146,17 @@ pub(crate) async fn sequence(common: &CommonArgs, command: SequenceCommand) -> C
     let client = common.client()?;
     match command {
         SequenceCommand::Get { name } => {
-            let reply = client
-                .read(v1::SequenceGetRequest { name: name.clone(), ..Default::default() })
-                .await?;
+            let request = v1::SequenceGetRequest { name: name.clone(), ..Default::default() };
+            let reply = client.read(request).await?;
             show::<v1::SequenceGetReply>(name, || {
                 out!("{}", reply.sequence.unwrap_or_default().next)
             })
         }
         SequenceCommand::List(ListArgs { prefix, limit }) => {
-            list!(client, SequenceListRequest { prefix: prefix } => sequences, limit, "SEQUENCE, NEXT", |it| {
-                row![it.name, it.next]
-            })
+            list!(
+                client, SequenceListRequest { prefix: prefix } => sequences, limit,
+                "SEQUENCE, NEXT", |sequence| row![sequence.name, sequence.next]
+            )
         }
         SequenceCommand::Next(NextArgs { name, block, at_least }) => {
             let request = v1::SequenceNextRequest {
@@ -154,6 +166,7 @@ pub(crate) async fn sequence(common: &CommonArgs, command: SequenceCommand) -> C
                 ..Default::default()
             };
             let numbers = client.change(request).await?;
+
             show::<v1::SequenceNextReply>(name, || match block {
                 1 => out!("{}", numbers.first),
                 _ => out!("{} {}", numbers.first, numbers.last),

@@ -21,14 +21,18 @@ pub(crate) struct FindArgs {
     key: String,
 }
 
+/// Prints the idempotency records, jobs and reservations that have `key`. Fails if there are none.
 pub(crate) async fn run(common: &CommonArgs, FindArgs { key }: FindArgs) -> CommandResult {
     let client = common.client()?;
     stop_recording();
+
     let mut matches = Matches { listing: Listing::new("", "matches", None), count: 0 };
     let mut request = v1::SearchRequest { key, ..Default::default() };
     loop {
         let page = client.read(request.clone()).await?;
-        for brief in page.records.into_iter().filter(|it| !is_second_record(it)) {
+
+        // A search returns only summaries, so read each record and job in full if it still exists.
+        for brief in page.records.into_iter().filter(|record| !is_second_record(record)) {
             let record =
                 optional(client.idempotent(&brief.scope).get(&brief.key).await)?.unwrap_or(brief);
             matches.show("record", &record.key, &record, once::print_record)?;
@@ -43,11 +47,13 @@ pub(crate) async fn run(common: &CommonArgs, FindArgs { key }: FindArgs) -> Comm
         for reservation in &page.reservations {
             matches.show("reservation", &reservation.key, reservation, print_reservation)?;
         }
+
         request.after = page.next;
         if request.after.is_empty() {
             break;
         }
     }
+
     if matches.count == 0 {
         let reason = format!("no request, job or reservation has the key `{}`", request.key);
         let hint = "give the whole key; it may also have expired, be in another --namespace, or \
@@ -57,7 +63,7 @@ pub(crate) async fn run(common: &CommonArgs, FindArgs { key }: FindArgs) -> Comm
     if output_format() == OutputFormat::Table {
         Ok(Default::default())
     } else {
-        matches.listing.finish(false)
+        matches.listing.finish()
     }
 }
 
@@ -81,33 +87,37 @@ impl Matches {
             }
             print(found);
         }
+
         let field = descriptor::<v1::SearchReply>()?
             .get_field_by_name(&format!("{kind}s"))
-            .map(|it| it.kind());
+            .map(|field| field.kind());
         let message =
-            field.as_ref().and_then(|it| it.as_message()).expect("a search lists each kind");
+            field.as_ref().and_then(|kind| kind.as_message()).expect("a search lists each kind");
         let document = || {
-            Ok(
-                json!({"matches": [{kind: document_of(message, &[found.encode_to_vec()])?}], "count": self.count}),
-            )
+            let object = document_of(message, &[found.encode_to_vec()])?;
+            Ok(json!({"matches": [{kind: object}], "count": self.count}))
         };
         self.listing.print_page(&[name], Vec::new(), document)
     }
 }
 
-fn print_reservation(it: &v1::KeyedReservation) {
-    let since = if ["confirmed", "returned"].contains(&&*it.state) { &it.state } else { "granted" };
+fn print_reservation(reservation: &v1::KeyedReservation) {
+    let since = if ["confirmed", "returned"].contains(&&*reservation.state) {
+        &reservation.state
+    } else {
+        "granted"
+    };
     print_fields(&[
-        ("reservation", it.key.clone()),
-        ("pool", it.pool.clone()),
-        ("units", it.quantity.to_string()),
-        ("state", it.state.clone()),
-        (since, format_duration_ms(it.since_ms) + " ago"),
+        ("reservation", reservation.key.clone()),
+        ("pool", reservation.pool.clone()),
+        ("units", reservation.quantity.to_string()),
+        ("state", reservation.state.clone()),
+        (since, format_duration_ms(reservation.since_ms) + " ago"),
         (
-            if it.state == "held" { "expires in" } else { "kept for" },
-            format_duration_ms(it.remaining_ms),
+            if reservation.state == "held" { "expires in" } else { "kept for" },
+            format_duration_ms(reservation.remaining_ms),
         ),
-        ("effect key", it.effect_key.clone()),
+        ("effect key", reservation.effect_key.clone()),
     ]);
 }
 
@@ -127,26 +137,28 @@ impl<'a> RecordPages<'a> {
         Self { client, key, state, after: Some(String::new()) }
     }
 
+    /// Reads the next page, by a search for the key or else from the list of all scopes. Returns
+    /// `None` after the last page.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<v1::IdempotencyRecord>>, Error> {
         let Some(after) = self.after.take() else { return Ok(None) };
         let (mut records, next) = if let Some(key) = self.key {
-            let page = self
-                .client
-                .read(v1::SearchRequest { key: key.to_owned(), after, ..Default::default() })
-                .await?;
+            let search = v1::SearchRequest { key: key.to_owned(), after, ..Default::default() };
+            let page = self.client.read(search).await?;
             (page.records, page.next)
         } else {
-            let (state, limit) = (self.state.to_owned(), Some(1_000));
             let list = v1::IdempotencyListRequest {
                 all_scopes: true,
-                state,
-                limit,
+                state: self.state.to_owned(),
+                limit: Some(1_000),
                 after,
                 ..Default::default()
             };
-            self.client.read(list).await.map(|page| (page.records, page.next))?
+            let page = self.client.read(list).await?;
+            (page.records, page.next)
         };
-        records.retain(|it| self.state.is_empty() || it.state == self.state);
+
+        // A search does not filter by state.
+        records.retain(|record| self.state.is_empty() || record.state == self.state);
         self.after = Some(next).filter(|next| !next.is_empty());
         Ok(Some(records))
     }

@@ -141,7 +141,11 @@ struct RequestFilter {
     /// Idempotency key [default: every key]
     key: Option<String>,
     /// Method and path; `*` matches any text
-    #[arg(long, value_name = "ROUTE", value_parser = |text: &str| Pattern::try_from(text.to_owned()))]
+    #[arg(
+        long,
+        value_name = "ROUTE",
+        value_parser = |text: &str| Pattern::try_from(text.to_owned())
+    )]
     route: Option<Pattern>,
     /// Only requests for which the application returned this status
     #[arg(id = "answered", long = "answered", value_name = "STATUS")]
@@ -166,7 +170,9 @@ pub(crate) fn run(common: &CommonArgs, args: GateArgs) -> CommandResult {
 
 // ---- The gate ----
 
-fn serve_gate(common: &CommonArgs, args: &GateArgs) -> CommandResult {
+/// Reads the gate's settings and the application's URL. The URL on the command line takes
+/// precedence over the file's.
+fn read_settings(args: &GateArgs) -> Result<(Settings, Upstream), Failure> {
     let settings = match &args.config {
         Some(path) => {
             let wrong = |reason: String| Failure::usage(format!("{}: {reason}", path.display()));
@@ -175,6 +181,7 @@ fn serve_gate(common: &CommonArgs, args: &GateArgs) -> CommandResult {
         }
         None => Settings::standard(),
     };
+
     let url = args.upstream.as_ref().or(settings.upstream.as_ref()).ok_or_else(|| {
         Failure::usage("the URL of the application is missing")
             .hint("for example: `tenure gate http://127.0.0.1:8000`")
@@ -186,20 +193,25 @@ fn serve_gate(common: &CommonArgs, args: &GateArgs) -> CommandResult {
             upstream.path()
         )));
     }
+    Ok((settings, upstream))
+}
+
+/// Runs the gate until it gets a signal or its embedded member fails, and then drains it.
+fn serve_gate(common: &CommonArgs, args: &GateArgs) -> CommandResult {
+    let (settings, upstream) = read_settings(args)?;
     serve::DRAIN_TIME.get_or_init(|| Gate::stop_limit(&settings));
-    serve::prepare_process(&serve::embedded_member_args(
-        args.directory(),
-        "127.0.0.1:0",
-        args.insecure,
-    )?)?;
+    let member_args = serve::embedded_member_args(args.directory(), "127.0.0.1:0", args.insecure)?;
+    serve::prepare_process(&member_args)?;
+
     let runtime = serve::runtime()?;
-    let ended = runtime.block_on(async {
+    let result = runtime.block_on(async {
         // Install the signal handler first, because the gate may be stopped as soon as it is ready.
         let mut terminate = tokio::signal::unix::signal(SignalKind::terminate())?;
         let (gate, member, registered) = tokio::select! {
             running = start(common, args, upstream, settings) => running?,
             _ = terminate.recv() => return Ok(ExitCode::SUCCESS),
         };
+
         let fault = async {
             match &member {
                 Some(member) => member.wait().await,
@@ -214,11 +226,14 @@ fn serve_gate(common: &CommonArgs, args: &GateArgs) -> CommandResult {
                 ExitCode::from(exit::FAILURE)
             }
         };
+
         tracing::info!("stopping");
         tokio::select! {
             () = gate.stop() => {}
             // Only a person presses Ctrl-C. Supervisors and wrappers may send SIGTERM twice.
-            _ = tokio::signal::ctrl_c() => tracing::warn!("the outcome of running requests will be unknown"),
+            _ = tokio::signal::ctrl_c() => {
+                tracing::warn!("the outcome of running requests will be unknown");
+            }
         }
         if let Some(registered) = registered {
             let _ = registered.deregister().await;
@@ -229,7 +244,7 @@ fn serve_gate(common: &CommonArgs, args: &GateArgs) -> CommandResult {
         Ok(code)
     });
     runtime.shutdown_timeout(Duration::from_secs(1));
-    ended
+    result
 }
 
 /// Starts and registers the gate. Also starts an embedded member if no other server stores the
@@ -243,6 +258,7 @@ async fn start(
     let listener = bind("--listen", &args.listen).await?;
     let pages =
         bind("--admin-listen", args.admin_listen.as_deref().unwrap_or("127.0.0.1:0")).await?;
+
     let had_data = has_files(args.directory());
     let servers = find_record_servers(common, args).await?;
     let member = if servers.is_some() { None } else { Some(start_embedded_member(args).await?) };
@@ -250,23 +266,30 @@ async fn start(
         (Some(member), _) => vec![serve::connectable_address(member.address()).to_string()],
         (None, servers) => servers.unwrap_or_default(),
     };
+
     // The member in this process has no users and no namespaces, and uses plain text.
     let client = match &member {
         Some(member) => {
             let options = ClientOptions::default()
                 .timeout(common.command_timeout)
                 .in_process(member.in_process());
-            Client::with_options(endpoints.iter().map(|own| format!("http://{own}")), options)?
+            Client::with_options(
+                endpoints.iter().map(|address| format!("http://{address}")),
+                options,
+            )?
         }
         None => common.quiet_client(&endpoints)?,
     };
+
     let records = endpoints.join(",");
     let command = command_for(common, &records, member.is_some())?;
-    let (address, pages_address) = (listener.local_addr()?, pages.local_addr()?);
+    let address = listener.local_addr()?;
+    let pages_address = pages.local_addr()?;
     let authority = upstream.authority();
     let service = args.service.clone().unwrap_or_else(|| authority.clone());
     let (registered, others) =
         register_and_find_peers(&client, address, &service, member.is_some()).await;
+
     // Large bodies go to the data directory if there is one: /tmp may be in memory.
     let directory =
         if member.is_some() { args.directory().to_owned() } else { std::env::temp_dir() };
@@ -281,6 +304,7 @@ async fn start(
         directory,
     })?;
 
+    // Report where the records are, and which other gates share them.
     let kept = match &member {
         Some(_) => {
             let directory = std::path::absolute(args.directory())
@@ -293,14 +317,16 @@ async fn start(
         None if common.endpoints_given => "kept by the servers that --endpoints names".to_owned(),
         None => "kept by the running server; with --data-dir DIR, the gate runs its own".to_owned(),
     };
-    let shared = match others.is_empty() {
-        true => format!(
+    let shared = if others.is_empty() {
+        format!(
             "no other gate shares them; to share them, start a gate with --endpoints {records} \
              --service {}",
             quoted(&service)
-        ),
-        false => format!("shared with the gates {}", others.join(", ")),
+        )
+    } else {
+        format!("shared with the gates {}", others.join(", "))
     };
+
     let mut out = std::io::stdout();
     // The gate keeps running even if standard output is closed.
     let _ = writeln!(
@@ -342,34 +368,40 @@ async fn find_record_servers(
     if args.data_dir.is_some() || args.records_listen.is_some() || has_files(args.directory()) {
         return Ok(None);
     }
+
     // Run an embedded member if no server responds, or if the server requires a login. Also do so
     // if the server is embedded in another gate, because it stops with that gate.
     let Ok(found) = common.client()?.registry().find(SERVICE).await else { return Ok(None) };
     if found.instances.iter().any(|gate| gate.meta.contains_key(OWNS_RECORDS)) {
         return Ok(None);
     }
-    let kept = std::fs::create_dir_all(args.directory())
-        .and_then(|()| std::fs::write(&file, common.endpoints.join(",")));
-    kept.map_err(|error| Failure::new(exit::FAILURE, format!("{}: {error}", file.display())))?;
+
+    std::fs::create_dir_all(args.directory())
+        .and_then(|()| std::fs::write(&file, common.endpoints.join(",")))
+        .map_err(|error| Failure::new(exit::FAILURE, format!("{}: {error}", file.display())))?;
     Ok(Some(common.endpoints.clone()))
 }
 
 /// Returns the start of a suggested command, with all the flags needed to find the idempotency
 /// records.
-fn command_for(common: &CommonArgs, records: &str, is_own: bool) -> Result<String, Failure> {
+fn command_for(common: &CommonArgs, records: &str, is_embedded: bool) -> Result<String, Failure> {
     let is_usual = !common.endpoints_given && records == common.endpoints.join(",");
-    if !is_own {
-        let again = command_prefix();
-        let is_named = is_usual
-            || ["endpoints", "context"].iter().any(|flag| again.contains(&format!(" --{flag}=")));
+
+    // For other servers, repeat this command's flags, and add the settings that came from
+    // elsewhere.
+    if !is_embedded {
+        let prefix = command_prefix();
+        let has_flag = |flag: &str| prefix.contains(&format!(" --{flag}="));
+        let finds_servers = is_usual || has_flag("endpoints") || has_flag("context");
         let endpoints =
-            if is_named { String::new() } else { format!(" --endpoints={}", quoted(records)) };
-        let namespace =
-            common.identity.namespace.as_ref().filter(|_| !again.contains(" --namespace="));
-        let namespace =
-            namespace.map_or_else(String::new, |name| format!(" --namespace={}", quoted(name)));
-        return Ok(format!("{again}{endpoints}{namespace}"));
+            if finds_servers { String::new() } else { format!(" --endpoints={}", quoted(records)) };
+        let namespace = match &common.identity.namespace {
+            Some(name) if !has_flag("namespace") => format!(" --namespace={}", quoted(name)),
+            _ => String::new(),
+        };
+        return Ok(format!("{prefix}{endpoints}{namespace}"));
     }
+
     if is_usual && common.identity.namespace.is_none() && common.tls()?.is_none() {
         return Ok("tenure".to_owned());
     }
@@ -434,118 +466,137 @@ async fn run_subcommand(common: &CommonArgs, verb: GateCommand) -> CommandResult
     stop_recording();
     match verb {
         GateCommand::List { filter, all: true } => drop(list_requests(&client, &filter, "").await?),
-        GateCommand::Get { key } => {
-            let matching = find_requests(
-                &client,
-                &RequestFilter { key: Some(key.clone()), ..RequestFilter::default() },
-                "",
-            )
-            .await?;
-            found(
-                matching.iter().find(|(it, _)| !is_second_record(it)),
-                "a request with the key",
-                key,
-            )?;
-            print_table(HEADINGS, rows(&matching));
-            for (record, _) in matching.iter().filter(|(it, _)| !is_second_record(it)) {
-                out!("Tenure-Key: {}", record.effect_key);
-            }
-        }
-        GateCommand::Delete { key, yes } => {
-            let matching = find_requests(
-                &client,
-                &RequestFilter { key: Some(key), ..RequestFilter::default() },
-                "",
-            )
-            .await?;
-            let count = matching.iter().filter(|(it, _)| !is_second_record(it)).count();
-            if count > 1 && !yes {
-                print_table(HEADINGS, rows(&matching));
-                let reason = format!("{count} requests have this key, and nothing was deleted");
-                return Err(Failure::usage(reason).hint("--yes deletes all of them"));
-            }
-            for (it, _) in &matching {
-                let (scope, key, attempt) = (it.scope.clone(), it.key.clone(), Some(it.attempt));
-                client
-                    .change(v1::IdempotencyDeleteRequest {
-                        scope,
-                        key,
-                        attempt,
-                        ..Default::default()
-                    })
-                    .await?;
-            }
-            print_deleted(count > 0);
-        }
-        GateCommand::List { filter, all: false } => {
-            let (count, first) = list_requests(&client, &filter, UNKNOWN).await?;
-            err!(
-                "note: only requests with an unknown outcome are listed; --all includes the others"
-            );
-            let again = command_prefix();
-            match first {
-                Some(first) => {
-                    let end = if first.starts_with('-') { " --" } else { "" };
-                    let key = quoted(&first);
-                    err!(
-                        "check whether the application did {}, then run one of these:\n  {again} \
-                         gate settle complete{end} {key}\n    it did: retries get the result that \
-                         you give\n  {again} gate settle release{end} {key}\n    it did not: the \
-                         next retry runs",
-                        if count == 1 { "it" } else { "them" }
-                    );
-                }
-                None => print_owners(common, &client).await,
-            }
-        }
+        GateCommand::List { filter, all: false } => list_unknown(common, &client, &filter).await?,
+        GateCommand::Get { key } => print_requests(&client, key).await?,
+        GateCommand::Delete { key, yes } => delete_requests(&client, key, yes).await?,
         GateCommand::Settle { decision, filter, yes, result } => {
             let decision = match decision {
                 RequestDecision::Complete => Decision::Complete(result.read()?),
                 RequestDecision::Release => Decision::Release,
             };
-            let (mut count, mut settled) = (0, 0);
-            let mut settle = async |page: Vec<Request>| {
-                count += page.len();
-                for (record, _) in page {
-                    match client
-                        .idempotent(&record.scope)
-                        .reconcile(&record.key, record.attempt, decision.clone())
-                        .await
-                    {
-                        Ok(()) => settled += 1,
-                        Err(error) if error.code() == Some(Code::NotFound) => {}
-                        Err(error) => err!("warning: {}: {error}", quoted(&record.key)),
-                    }
-                }
-                Ok(())
-            };
-            if yes {
-                for_requests(&client, &filter, UNKNOWN, settle).await?;
-            } else if filter.key.is_some()
-                && let open = find_requests(&client, &filter, UNKNOWN).await?
-                && open.len() <= 1
-            {
-                settle(open).await?;
-            } else if let (open @ 1.., _) = list_requests(&client, &filter, UNKNOWN).await? {
-                let reason = format!("{open} requests match, and nothing was decided");
-                return Err(Failure::usage(reason).hint("--yes settles all of them"));
-            }
-            if count == 0 {
-                let of_key = filter
-                    .key
-                    .as_ref()
-                    .map_or_else(String::new, |key| format!(" under the key {}", quoted(key)));
-                print_owners(common, &client).await;
-                return Err(Failure::new(
-                    exit::NOT_FOUND,
-                    format!("no matching request{of_key} has an unknown outcome"),
-                ));
-            }
-            out!("settled {settled} of {count}");
-            if settled < count {
-                return Ok(ExitCode::from(exit::FAILURE));
+            return settle_requests(common, &client, &filter, decision, yes).await;
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Prints the requests that have `key`, and the `Tenure-Key` of each.
+async fn print_requests(client: &Client, key: String) -> Result<(), Failure> {
+    let filter = RequestFilter { key: Some(key.clone()), ..RequestFilter::default() };
+    let matching = find_requests(client, &filter, "").await?;
+    let requests = || matching.iter().filter(|(record, _)| !is_second_record(record));
+    found(requests().next(), "a request with the key", key)?;
+
+    print_table(HEADINGS, rows(&matching));
+    for (record, _) in requests() {
+        out!("Tenure-Key: {}", record.effect_key);
+    }
+    Ok(())
+}
+
+/// Deletes the records of the requests that have `key`. More than one request needs `--yes`.
+async fn delete_requests(client: &Client, key: String, yes: bool) -> Result<(), Failure> {
+    let filter = RequestFilter { key: Some(key), ..RequestFilter::default() };
+    let matching = find_requests(client, &filter, "").await?;
+    let count = matching.iter().filter(|(record, _)| !is_second_record(record)).count();
+    if count > 1 && !yes {
+        print_table(HEADINGS, rows(&matching));
+        let reason = format!("{count} requests have this key, and nothing was deleted");
+        return Err(Failure::usage(reason).hint("--yes deletes all of them"));
+    }
+
+    for (record, _) in &matching {
+        let request = v1::IdempotencyDeleteRequest {
+            scope: record.scope.clone(),
+            key: record.key.clone(),
+            attempt: Some(record.attempt),
+            ..Default::default()
+        };
+        client.change(request).await?;
+    }
+    print_deleted(count > 0);
+    Ok(())
+}
+
+/// Lists the requests with an unknown outcome, and suggests the commands that settle the first.
+async fn list_unknown(
+    common: &CommonArgs,
+    client: &Client,
+    filter: &RequestFilter,
+) -> Result<(), Failure> {
+    let (count, first) = list_requests(client, filter, UNKNOWN).await?;
+    err!("note: only requests with an unknown outcome are listed; --all includes the others");
+
+    let again = command_prefix();
+    match first {
+        Some(first) => {
+            let end = if first.starts_with('-') { " --" } else { "" };
+            let key = quoted(&first);
+            err!(
+                "check whether the application did {}, then run one of these:\n  {again} \
+                 gate settle complete{end} {key}\n    it did: retries get the result that \
+                 you give\n  {again} gate settle release{end} {key}\n    it did not: the \
+                 next retry runs",
+                if count == 1 { "it" } else { "them" }
+            );
+        }
+        None => print_owners(common, client).await,
+    }
+    Ok(())
+}
+
+/// Applies `decision` to the matching requests with an unknown outcome.
+async fn settle_requests(
+    common: &CommonArgs,
+    client: &Client,
+    filter: &RequestFilter,
+    decision: Decision,
+    yes: bool,
+) -> CommandResult {
+    let mut count = 0;
+    let mut settled = 0;
+    let mut settle = async |page: Vec<Request>| {
+        count += page.len();
+        for (record, _) in page {
+            let scope = client.idempotent(&record.scope);
+            match scope.reconcile(&record.key, record.attempt, decision.clone()).await {
+                Ok(()) => settled += 1,
+                Err(error) if error.code() == Some(Code::NotFound) => {}
+                Err(error) => err!("warning: {}: {error}", quoted(&record.key)),
             }
         }
+        Ok(())
+    };
+
+    // Without --yes, only a single request that is named by its key is settled. Other matches are
+    // just listed.
+    if yes {
+        for_requests(client, filter, UNKNOWN, settle).await?;
+    } else if filter.key.is_some()
+        && let open = find_requests(client, filter, UNKNOWN).await?
+        && open.len() <= 1
+    {
+        settle(open).await?;
+    } else if let (open @ 1.., _) = list_requests(client, filter, UNKNOWN).await? {
+        let reason = format!("{open} requests match, and nothing was decided");
+        return Err(Failure::usage(reason).hint("--yes settles all of them"));
+    }
+
+    if count == 0 {
+        let of_key = filter
+            .key
+            .as_ref()
+            .map_or_else(String::new, |key| format!(" under the key {}", quoted(key)));
+        print_owners(common, client).await;
+        return Err(Failure::new(
+            exit::NOT_FOUND,
+            format!("no matching request{of_key} has an unknown outcome"),
+        ));
+    }
+
+    out!("settled {settled} of {count}");
+    if settled < count {
+        return Ok(ExitCode::from(exit::FAILURE));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -559,11 +610,10 @@ async fn print_owners(common: &CommonArgs, client: &Client) {
         .iter()
         .filter_map(|gate| Some(gate.meta.get("service")?.as_str()))
         .collect();
-    let owners = match services.is_empty() {
-        true => "no gate keeps its keys".to_owned(),
-        false => {
-            format!("only the gates of {} keep their keys", Vec::from_iter(services).join(", "))
-        }
+    let owners = if services.is_empty() {
+        "no gate keeps its keys".to_owned()
+    } else {
+        format!("only the gates of {} keep their keys", Vec::from_iter(services).join(", "))
     };
     let here = common.endpoints.join(",");
     err!(
@@ -590,13 +640,15 @@ async fn for_requests(
                     .is_ok_and(|method| route.captures(&method, &normalize_path(path)).is_some())
             })
     };
+
     let mut pages = RecordPages::new(client, filter.key.as_deref(), state);
     while let Some(records) = pages.next().await? {
         let mut requests = Vec::new();
         for record in records.into_iter().filter(is_match) {
+            // The HTTP status of a finished request is in its result, which needs another read.
             let status = if ["completed", "failed"].contains(&&*record.state) {
                 let whole = optional(client.idempotent(&record.scope).get(&record.key).await)?;
-                whole.and_then(|it| it.result).map(|result| result.status.to_string())
+                whole.and_then(|record| record.result).map(|result| result.status.to_string())
             } else {
                 tenure_gate::response_status(&record.reason).map(str::to_owned)
             };
@@ -631,31 +683,36 @@ async fn list_requests(
     filter: &RequestFilter,
     state: &str,
 ) -> Result<(usize, Option<String>), Failure> {
-    let (mut listing, mut count, mut first) = (Listing::new(HEADINGS, "records", None), 0, None);
+    let mut listing = Listing::new(HEADINGS, "records", None);
+    let mut count = 0;
+    let mut first = None;
     let print = async |page: Vec<Request>| {
         count += page.len();
-        first = first.take().or_else(|| Some(page.first()?.0.key.clone()));
+        if first.is_none() {
+            first = page.first().map(|(record, _)| record.key.clone());
+        }
         listing.print_response::<v1::IdempotencyListReply>(rows(&page))
     };
     for_requests(client, filter, state, print).await?;
-    listing.finish(false)?;
+    listing.finish()?;
     Ok((count, first))
 }
 
 fn rows(requests: &[Request]) -> Vec<Vec<String>> {
-    let rows =
-        requests.iter().filter(|(it, _)| !is_second_record(it)).map(|(it, response_status)| {
+    let rows = requests.iter().filter(|(record, _)| !is_second_record(record)).map(
+        |(record, response_status)| {
             let caller = percent_decoded(
-                it.scope.trim_start_matches(SCOPE_PREFIX).split(' ').nth(1).unwrap_or_default(),
+                record.scope.trim_start_matches(SCOPE_PREFIX).split(' ').nth(1).unwrap_or_default(),
             );
             row![
-                it.key,
-                it.note,
-                it.state,
+                record.key,
+                record.note,
+                record.state,
                 response_status,
-                format_duration_ms(it.since_ms),
+                format_duration_ms(record.since_ms),
                 caller
             ]
-        });
+        },
+    );
     rows.collect()
 }

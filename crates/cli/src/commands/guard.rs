@@ -117,6 +117,8 @@ fn no_token() -> Failure {
         .hint(format!("run it under `tenure lock NAME`, or name another token with {flags}"))
 }
 
+/// Runs `tenure guard file`: writes standard input to the file unless the token is stale, or only
+/// updates the file's token or issuer.
 fn write_file(args: &FileArgs) -> CommandResult {
     let number = args.token.ok_or_else(no_token)?;
     let token = Token::new(number);
@@ -124,6 +126,7 @@ fn write_file(args: &FileArgs) -> CommandResult {
     let token = token.map_err(|_| {
         Failure::usage("--issuer takes the 32 hexadecimal digits that `tenure status` shows")
     })?;
+
     // Read everything first, so that the file is locked only while it is written.
     let mut content = Vec::new();
     if !args.change_issuer && !args.raise {
@@ -135,17 +138,19 @@ fn write_file(args: &FileArgs) -> CommandResult {
         (_, true) => files::raise(&args.path, token),
         _ => files::write(&args.path, token, &content),
     };
+
     // Use the token issuer from the environment only if the file already records an issuer.
     // Recording one by default would lock out writers that only pass the token number.
     let inherited =
         inherited_tokens().find(|(_, value, _)| *value == number && args.issuer.is_none());
-    let done = apply(token).or_else(|error| {
+    let result = apply(token).or_else(|error| {
         match (&error.problem, inherited.and_then(|(.., issuer)| token.of_issuer(&issuer).ok())) {
             (Problem::Refused(Rejection::OtherIssuer { .. }), Some(token)) => apply(token),
             _ => Err(error),
         }
     });
-    done.map(|()| ExitCode::SUCCESS).map_err(|error| {
+
+    result.map(|()| ExitCode::SUCCESS).map_err(|error| {
         let code =
             if matches!(error.problem, Problem::Refused(_)) { exit::FENCED } else { exit::FAILURE };
         Failure::new(code, error.to_string())

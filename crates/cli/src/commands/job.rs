@@ -78,141 +78,145 @@ pub(crate) struct JobListArgs {
 
 pub(crate) async fn run(common: &CommonArgs, command: JobCommand) -> CommandResult {
     let client = common.client()?;
-    let get = |id: &String| client.read(v1::JobGetRequest { id: id.clone(), ..Default::default() });
     match command {
         JobCommand::Get { job } => {
-            let found = get(&job).await?.job.unwrap_or_default();
+            let found = read_job(&client, &job).await?.unwrap_or_default();
             show::<v1::JobGetReply>(job, || print_job(&found))
         }
         JobCommand::Result { job, queue, key, wait } => {
-            let (queue, name) =
-                (queue.map(|name| client.queue(name)), job.or(key).unwrap_or_default());
-            let read = queue
-                .as_ref()
-                .map_or_else(|| client.job_result(&name), |queue| queue.job_result(&name));
-            let result =
-                read.wait(wait.unwrap_or_default()).await.map_err(|error| match error {
-                    JobResultError::Service(error) => error.into(),
-                    JobResultError::Failed { ref state, .. } => Failure::new(
-                        if state == "dead" { exit::FAILURE } else { exit::CANCELLED },
-                        error.to_string(),
-                    ),
-                })?;
+            let queue = queue.map(|name| client.queue(name));
+            let name = job.or(key).unwrap_or_default();
+            let read = match &queue {
+                Some(queue) => queue.job_result(&name),
+                None => client.job_result(&name),
+            };
+            let result = read.wait(wait.unwrap_or_default()).await.map_err(result_failure)?;
             show::<v1::JobGetReply>(name, || out!("{}", String::from_utf8_lossy(&result)))
         }
-        JobCommand::Retry { job: id } => {
-            let job = get(&id).await?.job.unwrap_or_default();
-            let backoff = job.state == "backoff";
-            let request = v1::RedriveRequest {
-                queue: job.queue,
-                ids: vec![id.clone()],
-                backoff,
-                ..Default::default()
-            };
-            let reply = client.change(request).await?;
-            let reason = match &*reply.key_holder {
-                _ if reply.count > 0 => {
-                    return show::<v1::SweepReply>(&id, || out!("job {id} will be retried"));
-                }
-                "" if job.state == "dead" => "its queue is full".to_owned(),
-                "" if backoff => {
-                    "it has not failed: its handler has snoozed or released it".to_owned()
-                }
-                "" => format!("its state is {}, and only failed jobs can be retried", job.state),
-                other => format!("job {other} has its key"),
-            };
-            Err(Failure::new(exit::CONFLICT, format!("cannot retry job {id}: {reason}")))
-        }
+        JobCommand::Retry { job } => retry(&client, job).await,
         JobCommand::Cancel { job: id, reason, force } => {
             let request =
                 v1::JobCancelRequest { id: id.clone(), reason, force, ..Default::default() };
-            match &*client.change(request).await?.state {
-                "done" => Err(Failure::new(
-                    exit::CONFLICT,
-                    format!("cannot cancel job {id}: it is already done"),
-                )),
-                "leased" => show::<v1::MoveReply>(&id, || {
-                    out!("job {id} is running; its worker is asked to stop")
-                }),
-                state => show::<v1::MoveReply>(&id, || out!("job {id} is {state}")),
-            }
+            let reply = client.change(request).await?;
+            show_cancellation(&id, &reply.state)
         }
-        JobCommand::Delete { job: id } => {
-            let Some(job) = optional(get(&id).await)?.and_then(|reply| reply.job) else {
-                return show::<v1::SweepReply>(id, || print_deleted(false));
-            };
-            let (queue, confirm, ids) = (job.queue.clone(), job.queue, vec![id.clone()]);
-            let reply = client
-                .change(v1::PurgeRequest { queue, confirm, ids, ..Default::default() })
-                .await?;
-            let refused =
-                |reason| Failure::new(exit::CONFLICT, format!("cannot delete job {id}: {reason}"));
-            match (reply.count, reply.skipped) {
-                (0, 0) => Err(refused("it is running").hint(format!(
-                    "`{} job cancel {}` stops it",
-                    command_prefix(),
-                    quoted(&id)
-                ))),
-                (0, _) => Err(refused("its key is kept until the end of its --window")),
-                _ => show::<v1::SweepReply>(&id, || print_deleted(true)),
-            }
+        JobCommand::Delete { job } => delete(&client, job).await,
+    }
+}
+
+async fn read_job(client: &Client, id: &str) -> Result<Option<v1::Job>, tenure_client::Error> {
+    let request = v1::JobGetRequest { id: id.to_owned(), ..Default::default() };
+    Ok(client.read(request).await?.job)
+}
+
+fn result_failure(error: JobResultError) -> Failure {
+    match error {
+        JobResultError::Service(error) => error.into(),
+        JobResultError::Failed { ref state, .. } => {
+            let code = if state == "dead" { exit::FAILURE } else { exit::CANCELLED };
+            Failure::new(code, error.to_string())
         }
     }
 }
 
+/// Retries a failed job, or explains why the server did not.
+async fn retry(client: &Client, id: String) -> CommandResult {
+    let job = read_job(client, &id).await?.unwrap_or_default();
+    let backoff = job.state == "backoff";
+    let request = v1::RedriveRequest {
+        queue: job.queue,
+        ids: vec![id.clone()],
+        backoff,
+        ..Default::default()
+    };
+    let reply = client.change(request).await?;
+    if reply.count > 0 {
+        return show::<v1::SweepReply>(&id, || out!("job {id} will be retried"));
+    }
+
+    let reason = match &*reply.key_holder {
+        "" if job.state == "dead" => "its queue is full".to_owned(),
+        "" if backoff => "it has not failed: its handler has snoozed or released it".to_owned(),
+        "" => format!("its state is {}, and only failed jobs can be retried", job.state),
+        other => format!("job {other} has its key"),
+    };
+    Err(Failure::new(exit::CONFLICT, format!("cannot retry job {id}: {reason}")))
+}
+
+/// Reports what a cancellation achieved, given the job's `state` after it.
+fn show_cancellation(id: &str, state: &str) -> CommandResult {
+    match state {
+        "done" => {
+            Err(Failure::new(exit::CONFLICT, format!("cannot cancel job {id}: it is already done")))
+        }
+        "leased" => {
+            show::<v1::MoveReply>(id, || out!("job {id} is running; its worker is asked to stop"))
+        }
+        state => show::<v1::MoveReply>(id, || out!("job {id} is {state}")),
+    }
+}
+
+/// Deletes a job by purging it from its queue, or explains why the server kept it.
+async fn delete(client: &Client, id: String) -> CommandResult {
+    let Some(job) = optional(read_job(client, &id).await)?.flatten() else {
+        return show::<v1::SweepReply>(id, || print_deleted(false));
+    };
+    let request = v1::PurgeRequest {
+        queue: job.queue.clone(),
+        confirm: job.queue,
+        ids: vec![id.clone()],
+        ..Default::default()
+    };
+    let reply = client.change(request).await?;
+
+    let refused =
+        |reason| Failure::new(exit::CONFLICT, format!("cannot delete job {id}: {reason}"));
+    match (reply.count, reply.skipped) {
+        (0, 0) => Err(refused("it is running").hint(format!(
+            "`{} job cancel {}` stops it",
+            command_prefix(),
+            quoted(&id)
+        ))),
+        (0, _) => Err(refused("its key is kept until the end of its --window")),
+        _ => show::<v1::SweepReply>(&id, || print_deleted(true)),
+    }
+}
+
+/// Lists the jobs of one queue, or of all queues with a column for the queue.
 pub(crate) async fn list(client: &Client, args: JobListArgs) -> CommandResult {
     let queues = match &args.queue {
         Some(name) => vec![name.clone()],
-        None => {
-            let page = |after, limit| v1::QueueListRequest {
-                after,
-                limit: Some(limit),
-                ..Default::default()
-            };
-            client
-                .list(usize::MAX, page, |it| {
-                    (it.queues.into_iter().map(|it| it.name).collect(), it.next)
-                })
-                .await?
-        }
+        None => queue_names(client).await?,
     };
-    let has_queue = args.queue.is_none();
-    let headings = format!(
-        "JOB, {}STATE, ATTEMPT, AGE, PAYLOAD, REASON",
-        if has_queue { "QUEUE, " } else { "" }
-    );
-    let row = |it: &v1::Job| {
-        let error =
-            it.attempts.last().filter(|_| it.state != "done").map_or("", |past| &past.error);
-        let detail = preview(if error.is_empty() { &it.reason } else { error }.as_bytes());
-        let mut row = row![
-            it.id,
-            it.state,
-            it.attempt,
-            format_duration_ms(it.age_ms),
-            preview(payload(it)),
-            detail
-        ];
-        if has_queue {
-            row.insert(1, it.queue.clone());
+
+    let is_all_queues = args.queue.is_none();
+    let queue_heading = if is_all_queues { "QUEUE, " } else { "" };
+    let headings = format!("JOB, {queue_heading}STATE, ATTEMPT, AGE, PAYLOAD, REASON");
+    let row = |job: &v1::Job| {
+        let mut row = job_row(job);
+        if is_all_queues {
+            row.insert(1, job.queue.clone());
         }
         row
     };
-    let (mut listing, state) =
-        (Listing::new(&headings, "jobs", args.limit), args.state.as_deref().unwrap_or("all"));
+
+    let mut listing = Listing::new(&headings, "jobs", args.limit);
+    let state = args.state.as_deref().unwrap_or("all");
     for queue in queues {
         let mut request =
             v1::JobListRequest { queue, state: state.to_owned(), ..Default::default() };
         loop {
+            // At the limit, ask for one more job, to learn whether the list is cut short.
             request.limit = listing.page_size().or(Some(1));
             let page = match client.read(request.clone()).await {
                 // An empty queue can be removed at any time.
-                Err(error) if has_queue && error.code() == Some(Code::NotFound) => break,
+                Err(error) if is_all_queues && error.code() == Some(Code::NotFound) => break,
                 page => page?,
             };
             if listing.page_size().is_none() && !page.jobs.is_empty() {
-                return listing.finish(true);
+                return listing.finish_truncated();
             }
+
             listing.print_response::<v1::JobListReply>(page.jobs.iter().map(row).collect())?;
             request.after = page.next;
             if request.after.is_empty() {
@@ -220,7 +224,25 @@ pub(crate) async fn list(client: &Client, args: JobListArgs) -> CommandResult {
             }
         }
     }
-    listing.finish(false)
+    listing.finish()
+}
+
+async fn queue_names(client: &Client) -> Result<Vec<String>, tenure_client::Error> {
+    let page =
+        |after, limit| v1::QueueListRequest { after, limit: Some(limit), ..Default::default() };
+    let names = |reply: v1::QueueListReply| {
+        (reply.queues.into_iter().map(|queue| queue.name).collect(), reply.next)
+    };
+    client.list(usize::MAX, page, names).await
+}
+
+fn job_row(job: &v1::Job) -> Vec<String> {
+    let reason = match job.attempts.last() {
+        Some(attempt) if job.state != "done" && !attempt.error.is_empty() => &attempt.error,
+        _ => &job.reason,
+    };
+    let age = format_duration_ms(job.age_ms);
+    row![job.id, job.state, job.attempt, age, preview(payload(job)), preview(reason.as_bytes())]
 }
 
 /// As much of the payload as the message has.
@@ -242,20 +264,23 @@ fn excerpt(value: &[u8], size: u64) -> String {
 pub(crate) fn print_job(job: &v1::Job) {
     let result = text_or_bytes(&job.result, &job.result_bytes);
     let unless_zero = |number: i64| if number == 0 { String::new() } else { number.to_string() };
-    let is_finished = ["done", "dead", "cancelled"].contains(&&*job.state);
-    let remaining = match &*job.state {
-        _ if is_finished => "kept for",
+    let stop_note = if job.cancel_requested { ", and asked to stop" } else { "" };
+    let headers: Vec<_> =
+        job.headers.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let remaining =
+        if job.remaining_ms == 0 { String::new() } else { format_duration_ms(job.remaining_ms) };
+    let remaining_label = match &*job.state {
+        _ if is_finished(job) => "kept for",
         "leased" => "visibility left",
         _ => "ready in",
     };
+
+    // Empty fields are not printed.
     print_fields(&[
         ("job", job.id.clone()),
         ("queue", job.queue.clone()),
         ("key", job.key().to_owned()),
-        (
-            "state",
-            job.state.clone() + if job.cancel_requested { ", and asked to stop" } else { "" },
-        ),
+        ("state", job.state.clone() + stop_note),
         ("reason", job.reason.clone()),
         ("payload", excerpt(payload(job), job.payload_size)),
         ("progress", job.progress.clone()),
@@ -267,25 +292,20 @@ pub(crate) fn print_job(job: &v1::Job) {
         ("group", job.group.clone()),
         ("tenant", job.tenant.clone()),
         ("merge key", job.merge_key.clone()),
-        (
-            "headers",
-            job.headers
-                .iter()
-                .map(|(name, value)| format!("{name}={value}"))
-                .collect::<Vec<_>>()
-                .join(", "),
-        ),
+        ("headers", headers.join(", ")),
         ("traceparent", job.traceparent.clone()),
-        (
-            remaining,
-            if job.remaining_ms == 0 {
-                String::new()
-            } else {
-                format_duration_ms(job.remaining_ms)
-            },
-        ),
+        (remaining_label, remaining),
         ("effect key", job.effect_key.clone()),
     ]);
+    print_timeline(job);
+}
+
+fn is_finished(job: &v1::Job) -> bool {
+    ["done", "dead", "cancelled"].contains(&&*job.state)
+}
+
+/// Prints what has happened to a job, oldest first. All times are in milliseconds before now.
+fn print_timeline(job: &v1::Job) {
     let mut events = Vec::new();
     let mut add = |began: u64, ended: Option<u64>, event: String, outcome: &str, detail: &str| {
         let took =
@@ -298,6 +318,7 @@ pub(crate) fn print_job(job: &v1::Job) {
     let attempt = |number: u32, worker: &str| {
         format!("attempt {number}{}{worker}", if worker.is_empty() { "" } else { " by " })
     };
+
     if !job.details_expired {
         add(job.age_ms, None, "enqueued".to_owned(), "", "");
     }
@@ -310,6 +331,8 @@ pub(crate) fn print_job(job: &v1::Job) {
             &past.error,
         );
     }
+
+    // The attempt that finished the job, or is still running, is not among the past ones.
     if let Some(run_ms) = job.run_ms {
         let outcome = if job.state == "done" { "succeeded" } else { "cancelled" };
         add(
@@ -322,6 +345,7 @@ pub(crate) fn print_job(job: &v1::Job) {
     } else if job.state == "leased" {
         add(job.since_ms, None, attempt(job.attempt, &job.worker), "running", "");
     }
+
     for step in &job.steps {
         let detail = match step.attempts {
             _ if step.state == "needs-reconcile" && !step.key.is_empty() => {
@@ -332,9 +356,10 @@ pub(crate) fn print_job(job: &v1::Job) {
         };
         add(step.began_ms, step.ended_ms, format!("  step {}", step.name), &step.state, &detail);
     }
-    if is_finished {
+    if is_finished(job) {
         add(job.since_ms, None, job.state.clone(), "", "");
     }
+
     events.sort_by_key(|(began, _)| *began);
     print_extra_table("WHEN, EVENT, OUTCOME, TOOK, DETAIL", events.into_iter().map(|(_, row)| row));
 }

@@ -197,48 +197,56 @@ pub(crate) async fn run(common: &CommonArgs, command: KvCommand) -> CommandResul
     }
 }
 
+/// Prints one key's value, or a range of keys. Only a missing single key is a failure.
 pub(crate) async fn get(common: &CommonArgs, args: GetArgs) -> CommandResult {
     let client = common.client()?;
     let (key, end, prefix) = args.span.bytes();
-    let one = !prefix && end.is_none();
+    let is_single_key = !prefix && end.is_none();
     // To read a single key, end the range at the next possible key, which has a zero byte appended.
-    let end = end.or_else(|| one.then(|| [&key[..], &[0]].concat()));
-    let range =
-        client.range(key.clone()).set_if(args.revision > 0, |range| range.at(args.revision));
-    let range = range
-        .with(end, |it, end| it.until(end))
+    let end = end.or_else(|| is_single_key.then(|| [&key[..], &[0]].concat()));
+
+    let range = client
+        .range(key.clone())
+        .set_if(args.revision > 0, |range| range.at(args.revision))
+        .with(end, |range, end| range.until(end))
         .set_if(prefix, Range::prefix)
         .set_if(args.keys_only, Range::keys_only)
         .set_if(args.count_only, Range::count_only)
-        .set_if(args.stale, Range::stale);
-    let range = range.set_if(args.limit > 0, |range| range.limit(args.limit));
+        .set_if(args.stale, Range::stale)
+        .set_if(args.limit > 0, |range| range.limit(args.limit));
     let range = if args.limit > 0 || args.count_only { range.await? } else { range.all().await? };
+
     list_names::<v1::RangeReply>(&keys_of(&range.records), || match &range.records[..] {
         _ if args.count_only => out!("{}", range.count),
-        [record] if one && !args.keys_only => print_value(&record.value),
-        records => print_records(records, args.print_value_only, args.keys_only),
+        [record] if is_single_key && !args.keys_only => print_value(&record.value),
+        records if args.keys_only => print_records(records, RecordParts::Keys),
+        records if args.print_value_only => print_records(records, RecordParts::Values),
+        records => print_records(records, RecordParts::Both),
     })?;
-    report_limit(
-        range.records.len(),
-        args.limit > 0 && !args.count_only && range.count > range.records.len() as u64,
-    );
+    let is_truncated =
+        args.limit > 0 && !args.count_only && range.count > range.records.len() as u64;
+    report_limit(range.records.len(), is_truncated);
     if args.stale && output_format() == OutputFormat::Table {
         let age = range.age.map_or("of unknown age".to_owned(), |age| {
             format!("at most {} ms old", age.as_millis())
         });
         err!("revision {}, {age}", range.revision);
     }
-    found((!one || range.count > 0).then_some(ExitCode::SUCCESS), "key", readable(&key, &[]))
+
+    let is_found = !is_single_key || range.count > 0;
+    found(is_found.then_some(ExitCode::SUCCESS), "key", readable(&key, &[]))
 }
 
 async fn list_keys(client: &Client, prefix: Vec<u8>, limit: Option<usize>) -> CommandResult {
-    let (mut listing, mut next) =
-        (Listing::new("KEY, VERSION, REVISION, VALUE", "records", limit), Default::default());
+    let mut listing = Listing::new("KEY, VERSION, REVISION, VALUE", "records", limit);
+    let mut next = Default::default();
+
     // The pages are not tied to one revision, because a slow reader could outlast it.
     while let Some(limit) = listing.page_size() {
         let page = client.range(prefix.clone()).prefix().limit(limit).resume(next).await?;
-        let row = |it: &Record| {
-            row![readable(&it.key, &[]), it.version, it.mod_revision, preview(&it.value)]
+        let row = |record: &Record| {
+            let key = readable(&record.key, &[]);
+            row![key, record.version, record.mod_revision, preview(&record.value)]
         };
         let rows = page.records.iter().map(row).collect();
         listing.print_page(
@@ -246,12 +254,13 @@ async fn list_keys(client: &Client, prefix: Vec<u8>, limit: Option<usize>) -> Co
             rows,
             take_latest_response::<v1::RangeReply>,
         )?;
+
         if page.next.is_empty() {
-            return listing.finish(false);
+            return listing.finish();
         }
         next = page.next;
     }
-    listing.finish(true)
+    listing.finish_truncated()
 }
 
 fn keys_of(records: &[Record]) -> Vec<&[u8]> {
@@ -267,14 +276,22 @@ fn show_key<A: Message + Name>(key: &[u8], table: impl FnOnce()) -> CommandResul
     Ok(ExitCode::SUCCESS)
 }
 
+/// What to print of each record.
+#[derive(Clone, Copy, PartialEq)]
+enum RecordParts {
+    Keys,
+    Values,
+    Both,
+}
+
 /// Prints each key and each value on its own line, like etcdctl.
-fn print_records(records: &[Record], values_only: bool, keys_only: bool) {
+fn print_records(records: &[Record], parts: RecordParts) {
     let mut text = Vec::new();
     for record in records {
-        if !values_only || keys_only {
+        if parts != RecordParts::Values {
             text.extend([&record.key[..], b"\n"].concat());
         }
-        if !keys_only {
+        if parts != RecordParts::Keys {
             text.extend([&record.value[..], b"\n"].concat());
         }
     }
@@ -302,16 +319,16 @@ pub(crate) async fn put(common: &CommonArgs, args: PutArgs) -> CommandResult {
     let key = args.key.into_vec();
     let put = client.put(key.clone(), payload(args.value)?).session(args.session);
     let put = put
-        .with(args.guard.require_lock, |it, proof| it.require_lock(proof))
+        .with(args.guard.require_lock, |put, proof| put.require_lock(proof))
         .set_if(args.if_absent, Put::expect_absent)
         .with(args.if_version, Put::expect_version)
         .with(args.if_revision, Put::expect_mod_revision)
-        .with(args.if_value, |it, value| it.expect_value(value.into_vec()))
+        .with(args.if_value, |put, value| put.expect_value(value.into_vec()))
         .set_if(args.prev, Put::prev);
     let done = put.await.map_err(|error| key_failure(&key, error))?;
     show_key::<v1::PutReply>(&key, || {
         out!("ok, revision {}", done.revision);
-        print_records(done.prev.as_slice(), false, false);
+        print_records(done.prev.as_slice(), RecordParts::Both);
     })
 }
 
@@ -323,19 +340,20 @@ pub(crate) async fn delete(common: &CommonArgs, args: DeleteArgs) -> CommandResu
         return Err(Failure::usage("this deletes all keys, and cannot be undone")
             .hint("add --yes to do it"));
     }
+
     let delete = client
         .delete(key.clone())
-        .with(range_end, |it, end| it.until(end))
-        .set_if(prefix, Delete::prefix);
-    let delete = delete
-        .with(args.guard.require_lock, |it, proof| it.require_lock(proof))
+        .with(range_end, |delete, end| delete.until(end))
+        .set_if(prefix, Delete::prefix)
+        .with(args.guard.require_lock, |delete, proof| delete.require_lock(proof))
         .with(args.if_version, Delete::expect_version)
         .with(args.if_revision, Delete::expect_mod_revision)
         .set_if(args.prev, Delete::prev);
-    let done = delete.await.map_err(|error| key_failure(&key, error))?;
+    let reply = delete.await.map_err(|error| key_failure(&key, error))?;
+
     show_key::<v1::DeleteReply>(&key, || {
-        out!("{} deleted, revision {}", done.deleted, done.revision);
-        print_records(&done.prev, false, false);
+        out!("{} deleted, revision {}", reply.deleted, reply.revision);
+        print_records(&reply.prev, RecordParts::Both);
     })
 }
 

@@ -73,7 +73,12 @@ pub(crate) struct LockArgs {
     name: Option<String>,
     /// Wait at most this long for the lock
     #[arg(long, short = 'w', visible_alias = "timeout", conflicts_with = "nonblock")]
-    #[arg(default_value = "30s", value_name = "DURATION", value_parser = duration, add = ZeroIsAValue)]
+    #[arg(
+        default_value = "30s",
+        value_name = "DURATION",
+        value_parser = duration,
+        add = ZeroIsAValue
+    )]
     wait: Duration,
     #[command(flatten)]
     hold: HoldArgs,
@@ -162,7 +167,12 @@ struct HoldArgs {
     #[arg(long, short = 'E', value_name = "CODE", default_value_t = exit::FAILURE)]
     conflict_exit_code: u8,
     /// Exit code if it was lost while the command ran
-    #[arg(long, visible_alias = "lost-exit-code", value_name = "CODE", default_value_t = exit::LOST)]
+    #[arg(
+        long,
+        visible_alias = "lost-exit-code",
+        value_name = "CODE",
+        default_value_t = exit::LOST
+    )]
     lost_code: u8,
     /// The signal that asks the command to stop
     #[arg(long, value_parser = signal(), default_value = "term", value_name = "SIGNAL")]
@@ -215,6 +225,7 @@ impl LockArgs {
         if self.lock_delay.is_some_and(|delay| delay > Duration::from_secs(60)) {
             return Err(Failure::usage("--lock-delay must be at most 60s"));
         }
+
         if self.command.is_empty() {
             return Err(Failure::usage(format!("no command to run while `{name}` is held")).hint(
                 format!("`{} lock get {}` shows who holds it", command_prefix(), quoted(name)),
@@ -229,11 +240,11 @@ impl LockArgs {
     fn acquire<'a>(&self, session: &'a Session) -> Acquire<'a> {
         let acquire = session.lock(self.name()).priority(self.priority);
         acquire
-            .set_if(self.shared, |it| it.shared())
-            .with(self.permits.zip(self.of), |it, (permits, of)| it.permits(permits, of))
-            .with(&self.owner, |it, owner| it.owner(owner))
-            .with(self.lock_delay, |it, delay| it.lock_delay(delay))
-            .with(self.min_hold, |it, least| it.min_hold(least))
+            .set_if(self.shared, |acquire| acquire.shared())
+            .with(self.permits.zip(self.of), |acquire, (permits, of)| acquire.permits(permits, of))
+            .with(&self.owner, |acquire, owner| acquire.owner(owner))
+            .with(self.lock_delay, |acquire, delay| acquire.lock_delay(delay))
+            .with(self.min_hold, |acquire, least| acquire.min_hold(least))
     }
 }
 
@@ -299,7 +310,14 @@ pub(crate) struct ElectArgs {
     )]
     priority: i32,
     /// Wait at most this long to be elected [default: no limit]
-    #[arg(long, short = 'w', value_name = "DURATION", value_parser = duration, conflicts_with = "nonblock", add = ZeroIsAValue)]
+    #[arg(
+        long,
+        short = 'w',
+        value_name = "DURATION",
+        value_parser = duration,
+        conflicts_with = "nonblock",
+        add = ZeroIsAValue
+    )]
     wait: Option<Duration>,
     #[command(flatten)]
     hold: HoldArgs,
@@ -325,14 +343,14 @@ pub(crate) async fn elect(common: &CommonArgs, args: ElectArgs) -> CommandResult
     if args.command.is_empty() {
         return show_lock(&common.client()?, name).await;
     }
-    let (yields, command) = (args.yields, &args.command);
+
     let locked = LockedCommand {
         name,
         hold: &args.hold,
         wait: args.wait,
         leftovers: Leftovers::End,
-        yields,
-        command,
+        yields: args.yields,
+        command: &args.command,
     };
     locked
         .run(common, |session| session.lock(name).value(args.value.clone()).priority(args.priority))
@@ -384,16 +402,20 @@ async fn release_after_command(
     let lost = |when: &str, reason: &dyn fmt::Display, hint: &str| {
         Err(Failure::new(lost_code, format!("{label} was lost {when}: {reason}")).hint(hint))
     };
+
     if let Some(reason) = &ended.stopped {
         let hint = "the command was stopped. The next owner has a higher token: writes that carry \
             the old one are refused";
         return lost("while the command ran", reason, hint);
     }
+
     let release_timeout = if ended.is_interrupted || ended.was_killed() {
         RELEASE_TIMEOUT_AFTER_SIGNAL
     } else {
         RELEASE_TIMEOUT
     };
+    // A refused release shows that the lock was already gone. Other failures only delay the next
+    // holder.
     match timeout(common.scale_timeout(release_timeout), guard.release()).await {
         Ok(Ok(())) => {}
         Ok(Err(error))
@@ -438,26 +460,30 @@ impl LockedCommand<'_> {
     ) -> CommandResult {
         self.hold.check()?;
         let mut signals = Signals::catch()?;
+
         let client = common.client()?;
-        let session =
-            client.session().ttl(self.hold.ttl).name(format!("tenure lock {}", self.name));
-        let session = session
+        let session = client
+            .session()
+            .ttl(self.hold.ttl)
+            .name(format!("tenure lock {}", self.name))
             .metadata("command", redacted_command(self.command))
-            .metadata("host", hostname());
-        let session = session
+            .metadata("host", hostname())
             .metadata("pid", std::process::id().to_string())
             .metadata("user", login_name())
             .await?;
+
         let work = async {
             let guard = signals.or_terminate(self.take(acquire(&session), &session)).await??;
             self.run_under(common, guard, &mut signals).await
         };
-        let done = work.await;
+        let result = work.await;
+
         // If this request is lost, the session expires after its TTL.
         let _ = timeout(common.scale_timeout(SESSION_END_TIMEOUT), session.end()).await;
-        done
+        result
     }
 
+    /// Acquires the lock, waiting as long as the flags allow, and shows what it waits for.
     async fn take(&self, acquire: Acquire<'_>, session: &Session) -> Result<LockGuard, Failure> {
         let acquire = match self.wait {
             // Send the request without a wait time: the server then responds immediately, so the
@@ -467,18 +493,17 @@ impl LockedCommand<'_> {
             Some(wait) => acquire.wait(wait),
             None => acquire.wait_for_ever(),
         };
+
         let client = session.client();
         let label = format!("lock `{}`", self.name);
-        match with_wait_status(&label, async { acquire.await }, || {
-            wait_status(client, self.name, session.id())
-        })
-        .await
-        {
+        let status = || wait_status(client, self.name, session.id());
+        match with_wait_status(&label, async { acquire.await }, status).await {
             Ok(guard) => Ok(guard),
             Err(error) if matches!(error.code(), Some(Code::Held | Code::TimeoutWaiting)) => {
                 Err(self.held_failure(client, &error).await)
             }
             Err(error) => {
+                // If the refusal says that the lock is a semaphore, suggest the matching flags.
                 let of = error
                     .problem()
                     .and_then(|problem| problem.number("permits"))
@@ -515,6 +540,8 @@ impl LockedCommand<'_> {
         Failure::new(self.hold.conflict_exit_code, message).hint(hint)
     }
 
+    /// Runs the command with the grant in its environment, stops it if the lock is lost, and
+    /// releases the lock afterwards.
     async fn run_under(
         &self,
         common: &CommonArgs,
@@ -522,7 +549,8 @@ impl LockedCommand<'_> {
         signals: &mut Signals,
     ) -> CommandResult {
         let guard = Arc::new(guard);
-        let (name, held) = (guard.name(), Arc::clone(&guard));
+        let name = guard.name();
+        let held = Arc::clone(&guard);
         let mut command = supervise::Command::new(common, self.command)
             .env("TENURE_LOCK", name)
             .token(supervise::Grant::Lock, guard.token(), guard.session().client())
@@ -533,8 +561,11 @@ impl LockedCommand<'_> {
             .env("ETCD_LOCK_REV", guard.token().to_string())
             .env("CONSUL_LOCK_HELD", "true")
             .with_lease(move || LeaseStatus::of(held.check(), held.deadline()));
-        (command.grace, command.warning) = (self.hold.grace, self.hold.warn_signal);
+        command.grace = self.hold.grace;
+        command.warning = self.hold.warn_signal;
         command.leftovers = self.leftovers;
+
+        // Yielding only asks the command to stop. The lock is held until it does.
         let yielding = async {
             guard.should_yield().await;
             supervise::print_nonblocking(
@@ -550,6 +581,7 @@ impl LockedCommand<'_> {
             ended = signals.forward_during(command.run()) => ended?,
             never = yielding, if self.yields => match never {},
         };
+
         let guard =
             Arc::into_inner(guard).expect("the supervisor of the command has ended with it");
         release_after_command(common, guard, self.hold.lost_code, ended).await
@@ -606,57 +638,63 @@ fn and_others(info: &v1::Lock) -> String {
 async fn run_verb(client: &Client, command: &str, verb: LockVerb) -> CommandResult {
     match verb {
         LockVerb::List(ListArgs { prefix, limit }) => {
-            list!(client, LockListRequest { prefix: prefix } => locks, limit, "LOCK, TOKEN, HELD, WAITING, PROTOCOL, HOLDER", row)
+            let headings = "LOCK, TOKEN, HELD, WAITING, PROTOCOL, HOLDER";
+            list!(client, LockListRequest { prefix: prefix } => locks, limit, headings, row)
         }
         LockVerb::Get { name } => show_lock(client, &name).await,
-        // The holder may still be working, so the user must identify the grant by its token.
-        LockVerb::Release { name, token: None, .. } => {
-            let info = client.lock_info(&name).await?;
-            if info.holders.is_empty() {
-                refuse_other_protocols(client, &name).await?;
-            }
-            let Some(((holders, _), first)) = describe_holders(&info).zip(info.holders.first())
-            else {
-                // Fail, because the user may have meant to run the command `name` under a lock
-                // called "release".
-                let free = Failure::new(exit::NOT_FOUND, format!("lock `{name}` is not held"));
-                return Err(free.hint(verb_as_name_hint(command, "release")));
-            };
-            let release = format!(
-                "{} {command} release {} --token {}",
-                command_prefix(),
-                quoted(&name),
-                first.token
-            );
-            Err(Failure::usage(format!("lock `{name}` is {holders}, and was not released")).hint(
-                format!("it is released when its command ends; `{release}` takes it away by force"),
-            ))
-        }
+        LockVerb::Release { name, token: None, .. } => refuse_release(client, command, name).await,
         LockVerb::Release { name, token: Some(token), reason } => {
-            let request = v1::LockForceReleaseRequest {
-                name: name.clone(),
-                expected_token: token,
-                reason,
-                ..Default::default()
-            };
-            let done = client.change(request).await;
-            if matches!(done, Err(tenure_client::Error::Refused(_))) {
-                refuse_other_protocols(client, &name).await?;
-            }
-            let done = done.map_err(|error| {
-                let hint = format!(
-                    "`{} lock get {}` shows the holder and its token",
-                    command_prefix(),
-                    quoted(&name)
-                );
-                let is_other = error.code() == Some(Code::Fenced);
-                Failure::from(error).hint_if(is_other.then_some(hint))
-            })?;
-            show::<v1::LockForceReleaseReply>(&name, || {
-                out!("took lock `{name}` away from {} under token {token}", done.taken);
-            })
+            force_release(client, name, token, reason).await
         }
     }
+}
+
+/// Refuses a release without a token, and suggests the full command. The holder may still be
+/// working, so the user must identify the grant.
+async fn refuse_release(client: &Client, command: &str, name: String) -> CommandResult {
+    let info = client.lock_info(&name).await?;
+    if info.holders.is_empty() {
+        refuse_other_protocols(client, &name).await?;
+    }
+    let Some(((holders, _), first)) = describe_holders(&info).zip(info.holders.first()) else {
+        // Fail, because the user may have meant to run the command `name` under a lock
+        // called "release".
+        let free = Failure::new(exit::NOT_FOUND, format!("lock `{name}` is not held"));
+        return Err(free.hint(verb_as_name_hint(command, "release")));
+    };
+
+    let release =
+        format!("{} {command} release {} --token {}", command_prefix(), quoted(&name), first.token);
+    Err(Failure::usage(format!("lock `{name}` is {holders}, and was not released"))
+        .hint(format!("it is released when its command ends; `{release}` takes it away by force")))
+}
+
+/// Takes the lock away from the holder that has `token`.
+async fn force_release(client: &Client, name: String, token: u64, reason: String) -> CommandResult {
+    let request = v1::LockForceReleaseRequest {
+        name: name.clone(),
+        expected_token: token,
+        reason,
+        ..Default::default()
+    };
+    let reply = client.change(request).await;
+
+    if matches!(reply, Err(tenure_client::Error::Refused(_))) {
+        refuse_other_protocols(client, &name).await?;
+    }
+    let reply = reply.map_err(|error| {
+        let hint = format!(
+            "`{} lock get {}` shows the holder and its token",
+            command_prefix(),
+            quoted(&name)
+        );
+        let is_wrong_token = error.code() == Some(Code::Fenced);
+        Failure::from(error).hint_if(is_wrong_token.then_some(hint))
+    })?;
+
+    show::<v1::LockForceReleaseReply>(&name, || {
+        out!("took lock `{name}` away from {} under token {token}", reply.taken);
+    })
 }
 
 async fn resize(client: &Client, name: &str, permits: u32) -> CommandResult {
@@ -698,12 +736,13 @@ async fn refuse_other_protocols(client: &Client, name: &str) -> Result<(), Failu
 }
 
 async fn show_lock(client: &Client, name: &str) -> CommandResult {
-    let (native, others) = (client.lock_info(name).await, of_other_protocols(client, name).await);
-    let others = others.unwrap_or_default();
+    let native = client.lock_info(name).await;
+    let others = of_other_protocols(client, name).await.unwrap_or_default();
     let Some(first) = others.first() else {
         let native = native?;
         return show::<v1::LockGetReply>(name, || print_lock(&native));
     };
+
     let native = native.ok().filter(|lock| !lock.holders.is_empty());
     let reply =
         v1::LockGetReply { lock: Some(native.as_ref().unwrap_or(first).clone()), header: None };
@@ -736,6 +775,7 @@ fn row(info: &v1::Lock) -> Vec<String> {
     }
 }
 
+/// Prints a summary of a lock, and then tables of its holders, waiters and recent events.
 fn print_lock(info: &v1::Lock) {
     let free = match info.permits {
         0 => String::new(),
@@ -746,7 +786,7 @@ fn print_lock(info: &v1::Lock) {
         1 => "1 holder".to_owned(),
         holders => format!("{holders} holders"),
     };
-    let of = if info.protocol() == v1::LockProtocol::Tenure {
+    let protocol_note = if info.protocol() == v1::LockProtocol::Tenure {
         String::new()
     } else {
         format!(" ({})", protocol(info))
@@ -755,54 +795,74 @@ fn print_lock(info: &v1::Lock) {
         v1::LockProtocol::Consul => "waiters unknown".to_owned(),
         _ => format!("{} waiting", info.waiter_count),
     };
-    out!("lock `{}`{of}: {held}{free}, {waiting}", single_line(&info.name));
-    let holders = info.holders.iter().map(|it| {
-        let held = if it.delay_remaining_ms == 0 {
-            format_duration_ms(it.held_ms)
-        } else {
-            format!("kept {}", format_duration_ms(it.delay_remaining_ms))
-        };
-        let (mode, owner_text) =
-            (mode(it.mode()), describe_owner(&it.metadata, &it.session_name, it.session));
-        row![
-            it.token,
-            held,
-            format_duration_ms(it.remaining_ms),
-            mode,
-            slots(&it.slots),
-            it.session,
-            owner(&it.owner_id),
-            owner_text
-        ]
-    });
-    if let Some(value) = holder(info)
-        .map(|it| text_or_bytes(&it.value, &it.value_bytes))
-        .filter(|value| !value.is_empty())
+    out!("lock `{}`{protocol_note}: {held}{free}, {waiting}", single_line(&info.name));
+
+    let value = holder(info).map(|holder| text_or_bytes(&holder.value, &holder.value_bytes));
+    if let Some(value) = value
+        && !value.is_empty()
     {
         out!("value: {}", preview(value));
     }
     if info.should_yield {
         out!("the holder should yield: a waiter has a higher priority");
     }
-    print_extra_table("TOKEN, HELD, REMAINING, MODE, SLOTS, SESSION, OWNER, HOLDER", holders);
-    let waiters = info.waiters.iter().map(|it| {
-        let owner_text = describe_owner(&it.metadata, &it.session_name, it.session);
+
+    print_holders(info);
+    print_waiters(info);
+    print_events(info);
+}
+
+fn print_holders(info: &v1::Lock) {
+    let holders = info.holders.iter().map(|holder| {
+        let held = if holder.delay_remaining_ms == 0 {
+            format_duration_ms(holder.held_ms)
+        } else {
+            format!("kept {}", format_duration_ms(holder.delay_remaining_ms))
+        };
         row![
-            it.position,
-            format_duration_ms(it.waited_ms),
-            mode(it.mode()),
-            it.priority,
-            it.session,
-            owner(&it.owner_id),
-            owner_text
+            holder.token,
+            held,
+            format_duration_ms(holder.remaining_ms),
+            mode(holder.mode()),
+            slots(&holder.slots),
+            holder.session,
+            owner(&holder.owner_id),
+            describe_owner(&holder.metadata, &holder.session_name, holder.session)
+        ]
+    });
+    print_extra_table("TOKEN, HELD, REMAINING, MODE, SLOTS, SESSION, OWNER, HOLDER", holders);
+}
+
+fn print_waiters(info: &v1::Lock) {
+    let waiters = info.waiters.iter().map(|waiter| {
+        row![
+            waiter.position,
+            format_duration_ms(waiter.waited_ms),
+            mode(waiter.mode()),
+            waiter.priority,
+            waiter.session,
+            owner(&waiter.owner_id),
+            describe_owner(&waiter.metadata, &waiter.session_name, waiter.session)
         ]
     });
     print_extra_table("POSITION, WAITED, MODE, PRIORITY, SESSION, OWNER, WAITS", waiters);
-    let events = info.events.iter().map(|it| {
-        let [ago, after] = [it.ago_ms, it.after_ms].map(format_duration_ms);
-        let known = ["user", "host", "command"].iter().filter_map(|name| it.metadata.get(*name));
-        let owner_text = known.map(String::as_str).collect::<Vec<_>>().join(", ");
-        row![ago, it.kind, it.token, it.session, owner(&it.owner_id), after, owner_text, it.detail]
+}
+
+fn print_events(info: &v1::Lock) {
+    let events = info.events.iter().map(|event| {
+        let details =
+            ["user", "host", "command"].iter().filter_map(|name| event.metadata.get(*name));
+        let actor = details.map(String::as_str).collect::<Vec<_>>().join(", ");
+        row![
+            format_duration_ms(event.ago_ms),
+            event.kind,
+            event.token,
+            event.session,
+            owner(&event.owner_id),
+            format_duration_ms(event.after_ms),
+            actor,
+            event.detail
+        ]
     });
     print_extra_table("AGO, EVENT, TOKEN, SESSION, OWNER, AFTER, ACTOR, DETAIL", events);
 }

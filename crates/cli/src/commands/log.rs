@@ -78,9 +78,13 @@ pub(crate) fn run(command: LogCommand) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Works through a file, because a cluster without a leader cannot authenticate anyone.
+/// Lets a member continue although writes are lost, by renaming the marker file that it left. A
+/// repeat succeeds too. This works through files because a cluster without a leader cannot
+/// authenticate anyone.
 fn accept_loss(directory: &Path) -> Result<(), Failure> {
-    let (path, accepted) = (directory.display(), directory.join(LOSS_ACCEPTED_FILE));
+    let path = directory.display();
+
+    // Either the member's history has forked from the cluster's...
     let fork_accepted = directory.join(FORK_ACCEPTED_FILE);
     match std::fs::rename(directory.join(FORKED_FILE), &fork_accepted) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -96,6 +100,9 @@ fn accept_loss(directory: &Path) -> Result<(), Failure> {
             return Ok(());
         }
     }
+
+    // ...or its log is torn, and it waits for the lost entries.
+    let accepted = directory.join(LOSS_ACCEPTED_FILE);
     match std::fs::rename(directory.join(TORN_LOG_FILE), &accepted) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound || !directory.exists() => {
             Err(Failure::new(exit::FAILURE, format!("cannot change {path}: {error}")))
@@ -129,20 +136,24 @@ fn log_failure(error: LogError) -> Failure {
 fn find(log: &mut StoppedLog, index: u64) -> Result<Option<LogEntry>, Failure> {
     let found = log.entry(index).map_err(log_failure)?;
     if found.entry.is_none() && index <= found.last {
-        let reason = match found.first > found.last {
-            true => "the log has no entries: the newest snapshot has all of them".to_owned(),
-            false => format!("the log has entries {} to {}", found.first, found.last),
+        let reason = if found.first > found.last {
+            "the log has no entries: the newest snapshot has all of them".to_owned()
+        } else {
+            format!("the log has entries {} to {}", found.first, found.last)
         };
         return Err(Failure::new(exit::NOT_FOUND, reason));
     }
     Ok(found.entry)
 }
 
+/// Prints entry `index` of a stopped member's log, whether it can be skipped, and an excerpt of its
+/// transactions.
 fn show(directory: &Path, index: u64) -> Result<(), Failure> {
     let mut log = open(directory)?;
     let Some(entry) = find(&mut log, index)? else {
         return Err(Failure::new(exit::NOT_FOUND, format!("the log ends before entry {index}")));
     };
+
     out!("entry {index}, term {}, {} bytes", entry.term, entry.data.len());
     if entry.is_skipped {
         out!("left out");
@@ -150,6 +161,7 @@ fn show(directory: &Path, index: u64) -> Result<(), Failure> {
     if let Some(reason) = StoppedLog::skip_blocker(&entry) {
         out!("cannot be left out: {reason}");
     }
+
     if entry.changes_members || entry.data.is_empty() {
         return Ok(());
     }
@@ -160,6 +172,7 @@ fn show(directory: &Path, index: u64) -> Result<(), Failure> {
             return Ok(());
         }
     };
+
     out!("{} transaction{}", batch.txns.len(), if batch.txns.len() == 1 { "" } else { "s" });
     for txn in batch.txns.iter().take(PRINTED_TXNS_MAX) {
         let text = describe(txn);
@@ -201,9 +214,12 @@ fn describe_ops(ops: &[Op]) -> String {
     ops.iter().map(describe).collect::<Vec<_>>().join(", ")
 }
 
+/// Marks entry `index` to be skipped from the next start on. Without `term`, it must be the entry
+/// at which this member crashed. With `term`, the member need not even have the entry yet.
 fn skip(directory: &Path, index: u64, term: Option<u64>) -> Result<(), Failure> {
     let mut log = open(directory)?;
     let entry = find(&mut log, index)?;
+
     let refuse = |reason: String| Err(Failure::new(exit::CONFLICT, reason));
     let term = match (&entry, term) {
         (None, None) => {
@@ -226,7 +242,7 @@ fn skip(directory: &Path, index: u64, term: Option<u64>) -> Result<(), Failure> 
                 return refuse(format!("entry {index} has term {} here", entry.term));
             }
             if requested_term.is_none()
-                && log.crash_record().is_none_or(|tried| tried.index != index)
+                && log.crash_record().is_none_or(|crash| crash.index != index)
             {
                 let reason = format!("no start of this member has ended with entry {index}");
                 return Err(Failure::new(exit::CONFLICT, reason).hint(format!(
@@ -237,6 +253,7 @@ fn skip(directory: &Path, index: u64, term: Option<u64>) -> Result<(), Failure> 
             entry.term
         }
     };
+
     log.skip(index, term).map_err(log_failure)?;
     out!(
         "entry {index} is left out from the next start on; clients must repeat the requests in it"

@@ -125,37 +125,7 @@ pub(crate) enum MemberCommand {
 
 pub(crate) async fn run(common: &CommonArgs, command: MemberCommand) -> CommandResult {
     match command {
-        MemberCommand::List(LimitArg { limit }) => {
-            let mut now = call(common, v1::MemberListRequest {}).await?;
-            now.members.sort_by(|a, b| a.name.cmp(&b.name));
-            let count = now.members.len();
-            now.members.truncate(limit.unwrap_or(usize::MAX));
-            replace_response(&now);
-            let headings = "NAME, ID, ROLE, CONNECTED, TLS, LAG, PEER, CLIENTS, VERSION";
-            let exit_code = list::<v1::MemberListReply, _>(&now.members, headings, |it| {
-                let yes = |yes: bool| if yes { "yes" } else { "no" };
-                let lag = it.lag.map_or_else(|| "?".to_owned(), |lag| lag.to_string());
-                let (id, clients) = (format!("{:016x}", it.id), it.client_urls.join(","));
-                row![
-                    it.name,
-                    id,
-                    role(it),
-                    yes(it.connected),
-                    yes(it.encrypted),
-                    lag,
-                    it.peer,
-                    clients,
-                    it.version
-                ]
-            })?;
-            report_limit(now.members.len(), now.members.len() < count);
-            if !now.has_majority {
-                err!(
-                    "NO MAJORITY: an election is under way, or this member cannot reach a majority"
-                );
-            }
-            Ok(exit_code)
-        }
+        MemberCommand::List(LimitArg { limit }) => list_members(common, limit).await,
         MemberCommand::Get { member } => {
             let member = find(common, &member).await?;
             // The API has no call that returns one member, but `MemberUpdateReply` has the right
@@ -185,9 +155,9 @@ pub(crate) async fn run(common: &CommonArgs, command: MemberCommand) -> CommandR
         MemberCommand::Promote { member } => {
             let Member { id, name, .. } = find(common, &member).await?;
             let response = call(common, v1::MemberPromoteRequest { id, wait: None }).await?;
-            let now =
+            let outcome =
                 if response.done { "is a voter" } else { "becomes a voter when it has caught up" };
-            show::<v1::MemberPromoteReply>(&name, || out!("member `{name}` {now}"))
+            show::<v1::MemberPromoteReply>(&name, || out!("member `{name}` {outcome}"))
         }
         MemberCommand::Update { member, peer } => {
             let Member { id, name, .. } = find(common, &member).await?;
@@ -195,39 +165,25 @@ pub(crate) async fn run(common: &CommonArgs, command: MemberCommand) -> CommandR
             show::<v1::MemberUpdateReply>(&name, || out!("member `{name}` has the address {peer}"))
         }
         MemberCommand::Add { name, peer, learner } => {
-            let response = call(common, v1::MemberAddRequest { name, peer, learner }).await?;
-            let members = call(common, v1::MemberListRequest {})
-                .await
-                .map(|now| now.members)
-                .unwrap_or_default();
-            let exit_code = print_added(common, &response, None, &members)?;
-            if members.iter().filter(|it| it.wanted() == v1::MemberRole::Voter).count() == 2 {
-                err!(
-                    "warning: with two voters, every write needs both: add a third one as soon as \
-                     this one has joined"
-                );
-            }
-            if let Some(alarm) = alarm_text(common, ProblemKind::OldCluster).await {
-                err!("warning: {alarm}");
-            }
-            Ok(exit_code)
+            add(common, v1::MemberAddRequest { name, peer, learner }).await
         }
         MemberCommand::Replace { member, new_name, peer } => {
             let members = call(common, v1::MemberListRequest {}).await?.members;
             let old_member = find_in(&members, &member)?;
             let request = v1::MemberReplaceRequest { id: old_member.id, name: new_name, peer };
-            print_added(common, &call(common, request).await?, Some(&old_member), &members)
+            let response = call(common, request).await?;
+            print_added(common, &response, Some(&old_member), &members)
         }
         MemberCommand::Remove { member, no_wait } => {
             let Member { id, name, .. } = find(common, &member).await?;
             let response =
                 call(common, v1::MemberRemoveRequest { id, wait: Some(!no_wait) }).await?;
-            let now = if response.done {
+            let outcome = if response.done {
                 "is removed"
             } else {
                 "will be removed as soon as the leader can do it"
             };
-            show::<v1::MemberRemoveReply>(&name, || out!("member `{name}` {now}"))
+            show::<v1::MemberRemoveReply>(&name, || out!("member `{name}` {outcome}"))
         }
         MemberCommand::Secret => {
             let secret = ClusterSecret::generate().map_err(|error| {
@@ -249,6 +205,58 @@ pub(crate) async fn run(common: &CommonArgs, command: MemberCommand) -> CommandR
     }
 }
 
+async fn list_members(common: &CommonArgs, limit: Option<usize>) -> CommandResult {
+    let mut reply = call(common, v1::MemberListRequest {}).await?;
+    reply.members.sort_by(|a, b| a.name.cmp(&b.name));
+    let count = reply.members.len();
+    reply.members.truncate(limit.unwrap_or(usize::MAX));
+    replace_response(&reply);
+
+    let headings = "NAME, ID, ROLE, CONNECTED, TLS, LAG, PEER, CLIENTS, VERSION";
+    let exit_code = list::<v1::MemberListReply, _>(&reply.members, headings, member_row)?;
+    report_limit(reply.members.len(), reply.members.len() < count);
+    if !reply.has_majority {
+        err!("NO MAJORITY: an election is under way, or this member cannot reach a majority");
+    }
+    Ok(exit_code)
+}
+
+fn member_row(member: &Member) -> Vec<String> {
+    let yes_or_no = |yes: bool| if yes { "yes" } else { "no" };
+    row![
+        member.name,
+        format!("{:016x}", member.id),
+        role(member),
+        yes_or_no(member.connected),
+        yes_or_no(member.encrypted),
+        member.lag.map_or_else(|| "?".to_owned(), |lag| lag.to_string()),
+        member.peer,
+        member.client_urls.join(","),
+        member.version
+    ]
+}
+
+/// Adds a member, and prints the command that starts it.
+async fn add(common: &CommonArgs, request: v1::MemberAddRequest) -> CommandResult {
+    let response = call(common, request).await?;
+    // The member is added, so print its command even if the list cannot be read.
+    let members =
+        call(common, v1::MemberListRequest {}).await.map(|reply| reply.members).unwrap_or_default();
+    let exit_code = print_added(common, &response, None, &members)?;
+
+    let voters = members.iter().filter(|member| member.wanted() == v1::MemberRole::Voter);
+    if voters.count() == 2 {
+        err!(
+            "warning: with two voters, every write needs both: add a third one as soon as \
+             this one has joined"
+        );
+    }
+    if let Some(alarm) = alarm_text(common, ProblemKind::OldCluster).await {
+        err!("warning: {alarm}");
+    }
+    Ok(exit_code)
+}
+
 /// The text of a member's alarm, if the member responds and has raised it.
 async fn alarm_text(common: &CommonArgs, kind: ProblemKind) -> Option<String> {
     let token = common.credentials().await.ok().flatten();
@@ -258,27 +266,32 @@ async fn alarm_text(common: &CommonArgs, kind: ProblemKind) -> Option<String> {
     alarms.find(|(name, _)| *name == kind.name()).map(|(_, text)| text)
 }
 
+/// Resolves diverged states in favour of `member`, by removing the voters that stand in its way.
 async fn keep(common: &CommonArgs, member: &str) -> CommandResult {
     let v1::MemberListReply { mut members, member_id, .. } =
         call(common, v1::MemberListRequest {}).await?;
     let Member { name, checksum, client_urls, .. } = find_in(&members, member)?;
     let Some(checksum) = checksum else {
-        let reason = match members.iter().any(|it| it.checksum.is_some()) {
-            true => {
-                format!("the state of member `{name}` is unknown: choose a voter that is running")
-            }
-            false => "there is nothing to choose: the members that are running have the same state"
-                .to_owned(),
+        let reason = if members.iter().any(|member| member.checksum.is_some()) {
+            format!("the state of member `{name}` is unknown: choose a voter that is running")
+        } else {
+            "there is nothing to choose: the members that are running have the same state"
+                .to_owned()
         };
         return Err(Failure::new(exit::CONFLICT, reason));
     };
+
     // The responding member stops if it is removed, so it must be the last one.
-    members.sort_by_key(|it| it.id != member_id);
-    let voters = members.iter().filter(|it| it.role() == v1::MemberRole::Voter);
-    let voters = voters.map(|it| (MemberId(it.id), it.checksum.filter(|_| it.connected))).collect();
+    members.sort_by_key(|member| member.id != member_id);
+    let voters = members
+        .iter()
+        .filter(|member| member.role() == v1::MemberRole::Voter)
+        .map(|voter| (MemberId(voter.id), voter.checksum.filter(|_| voter.connected)))
+        .collect();
     let removals = tenure_replica::removals_to_keep(voters, checksum);
     let removals: Vec<&Member> =
-        removals.iter().filter_map(|id| members.iter().find(|it| it.id == id.0)).collect();
+        removals.iter().filter_map(|id| members.iter().find(|member| member.id == id.0)).collect();
+
     for (count, leaving) in (1..).zip(&removals) {
         // A member that waits for its own removal may exit before it responds.
         let wait = Some(leaving.id != member_id);
@@ -291,7 +304,9 @@ async fn keep(common: &CommonArgs, member: &str) -> CommandResult {
             .hint("run this command again when `tenure member list` no longer shows it"));
         }
     }
-    let removed: Vec<&str> = removals.iter().map(|it| it.name.as_str()).collect();
+
+    let removed: Vec<&str> = removals.iter().map(|member| member.name.as_str()).collect();
+    let is_responder_removed = removals.iter().any(|member| member.id == member_id);
     show::<v1::MemberRemoveReply>(&name, || {
         out!(
             "the cluster continues with the state of member `{name}`; removed: {}",
@@ -302,9 +317,7 @@ async fn keep(common: &CommonArgs, member: &str) -> CommandResult {
             "Keep the data directories for a bug report, and add new members with `tenure member \
              add`."
         );
-        if let Some(url) =
-            client_urls.first().filter(|_| removals.iter().any(|it| it.id == member_id))
-        {
+        if is_responder_removed && let Some(url) = client_urls.first() {
             out!("This command has used a removed member. From now on, use --endpoints={url}");
         }
     })
@@ -334,14 +347,18 @@ pub(crate) async fn upgrade(
 ) -> CommandResult {
     let v1::FinishUpgradeReply { cluster_version, previous_version } =
         call(common, v1::FinishUpgradeRequest {}).await?;
-    show::<v1::FinishUpgradeReply>(cluster_version, || match cluster_version == previous_version {
-        true => out!(
-            "nothing to finish: cluster version {cluster_version} is the newest that the members \
-             support"
-        ),
-        false => out!(
-            "the upgrade is finished: cluster version {previous_version} became {cluster_version}"
-        ),
+    show::<v1::FinishUpgradeReply>(cluster_version, || {
+        if cluster_version == previous_version {
+            out!(
+                "nothing to finish: cluster version {cluster_version} is the newest that the \
+                 members support"
+            )
+        } else {
+            out!(
+                "the upgrade is finished: cluster version {previous_version} became \
+                 {cluster_version}"
+            )
+        }
     })
 }
 
@@ -351,8 +368,8 @@ pub(super) async fn call<Q: Method + 'static>(
     common: &CommonArgs,
     request: Q,
 ) -> Result<Q::Reply, Failure> {
-    let (proof, (remote, channel)) =
-        (common.credentials().await?, common.connect(SERVER_WAIT).await?);
+    let proof = common.credentials().await?;
+    let (remote, channel) = common.connect(SERVER_WAIT).await?;
     let response = tenure_client::grpc::call(channel, &proof, request).await;
     let response =
         response.map_err(|status| explain_tls_failure(&remote, status_failure(&status)))?;
@@ -364,11 +381,13 @@ async fn find(common: &CommonArgs, text: &str) -> Result<Member, Failure> {
     find_in(&call(common, v1::MemberListRequest {}).await?.members, text)
 }
 
+/// Chooses the exit code and the hint for a membership call that failed.
 fn status_failure(status: &tonic::Status) -> Failure {
     use tonic::Code;
     if let Some(denial) = tenure_client::grpc::denial(status) {
         return denial.into();
     }
+
     let message = status.message().to_owned();
     match status.code() {
         Code::NotFound => {
@@ -385,7 +404,7 @@ fn status_failure(status: &tonic::Status) -> Failure {
         )
         .hint(
             "the change may have been made: check with `tenure member list`, and use another \
-                member with --endpoints",
+             member with --endpoints",
         ),
         Code::Unavailable if message.contains("record store") => {
             Failure::new(exit::TEMPFAIL, message)
@@ -396,7 +415,7 @@ fn status_failure(status: &tonic::Status) -> Failure {
         Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded => {
             Failure::new(exit::UNAVAILABLE, message).hint(
                 "changing members needs a majority of the voters: `tenure status` shows which \
-                are up, and `tenure member list` whether the change was made",
+                 are up, and `tenure member list` whether the change was made",
             )
         }
         _ => Failure::new(exit::FAILURE, message),
@@ -444,13 +463,14 @@ pub(crate) fn role(member: &Member) -> String {
 /// The client port flags for a new member, whose security must match that of the existing members.
 fn client_flags(common: &CommonArgs, peer: &str, members: &[Member]) -> &'static str {
     let by_tls = matches!(common.tls(), Ok(Some(_)))
-        || common.endpoints.iter().any(|it| it.starts_with("https://"));
+        || common.endpoints.iter().any(|endpoint| endpoint.starts_with("https://"));
     let urls = members.iter().flat_map(|member| &member.client_urls);
     // A secured member accepts plain text on loopback too, so this command's connection proves
     // nothing.
     let is_open = urls
         .filter_map(|url| url.strip_prefix("http://"))
-        .any(|it| !tenure_replica::is_loopback(it));
+        .any(|address| !tenure_replica::is_loopback(address));
+
     match by_tls {
         true if common.cert.is_some() => " --auto-tls --client-cert-auth",
         false if tenure_replica::is_loopback(peer) => "",
@@ -461,10 +481,12 @@ fn client_flags(common: &CommonArgs, peer: &str, members: &[Member]) -> &'static
 
 /// The command line that starts a member, and whether it must run on this machine.
 fn serve_command(member: &Member, token: &str, peer_tls: bool, clients: &str) -> (String, bool) {
-    let (name, peer) = (&member.name, &member.peer);
+    let Member { name, peer, .. } = member;
     let host = peer.rsplit_once(':').map_or("127.0.0.1", |(host, _)| host);
     let is_free = |address: &str| address != peer && TcpListener::bind(address).is_ok();
+    // Only this machine's own addresses can be bound.
     let is_local = is_free(&format!("{host}:0"));
+
     // If the new member runs on this machine, the default client port is already in use. Derive
     // another from the peer port, so that members added at the same time get different ports.
     let peer_port =
@@ -476,6 +498,8 @@ fn serve_command(member: &Member, token: &str, peer_tls: bool, clients: &str) ->
     });
     let port = if is_local { ports.find(|port| is_free(&format!("{host}:{port}"))) } else { None };
     let port = port.unwrap_or(2379);
+
+    // Likewise, avoid a data directory that already exists here.
     let directory =
         |n: u32| if n == 1 { format!("{name}-data") } else { format!("{name}-data-{n}") };
     let data = if is_local {
@@ -484,18 +508,22 @@ fn serve_command(member: &Member, token: &str, peer_tls: bool, clients: &str) ->
         None
     };
     let data = data.unwrap_or_else(|| directory(1));
-    let mut more = String::new();
+
+    let mut security_flags = String::new();
     if peer_tls {
         let [cert, key] = ["crt", "key"].map(|ending| quoted(&format!("{name}.{ending}")));
-        more += &format!(" --peer-cert {cert} --peer-key {key} --peer-ca ca.crt");
+        security_flags += &format!(" --peer-cert {cert} --peer-key {key} --peer-ca ca.crt");
     }
-    more += clients;
+    security_flags += clients;
+
+    // A program that was started by its path may not be on PATH.
     let program = std::env::args()
         .next()
         .filter(|called| called.contains('/'))
         .unwrap_or_else(|| "tenure".to_owned());
     let line = format!(
-        "{} serve --name {} --data-dir {} --listen {} --peer-listen {}{more} --join {token}",
+        "{} serve --name {} --data-dir {} --listen {} --peer-listen {}{security_flags} \
+         --join {token}",
         quoted(&program),
         quoted(name),
         quoted(&data),

@@ -116,8 +116,10 @@ pub(crate) async fn run(common: &CommonArgs, command: MigrateCommand) -> Command
     }
 }
 
+/// Creates a data directory from an etcd snapshot file, or from a running etcd.
 async fn from_etcd(common: &CommonArgs, args: FromEtcdArgs) -> CommandResult {
     check_empty(&args.member.data_dir)?;
+
     let path = Path::new(&args.source);
     if path.exists() {
         if args.follow {
@@ -129,12 +131,18 @@ async fn from_etcd(common: &CommonArgs, args: FromEtcdArgs) -> CommandResult {
         copy.finalize();
         return bootstrap_from_etcd(copy, &args, None);
     }
+
     let is_address =
         args.source.contains("://") || (args.source.contains(':') && !args.source.contains('/'));
     if !is_address {
         return Err(Failure::usage(format!("file {} does not exist", args.source))
             .hint("to copy from a running etcd, use http://HOST:PORT"));
     }
+    from_running_etcd(common, args).await
+}
+
+/// Copies a running etcd, and compares both sides before it writes the data directory.
+async fn from_running_etcd(common: &CommonArgs, args: FromEtcdArgs) -> CommandResult {
     let endpoints = args.source.split(',').map(|endpoint| endpoint.trim().to_owned()).collect();
     let source = EtcdSource { common: CommonArgs { endpoints, ..common.clone() } };
     let mut copy = source.copy(&args.member.data_dir).await?;
@@ -142,21 +150,25 @@ async fn from_etcd(common: &CommonArgs, args: FromEtcdArgs) -> CommandResult {
         source.follow(&mut copy, &args.member.data_dir).await?;
     }
     copy.finalize();
+
     let source_sum = source.sum(&copy).await?;
     let copy_sum = copy.sum();
-    if source_sum.as_ref().is_some_and(|source_sum| *source_sum != copy_sum) {
-        let source_sum = source_sum.unwrap_or_default();
+    if let Some(source_sum) = &source_sum
+        && *source_sum != copy_sum
+    {
         return Err(Failure::new(
             exit::FAILURE,
             format!("the copy differs: {source_sum} in the etcd, {copy_sum} in the copy"),
         )
         .hint("nothing was written. Please report this; meanwhile, copy from a snapshot file"));
     }
-    let (now, _) = source.revision().await?;
-    if now > copy.revision() {
+
+    // Later writes are acceptable for a trial copy, but not for the switch that --follow prepares.
+    let (source_revision, _) = source.revision().await?;
+    if source_revision > copy.revision() {
         let reason = format!(
             "the etcd is still written to: the copy lacks {} later revisions",
-            now - copy.revision()
+            source_revision - copy.revision()
         );
         if args.follow {
             return Err(Failure::new(exit::CONFLICT, reason)
@@ -164,6 +176,7 @@ async fn from_etcd(common: &CommonArgs, args: FromEtcdArgs) -> CommandResult {
         }
         err!("warning: {reason}. Use it only for a trial");
     }
+
     bootstrap_from_etcd(copy, &args, source_sum)
 }
 
@@ -174,25 +187,44 @@ fn bootstrap_from_etcd(
     args: &FromEtcdArgs,
     source_sum: Option<Checksum>,
 ) -> CommandResult {
-    let (revision, compacted, versions, leases) =
-        (copy.revision(), copy.compacted(), copy.versions(), copy.leases());
-    let (orphans, users, skipped) = (copy.orphans, copy.users(), copy.skipped.clone());
-    let NewMemberArgs { data_dir, name, cluster_token } = &args.member;
+    // Creating the cluster consumes the copy, so take the summary's numbers first.
+    let revision = copy.revision();
+    let compacted = copy.compacted();
+    let versions = copy.versions();
+    let leases = copy.leases();
+    let orphans = copy.orphans;
+    let users = copy.users();
+    let skipped = copy.skipped.clone();
     let source_members = copy.source_members;
-    let made = copy.create_cluster(data_dir, name, cluster_token).map_err(import_failure)?;
+
+    let NewMemberArgs { data_dir, name, cluster_token } = &args.member;
+    let NewCluster { member, cluster, issuer, sum } =
+        copy.create_cluster(data_dir, name, cluster_token).map_err(import_failure)?;
     if source_members > 1 {
         fs::write(data_dir.join(SOURCE_MEMBERS_FILE), source_members.to_string())?;
     }
-    let NewCluster { member, cluster, issuer, sum } = made;
-    let (directory, sha256) = (data_dir.display(), hex(&sum.sha256));
+
+    let directory = data_dir.display();
+    let sha256 = hex(&sum.sha256);
     let document = json!({
-        "source": args.source, "data_dir": directory.to_string(), "name": name,
-        "revision": revision.to_string(), "compact_revision": compacted.to_string(), "keys": sum.keys.to_string(),
-        "revisions_kept": versions.to_string(), "leases": leases.to_string(), "sha256": sha256,
-        "compared_with_source": source_sum.is_some(), "keys_without_their_lease": orphans.to_string(),
-        "users": users.to_string(), "skipped": skipped,
-        "member_id": member.0.to_string(), "cluster_id": cluster.to_string(), "issuer_id": hex(&issuer),
+        "source": args.source,
+        "data_dir": directory.to_string(),
+        "name": name,
+        "revision": revision.to_string(),
+        "compact_revision": compacted.to_string(),
+        "keys": sum.keys.to_string(),
+        "revisions_kept": versions.to_string(),
+        "leases": leases.to_string(),
+        "sha256": sha256,
+        "compared_with_source": source_sum.is_some(),
+        "keys_without_their_lease": orphans.to_string(),
+        "users": users.to_string(),
+        "skipped": skipped,
+        "member_id": member.0.to_string(),
+        "cluster_id": cluster.to_string(),
+        "issuer_id": hex(&issuer),
     });
+
     show_document(name, document, || {
         out!(
             "copied {} into {directory}: revision {revision}, compacted up to {compacted}",
@@ -215,6 +247,7 @@ fn bootstrap_from_etcd(
                 skipped.join(", ")
             );
         }
+
         args.member.print_next_steps();
         out!(
             "or copy on each machine, and start all with `tenure etcd` and one full \
@@ -243,18 +276,16 @@ fn import_failure(error: ImportError) -> Failure {
 /// Checks that the directory is empty before the copy starts, because copying may take an hour.
 fn check_empty(data_dir: &Path) -> Result<(), Failure> {
     match fs::read_dir(data_dir) {
-        Ok(mut entries) => {
-            match entries.find_map(|entry| entry.ok().filter(|it| it.file_name() != "lost+found")) {
-                None => Ok(()),
-                Some(entry) => {
-                    let reason = format!(
-                        "the directory is not empty ({} is there): use an empty or a new one",
-                        entry.path().display()
-                    );
-                    Err(Failure::usage(reason))
-                }
+        Ok(entries) => match entries.flatten().find(|entry| entry.file_name() != "lost+found") {
+            None => Ok(()),
+            Some(entry) => {
+                let reason = format!(
+                    "the directory is not empty ({} is there): use an empty or a new one",
+                    entry.path().display()
+                );
+                Err(Failure::usage(reason))
             }
-        }
+        },
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(Failure::new(exit::FAILURE, format!("{}: {error}", data_dir.display()))),
     }
@@ -300,6 +331,7 @@ impl EtcdSource {
         let unwritable =
             |error| Failure::new(exit::FAILURE, format!("{}: {error}", data_dir.display()));
         let connected = self.connect().await?;
+
         let is_new = !data_dir.exists();
         fs::create_dir_all(data_dir).map_err(unwritable)?;
         let path = data_dir.join(".copy");
@@ -309,6 +341,7 @@ impl EtcdSource {
             let _ = fs::remove_dir(data_dir);
         }
         let mut file = file.map_err(unwritable)?;
+
         let mut reported = Instant::now();
         fetch_for_etcd(connected, &mut file, unwritable, |received, total| {
             if reported.elapsed() >= REPORT_EVERY {
@@ -362,8 +395,10 @@ impl EtcdSource {
             Ok(changes) => changes,
             Err(reason) => return Ok(WatchEnd::Disconnected(reason)),
         };
-        let (mut reported, mut compacted) = (Instant::now(), Instant::now());
+        let mut reported_at = Instant::now();
+        let mut compacted_at = Instant::now();
         let mut reported_revision = copy.revision();
+
         loop {
             let next = tokio::select! {
                 _ = interrupts.recv() => return Ok(WatchEnd::Interrupted),
@@ -373,12 +408,16 @@ impl EtcdSource {
             if let Some(ended) = next {
                 return Ok(ended);
             }
-            if reported.elapsed() >= REPORT_EVERY && copy.revision() > reported_revision {
-                (reported, reported_revision) = (Instant::now(), copy.revision());
+
+            if reported_at.elapsed() >= REPORT_EVERY && copy.revision() > reported_revision {
+                reported_at = Instant::now();
+                reported_revision = copy.revision();
                 err!("following: revision {reported_revision}");
             }
-            if compacted.elapsed() >= COMPACT_EVERY {
-                compacted = Instant::now();
+
+            // The copy is in memory, so drop the history that the source has dropped.
+            if compacted_at.elapsed() >= COMPACT_EVERY {
+                compacted_at = Instant::now();
                 if let Ok(to) = self.compacted(copy.compacted(), copy.revision()).await {
                     copy.compact(to);
                 }
@@ -414,33 +453,41 @@ impl EtcdSource {
         // whether they changed.
         let users =
             request_optional(self.call(pb::AuthStatusRequest {}), Code::Unimplemented).await?;
-        if users.is_none_or(|now| now.auth_revision != copy.access_revision()) {
+        if users.is_none_or(|status| status.auth_revision != copy.access_revision()) {
             err!("users or roles may have changed: copying again");
             *copy = self.copy(data_dir).await?;
         }
+
         let started = Instant::now();
         let first = copy.revision();
         while started.elapsed() < QUIESCE_TIMEOUT {
-            let (now, _) = self.revision().await?;
-            if now > copy.revision() && !self.catch_up(copy, now).await? {
-                *copy = self.copy(data_dir).await?;
-                continue;
+            let (revision, _) = self.revision().await?;
+            if revision > copy.revision() {
+                let has_caught_up = self.catch_up(copy, revision).await?;
+                if !has_caught_up {
+                    *copy = self.copy(data_dir).await?;
+                    continue;
+                }
             }
+
+            // The leases match the copy only if nothing was written while they were read.
             let leases = self.leases().await?;
-            if self.revision().await?.0 == copy.revision() {
+            let (revision, _) = self.revision().await?;
+            if revision == copy.revision() {
                 copy.set_leases(leases);
                 let to = self.compacted(copy.compacted(), copy.revision()).await?;
                 copy.compact(to);
                 return Ok(());
             }
         }
+
         let reason = format!(
             "the etcd is still written to: {} revisions since Ctrl-C",
             copy.revision() - first
         );
         Err(Failure::new(exit::CONFLICT, reason).hint(
             "nothing was written. Stop its clients first, or leave out --follow to copy a \
-                single revision",
+             single revision",
         ))
     }
 
@@ -518,20 +565,22 @@ impl EtcdSource {
     /// Every lease with its granted TTL.
     async fn leases(&self) -> Result<Vec<(i64, i64)>, Failure> {
         let (channel, proof) = self.connect().await?;
-        let ids =
-            request_with_timeout(grpc::call(channel.clone(), &proof, pb::LeaseLeasesRequest {}))
-                .await?
-                .leases;
+        let list = grpc::call(channel.clone(), &proof, pb::LeaseLeasesRequest {});
+        let ids = request_with_timeout(list).await?.leases;
+
+        // The list has no TTLs, so ask for each lease, several at a time.
         let mut leases = Vec::with_capacity(ids.len());
-        for some in ids.chunks(LEASE_CONCURRENCY) {
+        for batch in ids.chunks(LEASE_CONCURRENCY) {
             let mut requests = tokio::task::JoinSet::new();
-            for lease in some {
+            for lease in batch {
                 let request = pb::LeaseTimeToLiveRequest { id: lease.id, keys: false };
-                let (channel, proof) = (channel.clone(), proof.clone());
+                let channel = channel.clone();
+                let proof = proof.clone();
                 requests.spawn(async move {
                     request_with_timeout(grpc::call(channel, &proof, request)).await
                 });
             }
+
             while let Some(response) = requests.join_next().await {
                 let lease =
                     response.map_err(|error| Failure::new(exit::FAILURE, error.to_string()))??;
@@ -548,8 +597,10 @@ impl EtcdSource {
     /// compacted.
     async fn sum(&self, copy: &ImportedState) -> Result<Option<Checksum>, Failure> {
         let (channel, proof) = self.connect().await?;
-        let (mut sum, mut limit) = (ChecksumBuilder::default(), 40);
+        let mut sum = ChecksumBuilder::default();
+        let mut limit = 40;
         let mut key = ALL_KEYS.to_vec();
+
         loop {
             let request = pb::RangeRequest {
                 key: key.clone().into(),
@@ -558,25 +609,26 @@ impl EtcdSource {
                 limit,
                 ..Default::default()
             };
-            let page = match request_optional(
-                grpc::call(channel.clone(), &proof, request),
-                Code::OutOfRange,
-            )
-            .await?
-            {
-                Some(page) => page,
-                None => return Ok(None),
+            let call = grpc::call(channel.clone(), &proof, request);
+            let Some(page) = request_optional(call, Code::OutOfRange).await? else {
+                return Ok(None);
             };
+
             let bytes: usize =
                 page.kvs.iter().map(|key| key.key.len() + key.value.len() + 32).sum();
             if let Some(last) = page.kvs.last() {
+                // The next page starts at the smallest key after this one.
                 key = last.key.to_vec();
                 key.push(0);
             }
-            page.kvs.into_iter().for_each(|key| sum.add(&copy.as_imported(key)));
+            for record in page.kvs {
+                sum.add(&copy.as_imported(record));
+            }
             if !page.more {
                 return Ok(Some(sum.finish()));
             }
+
+            // Aim for pages of `PAGE_BYTES`, but at most double the number of keys each time.
             let fits = limit * PAGE_BYTES as i64 / bytes.max(1) as i64;
             limit = fits.clamp(1, (2 * limit).min(PAGE_KEYS_MAX));
         }
@@ -638,6 +690,7 @@ impl ChangeStream {
     }
 }
 
+/// Creates a data directory from a running ZooKeeper.
 async fn from_zookeeper(args: FromZookeeperArgs) -> CommandResult {
     let address = args.source.parse().map_err(|reason: String| {
         Failure::usage(reason)
@@ -649,6 +702,7 @@ async fn from_zookeeper(args: FromZookeeperArgs) -> CommandResult {
         return Err(Failure::usage("--login needs USER:PASSWORD"));
     }
     check_empty(&args.member.data_dir)?;
+
     let mut mirror = Mirror::open(address, logins).await.map_err(|error| match error {
         SourceError::Lost(reason) => {
             Failure::new(exit::UNAVAILABLE, format!("no ZooKeeper responds ({reason})"))
@@ -663,17 +717,20 @@ async fn from_zookeeper(args: FromZookeeperArgs) -> CommandResult {
             COMPARE_EVERY.as_secs()
         );
     }
+
     copy_zookeeper(&mut mirror).await?;
-    let tree = match args.follow {
-        true => follow_zookeeper(&mut mirror).await?,
-        false => cut_over_zookeeper(&mut mirror).await?,
+    let tree = if args.follow {
+        follow_zookeeper(&mut mirror).await?
+    } else {
+        cut_over_zookeeper(&mut mirror).await?
     };
     bootstrap_from_zookeeper(mirror, tree, &args).await
 }
 
 /// Reads every znode once.
 async fn copy_zookeeper(mirror: &mut Mirror) -> Result<(), Failure> {
-    let (mut reported, mut waited) = (Instant::now(), Duration::ZERO);
+    let mut reported = Instant::now();
+    let mut waited = Duration::ZERO;
     while !mirror.is_complete() {
         if let Err(error) = mirror.step().await {
             let started = Instant::now();
@@ -719,6 +776,7 @@ async fn follow_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
     let mut interrupts = interrupts()?;
     err!("copied {} nodes up to zxid {:#x}", mirror.count(), mirror.zxid());
     err!("following: stop the clients of the ZooKeeper, then press Ctrl-C to switch");
+
     // A step of the ZooKeeper mirror cannot be interrupted, so the loop checks this flag between
     // steps.
     let switch_wanted = AtomicBool::new(false);
@@ -727,36 +785,41 @@ async fn follow_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
         switch_wanted.store(true, Ordering::Relaxed);
         second_interrupt(&mut interrupts).await
     };
+
     let work = async {
-        let (mut reported, mut compared, mut reported_zxid) =
-            (Instant::now(), Instant::now(), mirror.zxid());
+        let mut reported_at = Instant::now();
+        let mut compared_at = Instant::now();
+        let mut reported_zxid = mirror.zxid();
         while !switch_wanted.load(Ordering::Relaxed) {
-            let stepped = if mirror.is_complete() && compared.elapsed() >= COMPARE_EVERY {
+            let progress = if mirror.is_complete() && compared_at.elapsed() >= COMPARE_EVERY {
                 mirror.begin_comparison().await
             } else {
                 mirror.step().await
             };
-            if let Err(error) = stepped {
+            if let Err(error) = progress {
                 // The reconnect timeout starts only after the user has requested the cutover.
                 let started = std::sync::OnceLock::new();
                 let is_late = || started.get_or_init(Instant::now).elapsed() >= QUIESCE_TIMEOUT;
                 reconnect(mirror, error, || switch_wanted.load(Ordering::Relaxed) && is_late())
                     .await?;
             }
+
             // The pause between two comparisons begins when the first one ends.
             if mirror.is_comparing() {
-                compared = Instant::now();
+                compared_at = Instant::now();
             }
-            if reported.elapsed() >= REPORT_EVERY
+            if reported_at.elapsed() >= REPORT_EVERY
                 && mirror.zxid() > reported_zxid
                 && mirror.is_watching()
             {
-                (reported, reported_zxid) = (Instant::now(), mirror.zxid());
+                reported_at = Instant::now();
+                reported_zxid = mirror.zxid();
                 err!("following: zxid {reported_zxid:#x}, {} nodes", mirror.count());
             }
         }
         cut_over_zookeeper(mirror).await
     };
+
     tokio::select! {
         biased;
         cancelled = cancel => Err(cancelled),
@@ -767,40 +830,44 @@ async fn follow_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
 /// Compares all znodes repeatedly, until one comparison sees no concurrent writes.
 async fn cut_over_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
     let started = Instant::now();
-    let (mut comparisons, mut losses) = (0, 0);
+    let mut comparisons = 0;
+    let mut disconnects = 0;
     while started.elapsed() < QUIESCE_TIMEOUT || comparisons < COMPARISONS_MIN {
-        let tree = async {
-            mirror.begin_comparison().await?;
-            let mut reported = Instant::now();
-            while !mirror.is_complete() {
-                mirror.step().await?;
-                if reported.elapsed() >= REPORT_EVERY {
-                    reported = Instant::now();
-                    err!("still comparing {} nodes", mirror.count());
-                }
-            }
-            match mirror.is_exact().await? {
-                true => mirror.take_tree().await.map(Some),
-                false => mirror.wait().await.map(|()| None),
-            }
-        };
-        match tree.await {
+        match compare_zookeeper(mirror).await {
             Ok(Some(tree)) => return Ok(tree),
             Ok(None) => comparisons += 1,
             Err(error) => {
                 let limit = QUIESCE_TIMEOUT + started.elapsed();
-                reconnect(mirror, error, || {
-                    started.elapsed() >= limit || losses >= COMPARISONS_MIN
-                })
-                .await?;
-                losses += 1;
+                let gives_up = || started.elapsed() >= limit || disconnects >= COMPARISONS_MIN;
+                reconnect(mirror, error, gives_up).await?;
+                disconnects += 1;
             }
         }
     }
+
     let reason =
         format!("the ZooKeeper is still written to: {comparisons} comparisons found changes");
     Err(Failure::new(exit::CONFLICT, reason)
         .hint("nothing was written. Stop its clients before the copy ends"))
+}
+
+/// Compares all znodes once. Returns the tree, unless the source changed meanwhile.
+async fn compare_zookeeper(mirror: &mut Mirror) -> Result<Option<Tree>, SourceError> {
+    mirror.begin_comparison().await?;
+    let mut reported_at = Instant::now();
+    while !mirror.is_complete() {
+        mirror.step().await?;
+        if reported_at.elapsed() >= REPORT_EVERY {
+            reported_at = Instant::now();
+            err!("still comparing {} nodes", mirror.count());
+        }
+    }
+
+    if mirror.is_exact().await? {
+        return mirror.take_tree().await.map(Some);
+    }
+    mirror.wait().await?;
+    Ok(None)
 }
 
 /// Writes the directory and prints a summary.
@@ -811,53 +878,60 @@ async fn bootstrap_from_zookeeper(
 ) -> CommandResult {
     let Tree { nodes, zxid, ephemeral, skipped, unknown_schemes } = tree;
     let NewMemberArgs { data_dir, name, cluster_token } = &args.member;
-    let (count, directory) = (nodes.len(), data_dir.display());
+    let count = nodes.len();
+    let directory = data_dir.display();
+
     err!("all nodes are compared; writing the directory");
     let writing = tokio::task::spawn_blocking({
-        let (data_dir, name, cluster_token) =
-            (data_dir.clone(), name.clone(), cluster_token.clone());
+        let data_dir = data_dir.clone();
+        let name = name.clone();
+        let cluster_token = cluster_token.clone();
         move || {
             ImportedState::of_nodes(nodes, zxid).create_cluster(&data_dir, &name, &cluster_token)
         }
     });
+
     // Keep watching while the directory is written, to detect clients that were not stopped.
     let mut is_connected = true;
     while is_connected && !writing.is_finished() {
         is_connected = mirror.wait().await.is_ok();
     }
-    let made = writing
+    let NewCluster { member, cluster, issuer, sum } = writing
         .await
         .map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?
         .map_err(import_failure)?;
     let changed = if is_connected { mirror.close().await.ok().flatten() } else { None };
     if let Some(path) = &changed {
-        // The directory was empty before. It may be a mount point, which cannot be removed.
-        let is_own = |name: &str| tenure_replica::is_member_file(name) || name == RESERVE_FILE;
-        for entry in
-            fs::read_dir(data_dir)?.flatten().filter(|it| is_own(&it.file_name().to_string_lossy()))
-        {
-            fs::remove_file(entry.path())?;
-        }
-        let _ = fs::remove_dir(data_dir);
+        remove_new_member(data_dir)?;
         let reason = format!(
             "the ZooKeeper is still written to; the directory lacks a later change of {path}"
         );
         return Err(Failure::new(exit::CONFLICT, reason)
             .hint("the directory was removed. Stop its clients, and copy again"));
     }
+
     for (scheme, entries) in &unknown_schemes {
         err!(
             "warning: Tenure has no `{scheme}` logins; such ACL entries ({entries}) match no client"
         );
     }
-    let sha256 = hex(&made.sum.sha256);
+    let sha256 = hex(&sum.sha256);
     let document = json!({
-        "source": args.source, "data_dir": directory.to_string(), "name": name, "revision": zxid.to_string(),
-        "nodes": count.to_string(), "sha256": sha256, "compared_with_source": true,
-        "ephemeral_znodes_skipped": ephemeral.to_string(), "skipped": skipped,
+        "source": args.source,
+        "data_dir": directory.to_string(),
+        "name": name,
+        "revision": zxid.to_string(),
+        "nodes": count.to_string(),
+        "sha256": sha256,
+        "compared_with_source": true,
+        "ephemeral_znodes_skipped": ephemeral.to_string(),
+        "skipped": skipped,
         "unknown_acl_schemes": unknown_schemes.keys().collect::<Vec<_>>(),
-        "member_id": made.member.0.to_string(), "cluster_id": made.cluster.to_string(), "issuer_id": hex(&made.issuer),
+        "member_id": member.0.to_string(),
+        "cluster_id": cluster.to_string(),
+        "issuer_id": hex(&issuer),
     });
+
     show_document(name, document, || {
         out!("copied {} into {directory}", args.source);
         out!("{count} nodes with their ACLs, versions and counters, up to zxid {zxid:#x}");
@@ -874,6 +948,20 @@ async fn bootstrap_from_zookeeper(
         out!("add --zookeeper HOST:PORT to `tenure serve`; later changes are not copied");
         out!("or copy on each machine, and start all with `tenure zookeeper zoo.cfg`");
     })
+}
+
+/// Removes the files of a member that was just created in an empty directory.
+fn remove_new_member(data_dir: &Path) -> std::io::Result<()> {
+    let is_ours = |name: &str| tenure_replica::is_member_file(name) || name == RESERVE_FILE;
+    for entry in fs::read_dir(data_dir)?.flatten() {
+        if is_ours(&entry.file_name().to_string_lossy()) {
+            fs::remove_file(entry.path())?;
+        }
+    }
+
+    // The directory may be a mount point, which cannot be removed.
+    let _ = fs::remove_dir(data_dir);
+    Ok(())
 }
 
 fn source_failure(error: SourceError) -> Failure {

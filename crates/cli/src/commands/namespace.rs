@@ -81,6 +81,7 @@ pub(crate) async fn run(common: &CommonArgs, args: NamespaceArgs) -> CommandResu
     let get = |name: &String| {
         client.read(v1::NamespaceGetRequest { name: name.clone(), ..Default::default() })
     };
+
     match args.command {
         NamespaceCommand::Create { name, limits } => {
             let quota = limits.or(NamespaceQuota::default());
@@ -98,45 +99,44 @@ pub(crate) async fn run(common: &CommonArgs, args: NamespaceArgs) -> CommandResu
             })
         }
         NamespaceCommand::List(ListArgs { prefix, limit }) => {
-            list!(client, NamespaceListRequest { prefix: prefix } => namespaces, limit, HEADINGS, row)
+            list!(
+                client, NamespaceListRequest { prefix: prefix } => namespaces, limit, HEADINGS, row
+            )
         }
         NamespaceCommand::Get { name } => {
             let found = get(&name).await?.found;
             show::<v1::NamespaceGetReply>(name, || print_table(HEADINGS, found.iter().map(row)))
         }
         NamespaceCommand::Configure { name, limits } => {
-            let quota = Some(
-                limits.or(get(&name).await?.found.and_then(|it| it.quota).unwrap_or_default()),
-            );
-            let reply = client
-                .change(v1::NamespaceConfigureRequest { name: name.clone(), quota, request: None })
-                .await?;
+            // Limits without a flag keep their current values.
+            let current = get(&name).await?.found.and_then(|namespace| namespace.quota);
+            let quota = Some(limits.or(current.unwrap_or_default()));
+            let request =
+                v1::NamespaceConfigureRequest { name: name.clone(), quota, request: None };
+            let reply = client.change(request).await?;
             show::<v1::NamespaceConfigureReply>(name, || {
                 print_table(HEADINGS, reply.found.iter().map(row))
             })
         }
         NamespaceCommand::Delete { name } => {
-            let reply = optional(
-                client
-                    .change(v1::NamespaceDeleteRequest { name: name.clone(), request: None })
-                    .await,
-            )?;
+            let request = v1::NamespaceDeleteRequest { name: name.clone(), request: None };
+            let reply = optional(client.change(request).await)?;
             show::<v1::NamespaceDeleteReply>(name, || print_deleted(reply.is_some()))
         }
     }
 }
 
 /// Builds the table row with a namespace's usage and limits.
-fn row(it: &v1::Namespace) -> Vec<String> {
-    let quota = it.quota.unwrap_or_default();
+fn row(namespace: &v1::Namespace) -> Vec<String> {
+    let quota = namespace.quota.unwrap_or_default();
     let of = |used: String, limit: String, is_limited: bool| {
         if is_limited { format!("{used} of {limit}") } else { used }
     };
     vec![
-        it.name.clone(),
-        of(format_size(it.bytes), format_size(quota.bytes), quota.bytes > 0),
-        of(it.sessions.to_string(), quota.sessions.to_string(), quota.sessions > 0),
-        of(it.jobs.to_string(), quota.jobs.to_string(), quota.jobs > 0),
+        namespace.name.clone(),
+        of(format_size(namespace.bytes), format_size(quota.bytes), quota.bytes > 0),
+        of(namespace.sessions.to_string(), quota.sessions.to_string(), quota.sessions > 0),
+        of(namespace.jobs.to_string(), quota.jobs.to_string(), quota.jobs > 0),
         match quota.requests_per_second {
             0 => "no limit".to_owned(),
             limit => format!("at most {limit}"),

@@ -102,7 +102,15 @@ pub(crate) struct OnceArgs {
     #[arg(long, value_name = "DURATION", value_parser = retention)]
     retention: Option<Duration>,
     /// If another run is doing it, wait at most this long for its result
-    #[arg(long, short = 'w', default_value = "0", hide_default_value = true, value_name = "DURATION", value_parser = duration, add = ZeroIsAValue)]
+    #[arg(
+        long,
+        short = 'w',
+        default_value = "0",
+        hide_default_value = true,
+        value_name = "DURATION",
+        value_parser = duration,
+        add = ZeroIsAValue
+    )]
     wait: Duration,
     /// Print nothing if it was done before, so that cron(8) sends no mail. It still warns if the
     /// work may never have been done
@@ -254,10 +262,23 @@ fn began(record: &v1::IdempotencyRecord) -> Timestamp {
 #[derive(Debug, Args)]
 pub(crate) struct ResultArgs {
     /// An exit code, or the HTTP status of a request [default: 0, or 200 for a request]
-    #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "N", add = ZeroIsAValue)]
+    #[arg(
+        long,
+        default_value_t = 0,
+        hide_default_value = true,
+        value_name = "N",
+        add = ZeroIsAValue
+    )]
     status: u32,
     /// The output that later runs get; for the step of a job, its value as JSON or text
-    #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT", conflicts_with = "file", add = ZeroIsAValue)]
+    #[arg(
+        long,
+        default_value = "",
+        hide_default_value = true,
+        value_name = "TEXT",
+        conflicts_with = "file",
+        add = ZeroIsAValue
+    )]
     body: String,
     /// Read the output from this file; `-` is standard input
     #[arg(long, short = 'f', value_name = "FILE")]
@@ -354,10 +375,11 @@ fn state() -> impl TypedValueParser<Value = String> {
     one_of(states.map(|(word, meaning)| (word, meaning, word.to_owned())))
 }
 
-fn retention(text: &str) -> Result<Duration, String> {
+fn retention(text: &str) -> Result<Duration, tenure_client::units::ParseError> {
     if text == "forever" { Ok(FOREVER) } else { duration(text) }
 }
 
+/// Runs the user's command once, or a subcommand that inspects or changes idempotency records.
 pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResult {
     let Some(action) = args.action.take() else {
         let may_repeat = args.on_unknown == OnUnknown::Retry;
@@ -376,28 +398,14 @@ pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResul
             show_record(&client.idempotent(scope), &key).await
         }
         OnceCommand::List { of, scope, state } => {
-            // The server can search for a prefix only within one scope.
-            let (all_scopes, omits_scopes) =
-                (scope.is_none() && of.prefix.is_empty(), scope.is_none() && !of.prefix.is_empty());
-            let (scope, state) = (scope.unwrap_or_default(), state.unwrap_or_default());
-            let listed = list!(client, IdempotencyListRequest {
-                scope: scope, prefix: of.prefix, all_scopes: all_scopes, state: state
-            } => records if |it| !is_second_record(it), of.limit, HEADINGS, row);
-            if omits_scopes {
-                err!(
-                    "note: keys with a scope are left out: add --scope TEXT, or remove the prefix \
-                     to list all scopes"
-                );
-            }
-            listed
+            list_records(&client, &of, scope, state.unwrap_or_default()).await
         }
         OnceCommand::Reconcile { key, decision, scope, token, result, error } => {
             let decision = decision.with(result, error)?;
             let (scope, key) = locate(&client, key, scope, "decided").await?;
-            client
-                .idempotent(&scope)
-                .reconcile(&key, token.unwrap_or_default(), for_scope(&scope, decision))
-                .await?;
+            let decision = for_scope(&scope, decision);
+            client.idempotent(&scope).reconcile(&key, token.unwrap_or_default(), decision).await?;
+
             let location =
                 if scope.is_empty() { scope } else { format!(" in the scope {}", quoted(&scope)) };
             show::<v1::IdempotencyReconcileReply>(key, || out!("decided{location}"))
@@ -406,44 +414,72 @@ pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResul
             reconcile_all(&client, decision.with(result, error)?, &filter, yes).await
         }
         OnceCommand::Delete { key, scope, reason, token } => {
-            let name = key.clone();
-            let scope = match scope.scope {
-                given if given.is_empty() => {
-                    scope_of_failed_step(&client, &key).await.unwrap_or_default()
-                }
-                given => given,
-            };
-            if token.is_none()
-                && let Some(record) = optional(client.idempotent(scope.clone()).get(&key).await)?
-                && record.state == "running"
-            {
-                let reason = format!(
-                    "`{key}` is running, and without its record a second run could overlap it"
-                );
-                let hint = format!("wait until it finishes, or add --token {}", record.attempt);
-                return Err(Failure::new(exit::IN_FLIGHT, reason).hint(hint));
-            }
-            let request = v1::IdempotencyDeleteRequest {
-                scope,
-                key,
-                attempt: token,
-                reason,
-                ..Default::default()
-            };
-            let existed = client.change(request).await?.deleted;
-            // A deletion lets work run again, so its scope is never guessed.
-            if !existed
-                && let others @ [_, ..] =
-                    &*records_with_key(&client, &name).await.unwrap_or_default()
-            {
-                err!(
-                    "note: other scopes have this key; to delete it there, {}",
-                    scopes_hint(others)
-                );
-            }
-            show::<v1::IdempotencyDeleteReply>(name, || print_deleted(existed))
+            delete_record(&client, key, scope.scope, reason, token).await
         }
     }
+}
+
+async fn list_records(
+    client: &Client,
+    of: &ListArgs,
+    scope: Option<String>,
+    state: String,
+) -> CommandResult {
+    // The server can search for a prefix only within one scope.
+    let all_scopes = scope.is_none() && of.prefix.is_empty();
+    let omits_scopes = scope.is_none() && !of.prefix.is_empty();
+    let scope = scope.unwrap_or_default();
+
+    let result = list!(client, IdempotencyListRequest {
+        scope: scope, prefix: of.prefix, all_scopes: all_scopes, state: state
+    } => records if |record| !is_second_record(record), of.limit, HEADINGS, row);
+    if omits_scopes {
+        err!(
+            "note: keys with a scope are left out: add --scope TEXT, or remove the prefix \
+             to list all scopes"
+        );
+    }
+    result
+}
+
+/// Deletes a record, so that its work can run again. A running attempt must be named by its token.
+async fn delete_record(
+    client: &Client,
+    key: String,
+    mut scope: String,
+    reason: String,
+    token: Option<u64>,
+) -> CommandResult {
+    if scope.is_empty() {
+        scope = scope_of_failed_step(client, &key).await.unwrap_or_default();
+    }
+    if token.is_none()
+        && let Some(record) = optional(client.idempotent(scope.clone()).get(&key).await)?
+        && record.state == "running"
+    {
+        let reason =
+            format!("`{key}` is running, and without its record a second run could overlap it");
+        let hint = format!("wait until it finishes, or add --token {}", record.attempt);
+        return Err(Failure::new(exit::IN_FLIGHT, reason).hint(hint));
+    }
+
+    let request = v1::IdempotencyDeleteRequest {
+        scope,
+        key: key.clone(),
+        attempt: token,
+        reason,
+        ..Default::default()
+    };
+    let existed = client.change(request).await?.deleted;
+
+    // A deletion lets work run again, so its scope is never guessed.
+    if !existed {
+        let others = records_with_key(client, &key).await.unwrap_or_default();
+        if !others.is_empty() {
+            err!("note: other scopes have this key; to delete it there, {}", scopes_hint(&others));
+        }
+    }
+    show::<v1::IdempotencyDeleteReply>(key, || print_deleted(existed))
 }
 
 /// The key of a step contains its job's effect key, so finding its scope involves no guess.
@@ -466,6 +502,7 @@ fn for_scope(scope: &str, mut decision: Decision) -> Decision {
     decision
 }
 
+/// Lists the unknown outcomes that match `filter`, and with `--yes` applies `decision` to each.
 async fn reconcile_all(
     client: &Client,
     decision: Decision,
@@ -475,55 +512,77 @@ async fn reconcile_all(
     if filter.since.zip(filter.until).is_some_and(|(since, until)| since > until) {
         return Err(Failure::usage("--since must be earlier than --until"));
     }
+
     let mut pages = RecordPages::new(client, None, "needs-reconcile");
     let mut listing = Listing::new("KEY, SCOPE, BEGAN, REASON", "records", None);
-    let (mut count, mut decided, mut newest) = (0, 0, Timestamp::UNIX_EPOCH);
+    let mut count = 0;
+    let mut decided = 0;
+    let mut newest = Timestamp::UNIX_EPOCH;
     while let Some(mut records) = pages.next().await? {
         records.retain(|record| filter.matches(record));
-        for record in records.iter().filter(|_| yes) {
-            let decision = for_scope(&record.scope, decision.clone());
-            // With the token, a newer attempt is left alone.
-            match client
-                .idempotent(&record.scope)
-                .reconcile(&record.key, record.attempt, decision)
-                .await
-            {
-                Ok(()) => decided += 1,
-                Err(error @ Error::Refused(_)) => err!("warning: {}: {error}", quoted(&record.key)),
-                Err(error) => {
-                    return Err(Failure::from(error)
-                        .hint(format!("{decided} were decided; repeat the command for the rest")));
+        if yes {
+            for record in &records {
+                let decision = for_scope(&record.scope, decision.clone());
+                // With the token, a newer attempt is left alone.
+                let scope = client.idempotent(&record.scope);
+                match scope.reconcile(&record.key, record.attempt, decision).await {
+                    Ok(()) => decided += 1,
+                    Err(error @ Error::Refused(_)) => {
+                        err!("warning: {}: {error}", quoted(&record.key))
+                    }
+                    Err(error) => {
+                        return Err(Failure::from(error).hint(format!(
+                            "{decided} were decided; repeat the command for the rest"
+                        )));
+                    }
                 }
             }
         }
-        (count, newest) =
-            (count + records.len(), records.iter().map(began).fold(newest, Timestamp::max));
-        let names: Vec<_> = records.iter().map(|it| &it.key).collect();
-        let rows = records
-            .iter()
-            .map(|it| row![it.key, it.scope, format!("{:.0}", began(it)), unknown_reason(it)]);
-        let items = records.iter().map(
-            |it| json!({"key": it.key, "scope": it.scope, "effect_key": it.effect_key, "reason": unknown_reason(it)}),
-        );
-        listing.print_page(&names, rows.collect(), || {
-            Ok(json!({"records": items.collect::<Value>(), "decided": decided}))
-        })?;
+
+        count += records.len();
+        newest = records.iter().map(began).fold(newest, Timestamp::max);
+        print_unknown_page(&mut listing, &records, decided)?;
     }
-    listing.finish(false)?;
+
+    listing.finish()?;
     if output_format() == OutputFormat::Table {
         out!("decided {decided} of {count}");
     }
-    match yes {
-        _ if decided == count => Ok(ExitCode::SUCCESS),
-        true => Ok(ExitCode::from(exit::FAILURE)),
-        false => {
-            let hint = format!(
-                "check the list, then repeat the command with --until {newest} --yes; `-o json` \
-                 shows the effect keys"
-            );
-            Err(Failure::usage("nothing was decided").hint(hint))
-        }
+    if decided == count {
+        return Ok(ExitCode::SUCCESS);
     }
+    if yes {
+        return Ok(ExitCode::from(exit::FAILURE));
+    }
+
+    // With --until, the repeat leaves out attempts that began after the listed ones.
+    let hint = format!(
+        "check the list, then repeat the command with --until {newest} --yes; `-o json` \
+         shows the effect keys"
+    );
+    Err(Failure::usage("nothing was decided").hint(hint))
+}
+
+fn print_unknown_page(
+    listing: &mut Listing,
+    records: &[v1::IdempotencyRecord],
+    decided: usize,
+) -> Result<(), Failure> {
+    let names: Vec<_> = records.iter().map(|record| &record.key).collect();
+    let rows = records.iter().map(|record| {
+        row![record.key, record.scope, format!("{:.0}", began(record)), unknown_reason(record)]
+    });
+    let items = records.iter().map(|record| {
+        json!({
+            "key": record.key,
+            "scope": record.scope,
+            "effect_key": record.effect_key,
+            "reason": unknown_reason(record),
+        })
+    });
+    listing.print_page(&names, rows.collect(), || {
+        Ok(json!({"records": items.collect::<Value>(), "decided": decided}))
+    })
 }
 
 fn unknown_reason(record: &v1::IdempotencyRecord) -> &str {
@@ -538,6 +597,7 @@ async fn locate(
     given: Option<String>,
     verb: &str,
 ) -> Result<(String, String), Failure> {
+    // Try the key as it was written.
     let scope = given.clone().unwrap_or_default();
     let missing = match client.idempotent(&scope).get(&key).await {
         Err(error) if error.code() == Some(Code::NotFound) => Failure::from(error),
@@ -546,7 +606,9 @@ async fn locate(
         Err(Error::Refused(_)) | Ok(_) => return Ok((scope, key)),
         Err(error) => return Err(error.into()),
     };
-    // Finished records count too, or repeating the command would decide for another caller.
+
+    // Search all scopes, and accept only a single match. Finished records count too, or repeating
+    // the command would decide for another caller.
     let records = records_with_key(client, &key).await?;
     match (&records[..], given) {
         ([], _) => Ok((scope, key)),
@@ -568,10 +630,11 @@ async fn locate(
 
 /// Enough of the records with a key for a hint. Unknown outcomes come first.
 async fn records_with_key(client: &Client, key: &str) -> Result<Vec<v1::IdempotencyRecord>, Error> {
-    let (mut pages, mut records) = (RecordPages::new(client, Some(key), ""), Vec::new());
+    let mut pages = RecordPages::new(client, Some(key), "");
+    let mut records = Vec::new();
     while let Some(page) = pages.next().await? {
-        records.extend(page.into_iter().filter(|it| !is_second_record(it)));
-        records.sort_by_key(|it| (it.state != "needs-reconcile", it.scope.clone()));
+        records.extend(page.into_iter().filter(|record| !is_second_record(record)));
+        records.sort_by_key(|record| (record.state != "needs-reconcile", record.scope.clone()));
         records.truncate(SCOPES_MAX + 1);
     }
     Ok(records)
@@ -581,18 +644,29 @@ fn scopes_hint(records: &[v1::IdempotencyRecord]) -> String {
     let choices = records
         .iter()
         .take(SCOPES_MAX)
-        .map(|it| format!("\n  --scope {}   {}", quoted(&it.scope), it.state));
+        .map(|record| format!("\n  --scope {}   {}", quoted(&record.scope), record.state));
     format!("use one of these:{}", choices.collect::<String>())
 }
 
 // ---- Output ----
 
-fn row(it: &v1::IdempotencyRecord) -> Vec<String> {
-    let (since, left) = (
-        format_duration_ms(it.since_ms),
-        if it.remaining_ms == 0 { "-".to_owned() } else { format_duration_ms(it.remaining_ms) },
-    );
-    row![it.key, it.scope, it.state, it.attempt, it.attempt_no, since, left, it.note]
+fn row(record: &v1::IdempotencyRecord) -> Vec<String> {
+    let since = format_duration_ms(record.since_ms);
+    let remaining = if record.remaining_ms == 0 {
+        "-".to_owned()
+    } else {
+        format_duration_ms(record.remaining_ms)
+    };
+    row![
+        record.key,
+        record.scope,
+        record.state,
+        record.attempt,
+        record.attempt_no,
+        since,
+        remaining,
+        record.note
+    ]
 }
 
 async fn show_record(records: &Idempotent, key: &str) -> CommandResult {
@@ -725,6 +799,7 @@ fn replay(replay: &Replay, quiet: bool) -> CommandResult {
         replay.unconfirmed,
         quiet,
     );
+
     let StoredResult { status, headers, body, .. } = &replay.result;
     // Results stored through the API have a content type; stored command output does not.
     let content_type = headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("content-type"));
@@ -771,11 +846,13 @@ fn mark_done_failure(key: &str) -> Failure {
     .hint("`tenure once delete` forgets the failure")
 }
 
+/// Asks for an attempt at the key, and runs the command if one is granted. Otherwise it replays the
+/// stored result, or explains why there is none.
 async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
-    let (key, scope) = (args.key.as_deref().unwrap_or_default(), &*args.scope.scope);
+    let key = args.key.as_deref().unwrap_or_default();
+    let scope = &*args.scope.scope;
     check_once_key(key)?;
     let client = common.client()?;
-    let words = args.command.iter().map(|word| word.as_bytes()).collect::<Vec<_>>().join(&0);
     let records = client
         .idempotent(scope)
         .attempt_ttl(args.ttl)
@@ -789,70 +866,97 @@ async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
     if args.command.is_empty() {
         return show_record(&records, key).await;
     }
+
+    // The fingerprint makes the server refuse the same key for a different command.
+    let words = args.command.iter().map(|word| word.as_bytes()).collect::<Vec<_>>().join(&0);
     let without_fingerprint = records.clone();
-    let records = records.set_if(!args.any_command, |it| it.fingerprint(Fingerprint::of(words)));
+    let records =
+        records.set_if(!args.any_command, |records| records.fingerprint(Fingerprint::of(words)));
     // Without `--wait`, print no waiting message: on a slow server, it would describe this run's
     // own attempt.
     let quiet = args.quiet || args.wait.is_zero();
     let begin = async || {
-        let begun = begin(&records, key, quiet).await;
-        let is_mismatch = begun.as_ref().is_err_and(|error| error.code() == Some(Code::Mismatch));
+        let outcome = begin(&records, key, quiet).await;
+        let is_mismatch = outcome.as_ref().is_err_and(|error| error.code() == Some(Code::Mismatch));
         // A record stored by `--mark-done` or by a program has no command fingerprint to compare.
         let is_mark =
             |record: v1::IdempotencyRecord| record.fingerprint.is_none() && record.result.is_some();
         if is_mismatch && records.get(key).await.is_ok_and(is_mark) {
             return begin(&without_fingerprint, key, quiet).await;
         }
-        begun
+        outcome
     };
+
     let mut signals = Signals::catch()?;
-    let begun = match args.wait.is_zero() {
+    let outcome = if args.wait.is_zero() {
         // Without `--wait`, do not abort on a signal: the response arrives soon, and may grant an
         // attempt that must be released.
-        true => begin().await,
-        false => signals.or_terminate(begin()).await?,
+        begin().await
+    } else {
+        signals.or_terminate(begin()).await?
     };
-    let attempt = match begun {
-        Ok(BeginOutcome::Granted(attempt)) => attempt,
-        Ok(BeginOutcome::InFlight(flight)) => {
-            return Err(Failure::new(exit::IN_FLIGHT, format!("`{key}` is running: {flight}"))
-                .hint(WAIT_HINT));
+
+    match outcome {
+        Ok(BeginOutcome::Granted(attempt)) => {
+            run_attempt(common, &args, &client, attempt, &mut signals).await
         }
-        Ok(BeginOutcome::Replay(first)) => return replay(&first, args.quiet),
+        Ok(BeginOutcome::InFlight(flight)) => {
+            Err(Failure::new(exit::IN_FLIGHT, format!("`{key}` is running: {flight}"))
+                .hint(WAIT_HINT))
+        }
+        Ok(BeginOutcome::Replay(first)) => replay(&first, args.quiet),
         Err(error @ Error::Unknown { .. }) => {
             err!(
                 "warning: {error}; waiting for a server, to report that the command was not started"
             );
-            let undone =
-                signals.or_terminate(tokio::time::timeout(UNDO_WAIT, client.grants_undone())).await;
-            let hint = match undone {
-                Ok(Ok(())) => "run it again".to_owned(),
-                _ => format!(
-                    "the next run may ask for a decision about this attempt; {}",
-                    reconcile_hint(key, scope)
-                ),
-            };
-            return Err(Failure::new(
-                exit::UNAVAILABLE,
-                "the command was not started, because no server responded in time",
-            )
-            .hint(hint));
+            Err(wait_for_undo(&client, &mut signals, key, scope).await)
         }
-        Err(error) => return finish_without_attempt(error, key, scope, !args.quiet),
+        Err(error) => finish_without_attempt(error, key, scope, !args.quiet),
+    }
+}
+
+/// Gives the client time to undo an attempt that may have been granted although no response
+/// arrived. Returns the failure to report.
+async fn wait_for_undo(client: &Client, signals: &mut Signals, key: &str, scope: &str) -> Failure {
+    let undone =
+        signals.or_terminate(tokio::time::timeout(UNDO_WAIT, client.grants_undone())).await;
+    let hint = match undone {
+        Ok(Ok(())) => "run it again".to_owned(),
+        _ => format!(
+            "the next run may ask for a decision about this attempt; {}",
+            reconcile_hint(key, scope)
+        ),
     };
+    let reason = "the command was not started, because no server responded in time";
+    Failure::new(exit::UNAVAILABLE, reason).hint(hint)
+}
+
+/// Runs the command under a granted attempt, and reports one of three outcomes to the server: it
+/// never started, it was cut short, or it finished.
+async fn run_attempt(
+    common: &CommonArgs,
+    args: &OnceArgs,
+    client: &Client,
+    attempt: tenure_client::Attempt,
+    signals: &mut Signals,
+) -> CommandResult {
+    let key = args.key.as_deref().unwrap_or_default();
+    let scope = &*args.scope.scope;
     let consequence = format!("the key may need a decision; {}", reconcile_hint(key, scope));
+    let nothing_ran = async || attempt.nothing_ran().await;
+
+    // A signal may have arrived while the attempt was requested.
     if let Err(stopped) = signals.or_terminate(std::future::ready(())).await {
-        supervise::report_with_retries(&mut signals, &consequence, async || {
-            attempt.nothing_ran().await
-        })
-        .await?;
+        supervise::report_with_retries(signals, &consequence, nothing_ran).await?;
         return Err(stopped);
     }
-    let (output, checked_attempt) = (Arc::new(Mutex::new(BodySink::default())), attempt.clone());
+
+    let output = Arc::new(Mutex::new(BodySink::default()));
+    let checked_attempt = attempt.clone();
     let captured = output.clone();
     let command = supervise::Command::new(common, &args.command)
         .env("TENURE_KEY", attempt.effect_key())
-        .token(supervise::Grant::Once, attempt.token(), &client)
+        .token(supervise::Grant::Once, attempt.token(), client)
         .env("TENURE_ONCE_ATTEMPT", attempt.number().to_string())
         .with_lease(move || match (checked_attempt.check(), checked_attempt.deadline()) {
             // Without a deadline, no other attempt starts automatically, so the command may finish
@@ -865,16 +969,16 @@ async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
     let ended = match signals.forward_during(command.run()).await {
         Ok(ended) => ended,
         Err(not_run) => {
-            supervise::report_with_retries(&mut signals, &consequence, async || {
-                attempt.nothing_ran().await
-            })
-            .await?;
+            supervise::report_with_retries(signals, &consequence, nothing_ran).await?;
             return Err(not_run);
         }
     };
+
     if let Err(replaced @ Error::Refused(_)) = attempt.check() {
         return Err(replaced.into());
     }
+
+    // A command that was cut short may or may not have done its work.
     let has_timed_out = args.retry_failures && ended.code() == TIMED_OUT;
     if ended.stopped.is_some() || ended.was_killed() || has_timed_out {
         let reason = match &ended.stopped {
@@ -882,10 +986,9 @@ async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
             None if has_timed_out => format!("the command timed out (exit code {TIMED_OUT})"),
             None => format!("signal {} ended the command", ended.code().saturating_sub(128)),
         };
-        supervise::report_with_retries(&mut signals, &consequence, async || {
-            attempt.abandon(&reason).await
-        })
-        .await?;
+        let abandon = async || attempt.abandon(&reason).await;
+        supervise::report_with_retries(signals, &consequence, abandon).await?;
+
         let hint = match args.on_unknown {
             OnUnknown::Retry => {
                 "the next run does it again, because of --on-unknown retry".to_owned()
@@ -899,13 +1002,18 @@ async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
             ended.exit_result()
         };
     }
+
+    // Store the result for later runs, or free the key if a failure is to be retried.
     let result = std::mem::take(&mut *locked(&output)).finish().status(ended.code().into());
     let has_failed = !ended.status.success();
-    let report = async || match has_failed && args.retry_failures {
-        true => attempt.release().await,
-        false => attempt.finish(&result, has_failed).await,
+    let report = async || {
+        if has_failed && args.retry_failures {
+            attempt.release().await
+        } else {
+            attempt.finish(&result, has_failed).await
+        }
     };
-    supervise::report_with_retries(&mut signals, &consequence, report).await?;
+    supervise::report_with_retries(signals, &consequence, report).await?;
     ended.exit_result()
 }
 

@@ -55,21 +55,22 @@ pub(crate) enum PoolCommand {
 
 pub(crate) async fn run(common: &CommonArgs, command: PoolCommand) -> CommandResult {
     let client = common.client()?;
-    let changed = match command {
+    let reply = match command {
         PoolCommand::List(ListArgs { prefix, limit }) => {
             return list!(client, PoolListRequest { prefix: prefix } => pools, limit, HEADINGS, row);
         }
         PoolCommand::Get { pool } => return get(&client, &pool).await,
         PoolCommand::Delete { pool } => {
-            let reply = client
-                .change(v1::PoolDeleteRequest { name: pool.clone(), ..Default::default() })
-                .await;
+            let request = v1::PoolDeleteRequest { name: pool.clone(), ..Default::default() };
+            let reply = client.change(request).await;
             let reply = optional(reply).map_err(|error| {
                 let hint = (error.code() == Some(Code::Held)).then(|| holds_hint(&pool));
                 Failure::from(error).hint_if(hint)
             })?;
             return show::<v1::PoolReply>(pool, || print_deleted(reply.is_some()));
         }
+
+        // The other commands change a pool, and then show it.
         PoolCommand::Create { pool: name, units } => {
             client
                 .change(v1::PoolCreateRequest { name, capacity: units, ..Default::default() })
@@ -92,7 +93,8 @@ pub(crate) async fn run(common: &CommonArgs, command: PoolCommand) -> CommandRes
                 .await?
         }
     };
-    let pool = changed.pool.unwrap_or_default();
+
+    let pool = reply.pool.unwrap_or_default();
     show::<v1::PoolReply>(&pool.name, || print_table(HEADINGS, [row(&pool)]))
 }
 
@@ -100,6 +102,7 @@ pub(crate) fn holds_hint(pool: &str) -> String {
     format!("`{} pool get {}` shows the holds", command_prefix(), quoted(pool))
 }
 
+/// Shows a pool with all its holds and waiters.
 async fn get(client: &Client, name: &str) -> CommandResult {
     let page = |after| v1::PoolGetRequest {
         name: name.to_owned(),
@@ -115,27 +118,31 @@ async fn get(client: &Client, name: &str) -> CommandResult {
     }
     // Every page repeats the waiters, so the pages cannot simply be joined.
     crate::output::replace_response(&reply);
+
     show::<v1::PoolGetReply>(name, || {
         print_table(HEADINGS, reply.pool.iter().map(row));
-        let holds = reply.holds.iter().map(|it| {
-            let left = if it.state() == v1::hold::State::Held {
-                format_duration_ms(it.remaining_ms)
+
+        let holds = reply.holds.iter().map(|hold| {
+            let remaining = if hold.state() == v1::hold::State::Held {
+                format_duration_ms(hold.remaining_ms)
             } else {
                 "-".to_owned()
             };
             row![
-                it.id,
-                it.token,
-                it.quantity,
-                state(it.state()),
-                format_duration_ms(it.age_ms),
-                left,
-                it.owner_id
+                hold.id,
+                hold.token,
+                hold.quantity,
+                state(hold.state()),
+                format_duration_ms(hold.age_ms),
+                remaining,
+                hold.owner_id
             ]
         });
         print_extra_table("HOLD, TOKEN, UNITS, STATE, AGE, REMAINING, OWNER", holds);
-        let waiters = reply.waiters.iter().map(|it| {
-            row![it.position, it.quantity, format_duration_ms(it.waited_ms), it.owner_id]
+
+        let waiters = reply.waiters.iter().map(|waiter| {
+            let waited = format_duration_ms(waiter.waited_ms);
+            row![waiter.position, waiter.quantity, waited, waiter.owner_id]
         });
         print_extra_table("POSITION, UNITS, WAITED, OWNER", waiters);
     })

@@ -274,18 +274,35 @@ pub(crate) struct WorkArgs {
     #[arg(long, value_name = "QUEUE")]
     also: Vec<String>,
     /// Number of jobs to run at the same time
-    #[arg(long, short = 'j', default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1_000))]
+    #[arg(
+        long,
+        short = 'j',
+        default_value_t = 1,
+        value_parser = clap::value_parser!(u16).range(1..=1_000)
+    )]
     concurrency: u16,
     /// How long a delivery lasts without a heartbeat
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     visibility: Option<Duration>,
     /// Stop a command that runs longer, with TERM, then KILL. This counts as a failed attempt; 0
     /// means no limit
-    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "30m", add = ZeroIsAValue)]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        value_parser = duration,
+        default_value = "30m",
+        add = ZeroIsAValue
+    )]
     timeout: Duration,
     /// How long running jobs may continue after SIGTERM. Then they are stopped, which uses an
     /// attempt
-    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "30s", add = ZeroIsAValue)]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        value_parser = duration,
+        default_value = "30s",
+        add = ZeroIsAValue
+    )]
     grace: Duration,
     /// Name of the worker; each process needs its own [default: host and process]
     #[arg(long, alias = "worker", value_name = "NAME")]
@@ -299,15 +316,16 @@ pub(crate) async fn run(common: &CommonArgs, command: QueueCommand) -> CommandRe
     if let QueueCommand::Work(args) = command {
         return work(common, args).await;
     }
+
     let client = common.client()?;
     match command {
         QueueCommand::Put(args) => put(&client, *args).await,
         QueueCommand::List(args) => {
             let headings = "QUEUE, READY, LATER, LEASED, DEAD, RECEIVERS, OLDEST";
-            list!(client, QueueListRequest { prefix: args.prefix } => queues, args.limit, headings, |it| {
-                let later = it.scheduled + it.backoff + it.held;
-                row![it.name, it.ready, later, it.leased, it.dead, it.receivers, format_duration_ms(it.oldest_ready_ms)]
-            })
+            list!(
+                client, QueueListRequest { prefix: args.prefix } => queues, args.limit,
+                headings, queue_row
+            )
         }
         QueueCommand::Get { queue } => {
             read(&client, &queue).await?;
@@ -331,19 +349,22 @@ pub(crate) async fn run(common: &CommonArgs, command: QueueCommand) -> CommandRe
                 rate,
                 ..Default::default()
             };
-            let all = redrive(&client, request).await?;
+            let total = redrive(&client, request).await?;
             show::<v1::SweepReply>(queue, || {
-                out!("redriven {}, skipped {}", all.count, all.skipped)
+                out!("redriven {}, skipped {}", total.count, total.skipped)
             })
         }
         QueueCommand::Retry { queue, contains, rate } => {
-            if let dead @ 1.. = read(&client, &queue).await?.dead {
+            // This retries only the jobs in backoff, but the user may have meant the dead ones.
+            let dead = read(&client, &queue).await?.dead;
+            if dead > 0 {
                 err!(
                     "note: `{} queue redrive {}` retries the dead jobs ({dead})",
                     crate::connection::command_prefix(),
                     crate::common::quoted(&queue)
                 );
             }
+
             let request = v1::RedriveRequest {
                 queue: queue.clone(),
                 contains,
@@ -351,12 +372,18 @@ pub(crate) async fn run(common: &CommonArgs, command: QueueCommand) -> CommandRe
                 backoff: true,
                 ..Default::default()
             };
-            let all = redrive(&client, request).await?;
-            show::<v1::SweepReply>(queue, || out!("retried {}", all.count))
+            let total = redrive(&client, request).await?;
+            show::<v1::SweepReply>(queue, || out!("retried {}", total.count))
         }
         QueueCommand::Configure(args) => configure(&client, *args).await,
         QueueCommand::Work(_) => unreachable!("it was handled above"),
     }
+}
+
+fn queue_row(queue: &v1::Queue) -> Vec<String> {
+    let later = queue.scheduled + queue.backoff + queue.held;
+    let oldest = format_duration_ms(queue.oldest_ready_ms);
+    row![queue.name, queue.ready, later, queue.leased, queue.dead, queue.receivers, oldest]
 }
 
 pub(crate) async fn read(client: &Client, name: &str) -> Result<v1::Queue, tenure_client::Error> {
@@ -406,8 +433,14 @@ async fn purge(
     states: Vec<String>,
     remove: bool,
 ) -> Result<v1::SweepReply, Failure> {
-    let (queue, confirm) = (name.to_owned(), name.to_owned());
-    let request = v1::PurgeRequest { queue, confirm, states, remove, ..Default::default() };
+    let request = v1::PurgeRequest {
+        queue: name.to_owned(),
+        confirm: name.to_owned(),
+        states,
+        remove,
+        ..Default::default()
+    };
+
     let mut count = 0;
     loop {
         let part = client.change(request.clone()).await?;
@@ -439,17 +472,22 @@ async fn delete(client: &Client, name: &str, force: bool) -> CommandResult {
     })
 }
 
+/// Enqueues one job and prints its id, or the id of the job that it duplicates.
 pub(crate) async fn put(client: &Client, args: EnqueueArgs) -> CommandResult {
     let on_duplicate = match (args.replace, args.unique) {
         (true, _) => v1::OnDuplicate::ReplacePayload,
         (_, true) => v1::OnDuplicate::Error,
         _ => v1::OnDuplicate::ReturnExisting,
     };
-    args.key.as_deref().map(tenure_client::check_once_key).transpose()?;
+    if let Some(key) = &args.key {
+        tenure_client::check_once_key(key)?;
+    }
+
+    // Zero means "not set", so a given time becomes at least 1.
+    let run_at_unix_ms =
+        args.at.map_or(0, |at| u64::try_from(at.as_millisecond()).unwrap_or(0).max(1));
     let job = v1::NewJob {
-        run_at_unix_ms: args
-            .at
-            .map_or(0, |at| u64::try_from(at.as_millisecond()).unwrap_or(0).max(1)),
+        run_at_unix_ms,
         merge_key: args.merge_key.unwrap_or_default(),
         merge_scope: v1::MergeScope::UntilStarted.into(),
         key: args.key.unwrap_or_default(),
@@ -459,10 +497,12 @@ pub(crate) async fn put(client: &Client, args: EnqueueArgs) -> CommandResult {
         traceparent: std::env::var("TRACEPARENT").unwrap_or_default(),
         ..args.job.job(args.payload)?
     };
+
     let parent_job = std::env::var("TENURE_JOB").unwrap_or_default();
     let request =
         v1::EnqueueRequest { queue: args.queue, jobs: vec![job], parent_job, ..Default::default() };
     let job = client.change(request).await?.jobs.pop().unwrap_or_default();
+
     if ["dead", "cancelled"].contains(&job.state()) {
         err!("warning: job {} has this key, but is {}, so nothing will run", job.id, job.state());
     }
@@ -480,12 +520,17 @@ async fn configure(client: &Client, args: ConfigureArgs) -> CommandResult {
         jobs_max: args.jobs_max,
         in_flight: args.in_flight,
         rate_limit: args.rate_limit,
-        rate_period_ms: args.rate_period.map(|it| it.as_millis() as u64),
+        rate_period_ms: args.rate_period.map(|period| period.as_millis() as u64),
         paused: (args.pause || args.resume).then_some(args.pause),
         ..Default::default()
     };
-    let (queue, settings) = (args.queue.clone(), Some(settings));
-    client.change(v1::QueueConfigureRequest { queue, settings, ..Default::default() }).await?;
+
+    let request = v1::QueueConfigureRequest {
+        queue: args.queue.clone(),
+        settings: Some(settings),
+        ..Default::default()
+    };
+    client.change(request).await?;
     show_fields::<v1::QueueConfigureReply>(args.queue)
 }
 
@@ -551,42 +596,38 @@ pub(crate) async fn schedule(common: &CommonArgs, command: ScheduleCommand) -> C
     match command {
         ScheduleCommand::Put(args) => put_schedule(&client, *args).await,
         ScheduleCommand::List(args) => {
-            list!(client, ScheduleListRequest { prefix: args.prefix } => schedules, args.limit, SCHEDULE_HEADINGS, row)
+            list!(
+                client, ScheduleListRequest { prefix: args.prefix } => schedules, args.limit,
+                SCHEDULE_HEADINGS, row
+            )
         }
         ScheduleCommand::Get { name } => {
-            let reply = client
-                .read(v1::ScheduleGetRequest { name: name.clone(), ..Default::default() })
-                .await?;
+            let request = v1::ScheduleGetRequest { name: name.clone(), ..Default::default() };
+            let reply = client.read(request).await?;
             show::<v1::ScheduleGetReply>(name, || {
                 print_schedule(&reply.schedule.unwrap_or_default())
             })
         }
         ScheduleCommand::Run { name } => {
-            let job = client
-                .change(v1::ScheduleRunRequest { name, ..Default::default() })
-                .await?
-                .job
-                .unwrap_or_default();
+            let request = v1::ScheduleRunRequest { name, ..Default::default() };
+            let job = client.change(request).await?.job.unwrap_or_default();
             show::<v1::ScheduleRunReply>(&job.id, || {
                 out!("{}{}", job.id, if job.duplicate { " duplicate" } else { "" })
             })
         }
         ScheduleCommand::Pause { name } => {
-            client
-                .change(v1::SchedulePauseRequest { name: name.clone(), ..Default::default() })
-                .await?;
+            let request = v1::SchedulePauseRequest { name: name.clone(), ..Default::default() };
+            client.change(request).await?;
             show::<v1::SchedulePauseReply>(name, || out!("paused"))
         }
         ScheduleCommand::Resume { name } => {
-            client
-                .change(v1::ScheduleResumeRequest { name: name.clone(), ..Default::default() })
-                .await?;
+            let request = v1::ScheduleResumeRequest { name: name.clone(), ..Default::default() };
+            client.change(request).await?;
             show::<v1::ScheduleResumeReply>(name, || out!("resumed"))
         }
         ScheduleCommand::Delete { name } => {
-            let reply = client
-                .change(v1::ScheduleDeleteRequest { name: name.clone(), ..Default::default() })
-                .await?;
+            let request = v1::ScheduleDeleteRequest { name: name.clone(), ..Default::default() };
+            let reply = client.change(request).await?;
             show::<v1::ScheduleDeleteReply>(name, || print_deleted(reply.deleted))
         }
     }
@@ -594,36 +635,40 @@ pub(crate) async fn schedule(common: &CommonArgs, command: ScheduleCommand) -> C
 
 const SCHEDULE_HEADINGS: &str = "NAME, CALENDAR, QUEUE, STATE, LAST, RESULT, NEXT";
 
-fn print_schedule(it: &v1::Schedule) {
+fn print_schedule(schedule: &v1::Schedule) {
     let mut fields: Vec<_> =
-        SCHEDULE_HEADINGS.split(", ").map(str::to_lowercase).zip(row(it)).collect();
+        SCHEDULE_HEADINGS.split(", ").map(str::to_lowercase).zip(row(schedule)).collect();
     fields.extend(
-        it.next_unix_ms
+        schedule
+            .next_unix_ms
             .iter()
             .skip(1)
-            .map(|at| ("then".to_owned(), format_in_zone(*at, &it.time_zone))),
+            .map(|at| ("then".to_owned(), format_in_zone(*at, &schedule.time_zone))),
     );
-    let payload = it
+    let payload = schedule
         .job
         .as_ref()
         .map(|job| preview(text_or_bytes(&job.payload, &job.payload_bytes)))
         .unwrap_or_default();
     let more = [
-        ("zone", &it.time_zone),
+        ("zone", &schedule.time_zone),
         ("payload", &payload),
-        ("last job", &it.job_id),
-        ("error", &it.last_error),
+        ("last job", &schedule.job_id),
+        ("error", &schedule.last_error),
     ];
     fields.extend(more.map(|(name, value)| (name.to_owned(), value.clone())));
     print_fields(&fields);
 }
 
+/// Creates or replaces a schedule, and prints the next times at which it adds a job.
 async fn put_schedule(client: &Client, args: SchedulePutArgs) -> CommandResult {
-    // In a crontab, the command follows the calendar.
+    // In a crontab, the command follows the calendar, so users may put a program where the queue
+    // belongs.
     let queue = quoted(&args.queue);
     let is_path = ["./", "../", "~/"].iter().any(|start| args.queue.starts_with(start));
     if is_path || args.queue.starts_with('/') && Path::new(&args.queue).is_file() {
-        let (name, calendar) = (quoted(&args.name), quoted(&args.calendar));
+        let name = quoted(&args.name);
+        let calendar = quoted(&args.calendar);
         let reason = format!(
             "`{}` looks like a program, but a schedule only adds jobs to a queue",
             args.queue
@@ -633,6 +678,7 @@ async fn put_schedule(client: &Client, args: SchedulePutArgs) -> CommandResult {
              {calendar} {name}\n  tenure queue work {name} {queue}"
         )));
     }
+
     let expect = if args.if_absent {
         Some(Fact::Absent(true))
     } else {
@@ -653,13 +699,16 @@ async fn put_schedule(client: &Client, args: SchedulePutArgs) -> CommandResult {
         ..Default::default()
     };
     let stored = client.change(request).await?;
+
     show::<v1::SchedulePutReply>(&args.name, || {
         out!(
             "{} at revision {}",
             if stored.created { "created" } else { "stored" },
             stored.revision
         );
-        stored.next_unix_ms.iter().for_each(|at| out!("next {}", format_in_zone(*at, &args.zone)));
+        for at in &stored.next_unix_ms {
+            out!("next {}", format_in_zone(*at, &args.zone));
+        }
         out!(
             "its jobs go to the queue `{}`, which needs a worker: tenure queue work {queue} \
              COMMAND",
@@ -675,33 +724,37 @@ fn format_in_zone(unix_ms: u64, zone: &str) -> String {
     at.unwrap_or_default().to_zoned_datetime(zone).strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()
 }
 
-fn row(it: &v1::Schedule) -> Vec<String> {
-    let state = match it.state.as_str() {
-        "late" => format!("late by {}", format_duration_ms(it.late_ms)),
-        "failing" => format!("failing (job {})", it.failed_job_id),
+fn row(schedule: &v1::Schedule) -> Vec<String> {
+    let state = match schedule.state.as_str() {
+        "late" => format!("late by {}", format_duration_ms(schedule.late_ms)),
+        "failing" => format!("failing (job {})", schedule.failed_job_id),
         "waiting" => "waiting for its jobs".to_owned(),
-        "overlapping" => format!("overlapping ({} skipped)", it.skipped),
+        "overlapping" => format!("overlapping ({} skipped)", schedule.skipped),
         state => state.to_owned(),
     };
-    let format_time =
-        |at: Option<u64>| at.map_or_else(|| "-".to_owned(), |at| format_in_zone(at, &it.time_zone));
-    let last = Some(it.last_run_unix_ms).filter(|at| *at > 0);
-    let result = if it.last_run_state.is_empty() { "-" } else { &it.last_run_state };
+    let format_time = |at: Option<u64>| {
+        at.map_or_else(|| "-".to_owned(), |at| format_in_zone(at, &schedule.time_zone))
+    };
+    let last = Some(schedule.last_run_unix_ms).filter(|at| *at > 0);
+    let result = if schedule.last_run_state.is_empty() { "-" } else { &schedule.last_run_state };
     row![
-        it.name,
-        it.calendar,
-        it.queue,
+        schedule.name,
+        schedule.calendar,
+        schedule.queue,
         state,
         format_time(last),
         result,
-        format_time(it.next_unix_ms.first().copied())
+        format_time(schedule.next_unix_ms.first().copied())
     ]
 }
 
 // ---- Work ----
 
+/// Runs `tenure queue work`: runs the command for each job, until a signal arrives or the command
+/// cannot be started.
 async fn work(common: &CommonArgs, args: WorkArgs) -> CommandResult {
-    let (client, mut signals) = (common.retrying_client()?, Signals::catch()?);
+    let client = common.retrying_client()?;
+    let mut signals = Signals::catch()?;
     if let Some(program) = args.command.first().filter(|program| !exists(program)) {
         let missing = Failure::new(
             exit::NO_SUCH_COMMAND,
@@ -709,26 +762,32 @@ async fn work(common: &CommonArgs, args: WorkArgs) -> CommandResult {
         );
         return Err(missing.hint_if(supervise::shell_hint(&args.command)));
     }
-    let (stopping, stopped) = watch::channel(None);
-    let stopping = Arc::new(stopping);
+
+    // Once this is set, the worker takes no more jobs. At that time, it interrupts the running
+    // ones.
+    let (stop_at, stop_receiver) = watch::channel(None);
+    let stop_at = Arc::new(stop_at);
     let cannot_run = Arc::new(Mutex::new(None));
-    let run = Arc::new(JobRunner {
+    let runner = Arc::new(JobRunner {
         common: common.clone(),
         client: client.clone(),
         command: args.command,
         timeout: Some(args.timeout).filter(|timeout| !timeout.is_zero()),
     });
     let handler = {
-        let (stopping, cannot_run) = (stopping.clone(), cannot_run.clone());
+        let stop_at = stop_at.clone();
+        let cannot_run = cannot_run.clone();
         move |job: Arc<Delivery>| {
-            let (run, stopping, cannot_run) = (run.clone(), stopping.clone(), cannot_run.clone());
+            let runner = runner.clone();
+            let stop_at = stop_at.clone();
+            let cannot_run = cannot_run.clone();
             async move {
-                run.once(&job).await.unwrap_or_else(|failure| {
+                runner.once(&job).await.unwrap_or_else(|failure| {
                     // A command that cannot be started would fail for the next job too, so stop the
                     // worker. If the worker only lost its lease on this job, continue.
                     if failure.exit != exit::LOST {
                         locked(&cannot_run).get_or_insert(failure);
-                        stopping.send_modify(|end| {
+                        stop_at.send_modify(|end| {
                             *end = end.or_else(|| Some(Instant::now() + FOREVER))
                         });
                     }
@@ -737,6 +796,7 @@ async fn work(common: &CommonArgs, args: WorkArgs) -> CommandResult {
             }
         }
     };
+
     let work = client
         .queue(&args.queue)
         .work(handler)
@@ -748,35 +808,38 @@ async fn work(common: &CommonArgs, args: WorkArgs) -> CommandResult {
         .job_timeout(None)
         .worker(args.by.unwrap_or_else(default_holder_name))
         .with(args.visibility, Work::visibility);
-    let mut working = std::pin::pin!(work.run_under(stopped));
-    let done = loop {
+
+    // The first signal lets the running jobs finish, and the second interrupts them.
+    let mut working = std::pin::pin!(work.run_under(stop_receiver));
+    let result = loop {
         tokio::select! {
-            done = &mut working => break done,
+            result = &mut working => break result,
             signal = signals.next() => match signal {
-                Signal::INT | Signal::TERM if stopping.borrow().is_none() => {
-                    let time = if signal == Signal::INT { FOREVER } else { args.grace };
-                    stopping.send_replace(Some(Instant::now() + time));
+                Signal::INT | Signal::TERM if stop_at.borrow().is_none() => {
+                    let grace = if signal == Signal::INT { FOREVER } else { args.grace };
+                    stop_at.send_replace(Some(Instant::now() + grace));
                     err!("stopping: finishing the running jobs (Ctrl-C again stops them)");
                 }
                 Signal::INT | Signal::TERM | Signal::HUP | Signal::QUIT => {
                     err!("stopping at once: interrupting the running jobs");
-                    stopping.send_replace(Some(Instant::now()));
+                    stop_at.send_replace(Some(Instant::now()));
                 }
                 signal => supervise::forward_signal(signal),
             },
         }
     };
+
     if let Some(failure) = locked(&cannot_run).take() {
         return Err(failure
             .hint("the job was released without losing an attempt, and the worker has ended"));
     }
-    let done = done?;
+    let counts = result?;
     err!(
         "{} done, {} failed, {} lost, {} released",
-        done.acked,
-        done.failed,
-        done.lost,
-        done.released
+        counts.acked,
+        counts.failed,
+        counts.lost,
+        counts.released
     );
     Ok(ExitCode::SUCCESS)
 }
@@ -803,6 +866,7 @@ impl JobRunner {
     /// Runs the command for one job. The inner result is the outcome to report for the job. The
     /// outer error means that the command has not run.
     async fn once(&self, job: &Arc<Delivery>) -> Result<Result<(), JobFailure>, Failure> {
+        // The end of the command's standard error becomes part of a failure's reason.
         let stderr_tail = Arc::new(Mutex::new(Vec::new()));
         let tail = stderr_tail.clone();
         let command = self.command(job).tap_stderr(move |bytes| {
@@ -811,6 +875,7 @@ impl JobRunner {
             let excess = tail.len().saturating_sub(REASON_BYTES);
             tail.drain(..excess);
         });
+
         let listener = protection::Listener::bind(job);
         let ended = tokio::select! {
             ended = command.env(protection::VARIABLE, &listener.name).run() => ended?,
@@ -829,6 +894,8 @@ impl JobRunner {
                 format!("{reason}: {output}")
             }))
         };
+
+        // The outcome depends on whether the supervisor stopped the command, and on its exit code.
         Ok(match (&ended.stopped, ended.status.code()) {
             // It may have ignored the signal and finished, or have handled it and given up.
             (Some(reason), Some(0)) if !job.is_cancel_requested() => {
@@ -856,12 +923,17 @@ impl JobRunner {
         })
     }
 
+    /// Builds the command for one job, with the payload as its input and the details in its
+    /// environment.
     fn command(&self, job: &Arc<Delivery>) -> supervise::Command {
-        let (delivery, started, timeout) = (job.clone(), BootTime::now(), self.timeout);
+        let delivery = job.clone();
+        let started = BootTime::now();
+        let timeout = self.timeout;
+
         // This worker may itself run as the command of an outer job. Do not pass on that job's
         // headers and trace.
         let is_nested = std::env::var_os("TENURE_JOB").is_some();
-        let command = supervise::Command::new(&self.common, &self.command)
+        let mut command = supervise::Command::new(&self.common, &self.command)
             .without_env(|name| {
                 name.starts_with("TENURE_HEADER_") || (is_nested && name == "TRACEPARENT")
             })
@@ -874,39 +946,48 @@ impl JobRunner {
             .env("TENURE_GROUP", job.group())
             .env("TENURE_TENANT", job.tenant())
             .finishing_leftovers()
-            .input(job.payload())
-            .with(Some(job.trace().0).filter(|trace| !trace.is_empty()), |it, trace| {
-                it.env("TRACEPARENT", trace)
-            })
-            .with(job.headers(), |it, (name, value)| {
-                let plain =
-                    |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
-                it.env(
-                    format!("TENURE_HEADER_{}", name.chars().map(plain).collect::<String>()),
-                    value,
-                )
-            });
-        command.with_lease(move || {
-            let is_too_long = |timeout: &Duration| BootTime::now().since(started) >= *timeout;
-            let is_protected = delivery.is_protected();
-            if !is_protected && delivery.check().is_err() {
-                // Check first whether the job's lease was lost, because that leaves no time for a
-                // graceful stop.
-                LeaseStatus::of(delivery.check(), delivery.deadline())
-            } else if delivery.is_cancel_requested() {
-                LeaseStatus::StopRequested("the job was cancelled".to_owned())
-            } else if delivery.must_stop() {
-                LeaseStatus::StopRequested("the worker is stopping".to_owned())
-            } else if let Some(timeout) = timeout.filter(is_too_long) {
-                LeaseStatus::StopRequested(format!(
-                    "the attempt timed out after {} (--timeout)",
-                    format_duration(timeout)
-                ))
-            } else if is_protected {
-                LeaseStatus::Unlimited
-            } else {
-                LeaseStatus::of(delivery.check(), delivery.deadline())
-            }
-        })
+            .input(job.payload());
+
+        let (traceparent, _) = job.trace();
+        if !traceparent.is_empty() {
+            command = command.env("TRACEPARENT", traceparent);
+        }
+        for (name, value) in job.headers() {
+            let plain =
+                |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
+            let name: String = name.chars().map(plain).collect();
+            command = command.env(format!("TENURE_HEADER_{name}"), value);
+        }
+
+        command.with_lease(move || Self::lease_status(&delivery, started, timeout))
+    }
+
+    /// Decides whether a job's command may continue. A protected command outlasts the job's lease,
+    /// but can still be asked to stop.
+    fn lease_status(
+        delivery: &Delivery,
+        started: BootTime,
+        timeout: Option<Duration>,
+    ) -> LeaseStatus {
+        let is_too_long = |timeout: &Duration| BootTime::now().since(started) >= *timeout;
+        let is_protected = delivery.is_protected();
+        if !is_protected && delivery.check().is_err() {
+            // Check first whether the job's lease was lost, because that leaves no time for a
+            // graceful stop.
+            LeaseStatus::of(delivery.check(), delivery.deadline())
+        } else if delivery.is_cancel_requested() {
+            LeaseStatus::StopRequested("the job was cancelled".to_owned())
+        } else if delivery.must_stop() {
+            LeaseStatus::StopRequested("the worker is stopping".to_owned())
+        } else if let Some(timeout) = timeout.filter(is_too_long) {
+            LeaseStatus::StopRequested(format!(
+                "the attempt timed out after {} (--timeout)",
+                format_duration(timeout)
+            ))
+        } else if is_protected {
+            LeaseStatus::Unlimited
+        } else {
+            LeaseStatus::of(delivery.check(), delivery.deadline())
+        }
     }
 }

@@ -68,7 +68,13 @@ pub(crate) struct ReserveArgs {
     #[arg(long, value_name = "DURATION", value_parser = duration, requires = "key")]
     key_retention: Option<Duration>,
     /// How long the hold lasts if it is not confirmed or extended
-    #[arg(long, alias = "hold", default_value = "60s", value_name = "DURATION", value_parser = duration)]
+    #[arg(
+        long,
+        alias = "hold",
+        default_value = "60s",
+        value_name = "DURATION",
+        value_parser = duration
+    )]
     ttl: Duration,
     /// Wait at most this long for the units [default: do not wait]
     #[arg(long, short = 'w', value_name = "DURATION", value_parser = duration, add = ZeroIsAValue)]
@@ -114,33 +120,27 @@ struct HoldId {
     token: u64,
 }
 
+/// Takes a new hold, or confirms, cancels or extends an existing one.
 pub(crate) async fn run(common: &CommonArgs, args: ReserveArgs) -> CommandResult {
     let client = common.client()?;
     let hold = match args.command {
         None => return take_hold(common, &client, &args).await,
         Some(ReserveCommand::Confirm(HoldId { pool, id, token })) => {
-            client
-                .change(v1::ReservationConfirmRequest { pool, id, token, ..Default::default() })
-                .await?
+            let request = v1::ReservationConfirmRequest { pool, id, token, ..Default::default() };
+            client.change(request).await?
         }
         Some(ReserveCommand::Cancel(HoldId { pool, id, token })) => {
-            client
-                .change(v1::ReservationCancelRequest { pool, id, token, ..Default::default() })
-                .await?
+            let request = v1::ReservationCancelRequest { pool, id, token, ..Default::default() };
+            client.change(request).await?
         }
         Some(ReserveCommand::Extend { hold: HoldId { pool, id, token }, ttl }) => {
             let hold_ms = Some(ttl);
-            client
-                .change(v1::ReservationExtendRequest {
-                    pool,
-                    id,
-                    token,
-                    hold_ms,
-                    ..Default::default()
-                })
-                .await?
+            let request =
+                v1::ReservationExtendRequest { pool, id, token, hold_ms, ..Default::default() };
+            client.change(request).await?
         }
     };
+
     show::<v1::ReservationReply>(hold.id, || {
         out!("hold {} is {}", hold.id, pool::state(hold.state()))
     })
@@ -148,30 +148,37 @@ pub(crate) async fn run(common: &CommonArgs, args: ReserveArgs) -> CommandResult
 
 // ---- Taking a hold, and running a command under it ----
 
+/// Reserves units of a pool, and runs the command under the hold if there is one.
 async fn take_hold(common: &CommonArgs, client: &Client, take: &ReserveArgs) -> CommandResult {
     let (Some(pool), Some(quantity)) = (&take.pool, take.quantity) else {
         return Err(Failure::usage("set a pool and a quantity, such as `concert 2`"));
     };
+
     let reserve = client
         .reserve(pool, quantity)
         .hold(take.ttl)
-        .owner(take.by.clone().unwrap_or_else(default_holder_name));
-    let reserve = reserve
-        .with(take.wait, |it, wait| it.wait(wait))
-        .with(take.key.as_ref(), |it, key| it.key(key))
-        .with(take.key_retention, |it, time| it.key_retention(time));
+        .owner(take.by.clone().unwrap_or_else(default_holder_name))
+        .with(take.wait, |reserve, wait| reserve.wait(wait))
+        .with(take.key.as_ref(), |reserve, key| reserve.key(key))
+        .with(take.key_retention, |reserve, time| reserve.key_retention(time));
     let label = format!("{quantity} of `{pool}`");
     let hold = async {
         let hold =
             with_wait_status(&label, async { reserve.await }, || wait_status(client, pool)).await;
         hold.map_err(|error| reserve_failure(pool, error))
     };
+
+    // Without a command, the hold outlives this process, and the user confirms it later.
     if take.run.is_empty() {
         let hold = tokio::select! {
             hold = hold => hold?,
-            code = wait_for_termination() => return Err(cancel_wait(common, client, Failure::new(code, "")).await),
+            code = wait_for_termination() => {
+                return Err(cancel_wait(common, client, Failure::new(code, "")).await);
+            }
         };
-        let (id, token, is_confirmed) = (hold.id(), hold.token(), hold.is_confirmed());
+        let id = hold.id();
+        let token = hold.token();
+        let is_confirmed = hold.is_confirmed();
         hold.forget();
         return show::<v1::ReserveReply>(id, || {
             if is_confirmed {
@@ -182,6 +189,7 @@ async fn take_hold(common: &CommonArgs, client: &Client, take: &ReserveArgs) -> 
             out!("confirm with: {}", confirm_command(pool, id, token));
         });
     }
+
     let mut signals = Signals::catch()?;
     let hold = match signals.or_terminate(hold).await {
         Ok(hold) => hold?,
@@ -247,14 +255,19 @@ async fn run_under(
         err!("already confirmed under this key, so the command was not run");
         return Ok(ExitCode::SUCCESS);
     }
+
     let command = supervise::Command::new(common, &take.run)
         .without_env(|name| name == "TENURE_RESERVATION_KEY")
         .env("TENURE_POOL", hold.pool())
         .env("TENURE_RESERVATION", hold.id().to_string())
         .token(supervise::Grant::Reservation, hold.token(), client)
         .env("TENURE_QUANTITY", hold.quantity().to_string())
-        .with(take.key.as_ref(), |it, _| it.env("TENURE_RESERVATION_KEY", hold.effect_key()))
+        .with(take.key.as_ref(), |command, _| {
+            command.env("TENURE_RESERVATION_KEY", hold.effect_key())
+        })
         .finishing_leftovers();
+
+    // Lend the hold to the supervisor's lease check while the command runs.
     let shared = Arc::new(Mutex::new(Some(hold)));
     let checked = Arc::clone(&shared);
     let command = command.with_lease(move || {
@@ -271,7 +284,10 @@ async fn run_under(
             return Err(failure);
         }
     };
-    let (pool, id, token) = (hold.pool().to_owned(), hold.id(), hold.token());
+
+    let pool = hold.pool().to_owned();
+    let id = hold.id();
+    let token = hold.token();
     if let Some(reason) = &ended.stopped {
         hold.forget();
         let failure = Failure::new(
@@ -284,6 +300,8 @@ async fn run_under(
         cancel_hold(hold).await;
         return ended.exit_result();
     }
+
+    // The command has succeeded, so keep trying to confirm the hold, even through an outage.
     let consequence = format!(
         "the command has run; confirm its hold before it ends: `{}`",
         confirm_command(&pool, id, token)
@@ -295,7 +313,7 @@ async fn run_under(
     confirmed.map_err(|failure| match failure.exit {
         exit::FENCED => Failure { exit: exit::LOST, ..failure }.hint(
             "the command has run, but its hold ended before it was confirmed: others may \
-                have its units",
+             have its units",
         ),
         _ => failure,
     })?;

@@ -115,7 +115,14 @@ pub(crate) struct InstanceArgs {
     tcp: bool,
     /// Probe it: grpc.health.v1 must report that this service is serving; without a name, the whole
     /// server
-    #[arg(long, value_name = "SERVICE", num_args = 0..=1, default_missing_value = "", group = "probe", add = ZeroIsAValue)]
+    #[arg(
+        long,
+        value_name = "SERVICE",
+        num_args = 0..=1,
+        default_missing_value = "",
+        group = "probe",
+        add = ZeroIsAValue
+    )]
     grpc: Option<String>,
     /// Probe this port [default: the port of the instance]
     #[arg(long, value_name = "PORT", requires = "probe")]
@@ -178,34 +185,16 @@ pub(crate) async fn run(common: &CommonArgs, command: ServiceCommand) -> Command
     match command {
         ServiceCommand::List(LimitArg { limit }) => {
             let headings = "SERVICE, PASSING, WARNING, CRITICAL, DRAINING, GUARD";
-            list!(client, ServiceListRequest {} => services, limit, headings, |it| {
-                let guard = match (it.guard_percent, it.guarded) {
-                    (0, _) => "-".to_owned(),
-                    (percent, false) => format!("{percent}%"),
-                    (percent, true) => format!("{percent}%, ON"),
-                };
-                row![it.service, it.passing, it.warning, it.critical, it.draining, guard]
-            })
+            list!(client, ServiceListRequest {} => services, limit, headings, |entry| {
+                            let guard = match (entry.guard_percent, entry.guarded) {
+                                (0, _) => "-".to_owned(),
+                                (percent, false) => format!("{percent}%"),
+                                (percent, true) => format!("{percent}%, ON"),
+                            };
+            row![entry.service, entry.passing, entry.warning, entry.critical, entry.draining, guard]
+                        })
         }
-        ServiceCommand::Get(filter) => {
-            let found = filter
-                .find(&registry)
-                .await
-                .map_err(|error| service_failure(&filter.service, error))?;
-            let names: Vec<&str> = found.instances.iter().map(|it| it.instance.as_str()).collect();
-            let exit_code = list_names::<v1::ServiceGetReply>(&names, || print_instances(&found))?;
-            if filter.is_default() {
-                let all =
-                    InstanceFilter { all: true, ..filter }.find(&registry).await?.instances.len();
-                if all > names.len() {
-                    err!(
-                        "note: {} of {all} instances are critical or draining; --all includes them",
-                        all - names.len()
-                    );
-                }
-            }
-            Ok(exit_code)
-        }
+        ServiceCommand::Get(filter) => show_instances(&registry, filter).await,
         ServiceCommand::Watch(filter) => {
             if filter.is_default() && output_format() == OutputFormat::Table {
                 err!("note: critical and draining instances are left out; --all includes them");
@@ -224,13 +213,9 @@ pub(crate) async fn run(common: &CommonArgs, command: ServiceCommand) -> Command
             show::<v1::ServiceDrainReply>(&instance, || out!("instance `{instance}` is {state}"))
         }
         ServiceCommand::Guard { service, percent } => {
-            client
-                .change(v1::ServiceGuardRequest {
-                    service: service.clone(),
-                    percent,
-                    ..Default::default()
-                })
-                .await?;
+            let request =
+                v1::ServiceGuardRequest { service: service.clone(), percent, ..Default::default() };
+            client.change(request).await?;
             show::<v1::ServiceGuardReply>(service, || {
                 out!("the guard is {}", if percent == 0 { "off" } else { "on" })
             })
@@ -238,56 +223,88 @@ pub(crate) async fn run(common: &CommonArgs, command: ServiceCommand) -> Command
         ServiceCommand::Delete { service, instance } => delete(&client, &service, instance).await,
         ServiceCommand::Run { service, instance, address, spec, command } => {
             let instance = instance.unwrap_or_else(|| format!("{}:{}", hostname(), spec.port));
-            let check = spec.check();
-            // A missing port is allowed, because the address may be complete without one. But
-            // usually the user forgot `--port`, so warn.
-            if spec.port == 0 {
-                err!("warning: callers get `{address}` without a port: set --port");
-            }
-            let register = async || {
-                let register = registry.register(&service, &instance, &address, spec.port);
-                spec.describe(register.with(check.clone(), RegisterInstance::check)).await
-            };
-            let mut signals = Signals::catch()?;
-            let registration = match register().await {
-                Err(error) if is_outage(&error) => {
-                    err!(
-                        "warning: {error}; the command starts, and is registered as soon as a \
-                         server responds"
-                    );
-                    None
-                }
-                registration => {
-                    Some(registration.map_err(|error| service_failure(&service, error))?)
-                }
-            };
-            // Check for a signal only after the response. Otherwise, the instance could be
-            // registered and never removed.
-            if let Err(stopped) = signals.or_terminate(std::future::ready(())).await {
-                if let Some(registration) = registration {
-                    let _ = timeout(
-                        common.scale_timeout(RELEASE_TIMEOUT),
-                        spawn_deregister(registration),
-                    )
-                    .await;
-                }
-                return Err(stopped);
-            }
-            let command = supervise::Command::new(common, &command)
-                .env("TENURE_SERVICE", &service)
-                .env("TENURE_INSTANCE", &instance);
-            let (token, issuer) = supervise::Grant::Instance.variables();
-            let command = match &registration {
-                Some(registration) => {
-                    command.token(supervise::Grant::Instance, registration.token(), &client)
-                }
-                // Clear the token environment variables, so that the command does not inherit the
-                // token of an outer `service run`.
-                None => command.env(token, "").env(issuer, ""),
-            };
-            run_registered(common, &registry, registration, register, command, &mut signals).await
+            register_and_run(common, &client, &service, &instance, &address, &spec, &command).await
         }
     }
+}
+
+/// Prints the matching instances, with a note if the default filter hides some.
+async fn show_instances(registry: &Registry, filter: InstanceFilter) -> CommandResult {
+    let found =
+        filter.find(registry).await.map_err(|error| service_failure(&filter.service, error))?;
+    let names: Vec<&str> = found.instances.iter().map(|entry| entry.instance.as_str()).collect();
+    let exit_code = list_names::<v1::ServiceGetReply>(&names, || print_instances(&found))?;
+
+    if filter.is_default() {
+        let all = InstanceFilter { all: true, ..filter }.find(registry).await?.instances.len();
+        if all > names.len() {
+            err!(
+                "note: {} of {all} instances are critical or draining; --all includes them",
+                all - names.len()
+            );
+        }
+    }
+    Ok(exit_code)
+}
+
+/// Runs `tenure service run`: registers an instance for as long as the command runs. During an
+/// outage, the command starts without waiting for the registration.
+async fn register_and_run(
+    common: &CommonArgs,
+    client: &Client,
+    service: &str,
+    instance: &str,
+    address: &str,
+    spec: &InstanceArgs,
+    command: &[OsString],
+) -> CommandResult {
+    let registry = client.registry();
+    let check = spec.check();
+    // A missing port is allowed, because the address may be complete without one. But
+    // usually the user forgot `--port`, so warn.
+    if spec.port == 0 {
+        err!("warning: callers get `{address}` without a port: set --port");
+    }
+
+    let register = async || {
+        let register = registry.register(service, instance, address, spec.port);
+        spec.describe(register.with(check.clone(), RegisterInstance::check)).await
+    };
+    let mut signals = Signals::catch()?;
+    let registration = match register().await {
+        Err(error) if is_outage(&error) => {
+            err!(
+                "warning: {error}; the command starts, and is registered as soon as a \
+                 server responds"
+            );
+            None
+        }
+        registration => Some(registration.map_err(|error| service_failure(service, error))?),
+    };
+
+    // Check for a signal only after the response. Otherwise, the instance could be
+    // registered and never removed.
+    if let Err(stopped) = signals.or_terminate(std::future::ready(())).await {
+        if let Some(registration) = registration {
+            let _ = timeout(common.scale_timeout(RELEASE_TIMEOUT), spawn_deregister(registration))
+                .await;
+        }
+        return Err(stopped);
+    }
+
+    let command = supervise::Command::new(common, command)
+        .env("TENURE_SERVICE", service)
+        .env("TENURE_INSTANCE", instance);
+    let (token, issuer) = supervise::Grant::Instance.variables();
+    let command = match &registration {
+        Some(registration) => {
+            command.token(supervise::Grant::Instance, registration.token(), client)
+        }
+        // Clear the token environment variables, so that the command does not inherit the
+        // token of an outer `service run`.
+        None => command.env(token, "").env(issuer, ""),
+    };
+    run_registered(common, &registry, registration, register, command, &mut signals).await
 }
 
 async fn delete(client: &Client, service: &str, instance: Option<String>) -> CommandResult {
@@ -312,9 +329,10 @@ async fn delete(client: &Client, service: &str, instance: Option<String>) -> Com
                     .await?;
                 existed = true;
             }
-            found.instances.into_iter().map(|it| it.instance).collect()
+            found.instances.into_iter().map(|entry| entry.instance).collect()
         }
     };
+
     for instance in instances {
         let request = v1::ServiceDeregisterRequest {
             service: service.to_owned(),
@@ -351,8 +369,8 @@ impl InstanceFilter {
     }
 
     async fn find(&self, registry: &Registry) -> Result<ServiceInstances, Error> {
-        let finding = registry.find(&self.service).with(&self.tags, |it, tag| it.tag(tag));
-        let finding = finding.with(&self.health, |it, health| it.health(*health));
+        let finding = registry.find(&self.service).with(&self.tags, |query, tag| query.tag(tag));
+        let finding = finding.with(&self.health, |query, health| query.health(*health));
         finding.set_if(self.all, FindInstances::all).await
     }
 }
@@ -375,18 +393,20 @@ impl InstanceArgs {
     }
 
     fn describe<'a>(&self, register: RegisterInstance<'a>) -> RegisterInstance<'a> {
-        let register = register.with(&self.tags, |it, tag| it.tag(tag));
-        let register =
-            register.with(&self.meta, |it, (name, value)| it.meta(name, value)).weight(self.weight);
-        let register = register.deregister_critical_after(self.deregister_after);
-        register.set_if(self.replace > 0, |it| it.replace(self.replace))
+        register
+            .with(&self.tags, |register, tag| register.tag(tag))
+            .with(&self.meta, |register, (name, value)| register.meta(name, value))
+            .weight(self.weight)
+            .deregister_critical_after(self.deregister_after)
+            .set_if(self.replace > 0, |register| register.replace(self.replace))
     }
 }
 
 async fn watch(registry: &Registry, filter: &InstanceFilter) -> CommandResult {
     let follow = || async {
-        let following = registry.follow(&filter.service).with(&filter.tags, |it, tag| it.tag(tag));
-        let following = following.with(&filter.health, |it, health| it.health(*health));
+        let following =
+            registry.follow(&filter.service).with(&filter.tags, |query, tag| query.tag(tag));
+        let following = following.with(&filter.health, |query, health| query.health(*health));
         following.set_if(filter.all, FollowInstances::all).await
     };
     let mut cache = open_with_retries(follow).await?;
@@ -418,7 +438,9 @@ async fn run_registered(
     let mut running = std::pin::pin!(command.run());
     let is_in_flight = Cell::new(false);
     let mut register = std::pin::pin!(register_later(register, &is_in_flight));
-    let (mut is_missing, mut deregistration) = (registration.is_none(), None);
+    let mut must_register = registration.is_none();
+    let mut deregistration = None;
+
     let ended = loop {
         tokio::select! {
             biased;
@@ -428,27 +450,33 @@ async fn run_registered(
                 // Deregister concurrently with stopping the command, so that an unresponsive server
                 // cannot delay the stop.
                 if [Signal::TERM, Signal::INT, Signal::QUIT].contains(&signal) {
-                    is_missing = false;
+                    must_register = false;
                     deregistration = deregistration.or(registration.take().map(spawn_deregister));
                 }
             }
-            done = &mut register, if is_missing => {
-                is_missing = false;
-                match done {
-                    Ok(done) => {
-                        supervise::print_nonblocking(format!("registered instance `{}`", done.instance()));
-                        registration = Some(done);
+            result = &mut register, if must_register => {
+                must_register = false;
+                match result {
+                    Ok(new) => {
+                        let message = format!("registered instance `{}`", new.instance());
+                        supervise::print_nonblocking(message);
+                        registration = Some(new);
                     }
-                    Err(error) => supervise::print_nonblocking(format!("warning: the command is not registered: {error}")),
+                    Err(error) => {
+                        let warning = format!("warning: the command is not registered: {error}");
+                        supervise::print_nonblocking(warning);
+                    }
                 }
             }
             () = replaced(registration.as_ref()) => {
-                if let Some(it) = registration.take() {
-                    warn_replaced(registry, &it).await;
+                if let Some(old) = registration.take() {
+                    warn_replaced(registry, &old).await;
                 }
             }
         }
     };
+
+    // The command has ended, so remove its instance, within a time limit.
     let removal = async {
         // Wait for a registration that is in flight, because the server may already have applied
         // it.
@@ -504,7 +532,8 @@ async fn replaced(registration: Option<&Registration>) {
 
 /// Warns that callers now get another instance. The command continues.
 async fn warn_replaced(registry: &Registry, registration: &Registration) {
-    let (service, instance) = (registration.service(), registration.instance());
+    let service = registration.service();
+    let instance = registration.instance();
     let found = registry.find(service).all().await.ok();
     let other =
         found.and_then(|found| found.instances.into_iter().find(|one| one.instance == instance));
@@ -528,10 +557,18 @@ fn spawn_deregister(registration: Registration) -> tokio::task::JoinHandle<()> {
 }
 
 fn print_instances(found: &ServiceInstances) {
-    let rows = found.instances.iter().map(|it| {
-        let health = it.health.as_str_name().trim_start_matches("HEALTH_").to_lowercase();
-        let health = health + if it.kept_by_guard { ", kept" } else { "" };
-        row![it.instance, it.authority(), health, it.weight, it.tags.join(","), it.token, it.reason]
+    let rows = found.instances.iter().map(|entry| {
+        let health = entry.health.as_str_name().trim_start_matches("HEALTH_").to_lowercase();
+        let health = health + if entry.kept_by_guard { ", kept" } else { "" };
+        row![
+            entry.instance,
+            entry.authority(),
+            health,
+            entry.weight,
+            entry.tags.join(","),
+            entry.token,
+            entry.reason
+        ]
     });
     print_table("INSTANCE, ADDRESS, HEALTH, WEIGHT, TAGS, TOKEN, REASON", rows);
     if found.guarded {

@@ -46,9 +46,11 @@ pub(crate) async fn run(common: &CommonArgs, command: SessionCommand) -> Command
             let session = client.read(request).await?.session.unwrap_or_default();
             show::<v1::SessionGetReply>(id, || {
                 print_table(HEADINGS, [row(&session)]);
-                let owned = session.owned.iter().map(|it| {
-                    let kind = it.kind().as_str_name().to_lowercase().replace('_', " ");
-                    row![kind, readable(text_or_bytes(&it.name, &it.name_bytes), &[]), it.token]
+
+                let owned = session.owned.iter().map(|object| {
+                    let kind = object.kind().as_str_name().to_lowercase().replace('_', " ");
+                    let name = readable(text_or_bytes(&object.name, &object.name_bytes), &[]);
+                    row![kind, name, object.token]
                 });
                 print_extra_table("KIND, NAME, TOKEN", owned);
                 if (session.owned.len() as u64) < session.owned_count {
@@ -69,14 +71,15 @@ pub(crate) async fn run(common: &CommonArgs, command: SessionCommand) -> Command
 
 const HEADINGS: &str = "ID, TOKEN, NAME, HOST, TTL, REMAINING, AGE, OWNS, KIND";
 
-fn row(it: &v1::Session) -> Vec<String> {
-    let host = it.metadata.get("host").map_or("", String::as_str);
-    let kind = if it.lease { "etcd lease" } else { "session" };
-    let [ttl, left, age] = [it.ttl_ms, it.remaining_ms, it.age_ms].map(format_duration_ms);
+fn row(session: &v1::Session) -> Vec<String> {
+    let host = session.metadata.get("host").map_or("", String::as_str);
+    let kind = if session.lease { "etcd lease" } else { "session" };
+    let [ttl, left, age] =
+        [session.ttl_ms, session.remaining_ms, session.age_ms].map(format_duration_ms);
     let [ttl, left] = [ttl, left].map(|time| {
-        if it.ttl_ms >= tenure_machine::NEVER_EXPIRES_MS { "-".to_owned() } else { time }
+        if session.ttl_ms >= tenure_machine::NEVER_EXPIRES_MS { "-".to_owned() } else { time }
     });
-    row![it.id, it.token, it.name, host, ttl, left, age, it.owned_count, kind]
+    row![session.id, session.token, session.name, host, ttl, left, age, session.owned_count, kind]
 }
 
 /// Parses a decimal id, or a hexadecimal one after `0x`, as etcd's tools print leases.

@@ -28,10 +28,20 @@ pub(crate) struct SimulateArgs {
     #[arg(long, value_name = "N", add = ZeroIsAValue)]
     seed: Option<u64>,
     /// Number of members, up to 5
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=5))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 3,
+        value_parser = clap::value_parser!(u8).range(1..=5)
+    )]
     members: u8,
     /// Fault to inject; several are injected round robin
-    #[arg(long = "fault", value_name = "FAULT", value_parser = faults(), default_values = ["crash", "partition", "pause"])]
+    #[arg(
+        long = "fault",
+        value_name = "FAULT",
+        value_parser = faults(),
+        default_values = ["crash", "partition", "pause"]
+    )]
     faults: Vec<Option<Fault>>,
     /// How long to inject faults, in simulated time
     #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = duration)]
@@ -59,54 +69,62 @@ fn faults() -> impl TypedValueParser<Value = Option<Fault>> {
     one_of(FAULTS)
 }
 
+/// Simulates one seed, and prints its timeline and a summary. `--html` also writes them as a page.
 pub(crate) fn run(args: SimulateArgs) -> CommandResult {
     // Keep the seed short, so that it is easy to type.
     let seed = args.seed.unwrap_or_else(|| RandomState::new().build_hasher().finish() % 1_000_000);
     if args.length > LENGTH_MAX {
         return Err(Failure::usage(format!("--length is at most {}", format_duration(LENGTH_MAX))));
     }
+
+    // A single member cannot suffer faults between members. Fail if no other fault remains.
     let mut faults: Vec<Fault> = args.faults.iter().copied().flatten().collect();
-    let is_none = faults.is_empty();
+    let wants_faults = !faults.is_empty();
     faults.retain(|fault| args.members > 1 || !fault.is_between_members());
-    if faults.is_empty() && !is_none {
+    if wants_faults && faults.is_empty() {
         return Err(Failure::usage("a single member has no network to other members")
             .hint("add --members 3"));
     }
+
     let repeat_command = command(seed, &args);
-    let played = play(seed, args.members.into(), args.length.as_millis() as u64, &faults).map_err(
-        |reason| {
-            Failure::new(exit::FAILURE, format!("the cluster has violated a guarantee: {reason}"))
-                .hint(format!(
-                    "this is a bug in Tenure. Please report it with the command that shows it:\n  \
+    let length_ms = args.length.as_millis() as u64;
+    let report = play(seed, args.members.into(), length_ms, &faults).map_err(|reason| {
+        let hint = format!(
+            "this is a bug in Tenure. Please report it with the command that shows it:\n  \
              {repeat_command}"
-                ))
-        },
-    )?;
-    let summary = summary(&args, &played, &repeat_command);
+        );
+        Failure::new(exit::FAILURE, format!("the cluster has violated a guarantee: {reason}"))
+            .hint(hint)
+    })?;
+
+    let summary = summary(&args, &report, &repeat_command);
     if let Some(file) = &args.html {
         let title = format!("{} members, seed {seed}", args.members);
         let page = tenure_tour::book::simulation_page(
             &title,
             &summary,
-            &scene(args.members.into(), &played.timeline),
+            &scene(args.members.into(), &report.timeline),
         );
         std::fs::write(file, page).map_err(|error| {
             Failure::new(exit::FAILURE, format!("cannot write {}: {error}", file.display()))
         })?;
     }
-    show_document(seed, document(seed, &args, &played), || {
-        for TimelineEvent { at_us, subject, event_kind } in &played.timeline {
+
+    show_document(seed, document(seed, &args, &report), || {
+        for TimelineEvent { at_us, subject, event_kind } in &report.timeline {
             out!("{:>7.3} s  {:<9}{event_kind}", *at_us as f64 / 1e6, subject.to_string());
         }
         out!();
-        summary.iter().for_each(|line| out!("{line}"));
+        for line in &summary {
+            out!("{line}");
+        }
     })
 }
 
 /// The command that repeats this run.
 fn command(seed: u64, args: &SimulateArgs) -> String {
     let name = |fault: &Option<Fault>| {
-        FAULTS.iter().find(|(.., it)| it == fault).map_or("", |(name, ..)| name)
+        FAULTS.iter().find(|(.., known)| known == fault).map_or("", |(name, ..)| name)
     };
     let faults: String =
         args.faults.iter().map(|fault| format!(" --fault {}", name(fault))).collect();
@@ -138,11 +156,21 @@ fn summary(args: &SimulateArgs, played: &RunReport, repeat_command: &str) -> Vec
 }
 
 fn document(seed: u64, args: &SimulateArgs, played: &RunReport) -> Value {
-    let moment = |it: &TimelineEvent| json!({ "at_ms": it.at_us / 1_000, "subject": it.subject.to_string(), "event": it.event_kind.to_string() });
+    let moment = |event: &TimelineEvent| {
+        json!({
+            "at_ms": event.at_us / 1_000,
+            "subject": event.subject.to_string(),
+            "event": event.event_kind.to_string(),
+        })
+    };
     json!({
-        "seed": seed.to_string(), "members": args.members, "length_ms": args.length.as_millis() as u64,
+        "seed": seed.to_string(),
+        "members": args.members,
+        "length_ms": args.length.as_millis() as u64,
         "moments": played.timeline.iter().map(moment).collect::<Vec<_>>(),
-        "completed": played.calls.completed, "refused": played.calls.refused, "unknown": played.calls.unknown,
+        "completed": played.calls.completed,
+        "refused": played.calls.refused,
+        "unknown": played.calls.unknown,
         "terms": played.terms, "recovery_ms": played.recovery_ms,
     })
 }
@@ -155,10 +183,11 @@ fn scene(members: usize, moments: &[TimelineEvent]) -> Scene {
     for subject in all {
         scene.lane(&subject.to_string());
     }
+
     let mut leads = vec![false; members];
     for TimelineEvent { at_us, subject, event_kind } in moments {
-        let lane = scene
-            .lane(&if *subject == Subject::All { Subject::Network } else { *subject }.to_string());
+        let subject = if *subject == Subject::All { Subject::Network } else { *subject };
+        let lane = scene.lane(&subject.to_string());
         let (kind, tone) = match event_kind {
             EventKind::Leads { .. } => (Kind::State, Tone::Held),
             // A leader that resumes after a pause still believes that it leads, until another
@@ -181,12 +210,14 @@ fn scene(members: usize, moments: &[TimelineEvent]) -> Scene {
                 (Kind::Mark { to: None }, Tone::Plain)
             }
         };
-        if lane < members
-            && matches!(kind, Kind::State | Kind::Idle)
-            && *event_kind != EventKind::Freezes
-        {
+
+        // Remember which members believe that they lead. A freeze does not change that.
+        let is_member = lane < members;
+        let changes_state = matches!(kind, Kind::State | Kind::Idle);
+        if is_member && changes_state && *event_kind != EventKind::Freezes {
             leads[lane] = tone == Tone::Held;
         }
+
         let text = match event_kind {
             // Omit why the member stopped, because the text is too long for the diagram.
             EventKind::Stops(_) => "stops".to_owned(),

@@ -105,28 +105,36 @@ fn delete_older(directory: &Path, names: &str, new: &Path, others: usize) -> Res
     let wrong =
         |path: &Path, error| Failure::new(exit::FAILURE, format!("{}: {error}", path.display()));
     let files = std::fs::read_dir(directory).map_err(|error| wrong(directory, error))?;
-    let is_by_time = |path: &PathBuf| {
+
+    // `names` is the time format of the backups' file names, so sorting by name sorts by age.
+    let is_old_backup = |path: &PathBuf| {
         let name = path.file_name().and_then(|name| name.to_str());
         path != new && name.is_some_and(|name| jiff::civil::DateTime::strptime(names, name).is_ok())
     };
     let mut old: Vec<PathBuf> =
-        files.filter_map(|file| Some(file.ok()?.path())).filter(is_by_time).collect();
+        files.filter_map(|file| Some(file.ok()?.path())).filter(is_old_backup).collect();
     old.sort_unstable_by(|a, b| b.cmp(a));
-    old.iter().skip(others).try_for_each(|file| match std::fs::remove_file(file) {
-        // Another machine that backs up this cluster has already deleted the file.
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        removed => removed.map_err(|error| wrong(file, error)),
-    })
+
+    for file in old.iter().skip(others) {
+        match std::fs::remove_file(file) {
+            // Another machine that backs up this cluster has already deleted the file.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            result => result.map_err(|error| wrong(file, error))?,
+        }
+    }
+    Ok(())
 }
 
+/// Downloads a backup into `file`. With `stale`, the member need not be up to date.
 async fn save(common: &CommonArgs, file: &Path, stale: bool, format: Format) -> CommandResult {
     let unwritable = |error| {
         Failure::new(exit::FAILURE, format!("{} cannot be written: {error}", file.display()))
     };
+
     let (new, bytes) = match format {
         Format::Tenure => {
-            let (auth_token, (remote, channel)) =
-                (common.credentials().await?, common.connect(CHUNK_TIMEOUT).await?);
+            let auth_token = common.credentials().await?;
+            let (remote, channel) = common.connect(CHUNK_TIMEOUT).await?;
             let mut new = NewFile::create(file).map_err(unwritable)?;
             let bytes = fetch(channel.clone(), &auth_token, &mut new, stale, unwritable).await;
             let bytes = bytes.map_err(|failure| explain_tls_failure(&remote, failure))?;
@@ -140,12 +148,8 @@ async fn save(common: &CommonArgs, file: &Path, stale: bool, format: Format) -> 
                 // etcd's snapshot call returns whatever the member has. A linearizable read makes
                 // it catch up first, and this one needs no permission on any key.
                 let (channel, auth_token) = connected.clone();
-                with_timeout(grpc::call(
-                    channel,
-                    &auth_token,
-                    MemberListRequest { linearizable: true },
-                ))
-                .await?;
+                let request = MemberListRequest { linearizable: true };
+                with_timeout(grpc::call(channel, &auth_token, request)).await?;
             }
             let mut new = NewFile::create(file).map_err(unwritable)?;
             let bytes = fetch_for_etcd(connected.clone(), &mut new, unwritable, |_, _| ()).await?;
@@ -153,6 +157,8 @@ async fn save(common: &CommonArgs, file: &Path, stale: bool, format: Format) -> 
             (new, bytes)
         }
     };
+
+    // Verify the file before it gets its name. A pipe or a device cannot be read back.
     let backup = match (new.temp_path(), format) {
         (Some(written), Format::Tenure) => Some(read(written)?.backup),
         (Some(written), Format::Etcd) => {
@@ -164,6 +170,7 @@ async fn save(common: &CommonArgs, file: &Path, stale: bool, format: Format) -> 
         (None, _) => None,
     };
     new.commit().map_err(unwritable)?;
+
     match backup {
         Some(backup) => show(file, &backup),
         None if format == Format::Etcd && file.as_os_str() != "-" => {
@@ -199,10 +206,12 @@ async fn warn_if_states_differ((channel, auth_token): (Channel, AuthToken)) {
 /// Connects and logs in through the etcd API, which has its own login mechanism.
 pub(crate) async fn connect_to_etcd(common: &CommonArgs) -> Result<(Channel, AuthToken), Failure> {
     let (_, channel) = common.connect(CHUNK_TIMEOUT).await?;
+    // Only a user without a token needs to log in.
     let Some(name) = common.identity.user.clone().filter(|_| common.identity.token.is_none())
     else {
         return Ok((channel, common.credentials().await?));
     };
+
     let password = common.identity.password(&name)?;
     match grpc::call(channel.clone(), &None, AuthenticateRequest { name, password }).await {
         Ok(AuthenticateResponse { token, .. }) => {
@@ -254,12 +263,14 @@ async fn fetch(
 ) -> Result<u64, Failure> {
     let mut chunks =
         with_timeout(grpc::stream(channel, auth_token, SnapshotSaveRequest { stale })).await?;
-    let (mut total, mut received) = (None, 0);
+    let mut total = None;
+    let mut received = 0;
     while let Some(chunk) = with_timeout(chunks.message()).await? {
         total = Some(chunk.total_bytes);
         received += chunk.bytes.len() as u64;
         file.write_all(&chunk.bytes).map_err(&unwritable)?;
     }
+
     if total != Some(received) {
         let reason = format!("the backup ended early, after {received} bytes");
         return Err(Failure::new(exit::UNAVAILABLE, reason));
@@ -287,7 +298,7 @@ fn status_failure(status: &tonic::Status) -> Failure {
     if status.message().ends_with("user name is empty") {
         return Failure::new(exit::DENIED, "this cluster requires a login: specify a user").hint(
             "--user root asks for the password of root, and --password-file FILE reads it \
-                from a file",
+             from a file",
         );
     }
     let unavailable =
@@ -332,17 +343,28 @@ pub(crate) fn backup_failure(error: &BackupError) -> Failure {
 
 /// What a state contains, for `-o json`.
 pub(crate) fn contents_document(machine: &Machine) -> Value {
-    let (counts, position) = (machine.counts(), machine.position());
+    let counts = machine.counts();
+    let position = machine.position();
+    let (consul_keys, consul_services) = machine.consul_counts();
+
     json!({
         "time": format_timestamp(machine.wall().0.0),
-        "revision": machine.revision().0.to_string(), "compact_revision": machine.compacted().0.to_string(),
-        "index": position.index.0.to_string(), "term": position.term.0.to_string(),
-        "cluster_id": machine.cluster().to_string(), "issuer_id": hex(&machine.issuer()),
-        "cluster_version": machine.cluster_version(), "keys": counts.keys.to_string(),
-        "records": machine.record_count().to_string(), "jobs": machine.job_counts().states.iter().sum::<u64>().to_string(),
-        "revisions_kept": counts.revisions_kept.to_string(), "sessions": counts.sessions.to_string(),
-        "locks": counts.locks_held.to_string(), "waiters": counts.lock_waiters.to_string(),
-        "consul_keys": machine.consul_counts().0.to_string(), "consul_services": machine.consul_counts().1.to_string(),
+        "revision": machine.revision().0.to_string(),
+        "compact_revision": machine.compacted().0.to_string(),
+        "index": position.index.0.to_string(),
+        "term": position.term.0.to_string(),
+        "cluster_id": machine.cluster().to_string(),
+        "issuer_id": hex(&machine.issuer()),
+        "cluster_version": machine.cluster_version(),
+        "keys": counts.keys.to_string(),
+        "records": machine.record_count().to_string(),
+        "jobs": machine.job_counts().states.iter().sum::<u64>().to_string(),
+        "revisions_kept": counts.revisions_kept.to_string(),
+        "sessions": counts.sessions.to_string(),
+        "locks": counts.locks_held.to_string(),
+        "waiters": counts.lock_waiters.to_string(),
+        "consul_keys": consul_keys.to_string(),
+        "consul_services": consul_services.to_string(),
         "znodes": machine.znode_count().to_string(),
     })
 }
@@ -372,10 +394,15 @@ fn stored_records(machine: &Machine) -> String {
 
 /// What a state contains, for people.
 pub(crate) fn contents(machine: &Machine) -> Vec<(&'static str, String)> {
-    let (counts, position) = (machine.counts(), machine.position());
-    let members = machine.members().filter(|member| member.is_live());
-    let members: Vec<_> =
-        members.map(|it| format!("{} ({:016x}, {})", it.name, it.id.0, it.peer)).collect();
+    let counts = machine.counts();
+    let position = machine.position();
+    let (consul_keys, consul_services) = machine.consul_counts();
+    let members: Vec<_> = machine
+        .members()
+        .filter(|member| member.is_live())
+        .map(|member| format!("{} ({:016x}, {})", member.name, member.id.0, member.peer))
+        .collect();
+
     vec![
         ("time", format!("{} (the last log entry)", format_timestamp(machine.wall().0.0))),
         ("revision", format!("{} (compacted up to {})", machine.revision(), machine.compacted())),
@@ -388,10 +415,7 @@ pub(crate) fn contents(machine: &Machine) -> Vec<(&'static str, String)> {
         ),
         ("jobs", jobs(machine)),
         ("keys", format!("{} in {} versions", counts.keys, counts.revisions_kept)),
-        (
-            "Consul",
-            format!("{} keys, {} services", machine.consul_counts().0, machine.consul_counts().1),
-        ),
+        ("Consul", format!("{consul_keys} keys, {consul_services} services")),
         ("znodes", machine.znode_count().to_string()),
         ("sessions", counts.sessions.to_string()),
         ("locks", format!("{} held, {} waiting", counts.locks_held, counts.lock_waiters)),
@@ -399,15 +423,22 @@ pub(crate) fn contents(machine: &Machine) -> Vec<(&'static str, String)> {
     ]
 }
 
+/// Prints a backup file's size, digest and contents.
 fn show(file: &Path, backup: &Backup) -> CommandResult {
     let members = backup.machine.members().filter(|member| member.is_live()).map(|member| {
-        let is_voter = backup.voters.contains(&member.id);
-        json!({ "id": member.id.0.to_string(), "name": member.name, "peer": member.peer, "voter": is_voter })
+        json!({
+            "id": member.id.0.to_string(),
+            "name": member.name,
+            "peer": member.peer,
+            "voter": backup.voters.contains(&member.id),
+        })
     });
     let mut document = contents_document(&backup.machine);
-    (document["file"], document["bytes"]) =
-        (file.display().to_string().into(), backup.bytes.to_string().into());
-    (document["sha256"], document["members"]) = (hex(&backup.digest).into(), members.collect());
+    document["file"] = file.display().to_string().into();
+    document["bytes"] = backup.bytes.to_string().into();
+    document["sha256"] = hex(&backup.digest).into();
+    document["members"] = members.collect();
+
     let head = vec![
         ("file", format!("{}, {} bytes", file.display(), backup.bytes)),
         ("sha256", hex(&backup.digest)),
@@ -422,7 +453,7 @@ fn modified_ms(file: &Path) -> u64 {
     let written = std::fs::metadata(file).and_then(|metadata| metadata.modified()).ok();
     written
         .and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok())
-        .map_or(0, |it| it.as_millis() as u64)
+        .map_or(0, |since_epoch| since_epoch.as_millis() as u64)
 }
 
 pub(crate) fn hex(bytes: &[u8]) -> String {
@@ -569,19 +600,22 @@ async fn read_source(
     config: &mut RestoreConfig,
 ) -> Result<(Machine, Option<RecordSource>), Failure> {
     if let Some(url) = args.file.to_str().filter(|location| continuous::is_store(location)) {
-        // Replaying may take long.
+        // Check the directory first, because replaying a continuous backup may take long.
         backup::check_empty(&config.data_dir).map_err(restore_failure)?;
         let intent = Intent {
             until: args.until.unwrap_or(Until::End),
             replaces: args.replace,
             accepts_loss: args.accept_loss,
         };
-        let read = continuous::read(url, &args.source, intent, &config.data_dir).await?;
-        (config.newest_ms, config.newest_revision) = (read.newest_ms, read.newest_revision);
-        let (records, lost) = read.state.records()?;
+        let restorable = continuous::read(url, &args.source, intent, &config.data_dir).await?;
+        config.newest_ms = restorable.newest_ms;
+        config.newest_revision = restorable.newest_revision;
+        let (records, lost) = restorable.state.records()?;
         warn_of_lost_results(lost);
-        return Ok((read.state.machine, Some(records)));
+        return Ok((restorable.state.machine, Some(records)));
     }
+
+    // The source is a single file, in Tenure's format or in etcd's.
     if args.until.is_some() {
         return Err(Failure::usage("--until needs a continuous backup: a file has only one state"));
     }
@@ -596,6 +630,8 @@ async fn read_source(
     Ok((machine, None))
 }
 
+/// Runs `tenure restore`: creates a member's data directory from a backup, and explains what was
+/// lost and what to do next.
 pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
     let NewMemberArgs { data_dir, name, cluster_token } = &args.member;
     let mut config = RestoreConfig {
@@ -610,93 +646,126 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
     };
     let (machine, records) = read_source(&args, &mut config).await?;
     config.voters = args.members.unwrap_or_else(|| machine.voters_to_restore());
-    let (record_count, stored, jobs) =
-        (machine.record_count(), stored_records(&machine), jobs(&machine));
-    let members: Vec<String> =
-        machine.members().filter(|it| it.is_live()).map(|it| it.name.to_string()).collect();
-    let has_services = |member: &&String| {
-        machine.on_node::<CatalogService>(member).any(|it| &*it.spec.id != MEMBERS_SERVICE)
-    };
-    for member in members.iter().filter(|member| *member != name).filter(has_services) {
-        err!(
-            "warning: Consul services are registered at member `{member}`: they stay critical \
-             until a member has that name"
-        );
-    }
+    warn_of_orphaned_services(&machine, name);
+
+    // The restore consumes the state, so take what the summary needs first.
+    let record_count = machine.record_count();
+    let stored = stored_records(&machine);
+    let jobs = jobs(&machine);
     // A clone must not be given the addresses of the original.
     let old_voters =
         machine.members().filter(|member| args.replace && member.role == MemberRole::Voter);
     let old_voters =
         old_voters.map(|member| (member.name.to_string(), member.peer.to_string())).collect();
 
-    let made = backup::restore(machine, records, &config).map_err(restore_failure)?;
-    let (file, directory, issuer) = (args.file.display(), data_dir.display(), hex(&made.issuer));
-    let (lost_from, lost_until) =
-        (made.lost_from_ms.map(format_timestamp), format_timestamp(made.lost_until_ms));
+    let restored = backup::restore(machine, records, &config).map_err(restore_failure)?;
+
+    let RestoredMember { member, cluster, revision, backup_revision, .. } = restored;
+    let file = args.file.display();
+    let directory = data_dir.display();
+    let issuer = hex(&restored.issuer);
     let document = json!({
-        "file": file.to_string(), "data_dir": directory.to_string(), "name": name,
-        "backup_revision": made.backup_revision.0.to_string(), "revision": made.revision.0.to_string(),
-        "member_id": made.member.0.to_string(), "cluster_id": made.cluster.to_string(), "issuer_id": issuer,
-        "records": record_count.to_string(), "lost_from": lost_from, "lost_until": lost_until, "sessions_ended": made.sessions_ended.to_string(),
+        "file": file.to_string(),
+        "data_dir": directory.to_string(),
+        "name": name,
+        "backup_revision": backup_revision.0.to_string(),
+        "revision": revision.0.to_string(),
+        "member_id": member.0.to_string(),
+        "cluster_id": cluster.to_string(),
+        "issuer_id": issuer,
+        "records": record_count.to_string(),
+        "lost_from": restored.lost_from_ms.map(format_timestamp),
+        "lost_until": format_timestamp(restored.lost_until_ms),
+        "sessions_ended": restored.sessions_ended.to_string(),
     });
     show_document(name, document, || {
-        let RestoredMember { member, cluster, revision, backup_revision, .. } = made;
         out!("restored {file} into {directory}: revision {backup_revision} became {revision}");
         out!("member {:016x}, cluster {cluster:016x}, issuer {issuer}", member.0);
         out!("idempotency records: {record_count}{stored}; jobs: {jobs}");
-        match (stored.is_empty(), args.replace) {
-            (true, _) => {}
-            (false, true) => out!(
-                "start it with --record-store, and run `tenure store claim`. That shuts the old \
-                 cluster out, so a drill must use a copy of the database"
-            ),
-            (false, false) => {
-                out!(
-                    "the clone is detached from the record store, so those old keys are new to it: \
-                     start it without --record-store"
-                )
-            }
+        if !stored.is_empty() {
+            print_record_store_steps(&args);
         }
-        let lost_from = lost_from.as_deref().unwrap_or("the backup");
-        if args.replace {
-            out!("lost: every change after {lost_from}, until now ({lost_until})");
-            out!(
-                "work from that period can run again: jobs, scheduled ticks, and requests with an \
-                 idempotency key"
-            );
-            out!(
-                "for a day, clients and gates ask `settle` first. Without one, check providers \
-                 without keys for that period"
-            );
-        } else {
-            out!(
-                "this copy lacks every change after {lost_from}: connect no workers or gates to it"
-            );
-        }
-        out!(
-            "all sessions and leases have ended ({} in the backup): a client learns that at its \
-             first contact, and until then only fencing protects its locks",
-            made.sessions_ended
-        );
-
+        print_losses(&args, &restored);
         args.member.print_restored_steps(config.voters, &old_voters);
-        out!(
-            "without the old secret, it has a new certificate authority: all clients need the new \
-             `tenure certs ca`, and those with certificates need new ones (tenure certs client \
-             NAME)"
-        );
-        if args.replace {
-            out!(
-                "to keep the old ones, keep --cluster-secret-file, or add --cluster-secret-file \
-                 DIR/cluster-secret, where DIR is the data directory of any old member"
-            );
-            out!(
-                "with that secret and an old peer address, a new cluster that serves retires the \
-                 old members that reach it. Make sure that no other old member starts again: both \
-                 clusters would run the same work"
+        print_secret_steps(&args);
+    })
+}
+
+/// Warns of Consul services at members other than `name`, the only member after the restore.
+fn warn_of_orphaned_services(machine: &Machine, name: &str) {
+    for member in machine.members().filter(|member| member.is_live()) {
+        let member = member.name.to_string();
+        let has_services = || {
+            machine
+                .on_node::<CatalogService>(&member)
+                .any(|service| &*service.spec.id != MEMBERS_SERVICE)
+        };
+        if member != name && has_services() {
+            err!(
+                "warning: Consul services are registered at member `{member}`: they stay critical \
+                 until a member has that name"
             );
         }
-    })
+    }
+}
+
+fn print_record_store_steps(args: &RestoreArgs) {
+    if args.replace {
+        out!(
+            "start it with --record-store, and run `tenure store claim`. That shuts the old \
+             cluster out, so a drill must use a copy of the database"
+        );
+    } else {
+        out!(
+            "the clone is detached from the record store, so those old keys are new to it: \
+             start it without --record-store"
+        );
+    }
+}
+
+/// Prints which changes a restored member lacks, and what that means for clients.
+fn print_losses(args: &RestoreArgs, restored: &RestoredMember) {
+    let lost_from = restored.lost_from_ms.map(format_timestamp);
+    let lost_from = lost_from.as_deref().unwrap_or("the backup");
+    let lost_until = format_timestamp(restored.lost_until_ms);
+
+    if args.replace {
+        out!("lost: every change after {lost_from}, until now ({lost_until})");
+        out!(
+            "work from that period can run again: jobs, scheduled ticks, and requests with an \
+             idempotency key"
+        );
+        out!(
+            "for a day, clients and gates ask `settle` first. Without one, check providers \
+             without keys for that period"
+        );
+    } else {
+        out!("this copy lacks every change after {lost_from}: connect no workers or gates to it");
+    }
+    out!(
+        "all sessions and leases have ended ({} in the backup): a client learns that at its \
+         first contact, and until then only fencing protects its locks",
+        restored.sessions_ended
+    );
+}
+
+fn print_secret_steps(args: &RestoreArgs) {
+    out!(
+        "without the old secret, it has a new certificate authority: all clients need the new \
+         `tenure certs ca`, and those with certificates need new ones (tenure certs client \
+         NAME)"
+    );
+    if args.replace {
+        out!(
+            "to keep the old ones, keep --cluster-secret-file, or add --cluster-secret-file \
+             DIR/cluster-secret, where DIR is the data directory of any old member"
+        );
+        out!(
+            "with that secret and an old peer address, a new cluster that serves retires the \
+             old members that reach it. Make sure that no other old member starts again: both \
+             clusters would run the same work"
+        );
+    }
 }
 
 fn restore_failure(error: RestoreError) -> Failure {
@@ -705,7 +774,7 @@ fn restore_failure(error: RestoreError) -> Failure {
         RestoreError::ClockBehind(_) | RestoreError::ClockTooLow { .. } => {
             Failure::new(exit::CONFLICT, error.to_string()).hint(
                 "with a revision that is too low, tokens would be issued twice: when in \
-                    doubt, correct the clock",
+                 doubt, correct the clock",
             )
         }
         RestoreError::Directory(_) | RestoreError::Random(_) => {

@@ -40,6 +40,8 @@ struct Probe {
     is_given: bool,
 }
 
+/// Prints the cluster's status. The exit code says whether it has a majority or, with
+/// `checks_health`, whether it is healthy.
 pub(crate) async fn run(common: &CommonArgs, checks_health: bool) -> CommandResult {
     // Logging in needs a majority, but members may still report their status, so continue without a
     // login.
@@ -48,6 +50,7 @@ pub(crate) async fn run(common: &CommonArgs, checks_health: bool) -> CommandResu
         proof => proof.ok().and_then(Result::ok).flatten(),
     };
     let access = (common.tls()?, proof);
+
     let started = tokio::time::Instant::now();
     let mut all = probe_cluster(common, &access).await;
     while may_be_settling(&all) && started.elapsed() < RETRY_FOR {
@@ -55,6 +58,7 @@ pub(crate) async fn run(common: &CommonArgs, checks_health: bool) -> CommandResu
         all = probe_cluster(common, &access).await;
     }
     add_other_clusters(&mut all);
+
     let view = best_view(&all);
     let documents = all.iter().map(document).collect::<Result<Vec<_>, Failure>>()?;
     let exit_code =
@@ -63,11 +67,13 @@ pub(crate) async fn run(common: &CommonArgs, checks_health: bool) -> CommandResu
         if let Some(denial) = all.iter().find_map(|probe| probe.denial.clone()) {
             return Err(denial.into());
         }
-        let reason = all.iter().filter_map(|it| {
-            it.response.as_ref().err().map(|reason| format!("{}: {reason}", it.endpoint))
+        let reasons = all.iter().filter_map(|probe| {
+            let reason = probe.response.as_ref().err()?;
+            Some(format!("{}: {reason}", probe.endpoint))
         });
-        return Err(unreachable_failure(&reason.collect::<Vec<_>>()));
+        return Err(unreachable_failure(&reasons.collect::<Vec<_>>()));
     };
+
     if !checks_health {
         return Ok(if view.has_majority { exit_code } else { ExitCode::from(exit::UNAVAILABLE) });
     }
@@ -82,26 +88,28 @@ pub(crate) async fn run(common: &CommonArgs, checks_health: bool) -> CommandResu
 async fn probe_cluster(common: &CommonArgs, access: &Credentials) -> Vec<Probe> {
     let named = common.endpoints.iter().map(|endpoint| (endpoint.clone(), String::new())).collect();
     let mut all = probe_all(named, access, common.command_timeout).await;
-    if let Some(view) = best_view(&all) {
-        let others: Vec<(String, String)> = view
-            .members
-            .iter()
-            .filter(|member| !responses(&all).any(|response| response.member_id == member.id))
-            .filter_map(|member| Some((member.client_urls.first()?.clone(), member.name.clone())))
-            .collect();
-        // An endpoint that did not respond may be the address of a known member.
-        for (url, name) in &others {
-            let probe = all.iter_mut().find(|probe| {
-                probe.response.is_err() && without_scheme(&probe.endpoint) == without_scheme(url)
-            });
-            probe.into_iter().for_each(|probe| probe.name.clone_from(name));
+    let Some(view) = best_view(&all) else { return all };
+
+    let mut others: Vec<(String, String)> = view
+        .members
+        .iter()
+        .filter(|member| !responses(&all).any(|response| response.member_id == member.id))
+        .filter_map(|member| Some((member.client_urls.first()?.clone(), member.name.clone())))
+        .collect();
+
+    // An endpoint that did not respond may be the address of a known member. Give it that member's
+    // name, and do not try it again.
+    for (url, name) in &others {
+        let probe = all.iter_mut().find(|probe| {
+            probe.response.is_err() && without_scheme(&probe.endpoint) == without_scheme(url)
+        });
+        if let Some(probe) = probe {
+            probe.name.clone_from(name);
         }
-        let others = others
-            .into_iter()
-            .filter(|(_, name)| all.iter().all(|probe| probe.name != *name))
-            .collect();
-        all.extend(probe_all(others, access, common.command_timeout.min(OTHERS_TIMEOUT)).await);
     }
+    others.retain(|(_, name)| all.iter().all(|probe| probe.name != *name));
+
+    all.extend(probe_all(others, access, common.command_timeout.min(OTHERS_TIMEOUT)).await);
     all
 }
 
@@ -167,6 +175,8 @@ fn add_other_clusters(all: &mut [Probe]) {
     if found.is_empty() {
         return;
     }
+
+    // These problems come first, and make the cluster at least degraded.
     for health in all.iter_mut().filter_map(|probe| probe.response.as_mut().ok()?.health.as_mut()) {
         let rest = if health.problems.is_empty() {
             String::new()
@@ -246,21 +256,40 @@ fn best_view(all: &[Probe]) -> Option<&StatusGetReply> {
     responses(all).filter(|response| !is_other_cluster(response, asked)).max_by_key(rank)
 }
 
+/// Prints the status for people. `view` is the response of the best informed member.
 fn print(view: &StatusGetReply, all: &[Probe]) {
-    let is_other = |response: &StatusGetReply| is_other_cluster(response, view);
-    let response_of = |member: &v1::Member| {
-        responses(all).find(|response| response.member_id == member.id && !is_other(response))
-    };
-    // A member that is running but cut off from the majority cannot serve clients.
-    let serves = |response: &StatusGetReply| response.has_majority || !view.has_majority;
-    let down = down_voters(view, |member| response_of(member).is_some_and(serves));
+    let mut members: Vec<&v1::Member> = view.members.iter().collect();
+    members.sort_by(|a, b| a.name.cmp(&b.name));
+
     out!("{}", summary_line(view));
+    print_counts(view);
+    print_releases(view, all, &members);
+    print_backups(view);
+    out!();
+    print_members(view, all, &members);
+    print_problems(view, all, &members);
+}
+
+/// A member's own response, if it has responded as part of the cluster that `view` describes.
+fn response_of<'a>(
+    member: &v1::Member,
+    view: &StatusGetReply,
+    all: &'a [Probe],
+) -> Option<&'a StatusGetReply> {
+    responses(all)
+        .find(|response| response.member_id == member.id && !is_other_cluster(response, view))
+}
+
+/// Prints one line with the revision and the amount of data.
+fn print_counts(view: &StatusGetReply) {
     let StatusGetReply { revision, keys, sessions, locks, lock_waiters, .. } = view;
     let counted = |(count, noun): (&u64, &str)| {
         format!("{count} {noun}{}", if *count == 1 { "" } else { "s" })
     };
-    let (consul, znodes) =
-        (view.consul.clone().unwrap_or_default(), view.zookeeper.as_ref().map_or(0, |it| it.nodes));
+    let consul = view.consul.clone().unwrap_or_default();
+    let znodes = view.zookeeper.as_ref().map_or(0, |zookeeper| zookeeper.nodes);
+
+    // Leave out the kinds that are unused, but say "0 keys" if there are no keys of any kind.
     let data = [
         (keys, "key"),
         (&consul.keys, "Consul key"),
@@ -276,55 +305,69 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
         .collect::<Vec<_>>()
         .join(", ");
     out!("revision {revision}, {counts} held, {lock_waiters} waiting");
-    let mut members: Vec<&v1::Member> = view.members.iter().collect();
-    members.sort_by(|a, b| a.name.cmp(&b.name));
-    let transport = match &*members {
+}
+
+/// Prints the members' releases, whether they use TLS, and the state of an upgrade.
+fn print_releases(view: &StatusGetReply, all: &[Probe], members: &[&v1::Member]) {
+    let transport = match members {
         [] | [_] => "",
         members if members.iter().all(|member| member.encrypted) => ", peer TLS on",
         _ => ", peer TLS OFF",
     };
-    let release = |member: &v1::Member| {
-        response_of(member).map_or(&member.version, |response| &response.version).clone()
-    };
+
     // List the members that run a different release, as happens during an upgrade.
-    let differs = |member: &&&v1::Member| !["", &view.version].contains(&release(member).as_str());
-    let others =
-        members.iter().filter(differs).map(|it| format!(" ({} has {})", it.name, release(it)));
-    let others = others.collect::<String>();
+    let mut others = String::new();
+    for member in members {
+        let release =
+            response_of(member, view, all).map_or(&member.version, |response| &response.version);
+        if !release.is_empty() && *release != view.version {
+            others += &format!(" ({} has {release})", member.name);
+        }
+    }
+
     out!("release {}{others}, cluster version {}{transport}", view.version, view.cluster_version);
     if !view.upgrade.is_empty() {
         out!("upgrade: {}", view.upgrade);
     }
+}
+
+/// Prints the settle period after a restore, each backup's progress, and what backups do not cover.
+fn print_backups(view: &StatusGetReply) {
     if view.settle_remaining_ms > 0 {
         out!("{}", super::backup::settle_period(view.settle_remaining_ms));
     }
+
     for backup in &view.backups {
         let ago = |ms: u64| format_duration_ms(view.unix_ms.saturating_sub(ms));
-        let progress = match backup
-            .lag_ms
-            .map(|lag_ms| (format_duration_ms(lag_ms), ago(backup.stored_unix_ms + lag_ms)))
-        {
-            Some((lag, reported)) => format!("{lag} behind, as of {reported} ago"),
+        let progress = match backup.lag_ms {
+            Some(lag_ms) => {
+                let report_age = ago(backup.stored_unix_ms + lag_ms);
+                format!("{} behind, as of {report_age} ago", format_duration_ms(lag_ms))
+            }
             None => "no progress reported".to_owned(),
         };
-        let verified = Some(backup.verified_unix_ms)
-            .filter(|ms| *ms > 0)
-            .map(|ms| format!("verified {} ago", ago(ms)));
-        out!(
-            "backup {}: {progress}; {}",
-            backup.name,
-            verified.as_deref().unwrap_or("not verified yet")
-        );
+        let verified = match backup.verified_unix_ms {
+            0 => "not verified yet".to_owned(),
+            ms => format!("verified {} ago", ago(ms)),
+        };
+        out!("backup {}: {progress}; {verified}", backup.name);
     }
+
     if let Some(records) = view.stored_records {
         out!(
             "record store: {records} old keys exist only there, and need the database's own backup"
         );
     }
-    out!();
+}
+
+/// Prints the tables of members and their ports, and the failed endpoints that belong to no known
+/// member.
+fn print_members(view: &StatusGetReply, all: &[Probe], members: &[&v1::Member]) {
+    let response_of = |member: &v1::Member| response_of(member, view, all);
     let rows = members.iter().map(|member| row(member, response_of(member), all, view));
     // Keep the table within 80 columns. `-o json` has the remaining fields.
     print_table("NAME, ENDPOINT, ROLE, STATE, LAG, MEMORY, DISK FREE, UPTIME", rows);
+
     let ports = members
         .iter()
         .filter_map(|member| Some((&member.name, response_of(member)?.zookeeper.as_ref()?)));
@@ -333,17 +376,23 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
         .iter()
         .filter_map(|member| Some((&member.name, response_of(member)?.consul.as_ref()?)));
     print_consul(&ports.collect::<Vec<_>>());
-    for probe in all
-        .iter()
-        .filter(|probe| probe.response.is_err() && !members.iter().any(|m| m.name == probe.name))
-    {
-        let outcome = if probe.denial.is_some() { "refused" } else { "no response" };
-        out!(
-            "{}: {outcome} ({})",
-            probe.endpoint,
-            probe.response.as_ref().err().map_or("", String::as_str)
-        );
+
+    for probe in all {
+        if let Err(reason) = &probe.response
+            && !members.iter().any(|member| member.name == probe.name)
+        {
+            let outcome = if probe.denial.is_some() { "refused" } else { "no response" };
+            out!("{}: {outcome} ({reason})", probe.endpoint);
+        }
     }
+}
+
+/// Prints the alarms, and a hint on how to bring back the voters that are down.
+fn print_problems(view: &StatusGetReply, all: &[Probe], members: &[&v1::Member]) {
+    // A member that is running but cut off from the majority cannot serve clients.
+    let serves = |response: &StatusGetReply| response.has_majority || !view.has_majority;
+    let down = down_voters(view, |member| response_of(member, view, all).is_some_and(serves));
+
     for v1::HealthProblem { kind, member, text, .. } in problems(view) {
         // The first line and the hint explain these.
         let is_explained =
@@ -355,13 +404,20 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
             _ => out!("ALARM at {member}: {text}"),
         }
     }
+
     // The alarms of a member that is cut off have not reached the others, and may explain why.
-    for response in members.into_iter().filter(|member| !member.connected).filter_map(response_of) {
-        response.alarm_texts.iter().for_each(|alarm| out!("ALARM at {}: {alarm}", response.name));
+    for member in members.iter().filter(|member| !member.connected) {
+        let Some(response) = response_of(member, view, all) else { continue };
+        for alarm in &response.alarm_texts {
+            out!("ALARM at {}: {alarm}", response.name);
+        }
     }
+
     // The directory of such a member belongs to another cluster, so restarting it would not help.
-    let is_elsewhere =
-        |member: &v1::Member| responses(all).any(|it| it.name == member.name && is_other(it));
+    let is_elsewhere = |member: &v1::Member| {
+        responses(all)
+            .any(|response| response.name == member.name && is_other_cluster(response, view))
+    };
     let down: Vec<_> = down.into_iter().filter(|member| !is_elsewhere(member)).collect();
     if let Some(hint) = recovery_hint(view, &down) {
         err!("hint: {hint}");
@@ -374,19 +430,21 @@ fn print_zookeeper(members: &[(&String, &v1::ZookeeperStatus)]) {
         return;
     }
     out!();
-    let rows = members.iter().map(|(name, it)| {
-        let address = if it.address.is_empty() { "no port" } else { &it.address };
-        row![name, address, it.connections, it.watches, it.nodes]
+    let rows = members.iter().map(|(name, port)| {
+        let address = if port.address.is_empty() { "no port" } else { &port.address };
+        row![name, address, port.connections, port.watches, port.nodes]
     });
     print_table("NAME, ZOOKEEPER, CONNECTIONS, WATCHES, NODES", rows);
 }
 
-/// Prints a row for each member that has a Consul or DNS port.
+/// Prints a row for each member that has a Consul or DNS port, and warns of leaked sessions.
 fn print_consul(members: &[(&String, &v1::ConsulStatus)]) {
     /// The number of TTL-less sessions that suggests an application is leaking them.
     const MANY_SESSIONS: u64 = 1_000;
-    let with_port =
-        || members.iter().filter(|(_, it)| !it.address.is_empty() || !it.dns_address.is_empty());
+
+    let has_port =
+        |consul: &v1::ConsulStatus| !consul.address.is_empty() || !consul.dns_address.is_empty();
+    let with_port = || members.iter().filter(|(_, consul)| has_port(consul));
     if with_port().next().is_some() {
         out!();
         let port = |address: &String| {
@@ -394,13 +452,19 @@ fn print_consul(members: &[(&String, &v1::ConsulStatus)]) {
         };
         print_table(
             "NAME, CONSUL, DNS",
-            with_port().map(|(name, it)| row![name, port(&it.address), port(&it.dns_address)]),
+            with_port()
+                .map(|(name, consul)| row![name, port(&consul.address), port(&consul.dns_address)]),
         );
     }
-    if let Some((_, it)) = members.iter().find(|(_, it)| it.endless_sessions >= MANY_SESSIONS) {
-        let (node, address) =
-            (&it.endless_node, if it.address.is_empty() { "127.0.0.1:8500" } else { &it.address });
-        out!("node {node} has {} Consul sessions without a TTL. To end them:", it.endless_sessions);
+
+    let leaking = members.iter().find(|(_, consul)| consul.endless_sessions >= MANY_SESSIONS);
+    if let Some((_, consul)) = leaking {
+        let node = &consul.endless_node;
+        let address = if consul.address.is_empty() { "127.0.0.1:8500" } else { &consul.address };
+        out!(
+            "node {node} has {} Consul sessions without a TTL. To end them:",
+            consul.endless_sessions
+        );
         out!(
             "  curl -X PUT {}",
             quoted(&format!("http://{address}/v1/session/destroy?node={node}"))
@@ -424,8 +488,8 @@ fn down_voters(
 
 /// Whether the member has stopped because its state differs.
 fn has_diverged(view: &StatusGetReply, member: &v1::Member) -> bool {
-    let (mut alarms, name) =
-        (view.alarms.iter().zip(&view.alarm_texts), format!("member `{}`", member.name));
+    let name = format!("member `{}`", member.name);
+    let mut alarms = view.alarms.iter().zip(&view.alarm_texts);
     alarms.any(|(kind, text)| kind == ProblemKind::Diverged.name() && text.contains(&name))
 }
 
@@ -442,20 +506,21 @@ fn recovery_hint(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> 
     if problems(view).any(|problem| explained.iter().any(|kind| problem.kind == kind.name())) {
         return None;
     }
+
+    // A diverged member has its own alarm, so it needs a hint only while it is being replaced.
     let has_successor =
         |member: &v1::Member| view.members.iter().any(|next| next.replaces == member.id);
     let down: Vec<_> =
         down.iter().filter(|member| !has_diverged(view, member) || has_successor(member)).collect();
     let first = down.first()?;
-    let names = down.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(" and ");
-    let start = format!(
-        "start {names} again, with the same flags and directory: no acknowledged write is lost"
-    );
+
+    // If a replacement is already under way, report its progress.
     let tenure = command_prefix();
     if let Some(next) =
         view.members.iter().find(|member| member.replaces == first.id && view.has_majority)
     {
-        let (old_name, name) = (&first.name, &next.name);
+        let old_name = &first.name;
+        let name = &next.name;
         return Some(match next.started {
             _ if name == old_name => {
                 format!("{name} has lost its data, and is rejoining: keep it running")
@@ -468,97 +533,109 @@ fn recovery_hint(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> 
             ),
         });
     }
+
     // Members that are refused are running, so starting them again would change nothing.
     let is_refused = !view.has_majority
         && problems(view).any(|problem| problem.kind == ProblemKind::Peer.name());
-    let start = match is_refused {
-        true => {
-            "the PEER alarms say why members are refused. An old copy of a directory counts as gone"
-                .to_owned()
-        }
-        false => start,
+    let start = if is_refused {
+        "the PEER alarms say why members are refused. An old copy of a directory counts as gone"
+            .to_owned()
+    } else {
+        let names =
+            down.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(" and ");
+        format!(
+            "start {names} again, with the same flags and directory: no acknowledged write is lost"
+        )
     };
-    Some(match view.has_majority {
-        true if first.encrypted => format!(
-            "{start}. If the directory is lost or damaged, start it with the cluster's secret and \
-             with --cluster {}, and it rejoins by itself. To replace it by hand:\n  {tenure} \
-             member replace {} NEW-NAME --peer HOST:PORT",
-            quoted(
-                &view
-                    .members
-                    .iter()
-                    .map(|it| format!("{}={}", it.name, it.peer))
-                    .collect::<Vec<_>>()
-                    .join(",")
-            ),
-            quoted(&first.name)
-        ),
-        true => format!(
-            "{start}. If the directory is lost, replace the member, here or on another machine:\n  \
-             {tenure} member replace {} {} --peer {}",
-            quoted(&first.name),
-            quoted(&format!("{}b", first.name)),
-            quoted(&first.peer)
-        ),
-        false => format!(
-            "{start}. Only if a majority is gone for good, save what is left, stop this member and \
+    Some(format!("{start}. {}", lost_directory_hint(view, first)))
+}
+
+/// What to do if `member` cannot simply be started again.
+fn lost_directory_hint(view: &StatusGetReply, member: &v1::Member) -> String {
+    let tenure = command_prefix();
+    if !view.has_majority {
+        return format!(
+            "Only if a majority is gone for good, save what is left, stop this member and \
              restore:\n  {tenure} backup save last --stale\n  tenure restore last --data-dir \
              restored --name r0 --replace"
-        ),
-    })
+        );
+    }
+
+    if member.encrypted {
+        let cluster: Vec<_> =
+            view.members.iter().map(|other| format!("{}={}", other.name, other.peer)).collect();
+        return format!(
+            "If the directory is lost or damaged, start it with the cluster's secret and \
+             with --cluster {}, and it rejoins by itself. To replace it by hand:\n  {tenure} \
+             member replace {} NEW-NAME --peer HOST:PORT",
+            quoted(&cluster.join(",")),
+            quoted(&member.name)
+        );
+    }
+
+    format!(
+        "If the directory is lost, replace the member, here or on another machine:\n  \
+         {tenure} member replace {} {} --peer {}",
+        quoted(&member.name),
+        quoted(&format!("{}b", member.name)),
+        quoted(&member.peer)
+    )
 }
 
 /// The state of the cluster in one line.
 fn summary_line(view: &StatusGetReply) -> String {
     let summary = view.health.as_ref().map_or("?", |health| &health.summary);
     let leader = view.members.iter().find(|member| member.leader && view.has_majority);
-    let leader = leader
-        .map_or_else(String::new, |it| format!("; leader {}, term {}", it.name, view.raft_term));
+    let leader = leader.map_or_else(String::new, |leader| {
+        format!("; leader {}, term {}", leader.name, view.raft_term)
+    });
     format!("cluster {:016x}: {summary}{leader}", view.cluster_id)
 }
 
+/// A member's row in the table. Without its own `response`, the row shows what `view` knows about
+/// it.
 fn row(
     member: &v1::Member,
     response: Option<&StatusGetReply>,
     all: &[Probe],
     view: &StatusGetReply,
 ) -> Vec<String> {
-    let size_or = |own: Option<u64>, known: Option<u64>| {
-        own.or(known).map_or_else(|| "?".to_owned(), format_size)
+    let unknown = || "?".to_owned();
+    let size_or = |direct: Option<u64>, indirect: Option<u64>| {
+        direct.or(indirect).map_or_else(unknown, format_size)
     };
     let probe = all.iter().find(|probe| probe.name == member.name);
     let endpoint = probe.map(|probe| without_scheme(&probe.endpoint).to_owned());
+
+    let is_running = response.is_some() || member.connected;
     let state = match response {
-        Some(s) if s.fetch_bytes > 0 => {
-            format!("fetching {}%", s.fetched_bytes * 100 / s.fetch_bytes)
+        Some(status) if status.fetch_bytes > 0 => {
+            format!("fetching {}%", status.fetched_bytes * 100 / status.fetch_bytes)
         }
-        Some(s) if s.transferring_leadership => "transferring".to_owned(),
-        Some(s) if !s.has_majority => "no majority".to_owned(),
-        _ if view.has_majority && !member.synced && (response.is_some() || member.connected) => {
-            "behind".to_owned()
-        }
-        Some(s) => {
-            // That alarm is about another member.
-            let own = s.alarms.iter().filter(|alarm| *alarm != ProblemKind::Diverged.name());
-            own.fold("up".to_owned(), |state, alarm| format!("{state}, {alarm}"))
+        Some(status) if status.transferring_leadership => "transferring".to_owned(),
+        Some(status) if !status.has_majority => "no majority".to_owned(),
+        _ if view.has_majority && !member.synced && is_running => "behind".to_owned(),
+        Some(status) => {
+            // The alarm for divergence is about another member.
+            let alarms =
+                status.alarms.iter().filter(|alarm| *alarm != ProblemKind::Diverged.name());
+            alarms.fold("up".to_owned(), |state, alarm| format!("{state}, {alarm}"))
         }
         None if has_diverged(view, member) => ProblemKind::Diverged.name().to_owned(),
         None if member.connected => "up, not reached".to_owned(),
         None if !member.started => "not started".to_owned(),
         None => "DOWN".to_owned(),
     };
+
     vec![
         member.name.clone(),
-        endpoint.unwrap_or_else(|| "?".to_owned()),
+        endpoint.unwrap_or_else(unknown),
         crate::commands::member::role(member),
         state,
-        member
-            .lag
-            .filter(|_| response.is_some() || member.connected)
-            .map_or_else(|| "?".to_owned(), |n| n.to_string()),
-        size_or(response.map(|s| s.memory_used_bytes), member.memory_used_bytes),
-        size_or(response.map(|s| s.disk_free_bytes), member.disk_free_bytes),
-        response.map_or_else(|| "?".to_owned(), |s| format_duration_ms(s.uptime_ms)),
+        member.lag.filter(|_| is_running).map_or_else(unknown, |lag| lag.to_string()),
+        size_or(response.map(|status| status.memory_used_bytes), member.memory_used_bytes),
+        size_or(response.map(|status| status.disk_free_bytes), member.disk_free_bytes),
+        response.map_or_else(unknown, |status| format_duration_ms(status.uptime_ms)),
     ]
 }
 

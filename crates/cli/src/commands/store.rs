@@ -31,6 +31,7 @@ pub(crate) enum StoreCommand {
     },
 }
 
+/// Reads, claims or detaches the record store, and prints its state afterwards.
 pub(crate) async fn run(common: &CommonArgs, command: StoreCommand) -> CommandResult {
     let status = match command {
         StoreCommand::Status => call(common, v1::RecordStoreGetRequest {}).await?,
@@ -41,8 +42,8 @@ pub(crate) async fn run(common: &CommonArgs, command: StoreCommand) -> CommandRe
             call(common, v1::RecordStoreDetachRequest { accept_loss }).await?
         }
     };
-    let is_broken = matches!(command, StoreCommand::Status) && !status.problem.is_empty();
-    show::<v1::RecordStoreStatus>(status.stored_records, || {
+
+    let exit_code = show::<v1::RecordStoreStatus>(status.stored_records, || {
         let name = format!("the record store {}", status.location);
         let name = name.trim_end();
         match (status.attached, status.location.is_empty(), &*status.problem) {
@@ -56,6 +57,7 @@ pub(crate) async fn run(common: &CommonArgs, command: StoreCommand) -> CommandRe
             (true, _, "") => out!("{name} works"),
             (.., problem) => out!("{name} cannot be used, because {problem}"),
         }
+
         out!("records at the members: {}", status.member_records);
         if status.attached {
             out!("waiting to be copied: {}", status.uncopied_records);
@@ -65,6 +67,8 @@ pub(crate) async fn run(common: &CommonArgs, command: StoreCommand) -> CommandRe
                 format_size(status.stored_bytes)
             );
         }
-    })
-    .map(|code| if is_broken { exit::UNHEALTHY.into() } else { code })
+    })?;
+
+    let is_broken = matches!(command, StoreCommand::Status) && !status.problem.is_empty();
+    Ok(if is_broken { exit::UNHEALTHY.into() } else { exit_code })
 }

@@ -64,7 +64,7 @@ pub(crate) async fn run(common: &CommonArgs, args: WatchArgs) -> CommandResult {
     let watching = client
         .watch(args.key.unwrap_or_default().into_vec())
         .set_if(args.prefix, WatchKeys::prefix);
-    let watching = watching.with(args.range_end, |it, end| it.until(end.into_vec()));
+    let watching = watching.with(args.range_end, |watch, end| watch.until(end.into_vec()));
     let watching =
         watching.with(args.revision, WatchKeys::from_revision).set_if(args.prev, WatchKeys::prev);
     let mut watch = open_with_retries(|| async { watching.clone().await }).await?;
@@ -101,25 +101,23 @@ pub(crate) async fn watch_object(common: &CommonArgs, kind: &str, name: &str) ->
     Ok(ExitCode::SUCCESS)
 }
 
+/// Prints the changes of objects of one `kind`, until `remaining` of them have been printed.
 async fn watch_objects(
     client: &Client,
     kind: &str,
     args: &WatchArgs,
     mut remaining: u64,
 ) -> CommandResult {
-    let name = args
-        .key
-        .as_ref()
-        .map(|name| name.to_str().ok_or_else(|| Failure::usage("the name must be text in UTF-8")));
-    let watching =
-        client.watch_objects(kind).with(name.transpose()?, |it, name| match args.prefix {
-            true => it.prefix(name),
-            false => it.name(name),
-        });
+    let mut watching = client.watch_objects(kind);
+    if let Some(name) = &args.key {
+        let name = name.to_str().ok_or_else(|| Failure::usage("the name must be text in UTF-8"))?;
+        watching = if args.prefix { watching.prefix(name) } else { watching.name(name) };
+    }
     let watching = watching
         .set_if(args.snapshot, WatchObjects::snapshot)
-        .set_if(args.prev, WatchObjects::prev);
-    let watching = watching.with(args.revision, WatchObjects::from_revision);
+        .set_if(args.prev, WatchObjects::prev)
+        .with(args.revision, WatchObjects::from_revision);
+
     let mut watch = open_with_retries(|| async { watching.clone().await }).await?;
     while remaining > 0
         && let Some(event) = watch.next().await
@@ -127,7 +125,9 @@ async fn watch_objects(
         let event = event?;
         print_object_event(&event)?;
         // Messages about the watch itself do not count as changes.
-        remaining -= u64::from(!matches!(event, ObjectEvent::Synced(_) | ObjectEvent::Resync));
+        if !matches!(event, ObjectEvent::Synced(_) | ObjectEvent::Resync) {
+            remaining -= 1;
+        }
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -140,6 +140,7 @@ fn print_object_event(event: &ObjectEvent) -> Result<(), Failure> {
         ObjectEvent::Synced(revision) => return print_state(Type::Synced, *revision),
         ObjectEvent::Resync => return print_state(Type::ResyncRequired, 0),
     };
+
     let name = readable(&object.name, &[]);
     let facts = |facts: &BTreeMap<String, String>| {
         facts.iter().map(|(name, fact)| format!(" {name}={fact:?}")).collect::<String>()

@@ -35,19 +35,18 @@ pub(crate) async fn run(common: &CommonArgs, command: ZnodeCommand) -> CommandRe
     let client = common.client()?;
     match command {
         ZnodeCommand::List { path, limit } => {
-            list!(client, ZnodeListRequest { path: path } => nodes, limit.limit, "PATH, CHILDREN, SIZE, CHANGED", |it| {
-                match it.protected {
-                    true => row![it.path, "?", "?", "?"],
-                    false => row![it.path, it.children, it.size.unwrap_or(0), format_timestamp(it.changed_ms)],
+            let headings = "PATH, CHILDREN, SIZE, CHANGED";
+            list!(client, ZnodeListRequest { path: path } => nodes, limit.limit, headings, |znode| {
+                if znode.protected {
+                    return row![znode.path, "?", "?", "?"];
                 }
+                let changed = format_timestamp(znode.changed_ms);
+                row![znode.path, znode.children, znode.size.unwrap_or(0), changed]
             })
         }
         ZnodeCommand::Get { path } => {
-            let znode = client
-                .read(v1::ZnodeGetRequest { path, ..Default::default() })
-                .await?
-                .node
-                .unwrap_or_default();
+            let request = v1::ZnodeGetRequest { path, ..Default::default() };
+            let znode = client.read(request).await?.node.unwrap_or_default();
             show::<v1::ZnodeGetReply>(&znode.path, || {
                 print_value(text_or_bytes(&znode.data, &znode.data_bytes))
             })
@@ -59,6 +58,8 @@ pub(crate) async fn run(common: &CommonArgs, command: ZnodeCommand) -> CommandRe
                 ignore_acl,
                 ..Default::default()
             };
+
+            // A large tree takes several calls. Show their total as one response.
             let mut all = v1::ZnodeDeleteReply::default();
             while let Some(part) = optional(client.change(request.clone()).await)? {
                 all = v1::ZnodeDeleteReply { deleted: all.deleted + part.deleted, ..part };

@@ -22,26 +22,31 @@ fn may_restrict_access(name: &str) -> bool {
 /// Replaces the flags of `tenure serve` in an error, because the command that was run does not
 /// accept them. `rename` has that command's own word for a flag. Other flags become their
 /// environment variables. Quoted commands of Tenure stay as they are.
-fn translate_flags(mut failure: Failure, rename: impl Fn(&str) -> Option<String>) -> Failure {
+fn translate_flags(failure: Failure, rename: impl Fn(&str) -> Option<String>) -> Failure {
     let serve = <ServeArgs as clap::Args>::augment_args(clap::Command::new("serve"));
     let variable = |flag: &str| {
-        let known = serve.get_arguments().find(|it| it.get_long() == flag.strip_prefix("--"))?;
+        let known = serve.get_arguments().find(|arg| arg.get_long() == flag.strip_prefix("--"))?;
         let value = if known.get_action().takes_values() { "" } else { "=true" };
         Some(format!("{}{value}", known.get_env()?.display()))
     };
+
+    // Commands are matched as a whole, so that the flags inside them are skipped.
     let commands_and_flags = regex_lite::Regex::new(r"`tenure [^`]*`|\n +tenure .*|--[a-z][a-z-]*")
         .expect("it is valid");
     let translate = |text: &str| {
         let replace = |found: &regex_lite::Captures<'_>| {
-            let flag = Some(&found[0]).filter(|it| it.starts_with("--"));
-            flag.and_then(|flag| rename(flag).or_else(|| variable(flag)))
-                .unwrap_or_else(|| found[0].to_owned())
+            let found = &found[0];
+            if !found.starts_with("--") {
+                return found.to_owned();
+            }
+            rename(found).or_else(|| variable(found)).unwrap_or_else(|| found.to_owned())
         };
         commands_and_flags.replace_all(text, replace).into_owned()
     };
-    (failure.message, failure.hint) =
-        (translate(&failure.message), failure.hint.as_deref().map(translate));
-    failure
+
+    let message = translate(&failure.message);
+    let hint = failure.hint.as_deref().map(translate);
+    Failure { message, hint, ..failure }
 }
 
 #[cfg(test)]

@@ -50,7 +50,7 @@ impl Listing {
         self.print_page(&names, rows, take_latest_response::<A>)
     }
 
-    /// Prints a page in one of its three forms.
+    /// Prints a page as table `rows`, as `names`, or as part of one JSON or YAML `document`.
     pub(crate) fn print_page(
         &mut self,
         names: &[impl AsRef<[u8]>],
@@ -63,6 +63,7 @@ impl Listing {
             OutputFormat::Table => self.table.print(rows),
             OutputFormat::Name => names.iter().for_each(|name| print_name(name.as_ref())),
             _ => {
+                // Print the list's items now, and keep the document's other fields for the end.
                 self.rest = document()?.as_object_mut().map(std::mem::take).unwrap_or_default();
                 if let Some(Value::Array(items)) = self.rest.remove(self.field) {
                     let texts = (self.printed..)
@@ -72,6 +73,8 @@ impl Listing {
                 }
             }
         }
+
+        // Discard the recorded responses, so that a long list does not accumulate in memory.
         take_responses("");
         self.printed += names.len();
         Ok(())
@@ -92,8 +95,17 @@ impl Listing {
         }
     }
 
-    /// Ends the list. `has_more` means that the limit has cut it short.
-    pub(crate) fn finish(mut self, has_more: bool) -> CommandResult {
+    /// Ends a complete list.
+    pub(crate) fn finish(self) -> CommandResult {
+        self.end(false)
+    }
+
+    /// Ends a list that the limit has cut short.
+    pub(crate) fn finish_truncated(self) -> CommandResult {
+        self.end(true)
+    }
+
+    fn end(mut self, has_more: bool) -> CommandResult {
         match output_format() {
             OutputFormat::Table => self.table.print([]),
             OutputFormat::Name | OutputFormat::Jsonl => {}

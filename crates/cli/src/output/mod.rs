@@ -143,7 +143,8 @@ pub(crate) fn show_document(
 
 /// Like [`show`], but the table has every field of the response.
 pub(crate) fn show_fields<A: Message + Name>(name: impl fmt::Display) -> CommandResult {
-    let (kind, response) = (descriptor::<A>()?, take_response::<A>()?);
+    let kind = descriptor::<A>()?;
+    let response = take_response::<A>()?;
     let entries = fields(&kind, &response);
     show_document(name, response, || print_fields(&entries))
 }
@@ -152,21 +153,15 @@ pub(crate) fn show_fields<A: Message + Name>(name: impl fmt::Display) -> Command
 fn fields(kind: &MessageDescriptor, message: &Value) -> Vec<(String, String)> {
     let mut all = Vec::new();
     for field in kind.fields().filter(|field| field.name() != "header") {
-        let (name, value) = (field.name(), &message[field.name()]);
+        let name = field.name();
+        let value = &message[name];
         let inner = field.kind().as_message().filter(|_| !field.is_map()).cloned();
+
         match (value, inner) {
             (Value::Object(_), Some(kind)) => all.extend(fields(&kind, value)),
-            (Value::Array(items), Some(kind)) => all.extend(items.iter().map(|item| {
-                let entries =
-                    fields(&kind, item).into_iter().filter(|(_, entry)| !entry.is_empty());
-                (
-                    name.to_owned(),
-                    entries
-                        .map(|(name, entry)| format!("{name} {entry}"))
-                        .collect::<Vec<_>>()
-                        .join(", "),
-                )
-            })),
+            (Value::Array(items), Some(kind)) => {
+                all.extend(items.iter().map(|item| (name.to_owned(), fields_in_line(&kind, item))));
+            }
             (Value::String(word), _) if field.kind().as_enum().is_some() => {
                 all.push((name.replace('_', " "), word.to_lowercase().replace('_', " ")));
             }
@@ -180,6 +175,12 @@ fn fields(kind: &MessageDescriptor, message: &Value) -> Vec<(String, String)> {
         }
     }
     all
+}
+
+/// A message's non-empty fields in one line.
+fn fields_in_line(kind: &MessageDescriptor, message: &Value) -> String {
+    let entries = fields(kind, message).into_iter().filter(|(_, value)| !value.is_empty());
+    entries.map(|(name, value)| format!("{name} {value}")).collect::<Vec<_>>().join(", ")
 }
 
 fn text(value: &Value) -> String {
@@ -219,10 +220,12 @@ pub(crate) fn show_json(response: &Value) -> CommandResult {
 pub(crate) fn show_all(by: &str, documents: &[Value], table: impl FnOnce()) -> CommandResult {
     match output_format() {
         OutputFormat::Table => table(),
-        OutputFormat::Name => documents
-            .iter()
-            .for_each(|it| print_name(it[by].as_str().unwrap_or_default().as_bytes())),
-        OutputFormat::Jsonl => documents.iter().for_each(|it| out!("{it}")),
+        OutputFormat::Name => {
+            for document in documents {
+                print_name(document[by].as_str().unwrap_or_default().as_bytes());
+            }
+        }
+        OutputFormat::Jsonl => documents.iter().for_each(|document| out!("{document}")),
         _ => print(&documents.into()),
     }
     Ok(ExitCode::SUCCESS)
@@ -325,14 +328,18 @@ pub(crate) fn document_of(kind: &MessageDescriptor, pages: &[Vec<u8>]) -> Result
     let decode = |bytes: &[u8]| {
         DynamicMessage::decode(kind.clone(), bytes).map_err(|error| render_failure(&error))
     };
+
     // Decoding several messages as one merges them: lists are joined, and other fields have their
     // last value.
     let mut whole = decode(&pages.concat())?;
-    if let (Some(next), Some(last)) = (kind.get_field_by_name("next"), pages.last())
+    // An empty `next` is not encoded, so the merge would keep the cursor of an earlier page.
+    if let Some(next) = kind.get_field_by_name("next")
+        && let Some(last) = pages.last()
         && !decode(last)?.has_field(&next)
     {
         whole.clear_field(&next);
     }
+
     json::to_value(MessageLayout::named(kind.full_name()), &whole.encode_to_vec())
         .ok_or_else(|| render_failure(&"it is not valid"))
 }
@@ -529,7 +536,13 @@ mod tests {
 
     #[test]
     fn yaml_quotes_ambiguous_strings() {
-        let value = json!({ "a": ["x", { "b": "1", "c": [] }], "d": true, "no": "no", "e": "two\nlines", "f": [[1]] });
+        let value = json!({
+            "a": ["x", { "b": "1", "c": [] }],
+            "d": true,
+            "no": "no",
+            "e": "two\nlines",
+            "f": [[1]],
+        });
         let text = "a:\n  - x\n  - b: \"1\"\n    c: []\nd: true\ne: \"two\\nlines\"\nf:\n  - - 1\n\
             \"no\": \"no\"";
         assert_eq!(yaml(&value), text);

@@ -78,17 +78,22 @@ struct WaitLine {
 }
 
 impl WaitLine {
+    /// Shows the latest status: in place on a terminal, and elsewhere as a new line when the holder
+    /// has changed.
     fn update(&mut self, label: &str, reason: WaitStatus) {
         if is_in_background() {
             return;
         }
-        if self.holder.as_ref() != Some(&reason.holder) {
+
+        let is_new_holder = self.holder.as_ref() != Some(&reason.holder);
+        if is_new_holder {
             self.held_since = None;
         }
         let held_since = reason.since.and_then(|since| Instant::now().checked_sub(since));
         // Keep the earliest start time of all responses, so that the displayed duration never
         // decreases.
-        self.held_since = self.held_since.min(held_since).or(self.held_since).or(held_since);
+        self.held_since = [self.held_since, held_since].into_iter().flatten().min();
+
         let since = self.held_since.map_or_else(String::new, |held_since| {
             format!(" for {}", format_duration(held_since.elapsed()))
         });
@@ -98,8 +103,7 @@ impl WaitLine {
             // Disable line wrapping, so that even a long line can be overwritten.
             let _ = write!(std::io::stderr(), "\r\x1b[2K\x1b[?7l{text}\x1b[?7h");
             self.is_visible = true;
-        } else if self.holder.as_ref() != Some(&reason.holder)
-            && (self.holder.is_none() || self.at.elapsed() >= MIN_LINE_INTERVAL)
+        } else if is_new_holder && (self.holder.is_none() || self.at.elapsed() >= MIN_LINE_INTERVAL)
         {
             err!("{text}");
             self.at = Instant::now();

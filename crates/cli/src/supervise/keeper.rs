@@ -143,22 +143,26 @@ struct CommandSpec {
     input: OwnedFd,
 }
 
+/// Receives what `send_command` has sent from the supervisor.
 fn receive_command(mut socket: &UnixStream) -> io::Result<CommandSpec> {
+    // The first byte carries the descriptor of the command's standard input with it.
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut with = RecvAncillaryBuffer::new(&mut space);
+    let mut ancillary = RecvAncillaryBuffer::new(&mut space);
     let mut has_terminal = [0];
     rustix::net::recvmsg(
         socket,
         &mut [IoSliceMut::new(&mut has_terminal)],
-        &mut with,
+        &mut ancillary,
         RecvFlags::WAITALL,
     )?;
-    let input = with.drain().find_map(|message| match message {
+    let input = ancillary.drain().find_map(|message| match message {
         RecvAncillaryMessage::ScmRights(mut files) => files.next(),
         _ => None,
     });
     let input = input.ok_or(ErrorKind::InvalidData)?;
     fcntl_setfd(&input, FdFlags::CLOEXEC)?;
+
+    // The command line follows: its length, and then its words, separated by NUL.
     let mut length = [0; 4];
     socket.read_exact(&mut length)?;
     let mut words = vec![0; u32::from_le_bytes(length) as usize];
@@ -181,6 +185,8 @@ pub(crate) fn run_if_keeper() -> Option<ExitCode> {
     Some(if state.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
+/// Starts the command, and carries out the supervisor's orders until it is told to detach, or has
+/// killed all of the command's processes.
 async fn run_keeper() -> io::Result<()> {
     // Catch and ignore these signals. A service manager sends SIGTERM to every process, and this
     // helper process must outlive the command.
@@ -189,6 +195,7 @@ async fn run_keeper() -> io::Result<()> {
     let mut child_changed = signal(SignalKind::child())?;
     PLATFORM.set_process_name(c"keeper");
     PLATFORM.prepare_to_supervise()?;
+
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let task = receive_command(&socket)?;
     let command = match start_command(&task) {
@@ -200,6 +207,7 @@ async fn run_keeper() -> io::Result<()> {
     };
     let terminal = fs::File::open("/dev/tty").ok().filter(|_| task.has_terminal);
     drop(task);
+
     let mut state = KeeperState {
         command,
         tracker: ProcessTracker::if_needed(Some(command)),
@@ -212,6 +220,7 @@ async fn run_keeper() -> io::Result<()> {
         socket: socket.try_clone()?,
     };
     state.report(KeeperEvent::Started(command.as_raw_pid()));
+
     socket.set_nonblocking(true)?;
     let mut orders = tokio::net::UnixStream::from_std(socket)?;
     let mut is_killing = false;
@@ -223,6 +232,7 @@ async fn run_keeper() -> io::Result<()> {
         if state.is_empty && is_killing {
             return Ok(());
         }
+
         let mut buffer = [0; 64];
         tokio::select! {
             read = orders.read(&mut buffer) => match read {
@@ -243,7 +253,9 @@ async fn run_keeper() -> io::Result<()> {
             // meantime.
             () = tokio::time::sleep(Duration::from_millis(10)), if is_killing => {}
             () = tokio::time::sleep(TERMINAL_POLL_INTERVAL), if state.waits_for_terminal => {}
-            () = tokio::time::sleep(SCAN_INTERVAL), if state.has_ended && state.tracker.is_some() => {
+            () = tokio::time::sleep(SCAN_INTERVAL),
+                if state.has_ended && state.tracker.is_some() =>
+            {
                 state.tracker.as_mut().map(ProcessTracker::scan);
             }
         }
@@ -297,6 +309,7 @@ impl KeeperState {
             .union(WaitIdOptions::STOPPED)
             .union(WaitIdOptions::NOWAIT)
             .union(WaitIdOptions::NOHANG);
+
         while !self.is_empty {
             if self.previous_foreground.is_some() {
                 // Restore the foreground group before `wait`. A process group disappears when its
@@ -306,6 +319,7 @@ impl KeeperState {
                     _ => return,
                 }
             }
+
             match wait(WaitOptions::NOHANG | WaitOptions::UNTRACED) {
                 Ok(Some((pid, status))) if pid == self.command && !self.has_ended => {
                     match status.stopping_signal() {
@@ -318,6 +332,7 @@ impl KeeperState {
                 }
                 Ok(Some(_)) | Err(Errno::INTR) => {}
                 Ok(None) => return,
+                // Without a subreaper, descendants can be alive although there are no children.
                 Err(_) if self.tracker.as_ref().is_some_and(|tracker| !tracker.is_empty()) => {
                     return;
                 }
@@ -356,7 +371,8 @@ impl KeeperState {
         if !self.set_foreground(self.command) {
             return false;
         }
-        (self.previous_foreground, self.waits_for_terminal) = (Some(previous_foreground), false);
+        self.previous_foreground = Some(previous_foreground);
+        self.waits_for_terminal = false;
         let _ = kill_process_group(self.command, Signal::CONT);
         true
     }
@@ -381,16 +397,19 @@ impl KeeperState {
     /// Sends the signal that a supervisor's one-byte order specifies. Errors are ignored, because
     /// the target may just have exited.
     fn execute(&mut self, order: u8) {
-        let Some(signal) = Signal::from_named_raw(i32::from(
-            order & !(ALL_DESCENDANTS | OUTSIDE_GROUP | COMMAND_ONLY),
-        )) else {
-            return;
-        };
+        // An order is a signal's number, plus bits that select its targets.
+        let number = order & !(ALL_DESCENDANTS | OUTSIDE_GROUP | COMMAND_ONLY);
+        let Some(signal) = Signal::from_named_raw(i32::from(number)) else { return };
+        let targets_descendants = order & (ALL_DESCENDANTS | OUTSIDE_GROUP) != 0;
+        let spares_group = order & OUTSIDE_GROUP != 0;
+        let is_command_only = order & COMMAND_ONLY != 0;
+
         self.is_stop_ordered = match signal {
             Signal::TSTP | Signal::STOP => true,
             Signal::CONT => false,
             _ => self.is_stop_ordered,
         };
+
         // Scan first, because a process that the signal ends no longer leads to its children.
         let tracked = self.tracker.as_mut().map(|tracker| {
             if order == KILL_ALL {
@@ -400,16 +419,17 @@ impl KeeperState {
             }
             tracker.scan()
         });
-        if order & (ALL_DESCENDANTS | OUTSIDE_GROUP) == 0 || order == KILL_ALL {
-            let _ = match order & COMMAND_ONLY != 0 {
-                false => kill_process_group(self.command, signal),
-                true if self.has_ended => Ok(()),
-                true => kill_process(self.command, signal),
-            };
+
+        if !targets_descendants || order == KILL_ALL {
+            if !is_command_only {
+                let _ = kill_process_group(self.command, signal);
+            } else if !self.has_ended {
+                let _ = kill_process(self.command, signal);
+            }
         }
-        if order & (ALL_DESCENDANTS | OUTSIDE_GROUP) != 0 {
+        if targets_descendants {
             for process in tracked.unwrap_or_else(|| descendants(getpid(), &[])) {
-                if order & OUTSIDE_GROUP == 0 || process.group != self.command.as_raw_pid() {
+                if !spares_group || process.group != self.command.as_raw_pid() {
                     let _ = kill_process(process.pid, signal);
                 }
             }
@@ -421,10 +441,10 @@ impl KeeperState {
 /// that runs `tenure once`.
 pub(super) fn contains_supervisor(mut supervisor: Option<Pid>, group: Pid) -> bool {
     let is_keeper = |&process: &Pid| {
-        PLATFORM.command_line(process).is_some_and(|it| it.starts_with(NAME.as_bytes()))
+        PLATFORM.command_line(process).is_some_and(|line| line.starts_with(NAME.as_bytes()))
     };
     while let Some(process) = supervisor {
-        if PLATFORM.process(process).is_some_and(|it| it.group == group.as_raw_pid()) {
+        if PLATFORM.process(process).is_some_and(|info| info.group == group.as_raw_pid()) {
             return true;
         }
         let outer = std::iter::successors(parent_of(process), |process| parent_of(*process))

@@ -448,7 +448,9 @@ impl Signals {
     ) -> Result<T, Failure> {
         tokio::select! {
             biased;
-            signal = self.next_terminating() => Err(Failure::new(signal_exit_code(signal.as_raw()), "")),
+            signal = self.next_terminating() => {
+                Err(Failure::new(signal_exit_code(signal.as_raw()), ""))
+            }
             done = work => Ok(done),
         }
     }
@@ -541,8 +543,9 @@ pub(crate) fn signal_reload(signal: Signal) {
 fn is_continued_by_a_shell() -> bool {
     let Some(own) = PLATFORM.process(getpid()) else { return false };
     let ancestors = std::iter::successors(parent_of(getpid()), |process| parent_of(*process));
-    let mut others =
-        ancestors.filter_map(|it| PLATFORM.process(it)).skip_while(|it| it.group == own.group);
+    let mut others = ancestors
+        .filter_map(|pid| PLATFORM.process(pid))
+        .skip_while(|process| process.group == own.group);
     others.next().is_some_and(|shell| shell.session == own.session)
 }
 
@@ -677,6 +680,8 @@ struct Watchdog<'a> {
     tapped: Vec<usize>,
 }
 
+/// The watchdog thread's work: starts the command, supervises it to its end, and cleans up.
+/// `theirs` is the keeper's end of `socket`.
 fn watch(
     mut command: Command,
     socket: &KeeperSocket,
@@ -692,14 +697,18 @@ fn watch(
         LeaseStatus::Until(deadline) => deadline.since(BootTime::now()),
         LeaseStatus::Unlimited => Duration::MAX,
     };
+
     let [least, most] = WARNING_LEAD_RANGE;
+    // Note which outputs are captured, because `start` takes the taps.
     let tapped =
         [1, 2].into_iter().filter(|descriptor| command.taps[descriptor - 1].is_some()).collect();
     let started = start(&mut command, socket, theirs).map_err(cannot_start);
     let (keeper, pumps) = started.inspect_err(|_| socket.close())?;
+
     let mut watchdog = Watchdog {
         socket,
         keeper,
+        // By default, the command is warned when a tenth of its lease is left.
         grace: command.grace.unwrap_or((lease / 10).clamp(least, most)),
         command,
         stop_state: StopState::Running,
@@ -710,19 +719,26 @@ fn watch(
         finishing: None,
         tapped,
     };
-    let watched = watchdog.watch();
+
+    let result = watchdog.watch();
     // A signal may have ended the background work before the watchdog noticed that signal.
     watchdog.record_interrupted_work();
     socket.close();
     // Closing the socket makes the keeper process exit.
-    let of_keeper = watchdog.keeper.wait();
+    let keeper_status = watchdog.keeper.wait();
     pumps.into_iter().for_each(Pump::finish);
-    watched?;
-    let status =
-        watchdog.status.or(of_keeper.ok()).unwrap_or(ExitStatus::from_raw(Signal::KILL.as_raw()));
+    result?;
+
+    // A keeper that was killed may not have reported the command's status.
+    let status = watchdog
+        .status
+        .or(keeper_status.ok())
+        .unwrap_or(ExitStatus::from_raw(Signal::KILL.as_raw()));
     Ok(CommandExit { status, is_interrupted: watchdog.is_interrupted(), stopped: watchdog.stopped })
 }
 
+/// Spawns the keeper, connects the pipes, and sends it the command to run. After an error, no
+/// keeper is left.
 fn start(
     command: &mut Command,
     socket: &KeeperSocket,
@@ -737,19 +753,23 @@ fn start(
         socket.keeper.store(Pid::from_child(&keeper).as_raw_pid(), Ordering::Relaxed);
         keeper
     };
+
     // Drop our copy of the keeper's end of the socket. Otherwise the keeper's death would not close
     // the socket, and would go unnoticed.
     command.keeper.stdin(Stdio::null());
     let prepared = prepare_pipes(command, &mut keeper);
+
     // Send the command line last, because the command may run as soon as it is sent.
     let own_input = io::stdin();
     let sent = prepared.and_then(|(pumps, input)| {
         let input = input.as_ref().map_or(own_input.as_fd(), AsFd::as_fd);
         send_command(&socket.stream, &command.words, command.has_terminal, input)?;
+        // Pass on the orders that were given before the keeper had the command.
         let mut early = locked(&socket.early);
         let _ = (&socket.stream).write_all(&early.take().unwrap_or_default());
         Ok(pumps)
     });
+
     match sent {
         Ok(pumps) => Ok((keeper, pumps)),
         Err(error) => {
@@ -772,6 +792,7 @@ fn prepare_pipes(
     if let (Some(from), Some(tap)) = (keeper.stderr.take(), stderr) {
         pumps.push(Pump::start(from, io::stderr(), tap)?);
     }
+
     let Some(bytes) = command.input.take() else { return Ok((pumps, None)) };
     let (reader, mut writer) = between_spawns(io::pipe)?;
     // It is not a failure if the command does not read its input.
@@ -794,6 +815,7 @@ impl Watchdog<'_> {
             if self.status.is_some() && self.is_done() {
                 return Ok(());
             }
+
             match self.socket.receive(pause) {
                 Ok(None) => {}
                 Ok(Some(KeeperEvent::Started(pid))) => self.group = Pid::from_raw(pid),
@@ -809,6 +831,7 @@ impl Watchdog<'_> {
                     }
                 }
                 Ok(Some(KeeperEvent::Empty)) => return Ok(()),
+                // The socket has closed, so the keeper has died.
                 Err(_) => return self.kill_orphans(),
             }
         }
@@ -846,6 +869,7 @@ impl Watchdog<'_> {
         if self.socket.is_cancelled.load(Ordering::Relaxed) {
             return self.kill();
         }
+
         let lease_status = match (self.command.lease_status)() {
             LeaseStatus::Until(deadline) if now >= deadline => {
                 LeaseStatus::Lost("the lease was not renewed and its deadline passed".to_owned())
@@ -861,9 +885,13 @@ impl Watchdog<'_> {
                 }
                 self.kill()
             }
+
+            // The command was already asked to stop. It has until its time or its lease runs out.
             (_, StopState::Stopping(Some(end))) if now >= end => self.kill(),
             (_, StopState::Stopping(Some(end))) => end.since(now),
             (LeaseStatus::Until(deadline), StopState::Stopping(None)) => deadline.since(now),
+
+            // It has not been asked yet. Do so on request, or when only the grace period is left.
             (LeaseStatus::StopRequested(reason), StopState::Running)
                 if self.status.is_none() || self.finishing.is_some() =>
             {
@@ -893,7 +921,8 @@ impl Watchdog<'_> {
             "warning: {reason}; the command is asked to stop and is killed in {:.1} s",
             left.as_secs_f64()
         ));
-        (self.stop_state, self.stopped) = (StopState::Stopping(end), Some(reason));
+        self.stop_state = StopState::Stopping(end);
+        self.stopped = Some(reason);
     }
 
     fn kill(&mut self) -> Duration {
@@ -1005,7 +1034,7 @@ impl Watchdog<'_> {
                 if !std::mem::replace(&mut self.wait_is_reported, true) {
                     print_nonblocking(
                         "the command has ended; the lock is held until the processes \
-                        it started have ended too (-o does not wait)"
+                         it started have ended too (-o does not wait)"
                             .to_owned(),
                     );
                 }
@@ -1032,11 +1061,15 @@ impl Watchdog<'_> {
         if self.status.is_none() || self.finishing.is_some() {
             self.stopped.get_or_insert("its keeper was killed".to_owned());
         }
+
         let mut tracker = ProcessTracker::if_needed(self.group);
         tracker.as_mut().map(ProcessTracker::scan);
         if let Some(group) = self.group {
             let _ = kill_process_group(group, Signal::KILL);
         }
+
+        // Kill what has left the group, and repeat, because a process may fork meanwhile. The
+        // keepers of other commands are spared.
         let began = BootTime::now();
         while BootTime::now().since(began) < KILL_TIMEOUT {
             {
@@ -1058,6 +1091,7 @@ impl Watchdog<'_> {
             }
             thread::sleep(Duration::from_millis(10));
         }
+
         print_nonblocking(
             "warning: a process that the command has started cannot be killed".to_owned(),
         );
@@ -1097,18 +1131,24 @@ struct Pump {
 }
 
 impl Pump {
+    /// Starts a thread that copies the command's output from `from` to `to`, and shows it to `tap`.
     fn start(
         mut from: impl Read + AsFd + Send + 'static,
         mut to: impl Write + Send + 'static,
         mut tap: Tap,
     ) -> io::Result<Self> {
+        // Closing `running` signals to the thread that the command has ended.
         let (ended, running) = between_spawns(io::pipe)?;
+
         let thread = thread::Builder::new().name("output".to_owned()).spawn(move || {
             let mut buffer = vec![0; 64 << 10];
             loop {
-                match Self::has_more(&from, &ended)
-                    .and_then(|more| if more { from.read(&mut buffer) } else { Ok(0) })
-                {
+                let read = match Self::has_more(&from, &ended) {
+                    Ok(true) => from.read(&mut buffer),
+                    Ok(false) => break,
+                    Err(error) => Err(error),
+                };
+                match read {
                     Ok(0) => break,
                     Ok(length) => {
                         tap(&buffer[..length]);
@@ -1224,7 +1264,8 @@ mod tests {
 
     #[test]
     fn output_is_complete_even_if_its_thread_stalls_and_the_pipe_stays_open() {
-        let ((reader, mut writer), (tapped, output)) = (io::pipe().unwrap(), mpsc::channel());
+        let (reader, mut writer) = io::pipe().unwrap();
+        let (tapped, output) = mpsc::channel();
         writer.write_all(b"receipt").unwrap();
         let tap = Box::new(move |bytes: &[u8]| tapped.send(bytes.to_vec()).unwrap());
         Pump::start(StallingReader(reader), io::sink(), tap).unwrap().finish();

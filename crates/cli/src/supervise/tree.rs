@@ -15,7 +15,9 @@ pub(super) fn descendants(root: Pid, except: &[Pid]) -> Vec<Process> {
     for process in PLATFORM.processes().unwrap_or_default() {
         children.entry(process.parent).or_default().push(process);
     }
-    let (mut found, mut parents) = (Vec::new(), vec![root]);
+
+    let mut found = Vec::new();
+    let mut parents = vec![root];
     while let Some(parent) = parents.pop() {
         let mut more = children.remove(&parent.as_raw_pid()).unwrap_or_default();
         more.retain(|child| !except.contains(&child.pid));
@@ -58,20 +60,31 @@ impl ProcessTracker {
     }
 
     fn update(&mut self, mut all: Vec<Process>) {
-        self.group = self.group.filter(|group| all.iter().any(|it| it.group == group.as_raw_pid()));
-        let is_known = |it: &mut Process| {
-            self.known.iter().any(|old| (old.pid, &old.started) == (it.pid, &it.started))
+        // Forget what has ended. The start time distinguishes a process from a later one with its
+        // id.
+        self.group = self
+            .group
+            .filter(|group| all.iter().any(|process| process.group == group.as_raw_pid()));
+        let is_known = |process: &mut Process| {
+            self.known.iter().any(|old| old.pid == process.pid && old.started == process.started)
         };
         self.known = all.extract_if(.., is_known).collect();
+
+        // Add children and members of groups, until no more are found.
         loop {
             // Follow only the groups that these processes lead. A nested keeper briefly joins the
             // terminal's foreground group, which does not belong to the command.
-            let ids: HashSet<i32> =
-                self.known.iter().map(|it| it.pid).chain(self.group).map(Pid::as_raw_pid).collect();
+            let ids: HashSet<i32> = self
+                .known
+                .iter()
+                .map(|process| process.pid)
+                .chain(self.group)
+                .map(Pid::as_raw_pid)
+                .collect();
             let count = self.known.len();
-            self.known.extend(
-                all.extract_if(.., |it| ids.contains(&it.parent) || ids.contains(&it.group)),
-            );
+            self.known.extend(all.extract_if(.., |process| {
+                ids.contains(&process.parent) || ids.contains(&process.group)
+            }));
             if self.known.len() == count {
                 return;
             }
@@ -93,15 +106,18 @@ mod tests {
             started: started.to_owned(),
         };
         tracker.update(table.iter().map(process).collect());
-        tracker.known.iter().map(|it| it.pid.as_raw_pid()).collect()
+        tracker.known.iter().map(|process| process.pid.as_raw_pid()).collect()
     }
 
     #[test]
     fn orphans_are_remembered_and_reused_ids_are_left_alone() {
         let mut tracker = ProcessTracker { group: Pid::from_raw(10), known: Vec::new() };
-        let (shell, command, orphan) = ((5, 1, 5, "a"), (10, 9, 10, "a"), (11, 1, 10, "a"));
-        let (leader, in_group_of_shell, orphan_of_leader) =
-            ((12, 10, 12, "a"), (13, 10, 5, "a"), (14, 1, 12, "a"));
+        let shell = (5, 1, 5, "a");
+        let command = (10, 9, 10, "a");
+        let orphan = (11, 1, 10, "a");
+        let leader = (12, 10, 12, "a");
+        let in_group_of_shell = (13, 10, 5, "a");
+        let orphan_of_leader = (14, 1, 12, "a");
         let all = [shell, command, orphan, leader, in_group_of_shell, orphan_of_leader];
         assert_eq!(scan(&mut tracker, &all), [10, 11, 12, 13, 14]);
         assert_eq!(scan(&mut tracker, &[shell, orphan_of_leader, (15, 14, 15, "b")]), [14, 15]);

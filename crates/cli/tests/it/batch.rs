@@ -47,7 +47,12 @@ fn a_refused_call_does_not_affect_the_others() {
 #[test]
 fn calls_that_may_wait_are_refused() {
     let server = Server::start(&[]);
-    let acquire = |field: &str, value: Value| json!({ "path": "/v1/locks:acquire", "body": { "name": "l", "ttl_ms": 60_000, field: value } });
+    let acquire = |field: &str, value: Value| {
+        json!({
+            "path": "/v1/locks:acquire",
+            "body": { "name": "l", "ttl_ms": 60_000, field: value },
+        })
+    };
     let responses = batch(
         &server,
         json!([

@@ -113,12 +113,22 @@ fn nodes_need_a_permission_and_no_reader_sees_the_secrets_of_a_check() {
         "Node": "host-1", "Address": "10.9.9.9", "NodeMeta": {"rack": "node-rack"},
         "Service": {"Service": "web", "Address": "10.1.1.1"},
         "Checks": [
-            {"CheckID": "disk", "Status": "warning", "Output": "node-output", "Definition": definition},
+            {
+                "CheckID": "disk",
+                "Status": "warning",
+                "Output": "node-output",
+                "Definition": definition,
+            },
             {"CheckID": "up", "ServiceID": "web", "Status": "passing", "Definition": definition},
         ],
     });
     consul.must("root", "PUT", "catalog/register", &registration);
-    let probed = json!({"Name": "c", "HTTP": "http://localhost:1/", "Interval": "1h", "Header": definition["Header"]});
+    let probed = json!({
+        "Name": "c",
+        "HTTP": "http://localhost:1/",
+        "Interval": "1h",
+        "Header": definition["Header"],
+    });
     consul.must(
         "root",
         "PUT",
@@ -152,7 +162,11 @@ fn nodes_need_a_permission_and_no_reader_sees_the_secrets_of_a_check() {
     // A reader of the service still learns that the node's check is not passing.
     let entry = &consul.get("web", "health/service/web")[0];
     assert_eq!([&entry["Node"]["Node"], &entry["Checks"][0]["Status"]], ["host-1", "warning"]);
-    let rendered = json!({"HTTP": "https://db.test/up", "Body": "<hidden>", "Header": {"Authorization": ["<hidden>"]}});
+    let rendered = json!({
+        "HTTP": "https://db.test/up",
+        "Body": "<hidden>",
+        "Header": {"Authorization": ["<hidden>"]},
+    });
     assert_eq!(entry["Checks"][1]["Definition"], rendered);
     // A filter cannot guess what the response does not show.
     assert_eq!(consul.get("web", "health/service/web?node-meta=rack:node-rack"), json!([]));
@@ -222,7 +236,15 @@ fn no_probe_reaches_a_port_of_a_member_or_an_agent() {
     let (_other, other) = Consul::start(&[]);
     let urls = [&member.0, &agent.0, &members[1].address]
         .map(|address| format!("http://{address}/v1/kv/by-a-probe"));
-    let put = |url| json!({"HTTP": url, "Method": "PUT", "Body": "{}", "Interval": "1s", "Timeout": "1m"});
+    let put = |url| {
+        json!({
+            "HTTP": url,
+            "Method": "PUT",
+            "Body": "{}",
+            "Interval": "1s",
+            "Timeout": "1m",
+        })
+    };
     other.register("", "far", "far", urls.iter().map(put).collect());
     wait_for("the refusals", || {
         other.checks("", "far").iter().all(|it| it["Output"].as_str().unwrap().ends_with(" 403"))
@@ -238,7 +260,11 @@ fn hanging_probes_delay_only_their_own_user_and_a_check_that_waits_is_not_passin
     let [silent, open] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let url = format!("http://{}/", silent.local_addr().unwrap());
     let hanging = json!({
-        "HTTP": url, "Interval": "1s", "Timeout": "1m", "Status": "passing", "FailuresBeforeCritical": 1_000,
+        "HTTP": url,
+        "Interval": "1s",
+        "Timeout": "1m",
+        "Status": "passing",
+        "FailuresBeforeCritical": 1_000,
     });
     let services =
         ["eve-1", "eve-2", "eve-3", "eve-4", "eve-5", "eve-6", "eve-7", "eve-8", "eve-9", "eve-10"];
@@ -248,7 +274,11 @@ fn hanging_probes_delay_only_their_own_user_and_a_check_that_waits_is_not_passin
         waiting[0]["Output"] == "the check could not run: too many other probes are running"
     });
     // If this check had to wait for a slot, it would become a warning too.
-    let check = json!({"TCP": open.local_addr().unwrap().to_string(), "Interval": "1s", "Status": "passing"});
+    let check = json!({
+        "TCP": open.local_addr().unwrap().to_string(),
+        "Interval": "1s",
+        "Status": "passing",
+    });
     drop(open);
     consul.register("web", "web", "web", vec![check]);
     wait_for("the failure to be noticed", || {
@@ -262,7 +292,12 @@ fn hanging_probes_delay_only_their_own_user_and_a_check_that_waits_is_not_passin
 fn a_check_is_not_passing_if_its_probe_is_turned_off_or_forbidden() {
     for flags in [&["--no-active-checks"][..], &[]] {
         let (_server, consul) = Consul::start(flags);
-        let check = json!({"TCP": consul.0, "Interval": "1s", "Status": "passing", "FailuresBeforeCritical": 1_000});
+        let check = json!({
+            "TCP": consul.0,
+            "Interval": "1s",
+            "Status": "passing",
+            "FailuresBeforeCritical": 1_000,
+        });
         consul.register("", "web", "web", vec![check]);
         wait_for("a warning", || consul.checks("", "web")[0]["Status"] == "warning");
     }
@@ -378,7 +413,11 @@ fn the_filters_of_events_match_only_services_that_the_reader_may_see() {
 fn an_external_node_and_its_checks_need_a_permission_on_every_path() {
     let (server, consul) = Consul::start(&[]);
     add_users(&server, &[("eve", "read,write")]);
-    let node = json!({"Node": "vault", "Address": "10.9.9.9", "Check": {"CheckID": "disk", "Status": "passing"}});
+    let node = json!({
+        "Node": "vault",
+        "Address": "10.9.9.9",
+        "Check": {"CheckID": "disk", "Status": "passing"},
+    });
     consul.must("root", "PUT", "catalog/register", &node);
     let set = json!([{"Service": {"Verb": "set", "Node": "vault", "Service": {"Service": "eve"}}}]);
     let responses = [

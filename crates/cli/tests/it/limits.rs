@@ -39,7 +39,9 @@ mod transactions {
         let before = server.resident_bytes();
         assert_refused(&server);
         // Transactions that only read never enter the log, and are refused too.
-        let range = json!({ "request_range": { "key": "aw==", "range_end": "bA==", "serializable": true } });
+        let range = json!({
+            "request_range": { "key": "aw==", "range_end": "bA==", "serializable": true },
+        });
         let response =
             server.post("/v3/kv/txn", json!({ "success": vec![range; 128] }).to_string());
         assert_eq!(response.status, 429, "{}", response.body);
@@ -251,7 +253,11 @@ mod leaving {
     /// Writes 10 MB of keys that begin with `k`.
     fn fill(server: &Server) {
         for first in (0..KEYS).step_by(100) {
-            let put = |n: usize| json!({ "put": { "key": format!("k{n:06}"), "value": "v".repeat(1_000) } });
+            let put = |n: usize| {
+                json!({
+                    "put": { "key": format!("k{n:06}"), "value": "v".repeat(1_000) },
+                })
+            };
             let puts: Vec<Value> = (first..first + 100).map(put).collect();
             let response = server.post("/v1/txn:run", json!({ "then": puts }).to_string());
             assert_eq!(response.status, 200, "{}", response.body);
@@ -586,7 +592,9 @@ mod watchers {
         };
         tokio::select! {
             () = endless => {}
-            stalled = tokio::time::timeout(LIMIT, stalled) => stalled.expect("the server stops reading"),
+            stalled = tokio::time::timeout(LIMIT, stalled) => {
+                stalled.expect("the server stops reading")
+            }
         }
         // The server resumes reading requests when the responses are read.
         assert!(watch.read::<pb::WatchResponse>().await.created);
@@ -652,9 +660,24 @@ mod memory {
             &|n| json!({ "put": { "key": format!("k{n}"), "value": "v" } }),
             &|n| json!({ "session_create": { "id": (n + 1).to_string(), "ttl_ms": "600000" } }),
             &|n| json!({ "counter_add": { "name": format!("c{n}"), "delta": 1 } }),
-            &|n| json!({ "idempotency_begin": { "key": format!("m={n}"), "attempt_ttl_ms": "600000" } }),
-            &|n| json!({ "job_enqueue": { "queue": format!("q{n}"), "jobs": [{ "payload": "x" }] } }),
-            &|n| json!({ "job_enqueue": { "queue": "q", "jobs": [{ "payload": "x", "group": format!("g{n}") }] } }),
+            &|n| {
+                json!({
+                    "idempotency_begin": { "key": format!("m={n}"), "attempt_ttl_ms": "600000" },
+                })
+            },
+            &|n| {
+                json!({
+                    "job_enqueue": { "queue": format!("q{n}"), "jobs": [{ "payload": "x" }] },
+                })
+            },
+            &|n| {
+                json!({
+                    "job_enqueue": {
+                        "queue": "q",
+                        "jobs": [{ "payload": "x", "group": format!("g{n}") }],
+                    },
+                })
+            },
         ];
         for first in numbers.step_by(100) {
             for sort in sorts {
@@ -699,7 +722,10 @@ mod memory {
             Server::start(&["--memory-hard-limit", "256KiB", "--memory-soft-limit", "192KiB"]);
         let mut keys = 0..;
         let mut once = || {
-            let body = json!({ "key": keys.next().unwrap().to_string(), "result": { "body": "x".repeat(900) } });
+            let body = json!({
+                "key": keys.next().unwrap().to_string(),
+                "result": { "body": "x".repeat(900) },
+            });
             server.post("/v1/idempotency:once", body.to_string())
         };
         while !server.get("/v1/status").body.contains("MEMORY_FILLING") {

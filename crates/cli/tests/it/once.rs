@@ -39,7 +39,13 @@ fn many_unknown_outcomes_are_listed_and_then_decided_by_reason_and_time() {
         post(
             &server,
             "fail",
-            &json!({"scope": scope, "key": key, "attempt": attempt, "unknown": true, "reason": reason}),
+            &json!({
+                "scope": scope,
+                "key": key,
+                "attempt": attempt,
+                "unknown": true,
+                "reason": reason,
+            }),
         );
     }
     let decide = |flags: &[&str]| {
@@ -583,7 +589,8 @@ async fn an_attempt_with_an_unknown_outcome_is_replaced_only_if_both_callers_all
     assert_eq!(repeats.begin("sent").await.unwrap_err().code(), Some(Code::NeedsReconcile));
     // An old attempt can still report its result until another attempt replaces it.
     sent.complete(&StoredResult::new("late")).await.unwrap();
-    assert!(
-        matches!(asks.begin("sent").await.unwrap(), BeginOutcome::Replay(replay) if &replay.result.body[..] == b"late")
-    );
+    assert!(matches!(
+        asks.begin("sent").await.unwrap(),
+        BeginOutcome::Replay(replay) if &replay.result.body[..] == b"late"
+    ));
 }

@@ -16,7 +16,13 @@ fn body(n: usize) -> String {
 
 fn once(server: &Server, namespace: &str, n: usize, body: &str) -> HttpResponse {
     let (scope, key) = (format!("scope-{}", n % 2), format!("key-{n}"));
-    let request = json!({ "namespace": namespace, "scope": scope, "key": key, "note": key, "result": { "body": body } });
+    let request = json!({
+        "namespace": namespace,
+        "scope": scope,
+        "key": key,
+        "note": key,
+        "result": { "body": body },
+    });
     server.post("/v1/idempotency:once", request.to_string())
 }
 

@@ -78,7 +78,10 @@ async fn a_result_keeps_its_type_or_is_an_error_for_later_callers() {
     for key in ["nan", "pairs", "large"] {
         let later = records.run_json::<serde_json::Value, _, _>(key, never).await;
         assert!(
-            matches!(later, Err(RunError::Service(it)) if it.code() == Some(Code::ResultNotRetained)),
+            matches!(
+                later,
+                Err(RunError::Service(error)) if error.code() == Some(Code::ResultNotRetained)
+            ),
             "{key}"
         );
     }

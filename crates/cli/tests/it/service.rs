@@ -89,9 +89,20 @@ fn post(server: &Server, call: &str, request: &Value) -> Value {
 
 /// A registration with an HTTP probe every second.
 fn probed(service: &str, web: &Web) -> Value {
-    let check = json!({ "http": {}, "interval_ms": 1_000, "timeout_ms": 60_000, "failures_before_critical": 2 });
+    let check = json!({
+        "http": {},
+        "interval_ms": 1_000,
+        "timeout_ms": 60_000,
+        "failures_before_critical": 2,
+    });
     let port: u16 = web.port().parse().unwrap();
-    json!({ "service": service, "instance": "a", "address": "127.0.0.1", "port": port, "check": check })
+    json!({
+        "service": service,
+        "instance": "a",
+        "address": "127.0.0.1",
+        "port": port,
+        "check": check,
+    })
 }
 
 #[test]
@@ -159,9 +170,20 @@ fn probes_notice_failures_and_returns_over_http_tcp_and_grpc() {
     let at = server.address.as_str();
     let web = Web::start();
     let register = |instance: &str, port: &str, kind: &str, probe: Value| {
-        let check = json!({ kind: probe, "interval_ms": 1_000, "timeout_ms": 60_000, "failures_before_critical": 2 });
+        let check = json!({
+            kind: probe,
+            "interval_ms": 1_000,
+            "timeout_ms": 60_000,
+            "failures_before_critical": 2,
+        });
         let port: u16 = port.parse().unwrap();
-        let request = json!({ "service": "mix", "instance": instance, "address": "127.0.0.1", "port": port, "check": check });
+        let request = json!({
+            "service": "mix",
+            "instance": instance,
+            "address": "127.0.0.1",
+            "port": port,
+            "check": check,
+        });
         post(&server, "register", &request);
     };
     register("http", web.port(), "http", json!({ "path": "/health" }));
@@ -242,8 +264,19 @@ fn probes_reach_only_allowed_targets_and_report_only_the_status() {
         }
     });
     let register = |instance: &str, address: &str, port: u16| {
-        let check = json!({ "http": {}, "interval_ms": 1_000, "timeout_ms": 60_000, "failures_before_critical": 1 });
-        json!({ "service": "x", "instance": instance, "address": address, "port": port, "check": check })
+        let check = json!({
+            "http": {},
+            "interval_ms": 1_000,
+            "timeout_ms": 60_000,
+            "failures_before_critical": 1,
+        });
+        json!({
+            "service": "x",
+            "instance": instance,
+            "address": address,
+            "port": port,
+            "check": check,
+        })
     };
     let own = port(&server.address).parse().unwrap();
     for (instance, address, port) in
@@ -308,7 +341,13 @@ impl Events {
 fn over_http_with_a_long_poll_and_events() {
     let server = Server::start(&[]);
     let register = |id: &str, more: Value| {
-        let mut body = json!({ "service": "api", "instance": id, "address": "10.0.0.1", "port": 80, "check": { "ttl_ms": 3_600_000 } });
+        let mut body = json!({
+            "service": "api",
+            "instance": id,
+            "address": "10.0.0.1",
+            "port": 80,
+            "check": { "ttl_ms": 3_600_000 },
+        });
         body.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
         server.post("/v1/services:register", body.to_string())
     };
@@ -522,7 +561,13 @@ fn both_hosts_learn_that_they_have_registered_the_same_id() {
     let at = server.address.as_str();
     let elsewhere = |more: Value| {
         let check = json!({ "ttl_ms": 3_600_000 });
-        let mut body = json!({ "service": "job", "instance": "j", "address": "10.0.0.9", "port": 9, "host": "elsewhere" });
+        let mut body = json!({
+            "service": "job",
+            "instance": "j",
+            "address": "10.0.0.9",
+            "port": 9,
+            "host": "elsewhere",
+        });
         body.as_object_mut().unwrap().extend([("check".to_owned(), check)]);
         body.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
         let response = server.post("/v1/services:register", body.to_string());

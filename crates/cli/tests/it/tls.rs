@@ -943,8 +943,19 @@ fn a_check_over_tls_passes_only_if_the_certificate_is_trusted_or_not_verified() 
         for (kind, probe) in
             [("http", json!({ "path": "/livez" })), ("tcp", json!({})), ("grpc", json!({}))]
         {
-            let check = json!({ kind: probe, "tls": tls, "timeout_ms": 60_000, "failures_before_critical": 1 });
-            let request = json!({ "service": service, "instance": kind, "address": "127.0.0.1", "port": port, "check": check });
+            let check = json!({
+                kind: probe,
+                "tls": tls,
+                "timeout_ms": 60_000,
+                "failures_before_critical": 1,
+            });
+            let request = json!({
+                "service": service,
+                "instance": kind,
+                "address": "127.0.0.1",
+                "port": port,
+                "check": check,
+            });
             let response = member.post("/v1/services:register", request.to_string());
             assert_eq!(response.status, 200, "{}", response.body);
         }

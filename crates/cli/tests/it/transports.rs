@@ -365,7 +365,11 @@ fn create_objects(transports: &Transports) -> BTreeMap<&'static str, String> {
     keep("$lock", &lock["token"]);
     let begun = transports.post(
         "/v1/idempotency:begin",
-        json!({ "key": "running", "attempt_ttl_ms": "600000", "fingerprint": {"algorithm": "a", "digest": "YQ=="} }),
+        json!({
+            "key": "running",
+            "attempt_ttl_ms": "600000",
+            "fingerprint": {"algorithm": "a", "digest": "YQ=="},
+        }),
     );
     keep("$attempt", &begun["granted"]["attempt"]);
     let begun = transports.post("/v1/idempotency:begin", json!({ "key": "done" }));

@@ -24,7 +24,10 @@ fn one_commit_over_the_primitives() {
     let (token, session) = held(&server, "jobs");
     let once = |by: &str, value: &str| {
         json!({
-            "requires": [{ "lock_held": { "name": "jobs", "token": token } }, { "session_alive": { "session": session } }],
+            "requires": [
+                { "lock_held": { "name": "jobs", "token": token } },
+                { "session_alive": { "session": session } },
+            ],
             "compares": [{ "counter": { "name": "stock", "max": "1" } }],
             "then": [
                 { "once": {
@@ -88,10 +91,18 @@ fn configuration_and_services_in_one_commit() {
     let server = Server::start(&[]);
     let register = |instance: &str| {
         json!({ "service_register": {
-            "service": "web", "instance": instance, "address": "10.0.0.1", "port": 80, "check": { "ttl_ms": "60000" },
+            "service": "web",
+            "instance": instance,
+            "address": "10.0.0.1",
+            "port": 80,
+            "check": { "ttl_ms": "60000" },
         } })
     };
-    let publish = |content: &str| json!({ "config_publish": { "key": "web/flags", "content": content, "author": "ann" } });
+    let publish = |content: &str| {
+        json!({
+            "config_publish": { "key": "web/flags", "content": content, "author": "ann" },
+        })
+    };
     let at = |version: &str| json!({ "config": { "key": "web/flags", "version": version } });
     let passing =
         json!({ "registered": { "service": "web", "instance": "a", "health": ["PASSING"] } });
@@ -166,10 +177,18 @@ fn configuration_and_services_in_one_commit() {
     );
     // A roll-out in steps, a rollback, and a deletion.
     let staged = json!({ "then": [
-        { "config_publish": { "key": "web/flags", "content": "{\"n\": 3}", "rollout": { "share": 1000 } } },
+        {
+            "config_publish": {
+                "key": "web/flags",
+                "content": "{\"n\": 3}",
+                "rollout": { "share": 1000 },
+            },
+        },
     ] });
     assert_eq!(run(&server, &staged).1["replies"][0]["config_publish"]["candidate_version"], "3");
-    let stage = json!({ "config_stage": { "key": "web/flags", "version": "3", "rollout": { "share": 5000 } } });
+    let stage = json!({
+        "config_stage": { "key": "web/flags", "version": "3", "rollout": { "share": 5000 } },
+    });
     let promote = json!({ "config_promote": { "key": "web/flags", "version": "3" } });
     let back = json!({ "config_rollback": { "key": "web/flags", "version": "1" } });
     let (_, moved) = run(&server, &json!({ "then": [stage, promote, back] }));
@@ -195,7 +214,13 @@ fn configuration_and_services_in_one_commit() {
 fn a_retry_of_a_validated_change_gets_the_remembered_response() {
     let server = Server::start(&[]);
     let id = |last: u8| json!({ "uuid": format!("00112233-4455-6677-8899-aabbccddee{last:02}") });
-    let publish = |n: u32| json!({ "key": "flags", "content": json!({ "n": n }).to_string(), "request": id(1) });
+    let publish = |n: u32| {
+        json!({
+            "key": "flags",
+            "content": json!({ "n": n }).to_string(),
+            "request": id(1),
+        })
+    };
     let schema = |max: u32, last: u8| {
         let schema = json!({ "properties": { "n": { "maximum": max } } }).to_string();
         json!({ "key": "flags", "schema": schema, "request": id(last) })
@@ -205,8 +230,13 @@ fn a_retry_of_a_validated_change_gets_the_remembered_response() {
         (response.status, serde_json::from_str::<Value>(&response.body).unwrap())
     };
     let in_txn = |n: u32, last: u8| {
-        let op = json!({ "config_publish": { "key": "flags", "content": json!({ "n": n }).to_string() } });
-        json!({ "then": [op, { "counter_add": { "name": "done", "delta": "1" } }], "request": id(last) })
+        let op = json!({
+            "config_publish": { "key": "flags", "content": json!({ "n": n }).to_string() },
+        });
+        json!({
+            "then": [op, { "counter_add": { "name": "done", "delta": "1" } }],
+            "request": id(last),
+        })
     };
     let back = json!({ "key": "flags", "version": "1", "request": id(2) });
     assert_eq!(post("/v1/configs:publish", &publish(7)).1["version"], "1");
@@ -455,7 +485,12 @@ fn a_schedule_and_what_belongs_to_it_change_in_one_commit() {
     let nightly =
         || serde_json::from_str::<Value>(&server.get("/v1/schedules/nightly").body).unwrap();
     assert_eq!(nightly()["schedule"]["paused"], true);
-    let end = json!({ "then": [{ "schedule_delete": { "name": "nightly" } }, { "delete": { "key": "reports/by" } }] });
+    let end = json!({
+        "then": [
+            { "schedule_delete": { "name": "nightly" } },
+            { "delete": { "key": "reports/by" } },
+        ],
+    });
     assert_eq!(run(&server, &end).0, 200);
     assert_eq!(
         [server.get("/v1/schedules/nightly").status, server.get("/v1/kv/lost").status],
@@ -472,7 +507,10 @@ fn a_retry_gets_the_first_response_and_is_not_repeated() {
     let server = Server::start(&[]);
     // Random ids in an operation are derived from the request id, so a retry gets the same ones.
     let txn = json!({
-        "then": [{ "session_create": { "ttl_ms": "60000" } }, { "counter_add": { "name": "n", "delta": "1" } }],
+        "then": [
+            { "session_create": { "ttl_ms": "60000" } },
+            { "counter_add": { "name": "n", "delta": "1" } },
+        ],
         "request": { "uuid": "00112233-4455-6677-8899-aabbccddeeff" },
     });
     let (_, first) = run(&server, &txn);
@@ -492,23 +530,58 @@ fn bad_transactions_change_nothing() {
         json!({ "then": [{ "nothing": {} }] }),
         json!({ "then": [put, put] }),
         json!({ "then": [{ "put": { "key": "a", "namespace": "default" } }] }),
-        json!({ "then": [{ "counter_add": { "name": "n", "delta": "1", "namespace": "default" } }] }),
-        json!({ "then": [put, { "lock_acquire": { "name": "l", "ttl_ms": "9000", "mode": "NO" } }] }),
+        json!({
+            "then": [{ "counter_add": { "name": "n", "delta": "1", "namespace": "default" } }],
+        }),
+        json!({
+            "then": [put, { "lock_acquire": { "name": "l", "ttl_ms": "9000", "mode": "NO" } }],
+        }),
         json!({ "then": [put, { "once": {} }] }),
         json!({ "then": [put, { "idempotency_begin": { "key": "" } }] }),
         json!({ "compares": [{}], "then": [put] }),
-        json!({ "compares": [{ "key": { "key": "a", "version": "0" }, "not": true }], "then": [put] }),
+        json!({
+            "compares": [{ "key": { "key": "a", "version": "0" }, "not": true }],
+            "then": [put],
+        }),
         json!({ "requires": [{ "key": { "key": "a", "version": "0" } }], "then": [put] }),
         json!({ "requires": [{ "session_alive": {} }], "then": [put] }),
         json!({ "compares": [{ "config": { "version": "1" } }], "then": [put] }),
         json!({ "compares": [{ "schedule": { "revision": "1" } }], "then": [put] }),
         json!({ "compares": [{ "registered": { "service": "web" } }], "then": [put] }),
-        json!({ "compares": [{ "registered": { "service": "w", "instance": "i", "health": ["HEALTH_UNSPECIFIED"] } }], "then": [put] }),
+        json!({
+            "compares": [
+                {
+                    "registered": {
+                        "service": "w",
+                        "instance": "i",
+                        "health": ["HEALTH_UNSPECIFIED"],
+                    },
+                },
+            ],
+            "then": [put],
+        }),
         json!({ "then": [put, { "config_publish": { "content": "x" } }] }),
-        json!({ "then": [put, { "config_publish": { "key": "k", "content": "x", "namespace": "default" } }] }),
+        json!({
+            "then": [
+                put,
+                { "config_publish": { "key": "k", "content": "x", "namespace": "default" } },
+            ],
+        }),
         json!({ "then": [put, { "config_set_schema": { "key": "k", "schema": "{}" } }] }),
         json!({ "then": [put, { "config_stage": { "key": "k", "version": "1" } }] }),
-        json!({ "then": [put, { "service_register": { "service": "w", "instance": "i", "address": "a", "port": 1 } }] }),
+        json!({
+            "then": [
+                put,
+                {
+                    "service_register": {
+                        "service": "w",
+                        "instance": "i",
+                        "address": "a",
+                        "port": 1,
+                    },
+                },
+            ],
+        }),
         json!({ "then": vec![json!({ "counter_add": { "name": "n", "delta": "1" } }); 129] }),
     ] {
         let (status, refused) = run(&server, &wrong);

@@ -258,7 +258,12 @@ fn a_list_reports_omitted_items() {
         post(&server, "counters:add", &json!({ "name": name, "delta": 1 }));
         post(&server, "queues:enqueue", &json!({ "queue": "q", "jobs": [{}] }));
         post(&server, "configs:publish", &json!({ "key": name, "content": "x" }));
-        let instance = json!({ "service": "web", "instance": name, "address": "h", "check": { "ttl_ms": 600_000 } });
+        let instance = json!({
+            "service": "web",
+            "instance": name,
+            "address": "h",
+            "check": { "ttl_ms": 600_000 },
+        });
         post(&server, "services:register", &instance);
     }
     for list in ["kv list", "counter list", "queue jobs q", "config list"] {

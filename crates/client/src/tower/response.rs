@@ -133,9 +133,11 @@ impl Recorder {
         let (mut parts, body) = response.into_parts();
         let stated = take_outcome_header(&mut parts.headers);
         let status = call_status(&parts.headers).unwrap_or(parts.status);
-        if self.end_unless_stored(stated, status).await {
+        let has_ended = self.end_unless_stored(stated, status).await;
+        if has_ended {
             return (Response::from_parts(parts, body), None);
         }
+
         let head = StoredResult {
             status: u32::from(parts.status.as_u16()),
             headers: stored_headers(&parts.headers, &self.not_stored_headers),
@@ -144,47 +146,56 @@ impl Recorder {
             replaceable: status.is_client_error() || leads_to_login(&parts),
             ..StoredResult::default()
         };
+
         let (on_discard, discarded) = oneshot::channel();
         // An outer layer may replace a client error with an error page. That is harmless, because
         // no commit depends on it.
         let on_discard = (stated.is_none() && !head.replaceable).then_some(on_discard);
+
         let (to_client, frames) = mpsc::unbounded_channel();
         let remaining = body.size_hint().exact();
         let length =
             remaining.or_else(|| parts.headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok());
         let recording = async move {
-            let kept = async {
+            // Relay the body to its end, unless the response or its attempt is replaced first.
+            let not_discarded = async {
                 let reason = "an outer layer replaced the successful response, perhaps because its \
                     commit failed";
                 discarded.await.map_or(Ok(()), |()| Err(BoxError::from(reason)))
             };
-            let read = tokio::select! {
-                read = async { tokio::try_join!(relay(body, length, &to_client), kept) } => read,
+            let content = tokio::select! {
+                content = async {
+                    tokio::try_join!(relay(body, length, &to_client), not_discarded)
+                } => content,
                 _ = self.attempt.superseded() => Err(SUPERSEDED.into()),
-                () = to_client.closed().then(|()| sleep(UNREAD_MAX)) => Err("the response never ended".into()),
+                () = to_client.closed().then(|()| sleep(UNREAD_MAX)) => {
+                    Err("the response never ended".into())
+                }
             };
-            let last = match read {
+
+            let last_frames = match content {
                 Ok((content, ())) => self.store(head, content, stated, status).await,
                 Err(error) => {
                     self.unknown(&error.to_string()).await;
                     Err(error)
                 }
             };
-            let last = match last {
+
+            // Only now may the client see the end of the body, which `None` marks.
+            let ending = match last_frames {
                 Ok(frames) => {
                     frames.into_iter().map(|frame| Some(Ok(frame))).chain([None]).collect()
                 }
                 Err(error) => vec![Some(Err(error))],
             };
-            for frame in last {
+            for frame in ending {
                 let _ = to_client.send((frame, None));
             }
         };
         tokio::spawn(recording.in_current_span());
-        (
-            Response::from_parts(parts, boxed(RelayedBody { frames, remaining, is_over: false })),
-            on_discard,
-        )
+
+        let body = boxed(RelayedBody { frames, remaining, is_over: false });
+        (Response::from_parts(parts, body), on_discard)
     }
 
     /// Ends the attempt with a complete response, and returns the frames that are still to be sent.
@@ -230,7 +241,8 @@ impl Recorder {
 
     /// Ends the attempt with an unknown outcome.
     pub(super) async fn unknown(&self, reason: &str) {
-        let (scope, key) = (self.attempt.scope(), self.attempt.key());
+        let scope = self.attempt.scope();
+        let key = self.attempt.key();
         tracing::warn!(scope, key, reason, "the outcome of a request is unknown");
         self.end(AttemptEnd::Unknown(reason.to_owned())).await;
     }
@@ -269,21 +281,27 @@ async fn relay(
 ) -> Result<RecordedBody, BoxError> {
     // Any body that can be stored fits into the buffer, so a slow client does not delay retries.
     let buffer = Arc::new(Semaphore::new(BODY_BYTES_MAX));
-    let (mut content, mut size) = (RecordedBody::default(), 0);
+    let mut content = RecordedBody::default();
+    let mut size = 0;
+
     loop {
         let Ok(frame) = AssertUnwindSafe(body.frame()).catch_unwind().await else {
             return Err("the body of the response panicked".into());
         };
         let Some(frame) = frame.transpose()? else { return Ok(content) };
+
         let data = frame.data_ref().cloned().unwrap_or_default();
         content.sink.push(&data);
         content.trailers.extend(frame.trailers_ref().cloned().unwrap_or_default());
         size += data.len() as u64;
-        if frame.is_trailers() || length.is_some_and(|length| size >= length) {
+
+        // Hold back the end of the body until the response is stored.
+        let is_last = frame.is_trailers() || length.is_some_and(|length| size >= length);
+        if is_last {
             content.last.push(frame);
         } else {
-            let permit =
-                buffer.clone().acquire_many_owned(data.len().clamp(1, BODY_BYTES_MAX) as u32).await;
+            let cost = data.len().clamp(1, BODY_BYTES_MAX) as u32;
+            let permit = buffer.clone().acquire_many_owned(cost).await;
             // If the client has disconnected, its retry gets the stored body.
             let _ = to_client.send((Some(Ok(frame)), permit.ok()));
         }

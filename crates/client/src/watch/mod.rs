@@ -59,8 +59,8 @@ impl Client {
     /// let mut watch = client.watch("services/").prefix().from_revision(list.revision + 1).await?;
     /// while let Some(event) = watch.next().await {
     ///     let event = event?;
-    ///     println!("{:?} {:?} at {}", event.kind, event.record.key_str(),
-    ///     event.record.mod_revision);
+    ///     let record = &event.record;
+    ///     println!("{:?} {:?} at {}", event.kind, record.key_str(), record.mod_revision);
     /// }
     /// # Ok(()) }
     /// ```

@@ -65,8 +65,8 @@ impl Client {
     /// let mut locks = client.watch_objects("lock").prefix("jobs/").snapshot().await?;
     /// while let Some(event) = locks.next().await {
     ///     if let ObjectEvent::Put(lock) | ObjectEvent::Snapshot(lock) = event? {
-    ///         println!("{} is held by session {}", String::from_utf8_lossy(&lock.name),
-    ///         lock.facts["holder_session"]);
+    ///         let name = String::from_utf8_lossy(&lock.name);
+    ///         println!("{name} is held by session {}", lock.facts["holder_session"]);
     ///     }
     /// }
     /// # Ok(()) }

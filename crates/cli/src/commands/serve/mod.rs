@@ -97,10 +97,22 @@ pub(crate) struct ServeArgs {
     #[arg(long, env = "TENURE_ZOOKEEPER", value_name = "HOST:PORT")]
     zookeeper: Option<String>,
     /// Minimum session timeout for ZooKeeper clients
-    #[arg(long, env = "TENURE_ZOOKEEPER_MIN_SESSION_TIMEOUT", default_value = "4s", value_parser = duration, value_name = "DURATION")]
+    #[arg(
+        long,
+        env = "TENURE_ZOOKEEPER_MIN_SESSION_TIMEOUT",
+        default_value = "4s",
+        value_parser = duration,
+        value_name = "DURATION"
+    )]
     zookeeper_min_session_timeout: Duration,
     /// Maximum session timeout for ZooKeeper clients
-    #[arg(long, env = "TENURE_ZOOKEEPER_MAX_SESSION_TIMEOUT", default_value = "40s", value_parser = duration, value_name = "DURATION")]
+    #[arg(
+        long,
+        env = "TENURE_ZOOKEEPER_MAX_SESSION_TIMEOUT",
+        default_value = "40s",
+        value_parser = duration,
+        value_name = "DURATION"
+    )]
     zookeeper_max_session_timeout: Duration,
     /// Maximum ZooKeeper connections from one address [default: the port's overall limit]
     #[arg(long, env = "TENURE_ZOOKEEPER_MAX_CLIENT_CONNECTIONS", value_name = "N")]
@@ -117,7 +129,13 @@ pub(crate) struct ServeArgs {
     #[arg(long, env = "TENURE_CONSUL_DATACENTER", default_value = "dc1", value_name = "NAME")]
     consul_datacenter: String,
     /// Maximum wait time of a Consul blocking query
-    #[arg(long, env = "TENURE_CONSUL_MAX_WAIT", default_value = "10m", value_parser = duration, value_name = "DURATION")]
+    #[arg(
+        long,
+        env = "TENURE_CONSUL_MAX_WAIT",
+        default_value = "10m",
+        value_parser = duration,
+        value_name = "DURATION"
+    )]
     consul_max_wait: Duration,
     /// Address that clients should use [default: the listen address]
     #[arg(long, env = "TENURE_ADVERTISE", value_name = "HOST:PORT")]
@@ -165,8 +183,13 @@ pub(crate) struct ServeArgs {
     /// Keep this many of the newest records in the record store at the members too
     ///
     /// Their retries need no database, and the database may lose them in a failover.
-    #[arg(long, env = "TENURE_RECORD_STORE_WINDOW", value_name = "RECORDS", default_value_t = Config::default().record_store_window,
-        value_parser = clap::value_parser!(u64).range(1_024..))]
+    #[arg(
+        long,
+        env = "TENURE_RECORD_STORE_WINDOW",
+        value_name = "RECORDS",
+        default_value_t = Config::default().record_store_window,
+        value_parser = clap::value_parser!(u64).range(1_024..)
+    )]
     record_store_window: u64,
     /// Join a running cluster, with the token that `tenure member add` or `replace` printed
     #[arg(
@@ -213,7 +236,13 @@ pub(crate) struct ServeArgs {
     /// Warn this long before a certificate in one of the given files expires
     ///
     /// For short-lived certificates, set less than the time that is left when they are renewed.
-    #[arg(long, env = "TENURE_CERT_EXPIRY_WARNING", default_value = "14d", value_parser = duration, value_name = "DURATION")]
+    #[arg(
+        long,
+        env = "TENURE_CERT_EXPIRY_WARNING",
+        default_value = "14d",
+        value_parser = duration,
+        value_name = "DURATION"
+    )]
     cert_expiry_warning: Duration,
     /// List of revoked client certificates (CRL)
     #[arg(long, env = "TENURE_CLIENT_CRL_FILE", value_name = "FILE")]
@@ -230,13 +259,31 @@ pub(crate) struct ServeArgs {
     cipher_suites: Vec<String>,
     /// Certificate of this member for connections with other members (PEM). With --peer-key and
     /// --peer-ca it replaces the cluster secret
-    #[arg(long, alias = "peer-cert-file", env = "TENURE_PEER_CERT", value_name = "FILE", requires_all = ["peer_key", "peer_ca"])]
+    #[arg(
+        long,
+        alias = "peer-cert-file",
+        env = "TENURE_PEER_CERT",
+        value_name = "FILE",
+        requires_all = ["peer_key", "peer_ca"]
+    )]
     peer_cert: Option<PathBuf>,
     /// Private key for --peer-cert (PEM)
-    #[arg(long, alias = "peer-key-file", env = "TENURE_PEER_KEY", value_name = "FILE", requires_all = ["peer_cert", "peer_ca"])]
+    #[arg(
+        long,
+        alias = "peer-key-file",
+        env = "TENURE_PEER_KEY",
+        value_name = "FILE",
+        requires_all = ["peer_cert", "peer_ca"]
+    )]
     peer_key: Option<PathBuf>,
     /// CA that signs member certificates (PEM); other peers are rejected
-    #[arg(long, alias = "peer-trusted-ca-file", env = "TENURE_PEER_CA", value_name = "FILE", requires_all = ["peer_cert", "peer_key"])]
+    #[arg(
+        long,
+        alias = "peer-trusted-ca-file",
+        env = "TENURE_PEER_CA",
+        value_name = "FILE",
+        requires_all = ["peer_cert", "peer_key"]
+    )]
     peer_ca: Option<PathBuf>,
     /// List of revoked member certificates (CRL)
     #[arg(long, env = "TENURE_PEER_CRL_FILE", value_name = "FILE", requires = "peer_ca")]
@@ -266,17 +313,41 @@ pub(crate) struct ServeArgs {
     /// Finished work is: records of finished jobs, events of free locks, and the responses that
     /// are kept for request ids. History is cut where it takes more than its quarter, whatever the
     /// rest needs.
-    #[arg(long, env = "TENURE_MEMORY_SOFT_LIMIT", default_value = "3GiB", value_parser = bytes, value_name = "SIZE")]
+    #[arg(
+        long,
+        env = "TENURE_MEMORY_SOFT_LIMIT",
+        default_value = "3GiB",
+        value_parser = bytes,
+        value_name = "SIZE"
+    )]
     memory_soft_limit: u64,
     /// Size of the state above which it may not grow. Deleting, releasing and renewing still work
-    #[arg(long, env = "TENURE_MEMORY_HARD_LIMIT", default_value = "4GiB", value_parser = bytes, value_name = "SIZE")]
+    #[arg(
+        long,
+        env = "TENURE_MEMORY_HARD_LIMIT",
+        default_value = "4GiB",
+        value_parser = bytes,
+        value_name = "SIZE"
+    )]
     memory_hard_limit: u64,
     /// Most memory for open requests, responses and the backlogs of watchers, in addition to the
     /// state
-    #[arg(long, env = "TENURE_MEMORY_BUFFER_LIMIT", default_value = "512MiB", value_parser = bytes, value_name = "SIZE")]
+    #[arg(
+        long,
+        env = "TENURE_MEMORY_BUFFER_LIMIT",
+        default_value = "512MiB",
+        value_parser = bytes,
+        value_name = "SIZE"
+    )]
     memory_buffer_limit: u64,
     /// Maximum request size
-    #[arg(long, env = "TENURE_MAX_REQUEST_BYTES", default_value = "1536KiB", value_parser = bytes, value_name = "SIZE")]
+    #[arg(
+        long,
+        env = "TENURE_MAX_REQUEST_BYTES",
+        default_value = "1536KiB",
+        value_parser = bytes,
+        value_name = "SIZE"
+    )]
     max_request_bytes: u64,
     /// Maximum operations in one list of a transaction
     #[arg(long, env = "TENURE_MAX_TXN_OPS", default_value_t = 128, value_name = "N")]
@@ -285,7 +356,14 @@ pub(crate) struct ServeArgs {
     #[arg(long, env = "TENURE_MAX_TXN_KEYS", default_value_t = 100_000, value_name = "N")]
     max_txn_keys: u64,
     /// Largest response to a transaction; a single range has no such limit
-    #[arg(id = "max_txn_answer_bytes", long = "max-txn-answer-bytes", env = "TENURE_MAX_TXN_ANSWER_BYTES", default_value = "32MiB", value_parser = bytes, value_name = "SIZE")]
+    #[arg(
+        id = "max_txn_answer_bytes",
+        long = "max-txn-answer-bytes",
+        env = "TENURE_MAX_TXN_ANSWER_BYTES",
+        default_value = "32MiB",
+        value_parser = bytes,
+        value_name = "SIZE"
+    )]
     max_txn_response_bytes: u64,
     /// Maximum concurrent watches and long polls, including those of etcd clients
     #[arg(long, env = "TENURE_MAX_WATCH_STREAMS", default_value_t = 20_000, value_name = "N")]
@@ -298,7 +376,13 @@ pub(crate) struct ServeArgs {
     #[arg(long, env = "TENURE_AUTH_TOKEN", default_value = "simple", value_name = "KIND")]
     auth_token: String,
     /// A login token expires after this much time without use
-    #[arg(long, env = "TENURE_AUTH_TOKEN_TTL", default_value = "5m", value_parser = duration, value_name = "DURATION")]
+    #[arg(
+        long,
+        env = "TENURE_AUTH_TOKEN_TTL",
+        default_value = "5m",
+        value_parser = duration,
+        value_name = "DURATION"
+    )]
     auth_token_ttl: Duration,
     /// bcrypt cost for new passwords, 4 to 31; each step doubles the work
     #[arg(long, env = "TENURE_BCRYPT_COST", default_value_t = 10, value_name = "N")]
@@ -316,19 +400,50 @@ pub(crate) struct ServeArgs {
     #[arg(long, env = "TENURE_AUDIT_REQUIRED")]
     audit_required: bool,
     /// Keep history at least this long
-    #[arg(long, env = "TENURE_HISTORY", default_value = "1h", value_parser = duration, value_name = "DURATION", add = ZeroIsAValue)]
+    #[arg(
+        long,
+        env = "TENURE_HISTORY",
+        default_value = "1h",
+        value_parser = duration,
+        value_name = "DURATION",
+        add = ZeroIsAValue
+    )]
     history: Duration,
     /// Keep at least this many revisions of history
-    #[arg(long, env = "TENURE_HISTORY_REVISIONS", default_value_t = 10_000, value_name = "N", add = ZeroIsAValue)]
+    #[arg(
+        long,
+        env = "TENURE_HISTORY_REVISIONS",
+        default_value_t = 10_000,
+        value_name = "N",
+        add = ZeroIsAValue
+    )]
     history_revisions: u64,
     /// A member starts an election after this long without a message from a leader
-    #[arg(long, env = "TENURE_ELECTION_TIMEOUT", default_value = "1s", value_parser = duration, value_name = "DURATION")]
+    #[arg(
+        long,
+        env = "TENURE_ELECTION_TIMEOUT",
+        default_value = "1s",
+        value_parser = duration,
+        value_name = "DURATION"
+    )]
     election_timeout: Duration,
     /// How often a leader sends a heartbeat to the other members
-    #[arg(long, env = "TENURE_HEARTBEAT", default_value = "100ms", value_parser = duration, value_name = "DURATION")]
+    #[arg(
+        long,
+        env = "TENURE_HEARTBEAT",
+        default_value = "100ms",
+        value_parser = duration,
+        value_name = "DURATION"
+    )]
     heartbeat: Duration,
     /// How often an idle watch that asked for progress gets a message
-    #[arg(long, env = "TENURE_WATCH_PROGRESS_INTERVAL", default_value = "10m", value_parser = duration, value_name = "DURATION")]
+    #[arg(
+        long,
+        env = "TENURE_WATCH_PROGRESS_INTERVAL",
+        default_value = "10m",
+        value_parser = duration,
+        value_name = "DURATION"
+    )]
     watch_progress_interval: Duration,
     /// Do not probe registered instances over HTTP, TCP or gRPC while this member leads
     #[arg(long, env = "TENURE_NO_ACTIVE_CHECKS")]
@@ -340,10 +455,23 @@ pub(crate) struct ServeArgs {
     #[arg(long, env = "TENURE_CHECK_NETWORKS", value_delimiter = ',', value_name = "NETWORK,...")]
     check_networks: Vec<String>,
     /// Take a snapshot when the log has grown by this much, or sooner if disk space is short
-    #[arg(long, env = "TENURE_SNAPSHOT_LOG_BYTES", default_value = "256MiB", value_parser = bytes, value_name = "SIZE")]
+    #[arg(
+        long,
+        env = "TENURE_SNAPSHOT_LOG_BYTES",
+        default_value = "256MiB",
+        value_parser = bytes,
+        value_name = "SIZE"
+    )]
     snapshot_log_bytes: u64,
     /// Refuse writes while the disk has less free space than this
-    #[arg(long, env = "TENURE_DISK_RESERVE", default_value = "64MiB", value_parser = bytes, value_name = "SIZE", add = ZeroIsAValue)]
+    #[arg(
+        long,
+        env = "TENURE_DISK_RESERVE",
+        default_value = "64MiB",
+        value_parser = bytes,
+        value_name = "SIZE",
+        add = ZeroIsAValue
+    )]
     disk_reserve: u64,
     /// DANGER: acknowledge writes before they are on disk. A crash of the machine loses them
     #[arg(long, env = "TENURE_UNSAFE_NO_FSYNC")]
@@ -375,34 +503,32 @@ pub(crate) fn merge_config_file(
         return Err(Failure::usage(reason)
             .hint("--dev starts a single, empty server; remove it to keep the data"));
     }
+
     let Some(path) = serve.get_one::<PathBuf>("config") else { return Ok(None) };
     let wrong = |reason: String| Failure::usage(format!("{}: {reason}", path.display()));
     let text = std::fs::read_to_string(path)
         .map_err(|e| Failure::new(exit::FAILURE, format!("{}: {e}", path.display())))?;
     let table: toml::Table = text.parse().map_err(|e: toml::de::Error| {
         // The whole error would quote the line, which may have a password.
-        let line = text
-            .bytes()
-            .take(e.span().map_or(0, |span| span.start))
-            .filter(|byte| *byte == b'\n')
-            .count()
-            + 1;
+        let offset = e.span().map_or(0, |span| span.start);
+        let line = text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1;
         wrong(format!("TOML parse error at line {line}: {}", e.message()))
     })?;
-    let (mut all, known) = (all.to_vec(), ServeArgs::augment_args(clap::Command::new("serve")));
+
+    // Turn each setting into a flag, so that clap checks its value.
+    let mut all = all.to_vec();
+    let known = ServeArgs::augment_args(clap::Command::new("serve"));
     for (key, value) in table {
-        let (id, flag) = (key.replace('-', "_"), key.replace('_', "-"));
+        let id = key.replace('-', "_");
+        let flag = key.replace('_', "-");
         if id == "config" || !known.get_arguments().any(|known| known.get_id() == &*id) {
             return Err(wrong(format!("`{key}` is not a setting of `tenure serve`")));
         }
+        if is_given(serve, &id) {
+            continue;
+        }
+
         let word = match value {
-            _ if matches!(
-                serve.value_source(&id),
-                Some(ValueSource::CommandLine | ValueSource::EnvVariable)
-            ) =>
-            {
-                continue;
-            }
             toml::Value::Boolean(false) => continue,
             toml::Value::Boolean(true) => format!("--{flag}"),
             toml::Value::String(text) => format!("--{flag}={text}"),
@@ -418,6 +544,11 @@ pub(crate) fn merge_config_file(
         all.push(word.into());
     }
     Ok(Some(all))
+}
+
+/// Whether a flag or an environment variable sets the argument `id`.
+fn is_given(matches: &ArgMatches, id: &str) -> bool {
+    matches!(matches.value_source(id), Some(ValueSource::CommandLine | ValueSource::EnvVariable))
 }
 
 /// Returns the settings of a member that another command embeds in its process. The environment
@@ -449,6 +580,7 @@ pub(crate) fn with_defaults(
     defaults: &[(&str, String)],
     flags: &[OsString],
 ) -> Result<ServeArgs, Failure> {
+    // Parse once without the defaults, to learn which settings the user gave.
     let command =
         connection::ignore_unusable_variables(ServeArgs::augment_args(clap::Command::new("serve")));
     let mut words = [&[OsString::from("serve")][..], flags].concat();
@@ -457,22 +589,22 @@ pub(crate) fn with_defaults(
         let reason = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
         Failure::usage(reason).hint("`tenure serve --help` lists the flags")
     })?;
+
     crate::arguments::zero::refuse_zero_values(&command, &given)?;
-    let is_given = |id: &str| {
-        matches!(given.value_source(id), Some(ValueSource::CommandLine | ValueSource::EnvVariable))
-    };
-    if is_given("config") {
+    if is_given(&given, "config") {
         return Err(Failure::usage("--config only works with `tenure serve`")
             .hint("pass its settings as flags"));
     }
+
     for (flag, value) in defaults {
         // Skip the default `--cluster` with `--join`, because a joining member gets the member list
         // from the cluster.
-        if !(is_given(&flag.replace('-', "_")) || (*flag == "cluster" && is_given("join"))) {
-            words.push(
-                if value.is_empty() { format!("--{flag}") } else { format!("--{flag}={value}") }
-                    .into(),
-            );
+        let is_overridden = is_given(&given, &flag.replace('-', "_"))
+            || (*flag == "cluster" && is_given(&given, "join"));
+        if !is_overridden {
+            let word =
+                if value.is_empty() { format!("--{flag}") } else { format!("--{flag}={value}") };
+            words.push(word.into());
         }
     }
     parse_args(words)
@@ -537,7 +669,7 @@ fn run_dev(args: &ServeArgs) -> CommandResult {
 /// signals then stop it too.
 pub(crate) fn temp_data(stopping: &[Signal]) -> Result<TempData, Failure> {
     let signals: Vec<Signal> =
-        crate::supervise::signals_to_catch().filter(|it| stopping.contains(it)).collect();
+        crate::supervise::signals_to_catch().filter(|signal| stopping.contains(signal)).collect();
     mark_handled(&signals);
     on_signals(&signals, stop_on_signal)?;
     TempData::create().map_err(|error| {
@@ -575,17 +707,16 @@ pub(crate) fn run_member(config: Config, announce: impl AsyncFn(&Server)) -> Com
     }
 
     let runtime = runtime()?;
-    let ended = runtime.block_on(async {
+    let result = runtime.block_on(async {
         let mut starting = Server::start_unless_dialled(config.clone());
         let server = loop {
             let server = tokio::select! {
-                server = starting => server.map_err(|error| {
-                    let failure = start_failure(error);
-                    let replace = format!("member replace {} ", quoted(&config.name));
-                    Failure { hint: failure.hint.map(|hint| hint.replace("member replace NAME ", &replace)), ..failure }
-                })?,
+                server = starting => {
+                    server.map_err(|error| named_start_failure(error, &config.name))?
+                }
                 () = STOP.notified() => return Ok(ExitCode::SUCCESS),
             };
+
             // The member has loaded its state and is listening. Do not wait for a majority here:
             // systemd would then never finish starting the first member of a new cluster.
             notify_systemd("READY=1");
@@ -598,10 +729,16 @@ pub(crate) fn run_member(config: Config, announce: impl AsyncFn(&Server)) -> Com
                 () = STOP.notified() => None,
                 exit = server.wait() => Some(exit),
             };
+
+            // A member whose data is lost or superseded starts again within this process.
             starting = match exit {
                 None => break server,
-                Some(DriverExit::Lost { loss, reason }) => server.rejoin(config.clone(), loss, reason),
-                Some(DriverExit::Superseded(reason)) => server.restart_empty(config.clone(), reason),
+                Some(DriverExit::Lost { loss, reason }) => {
+                    server.rejoin(config.clone(), loss, reason)
+                }
+                Some(DriverExit::Superseded(reason)) => {
+                    server.restart_empty(config.clone(), reason)
+                }
                 Some(DriverExit::Stopped) => {
                     server.stop().await;
                     return Ok(ExitCode::SUCCESS);
@@ -614,6 +751,7 @@ pub(crate) fn run_member(config: Config, announce: impl AsyncFn(&Server)) -> Com
                 }
             };
         };
+
         tracing::info!("{}: stopping", STOP_REASON.get().unwrap_or(&""));
         notify_systemd("STOPPING=1");
         if leaves {
@@ -622,10 +760,19 @@ pub(crate) fn run_member(config: Config, announce: impl AsyncFn(&Server)) -> Com
         server.stop().await;
         Ok(ExitCode::SUCCESS)
     });
+
     // Do not wait for a thread that is blocked in a DNS lookup: it cannot be stopped, and its
     // result is no longer needed.
     runtime.shutdown_timeout(Duration::from_secs(1));
-    ended
+    result
+}
+
+/// Like `start_failure`, but fills in the member's name where the hint suggests replacing it.
+fn named_start_failure(error: StartError, name: &str) -> Failure {
+    let failure = start_failure(error);
+    let replace = format!("member replace {} ", quoted(name));
+    let hint = failure.hint.map(|hint| hint.replace("member replace NAME ", &replace));
+    Failure { hint, ..failure }
 }
 
 /// Reports the state of this process to systemd, if `NOTIFY_SOCKET` is set (sd_notify(3)).
@@ -673,15 +820,17 @@ fn stop_member(reason: &'static str) {
 
 /// Builds the member's configuration from the flags. Most fields have the same name as their flag.
 pub(crate) fn config(args: ServeArgs) -> Result<Config, Failure> {
-    let (cluster_secret, peer_tls) =
-        (read_cluster_secret(args.cluster_secret_file.as_deref())?, peer_tls(&args));
-    let (client_tls, fsync, active_checks) =
-        (client_tls(&args)?, !args.unsafe_no_fsync, !args.no_active_checks);
+    let cluster_secret = read_cluster_secret(args.cluster_secret_file.as_deref())?;
+    let peer_tls = peer_tls(&args);
+    let client_tls = client_tls(&args)?;
+    let fsync = !args.unsafe_no_fsync;
+    let active_checks = !args.no_active_checks;
     let http = HttpConfig {
         buffer_bytes_max: args.memory_buffer_limit as usize,
         tour: Some(crate::commands::tour::page::handle),
         ..HttpConfig::default()
     };
+
     let ports = [
         (PortProtocol::Client, Some(args.listen)),
         (PortProtocol::Consul, args.consul),
@@ -692,35 +841,37 @@ pub(crate) fn config(args: ServeArgs) -> Result<Config, Failure> {
         Some(PortConfig::new(protocol, address?).insecure_if(args.insecure))
     };
     let ports = ports.into_iter().filter_map(port).collect();
+
     let backup = args.backup.map(|location| std::sync::Arc::new(location) as _);
-    // An error of clap's own parser would quote the password.
-    let record_store = args
-        .record_store
-        .as_deref()
-        .filter(|url| !url.is_empty())
-        .map(tenure_store::PostgresStore::new)
-        .transpose();
-    let record_store =
-        record_store.map_err(|reason| Failure::usage(format!("--record-store: {reason}")))?;
-    let (record_store, record_store_window) =
-        (record_store.map(|it| std::sync::Arc::new(it) as _), args.record_store_window);
+    // Parse the URL here, because an error from clap's own parser would quote the password.
+    let record_store = match args.record_store.as_deref() {
+        None | Some("") => None,
+        Some(url) => {
+            let store = tenure_store::PostgresStore::new(url)
+                .map_err(|reason| Failure::usage(format!("--record-store: {reason}")))?;
+            Some(std::sync::Arc::new(store) as _)
+        }
+    };
+
+    // The remaining flags are copied to the fields of the same name.
     macro_rules! config {
         ($($flag:ident)*) => {
             Config {
                 $($flag: args.$flag,)*
-                backup, ports, cluster_secret, peer_tls, client_tls, http, fsync, active_checks, record_store,
-                record_store_window, ..Config::default()
+                backup, ports, cluster_secret, peer_tls, client_tls, http, fsync, active_checks,
+                record_store, ..Config::default()
             }
         };
     }
     Ok(config! {
         name label data_dir advertise peer_listen peer_advertise cluster cluster_token join
-        allowed_hosts insecure memory_soft_limit memory_hard_limit max_request_bytes max_txn_ops max_txn_keys
-        max_txn_response_bytes max_watch_streams auth_token auth_token_ttl bcrypt_cost audit_log audit_reads
-        audit_required election_timeout heartbeat snapshot_log_bytes disk_reserve history history_revisions
-        watch_progress_interval check_networks zookeeper_min_session_timeout zookeeper_max_session_timeout
-        zookeeper_max_client_connections consul_datacenter consul_max_wait cert_expiry_warning
-        bootstrap_with_majority
+        allowed_hosts insecure memory_soft_limit memory_hard_limit max_request_bytes max_txn_ops
+        max_txn_keys max_txn_response_bytes max_watch_streams auth_token auth_token_ttl bcrypt_cost
+        audit_log audit_reads audit_required election_timeout heartbeat snapshot_log_bytes
+        disk_reserve history history_revisions watch_progress_interval check_networks
+        zookeeper_min_session_timeout zookeeper_max_session_timeout zookeeper_max_client_connections
+        consul_datacenter consul_max_wait cert_expiry_warning bootstrap_with_majority
+        record_store_window
     })
 }
 
@@ -808,8 +959,32 @@ fn log_to_stderr(args: &ServeArgs) {
     }
 }
 
+/// Turns the reason why a member cannot start into an exit code, a message and a hint.
 pub(crate) fn start_failure(error: StartError) -> Failure {
+    let flag_hint = |flag: &str, value: &str| {
+        format!("{flag} {} starts it; --data-dir DIR chooses another directory", quoted(value))
+    };
     let hint = match &error {
+        StartError::Member(OpenError::OtherResult { expected, .. }) => Some(format!(
+            "start this member with release {expected}, upgrade no other member, and report the bug"
+        )),
+        StartError::Member(OpenError::OtherMember { found_name, wanted_name, .. })
+            if found_name != wanted_name =>
+        {
+            Some(flag_hint("--name", found_name))
+        }
+        StartError::Member(OpenError::OtherCluster { found, .. }) => {
+            Some(flag_hint("--cluster-token", found))
+        }
+        _ => fixed_start_hint(&error).map(str::to_owned),
+    };
+    Failure::new(exit_code_for(&error), error.to_string()).hint_if(hint)
+}
+
+/// What the operator can do about a failed start, where the advice needs no values from the error.
+fn fixed_start_hint(error: &StartError) -> Option<&'static str> {
+    match error {
+        // A port cannot be opened.
         StartError::AddressInUse { flag: "--listen", .. } => Some(
             "is a member running there already? --listen HOST:PORT chooses another address, \
              127.0.0.1:0 any free port",
@@ -835,6 +1010,8 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
             Some("--listen must name an address of this machine")
         }
         StartError::Listen { .. } => Some("--peer-listen must name an address of this machine"),
+
+        // The data directory cannot be used.
         StartError::Directory(DirectoryError::Locked(_)) => {
             Some("stop the member that uses it, or give this one its own --data-dir")
         }
@@ -854,6 +1031,8 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
         StartError::Directory(_) => {
             Some("this user must own the directory; --data-dir DIR chooses another one")
         }
+
+        // A port would accept plain text from the network.
         StartError::NotLoopback { .. } => Some(
             "or listen on 127.0.0.1; use --insecure only on a network where everyone may read and \
              change all data",
@@ -861,6 +1040,8 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
         StartError::PeerNotLoopback { .. } => {
             Some("allow plain text only on a network where everyone may read and change all data")
         }
+
+        // The member cannot continue from its files.
         StartError::Member(OpenError::Io { error, .. })
             if error.kind() == std::io::ErrorKind::StorageFull =>
         {
@@ -917,31 +1098,7 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
              be newer:\n  tenure restore BACKUP --data-dir NEW-DIR --name NAME --replace",
         ),
         _ => None,
-    };
-    let other_release = match &error {
-        StartError::Member(OpenError::OtherResult { expected, .. }) => Some(format!(
-            "start this member with release {expected}, upgrade no other member, and report the bug"
-        )),
-        _ => None,
-    };
-    let own_flag = match &error {
-        StartError::Member(OpenError::OtherMember { found_name, wanted_name, .. })
-            if found_name != wanted_name =>
-        {
-            Some(("--name", found_name))
-        }
-        StartError::Member(OpenError::OtherCluster { found, .. }) => {
-            Some(("--cluster-token", found))
-        }
-        _ => None,
-    };
-    let own_flag = own_flag.map(|(flag, value)| {
-        format!("{flag} {} starts it; --data-dir DIR chooses another directory", quoted(value))
-    });
-    Failure::new(exit_code_for(&error), error.to_string())
-        .hint_if(hint)
-        .hint_if(own_flag)
-        .hint_if(other_release)
+    }
 }
 
 /// After `USAGE`, systemd does not restart the service. So that code is only for errors in the

@@ -83,6 +83,8 @@ pub(crate) async fn run(args: TourArgs) -> CommandResult {
     }
 }
 
+/// Plays the stories that the flags select, and prints or writes the results. Without a selection,
+/// it lists the stories.
 async fn run_once(args: TourArgs) -> CommandResult {
     if args.quiz {
         return quiz().await;
@@ -93,6 +95,7 @@ async fn run_once(args: TourArgs) -> CommandResult {
         opened
             .map_err(|error| Failure::usage(format!("cannot write {}: {error}", file.display())))?;
     }
+
     let chosen: Vec<&'static Story> = match &args.story {
         Some(name) => vec![find(name)?],
         None if args.all || args.json || args.html.is_some() || args.chapters.is_some() => {
@@ -103,6 +106,8 @@ async fn run_once(args: TourArgs) -> CommandResult {
             return Ok(ExitCode::SUCCESS);
         }
     };
+
+    // A single story is shown as it happens: as events for the browser, or on the terminal.
     if args.events {
         page::print_events(chosen[0]).await;
         clean_up();
@@ -112,6 +117,7 @@ async fn run_once(args: TourArgs) -> CommandResult {
     if is_printed && args.story.is_some() {
         return play_live(chosen[0]).await;
     }
+
     let outcomes = play_all(chosen, is_printed).await?;
     if args.json {
         out!("{:#}", Value::Array(outcomes.iter().map(document).collect()));
@@ -179,18 +185,22 @@ async fn play_all(
 async fn play_live(story: &'static Story) -> CommandResult {
     print(terminal::opening(story));
     let on_step = |scene: &Scene| {
-        scene.steps.last().into_iter().for_each(|step| print(colours().step(scene, step)))
+        if let Some(step) = scene.steps.last() {
+            print(colours().step(scene, step));
+        }
     };
     let outcome = tenure_tour::run_story(story, Arc::new(on_step), |progress| match progress {
         Progress::Begins(act) => print(terminal::act(act) + "\n"),
         Progress::Ended(played) => print(colours().ending(&played.ending)),
     });
     let outcome = outcome.await.map_err(failed)?;
+
     let is_interactive = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
     if !is_interactive || !story.commands.iter().any(|command| needs_member(command)) {
         print_end(&outcome, DEFAULT_ADDRESS);
         return Ok(ExitCode::SUCCESS);
     }
+
     let stage = Stage::open(Arc::new(|_| {})).await.map_err(failed)?;
     print_end(&outcome, &stage.address());
     out!("\nA member for these commands runs until you press Enter.");
@@ -219,40 +229,54 @@ fn print_end(outcome: &StoryRun, address: &str) {
     }
 }
 
+/// A story and the results of its acts, for `--json`.
 fn document(outcome: &StoryRun) -> Value {
     let act = |played: &ActRun| {
-        let Ending { damage, summary: says, numbers } = &played.ending;
+        let Ending { damage, summary, numbers } = &played.ending;
         let numbers: serde_json::Map<_, _> = numbers
             .iter()
             .map(|(name, value)| ((*name).to_owned(), value.clone().into()))
             .collect();
         json!({
-            "guarded": played.act.guarded, "says": played.act.description, "damage": damage, "ending": says, "numbers": numbers,
-            "took_ms": played.took.as_millis() as u64, "scene": played.scene.to_json(),
+            "guarded": played.act.guarded,
+            "says": played.act.description,
+            "damage": damage,
+            "ending": summary,
+            "numbers": numbers,
+            "took_ms": played.took.as_millis() as u64,
+            "scene": played.scene.to_json(),
         })
     };
+
     let story = outcome.story;
     let group =
         GROUPS.iter().find(|(_, stories)| stories.iter().any(|known| known.name == story.name));
+    let commands = story.commands.iter().map(|command| with_endpoint(command, DEFAULT_ADDRESS));
     json!({
-        "name": story.name, "theme": group.map(|(title, _)| title), "title": story.title, "intro": story.intro,
+        "name": story.name,
+        "theme": group.map(|(title, _)| title),
+        "title": story.title,
+        "intro": story.intro,
         "rule": story.rule,
-        "commands": story.commands.iter().map(|command| with_endpoint(command, DEFAULT_ADDRESS)).collect::<Vec<_>>(),
-        "acts": outcome.acts.iter().map(act).collect::<Vec<_>>(), "skipped": outcome.skipped,
+        "commands": commands.collect::<Vec<_>>(),
+        "acts": outcome.acts.iter().map(act).collect::<Vec<_>>(),
+        "skipped": outcome.skipped,
     })
 }
 
 // ---- The quiz ----
 
+/// Asks each question, explains the answer, and plays the story that demonstrates it.
 async fn quiz() -> CommandResult {
     let mut right = 0;
-    let mut asked = 0;
+    let mut answers = 0;
     for (number, question) in QUESTIONS.iter().enumerate() {
         print(terminal::question(number + 1, question));
         let Some(choice) = choose(question.choices.len())? else { break };
-        asked += 1;
+        answers += 1;
         let is_right = choice == question.correct;
         right += usize::from(is_right);
+
         let verdict = if is_right {
             colours().paint(Tone::Done, "✓ Right.")
         } else {
@@ -260,6 +284,7 @@ async fn quiz() -> CommandResult {
         };
         print(format!("\n{verdict}"));
         print(terminal::paragraph("", question.explanation));
+
         print(format!("\nSee it: tenure tour {}", question.story));
         let outcome = play(find(question.story)?).await.map_err(failed)?;
         for played in &outcome.acts {
@@ -267,8 +292,9 @@ async fn quiz() -> CommandResult {
             print(colours().ending(&played.ending));
         }
     }
-    if asked > 0 {
-        print(format!("\n{right} of {asked} were right."));
+
+    if answers > 0 {
+        print(format!("\n{right} of {answers} were right."));
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -64,6 +64,7 @@ pub(super) async fn serve(listen: SocketAddr) -> CommandResult {
         .map_err(|error| Failure::usage(format!("--listen {listen}: {error}")))?;
     out!("The stories are at http://{}/", listener.local_addr()?);
     err!("Ctrl-C ends them.");
+
     let mut ending = std::pin::pin!(wait_for_termination());
     loop {
         let accepted = tokio::select! {
@@ -72,6 +73,7 @@ pub(super) async fn serve(listen: SocketAddr) -> CommandResult {
         };
         // A connection that was closed at once must not end the server.
         let Ok((stream, _)) = accepted else { continue };
+
         let service = hyper::service::service_fn(|request: Request<Incoming>| async move {
             Ok::<_, Infallible>(match OriginCheck::default().check(&request) {
                 Ok(()) => {
@@ -95,13 +97,16 @@ pub(super) async fn serve(listen: SocketAddr) -> CommandResult {
 /// host and origin.
 pub(crate) fn handle(method: &Method, path: &str, may_run: bool) -> Response<TourBody> {
     let is_read = matches!(*method, Method::GET | Method::HEAD);
-    match (FILES.iter().find(|(name, ..)| *name == path), tenure_tour::find(path)) {
+    let file = FILES.iter().find(|(name, ..)| *name == path);
+    match (file, tenure_tour::find(path)) {
         (Some((_, kind, text)), _) if is_read => {
             response_with(kind, Full::from(*text).boxed_unsync())
         }
         _ if is_read && path == "stories.json" => {
             response_with("application/json", Full::from(contents().to_string()).boxed_unsync())
         }
+
+        // Any other request must be to start a story.
         (_, None) => refuse(StatusCode::NOT_FOUND, "Unknown story."),
         _ if method != Method::POST => {
             let mut response = refuse(StatusCode::METHOD_NOT_ALLOWED, "Only POST starts a story.");
@@ -180,6 +185,8 @@ async fn relay(story: &'static Story, lines: &mpsc::UnboundedSender<String>) -> 
         .envs(std::env::vars_os().filter(|(name, _)| name == "PATH" || name == "TMPDIR"));
     let mut child =
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+
+    // Copy until the story ends, the time runs out, or the browser disconnects.
     let mut printed = BufReader::new(child.stdout.take().expect("it is piped")).lines();
     let copy = async {
         while let Ok(Some(line)) = printed.next_line().await {
@@ -190,6 +197,8 @@ async fn relay(story: &'static Story, lines: &mpsc::UnboundedSender<String>) -> 
         copied = timeout(TIME_LIMIT, copy) => copied.is_err(),
         () = lines.closed() => false,
     };
+
+    // Closing its input asks the child to clean up and exit.
     drop(child.stdin.take());
     if timeout(GRACE, child.wait()).await.is_err() {
         child.kill().await?;
@@ -205,6 +214,7 @@ pub(super) async fn print_events(story: &'static Story) {
     let (close, closed) = oneshot::channel();
     // Use a plain thread, because the runtime would wait for a blocking task at shutdown.
     std::thread::spawn(|| close.send(std::io::copy(&mut std::io::stdin(), &mut std::io::sink())));
+
     let on_step = |scene: &Scene| {
         let step = scene.steps.len() - 1;
         let line = format!(
@@ -212,22 +222,22 @@ pub(super) async fn print_events(story: &'static Story) {
             scene.lanes[scene.steps[step].lane],
             scene.describe_step(&scene.steps[step])
         );
-        print(
-            json!({ "step": step, "line": line, "picture": svg::draw(scene, "Who does what, from left to right") }),
-        );
+        let picture = svg::draw(scene, "Who does what, from left to right");
+        print(json!({ "step": step, "line": line, "picture": picture }));
     };
     let playing = tenure_tour::run_story(story, Arc::new(on_step), |progress| match progress {
         Progress::Begins(act) => {
-            print(
-                json!({ "act": { "guarded": act.guarded, "heading": book::heading(act), "says": act.description } }),
-            );
+            let heading = book::heading(act);
+            let act =
+                json!({ "guarded": act.guarded, "heading": heading, "says": act.description });
+            print(json!({ "act": act }));
         }
         Progress::Ended(ActRun { ending, .. }) => {
-            print(
-                json!({ "ending": { "damage": ending.damage, "says": ending.summary, "numbers": ending.numbers } }),
-            );
+            let tenure_tour::Ending { damage, summary, numbers } = ending;
+            print(json!({ "ending": { "damage": damage, "says": summary, "numbers": numbers } }));
         }
     });
+
     tokio::select! {
         _ = closed => {}
         played = playing => print(match played {

@@ -81,10 +81,18 @@ pub(crate) struct AgentArgs {
     #[arg(long, default_value = "1h", value_parser = duration, value_name = "DURATION")]
     pub(super) deregister_after: Duration,
     /// Most memory for connections, requests and responses
-    #[arg(long, env = "TENURE_MEMORY_BUFFER_LIMIT", default_value = "512MiB", value_parser = bytes, value_name = "SIZE")]
+    #[arg(
+        long,
+        env = "TENURE_MEMORY_BUFFER_LIMIT",
+        default_value = "512MiB",
+        value_parser = bytes,
+        value_name = "SIZE"
+    )]
     pub(super) memory_buffer_limit: u64,
 }
 
+/// Runs an agent until it stops or gets a signal. The flags decide whether its node then leaves the
+/// cluster.
 pub(crate) async fn run(
     common: &CommonArgs,
     args: AgentArgs,
@@ -92,19 +100,23 @@ pub(crate) async fn run(
 ) -> CommandResult {
     serve::prepare_system()?;
     let mut terminate = signal(SignalKind::terminate())?;
+
     let http: Vec<_> = args
         .consul
         .iter()
-        .map(|it| resolve(it))
+        .map(|address| resolve(address))
         .collect::<Result<_, _>>()
         .map_err(serve::start_failure)?;
-    http.iter().try_for_each(|address| check_exposure(*address, &args))?;
+    for address in &http {
+        check_exposure(*address, &args)?;
+    }
+
     let config = AgentConfig {
         name: args.name.unwrap_or_else(hostname),
         join: args.join,
         credentials: Credentials { tls: common.tls()?, lan_tls, token: common.consul_token()? },
         advertise: args.advertise,
-        is_open: args.insecure && http.iter().any(|it| !it.ip().is_loopback()),
+        is_open: args.insecure && http.iter().any(|address| !address.ip().is_loopback()),
         http,
         dns: args.dns,
         data_dir: args.data_dir,
@@ -116,6 +128,7 @@ pub(crate) async fn run(
         log: |line| err!("{line}"),
     };
     let agent = Agent::start(config).await.map_err(serve::start_failure)?;
+
     // Unless it leaves, the node remains until its session expires, so a restart has no effect.
     let leaves = tokio::select! {
         () = agent.run(|| serve::notify_systemd("READY=1")) => false,
@@ -145,7 +158,7 @@ fn check_exposure(address: SocketAddr, args: &AgentArgs) -> Result<(), Failure> 
         ))
         .hint(
             "use a loopback address, or that of a bridge for containers. TENURE_INSECURE=true \
-            allows any",
+             allows any",
         ));
     }
     err!("warning: every program that reaches {address} has the agent's permissions");

@@ -59,13 +59,15 @@ pub(crate) fn run_if_named(all: &[OsString]) -> Option<CommandResult> {
         words.strip_prefix(&["consul".into()])?
     };
     let words: Vec<_> = words.iter().map(|word| word.to_string_lossy().into_owned()).collect();
+
     Some(match words.split_first() {
         Some((verb, flags)) if verb == "agent" => start(flags).map_err(translate_flag_names),
         Some((verb, flags)) if verb == "version" => {
             let revision = format!("tenure-{}", env!("CARGO_PKG_VERSION"));
-            match flags.iter().any(|flag| flag.ends_with("json")) {
-                true => out!("{}", json!({"Version": CONSUL_VERSION, "Revision": revision})),
-                false => out!("Consul v{CONSUL_VERSION}\nRevision {revision}"),
+            if flags.iter().any(|flag| flag.ends_with("json")) {
+                out!("{}", json!({"Version": CONSUL_VERSION, "Revision": revision}));
+            } else {
+                out!("Consul v{CONSUL_VERSION}\nRevision {revision}");
             }
             Ok(ExitCode::SUCCESS)
         }
@@ -91,17 +93,18 @@ struct ConsulConfig(BTreeMap<String, Value>);
 impl ConsulConfig {
     /// Reads Consul's configuration. Flags override files, and later files override earlier ones.
     fn read(flags: &[String]) -> Result<Self, Failure> {
-        let (mut settings, mut given, mut words) = (Self::default(), Vec::new(), flags.iter());
+        // Files are read as they are named. The other flags are collected, and applied last.
+        let mut settings = Self::default();
+        let mut given = Vec::new();
+        let mut words = flags.iter();
         while let Some(word) = words.next() {
             let flag = word.trim_start_matches('-');
             let (flag, value) =
                 flag.split_once('=').map_or((flag, None), |(flag, value)| (flag, Some(value)));
             let known = settings::key_of(flag).filter(|_| word.starts_with('-'));
             if let Some((key, FlagKind::Switch)) = known {
-                given.push((
-                    key,
-                    json!(!matches!(value, Some("0" | "f" | "F" | "false" | "False" | "FALSE"))),
-                ));
+                let is_off = matches!(value, Some("0" | "f" | "F" | "false" | "False" | "FALSE"));
+                given.push((key, json!(!is_off)));
                 continue;
             }
             if known.is_none()
@@ -111,6 +114,7 @@ impl ConsulConfig {
                     "`{word}` is not a flag of `consul agent` in Consul v1.16"
                 )));
             }
+
             let value = value.or_else(|| words.next().map(String::as_str));
             let value = value.ok_or_else(|| Failure::usage(format!("-{flag} needs a value")))?;
             match known {
@@ -125,16 +129,21 @@ impl ConsulConfig {
                 None if flag == "hcl" => settings.add_text("-hcl", value)?,
                 // As in Consul, both flags accept a file or a directory.
                 None if Path::new(value).is_dir() => {
-                    files_in(value)?.iter().try_for_each(|file| settings.add_file(file))?
+                    for file in files_in(value)? {
+                        settings.add_file(&file)?;
+                    }
                 }
                 None => settings.add_file(Path::new(value))?,
             }
         }
+
         // The start script of Consul's container image turns this variable into one of the files.
         // Its position among them is unknown, so it must not turn a restriction off.
         settings.check()?;
         settings.add_text(LOCAL_CONFIG, &std::env::var(LOCAL_CONFIG).unwrap_or_default())?;
-        given.into_iter().for_each(|(key, value)| settings.add(key, value));
+        for (key, value) in given {
+            settings.add(key, value);
+        }
         Ok(settings)
     }
 
@@ -147,6 +156,7 @@ impl ConsulConfig {
         )
     }
 
+    /// Adds the settings in a JSON or HCL text. `source` names the text in errors.
     fn add_text(&mut self, source: &str, text: &str) -> Result<(), Failure> {
         let wrong = |reason: String| Failure::usage(format!("{source}: {reason}"));
         let is_json = text.trim_start().starts_with('{');
@@ -156,16 +166,23 @@ impl ConsulConfig {
             hcl::read(text)
         };
         let mut fields = read.map_err(wrong)?;
+
+        // Services and checks accumulate over all files, so they are appended to their lists.
         for (list, singular) in [("services", "service"), ("checks", "check")] {
             for mut definition in take_list(&mut fields, singular) {
                 let checks = take_list(&mut definition, "check");
                 if !checks.is_empty() {
                     definition["checks"] = checks.into();
                 }
+                // Metadata values must be strings, but files may have them without quotes.
                 let meta =
                     definition.get_mut("meta").and_then(Value::as_object_mut).into_iter().flatten();
-                meta.filter(|(_, it)| it.is_number() || it.is_boolean())
-                    .for_each(|(_, it)| *it = json!(it.to_string()));
+                for (_, value) in meta {
+                    if value.is_number() || value.is_boolean() {
+                        *value = json!(value.to_string());
+                    }
+                }
+
                 let name = definition["name"].as_str().unwrap_or_default();
                 validate_definitions(json!({list: [definition]}))
                     .map_err(|reason| wrong(format!("{singular} {name}: {reason}")))?;
@@ -173,6 +190,7 @@ impl ConsulConfig {
                 *all = [into_list(all.take()), vec![definition]].concat().into();
             }
         }
+
         self.add("", fields);
         Ok(())
     }
@@ -181,16 +199,18 @@ impl ConsulConfig {
     /// the definitions of services and checks.
     fn take_reloadable(&mut self) -> Result<Value, Failure> {
         self.check()?;
+
         let mut tls = CheckTls::default();
         if self.is_on("enable_agent_tls_for_checks") {
+            // The most specific section that has the key wins.
             let mut file = |key| {
                 ["tls.internal_rpc.", "tls.defaults.", ""]
                     .iter()
-                    .find_map(|it| self.take(&format!("{it}{key}")))
+                    .find_map(|section| self.take(&format!("{section}{key}")))
                     .map(PathBuf::from)
             };
-            let (pair, mut authorities) =
-                (file("cert_file").zip(file("key_file")), Vec::from_iter(file("ca_file")));
+            let pair = file("cert_file").zip(file("key_file"));
+            let mut authorities = Vec::from_iter(file("ca_file"));
             if let Some(directory) = file("ca_path") {
                 let entries = std::fs::read_dir(directory)
                     .map_err(|error| Failure::usage(format!("ca_path: {error}")))?;
@@ -200,6 +220,7 @@ impl ConsulConfig {
             }
             tls = CheckTls::load(pair, &authorities).map_err(Failure::usage)?;
         }
+
         tls.install();
         Ok(json!({"Services": self.0.remove("services"), "Checks": self.0.remove("checks")}))
     }
@@ -396,6 +417,7 @@ fn keep_key(directory: &Path, configured: Option<String>) -> Result<Option<Strin
     let failed = |file: &str, reason: String| {
         Failure::usage(format!("the `encrypt` key in {}: {reason}", directory.join(file).display()))
     };
+    // A keyring is a JSON list, and only its first key is used.
     let read = |file| match std::fs::read(directory.join(file)) {
         Ok(bytes) => serde_json::from_slice(&bytes)
             .map(|keys: Vec<String>| keys.into_iter().next())
@@ -403,13 +425,16 @@ fn keep_key(directory: &Path, configured: Option<String>) -> Result<Option<Strin
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(failed(file, error.to_string())),
     };
+
     match (configured, read(KEYRING_FILE)) {
         (None, Ok(None)) => read("serf/local.keyring"),
         (None, stored) => stored,
         (key, Ok(stored)) if key == stored => Ok(key),
-        (key, _) => write_private(directory, KEYRING_FILE, &json!([key]).to_string())
-            .map(|()| key)
-            .map_err(|error| failed(KEYRING_FILE, error.to_string())),
+        (key, _) => {
+            write_private(directory, KEYRING_FILE, &json!([key]).to_string())
+                .map_err(|error| failed(KEYRING_FILE, error.to_string()))?;
+            Ok(key)
+        }
     }
 }
 
@@ -434,6 +459,7 @@ impl Drop for PidFile {
     }
 }
 
+/// Runs `consul agent`: reads the settings that all nodes have, and starts a server or a client.
 fn start(flags: &[String]) -> CommandResult {
     let mut settings = ConsulConfig::read(flags)?;
     let files = ConsulFiles {
@@ -441,28 +467,28 @@ fn start(flags: &[String]) -> CommandResult {
         flags: flags.to_vec(),
         read: |flags| {
             ConsulConfig::read(flags)
-                .and_then(|mut it| it.take_reloadable())
-                .map_err(|it| it.message)
+                .and_then(|mut settings| settings.take_reloadable())
+                .map_err(|failure| failure.message)
         },
     };
     reload_on_hangup(&files)?;
-    let (is_dev, is_server, has_own_ports) =
-        (settings.is_on("dev"), settings.is_on("server"), settings.0.contains_key("ports.http"));
+
+    let is_dev = settings.is_on("dev");
+    let is_server = settings.is_on("server");
+    let has_own_ports = settings.0.contains_key("ports.http");
     let hosts = settings.take_hosts("client_addr")?.unwrap_or("127.0.0.1".to_owned());
-    let bind = settings
-        .take_ip("bind_addr")?
-        .unwrap_or(if is_dev { Ipv4Addr::LOCALHOST } else { Ipv4Addr::UNSPECIFIED }.into());
-    let (key, keeps_key) =
-        (settings.take("encrypt"), !settings.is_on("disable_keyring_file") && !is_dev);
-    let key = match settings
-        .0
-        .get("data_dir")
-        .and_then(Value::as_str)
-        .filter(|it| keeps_key && !it.is_empty())
-    {
-        Some(directory) => keep_key(Path::new(directory), key)?,
-        None => key,
+    let default_bind = if is_dev { Ipv4Addr::LOCALHOST } else { Ipv4Addr::UNSPECIFIED };
+    let bind = settings.take_ip("bind_addr")?.unwrap_or(default_bind.into());
+
+    let key = settings.take("encrypt");
+    let keeps_key = !settings.is_on("disable_keyring_file") && !is_dev;
+    let key = match settings.0.get("data_dir").and_then(Value::as_str) {
+        Some(directory) if keeps_key && !directory.is_empty() => {
+            keep_key(Path::new(directory), key)?
+        }
+        _ => key,
     };
+
     let node = Node {
         name: settings.take("node_name").unwrap_or_else(hostname),
         meta: settings.node_meta(),
@@ -484,13 +510,16 @@ fn start(flags: &[String]) -> CommandResult {
             "`ports.http` is turned off, and `ports.https` is not supported",
         ));
     }
+
     let _pid_file = settings.take("pid_file").map(PidFile::write).transpose()?;
-    let bootstrap = (settings.is_on("bootstrap") || is_dev).then_some(1);
-    let expect = settings
-        .take_number("bootstrap_expect")?
-        .filter(|count| *count > 0)
-        .or(bootstrap)
-        .unwrap_or(0);
+
+    // How many servers form a new cluster. With 0, this node can only join one.
+    let bootstraps_alone = settings.is_on("bootstrap") || is_dev;
+    let expect = match settings.take_number("bootstrap_expect")? {
+        Some(count) if count > 0 => count,
+        _ if bootstraps_alone => 1,
+        _ => 0,
+    };
     if is_dev || is_server {
         return run_server(node, settings, is_dev, expect, has_own_ports);
     }
@@ -500,6 +529,7 @@ fn start(flags: &[String]) -> CommandResult {
     run_client(node, settings)
 }
 
+/// Runs a Consul client as `tenure agent`.
 fn run_client(node: Node, mut settings: ConsulConfig) -> CommandResult {
     // Servers with TLS for clients have no LAN port. Their certificates identify them instead.
     let common = CommonArgs::from_env()?;
@@ -512,12 +542,16 @@ fn run_client(node: Node, mut settings: ConsulConfig) -> CommandResult {
              ADDRESS-OF-A-SERVER`"
         );
     }
+
     // These are Consul's defaults for a client.
     let leave_on_terminate =
         settings.take("leave_on_terminate").is_none_or(|value| value == "true");
-    let (leave_on_interrupt, data_dir) =
-        (!settings.is_on("skip_leave_on_interrupt"), settings.take("data_dir"));
-    settings.ignored_settings_warning().iter().for_each(|note| err!("warning: {note}"));
+    let leave_on_interrupt = !settings.is_on("skip_leave_on_interrupt");
+    let data_dir = settings.take("data_dir");
+    if let Some(warning) = settings.ignored_settings_warning() {
+        err!("warning: {warning}");
+    }
+
     let args = AgentArgs {
         advertise: node.advertise.or(default_address().filter(|_| join.is_empty())),
         join,
@@ -538,6 +572,8 @@ fn run_client(node: Node, mut settings: ConsulConfig) -> CommandResult {
     crate::block_on(agent::run(&common, args, lan_tls))
 }
 
+/// Runs a Consul server as a member, by translating its settings into flags of `tenure serve`.
+///
 /// `expect` is the number of servers that form a new cluster, or 0 if this one may only join.
 fn run_server(
     mut node: Node,
@@ -553,45 +589,45 @@ fn run_server(
         .map(|data| data.path().display().to_string())
         .or_else(|| settings.take("data_dir"));
     let directory = directory.ok_or_else(|| Failure::usage("specify `data_dir`, or -dev"))?;
+
     // Tenure's client port exposes much more than Consul's API, so bind it to loopback only.
     let is_free = !has_own_ports && std::net::TcpListener::bind("127.0.0.1:2379").is_ok();
     let own_port = settings.take("ports.grpc").filter(|port| port != "-1");
     let own_port = own_port.unwrap_or(if is_free { "2379" } else { "0" }.to_owned());
+
+    // The flags take only the first HTTP and DNS address. The others become ports below.
     let mut flags = vec![
         ("name", node.name.clone()),
         ("data-dir", directory),
         ("consul", node.http.remove(0)),
         ("listen", join_host_port("127.0.0.1", &own_port)),
     ];
-    flags.extend(node.dns.drain(..node.dns.len().min(1)).map(|dns| ("dns", dns)));
+    if !node.dns.is_empty() {
+        flags.push(("dns", node.dns.remove(0)));
+    }
     flags.extend(node.datacenter.clone().map(|name| ("consul-datacenter", name)));
     let address =
         node.advertise.or_else(templates::private_address).unwrap_or(Ipv4Addr::LOCALHOST.into());
     let peer_port = settings.take_number("ports.server")?;
-    let is_set = |variables: &[&str]| {
-        variables.iter().any(|name| std::env::var_os(name).is_some_and(|it| !it.is_empty()))
-    };
-    if is_set(&["TENURE_CLUSTER", "TENURE_JOIN", "TENURE_PEER_LISTEN"]) {
-        flags.extend(
-            peer_port.map(|port| ("peer-listen", SocketAddr::new(node.bind, port).to_string())),
-        );
-    } else {
-        let [listen, advertised] = [node.bind, address]
-            .map(|ip| SocketAddr::new(ip, peer_port.unwrap_or(8300)).to_string());
-        flags.extend([("peer-listen", listen), ("peer-advertise", advertised)]);
-    }
+    flags.extend(peer_flags(node.bind, address, peer_port));
+
     let args = serve::with_defaults(&flags, &[])?;
     serve::prepare_process(&args)?;
     let mut config = serve::config(args.clone())?;
     for (protocol, more) in [(PortProtocol::Consul, &node.http), (PortProtocol::Dns, &node.dns)] {
         config.ports.extend(
-            more.iter().map(|it| PortConfig::new(protocol, it).insecure_if(config.insecure)),
+            more.iter()
+                .map(|address| PortConfig::new(protocol, address).insecure_if(config.insecure)),
         );
     }
+
+    // Servers with TLS for clients have no LAN port.
     let lan = match config.client_tls {
         None => Some(open_ports(&mut config, &node, address, expect)?),
         Some(_) => {
-            check_tls(&config, &settings, expect == 1 && node.seeds.is_empty()).map(|()| None)?
+            let is_alone = expect == 1 && node.seeds.is_empty();
+            check_tls(&config, &settings, is_alone)?;
+            None
         }
     };
     let leaves_on_terminate = settings.is_on("leave_on_terminate");
@@ -602,7 +638,9 @@ fn run_server(
         is_dev,
         leaves_on_terminate,
     });
-    (config.consul_node_id, config.consul_node_meta) = (settings.take("node_id"), node.meta);
+    config.consul_node_id = settings.take("node_id");
+    config.consul_node_meta = node.meta;
+
     if config.data_dir.join("raft").exists() && !config.data_dir.join("identity").exists() {
         let reason = format!(
             "{} contains Consul's data, and this member would start without it",
@@ -611,8 +649,23 @@ fn run_server(
         return Err(Failure::usage(reason)
             .hint("use another `data_dir`, and copy the data with `tenure migrate from-consul`"));
     }
-    settings.ignored_settings_warning().iter().for_each(|note| tracing::warn!("{note}"));
+    if let Some(warning) = settings.ignored_settings_warning() {
+        tracing::warn!("{warning}");
+    }
     serve::run_prepared(config, &args)
+}
+
+/// The flags for the peer port. If Tenure's own variables set up the cluster, Consul's defaults do
+/// not apply.
+fn peer_flags(bind: IpAddr, advertise: IpAddr, port: Option<u16>) -> Vec<(&'static str, String)> {
+    let address = |ip, port| SocketAddr::new(ip, port).to_string();
+    let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+    if ["TENURE_CLUSTER", "TENURE_JOIN", "TENURE_PEER_LISTEN"].into_iter().any(is_set) {
+        return Vec::from_iter(port.map(|port| ("peer-listen", address(bind, port))));
+    }
+
+    let port = port.unwrap_or(8300);
+    vec![("peer-listen", address(bind, port)), ("peer-advertise", address(advertise, port))]
 }
 
 /// Serves the addresses that the operator has chosen in plain text, as Consul does, and adds the
@@ -624,22 +677,23 @@ fn open_ports(
     expect: usize,
 ) -> Result<Arc<ConsulLan>, Failure> {
     let mut is_open = config.insecure;
-    for port in config
-        .ports
-        .iter_mut()
-        .filter(|port| port.protocol == PortProtocol::Consul && !is_loopback(&port.address))
-    {
+    for port in &mut config.ports {
+        if port.protocol != PortProtocol::Consul || is_loopback(&port.address) {
+            continue;
+        }
         tracing::warn!(
             "other machines can connect to {} in plain text, as with Consul. Until access control \
              is on, they can read and change everything",
             port.address
         );
-        (*port, is_open) = (port.clone().insecure_if(true), true);
+        *port = port.clone().insecure_if(true);
+        is_open = true;
         // They may know this machine under any name.
         if config.allowed_hosts.is_empty() {
             config.allowed_hosts.push("*".to_owned());
         }
     }
+
     let listen = SocketAddr::new(node.bind, node.lan_port).to_string();
     config.ports.push(PortConfig::new(PortProtocol::ConsulLan, listen).insecure_if(true));
     let lan = ConsulLan {
@@ -655,7 +709,9 @@ fn open_ports(
         seeds: Default::default(),
         login: CommonArgs::from_env()?.consul_token()?,
     };
-    node.seeds.iter().try_for_each(|seed| lan.add_seed(seed)).map_err(Failure::usage)?;
+    for seed in &node.seeds {
+        lan.add_seed(seed).map_err(Failure::usage)?;
+    }
     Ok(Arc::new(lan))
 }
 
@@ -733,7 +789,11 @@ mod tests {
         let flags = "-join a -hcl retry_join=[\"b\"] -syslog -pid-file=p -node-meta Rack:1:a \
             -ui=false -retry-join=c";
         let expected = json!({
-            "retry_join": ["b", "a", "c"], "enable_syslog": true, "pid_file": "p", "node_meta.Rack": "1:a", "ui": false,
+            "retry_join": ["b", "a", "c"],
+            "enable_syslog": true,
+            "pid_file": "p",
+            "node_meta.Rack": "1:a",
+            "ui": false,
         });
         assert_eq!(json!(read(flags).unwrap().0), expected);
         let refusal = read("-allow-write-http-from 10.0.0.0/8").unwrap().check().unwrap_err();
@@ -751,9 +811,14 @@ mod tests {
     #[test]
     fn a_typical_file_is_accepted() {
         let file = json!({
-            "server": true, "encrypt": "c2VjcmV0", "ui_config": {"enabled": true}, "leave_on_terminate": true,
-            "acl": {"enabled": false, "default_policy": "deny"}, "telemetry": {"disable_hostname": true},
-            "tls": {"defaults": {"ca_file": "ca.pem", "verify_incoming": false}}, "services": [{"name": "db"}],
+            "server": true,
+            "encrypt": "c2VjcmV0",
+            "ui_config": {"enabled": true},
+            "leave_on_terminate": true,
+            "acl": {"enabled": false, "default_policy": "deny"},
+            "telemetry": {"disable_hostname": true},
+            "tls": {"defaults": {"ca_file": "ca.pem", "verify_incoming": false}},
+            "services": [{"name": "db"}],
         });
         check(&[file]).unwrap();
     }

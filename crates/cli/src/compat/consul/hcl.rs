@@ -20,68 +20,88 @@ pub(super) fn read(text: &str) -> Result<Value, String> {
     )
 }
 
+/// Matches the next token of HCL 1.
+const TOKEN: &str = concat!(
+    r"^(?s:",
+    r"(?P<blank>\s+|#[^\n]*|//[^\n]*|/\*.*?\*/)",
+    r"|<<(?P<indented>-?)(?P<marker>\w+)\r?\n",
+    r#"|(?P<word>"(?:[^"\\]|\\.)*"|[\w.-]+)(?P<after_key>\s*=\s*|\s*\{)?"#,
+    r"|.)",
+);
+
+/// Rewrites a file of HCL 1 as one object of HCL 2, token by token. Each key becomes `"NUMBER
+/// key"`, so that keys can repeat.
 fn as_object(mut rest: &str) -> Result<String, String> {
-    let token = r#"^(?s:(\s+|#[^\n]*|//[^\n]*|/\*.*?\*/)|<<(-?)(\w+)\r?\n|("(?:[^"\\]|\\.)*"|[\w.-]+)(\s*=\s*|\s*\{)?|.)"#;
-    let token = Regex::new(token).expect("the pattern is valid");
+    let pattern = Regex::new(TOKEN).expect("the pattern is valid");
     // HCL 1 has no interpolation.
     let literal = |text: &str| text.replace("${", "$${").replace("%{", "%%{");
-    let (mut out, mut line_breaks, mut follows_value, mut depth) =
-        ("{".to_owned(), 0, false, 0_usize);
-    while let Some(found) = token.captures(rest) {
-        let mut whole = &rest[..found[0].len()];
-        let mut breaks = |separator: &str| {
-            format!("{separator}{}", "\n".repeat(std::mem::take(&mut line_breaks)))
-        };
-        if let Some(end) = found.get(3) {
-            let body: Vec<_> = rest[whole.len()..]
-                .split_inclusive('\n')
-                .take_while(|it| it.trim() != end.as_str())
-                .collect();
-            let after =
-                rest[whole.len() + body.concat().len()..].trim_start().strip_prefix(end.as_str());
-            whole = &rest[..rest.len()
-                - after.ok_or_else(|| format!("<<{} has no end", end.as_str()))?.len()];
-            let body: String =
-                body.iter()
-                    .map(|line| {
-                        if found[2].is_empty() {
-                            *line
-                        } else {
-                            line.trim_start_matches([' ', '\t'])
-                        }
-                    })
-                    .collect();
+
+    let mut out = "{".to_owned();
+    // Line breaks are held back until HCL 2 allows them.
+    let mut line_breaks = String::new();
+    let mut follows_value = false;
+    let mut depth = 0_usize;
+    while let Some(token) = pattern.captures(rest) {
+        let mut length = token[0].len();
+        let is_blank = token.name("blank").is_some();
+
+        if token.name("marker").is_some() {
+            let (body, after) = read_heredoc(&token, &rest[length..])?;
+            length = rest.len() - after.len();
             out += &literal(&json!(body).to_string());
-        } else if let Some(after) = found.get(5) {
-            let opens = if after.as_str().ends_with('{') { "{" } else { "" };
-            let key = literal(found[4].trim_matches('"'));
-            out += &format!(
-                "{}\"{} {key}\" = {opens}",
-                breaks(if follows_value { "," } else { "" }),
-                out.len()
-            );
-        } else if found.get(1).is_none() {
-            let stays_on_line = out.ends_with("= ") || whole == ",";
-            out += &format!(
-                "{}{}",
-                if stays_on_line { String::new() } else { breaks("") },
-                literal(whole)
-            );
+        } else if let Some(after_key) = token.name("after_key") {
+            let comma = if follows_value { "," } else { "" };
+            let key = literal(token["word"].trim_matches('"'));
+            let brace = if after_key.as_str().ends_with('{') { "{" } else { "" };
+            out += &format!("{comma}{line_breaks}\"{} {key}\" = {brace}", out.len());
+            line_breaks.clear();
+        } else if !is_blank {
+            let stays_on_line = out.ends_with("= ") || &token[0] == ",";
+            if !stays_on_line {
+                out += &line_breaks;
+                line_breaks.clear();
+            }
+            out += &literal(&token[0]);
         }
-        if found.get(1).is_none() {
+
+        if !is_blank {
             follows_value = !out.ends_with([' ', '{', '[', ',']);
-            depth = (depth + usize::from(out.ends_with(['{', '[', '('])))
-                .saturating_sub(out.ends_with(['}', ']', ')']).into());
+            if out.ends_with(['{', '[', '(']) {
+                depth += 1;
+            } else if out.ends_with(['}', ']', ')']) {
+                depth = depth.saturating_sub(1);
+            }
         }
         if depth > DEPTH_MAX {
             return Err("it is nested too deeply".to_owned());
         }
-        line_breaks += whole.matches('\n').count();
-        rest = &rest[whole.len()..];
+
+        line_breaks.extend(rest[..length].matches('\n'));
+        rest = &rest[length..];
     }
     Ok(out + "}")
 }
 
+/// Splits the `text` after a heredoc's `opening` into its body, and what follows its end marker.
+fn read_heredoc<'a>(
+    opening: &regex_lite::Captures<'_>,
+    text: &'a str,
+) -> Result<(String, &'a str), String> {
+    let marker = &opening["marker"];
+    let is_indented = !opening["indented"].is_empty();
+
+    let mut body = String::new();
+    let mut length = 0;
+    for line in text.split_inclusive('\n').take_while(|line| line.trim() != marker) {
+        body += if is_indented { line.trim_start_matches([' ', '\t']) } else { line };
+        length += line.len();
+    }
+
+    let after = text[length..].trim_start().strip_prefix(marker);
+    Ok((body, after.ok_or_else(|| format!("<<{marker} has no end"))?))
+}
+
+/// Converts an expression that `as_object` has prepared into JSON.
 fn to_json(expression: &Expression) -> Result<Value, String> {
     match expression {
         Expression::String(text) => Ok(json!(text.as_str())),
@@ -89,12 +109,16 @@ fn to_json(expression: &Expression) -> Result<Value, String> {
         Expression::Object(fields) => {
             let mut object = Map::new();
             for (key, value) in fields.iter() {
+                // Remove the number that made the key unique.
                 let key = if let ObjectKey::Expression(key) = key { key.as_str() } else { None };
                 let (_, key) =
                     key.and_then(|key| key.split_once(' ')).ok_or("write KEY = VALUE")?;
                 let value = to_json(value.expr()).map_err(|reason| format!("{key}: {reason}"))?;
-                let earlier =
-                    object.remove(key).filter(|it: &Value| it.is_object() || it.is_array());
+
+                // Repeated blocks and lists are joined. For other values, the last one wins.
+                let earlier = object
+                    .remove(key)
+                    .filter(|earlier: &Value| earlier.is_object() || earlier.is_array());
                 let value = match earlier {
                     Some(earlier) => [earlier, value].into_iter().flat_map(into_list).collect(),
                     None => value,
@@ -138,7 +162,11 @@ mod tests {
 a = "b"
 EOT
             }"#;
-        let second = json!({"tags": ["x", "{{ GetInterfaceIP \"eth0\" }}"], "checks": [{"on": true}], "body": "a = \"b\"\n"});
+        let second = json!({
+            "tags": ["x", "{{ GetInterfaceIP \"eth0\" }}"],
+            "checks": [{"on": true}],
+            "body": "a = \"b\"\n",
+        });
         let acl = json!({"tokens": {"agent": "${x}//"}, "quoted-key": -1});
         assert_eq!(
             read(text),

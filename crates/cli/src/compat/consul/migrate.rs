@@ -82,6 +82,8 @@ impl Item {
         let digest = |text: String| {
             Sha256::digest(text)[..8].iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte))
         };
+
+        // Empty fields count as absent, and the order of an object's keys does not matter.
         let content = all.get(self).map(|value| {
             let is_set = |value: &&Value| ![json!(""), json!([]), json!({})].contains(value);
             let mut content: Value =
@@ -127,6 +129,8 @@ struct Plan<'a> {
     extra: Vec<String>,
 }
 
+/// Works out how to make `copy` equal to `source`. The manifest shows which differences come from
+/// Tenure's own clients.
 fn plan<'a>(source: &'a Items, copy: &'a Items, manifest: &Manifest) -> Plan<'a> {
     let mut plan = Plan::default();
     let was_copied = |item: &Item| {
@@ -134,11 +138,14 @@ fn plan<'a>(source: &'a Items, copy: &'a Items, manifest: &Manifest) -> Plan<'a>
         manifest.range((name, 0)..=(name, u64::MAX)).next().is_some()
     };
     let is_deleted = |item: Item| !source.contains_key(&item) && was_copied(&item);
+
     for item in source.keys().chain(copy.keys()).collect::<BTreeSet<_>>() {
         let current = item.fingerprint(copy);
         if current == item.fingerprint(source) {
             continue;
         }
+
+        // An item that only Tenure ever had stays, unless its node or service is deleted.
         let loses_parent = match item {
             Item::Service(node, _) | Item::Check(node, _) => {
                 let service = copy
@@ -154,9 +161,13 @@ fn plan<'a>(source: &'a Items, copy: &'a Items, manifest: &Manifest) -> Plan<'a>
             plan.extra.push(item.name());
             continue;
         }
+
+        // The change is safe if the item is still as the last run left it.
         let is_untouched =
             if was_copied(item) { manifest.contains(&current) } else { !copy.contains_key(item) };
-        plan.conflicts.extend((!is_untouched).then(|| item.name()));
+        if !is_untouched {
+            plan.conflicts.push(item.name());
+        }
         plan.changes.push(item);
     }
     plan
@@ -189,14 +200,20 @@ impl ManifestStore<'_> {
             .map_err(|failure| failure.hint(hint))
     }
 
+    /// Reads the manifest, one key at a time, and leaves `next` after the last key.
     async fn read(&mut self) -> Result<Manifest, Failure> {
         let mut manifest = Manifest::new();
         loop {
-            let (key, range_end) = (self.key(self.next), self.key(u64::MAX));
-            let page = self
-                .call(pb::RangeRequest { key, range_end, limit: 1, ..Default::default() })
-                .await?;
+            let request = pb::RangeRequest {
+                key: self.key(self.next),
+                range_end: self.key(u64::MAX),
+                limit: 1,
+                ..Default::default()
+            };
+            let page = self.call(request).await?;
             let Some(found) = page.kvs.first() else { return Ok(manifest) };
+
+            // The key ends with its number in hexadecimal.
             let name = String::from_utf8_lossy(&found.key);
             let number =
                 name.rsplit('/').next().and_then(|digits| u64::from_str_radix(digits, 16).ok());
@@ -204,6 +221,8 @@ impl ManifestStore<'_> {
             self.next = 1 + number.ok_or_else(|| {
                 Failure::new(exit::CONFLICT, format!("no migration wrote the key {name}"))
             })?;
+
+            // Each fingerprint takes 16 bytes: the digests of a name and of its content.
             let pairs = found.value.as_chunks().0.iter().map(|pair| u128::from_be_bytes(*pair));
             manifest.extend(pairs.map(|pair| ((pair >> 64) as u64, pair as u64)));
         }
@@ -221,12 +240,14 @@ impl ManifestStore<'_> {
     }
 
     async fn replace(&mut self, manifest: Manifest) -> Result<(), Failure> {
-        let (key, range_end) = (self.key(0), self.key(self.next));
+        let key = self.key(0);
+        let range_end = self.key(self.next);
         self.add(manifest).await?;
         self.call(pb::DeleteRangeRequest { key, range_end, ..Default::default() }).await.map(drop)
     }
 }
 
+/// Runs `tenure migrate from-consul`: plans the changes, writes them, and compares both sides.
 pub(crate) async fn run(
     common: &CommonArgs,
     FromConsulArgs { source, overwrite }: FromConsulArgs,
@@ -236,6 +257,7 @@ pub(crate) async fn run(
         return Err(Failure::usage("the Consul must be reached over plain HTTP")
             .hint("or save a snapshot with `consul snapshot save`, and restore it into Tenure"));
     }
+
     let credentials =
         Credentials { tls: common.tls()?, token: common.consul_token()?, lan_tls: None };
     let tenure = MemberPool::new(credentials, &common.endpoints, "").map_err(Failure::usage)?;
@@ -246,67 +268,48 @@ pub(crate) async fn run(
         response => response.map_err(at_tenure),
     };
     let from_consul = async |path: &str| get(source, path).await;
-    let (mut wanted, before) = (read(&from_consul).await?, read(&from_tenure).await?.items);
+
+    // Read both sides, and plan the changes.
+    let mut wanted = read(&from_consul).await?;
+    let before = read(&from_tenure).await?.items;
     wanted.release_locks();
     let wanted = wanted.items;
-    let datacenter = from_consul("/v1/catalog/nodes").await?[0]["Datacenter"]
-        .as_str()
-        .unwrap_or_default()
-        .to_owned();
+    let nodes = from_consul("/v1/catalog/nodes").await?;
+    let datacenter = nodes[0]["Datacenter"].as_str().unwrap_or_default();
     let mut store = ManifestStore {
         common,
         prefix: format!("tenure/migrated-from-consul/{datacenter}"),
         next: 0,
     };
     let Plan { changes, conflicts, .. } = plan(&wanted, &before, &store.read().await?);
-    let deletions = changes.iter().filter(|item| !wanted.contains_key(item)).count();
-    if deletions > NAMES_LISTED
-        && !overwrite
-        && !wanted.keys().any(|item| before.contains_key(item))
-    {
-        let reason = format!(
-            "the Consul at {source} has none of the {deletions} items that were copied earlier"
-        );
-        return Err(Failure::new(exit::CONFLICT, reason)
-            .hint("nothing was changed. Is it the right one? --overwrite deletes them"));
+    let deleted: Vec<_> =
+        changes.iter().filter(|item| !wanted.contains_key(item)).map(|item| item.name()).collect();
+    if !overwrite {
+        check_same_source(source, deleted.len(), &wanted, &before)?;
+        check_no_conflicts(&conflicts)?;
     }
-    if !conflicts.is_empty() && !overwrite {
-        return Err(Failure::new(
-            exit::CONFLICT,
-            format!("clients of Tenure have written to the copy: {}", names(&conflicts)),
-        )
-        .hint(
-            "nothing was changed. If these writes were only a trial, --overwrite discards them",
-        ));
-    }
+
     // Lock holders use the index as a fencing token, so it must keep growing.
-    let (head, _) = request(Method::GET, source, "/v1/kv/?keys&separator=/&consistent").await?;
-    let index = head
-        .headers
-        .get("x-consul-index")
-        .and_then(|index| index.to_str().ok()?.parse::<u64>().ok());
-    let index = index.ok_or_else(|| {
-        Failure::new(exit::FAILURE, format!("{source} does not report its index"))
-    })?;
+    let index = read_index(source).await?;
     tenure
         .json(Method::PUT, "/v1/tenure/index", &json!({"Index": index}))
         .await
         .map_err(at_tenure)?;
-    store
-        .add(
-            changes
-                .iter()
-                .flat_map(|item| [&before, &wanted].map(|all| item.fingerprint(all)))
-                .collect(),
-        )
-        .await?;
+
+    // During the writes, the manifest has each item's old and new fingerprint, so that an
+    // interrupted run can be repeated.
+    let fingerprints =
+        changes.iter().flat_map(|item| [item.fingerprint(&before), item.fingerprint(&wanted)]);
+    store.add(fingerprints.collect()).await?;
     write(&tenure, &changes, &wanted, &before).await.map_err(at_tenure)?;
     let manifest: Manifest = wanted.keys().map(|item| item.fingerprint(&wanted)).collect();
     store.replace(manifest.clone()).await?;
 
-    let (mut now, copy) = (read(&from_consul).await?, read(&from_tenure).await?);
-    let held = now.release_locks();
-    let Plan { changes: differing, extra, .. } = plan(&now.items, &copy.items, &manifest);
+    // Read both sides again. Nothing may be left to do.
+    let mut data = read(&from_consul).await?;
+    let copy = read(&from_tenure).await?;
+    let held = data.release_locks();
+    let Plan { changes: differing, extra, .. } = plan(&data.items, &copy.items, &manifest);
     if !differing.is_empty() {
         let differing: Vec<_> = differing.into_iter().map(Item::name).collect();
         return Err(Failure::new(
@@ -315,16 +318,78 @@ pub(crate) async fn run(
         )
         .hint("if its clients are still writing, stop them and run this again"));
     }
+
     let sessions = items(from_consul("/v1/session/list").await?).len();
-    let deleted: Vec<_> =
-        changes.into_iter().filter(|item| !wanted.contains_key(item)).map(Item::name).collect();
-    let count = |is_counted: fn(&&Item) -> bool| now.items.keys().filter(is_counted).count();
-    let (keys, nodes) =
-        (count(|it| matches!(it, Item::Key(_))), count(|it| matches!(it, Item::Node(_))));
-    let (services, checks) =
-        (count(|it| matches!(it, Item::Service(..))), count(|it| matches!(it, Item::Check(..))));
-    let skipped = json!({"sessions": sessions, "lock_holders": held, "services_of_agents": now.agent_services});
-    let report = json!({"keys": keys, "nodes": nodes, "services": services, "checks": checks, "skipped": skipped, "only_in_tenure": extra, "deleted": deleted});
+    show_summary(source, Summary { data, index, sessions, held, deleted, extra })
+}
+
+/// Fails if a run would delete many items and keep none, which suggests the wrong Consul.
+fn check_same_source(
+    source: &str,
+    deletions: usize,
+    wanted: &Items,
+    before: &Items,
+) -> Result<(), Failure> {
+    if deletions <= NAMES_LISTED || wanted.keys().any(|item| before.contains_key(item)) {
+        return Ok(());
+    }
+    let reason = format!(
+        "the Consul at {source} has none of the {deletions} items that were copied earlier"
+    );
+    Err(Failure::new(exit::CONFLICT, reason)
+        .hint("nothing was changed. Is it the right one? --overwrite deletes them"))
+}
+
+fn check_no_conflicts(conflicts: &[String]) -> Result<(), Failure> {
+    if conflicts.is_empty() {
+        return Ok(());
+    }
+    let reason = format!("clients of Tenure have written to the copy: {}", names(conflicts));
+    Err(Failure::new(exit::CONFLICT, reason)
+        .hint("nothing was changed. If these writes were only a trial, --overwrite discards them"))
+}
+
+/// The index that the source Consul reports for its keys.
+async fn read_index(source: &str) -> Result<u64, Failure> {
+    let (head, _) = request(Method::GET, source, "/v1/kv/?keys&separator=/&consistent").await?;
+    let index =
+        head.headers.get("x-consul-index").and_then(|index| index.to_str().ok()?.parse().ok());
+    index.ok_or_else(|| Failure::new(exit::FAILURE, format!("{source} does not report its index")))
+}
+
+/// What a run has copied and left out.
+struct Summary {
+    data: ConsulData,
+    index: u64,
+    sessions: usize,
+    /// The keys that are locked in the source.
+    held: Vec<String>,
+    deleted: Vec<String>,
+    /// The items that only Tenure has.
+    extra: Vec<String>,
+}
+
+fn show_summary(source: &str, summary: Summary) -> CommandResult {
+    let Summary { data, index, sessions, held, deleted, extra } = summary;
+    let count = |is_counted: fn(&&Item) -> bool| data.items.keys().filter(is_counted).count();
+    let keys = count(|item| matches!(item, Item::Key(_)));
+    let nodes = count(|item| matches!(item, Item::Node(_)));
+    let services = count(|item| matches!(item, Item::Service(..)));
+    let checks = count(|item| matches!(item, Item::Check(..)));
+
+    let report = json!({
+        "keys": keys,
+        "nodes": nodes,
+        "services": services,
+        "checks": checks,
+        "skipped": {
+            "sessions": sessions,
+            "lock_holders": held,
+            "services_of_agents": data.agent_services,
+        },
+        "only_in_tenure": extra,
+        "deleted": deleted,
+    });
     show_document(source, report, || {
         out!(
             "copied and compared:\n  keys: {keys}\n  external nodes: {nodes}, with services: \
@@ -334,7 +399,7 @@ pub(crate) async fn run(
         out!("deleted, as in the Consul since the last run: {}", names(&deleted));
         out!("left out:\n  sessions: {sessions}; their clients create new ones");
         out!("  lock holders: {}; these keys are free in the copy", names(&held));
-        out!("  services of agents: {}; register them again", names(&now.agent_services));
+        out!("  services of agents: {}; register them again", names(&data.agent_services));
         out!("  tokens, policies, prepared queries and the service mesh");
         if !extra.is_empty() {
             out!("only Tenure has these, and they were kept: {}", names(&extra));
@@ -343,35 +408,38 @@ pub(crate) async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
+/// Reads the keys and the catalog of either side, through `get`.
 async fn read(get: &impl AsyncFn(&str) -> Result<Value, Failure>) -> Result<ConsulData, Failure> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let keys = items(get("/v1/kv/?recurse&consistent").await?)
         .into_iter()
         .map(|key| (Item::Key(text(&key["Key"])), key));
     let mut contents = ConsulData { items: keys.collect(), ..ConsulData::default() };
+
     let mut checks = BTreeMap::<String, Vec<Value>>::new();
     for check in items(get("/v1/health/state/any").await?) {
         checks.entry(text(&check["Node"])).or_default().push(check);
     }
+
     for node in items(get("/v1/catalog/nodes").await?) {
         let name = text(&node["Node"]);
-        let services = items(
-            get(&format!("/v1/catalog/node-services/{}", percent_encode(&name))).await?["Services"]
-                .take(),
-        );
+        let path = format!("/v1/catalog/node-services/{}", percent_encode(&name));
+        let services = items(get(&path).await?["Services"].take());
         let checks = checks.remove(&name).unwrap_or_default();
-        if checks.iter().any(|check| check["CheckID"] == "serfHealth") {
-            let own = services.iter().filter(|service| service["ID"] != "consul");
-            contents
-                .agent_services
-                .extend(own.map(|service| format!("{name}/{}", text(&service["ID"]))));
+
+        // Only external nodes are copied. An agent's services are just listed in the summary.
+        let runs_agent = checks.iter().any(|check| check["CheckID"] == "serfHealth");
+        if runs_agent {
+            for service in services.iter().filter(|service| service["ID"] != "consul") {
+                contents.agent_services.push(format!("{name}/{}", text(&service["ID"])));
+            }
         } else {
-            contents.items.extend(
-                services.into_iter().map(|it| (Item::Service(name.clone(), text(&it["ID"])), it)),
-            );
-            contents.items.extend(
-                checks.into_iter().map(|it| (Item::Check(name.clone(), text(&it["CheckID"])), it)),
-            );
+            for service in services {
+                contents.items.insert(Item::Service(name.clone(), text(&service["ID"])), service);
+            }
+            for check in checks {
+                contents.items.insert(Item::Check(name.clone(), text(&check["CheckID"])), check);
+            }
             contents.items.insert(Item::Node(name), node);
         }
     }
@@ -385,43 +453,68 @@ async fn write(
     wanted: &Items,
     before: &Items,
 ) -> Result<(), String> {
-    let ops = changes.iter().flat_map(|item| {
-        let Item::Key(key) = item else { return Vec::new() };
-        let index = before.get(item).map_or(json!(0), |old| old["ModifyIndex"].clone());
-        let delete = json!({"KV": {"Verb": "delete-cas", "Key": key, "Index": index}});
-        let Some(new) = wanted.get(item) else { return vec![delete] };
-        let set = |index| json!({"KV": {"Verb": "cas", "Key": key, "Index": index, "Value": new["Value"], "Flags": new["Flags"]}});
-        // Only a deletion frees a key that a client holds.
-        if before.get(item).is_some_and(|old| old["Session"].is_string()) { vec![delete, set(json!(0))] } else { vec![set(index)] }
-    });
-    let mut ops = ops.peekable();
+    let mut ops = changes.iter().flat_map(|item| key_operations(item, wanted, before)).peekable();
     while ops.peek().is_some() {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
-        while let Some(op) = ops.next_if(|_| batch.len() < BATCH_KEYS && bytes < BATCH_BYTES) {
-            bytes += ["Key", "Value"]
-                .map(|field| op["KV"][field].as_str().map_or(0, str::len))
-                .iter()
-                .sum::<usize>();
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        while batch.len() < BATCH_KEYS && bytes < BATCH_BYTES {
+            let Some(op) = ops.next() else { break };
+            let length = |field: &str| op["KV"][field].as_str().map_or(0, str::len);
+            bytes += length("Key") + length("Value");
             batch.push(op);
         }
         tenure.json(Method::PUT, "/v1/txn", &batch.into()).await?;
     }
+
+    write_catalog(tenure, changes, wanted).await
+}
+
+/// The transaction operations that write or delete `item`, if it is a key.
+fn key_operations(item: &Item, wanted: &Items, before: &Items) -> Vec<Value> {
+    let Item::Key(key) = item else { return Vec::new() };
+    let index = before.get(item).map_or(json!(0), |old| old["ModifyIndex"].clone());
+    let delete = json!({"KV": {"Verb": "delete-cas", "Key": key, "Index": index}});
+    let Some(new) = wanted.get(item) else { return vec![delete] };
+
+    let set = |index| {
+        json!({"KV": {
+            "Verb": "cas", "Key": key, "Index": index, "Value": new["Value"], "Flags": new["Flags"],
+        }})
+    };
+    // Only a deletion frees a key that a client holds.
+    let is_held = before.get(item).is_some_and(|old| old["Session"].is_string());
+    if is_held { vec![delete, set(json!(0))] } else { vec![set(index)] }
+}
+
+/// Registers or deregisters the nodes, services and checks among `changes`, one request each.
+async fn write_catalog(
+    tenure: &MemberPool,
+    changes: &[&Item],
+    wanted: &Items,
+) -> Result<(), String> {
     // Deletions come first, because a renamed node keeps its id.
     let (written, deleted): (Vec<&Item>, Vec<&Item>) =
         changes.iter().partition(|item| wanted.contains_key(item));
     for item in deleted.into_iter().rev().chain(written) {
+        // An empty id stands for the node itself.
         let (name, field, id) = match item {
             Item::Key(_) => continue,
             Item::Node(name) => (name, "Service", ""),
             Item::Service(name, id) => (name, "Service", &**id),
             Item::Check(name, id) => (name, "Check", &**id),
         };
+
         let (path, request) = match (wanted.get(&Item::Node(name.clone())), wanted.get(item)) {
             (Some(node), Some(part)) => {
                 let part = Some(part).filter(|_| !id.is_empty());
                 let registration = json!({
-                    "Node": name, "ID": node["ID"], "Address": node["Address"], "TaggedAddresses": node["TaggedAddresses"],
-                    "NodeMeta": node["Meta"], "SkipNodeUpdate": part.is_some() || node["Address"] == "", field: part,
+                    "Node": name,
+                    "ID": node["ID"],
+                    "Address": node["Address"],
+                    "TaggedAddresses": node["TaggedAddresses"],
+                    "NodeMeta": node["Meta"],
+                    "SkipNodeUpdate": part.is_some() || node["Address"] == "",
+                    field: part,
                 });
                 ("/v1/catalog/register", registration)
             }
@@ -458,6 +551,7 @@ pub(super) async fn request(
         let stream = TokioIo::new(TcpStream::connect(address).await?);
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
         tokio::spawn(connection);
+
         let token = std::env::var("CONSUL_HTTP_TOKEN").unwrap_or_default();
         let request = Request::builder()
             .method(method)
@@ -468,6 +562,7 @@ pub(super) async fn request(
         let (head, body) = sender.send_request(request).await?.into_parts();
         anyhow::Ok((head, body.collect().await?.to_bytes()))
     };
+
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, exchange)
         .await
         .map_err(anyhow::Error::from)
@@ -480,9 +575,12 @@ pub(super) async fn request(
 /// Sends a GET request to the source Consul. Returns `null` if the resource does not exist.
 async fn get(address: &str, path: &str) -> Result<Value, Failure> {
     let (head, body) = request(Method::GET, address, path).await?;
-    let is_filtered =
-        head.headers.get("x-consul-results-filtered-by-acls").is_some_and(|it| it == "true");
-    let is_hidden = head.headers.get("x-consul-default-acl-policy").is_some_and(|it| it == "deny")
+
+    // Consul's ACLs can leave data out of a successful response.
+    let has_header =
+        |name: &str, wanted: &str| head.headers.get(name).is_some_and(|value| value == wanted);
+    let is_filtered = has_header("x-consul-results-filtered-by-acls", "true");
+    let is_hidden = has_header("x-consul-default-acl-policy", "deny")
         && std::env::var_os("CONSUL_HTTP_TOKEN").is_none_or(|token| token.is_empty());
     if is_filtered || is_hidden || head.status == StatusCode::FORBIDDEN {
         return Err(Failure::new(
@@ -491,6 +589,7 @@ async fn get(address: &str, path: &str) -> Result<Value, Failure> {
         )
         .hint("set CONSUL_HTTP_TOKEN to a token that may read everything"));
     }
+
     let wrong = || {
         let text = single_line(&String::from_utf8_lossy(&body[..body.len().min(200)]));
         Failure::new(
@@ -530,7 +629,8 @@ mod tests {
             ("a1 b1", "a1", [1, 1, 0]),
             ("a1 b1 c1", "a1 b1 c2", [1, 1, 0]),
         ] {
-            let (source, copy) = (keys(source), keys(copy));
+            let source = keys(source);
+            let copy = keys(copy);
             let plan = plan(&source, &copy, &manifest);
             assert_eq!(
                 [plan.changes.len(), plan.conflicts.len(), plan.extra.len()],

@@ -35,19 +35,20 @@ pub(super) fn expand(text: &str) -> Result<String, String> {
     if !text.contains("{{") {
         return Ok(text.to_owned());
     }
-    let (all, default) =
-        (if_addrs::get_if_addrs().map_err(|error| error.to_string())?, default_address());
-    let convert = |it: if_addrs::Interface| {
-        let prefix_len = match &it.addr {
+
+    let all = if_addrs::get_if_addrs().map_err(|error| error.to_string())?;
+    let default = default_address();
+    let convert = |interface: if_addrs::Interface| {
+        let prefix_len = match &interface.addr {
             if_addrs::IfAddr::V4(address) => address.prefixlen,
             if_addrs::IfAddr::V6(address) => address.prefixlen,
         };
         Interface {
-            ip: it.ip(),
+            ip: interface.ip(),
             prefix_len,
-            is_up: it.is_oper_up(),
-            is_default: Some(it.ip()) == default,
-            name: it.name,
+            is_up: interface.is_oper_up(),
+            is_default: Some(interface.ip()) == default,
+            name: interface.name,
         }
     };
     expand_with(text, &all.into_iter().map(convert).collect::<Vec<_>>())
@@ -63,9 +64,13 @@ fn expand_with(text: &str, interfaces: &[Interface]) -> Result<String, String> {
     Ok(format!("{before}{addresses}{}", expand_with(after, interfaces)?))
 }
 
+/// Evaluates a pipeline such as `GetAllInterfaces | limit 1 | attr "address"`. Its stages filter
+/// and sort `all`, and the last one produces the text.
 fn evaluate(pipeline: &str, mut all: Vec<Interface>) -> Result<String, String> {
+    // A word is a quoted string, a `|`, or a bare name.
     let word = Regex::new(r#""(?:[^"\\]|\\.)*"|`[^`]*`|\||[^\s|]+"#).expect("the pattern is valid");
     let words: Vec<&str> = word.find_iter(pipeline).map(|word| word.as_str()).collect();
+
     let mut text = None;
     for stage in words.split(|word| *word == "|") {
         let unquote = |word: &&str| {
@@ -73,13 +78,18 @@ fn evaluate(pipeline: &str, mut all: Vec<Interface>) -> Result<String, String> {
         };
         let call: Vec<String> = stage.iter().map(unquote).collect();
         let call: Vec<&str> = call.iter().map(String::as_str).collect();
+
         let unsupported = || {
             format!(
                 "`{}` is not supported in a template: write the address itself",
                 stage.join(" ")
             )
         };
-        text = apply(&call, &mut all).filter(|_| text.is_none()).ok_or_else(unsupported)?;
+        // No stage may follow the one that produced the text.
+        if text.is_some() {
+            return Err(unsupported());
+        }
+        text = apply(&call, &mut all).ok_or_else(unsupported)?;
     }
     text.ok_or_else(|| "the template must end with `attr \"address\"`".to_owned())
 }
@@ -89,7 +99,7 @@ fn evaluate(pipeline: &str, mut all: Vec<Interface>) -> Result<String, String> {
 fn apply(call: &[&str], all: &mut Vec<Interface>) -> Option<Option<String>> {
     match *call {
         ["GetAllInterfaces"] | ["attr", "address"] | ["join", "address", _] => {}
-        ["GetDefaultInterfaces"] => all.retain(|it| it.is_default),
+        ["GetDefaultInterfaces"] => all.retain(|interface| interface.is_default),
         [
             "GetPrivateInterfaces"
             | "GetPrivateIP"
@@ -98,22 +108,30 @@ fn apply(call: &[&str], all: &mut Vec<Interface>) -> Option<Option<String>> {
             | "GetPublicIP"
             | "GetPublicIPs",
         ] => {
-            all.retain(|it| {
-                is_forwardable(it.ip) && is_private(it.ip) == call[0].contains("Private")
+            let wants_private = call[0].contains("Private");
+            all.retain(|&Interface { ip, .. }| {
+                is_forwardable(ip) && is_private(ip) == wants_private
             });
-            all.sort_by_key(|it| (!it.is_default, !it.is_up, it.ip.is_ipv6(), it.prefix_len));
+            all.sort_by_key(|&Interface { ip, prefix_len, is_default, is_up, .. }| {
+                (!is_default, !is_up, ip.is_ipv6(), prefix_len)
+            });
         }
         ["GetInterfaceIP" | "GetInterfaceIPs", name] => {
             apply(&["include", "name", name], all)?;
-            all.sort_by_key(|it| (!is_forwardable(it.ip), it.ip.is_ipv6(), it.prefix_len));
+            all.sort_by_key(|&Interface { ip, prefix_len, .. }| {
+                (!is_forwardable(ip), ip.is_ipv6(), prefix_len)
+            });
         }
         [verb @ ("include" | "exclude"), selector, wanted] => {
-            let matches =
-                all.iter().map(|it| it.matches(selector, wanted)).collect::<Option<Vec<_>>>()?;
+            let matches = all
+                .iter()
+                .map(|interface| interface.matches(selector, wanted))
+                .collect::<Option<Vec<_>>>()?;
             let mut matches = matches.into_iter();
             all.retain(|_| matches.next() == Some(verb == "include"));
         }
         ["sort", keys] => {
+            // The sort is stable, so the key that is applied last takes precedence.
             for key in keys.rsplit(',').map(str::trim) {
                 let compare: fn(&Interface, &Interface) -> std::cmp::Ordering =
                     match key.trim_start_matches(['+', '-']) {
@@ -133,7 +151,9 @@ fn apply(call: &[&str], all: &mut Vec<Interface>) -> Option<Option<String>> {
         ["limit", count] => all.truncate(count.parse().ok()?),
         _ => return None,
     }
-    let addresses: Vec<String> = all.iter().map(|it| it.ip.to_string()).collect();
+
+    // Some functions turn the remaining interfaces into text.
+    let addresses: Vec<String> = all.iter().map(|interface| interface.ip.to_string()).collect();
     Some(match *call {
         ["join", _, separator] => Some(addresses.join(separator)),
         [name, ..] if name.ends_with("IPs") => Some(addresses.join(" ")),
@@ -145,6 +165,8 @@ fn apply(call: &[&str], all: &mut Vec<Interface>) -> Option<Option<String>> {
 }
 
 impl Interface {
+    /// Whether an `include` or `exclude` selects this interface. `None` means that the selector or
+    /// its value is not supported.
     fn matches(&self, selector: &str, wanted: &str) -> Option<bool> {
         let ip = self.ip;
         let matches = |one: &str| match (selector, &*one.trim().to_lowercase()) {
@@ -158,6 +180,8 @@ impl Interface {
             ("flag" | "flags", "forwardable") => Some(is_forwardable(ip)),
             _ => None,
         };
+
+        // Values are separated by `|`. All flags must match, but otherwise one value is enough.
         let each = || wanted.split('|').map(matches).collect::<Option<Vec<_>>>();
         Some(match selector {
             "name" => Regex::new(wanted).ok()?.is_match(&self.name),

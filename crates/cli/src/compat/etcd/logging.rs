@@ -40,6 +40,8 @@ pub(super) fn init(given: &EtcdFlags) -> Result<(), Failure> {
             )));
         }
     };
+
+    // Every line goes to all outputs.
     let mut all: Option<BoxMakeWriter> = None;
     for output in given.get("log-outputs").unwrap_or("default").split(',').map(str::trim) {
         let next = open_output(output)?;
@@ -48,6 +50,7 @@ pub(super) fn init(given: &EtcdFlags) -> Result<(), Failure> {
             Some(before) => BoxMakeWriter::new(before.and(next)),
         });
     }
+
     tracing_subscriber::fmt()
         .with_writer(all.unwrap_or_else(|| BoxMakeWriter::new(std::io::stderr)))
         .with_max_level(LogFilter::max_level(level))
@@ -81,6 +84,7 @@ where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
+    /// Writes one line as etcd's logger does: separated by tabs, or as a JSON object.
     fn format_event(
         &self,
         _: &FmtContext<'_, S, N>,
@@ -96,6 +100,7 @@ where
             .unwrap_or_default();
         let rest: Map<String, Value> =
             fields.into_iter().map(|(name, value)| (name.replace('_', "-"), value)).collect();
+
         let metadata = event.metadata();
         let level = match *metadata.level() {
             Level::ERROR => "error",
@@ -108,21 +113,20 @@ where
         let file = metadata.file().unwrap_or_default();
         let start = file.rmatch_indices('/').nth(1).map_or(0, |(at, _)| at + 1);
         let caller = format!("{}:{}", &file[start..], metadata.line().unwrap_or_default());
+
         if !self.is_json {
             let rest =
                 if rest.is_empty() { String::new() } else { format!("\t{}", Value::Object(rest)) };
+            // Escape line breaks and the like, but leave quotes readable.
             let message =
                 message.escape_debug().to_string().replace("\\\"", "\"").replace("\\'", "'");
             return writeln!(writer, "{time}\t{level}\t{caller}\t{message}{rest}");
         }
-        let head = [
-            ("level", level),
-            ("ts", time.as_str()),
-            ("caller", caller.as_str()),
-            ("msg", message.as_str()),
-        ];
-        for (at, (name, value)) in head.into_iter().enumerate() {
-            write!(writer, "{}\"{name}\":{}", if at == 0 { '{' } else { ',' }, Value::from(value))?;
+
+        // The object is written by hand, so that these fields come first and in this order.
+        write!(writer, "{{\"level\":{}", Value::from(level))?;
+        for (name, value) in [("ts", time), ("caller", caller), ("msg", message)] {
+            write!(writer, ",\"{name}\":{}", Value::from(value))?;
         }
         for (name, value) in rest {
             write!(writer, ",{}:{value}", Value::from(name))?;

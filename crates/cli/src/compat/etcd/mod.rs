@@ -36,6 +36,7 @@ pub(crate) fn etcd_args(all: &[OsString]) -> Option<&[OsString]> {
     rest.split_first().filter(|(first, _)| *first == "etcd").map(|(_, words)| words)
 }
 
+/// Runs a member from etcd's command line.
 pub(crate) fn run(words: &[OsString]) -> CommandResult {
     let mut given = EtcdFlags::from_args(words)?;
     if given.is_on("help", false)? || given.is_on("h", false)? {
@@ -49,6 +50,8 @@ pub(crate) fn run(words: &[OsString]) -> CommandResult {
         out!("OS/Arch: {}/{}", std::env::consts::OS, std::env::consts::ARCH);
         return Ok(std::process::ExitCode::SUCCESS);
     }
+
+    // The settings come from a file alone, or else from flags and variables.
     let file = given.get("config-file").map(str::to_owned).filter(|file| !file.is_empty());
     let file =
         file.or_else(|| std::env::var("ETCD_CONFIG_FILE").ok().filter(|file| !file.is_empty()));
@@ -68,10 +71,14 @@ pub(crate) fn run(words: &[OsString]) -> CommandResult {
             )?;
         }
     }
+
     let (config, notes) = to_config(&given).map_err(translate_flag_names)?;
     logging::init(&given)?;
     serve::prepare_system()?;
-    notes.iter().for_each(|note| tracing::info!("{note}"));
+    for note in &notes {
+        tracing::info!("{note}");
+    }
+
     let ready = async |server: &Server| {
         server.ready().await;
         tracing::info!(address = %server.address(), "ready to serve client requests");
@@ -100,17 +107,22 @@ fn translate_flag_names(failure: Failure) -> Failure {
         ("--memory-buffer-limit", "TENURE_MEMORY_BUFFER_LIMIT"),
         ("--cluster-secret-file", "TENURE_CLUSTER_SECRET_FILE"),
     ];
+
     let rename = |flag: &str| {
         let renamed = FLAGS.iter().find(|(ours, _)| *ours == flag).map(|(_, etcds)| *etcds);
+        // A flag that etcd has too keeps its name.
         renamed.or(flags::find(&flag[2..]).map(|_| flag)).map(str::to_owned)
     };
-    let mut failure = super::translate_flags(failure, rename);
+    let failure = super::translate_flags(failure, rename);
+
+    // etcd's flags take URLs instead of addresses.
     let adapt = |text: &str| {
         text.replace("-urls HOST:PORT", "-urls URL")
             .replace("127.0.0.1:0 any free port", "port 0 any free one")
     };
-    (failure.message, failure.hint) = (adapt(&failure.message), failure.hint.as_deref().map(adapt));
-    failure
+    let message = adapt(&failure.message);
+    let hint = failure.hint.as_deref().map(adapt);
+    Failure { message, hint, ..failure }
 }
 
 fn help() -> String {

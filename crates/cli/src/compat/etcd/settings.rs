@@ -55,14 +55,18 @@ impl EtcdFlags {
                 Some((name, value)) => (name, Some(value.to_owned())),
                 None => (name, None),
             };
+
             let Some(flag) = flags::find(name) else {
                 return Err(Failure::usage(format!("etcd 3.7 has no flag --{name}")).hint(
                     "`tenure etcd --help` lists all flags; `tenure serve --help` lists those \
-                        of Tenure",
+                     of Tenure",
                 ));
             };
-            let value = value
-                .or_else(|| if flag.is_switch { Some("true".to_owned()) } else { words.next() });
+            let value = match value {
+                None if flag.is_switch => Some("true".to_owned()),
+                None => words.next(),
+                value => value,
+            };
             let value = value
                 .ok_or_else(|| Failure::usage(format!("--{name} needs a value: --{name}=VALUE")))?;
             given.values.insert(flag.name, value);
@@ -83,6 +87,7 @@ impl EtcdFlags {
             if matches!(&*variable, "ETCD_CA_FILE" | "ETCD_PEER_CA_FILE") && !value.is_empty() {
                 outdated.push(variable.clone());
             }
+
             // `--data-dir` is `ETCD_DATA_DIR`.
             let is_of = |flag: &Flag| {
                 format!("ETCD_{}", flag.name.to_uppercase().replace('-', "_")) == variable
@@ -103,7 +108,10 @@ impl EtcdFlags {
                 Some(flag) => drop(self.values.insert(flag.name, value)),
             }
         }
-        let Some(variable) = outdated.iter().find(|it| !self.has_authority_for(it)) else {
+
+        // Ignoring an outdated variable is safe only if its successor is set too.
+        let Some(variable) = outdated.iter().find(|variable| !self.has_authority_for(variable))
+        else {
             return Ok(());
         };
         Err(Failure::usage(format!("{variable} is unknown in etcd 3.7, and would not be enforced"))
@@ -121,6 +129,7 @@ impl EtcdFlags {
         settings.retain(|setting| !setting.value.is_empty());
         // etcd reads TLS settings only in their groups, so a stray key must not override them.
         settings.sort_by_key(|setting| !setting.group.is_empty());
+
         let mut unknown = Vec::new();
         for yaml::YamlSetting { group, key, value } in settings {
             let name = if group.is_empty() { key.clone() } else { format!("{group}.{key}") };
@@ -140,10 +149,12 @@ impl EtcdFlags {
                 None => unknown.push((name, value)),
             }
         }
+
+        // An unknown key only causes a warning, unless it may be meant to restrict access.
         for (name, value) in unknown {
             // Popular templates have these misspelled or outdated keys beside the trusted file,
             // which already makes certificates mandatory.
-            let is_covered = ["ca-file", "client-cert-auth"].iter().any(|it| name.ends_with(it))
+            let is_covered = ["ca-file", "client-cert-auth"].iter().any(|key| name.ends_with(key))
                 && given.has_authority_for(&name);
             if may_restrict_access(&name) && value != "false" && !is_covered {
                 return Err(wrong(format!(
@@ -245,7 +256,8 @@ impl Url {
     /// Whether both lead to the same port. etcd resolves names to compare them.
     fn is_same_as(&self, other: &Self) -> bool {
         let resolve = |url: &Self| url.address.to_socket_addrs().into_iter().flatten();
-        self.address == other.address || resolve(self).any(|own| resolve(other).any(|it| it == own))
+        self.address == other.address
+            || resolve(self).any(|ours| resolve(other).any(|theirs| theirs == ours))
     }
 
     fn text(&self) -> String {
@@ -262,55 +274,136 @@ fn addresses(urls: &[Url]) -> Vec<String> {
 pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Failure> {
     let mut notes = given.warnings.clone();
     let name = given.get("name").unwrap_or("default");
-    let clients = given.urls("listen-client-urls", "http://localhost:2379")?;
-    let mut peers = given.urls("listen-peer-urls", "http://localhost:2380")?;
-    peers.sort_by_key(|url| is_loopback(&url.address));
-    let listed = listed_members(given, &mut notes)?;
-    let own_entry = listed.iter().find(|(member, _)| *member == name).map(|(_, url)| url);
-    let advertised = advertised_urls(
-        given,
-        "advertise-client-urls",
-        clients.iter().find(|it| !is_loopback(&it.address)).or(clients.first()),
-        &mut notes,
-    )?;
-    let own_peer = advertised_urls(
-        given,
-        "initial-advertise-peer-urls",
-        own_entry.or(peers.first()),
-        &mut notes,
-    )?;
-    let metrics = given.urls("listen-metrics-urls", "")?;
-    let (Some(client), Some(peer), Some(own_peer_url)) =
-        (clients.first(), peers.first(), own_peer.first())
-    else {
-        return Err(Failure::usage("a member needs one URL for clients and one for other members"));
-    };
-    if own_peer.len() > 1 {
-        notes.push(format!(
-            "a member advertises only one URL to other members: {}",
-            own_peer_url.text()
-        ));
-    }
-    let cluster = members(&listed, name, own_peer_url)?;
-    let http = given.urls("listen-client-http-urls", "")?;
-    let clients_tls = clients.iter().chain(&http).chain(&metrics).any(|url| url.is_tls);
-    let peers_tls = own_peer_url.is_tls || peers.iter().any(|url| url.is_tls);
+    let urls = MemberUrls::read(given, name, &mut notes)?;
+    check_no_bypass(given, &urls)?;
 
-    // Plaintext from other machines is allowed on all of a member's ports or on none. So a single
-    // http:// URL would let any client bypass certificate checks.
-    let is_open = |(_, url): &(&str, &Url)| !url.is_tls && !is_loopback(&url.address);
-    let has_any = |files: [&str; 2]| {
-        files.iter().any(|flag| given.get(flag).is_some_and(|file| !file.is_empty()))
-    };
-    let of_clients = clients.iter().map(|url| ("listen-client-urls", url));
-    let open_client =
-        of_clients.chain(http.iter().map(|url| ("listen-client-http-urls", url))).find(is_open);
-    let open_peer =
-        Some(("listen-peer-urls", peer)).filter(|listener| !peers_tls && is_open(listener));
-    let unwanted = open_client
-        .filter(|_| clients_tls || has_any(["cert-file", "trusted-ca-file"]))
-        .or(open_peer.filter(|_| has_any(["peer-cert-file", "peer-trusted-ca-file"])));
-    if let Some((flag, url)) = unwanted {
+    // Flags that `tenure serve` also has are passed to its parser, so that both commands validate
+    // them in the same way.
+    let mut words = translated_flags(given, name, &urls)?;
+    forward_flags(given, &urls, &mut words, &mut notes)?;
+    check_client_tls(given, &urls)?;
+    let mut config = serve::config(parse_serve_args(words)?)?;
+    check_peer_tls(given, &config, urls.peers_tls)?;
+
+    // In etcd, an http:// URL is enough to allow plain text, so do not require `--insecure`.
+    config.insecure = true;
+    notes.extend(plain_text_note(&urls));
+
+    // The rest has no flag in `tenure serve`. etcd's client URLs replace the one port of
+    // `--listen`.
+    config.http.streams_max =
+        given.number("max-concurrent-streams", u32::MAX)?.clamp(1, config.http.streams_max);
+    config.ports.splice(..1, client_ports(&urls));
+    config.as_etcd = Some(AsEtcd {
+        peer_listen_more: addresses(&urls.peers[1..]),
+        advertise_more: urls.advertised.iter().skip(1).map(Url::text).collect(),
+        plain_peers: !urls.peers_tls && config.cluster_secret.is_none(),
+        is_added: joins_existing_cluster(given)?,
+        strict_reconfig: given.is_on("strict-reconfig-check", true)?,
+        compaction: compaction(given)?,
+    });
+    Ok((config, notes))
+}
+
+/// Where a member listens, and how others reach it.
+struct MemberUrls {
+    /// Never empty.
+    clients: Vec<Url>,
+    http: Vec<Url>,
+    metrics: Vec<Url>,
+    /// Never empty. Loopback addresses come last.
+    peers: Vec<Url>,
+    /// The URLs that are advertised to clients.
+    advertised: Vec<Url>,
+    advertised_peer: Url,
+    /// The entries of `serve --cluster`.
+    cluster: Vec<String>,
+    clients_tls: bool,
+    peers_tls: bool,
+}
+
+impl MemberUrls {
+    /// Reads all flags with URLs, for the member `name`.
+    fn read(given: &EtcdFlags, name: &str, notes: &mut Vec<String>) -> Result<Self, Failure> {
+        let clients = given.urls("listen-client-urls", "http://localhost:2379")?;
+        let mut peers = given.urls("listen-peer-urls", "http://localhost:2380")?;
+        peers.sort_by_key(|url| is_loopback(&url.address));
+
+        // By default, advertise a listener that other machines can reach. For peers, the member's
+        // own entry in the cluster comes first.
+        let listed = listed_members(given, notes)?;
+        let own_entry = listed.iter().find(|(member, _)| *member == name).map(|(_, url)| url);
+        let default_client =
+            clients.iter().find(|url| !is_loopback(&url.address)).or(clients.first());
+        let default_peer = own_entry.or(peers.first());
+        let advertised = advertised_urls(given, "advertise-client-urls", default_client, notes)?;
+        let mut advertised_peers =
+            advertised_urls(given, "initial-advertise-peer-urls", default_peer, notes)?;
+        let metrics = given.urls("listen-metrics-urls", "")?;
+
+        if clients.is_empty() || peers.is_empty() || advertised_peers.is_empty() {
+            return Err(Failure::usage(
+                "a member needs one URL for clients and one for other members",
+            ));
+        }
+        let advertised_peer = advertised_peers.remove(0);
+        if !advertised_peers.is_empty() {
+            notes.push(format!(
+                "a member advertises only one URL to other members: {}",
+                advertised_peer.text()
+            ));
+        }
+
+        let cluster = members(&listed, name, &advertised_peer)?;
+        let http = given.urls("listen-client-http-urls", "")?;
+        let clients_tls = clients.iter().chain(&http).chain(&metrics).any(|url| url.is_tls);
+        let peers_tls = advertised_peer.is_tls || peers.iter().any(|url| url.is_tls);
+        Ok(Self {
+            clients,
+            http,
+            metrics,
+            peers,
+            advertised,
+            advertised_peer,
+            cluster,
+            clients_tls,
+            peers_tls,
+        })
+    }
+
+    /// The first client URL that serves other machines in plain text, with its flag.
+    fn open_client(&self) -> Option<(&'static str, &Url)> {
+        let clients = self.clients.iter().map(|url| ("listen-client-urls", url));
+        let http = self.http.iter().map(|url| ("listen-client-http-urls", url));
+        clients.chain(http).find(|(_, url)| is_open(url))
+    }
+
+    /// Like `open_client`, but for the peer port.
+    fn open_peer(&self) -> Option<(&'static str, &Url)> {
+        let url = &self.peers[0];
+        (!self.peers_tls && is_open(url)).then_some(("listen-peer-urls", url))
+    }
+}
+
+/// Whether `url` serves other machines in plain text.
+fn is_open(url: &Url) -> bool {
+    !url.is_tls && !is_loopback(&url.address)
+}
+
+fn has_any_file(given: &EtcdFlags, flags: [&str; 2]) -> bool {
+    flags.iter().any(|flag| given.get(flag).is_some_and(|file| !file.is_empty()))
+}
+
+/// Refuses plain text beside certificates. Plain text from other machines is allowed on all of a
+/// member's ports or on none, so a single `http://` URL would let any client bypass certificate
+/// checks.
+fn check_no_bypass(given: &EtcdFlags, urls: &MemberUrls) -> Result<(), Failure> {
+    let secures_clients = urls.clients_tls || has_any_file(given, ["cert-file", "trusted-ca-file"]);
+    let secures_peers = has_any_file(given, ["peer-cert-file", "peer-trusted-ca-file"]);
+    let client_bypass = urls.open_client().filter(|_| secures_clients);
+    let peer_bypass = urls.open_peer().filter(|_| secures_peers);
+
+    if let Some((flag, url)) = client_bypass.or(peer_bypass) {
         let reason = format!(
             "--{flag}: {} serves other machines without TLS, although there are certificates",
             url.text()
@@ -319,23 +412,32 @@ pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Fail
             Failure::usage(reason).hint("write https:// there, or leave the certificates out")
         );
     }
+    Ok(())
+}
 
-    // Flags that `tenure serve` also has are passed to its parser, so that both commands validate
-    // them in the same way.
+/// Starts a command line for `tenure serve`, with the settings whose name, unit or default differs
+/// from etcd's.
+fn translated_flags(
+    given: &EtcdFlags,
+    name: &str,
+    urls: &MemberUrls,
+) -> Result<Vec<String>, Failure> {
     let mut words: Vec<String> = vec!["serve".to_owned()];
     let mut set = |flag: &str, value: &str| words.push(format!("--{flag}={value}"));
+
     set("name", name);
     set("data-dir", given.get("data-dir").unwrap_or(&format!("{name}.etcd")));
-    set("listen", &client.address);
-    set("peer-listen", &peer.address);
-    set("peer-advertise", &own_peer_url.address);
-    set("cluster", &cluster.join(","));
+    set("listen", &urls.clients[0].address);
+    set("peer-listen", &urls.peers[0].address);
+    set("peer-advertise", &urls.advertised_peer.address);
+    set("cluster", &urls.cluster.join(","));
     set("cluster-token", given.get("initial-cluster-token").unwrap_or("etcd-cluster"));
-    if let Some(first) = advertised.first() {
+    if let Some(first) = urls.advertised.first() {
         set("advertise", &first.text());
     }
-    let (heartbeat, election) =
-        (given.number("heartbeat-interval", 100)?, given.number("election-timeout", 1000)?);
+
+    let heartbeat = given.number("heartbeat-interval", 100)?;
+    let election = given.number("election-timeout", 1000)?;
     if heartbeat == 0 || election / 5 < heartbeat {
         return Err(Failure::usage(format!(
             "--election-timeout={election} must be at least five times \
@@ -349,39 +451,53 @@ pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Fail
     }
     set("heartbeat", &format!("{heartbeat}ms"));
     set("election-timeout", &format!("{election}ms"));
+
+    // A negative quota means that there is none.
     let quota = match given.number::<i64>("quota-backend-bytes", 0)? {
         0 => DEFAULT_QUOTA,
         quota => u64::try_from(quota).unwrap_or(NO_QUOTA),
     };
     set("memory-soft-limit", &quota.to_string());
     set("memory-hard-limit", &quota.to_string());
+
     if let Some(text) = given.get("watch-progress-notify-interval") {
-        set(
-            "watch-progress-interval",
-            &format!("{}ms", parse_duration("watch-progress-notify-interval", text)?.as_millis()),
-        );
+        let interval = parse_duration("watch-progress-notify-interval", text)?;
+        set("watch-progress-interval", &format!("{}ms", interval.as_millis()));
     }
     if let Some(hosts) = given.get("host-whitelist") {
         set("allowed-hosts", hosts);
     }
+    Ok(words)
+}
+
+/// Adds the flags that `tenure serve` has under the same name to `words`. Flags without an effect
+/// get a note, and unsupported values are refused.
+fn forward_flags(
+    given: &EtcdFlags,
+    urls: &MemberUrls,
+    words: &mut Vec<String>,
+    notes: &mut Vec<String>,
+) -> Result<(), Failure> {
+    let has_certificate = has_any_file(given, ["cert-file", "key-file"]);
     for (&name, value) in given.values.iter().filter(|(_, value)| !value.is_empty()) {
-        let Flag { is_switch, support: does, .. } =
+        let Flag { is_switch, support, .. } =
             flags::find(name).expect("only known flags are stored");
         let is_of_clients = CLIENT_TLS_FLAGS.split(' ').any(|flag| flag == name);
         let is_unused_tls =
-            (is_of_clients && !clients_tls) || (name.starts_with("peer-") && !peers_tls);
-        match does {
+            (is_of_clients && !urls.clients_tls) || (name.starts_with("peer-") && !urls.peers_tls);
+
+        match support {
             FlagSupport::Translated => {}
             FlagSupport::Ignored(reason) => notes.push(format!("--{name} has no effect: {reason}")),
             FlagSupport::Forwarded if is_unused_tls => {
                 notes.push(format!("--{name} has no effect, because the URLs have http://"));
             }
-            FlagSupport::Forwarded if name == "auto-tls" && has_any(["cert-file", "key-file"]) => {
+            FlagSupport::Forwarded if name == "auto-tls" && has_certificate => {
                 notes.push("--auto-tls has no effect, because there is a certificate".to_owned());
             }
             FlagSupport::Forwarded
                 if name == "max-request-bytes"
-                    && value.parse().is_ok_and(|it: u64| it > REQUEST_BYTES_MAX) =>
+                    && value.parse().is_ok_and(|bytes: u64| bytes > REQUEST_BYTES_MAX) =>
             {
                 notes.push(format!("--{name}={value} is lowered to {REQUEST_BYTES_MAX}"));
                 words.push(format!("--{name}={REQUEST_BYTES_MAX}"));
@@ -401,62 +517,60 @@ pub(super) fn to_config(given: &EtcdFlags) -> Result<(Config, Vec<String>), Fail
             }
         }
     }
-    if clients_tls && !has_any(["cert-file", "key-file"]) && !given.is_on("auto-tls", false)? {
-        let flag =
-            if clients.iter().chain(&http).any(|url| url.is_tls) { "client" } else { "metrics" };
+    Ok(())
+}
+
+fn check_client_tls(given: &EtcdFlags, urls: &MemberUrls) -> Result<(), Failure> {
+    let has_certificate = has_any_file(given, ["cert-file", "key-file"]);
+    if urls.clients_tls && !has_certificate && !given.is_on("auto-tls", false)? {
+        let is_client_url = urls.clients.iter().chain(&urls.http).any(|url| url.is_tls);
+        let flag = if is_client_url { "client" } else { "metrics" };
         return Err(Failure::usage(format!(
             "--listen-{flag}-urls has https://, but a certificate is missing"
         ))
         .hint("add --cert-file and --key-file, or --auto-tls"));
     }
-    let args =
-        serve::parse_args(words.into_iter().map(OsString::from).collect()).map_err(|failure| {
-            // Leave out the usage text of `tenure serve`.
-            let reason = failure
-                .message
-                .split("\n\n")
-                .next()
-                .unwrap_or_default()
-                .trim_start_matches("error: ");
-            Failure::usage(reason.split_whitespace().collect::<Vec<_>>().join(" "))
-        })?;
-    let mut config = serve::config(args)?;
-    check_peer_tls(given, &config, peers_tls)?;
-    // In etcd, an http:// URL is enough to allow plain text, so do not require `--insecure`.
-    config.insecure = true;
-    let plain = clients.iter().filter(|url| !url.is_tls).chain(peers.iter().filter(|_| !peers_tls));
-    let open: Vec<String> = plain.filter(|url| !is_loopback(&url.address)).map(Url::text).collect();
-    if !open.is_empty() {
-        notes.push(format!(
-            "plain text to other machines, which others can read: {}; use https:// and \
-             certificates to encrypt it",
-            open.join(", ")
-        ));
+    Ok(())
+}
+
+fn parse_serve_args(words: Vec<String>) -> Result<serve::ServeArgs, Failure> {
+    serve::parse_args(words.into_iter().map(OsString::from).collect()).map_err(|failure| {
+        // Leave out the usage text of `tenure serve`.
+        let reason =
+            failure.message.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
+        Failure::usage(reason.split_whitespace().collect::<Vec<_>>().join(" "))
+    })
+}
+
+fn plain_text_note(urls: &MemberUrls) -> Option<String> {
+    let peers = urls.peers.iter().filter(|_| !urls.peers_tls);
+    let open: Vec<String> =
+        urls.clients.iter().chain(peers).filter(|url| is_open(url)).map(Url::text).collect();
+    if open.is_empty() {
+        return None;
     }
-    config.http.streams_max =
-        given.number("max-concurrent-streams", u32::MAX)?.clamp(1, config.http.streams_max);
+    Some(format!(
+        "plain text to other machines, which others can read: {}; use https:// and \
+         certificates to encrypt it",
+        open.join(", ")
+    ))
+}
+
+/// A port for each client URL and each metrics URL.
+fn client_ports(urls: &MemberUrls) -> Vec<PortConfig> {
+    let is_insecure = urls.open_client().is_some();
     let port = |protocol, url: &Url| PortConfig {
         allows_anonymous: true,
         ..PortConfig::new(protocol, &url.address)
     };
-    let for_clients = |url| port(PortProtocol::Client, url).insecure_if(open_client.is_some());
+    let for_clients = |url| port(PortProtocol::Client, url).insecure_if(is_insecure);
     let for_metrics = |url: &Url| {
         PortConfig { plain_text: PlainText::Never, ..port(PortProtocol::Metrics, url) }
             .insecure_if(!url.is_tls)
     };
-    config.ports.splice(
-        ..1,
-        clients.iter().chain(&http).map(for_clients).chain(metrics.iter().map(for_metrics)),
-    );
-    config.as_etcd = Some(AsEtcd {
-        peer_listen_more: addresses(&peers[1..]),
-        advertise_more: advertised.iter().skip(1).map(Url::text).collect(),
-        plain_peers: !peers_tls && config.cluster_secret.is_none(),
-        is_added: joins_existing_cluster(given)?,
-        strict_reconfig: given.is_on("strict-reconfig-check", true)?,
-        compaction: compaction(given)?,
-    });
-    Ok((config, notes))
+
+    let clients = urls.clients.iter().chain(&urls.http).map(for_clients);
+    clients.chain(urls.metrics.iter().map(for_metrics)).collect()
 }
 
 /// The URLs in a flag that advertises this member, or else `default`. As in etcd, `0.0.0.0` is
@@ -553,21 +667,23 @@ fn check_peer_tls(given: &EtcdFlags, config: &Config, peers_tls: bool) -> Result
         )
         .hint(
             "`tenure member secret > FILE` makes one: give it to each member in \
-            TENURE_CLUSTER_SECRET_FILE",
+             TENURE_CLUSTER_SECRET_FILE",
         ));
     }
     Err(Failure::usage("the peer URLs have https://, but their certificate is missing")
         .hint("add --peer-cert-file, --peer-key-file and --peer-trusted-ca-file"))
 }
 
+/// Reads how much history automatic compaction keeps. A retention of zero turns it off.
 fn compaction(given: &EtcdFlags) -> Result<Option<Compaction>, Failure> {
-    let (mode, text) =
-        (given.get("auto-compaction-mode"), given.get("auto-compaction-retention").unwrap_or("0"));
+    let mode = given.get("auto-compaction-mode").unwrap_or("periodic");
+    let text = given.get("auto-compaction-retention").unwrap_or("0");
     let number = text.parse::<u64>().ok();
     if number == Some(0) {
         return Ok(None);
     }
-    match (mode.unwrap_or("periodic"), number) {
+
+    match (mode, number) {
         ("periodic", Some(hours)) => {
             Ok(Some(Compaction::Periodic(Duration::from_secs(hours.saturating_mul(3600)))))
         }

@@ -37,15 +37,20 @@ fn first_document<T: DeserializeOwned + Default>(text: &str) -> Result<T, String
     Ok(documents.into_iter().next().unwrap_or_default())
 }
 
-/// An error names its line.
+/// Flattens a settings file into its settings, each with its group. An error names its line.
 pub(super) fn read(text: &str) -> Result<Vec<YamlSetting>, String> {
     let mut document: Map<String, Value> = first_document(text)?;
+
+    // Read the names again as strings, so that one that looks like a number keeps its spelling.
     let MemberNames { name, data_dir, initial_cluster_token } = first_document(text)?;
     for (key, exact) in
         [("name", name), ("data-dir", data_dir), ("initial-cluster-token", initial_cluster_token)]
     {
-        document.extend(exact.map(|exact| (key.to_owned(), Value::String(exact))));
+        if let Some(exact) = exact {
+            document.insert(key.to_owned(), Value::String(exact));
+        }
     }
+
     let setting = |group: &str, key, value| YamlSetting {
         group: group.to_owned(),
         key,

@@ -16,11 +16,15 @@ pub(super) fn passwords(
     text: &str,
     section: &str,
 ) -> Result<Option<BTreeMap<String, String>>, String> {
+    // Split the text into strings, words and punctuation. Comments match outside the group, and are
+    // dropped.
     let token =
         Regex::new(r#"(?s)//[^\n]*|/\*.*?\*/|("(?:[^"\\\n]|\\.)*"|'[^'\n]*'|[^\s{};="'/]+|\S)"#);
     let token = token.expect("the pattern is valid");
     let tokens: Vec<&str> =
-        token.captures_iter(text).filter_map(|it| Some(it.get(1)?.as_str())).collect();
+        token.captures_iter(text).filter_map(|found| Some(found.get(1)?.as_str())).collect();
+
+    // Find the tokens between the section's braces.
     let start =
         tokens.windows(2).position(|pair| pair[0].trim_matches('"') == section && pair[1] == "{");
     let Some(rest) = start.map(|start| &tokens[start + 2..]) else { return Ok(None) };
@@ -31,6 +35,8 @@ pub(super) fn passwords(
         )
     };
     let body = &rest[..rest.iter().position(|token| *token == "}").ok_or_else(malformed)?];
+
+    // Each entry names a login module, followed by options such as `user_NAME="PASSWORD"`.
     let mut passwords = BTreeMap::new();
     for entry in body.split(|token| *token == ";").filter(|entry| !entry.is_empty()) {
         let [module, _requirement, options @ ..] = entry else { return Err(malformed()) };
@@ -56,11 +62,11 @@ pub(super) fn passwords(
 fn unquote(value: &str) -> String {
     let inner = value
         .strip_prefix(['"', '\''])
-        .and_then(|it| it.strip_suffix(['"', '\'']))
+        .and_then(|rest| rest.strip_suffix(['"', '\'']))
         .unwrap_or(value);
     let mut letters = inner.chars();
     std::iter::from_fn(|| {
-        letters.next().and_then(|it| if it == '\\' { letters.next() } else { Some(it) })
+        letters.next().and_then(|letter| if letter == '\\' { letters.next() } else { Some(letter) })
     })
     .collect()
 }

@@ -46,11 +46,16 @@ pub(crate) struct ZookeeperArgs {
 /// Runs a member if this binary was invoked as `zkServer.sh`.
 pub(crate) fn run_if_script(all: &[OsString]) -> Option<CommandResult> {
     let (program, words) = all.split_first()?;
+    if Path::new(program).file_name()? != "zkServer.sh" {
+        return None;
+    }
+
+    // The script's arguments are `[--config DIRECTORY] VERB [FILE] [FLAGS]`.
     let (directory, words) = match words {
         [flag, directory, words @ ..] if flag == "--config" => (Some(directory.clone()), words),
-        _ => (std::env::var_os("ZOOCFGDIR").filter(|it| !it.is_empty()), words),
+        _ => (std::env::var_os("ZOOCFGDIR").filter(|directory| !directory.is_empty()), words),
     };
-    (Path::new(program).file_name()? == "zkServer.sh").then(|| match words {
+    Some(match words {
         [verb, words @ ..] if verb == "start-foreground" || verb == "status" => {
             let (file, flags): (PathBuf, _) = match words {
                 [file, flags @ ..] if !file.to_string_lossy().starts_with('-') => {
@@ -121,13 +126,17 @@ fn status(file: &Path) -> CommandResult {
         .iter()
         .find(|(flag, _)| *flag == "zookeeper")
         .map_or("", |(_, address)| address);
+
+    // The response to ZooKeeper's four-letter word `srvr` has a line with the mode.
     let ask = || {
-        let (mut stream, mut response) = (TcpStream::connect(address)?, String::new());
+        let mut stream = TcpStream::connect(address)?;
+        let mut response = String::new();
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.write_all(b"srvr")?;
         stream.take(1 << 16).read_to_string(&mut response).map(|_| response)
     };
     let response = ask().unwrap_or_else(|error| error.to_string());
+
     let mode = response.lines().find(|line| line.starts_with("Mode: "));
     let mode = mode.ok_or_else(|| {
         Failure::new(exit::FAILURE, format!("{address} does not serve: {}", response.trim()))
@@ -136,11 +145,14 @@ fn status(file: &Path) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Runs a member from a `zoo.cfg`. The `flags` of `tenure serve` override the file.
 pub(crate) fn run(ZookeeperArgs { file, flags }: ZookeeperArgs) -> CommandResult {
     let settings = read_settings(&file)?;
     let args = serve::with_defaults(&settings.flags, &flags)?;
     serve::prepare_process(&args)?;
     let mut config = serve::config(args.clone())?;
+
+    // Apply the settings that have no flag.
     for port in config.ports.iter_mut().filter(|port| port.protocol == PortProtocol::ZooKeeper) {
         port.plain_text = if settings.plain_clients { PlainText::Always } else { PlainText::Never };
         port.allows_anonymous = true;
@@ -150,14 +162,17 @@ pub(crate) fn run(ZookeeperArgs { file, flags }: ZookeeperArgs) -> CommandResult
         logins: settings.logins.clone(),
     });
     if let Some(tls) = config.client_tls.as_mut().filter(|tls| tls.trusted_ca.is_none()) {
-        (tls.trusted_ca, tls.is_certificate_optional) = (settings.optional_ca.clone(), true);
+        tls.trusted_ca = settings.optional_ca.clone();
+        tls.is_certificate_optional = true;
     }
+
     // A member's data directory always contains the file `identity`. A member that joins or rejoins
     // needs no data, because it gets the znodes from the cluster.
     let is_empty = config.join.is_none()
-        && !["identity", "peers"].iter().any(|it| config.data_dir.join(it).exists());
-    if let Some(directory) =
-        settings.directories.iter().find(|directory| is_empty && has_zookeeper_data(directory))
+        && !["identity", "peers"].iter().any(|file| config.data_dir.join(file).exists());
+    if is_empty
+        && let Some(directory) =
+            settings.directories.iter().find(|directory| has_zookeeper_data(directory))
     {
         let reason = format!(
             "{} contains ZooKeeper's data, and this member would start without it",
@@ -172,7 +187,10 @@ pub(crate) fn run(ZookeeperArgs { file, flags }: ZookeeperArgs) -> CommandResult
             quoted(&config.name)
         )));
     }
-    settings.notes(&config).iter().for_each(|note| tracing::warn!("{note}"));
+
+    for note in settings.notes(&config) {
+        tracing::warn!("{note}");
+    }
     serve::run_prepared(config, &args).map_err(|failure| match &failure.hint {
         Some(hint) if hint.contains("--listen HOST:PORT") => failure.hint(
             "this is Tenure's own port: admin.serverPort chooses another one, and 0 any free port",

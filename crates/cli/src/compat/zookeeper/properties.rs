@@ -15,12 +15,15 @@ pub(super) fn parse(text: &str) -> Result<Properties, String> {
         if first.is_empty() || first.starts_with(['#', '!']) {
             continue;
         }
+
         let mut line = first.to_owned();
         // An odd number of backslashes at the end continues the line.
         while (line.len() - line.trim_end_matches('\\').len()) % 2 == 1 {
             line.pop();
             line.push_str(lines.next().map_or("", |(next, _)| next));
         }
+
+        // The key ends at the first separator that is not escaped.
         let mut is_escaped = false;
         let end = line.find(|letter: char| {
             let ends_key = !is_escaped && (matches!(letter, '=' | ':') || letter.is_whitespace());
@@ -30,6 +33,7 @@ pub(super) fn parse(text: &str) -> Result<Properties, String> {
         let (key, value) = line.split_at(end.unwrap_or(line.len()));
         let value = value.trim_start();
         let value = value.strip_prefix(['=', ':']).unwrap_or(value);
+
         let pair = unescape(key).zip(unescape(value));
         let (key, value) =
             pair.ok_or_else(|| format!("line {number}: `\\u` needs four hexadecimal digits"))?;
@@ -39,7 +43,9 @@ pub(super) fn parse(text: &str) -> Result<Properties, String> {
 }
 
 fn unescape(text: &str) -> Option<String> {
-    let (mut units, mut letters) = (Vec::new(), text.chars());
+    // Java's `\u` escapes are UTF-16 units, and two of them may form one character.
+    let mut units = Vec::new();
+    let mut letters = text.chars();
     while let Some(letter) = letters.next() {
         let letter = match letter {
             '\\' => match letters.next()? {

@@ -136,12 +136,15 @@ impl ZooCfg {
         Self::of(keys, &format!("{} {jvm_flags}", flags.join(" ")))
     }
 
+    /// Translates the file's keys and the JVM's `-D` flags. Each phase removes the keys that it
+    /// understands.
     fn of(keys: Properties, jvm_flags: &str) -> Result<Self, String> {
         let mut settings = Self { keys, ..Self::default() };
         settings.add_system_properties(jvm_flags);
         settings.keys.retain(|key, value| !value.is_empty() || key == WORDS_KEY);
         settings.check_refused()?;
         settings.logins()?;
+
         let data_dir = PathBuf::from(settings.keys.remove("dataDir").ok_or("dataDir is not set")?);
         if data_dir.join(tenure_replica::IDENTITY_FILE).exists() {
             return Err(format!(
@@ -153,11 +156,13 @@ impl ZooCfg {
         }
         // Use a subdirectory, because a member owns every file in its data directory.
         settings.set("data-dir", data_dir.join("tenure").display());
+
         let client = settings.members(&data_dir)?;
         settings.client_port(client)?;
         settings.limits()?;
         settings.four_letter_words();
         settings.check_ignored()?;
+
         let log_dir = settings.keys.get("dataLogDir").map(PathBuf::from);
         settings.directories = std::iter::once(data_dir).chain(log_dir).collect();
         Ok(settings)
@@ -238,7 +243,7 @@ impl ZooCfg {
             for (keys, harmless, reason) in REFUSED {
                 let value = value.trim_start_matches("org.apache.zookeeper.server.auth.");
                 if starts_with_any(key, keys)
-                    && !harmless.iter().any(|it| value.eq_ignore_ascii_case(it))
+                    && !harmless.iter().any(|harmless| value.eq_ignore_ascii_case(harmless))
                 {
                     // Omit the value, which may be a password.
                     return Err(format!("{key} is refused: {reason}"));
@@ -261,31 +266,14 @@ impl ZooCfg {
         })
     }
 
+    /// Reads the SASL passwords, the super users, and the schemes that clients must log in with.
     fn logins(&mut self) -> Result<(), String> {
         // `check_refused` has left only the providers that are always on.
         self.keys.retain(|key, _| !key.starts_with("authProvider."));
         if let Some(file) = self.keys.remove(JAAS_KEY) {
-            let section = self.keys.remove("sasl.serverconfig").unwrap_or("Server".to_owned());
-            let text =
-                std::fs::read_to_string(file.trim_start_matches('=').trim_start_matches("file:"));
-            let passwords = text
-                .map_err(|error| error.to_string())
-                .and_then(|text| jaas::passwords(&text, &section));
-            self.logins.passwords =
-                passwords.map_err(|reason| format!("{JAAS_KEY}={file}: {reason}"))?;
-            match &mut self.logins.passwords {
-                Some(all) => {
-                    let replacement = self.keys.remove("SASLAuthenticationProvider.superPassword");
-                    all.get_mut("super")
-                        .into_iter()
-                        .zip(replacement)
-                        .for_each(|(password, new)| *password = new);
-                }
-                None => self
-                    .notes
-                    .push(format!("SASL is off, because {file} has no section `{section}`")),
-            }
+            self.read_jaas_file(&file)?;
         }
+
         for (prefix, scheme) in [
             ("DigestAuthenticationProvider.superDigest", "digest"),
             ("X509AuthenticationProvider.superUser", "x509"),
@@ -294,6 +282,8 @@ impl ZooCfg {
             let named = self.keys.extract_if(.., |key, _| key.starts_with(prefix));
             self.logins.super_users.extend(named.map(|(_, id)| (scheme.into(), id.into())));
         }
+
+        // A demand for SASL is refused if there are no passwords to check.
         let without_sasl =
             |key: &str| Err(format!("{key} is refused: SASL needs a JAAS file in -D{JAAS_KEY}"));
         if self.keys.remove("requireClientAuthScheme").is_some() {
@@ -323,6 +313,26 @@ impl ZooCfg {
         Ok(())
     }
 
+    fn read_jaas_file(&mut self, file: &str) -> Result<(), String> {
+        let wrong = |reason: String| format!("{JAAS_KEY}={file}: {reason}");
+        let section = self.keys.remove("sasl.serverconfig").unwrap_or("Server".to_owned());
+        let path = file.trim_start_matches('=').trim_start_matches("file:");
+        let text = std::fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
+        self.logins.passwords = jaas::passwords(&text, &section).map_err(wrong)?;
+
+        let Some(passwords) = &mut self.logins.passwords else {
+            self.notes.push(format!("SASL is off, because {file} has no section `{section}`"));
+            return Ok(());
+        };
+        let replacement = self.keys.remove("SASLAuthenticationProvider.superPassword");
+        if let Some(replacement) = replacement
+            && let Some(password) = passwords.get_mut("super")
+        {
+            *password = replacement;
+        }
+        Ok(())
+    }
+
     fn four_letter_words(&mut self) {
         let Some(list) = self.keys.remove(WORDS_KEY) else { return };
         // ZooKeeper always allows `srvr`, which its start script needs.
@@ -343,56 +353,29 @@ impl ZooCfg {
             [] | [_] => members.first(),
             _ => Some(find_own(&members, &data_dir.join("myid"))?),
         };
-        let is_near = |one: &ServerLine, other: &ServerLine| {
-            one.host == other.host || (is_loopback(&one.address()) && is_loopback(&other.address()))
-        };
-        let shares_machine = own.is_some_and(|own| {
-            let is_here = |it: &ServerLine| {
-                is_near(own, it) || (is_unspecified(&own.address()) && is_loopback(&it.address()))
-            };
-            members.iter().any(|it| it.id != own.id && is_here(it))
-        });
+
+        // Tenure's client port takes the place of ZooKeeper's admin server. Members on one machine
+        // cannot all use the default port, so they take any free one.
+        let shares_machine = own.is_some_and(|own| own.shares_machine(&members));
         match (self.switch("admin.enableServer")?, self.number::<u16>("admin.serverPort")?) {
             (None | Some(true), Some(port)) => self.set("listen", format!("127.0.0.1:{port}")),
             (None | Some(true), None) if !shares_machine => {}
             _ => self.set("listen", "127.0.0.1:0"),
         }
+
         let Some(own) = own else { return Ok(None) };
         self.set("name", format!("n{}", own.id));
         if members.len() > 1 {
-            if let Some(other) =
-                members.iter().find(|it| it.id != own.id && is_unspecified(&it.address()))
-            {
-                return Err(format!(
-                    "server.{}: only the line of this server may have {}",
-                    other.id, other.host
-                ));
-            }
-            // In containers, each server has 0.0.0.0 in its own line.
-            let towards_others = || {
-                let mut others = members
-                    .iter()
-                    .filter(|it| it.id != own.id)
-                    .filter_map(|it| resolve(&it.address()).ok());
-                let own_ip = others
-                    .find_map(|other| source_for(other.ip()).ok())
-                    .unwrap_or(Ipv4Addr::UNSPECIFIED.into());
-                external_address(SocketAddr::new(own_ip, own.port)).to_string()
-            };
-            let address = |it: &ServerLine| {
-                if is_unspecified(&it.address()) { towards_others() } else { it.address() }
-            };
-            let cluster: Vec<String> =
-                members.iter().map(|it| format!("n{}={}", it.id, address(it))).collect();
-            self.set("cluster", cluster.join(","));
+            self.set("cluster", own.cluster_flag(&members)?);
         }
+
         match self.switch("quorumListenOnAllIPs")? {
             Some(true) => self.set("peer-listen", format!("0.0.0.0:{}", own.port)),
             _ => self.set("peer-listen", own.address()),
         }
         if self.switch("sslQuorum")? == Some(true) {
-            let (keys, trusted) =
-                (self.pem_file("ssl.quorum.keyStore")?, self.pem_file("ssl.quorum.trustStore")?);
+            let keys = self.pem_file("ssl.quorum.keyStore")?;
+            let trusted = self.pem_file("ssl.quorum.trustStore")?;
             self.flags.extend([
                 ("peer-cert", keys.clone()),
                 ("peer-key", keys),
@@ -402,6 +385,8 @@ impl ZooCfg {
         Ok(own.client.clone())
     }
 
+    /// Sets the port for ZooKeeper clients, and its TLS. `of_member` is the client address in this
+    /// member's `server.ID` line.
     fn client_port(&mut self, of_member: Option<String>) -> Result<(), String> {
         let plain = match (self.address("clientPort")?, of_member) {
             (Some(own), Some(other)) if own.rsplit(':').next() != other.rsplit(':').next() => {
@@ -413,6 +398,7 @@ impl ZooCfg {
             (Some(own), Some(other)) => Some(if own.starts_with("0.0.0.0:") { other } else { own }),
             (own, other) => own.or(other),
         };
+
         self.plain_clients = plain.is_some();
         let address = match (plain, self.address("secureClientPort")?) {
             (Some(address), None) | (None, Some(address)) => address,
@@ -427,6 +413,9 @@ impl ZooCfg {
         if self.plain_clients && self.switch("client.portUnification")? != Some(true) {
             return Ok(());
         }
+
+        // The port accepts TLS, so it needs a certificate, and perhaps an authority for its
+        // clients.
         let keys = self.pem_file("ssl.keyStore")?;
         self.flags.extend([("cert-file", keys.clone()), ("key-file", keys)]);
         self.versions_and_cipher_suites()?;
@@ -453,8 +442,9 @@ impl ZooCfg {
         let mut needs_1_3 =
             versions.is_some_and(|all| all.contains("TLSv1.3") && !all.contains("TLSv1.2"));
         if let Some(list) = self.keys.remove("ssl.ciphersuites") {
-            let is_supported = |it: &&str| {
-                it.starts_with("TLS_ECDHE_") && (it.contains("_GCM_") || it.contains("_CHACHA20_"))
+            let is_supported = |suite: &&str| {
+                suite.starts_with("TLS_ECDHE_")
+                    && (suite.contains("_GCM_") || suite.contains("_CHACHA20_"))
             };
             let suites: Vec<_> = list.split(',').map(str::trim).filter(is_supported).collect();
             if !suites.is_empty() {
@@ -511,7 +501,9 @@ impl ZooCfg {
         Ok(file)
     }
 
+    /// Translates the limits on sessions, connections and requests, and `forceSync`.
     fn limits(&mut self) -> Result<(), String> {
+        // A session timeout that is missing or -1 defaults to a number of ticks.
         let tick = self
             .number::<std::num::NonZeroU32>("tickTime")?
             .map_or(TICK_MS, |tick| tick.get().into());
@@ -520,7 +512,8 @@ impl ZooCfg {
             Some(ms) if ms > 0 => Ok(ms as u64),
             Some(ms) => Err(format!("{key}={ms}: this must be greater than zero")),
         };
-        let (min, max) = (timeout("minSessionTimeout", 2)?, timeout("maxSessionTimeout", 20)?);
+        let min = timeout("minSessionTimeout", 2)?;
+        let max = timeout("maxSessionTimeout", 20)?;
         if min > max {
             return Err(format!(
                 "minSessionTimeout ({min} ms) is above maxSessionTimeout ({max} ms)"
@@ -528,12 +521,14 @@ impl ZooCfg {
         }
         self.set("zookeeper-min-session-timeout", format!("{min}ms"));
         self.set("zookeeper-max-session-timeout", format!("{max}ms"));
+
         if let Some(max @ 1..) = self.number::<u32>("maxClientCnxns")? {
             self.set("zookeeper-max-client-connections", max);
         }
         if self.switch("forceSync")? == Some(false) {
             self.set("unsafe-no-fsync", "");
         }
+
         if let Some(text) = self.keys.remove(MAX_BUFFER) {
             let bytes = text
                 .strip_prefix("0x")
@@ -551,6 +546,7 @@ impl ZooCfg {
 }
 
 impl ServerLine {
+    /// Parses `server.ID=HOST:PORT:ELECTION-PORT[:participant][;CLIENT-ADDRESS]`.
     fn parse(key: &str, value: &str) -> Result<Self, &'static str> {
         const FORM: &str = "write server.ID=HOST:PORT:PORT, and optionally ;CLIENT-PORT";
         let id = key.trim_start_matches("server.").parse().map_err(|_| FORM)?;
@@ -564,14 +560,52 @@ impl ServerLine {
         if peer.contains('|') {
             return Err("a member can have only one address");
         }
+
         let (rest, election_port) =
             peer.trim_end_matches(":participant").rsplit_once(':').ok_or(FORM)?;
         let (host, port) =
             rest.rsplit_once(':').filter(|(host, _)| !host.is_empty()).ok_or(FORM)?;
-        let port = election_port.parse::<u16>().and(port.parse()).map_err(|_| FORM)?;
-        let client =
-            client.map(|it| if it.contains(':') { it.to_owned() } else { format!("0.0.0.0:{it}") });
+        // The election port is not used, but must be valid.
+        election_port.parse::<u16>().map_err(|_| FORM)?;
+        let port = port.parse().map_err(|_| FORM)?;
+        let client = client.map(|client| {
+            if client.contains(':') { client.to_owned() } else { format!("0.0.0.0:{client}") }
+        });
         Ok(Self { id, host: host.to_owned(), port, client })
+    }
+
+    /// Whether another of the `members` runs on this server's machine.
+    fn shares_machine(&self, members: &[Self]) -> bool {
+        let is_local = || is_loopback(&self.address()) || is_unspecified(&self.address());
+        let mut others = members.iter().filter(|member| member.id != self.id);
+        others.any(|other| other.host == self.host || (is_local() && is_loopback(&other.address())))
+    }
+
+    /// The value of `--cluster` for this server, which is one of the `members`.
+    fn cluster_flag(&self, members: &[Self]) -> Result<String, String> {
+        let others = || members.iter().filter(|member| member.id != self.id);
+        if let Some(other) = others().find(|other| is_unspecified(&other.address())) {
+            return Err(format!(
+                "server.{}: only the line of this server may have {}",
+                other.id, other.host
+            ));
+        }
+
+        // In containers, each server has 0.0.0.0 in its own line. Use the address from which it
+        // reaches the others.
+        let towards_others = || {
+            let ip = others()
+                .filter_map(|other| resolve(&other.address()).ok())
+                .find_map(|other| source_for(other.ip()).ok())
+                .unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+            external_address(SocketAddr::new(ip, self.port)).to_string()
+        };
+        let entry = |member: &Self| {
+            let address =
+                if is_unspecified(&member.address()) { towards_others() } else { member.address() };
+            format!("n{}={address}", member.id)
+        };
+        Ok(members.iter().map(entry).collect::<Vec<_>>().join(","))
     }
 
     fn address(&self) -> String {
@@ -597,7 +631,8 @@ fn starts_with_any(key: &str, beginnings: &str) -> bool {
 
 /// The `-D` flags for the server in a shell script, without running it.
 fn flags_in_script(text: &str) -> Vec<String> {
-    let (mut flags, mut is_for_clients) = (Vec::new(), false);
+    let mut flags = Vec::new();
+    let mut is_for_clients = false;
     let text = text.replace(['"', '\'', '\\'], "").replace([';', '}', ')'], " ");
     for word in text
         .lines()
@@ -610,7 +645,7 @@ fn flags_in_script(text: &str) -> Vec<String> {
         let flag = word.find("-D").filter(|_| !is_for_clients).map(|start| &word[start..]);
         // The value of a variable is unknown, so assume that it turns a restriction on.
         flags.extend(
-            flag.filter(|it| !it.contains('$') || may_restrict_access(it)).map(str::to_owned),
+            flag.filter(|flag| !flag.contains('$') || may_restrict_access(flag)).map(str::to_owned),
         );
     }
     flags
