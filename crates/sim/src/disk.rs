@@ -474,7 +474,8 @@ impl File {
 }
 
 fn put(image: &mut Vec<u8>, offset: u64, data: &[u8]) {
-    let (start, end) = (offset as usize, offset as usize + data.len());
+    let start = offset as usize;
+    let end = start + data.len();
     if image.len() < end {
         image.resize(end, 0);
     }
@@ -556,12 +557,14 @@ impl Disk for SimDisk {
         })
     }
 
+    /// Writes without syncing. The disk may be full, fail half-way, or lose power just afterwards.
     fn write(&mut self, name: &str, offset: u64, data: &[u8]) -> io::Result<()> {
         let directory = &mut *self.directory();
-        let last = directory.step()?;
+        let loses_power = directory.step()?;
         let end = offset + data.len() as u64;
-        let grows = end.saturating_sub(directory.file(name)?.current.len() as u64);
-        directory.check_capacity(grows)?;
+        let growth = end.saturating_sub(directory.file(name)?.current.len() as u64);
+        directory.check_capacity(growth)?;
+
         if let Err(error) = directory.fault(directory.faults.write) {
             // A failed write may still have written part of its data.
             let part = directory.random.index(data.len() + 1);
@@ -569,6 +572,8 @@ impl Disk for SimDisk {
             return Err(error);
         }
         directory.file(name)?.write(offset, data);
+
+        // Remember the last write to the log, where damage looks like a torn write.
         if name.starts_with("log-") {
             // The calls between two syncs count as one write.
             let earlier = directory
@@ -576,12 +581,13 @@ impl Disk for SimDisk {
                 .get(name)
                 .map(|start| (*start, start + directory.last_write_len));
             let (start, end) =
-                earlier.map_or((offset, end), |it| (it.0.min(offset), it.1.max(end)));
+                earlier.map_or((offset, end), |(from, to)| (from.min(offset), to.max(end)));
             directory.unsynced_from.insert(name.to_owned(), start);
             directory.last_write = Some((name.to_owned(), start));
             directory.last_write_len = end - start;
         }
-        if last { Err(power_lost_error()) } else { Ok(()) }
+
+        if loses_power { Err(power_lost_error()) } else { Ok(()) }
     }
 
     fn sync(&mut self, name: &str) -> io::Result<()> {
@@ -661,7 +667,9 @@ mod tests {
 
     #[test]
     fn synced_writes_survive_and_unsynced_ones_may_not() {
-        let (mut lost, mut kept, mut torn) = (0, 0, 0);
+        let mut lost = 0;
+        let mut kept = 0;
+        let mut torn = 0;
         for seed in 0..200 {
             let mut d = disk(seed);
             d.create("a", 4096).unwrap();
@@ -701,7 +709,8 @@ mod tests {
 
     #[test]
     fn names_without_a_directory_sync_may_be_lost() {
-        let (mut old, mut new) = (0, 0);
+        let mut old = 0;
+        let mut new = 0;
         for seed in 0..100 {
             let mut d = disk(seed);
             d.create("a", 1).unwrap();

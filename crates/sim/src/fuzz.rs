@@ -16,8 +16,12 @@ use tenure_replica::{Config, Effects, Hello, Lane, Member, Millis, OpenError, ru
 /// Runs a few hundred mutations of one seed.
 pub fn run(seed: u64, verbose: bool) -> Result<Counts, String> {
     let mut random = Random::new(seed);
-    let (mut machine, mut out) = (Machine::new(), ApplyOutput::default());
-    let (mut batches, mut replies) = (Vec::new(), Vec::new());
+
+    // Apply a random log, to get valid batches, replies and snapshot blocks.
+    let mut machine = Machine::new();
+    let mut out = ApplyOutput::default();
+    let mut batches = Vec::new();
+    let mut replies = Vec::new();
     for (at, batch) in lists::log(seed, 20) {
         batches.push(batch.encode());
         machine.apply(at, batch, &mut out).map_err(|f| f.to_string())?;
@@ -25,20 +29,26 @@ pub fn run(seed: u64, verbose: bool) -> Result<Counts, String> {
     }
     machine.snapshot_begin();
     let blocks: Vec<_> = std::iter::from_fn(|| machine.snapshot_next(400)).collect();
+
     for _ in 0..100 {
         // Everything that is accepted must survive encoding and decoding.
-        if let Ok(batch) = Batch::decode(&mutate(random.pick(&batches).clone(), &mut random))
+        let bytes = mutate(random.pick(&batches).clone(), &mut random);
+        if let Ok(batch) = Batch::decode(&bytes)
             && Batch::decode(&batch.encode()).as_ref() != Ok(&batch)
         {
             return Err(format!("{batch:?} is not read back"));
         }
-        if let Ok(reply) = Reply::decode(&mutate(random.pick(&replies).clone(), &mut random))
+
+        let bytes = mutate(random.pick(&replies).clone(), &mut random);
+        if let Ok(reply) = Reply::decode(&bytes)
             && Reply::decode(&encoded(&reply)).as_ref() != Ok(&reply)
         {
             return Err(format!("{reply:?} is not read back"));
         }
+
         load_mutated(&blocks, &mut random);
     }
+
     send_mutated_hellos(&mut random)?;
     open_mutated(seed, &mut random, verbose)?;
     Ok(Counts::default())
@@ -94,12 +104,15 @@ fn send_mutated_hellos(random: &mut Random) -> Result<(), String> {
     let config = Config { peers, ..config(random) };
     let mut member =
         Member::open(SimDisk::new(random.fork()), config, Millis(0)).map_err(|e| e.to_string())?;
+
     for peer in 2..=3 {
-        let (name, storage) = (format!("n{peer}"), [peer as u8; 16]);
+        let name = format!("n{peer}");
+        let storage = [peer as u8; 16];
         let hello = Hello { member: MemberId(peer), name, boot: peer, storage, ..member.hello(0) };
         if let Some(hello) = Hello::decode(&mutate(hello.encode(), random)) {
             let _ = member.handle_hello(&hello, 0);
         }
+
         member
             .poll(Millis(1), &mut Effects::default(), &mut drop_messages)
             .map_err(|f| format!("a hello stops the member: {f}"))?;
@@ -107,11 +120,11 @@ fn send_mutated_hellos(random: &mut Random) -> Result<(), String> {
     Ok(())
 }
 
-/// Mutates one file of a directory with a log and a snapshot. The directory must open or be
-/// refused.
-fn open_mutated(seed: u64, random: &mut Random, verbose: bool) -> Result<(), String> {
+/// Runs a single member until its directory has a log and a snapshot.
+fn filled_directory(seed: u64, random: &mut Random) -> Result<SimDisk, String> {
     let disk = SimDisk::new(random.fork());
     let mut member = open(disk.clone(), random).map_err(|e| e.to_string())?;
+
     for (now, (_, batch)) in (1..).zip(lists::log(seed, 30)) {
         // Skip operations that would need responses from other members.
         let is_alone = |op: &Op| {
@@ -124,15 +137,26 @@ fn open_mutated(seed: u64, random: &mut Random, verbose: bool) -> Result<(), Str
             // Ignore refusals: these transactions only serve to fill the directory with data.
             let _ = member.submit(txn);
         }
+
         let mut out = Effects::default();
         member.poll(Millis(100 * now), &mut out, &mut drop_messages).map_err(|f| f.to_string())?;
-        out.jobs.into_iter().for_each(|job| member.job_done(run_job(&mut disk.clone(), job)));
+        for job in out.jobs {
+            member.job_done(run_job(&mut disk.clone(), job));
+        }
     }
-    drop(member);
+    Ok(disk)
+}
+
+/// Mutates one file of a directory at a time. The directory must open or be refused, without a
+/// panic.
+fn open_mutated(seed: u64, random: &mut Random, verbose: bool) -> Result<(), String> {
+    let disk = filled_directory(seed, random)?;
     let names = disk.names();
     for _ in 0..10 {
         let copy = disk.copy();
         let name = random.pick(&names);
+
+        // Strip trailing zeros so that the mutation hits data, and sometimes put them back.
         let mut content = copy.content(name).unwrap_or_default();
         let len = content.len();
         content.truncate(content.iter().rposition(|&b| b != 0).map_or(0, |last| last + 1));
@@ -141,6 +165,7 @@ fn open_mutated(seed: u64, random: &mut Random, verbose: bool) -> Result<(), Str
             mutated.resize(len.max(mutated.len()), 0);
         }
         copy.overwrite(name, mutated);
+
         match open(copy, random) {
             Ok(mut member) => {
                 let _ = member.poll(Millis(1), &mut Effects::default(), &mut drop_messages);
@@ -162,7 +187,8 @@ fn open(disk: SimDisk, random: &mut Random) -> Result<Member<SimDisk>, OpenError
 /// A single-member configuration with small log segments and frequent snapshots.
 pub(crate) fn config(random: &mut Random) -> Config {
     let mut config = Config::alone(MemberId(1), "fuzzed", random.u64(), random.bytes());
-    (config.first_segment_bytes, config.segment_bytes) = (64 << 10, 64 << 10);
+    config.first_segment_bytes = 64 << 10;
+    config.segment_bytes = 64 << 10;
     config.snapshot_log_bytes = 1 << 10;
     config
 }

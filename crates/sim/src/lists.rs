@@ -63,9 +63,11 @@ struct ListRun {
 pub fn run(seed: u64, verbose: bool) -> Result<Counts, String> {
     let mut random = Random::new(seed);
     let entries = random.between(20, 120);
-    let (generator, counts) = (EntryGenerator::new(random), Counts::default());
+    let generator = EntryGenerator::new(random);
+    let counts = Counts::default();
     let mut list =
         ListRun { generator, machine: Machine::new(), done: Vec::new(), counts, verbose };
+
     match list.play(entries) {
         Ok(()) => Ok(list.counts),
         // Replaying the entries alone may not reproduce a snapshot or compaction bug; then report
@@ -86,7 +88,8 @@ fn shrink(mut log: Vec<Entry>) -> Option<(Vec<Entry>, String)> {
             let mut shorter = log.clone();
             shorter[n].1.txns.remove(txn);
             if let Err(still) = compare_all(&shorter) {
-                (log, reason) = (shorter, still);
+                log = shorter;
+                reason = still;
             }
         }
     }
@@ -95,7 +98,8 @@ fn shrink(mut log: Vec<Entry>) -> Option<(Vec<Entry>, String)> {
 }
 
 fn compare_all(log: &[Entry]) -> Result<(), String> {
-    let (mut machine, mut model) = (Machine::new(), Model::default());
+    let mut machine = Machine::new();
+    let mut model = Model::default();
     for (at, batch) in log {
         compare_entry(&mut machine, *at, batch, &model.apply(*at, batch))?;
         compare_state(&machine, &model)?;
@@ -114,9 +118,12 @@ fn compare_entry(
     let decoded =
         Batch::decode(&bytes).map_err(|e| format!("{batch:?} cannot be decoded: {e:?}"))?;
     compare("an entry that is read back", &decoded, batch)?;
+
     let mut out = ApplyOutput::default();
     machine.apply_encoded(at, &bytes, &mut out).map_err(|f| f.to_string())?;
     check_order(&out.changes)?;
+
+    // The model predicts only the changes of plain keys.
     let keys: Vec<Record> = out
         .changes
         .iter()
@@ -124,6 +131,8 @@ fn compare_entry(
         .filter(|r| r.key()[0] == Space::Keys as u8)
         .collect();
     compare(&format!("{batch:?}\nthe changes"), &keys, &wanted.keys)?;
+
+    // The same callers must get the same replies, and each reply must survive encoding.
     let tickets =
         |replies: &[(Ticket, Reply)]| replies.iter().map(|(ticket, _)| *ticket).collect::<Vec<_>>();
     compare(
@@ -139,6 +148,7 @@ fn compare_entry(
                 .and_then(|n| batch.txns.get(n as usize));
             return Err(format!("{txn:?}\ngot      {got:?}\nwanted   {wanted:?}"));
         }
+
         let mut bytes = Vec::new();
         got.encode(&mut bytes);
         if Reply::decode(&bytes).as_ref() != Ok(got) {
@@ -167,6 +177,7 @@ fn check_order(changes: &[Change]) -> Result<(), String> {
     Ok(())
 }
 
+/// Compares the keys, revisions, sessions, locks and members of the machine and the model.
 fn compare_state(machine: &Machine, model: &Model) -> Result<(), String> {
     let all =
         Span { start: Key::new(Space::Keys, NS, b""), end: Some(Key::end_of(Space::Keys, NS)) };
@@ -174,17 +185,21 @@ fn compare_state(machine: &Machine, model: &Model) -> Result<(), String> {
     compare("keys", &live, &model.live())?;
     compare("the revision", &machine.revision().0, &model.revision())?;
     compare("the compacted revision", &machine.compacted().0, &model.compacted())?;
+
     let sessions: Vec<_> =
         machine.sessions(SessionId(0), usize::MAX).iter().map(|s| (s.id, s.token)).collect();
     compare("sessions", &sessions, &model.sessions())?;
+
     let locks: Vec<_> = machine
         .locks(NS, b"", None, usize::MAX)
         .into_iter()
-        .filter_map(|l| {
-            Some((l.name.to_vec(), l.holder?, l.waiters.iter().map(|w| w.session).collect()))
+        .filter_map(|lock| {
+            let waiters = lock.waiters.iter().map(|waiter| waiter.session).collect();
+            Some((lock.name.to_vec(), lock.holder?, waiters))
         })
         .collect();
     compare("locks", &locks, &model.locks())?;
+
     compare("members", &machine.members().cloned().collect::<Vec<_>>().as_slice(), &model.members())
 }
 
@@ -210,12 +225,16 @@ impl ListRun {
         compare_state(&self.machine, &self.generator.model)
     }
 
+    /// Applies the transactions as one entry to the model and the machine, and compares the
+    /// results.
     fn entry(&mut self, txns: Vec<Txn>) -> Result<(), String> {
         let (at, batch, expected) = self.generator.entry(txns);
         if self.verbose {
             println!("{batch:?}");
         }
         self.done.push((at, batch.clone()));
+
+        // Count the rare outcomes, to show that the lists reach them.
         self.counts.add("transactions", batch.txns.len() as u64);
         for (ticket, reply) in &expected.replies {
             let waited = ticket.number < batch.origin.first;
@@ -231,6 +250,7 @@ impl ListRun {
                 Err(_) => {}
             }
         }
+
         compare_entry(&mut self.machine, at, &batch, &expected)
     }
 
@@ -239,8 +259,9 @@ impl ListRun {
     fn reload(&mut self) -> Result<(), String> {
         let pinned = self.machine.snapshot_begin();
         let expected = state::dump(&self.machine);
+
         let mut loader = SnapshotLoader::new();
-        let first = self.done.len();
+        let first_later_entry = self.done.len();
         let mut blocks = 0;
         while let Some(block) =
             self.machine.snapshot_next(self.generator.random.between(1, 2000) as usize)
@@ -258,11 +279,14 @@ impl ListRun {
                 self.entry(txns)?;
             }
         }
+
+        // The snapshot must hold the state at its start, whatever was applied meanwhile.
         let mut loaded = loader.finish().map_err(|e| format!("a snapshot is refused: {e:?}"))?;
         compare("the position of the snapshot", &loaded.position(), &pinned)?;
         compare("the state of the snapshot", &state::dump(&loaded), &expected)?;
+
         let mut out = ApplyOutput::default();
-        for (at, batch) in &self.done[first..] {
+        for (at, batch) in &self.done[first_later_entry..] {
             loaded.apply(*at, batch.clone(), &mut out).map_err(|f| f.to_string())?;
         }
         compare(
@@ -270,6 +294,7 @@ impl ListRun {
             &state::dump(&loaded),
             &state::dump(&self.machine),
         )?;
+
         self.machine = loaded;
         self.counts.add("snapshots", 1);
         Ok(())
@@ -336,17 +361,20 @@ impl EntryGenerator {
         (self.at, batch, expected)
     }
 
+    /// Draws the next transaction: a retry, a membership change, or a new request.
     fn txn(&mut self) -> Txn {
         if !self.earlier_requests.is_empty() && self.random.chance(1, 10) {
-            let mut again = self.random.pick(&self.earlier_requests).clone();
+            let mut retry = self.random.pick(&self.earlier_requests).clone();
+            // Sometimes reuse the request id for different content.
             if self.random.chance(1, 8) {
-                again.requires.push(self.requirement());
+                retry.requires.push(self.requirement());
             }
-            return again;
+            return retry;
         }
         if self.random.chance(self.member_weight, 16) {
             return self.member_txn();
         }
+
         let mut txn = match self.random.weighted(&[6, 3, 6, 2, 6, 3, 1, 2]) {
             0 => self.kv_txn(),
             1 => Txn::of(self.range()),
@@ -362,6 +390,8 @@ impl EntryGenerator {
         if self.random.chance(1, 6) {
             txn.requires.push(self.requirement());
         }
+
+        // Give some transactions a request id, and keep them for later retries.
         if self.random.chance(1, 3) {
             txn.request = Some(self.request_id());
             if self.earlier_requests.len() < 40 {
@@ -432,8 +462,11 @@ impl EntryGenerator {
         }
     }
 
+    /// Draws a range read with a random combination of options.
     fn range(&mut self) -> Op {
         let mut range = Range::of(self.span());
+
+        // Revisions are mostly unset (zero), and sometimes lie in the future.
         let bound = |random: &mut Random| {
             if random.chance(1, 8) { random.below(self.model.revision() + 2) as i64 } else { 0 }
         };
@@ -442,10 +475,11 @@ impl EntryGenerator {
         } else {
             0
         };
-        (range.min_mod_revision, range.max_mod_revision) =
-            (bound(&mut self.random), bound(&mut self.random));
-        (range.min_create_revision, range.max_create_revision) =
-            (bound(&mut self.random), bound(&mut self.random));
+        range.min_mod_revision = bound(&mut self.random);
+        range.max_mod_revision = bound(&mut self.random);
+        range.min_create_revision = bound(&mut self.random);
+        range.max_create_revision = bound(&mut self.random);
+
         range.limit = self.random.below(5) as i64;
         range.order =
             *self.random.pick(&[Order::None, Order::None, Order::Ascending, Order::Descending]);
@@ -456,7 +490,8 @@ impl EntryGenerator {
             SortBy::ModRevision,
             SortBy::Value,
         ]);
-        (range.keys_only, range.count_only) = (self.random.chance(1, 6), self.random.chance(1, 6));
+        range.keys_only = self.random.chance(1, 6);
+        range.count_only = self.random.chance(1, 6);
         Op::Range(range)
     }
 
@@ -491,6 +526,8 @@ impl EntryGenerator {
         txn
     }
 
+    /// Draws up to three operations on keys, with transactions nested up to `depth` levels. Skips
+    /// writes that overlap `used_spans`, since a transaction may write each key only once.
     fn kv_ops(&mut self, used_spans: &mut Vec<Span>, depth: u64) -> Vec<Op> {
         let mut ops = Vec::new();
         for _ in 0..self.random.below(4) {
@@ -547,8 +584,9 @@ impl EntryGenerator {
         Op::SessionExpire { session, token, term }
     }
 
+    /// Draws a lock acquire, which sometimes creates its own session.
     fn acquire(&mut self) -> Op {
-        let made = self.random.chance(1, 5).then(|| self.create());
+        let new_session = self.random.chance(1, 5).then(|| self.create());
         let name = if self.random.chance(2, 3) { "x".to_owned() } else { self.lock_name() };
         let wait = match self.random.below(5) {
             // Only lock `x` has waiters, so that waits never form a cycle, which the model does not
@@ -558,10 +596,11 @@ impl EntryGenerator {
             1 => Wait::Forever,
             _ => Wait::Ms(self.random.below(3_000)),
         };
+
         let request = v1::LockAcquireRequest {
             name,
-            session: if made.is_some() { 0 } else { self.session_id().0 },
-            ttl_ms: made.as_ref().map_or(0, |create| create.ttl_ms),
+            session: if new_session.is_some() { 0 } else { self.session_id().0 },
+            ttl_ms: new_session.as_ref().map_or(0, |create| create.ttl_ms),
             owner_id: if self.random.chance(1, 3) {
                 format!("o{}", self.random.below(3))
             } else {
@@ -572,7 +611,7 @@ impl EntryGenerator {
         };
         Op::Call(Box::new(LoggedCall {
             call: Call::LockAcquire(request),
-            server_input: made
+            server_input: new_session
                 .map_or(ServerInput::Nothing, |create| ServerInput::Session(create.id)),
         }))
     }
@@ -606,6 +645,7 @@ impl EntryGenerator {
             };
             txn.then.push(op);
         }
+
         // Make some transactions invalid: write a key twice, or add an operation that must be the
         // only one.
         match self.random.below(12) {
@@ -626,9 +666,13 @@ impl EntryGenerator {
         Txn { request, ..Txn::of(self.member_op()) }
     }
 
+    /// Draws a membership operation. Ids, names and addresses are few and may be zero or empty, so
+    /// that many operations conflict or are invalid.
     fn member_op(&mut self) -> Op {
         let word = |n: u64| if n == 0 { Box::default() } else { format!("w{n}").into() };
-        let (id, peer) = (MemberId(self.random.between(1, 5)), word(self.random.below(6)));
+        let id = MemberId(self.random.between(1, 5));
+        let peer = word(self.random.below(6));
+
         match self.random.weighted(&[6, 2, 2, 1, 4, 1, 1]) {
             0 => Op::MemberAdd {
                 id: MemberId(self.random.below(6)),
@@ -671,6 +715,7 @@ fn compare<T: PartialEq + std::fmt::Debug>(label: &str, got: &T, wanted: &T) -> 
 /// numbers that the model does not reproduce.
 fn equal(wanted: &Reply, got: &Reply) -> bool {
     let (Err(want), Err(reason)) = (&wanted.result, &got.result) else { return wanted == got };
+
     let reason = reason.cause();
     let is_same = match want {
         want if want.is_outcome_unknown() => reason.is_outcome_unknown(),
@@ -699,7 +744,7 @@ mod tests {
         assert!(
             ["granted later", "replayed", "limited", "snapshots"]
                 .iter()
-                .all(|it| all.sum(it) > 100),
+                .all(|name| all.sum(name) > 100),
             "{all:?}"
         );
     }

@@ -106,10 +106,12 @@ const SEEDS: [(Case, u64, u64); 16] = [
 ];
 
 impl Case {
+    /// Runs one seed of this case, and returns its counts or the reason for its failure.
     fn run(self, seed: u64, verbose: bool) -> Result<Counts, String> {
         let cluster = Options { verbose, ..Options::default() };
         let alone = Options { alone: true, ..cluster };
         let simulate = |seed, options| world::run(seed, options).map(|report| report.counts);
+
         match self {
             Self::All => Err("it has no seeds of its own".to_owned()),
             Self::Member => simulate(seed, alone),
@@ -132,6 +134,7 @@ impl Case {
             }
             Self::Wipes => simulate(seed, Options { wipes: true, ..cluster }),
             Self::Rollback => world::run_rollback(seed, verbose, None).map(|report| report.counts),
+            // As for `Crash`, the seed selects a scenario and a disk call.
             Self::RecordsCrash => simulate(
                 seed / 1_000,
                 Options { records: true, die_at: Some(seed % 1_000), ..alone },
@@ -152,7 +155,9 @@ impl Case {
             Ok(counts) => return Some(counts),
             Err(reason) => shortened(&reason.replace('\n', " | ")),
         };
-        let (commit, name) = (git("rev-parse --short=12 HEAD"), self.name());
+
+        let commit = git("rev-parse --short=12 HEAD");
+        let name = self.name();
         println!(
             "FAIL seed {seed} commit {commit}: {reason}\nrepeat: {name} --seed {seed} --trace"
         );
@@ -201,7 +206,8 @@ impl Summary {
     /// Runs the seeds in parallel. They are independent, so each thread takes the next unclaimed
     /// one.
     fn run(&mut self, case: Case, seeds: Range<u64>, tier: Option<Tier>, verbose: bool) {
-        let (next, summary) = (AtomicU64::new(seeds.start), Mutex::new(self));
+        let next = AtomicU64::new(seeds.start);
+        let summary = Mutex::new(self);
         let work = || {
             loop {
                 let seed = next.fetch_add(1, Ordering::Relaxed);
@@ -211,6 +217,7 @@ impl Summary {
                 if tier.is_some_and(|tier| tier != Tier::of(seed)) {
                     continue;
                 }
+
                 let result = case.run_and_report(seed, verbose);
                 let mut summary = summary.lock().unwrap_or_else(PoisonError::into_inner);
                 match result {
@@ -222,8 +229,13 @@ impl Summary {
                 }
             }
         };
+
         let threads = std::thread::available_parallelism().map_or(1, |n| n.get()).min(4);
-        std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(work))));
+        std::thread::scope(|scope| {
+            for _ in 0..threads {
+                scope.spawn(work);
+            }
+        });
     }
 }
 
@@ -233,27 +245,30 @@ fn main() -> ExitCode {
         // Silence the panic hook: panics are caught and reported as failures with their seed.
         std::panic::set_hook(Box::new(|_| {}));
     }
-    let (mut summary, began) = (Summary::default(), Instant::now());
-    let fresh = first_varying_seed(&git("ls-tree -r --full-tree HEAD crates"));
-    for (one, always, new) in
-        SEEDS.into_iter().filter(|(one, ..)| case == Case::All || *one == case)
-    {
+
+    let mut summary = Summary::default();
+    let began = Instant::now();
+    let first_varying = first_varying_seed(&git("ls-tree -r --full-tree HEAD crates"));
+    let selected = SEEDS.into_iter().filter(|(listed, ..)| case == Case::All || *listed == case);
+    for (case, fixed, varying) in selected {
         match (seed, seeds) {
-            (Some(seed), _) => summary.run(one, seed..seed + 1, tier, trace),
-            (None, Some(seeds)) => summary.run(one, from..from.saturating_add(seeds), tier, trace),
+            (Some(seed), _) => summary.run(case, seed..seed + 1, tier, trace),
+            (None, Some(seeds)) => summary.run(case, from..from.saturating_add(seeds), tier, trace),
+            // By default, run the fixed seeds, and others that change with the source code.
             (None, None) => {
-                summary.run(one, 0..always, tier, trace);
-                summary.run(one, fresh..fresh + new, tier, trace);
+                summary.run(case, 0..fixed, tier, trace);
+                summary.run(case, first_varying..first_varying + varying, tier, trace);
             }
         }
         println!(
             "{}: {} passed, {} failed, {:?}",
-            one.name(),
+            case.name(),
             summary.passed,
             summary.failed,
             began.elapsed()
         );
     }
+
     println!("{:?}\n{} passed, {} failed", summary.counts, summary.passed, summary.failed);
     if summary.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

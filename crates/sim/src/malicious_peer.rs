@@ -52,6 +52,7 @@ pub fn run(seed: u64, verbose: bool) -> Result<Counts, String> {
         [Attacker::Outsider, Attacker::Member, Attacker::Unrestricted][(seed % 3) as usize];
     let mut group = Group::new(&mut random)?;
     group.check_serves()?;
+
     // The attacker has the credentials of at most one member.
     let impersonated = random.index(SIZE);
     let mut counts = Counts::default();
@@ -66,6 +67,8 @@ pub fn run(seed: u64, verbose: bool) -> Result<Counts, String> {
             group.step()?;
         }
     }
+
+    // An unrestricted attacker can commit anything, so the members only have to stay up.
     if attacker != Attacker::Unrestricted {
         group.check_serves().map_err(|reason| format!("after false messages: {reason}"))?;
         group.check_agreement()?;
@@ -79,12 +82,17 @@ impl Group {
         let peers: Vec<_> = (1..=SIZE as u64)
             .map(|id| (MemberId(id), format!("n{id}"), format!("n{id}:1")))
             .collect();
-        let (mut members, mut disks) = (Vec::new(), Vec::new());
+        let mut members = Vec::new();
+        let mut disks = Vec::new();
         for (id, name, _) in &peers {
             let disk = SimDisk::new(random.fork());
-            let (member, name, peers) = (*id, name.clone(), peers.clone());
-            let config =
-                Config { member, name, peers, snapshot_log_bytes: 16 << 10, ..config(random) };
+            let config = Config {
+                member: *id,
+                name: name.clone(),
+                peers: peers.clone(),
+                snapshot_log_bytes: 16 << 10,
+                ..config(random)
+            };
             members.push(Member::open(disk.clone(), config, Millis(0)).map_err(|e| e.to_string())?);
             disks.push(disk);
         }
@@ -102,43 +110,56 @@ impl Group {
                 let _ = self.members[to].handle_hello(&hello, 0);
             }
         }
+
         for _ in 0..3 {
-            let mut messages = Vec::new();
-            for at in 0..SIZE {
-                let mut out = Effects::default();
-                let member = &mut self.members[at];
-                member.set_wall(WallTime(1_700_000_000_000 + self.now));
-                member
-                    .poll(Millis(self.now), &mut out, &mut |to, _, bytes| {
-                        messages.push((at, to, bytes))
-                    })
-                    .map_err(|fault| format!("n{} stops: {fault}", at + 1))?;
-                // The next step reconnects members that were disconnected.
-                let _ = member.take_invalid_senders();
-                for job in out.jobs.drain(..) {
-                    member.job_done(run_job(&mut self.disks[at], job));
-                }
-                for (ticket, completion) in out.completions {
-                    let Some(key) = self.open.remove(&(at, ticket)) else { continue };
-                    if matches!(completion, Completion::Done(Reply { result: Ok(_), .. })) {
-                        self.acknowledged.insert(key);
-                    }
-                }
-            }
-            for (from, to, bytes) in messages {
-                let position = usize::try_from(to.0).ok().and_then(|id| id.checked_sub(1));
-                let Some(member) = position.and_then(|position| self.members.get_mut(position))
-                else {
-                    continue;
-                };
-                member.receive(MemberId(from as u64 + 1), &bytes);
-                self.captured.push_back(bytes);
-                if self.captured.len() > CAPTURED_MAX {
-                    self.captured.pop_front();
-                }
+            for (from, to, bytes) in self.poll_members()? {
+                self.deliver(from, to, bytes);
             }
         }
         Ok(())
+    }
+
+    /// Polls every member, runs its jobs, and records the writes that it acknowledges. Returns the
+    /// messages to deliver, each with its sender and receiver.
+    fn poll_members(&mut self) -> Result<Vec<(usize, MemberId, Vec<u8>)>, String> {
+        let mut messages = Vec::new();
+        for at in 0..SIZE {
+            let mut out = Effects::default();
+            let member = &mut self.members[at];
+            member.set_wall(WallTime(1_700_000_000_000 + self.now));
+            member
+                .poll(Millis(self.now), &mut out, &mut |to, _, bytes| {
+                    messages.push((at, to, bytes))
+                })
+                .map_err(|fault| format!("n{} stops: {fault}", at + 1))?;
+            // The next step reconnects members that were disconnected.
+            let _ = member.take_invalid_senders();
+
+            for job in out.jobs.drain(..) {
+                member.job_done(run_job(&mut self.disks[at], job));
+            }
+            for (ticket, completion) in out.completions {
+                let Some(key) = self.open.remove(&(at, ticket)) else { continue };
+                if matches!(completion, Completion::Done(Reply { result: Ok(_), .. })) {
+                    self.acknowledged.insert(key);
+                }
+            }
+        }
+        Ok(messages)
+    }
+
+    /// Delivers a real message, and captures it for the attacker.
+    fn deliver(&mut self, from: usize, to: MemberId, bytes: Vec<u8>) {
+        let position = usize::try_from(to.0).ok().and_then(|id| id.checked_sub(1));
+        let Some(member) = position.and_then(|position| self.members.get_mut(position)) else {
+            return;
+        };
+        member.receive(MemberId(from as u64 + 1), &bytes);
+
+        self.captured.push_back(bytes);
+        if self.captured.len() > CAPTURED_MAX {
+            self.captured.pop_front();
+        }
     }
 
     fn write(&mut self, at: usize) {
@@ -194,6 +215,7 @@ impl Group {
         }
     }
 
+    /// Sends one forged message to any member but the impersonated one.
     fn send_forged(
         &mut self,
         attacker: Attacker,
@@ -210,6 +232,7 @@ impl Group {
             }
             Attacker::Member | Attacker::Unrestricted => MemberId(impersonated as u64 + 1),
         };
+
         let refusal =
             PeerRefusal { kind: RefusalKind::Fatal, reason: "refused by the attacker".to_owned() };
         let bytes = match random.below(8) {
@@ -219,6 +242,7 @@ impl Group {
                 return Ok(());
             }
             1 if attacker != Attacker::Member => {
+                // Replay a real message with a few bytes changed.
                 let captured = self.captured.get(random.index(self.captured.len().max(1)));
                 captured.map(|bytes| mutate(bytes.clone(), random)).unwrap_or_default()
             }
@@ -233,6 +257,7 @@ impl Group {
             }
             _ => self.forge_raft_message(attacker, from, to, random),
         };
+
         if verbose {
             println!("{} ms: {from:?} to n{}: {bytes:?}", self.now, to + 1);
         }
@@ -289,9 +314,12 @@ impl Group {
         const APPEND_RESPONSE: u64 = 4;
         const SNAPSHOT: u64 = 7;
         const HEARTBEAT: u64 = 8;
+
         let status = self.members[to].status();
-        let any = attacker != Attacker::Member;
-        let kind = if any {
+        let may_send_anything = attacker != Attacker::Member;
+
+        // Mostly use the receiver's term, so that the message is not simply ignored.
+        let kind = if may_send_anything {
             random.below(20)
         } else {
             *random.pick(&[APPEND_RESPONSE, HEARTBEAT, 10, 13, 14, 15, 16])
@@ -302,35 +330,36 @@ impl Group {
             2 => 1_700_000_000_000,
             _ => status.term,
         };
+        let log_term = self.boundary_value(to, random).min(term);
+        let previous_index = self.boundary_value(to, random);
         let mut bytes = vec![1, 1];
-        let head = [
-            kind,
-            to as u64 + 1,
-            from.0,
-            term,
-            self.boundary_value(to, random).min(term),
-            self.boundary_value(to, random),
-        ];
-        head.into_iter().for_each(|n| put_varint(&mut bytes, n));
+        for field in [kind, to as u64 + 1, from.0, term, log_term, previous_index] {
+            put_varint(&mut bytes, field);
+        }
+
         // Encode the message's log entries.
-        let entries = if any && kind == APPEND { random.below(3) } else { 0 };
+        let entries = if may_send_anything && kind == APPEND { random.below(3) } else { 0 };
         put_varint(&mut bytes, entries);
         for n in 0..entries {
             let index = if random.coin() {
-                head[5].wrapping_add(n + 1)
+                previous_index.wrapping_add(n + 1)
             } else {
                 self.boundary_value(to, random)
             };
-            [random.below(3), term, index, 0, 0]
-                .into_iter()
-                .for_each(|n| put_varint(&mut bytes, n));
+            let entry_type = random.below(3);
+            for field in [entry_type, term, index, 0, 0] {
+                put_varint(&mut bytes, field);
+            }
         }
+
         // A disrupting member must not cause a false commit, so it only sends harmless commit
         // indexes, and its append responses always reject.
-        let commit = if any || random.coin() { self.boundary_value(to, random) } else { 0 };
+        let commit =
+            if may_send_anything || random.coin() { self.boundary_value(to, random) } else { 0 };
         let is_harmless = commit <= status.committed || commit > status.last_index;
-        put_varint(&mut bytes, if any || is_harmless { commit } else { 0 });
+        put_varint(&mut bytes, if may_send_anything || is_harmless { commit } else { 0 });
         put_varint(&mut bytes, 0);
+
         // Encode the message's snapshot: data, members and log position.
         if kind == SNAPSHOT {
             bytes.extend([8, 200, 0, 0, 0, 0, 0, 0, 0, 3, 1, 2, 3, 0, 0, 0, 0]);
@@ -339,10 +368,16 @@ impl Group {
         }
         let position =
             if kind == SNAPSHOT { [self.boundary_value(to, random), status.term] } else { [0; 2] };
-        position.into_iter().for_each(|n| put_varint(&mut bytes, n));
-        put_varint(&mut bytes, random.below(10) / 9);
-        bytes.push(u8::from(!any || random.coin()));
-        put_varint(&mut bytes, self.boundary_value(to, random));
+        for field in position {
+            put_varint(&mut bytes, field);
+        }
+
+        let request_snapshot = random.below(10) / 9;
+        let rejects = !may_send_anything || random.coin();
+        let reject_hint = self.boundary_value(to, random);
+        put_varint(&mut bytes, request_snapshot);
+        bytes.push(u8::from(rejects));
+        put_varint(&mut bytes, reject_hint);
         bytes.extend([0; 3]);
         bytes
     }

@@ -93,7 +93,8 @@ mod tests {
     fn a_seed_always_gives_the_same_numbers() {
         let mut random = Random::new(1);
         assert_eq!([random.u32(), random.u32(), random.u32()], GOLDEN);
-        let (mut a, mut b) = (Random::new(7), Random::new(7));
+        let mut a = Random::new(7);
+        let mut b = Random::new(7);
         assert!((0..100).all(|_| a.u64() == b.u64()));
         assert_ne!(Random::new(1).u64(), Random::new(2).u64());
     }

@@ -64,29 +64,34 @@ struct MapStore {
 }
 
 impl MapStore {
+    /// Answers a query as the database would, with the marks and the rows from one snapshot.
     fn read(&self, query: &StoreQuery) -> StoreRows {
         let mut rows: Vec<_> =
-            self.rows.iter().map(|(name, (slot, it))| (name, slot, it)).collect();
+            self.rows.iter().map(|(name, (slot, row))| (name, slot, row)).collect();
         match query {
             StoreQuery::Marks => rows.clear(),
             StoreQuery::Slots(names) | StoreQuery::Records(names) => {
-                rows.retain(|row| names.contains(row.0))
+                rows.retain(|(name, ..)| names.contains(name))
             }
             StoreQuery::Positions { ranges, limit, .. } => {
-                rows.retain(|row| ranges.iter().any(|range| range.contains(&row.2.position)));
-                rows.sort_by_key(|row| row.2.position);
+                rows.retain(|(.., row)| ranges.iter().any(|range| range.contains(&row.position)));
+                rows.sort_by_key(|(.., row)| row.position);
                 rows.truncate(*limit);
             }
             StoreQuery::NextFile { scope, files, .. } => {
-                rows.retain(|(.., it)| {
-                    files.contains(&it.file) && it.scope.is_some() && scope.or(it.scope) == it.scope
+                rows.retain(|(.., row)| {
+                    let is_in_scope =
+                        row.scope.is_some() && (scope.is_none() || *scope == row.scope);
+                    files.contains(&row.file) && is_in_scope
                 });
-                let first = rows.iter().map(|row| row.2.file).min();
-                rows.retain(|row| Some(row.2.file) == first);
+                let first = rows.iter().map(|(.., row)| row.file).min();
+                rows.retain(|(.., row)| Some(row.file) == first);
             }
         }
-        let rows = rows.into_iter().map(|(&name, slot, it)| {
-            let RowContents { position, file, record, result, .. } = it.clone();
+
+        // Only a query for whole records returns their results.
+        let rows = rows.into_iter().map(|(&name, slot, row)| {
+            let RowContents { position, file, record, result, .. } = row.clone();
             let result = result.filter(|_| matches!(query, StoreQuery::Records(_)));
             (name, StoredRow { name, slot: slot.encoded.clone(), position, file, record, result })
         });
@@ -103,7 +108,7 @@ impl MapStore {
             match write {
                 RowWrite::Put(slot, contents) => drop(self.rows.insert(name, (slot, contents))),
                 RowWrite::Update(slot) => {
-                    drop(self.rows.entry(name).and_modify(|row| row.0 = slot))
+                    self.rows.entry(name).and_modify(|(old_slot, _)| *old_slot = slot);
                 }
                 RowWrite::Delete => drop(self.rows.remove(&name)),
             }
@@ -132,14 +137,15 @@ struct State {
 
 impl State {
     /// Applies an entry from its bytes, as a replay does.
-    fn apply(&mut self, (term, stamp): (u64, u64), txn: Option<Txn>) -> Option<Reply> {
+    fn apply(&mut self, Moment { term, stamp }: Moment, txn: Option<Txn>) -> Option<Reply> {
         let batch = Batch { stamp: LogTime(stamp), txns: Vec::from_iter(txn), ..Batch::default() };
         let at = Position { index: Index(self.machine.position().index.0 + 1), term: Term(term) };
         let mut out = ApplyOutput::default();
         self.machine.apply_encoded(at, &batch.encode(), &mut out).expect("the entry is valid");
+
         for (file, encoded) in out.archived {
-            self.files
-                .insert(file, encoded.iter().filter_map(|it| FinishedRecord::decode(it)).collect());
+            let records = encoded.iter().filter_map(|bytes| FinishedRecord::decode(bytes));
+            self.files.insert(file, records.collect());
         }
         self.files.retain(|file, _| self.machine.record_file(*file).is_some());
         out.replies.pop().map(|(_, reply)| reply)
@@ -162,7 +168,9 @@ impl State {
         let mut records = Vec::new();
         for at in refs {
             match self.files.get(&at.file) {
-                Some(file) => records.extend(file.iter().filter(|it| it.name == at.name).cloned()),
+                Some(file) => {
+                    records.extend(file.iter().filter(|record| record.name == at.name).cloned())
+                }
                 None => records.extend(
                     self.machine
                         .records_in(&store.read(&StoreQuery::Records(vec![at.name])), &[at.name])?,
@@ -177,6 +185,8 @@ impl State {
         let view = QueryContext::new(&self.machine, NS);
         let stored = view.store_query(query).map(|wanted| store.read(&wanted));
         let mut reply = query.run(&QueryContext { stored: stored.as_ref(), ..view })?;
+
+        // The reply only refers to archived records. Fetch them from files or from the store.
         match (query, &mut reply) {
             (
                 _,
@@ -198,10 +208,9 @@ impl State {
                 }
             }
             (Query::Search(search), QueryReply::Search(page)) => {
-                let records = self.records(
-                    page.records.iter().filter_map(|it| RecordRef::of(it.result.as_ref())),
-                    store,
-                )?;
+                let refs =
+                    page.records.iter().filter_map(|record| RecordRef::of(record.result.as_ref()));
+                let records = self.records(refs, store)?;
                 view.finish_search(search, page, &records)?;
             }
             _ => {}
@@ -215,15 +224,48 @@ fn describe(result: &Result<TxnReply, Rejection>) -> String {
     match result {
         Err(Rejection::At { reason, .. }) => describe(&Err((**reason).clone())),
         Err(Rejection::Refused(error)) => {
-            format!(
-                "{:?} {:?}",
-                error.code,
-                Vec::from_iter(
-                    error.facts.iter().filter(|it| !["size", "sha256"].contains(&&*it.0))
-                )
-            )
+            let facts =
+                error.facts.iter().filter(|(name, _)| !["size", "sha256"].contains(&&**name));
+            format!("{:?} {:?}", error.code, Vec::from_iter(facts))
         }
         other => format!("{other:?}"),
+    }
+}
+
+/// The term and the log time of the next entry.
+#[derive(Clone, Copy, Default)]
+struct Moment {
+    term: u64,
+    stamp: u64,
+}
+
+impl std::fmt::Debug for Moment {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "({}, {})", self.term, self.stamp)
+    }
+}
+
+/// What the caller of a key uses it for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum KeyUse {
+    Job,
+    Reservation,
+    /// An idempotency record whose retention outlasts the run.
+    LastingRecord,
+    /// An idempotency record whose key may be kept for longer than its result.
+    RetainedKey,
+    Record,
+}
+
+impl KeyUse {
+    fn of(key: u64) -> Self {
+        match key % 5 {
+            0 => Self::Job,
+            1 => Self::Reservation,
+            2 => Self::LastingRecord,
+            3 => Self::RetainedKey,
+            _ => Self::Record,
+        }
     }
 }
 
@@ -233,6 +275,25 @@ struct Caller {
     attempt: u64,
     job: (String, u64),
     hold: (u64, u64),
+}
+
+impl Caller {
+    fn remember(&mut self, reply: &CallReply) {
+        match reply {
+            CallReply::IdempotencyBegin(begin) => {
+                if let Some(BeginResult::Granted(grant)) = &begin.result {
+                    self.attempt = grant.attempt;
+                }
+            }
+            CallReply::JobReceive(received) => {
+                if let Some(job) = received.jobs.last() {
+                    self.job = (job.id.clone(), job.token);
+                }
+            }
+            CallReply::Reserve(hold) => self.hold = (hold.id, hold.token),
+            _ => {}
+        }
+    }
 }
 
 /// Something that is under way.
@@ -257,8 +318,7 @@ struct Simulation {
     counts: Counts,
     bug: Option<StoreBug>,
     window: u64,
-    /// The term and the log time.
-    now: (u64, u64),
+    now: Moment,
     subject: State,
     reference: State,
     store: MapStore,
@@ -284,8 +344,11 @@ pub fn run(seed: u64, verbose: bool, bug: Option<StoreBug>) -> Result<Counts, St
         bug,
         ..Simulation::default()
     };
-    let (attach_at, keys) = (sim.random.index(200), sim.random.between(4, 20) as usize);
+    let attach_store_at = sim.random.index(200);
+    let keys = sim.random.between(4, 20) as usize;
     sim.window = *sim.random.pick(&[0, 0, 2, 8]);
+
+    // Only the subject gets tiny record files, so that it archives after a few entries.
     sim.apply_to_both(Op::Genesis {
         cluster: 1,
         issuer: [1; 16],
@@ -294,17 +357,19 @@ pub fn run(seed: u64, verbose: bool, bug: Option<StoreBug>) -> Result<Counts, St
     let records_per_file =
         Op::SetLimit { limit: Limit::RecordsPerFile, value: sim.random.between(1, 3) };
     sim.subject.apply(sim.now, Some(Txn::of(records_per_file)));
+
     for step in 0..STEPS {
         while sim.keys.len() < keys {
             sim.add_key();
         }
-        if step == attach_at {
+        if step == attach_store_at {
             // The reference never archives. But with a store, a redrive restarts its key's
             // retention.
             sim.apply_to_both(Op::Store(StoreOp::begin_writer(0, &Marks::new())));
         }
         sim.step()?;
     }
+
     sim.finish()?;
     Ok(sim.counts)
 }
@@ -327,7 +392,7 @@ impl Simulation {
     fn align(&mut self) {
         for state in [&mut self.subject, &mut self.reference] {
             state.apply(self.now, None);
-            while state.machine.next_deadline(0).is_some_and(|at| at.0 <= self.now.1) {
+            while state.machine.next_deadline(0).is_some_and(|at| at.0 <= self.now.stamp) {
                 state.apply(self.now, None);
             }
         }
@@ -354,6 +419,7 @@ impl Simulation {
         );
     }
 
+    /// Takes one random action: normal work, a comparison of the two states, or a fault.
     fn step(&mut self) -> Result<(), String> {
         let key = *self.random.pick(&Vec::from_iter(self.keys.keys().copied()));
         match self.random.weighted(&[400, 150, 150, 60, 8, 25, 8, 6, 20, 5, 4, 2]) {
@@ -370,9 +436,11 @@ impl Simulation {
             3 => return self.compare_reads(key),
             4 => return self.compare_lists(),
             5 => {
-                self.now.1 += self.random.below(40_000);
+                self.now.stamp += self.random.below(40_000);
                 self.align();
             }
+
+            // The store's replica catches up, the store fails over, or an operator repairs it.
             6 => self.replica = self.store.clone(),
             7 => {
                 self.event("stores that lost writes");
@@ -384,16 +452,17 @@ impl Simulation {
                 self.store.fail_over(older, *self.random.pick(&[0, BUCKETS / 2]));
             }
             8 => return self.repair(),
+
+            // The cluster gets a new leader that has loaded a snapshot, is backed up, or is
+            // restored.
             9 => {
-                self.now.0 += 1;
+                self.now.term += 1;
                 self.subject = self.subject.copy_by_snapshot();
             }
             10 => {
-                let (subject, reference) =
-                    (self.subject.copy_by_snapshot(), self.reference.copy_by_snapshot());
                 self.backup = Some(Backup {
-                    subject,
-                    reference,
+                    subject: self.subject.copy_by_snapshot(),
+                    reference: self.reference.copy_by_snapshot(),
                     complete: self.complete.clone(),
                     changed_keys: BTreeSet::new(),
                 });
@@ -441,38 +510,78 @@ impl Simulation {
 
     // ---- Callers ----
 
+    /// Draws an operation that suits a key's use, with the tokens that its caller last received.
     fn new_op(&mut self, number: u64) -> Op {
-        let (key, Caller { attempt, job, hold }) =
-            (&number.to_string(), self.keys[&number].clone());
+        let key = &number.to_string();
+        let key_use = KeyUse::of(number);
+        let Caller { attempt, job: (job_id, job_token), hold: (hold_id, hold_token) } =
+            self.keys[&number].clone();
+
         let random = &mut self.random;
         let retention_ms =
             *random.pick(&[MINUTE, MINUTE, MINUTE, 2 * MINUTE, 2 * MINUTE, 5 * MINUTE]);
-        let retention_ms = if number % 5 == 2 { DAY } else { retention_ms };
+        let retention_ms = if key_use == KeyUse::LastingRecord { DAY } else { retention_ms };
+        // One request in five has different content, so that some repeats do not match.
         let content = u8::from(random.chance(1, 5));
-        let print = v1::Fingerprint { algorithm: "a".into(), digest: vec![content].into() };
-        let result = message!(IdempotencyResult, body: format!("{:0300}", random.u32()), replaceable: number % 5 != 3 && random.coin());
-        match (number % 5, random.below(10)) {
-            (0, ..3) => {
-                let job = message!(NewJob, key: key, payload: content.to_string(), key_retention_ms: retention_ms);
+        let fingerprint = v1::Fingerprint { algorithm: "a".into(), digest: vec![content].into() };
+        let body = format!("{:0300}", random.u32());
+        let replaceable = key_use != KeyUse::RetainedKey && random.coin();
+        let result = message!(IdempotencyResult, body: body, replaceable: replaceable);
+
+        match (key_use, random.below(10)) {
+            (KeyUse::Job, ..3) => {
+                let payload = content.to_string();
+                let job =
+                    message!(NewJob, key: key, payload: payload, key_retention_ms: retention_ms);
                 message!(EnqueueRequest, queue: key, jobs: [job]).into()
             }
-            (0, 3..=5) => message!(ReceiveRequest, queues: [key.clone()]).into(),
-            (0, 6) => message!(AckRequest, receipts: [message!(JobReceipt, id: job.0, token: job.1)]).into(),
-            (0, 7) => message!(NackRequest, id: job.0, token: job.1, dead: true).into(),
+            (KeyUse::Job, 3..=5) => message!(ReceiveRequest, queues: [key.clone()]).into(),
+            (KeyUse::Job, 6) => {
+                let receipt = message!(JobReceipt, id: job_id, token: job_token);
+                message!(AckRequest, receipts: [receipt]).into()
+            }
+            (KeyUse::Job, 7) => {
+                message!(NackRequest, id: job_id, token: job_token, dead: true).into()
+            }
             // After an earlier redrive, the reference would keep the key beyond its retention.
-            (0, 8) if self.subject.machine.has_store() => message!(RedriveRequest, queue: key).into(),
-            (0, _) => message!(PurgeRequest, queue: key, confirm: key).into(),
-            (1, ..6) => message!(ReserveRequest, pool: key, key: key, quantity: 1 + content, key_retention_ms: retention_ms).into(),
-            (1, 6 | 7) => message!(ReservationConfirmRequest, pool: key, id: hold.0, token: hold.1).into(),
-            (1, _) => message!(PoolReturnRequest, name: key, key: key, quantity: 1u64).into(),
+            (KeyUse::Job, 8) if self.subject.machine.has_store() => {
+                message!(RedriveRequest, queue: key).into()
+            }
+            (KeyUse::Job, _) => message!(PurgeRequest, queue: key, confirm: key).into(),
+
+            (KeyUse::Reservation, ..6) => message!(
+                ReserveRequest,
+                pool: key, key: key, quantity: 1 + content, key_retention_ms: retention_ms
+            )
+            .into(),
+            (KeyUse::Reservation, 6 | 7) => {
+                message!(ReservationConfirmRequest, pool: key, id: hold_id, token: hold_token)
+                    .into()
+            }
+            (KeyUse::Reservation, _) => {
+                message!(PoolReturnRequest, name: key, key: key, quantity: 1u64).into()
+            }
+
+            // All other keys name idempotency records.
             (_, ..3) => {
-                // Not with corrections: those keep an expired result in memory, but not on disk.
-let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } else { 0 };
-                let begin = message!(IdempotencyBeginRequest, key: key, fingerprint: print, retention_ms: retention_ms);
+                // Not for replaceable results: once expired, those stay in memory, but not on disk.
+                let key_retention_ms =
+                    if key_use == KeyUse::RetainedKey { *random.pick(&[0, 3 * MINUTE]) } else { 0 };
+                let begin = message!(
+                    IdempotencyBeginRequest,
+                    key: key, fingerprint: fingerprint, retention_ms: retention_ms
+                );
                 v1::IdempotencyBeginRequest { key_retention_ms, ..begin }.into()
             }
-            (_, 3..=5) => message!(IdempotencyCompleteRequest, key: key, attempt: attempt, result: result).into(),
-            (_, 6 | 7) => message!(IdempotencyOnceRequest, key: key, fingerprint: print, result: result, retention_ms: retention_ms).into(),
+            (_, 3..=5) => {
+                message!(IdempotencyCompleteRequest, key: key, attempt: attempt, result: result)
+                    .into()
+            }
+            (_, 6 | 7) => message!(
+                IdempotencyOnceRequest,
+                key: key, fingerprint: fingerprint, result: result, retention_ms: retention_ms
+            )
+            .into(),
             (_, 8) => {
                 let how = random.pick(&[How::NothingRan(true), How::Retryable(true)]).clone();
                 message!(IdempotencyFailRequest, key: key, attempt: attempt, how: how).into()
@@ -481,22 +590,25 @@ let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } els
         }
     }
 
+    /// Draws a transaction on a key. Most have one operation; some have two, or depend on the key's
+    /// record not being done.
     fn new_txn(&mut self, key: u64) -> Txn {
-        let (mut then, not_done) = (
-            vec![self.new_op(key)],
-            Box::new(Condition::NotDone(RecordName::new("", &key.to_string()))),
-        );
+        let mut then = vec![self.new_op(key)];
+
+        let is_record = !matches!(KeyUse::of(key), KeyUse::Job | KeyUse::Reservation);
+        let not_done = Box::new(Condition::NotDone(RecordName::new("", &key.to_string())));
         match self.random.below(16) {
-            0 if key % 5 > 1 => then.push(self.new_op(key)),
+            0 if is_record => then.push(self.new_op(key)),
             1 => then.insert(0, Op::Require(not_done)),
             2 => {
-                let (span, target) =
-                    (Span::one(Key::from_bytes(b"")), CompareTarget::Condition(not_done));
+                let span = Span::one(Key::from_bytes(b""));
+                let target = CompareTarget::Condition(not_done);
                 let compares = vec![Compare { span, relation: Relation::Equal, target }];
                 then = vec![Op::Txn(Box::new(SubTxn { compares, then, otherwise: Vec::new() }))];
             }
             _ => {}
         }
+
         Txn {
             then,
             request: self.random.coin().then(|| RequestId::Uuid(self.random.bytes())),
@@ -522,13 +634,16 @@ let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } els
         Delayed::Call(key, Txn { lookups: rows.lookups(&names), ..txn })
     }
 
+    /// Applies a transaction to both states, and compares their replies. If the subject first needs
+    /// a newer lookup in the store, the call is retried later instead.
     fn call(&mut self, key: u64, mut txn: Txn) -> Result<(), String> {
         self.align();
         if self.bug == Some(StoreBug::TrustOldMark) {
-            txn.lookups
-                .iter_mut()
-                .for_each(|it| it.mark = it.mark.max(self.subject.machine.dropped_to_store()));
+            for lookup in &mut txn.lookups {
+                lookup.mark = lookup.mark.max(self.subject.machine.dropped_to_store());
+            }
         }
+
         let mut reply = self.subject.apply(self.now, Some(txn.clone())).ok_or("no reply")?;
         self.trace.log(|| {
             format!(
@@ -545,9 +660,13 @@ let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } els
             self.delayed.push(retry);
             return Ok(());
         }
-        self.counts
-            .add("calls that found a row", txn.lookups.iter().any(|it| it.slot.is_some()).into());
-        self.backup.iter_mut().for_each(|backup| _ = backup.changed_keys.insert(key));
+
+        let found_row = txn.lookups.iter().any(|lookup| lookup.slot.is_some());
+        self.counts.add("calls that found a row", found_row.into());
+        if let Some(backup) = &mut self.backup {
+            backup.changed_keys.insert(key);
+        }
+
         let expected = self
             .reference
             .apply(self.now, Some(Txn { lookups: Vec::new(), ..txn }))
@@ -555,28 +674,17 @@ let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } els
         if let Ok(TxnReply { results, .. }) = &expected.result
             && let Some(OpReply::Call(call)) = results.last()
         {
-            let caller = self.keys.entry(key).or_default();
-            match &**call {
-                CallReply::IdempotencyBegin(v1::IdempotencyBeginReply {
-                    result: Some(BeginResult::Granted(it)),
-                    ..
-                }) => {
-                    caller.attempt = it.attempt;
-                }
-                CallReply::JobReceive(it) => {
-                    it.jobs.iter().for_each(|job| caller.job = (job.id.clone(), job.token))
-                }
-                CallReply::Reserve(it) => caller.hold = (it.id, it.token),
-                _ => {}
-            }
+            self.keys.entry(key).or_default().remember(call);
         }
+
         // A transaction that replays a record and deletes it cannot read the result any more.
         let is_resolvable = reply.is_of_single_call() || reply.record_refs().is_empty();
-        let (Ok(records), true) =
-            (self.subject.records(reply.record_refs(), &self.store), is_resolvable)
-        else {
+        let Ok(records) = self.subject.records(reply.record_refs(), &self.store) else {
             return Ok(());
         };
+        if !is_resolvable {
+            return Ok(());
+        }
         reply.resolve(&records, &self.subject.machine);
         self.compare(&describe(&reply.result), &describe(&expected.result))
     }
@@ -594,9 +702,13 @@ let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } els
         }
     }
 
+    /// Checks that both states answer each kind of read for a key alike, unless the subject reports
+    /// that the store is unavailable.
     fn compare_reads(&mut self, key: u64) -> Result<(), String> {
         self.align();
-        let (key, store) = (&key.to_string(), self.pick_store());
+        let key = &key.to_string();
+        let store = self.pick_store();
+
         for query in [
             Query::IdempotencyGet(message!(IdempotencyGetRequest, key: key)),
             Query::JobGet(message!(JobGetRequest, queue: key, key: key)),
@@ -604,9 +716,10 @@ let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } els
         ] {
             let [found, expected] = [&self.subject, &self.reference].map(|state| {
                 let mut reply = state.read(&query, &store).map_err(|error| error.code);
+                // The order of search results is not compared.
                 if let Ok(QueryReply::Search(page)) = &mut reply {
                     page.jobs.sort_by_key(|job| job.id.clone());
-                    page.reservations.sort_by_key(|it| it.token);
+                    page.reservations.sort_by_key(|reservation| reservation.token);
                 }
                 reply
             });
@@ -617,7 +730,8 @@ let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } els
         Ok(())
     }
 
-    /// Lists the records in short pages, between which they move to the store.
+    /// Checks that both states list the same records. Pages are short, and records move to the
+    /// store between them.
     fn compare_lists(&mut self) -> Result<(), String> {
         self.align();
         let mut lists = [Vec::new(), Vec::new()];
@@ -628,46 +742,59 @@ let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } els
                 let state = if is_subject { &self.subject } else { &self.reference };
                 let page = match state.read(&Query::IdempotencyList(list.clone()), &self.store) {
                     Ok(QueryReply::IdempotencyList(page)) => page,
+                    // A list may fail while the store is unusable.
                     _ if self.subject.machine.check_store(&self.store.marks).is_err() => {
                         return Ok(());
                     }
                     other => return Err(format!("a list gets {other:?}")),
                 };
-                records.extend(
-                    page.records
-                        .into_iter()
-                        .filter(|it| it.key.parse().is_ok_and(|key| self.keys.contains_key(&key))),
-                );
+
+                let is_in_use =
+                    |key: &str| key.parse().is_ok_and(|key| self.keys.contains_key(&key));
+                records.extend(page.records.into_iter().filter(|record| is_in_use(&record.key)));
                 list.after = page.next;
                 if list.after.is_empty() {
                     break;
                 }
-                self.lead().map_or(Ok(()), |next| self.deliver(next))?;
+
+                if let Some(work) = self.lead() {
+                    self.deliver(work)?;
+                }
             }
-            records.sort_by_key(|it| it.key.clone());
+            records.sort_by_key(|record| record.key.clone());
         }
-        self.compare(&lists[0], &lists[1])
+
+        let [found, expected] = &lists;
+        self.compare(found, expected)
     }
 
     // ---- The leader and the operator ----
 
+    /// Plans the leader's next work: dropping records that the store has, or copying more to it.
+    /// The run's deliberate bug, if any, distorts the plan.
     fn lead(&mut self) -> Option<Delayed> {
-        let machine = Some(&self.subject.machine).filter(|it| it.has_store())?;
-        if self.bug == Some(StoreBug::SkipGap) {
-            self.store
-                .marks
-                .values_mut()
-                .for_each(|it| it.revision = it.revision.max(machine.dropped_to_store()));
+        let machine = &self.subject.machine;
+        if !machine.has_store() {
+            return None;
         }
-        if let Some(mut op) =
-            machine.plan_drop(&self.store.marks, self.window).filter(|_| self.random.coin())
+        if self.bug == Some(StoreBug::SkipGap) {
+            for mark in self.store.marks.values_mut() {
+                mark.revision = mark.revision.max(machine.dropped_to_store());
+            }
+        }
+
+        if let Some(mut op) = machine.plan_drop(&self.store.marks, self.window)
+            && self.random.coin()
         {
-            if let (StoreOp::Drop { revision, .. }, Some(StoreBug::DropEarly)) = (&mut op, self.bug)
+            if self.bug == Some(StoreBug::DropEarly)
+                && let StoreOp::Drop { revision, .. } = &mut op
             {
                 *revision = machine.revision();
             }
             return Some(Delayed::Drop(op, self.store.clone()));
         }
+
+        // Without a plan, the leader must first register as the store's writer.
         let Some(mut plan) = machine.plan_copy(&self.store.marks).ok()? else {
             let op = StoreOp::begin_writer(self.random.u64(), &self.store.marks);
             self.propose(op);
@@ -676,6 +803,7 @@ let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } els
         while let Some(file) = plan.next_file() {
             plan.add_file(&self.subject.files[&file]);
         }
+
         let mut batch = plan.into_batch();
         match self.bug {
             Some(StoreBug::LoseDeletion) => {
@@ -687,7 +815,8 @@ let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } els
         Some(Delayed::Batch(batch))
     }
 
-    /// Follows the advice of the alarm, without accepting a loss.
+    /// Follows the advice of the alarm, without accepting a loss: restores a store that lacks
+    /// records, and claims it if the cluster still cannot use it.
     fn repair(&mut self) -> Result<(), String> {
         self.align();
         if matches!(
@@ -700,6 +829,8 @@ let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } els
         if self.subject.machine.check_store(&self.store.marks).is_ok() {
             return Ok(());
         }
+
+        // A claim has two halves: new marks in the store, and then an entry in the log.
         self.event("claims");
         let planned = self.subject.machine.plan_claim(&self.store.marks, self.random.u64(), false);
         let (mut batch, op) = planned.map_err(|problem| {
@@ -715,15 +846,18 @@ let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } els
             }
         }
         self.store.write(batch);
-        if self
-            .replaced
-            .take()
-            .is_some_and(|old| old.machine.check_store(&self.store.marks).is_ok())
-        {
+
+        let replaced = self.replaced.take();
+        if replaced.is_some_and(|old| old.machine.check_store(&self.store.marks).is_ok()) {
             return Err("the replaced cluster can still use the store".to_owned());
         }
+
         // The member may die between the two halves of a claim.
-        if self.random.chance(4, 5) && self.propose(op) {
+        if !self.random.chance(4, 5) {
+            return Ok(());
+        }
+        let is_claimed = self.propose(op);
+        if is_claimed {
             self.complete = self.store.clone();
         }
         Ok(())
@@ -731,17 +865,21 @@ let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } els
 
     /// Returns to the backup: by a restore, or as members that start from old disks.
     fn restore(&mut self) {
-        let Some(mut backup) = self.backup.take().filter(|it| it.subject.machine.has_store())
+        let Some(mut backup) =
+            self.backup.take().filter(|backup| backup.subject.machine.has_store())
         else {
             return;
         };
         let is_restore = self.random.coin();
         self.event(if is_restore { "restores of the cluster" } else { "old disk images" });
+
         if is_restore {
             let revision = Revision(self.subject.machine.revision().0 + (1 << 20));
             for state in [&mut backup.subject, &mut backup.reference] {
                 state.machine.restore(revision, None).expect("the revision is new");
             }
+
+            // A lasting record that the backup has in a file is exempt from the rule below.
             let is_in_file = |record: &IdempotencyRecord| {
                 let RecordState::Done(done) = &record.state else { return false };
                 record.retention_ms == DAY
@@ -753,14 +891,20 @@ let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } els
                     .machine
                     .idempotency_record(NS, &RecordName::new("", &key.to_string()))
             };
-            backup.changed_keys.retain(|key| !record(key).is_some_and(|it| is_in_file(&it)));
+            backup
+                .changed_keys
+                .retain(|key| !record(key).is_some_and(|record| is_in_file(&record)));
         }
+
+        // Stop using keys that changed since the backup: only the store may remember that.
         self.keys.retain(|key, _| !backup.changed_keys.contains(key));
         // The old cluster's batches still arrive, but its log is gone.
-        self.delayed.retain(|it| matches!(it, Delayed::Batch(_)));
+        self.delayed.retain(|work| matches!(work, Delayed::Batch(_)));
+
         self.replaced = Some(std::mem::replace(&mut self.subject, backup.subject));
-        (self.reference, self.complete) = (backup.reference, backup.complete);
-        self.now.0 += 1;
+        self.reference = backup.reference;
+        self.complete = backup.complete;
+        self.now.term += 1;
         self.align();
     }
 
@@ -768,24 +912,29 @@ let key_retention_ms = if number % 5 == 3 { *random.pick(&[0, 3 * MINUTE]) } els
     fn finish(&mut self) -> Result<(), String> {
         for _ in 0..30 {
             self.repair()?;
-            std::mem::take(&mut self.delayed)
-                .into_iter()
-                .try_for_each(|next| self.deliver(next))?;
+            for work in std::mem::take(&mut self.delayed) {
+                self.deliver(work)?;
+            }
         }
         self.compare(&self.delayed.len(), &0)
             .map_err(|_| "calls still fail with a healthy store")?;
+
         self.compare_lists()?;
-        Vec::from_iter(self.keys.keys().copied())
-            .into_iter()
-            .try_for_each(|key| self.compare_reads(key))?;
+        for key in Vec::from_iter(self.keys.keys().copied()) {
+            self.compare_reads(key)?;
+        }
+
+        // Let every retention pass, while the leader sweeps the store.
         for _ in 0..40 {
-            self.now.1 += 10 * DAY;
+            self.now.stamp += 10 * DAY;
             self.align();
-            self.lead().map_or(Ok(()), |next| self.deliver(next))?;
+            if let Some(work) = self.lead() {
+                self.deliver(work)?;
+            }
         }
         match (self.store.rows.len(), self.subject.machine.stored_records()) {
             (0, (0, 0)) => Ok(()),
-            left => Err(format!("rows or their sums outlive all retentions: {left:?}")),
+            remains => Err(format!("rows or their sums outlive all retentions: {remains:?}")),
         }
     }
 }

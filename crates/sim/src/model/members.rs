@@ -29,6 +29,8 @@ impl Members {
         else {
             unreachable!("the lists make no {op:?}")
         };
+
+        // Change a copy of the record, so that a rejection leaves the table as it was.
         let mut new = self.before(*id, op)?;
         match op {
             Op::MemberPromote { .. } if new.role == MemberRole::Voter => {
@@ -55,27 +57,29 @@ impl Members {
                 release,
                 ..
             } => {
-                match () {
-                    () if *storage == [0; 16] => return invalid("a storage id"),
-                    () if new.has_registered() && new.storage != *storage => {
-                        return Err(Rejection::OtherStorage { id: *id });
-                    }
-                    () if *boots < new.boots => {
-                        return Err(Rejection::RolledBack {
-                            id: *id,
-                            boots: *boots,
-                            recorded: new.boots,
-                        });
-                    }
-                    () if *cluster_version < self.cluster_version => {
-                        return invalid("an old release");
-                    }
-                    () => {}
+                if *storage == [0; 16] {
+                    return invalid("a storage id");
                 }
-                (new.storage, new.boots, new.cluster_version) =
-                    (*storage, *boots, *cluster_version);
-                (new.clients, new.ports, new.release) =
-                    (clients.clone(), ports.clone(), release.clone());
+                if new.has_registered() && new.storage != *storage {
+                    return Err(Rejection::OtherStorage { id: *id });
+                }
+                if *boots < new.boots {
+                    return Err(Rejection::RolledBack {
+                        id: *id,
+                        boots: *boots,
+                        recorded: new.boots,
+                    });
+                }
+                if *cluster_version < self.cluster_version {
+                    return invalid("an old release");
+                }
+
+                new.storage = *storage;
+                new.boots = *boots;
+                new.cluster_version = *cluster_version;
+                new.clients = clients.clone();
+                new.ports = ports.clone();
+                new.release = release.clone();
                 if !peer.is_empty() {
                     new.peer = peer.clone();
                 }
@@ -83,12 +87,15 @@ impl Members {
             Op::MemberSeen { index, .. } => new.seen = new.seen.max(*index),
             _ => {}
         }
+
+        // Check the new record against the other members.
         if matches!(op, Op::MemberAdd { .. } | Op::MemberUpdate { .. }) {
             self.check_unique(&new)?;
         }
         if let (Op::MemberAdd { .. }, Some(old)) = (op, new.replaces) {
             self.check_replaced(&new, old)?;
         }
+
         self.all.retain(|m| m.id != *id);
         self.all.push(new.clone());
         self.all.sort_by_key(|m| m.id);
@@ -147,10 +154,10 @@ impl Members {
     fn check_replaced(&self, new: &MemberRecord, old: MemberId) -> Result<(), Rejection> {
         let replaced = self.live(old)?;
         let twice = self.all.iter().any(|m| m.is_live() && m.replaces == Some(old));
-        match new.role != MemberRole::Voter || twice || self.is_last(replaced) {
-            true => invalid("it cannot be replaced by this one"),
-            false => Ok(()),
+        if new.role != MemberRole::Voter || twice || self.is_last(replaced) {
+            return invalid("it cannot be replaced by this one");
         }
+        Ok(())
     }
 
     fn is_last(&self, member: &MemberRecord) -> bool {
@@ -163,6 +170,10 @@ impl Members {
 }
 
 fn exists(existing: &MemberRecord) -> Rejection {
-    let (name, peer) = (existing.name.clone(), existing.peer.clone());
-    Rejection::MemberExists { id: existing.id, name, peer, removed: !existing.is_live() }
+    Rejection::MemberExists {
+        id: existing.id,
+        name: existing.name.clone(),
+        peer: existing.peer.clone(),
+        removed: !existing.is_live(),
+    }
 }

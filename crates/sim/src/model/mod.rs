@@ -111,6 +111,13 @@ pub struct ExpectedResults {
     pub replies: Vec<(Ticket, Reply)>,
 }
 
+/// Where a list of operations stands in its transaction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Nesting {
+    TopLevel,
+    Nested,
+}
+
 impl Model {
     /// The empty store is at revision 1.
     pub fn revision(&self) -> u64 {
@@ -153,9 +160,14 @@ impl Model {
         self.keys.keys().filter_map(|key| self.at(key, now)).collect()
     }
 
+    /// Applies a log entry, and returns the replies and changes that the machine must produce.
     pub fn apply(&mut self, at: Position, batch: &Batch) -> ExpectedResults {
         let mut expected = ExpectedResults::default();
-        (self.index, self.term, self.stamp) = (at.index, at.term, batch.stamp);
+        self.index = at.index;
+        self.term = at.term;
+        self.stamp = batch.stamp;
+
+        // Whatever has expired by the entry's time ends before its transactions run.
         self.end_due(&mut expected);
         let stamp = self.stamp;
         self.requests.retain(|(scope, _), request| match request.state {
@@ -165,6 +177,7 @@ impl Model {
             RequestState::Waiting(_) => true,
         });
         self.end_unused_series();
+
         for (i, txn) in batch.txns.iter().enumerate() {
             let ticket = Ticket {
                 member: batch.origin.member,
@@ -242,6 +255,8 @@ impl Model {
         expected.replies.extend(waiter.callers.into_iter().map(|caller| (caller, reply.clone())));
     }
 
+    /// Runs a transaction at most once for its request id. Returns `None` while it waits for a
+    /// lock.
     fn apply_txn(
         &mut self,
         txn: &Txn,
@@ -257,12 +272,14 @@ impl Model {
             }
             return Some(self.reply(Err(rejection)));
         }
+
+        // A retry gets the remembered reply, or joins the wait of the first attempt.
         let bare = Txn { request: None, ..txn.clone() };
-        if let Some(r) = key.and_then(|key| self.requests.get(&key)) {
-            if r.txn != bare {
+        if let Some(original) = key.and_then(|key| self.requests.get(&key)) {
+            if original.txn != bare {
                 return Some(self.reply(Err(Rejection::Mismatch)));
             }
-            match r.state.clone() {
+            match original.state.clone() {
                 RequestState::Completed(_, reply) => {
                     return Some(Reply { replayed: true, ..reply });
                 }
@@ -278,6 +295,8 @@ impl Model {
                 }
             }
         }
+
+        // A new request id needs a free slot. Some transactions run without one, unremembered.
         let is_full = match key {
             None => false,
             Some((Scope::OneShot(_), _)) => self.one_shots() >= self.limit(Limit::OneShotRequests),
@@ -291,12 +310,14 @@ impl Model {
         } else if is_full {
             return Some(self.reply(Err(rate_limited())));
         }
+
         let incarnation = |model: &Self| match key {
             Some((Scope::Session(id), _)) => model.sessions.get(&id).map(|session| session.token),
             _ => None,
         };
         let before = incarnation(self);
         let reply = self.run(txn, ticket, key, expected);
+
         // Do not store the reply if the request ended its own session, because a session's
         // deduplication records end with it.
         if let Some(key) = key.filter(|_| incarnation(self) == before) {
@@ -320,6 +341,8 @@ impl Model {
             }
             RequestId::Series { seq, acked_below, .. } => (seq, acked_below, too_many_retries()),
         };
+
+        // A session must already exist, but a series begins with its first request.
         match scope {
             Scope::Session(id) if !self.sessions.contains_key(&id) => return Err(forgotten),
             Scope::Series(id) if !self.series.contains_key(&id) => {
@@ -333,6 +356,7 @@ impl Model {
             }
             _ => {}
         }
+
         let acked = self.acked.entry(scope).or_default();
         *acked = acked_below.max(*acked);
         let acked = *acked;
@@ -351,6 +375,7 @@ impl Model {
         Reply { revision: Revision(self.revision()), replayed: false, result }
     }
 
+    /// Runs a transaction completely or not at all. Returns `None` if it waits for a lock.
     fn run(
         &mut self,
         txn: &Txn,
@@ -365,25 +390,30 @@ impl Model {
         {
             return Some(self.reply(Err(rejection)));
         }
+
+        // Comparisons see the state before the transaction, and a rejection restores that state.
         let base = self.clone();
         let succeeded = txn.compares.iter().all(|c| base.holds(c));
         self.commit = PendingCommit { caller, request, succeeded, ..PendingCommit::default() };
         let ops = if succeeded { &txn.then } else { &txn.otherwise };
-        let results = match self.run_ops(&base, ops, true) {
+        let results = match self.run_ops(&base, ops, Nesting::TopLevel) {
             Ok(results) => results,
             Err(rejection) => {
                 *self = base;
                 return Some(self.reply(Err(rejection)));
             }
         };
+
+        // Commit. Only a transaction that changed something takes a revision.
         let commit = std::mem::take(&mut self.commit);
         self.commits += u64::from(commit.changes > 0);
         expected.keys.extend(commit.changed);
-        commit.ended.into_iter().for_each(|session| self.forget(Scope::Session(session)));
-        commit
-            .ended_waits
-            .into_iter()
-            .for_each(|(waiter, result)| self.complete_waiter(waiter, result, expected));
+        for session in commit.ended {
+            self.forget(Scope::Session(session));
+        }
+        for (waiter, result) in commit.ended_waits {
+            self.complete_waiter(waiter, result, expected);
+        }
         (!commit.waits).then(|| self.reply(Ok(TxnReply { succeeded, results })))
     }
 
@@ -394,13 +424,17 @@ impl Model {
         }
     }
 
+    /// Whether a comparison is true for every key in its span.
     fn holds(&self, compare: &Compare) -> bool {
         let live: Vec<Record> =
             self.live().into_iter().filter(|r| compare.span.contains(r.key())).collect();
-        let metas: Vec<(Meta, Option<Vec<u8>>)> = match live.is_empty() {
-            true => vec![(Meta::default(), None)],
-            false => live.iter().map(|r| (r.meta(), Some(r.value().to_vec()))).collect(),
+        // As in etcd, an empty span counts as one key with all numbers zero and no value.
+        let metas: Vec<(Meta, Option<Vec<u8>>)> = if live.is_empty() {
+            vec![(Meta::default(), None)]
+        } else {
+            live.iter().map(|r| (r.meta(), Some(r.value().to_vec()))).collect()
         };
+
         metas.iter().all(|(meta, value)| {
             let order = match &compare.target {
                 CompareTarget::Condition(_) => return false,
@@ -422,8 +456,14 @@ impl Model {
         })
     }
 
-    fn run_ops(&mut self, base: &Model, ops: &[Op], top: bool) -> Result<Vec<OpReply>, Rejection> {
-        let alone = top && ops.len() == 1;
+    /// Runs operations in order, until one is rejected. `base` is the state before the transaction.
+    fn run_ops(
+        &mut self,
+        base: &Model,
+        ops: &[Op],
+        nesting: Nesting,
+    ) -> Result<Vec<OpReply>, Rejection> {
+        let alone = nesting == Nesting::TopLevel && ops.len() == 1;
         let mut results = Vec::new();
         for op in ops {
             results.push(match op {
@@ -433,9 +473,10 @@ impl Model {
                 Op::Txn(sub) => {
                     let succeeded = sub.compares.iter().all(|c| base.holds(c));
                     let ops = if succeeded { &sub.then } else { &sub.otherwise };
-                    let results = self.run_ops(base, ops, false)?;
+                    let results = self.run_ops(base, ops, Nesting::Nested)?;
                     OpReply::Txn(TxnReply { succeeded, results })
                 }
+
                 Op::SessionCreate(create) => {
                     self.may_create(create)?;
                     let token = self.create(create);
@@ -443,6 +484,7 @@ impl Model {
                 }
                 Op::SessionEnd { session, token } => self.session_end(*session, *token)?,
                 Op::SessionExpire { session, token, term } => {
+                    // Ignore an expiry from another term, or for an earlier session with this id.
                     if self.sessions.get(session).is_some_and(|s| s.token == *token)
                         && self.term == *term
                     {
@@ -453,11 +495,15 @@ impl Model {
                     }
                 }
                 Op::Call(logged) => match &logged.call {
-                    Call::LockAcquire(it) => self.acquire(it, logged.server_input, alone)?,
-                    Call::LockRelease(it) => self.release(it)?,
-                    Call::LockCancelWait(it) => self.cancel(it)?,
+                    Call::LockAcquire(request) => {
+                        self.acquire(request, logged.server_input, alone)?
+                    }
+                    Call::LockRelease(request) => self.release(request)?,
+                    Call::LockCancelWait(request) => self.cancel(request)?,
                     other => unreachable!("the model knows nothing of {other:?}"),
                 },
+
+                // Each of the remaining operations must be the only one in its transaction.
                 _ if !alone => return invalid("alone"),
                 Op::Compact { revision } => self.compact(*revision)?,
                 Op::SetLimit { limit, value } => {
@@ -494,7 +540,8 @@ impl Model {
     fn write(&mut self, key: &[u8], value: Option<&[u8]>, owner: SessionId) -> Option<Record> {
         let before = self.newest(key);
         let old = before.as_ref().map(Record::meta);
-        let (at, index) = (self.at_commit(), self.next_index());
+        let at = self.at_commit();
+        let index = self.next_index();
         let meta = match value {
             None => Meta { tombstone: true, mod_revision: at, index, ..Meta::default() },
             Some(_) => Meta {
@@ -506,12 +553,14 @@ impl Model {
                 owner,
             },
         };
+
         let record = Record::new(key, meta, b"", value.unwrap_or_default());
         self.commit.changed.push(record.clone());
         self.keys.entry(key.to_vec()).or_default().push(record);
         before
     }
 
+    /// Writes a key, optionally keeping its current value or session.
     fn put(&mut self, put: &Put) -> Result<OpReply, Rejection> {
         if put.session.0 != 0 && !self.sessions.contains_key(&put.session) {
             return Err(Rejection::SessionNotFound { session: put.session });
@@ -520,12 +569,17 @@ impl Model {
         if (put.keep_value || put.keep_session) && existing.is_none() {
             return Err(Rejection::KeyNotFound);
         }
-        let value = existing
-            .as_ref()
-            .filter(|_| put.keep_value)
-            .map_or(put.value.to_vec(), |r| r.value().to_vec());
-        let owner =
-            existing.as_ref().filter(|_| put.keep_session).map_or(put.session, |r| r.meta().owner);
+
+        let value = match &existing {
+            Some(record) if put.keep_value => record.value().to_vec(),
+            _ => put.value.to_vec(),
+        };
+        let owner = match &existing {
+            Some(record) if put.keep_session => record.meta().owner,
+            _ => put.session,
+        };
+
+        // Only a key that is new to its session counts against that session's limit.
         if existing.is_none_or(|r| r.meta().owner != owner) {
             self.check_object_limit(owner)?;
         }
@@ -545,10 +599,10 @@ impl Model {
         let locks = self.locks.values().filter(|holder| holder.session == id).count();
         let waits = self.waiters.iter().filter(|waiter| waiter.session == id).count();
         let limit = self.limit(Limit::SessionResources);
-        match is_native && (keys + locks + waits) as u64 >= limit {
-            true => Err(Rejection::Quota { subject: "", limit }),
-            false => Ok(()),
+        if is_native && (keys + locks + waits) as u64 >= limit {
+            return Err(Rejection::Quota { subject: "", limit });
         }
+        Ok(())
     }
 
     fn delete(&mut self, delete: &Delete) -> OpReply {
@@ -566,6 +620,8 @@ impl Model {
         }
     }
 
+    /// Reads, filters, sorts and limits a range of keys as etcd does. `base` is the revision before
+    /// the transaction.
     fn range(&self, range: &Range, base: u64) -> Result<RangeReply, Rejection> {
         if range.revision > base as i64 {
             return Err(Rejection::FutureRevision { current: Revision(base) });
@@ -575,6 +631,8 @@ impl Model {
         {
             return Err(Rejection::Compacted { lowest: Revision(self.compacted()) });
         }
+
+        // The count covers the whole span, regardless of filters and the limit.
         let at = if range.revision <= 0 { u64::MAX } else { range.revision as u64 };
         let mut records: Vec<Record> = self
             .keys
@@ -588,6 +646,7 @@ impl Model {
         if range.count_only {
             return Ok(reply);
         }
+
         let bounds = [
             range.min_mod_revision,
             range.max_mod_revision,
@@ -601,12 +660,16 @@ impl Model {
         if cut_first {
             records.truncate(limit + 1);
         }
-        records.retain(|r| {
-            let (m, c) = (r.meta().mod_revision.0 as i64, r.meta().create_revision.0 as i64);
+
+        records.retain(|record| {
+            let modified = record.meta().mod_revision.0 as i64;
+            let created = record.meta().create_revision.0 as i64;
             let within =
                 |n: i64, min: i64, max: i64| (min == 0 || n >= min) && (max == 0 || n <= max);
-            within(m, bounds[0], bounds[1]) && within(c, bounds[2], bounds[3])
+            within(modified, range.min_mod_revision, range.max_mod_revision)
+                && within(created, range.min_create_revision, range.max_create_revision)
         });
+
         if range.order != Order::None || range.sort_by != SortBy::Key {
             records.sort_by(|a, b| {
                 let order = match range.sort_by {
@@ -621,6 +684,7 @@ impl Model {
                 if range.order == Order::Descending { order.reverse() } else { order }
             });
         }
+
         if limit > 0 && records.len() > limit {
             records.truncate(limit);
             reply.more = true;
@@ -679,12 +743,16 @@ impl Model {
         }
     }
 
+    /// Ends a session: fails its waits, deletes or releases its keys, and frees its locks.
     fn end(&mut self, id: SessionId) -> Result<(), Rejection> {
-        let (its, rest): (Vec<_>, Vec<_>) = self.waiters.drain(..).partition(|w| w.session == id);
+        // The waits go first, so that no freed lock is granted to this session.
+        let (expired, rest): (Vec<_>, Vec<_>) =
+            self.waiters.drain(..).partition(|w| w.session == id);
         self.waiters = rest;
-        self.commit
-            .ended_waits
-            .extend(its.into_iter().map(|w| (w, Err(Rejection::SessionExpired { session: id }))));
+        for waiter in expired {
+            self.commit.ended_waits.push((waiter, Err(Rejection::SessionExpired { session: id })));
+        }
+
         let session = self.sessions[&id].clone();
         let owned: Vec<Record> = self
             .keys
@@ -698,11 +766,14 @@ impl Model {
                 OnExpire::Release => self.write(r.key(), Some(r.value()), SessionId(0)),
             };
         }
+
         let held: Vec<Vec<u8>> =
             self.locks.iter().filter(|(_, h)| h.session == id).map(|(n, _)| n.clone()).collect();
         for name in held {
             self.free(&name)?;
         }
+
+        // The end of a native session counts as a change of its own.
         if session.create.api == SessionApi::Native {
             self.next_index();
         }
@@ -713,23 +784,27 @@ impl Model {
 
     // ---- Locks ----
 
+    /// Grants a free lock, and otherwise refuses or queues the caller. Only an acquire that is
+    /// `alone` in its transaction may wait.
     fn acquire(
         &mut self,
-        a: &v1::LockAcquireRequest,
-        added: ServerInput,
+        request: &v1::LockAcquireRequest,
+        server_input: ServerInput,
         alone: bool,
     ) -> Result<OpReply, Rejection> {
         use v1::lock_acquire_request::Wait;
-        let create = (a.session == 0).then(|| SessionCreate {
-            id: added.session(),
+
+        // A request without a session gets a new one, but only if it is granted or queued.
+        let create = (request.session == 0).then(|| SessionCreate {
+            id: server_input.session(),
             api: SessionApi::Native,
-            ttl_ms: a.ttl_ms,
+            ttl_ms: request.ttl_ms,
             on_expire: OnExpire::Delete,
             name: Box::default(),
             metadata: Vec::new(),
             secret: None,
         });
-        let session = create.as_ref().map_or(SessionId(a.session), |create| create.id);
+        let session = create.as_ref().map_or(SessionId(request.session), |create| create.id);
         match &create {
             None if !self.sessions.contains_key(&session) => {
                 return Err(Rejection::SessionExpired { session });
@@ -737,21 +812,27 @@ impl Model {
             None => self.check_object_limit(session)?,
             Some(create) => self.may_create(create)?,
         }
-        let (name, owner) = (a.name.as_bytes(), a.owner_id.as_bytes());
+
+        let name = request.name.as_bytes();
+        let owner = request.owner_id.as_bytes();
         let Some(holder) = self.locks.get(name).cloned() else {
             if let Some(create) = &create {
                 self.create(create);
             }
             return self.grant(name, session, owner, 0);
         };
-        let me = (owner.to_vec(), session);
+
+        // An owner that already holds or awaits the lock would wait for itself.
+        let caller = (owner.to_vec(), session);
         let queue: Vec<&Waiter> = self.waiters.iter().filter(|w| w.name == name).collect();
-        if same_owner(&me, &(holder.owner.to_vec(), holder.session))
-            || queue.iter().any(|w| same_owner(&me, &(w.owner.clone(), w.session)))
+        if same_owner(&caller, &(holder.owner.to_vec(), holder.session))
+            || queue.iter().any(|w| same_owner(&caller, &(w.owner.clone(), w.session)))
         {
             return Err(Rejection::Deadlock { name: name.into(), holder });
         }
-        let deadline = match a.wait {
+
+        // The caller must be willing and allowed to wait.
+        let deadline = match request.wait {
             Some(Wait::WaitMs(ms @ 1..)) => Some(self.stamp.plus(ms)),
             Some(Wait::Forever(true)) => None,
             _ => {
@@ -768,6 +849,7 @@ impl Model {
         if queue.len() as u64 >= self.limit(Limit::LockWaiters) {
             return Err(Rejection::Quota { subject: "", limit: self.limit(Limit::LockWaiters) });
         }
+
         if let Some(create) = &create {
             self.create(create);
         }
@@ -832,18 +914,23 @@ impl Model {
         Ok(())
     }
 
-    fn release(&mut self, it: &v1::LockReleaseRequest) -> Result<OpReply, Rejection> {
-        let (name, session, token) =
-            (it.name.as_bytes(), SessionId(it.session), Revision(it.token));
+    /// Releases a lock for its holder. Repeating a recent release succeeds too; any other token is
+    /// fenced.
+    fn release(&mut self, request: &v1::LockReleaseRequest) -> Result<OpReply, Rejection> {
+        let name = request.name.as_bytes();
+        let session = SessionId(request.session);
+        let token = Revision(request.token);
         let released = || Ok(CallReply::LockRelease(v1::LockReleaseReply::default()).into());
+
         let holder = self.locks.get(name).cloned();
         if !holder.as_ref().is_some_and(|h| h.session == session && h.token == token) {
-            let again = self
+            let is_repeat = self
                 .sessions
                 .get(&session)
                 .is_some_and(|s| s.released.contains(&(name.to_vec(), token)));
-            return if again { released() } else { Err(fenced(name, token, holder.as_ref())) };
+            return if is_repeat { released() } else { Err(fenced(name, token, holder.as_ref())) };
         }
+
         self.free(name)?;
         if let Some(s) = self.sessions.get_mut(&session) {
             s.released.push((name.to_vec(), token));
@@ -855,28 +942,34 @@ impl Model {
         released()
     }
 
-    fn cancel(&mut self, it: &v1::LockCancelWaitRequest) -> Result<OpReply, Rejection> {
+    /// Cancels a session's waits for a lock, or only the wait of the named request. If the session
+    /// already holds the lock instead, returns that grant.
+    fn cancel(&mut self, cancel: &v1::LockCancelWaitRequest) -> Result<OpReply, Rejection> {
         use v1::lock_cancel_wait_reply::Result as Outcome;
-        let (name, session) = (it.name.as_bytes(), SessionId(it.session));
-        let request = request_id(it.acquire.as_ref())?.map(request_key);
-        let is_its = |w: &Waiter| {
+        let name = cancel.name.as_bytes();
+        let session = SessionId(cancel.session);
+        let request = request_id(cancel.acquire.as_ref())?.map(request_key);
+
+        let is_target = |w: &Waiter| {
             w.name == name && w.session == session && (request.is_none() || w.request == request)
         };
-        let (its, rest): (Vec<_>, Vec<_>) = self.waiters.drain(..).partition(is_its);
+        let (cancelled, rest): (Vec<_>, Vec<_>) = self.waiters.drain(..).partition(is_target);
         self.waiters = rest;
+
         let result = match self.locks.get(name) {
-            _ if !its.is_empty() => Outcome::Cancelled(true),
+            _ if !cancelled.is_empty() => Outcome::Cancelled(true),
             Some(holder) if holder.session == session => {
                 Outcome::Granted(self.held(holder.token, session, 0))
             }
             _ => {
                 let nothing = RuleError::new(RuleErrorCode::NotFound, "there is nothing to cancel");
-                return Err(nothing.fact("name", &it.name).into());
+                return Err(nothing.fact("name", &cancel.name).into());
             }
         };
-        self.commit
-            .ended_waits
-            .extend(its.into_iter().map(|w| (w, Err(Rejection::Cancelled { name: name.into() }))));
+
+        for waiter in cancelled {
+            self.commit.ended_waits.push((waiter, Err(Rejection::Cancelled { name: name.into() })));
+        }
         Ok(CallReply::LockCancelWait(v1::LockCancelWaitReply {
             result: Some(result),
             ..Default::default()
@@ -902,8 +995,9 @@ fn request_key(id: RequestId) -> RequestKey {
 /// cannot be remembered.
 fn needs_no_slot(txn: &Txn) -> bool {
     let ends = |op: &Op| match op {
-        Op::Call(it) => {
-            matches!(&it.call, Call::LockRelease(it) if it.token != 0 && it.owner_id.is_empty())
+        Op::Call(logged) => {
+            let Call::LockRelease(release) = &logged.call else { return false };
+            release.token != 0 && release.owner_id.is_empty()
         }
         op => matches!(op, Op::SessionEnd { .. }),
     };

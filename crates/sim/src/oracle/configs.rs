@@ -47,13 +47,13 @@ pub fn satisfies_schema(content: &[u8], schema: Option<&ConfigSchema>) -> bool {
 /// The key that a call changes.
 pub fn key(call: &Call) -> Option<&str> {
     Some(match call {
-        Call::ConfigPublish(it) => &it.key,
-        Call::ConfigRollback(it) => &it.key,
-        Call::ConfigSetSchema(it) => &it.key,
-        Call::ConfigStage(it) => &it.key,
-        Call::ConfigPromote(it) => &it.key,
-        Call::ConfigAbort(it) => &it.key,
-        Call::ConfigDelete(it) => &it.key,
+        Call::ConfigPublish(request) => &request.key,
+        Call::ConfigRollback(request) => &request.key,
+        Call::ConfigSetSchema(request) => &request.key,
+        Call::ConfigStage(request) => &request.key,
+        Call::ConfigPromote(request) => &request.key,
+        Call::ConfigAbort(request) => &request.key,
+        Call::ConfigDelete(request) => &request.key,
         _ => return None,
     })
 }
@@ -125,11 +125,11 @@ impl ConfigOracle {
         reply: &CallReply,
         at: u64,
     ) -> Result<(), String> {
-        let (Some(key), Some(v1::ConfigChangeReply { version, .. })) = (key(call), changed(reply))
-        else {
-            return Ok(());
-        };
+        let Some(key) = key(call) else { return Ok(()) };
+        let Some(v1::ConfigChangeReply { version, .. }) = changed(reply) else { return Ok(()) };
         self.reported.insert((key.to_owned(), at), call.clone());
+
+        // Version numbers are checked only for keys that are just published and rolled back.
         let Some(versions) = self.versions(key) else { return Ok(()) };
         let (expected, copy_of) = match call {
             Call::ConfigPublish(publish) => (publish.expect_version, 0),
@@ -141,14 +141,18 @@ impl ConfigOracle {
                 "call {number} published version {version} of {key} and expected version {expected}"
             ));
         }
+
+        // A higher version must come from a later commit.
         let reported = &mut versions.reported;
-        match add_in_order(reported, version, (at, number, copy_of), |a, b| a.0 < b.0) {
-            true => Ok(()),
-            false => Err(format!(
+        let is_in_order =
+            add_in_order(reported, version, (at, number, copy_of), |(a, ..), (b, ..)| a < b);
+        if !is_in_order {
+            return Err(format!(
                 "version {version} of {key} was published at {at} by call {number}, among \
                  {reported:?}"
-            )),
+            ));
         }
+        Ok(())
     }
 
     /// Checks the current state of a member.
@@ -170,6 +174,8 @@ impl ConfigOracle {
         Ok(())
     }
 
+    /// Reads a key as each instance in each zone, and checks that the rollout reaches the right
+    /// ones.
     fn check_readers(&mut self, key: &'static str, config: &Config) -> Result<(), String> {
         for (instance, zone) in (0..INSTANCES).flat_map(|n| ZONES.map(|zone| (n, zone))) {
             let labels = [format!("zone={zone}")];
@@ -181,6 +187,7 @@ impl ConfigOracle {
                     "{key}: instance {instance} of {zone} gets {delivered:?} of {config:?}"
                 ))
             };
+
             let current = number(config.current.as_ref());
             let Some(ConfigCandidate { version, rollout }) = &config.candidate else {
                 if delivered != current {
@@ -188,34 +195,42 @@ impl ConfigOracle {
                 }
                 continue;
             };
-            let is_in = delivered == Some(version.number);
-            let is_meant = rollout.labels.values().all(|wanted| wanted == zone);
-            let must_be = is_meant && rollout.share == ROLLOUT_ALL;
-            let may_be = is_meant && rollout.share > 0;
-            if !is_in && (delivered != current || must_be) || is_in && !may_be {
+
+            let gets_candidate = delivered == Some(version.number);
+            let is_targeted = rollout.labels.values().all(|wanted| wanted == zone);
+            let must_get_candidate = is_targeted && rollout.share == ROLLOUT_ALL;
+            let may_get_candidate = is_targeted && rollout.share > 0;
+            let is_right = if gets_candidate {
+                may_get_candidate
+            } else {
+                delivered == current && !must_get_candidate
+            };
+            if !is_right {
                 return wrong();
             }
-            if is_meant {
-                let known = self
+
+            // An instance that got the candidate at one share must get it at every larger share.
+            if is_targeted {
+                let (largest_without, smallest_with) = self
                     .delivered
                     .entry((key, version.revision.0, instance))
                     .or_insert((0, ROLLOUT_ALL));
-                *known = if is_in {
-                    (known.0, known.1.min(rollout.share))
+                if gets_candidate {
+                    *smallest_with = rollout.share.min(*smallest_with);
                 } else {
-                    (known.0.max(rollout.share), known.1)
-                };
-                if known.0 >= known.1 {
+                    *largest_without = rollout.share.max(*largest_without);
+                }
+                if largest_without >= smallest_with {
                     return wrong();
                 }
             }
         }
-        match config.for_instance(key, "", &[]) {
-            delivered if delivered == config.current.as_ref() => Ok(()),
-            delivered => {
-                Err(format!("{key}: a reader without labels gets {delivered:?} of {config:?}"))
-            }
+
+        let delivered = config.for_instance(key, "", &[]);
+        if delivered != config.current.as_ref() {
+            return Err(format!("{key}: a reader without labels gets {delivered:?} of {config:?}"));
         }
+        Ok(())
     }
 
     /// Runs the final checks, on a member that has applied the whole log.
@@ -271,13 +286,13 @@ impl Versions {
     fn hold(&mut self, key: &str, version: &ConfigVersion) -> Result<(), String> {
         let this = (version.content.clone(), version.copy_of);
         if let Some(known) = self.held.get(&version.number) {
-            return match *known == this {
-                true => Ok(()),
-                false => Err(format!(
-                    "version {} of {key} is {this:?}, and was {known:?}",
-                    version.number
-                )),
-            };
+            if *known == this {
+                return Ok(());
+            }
+            return Err(format!(
+                "version {} of {key} is {this:?}, and was {known:?}",
+                version.number
+            ));
         }
         let right = match version.copy_of {
             0 => self.requested.contains(&*version.content),
@@ -312,13 +327,15 @@ fn is_done(call: &Call, config: &Config) -> bool {
     let current = config.current.as_ref();
     let candidate = config.candidate.as_ref();
     let is_current = |number: u64| current.is_some_and(|version| version.number == number);
+
     match call {
         Call::ConfigPublish(publish) => {
+            // With a rollout, the content becomes the candidate instead of the current version.
             let version = match &publish.rollout {
                 None => current.filter(|_| candidate.is_none()),
-                Some(rollout) => {
-                    candidate.filter(|one| one.rollout == *rollout).map(|one| &one.version)
-                }
+                Some(rollout) => candidate
+                    .filter(|staged| staged.rollout == *rollout)
+                    .map(|staged| &staged.version),
             };
             version.is_some_and(|version| *version.content == publish.content_bytes)
         }
@@ -328,8 +345,9 @@ fn is_done(call: &Call, config: &Config) -> bool {
         Call::ConfigSetSchema(set) => {
             config.schema.as_ref().map_or(&b""[..], |schema| &schema.text) == set.schema.as_bytes()
         }
-        Call::ConfigStage(stage) => candidate.is_some_and(|one| {
-            one.version.number == stage.version && Some(&one.rollout) == stage.rollout.as_ref()
+        Call::ConfigStage(stage) => candidate.is_some_and(|staged| {
+            staged.version.number == stage.version
+                && Some(&staged.rollout) == stage.rollout.as_ref()
         }),
         Call::ConfigPromote(promoted) => candidate.is_none() && is_current(promoted.version),
         Call::ConfigAbort(aborted) => candidate.is_none() && !is_current(aborted.version),
@@ -401,7 +419,8 @@ mod tests {
     }
 
     fn publish(content: u8, expect_version: Option<u64>) -> Call {
-        let (key, content_bytes) = ("k".into(), vec![content].into());
+        let key = "k".into();
+        let content_bytes = vec![content].into();
         Call::ConfigPublish(v1::ConfigPublishRequest {
             key,
             content_bytes,

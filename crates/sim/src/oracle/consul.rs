@@ -47,33 +47,39 @@ impl ConsulOracle {
         self.grants.entry(key.into()).or_default().insert((at, session));
     }
 
-    /// Checks the state of a member.
+    /// Checks that a member has no session without its node and checks, and no key held by an ended
+    /// session. Also records the times from which lock delays are checked at the end.
     pub fn inspect(&mut self, machine: &Machine) -> Result<(), String> {
-        let now = (machine.revision(), machine.stamp());
-        self.reached.entry(now.0).and_modify(|at| *at = now.1.min(*at)).or_insert(now.1);
+        let revision = machine.revision();
+        let stamp = machine.stamp();
+        let now = (revision, stamp);
+        self.reached.entry(revision).and_modify(|at| *at = stamp.min(*at)).or_insert(stamp);
+
+        let is_alive = |id| machine.consul_session(id).is_some();
         for ConsulSession { id, node, checks, .. } in
-            self.sessions.values().filter(|it| machine.consul_session(it.id).is_some())
+            self.sessions.values().filter(|session| is_alive(session.id))
         {
             self.last_alive.entry(*id).and_modify(|last| *last = now.max(*last)).or_insert(now);
             if machine.catalog_node(node).is_none() || machine.session(id.session()).is_none() {
-                return Err(format!("session {id} lives without its node {node} at {}", now.0));
+                return Err(format!("session {id} lives without its node {node} at {revision}"));
             }
+
             let is_up = |check: &str| {
                 machine
                     .catalog_check(node, check)
-                    .is_some_and(|it| it.result.status != Health::Critical)
+                    .is_some_and(|check| check.result.status != Health::Critical)
             };
             if let Some(check) = checks.iter().find(|check| !is_up(check)) {
-                return Err(format!("session {id} outlives its check {check} at {}", now.0));
+                return Err(format!("session {id} outlives its check {check} at {revision}"));
             }
         }
-        match machine
-            .consul_keys("")
-            .find(|pair| pair.holder.is_some_and(|id| machine.consul_session(id).is_none()))
-        {
-            Some(pair) => Err(format!("{pair:?} is held by a session that has ended")),
-            None => Ok(()),
+
+        for pair in machine.consul_keys("") {
+            if pair.holder.is_some_and(|id| !is_alive(id)) {
+                return Err(format!("{pair:?} is held by a session that has ended"));
+            }
         }
+        Ok(())
     }
 
     /// Checks all grants, at the end of a run.

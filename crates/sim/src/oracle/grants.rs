@@ -78,16 +78,19 @@ fn describe(resource: &Resource) -> String {
 }
 
 impl GrantOracle {
+    /// Records a grant. Fails if its session had ended, or a conflicting grant has the same token.
     pub fn granted(&mut self, resource: Resource, token: u64, grant: Grant) -> Result<(), String> {
         if let Some((ended, _)) =
             self.sessions.get(&grant.session).filter(|(ended, _)| *ended < token)
         {
-            let (resource, session) = (describe(&resource), grant.session);
+            let resource = describe(&resource);
+            let session = grant.session;
             return Err(format!(
                 "{resource} was granted under {token} to session {session}, which had ended at \
                  {ended}"
             ));
         }
+
         let of_token = self.grants.entry(resource.clone()).or_default().entry(token).or_default();
         let is_same = |known: &&Grant| known.session == grant.session && known.owner == grant.owner;
         // Reporting the same grant to the same owner again is allowed, even in another mode: an
@@ -95,6 +98,7 @@ impl GrantOracle {
         if of_token.iter().any(|known| is_same(&known) && known.slots == grant.slots) {
             return Ok(());
         }
+
         if let Some(other) = of_token.iter().find(|known| known.excludes(&grant)) {
             return Err(format!(
                 "token {token} of {} went to {other:?} and to {grant:?}",
@@ -150,6 +154,7 @@ impl GrantOracle {
         self.grants.iter().try_for_each(|(resource, grants)| self.check_overlaps(resource, grants))
     }
 
+    /// Checks that a token was still valid at the revision at which a use of it was accepted.
     fn check_use(&self, token_use: &TokenUse) -> Result<(), String> {
         let TokenUse { resource, token, at, operation } = token_use;
         let key = (resource.clone(), *token);
@@ -158,57 +163,66 @@ impl GrantOracle {
         if let Some(revoked) = self.revoked.get(&key).filter(|revoked| *revoked < at) {
             return Err(format!("{done}, which an operator had revoked at {revoked}"));
         }
+
+        // The remaining checks need to know the token's one holder.
         let grants = self.grants.get(resource);
-        let Some([own]) = grants.and_then(|grants| grants.get(token)).map(Vec::as_slice) else {
+        let Some([grant]) = grants.and_then(|grants| grants.get(token)).map(Vec::as_slice) else {
             return Ok(());
         };
         if at < token {
             return Err(format!("{done}, before it was granted"));
         }
-        let mut later =
+
+        // Tokens are revisions, so these grants came between this one and its use.
+        let mut between =
             grants.into_iter().flat_map(|grants| grants.range(token + 1..(*at).max(token + 1)));
         if let Some((newer, _)) =
-            later.find(|(_, newer)| newer.iter().any(|newer| newer.excludes(own)))
+            between.find(|(_, newer)| newer.iter().any(|newer| newer.excludes(grant)))
         {
             return Err(format!("{done}, after it was granted under {newer}"));
         }
-        if !own.is_exclusive() {
+
+        // Other holders may keep a shared token valid after this grant has ended.
+        if !grant.is_exclusive() {
             return Ok(());
         }
         if let Some(ended) = self.ended.get(&key).filter(|ended| *ended < at) {
             return Err(format!("{done}, which was released at {ended}"));
         }
-        match self.sessions.get(&own.session).filter(|(ended, _)| ended < at) {
+        match self.sessions.get(&grant.session).filter(|(ended, _)| ended < at) {
             Some((ended, _)) => Err(format!("{done}, whose session had ended at {ended}")),
             None => Ok(()),
         }
     }
 
+    /// Checks that no client received a grant while an earlier, conflicting one was certainly held.
     fn check_overlaps(
         &self,
         resource: &Resource,
         grants: &BTreeMap<u64, Vec<Grant>>,
     ) -> Result<(), String> {
         for (token, earlier) in grants {
-            for own in earlier {
-                let requested = self.may_end.get(&(resource.clone(), *token)).copied();
-                let over = self.sessions.get(&own.session).map(|(_, step)| *step);
-                let may_end = requested.into_iter().chain(over).min().unwrap_or(u64::MAX);
-                if self
-                    .requested
-                    .get(&(resource.clone(), own.session))
-                    .is_some_and(|times| *times > 1)
-                {
+            for grant in earlier {
+                // A repeated request of the session may have replaced this grant.
+                let requests = self.requested.get(&(resource.clone(), grant.session));
+                if requests.is_some_and(|count| *count > 1) {
                     continue;
                 }
+
+                // The grant is held at least until its release is requested or its session ends.
+                let release = self.may_end.get(&(resource.clone(), *token)).copied();
+                let session_end = self.sessions.get(&grant.session).map(|(_, step)| *step);
+                let held_until = release.into_iter().chain(session_end).min().unwrap_or(u64::MAX);
+
                 let mut later = grants
                     .range(token + 1..)
                     .flat_map(|(token, all)| all.iter().map(move |g| (token, g)));
-                let beside = |other: &Grant| other.observed_at < may_end && other.excludes(own);
-                if let Some((newer, other)) = later.find(|(_, other)| beside(other)) {
+                let overlaps =
+                    |other: &Grant| other.observed_at < held_until && other.excludes(grant);
+                if let Some((newer, other)) = later.find(|(_, other)| overlaps(other)) {
                     let resource = describe(resource);
                     return Err(format!(
-                        "{resource} is held under {token} by {own:?}, which had not been ended, \
+                        "{resource} is held under {token} by {grant:?}, which had not been ended, \
                          and was granted under {newer} to {other:?}"
                     ));
                 }

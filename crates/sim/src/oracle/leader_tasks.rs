@@ -80,13 +80,14 @@ impl LeaderTaskOracle {
             return Ok(());
         }
         let known = self.schedule(&tick.name);
-        match add_in_order(&mut known.fired, tick.at, at, |a, b| a < b) {
-            true => Ok(()),
-            false => Err(format!(
+        let is_in_order = add_in_order(&mut known.fired, tick.at, at, |a, b| a < b);
+        if !is_in_order {
+            return Err(format!(
                 "tick {} of {} was taken at {at}, among {:?}",
                 tick.at, tick.name, known.fired
-            )),
+            ));
         }
+        Ok(())
     }
 
     /// Records a call with an unknown outcome, which may have taken effect or may still do so.
@@ -149,41 +150,54 @@ impl LeaderTaskOracle {
 }
 
 impl ScheduleHistory {
+    /// Checks the whole history of the schedule with this name.
     fn check(&self, name: &str) -> Result<(), String> {
+        self.check_active_at_ticks()?;
+
+        // A tick creates its job in the same commit.
+        for (tick, job) in &self.jobs {
+            if self.fired.get(tick).is_some_and(|at| *at != job.revision) {
+                return Err(format!("tick {tick} has job {job:?}"));
+            }
+        }
+
+        let number = name.strip_prefix(SCHEDULE).and_then(|number| number.parse().ok());
+        if number.is_some_and(forbids_overlap) {
+            self.check_no_overlap()?;
+        }
+        Ok(())
+    }
+
+    /// Checks that no tick fired while the schedule was paused, or after it was deleted.
+    fn check_active_at_ticks(&self) -> Result<(), String> {
         let of_jobs = self.jobs.iter().map(|(tick, job)| (tick, job.revision));
         for (tick, at) in self.fired.iter().map(|(tick, at)| (tick, *at)).chain(of_jobs) {
             if self.deleted.is_some_and(|deleted| deleted < at) {
                 return Err(format!("tick {tick} was taken at {at}, after it was deleted"));
             }
-            let Some(paused) =
-                self.pauses.range(..at).next_back().filter(|_| !self.perhaps_resumed)
-            else {
+
+            // A resume with an unknown outcome could have ended any pause.
+            if self.perhaps_resumed {
                 continue;
-            };
+            }
+            let Some(paused) = self.pauses.range(..at).next_back() else { continue };
             if self.resumes.range(paused..&at).next().is_none() {
                 return Err(format!(
                     "tick {tick} was taken at {at}, and it was paused at {paused}"
                 ));
             }
         }
-        for (tick, job) in &self.jobs {
-            if self.fired.get(tick).is_some_and(|at| *at != job.revision) {
-                return Err(format!("tick {tick} has job {job:?}"));
-            }
-        }
-        if !name
-            .strip_prefix(SCHEDULE)
-            .and_then(|number| number.parse().ok())
-            .is_some_and(forbids_overlap)
-        {
-            return Ok(());
-        }
+        Ok(())
+    }
+
+    /// Checks that no job was delivered after a later job had been created.
+    fn check_no_overlap(&self) -> Result<(), String> {
         let mut newest = (0, None);
         for (job, delivered) in &self.delivered {
-            if newest.0 > job.revision {
+            let (delivered_at, earlier_job) = newest;
+            if delivered_at > job.revision {
                 return Err(format!(
-                    "job {:?} was delivered at {}, beside job {job:?}",
-                    newest.1, newest.0
+                    "job {earlier_job:?} was delivered at {delivered_at}, beside job {job:?}"
                 ));
             }
             newest = newest.max((*delivered, Some(*job)));
@@ -229,7 +243,8 @@ mod tests {
     #[test]
     fn a_tick_that_fires_twice_or_out_of_order_is_noticed() {
         let tick = |at| {
-            let (name, changed) = ("cron1".into(), Revision(2));
+            let name = "cron1".into();
+            let changed = Revision(2);
             ScheduleTick { name, changed, seen: 0, at, run: true, next: at + 1 }
         };
         let mut all = LeaderTaskOracle::default();

@@ -163,10 +163,11 @@ impl Ledger {
         self.check_author(revision, &commit)?;
         for record in &commit {
             let key = Key::from_bytes(record.key());
-            match record.is_tombstone() {
-                true => self.state.remove(&key),
-                false => self.state.insert(key, record.clone()),
-            };
+            if record.is_tombstone() {
+                self.state.remove(&key);
+            } else {
+                self.state.insert(key, record.clone());
+            }
         }
         self.newest = revision;
         self.commits.insert(revision, commit);
@@ -174,13 +175,15 @@ impl Ledger {
     }
 
     fn check_numbers(&self, record: &Record) -> Result<(), String> {
-        let (meta, before) =
-            (record.meta(), self.state.get(&Key::from_bytes(record.key())).map(Record::meta));
+        let meta = record.meta();
+        let before = self.state.get(&Key::from_bytes(record.key())).map(Record::meta);
         let (created, version) =
             before.map_or((meta.mod_revision, 1), |b| (b.create_revision, b.version + 1));
-        let right = match record.is_tombstone() {
-            true => before.is_some() && meta.version == 0,
-            false => meta.create_revision == created && meta.version == version,
+
+        let right = if record.is_tombstone() {
+            before.is_some() && meta.version == 0
+        } else {
+            meta.create_revision == created && meta.version == version
         };
         if right { Ok(()) } else { Err(format!("{record:?} has {meta:?} after {before:?}")) }
     }
@@ -191,6 +194,8 @@ impl Ledger {
         if self.is_release(commit) {
             return Ok(());
         }
+
+        // A value names the call that wrote it. That call may take effect once, unless refused.
         let Some(call) = commit.iter().find(|r| !r.is_tombstone()).and_then(writer) else {
             return self.check_deletion(revision, commit);
         };
@@ -203,6 +208,8 @@ impl Ledger {
         if write.refused {
             return Err(format!("call {call} was refused and is done at {revision}"));
         }
+
+        // The commit must put and delete exactly the keys that the call asked for.
         let wanted: BTreeSet<&[u8]> = write.puts.iter().map(Key::as_bytes).collect();
         let put: BTreeSet<&[u8]> =
             commit.iter().filter(|r| !r.is_tombstone()).map(Record::key).collect();
@@ -215,6 +222,7 @@ impl Ledger {
                  {commit:?}"
             ));
         }
+
         self.writes.entry(call).and_modify(|write| write.revision = Some(revision));
         Ok(())
     }
@@ -312,7 +320,9 @@ mod tests {
     fn half_a_commit_is_noticed() {
         let key = |name: &[u8]| Key::new(Space::Keys, NamespaceId::DEFAULT, name);
         let put = |name: &[u8]| {
-            let (key, value, session) = (key(name), value(1, 0), SessionId(0));
+            let key = key(name);
+            let value = value(1, 0);
+            let session = SessionId(0);
             Op::Put(Put {
                 key,
                 value,
@@ -323,7 +333,8 @@ mod tests {
             })
         };
         let change = |name: &[u8], index| {
-            let (mod_revision, create_revision) = (Revision(2), Revision(2));
+            let mod_revision = Revision(2);
+            let create_revision = Revision(2);
             let meta = Meta { mod_revision, create_revision, index, version: 1, ..Meta::default() };
             Change {
                 record: Record::new(key(name).as_bytes(), meta, b"", &value(1, 0)),

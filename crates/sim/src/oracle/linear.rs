@@ -29,18 +29,24 @@ pub struct Operation {
 
 /// Checks all operations of one key, in any order.
 pub fn check(history: &[Operation]) -> Result<(), String> {
-    let seen: BTreeSet<u64> = history.iter().filter_map(|t| t.read_value.flatten()).collect();
-    let (mut known, mut unknown) = (Vec::new(), Vec::new());
+    let read_values: BTreeSet<u64> =
+        history.iter().filter_map(|operation| operation.read_value.flatten()).collect();
+
+    // A call with an unknown outcome matters only if it deletes, or if its value was read.
+    let mut known = Vec::new();
+    let mut unknown = Vec::new();
     for operation in history {
         match (operation.ended, operation.written_value) {
             (Some(_), _) => known.push(*operation),
-            (None, Some(Some(call))) if !seen.contains(&call) => {}
+            (None, Some(Some(call))) if !read_values.contains(&call) => {}
             (None, Some(_)) => unknown.push(*operation),
             (None, None) => {}
         }
     }
-    known.sort_by_key(|t| t.began);
-    unknown.sort_by_key(|t| t.began);
+    known.sort_by_key(|operation| operation.began);
+    unknown.sort_by_key(|operation| operation.began);
+
+    // The search tracks the unknown operations in a 64-bit mask.
     if unknown.len() > 64 {
         return Err(format!(
             "{} unknown outcomes of one key are more than this check can weigh",
@@ -89,31 +95,36 @@ impl Search<'_> {
         ))
     }
 
+    /// Pushes the positions that the search can reach by linearizing one more operation.
     fn next(&self, position: Position, stack: &mut Vec<Position>) {
-        let open = |i: usize| {
+        let is_pending = |i: usize| {
             i - position.base >= WINDOW || position.mask & (1 << (i - position.base)) == 0
         };
+
         // An operation cannot be next if it began after another pending operation had ended.
         let mut horizon = u64::MAX;
         for i in position.base..self.known.len() {
             if self.known[i].began > horizon {
                 break;
             }
-            if open(i) {
+            if is_pending(i) {
                 horizon = horizon.min(self.known[i].ended.unwrap_or(u64::MAX));
             }
         }
+
+        // Try each pending operation whose outcome is known and fits the register's value.
         let first = stack.len();
         for i in position.base..self.known.len().min(position.base + WINDOW) {
             let operation = self.known[i];
             if operation.began > horizon {
                 break;
             }
-            if !open(i)
-                || operation.read_value.is_some_and(|read_value| read_value != position.value)
-            {
+            let read_other_value =
+                operation.read_value.is_some_and(|value| value != position.value);
+            if !is_pending(i) || read_other_value {
                 continue;
             }
+
             let after = advance(
                 position,
                 i,
@@ -129,16 +140,21 @@ impl Search<'_> {
             }
             stack.push(after);
         }
+
+        self.push_unknown(position, horizon, stack);
+    }
+
+    /// Pushes a position for each unapplied write with an unknown outcome that began before
+    /// `horizon`.
+    fn push_unknown(&self, position: Position, horizon: u64, stack: &mut Vec<Position>) {
         // Deletions with an unknown outcome are interchangeable once they have begun, so try only
         // the first.
-        let mut deletion = position.value.is_some();
+        let mut may_delete = position.value.is_some();
         for (i, operation) in self.unknown.iter().enumerate() {
             let is_deletion = operation.written_value == Some(None);
-            if operation.began < horizon
-                && position.applied_unknown & (1 << i) == 0
-                && (!is_deletion || deletion)
-            {
-                deletion &= !is_deletion;
+            let is_applied = position.applied_unknown & (1 << i) != 0;
+            if operation.began < horizon && !is_applied && (!is_deletion || may_delete) {
+                may_delete &= !is_deletion;
                 stack.push(Position {
                     applied_unknown: position.applied_unknown | 1 << i,
                     value: operation.written_value.flatten(),

@@ -97,11 +97,13 @@ impl LockStateOracle {
             let sizes =
                 event.detail.strip_suffix(" permits").and_then(|text| text.split_once(" to "));
             if let Some((from, to)) = sizes.filter(|_| event.kind == LockEventKind::Resized)
-                && let (Ok(from), Ok(to)) = (from.parse(), to.parse())
+                && let Ok(from) = from.parse()
+                && let Ok(to) = to.parse()
             {
                 self.sizes.insert(event.token.0, (from, to));
             }
         }
+
         let Some(info) = machine.lock(NS, PERMITS_LOCK) else { return Ok(()) };
         let granted: Vec<(u64, usize)> =
             info.holds.iter().map(|hold| (hold.holder.token.0, hold.slots.len())).collect();
@@ -126,9 +128,11 @@ impl LockStateOracle {
         Ok(())
     }
 
-    /// Checks the current state of a member.
+    /// Checks the election, locks, instances and pools in the current state of a member.
     pub fn inspect(&mut self, machine: &Machine) -> Result<(), String> {
         let lives = |session: SessionId| machine.session(session).is_some();
+
+        // All members must agree on which session leads under a token.
         if let Some(leader) = machine.lock(NS, ELECTION.as_bytes()).and_then(|lock| lock.holder) {
             let known = self.leaders.entry(leader.token.0).or_insert(leader.session);
             if *known != leader.session {
@@ -138,43 +142,33 @@ impl LockStateOracle {
                 ));
             }
         }
-        let newer = machine.position().index.0 > self.at;
-        if newer {
+
+        // Members lag, so only a state beyond the newest one checked is compared with that one.
+        let is_newest = machine.position().index.0 > self.at;
+        if is_newest {
             let before = self.states.get(PERMITS_LOCK).map_or(0, |state| state.revision);
             self.record_resizes(machine, before)?;
             self.at = machine.position().index.0;
         }
         for name in LOCKS {
-            let (mut holds, mut waiters) = (Vec::new(), Vec::new());
-            if let Some(info) = machine.lock(NS, name) {
-                check_lock(&info).map_err(|reason| {
-                    format!("lock {}: {reason}: {info:?}", name.escape_ascii())
-                })?;
-                (holds, waiters) = (info.holds, info.waiters);
-            }
-            let state = LockState {
-                revision: machine.revision().0,
-                stamp: machine.stamp(),
-                holds,
-                waiters,
-            };
+            let state = checked_lock_state(machine, name)?;
             state
                 .check_alive(lives)
                 .map_err(|reason| format!("{}: {reason}", name.escape_ascii()))?;
-            if newer {
-                if let Some(before) = self.states.get(name) {
-                    let located = |reason| {
-                        format!(
-                            "{}: {reason}, before {before:?}, now {state:?}",
-                            name.escape_ascii()
-                        )
-                    };
-                    self.check_order(name, before, &state).map_err(located)?;
-                    self.check_lock_delay(name, before, &state, lives).map_err(located)?;
-                }
-                self.states.insert(name, state);
+            if !is_newest {
+                continue;
             }
+
+            if let Some(before) = self.states.get(name) {
+                let with_states = |reason| {
+                    format!("{}: {reason}, before {before:?}, now {state:?}", name.escape_ascii())
+                };
+                self.check_order(name, before, &state).map_err(with_states)?;
+                self.check_lock_delay(name, before, &state, lives).map_err(with_states)?;
+            }
+            self.states.insert(name, state);
         }
+
         for (id, instance, _) in machine.instances(NS, SERVICE) {
             if instance.spec.session != 0 && !lives(SessionId(instance.spec.session)) {
                 return Err(format!("instance {id} is there without its session: {instance:?}"));
@@ -188,20 +182,24 @@ impl LockStateOracle {
 
     /// Checks that no waiter was overtaken by a later arrival.
     fn check_order(&self, name: &[u8], before: &LockState, now: &LockState) -> Result<(), String> {
-        for new in now
-            .holds
-            .iter()
-            .filter(|hold| hold.delay_until.is_none() && hold.holder.token.0 > before.revision)
-        {
+        let is_new =
+            |hold: &&HoldInfo| hold.delay_until.is_none() && hold.holder.token.0 > before.revision;
+        for new in now.holds.iter().filter(is_new) {
+            // An owner that reclaims its lock, and a leader's chosen successor, may skip the queue.
             let Holder { session, owner, .. } = &new.holder;
-            let returns = owner.starts_with(b"same")
+            let reclaims = owner.starts_with(b"same")
                 && before.holds.iter().any(|old| old.holder.owner == *owner);
-            if returns || (name == ELECTION.as_bytes() && self.successors.contains(session)) {
+            let is_successor = name == ELECTION.as_bytes() && self.successors.contains(session);
+            if reclaims || is_successor {
                 continue;
             }
-            let own =
-                before.waiters.iter().position(|it| it.session == *session && it.owner == *owner);
-            let ahead = &before.waiters[..own.unwrap_or(before.waiters.len())];
+
+            // A holder that was not yet in the queue arrived after all who were.
+            let position = before
+                .waiters
+                .iter()
+                .position(|waiter| waiter.session == *session && waiter.owner == *owner);
+            let ahead = &before.waiters[..position.unwrap_or(before.waiters.len())];
             let is_passed = |waiter: &&WaiterInfo| {
                 waiter.priority >= new.priority && now.waiters.contains(waiter)
             };
@@ -220,25 +218,26 @@ impl LockStateOracle {
         now: &LockState,
         lives: impl Fn(SessionId) -> bool,
     ) -> Result<(), String> {
+        // Owners named `same` may end a delay early, by reclaiming their lock.
         for old in before.holds.iter().filter(|old| !old.holder.owner.starts_with(b"same")) {
             let identity = |hold: &HoldInfo| {
                 (hold.holder.token, hold.holder.session, hold.holder.owner.clone())
             };
-            let still = now.holds.iter().find(|new| identity(new) == identity(old));
+            let current = now.holds.iter().find(|new| identity(new) == identity(old));
             let is_released = self.may_end.contains(&(name.to_vec(), old.holder.token.0));
             let is_over = |until: LogTime| until <= now.stamp || is_released;
-            match (old.delay_until, still) {
-                (Some(until), None) if !is_over(until) => {
+
+            if let Some(until) = old.delay_until {
+                // A delay that had begun must run to its end.
+                if current.is_none() && !is_over(until) {
                     return Err(format!("{old:?} is not kept for its time"));
                 }
-                (None, still)
-                    if !lives(old.holder.session)
-                        && still.is_none_or(|new| new.delay_until.is_none())
-                        && !is_over(before.stamp.plus(old.delay_ms)) =>
-                {
+            } else if !lives(old.holder.session) {
+                // The session has ended since the earlier state, which must have begun a delay.
+                let is_reserved = current.is_some_and(|new| new.delay_until.is_some());
+                if !is_reserved && !is_over(before.stamp.plus(old.delay_ms)) {
                     return Err(format!("{old:?} was lost without its delay"));
                 }
-                _ => {}
             }
         }
         Ok(())
@@ -262,12 +261,31 @@ impl LockState {
     }
 }
 
-/// Checks one lock in one state.
+/// Reads and checks a lock. A lock that does not exist has no holders or waiters.
+fn checked_lock_state(machine: &Machine, name: &[u8]) -> Result<LockState, String> {
+    let mut state = LockState {
+        revision: machine.revision().0,
+        stamp: machine.stamp(),
+        holds: Vec::new(),
+        waiters: Vec::new(),
+    };
+    if let Some(info) = machine.lock(NS, name) {
+        check_lock(&info)
+            .map_err(|reason| format!("lock {}: {reason}: {info:?}", name.escape_ascii()))?;
+        state.holds = info.holds;
+        state.waiters = info.waiters;
+    }
+    Ok(state)
+}
+
+/// Checks that the holders of a lock are compatible, and that its first waiter has to wait.
 fn check_lock(info: &LockInfo) -> Result<(), String> {
     let live = || info.holds.iter().filter(|hold| hold.delay_until.is_none());
     if live().any(|hold| hold.mode == HoldMode::Exclusive) && live().count() > 1 {
         return Err("a writer is not alone".to_owned());
     }
+
+    // Each permit has one holder, and each holder has as many as it asked for.
     let slots: Vec<u32> = info.holds.iter().flat_map(|hold| hold.slots.iter().copied()).collect();
     let distinct: BTreeSet<u32> = slots.iter().copied().collect();
     if distinct.len() < slots.len() {
@@ -280,15 +298,17 @@ fn check_lock(info: &LockInfo) -> Result<(), String> {
     if !info.holds.iter().all(complete) {
         return Err("a holder has other permits than it asked for".to_owned());
     }
+
+    // A waiter for several locks may be blocked by another one.
     let Some(first) = info.waiters.first().filter(|first| !first.owner.starts_with(b"many")) else {
         return Ok(());
     };
-    let could = match first.mode {
+    let is_free = match first.mode {
         HoldMode::Exclusive => info.holds.is_empty(),
         HoldMode::Shared => info.holds.iter().all(|hold| hold.mode == HoldMode::Shared),
         HoldMode::Permits(permits) => slots.len() + permits.count as usize <= info.permits as usize,
     };
-    if could { Err(format!("{first:?} waits for something that is free")) } else { Ok(()) }
+    if is_free { Err(format!("{first:?} waits for something that is free")) } else { Ok(()) }
 }
 
 /// Checks that a pool's holds (reservations) add up, and that no caller waits for units that are
@@ -324,7 +344,8 @@ mod tests {
             owner: Box::default(),
             since: LogTime(0),
         };
-        let (priority, published) = (0, None);
+        let priority = 0;
+        let published = None;
         let slots = slots.to_vec();
         HoldInfo {
             holder,
@@ -363,7 +384,8 @@ mod tests {
 
     #[test]
     fn an_invalid_lock_state_is_noticed() {
-        let (writes, reads) = (HoldMode::Exclusive, HoldMode::Shared);
+        let writes = HoldMode::Exclusive;
+        let reads = HoldMode::Shared;
         let permit = |count| HoldMode::Permits(Permits { count, of: 3 });
         let is_right =
             |holds: Vec<HoldInfo>, permits, first| check_lock(&lock(holds, permits, first)).is_ok();
@@ -395,14 +417,16 @@ mod tests {
     }
 
     fn waiter(session: u64, since: u64, priority: i64) -> WaiterInfo {
-        let (session, since, owner) =
-            (SessionId(session), LogTime(since), b"c1p0".as_slice().into());
+        let session = SessionId(session);
+        let since = LogTime(since);
+        let owner = b"c1p0".as_slice().into();
         WaiterInfo { session, owner, since, deadline: None, mode: HoldMode::Exclusive, priority }
     }
 
     fn holding(session: u64, token: u64) -> HoldInfo {
-        let (session, token, owner) =
-            (SessionId(session), Revision(token), b"c1p0".as_slice().into());
+        let session = SessionId(session);
+        let token = Revision(token);
+        let owner = b"c1p0".as_slice().into();
         HoldInfo {
             holder: Holder { token, session, owner, since: LogTime(0) },
             ..hold(0, HoldMode::Exclusive, &[])

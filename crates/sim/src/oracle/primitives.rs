@@ -125,29 +125,33 @@ impl PrimitiveOracle {
                 Call::CounterAdd(add),
                 CallReply::CounterAdd(v1::CounterAddReply { counter: Some(counter), .. }),
             ) => self.counted(&add.name, counter.value, at),
-            (Call::SequenceNext(next), CallReply::SequenceNext(given)) => {
-                self.numbered(&next.name, given.first, given.last + 1, at)
+            (Call::SequenceNext(next), CallReply::SequenceNext(block)) => {
+                self.numbered(&next.name, block.first, block.last + 1, at)
             }
+
             (_, CallReply::Reserve(held)) => self.pool_history(&held.pool).grant(held, number),
-            (Call::ReservationConfirm(of), CallReply::ReservationConfirm(after)) => {
-                self.pool_history(&of.pool).record_state(of.id, of.token, after.state())
+            (Call::ReservationConfirm(hold), CallReply::ReservationConfirm(after)) => {
+                self.pool_history(&hold.pool).record_state(hold.id, hold.token, after.state())
             }
-            (Call::ReservationCancel(of), CallReply::ReservationCancel(after)) => {
-                self.pool_history(&of.pool).record_state(of.id, of.token, after.state())
+            (Call::ReservationCancel(hold), CallReply::ReservationCancel(after)) => {
+                self.pool_history(&hold.pool).record_state(hold.id, hold.token, after.state())
             }
             (Call::PoolReturn(amount), _) => {
                 self.pool_history(&amount.name).returned += amount.quantity;
                 Ok(())
             }
+
             (Call::IdempotencyBegin(begin), CallReply::IdempotencyBegin(reply)) => {
                 self.begun(number, &begin.key, reply, at)
             }
-            (Call::IdempotencyComplete(of), _) => {
-                self.result(&of.key, of.result.clone().unwrap_or_default(), of.attempt, at)
+            (Call::IdempotencyComplete(complete), _) => {
+                let result = complete.result.clone().unwrap_or_default();
+                self.result(&complete.key, result, complete.attempt, at)
             }
             (Call::IdempotencyOnce(once), CallReply::IdempotencyOnce(reply)) => {
                 self.effect(number, &once.key, reply, at)
             }
+
             (_, CallReply::JobReceive(received)) => self.received(number, received),
             (Call::JobAck(ack), CallReply::JobAck(received)) => {
                 self.acked(number, ack, received, at)
@@ -158,6 +162,7 @@ impl PrimitiveOracle {
                 self.leader_tasks.completed(call, reply, at);
                 Ok(())
             }
+
             _ if configs::key(call).is_some() => self.configs.changed(number, call, reply, at),
             _ => self.check_grant(number, call, reply, at),
         }
@@ -168,6 +173,7 @@ impl PrimitiveOracle {
     }
 
     /// Records a call with an unknown outcome, which may have taken effect or may still do so.
+    /// The final checks then allow for both possibilities.
     pub fn outcome_unknown(&mut self, call: &Call) {
         match call {
             Call::CounterAdd(add) => {
@@ -181,6 +187,7 @@ impl PrimitiveOracle {
             Call::PoolReturn(amount) => {
                 self.pool_history(&amount.name).unknown_returned += amount.quantity
             }
+
             Call::ScheduleResume(_) => self.leader_tasks.outcome_unknown(call),
             Call::IdempotencyBegin(v1::IdempotencyBeginRequest { key, .. })
             | Call::IdempotencyHeartbeat(v1::IdempotencyHeartbeatRequest { key, .. })
@@ -202,22 +209,29 @@ impl PrimitiveOracle {
         self.leader_tasks.ticked(tick, at)
     }
 
-    /// Records a call that a client is about to make.
+    /// Records a call that a client is about to make. It may take effect before its reply arrives,
+    /// so the checks must allow for it from now on.
     pub fn called(&mut self, call: &Call) {
         match call {
-            Call::LockRelease(it) => {
-                self.may_end(lock(it.name.as_bytes()), it.token);
-                if it.name == ELECTION {
-                    *self.resigned.entry(it.token).or_default() += 1;
-                    self.lock_states.record_successor(SessionId(it.to()));
+            Call::LockRelease(release) => {
+                self.may_end(lock(release.name.as_bytes()), release.token);
+                if release.name == ELECTION {
+                    *self.resigned.entry(release.token).or_default() += 1;
+                    self.lock_states.record_successor(SessionId(release.to()));
                 }
             }
-            Call::LockForceRelease(it) => self.may_end(lock(it.name.as_bytes()), it.expected_token),
+            Call::LockForceRelease(force) => {
+                self.may_end(lock(force.name.as_bytes()), force.expected_token)
+            }
+
             Call::ServiceRegister(register) => {
                 self.may_end(instance(&register.instance), register.replace_token());
                 self.grants.requested(instance(&register.instance), SessionId(register.session));
             }
-            Call::ServiceDeregister(of) => self.may_end(instance(&of.instance), of.token()),
+            Call::ServiceDeregister(request) => {
+                self.may_end(instance(&request.instance), request.token())
+            }
+
             Call::IdempotencyBegin(begin) if begin.on_unknown() == v1::OnUnknown::Ask => {
                 self.no_retry.insert(begin.key.clone());
             }
@@ -277,6 +291,30 @@ impl PrimitiveOracle {
 
     /// Runs the final checks, on a member that has applied the whole log.
     pub fn finish(&self, machine: &Machine) -> Result<(), String> {
+        self.check_counters(machine)?;
+        self.groups_in_order()?;
+        self.grants.check()?;
+        self.configs.finish(machine)?;
+        self.leader_tasks.finish()?;
+        self.lock_states.finish()?;
+
+        // A call with an unknown outcome could explain any refusal of its key.
+        for ((key, _), once) in &self.once {
+            if !self.unknown_keys.contains(key) {
+                check_refused(key, once, |attempt| self.retention.is_over(key, attempt))?;
+            }
+        }
+
+        self.check_successors()?;
+        for (name, pool_history) in &self.pools {
+            let pool = machine.object::<Pool>(NamespaceId::DEFAULT, name.as_bytes());
+            pool_history.check(name, pool.map_or(0, |pool| pool.confirmed))?;
+        }
+        Ok(())
+    }
+
+    /// Checks that each counter has every acknowledged addition, and each unknown one at most once.
+    fn check_counters(&self, machine: &Machine) -> Result<(), String> {
         for (name, count) in &self.counters {
             let value = machine
                 .object::<Counter>(NamespaceId::DEFAULT, name.as_bytes())
@@ -290,16 +328,11 @@ impl PrimitiveOracle {
                 ));
             }
         }
-        self.groups_in_order()?;
-        self.grants.check()?;
-        self.configs.finish(machine)?;
-        self.leader_tasks.finish()?;
-        self.lock_states.finish()?;
-        for ((key, _), once) in
-            self.once.iter().filter(|((key, _), _)| !self.unknown_keys.contains(key))
-        {
-            check_refused(key, once, |attempt| self.retention.is_over(key, attempt))?;
-        }
+        Ok(())
+    }
+
+    /// Checks that a leader that resigned exactly once was followed by the successor that it chose.
+    fn check_successors(&self) -> Result<(), String> {
         for (token, at, session) in
             self.successors.iter().filter(|(token, ..)| self.resigned.get(token) == Some(&1))
         {
@@ -310,15 +343,13 @@ impl PrimitiveOracle {
                 ));
             }
         }
-        for (name, pool_history) in &self.pools {
-            let pool = machine.object::<Pool>(NamespaceId::DEFAULT, name.as_bytes());
-            pool_history.check(name, pool.map_or(0, |pool| pool.confirmed))?;
-        }
         Ok(())
     }
 
     // ---- Locks, instances ----
 
+    /// Reports a call about a lock or an instance to the grant oracle, as a grant or a use of a
+    /// token.
     fn check_grant(
         &mut self,
         number: u64,
@@ -331,8 +362,9 @@ impl PrimitiveOracle {
             Ok(v1::LockMode::Permits) => HoldMode::Permits(Permits { count, of }),
             _ => HoldMode::Exclusive,
         };
+
         match (call, reply) {
-            (Call::LockAcquire(request), CallReply::LockAcquire(it)) => {
+            (Call::LockAcquire(request), CallReply::LockAcquire(reply)) => {
                 // Only a reentrant lock's owner may receive the same grant in several calls, so
                 // otherwise treat each call as a separate owner.
                 let owner = if request.reentrant {
@@ -344,27 +376,29 @@ impl PrimitiveOracle {
                 let grant = Grant {
                     owner,
                     mode,
-                    slots: it.slots.clone(),
-                    ..self.exclusive_grant(number, it.session)
+                    slots: reply.slots.clone(),
+                    ..self.exclusive_grant(number, reply.session)
                 };
-                self.grants.granted(lock(request.name.as_bytes()), it.token, grant)
+                self.grants.granted(lock(request.name.as_bytes()), reply.token, grant)
             }
-            (Call::LockAcquireMany(request), CallReply::LockAcquireMany(it)) => {
-                it.locks.iter().try_for_each(|part| {
+            (Call::LockAcquireMany(request), CallReply::LockAcquireMany(reply)) => {
+                for part in &reply.locks {
                     let item = request.locks.iter().find(|item| item.name == part.name);
                     let item = item.ok_or_else(|| {
                         format!("{} was granted without being requested", part.name)
                     })?;
+
                     let mode = mode(item.mode, item.permits, item.of);
                     let owner = format!("call {number}");
                     let grant = Grant {
                         owner,
                         mode,
                         slots: part.slots.clone(),
-                        ..self.exclusive_grant(number, it.session)
+                        ..self.exclusive_grant(number, reply.session)
                     };
-                    self.grants.granted(lock(part.name.as_bytes()), it.token, grant)
-                })
+                    self.grants.granted(lock(part.name.as_bytes()), reply.token, grant)?;
+                }
+                Ok(())
             }
             (Call::ServiceRegister(register), CallReply::ServiceRegister(registered)) => {
                 let grant = self.exclusive_grant(number, register.session);
@@ -377,6 +411,8 @@ impl PrimitiveOracle {
         }
     }
 
+    /// Records that a call used or ended a token at revision `at`. The final checks verify that the
+    /// token was valid then.
     fn record_token_use(&mut self, call: &Call, reply: &CallReply, at: u64) {
         match (call, reply) {
             (Call::LockPublish(publish), _) => {
@@ -387,12 +423,13 @@ impl PrimitiveOracle {
                     "a publication",
                 );
             }
-            (Call::LockRelease(release), CallReply::LockRelease(it)) => {
+            (Call::LockRelease(release), CallReply::LockRelease(reply)) => {
                 if release.to() != 0 {
                     self.successors.push((release.token, at, SessionId(release.to())));
                 }
                 let lock = lock(release.name.as_bytes());
-                match it.depth {
+                // A reentrant lock stays held until its last release.
+                match reply.depth {
                     0 => self.grants.ended(lock, release.token, at),
                     _ => self.grants.token_used(lock, release.token, at, "a release"),
                 }
@@ -403,9 +440,10 @@ impl PrimitiveOracle {
             ) => {
                 self.grants.revoked(lock(force.name.as_bytes()), force.expected_token, at);
             }
-            (Call::LockResize(resize), CallReply::LockResize(it)) => {
-                self.lock_states.resized(at, it.before, resize.of)
+            (Call::LockResize(resize), CallReply::LockResize(reply)) => {
+                self.lock_states.resized(at, reply.before, resize.of)
             }
+
             // Undoing a drain is accepted even for a deregistered instance, because the service
             // remembers the drain.
             (Call::ServiceDrain(v1::ServiceDrainRequest { undo: true, .. }), _) => {}
@@ -422,37 +460,45 @@ impl PrimitiveOracle {
                 );
             }
             (
-                Call::ServiceDeregister(of),
+                Call::ServiceDeregister(request),
                 CallReply::ServiceDeregister(v1::ServiceDeregisterReply {
                     deregistered: true, ..
                 }),
-            ) => self.grants.ended(instance(&of.instance), of.token(), at),
+            ) => self.grants.ended(instance(&request.instance), request.token(), at),
             _ => {}
         }
     }
 
     /// A grant to a single holder.
     fn exclusive_grant(&self, call: u64, session: u64) -> Grant {
-        let (session, mode, observed_at) = (SessionId(session), HoldMode::Exclusive, self.step);
-        Grant { call, session, owner: String::new(), mode, slots: Vec::new(), observed_at }
+        Grant {
+            call,
+            session: SessionId(session),
+            owner: String::new(),
+            mode: HoldMode::Exclusive,
+            slots: Vec::new(),
+            observed_at: self.step,
+        }
     }
 
     // ---- Counters ----
 
     fn counted(&mut self, name: &str, value: i64, at: u64) -> Result<(), String> {
         let seen = &mut self.counters.entry(name.into()).or_default().seen;
-        match add_in_order(seen, at, value, |a, b| a < b) {
-            true => Ok(()),
-            false => Err(format!("counter {name} is {value} at {at}, among {seen:?}")),
+        let is_in_order = add_in_order(seen, at, value, |a, b| a < b);
+        if !is_in_order {
+            return Err(format!("counter {name} is {value} at {at}, among {seen:?}"));
         }
+        Ok(())
     }
 
     fn numbered(&mut self, name: &str, from: u64, to: u64, at: u64) -> Result<(), String> {
         let given = self.numbers.entry(name.into()).or_default();
-        match add_in_order(given, at, (from, to), |a, b| a.1 <= b.0) && from < to {
-            true => Ok(()),
-            false => Err(format!("sequence {name} gives {from} to {to} at {at}, among {given:?}")),
+        let is_in_order = add_in_order(given, at, (from, to), |(_, end), (start, _)| end <= start);
+        if !is_in_order || from >= to {
+            return Err(format!("sequence {name} gives {from} to {to} at {at}, among {given:?}"));
         }
+        Ok(())
     }
 
     // ---- Queues ----
@@ -516,12 +562,13 @@ impl PrimitiveOracle {
     /// Checks that, within a group, all deliveries of a job precede those of the next job.
     fn groups_in_order(&self) -> Result<(), String> {
         let mut last: BTreeMap<&str, (JobId, u64)> = BTreeMap::new();
-        for (id, seen) in self.jobs.iter().filter(|(_, seen)| !seen.group.is_empty()) {
-            let (group, Some((first, _))) = (&seen.group, seen.deliveries.first_key_value()) else {
-                continue;
-            };
-            let newest = seen.deliveries.last_key_value().map_or(0, |(token, _)| *token);
-            if let Some((before, token)) = last.insert(group, (*id, newest))
+        for (id, job) in self.jobs.iter().filter(|(_, job)| !job.group.is_empty()) {
+            let group = &job.group;
+            let Some((first, _)) = job.deliveries.first_key_value() else { continue };
+            let newest = job.deliveries.last_key_value().map_or(0, |(token, _)| *token);
+
+            let previous = last.insert(group, (*id, newest));
+            if let Some((before, token)) = previous
                 && token > *first
             {
                 return Err(format!(
@@ -538,8 +585,8 @@ impl PrimitiveOracle {
     /// The history of the idempotency key's generation that an attempt belongs to. A new generation
     /// starts when the key's record expires.
     fn once(&mut self, key: &str, attempt: u64) -> &mut IdempotencyHistory {
-        let (generation, no_retry) =
-            (self.retention.generation(key, attempt), self.no_retry.contains(key));
+        let generation = self.retention.generation(key, attempt);
+        let no_retry = self.no_retry.contains(key);
         self.once
             .entry((key.to_owned(), generation))
             .or_insert(IdempotencyHistory { no_retry, ..IdempotencyHistory::default() })
@@ -623,12 +670,13 @@ fn instance(id: &str) -> Resource {
 
 impl PoolHistory {
     fn grant(&mut self, held: &v1::ReserveReply, call: u64) -> Result<(), String> {
-        match add_in_order(&mut self.granted, held.id, (held.token, call, held.quantity), |a, b| {
-            a.0 <= b.0
-        }) {
-            true => Ok(()),
-            false => Err(format!("a hold was granted to call {call}: {held:?}, among {self:?}")),
+        let grant = (held.token, call, held.quantity);
+        let tokens_rise =
+            add_in_order(&mut self.granted, held.id, grant, |(a, ..), (b, ..)| a <= b);
+        if !tokens_rise {
+            return Err(format!("a hold was granted to call {call}: {held:?}, among {self:?}"));
         }
+        Ok(())
     }
 
     /// Records the reported state of a pool hold (reservation), and checks that it never changes
@@ -752,7 +800,8 @@ mod tests {
     }
 
     fn job(revision: u64, token: u64, attempt: u32) -> v1::ReceiveReply {
-        let (id, group) = (format!("{revision}-0"), "g".to_owned());
+        let id = format!("{revision}-0");
+        let group = "g".to_owned();
         let job = v1::DeliveredJob { id, token, attempt, group, ..Default::default() };
         v1::ReceiveReply { jobs: vec![job], ..Default::default() }
     }

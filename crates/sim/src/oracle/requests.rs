@@ -62,6 +62,8 @@ fn hides_outcome(result: &Result<TxnReply, Rejection>) -> bool {
 }
 
 fn same(first: &Result<TxnReply, Rejection>, again: &Result<TxnReply, Rejection>) -> bool {
-    let is_not_retained = |r: &Result<TxnReply, Rejection>| matches!(r, Ok(t) if t.results == [OpReply::ResultNotRetained]);
+    let is_not_retained = |result: &Result<TxnReply, Rejection>| {
+        result.as_ref().is_ok_and(|reply| reply.results == [OpReply::ResultNotRetained])
+    };
     first == again || (is_not_retained(again) && first.is_ok())
 }

@@ -72,10 +72,12 @@ impl RetentionOracle {
 
     /// Checks the current state of a member.
     pub fn inspect(&mut self, machine: &Machine) -> Result<(), String> {
-        let (index, stamp) = (machine.position().index.0, machine.stamp());
+        let index = machine.position().index.0;
+        let stamp = machine.stamp();
         if index <= self.index {
             return Ok(());
         }
+
         for key in KEYS {
             let found = find(machine, key);
             self.compare(key, found, stamp)?;
@@ -84,10 +86,15 @@ impl RetentionOracle {
                 None => self.found.remove(key),
             };
         }
-        (self.index, self.revision, self.stamp) = (index, machine.revision().0, stamp);
+
+        self.index = index;
+        self.revision = machine.revision().0;
+        self.stamp = stamp;
         Ok(())
     }
 
+    /// Compares a key's record with the one from the last inspection, and checks that its result is
+    /// kept neither too long nor too briefly.
     fn compare(
         &mut self,
         key: &'static str,
@@ -95,6 +102,8 @@ impl RetentionOracle {
         stamp: LogTime,
     ) -> Result<(), String> {
         let before = self.found.get(key).copied();
+
+        // A new result must date from between the two inspections, and no result may be overdue.
         if let Some(ObservedRecord { token, since: Some(since), .. }) = now {
             let is_new =
                 before.is_none_or(|before| before.since.is_none() || before.token != token);
@@ -108,6 +117,8 @@ impl RetentionOracle {
                 return Err(format!("{key} of {since} is still there at {stamp}"));
             }
         }
+
+        // The rest concerns a record that has changed or gone.
         let Some(before) = before.filter(|before| now != Some(*before)) else { return Ok(()) };
         // Attempt numbers restart when an idempotency key is reused after its record was removed.
         let is_new_generation = |now: ObservedRecord| {
@@ -116,6 +127,7 @@ impl RetentionOracle {
         if now.is_none_or(is_new_generation) {
             self.ends.entry(key).or_default().push(self.revision);
         }
+
         match before.since {
             Some(since) if since.plus(retention_ms(key)) > stamp => Err(format!(
                 "{key} was {before:?} and is {now:?} at {stamp}, before its retention is over"

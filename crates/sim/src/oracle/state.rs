@@ -20,6 +20,7 @@ pub fn history(machine: &Machine) -> Vec<Change> {
     changes.into_iter().map(|change| Change { before: None, ..change }).collect()
 }
 
+/// Describes the state with one line for each item, so that equal states give equal texts.
 pub fn dump(machine: &Machine) -> String {
     let mut text = String::new();
     let mut line = |l: std::fmt::Arguments<'_>| {
@@ -27,6 +28,7 @@ pub fn dump(machine: &Machine) -> String {
         let _ = text.write_fmt(l);
         text.push('\n');
     };
+
     line(format_args!(
         "revision {} compacted {} stamp {}",
         machine.revision(),
@@ -44,24 +46,33 @@ pub fn dump(machine: &Machine) -> String {
         machine.checksum(),
         machine.counts().requests
     ));
+
     let (records, _) = machine.range_slice(&all_keys(), machine.revision(), None, usize::MAX);
-    records.iter().for_each(|record| line(format_args!("key {record:?} {:?}", record.meta())));
-    history(machine)
-        .iter()
-        .for_each(|c| line(format_args!("change {:?} {:?}", c.record, c.record.meta())));
+    for record in &records {
+        line(format_args!("key {record:?} {:?}", record.meta()));
+    }
+    for Change { record, .. } in &history(machine) {
+        line(format_args!("change {record:?} {:?}", record.meta()));
+    }
+
     for session in machine.sessions(SessionId(0), usize::MAX) {
         line(format_args!(
             "{session:?} {:?}",
             machine.session_keys(session.id).collect::<Vec<_>>()
         ));
     }
-    machine.locks(NS, b"", None, usize::MAX).iter().for_each(|lock| line(format_args!("{lock:?}")));
-    machine
-        .znodes_below("/")
-        .for_each(|(path, node)| line(format_args!("{path} {:?}", node.to_bytes())));
-    machine.consul_keys("").for_each(|pair| line(format_args!("{pair:?}")));
-    for it in machine.node_entries(None).filter(|it| it.node.agent.is_some()) {
-        line(format_args!("{:?} {:?} {:?}", it.node, it.services, it.checks));
+    for lock in machine.locks(NS, b"", None, usize::MAX) {
+        line(format_args!("{lock:?}"));
+    }
+
+    for (path, node) in machine.znodes_below("/") {
+        line(format_args!("{path} {:?}", node.to_bytes()));
+    }
+    for pair in machine.consul_keys("") {
+        line(format_args!("{pair:?}"));
+    }
+    for entry in machine.node_entries(None).filter(|entry| entry.node.agent.is_some()) {
+        line(format_args!("{:?} {:?} {:?}", entry.node, entry.services, entry.checks));
     }
     text
 }

@@ -89,12 +89,10 @@ fn native_name(record: &Record, kind: u8) -> Option<&[u8]> {
 /// The records of znodes and sessions, by revision.
 fn commits_in(changes: &[Change]) -> BTreeMap<Revision, Vec<Record>> {
     let mut commits = BTreeMap::<_, Vec<_>>::new();
-    for record in changes
-        .iter()
-        .map(|it| &it.record)
-        .filter(|it| path_of(it).is_some() || session_of(it).is_some())
-    {
-        commits.entry(record.mod_revision()).or_default().push(record.clone());
+    for Change { record, .. } in changes {
+        if path_of(record).is_some() || session_of(record).is_some() {
+            commits.entry(record.mod_revision()).or_default().push(record.clone());
+        }
     }
     commits
 }
@@ -102,8 +100,14 @@ fn commits_in(changes: &[Change]) -> BTreeMap<Revision, Vec<Record>> {
 impl TreeOracle {
     /// Records the next write that a client is about to send on its connection.
     pub fn sent(&mut self, write: &TreeWrite) {
-        let is_ephemeral = matches!(&write.changes[0], TreeChange::Create(new) if new.lifetime == ZnodeLifetime::Session);
-        let is_safe = |it: &TreeChange| matches!(it, TreeChange::Create(new) if new.path.rfind('/') == Some(0));
+        let is_ephemeral = match &write.changes[0] {
+            TreeChange::Create(new) => new.lifetime == ZnodeLifetime::Session,
+            _ => false,
+        };
+        let is_safe = |change: &TreeChange| match change {
+            TreeChange::Create(new) => new.path.rfind('/') == Some(0),
+            _ => false,
+        };
         let may_fail = !write.changes.iter().all(is_safe);
         let sent = SentWrite {
             session: write.session,
@@ -156,20 +160,24 @@ impl TreeOracle {
             };
             changes.extend(slice.map_err(|reason| reason.to_string())?.changes);
         }
+
+        // Znodes and sessions were read separately, so restore their order within each commit.
         changes.sort_by_key(|change| change.record.meta().index);
         self.observe(member, &changes, true)?;
         self.emitted.insert(member, machine.revision());
         Ok(())
     }
 
+    /// Applies the records of a new commit to the oracle's own tree, and checks the result.
     fn add(&mut self, at: Revision, records: Vec<Record>) -> Result<(), String> {
         let mut commit = self.commits.values().next_back().cloned().unwrap_or_default();
         for record in &records {
             match (session_of(record), path_of(record), WatchedValue::of(record)) {
+                // A session begins or moves. This revision identifies its connection.
                 (Some(session), _, Some(_)) => drop(commit.sessions.insert(session, at)),
                 (Some(session), _, None) => {
                     commit.sessions.remove(&session);
-                    let had_nodes = records.iter().any(|it| path_of(it).is_some());
+                    let had_nodes = records.iter().any(|record| path_of(record).is_some());
                     let is_closed = self.closing.contains(&session);
                     let label = if is_closed {
                         "closed sessions with nodes"
@@ -179,11 +187,14 @@ impl TreeOracle {
                     self.counts.add(label, had_nodes.into());
                 }
                 (_, Some(path), Some(WatchedValue::Object(Object::Znode(node)))) => {
-                    if commit.znodes.insert(path.into(), node).is_none() {
+                    let is_new = commit.znodes.insert(path.into(), node).is_none();
+                    if is_new {
                         self.created(path, at, &commit)?;
                     }
                 }
-                (_, Some(path), None) if commit.znodes.remove(path).is_some() => {}
+                (_, Some(path), None) if commit.znodes.contains_key(path) => {
+                    commit.znodes.remove(path);
+                }
                 _ => {
                     return Err(format!(
                         "commit {at} of the tree has an impossible change: {record:?}"
@@ -191,17 +202,29 @@ impl TreeOracle {
                 }
             }
         }
+
+        self.check_tree(at, &commit)?;
+        self.commits.insert(at, TreeCommit { records, ..commit });
+        Ok(())
+    }
+
+    /// Checks that no ephemeral znode outlives its session, and that all child counts are right.
+    fn check_tree(&self, at: Revision, commit: &TreeCommit) -> Result<(), String> {
         let mut children = BTreeMap::<&str, u32>::new();
         for path in commit.znodes.keys().filter(|path| path.len() > 1) {
-            *children.entry(&path[..path.rfind('/').unwrap_or(0).max(1)]).or_default() += 1;
+            let parent = &path[..path.rfind('/').unwrap_or(0).max(1)];
+            *children.entry(parent).or_default() += 1;
+
             let write = parse(path)
                 .and_then(|(_, connection, number, _)| self.writes.get(&connection)?.get(number));
-            if let Some(write) =
-                write.filter(|it| it.is_ephemeral && !commit.sessions.contains_key(&it.session))
+            if let Some(write) = write
+                && write.is_ephemeral
+                && !commit.sessions.contains_key(&write.session)
             {
                 return Err(format!("node {path} outlives its session {} at {at}", write.session));
             }
         }
+
         let counted = commit
             .znodes
             .iter()
@@ -213,7 +236,6 @@ impl TreeOracle {
                 commit.znodes
             ));
         }
-        self.commits.insert(at, TreeCommit { records, ..commit });
         Ok(())
     }
 
@@ -222,18 +244,26 @@ impl TreeOracle {
         let Some((parent, connection, number, sequence)) = parse(path) else { return Ok(()) };
         if let Some(sequence) = sequence {
             self.counts.add("sequence names", 1);
-            if let Some(last) =
-                self.sequences.insert(parent.to_owned(), sequence).filter(|last| *last >= sequence)
+            let previous = self.sequences.insert(parent.to_owned(), sequence);
+            if let Some(last) = previous
+                && last >= sequence
             {
                 return Err(format!("{path} is issued after sequence number {last}"));
             }
         }
+
+        // A client must have sent the write, on the connection that has its session now.
         let write = self.writes.get_mut(&connection).and_then(|writes| writes.get_mut(number));
         let write = write.ok_or_else(|| format!("no client has asked for {path}"))?;
         if commit.sessions.get(&write.session) != Some(&connection) {
             return Err(format!("{path} is created at {at}, after its session has ended or moved"));
         }
-        if let Some(first) = write.at.replace(at).filter(|first| *first != at) {
+
+        // One write may create several znodes, but all in one commit.
+        let previous = write.at.replace(at);
+        if let Some(first) = previous
+            && first != at
+        {
             return Err(format!(
                 "write {number} of connection {connection} is done at {first} and again at {at}"
             ));
@@ -248,20 +278,26 @@ impl TreeOracle {
         write: &TreeWrite,
         reply: Option<&Reply>,
     ) -> Result<(), String> {
-        let (connection, number) = (write.connection, write.number as usize);
+        let connection = write.connection;
+        let number = write.number as usize;
         let label = format!("write {number} of connection {connection}");
-        let outcome = match reply
-            .map(|reply| (reply.revision, reply.result.as_ref().map(|it| &it.results[..])))
-        {
+        let result = reply
+            .map(|reply| (reply.revision, reply.result.as_ref().map(|done| &done.results[..])));
+
+        let outcome = match result {
+            // The commit at the reply's revision must contain every change of the write.
             Some((at, Ok([OpReply::Tree(TreeReply::Done(_))]))) => {
                 self.check_events_sent(member, at)?;
                 let records = self.commits.get(&at).map_or(&[][..], |commit| &commit.records);
-                let is_there =
-                    |path: &str| records.iter().filter_map(path_of).any(|it| it.starts_with(path));
-                let mut changes =
-                    write.changes.iter().filter(|it| !matches!(it, TreeChange::Check { .. }));
+                let is_changed = |prefix: &str| {
+                    records.iter().filter_map(path_of).any(|path| path.starts_with(prefix))
+                };
+                let mut changes = write
+                    .changes
+                    .iter()
+                    .filter(|change| !matches!(change, TreeChange::Check { .. }));
                 if self.writes[&connection][number].at != Some(at)
-                    || !changes.all(|it| is_there(it.path()))
+                    || !changes.all(|change| is_changed(change.path()))
                 {
                     return Err(format!(
                         "{label} is acknowledged at {at}, but that commit is {records:?}"
@@ -275,16 +311,16 @@ impl TreeOracle {
                 WriteOutcome::Failed
             }
             Some((_, Ok(other))) => return Err(format!("{label} got the reply {other:?}")),
+
+            // A write may be fenced only if its session has left, or an earlier write was lost.
             Some((at, Err(Rejection::Refused(reason)))) if reason.code == RuleErrorCode::Fenced => {
-                let newest = self
-                    .commits
-                    .range(..=at)
-                    .next_back()
-                    .and_then(|(_, it)| it.sessions.get(&write.session));
-                let was_executed = |it: &SentWrite| {
-                    matches!(it.outcome, WriteOutcome::Done | WriteOutcome::Failed)
+                let commit = self.commits.range(..=at).next_back();
+                let current_connection =
+                    commit.and_then(|(_, commit)| commit.sessions.get(&write.session));
+                let was_executed = |earlier: &SentWrite| {
+                    matches!(earlier.outcome, WriteOutcome::Done | WriteOutcome::Failed)
                 };
-                if newest != Some(&connection) {
+                if current_connection != Some(&connection) {
                     self.counts.add("writes refused after a move", 1);
                 } else if self.writes[&connection][..number].iter().all(was_executed) {
                     return Err(format!("{label} is refused although it was next in order"));
@@ -295,15 +331,20 @@ impl TreeOracle {
             }
             Some((_, Err(_))) | None => WriteOutcome::Refused,
         };
+
         self.writes.entry(connection).or_default()[number].outcome = outcome;
         self.check_order(connection)
     }
 
+    /// Checks that a connection's writes took effect in order, none after a lost one, and none that
+    /// was reported as failed or refused.
     fn check_order(&self, connection: Revision) -> Result<(), String> {
-        let (mut lost, mut newest) = (None, None);
+        let mut lost = None;
+        let mut newest = None;
         for (number, write) in self.writes[&connection].iter().enumerate() {
             let error =
                 |label: String| Err(format!("write {number} of connection {connection} {label}"));
+
             match (write.at, write.outcome, lost) {
                 (Some(at), WriteOutcome::Failed | WriteOutcome::Refused, _) => {
                     return error(format!(
@@ -318,6 +359,7 @@ impl TreeOracle {
                     return error(format!("at {at} overtook an earlier one"));
                 }
                 (Some(_), ..) => newest = write.at,
+                // A write without a commit is lost, unless it may have run and failed.
                 (None, outcome, _) if outcome == WriteOutcome::Refused || !write.may_fail => {
                     lost = lost.or(Some(number))
                 }
@@ -330,34 +372,38 @@ impl TreeOracle {
     /// Checks that a member has emitted the changes of revision `at`, before a reply exposes that
     /// revision to a client.
     pub fn check_events_sent(&self, member: usize, at: Revision) -> Result<(), String> {
-        match self.emitted.get(&member).is_some_and(|emitted| *emitted >= at) {
-            true => Ok(()),
-            false => Err(format!("n{member} shows revision {at} before its events")),
+        if self.emitted.get(&member).is_none_or(|emitted| *emitted < at) {
+            return Err(format!("n{member} shows revision {at} before its events"));
         }
+        Ok(())
     }
 
     /// Reads the whole tree at a member, and checks that it matches the emitted changes. Returns
     /// the paths of the znodes that clients have created.
     pub fn read(&mut self, member: usize, machine: &Machine) -> Result<Vec<Arc<str>>, String> {
         let root = machine.znode("/", &[], 0).ok().map(|root| ("/", &**root));
+        // Changes carry no data, so it is left out of the comparison.
         let found = root.into_iter().chain(machine.znodes_below("/"));
         let found: Vec<_> =
             found.map(|(path, node)| (path, Znode { data: None, ..node.clone() })).collect();
+
+        // A read must not show a change before the member has emitted it.
         let newest_change =
             found.iter().map(|(_, node)| node.changed.max(node.children_changed)).max();
         self.check_events_sent(member, newest_change.unwrap_or_default())?;
-        let (at, none) = (machine.revision(), BTreeMap::new());
+
+        let at = machine.revision();
+        let empty = BTreeMap::new();
         let znodes =
-            self.commits.range(..=at).next_back().map_or(&none, |(_, commit)| &commit.znodes);
-        if !found
-            .iter()
-            .map(|(path, node)| (*path, node))
-            .eq(znodes.iter().map(|(path, node)| (&**path, &**node)))
-        {
+            self.commits.range(..=at).next_back().map_or(&empty, |(_, commit)| &commit.znodes);
+        let actual = found.iter().map(|(path, node)| (*path, node));
+        let expected = znodes.iter().map(|(path, node)| (&**path, &**node));
+        if !actual.eq(expected) {
             return Err(format!(
                 "n{member} has {found:?} at {at}, but the events have described {znodes:?}"
             ));
         }
+
         for (path, node) in &found {
             let names = machine.znode_children(path);
             if names.len() != node.children as usize {
@@ -366,6 +412,7 @@ impl TreeOracle {
                 ));
             }
         }
+
         self.counts.add("reads of the tree", 1);
         Ok(znodes.keys().filter(|path| parse(path).is_some()).cloned().collect())
     }

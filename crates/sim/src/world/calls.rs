@@ -11,6 +11,8 @@ use tenure_machine::*;
 use tenure_replica::{Completion, Member, Renewal, Role};
 
 const TRIES_MAX: u32 = 6;
+/// How many calls a client has in flight at most.
+const OPEN_CALLS_MAX: usize = 3;
 /// How long the reply to a request with a standalone request id is kept for deduplication.
 const REPLY_RETENTION_US: u64 = 600 * SECOND;
 /// A member abandons a request to a reachable but unresponsive leader after this many election
@@ -37,16 +39,21 @@ impl World {
         if self.defer_if_idle(move |w| w.run_client(index)) || self.healing {
             return Ok(());
         }
-        let again = self.random.between(10_000, 250_000);
-        self.schedule(again, move |w| w.run_client(index));
+        let delay = self.random.between(10_000, 250_000);
+        self.schedule(delay, move |w| w.run_client(index));
+
+        // The client maintains its session even in turns without a request.
         self.check_session_expiry(index);
         self.renew(index)?;
-        if self.clients[index].open >= 3 || !self.random.chance(2, 3) {
+
+        if self.clients[index].open >= OPEN_CALLS_MAX || !self.random.chance(2, 3) {
             return Ok(());
         }
+        // Runs with a long idle period test for how long replies are remembered.
         if self.params.rest_us > 0 && self.random.chance(1, 6) {
             return self.repeat_request(index);
         }
+
         let number = self.new_call();
         let requester = Requester {
             number,
@@ -61,7 +68,7 @@ impl World {
                 .collect(),
         };
         let (kind, mut txn) = clients::draw(self.params.workload, &requester, &mut self.random);
-        txn.request = self.clients[index].number(&kind, &txn, &mut self.random);
+        txn.request = self.clients[index].draw_request_id(&kind, &txn, &mut self.random);
         self.start_call(number, Some(index), self.clients[index].node, kind, txn)
     }
 
@@ -105,8 +112,8 @@ impl World {
                 if self.now - again.since_us > REPLY_RETENTION_US * 98 / 100 {
                     self.requests.forget(id);
                 }
-                (again.since_us, again.completed) =
-                    (call.sent_us, Some((self.now, reply.revision)));
+                again.since_us = call.sent_us;
+                again.completed = Some((self.now, reply.revision));
             }
         }
         Ok(())
@@ -192,12 +199,17 @@ impl World {
             call.node = self.clients[client].node;
             self.clients[client].acknowledge(&mut call.txn.request);
         }
-        let (attempt, to) = (call.attempts, call.node);
+        let attempt = call.attempts;
+        let to = call.node;
+
+        // From now on, the checks must allow for the session or lock to end.
         match call.txn.then.first() {
             Some(Op::SessionEnd { session, .. }) => self.guarantees.end_requested(*session),
             Some(Op::Call(logged)) => self.guarantees.releases(&logged.call),
             _ => {}
         }
+
+        // The client's timer runs even if the request is lost on its way.
         let timeout = call.timeout_us(&mut self.random);
         self.schedule(timeout, move |w| w.time_out(number, attempt));
         if !self.loses_call() {
@@ -207,7 +219,8 @@ impl World {
         Ok(())
     }
 
-    /// Handles an attempt that arrives at a member's API layer.
+    /// Handles an attempt that arrives at a member's API layer: replies at once, or submits it to
+    /// the member and lets the caller wait for its ticket.
     fn request(&mut self, number: u64, attempt: u32, to: usize) -> Result<(), String> {
         if self.nodes[to].paused {
             self.schedule(100_000, move |w| w.request(number, attempt, to));
@@ -220,10 +233,12 @@ impl World {
             });
             return Ok(());
         }
+
         let mut caller = Caller { call: number, attempt, since_us: self.now, due_ms: None };
         if let Some(outcome) = self.local_outcome(to, &call) {
             return self.reply(to, caller, outcome);
         }
+
         let wall_ms = self.wall_ms(to);
         let n = &mut self.nodes[to];
         let Some(member) = &mut n.member else { return Ok(()) };
@@ -233,9 +248,11 @@ impl World {
         {
             return self.reply(to, caller, AttemptOutcome::Refused);
         }
-        let known = txn.request.and_then(|id| self.repeated.get(&id));
+
+        // Inject the run's deliberate bug, if it concerns requests.
+        let repeat = txn.request.and_then(|id| self.repeated.get(&id));
         if self.options.bug == Some(Bug::ForgetReplies)
-            && known.is_some_and(|again| self.now > again.since_us + 60 * SECOND)
+            && repeat.is_some_and(|repeat| self.now > repeat.since_us + 60 * SECOND)
         {
             txn.request = None;
         }
@@ -253,33 +270,37 @@ impl World {
                 n.tickets.extend(member.submit(first).map(|ticket| (ticket, caller)));
             }
         }
+
         let submitted = match &call.kind {
             CallKind::Read => member.read(),
             CallKind::Renewal(session) => Ok(member.renew(*session, 0)),
             _ => member.submit(txn),
         };
-        match submitted {
-            Ok(ticket) => {
-                let is_early = self.options.bug == Some(Bug::EarlyReplies) && call.is_plain_write();
-                if is_early && self.random.chance(1, 4) {
-                    self.ledger.acknowledge(0, member.machine().revision().next().0, true)?;
-                }
-                let timeout = (SLOW_LEADER_TIMEOUTS + 1) * self.params.election_ms()
-                    + 2 * self.params.tick_ms;
-                caller.due_ms = (!call.waits()).then(|| n.clock.at(self.now).0 + timeout);
-                if n.tickets.insert(ticket, caller).is_some() {
-                    return Err(format!("n{to} gives {ticket:?} twice"));
-                }
-                self.poll_soon(to);
-                Ok(())
-            }
+        let ticket = match submitted {
+            Ok(ticket) => ticket,
             Err(refusal) => {
                 self.trace.log(|| {
                     format!("{} us: n{to} does not take {number}.{attempt}: {refusal}", self.now)
                 });
-                self.reply(to, caller, AttemptOutcome::Refused)
+                return self.reply(to, caller, AttemptOutcome::Refused);
             }
+        };
+
+        // This bug acknowledges a write before it is committed.
+        let is_early = self.options.bug == Some(Bug::EarlyReplies) && call.is_plain_write();
+        if is_early && self.random.chance(1, 4) {
+            self.ledger.acknowledge(0, member.machine().revision().next().0, true)?;
         }
+
+        // The member owes a reply by a deadline, unless the call is meant to wait.
+        let timeout_ms =
+            (SLOW_LEADER_TIMEOUTS + 1) * self.params.election_ms() + 2 * self.params.tick_ms;
+        caller.due_ms = (!call.waits()).then(|| n.clock.at(self.now).0 + timeout_ms);
+        if n.tickets.insert(ticket, caller).is_some() {
+            return Err(format!("n{to} gives {ticket:?} twice"));
+        }
+        self.poll_soon(to);
+        Ok(())
     }
 
     /// The outcome of a call that is served without consensus: a stale read, or a read or renewal
@@ -344,6 +365,8 @@ impl World {
         Ok(())
     }
 
+    /// Reacts to the outcome of an attempt as a client would: retries at another member, or ends
+    /// the call and checks its result.
     fn handle_outcome(&mut self, call: &Call, outcome: AttemptOutcome) -> Result<(), String> {
         let number = call.number;
         match outcome {
@@ -361,13 +384,17 @@ impl World {
             AttemptOutcome::Refused => {
                 self.counts.add("refused", 1);
                 self.switch_member(call);
+
+                // A refusal says nothing about an earlier attempt whose outcome is unknown.
                 if call.unknown || matches!(call.kind, CallKind::Admin(_)) {
                     self.retry(number);
                     return Ok(());
                 }
+
                 self.close_call(number, false);
                 self.ledger.acknowledge(number, 0, false)
             }
+
             AttemptOutcome::Read { records, revision } => {
                 self.counts.add("acknowledged", 1);
                 self.close_call(number, true);
@@ -430,14 +457,18 @@ impl World {
         }
         if let Some(probe) = self.probes.get_mut(&call.node) {
             if probe.write == Some(number) {
-                (probe.write, probe.wrote) = (None, good);
+                probe.write = None;
+                probe.wrote = good;
             }
             if probe.read == Some(number) {
-                (probe.read, probe.did_read) = (None, good);
+                probe.read = None;
+                probe.did_read = good;
             }
         }
     }
 
+    /// Sends each completion of a member to the caller that waits for it. Every ticket must come
+    /// from the running process, and be completed only once.
     pub(super) fn deliver_completions(
         &mut self,
         node: usize,
@@ -449,6 +480,7 @@ impl World {
                 self.check_duplicate_reply(&txn, completion)?;
                 continue;
             }
+
             if (ticket.member, ticket.boot) != (n.id, n.boot) {
                 return Err(format!(
                     "n{node} completes {ticket:?} of another incarnation: {completion:?}"
@@ -459,6 +491,7 @@ impl World {
                     "n{node} completes {ticket:?}, but no caller waits: {completion:?}"
                 ));
             };
+
             let outcome = match completion {
                 Completion::Done(reply) => AttemptOutcome::Done(reply),
                 Completion::Unknown => AttemptOutcome::Unknown,
@@ -471,6 +504,7 @@ impl World {
             };
             self.reply(node, caller, outcome)?;
         }
+
         self.check_reply_deadlines(node)
     }
 

@@ -47,45 +47,61 @@ impl World {
 
     /// Checks a member in its current state.
     pub(super) fn inspect(&mut self, node: usize) -> Result<(), String> {
-        let n = &mut self.nodes[node];
-        let Some(member) = n.member.as_ref().filter(|_| !self.is_unchecked) else { return Ok(()) };
-        let machine = member.machine();
-        let at = machine.position().index.0;
-        if at != n.inspected_at {
-            n.inspected_at = at;
-            if at > self.known_voters.index {
-                let voters = member.status().voters;
-                let table = machine.members().filter(|member| member.role == MemberRole::Voter);
-                let future_voters = table.map(|member| member.id).collect();
-                let founders = (0..self.params.members).map(|n| machine.member(founder_id(n)));
-                let have_all_registered =
-                    founders.flatten().filter(|it| it.has_registered()).count()
-                        == self.params.members;
-                if self.options.wipes && voters.len() != self.params.members {
-                    return Err(format!("the number of voters has changed: {voters:?}"));
-                }
-                self.known_voters =
-                    KnownVoters { index: at, voters, future_voters, have_all_registered };
-            }
-            if !n.corrupted {
-                self.guarantees.position(
-                    &n.name,
-                    machine,
-                    if self.options.alone { 2 } else { 8 },
-                )?;
-            }
-            self.primitives.inspect(machine).map_err(|reason| format!("{}: {reason}", n.name))?;
-            if self.options.consul {
-                self.consul
-                    .oracle
-                    .inspect(machine)
-                    .map_err(|reason| format!("{}: {reason}", n.name))?;
-            }
+        if self.nodes[node].member.is_none() || self.is_unchecked {
+            return Ok(());
         }
+
+        self.inspect_new_state(node)?;
         self.record_ended_sessions(node)?;
+        self.sample_keys(node)?;
+        self.inspect_roles(node)?;
+        if self.options.alone { self.inspect_single_member() } else { Ok(()) }
+    }
+
+    /// Shows a member's state to the oracles, if it has applied entries since the last inspection.
+    fn inspect_new_state(&mut self, node: usize) -> Result<(), String> {
         let n = &mut self.nodes[node];
         let Some(member) = &n.member else { return Ok(()) };
         let machine = member.machine();
+        let index = machine.position().index.0;
+        if index == n.inspected_at {
+            return Ok(());
+        }
+        n.inspected_at = index;
+
+        // Track the newest voters, so that faults destroy only a minority of their directories.
+        if index > self.known_voters.index {
+            let voters = member.status().voters;
+            if self.options.wipes && voters.len() != self.params.members {
+                return Err(format!("the number of voters has changed: {voters:?}"));
+            }
+
+            let table = machine.members().filter(|member| member.role == MemberRole::Voter);
+            let future_voters = table.map(|member| member.id).collect();
+            let have_all_registered = (0..self.params.members)
+                .all(|n| machine.member(founder_id(n)).is_some_and(MemberRecord::has_registered));
+            self.known_voters = KnownVoters { index, voters, future_voters, have_all_registered };
+        }
+
+        // A state that was changed on purpose is expected to differ from the others.
+        if !n.corrupted {
+            self.guarantees.position(&n.name, machine, if self.options.alone { 2 } else { 8 })?;
+        }
+        self.primitives.inspect(machine).map_err(|reason| format!("{}: {reason}", n.name))?;
+        if self.options.consul {
+            self.consul
+                .oracle
+                .inspect(machine)
+                .map_err(|reason| format!("{}: {reason}", n.name))?;
+        }
+        Ok(())
+    }
+
+    /// Occasionally compares all keys of an up-to-date member with the ledger.
+    fn sample_keys(&mut self, node: usize) -> Result<(), String> {
+        let Some(member) = &self.nodes[node].member else { return Ok(()) };
+        let machine = member.machine();
+
         if machine.revision().0 == self.ledger.newest()
             && self.random.chance(1, if self.options.alone { 12 } else { 40 })
         {
@@ -99,7 +115,16 @@ impl World {
                 ));
             }
         }
+        Ok(())
+    }
+
+    /// Checks that a member that leads is entitled to, and records removals and changes of leader.
+    fn inspect_roles(&mut self, node: usize) -> Result<(), String> {
+        let n = &mut self.nodes[node];
+        let Some(member) = &n.member else { return Ok(()) };
+        let machine = member.machine();
         let status = member.status();
+
         let leads = status.role == Role::Leader;
         if leads && n.condition == NodeCondition::Impostor {
             return Err(format!(
@@ -107,8 +132,10 @@ impl World {
                 status.term
             ));
         }
-        let is_new = leads && self.guarantees.leads(status.term, n.id, n.boot)?;
-        let no_longer = std::mem::replace(&mut n.led, leads) && !leads;
+        let is_new_leader = leads && self.guarantees.leads(status.term, n.id, n.boot)?;
+        let has_stepped_down = n.led && !leads;
+        n.led = leads;
+
         // A replaced member is treated as removed, even before the membership table records that.
         let wanted = |id| machine.desired_role(id, |voter| status.voters.contains(&voter));
         let removed: Vec<MemberId> = machine
@@ -116,25 +143,24 @@ impl World {
             .map(|m| m.id)
             .filter(|id| wanted(*id) == MemberRole::Removed)
             .collect();
-        for n in self
-            .nodes
-            .iter_mut()
-            .filter(|n| n.condition == NodeCondition::Healthy && removed.contains(&n.id))
-        {
-            n.condition = NodeCondition::Removed;
+        for n in &mut self.nodes {
+            if n.condition == NodeCondition::Healthy && removed.contains(&n.id) {
+                n.condition = NodeCondition::Removed;
+            }
         }
-        if no_longer {
+
+        if has_stepped_down {
             self.record_event(Subject::Member(node), EventKind::StepsDown);
         }
-        if is_new {
+        if is_new_leader {
             self.record_event(Subject::Member(node), EventKind::Leads { term: status.term });
             // Immediately send reads to members that still believe they lead, because the window
             // for observing a stale reply is short.
-            (0..self.nodes.len())
-                .filter(|&other| other != node)
-                .for_each(|other| self.read_while_deposed(other));
+            for other in (0..self.nodes.len()).filter(|&other| other != node) {
+                self.read_while_deposed(other);
+            }
         }
-        if self.options.alone { self.inspect_single_member() } else { Ok(()) }
+        Ok(())
     }
 
     /// Checks a single-member cluster, which has the only copy of the state. Once the member has
@@ -144,6 +170,8 @@ impl World {
         let n = &mut self.nodes[0];
         let Some(member) = &n.member else { return Ok(()) };
         let machine = member.machine();
+
+        // After a restart, wait until the whole log is applied, and then check the recovery once.
         if let Some(last) = n.recovers_to {
             if !member.is_leader() || member.status().applied < last {
                 return Ok(());
@@ -151,6 +179,7 @@ impl World {
             n.recovers_to = None;
             self.trace
                 .log(|| format!("{} us: recovered revision {}", self.now, machine.revision()));
+
             self.ledger.recovered(
                 &state::history(machine),
                 machine.compacted().0,
@@ -160,6 +189,7 @@ impl World {
             self.guarantees.leads_again(self.now);
             n.lost.drain(..).for_each(|call| self.ledger.seal(call));
         }
+
         let reported = self.ledger.newest().max(self.ledger.acknowledged());
         if machine.revision().0 < reported {
             return Err(format!(
@@ -190,8 +220,11 @@ impl World {
         let Some(leader) = leader.filter(|_| leads(&self.nodes[deposed]) && !self.healing) else {
             return Ok(());
         };
-        let (number, key) = (self.new_call(), self.random.below(clients::REGISTERS));
+
+        let number = self.new_call();
+        let key = self.random.below(clients::REGISTERS);
         self.write(number, leader, clients::register(key))?;
+
         let number = self.new_call();
         self.start_call(number, None, deposed, CallKind::Read, Txn::default())
     }

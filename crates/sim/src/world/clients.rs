@@ -71,7 +71,7 @@ impl Client {
     }
 
     /// Chooses a request id for a request, so that it can be retried. Some requests get none.
-    pub(super) fn number(
+    pub(super) fn draw_request_id(
         &mut self,
         kind: &CallKind,
         txn: &Txn,
@@ -80,6 +80,9 @@ impl Client {
         if matches!(kind, CallKind::Read | CallKind::StaleRead) || random.chance(1, 3) {
             return None;
         }
+
+        // Cover all three kinds of id: numbered in the session, numbered in a series, or
+        // standalone.
         match self.session {
             Some((session, ..))
                 if random.chance(2, 3) && !matches!(txn.then[..], [Op::SessionEnd { .. }]) =>
@@ -93,7 +96,8 @@ impl Client {
             }
             _ if random.coin() => {
                 if self.series == 0 || random.chance(1, 30) {
-                    (self.series, self.in_series) = (random.u64(), SequenceNumbers::default());
+                    self.series = random.u64();
+                    self.in_series = SequenceNumbers::default();
                 }
                 let seq = self.in_series.allocate();
                 Some(RequestId::Series {
@@ -262,8 +266,10 @@ pub(super) fn draw(
     if let Some(txn) = native::draw(workload, requester, random) {
         return (CallKind::Native, txn);
     }
+
     match random.below(12) {
         0 => (CallKind::StaleRead, Txn::default()),
+        // Compare-and-swap a key, expecting the revision at which the client last read it.
         1 | 2 if !requester.client.read.is_empty() => {
             let known: Vec<_> = requester.client.read.iter().collect();
             let (key, version) = *random.pick(&known);
@@ -273,6 +279,7 @@ pub(super) fn draw(
             let Some(mut txn) = basic(requester, random) else {
                 return (CallKind::Read, Txn::default());
             };
+
             // Set an owner id, so that the member can find the lock grant even if it installs a
             // snapshot instead of applying the request.
             if let Some(Op::Call(logged)) = txn.then.first_mut()
@@ -289,6 +296,8 @@ pub(super) fn draw(
 /// Generates a basic transaction, or `None` for a read.
 fn basic(requester: &Requester<'_>, random: &mut Random) -> Option<Txn> {
     let Requester { number, client, .. } = *requester;
+
+    // Without a session, a client can only create one or use plain keys.
     let Some((session, token, _)) = client.session else {
         return match random.weighted(&[3, 5, 3, 1]) {
             0 => Some(create_session(requester, random)),
@@ -297,28 +306,40 @@ fn basic(requester: &Requester<'_>, random: &mut Random) -> Option<Txn> {
             _ => Some(delete(random)),
         };
     };
+
     Some(match random.weighted(&[10, 3, 6, 5, 6, 4, 2, 4, 3, 1, 1]) {
         1 => delete(random),
         2 => return None,
         3 => {
             let name = lock_name(random);
             let wait = *random.pick(&[Wait::None, Wait::Ms(400), Wait::Ms(5_000), Wait::Forever]);
-            let (session, wait) = (session.0, wait.into());
-            Txn::of(v1::LockAcquireRequest { name, session, wait, ..Default::default() }.into())
+            let request = v1::LockAcquireRequest {
+                name,
+                session: session.0,
+                wait: wait.into(),
+                ..Default::default()
+            };
+            Txn::of(request.into())
         }
         4 if !client.held.is_empty() => release(random.pick(&client.held), session),
         5 if !client.held.is_empty() => guarded(number, random.pick(&client.held), random),
+        // Use the token of a lock that the client no longer holds, to test fencing.
         6 if !client.stale.is_empty() => {
             let lock = random.pick(&client.stale);
             if random.coin() { release(lock, session) } else { guarded(number, lock, random) }
         }
+        // Attach a key to the session.
         7 => {
             let key = Key::new(Space::Keys, NS, format!("a{}", random.below(ATTACHED)).as_bytes());
             Txn::of(Op::Put(Put { session, ..put(number, key, padding(random)) }))
         }
         8 => {
-            let (name, session) = (lock_name(random), session.0);
-            Txn::of(v1::LockCancelWaitRequest { name, session, ..Default::default() }.into())
+            let request = v1::LockCancelWaitRequest {
+                name: lock_name(random),
+                session: session.0,
+                ..Default::default()
+            };
+            Txn::of(request.into())
         }
         9 => Txn::of(Op::SessionEnd { session, token: random.coin().then_some(token) }),
         10 => Txn::of(Op::Compact {
@@ -338,8 +359,14 @@ fn padding(random: &mut Random) -> usize {
 }
 
 pub(super) fn put(number: u64, key: Key, padding: usize) -> Put {
-    let (value, session) = (value(number, padding), SessionId(0));
-    Put { key, value, session, prev: false, keep_value: false, keep_session: false }
+    Put {
+        key,
+        value: value(number, padding),
+        session: SessionId(0),
+        prev: false,
+        keep_value: false,
+        keep_session: false,
+    }
 }
 
 fn create_session(requester: &Requester<'_>, random: &mut Random) -> Txn {
@@ -355,8 +382,13 @@ fn create_session(requester: &Requester<'_>, random: &mut Random) -> Txn {
 }
 
 fn release((name, token): &(String, u64), session: SessionId) -> Txn {
-    let (name, token, session) = (name.clone(), *token, session.0);
-    Txn::of(v1::LockReleaseRequest { name, session, token, ..Default::default() }.into())
+    let request = v1::LockReleaseRequest {
+        name: name.clone(),
+        session: session.0,
+        token: *token,
+        ..Default::default()
+    };
+    Txn::of(request.into())
 }
 
 /// A write that is only valid while the lock is held under this token.
@@ -391,16 +423,19 @@ fn write(number: u64, random: &mut Random) -> Txn {
 }
 
 fn delete(random: &mut Random) -> Txn {
-    let (a, b) = (random.below(REGISTERS), random.below(REGISTERS));
-    let span = match random.coin() {
-        true => Span::one(register(a)),
-        false => Span { start: register(a.min(b)), end: Some(register(a.max(b) + 1)) },
+    let a = random.below(REGISTERS);
+    let b = random.below(REGISTERS);
+    let span = if random.coin() {
+        Span::one(register(a))
+    } else {
+        Span { start: register(a.min(b)), end: Some(register(a.max(b) + 1)) }
     };
     Txn::of(Op::Delete(Delete { span, prev: true }))
 }
 
 fn swap(number: u64, key: Key, version: Revision) -> Txn {
-    let (span, target) = (Span::one(key.clone()), CompareTarget::ModRevision(version.0 as i64));
+    let span = Span::one(key.clone());
+    let target = CompareTarget::ModRevision(version.0 as i64);
     Txn {
         compares: vec![Compare { span, relation: Relation::Equal, target }],
         otherwise: vec![Op::Range(Range::of(all_registers()))],

@@ -150,13 +150,14 @@ impl Cluster {
         let any = world.random.index(world.nodes.len());
         let node = world.leader().filter(|_| world.random.chance(2, 3)).unwrap_or(any);
         let subject = Subject::Member(node);
+
         match fault {
             Fault::Pause => world.pause(node, lasts_us),
             Fault::Crash => return self.end(node, ExitKind::Killed),
             Fault::Power => return self.end(node, ExitKind::Power),
             Fault::Clock => {
-                let hours =
-                    world.random.between(1, 12) as i64 * if world.random.coin() { 1 } else { -1 };
+                let distance = world.random.between(1, 12) as i64;
+                let hours = if world.random.coin() { distance } else { -distance };
                 world.nodes[node].wall_ms =
                     world.nodes[node].wall_ms.saturating_add_signed(hours * 3_600_000);
                 world.record_event(subject, EventKind::ClockJumps(hours));
@@ -166,6 +167,7 @@ impl Cluster {
                 world.record_event(subject, EventKind::DiskFull);
                 world.schedule(lasts_us, move |w| w.free_disk(node));
             }
+
             Fault::Partition => {
                 // Cut off at most half of the members. With four members, that can leave both sides
                 // without a majority.
@@ -184,6 +186,7 @@ impl Cluster {
                 world.record_event(Subject::Network, EventKind::Lossy);
             }
         }
+
         if fault.is_between_members() {
             self.world.schedule(lasts_us, |w| {
                 w.heal_network();
@@ -199,8 +202,10 @@ impl Cluster {
         self.world.timeline.record_outage(healed_us);
         self.world.record_event(Subject::All, EventKind::Heals);
         self.world.heal().map_err(|reason| self.world.with_location(&reason))?;
+
         let Timeline { mut all, calls, .. } = std::mem::take(&mut self.world.timeline);
-        let (recovery_ms, terms) = (self.world.recovery_ms, self.world.guarantees.terms());
+        let recovery_ms = self.world.recovery_ms;
+        let terms = self.world.guarantees.terms();
         // Drop events after the recovery, which only serve the final checks.
         all.retain(|event| event.at_us <= healed_us + (recovery_ms + 1) * 1_000);
         Ok(RunReport { timeline: all, calls, terms, recovery_ms, hash: self.world.finish().hash })
@@ -225,10 +230,13 @@ mod tests {
     #[test]
     fn a_seed_gives_the_same_run_and_timeline() {
         for members in 1..=5 {
-            let faults: Vec<_> =
-                ALL.into_iter().filter(|it| members > 1 || !it.is_between_members()).collect();
+            let faults: Vec<_> = ALL
+                .into_iter()
+                .filter(|fault| members > 1 || !fault.is_between_members())
+                .collect();
             let run = || play(members as u64, members, 40_000, &faults).unwrap();
-            let (first, second) = (run(), run());
+            let first = run();
+            let second = run();
             assert_eq!((first.hash, &first.timeline), (second.hash, &second.timeline));
             assert!(first.calls.completed > 100, "{members}: {first:?}");
             assert!(first.timeline.is_sorted_by_key(|event| event.at_us), "{members}: {first:?}");

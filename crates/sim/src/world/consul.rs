@@ -8,7 +8,7 @@
 //!
 //! The server's Consul API is not run here: `tests/consul` tests it.
 
-use super::{ApiRequest, World};
+use super::World;
 use crate::oracle::consul::ConsulOracle;
 use crate::random::Random;
 use std::collections::BTreeMap;
@@ -36,31 +36,28 @@ impl World {
         (0..CLIENTS).for_each(|client| self.schedule(200_000, move |w| w.use_consul(client)));
     }
 
+    /// Lets a Consul client send random operations to any member and renew its session, and
+    /// schedules its next turn.
     fn use_consul(&mut self, client: usize) -> Result<(), String> {
         if self.healing {
             return Ok(());
         }
         self.schedule_within(250_000, move |w| w.use_consul(client));
+
         let node = self.random.index(self.nodes.len());
         let ops = draw_ops(client, &mut self.consul.sessions[client], &mut self.random);
         let n = &mut self.nodes[node];
         let Some(member) = n.member.as_mut().filter(|_| !n.paused) else { return Ok(()) };
+
         for op in ops {
             self.consul.oracle.sent(&op);
             let mut txn = Txn::of(tenure_machine::Op::Consul(ConsulWrite::of(op.clone())));
-            if let Some(tamper) = self.options.tamper_request {
-                tamper(&mut ApiRequest {
-                    machine: member.machine(),
-                    wall_ms: 0,
-                    attempt: 1,
-                    txn: &mut txn,
-                    first: Vec::new(),
-                });
+            self.options.tamper_with(member.machine(), &mut txn);
+            if let Ok(ticket) = member.submit(txn) {
+                self.consul.tickets.insert(ticket, (client, Some(op)));
             }
-            self.consul
-                .tickets
-                .extend(member.submit(txn).ok().map(|ticket| (ticket, (client, Some(op)))));
         }
+
         if let Some(session) = self.consul.sessions[client] {
             self.consul.tickets.insert(member.renew(session.session(), 0), (client, None));
         }
@@ -74,10 +71,17 @@ impl World {
         out.completions.retain_mut(|(ticket, completion)| {
             let Some((client, op)) = tickets.remove(ticket) else { return true };
             let (Some(op), Completion::Done(reply)) = (op, &mut *completion) else {
-                sessions[client].take_if(|_| matches!(completion, Completion::Renewed(Err(_))));
+                // A client forgets its session once a renewal fails.
+                if matches!(completion, Completion::Renewed(Err(_))) {
+                    sessions[client] = None;
+                }
                 return false;
             };
-            self.options.tamper_reply.iter().for_each(|tamper| tamper(&Txn::default(), reply));
+            if let Some(tamper) = self.options.tamper_reply {
+                tamper(&Txn::default(), reply);
+            }
+
+            // The client needs to know its new session, and the oracle every granted lock.
             let results = reply.result.as_ref().map_or(&[][..], |done| &done.results);
             match (op, results) {
                 (ConsulOp::SessionCreate(new), [_]) => sessions[client] = Some(new.id),
@@ -96,6 +100,8 @@ impl World {
     }
 }
 
+/// Draws a Consul client's next operations. Without a session, it registers its node and creates
+/// one. With a session, it mostly competes for locks.
 fn draw_ops(client: usize, session: &mut Option<Uuid>, random: &mut Random) -> Vec<ConsulOp> {
     let node: Box<str> = format!("node-{client}").into();
     let request = |request| ConsulOp::Agent { node: node.clone(), request };
@@ -105,10 +111,13 @@ fn draw_ops(client: usize, session: &mut Option<Uuid>, random: &mut Random) -> V
             result: CheckResult { status, output: "".into() },
         })
     };
+
     let Some(id) = *session else {
         let mut ops = registration(&node, random);
-        return ops.drain(..).chain([beat(Health::Passing), new_session(&node, random)]).collect();
+        ops.extend([beat(Health::Passing), new_session(&node, random)]);
+        return ops;
     };
+
     let key = |verb, random: &mut Random| {
         ConsulOp::Key(KeyOp {
             session: Some(id),
@@ -121,6 +130,7 @@ fn draw_ops(client: usize, session: &mut Option<Uuid>, random: &mut Random) -> V
         1 => key(KeyVerb::Unlock, random),
         2 => key(KeyVerb::Set, random),
         3 => beat(Health::Passing),
+        // The remaining choices endanger the session, each in a different way.
         4 => beat(Health::Critical),
         5 => request(AgentOp::RemoveService(SERVICE.into())),
         6 => ConsulOp::Node {
@@ -129,6 +139,7 @@ fn draw_ops(client: usize, session: &mut Option<Uuid>, random: &mut Random) -> V
         },
         7 => ConsulOp::SessionDestroy(id),
         _ => {
+            // Abandon the session, so that it is no longer renewed.
             *session = None;
             return Vec::new();
         }
@@ -146,6 +157,7 @@ fn registration(node: &str, random: &mut Random) -> Vec<ConsulOp> {
         remove_after_ms: 2_000,
         listeners: Vec::new(),
     };
+
     let service = ServiceSpec {
         id: SERVICE.into(),
         name: SERVICE.into(),
@@ -160,6 +172,7 @@ fn registration(node: &str, random: &mut Random) -> Vec<ConsulOp> {
         deregister_after_ms: 1_000,
         ..CheckSpec::default()
     };
+
     let checks = vec![(check, CheckResult { status: Health::Passing, output: "".into() })];
     let request = AgentOp::AddService { spec: service, checks, replaces: true };
     vec![ConsulOp::Attach { spec, agent, port: 0 }, ConsulOp::Agent { node: node.into(), request }]

@@ -75,20 +75,24 @@ impl World {
 
     /// Wipes the directory, or replaces it by an older copy or by that of another member.
     pub(super) fn replace_directory(&mut self, node: usize) -> Result<(), String> {
-        let Some((boots, seen)) = self.known_elsewhere(node).filter(|_| self.may_lose(node)) else {
+        let Some((known_boots, known_index)) =
+            self.known_elsewhere(node).filter(|_| self.may_lose(node))
+        else {
             return Ok(());
         };
-        let other = match self.random.below(3) {
+
+        let replacement = match self.random.below(3) {
             // Do not wipe the founder of a single-member cluster: it would just create a new,
             // unrelated cluster.
             0 if self.params.members == 1 && node == 0 => return Ok(()),
             0 => SimDisk::new(self.random.fork()),
+            // Use a copy only if all other voters can tell that it is outdated.
             1 => match &self.nodes[node].copy {
-                Some(copy) if copy.boots < boots => copy.disk.copy(),
-                Some(copy) if copy.last_index < seen => {
+                Some(copy) if copy.boots < known_boots => copy.disk.copy(),
+                Some(copy) if copy.last_index < known_index => {
                     // A torn log explains the missing entries, so the member may recover.
                     let disk = copy.disk.copy();
-                    if self.open_copy(node, disk.copy()).is_ok_and(|it| it.torn)
+                    if self.open_copy(node, disk.copy()).is_ok_and(|opened| opened.torn)
                         || disk.content(TORN_LOG_FILE).is_some()
                     {
                         return Ok(());
@@ -99,7 +103,8 @@ impl World {
             },
             _ => return self.open_directory_of_another(node),
         };
-        self.mount_for_a_while(node, other);
+
+        self.mount_for_a_while(node, replacement);
         Ok(())
     }
 
@@ -179,79 +184,99 @@ impl World {
         {
             return Ok(());
         }
+
+        // Open the directory with and without the flip, to compare the two.
         let disk = self.nodes[node].disk.clone();
         let intact = disk.copy();
         disk.apply_flip(&flip);
-        let (clean, damaged) = (self.open_copy(node, intact), self.open_copy(node, disk.copy()));
+        let clean = self.open_copy(node, intact);
+        let damaged = self.open_copy(node, disk.copy());
         let clean = clean.map_err(|reason| format!("a sound directory is refused: {reason}"))?;
-        let (state, index) = (clean.state, clean.last_index);
-        match damaged {
+        let OpenedState { state, last_index: index, applied, .. } = clean;
+
+        // After falling back to an older snapshot, the member may have a lower commit index, but
+        // has lost no entries.
+        let is_harmless = |opened: &OpenedState| {
+            let fell_back = opened.snapshot_damaged && opened.applied < applied;
+            opened.last_index == index && (opened.state == state || fell_back)
+        };
+        let keeps_flip = match damaged {
             Err(OpenError::Io { .. }) => {
                 return Err(format!("{flip:?} shows as an error of the disk"));
             }
             Err(reason) => {
                 self.counts.add("refused flips", 1);
-                if self.may_lose(node) && self.random.coin() {
+                let stays_damaged = self.may_lose(node) && self.random.coin();
+                if stays_damaged {
                     self.trace.log(|| format!("{} us: n{node} has {flip:?}: {reason}", self.now));
                     self.nodes[node].flipped = true;
-                    return Ok(());
                 }
+                stays_damaged
             }
-            Ok(c)
-                if c.last_index == index
-                    && (c.state == state || c.snapshot_damaged && c.applied < clean.applied) =>
-            {
-                // After falling back to an older snapshot, the member may have a lower commit
-                // index, but has lost no entries.
+            Ok(opened) if is_harmless(&opened) => {
                 self.counts.add("harmless flips", 1);
                 // A second flip could hit the other copy of a vote.
-                self.nodes[node].lost_entries = c.torn && self.may_lose(node);
-                if !c.torn || self.nodes[node].lost_entries {
-                    return Ok(());
-                }
+                self.nodes[node].lost_entries = opened.torn && self.may_lose(node);
+                !opened.torn || self.nodes[node].lost_entries
             }
-            Ok(c) if c.torn && disk.is_in_last_batch(&flip) && c.last_index <= index => {
+            Ok(opened)
+                if opened.torn && disk.is_in_last_batch(&flip) && opened.last_index <= index =>
+            {
                 self.counts.add("flips like a torn write", 1);
-                if self.may_lose(node) {
+                let may_lose = self.may_lose(node);
+                if may_lose {
                     self.trace
                         .log(|| format!("{} us: n{node} has {flip:?} in its last write", self.now));
-                    self.counts.add("entries lost from one log", index - c.last_index);
+                    self.counts.add("entries lost from one log", index - opened.last_index);
                     self.nodes[node].lost_entries = true;
-                    return Ok(());
                 }
+                may_lose
             }
-            Ok(c) => {
+            Ok(opened) => {
                 return Err(format!(
-                    "n{node}: {flip:?} was served as {c:?}\ninstead of {index} and\n{state}"
+                    "n{node}: {flip:?} was served as {opened:?}\ninstead of {index} and\n{state}"
                 ));
             }
+        };
+
+        if !keeps_flip {
+            // Flipping the same bit again restores it.
+            disk.apply_flip(&flip);
         }
-        disk.apply_flip(&flip);
         Ok(())
     }
 
     /// Whether a running member could start from its directory, without any loss or damage.
     pub(super) fn would_restart(&mut self, node: usize) -> bool {
-        let last_index = self.nodes[node].member.as_ref().map(|it| it.status().last_index);
+        let last_index = self.nodes[node].member.as_ref().map(|member| member.status().last_index);
         let opened = self.open_copy(node, self.nodes[node].disk.copy());
-        opened.is_ok_and(|it| Some(it.last_index) == last_index && !it.snapshot_damaged)
+        opened.is_ok_and(|state| Some(state.last_index) == last_index && !state.snapshot_damaged)
     }
 
+    /// Opens a copy of a member's directory outside the cluster, to see what a restart would find.
     fn open_copy(&mut self, node: usize, disk: SimDisk) -> Result<OpenedState, OpenError> {
+        // `config` gives the node a new boot id, but this is not a real start.
         let boot = self.nodes[node].boot;
         let mut config = self.config(node);
         self.nodes[node].boot = boot;
-        (config.boot, config.random, config.seed) = (1, [7; 32], 1);
+
+        // Fixed values make the results of two copies comparable.
+        config.boot = 1;
+        config.random = [7; 32];
+        config.seed = 1;
         let mut member = Member::open(disk, config, Millis(0))?;
         let status = member.status();
+
         let mut out = Effects::default();
         // Poll a single-member cluster until it has committed and applied its whole log.
-        for _ in 0..if self.options.alone { 20 } else { 0 } {
+        let polls = if self.options.alone { 20 } else { 0 };
+        for _ in 0..polls {
             let result = member.poll(Millis(0), &mut out, &mut |_, _, _| {});
             if result.is_err() || member.status().applied > status.last_index {
                 break;
             }
         }
+
         Ok(OpenedState {
             state: state::dump(member.machine()),
             applied: member.status().applied,

@@ -8,11 +8,13 @@ use super::{ExitKind, SECOND, World};
 use tenure_replica::{Alarm, Disk as _, LOSS_ACCEPTED_FILE, TORN_LOG_FILE};
 
 impl World {
+    /// Injects a random disk fault, and schedules the next one.
     pub(super) fn inject_disk_fault(&mut self) -> Result<(), String> {
         if self.healing {
             return Ok(());
         }
         self.schedule_within(SECOND, Self::inject_disk_fault);
+
         let node = self.random.index(self.nodes.len());
         let disk = self.nodes[node].disk.clone();
         match self.random.below(16) {
@@ -20,12 +22,12 @@ impl World {
             2 => return self.crash_and_damage_last_write(node),
             3 | 4 => self.nodes[self.leader().unwrap_or(node)].disk.set_slow(Some(400)),
             _ => {
+                // Rot only the files that a running member scrubs, since it must find the damage.
                 let is_scrubbed = |name: &str| {
-                    ["log-", "snapshot-"].iter().any(|it| name.starts_with(it))
-                        || name == "identity"
+                    name.starts_with("log-") || name.starts_with("snapshot-") || name == "identity"
                 };
-                if let Some(flip) =
-                    disk.draw_flip(&mut self.random).filter(|it| is_scrubbed(&it.name))
+                if let Some(flip) = disk.draw_flip(&mut self.random)
+                    && is_scrubbed(&flip.name)
                     && self.nodes[node].runs()
                 {
                     self.trace.log(|| format!("{} us: n{node} rots: {flip:?}", self.now));
@@ -39,22 +41,26 @@ impl World {
     /// Lets a bare majority commit some entries. Then all of its members crash, and one loses its
     /// last write. That member and the others are a majority too.
     fn endanger_last_write(&mut self, first: usize) {
-        let (Some(leader), count) = (self.leader(), self.nodes.len()) else { return };
-        let away: Vec<_> = (first..first + count)
+        let Some(leader) = self.leader() else { return };
+        let count = self.nodes.len();
+
+        // Cut the largest possible minority off from the leader.
+        let minority: Vec<_> = (first..first + count)
             .map(|n| n % count)
             .filter(|n| *n != leader)
             .take((count - 1) / 2)
             .collect();
-        let cuts: Vec<_> = away.iter().map(|node| (leader, *node)).collect();
+        let cuts: Vec<_> = minority.iter().map(|node| (leader, *node)).collect();
         self.network.cuts.extend(&cuts);
+
         self.schedule_within(SECOND / 2, move |w| {
-            let majority: Vec<_> = (0..count).filter(|node| !away.contains(node)).collect();
+            let majority: Vec<_> = (0..count).filter(|node| !minority.contains(node)).collect();
             if !w.healing {
                 let victim = *w.random.pick(&majority);
                 w.crash_and_damage_last_write(victim)?;
-                majority
-                    .into_iter()
-                    .try_for_each(|node| w.end_if_running(node, ExitKind::Killed))?;
+                for node in majority {
+                    w.end_if_running(node, ExitKind::Killed)?;
+                }
             }
             w.connect_again(&cuts)
         });
@@ -76,7 +82,8 @@ impl World {
         let n = &mut self.nodes[node];
         n.lost_entries = n.lost_entries
             && (n.own_disk.is_some()
-                || n.member.as_ref().is_none_or(|it| it.hello(0).torn_term.is_some()));
+                || n.member.as_ref().is_none_or(|member| member.hello(0).torn_term.is_some()));
+
         for notice in notices {
             self.trace.log(|| format!("{} us: n{node}: {notice}", self.now));
             let kinds = [("repaired", "repaired files"), ("rejoins", "proposed rejoins")];
@@ -92,10 +99,11 @@ impl World {
             self.nodes.iter().all(|n| n.name != *name || n.condition == NodeCondition::Healthy)
                 && self.nodes.iter().any(|n| n.name == *name)
         };
+
         for n in &self.nodes {
-            for alarm in n.member.iter().flat_map(|it| it.status().alarms) {
-                if matches!(&alarm, Alarm::LogIncomplete { absent, .. } if !absent.is_empty() && !absent.iter().any(is_healthy))
-                {
+            for alarm in n.member.iter().flat_map(|member| member.status().alarms) {
+                let Alarm::LogIncomplete { absent, .. } = &alarm else { continue };
+                if !absent.is_empty() && !absent.iter().any(is_healthy) {
                     self.counts.add("accepted losses", 1);
                     n.disk
                         .clone()

@@ -34,6 +34,8 @@ pub fn run_divergence(seed: u64, verbose: bool) -> Result<Report, String> {
 }
 
 impl World {
+    /// Changes the state of `changed` members while `absent` others are down, and checks that the
+    /// cluster ends up with one state.
     fn diverge(
         &mut self,
         changes_leader: bool,
@@ -44,11 +46,14 @@ impl World {
         let all: Vec<usize> = (0..self.nodes.len()).collect();
         self.wait_for("all members have registered", |w| {
             let registered = |node: &usize| {
-                w.status(*node)
-                    .map(|it| it.members.iter().filter(|it| it.record.has_registered()).count())
+                w.status(*node).map(|status| {
+                    status.members.iter().filter(|member| member.record.has_registered()).count()
+                })
             };
             w.leader().is_some() && all.iter().all(|node| registered(node) == Some(all.len()))
         })?;
+
+        // Sort the leader first, so that only followers are taken down.
         let mut present = all.clone();
         let leader = self.leader();
         present.sort_by_key(|node| Some(*node) != leader);
@@ -57,45 +62,35 @@ impl World {
             self.stay_down.insert(node);
             self.end(node, ExitKind::Killed)?;
         }
+
         self.network.quality = NetworkQuality::draw(&mut self.random);
         let delay = self.random.below(2 * SECOND);
         self.run_to(self.now + delay, |_| false)?;
-        let changed = present[usize::from(!changes_leader)..][..changed].to_vec();
+
+        let first_changed = usize::from(!changes_leader);
+        let changed = present[first_changed..][..changed].to_vec();
         // A member that is changed at a later entry would rightly help to outvote the other one.
         self.wait_for("the members to change have applied the same entries", |w| {
-            let applied = |node: &usize| w.status(*node).map(|it| it.applied);
+            let applied = |node: &usize| w.status(*node).map(|status| status.applied);
             changed.iter().all(|node| applied(node) == applied(&changed[0]))
         })?;
         changed.iter().for_each(|node| self.corrupt(*node));
 
-        if present.len() - changed.len() <= all.len() / 2 {
+        // Without a majority for the right state, returning voters or an operator must decide.
+        let has_majority = present.len() - changed.len() > all.len() / 2;
+        if !has_majority {
             self.check_stalemate(&present)?;
             self.network.quality = NetworkQuality::default();
-            if absent.is_empty() || self.random.coin() {
+            let needs_operator = absent.is_empty()
+                || self.random.coin()
+                || !self.try_break_tie(&absent, &changed)?;
+            if needs_operator {
                 self.keep_any(&present)?;
                 return self.heal();
             }
-            self.stay_down.clear();
-            absent.iter().try_for_each(|node| self.start(*node))?;
-            // A returning voter breaks no tie if it needs a snapshot that is in dispute.
-            let is_decided = |w: &Self| changed.iter().all(|node| !w.nodes[*node].runs());
-            if !self.run_to(self.now + 10 * SECOND, is_decided)? {
-                let first_index =
-                    self.leader().and_then(|node| self.status(node)).map_or(0, |it| it.first_index);
-                if absent.iter().all(|node| {
-                    self.status(*node).is_some_and(|it| it.last_index + 1 >= first_index)
-                }) {
-                    return Err(format!(
-                        "the voters that returned break no tie: {}",
-                        self.describe_members()
-                    ));
-                }
-                self.counts.add("withheld snapshots", 1);
-                self.keep_any(&present)?;
-                return self.heal();
-            }
-            self.counts.add("broken ties", 1);
         }
+
+        // The changed members are outvoted. The others must survive a power loss afterwards.
         self.wait_for("the changed members stop", |w| {
             changed.iter().all(|node| !w.nodes[*node].runs())
         })?;
@@ -103,6 +98,35 @@ impl World {
         self.stay_down.clear();
         all.iter().try_for_each(|node| self.end_if_running(*node, ExitKind::Power))?;
         self.heal()
+    }
+
+    /// Starts the absent voters, and returns whether the changed members are outvoted as a result.
+    fn try_break_tie(&mut self, absent: &[usize], changed: &[usize]) -> Result<bool, String> {
+        self.stay_down.clear();
+        for &node in absent {
+            self.start(node)?;
+        }
+
+        let is_decided = |w: &Self| changed.iter().all(|node| !w.nodes[*node].runs());
+        if self.run_to(self.now + 10 * SECOND, is_decided)? {
+            self.counts.add("broken ties", 1);
+            return Ok(true);
+        }
+
+        // The tie may remain only if a returning voter needs a snapshot that is in dispute.
+        let leader_status = self.leader().and_then(|node| self.status(node));
+        let first_index = leader_status.map_or(0, |status| status.first_index);
+        let can_follow_log = |node: &usize| {
+            self.status(*node).is_some_and(|status| status.last_index + 1 >= first_index)
+        };
+        if absent.iter().all(can_follow_log) {
+            return Err(format!(
+                "the voters that returned break no tie: {}",
+                self.describe_members()
+            ));
+        }
+        self.counts.add("withheld snapshots", 1);
+        Ok(false)
     }
 
     fn status(&self, node: usize) -> Option<Status> {
@@ -114,10 +138,10 @@ impl World {
         condition: &str,
         holds: impl Fn(&Self) -> bool,
     ) -> Result<(), String> {
-        match self.run_to(self.now + 30 * SECOND, holds)? {
-            true => Ok(()),
-            false => Err(format!("waited in vain until {condition}: {}", self.describe_members())),
+        if self.run_to(self.now + 30 * SECOND, holds)? {
+            return Ok(());
         }
+        Err(format!("waited in vain until {condition}: {}", self.describe_members()))
     }
 
     /// Changes the address that a member has for itself.
@@ -135,10 +159,12 @@ impl World {
 
     /// Checks that an outvoted member refuses to start, and leaves its files alone.
     fn check_stays_down(&mut self, node: usize) -> Result<(), String> {
-        let (config, disk) = (self.config(node), self.nodes[node].disk.clone());
+        let config = self.config(node);
+        let disk = self.nodes[node].disk.clone();
         let files =
             || disk.names().into_iter().map(|name| (disk.content(&name), name)).collect::<Vec<_>>();
         let before = files();
+
         match Member::open(disk.clone(), config, Millis(0)) {
             Err(OpenError::Diverged { .. }) if files() == before => Ok(()),
             Err(reason) => {
@@ -150,8 +176,9 @@ impl World {
 
     /// Checks that the members come to refuse writes, and that they all stay up.
     fn check_stalemate(&mut self, present: &[usize]) -> Result<(), String> {
-        let has_alarm =
-            |it: Status| it.alarms.iter().any(|alarm| matches!(alarm, Alarm::StatesDiffer { .. }));
+        let has_alarm = |status: Status| {
+            status.alarms.iter().any(|alarm| matches!(alarm, Alarm::StatesDiffer { .. }))
+        };
         self.wait_for("all see a stalemate", |w| {
             present.iter().all(|node| w.status(*node).is_some_and(has_alarm))
         })?;
@@ -171,37 +198,45 @@ impl World {
     /// as the last removal has taken effect.
     fn keep_any(&mut self, present: &[usize]) -> Result<(), String> {
         let kept = *self.random.pick(present);
+
+        // Each member votes with the checksum of its state.
         let votes = |w: &Self| -> Vec<(MemberId, Option<u64>)> {
-            let members = w.status(kept).map(|it| it.members).unwrap_or_default();
-            members.iter().map(|it| (it.record.id, it.checksum)).collect()
+            let members = w.status(kept).map(|status| status.members).unwrap_or_default();
+            members.iter().map(|member| (member.record.id, member.checksum)).collect()
         };
         self.wait_for("all checksums are known", |w| {
-            votes(w).iter().filter(|it| it.1.is_some()).count() >= present.len()
+            votes(w).iter().filter(|(_, checksum)| checksum.is_some()).count() >= present.len()
         })?;
         let votes = votes(self);
-        let checksum = votes.iter().find(|it| it.0 == self.nodes[kept].id).and_then(|it| it.1);
+        let kept_vote = votes.iter().find(|(id, _)| *id == self.nodes[kept].id);
+        let checksum = kept_vote.and_then(|(_, checksum)| *checksum);
         let checksum = checksum.ok_or_else(|| format!("n{kept} lacks its own checksum"))?;
         self.trace.log(|| format!("{} us: the state of n{kept} is kept: {votes:?}", self.now));
+
+        // Remove members one at a time, until the kept state can win the vote.
         for id in removals_to_keep(votes, checksum) {
             let is_removed = |w: &Self| {
                 let member = w.nodes[kept].member.as_ref();
-                member.is_some_and(|it| {
-                    !it.machine().member(id).is_some_and(MemberRecord::is_live)
-                        && !it.status().voters.contains(&id)
+                member.is_some_and(|member| {
+                    !member.machine().member(id).is_some_and(MemberRecord::is_live)
+                        && !member.status().voters.contains(&id)
                 })
             };
             self.request_change(MemberChange::Remove, Op::remove_member(id))?;
             self.wait_for("a member is removed", is_removed)?;
         }
+
         // A restart would undo a change that is only in memory.
         if !self.nodes[kept].corrupted {
             self.end(kept, ExitKind::Power)?;
         }
+
         let differs = |w: &Self| {
-            let is_other = |alarm: &Alarm| matches!(alarm, Alarm::StatesDiffer { .. });
-            w.status(kept).is_none_or(|it| it.alarms.iter().any(is_other))
+            let is_stalemate = |alarm: &Alarm| matches!(alarm, Alarm::StatesDiffer { .. });
+            w.status(kept).is_none_or(|status| status.alarms.iter().any(is_stalemate))
         };
         self.wait_for("the stalemate ends", |w| !differs(w))?;
+
         // Voters that were not removed lose the vote if they have another state.
         self.run_to(self.now + 3 * SECOND, |_| false)?;
         match self.nodes[kept].condition {

@@ -36,6 +36,10 @@ const FAULTS: [FaultSpec; 19] = [
     (4, 0, |w, _| w.leader().map_or(Ok(()), |leader| w.suspend(leader))),
 ];
 
+/// The bits of `RunParams::kinds` for faults that strike while a member is down.
+const FLIPPED_BITS: usize = 20;
+const REPLACED_DIRECTORIES: usize = 21;
+
 impl RunParams {
     fn has_fault(&self, kind: usize) -> bool {
         self.kinds & 1 << kind != 0
@@ -86,9 +90,10 @@ impl World {
     /// Freezes a process for less or more than an election timeout.
     fn freeze(&mut self, node: usize) -> Result<(), String> {
         let election = self.params.election_ms() * 1_000;
-        let length = match self.random.coin() {
-            true => self.random.below(election),
-            false => self.random.between(election, 8 * election),
+        let length = if self.random.coin() {
+            self.random.below(election)
+        } else {
+            self.random.between(election, 8 * election)
         };
         self.pause(node, length);
         Ok(())
@@ -126,15 +131,19 @@ impl World {
             return Ok(());
         }
         self.record_event(Subject::Member(node), EventKind::Resumes);
+
         // Extend the reply deadlines of the member's callers, which must not include the pause.
-        let (now, grace_ms) = (self.now, 10 * self.params.election_ms());
+        let grace_ms = 10 * self.params.election_ms();
         let n = &mut self.nodes[node];
         n.paused = false;
-        n.tickets
-            .values_mut()
-            .for_each(|c| (c.due_ms, c.since_us) = (c.due_ms.map(|due| due + grace_ms), now));
-        let backlog = std::mem::take(&mut n.backlog);
-        backlog.into_iter().for_each(|(from, bytes)| n.arrive(from, bytes));
+        for caller in n.tickets.values_mut() {
+            caller.due_ms = caller.due_ms.map(|due| due + grace_ms);
+            caller.since_us = self.now;
+        }
+
+        for (from, bytes) in std::mem::take(&mut n.backlog) {
+            n.arrive(from, bytes);
+        }
         n.poll_at = None;
         self.wake(node, 10);
         self.read_while_deposed(node);
@@ -146,7 +155,9 @@ impl World {
         let at = n.clock.at(self.now);
         let Some(member) = n.member.as_mut().filter(|_| !n.paused) else { return Ok(()) };
         self.counts.add("stops", 1);
-        let (mut out, mut sent) = (Effects::default(), Vec::new());
+
+        let mut out = Effects::default();
+        let mut sent = Vec::new();
         let result = member.stop(at, &mut out, &mut |to, lane, bytes| sent.push((to, lane, bytes)));
         self.trace.log(|| format!("{} us: n{node} is asked to stop", self.now));
         self.handle_effects(node, out, sent, result)?;
@@ -192,7 +203,9 @@ impl World {
                 Some(Bug::OldDirectories) => self.restore_old_directory(node),
                 _ => {}
             }
-            let flips = self.params.has_fault(20)
+
+            // Prefer a bit that had rotted while the member ran, and that it had not yet repaired.
+            let flips = self.params.has_fault(FLIPPED_BITS)
                 && self.random.chance(if self.options.alone { 2 } else { 1 }, 4);
             if flips
                 && let Some(flip) =
@@ -200,32 +213,45 @@ impl World {
             {
                 self.flip(node, flip)?;
             }
-            let often = match self.options.bug {
+
+            // This deliberate bug shows only with a replaced directory.
+            let must_replace = match self.options.bug {
                 #[cfg(debug_assertions)]
                 Some(Bug::Inside(bug)) => bug == tenure_replica::Sabotage::ForgetStorage,
                 _ => false,
             };
-            if often || self.params.has_fault(21) && self.random.chance(1, 3) {
+            if must_replace
+                || self.params.has_fault(REPLACED_DIRECTORIES) && self.random.chance(1, 3)
+            {
                 self.replace_directory(node)?;
             }
         }
-        let again = match self.nodes[node].condition {
+
+        self.schedule_restart(node);
+        Ok(())
+    }
+
+    /// Decides whether and when a member starts again. Even removed members and impostors sometimes
+    /// try.
+    fn schedule_restart(&mut self, node: usize) {
+        let restarts = match self.nodes[node].condition {
             NodeCondition::Healthy => !self.stay_down.contains(&node),
             NodeCondition::Removed => !self.healing && self.random.chance(1, 3),
             NodeCondition::Impostor => self.random.coin(),
             NodeCondition::Damaged => false,
         };
-        if again {
-            let longest = match self.options {
-                _ if self.healing => 300_000,
-                Options { die_at: Some(_), .. } => 300_000,
-                Options { alone: true, .. } => SECOND,
-                _ => 4 * SECOND,
-            };
-            let delay = self.random.between(20_000, longest);
-            self.schedule(delay, move |w| w.start(node));
+        if !restarts {
+            return;
         }
-        Ok(())
+
+        let longest = match self.options {
+            _ if self.healing => 300_000,
+            Options { die_at: Some(_), .. } => 300_000,
+            Options { alone: true, .. } => SECOND,
+            _ => 4 * SECOND,
+        };
+        let delay = self.random.between(20_000, longest);
+        self.schedule(delay, move |w| w.start(node));
     }
 
     pub(super) fn handle_open_error(
@@ -327,19 +353,24 @@ impl World {
         }
     }
 
+    /// Partitions the network between these pairs of members, for a random time.
     pub(super) fn cut(&mut self, cuts: Vec<(usize, usize)>) -> Result<(), String> {
         self.counts.add("partitions", 1);
         self.trace.log(|| format!("{} us: cut {cuts:?}", self.now));
         self.network.cuts.extend(cuts.iter().copied());
         self.update_isolation();
+
         // Some peers notice a partition immediately, some late, and some never.
         if self.random.chance(1, 3) {
-            let quick: Vec<bool> = self.nodes.iter().map(|_| self.random.coin()).collect();
-            let notice = |at: usize| {
-                if quick[at] { (1_000, SECOND / 10) } else { (SECOND / 10, 4 * SECOND) }
+            let is_quick: Vec<bool> = self.nodes.iter().map(|_| self.random.coin()).collect();
+            let notice_delay = |node: usize| {
+                if is_quick[node] { (1_000, SECOND / 10) } else { (SECOND / 10, 4 * SECOND) }
             };
-            cuts.iter().for_each(|&pair| self.close(pair, notice));
+            for &pair in &cuts {
+                self.close(pair, notice_delay);
+            }
         }
+
         let longest = *self.random.pick(&[SECOND / 2, 3 * SECOND, 8 * SECOND]);
         self.schedule_within(longest, move |w| w.connect_again(&cuts));
         Ok(())

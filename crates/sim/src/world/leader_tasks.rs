@@ -28,40 +28,47 @@ impl World {
         (0..self.nodes.len()).try_for_each(|node| self.run_leader_tasks_at(node))
     }
 
+    /// Proposes schedule ticks and health reports from a member that leads, or believes it does.
     fn run_leader_tasks_at(&mut self, node: usize) -> Result<(), String> {
-        let (wall, notices) = (self.wall_ms(node), self.random.chance(1, 16));
-        let only_first = self.options.bug == Some(Bug::OneRunner) && node != 0;
+        let wall = self.wall_ms(node);
+        let notices_deposition = self.random.chance(1, 16);
+        let is_disabled = self.options.bug == Some(Bug::OneRunner) && node != 0;
         let health = health(self.now, self.healing);
         let report = self.counts.sum("calls");
         let n = &mut self.nodes[node];
-        let Some(member) = n.member.as_ref().filter(|_| !n.paused && !only_first) else {
+        let Some(member) = n.member.as_ref().filter(|_| !n.paused && !is_disabled) else {
             return Ok(());
         };
+
+        // Until a deposed leader notices, it keeps its old term and repeats its last ticks.
         if n.led {
             n.led_term = Some(member.status().term);
             let due = member.machine().due_schedules(wall, None, PAGE).into_iter();
             n.ticks = due.filter_map(|due| Some(Op::Tick(tick_of(&due, wall)?.into()))).collect();
-        } else if notices {
+        } else if notices_deposition {
             n.led_term = None;
         }
         let Some(term) = n.led_term else { return Ok(()) };
+
+        // Report the instances whose health has changed. The oracle reads the term from the reason.
         let reason = format!("report {report} of {}, term {term}", n.name);
         let probed = member.machine().probed_instances(None, PAGE).into_iter();
-        let has_changed = |at: &ProbedInstance| {
-            at.instance.checked != health || &*at.instance.reason == NOT_CHECKED
+        let has_changed = |target: &ProbedInstance| {
+            target.instance.checked != health || &*target.instance.reason == NOT_CHECKED
         };
-        let reports = probed.filter(has_changed).map(|at| {
-            let (service, instance, token) = (at.service, at.id, at.instance.token);
+        let reports = probed.filter(has_changed).map(|target| {
             Op::Probed(Box::new(ProbeResult {
-                service,
-                instance,
-                token,
+                service: target.service,
+                instance: target.id,
+                token: target.instance.token,
                 term,
                 health,
                 reason: reason.clone().into(),
             }))
         });
-        for op in n.ticks.clone().into_iter().chain(reports).collect::<Vec<Op>>() {
+
+        let ops: Vec<Op> = n.ticks.clone().into_iter().chain(reports).collect();
+        for op in ops {
             let number = self.new_call();
             self.start_call(number, None, node, CallKind::Native, Txn::of(op))?;
         }

@@ -27,28 +27,32 @@ impl World {
             .most_advanced()
             .map(|m| m.machine().members().map(|r| (r.id, r.role)).collect())
             .unwrap_or_default();
-        match known.is_empty() {
-            true => self.nodes[..self.params.members]
-                .iter()
-                .map(|n| (n.id, MemberRole::Voter))
-                .collect(),
-            false => known.into_iter().filter(|(_, role)| *role != MemberRole::Removed).collect(),
+        if known.is_empty() {
+            let founders = &self.nodes[..self.params.members];
+            return founders.iter().map(|n| (n.id, MemberRole::Voter)).collect();
         }
+        known.into_iter().filter(|(_, role)| *role != MemberRole::Removed).collect()
     }
 
     pub(super) fn voters(&self) -> Vec<MemberId> {
         self.most_advanced().map(|m| m.status().voters).unwrap_or_default()
     }
 
+    /// Acts as an operator who adds, promotes, removes or replaces a random member.
     pub(super) fn change_members(&mut self) -> Result<(), String> {
         // An initial member that has never started waits for the other initial members.
         if self.options.wipes || !self.known_voters.have_all_registered {
             return Ok(());
         }
+
         let roles = self.roles();
-        let with = |role| roles.iter().filter(|it| it.1 == role).map(|it| it.0).collect::<Vec<_>>();
-        let (voters, learners) = (with(MemberRole::Voter), with(MemberRole::Learner));
+        let with_role = |wanted| -> Vec<_> {
+            roles.iter().filter(|(_, role)| *role == wanted).map(|(id, _)| *id).collect()
+        };
+        let voters = with_role(MemberRole::Voter);
+        let learners = with_role(MemberRole::Learner);
         let may_add = self.nodes.len() < MEMBERS_MAX && roles.len() < self.params.members + 2;
+
         match self.random.below(8) {
             0..=2 if may_add => self.add(MemberRole::Learner, None),
             3 if may_add => self.add(MemberRole::Voter, None),
@@ -57,12 +61,14 @@ impl World {
                 self.request_change(MemberChange::Promote, Op::MemberPromote { id })
             }
             5 if voters.len() > 3 || voters.len() + learners.len() > 3 => {
-                let id = self.random.pick(&roles).0;
-                let lost = self.nodes.iter().any(|n| n.is_lost() && voters.contains(&n.id));
-                match lost {
-                    true => Ok(()),
-                    false => self.request_change(MemberChange::Remove, Op::remove_member(id)),
+                let (id, _) = *self.random.pick(&roles);
+                // With one voter fewer, the lost directories might no longer be a minority.
+                let has_lost_voter =
+                    self.nodes.iter().any(|n| n.is_lost() && voters.contains(&n.id));
+                if has_lost_voter {
+                    return Ok(());
                 }
+                self.request_change(MemberChange::Remove, Op::remove_member(id))
             }
             6 if may_add && voters.len() >= 3 => {
                 let old = *self.random.pick(&voters);
@@ -118,20 +124,20 @@ impl World {
         self.start_call(number, None, node, CallKind::Admin(change), txn)
     }
 
-    /// Handles the reply to a membership change.
+    /// Follows up on a membership change as an operator would: starts an added member, promotes it
+    /// later if it is a learner, and retires a removed one.
     pub(super) fn changed_members(
         &mut self,
         call: &Call,
         change: MemberChange,
         reply: &Reply,
     ) -> Result<(), String> {
-        let record = match &reply.result {
-            Ok(result) => match result.results.first() {
-                Some(OpReply::Member(record)) => record.clone(),
-                other => return Err(format!("call {} got the reply {other:?}", call.number)),
-            },
-            Err(_) => return Ok(()),
+        let Ok(result) = &reply.result else { return Ok(()) };
+        let record = match result.results.first() {
+            Some(OpReply::Member(record)) => record,
+            other => return Err(format!("call {} got the reply {other:?}", call.number)),
         };
+
         match change {
             MemberChange::Add { id, name, secret } => {
                 self.counts.add("added members", 1);
@@ -140,17 +146,17 @@ impl World {
                 node.join = Some(self.join(cluster, secret));
                 self.nodes.push(node);
                 self.update_isolation();
+
                 let node = self.nodes.len() - 1;
                 let delay = self.random.between(10_000, 2 * SECOND);
                 self.schedule(delay, move |w| w.start(node));
+
                 if record.role == MemberRole::Learner {
                     self.schedule_within(6 * SECOND, move |w| {
-                        match w.params.changes_members() && !w.healing {
-                            true => {
-                                w.request_change(MemberChange::Promote, Op::MemberPromote { id })
-                            }
-                            false => Ok(()),
+                        if !w.params.changes_members() || w.healing {
+                            return Ok(());
                         }
+                        w.request_change(MemberChange::Promote, Op::MemberPromote { id })
                     });
                 }
             }

@@ -118,6 +118,15 @@ pub struct Options {
     pub tamper_reply: Option<fn(&Txn, &mut Reply)>,
 }
 
+impl Options {
+    /// Applies `tamper_request`, if it is set, to a request of a ZooKeeper or Consul client.
+    fn tamper_with(&self, machine: &Machine, txn: &mut Txn) {
+        if let Some(tamper) = self.tamper_request {
+            tamper(&mut ApiRequest { machine, wall_ms: 0, attempt: 1, txn, first: Vec::new() });
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 pub struct ClusterSize {
     pub members: usize,
@@ -163,12 +172,14 @@ impl RunParams {
         }
     }
 
+    /// Draws the size, timing, faults and workload of a run, within what the options allow.
     fn draw(seed: u64, random: &mut Random, options: Options) -> Self {
         let members = if options.alone || options.die_at.is_some() {
             1
         } else {
             *random.pick(&[1, 3, 3, 3, 3, 3, 5, 5])
         };
+
         // Some seeds include a long idle period (up to an hour, if that is fast to simulate). These
         // runs use primitives whose records expire after a retention time.
         let (members, rest_s) = match seed % 36 {
@@ -180,6 +191,7 @@ impl RunParams {
             20 => (1, 3_700),
             _ => (members, 0),
         };
+
         Self {
             rest_us: if options.die_at.is_some() { 0 } else { rest_s * SECOND },
             members,
@@ -188,6 +200,7 @@ impl RunParams {
             snapshot_log_bytes: *random.pick(&[6 << 10, 30 << 10, 1 << 20]),
             length_us: if options.die_at.is_some() { 6 } else { random.between(6, 25) } * SECOND,
             fault_interval_us: *random.pick(&[400_000, 1_500_000, 4_000_000]),
+            // Enable all kinds of faults, or about three quarters of them.
             kinds: if random.chance(1, 3) { u64::MAX } else { random.u64() | random.u64() },
             workload: Workload::of(seed),
         }
@@ -289,17 +302,21 @@ pub fn run(seed: u64, options: Options) -> Result<Report, String> {
 }
 
 impl World {
+    /// Builds the members, network and clients of a seed. Nothing runs until `open`.
     fn new(seed: u64, options: Options) -> Self {
         let mut random = Random::new(seed ^ 0xc105_7e12);
         let params =
             options.size.map_or_else(|| RunParams::draw(seed, &mut random, options), RunParams::of);
+
+        // Runs with one planned fault, or with the caller's faults, start on a sound network.
         let is_calm = options.die_at.is_some() || options.size.is_some();
         let quality =
             if is_calm { NetworkQuality::default() } else { NetworkQuality::draw(&mut random) };
         let nodes: Vec<Node> = (0..params.members)
             .map(|n| Node::new(founder_id(n), &format!("n{n}"), &mut random))
             .collect();
-        let clients = match options {
+
+        let client_count = match options {
             Options { size: Some(size), .. } => size.clients,
             Options { die_at: Some(_), .. }
             | Options { tree: true, .. }
@@ -307,12 +324,13 @@ impl World {
             Options { records: true, .. } => 2,
             _ => random.between(2, 5) as usize,
         };
+
         Self {
             trace: Trace::new(options.verbose),
             options,
             params,
             network: Network::new(quality),
-            clients: (0..clients).map(|_| Client::new(random.index(nodes.len()))).collect(),
+            clients: (0..client_count).map(|_| Client::new(random.index(nodes.len()))).collect(),
             nodes,
             newest_call: 1,
             idle: !params.workload.has_leader_tasks(),
@@ -333,6 +351,8 @@ impl World {
     /// Starts the members, the clients and the faults.
     fn open(&mut self) {
         self.trace.log(|| format!("{:?} {:?}", self.params, self.network.quality));
+
+        // Plant the bugs and the power loss that must be in place before the first start.
         match self.options.bug {
             Some(Bug::Disk(lie)) => self.nodes.iter().for_each(|n| n.disk.set_bug(Some(lie))),
             Some(Bug::FastClock) => self.nodes[0].clock.rate = 20_000,
@@ -341,10 +361,12 @@ impl World {
         if let Some(at) = self.options.die_at {
             self.nodes[0].disk.die_after(Some(at));
         }
+
         for node in 0..self.nodes.len() {
             let at = self.random.below(SECOND);
             self.schedule(at, move |w| w.start(node));
         }
+
         for client in 0..self.clients.len() {
             self.schedule(200_000, move |w| w.run_client(client));
         }
@@ -357,6 +379,8 @@ impl World {
         if self.options.records {
             self.schedule(200_000, Self::use_records);
         }
+
+        // Each of these events schedules its own next turn.
         if self.options.disks {
             self.schedule(2 * SECOND, Self::inject_disk_fault);
         }

@@ -36,55 +36,70 @@ const HOLDINGS_MAX: usize = 5;
 impl ClientGrants {
     fn locked(&mut self, name: &str, session: u64, token: u64, owner: &str) {
         let is_lead = name == ELECTION;
-        let (name, owner_id) = (name.to_owned(), owner.to_owned());
-        let release =
-            v1::LockReleaseRequest { name, session, token, owner_id, ..Default::default() };
+        let release = v1::LockReleaseRequest {
+            name: name.to_owned(),
+            session,
+            token,
+            owner_id: owner.to_owned(),
+            ..Default::default()
+        };
         keep(if is_lead { &mut self.leads } else { &mut self.locks }, release);
     }
 
-    /// Remembers what the reply to a call granted.
+    /// Remembers the tokens and revisions in a reply, so that later requests can use them.
     pub(super) fn remember(&mut self, call: &Call, reply: &CallReply) {
         use v1::idempotency_begin_reply::Result::Granted;
         match (call, reply) {
             (_, CallReply::Reserve(held)) => keep(&mut self.holds, held.clone()),
             (Call::ServiceRegister(register), CallReply::ServiceRegister(registered)) => {
-                let (service, instance) = (register.service.clone(), register.instance.clone());
-                let token = Some(registered.token);
-                let given =
-                    v1::ServiceDeregisterRequest { service, instance, token, ..Default::default() };
-                keep(&mut self.instances, given);
+                let deregister = v1::ServiceDeregisterRequest {
+                    service: register.service.clone(),
+                    instance: register.instance.clone(),
+                    token: Some(registered.token),
+                    ..Default::default()
+                };
+                keep(&mut self.instances, deregister);
             }
             (_, CallReply::JobReceive(received) | CallReply::JobAck(received)) => {
                 for job in &received.jobs {
-                    let (id, token) = (job.id.clone(), job.token);
-                    keep(&mut self.receipts, v1::JobReceipt { id, token, ..Default::default() });
+                    let receipt = v1::JobReceipt {
+                        id: job.id.clone(),
+                        token: job.token,
+                        ..Default::default()
+                    };
+                    keep(&mut self.receipts, receipt);
                 }
             }
-            (Call::LockAcquire(request), CallReply::LockAcquire(it)) => {
-                self.locked(&request.name, it.session, it.token, &request.owner_id);
+
+            (Call::LockAcquire(request), CallReply::LockAcquire(grant)) => {
+                self.locked(&request.name, grant.session, grant.token, &request.owner_id);
             }
-            (Call::LockAcquireMany(request), CallReply::LockAcquireMany(it)) => {
-                it.locks.iter().for_each(|lock| {
-                    self.locked(&lock.name, it.session, it.token, &request.owner_id)
-                });
+            (Call::LockAcquireMany(request), CallReply::LockAcquireMany(grant)) => {
+                for lock in &grant.locks {
+                    self.locked(&lock.name, grant.session, grant.token, &request.owner_id);
+                }
             }
-            (Call::SchedulePut(put), CallReply::SchedulePut(it)) => {
-                self.schedules.insert(put.name.clone(), it.revision);
+
+            (Call::SchedulePut(put), CallReply::SchedulePut(reply)) => {
+                self.schedules.insert(put.name.clone(), reply.revision);
             }
-            (Call::SchedulePause(pause), CallReply::SchedulePause(it)) => {
-                self.schedules.insert(pause.name.clone(), it.revision);
+            (Call::SchedulePause(pause), CallReply::SchedulePause(reply)) => {
+                self.schedules.insert(pause.name.clone(), reply.revision);
             }
-            (Call::ScheduleResume(resume), CallReply::ScheduleResume(it)) => {
-                self.schedules.insert(resume.name.clone(), it.revision);
+            (Call::ScheduleResume(resume), CallReply::ScheduleResume(reply)) => {
+                self.schedules.insert(resume.name.clone(), reply.revision);
             }
             (Call::ScheduleDelete(delete), _) => drop(self.schedules.remove(&delete.name)),
+
             (Call::IdempotencyBegin(begin), CallReply::IdempotencyBegin(reply)) => {
                 if let Some(Granted(granted)) = &reply.result {
                     keep(&mut self.attempts, (begin.key.clone(), granted.attempt));
                 }
             }
             _ => {
-                if let (Some(key), Some(after)) = (configs::key(call), configs::changed(reply)) {
+                if let Some(key) = configs::key(call)
+                    && let Some(after) = configs::changed(reply)
+                {
                     self.configs.insert(key.to_owned(), after);
                 }
             }
@@ -103,6 +118,38 @@ fn name(prefix: &str, random: &mut Random) -> String {
     format!("{prefix}{}", random.below(2))
 }
 
+#[derive(Clone, Copy)]
+enum Primitive {
+    Counter,
+    Sequence,
+    Pool,
+    Config,
+    Queue,
+    Idempotency,
+    Effect,
+    Lock,
+    Election,
+    Instance,
+    Schedule,
+}
+
+impl Primitive {
+    /// In the order of `Workload::weights`.
+    const ALL: [Self; 11] = [
+        Self::Counter,
+        Self::Sequence,
+        Self::Pool,
+        Self::Config,
+        Self::Queue,
+        Self::Idempotency,
+        Self::Effect,
+        Self::Lock,
+        Self::Election,
+        Self::Instance,
+        Self::Schedule,
+    ];
+}
+
 /// Which primitives a run uses. Workloads rotate with the seed, so that a few seeds cover all
 /// primitives. Using them all in one run would leave too few requests for each, and most checks
 /// depend on rare conflicts.
@@ -110,8 +157,7 @@ fn name(prefix: &str, random: &mut Random) -> String {
 pub(super) struct Workload {
     /// How many of every sixteen requests use a native primitive.
     share: u64,
-    /// The relative frequency of each primitive, in this order: counters, sequences, pools,
-    /// configuration, queues, idempotency, effects, locks, elections, instances, schedules.
+    /// The relative frequency of each primitive in `Primitive::ALL`.
     weights: [u64; 11],
 }
 
@@ -147,11 +193,17 @@ pub(super) fn draw(
     if workload.share == 0 || !random.chance(workload.share, 16) {
         return None;
     }
-    let (number, given, coin) = (requester.number, &requester.client.holdings, random.coin());
+
+    let number = requester.number;
+    let holdings = &requester.client.holdings;
     let session = requester.client.session.map(|(id, ..)| id);
-    Some(match (random.weighted(&workload.weights), session) {
-        (0, _) => Txn::of(add(random)),
-        (1, _) => Txn::of(
+    // Half of the requests build on an earlier reply, if the client has one.
+    let follows_up = random.coin();
+    let primitive = Primitive::ALL[random.weighted(&workload.weights)];
+
+    Some(match primitive {
+        Primitive::Counter => Txn::of(add(random)),
+        Primitive::Sequence => Txn::of(
             v1::SequenceNextRequest {
                 name: name("s", random),
                 block: Some(random.between(1, 5)),
@@ -159,32 +211,38 @@ pub(super) fn draw(
             }
             .into(),
         ),
-        (2, _) if !given.holds.is_empty() && coin => {
-            let v1::ReserveReply { pool, id, token, .. } = random.pick(&given.holds).clone();
+
+        Primitive::Pool if !holdings.holds.is_empty() && follows_up => {
+            let v1::ReserveReply { pool, id, token, .. } = random.pick(&holdings.holds).clone();
             Txn::of(if random.coin() {
                 v1::ReservationCancelRequest { pool, id, token, ..Default::default() }.into()
             } else {
                 v1::ReservationConfirmRequest { pool, id, token, ..Default::default() }.into()
             })
         }
-        (2, _) => Txn::of(reserve(requester, random)),
-        (3, _) if coin => Txn::of(roll_out(requester, random)),
-        (3, _) => Txn::of(configure(requester, random)),
-        (4, _) if !given.receipts.is_empty() && coin => {
-            use_receipt(number, random.pick(&given.receipts).clone(), random)
+        Primitive::Pool => Txn::of(reserve(requester, random)),
+
+        Primitive::Config if follows_up => Txn::of(roll_out(requester, random)),
+        Primitive::Config => Txn::of(configure(requester, random)),
+
+        Primitive::Queue if !holdings.receipts.is_empty() && follows_up => {
+            use_receipt(number, random.pick(&holdings.receipts).clone(), random)
         }
-        (4, _) if random.coin() => Txn::of(enqueue(number, random).into()),
-        (4, _) => Txn::of(receive(random).into()),
-        (5, _) if !given.attempts.is_empty() && coin => {
-            let (key, attempt) = random.pick(&given.attempts).clone();
-            finish(number, key, attempt, random)
+        Primitive::Queue if random.coin() => Txn::of(enqueue(number, random).into()),
+        Primitive::Queue => Txn::of(receive(random).into()),
+        Primitive::Schedule => Txn::of(schedule(requester, random)),
+
+        Primitive::Idempotency if !holdings.attempts.is_empty() && follows_up => {
+            let (key, attempt) = random.pick(&holdings.attempts).clone();
+            use_attempt(number, key, attempt, random)
         }
-        (5, _) => Txn::of(begin(random)),
-        (6, _) => Txn::of(mark(number, random)),
-        (7, _) if !given.locks.is_empty() && coin => {
-            use_lock(random.pick(&given.locks).clone(), random)
+        Primitive::Idempotency => Txn::of(begin(random)),
+        Primitive::Effect => Txn::of(mark(number, random)),
+
+        Primitive::Lock if !holdings.locks.is_empty() && follows_up => {
+            use_lock(random.pick(&holdings.locks).clone(), random)
         }
-        (7, _) if random.chance(1, 10) => {
+        Primitive::Lock if random.chance(1, 10) => {
             let permits = *random.pick(&[2, PERMITS, PERMITS, 4]);
             Txn::of(
                 v1::LockResizeRequest {
@@ -195,12 +253,11 @@ pub(super) fn draw(
                 .into(),
             )
         }
-        (7, Some(session)) => Txn::of(acquire(requester, session, random)),
-        (8, Some(session)) => Txn::of(elect(requester, session, random)),
-        (9, Some(session)) => Txn::of(instance(requester, session, random)),
-        (10, _) => Txn::of(schedule(requester, random)),
-        // These primitives need a session. Without one, the client makes a basic request instead.
-        _ => return None,
+
+        // These requests need a session. Without one, the client makes a basic request instead.
+        Primitive::Lock => Txn::of(acquire(requester, session?, random)),
+        Primitive::Election => Txn::of(elect(requester, session?, random)),
+        Primitive::Instance => Txn::of(instance(requester, session?, random)),
     })
 }
 
@@ -218,9 +275,16 @@ fn acquire(requester: &Requester<'_>, session: SessionId, random: &mut Random) -
     let mode = if random.chance(1, 3) { v1::LockMode::Exclusive } else { v1::LockMode::Shared };
     let rw = v1::LockItem { name: "rw".into(), mode: mode.into(), ..Default::default() };
     let of = *random.pick(&[2, PERMITS, PERMITS, PERMITS, 4]);
-    let (mode, permits) = (v1::LockMode::Permits.into(), random.between(1, 2) as u32);
-    let permits = v1::LockItem { name: lock_name(PERMITS_LOCK), mode, permits, of };
-    let (number, mut priority) = (requester.number, random.weighted(&[4, 1, 1]) as i32 - 1);
+    let permits = v1::LockItem {
+        name: lock_name(PERMITS_LOCK),
+        mode: v1::LockMode::Permits.into(),
+        permits: random.between(1, 2) as u32,
+        of,
+    };
+
+    // The oracle recognises the kind of request by the owner's name (`lock_states.rs`).
+    let number = requester.number;
+    let mut priority = random.weighted(&[4, 1, 1]) as i32 - 1;
     let (mut locks, owner_id) = match random.below(8) {
         0 => (vec![rw, permits], format!("many{number}p{priority}")),
         // A stable owner name lets the client reclaim a lock reserved for it, and reacquire one it
@@ -232,38 +296,49 @@ fn acquire(requester: &Requester<'_>, session: SessionId, random: &mut Random) -
         3..=5 => (vec![rw], format!("c{number}p{priority}")),
         _ => (vec![permits], format!("c{number}p{priority}")),
     };
+
     let wait_ms = *random.pick(&[0, 0, 500, 2_000, u64::MAX]);
-    let request = v1::LockAcquireRequest {
-        session: session.0,
-        reentrant: owner_id.starts_with("same"),
-        owner_id,
-        priority,
-        lock_delay_ms: *random.pick(&[0, 0, 1_500]),
-        min_hold_ms: *random.pick(&[0, 0, 0, 700]),
-        on_deadlock: random.below(3) as i32,
-        ..Default::default()
-    };
+    let lock_delay_ms = *random.pick(&[0, 0, 1_500]);
+    let min_hold_ms = *random.pick(&[0, 0, 0, 700]);
+    let on_deadlock = random.below(3) as i32;
+
     if locks.len() == 1 {
         use v1::lock_acquire_request::Wait;
         let wait =
             Some(if wait_ms == u64::MAX { Wait::Forever(true) } else { Wait::WaitMs(wait_ms) });
         let v1::LockItem { name, mode, permits, of } = locks.remove(0);
-        return v1::LockAcquireRequest { name, mode, permits, of, wait, ..request }.into();
+        let request = v1::LockAcquireRequest {
+            name,
+            mode,
+            permits,
+            of,
+            wait,
+            session: session.0,
+            reentrant: owner_id.starts_with("same"),
+            owner_id,
+            priority,
+            lock_delay_ms,
+            min_hold_ms,
+            on_deadlock,
+            ..Default::default()
+        };
+        return request.into();
     }
+
     use v1::lock_acquire_many_request::Wait;
     let wait = Some(if wait_ms == u64::MAX { Wait::Forever(true) } else { Wait::WaitMs(wait_ms) });
-    let v1::LockAcquireRequest {
-        session, owner_id, lock_delay_ms, min_hold_ms, on_deadlock, ..
-    } = request;
-    let many = v1::LockAcquireManyRequest {
+    let request = v1::LockAcquireManyRequest {
         locks,
-        session,
+        session: session.0,
         owner_id,
         wait,
         priority,
+        lock_delay_ms,
+        min_hold_ms,
+        on_deadlock,
         ..Default::default()
     };
-    v1::LockAcquireManyRequest { lock_delay_ms, min_hold_ms, on_deadlock, ..many }.into()
+    request.into()
 }
 
 /// Generates an operation with a lock's token, which may be stale: a guarded write, a release, or a
@@ -271,15 +346,18 @@ fn acquire(requester: &Requester<'_>, session: SessionId, random: &mut Random) -
 fn use_lock(release: v1::LockReleaseRequest, random: &mut Random) -> Txn {
     match random.below(8) {
         0 => {
-            let (name, expected_token, reason) = (release.name, release.token, "simulated".into());
-            Txn::of(
-                v1::LockForceReleaseRequest { name, expected_token, reason, ..Default::default() }
-                    .into(),
-            )
+            let request = v1::LockForceReleaseRequest {
+                name: release.name,
+                expected_token: release.token,
+                reason: "simulated".into(),
+                ..Default::default()
+            };
+            Txn::of(request.into())
         }
         1..=3 => Txn::of(release.into()),
         _ => {
-            let (token, session) = (Revision(release.token), SessionId(release.session));
+            let token = Revision(release.token);
+            let session = SessionId(release.session);
             let requires =
                 vec![RequireLock { name: release.name.into_bytes().into(), token, session }];
             Txn { requires, ..Txn::of(add(random)) }
@@ -287,10 +365,13 @@ fn use_lock(release: v1::LockReleaseRequest, random: &mut Random) -> Txn {
     }
 }
 
+/// Generates a move in the election: publishes a value or resigns, under a token that may be stale,
+/// or campaigns.
 fn elect(requester: &Requester<'_>, session: SessionId, random: &mut Random) -> Op {
     let name = ELECTION.to_owned();
     let value_bytes = requester.number.to_be_bytes().to_vec().into();
     let leads = &requester.client.holdings.leads;
+
     match random.below(7) {
         0 | 1 if !leads.is_empty() => {
             let v1::LockReleaseRequest { session, token, .. } = *random.pick(leads);
@@ -298,6 +379,7 @@ fn elect(requester: &Requester<'_>, session: SessionId, random: &mut Random) -> 
                 .into()
         }
         2 | 3 if !leads.is_empty() => {
+            // Resign, sometimes in favour of a chosen successor.
             let others: Vec<SessionId> =
                 requester.sessions.iter().copied().filter(|other| *other != session).collect();
             let to = if others.is_empty() || random.coin() {
@@ -311,26 +393,31 @@ fn elect(requester: &Requester<'_>, session: SessionId, random: &mut Random) -> 
             use v1::lock_acquire_request::Wait;
             let priority = random.weighted(&[1, 3, 1]) as i32 - 1;
             let wait = *random.pick(&[None, Some(Wait::WaitMs(2_000)), Some(Wait::Forever(true))]);
-            let (session, owner_id) = (session.0, format!("c{}p{priority}", requester.number));
             let request = v1::LockAcquireRequest {
                 name,
-                session,
-                owner_id,
+                session: session.0,
+                owner_id: format!("c{}p{priority}", requester.number),
                 value_bytes,
+                priority,
+                wait,
                 ..Default::default()
             };
-            v1::LockAcquireRequest { priority, wait, ..request }.into()
+            request.into()
         }
     }
 }
 
+/// Generates a request that deregisters, drains or renews one of the client's service instances, or
+/// registers one.
 fn instance(requester: &Requester<'_>, session: SessionId, random: &mut Random) -> Op {
     let known = &requester.client.holdings.instances;
     if !known.is_empty() && random.chance(2, 3) {
-        let of = random.pick(known).clone();
-        let (service, instance, token) = (of.service.clone(), of.instance.clone(), of.token);
+        let deregister = random.pick(known).clone();
+        let service = deregister.service.clone();
+        let instance = deregister.instance.clone();
+        let token = deregister.token;
         return match random.below(6) {
-            0 => of.into(),
+            0 => deregister.into(),
             1 | 2 => {
                 let undo = !random.coin();
                 v1::ServiceDrainRequest { service, instance, token, undo, ..Default::default() }
@@ -340,11 +427,13 @@ fn instance(requester: &Requester<'_>, session: SessionId, random: &mut Random) 
                 .into(),
         };
     }
+
     // Some instances have no session, and are probed by the leader instead.
     let probed = random.coin();
     let instance = name(if probed { "a" } else { "i" }, random);
-    let own = known.iter().rev().find(|of| of.instance == instance).and_then(|of| of.token);
-    let replace_token = own.filter(|_| random.coin());
+    let previous = known.iter().rev().find(|old| old.instance == instance);
+    let replace_token = previous.and_then(|old| old.token).filter(|_| random.coin());
+
     let kind = if probed { Kind::Tcp(v1::TcpProbe {}) } else { Kind::TtlMs(2_000) };
     let register = v1::ServiceRegisterRequest {
         service: SERVICE.into(),
@@ -390,10 +479,13 @@ fn publish(
 fn roll_out(requester: &Requester<'_>, random: &mut Random) -> Op {
     let key = (*random.pick(&configs::ROLLED_OUT)).to_owned();
     let known = requester.client.holdings.configs.get(&key).copied().unwrap_or_default();
+
     let zone = (*random.pick(&configs::ZONES)).to_owned();
     let labels = random.chance(1, 3).then(|| ("zone".to_owned(), zone)).into_iter().collect();
     let rollout =
         v1::ConfigRollout { share: *random.pick(&[0, 1_000, 3_000, 6_000, ROLLOUT_ALL]), labels };
+
+    // If a rollout is under way, usually continue or end it.
     let version = known.candidate_version;
     if version > 0 && random.chance(3, 4) {
         return match random.below(6) {
@@ -408,6 +500,7 @@ fn roll_out(requester: &Requester<'_>, random: &mut Random) -> Op {
             .into(),
         };
     }
+
     let expect_version = random.chance(1, 2).then_some(known.current_version);
     match random.below(16) {
         0 => v1::ConfigDeleteRequest { key, expect_version, ..Default::default() }.into(),
@@ -423,8 +516,9 @@ fn roll_out(requester: &Requester<'_>, random: &mut Random) -> Op {
             let version = random.between(1, known.version);
             v1::ConfigRollbackRequest { key, version, expect_version, ..Default::default() }.into()
         }
-        drawn => {
-            let rollout = (drawn > 9 && known.current_version > 0).then_some(rollout);
+        choice => {
+            let is_gradual = choice > 9 && known.current_version > 0;
+            let rollout = is_gradual.then_some(rollout);
             publish(requester, key, expect_version, rollout)
         }
     }
@@ -434,23 +528,25 @@ fn roll_out(requester: &Requester<'_>, random: &mut Random) -> Op {
 /// current schema, and records which schema was used. Returns whether the content is valid.
 pub(super) fn check_schema_at_api(machine: &Machine, txn: &mut Txn) -> bool {
     let Some(Op::Call(logged)) = txn.then.first_mut() else { return true };
-    let LoggedCall { call, server_input: added } = &mut **logged;
+    let LoggedCall { call, server_input } = &mut **logged;
     let Some(key) = configs::key(call) else { return true };
     let Some(config) = machine.object::<Config>(NS, key.as_bytes()) else { return true };
     let schema = config.schema.as_ref();
-    let by_schema = schema.map_or(0, |schema| schema.number);
+    let schema_number = schema.map_or(0, |schema| schema.number);
+
     match call {
         Call::ConfigPublish(publish) => {
-            *added = ServerInput::check(by_schema);
+            *server_input = ServerInput::check(schema_number);
             configs::satisfies_schema(&publish.content_bytes, schema)
         }
         Call::ConfigRollback(copy) => {
-            *added = ServerInput::check(by_schema);
+            *server_input = ServerInput::check(schema_number);
             let old = machine.config_version(NS, &copy.key, copy.version);
             old.is_none_or(|old| configs::satisfies_schema(&old.content, schema))
         }
         Call::ConfigSetSchema(set) => {
-            *added =
+            // Here the roles are reversed: the current content must satisfy the new schema.
+            *server_input =
                 ServerInput::check(config.current.as_ref().map_or(0, |current| current.number));
             let schema = ConfigSchema {
                 number: 0,
@@ -484,10 +580,13 @@ fn schedule(requester: &Requester<'_>, random: &mut Random) -> Op {
         };
         put.into()
     };
+
+    // Keep the schedules few, so that clients conflict.
     let known = &requester.schedules;
     if known.is_empty() || (known.len() < 4 && random.chance(1, 4)) {
         return put(format!("{SCHEDULE}{}", requester.number), Fact::Absent(true), random);
     }
+
     let (name, revision) = random.pick(known).clone();
     match random.below(14) {
         0 => v1::ScheduleDeleteRequest { name, ..Default::default() }.into(),
@@ -509,7 +608,8 @@ fn mark(number: u64, random: &mut Random) -> Op {
 }
 
 fn once(key: String, number: u64) -> Op {
-    let (note, retention_ms) = (number.to_string(), Some(retention_ms(&key)));
+    let note = number.to_string();
+    let retention_ms = Some(retention_ms(&key));
     v1::IdempotencyOnceRequest { key, note, retention_ms, ..Default::default() }.into()
 }
 
@@ -539,11 +639,14 @@ fn receive(random: &mut Random) -> v1::ReceiveRequest {
 /// Generates a use of a job receipt: an ack (with or without an effect marker), a nack, or a
 /// heartbeat.
 fn use_receipt(number: u64, receipt: v1::JobReceipt, random: &mut Random) -> Txn {
-    let (id, token) = (receipt.id.clone(), receipt.token);
+    let id = receipt.id.clone();
+    let token = receipt.token;
     let receipts = vec![receipt];
+
     match random.below(6) {
         0 => {
-            let (delay_ms, reason) = (Some(random.below(500)), "simulated".to_owned());
+            let delay_ms = Some(random.below(500));
+            let reason = "simulated".to_owned();
             Txn::of(v1::NackRequest { id, token, delay_ms, reason, ..Default::default() }.into())
         }
         1 => Txn::of(
@@ -579,8 +682,11 @@ fn begin(random: &mut Random) -> Op {
     .into()
 }
 
-fn finish(number: u64, key: String, attempt: u64, random: &mut Random) -> Txn {
+/// Generates a request about an attempt, which may be stale: fails it, frees its key so that the
+/// work runs again, extends it, or completes it.
+fn use_attempt(number: u64, key: String, attempt: u64, random: &mut Random) -> Txn {
     let scope = SCOPE.to_owned();
+
     Txn::of(match random.below(8) {
         0 => {
             let how = Some(v1::idempotency_fail_request::How::Retryable(true));
@@ -609,6 +715,7 @@ fn finish(number: u64, key: String, attempt: u64, random: &mut Random) -> Txn {
             .into()
         }
         _ => {
+            // The call's number makes each result unique, so that a wrong replay is noticed.
             let result = Some(v1::IdempotencyResult {
                 status: 200,
                 body: number.to_string(),
@@ -672,8 +779,8 @@ pub(super) fn wait_ms(txn: &Txn) -> u64 {
         Call::Reserve(reserve) => ms(reserve.waits()),
         Call::JobReceive(receive) => receive.wait_ms,
         Call::JobAck(ack) => ack.receive.as_ref().map_or(0, |receive| receive.wait_ms),
-        Call::LockAcquire(it) => ms(it.waits()),
-        Call::LockAcquireMany(it) => ms(it.waits()),
+        Call::LockAcquire(acquire) => ms(acquire.waits()),
+        Call::LockAcquireMany(acquire) => ms(acquire.waits()),
         Call::IdempotencyBegin(begin) => begin.wait_ms,
         _ => 0,
     });

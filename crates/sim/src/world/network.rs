@@ -12,6 +12,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use tenure_machine::MemberId;
 use tenure_replica::{Hello, Lane, PeerRefusal};
 
+/// Which half of a handshake a `Hello` is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum HelloKind {
+    /// From the dialling member.
+    Request,
+    /// Back to the dialling member.
+    Response,
+}
+
 /// The fault rates and delays of the network. Probabilities are in thousandths, times in
 /// microseconds.
 #[derive(Clone, Copy, Debug)]
@@ -99,22 +108,28 @@ impl Network {
 
     /// The arrival times of a message: several if it is duplicated, none if it is lost.
     fn arrivals(&mut self, pair: Pair, lane: Lane, now_us: u64, random: &mut Random) -> Vec<u64> {
-        let q = self.quality;
+        let NetworkQuality { loss, duplication, delay_spike, ordered, .. } = self.quality;
+        let (min_delay, max_delay) = self.quality.delay_us;
         let Some(connection) = self.connections.get_mut(&pair) else { return Vec::new() };
+
         let mut arrivals = Vec::new();
-        let copies = 1 + u64::from(q.duplication > 0 && random.chance(q.duplication, 1_000));
+        let is_duplicated = duplication > 0 && random.chance(duplication, 1_000);
+        let copies = if is_duplicated { 2 } else { 1 };
         for _ in 0..copies {
-            if q.loss > 0 && random.chance(q.loss, 1_000) {
+            if loss > 0 && random.chance(loss, 1_000) {
                 continue;
             }
-            let mut at = now_us + random.between(q.delay_us.0, q.delay_us.1);
+
+            let mut at = now_us + random.between(min_delay, max_delay);
             if lane == Lane::Bulk {
                 at += random.between(1_000, 20_000);
             }
-            if q.delay_spike > 0 && random.chance(q.delay_spike, 1_000) {
+            if delay_spike > 0 && random.chance(delay_spike, 1_000) {
                 at += random.between(10_000, 900_000);
             }
-            if q.ordered {
+
+            // On an ordered network, a message cannot overtake earlier ones in its lane.
+            if ordered {
                 let next = &mut connection.next_us[lane as usize];
                 at = at.max(*next);
                 *next = at + 1;
@@ -126,38 +141,45 @@ impl Network {
 }
 
 impl World {
+    /// Starts a handshake with each reachable peer that the member is not connected to. Repeats for
+    /// as long as the process with this boot id runs.
     pub(super) fn dial(&mut self, node: usize, boot: u64) -> Result<(), String> {
         if self.nodes[node].boot != boot || !self.nodes[node].runs() {
             return Ok(());
         }
         let again = self.random.between(20_000, 200_000);
         self.schedule(again, move |w| w.dial(node, boot));
+
         let wall = self.wall_ms(node);
         let Some(member) = self.nodes[node].member.as_ref().filter(|_| !self.nodes[node].paused)
         else {
             return Ok(());
         };
-        let (peers, hello) = (member.peers(), member.hello(wall));
+        let peers = member.peers();
+        let hello = member.hello(wall);
+
         for address in peers.into_iter().flat_map(|(.., addresses)| addresses) {
             let Some(to) = self.nodes.iter().position(|n| n.peer == address && n.listens()) else {
                 continue;
             };
-            let open = self.network.connections.contains_key(&(node, to));
-            if to == node
-                || open
-                || !self.network.passes(node, to)
-                || !self.network.passes(to, node)
-            {
+            let is_connected = self.network.connections.contains_key(&(node, to));
+            let is_reachable = self.network.passes(node, to) && self.network.passes(to, node);
+            if to == node || is_connected || !is_reachable {
                 continue;
             }
+
+            // The connection opens only when the peer's `Hello` has come back.
             self.network.newest += 1;
-            let (serial, boots) = (self.network.newest, (boot, self.nodes[to].boot));
+            let serial = self.network.newest;
+            let boots = (boot, self.nodes[to].boot);
             self.network
                 .connections
                 .insert((node, to), PeerConnection { serial, boots, open: false, next_us: [0; 2] });
             let delay = self.random.between(100, 2_000);
             let hello = Hello { found_at: address, ..hello.clone() }.encode();
-            self.schedule(delay, move |w| w.deliver_hello((node, to), serial, hello, false));
+            self.schedule(delay, move |w| {
+                w.deliver_hello((node, to), serial, hello, HelloKind::Request)
+            });
         }
         Ok(())
     }
@@ -172,33 +194,36 @@ impl World {
         })
     }
 
-    /// Delivers a `Hello`: to the dialled member, or, with `is_response`, back to the dialling
-    /// member.
+    /// Delivers a `Hello`. An accepted request gets a response, and an accepted response opens the
+    /// connection. A refusal ends the connection, and is sent back.
     fn deliver_hello(
         &mut self,
         pair: Pair,
         serial: u64,
-        deliver_hello: Vec<u8>,
-        is_response: bool,
+        bytes: Vec<u8>,
+        kind: HelloKind,
     ) -> Result<(), String> {
-        let (at, far) = if is_response { pair } else { (pair.1, pair.0) };
+        let (dialler, listener) = pair;
+        let (sender, receiver) = match kind {
+            HelloKind::Request => (dialler, listener),
+            HelloKind::Response => (listener, dialler),
+        };
         if !self.is_intact(pair, serial) {
             return Ok(());
         }
-        if self.nodes[at].paused {
-            self.schedule(50_000, move |w| {
-                w.deliver_hello(pair, serial, deliver_hello, is_response)
-            });
+        if self.nodes[receiver].paused {
+            self.schedule(50_000, move |w| w.deliver_hello(pair, serial, bytes, kind));
             return Ok(());
         }
-        let (wall, by, far_boot) = (self.wall_ms(at), self.nodes[at].id, self.nodes[far].boot);
-        let (Some(hello), Some(member)) =
-            (Hello::decode(&deliver_hello), &mut self.nodes[at].member)
-        else {
-            return Ok(());
-        };
+
+        let wall = self.wall_ms(receiver);
+        let receiver_id = self.nodes[receiver].id;
+        let sender_boot = self.nodes[sender].boot;
+        let Some(hello) = Hello::decode(&bytes) else { return Ok(()) };
+        let Some(member) = &mut self.nodes[receiver].member else { return Ok(()) };
+
         match member.handle_hello(&hello, wall) {
-            Ok(()) if is_response => {
+            Ok(()) if kind == HelloKind::Response => {
                 self.counts.add("handshakes", 1);
                 self.network
                     .connections
@@ -208,19 +233,25 @@ impl World {
             Ok(()) => {
                 let response = member.hello(wall).encode();
                 let delay = self.random.between(100, 2_000);
-                self.schedule(delay, move |w| w.deliver_hello(pair, serial, response, true));
+                self.schedule(delay, move |w| {
+                    w.deliver_hello(pair, serial, response, HelloKind::Response)
+                });
             }
             Err(refusal) => {
                 let delay = self.random.between(100, 2_000);
-                if is_response {
+                if kind == HelloKind::Response {
+                    // The listener has already accepted the connection, and must see it close.
                     self.close(pair, |_| (100, 2_000));
                 } else {
                     self.network.connections.remove(&pair);
                 }
-                self.schedule(delay, move |w| w.deliver_refusal(far, far_boot, by, &refusal));
+                self.schedule(delay, move |w| {
+                    w.deliver_refusal(sender, sender_boot, receiver_id, &refusal)
+                });
             }
         }
-        self.poll_soon(at);
+
+        self.poll_soon(receiver);
         Ok(())
     }
 
@@ -285,7 +316,8 @@ impl World {
         Ok(())
     }
 
-    /// Sends a member's message over the simulated network.
+    /// Sends a member's message over the simulated network. It is lost without an open connection,
+    /// in a partition, or by chance.
     pub(super) fn transmit(&mut self, from: usize, to: MemberId, lane: Lane, bytes: &[u8]) {
         self.counts.add("messages", 1);
         let pair = self.nodes.iter().position(|n| n.id == to).map(|to| (from, to));
@@ -293,17 +325,20 @@ impl World {
         let (Some((from, to)), Some(connection)) = (pair, open.copied()) else {
             return self.counts.add("lost messages", 1);
         };
+
         self.trace.numbers(&[from as u64, to as u64, bytes.len() as u64]);
         self.trace.bytes(&bytes[..bytes.len().min(64)]);
         if !self.network.passes(from, to) {
             return self.counts.add("lost messages", 1);
         }
+
         let arrivals = self.network.arrivals((from, to), lane, self.now, &mut self.random);
         self.counts.add("lost messages", arrivals.is_empty().into());
+        let (_, receiver_boot) = connection.boots;
         for at in arrivals {
             let bytes = bytes.to_vec();
             self.schedule(at - self.now, move |w| {
-                w.message((from, to), connection.boots.1, connection.serial, bytes)
+                w.message((from, to), receiver_boot, connection.serial, bytes)
             });
         }
     }

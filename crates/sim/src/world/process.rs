@@ -180,13 +180,15 @@ impl Clock {
 }
 
 impl World {
-    /// The member's configuration for its next start.
+    /// The member's configuration for its next start. Also gives the node a new boot id.
     pub(super) fn config(&mut self, node: usize) -> Config {
-        let (boot, random) = (self.random.u64() | 1, self.random.bytes());
+        let boot = self.random.u64() | 1;
+        let random = self.random.bytes();
         let address = |n: &Node| (n.id, n.name.clone(), n.peer.clone());
         let founders = self.nodes[..self.params.members].iter().map(address).collect();
         let n = &mut self.nodes[node];
         n.boot = boot;
+
         #[cfg(debug_assertions)]
         let sabotage = match self.options.bug {
             // Inject this bug into one member only: if all had it, their states would not diverge.
@@ -194,6 +196,8 @@ impl World {
             Some(Bug::Inside(sabotage)) => Some(sabotage),
             _ => None,
         };
+
+        // Sizes and intervals are small, so that a short run fills segments and scrubs files.
         Config {
             cluster_token: "simulated".to_owned(),
             peers: if n.join.is_some() { vec![address(n)] } else { founders },
@@ -220,15 +224,19 @@ impl World {
         }
     }
 
+    /// Starts a member's process from its directory, unless it is running or damaged for good.
     pub(super) fn start(&mut self, node: usize) -> Result<(), String> {
         if self.nodes[node].runs() || self.nodes[node].condition == NodeCondition::Damaged {
             return Ok(());
         }
+
         // Simulate a rolling upgrade: a member on an old release sometimes restarts with the new
         // one.
         if self.nodes[node].cluster_version < CLUSTER_VERSION && self.random.chance(1, 3) {
             self.nodes[node].cluster_version = CLUSTER_VERSION;
         }
+
+        // Sometimes let the power fail within the first disk calls, to interrupt the recovery.
         if self.options.alone
             && self.options.die_at.is_none()
             && !self.healing
@@ -237,37 +245,44 @@ impl World {
             let calls = self.random.below(60);
             self.nodes[node].disk.die_after(Some(calls));
         }
+
         let config = self.config(node);
         let n = &mut self.nodes[node];
         let opened = Member::open(n.disk.clone(), config, n.clock.at(self.now));
-        match opened {
-            Ok(member) => {
-                let status = member.status();
-                n.boots = member.hello(0).boots;
-                if self.options.tree {
-                    self.tree.oracle.catch_up(node, member.machine())?;
-                }
-                n.member = Some(member);
-                (n.led, n.led_term, n.inspected_at) = (false, None, 0);
-                (n.polled_us, n.recovers_to) = (self.now, Some(status.last_index));
-                let boot = n.boot;
-                self.trace
-                    .log(|| format!("{} us: n{node} opens as {boot:x}: {status:?}", self.now));
-                self.record_event(Subject::Member(node), EventKind::Starts);
-                self.catch_up(node)?;
-                self.inspect(node)?;
-                self.wake(node, 0);
-                self.schedule(1_000, move |w| w.dial(node, boot));
-                Ok(())
-            }
+        let member = match opened {
+            Ok(member) => member,
             Err(error @ OpenError::Io { .. }) if !error.is_data_loss() => {
+                // Treat a passing disk error as a crash, which leads to another start.
                 self.counts.add("stops because of the disk", 1);
                 n.disk.set_free_space(None);
                 let how = if n.disk.is_dead() { ExitKind::Power } else { ExitKind::Killed };
-                self.end(node, how)
+                return self.end(node, how);
             }
-            Err(reason) => self.handle_open_error(node, &reason),
+            Err(reason) => return self.handle_open_error(node, &reason),
+        };
+
+        // Reset what the checks knew about the previous process.
+        let status = member.status();
+        n.boots = member.hello(0).boots;
+        if self.options.tree {
+            self.tree.oracle.catch_up(node, member.machine())?;
         }
+        n.member = Some(member);
+        n.led = false;
+        n.led_term = None;
+        n.inspected_at = 0;
+        n.polled_us = self.now;
+        n.recovers_to = Some(status.last_index);
+        let boot = n.boot;
+        self.trace.log(|| format!("{} us: n{node} opens as {boot:x}: {status:?}", self.now));
+        self.record_event(Subject::Member(node), EventKind::Starts);
+
+        // Check the recovered state, and then let the member run and connect.
+        self.catch_up(node)?;
+        self.inspect(node)?;
+        self.wake(node, 0);
+        self.schedule(1_000, move |w| w.dial(node, boot));
+        Ok(())
     }
 
     /// Makes sure that the member is polled within `within_us`.
@@ -285,6 +300,7 @@ impl World {
         self.wake(node, gather);
     }
 
+    /// Gives a member one turn, in two phases: it handles messages, and then proposes and applies.
     fn poll(&mut self, node: usize) -> Result<(), String> {
         let n = &mut self.nodes[node];
         // Skip this poll if an earlier one has superseded it, or the process has ended.
@@ -295,6 +311,8 @@ impl World {
         if n.paused {
             return Ok(());
         }
+
+        // Advance the member's clocks. For a single member, a long gap counts as a pause.
         let at = n.clock.at(self.now);
         let wall = WallTime(n.wall_ms + self.now / 1_000);
         let Some(member) = &mut n.member else { return Ok(()) };
@@ -303,24 +321,30 @@ impl World {
         }
         n.polled_us = self.now;
         member.set_wall(wall);
-        let (mut out, mut sent) = (Effects::default(), Vec::<SentMessage>::new());
-        let token = member
+
+        let mut out = Effects::default();
+        let mut sent = Vec::<SentMessage>::new();
+        let first_phase = member
             .handle_messages(at, &mut out, &mut |to, lane, bytes| sent.push((to, lane, bytes)));
-        let (token, result) =
-            token.map_or_else(|fault| (None, Err(fault)), |token| (Some(token), Ok(())));
+        let (token, result) = match first_phase {
+            Ok(token) => (Some(token), Ok(())),
+            Err(fault) => (None, Err(fault)),
+        };
         // Handle the effects of the first poll phase before running the second, as the server does.
         self.handle_effects(node, out, sent, result)?;
-        let (Some(token), Some(member)) = (token, &mut self.nodes[node].member) else {
-            return Ok(());
-        };
-        let (mut out, mut sent) = (Effects::default(), Vec::<SentMessage>::new());
+
+        // A fault in the first phase has ended the process.
+        let Some(token) = token else { return Ok(()) };
+        let Some(member) = &mut self.nodes[node].member else { return Ok(()) };
+        let mut out = Effects::default();
+        let mut sent = Vec::<SentMessage>::new();
         let result = member.propose_and_apply(token, &mut out, &mut |to, lane, bytes| {
             sent.push((to, lane, bytes))
         });
         self.handle_effects(node, out, sent, result)
     }
 
-    /// Handles the results of a poll or a stop.
+    /// Carries out and checks the effects of a poll or a stop, and schedules the next poll.
     pub(super) fn handle_effects(
         &mut self,
         node: usize,
@@ -335,6 +359,7 @@ impl World {
             out.changes.clear();
             out.completions.clear();
         }
+
         // Check the changes even after a fault, because entries applied before it are still
         // committed.
         self.observe(node, &out)?;
@@ -347,19 +372,18 @@ impl World {
         if let Err(fault) = result {
             return self.faulted(node, &fault);
         }
+
         self.record_repairs(node, &out.notices);
-        let boot = self.nodes[node].boot;
         self.nodes[node].jobs.extend(out.jobs.drain(..));
-        if !self.nodes[node].working && !self.nodes[node].jobs.is_empty() {
-            self.nodes[node].working = true;
-            let delay = if self.random.chance(1, 20) { 300_000 } else { 8_000 };
-            let delay = self.random.between(100, delay);
-            self.schedule(delay, move |w| w.run_next_job(node, boot));
-        }
+        self.wake_worker(node);
         self.inspect(node)?;
+
+        // Each kind of client takes its own completions.
         self.consul_effects(&mut out);
         self.record_effects(node, &mut out)?;
         self.deliver_completions(node, out.completions)?;
+
+        // Timers fire a little late, and occasionally very late.
         let when = out.wake_at.map_or(self.now + 100_000, |at| self.nodes[node].clock.when(at));
         let late = if self.random.chance(1, 200) {
             self.random.below(30_000)
@@ -368,6 +392,20 @@ impl World {
         };
         self.wake(node, when.saturating_sub(self.now).max(20) + late);
         Ok(())
+    }
+
+    /// Schedules the member's next background job, unless its worker is already busy.
+    fn wake_worker(&mut self, node: usize) {
+        let n = &mut self.nodes[node];
+        if n.working || n.jobs.is_empty() {
+            return;
+        }
+        n.working = true;
+
+        let boot = n.boot;
+        let max_delay = if self.random.chance(1, 20) { 300_000 } else { 8_000 };
+        let delay = self.random.between(100, max_delay);
+        self.schedule(delay, move |w| w.run_next_job(node, boot));
     }
 
     /// Checks that no member has sent an invalid message.
@@ -387,14 +425,16 @@ impl World {
         }
     }
 
+    /// Ends the process of a member that reports a fault. The run fails unless the simulation has
+    /// given the member a reason for that fault.
     fn faulted(&mut self, node: usize, fault: &Fault) -> Result<(), String> {
         self.record_event(Subject::Member(node), EventKind::Stops(fault.to_string()));
         let n = &self.nodes[node];
-        let dead = n.disk.is_dead();
+
         match fault {
             Fault::Disk { .. } => {
                 self.counts.add("stops because of the disk", 1);
-                let how = if dead || self.random.chance(1, 3) {
+                let how = if n.disk.is_dead() || self.random.chance(1, 3) {
                     ExitKind::Power
                 } else {
                     ExitKind::Killed
@@ -422,18 +462,25 @@ impl World {
     pub(super) fn end(&mut self, node: usize, how: ExitKind) -> Result<(), String> {
         self.trace.log(|| format!("{} us: n{node} ends: {how:?}", self.now));
         let n = &mut self.nodes[node];
+
         // Do not copy the data directory while its member is the only voter. If restored, such a
         // copy would commit entries on its own, and no other member could prevent it.
         let status = n.member.take().map(|m| m.status());
         let last_index = status.filter(|s| s.voters.len() > 1).map(|s| s.last_index);
-        (n.poll_at, n.paused, n.working) = (None, false, false);
+
+        n.poll_at = None;
+        n.paused = false;
+        n.working = false;
         n.backlog.clear();
         n.jobs.clear();
         n.duplicates.clear();
+
+        // Calls without a request id are never retried, so the recovery decides their outcome.
         let callers: Vec<Caller> = std::mem::take(&mut n.tickets).into_values().collect();
         let is_last_try =
             |call: &u64| self.calls.get(call).is_none_or(|call| call.txn.request.is_none());
         n.lost.extend(callers.iter().map(|caller| caller.call).filter(is_last_try));
+
         match how {
             ExitKind::Killed => {
                 n.disk.process_killed();
@@ -444,6 +491,7 @@ impl World {
                 self.counts.add("power losses", 1);
             }
         }
+
         for caller in callers {
             // Callers notice a killed process at once, because its connections close. A power loss
             // gives them no such signal.
@@ -454,13 +502,20 @@ impl World {
                 });
             }
         }
-        let notice = if how == ExitKind::Killed { (100, 3_000) } else { (500_000, 4 * SECOND) };
-        let pairs =
-            self.network.pairs().into_iter().filter(|pair| pair.0 == node || pair.1 == node);
-        pairs.for_each(|pair| self.close(pair, |_| notice));
+
+        // Peers, too, take much longer to notice a power loss.
+        let notice_delay =
+            if how == ExitKind::Killed { (100, 3_000) } else { (500_000, 4 * SECOND) };
+        for (from, to) in self.network.pairs() {
+            if from == node || to == node {
+                self.close((from, to), |_| notice_delay);
+            }
+        }
+
         self.after_process_exit(node, last_index)
     }
 
+    /// Acts as the member's background worker: runs its oldest job, unless the process has ended.
     fn run_next_job(&mut self, node: usize, boot: u64) -> Result<(), String> {
         let n = &mut self.nodes[node];
         if n.boot != boot || n.member.is_none() {
@@ -470,6 +525,7 @@ impl World {
             self.schedule(50_000, move |w| w.run_next_job(node, boot));
             return Ok(());
         }
+
         let Some(job) = n.jobs.pop_front() else {
             n.working = false;
             return Ok(());
@@ -479,6 +535,7 @@ impl World {
         if n.disk.is_dead() {
             return self.end(node, ExitKind::Power);
         }
+
         if self.options.alone && self.random.coin() {
             // Delay the job's completion event, so that the process can crash before it arrives.
             let delay = self.random.below(50_000);

@@ -32,25 +32,33 @@ fn is_permanent(key: u64) -> bool {
 }
 
 impl World {
+    /// Sends one request about a new or known key to any member, sometimes after damaging one of
+    /// its record files, and schedules the next request.
     pub(super) fn use_records(&mut self) -> Result<(), String> {
         if self.healing {
             return Ok(());
         }
         let pause = self.rest_until.saturating_sub(self.now) + self.random.below(60_000);
         self.schedule(pause, Self::use_records);
+
         let node = self.random.index(self.nodes.len());
         if self.random.chance(1, 10) {
             self.damage_record_file(node);
         }
+
         let is_new = self.random.coin();
         self.records.keys += u64::from(is_new);
         let number =
             if is_new { self.records.keys } else { self.random.below(self.records.keys + 1) };
-        let (n, scope, key) = (&mut self.nodes[node], SCOPE.to_owned(), number.to_string());
+        let scope = SCOPE.to_owned();
+        let key = number.to_string();
+        let n = &mut self.nodes[node];
         let Some(member) = n.member.as_mut().filter(|_| !n.paused) else { return Ok(()) };
-        let (op, once) = if member.machine().limit(Limit::RecordsPerFile)
-            == Limit::RecordsPerFile.default_value()
-        {
+
+        // The first request makes record files tiny. Only the replies to `once` are checked.
+        let has_default_limit =
+            member.machine().limit(Limit::RecordsPerFile) == Limit::RecordsPerFile.default_value();
+        let (op, key_to_check) = if has_default_limit {
             (Op::SetLimit { limit: Limit::RecordsPerFile, value: self.random.between(1, 9) }, None)
         } else if !is_new && !is_permanent(number) && self.random.chance(2, 3) {
             (v1::IdempotencyDeleteRequest { scope, key, ..Default::default() }.into(), None)
@@ -59,19 +67,19 @@ impl World {
             let result = Some(v1::IdempotencyResult { body, ..Default::default() });
             let retention_ms =
                 Some(if is_permanent(number) { 10_000_000 + self.now } else { 60_000 });
-            (
-                v1::IdempotencyOnceRequest {
-                    scope,
-                    key,
-                    result,
-                    retention_ms,
-                    ..Default::default()
-                }
-                .into(),
-                Some(number),
-            )
+            let once = v1::IdempotencyOnceRequest {
+                scope,
+                key,
+                result,
+                retention_ms,
+                ..Default::default()
+            };
+            (once.into(), Some(number))
         };
-        self.records.tickets.extend(member.submit(Txn::of(op)).ok().map(|ticket| (ticket, once)));
+
+        if let Ok(ticket) = member.submit(Txn::of(op)) {
+            self.records.tickets.insert(ticket, key_to_check);
+        }
         self.poll_soon(node);
         Ok(())
     }
@@ -89,24 +97,29 @@ impl World {
         self.nodes.iter().filter(has_copy).count() >= 2 && self.records.damaged.insert(file)
     }
 
+    /// Removes or truncates one of a member's record files, or flips a bit in it.
     fn damage_record_file(&mut self, node: usize) {
         let disk = self.nodes[node].disk.clone();
         let names: Vec<_> =
             disk.names().into_iter().filter(|name| record_file::id_of(name).is_some()).collect();
-        if let Some(name) = (!names.is_empty()).then(|| self.random.pick(&names))
-            && self.may_damage(node, name)
-            && let Some(mut bytes) = disk.content(name).filter(|bytes| !bytes.is_empty())
-        {
-            self.counts.add("damaged record files", 1);
-            self.trace.log(|| format!("{} us: {name} of n{node} is damaged", self.now));
-            let at = self.random.index(bytes.len());
-            match self.random.below(3) {
-                0 => return drop(disk.clone().remove(name)),
-                1 => bytes.truncate(at),
-                _ => bytes[at] ^= 1 << self.random.below(8),
-            }
-            disk.overwrite(name, bytes);
+        if names.is_empty() {
+            return;
         }
+        let name = self.random.pick(&names);
+        if !self.may_damage(node, name) {
+            return;
+        }
+        let Some(mut bytes) = disk.content(name).filter(|bytes| !bytes.is_empty()) else { return };
+
+        self.counts.add("damaged record files", 1);
+        self.trace.log(|| format!("{} us: {name} of n{node} is damaged", self.now));
+        let at = self.random.index(bytes.len());
+        match self.random.below(3) {
+            0 => return drop(disk.clone().remove(name)),
+            1 => bytes.truncate(at),
+            _ => bytes[at] ^= 1 << self.random.below(8),
+        }
+        disk.overwrite(name, bytes);
     }
 
     /// Removes and checks the completions that belong to these clients.
@@ -119,7 +132,7 @@ impl World {
                     let index = self.nodes[node]
                         .member
                         .as_ref()
-                        .and_then(|it| it.machine().record_file(file));
+                        .and_then(|member| member.machine().record_file(file));
                     if index.is_some_and(|index| index.count_missing(&records, None) > 0) {
                         self.check_loss(node, file)?;
                     }
@@ -141,6 +154,8 @@ impl World {
         Ok(())
     }
 
+    /// Checks the reply to `once`: an attempt always has the same result, and a permanent key has
+    /// only one attempt.
     fn check_once(&mut self, node: usize, key: u64, reply: Reply) -> Result<(), String> {
         let record = match reply.result.as_ref().map(|done| &done.results[..]) {
             Ok([OpReply::Call(call)]) => match &**call {
@@ -148,28 +163,14 @@ impl World {
                 other => return Err(format!("`once` of {key} got {other:?}")),
             },
             Err(Rejection::Refused(error)) if error.code == RuleErrorCode::ResultNotRetained => {
-                // Any other key may have been deleted while its result was read.
-                let machine = self.nodes[node]
-                    .member
-                    .as_ref()
-                    .map(|it| it.machine())
-                    .filter(|_| is_permanent(key));
-                let name = RecordName::new(SCOPE, &key.to_string());
-                let file = machine
-                    .and_then(|it| it.idempotency_record(NamespaceId::DEFAULT, &name))
-                    .map(|it| match &it.state {
-                        RecordState::Done(done) => {
-                            RecordRef::of(Some(&done.result())).map_or(0, |it| it.file)
-                        }
-                        RecordState::Open(_) => 0,
-                    });
-                return file.map_or(Ok(()), |file| self.check_loss(node, file));
+                return self.check_missing_result(node, key);
             }
             other => return Err(format!("`once` of {key} got {other:?}")),
         };
         self.counts.add("checked results", 1);
-        let (body, attempts) =
-            (record.result.unwrap_or_default().body, self.records.results.entry(key).or_default());
+
+        let body = record.result.unwrap_or_default().body;
+        let attempts = self.records.results.entry(key).or_default();
         let first = attempts.entry(record.attempt).or_insert_with(|| body.clone());
         if *first != body || !body.starts_with(&format!("{key}:")) {
             return Err(format!("n{node} replays `{body}` for {key} instead of `{first}`"));
@@ -181,17 +182,37 @@ impl World {
         }
     }
 
+    /// Checks that the loss of its record file explains why a permanent key has no result.
+    fn check_missing_result(&mut self, node: usize, key: u64) -> Result<(), String> {
+        // Any other key may have been deleted while its result was read.
+        if !is_permanent(key) {
+            return Ok(());
+        }
+
+        let Some(member) = &self.nodes[node].member else { return Ok(()) };
+        let name = RecordName::new(SCOPE, &key.to_string());
+        let record = member.machine().idempotency_record(NamespaceId::DEFAULT, &name);
+        let file = record.map(|record| match &record.state {
+            RecordState::Done(done) => RecordRef::of(Some(&done.result())).map_or(0, |at| at.file),
+            RecordState::Open(_) => 0,
+        });
+        file.map_or(Ok(()), |file| self.check_loss(node, file))
+    }
+
     /// Reads every file at every member, and waits until no member keeps a dead file.
     pub(super) fn check_record_files(&mut self, members: &BTreeSet<usize>) -> Result<(), String> {
         for &node in members {
-            let files = self.nodes[node].member.iter().flat_map(|it| it.machine().record_files());
+            let files =
+                self.nodes[node].member.iter().flat_map(|member| member.machine().record_files());
             self.records.unread.extend(files.map(|(file, _)| (node, file)));
         }
+
+        // A file is dead if the member's state no longer refers to it.
         let is_tidy = |n: &Node| {
             let mut files = n.disk.names().into_iter().filter_map(|name| record_file::id_of(&name));
             n.member
                 .as_ref()
-                .is_none_or(|it| files.all(|file| it.machine().record_file(file).is_some()))
+                .is_none_or(|member| files.all(|file| member.machine().record_file(file).is_some()))
         };
         // A replacement that is under way may remove a member during this check.
         let unread = |w: &Self| -> Vec<(usize, u64)> {
@@ -199,11 +220,13 @@ impl World {
                 .unread
                 .iter()
                 .copied()
-                .filter(|it| w.nodes[it.0].condition != NodeCondition::Removed)
+                .filter(|(node, _)| w.nodes[*node].condition != NodeCondition::Removed)
                 .collect()
         };
         let is_done =
             |w: &Self| unread(w).is_empty() && members.iter().all(|node| is_tidy(&w.nodes[*node]));
+
+        // Repeat the reads that have not finished. `record_effects` checks their results.
         for _ in 0..10 {
             for (node, file) in unread(self) {
                 let Some(member) = &mut self.nodes[node].member else { continue };
@@ -214,10 +237,12 @@ impl World {
                 return Ok(());
             }
         }
-        // An absent voter may have the last copy.
-        match unread(self) {
-            unread if unread.is_empty() => Err("a member keeps a dead record file".to_owned()),
-            unread => unread.into_iter().try_for_each(|(node, file)| self.check_loss(node, file)),
+
+        let unread = unread(self);
+        if unread.is_empty() {
+            return Err("a member keeps a dead record file".to_owned());
         }
+        // An absent voter may have the last copy.
+        unread.into_iter().try_for_each(|(node, file)| self.check_loss(node, file))
     }
 }

@@ -95,6 +95,7 @@ impl World {
         }
     }
 
+    /// Checks the reply to a call, and reports it to the oracles and to the client.
     pub(super) fn check_reply(&mut self, call: &Call, mut reply: Reply) -> Result<(), String> {
         if let CallKind::Admin(change) = &call.kind {
             return self.changed_members(call, change.clone(), &reply);
@@ -103,31 +104,17 @@ impl World {
             tamper(&call.txn, &mut reply);
         }
         if let Some(id) = call.txn.request {
-            self.check_repeated(id, call, &reply)?;
-            self.requests.completed(id, &reply)?;
-            // A large read-only reply is not remembered, so a duplicate of such a request is not
-            // checked.
-            let returns_state =
-                matches!(&reply.result, Ok(r) if matches!(r.results[..], [OpReply::Range(_)]));
-            let may_come_again =
-                self.options.alone && call.kind == CallKind::Basic && !returns_state;
-            if may_come_again && self.random.chance(1, 6) {
-                self.send_duplicate(call);
-            }
-            if matches!((id, &reply.result), (RequestId::Series { .. }, Err(reason)) if reason.is_outcome_unknown())
-            {
-                return Err(format!(
-                    "call {} is open, and its number is treated as acknowledged: {reply:?}",
-                    call.number
-                ));
-            }
+            self.check_deduplication(id, call, &reply)?;
         }
+
+        // Only a replayed reply may be older than what clients knew before the call.
         if !reply.replayed && reply.revision.0 < call.revision_before {
             return Err(format!(
                 "call {} got revision {} after {} had been reported",
                 call.number, reply.revision, call.revision_before
             ));
         }
+
         // The request's session has ended, or the client has since acknowledged the reply. Either
         // way, the member can no longer determine the request's outcome.
         let is_undetermined = match &reply.result {
@@ -139,7 +126,12 @@ impl World {
             self.record_unknown(call);
             return Ok(());
         }
-        let took_effect = matches!(&reply.result, Ok(r) if r.succeeded && !r.results.iter().all(|o| matches!(o, OpReply::Delete { deleted: 0, .. })));
+
+        let deleted_nothing = |op: &OpReply| matches!(op, OpReply::Delete { deleted: 0, .. });
+        let took_effect = reply
+            .result
+            .as_ref()
+            .is_ok_and(|result| result.succeeded && !result.results.iter().all(deleted_nothing));
         self.ledger.acknowledge(call.number, reply.revision.0, took_effect)?;
         match &reply.result {
             Ok(result) => {
@@ -152,6 +144,35 @@ impl World {
                 Ok(())
             }
         }
+    }
+
+    /// Checks that a request id has only one reply, and sometimes tests that with a duplicate.
+    fn check_deduplication(
+        &mut self,
+        id: RequestId,
+        call: &Call,
+        reply: &Reply,
+    ) -> Result<(), String> {
+        self.check_repeated(id, call, reply)?;
+        self.requests.completed(id, reply)?;
+
+        // A large read-only reply is not remembered, so a duplicate of such a request is not
+        // checked.
+        let returns_state =
+            matches!(&reply.result, Ok(r) if matches!(r.results[..], [OpReply::Range(_)]));
+        let may_duplicate = self.options.alone && call.kind == CallKind::Basic && !returns_state;
+        if may_duplicate && self.random.chance(1, 6) {
+            self.send_duplicate(call);
+        }
+
+        let is_forgotten = reply.result.as_ref().is_err_and(Rejection::is_outcome_unknown);
+        if is_forgotten && matches!(id, RequestId::Series { .. }) {
+            return Err(format!(
+                "call {} is open, and its number is treated as acknowledged: {reply:?}",
+                call.number
+            ));
+        }
+        Ok(())
     }
 
     fn check_primitives(&mut self, call: &Call, result: &TxnReply, at: u64) -> Result<(), String> {
@@ -191,12 +212,12 @@ impl World {
         completion: Completion,
     ) -> Result<(), String> {
         self.trace.log(|| format!("{} us: repeated {:?}: {completion:?}", self.now, txn.request));
-        let (Completion::Done(mut reply), Some(id)) = (completion, txn.request) else {
-            return Ok(());
-        };
+        let Completion::Done(mut reply) = completion else { return Ok(()) };
+        let Some(id) = txn.request else { return Ok(()) };
         if let Some(tamper) = self.options.tamper_reply {
             tamper(txn, &mut reply);
         }
+
         match &reply.result {
             // A later request has acknowledged the original reply, so the member has forgotten it.
             Err(reason) if reason.is_outcome_unknown() => Ok(()),
@@ -204,13 +225,17 @@ impl World {
         }
     }
 
+    /// Adds what a transaction read and wrote to the histories of its registers, for the
+    /// linearizability check. A value is identified by the call that wrote it.
     fn record_done(&mut self, call: &Call, result: &TxnReply) {
+        // A failed swap reads the registers instead.
         if !result.succeeded {
             if let Some(OpReply::Range(range)) = result.results.first() {
                 self.record_read(call, &range.records);
             }
             return;
         }
+
         // Large replies are not retained for retries, so the retry only confirms that the write
         // took effect.
         if result.results == [OpReply::ResultNotRetained] {
@@ -219,6 +244,7 @@ impl World {
             }
             return;
         }
+
         for (op, reply) in call.txn.then.iter().zip(&result.results) {
             match (op, reply) {
                 (Op::Put(put), OpReply::Put { prev })
@@ -255,6 +281,7 @@ impl World {
             return Ok(());
         };
         let client = &mut self.clients[index];
+
         match (call.txn.then.first(), result.results.first()) {
             (
                 Some(Op::SessionCreate(create)),
@@ -265,6 +292,7 @@ impl World {
                 client.renews = true;
                 client.renew_at_ms = self.now / 1_000 + ttl_ms / 3;
                 client.in_session = Default::default();
+
                 // The new session may already have ended by the time its reply arrives.
                 (0..self.nodes.len()).try_for_each(|node| self.record_ended_sessions(node))
             }
@@ -283,6 +311,8 @@ impl World {
                     (tenure_machine::Call::LockAcquire(_), other) => {
                         Err(format!("an acquire got {other:?}"))
                     }
+                    // Keep the released token, so that the client can try it again when it is
+                    // stale.
                     (tenure_machine::Call::LockRelease(of), _) => {
                         let lock = (of.name.clone(), of.token);
                         client.held.retain(|held| *held != lock);

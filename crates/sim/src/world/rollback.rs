@@ -30,47 +30,36 @@ pub fn run_rollback(seed: u64, verbose: bool, bug: Option<Bug>) -> Result<Report
 }
 
 impl World {
+    /// Plays the whole scenario: rolls a majority back past one acknowledged write, the payment,
+    /// and checks that the write does not vanish silently.
     fn roll_back(&mut self) -> Result<(), String> {
         self.open();
         self.wait_for("all members have registered", |w| w.known_voters.have_all_registered)?;
         self.run_to(self.now + SECOND, |_| false)?;
+
         self.is_unchecked = true;
-        let (count, first) = (self.nodes.len(), self.random.index(self.nodes.len()));
+        let count = self.nodes.len();
+        let first = self.random.index(count);
         let all: Vec<usize> = (first..first + count).map(|node| node % count).collect();
         let (old, intact) = all.split_at(count / 2 + 1);
-        let mut images = Vec::new();
-        for &node in old {
-            images.push(self.nodes[node].disk.copy());
-            self.keep_busy()?;
-        }
-        while !intact.iter().all(|node| self.has_payment(*node)) {
-            self.put_at_leader(PAID);
-            self.run_to(self.now + SECOND, |_| false)?;
-        }
-        // A member records within this time that a write is committed.
-        self.run_to(self.now + SECOND / 2, |_| false)?;
-        self.stay_down.extend(&all);
-        all.iter().try_for_each(|node| self.end_if_running(*node, ExitKind::Power))?;
-        for (&node, image) in old.iter().zip(images) {
-            image.power_lost();
-            self.nodes[node].disk = image;
-        }
-        self.stay_down.clear();
+        self.pay_and_restore_copies(&all, old, intact)?;
+
+        // The intact members may start so late that the old majority has moved on without them.
         self.network.quality = NetworkQuality::draw(&mut self.random);
         for &node in &all {
-            let latest = *self.random.pick(&[
-                SECOND / 10,
-                SECOND,
-                if intact.contains(&node) { 12 } else { 2 } * SECOND,
-            ]);
+            let slowest = if intact.contains(&node) { 12 * SECOND } else { 2 * SECOND };
+            let latest = *self.random.pick(&[SECOND / 10, SECOND, slowest]);
             self.schedule_within(latest, move |w| w.start(node));
         }
+
+        // Keep the cluster busy until all have started, and then let it settle.
         let end = self.now + 12 * SECOND;
         while self.now < end {
             self.keep_busy()?;
         }
         self.network.quality = NetworkQuality::default();
         self.run_to(self.now + 15 * SECOND, |_| false)?;
+
         if let Some(node) = intact.iter().find(|node| !self.has_payment(**node)) {
             return Err(format!(
                 "n{node} has discarded the best copy: {}",
@@ -87,32 +76,71 @@ impl World {
         Ok(())
     }
 
-    /// Checks the alarm, and then acts as the operator.
+    /// Copies the disks of the `old` members, commits the payment, cuts the power of all members,
+    /// and puts the copies back.
+    fn pay_and_restore_copies(
+        &mut self,
+        all: &[usize],
+        old: &[usize],
+        intact: &[usize],
+    ) -> Result<(), String> {
+        let mut images = Vec::new();
+        for &node in old {
+            images.push(self.nodes[node].disk.copy());
+            self.keep_busy()?;
+        }
+
+        while !intact.iter().all(|node| self.has_payment(*node)) {
+            self.put_at_leader(PAID);
+            self.run_to(self.now + SECOND, |_| false)?;
+        }
+        // A member records within this time that a write is committed.
+        self.run_to(self.now + SECOND / 2, |_| false)?;
+
+        self.stay_down.extend(all);
+        for &node in all {
+            self.end_if_running(node, ExitKind::Power)?;
+        }
+        for (&node, image) in old.iter().zip(images) {
+            image.power_lost();
+            self.nodes[node].disk = image;
+        }
+        self.stay_down.clear();
+        Ok(())
+    }
+
+    /// Checks that a leader without the payment raises an alarm, and that the cluster recovers once
+    /// an operator accepts the loss.
     fn settle_fork(&mut self, intact: &[usize]) -> Result<(), String> {
         self.counts.add("forks", 1);
+
+        // The alarm must outlast a restart without the members that have the write.
         self.stay_down.extend(intact);
         (0..self.nodes.len()).try_for_each(|node| self.end_if_running(node, ExitKind::Power))?;
         self.run_to(self.now + 15 * SECOND, |_| false)?;
         let health = |w: &Self| {
             w.serving_leader().and_then(|node| Some(w.nodes[node].member.as_ref()?.health()))
         };
-        if !health(self)
-            .is_some_and(|it| it.problems.iter().any(|it| it.kind == ProblemKind::Forked))
-        {
+        let has_alarm = health(self).is_some_and(|health| {
+            health.problems.iter().any(|problem| problem.kind == ProblemKind::Forked)
+        });
+        if !has_alarm {
             return Err(format!(
                 "an acknowledged write is gone without an alarm: {:?}",
                 health(self)
             ));
         }
+
         self.stay_down.clear();
         for &node in intact {
             let accepted = self.nodes[node].disk.rename(FORKED_FILE, FORK_ACCEPTED_FILE);
             accepted.map_err(|error| format!("the loss of n{node} cannot be accepted: {error}"))?;
             self.start(node)?;
         }
+
         // A torn log is a warning for ten minutes.
         self.wait_for("the cluster is whole", |w| {
-            health(w).is_some_and(|it| it.level <= HealthLevel::Warning)
+            health(w).is_some_and(|health| health.level <= HealthLevel::Warning)
         })
     }
 
@@ -145,13 +173,13 @@ impl World {
     }
 
     fn serving_leader(&self) -> Option<usize> {
-        self.nodes.iter().position(|n| n.member.as_ref().is_some_and(|it| it.is_leader()))
+        self.nodes.iter().position(|n| n.member.as_ref().is_some_and(|member| member.is_leader()))
     }
 
     fn has_payment(&self, node: usize) -> bool {
         self.nodes[node]
             .member
             .as_ref()
-            .is_some_and(|it| it.machine().get(&clients::register(PAID)).is_some())
+            .is_some_and(|member| member.machine().get(&clients::register(PAID)).is_some())
     }
 }

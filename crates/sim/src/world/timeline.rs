@@ -80,6 +80,7 @@ impl fmt::Display for EventKind {
             Self::ClockJumps(hours) => return write!(f, "its clock jumps {} h back", -hours),
             Self::DiskFull => "its disk is full",
             Self::DiskFreed => "its disk has free space again",
+
             Self::CutOff(side) => {
                 let names: Vec<_> = side.iter().map(|n| Subject::Member(*n).to_string()).collect();
                 let is = if side.len() == 1 { "is" } else { "are" };
@@ -88,6 +89,7 @@ impl fmt::Display for EventKind {
             Self::Slow => "is slow",
             Self::Lossy => "loses messages",
             Self::NetworkRestored => "is sound again",
+
             Self::Heals => "the faults are over",
             Self::Served => "get responses",
             Self::NotServed => "get no responses",

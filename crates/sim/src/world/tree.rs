@@ -15,7 +15,7 @@
 //! The server's ZooKeeper API is not run here: its frames and watches are tested in
 //! `tests/zookeeper`.
 
-use super::{ApiRequest, Bug, World};
+use super::{Bug, World};
 use crate::oracle::tree::{self, TreeOracle};
 use crate::random::Random;
 use std::collections::{BTreeMap, VecDeque};
@@ -100,6 +100,8 @@ impl World {
             return Ok(());
         }
         self.schedule_within(300_000, move |w| w.use_tree(index));
+
+        // Reconnect if necessary, and send nothing until the session is on the connection.
         let TreeClients { clients, connections, oracle, .. } = &mut self.tree;
         let client = &mut clients[index];
         let is_alive = |id: &usize| {
@@ -111,10 +113,12 @@ impl World {
         };
         let connection = &mut connections[id];
         let Some(since) = connection.since else { return Ok(()) };
+
         for _ in 0..self.random.between(1, 5) {
             let request = match self.random.weighted(&[4, 1, 2]) {
                 0 => {
-                    let (session, number) = (connection.session, connection.sent);
+                    let session = connection.session;
+                    let number = connection.sent;
                     let changes = draw_changes(
                         &tree::name(since, number),
                         &mut client.paths,
@@ -136,11 +140,16 @@ impl World {
             };
             connection.inbox.push_back(request);
         }
+
+        // With these requests still in flight, sometimes move, or close or abandon the session.
         match self.random.below(60) {
             0..=3 => self.connect_to_tree(index),
             ending @ (4 | 5) => {
-                connection.inbox.extend((ending == 4).then_some(Request::Close));
-                (client.session, client.connection) = (None, None);
+                if ending == 4 {
+                    connection.inbox.push_back(Request::Close);
+                }
+                client.session = None;
+                client.connection = None;
             }
             _ => {}
         }
@@ -148,8 +157,10 @@ impl World {
         Ok(())
     }
 
+    /// Connects a client to a random member, where it resumes its session or creates one.
     fn connect_to_tree(&mut self, index: usize) {
-        let (id, node) = (self.tree.connections.len(), self.random.index(self.nodes.len()));
+        let id = self.tree.connections.len();
+        let node = self.random.index(self.nodes.len());
         let client = &mut self.tree.clients[index];
         let session = client.session.unwrap_or(SessionId(FIRST_SESSION + id as u64));
         let create = client.session.is_none().then(|| SessionCreate {
@@ -161,9 +172,13 @@ impl World {
             metadata: Vec::new(),
             secret: Some(SECRET),
         });
-        (client.connection, client.last_reply_us) = (Some(id), self.now);
+        client.connection = Some(id);
+        client.last_reply_us = self.now;
+
+        // A resuming client sends the newest revision that it has seen.
         let seen = if create.is_some() { Revision(0) } else { client.seen };
-        let (boot, inbox) = (self.nodes[node].boot, [Request::Connect(create, seen)].into());
+        let boot = self.nodes[node].boot;
+        let inbox = [Request::Connect(create, seen)].into();
         self.tree.connections.push(TreeConnection {
             client: index,
             node,
@@ -172,6 +187,7 @@ impl World {
             inbox,
             ..TreeConnection::default()
         });
+
         self.trace.log(|| {
             format!(
                 "{} us: client {index} opens connection {id} to n{node} for session {session}",
@@ -190,7 +206,7 @@ impl World {
     /// The client of a connection, unless it has abandoned that connection.
     fn tree_client(&mut self, id: usize) -> Option<&mut TreeClient> {
         Some(&mut self.tree.clients[self.tree.connections[id].client])
-            .filter(|it| it.connection == Some(id))
+            .filter(|client| client.connection == Some(id))
     }
 
     // The model of the ZooKeeper API.
@@ -199,7 +215,7 @@ impl World {
     /// even if the member refuses a write.
     fn serve_tree(&mut self, id: usize) -> Result<(), String> {
         let connection = &mut self.tree.connections[id];
-        let (node, session) = (connection.node, connection.session);
+        let TreeConnection { node, session, .. } = *connection;
         let n = &self.nodes[node];
         connection.is_closed |= !n.runs() || n.boot != connection.boot;
         if connection.is_closed || connection.inbox.is_empty() {
@@ -209,13 +225,16 @@ impl World {
             self.schedule_within(100_000, move |w| w.serve_tree(id));
             return Ok(());
         }
+
         let mut refused = Vec::new();
         while let Some(member) = &mut self.nodes[node].member {
             let TreeConnection { inbox, next_number, open_writes, .. } =
                 &mut self.tree.connections[id];
+            // Writes are pipelined. Any other request waits for the writes before it.
             let is_due =
                 |request: &mut Request| *open_writes == 0 || matches!(request, Request::Write(_));
             let Some(request) = inbox.pop_front_if(is_due) else { break };
+
             let submitted = match &request {
                 Request::Connect(create, seen) => {
                     let create = create.clone().map(Op::SessionCreate);
@@ -225,34 +244,14 @@ impl World {
                 }
                 Request::Write(write) => {
                     let write = TreeWrite { number: *next_number, ..write.clone() };
-                    (*next_number, *open_writes) = (*next_number + 1, *open_writes + 1);
+                    *next_number += 1;
+                    *open_writes += 1;
                     let mut txn = Txn::of(Op::Tree(Box::new(write)));
-                    if let Some(tamper) = self.options.tamper_request {
-                        let machine = member.machine();
-                        tamper(&mut ApiRequest {
-                            machine,
-                            wall_ms: 0,
-                            attempt: 1,
-                            txn: &mut txn,
-                            first: Vec::new(),
-                        });
-                    }
+                    self.options.tamper_with(member.machine(), &mut txn);
                     member.submit(txn)
                 }
                 Request::Read => {
-                    let (paths, at) = (
-                        self.tree.oracle.read(node, member.machine())?,
-                        member.machine().revision(),
-                    );
-                    if let Some(client) = self.tree_client(id) {
-                        if at < client.seen {
-                            return Err(format!(
-                                "n{node} reads at {at} for a client that has seen {}",
-                                client.seen
-                            ));
-                        }
-                        (client.paths, client.seen) = (paths, at);
-                    }
+                    self.read_tree(id)?;
                     continue;
                 }
                 Request::Ping => {
@@ -265,16 +264,38 @@ impl World {
                     member.submit(Txn::of(Op::SessionEnd { session, token: None }))
                 }
             };
+
             let pending = PendingRequest { id, request, step: self.step, sent_us: self.now };
             match submitted {
                 Ok(ticket) => drop(self.tree.tickets.insert(ticket, pending)),
                 Err(reason) => refused.push((pending, Completion::Refused(reason))),
             }
         }
+
         self.poll_soon(node);
-        refused
-            .into_iter()
-            .try_for_each(|(pending, completion)| self.handle_tree_completion(pending, completion))
+        for (pending, completion) in refused {
+            self.handle_tree_completion(pending, completion)?;
+        }
+        Ok(())
+    }
+
+    /// Serves a read from the member's own state, which must not take the client back in time.
+    fn read_tree(&mut self, id: usize) -> Result<(), String> {
+        let node = self.tree.connections[id].node;
+        let Some(member) = &self.nodes[node].member else { return Ok(()) };
+        let paths = self.tree.oracle.read(node, member.machine())?;
+        let at = member.machine().revision();
+
+        let Some(client) = self.tree_client(id) else { return Ok(()) };
+        if at < client.seen {
+            return Err(format!(
+                "n{node} reads at {at} for a client that has seen {}",
+                client.seen
+            ));
+        }
+        client.paths = paths;
+        client.seen = at;
+        Ok(())
     }
 
     /// Emits the changes of a poll, and handles the completions that belong to ZooKeeper clients.
@@ -299,20 +320,26 @@ impl World {
             .oracle
             .observe(node, &out.changes, out.restored)
             .map_err(|reason| format!("n{node}: {reason}"))?;
+
         if let Some(member) = self.nodes[node].member.as_ref().filter(|_| out.restored) {
             self.tree.oracle.catch_up(node, member.machine())?;
-            self.tree.connections.iter_mut().for_each(|it| it.is_closed |= it.node == node);
+            for connection in &mut self.tree.connections {
+                connection.is_closed |= connection.node == node;
+            }
         }
+
         for Change { record, .. } in &out.changes {
             let Some(session) = tree::session_of(record) else { continue };
-            for (id, it) in self.tree.connections.iter_mut().enumerate() {
-                if (it.node, it.session, it.is_closed) != (node, session, false)
-                    || it.since.is_none()
-                {
+            for (id, connection) in self.tree.connections.iter_mut().enumerate() {
+                let is_established = !connection.is_closed && connection.since.is_some();
+                if connection.node != node || connection.session != session || !is_established {
                     continue;
                 }
-                it.is_closed = true;
-                if !record.is_tombstone() && self.tree.clients[it.client].connection == Some(id) {
+                connection.is_closed = true;
+
+                let has_moved = !record.is_tombstone();
+                let is_in_use = self.tree.clients[connection.client].connection == Some(id);
+                if has_moved && is_in_use {
                     self.counts.add("sessions taken by an abandoned connection", 1);
                     self.trace.log(|| {
                         format!(
@@ -326,6 +353,8 @@ impl World {
         Ok(())
     }
 
+    /// Checks the outcome of a ZooKeeper request, and passes it on to the client. A request that is
+    /// rejected or lost closes its connection.
     fn handle_tree_completion(
         &mut self,
         pending: PendingRequest,
@@ -335,24 +364,27 @@ impl World {
         let TreeConnection { node, session, .. } = self.tree.connections[id];
         self.trace
             .log(|| format!("{} us: n{node} replies on connection {id}: {completion:?}", self.now));
-        if let (Some(tamper), Completion::Done(reply)) =
-            (self.options.tamper_reply, &mut completion)
+        if let Some(tamper) = self.options.tamper_reply
+            && let Completion::Done(reply) = &mut completion
         {
             tamper(&Txn::default(), reply);
         }
+
         let reply = if let Completion::Done(reply) = &completion { Some(reply) } else { None };
         let done_at = reply.filter(|reply| reply.result.is_ok()).map(|reply| reply.revision);
         let stays_open = match (request, &completion, done_at) {
             // The session already has a newer connection. Retry the connect only if the client
             // still uses this one.
             (Request::Connect(..), _, Some(_)) if reply.is_some_and(is_late_connect) => {
-                let is_here = self.tree_client(id).is_some();
-                self.counts.add("late connects that moved no session", (!is_here).into());
-                self.tree.connections[id]
-                    .inbox
-                    .extend(is_here.then_some(Request::Connect(None, Revision(0))));
-                is_here
+                let is_in_use = self.tree_client(id).is_some();
+                self.counts.add("late connects that moved no session", (!is_in_use).into());
+                if is_in_use {
+                    self.tree.connections[id].inbox.push_back(Request::Connect(None, Revision(0)));
+                }
+                is_in_use
             }
+
+            // The session is now on this connection, which the commit's revision identifies.
             (Request::Connect(create, _), _, Some(at)) => {
                 self.tree.oracle.check_events_sent(node, at)?;
                 self.tree.connections[id].since = Some(at);
@@ -362,6 +394,8 @@ impl World {
                 }
                 true
             }
+
+            // The session cannot be resumed, so it must really have ended.
             (Request::Connect(None, _), Completion::Done(_), None) => {
                 self.record_ended_sessions(node)?;
                 self.guarantees.reported_ended(session)?;
@@ -370,16 +404,19 @@ impl World {
                 }
                 false
             }
+
             (Request::Write(write), Completion::Done(_) | Completion::Refused(_), _) => {
                 self.tree.oracle.completed(node, &write, reply)?;
                 let connection = &mut self.tree.connections[id];
                 connection.open_writes -= 1;
+                // This deliberate bug carries on after a lost write, and reuses its number.
                 let skips = self.options.bug == Some(Bug::SkipLostWrite) && done_at.is_none();
                 if skips {
                     connection.next_number = connection.next_number.min(write.number);
                 }
                 done_at.is_some() || skips
             }
+
             (Request::Ping, Completion::Renewed(Ok(renewal)), _) => {
                 self.guarantees.renewed(session, renewal.token, step, sent_us, self.now)?;
                 true
@@ -387,11 +424,16 @@ impl World {
             _ => false,
         };
         self.tree.connections[id].is_closed |= !stays_open;
-        let (now, is_open) = (self.now, !self.tree.connections[id].is_closed);
-        if let Some(client) = self.tree_client(id).filter(|_| is_open) {
-            (client.session, client.last_reply_us) = (Some(session), now);
+
+        let now = self.now;
+        if !self.tree.connections[id].is_closed
+            && let Some(client) = self.tree_client(id)
+        {
+            client.session = Some(session);
+            client.last_reply_us = now;
             client.seen = client.seen.max(done_at.unwrap_or_default());
         }
+
         // Submit the requests that were held back until this reply.
         self.schedule(0, move |w| w.serve_tree(id));
         Ok(())
@@ -399,7 +441,8 @@ impl World {
 }
 
 fn is_late_connect(reply: &Reply) -> bool {
-    matches!(&reply.result, Ok(done) if matches!(done.results[..], [OpReply::SessionCreated { token: 0, .. }]))
+    let Ok(done) = &reply.result else { return false };
+    matches!(done.results[..], [OpReply::SessionCreated { token: 0, .. }])
 }
 
 /// Generates a write or multi that first creates a znode called `name`. The later changes may fail,
@@ -420,10 +463,16 @@ fn draw_changes(name: &str, paths: &mut Vec<Arc<str>>, random: &mut Random) -> V
         },
         is_sequential,
     });
-    let mut changes = vec![create; if is_sequential && random.chance(1, 8) { 2 } else { 1 }];
+    // Two sequential creates in one multi must get different names.
+    let copies = if is_sequential && random.chance(1, 8) { 2 } else { 1 };
+    let mut changes = vec![create; copies];
+
     // Delete more znodes when the tree is large, to keep it small.
-    for _ in 0..random.below(2 + paths.len() as u64 / 6).min(4).min(paths.len() as u64) {
-        let (at, version) = (random.index(paths.len()), *random.pick(&[-1, -1, -1, -1, 0, 1]));
+    let extra_changes = random.below(2 + paths.len() as u64 / 6).min(4).min(paths.len() as u64);
+    for _ in 0..extra_changes {
+        let at = random.index(paths.len());
+        // Version -1 matches any version.
+        let version = *random.pick(&[-1, -1, -1, -1, 0, 1]);
         let path = (*paths[at]).into();
         changes.push(match random.below(6) {
             0 => TreeChange::Check { path, version },

@@ -19,13 +19,15 @@ impl World {
             return Ok(());
         }
         self.schedule_within(2 * SECOND, Self::inject_wipe);
+
         let healthy: Vec<_> =
             (0..self.nodes.len()).filter(|node| !self.nodes[*node].is_lost()).collect();
         let any = *self.random.pick(&healthy);
         let node = self
             .leader()
-            .filter(|it| healthy.contains(it) && self.random.chance(1, 3))
+            .filter(|leader| healthy.contains(leader) && self.random.chance(1, 3))
             .unwrap_or(any);
+
         match self.random.below(11) {
             0 => self.unmount_all_but(node),
             1 => self.impersonate(node),
@@ -107,18 +109,20 @@ impl World {
         }
     }
 
-    /// Starts all other members with empty directories, where this one cannot reach them.
+    /// Starts all other members with empty directories, where this one cannot reach them. They must
+    /// not found a second cluster.
     fn unmount_all_but(&mut self, node: usize) -> Result<(), String> {
         if !self.known_voters.have_all_registered || self.nodes.iter().any(Node::is_lost) {
             return Ok(());
         }
+
         // No member could refuse them if the last one had missed their registration.
-        let member = self.nodes[node].member.as_ref();
-        if member.is_none_or(|it| {
-            it.machine().members().filter(|it| it.has_registered()).count() < self.nodes.len()
-        }) {
+        let Some(member) = &self.nodes[node].member else { return Ok(()) };
+        let registered = member.machine().members().filter(|record| record.has_registered());
+        if registered.count() < self.nodes.len() {
             return Ok(());
         }
+
         self.counts.add("unmounted majorities", 1);
         let others: Vec<_> = (0..self.nodes.len()).filter(|other| *other != node).collect();
         for &other in &others {
@@ -133,13 +137,15 @@ impl World {
 
     /// Checks that the leader lets no second process take the name of a connected member.
     fn impersonate(&mut self, node: usize) -> Result<(), String> {
-        let (request, id) = (self.rejoin_request(node, DataLoss::Empty), self.nodes[node].id);
+        let request = self.rejoin_request(node, DataLoss::Empty);
+        let id = self.nodes[node].id;
         let Some(leader) = self.leader().and_then(|leader| self.nodes[leader].member.as_mut())
         else {
             return Ok(());
         };
+
         let before = leader.status();
-        if before.members.iter().any(|it| it.record.id == id && it.is_connected) {
+        if before.members.iter().any(|member| member.record.id == id && member.is_connected) {
             leader.handle_rejoin(&request);
         }
         if leader.status().proposed == before.proposed {
@@ -167,6 +173,8 @@ impl World {
         self.send_rejoin_request(node, request)
     }
 
+    /// Asks every reachable member to readmit a member that has lost its data, and repeats until
+    /// one agrees. The member then starts as a new node.
     fn send_rejoin_request(&mut self, node: usize, request: RejoinRequest) -> Result<(), String> {
         let mut grant = None;
         for other in 0..self.nodes.len() {
@@ -179,6 +187,7 @@ impl World {
                 format!("{} us: n{other} to n{node} as {}: {response:?}", self.now, request.id)
             });
             self.poll_soon(other);
+
             match response {
                 RejoinResponse::Granted(join) if self.network.passes(other, node) => {
                     grant = Some(join)
@@ -189,6 +198,7 @@ impl World {
                 _ => {}
             }
         }
+
         match grant {
             // The process crashes before it has created its directory.
             Some(_) if !self.healing && self.random.chance(1, 8) => {

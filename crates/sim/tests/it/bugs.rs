@@ -214,7 +214,7 @@ fn a_fork_that_is_ignored() {
     assert!(
         (0..50)
             .filter_map(|seed| run(seed).err())
-            .any(|reason| words.iter().any(|it| reason.contains(it)))
+            .any(|reason| words.iter().any(|word| reason.contains(word)))
     );
 }
 
@@ -373,7 +373,8 @@ fn an_api_that_substitutes_a_newer_leader_token() {
                     && let Some(holder) =
                         api.machine.lock(NS, publish.name.as_bytes()).and_then(|lock| lock.holder)
                 {
-                    (publish.token, publish.session) = (holder.token.0, holder.session.0);
+                    publish.token = holder.token.0;
+                    publish.session = holder.session.0;
                 }
             }
         },
@@ -400,8 +401,11 @@ fn an_api_that_substitutes_a_newer_instance_token() {
                     ..
                 }) = call
                 {
-                    *token =
-                        api.machine.instance(NS, service, instance).map(|it| it.token.0).or(*token);
+                    *token = api
+                        .machine
+                        .instance(NS, service, instance)
+                        .map(|current| current.token.0)
+                        .or(*token);
                 }
             }
         },
@@ -418,9 +422,9 @@ fn permits_without_slots() {
             && let Some(OpReply::Call(reply)) = results.first_mut()
         {
             match Arc::make_mut(reply) {
-                CallReply::LockAcquire(it) => by_count(&mut it.slots),
-                CallReply::LockAcquireMany(it) => {
-                    it.locks.iter_mut().for_each(|lock| by_count(&mut lock.slots))
+                CallReply::LockAcquire(grant) => by_count(&mut grant.slots),
+                CallReply::LockAcquireMany(grant) => {
+                    grant.locks.iter_mut().for_each(|lock| by_count(&mut lock.slots))
                 }
                 _ => {}
             }
@@ -507,7 +511,8 @@ fn a_late_result_that_is_refused() {
 fn a_confirmed_reservation_that_is_cancelled() {
     let tamper = |txn: &Txn, reply: &mut Reply| {
         if let (Some(Call::ReservationCancel(hold)), Err(_)) = (first_call(txn), &reply.result) {
-            let (id, state) = (hold.id, HoldState::Cancelled.into());
+            let id = hold.id;
+            let state = HoldState::Cancelled.into();
             let cancelled = v1::ReservationReply { id, state, quantity: 1, ..Default::default() };
             reply.result = success(CallReply::ReservationCancel(cancelled));
         }

@@ -16,7 +16,8 @@ fn equal_logs_give_equal_states() {
 
 fn compare(seed: u64) {
     let mut random = Random::new(seed);
-    let (len, cut) = (random.between(1, 150) as usize, random.below(150) as usize);
+    let len = random.between(1, 150) as usize;
+    let cut = random.below(150) as usize;
     // The reference state machine, which does no background maintenance.
     let mut plain = Machine::new();
     // A state machine that runs background maintenance and takes snapshots while entries are
