@@ -53,14 +53,17 @@ pub fn page(runs: &[StoryRun]) -> String {
         "<p>Each story was run for real: first without the mechanism that prevents the \
         failure, then with it.</p>\n<ul>\n",
     );
+
     // Writing to a `String` cannot fail, so the results of `writeln!` are ignored.
     for StoryRun { story, .. } in runs {
         let _ = writeln!(html, "<li><a href=\"#{}\">{}</a></li>", story.name, escaped(story.title));
     }
     html.push_str("</ul>\n");
+
     for run in runs {
-        let (name, title, intro) =
-            (run.story.name, escaped(run.story.title), escaped(run.story.intro));
+        let name = run.story.name;
+        let title = escaped(run.story.title);
+        let intro = escaped(run.story.intro);
         let _ = write!(html, "<h2 id=\"{name}\">{title}</h2>\n<p>{intro}</p>\n{}", body(run));
     }
     html.push_str("</body>\n</html>\n");
@@ -69,11 +72,15 @@ pub fn page(runs: &[StoryRun]) -> String {
 
 /// Renders one story as an HTML fragment, without its title and introduction.
 fn body(run: &StoryRun) -> String {
-    let (story, mut html) = (run.story, String::new());
-    run.acts.iter().for_each(|played| html.push_str(&act(played)));
+    let story = run.story;
+    let mut html = String::new();
+    for played in &run.acts {
+        html.push_str(&act(played));
+    }
     if let Some(reason) = &run.skipped {
         let _ = writeln!(html, "<p>Not played here: {}</p>", escaped(reason));
     }
+
     let commands: Vec<String> =
         story.commands.iter().map(|command| with_endpoint(command, DEFAULT_ADDRESS)).collect();
     let _ = writeln!(
@@ -94,7 +101,8 @@ fn body(run: &StoryRun) -> String {
 }
 
 fn act(played: &ActRun) -> String {
-    let (act, ending) = (played.act, &played.ending);
+    let act = played.act;
+    let ending = &played.ending;
     let class = if ending.damage > 0 { "harm" } else { "well" };
     let mut html = format!(
         "<h3>{}: {}</h3>\n<figure>{}</figure>\n<p class=\"{class}\"><strong>{}</strong></p>\n",
@@ -103,6 +111,7 @@ fn act(played: &ActRun) -> String {
         draw(&played.scene, act.description),
         escaped(&ending.summary)
     );
+
     if !ending.numbers.is_empty() {
         let numbers = ending
             .numbers

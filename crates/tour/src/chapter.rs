@@ -36,15 +36,22 @@ impl Chapter {
             panic!("docs/tour/{name}.md has no sections")
         };
         assert_eq!(acts.len(), plays.len(), "docs/tour/{name}.md has a section for each act");
+
+        // An act's section begins with its heading and its description.
         let act = |(section, play): (&&str, &fn(Stage) -> ActFuture)| Act {
             heading: paragraph(section, 0),
             guarded: paragraph(section, 0) != "Without",
             description: paragraph(section, 1),
             play: *play,
         };
+
+        // The rule's example code is in SQL, in Python, or else in Rust.
         let fences = [("SQL", "```sql\n"), ("Python", "```python\n")];
-        let (language, fence) =
-            fences.into_iter().find(|it| rule.contains(it.1)).unwrap_or(("Rust", "```rust\n"));
+        let (language, fence) = fences
+            .into_iter()
+            .find(|(_, fence)| rule.contains(fence))
+            .unwrap_or(("Rust", "```rust\n"));
+
         Self {
             name,
             title: paragraph(opening, 0).trim_start_matches("# "),
@@ -66,12 +73,16 @@ impl Chapter {
     /// The chapter's text, updated with the results of these acts (story runs) and a link to the
     /// next chapter.
     pub(crate) fn with_results(&self, acts: &[ActRun]) -> String {
+        // Drop the old link. The first section is the introduction, and the acts follow it.
         let text = self.text.split("\nNext: ").next().unwrap_or_default();
         let mut sections: Vec<String> = text.split("\n## ").map(str::to_owned).collect();
+
         for (section, ActRun { ending, .. }) in sections[1..].iter_mut().zip(acts) {
+            // Keep three paragraphs: the heading, the description and the picture.
             let picture_end =
                 section.match_indices("\n\n").nth(2).map_or(section.len(), |(at, _)| at);
             section.truncate(picture_end);
+
             *section += &format!("\n\n{}\n", wrapped(&format!("**{}**", ending.summary), 100));
             if !ending.numbers.is_empty() {
                 *section += "\n| | |\n| --- | --- |\n";
@@ -80,6 +91,7 @@ impl Chapter {
                 );
             }
         }
+
         let next = self.next().map(|next| format!("\nNext: [{}]({}.md)\n", next.title, next.name));
         sections.join("\n## ") + &next.unwrap_or_default()
     }

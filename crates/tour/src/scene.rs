@@ -97,8 +97,15 @@ impl Scene {
     pub fn to_json(&self) -> Value {
         let step = |step: &Step| {
             let mut value = json!({
-                "at_ms": step.at_us / 1_000, "lane": self.lanes[step.lane], "tone": step.tone.name(), "text": step.text,
-                "kind": match step.kind { Kind::State => "state", Kind::Idle => "idle", Kind::Mark { .. } => "mark" },
+                "at_ms": step.at_us / 1_000,
+                "lane": self.lanes[step.lane],
+                "tone": step.tone.name(),
+                "text": step.text,
+                "kind": match step.kind {
+                    Kind::State => "state",
+                    Kind::Idle => "idle",
+                    Kind::Mark { .. } => "mark",
+                },
             });
             if let Kind::Mark { to: Some(to) } = step.kind {
                 value["to"] = self.lanes[to].clone().into();

@@ -104,23 +104,33 @@ fn positions(scene: &Scene) -> Vec<f64> {
             .map(|step| NAMES + TIMED * step.at_us as f64 / last as f64)
             .collect();
     }
+
     // The x coordinate at which the labels of each row end. Each lane has two rows: bars, then
     // markers.
     let mut free = vec![NAMES + INSET; 2 * scene.lanes.len()];
-    let (mut at, mut called) = (NAMES - GAP, None);
+    let mut at = NAMES - GAP;
+    // The lane that the previous step's arrow points at.
+    let mut callee = None;
+
     let position = |step: &Step| {
-        let (bars, marks) = (2 * step.lane, 2 * step.lane + 1);
+        let bars = 2 * step.lane;
+        let marks = 2 * step.lane + 1;
         let in_the_way = match (step.kind, target(step)) {
+            // An arrow crosses all rows between its two ends.
             (_, Some(to)) => marks.min(2 * to + 1)..=marks.max(2 * to + 1),
             (Kind::State, _) => bars..=bars,
             // The previous bar ends here, so its text must fit before this position.
             (Kind::Idle, _) => bars..=marks,
             (Kind::Mark { .. }, _) => marks..=marks,
         };
-        if called != Some(step.lane) || step.kind != (Kind::Mark { to: None }) {
+
+        let is_effect_of_call = callee == Some(step.lane) && step.kind == (Kind::Mark { to: None });
+        if !is_effect_of_call {
             at = free[in_the_way].iter().copied().fold(at + GAP, f64::max);
         }
-        called = target(step);
+        callee = target(step);
+
+        // Reserve the space for this step's label.
         let (row, text) = if step.kind == Kind::State {
             (bars, step.text.clone())
         } else {
@@ -134,6 +144,7 @@ fn positions(scene: &Scene) -> Vec<f64> {
 
 /// Renders a scene as an SVG diagram. `title` is for screen readers.
 pub fn draw(scene: &Scene, title: &str) -> String {
+    // Make the picture wide enough for the label that ends furthest right.
     let positions = positions(scene);
     let ends = scene
         .steps
@@ -143,6 +154,7 @@ pub fn draw(scene: &Scene, title: &str) -> String {
     let right = ends.fold(NAMES + 100.0, f64::max) + INSET + 20.0;
     let bottom = TOP + LANE * scene.lanes.len() as f64;
     let height = bottom + if scene.by_time { 26.0 } else { 4.0 };
+
     let title = escaped(title);
     let mut svg = format!(
         r##"<svg xmlns="http://www.w3.org/2000/svg" width="{right:.0}" height="{height:.0}" viewBox="0 0 {right:.0} {height:.0}" role="img" aria-label="{title}" font-family="system-ui, sans-serif" font-size="12">
@@ -150,9 +162,11 @@ pub fn draw(scene: &Scene, title: &str) -> String {
 <rect class="paper" width="100%" height="100%" rx="10" fill="#ffffff"/>
 "##
     );
+
     // Writing to a `String` cannot fail, so the results of `write!` are ignored.
     for lane in 0..scene.lanes.len() {
-        let (y, end) = (top_of(lane) + BAR, right - 12.0);
+        let y = top_of(lane) + BAR;
+        let end = right - 12.0;
         let _ = writeln!(
             svg,
             r##"<line x1="{NAMES}" y1="{y}" x2="{end:.0}" y2="{y}" stroke="#e4e7eb"/>"##
@@ -161,57 +175,81 @@ pub fn draw(scene: &Scene, title: &str) -> String {
     if scene.by_time {
         axis(&mut svg, scene, bottom);
     }
-    let group = |number: usize| {
-        format!(r#"<g class="{}" data-step="{number}">"#, scene.steps[number].tone.name())
-    };
+
+    state_bars(&mut svg, scene, &positions, right);
+    // Draw marks and arrows after the bars, so that an arrow stays visible where it crosses a bar.
+    marks_and_arrows(&mut svg, scene, &positions);
+    lane_names(&mut svg, scene, bottom);
+    svg + "</svg>\n"
+}
+
+/// Opens the group of a step's shapes, which the page uses to colour and animate it.
+fn open_group(svg: &mut String, step: &Step, number: usize) {
+    let _ = write!(svg, r#"<g class="{}" data-step="{number}">"#, step.tone.name());
+}
+
+/// Draws a bar for each state. `right` is the width of the picture.
+fn state_bars(svg: &mut String, scene: &Scene, positions: &[f64], right: f64) {
     // For each lane, the x coordinate at which the captions below its bars end.
     let mut below = vec![0.0; scene.lanes.len()];
     for (number, step) in scene.steps.iter().enumerate() {
+        if step.kind != Kind::State {
+            continue;
+        }
+
+        // A state lasts until its lane's next step that is not a mark, or else to the edge.
+        let mut later_steps = scene.steps.iter().zip(positions).skip(number + 1);
+        let successor = later_steps
+            .find(|(other, _)| other.lane == step.lane && !matches!(other.kind, Kind::Mark { .. }));
+        let from = positions[number];
+        let to = successor.map_or(right - 12.0, |(_, at)| *at);
+        let text_end = from + width(&step.text);
+        let is_inside = !scene.by_time || text_end + 14.0 < to;
+
+        open_group(svg, step, number);
+        bar(svg, step, from, to, is_inside);
+        // A label that fits neither inside nor below its bar is only shown as a tooltip.
+        let fits_below = from > below[step.lane] && text_end < right;
+        if !is_inside && fits_below {
+            caption(svg, step, from);
+            below[step.lane] = text_end + 10.0;
+        }
+        svg.push_str("</g>\n");
+    }
+}
+
+/// Draws a point for each step that is not a state, with an arrow if it calls another lane.
+fn marks_and_arrows(svg: &mut String, scene: &Scene, positions: &[f64]) {
+    for (number, step) in scene.steps.iter().enumerate() {
         if step.kind == Kind::State {
-            let next = scene.steps.iter().zip(&positions).skip(number + 1);
-            let end = next
-                .filter(|(other, _)| {
-                    other.lane == step.lane && !matches!(other.kind, Kind::Mark { .. })
-                })
-                .map(|(_, at)| *at)
-                .next();
-            let (from, to) = (positions[number], end.unwrap_or(right - 12.0));
-            let text_end = from + width(&step.text);
-            let is_inside = !scene.by_time || text_end + 14.0 < to;
-            svg += &group(number);
-            bar(&mut svg, step, from, to, is_inside);
-            // A label that fits neither inside nor below its bar is only shown as a tooltip.
-            if !is_inside && from > below[step.lane] && text_end < right {
-                caption(&mut svg, step, from);
-                below[step.lane] = text_end + 10.0;
-            }
-            svg += "</g>\n";
+            continue;
         }
-    }
-    // Draw marks and arrows after the bars, so that an arrow stays visible where it crosses a bar.
-    for (number, step) in
-        scene.steps.iter().enumerate().filter(|(_, step)| step.kind != Kind::State)
-    {
-        svg += &group(number);
+
+        open_group(svg, step, number);
         if let Some(to) = target(step) {
-            arrow(&mut svg, step, positions[number], to);
+            arrow(svg, step, positions[number], to);
         }
-        mark(&mut svg, scene, step, positions[number]);
-        svg += "</g>\n";
+        mark(svg, scene, step, positions[number]);
+        svg.push_str("</g>\n");
     }
-    // Give the lane names a background, because they cover the lanes when the page scrolls.
+}
+
+/// Draws the lane names on a background, because they cover the lanes when the page scrolls.
+fn lane_names(svg: &mut String, scene: &Scene, bottom: f64) {
     let wide = NAMES - INSET;
     let _ = write!(
         svg,
         r##"<g class="names"><rect class="paper" x="-1" y="10" width="{wide}" height="{}" fill="#ffffff"/>"##,
         bottom - 20.0
     );
+
     for (lane, name) in scene.lanes.iter().enumerate() {
-        let (y, name) = (top_of(lane) + 16.0, escaped(name));
+        let y = top_of(lane) + 16.0;
+        let name = escaped(name);
         let _ =
             write!(svg, r##"<text x="14" y="{y}" fill="#1c1f24" font-weight="600">{name}</text>"##);
     }
-    svg + "</g>\n</svg>\n"
+    svg.push_str("</g>\n");
 }
 
 fn top_of(lane: usize) -> f64 {
@@ -221,13 +259,15 @@ fn top_of(lane: usize) -> f64 {
 /// Draws the bar of a state. `is_inside` is true if the text fits into the bar.
 fn bar(svg: &mut String, step: &Step, from: f64, to: f64, is_inside: bool) {
     let (fill, ink) = colours(step.tone);
-    let (top, long) = (top_of(step.lane), (to - from - 2.0).max(2.0));
+    let top = top_of(step.lane);
+    let long = (to - from - 2.0).max(2.0);
     let text = escaped(&step.text);
     let border = if step.tone == Tone::Waiting {
         r##" stroke="#8a5a00" stroke-dasharray="4 3""##
     } else {
         ""
     };
+
     let _ = write!(
         svg,
         r##"<rect x="{from:.1}" y="{top:.0}" width="{long:.1}" height="{BAR}" rx="4" fill="{fill}"{border}><title>{text}</title></rect>"##
@@ -244,15 +284,21 @@ fn bar(svg: &mut String, step: &Step, from: f64, to: f64, is_inside: bool) {
 
 /// Draws a label below its bar, for bars that are too short to contain it.
 fn caption(svg: &mut String, step: &Step, from: f64) {
-    let (ink, text, y) = (ink(step.tone), escaped(&step.text), top_of(step.lane) + BAR + 15.0);
+    let ink = ink(step.tone);
+    let text = escaped(&step.text);
+    let y = top_of(step.lane) + BAR + 15.0;
     let _ = write!(svg, r##"<text x="{from:.1}" y="{y:.0}" fill="{ink}">{text}</text>"##);
 }
 
 /// Draws an arrow from a step's marker to another lane, which has a marker for the effect.
 fn arrow(svg: &mut String, step: &Step, at: f64, to: usize) {
     let down = if to > step.lane { 1.0 } else { -1.0 };
-    let (start, end) = (top_of(step.lane) + BAR, top_of(to) + BAR - 4.0 * down);
-    let (left, right, back) = (at - 4.0, at + 4.0, end - 6.0 * down);
+    let start = top_of(step.lane) + BAR;
+    let end = top_of(to) + BAR - 4.0 * down;
+    let left = at - 4.0;
+    let right = at + 4.0;
+    let back = end - 6.0 * down;
+
     let path = format!(
         r#"<path d="M{at:.1} {start}V{end}L{left:.1} {back}L{at:.1} {end}L{right:.1} {back}" pathLength="1" fill="none" stroke-linejoin="round""#
     );
@@ -265,9 +311,11 @@ fn arrow(svg: &mut String, step: &Step, at: f64, to: usize) {
 
 /// Draws a step as a point in its lane, with its label below.
 fn mark(svg: &mut String, scene: &Scene, step: &Step, at: f64) {
-    let (ink, text) = (ink(step.tone), escaped(&marked(step)));
+    let ink = ink(step.tone);
+    let text = escaped(&marked(step));
     let line = top_of(step.lane) + BAR;
     let radius = if scene.by_time { 2.5 } else { 4.0 };
+
     let _ = write!(
         svg,
         r##"<circle cx="{at:.1}" cy="{line:.0}" r="{radius}" fill="{ink}"><title>{text}</title></circle>"##

@@ -49,7 +49,7 @@ pub fn act(act: &Act) -> String {
 /// Renders a story's closing rule, and its example commands for the server at `address`.
 pub fn rule(StoryRun { story, skipped, .. }: &StoryRun, address: &str) -> String {
     let commands: Vec<_> =
-        story.commands.iter().map(|it| command(&with_endpoint(it, address))).collect();
+        story.commands.iter().map(|line| command(&with_endpoint(line, address))).collect();
     let parts = [
         skipped.as_ref().map_or_else(String::new, |reason| {
             paragraph("  ", &format!("Not played here: {reason}"))
@@ -59,6 +59,7 @@ pub fn rule(StoryRun { story, skipped, .. }: &StoryRun, address: &str) -> String
         if story.code.is_empty() { String::new() } else { format!("  In {}:", story.language) },
         story.code.lines().map(|line| format!("  {line}")).collect::<Vec<_>>().join("\n"),
     ];
+
     let parts: Vec<_> = parts.into_iter().filter(|part| !part.is_empty()).collect();
     format!("\n{}", parts.join("\n\n"))
 }

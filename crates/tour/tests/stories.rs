@@ -124,8 +124,11 @@ macro_rules! stories {
         #[test]
         fn no_story_is_left_out() {
             let tested = [$(stringify!($test)),*].map(|name| name.replace('_', "-"));
-            let missing: Vec<_> = tenure_tour::stories().filter(|story| !tested.iter().any(|name| name == story.name)).collect();
-            assert!(missing.is_empty(), "{:?}", missing.iter().map(|story| story.name).collect::<Vec<_>>());
+            let missing: Vec<_> = tenure_tour::stories()
+                .filter(|story| !tested.iter().any(|name| name == story.name))
+                .map(|story| story.name)
+                .collect();
+            assert!(missing.is_empty(), "{missing:?}");
         }
     };
 }

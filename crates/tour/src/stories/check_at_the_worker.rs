@@ -14,18 +14,25 @@ story!("check-at-the-worker", play(false), play(true));
 const LEASE: Duration = Duration::from_secs(3);
 const PRICE: &str = "prices/7";
 
+/// A worker checks that it still has the lock, freezes until its lease has expired, and then writes
+/// an old price. With `guarded`, the write itself requires the lock.
 async fn play(stage: Stage, guarded: bool) -> Result<Ending> {
-    let (first, second) = (stage.lane("worker 1"), stage.lane("worker 2"));
-    let (locks, shop) = (stage.lane("lock service"), stage.lane("shop"));
-    let (checked, wake_up) = (Signal::default(), Signal::default());
+    let first = stage.lane("worker 1");
+    let second = stage.lane("worker 2");
+    let locks = stage.lane("lock service");
+    let shop = stage.lane("shop");
+    let checked = Signal::default();
+    let wake_up = Signal::default();
 
     let late = stage.process({
-        let (first, shop, checked, wake_up) =
-            (first, shop.clone(), checked.clone(), wake_up.clone());
+        let shop = shop.clone();
+        let checked = checked.clone();
+        let wake_up = wake_up.clone();
         move |client| async move {
             let session = client.session().ttl(LEASE).name("worker 1").await?;
             let lock = session.lock("prices").await?;
             first.state(Tone::Held, format!("lock, token {}", lock.token()));
+
             first.sends(&locks, Tone::Plain, "do I still have the lock?");
             let holders = client.lock_info("prices").await?.holders;
             ensure!(
@@ -33,6 +40,8 @@ async fn play(stage: Stage, guarded: bool) -> Result<Ending> {
                 "another has the lock"
             );
             locks.sends(&first, Tone::Done, "yes");
+
+            // The answer was true, but it goes stale while the worker is frozen.
             first.state(Tone::Over, "frozen");
             checked.fire();
             wake_up.freeze();
@@ -40,6 +49,8 @@ async fn play(stage: Stage, guarded: bool) -> Result<Ending> {
             write(&first, &shop, &lock, "10", guarded).await
         }
     });
+
+    // Meanwhile, the second worker gets the lock and writes the new price.
     let fresh = async {
         checked.wait().await;
         let session = stage.client().session().name("worker 2").await?;
@@ -50,6 +61,7 @@ async fn play(stage: Stage, guarded: bool) -> Result<Ending> {
         wake_up.fire();
         Ok(lock)
     };
+
     // The second worker keeps the lock until the end.
     let (_, _lock) = tokio::try_join!(late, fresh)?;
 

@@ -11,7 +11,8 @@ story!("check-first", check_then_charge(), begin_first());
 
 async fn check_then_charge(stage: Stage) -> Result<Ending> {
     let servers = [stage.lane("server 1"), stage.lane("server 2")];
-    let (client, card) = (stage.client(), stage.client().counter("charged/ada"));
+    let client = stage.client();
+    let card = stage.client().counter("charged/ada");
 
     // The race occurs whenever both servers check before either has finished the payment.
     let mut is_paid = Vec::new();
@@ -19,6 +20,7 @@ async fn check_then_charge(stage: Stage) -> Result<Ending> {
         is_paid.push(client.get("paid/order-42").await?.is_some());
         server.state(Tone::Plain, "checks: not paid yet");
     }
+
     for (server, is_paid) in servers.iter().zip(is_paid) {
         if !is_paid {
             charge(server, &card).await?;
@@ -29,10 +31,13 @@ async fn check_then_charge(stage: Stage) -> Result<Ending> {
     end(&card).await
 }
 
+/// Two servers get the same order. `begin` checks and claims the key in one commit, so only one of
+/// them charges the card.
 async fn begin_first(stage: Stage) -> Result<Ending> {
-    let (first, second) = (stage.lane("server 1"), stage.lane("server 2"));
-    let (payments, card) =
-        (stage.client().idempotent("ada POST /payments"), stage.client().counter("charged/ada"));
+    let first = stage.lane("server 1");
+    let second = stage.lane("server 2");
+    let payments = stage.client().idempotent("ada POST /payments");
+    let card = stage.client().counter("charged/ada");
 
     let BeginOutcome::Granted(attempt) = payments.begin("order-42").await? else {
         bail!("the key is new")
@@ -43,6 +48,7 @@ async fn begin_first(stage: Stage) -> Result<Ending> {
     };
     second.state(Tone::Waiting, "order 42 is running: waits");
 
+    // The first server charges, while the second waits for the stored result.
     let work = async {
         charge(&first, &card).await?;
         attempt.complete(&StoredResult::new("receipt 42")).await?;
@@ -52,6 +58,7 @@ async fn begin_first(stage: Stage) -> Result<Ending> {
     let (outcome, ()) =
         tokio::try_join!(async { anyhow::Ok(waiting.begin("order-42").await?) }, work)?;
     let BeginOutcome::Replay(replay) = outcome else { bail!("the first one has finished") };
+
     first.state(Tone::Done, "responds: receipt 42");
     second.state(Tone::Done, format!("responds: {}", String::from_utf8_lossy(&replay.result.body)));
     end(&card).await
@@ -65,9 +72,9 @@ async fn charge(server: &Lane, card: &Counter) -> Result<()> {
 
 async fn end(card: &Counter) -> Result<Ending> {
     let charged = card.get().await?.map_or(0, |card| card.value);
-    let says = match charged {
+    let summary = match charged {
         30 => "Both taps got the same receipt, and Ada paid once.",
         _ => "Both servers were right when they checked. Ada paid twice.",
     };
-    Ok(Ending::new(charged.abs_diff(30) / 30, says).number("charged", format!("{charged} €")))
+    Ok(Ending::new(charged.abs_diff(30) / 30, summary).number("charged", format!("{charged} €")))
 }

@@ -15,16 +15,20 @@ const KEY: &str = "locks/salaries";
 const LEASE: Duration = Duration::from_secs(3);
 const TRIES: u32 = 20;
 
+/// The lock is a key without a lease, so it stays taken after its holder has died.
 async fn plain_key(stage: Stage) -> Result<Ending> {
-    let (first, second, lock) =
-        (stage.lane("server 1"), stage.lane("server 2"), stage.lane("lock"));
+    let first = stage.lane("server 1");
+    let second = stage.lane("server 2");
+    let lock = stage.lane("lock");
     let bank = Payroll::new(&stage);
+
     // When `process` returns, the simulated server has died.
     stage
         .process(|client| async move { write_key(&client, 0).await?.context("the lock is free") })
         .await?;
     first.state(Tone::Held, "has the lock");
     first.state(Tone::Over, "dead");
+
     second.state(Tone::Waiting, "tries to get the lock");
     for _ in 0..TRIES {
         ensure!(
@@ -33,15 +37,19 @@ async fn plain_key(stage: Stage) -> Result<Ending> {
         );
     }
     second.mark(Tone::Wrong, format!("refused {TRIES} times"));
+
     let key = stage.client().get(KEY).await?.context("the lock is there")?;
     ensure!(key.session == 0, "the lock has a lease");
     lock.mark(Tone::Wrong, "has no lease: never ends");
     Ok(bank.ending("No salary is paid until a person deletes the key."))
 }
 
+/// The holder dies, its lease expires, and the lock passes to the other server.
 async fn lease(stage: Stage) -> Result<Ending> {
-    let (first, second, mut bank) =
-        (stage.lane("server 1"), stage.lane("server 2"), Payroll::new(&stage));
+    let first = stage.lane("server 1");
+    let second = stage.lane("server 2");
+    let mut bank = Payroll::new(&stage);
+
     let dies = |client: Client| async move {
         // One commit creates the lease and takes the lock. A server that dies does not release it.
         client
@@ -56,34 +64,43 @@ async fn lease(stage: Stage) -> Result<Ending> {
     stage.process(dies).await?;
     first.state(Tone::Held, "has the lock");
     first.state(Tone::Over, "dead");
+
     second.state(Tone::Waiting, "waits for the lock");
     let session = stage.client().session().await?;
     let lock = session.lock("salaries").wait(Duration::from_secs(30)).await?;
     second.state(Tone::Held, "has the lock");
     bank.pay(&second);
+
     let waited = lock.waited().as_millis();
     Ok(bank.ending("The other server pays a second later.").number("waited, ms", waited))
 }
 
+/// The lease expires while its holder is still working, so both servers pay the salaries.
 async fn short_lease(stage: Stage) -> Result<Ending> {
-    let (first, second, mut bank) =
-        (stage.lane("server 1"), stage.lane("server 2"), Payroll::new(&stage));
+    let first = stage.lane("server 1");
+    let second = stage.lane("server 2");
+    let mut bank = Payroll::new(&stage);
     let client = stage.client();
+
     let session = client.session().ttl(LEASE).await?;
-    let written = write_key(client, session.id()).await?.context("the lock is taken")?;
+    let revision = write_key(client, session.id()).await?.context("the lock is taken")?;
     session.leave_on_drop();
     drop(session); // From here on, the lease is not renewed.
     first.state(Tone::Held, "has the lock for 3 s");
     let first_must_pay = bank.payments == 0;
     first.mark(Tone::Plain, "not paid yet: begins");
+
+    // The key is deleted when the lease expires, and the second server takes the lock.
     second.state(Tone::Waiting, "waits for the lock");
-    let mut changes = client.watch(KEY).from_revision(written + 1).await?;
+    let mut changes = client.watch(KEY).from_revision(revision + 1).await?;
     let change = changes.next().await.context("the watch has ended")??;
     ensure!(change.kind == EventKind::Delete, "the key was written");
     write_key(client, 0).await?.context("the lock is taken")?;
     second.state(Tone::Held, "has the lock too");
     let second_must_pay = bank.payments == 0;
     second.mark(Tone::Plain, "not paid yet: begins");
+
+    // Both servers checked before either of them paid.
     for (server, must_pay) in [(first, first_must_pay), (second, second_must_pay)] {
         if must_pay {
             bank.pay(&server);
@@ -92,25 +109,34 @@ async fn short_lease(stage: Stage) -> Result<Ending> {
     Ok(bank.ending("Two servers had the lock at the same time, and both paid."))
 }
 
+/// The holder renews its lease, so it keeps the lock even though the work takes longer than one
+/// lease.
 async fn renewed_lease(stage: Stage) -> Result<Ending> {
-    let (first, second, mut bank) =
-        (stage.lane("server 1"), stage.lane("server 2"), Payroll::new(&stage));
+    let first = stage.lane("server 1");
+    let second = stage.lane("server 2");
+    let mut bank = Payroll::new(&stage);
     let client = stage.client();
-    let (one, other) = (client.session().ttl(LEASE).await?, client.session().await?);
-    let lock = one.lock("salaries").await?;
+    let first_session = client.session().ttl(LEASE).await?;
+    let second_session = client.session().await?;
+
+    let lock = first_session.lock("salaries").await?;
     first.state(Tone::Held, "has the lock and renews it");
     first.mark(Tone::Plain, "not paid yet: begins");
+
+    // Wait for longer than the lease, to show that it does not expire.
     second.state(Tone::Waiting, "waits for the lock");
-    let waited = other.lock("salaries").wait(LEASE * 4 / 3).await;
+    let outcome = second_session.lock("salaries").wait(LEASE * 4 / 3).await;
     ensure!(
-        waited.is_err_and(|error| error.code() == Some(Code::TimeoutWaiting)),
+        outcome.is_err_and(|error| error.code() == Some(Code::TimeoutWaiting)),
         "two servers have the lock"
     );
     second.mark(Tone::Waiting, "still waits after 4 s");
+
     bank.pay(&first);
     lock.release().await?;
     first.idle("done");
-    let _lock = other.lock("salaries").await?;
+
+    let _lock = second_session.lock("salaries").await?;
     second.state(Tone::Held, "has the lock");
     match bank.payments {
         0 => bank.pay(&second),
@@ -149,7 +175,7 @@ impl Payroll {
     }
 
     /// The salaries should be paid exactly once.
-    fn ending(&self, says: &str) -> Ending {
-        Ending::new(self.payments.abs_diff(1), says).number("payments", self.payments)
+    fn ending(&self, summary: &str) -> Ending {
+        Ending::new(self.payments.abs_diff(1), summary).number("payments", self.payments)
     }
 }

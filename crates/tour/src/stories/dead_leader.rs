@@ -20,16 +20,23 @@ const KEY: &str = "taxis/leader";
 const LEASE: Duration = Duration::from_secs(3);
 const CUSTOMERS: u64 = 20;
 
+/// A leader publishes its address in a key, and dies. The standby takes over when the key is
+/// deleted, which only happens if the key `ends_with_session`.
 async fn play(stage: Stage, ends_with_session: bool) -> Result<Ending> {
-    let (first, second) = (stage.lane("server 1"), stage.lane("server 2"));
-    let (key, customers) = (stage.lane("key"), stage.lane("customers"));
-    let (leads, dies) = (Signal::default(), Signal::default());
+    let first = stage.lane("server 1");
+    let second = stage.lane("server 2");
+    let key = stage.lane("key");
+    let customers = stage.lane("customers");
+    let leads = Signal::default();
+    let dies = Signal::default();
     let client = stage.client();
     // Reserve the address, so that no other program can take it after the server dies.
     let (address, _reservation) = reserve_address()?;
 
+    // The first server leads, and serves customers until `dies` fires.
     let mut server = pin!(stage.process({
-        let (leads, dies) = (leads.clone(), dies.clone());
+        let leads = leads.clone();
+        let dies = dies.clone();
         move |client| async move {
             let session = client.session().ttl(LEASE).await?;
             let phone = TcpListener::bind(address).await?;
@@ -46,6 +53,7 @@ async fn play(stage: Stage, ends_with_session: bool) -> Result<Ending> {
     first.state(Tone::Held, "leads");
     first.sends(&key, Tone::Plain, "writes its address");
     key.mark(Tone::Plain, "names server 1");
+
     let mut changes = client.watch(KEY).await?;
     second.state(Tone::Waiting, "watches the key");
     ensure!(order(client).await?, "the leader does not respond");
@@ -56,14 +64,15 @@ async fn play(stage: Stage, ends_with_session: bool) -> Result<Ending> {
     first.state(Tone::Over, "dead");
     ensure!(!order(client).await?, "the dead leader responds");
     customers.sends(&first, Tone::Waiting, "no response");
-    let change =
-        timeout(if ends_with_session { LEASE * 20 } else { LEASE * 4 / 3 }, changes.next()).await;
+
+    // The standby waits for the key to go. If it never will, waiting just past the lease shows
+    // that.
+    let patience = if ends_with_session { LEASE * 20 } else { LEASE * 4 / 3 };
+    let change = timeout(patience, changes.next()).await;
     let phone = TcpListener::bind("127.0.0.1:0").await?;
     if let Ok(change) = change {
-        ensure!(
-            change.context("the watch has ended")??.kind == EventKind::Delete,
-            "the key was written"
-        );
+        let change = change.context("the watch has ended")??;
+        ensure!(change.kind == EventKind::Delete, "the key was written");
         key.mark(Tone::Done, "gone, like its session");
         client.put(KEY, phone.local_addr()?.to_string()).expect_absent().await?;
         second.state(Tone::Held, "leads");
@@ -71,18 +80,20 @@ async fn play(stage: Stage, ends_with_session: bool) -> Result<Ending> {
         key.mark(Tone::Wrong, "is still there");
     }
 
-    let served = tokio::select! { served = order_all(client) => served?, failed = serve(&phone) => failed.map(|()| 0)? };
-    let whom = if served > 0 { &second } else { &first };
-    customers.sends(
-        whom,
-        if served > 0 { Tone::Done } else { Tone::Wrong },
-        format!("{served} of {CUSTOMERS} get a taxi"),
-    );
-    let says = match served {
+    // The customers call whichever address the key has now.
+    let served = tokio::select! {
+        served = order_all(client) => served?,
+        failed = serve(&phone) => failed.map(|()| 0)?,
+    };
+    let (callee, tone) = if served > 0 { (&second, Tone::Done) } else { (&first, Tone::Wrong) };
+    customers.sends(callee, tone, format!("{served} of {CUSTOMERS} get a taxi"));
+
+    let summary = match served {
         0 => "The second server waits forever, and every phone calls the dead one.",
         _ => "The second server noticed at once, and the phones find it.",
     };
-    Ok(Ending::new(CUSTOMERS - served, says).number("customers without a taxi", CUSTOMERS - served))
+    Ok(Ending::new(CUSTOMERS - served, summary)
+        .number("customers without a taxi", CUSTOMERS - served))
 }
 
 /// Serves taxi orders: responds to each connection.

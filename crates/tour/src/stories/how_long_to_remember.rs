@@ -24,8 +24,11 @@ const ORDERS_AN_HOUR: u64 = 20;
 /// The factor that scales this shop's orders to a shop with 100 orders a second.
 const BUSY: u64 = 100 * 3_600 / ORDERS_AN_HOUR;
 
+/// A phone retries a payment after a night offline. The shop keeps its keys for `retention` hours,
+/// and charges again if that is too short.
 async fn play(stage: Stage, retention: u64) -> Result<Ending> {
-    let (phone, shop) = (stage.lane("Ada's phone"), stage.lane("shop"));
+    let phone = stage.lane("Ada's phone");
+    let shop = stage.lane("shop");
     let mut records = Records::new(retention)?;
 
     shop.state(Tone::Held, format!("keeps each key for {retention} h"));
@@ -34,6 +37,7 @@ async fn play(stage: Stage, retention: u64) -> Result<Ending> {
     shop.mark(Tone::Done, "22:00 charges 30 €");
     shop.mark(Tone::Over, "22:00 the response is lost");
     phone.state(Tone::Over, "battery empty");
+
     records.hour += NIGHT;
     phone.state(Tone::Held, "07:00 back");
     phone.sends(&shop, Tone::Plain, "07:00 pays 30 €, same key");
@@ -43,14 +47,16 @@ async fn play(stage: Stage, retention: u64) -> Result<Ending> {
         _ => shop.mark(Tone::Wrong, "forgot the key: charges again"),
     }
 
+    // A month of such orders shows the total damage, and what the keys cost in memory.
     let (others, bytes) = month(&mut records)?;
     let twice = again + others;
     shop.state(Tone::Plain, "a month later");
-    let says = match twice {
+
+    let summary = match twice {
         0 => "No phone that retried after a night was charged again.",
         _ => "Every phone that retried after a night was charged again.",
     };
-    Ok(Ending::new(twice, says)
+    Ok(Ending::new(twice, summary)
         .number("orders in a month", MONTH * ORDERS_AN_HOUR)
         .number("charged twice", twice)
         .number("memory for the keys", format!("{} KB", bytes / 1_000))
@@ -63,7 +69,8 @@ async fn play(stage: Stage, retention: u64) -> Result<Ending> {
 /// Simulates a month of orders, and retries one in twenty after an overnight delay. Returns how
 /// many were charged twice, and the final size of the idempotency records in bytes.
 fn month(records: &mut Records) -> Result<(u64, u64)> {
-    let (empty, mut twice) = (Records::new(1)?.bytes(), 0);
+    let empty = Records::new(1)?.bytes();
+    let mut twice = 0;
     for hour in 0..MONTH {
         let orders: Vec<_> =
             (0..ORDERS_AN_HOUR).map(|number| format!("order-{hour}-{number}")).collect();
@@ -101,7 +108,7 @@ impl Records {
             retention_ms,
             ..Default::default()
         };
-        let begun = self.apply(keys.iter().map(|key| begin(key).into()).collect())?;
+        let replies = self.apply(keys.iter().map(|key| begin(key).into()).collect())?;
 
         let receipt = || {
             Some(IdempotencyResult {
@@ -110,18 +117,24 @@ impl Records {
                 ..Default::default()
             })
         };
-        let charged = keys.iter().zip(&begun).filter_map(|(key, reply)| {
-            let (key, attempt, result) = (key.clone(), granted(reply)?, receipt());
-            Some(IdempotencyCompleteRequest { key, attempt, result, ..Default::default() }.into())
+        let completions = keys.iter().zip(&replies).filter_map(|(key, reply)| {
+            let attempt = granted(reply)?;
+            let complete = IdempotencyCompleteRequest {
+                key: key.clone(),
+                attempt,
+                result: receipt(),
+                ..Default::default()
+            };
+            Some(complete.into())
         });
-        Ok(self.apply(charged.collect())?.len() as u64)
+        Ok(self.apply(completions.collect())?.len() as u64)
     }
 
     /// Applies the operations as one log entry.
     fn apply(&mut self, ops: Vec<Op>) -> Result<Vec<OpReply>> {
         self.entries += 1;
-        let (at, stamp) =
-            (Position { index: Index(self.entries), term: Term(1) }, LogTime(self.hour * HOUR_MS));
+        let at = Position { index: Index(self.entries), term: Term(1) };
+        let stamp = LogTime(self.hour * HOUR_MS);
         let txns = ops.into_iter().map(Txn::of).collect();
         let mut out = ApplyOutput::default();
         let batch = Batch {
@@ -131,6 +144,7 @@ impl Records {
             ..Batch::default()
         };
         self.machine.apply(at, batch, &mut out)?;
+
         let mut replies = Vec::new();
         for (_, reply) in out.replies {
             replies.extend(reply.result.map_err(Error::msg)?.results);

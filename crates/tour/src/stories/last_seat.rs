@@ -33,9 +33,14 @@ struct Sale {
     longest: Duration,
 }
 
+/// All buyers try to get a seat at once, with the same `strategy`. Counts the tickets sold and the
+/// calls that it took.
 async fn play(stage: Stage, strategy: Strategy) -> Result<Ending> {
-    let (buyers, concert) = (stage.lane("buyers"), stage.lane("concert"));
+    let buyers = stage.lane("buyers");
+    let concert = stage.lane("concert");
     let client = stage.client();
+
+    // The seats exist both as a number in a key and as a pool. Each strategy uses one of the two.
     client.put(FREE, SEATS.to_string()).await?;
     let pool =
         v1::PoolCreateRequest { name: "concert".to_owned(), capacity: SEATS, ..Default::default() };
@@ -48,15 +53,17 @@ async fn play(stage: Stage, strategy: Strategy) -> Result<Ending> {
     for _ in 0..BUYERS {
         buying.spawn(buy(client.clone(), all_buyers.clone(), strategy));
     }
-    let mut all = Sale::default();
-    while let Some(one) = buying.join_next().await {
-        let one = one??;
-        all.tickets += one.tickets;
-        all.calls += one.calls;
-        all.refusals += one.refusals;
-        all.longest = all.longest.max(one.longest);
+
+    let mut total = Sale::default();
+    while let Some(sale) = buying.join_next().await {
+        let sale = sale??;
+        total.tickets += sale.tickets;
+        total.calls += sale.calls;
+        total.refusals += sale.refusals;
+        total.longest = total.longest.max(sale.longest);
     }
-    let Sale { tickets, calls, refusals, longest } = all;
+
+    let Sale { tickets, calls, refusals, longest } = total;
     buyers.sends(&concert, Tone::Plain, format!("{calls} calls"));
     concert.sends(&buyers, Tone::Plain, format!("{refusals} times “too late”"));
     concert.state(
@@ -65,14 +72,14 @@ async fn play(stage: Stage, strategy: Strategy) -> Result<Ending> {
     );
     buyers.idle(format!("last response after {} ms", longest.as_millis()));
 
-    let says = match strategy {
+    let summary = match strategy {
         Strategy::Careless => "All of them saw free seats, and all of them have a ticket.",
         Strategy::Retry => {
             "Each seat is sold once. But after each sale, all other buyers had to try again."
         }
         Strategy::Reserve => "Each seat is sold once, and no buyer had to ask twice.",
     };
-    let ending = Ending::new(tickets.abs_diff(SEATS), says)
+    let ending = Ending::new(tickets.abs_diff(SEATS), summary)
         .number("seats", SEATS)
         .number("tickets", tickets);
     Ok(ending.number("calls", calls).number("longest wait, ms", longest.as_millis()))

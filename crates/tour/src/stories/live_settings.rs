@@ -15,29 +15,39 @@ const TILLS: [&str; 3] = ["till 1", "till 2", "till 3"];
 /// How many cups each of the story's cash registers sells after noon.
 const CUPS: u64 = 10;
 
+/// Each till reads the price once, so only a till that restarts sees the change.
 async fn read_at_start(stage: Stage) -> Result<Ending> {
-    let (client, mut shop) = (stage.client(), Shop::open(&stage).await?);
+    let client = stage.client();
+    let mut shop = Shop::open(&stage).await?;
+
     let mut prices = Vec::new();
     for till in &shop.tills {
         prices.push(read(client).await?);
         till.state(Tone::Held, "starts, reads 3 euros");
     }
+
     shop.change_price(client).await?;
     prices[2] = read(client).await?;
     shop.tills[2].state(Tone::Held, "starts again, reads 4 euros");
+
     for (till, price) in prices.into_iter().enumerate() {
         shop.sell(till, price);
     }
     Ok(shop.ending("Two tills sell at the old price until they are restarted."))
 }
 
+/// Each till follows the price, so all of them see the change without a restart.
 async fn follow(stage: Stage) -> Result<Ending> {
-    let (client, mut shop) = (stage.client(), Shop::open(&stage).await?);
+    let client = stage.client();
+    let mut shop = Shop::open(&stage).await?;
+
     let mut prices = Vec::new();
     for till in &shop.tills {
         prices.push(client.settings(KEY).open(parse).await?);
         till.state(Tone::Held, "starts, follows: 3 euros");
     }
+
+    // Change the price, and measure how long it takes to reach every till.
     shop.change_price(client).await?;
     let noon = Instant::now();
     for (till, price) in shop.tills.iter().zip(&mut prices) {
@@ -49,6 +59,7 @@ async fn follow(stage: Stage) -> Result<Ending> {
         till.state(Tone::Done, "sees it: 4 euros");
     }
     let all_know = noon.elapsed();
+
     for (till, price) in prices.iter().enumerate() {
         shop.sell(till, *price.get());
     }
@@ -104,8 +115,8 @@ impl Shop {
         self.tills[till].mark(tone, format!("{CUPS} cups for {price} euros"));
     }
 
-    fn ending(&self, says: &str) -> Ending {
+    fn ending(&self, summary: &str) -> Ending {
         let missing = CUPS * 4 * TILLS.len() as u64 - self.income;
-        Ending::new(missing, says).number("missing euros", missing)
+        Ending::new(missing, summary).number("missing euros", missing)
     }
 }

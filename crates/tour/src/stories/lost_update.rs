@@ -15,9 +15,14 @@ struct Stock {
     version: u64,
 }
 
+/// Eve and Tom read the same version of the stock, and both update it. Tom's update is stale. With
+/// `guarded`, he gets an error and tries again; otherwise it silently changes nothing.
 async fn play(stage: Stage, guarded: bool) -> Result<Ending> {
-    let (eve, tom, stock) = (stage.lane("Eve"), stage.lane("Tom"), stage.lane("stock"));
+    let eve = stage.lane("Eve");
+    let tom = stage.lane("Tom");
+    let stock = stage.lane("stock");
     let client = stage.client();
+
     client.put(STOCK, "10").await?;
     let read_by_eve = read(client, &eve).await?;
     let read_by_tom = read(client, &tom).await?;
@@ -25,12 +30,14 @@ async fn play(stage: Stage, guarded: bool) -> Result<Ending> {
     eve.sends(&stock, Tone::Plain, "sells 3");
     let rows = update(client, &read_by_eve, -3).await?;
     stock.mark(Tone::Done, format!("{rows} row changed"));
+
     tom.sends(&stock, Tone::Plain, "adds 5");
     if guarded {
         let refused =
             change(client, &read_by_tom, 5).await.err().context("an old version was changed")?;
         ensure!(refused.code() == Some(Code::Conflict), refused);
         stock.mark(Tone::Done, format!("protected: version {} is stale", read_by_tom.version));
+
         let read_again = read(client, &tom).await?;
         change(client, &read_again, 5).await?;
         tom.sends(&stock, Tone::Plain, "adds 5");
@@ -41,12 +48,13 @@ async fn play(stage: Stage, guarded: bool) -> Result<Ending> {
         tom.idle("does not look, goes home");
     }
 
-    let (shelf, books) = (10 - 3 + 5, get_stock(client).await?.lamps);
-    let says = match shelf - books {
+    let shelf = 10 - 3 + 5;
+    let books = get_stock(client).await?.lamps;
+    let summary = match shelf - books {
         0 => "The books agree with the shelf.",
         _ => "There are lamps on the shelf that no customer can buy.",
     };
-    Ok(Ending::new(shelf.abs_diff(books), says)
+    Ok(Ending::new(shelf.abs_diff(books), summary)
         .number("on the shelf", shelf)
         .number("in the books", books))
 }

@@ -5,8 +5,10 @@
 macro_rules! story {
     ($name:literal, $($play:ident($($argument:expr),*)),+) => {
         pub(super) static STORY: crate::Story = crate::Story::new(|| {
-            let text = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/tour/", $name, ".md"));
-            let plays: &[fn(crate::Stage) -> crate::ActFuture] = &[$(|stage| Box::pin($play(stage, $($argument),*))),+];
+            let text =
+                include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/tour/", $name, ".md"));
+            let plays: &[fn(crate::Stage) -> crate::ActFuture] =
+                &[$(|stage| Box::pin($play(stage, $($argument),*))),+];
             crate::Chapter::read($name, text, plays)
         });
     };

@@ -20,34 +20,47 @@ struct Server {
     sold: Vec<String>,
 }
 
+/// Simulates two servers where the standby takes over when heartbeats stop. A network cut makes
+/// both lead, and they sell the same seats.
 async fn by_guessing(stage: Stage) -> Result<Ending> {
     let lanes = [stage.lane("server 1"), stage.lane("server 2")];
-    let (network, customers) = (stage.lane("network"), stage.lane("customers"));
+    let network = stage.lane("network");
+    let customers = stage.lane("customers");
     let mut servers = [Server { leads: true, ..Server::default() }, Server::default()];
     lanes[0].state(Tone::Held, "leads");
+
     for now in (0..CUT.end).step_by(100) {
         if now < CUT.start {
-            servers.iter_mut().for_each(|server| server.last_heartbeat = now);
+            for server in &mut servers {
+                server.last_heartbeat = now;
+            }
         } else if now == CUT.start {
             network.state(Tone::Over, "cut");
         }
+
         for (server, lane) in servers.iter_mut().zip(&lanes) {
             if !server.leads && now - server.last_heartbeat > SILENCE {
                 server.leads = true;
                 lane.state(Tone::Held, "no heartbeat: leads");
             }
         }
+
         // Each side of the partition has its own customers, who buy the next free seat.
         for (side, server) in servers.iter_mut().enumerate().filter(|(_, server)| server.leads) {
             server.sold.push(format!("customer {now} at server {side}"));
         }
+
+        // Sales reach the standby only while the network is whole.
         if now < CUT.start {
             servers[1].sold = servers[0].sold.clone();
         }
     }
+
     for (server, lane) in servers.iter().zip(&lanes) {
         customers.sends(lane, Tone::Plain, format!("buy seats, up to seat {}", server.sold.len()));
     }
+
+    // A seat is sold twice if the servers have different customers for it.
     network.idle("whole again");
     let [one, other] = servers;
     let twice = one.sold.iter().zip(&other.sold).filter(|(one, other)| one != other).count() as u64;
@@ -56,13 +69,17 @@ async fn by_guessing(stage: Stage) -> Result<Ending> {
         .number("seats sold twice", twice))
 }
 
+/// Cuts the leader of a simulated three-member cluster off from the others. It cannot confirm a
+/// sale alone, and the majority elects a new leader.
 async fn by_majority(stage: Stage) -> Result<Ending> {
-    let (old, new) = (stage.lane("member 1"), stage.lane("members 2, 3"));
-    let (network, customers) = (stage.lane("network"), stage.lane("customers"));
+    let old = stage.lane("member 1");
+    let new = stage.lane("members 2, 3");
+    let network = stage.lane("network");
+    let customers = stage.lane("customers");
+
     let mut cluster = Cluster::new(7, 3, 0);
     let leader = first_leader(&mut cluster)?;
     old.state(Tone::Held, "leads");
-    let mut confirmed_alone = 0;
     ensure!(
         cluster.write(leader).map_err(Error::msg)? == CallOutcome::Completed,
         "a sound cluster confirms no sale"
@@ -72,8 +89,9 @@ async fn by_majority(stage: Stage) -> Result<Ending> {
     cluster.partition(&[leader]);
     network.state(Tone::Over, "cut");
     let outcome = cluster.write(leader).map_err(Error::msg)?;
-    confirmed_alone += u64::from(outcome == CallOutcome::Completed);
+    let confirmed_alone = u64::from(outcome == CallOutcome::Completed);
     customers.sends(&old, Tone::Waiting, "buy a seat: not confirmed");
+
     cluster.run_for(2_000).map_err(Error::msg)?;
     old.state(Tone::Over, "has no majority: stops");
     let next = cluster.leader().filter(|next| *next != leader);
@@ -89,6 +107,7 @@ async fn by_majority(stage: Stage) -> Result<Ending> {
     network.idle("whole again");
     cluster.run_for(1_000).map_err(Error::msg)?;
     old.idle("follows the new leader");
+
     // Fails if a confirmed sale is lost, or if a term had two leaders.
     let played = cluster.finish().map_err(Error::msg)?;
     let ending = Ending::new(

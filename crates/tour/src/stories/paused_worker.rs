@@ -13,11 +13,15 @@ story!("paused-worker", play(false), play(true));
 /// machine.
 const LEASE: Duration = Duration::from_secs(3);
 
+/// A worker freezes until its lease has expired, and then writes a stale report. With `guarded`,
+/// the storage checks fencing tokens and refuses it.
 async fn play(stage: Stage, guarded: bool) -> Result<Ending> {
-    let (first, second, storage) =
-        (stage.lane("worker 1"), stage.lane("worker 2"), stage.lane("storage"));
+    let first = stage.lane("worker 1");
+    let second = stage.lane("worker 2");
+    let storage = stage.lane("storage");
     let report = stage.directory().join("report.txt");
-    let (has_lock, wake_up) = (Signal::default(), Signal::default());
+    let has_lock = Signal::default();
+    let wake_up = Signal::default();
 
     // Fencing tokens are revisions, so advance the revision with unrelated writes, as earlier work
     // would have.
@@ -25,12 +29,16 @@ async fn play(stage: Stage, guarded: bool) -> Result<Ending> {
     while stage.client().put("other work", "").await?.revision < 31 {}
 
     let late = stage.process({
-        let (first, storage, report) = (first.clone(), storage.clone(), report.clone());
-        let (has_lock, wake_up) = (has_lock.clone(), wake_up.clone());
+        let first = first.clone();
+        let storage = storage.clone();
+        let report = report.clone();
+        let has_lock = has_lock.clone();
+        let wake_up = wake_up.clone();
         move |client| async move {
             let session = client.session().ttl(LEASE).name("worker 1").await?;
             let lock = session.lock("report").await?;
             first.state(Tone::Held, format!("lock, token {}", lock.token()));
+
             first.state(Tone::Over, "frozen");
             has_lock.fire();
             wake_up.freeze();
@@ -38,6 +46,8 @@ async fn play(stage: Stage, guarded: bool) -> Result<Ending> {
             write(&first, &storage, &report, lock.token(), "late", guarded)
         }
     });
+
+    // Meanwhile, the second worker gets the lock, writes its report, and wakes the first.
     let fresh = async {
         has_lock.wait().await;
         second.state(Tone::Waiting, "waits for the lock");
@@ -49,8 +59,8 @@ async fn play(stage: Stage, guarded: bool) -> Result<Ending> {
     };
     tokio::try_join!(late, fresh)?;
 
-    let kept = std::fs::read_to_string(&report)?;
-    Ok(match kept.as_str() {
+    let contents = std::fs::read_to_string(&report)?;
+    Ok(match contents.as_str() {
         "fresh" => Ending::new(0, "The report of the second worker is kept."),
         _ => Ending::new(1, "The stale report replaced the fresh one, and no one noticed."),
     })

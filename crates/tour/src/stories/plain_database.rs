@@ -19,31 +19,39 @@ story!("plain-database", row(), advisory_lock(), fenced());
 const TAKE: &str = "update lock set owner = 'worker', expires_at = now() + interval '1 s' \
                     where expires_at < now() returning owner";
 
+/// The lock is a row with an expiry time. Nothing stops a holder from writing after that time.
 async fn row(stage: Stage) -> Result<Ending> {
-    let (first, second, database) =
-        (stage.lane("worker 1"), stage.lane("worker 2"), Database::start(&stage).await?);
+    let first = stage.lane("worker 1");
+    let second = stage.lane("worker 2");
+    let database = Database::start(&stage).await?;
     database
         .run("create table lock as select '' as owner, '-infinity'::timestamptz as expires_at")?;
+
     ensure!(!database.run(TAKE)?.is_empty(), "the lock is taken");
     first.state(Tone::Held, "has the lock for 1 s");
     first.state(Tone::Over, "frozen");
+
     second.state(Tone::Waiting, "asks for the lock, every 50 ms");
-    let mut asked = 1;
+    let mut tries = 1;
     while database.run(TAKE)?.is_empty() {
-        asked += 1;
+        tries += 1;
         sleep(Duration::from_millis(50)).await;
     }
     second.state(Tone::Held, "has the lock");
     database.write(&second, "fresh")?;
+
     first.state(Tone::Held, "wakes up, believes in its lock");
     database.write(&first, "late")?;
-    Ok(database.ending()?.number("times asked for the lock", asked))
+    Ok(database.ending()?.number("times asked for the lock", tries))
 }
 
+/// An advisory lock ends with its connection, but its holder does not notice and still writes.
 async fn advisory_lock(stage: Stage) -> Result<Ending> {
-    let (first, second, database) =
-        (stage.lane("worker 1"), stage.lane("worker 2"), Database::start(&stage).await?);
+    let first = stage.lane("worker 1");
+    let second = stage.lane("worker 2");
+    let database = Database::start(&stage).await?;
     let held = "select count(*) from pg_locks where locktype = 'advisory'";
+
     // The database connection stays open as long as this `psql` process, which waits for more
     // input.
     let mut connection = database.psql("select pg_advisory_lock(7), pg_sleep(60)").spawn()?;
@@ -51,9 +59,11 @@ async fn advisory_lock(stage: Stage) -> Result<Ending> {
         sleep(Duration::from_millis(10)).await;
     }
     first.state(Tone::Held, "has the lock, and works");
+
     database.run("select pg_terminate_backend(pid) from pg_locks where locktype = 'advisory'")?;
     connection.wait()?;
     stage.lane("database").mark(Tone::Over, "the connection breaks");
+
     second.state(Tone::Waiting, "asks for the lock");
     while database.run("select pg_try_advisory_lock(7)")? != "t" {
         sleep(Duration::from_millis(10)).await;
@@ -64,10 +74,14 @@ async fn advisory_lock(stage: Stage) -> Result<Ending> {
     database.ending()
 }
 
+/// The lock comes from Tenure, and the database checks its fencing token. So a worker that froze
+/// and lost the lock cannot overwrite the newer report.
 async fn fenced(stage: Stage) -> Result<Ending> {
-    let (first, second, database) =
-        (stage.lane("worker 1"), stage.lane("worker 2"), Database::start(&stage).await?);
+    let first = stage.lane("worker 1");
+    let second = stage.lane("worker 2");
+    let database = Database::start(&stage).await?;
     database.run(Pack::Postgres.sql())?;
+
     let frozen = |client: Client| async move {
         // One commit creates the lease and takes the lock. The lease is never renewed, and the lock
         // is never released.
@@ -81,12 +95,14 @@ async fn fenced(stage: Stage) -> Result<Ending> {
     let old = stage.process(frozen).await?;
     first.state(Tone::Held, format!("lock, token {old}"));
     first.state(Tone::Over, "frozen");
+
     second.state(Tone::Waiting, "waits in the queue");
     let session = stage.client().session().await?;
     let lock = session.lock("report").wait(Duration::from_secs(30)).await?;
     second.state(Tone::Held, format!("lock, token {}", lock.token()));
     database.run(&format!("select tenure_fence('report', {})", lock.token()))?;
     database.write(&second, "fresh")?;
+
     first.state(Tone::Held, "wakes up, believes in its lock");
     let refused = database
         .run(&format!("select tenure_fence('report', {old}); update report set body = 'late'"));
@@ -108,11 +124,14 @@ struct Database {
 }
 
 impl Database {
+    /// Starts a PostgreSQL server that listens only on a Unix socket in the stage's directory, and
+    /// creates the `report` table.
     async fn start(stage: &Stage) -> Result<Self> {
         let programs =
             programs().ok_or_else(|| Skipped("PostgreSQL is not installed".to_owned()))?;
         let directory = stage.directory().join("postgres");
         std::fs::create_dir(&directory)?;
+
         // PostgreSQL does not run as root.
         let user = if stage.directory().metadata()?.uid() == 0 {
             Some(unprivileged_user()?)
@@ -133,12 +152,14 @@ impl Database {
             }
             command
         };
+
         let data = directory.join("data");
-        let made = command(&programs.join("initdb"))
+        let status = command(&programs.join("initdb"))
             .args(["--no-sync", "-A", "trust", "-U", "postgres", "-D"])
             .arg(&data)
             .status()?;
-        ensure!(made.success(), "initdb fails");
+        ensure!(status.success(), "initdb fails");
+
         // The shell stops the server when its standard input closes, so the server always ends with
         // this process. SIGQUIT does not wait for clients, but a background job ignores it until it
         // installs a handler, so SIGTERM is sent too.
@@ -154,6 +175,8 @@ impl Database {
         server.args(["-c", "listen_addresses=", "-c", "fsync=off"]).stdin(Stdio::piped());
         let database =
             Self { programs, server: server.spawn()?, directory, lane: stage.lane("database") };
+
+        // The first statement fails until the server is ready.
         for _ in 0..1_000 {
             if database.run("create table report as select '' as body").is_ok() {
                 return Ok(database);

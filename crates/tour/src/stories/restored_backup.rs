@@ -20,10 +20,13 @@ enum Backup {
     Snapshot,
 }
 
-/// Runs the story. `grants` is the number of locks granted between the backup and the disk loss.
+/// The lock service loses its disk and resumes from a backup, while a frozen worker still has a
+/// token from before. `grants` is the number of locks granted between the backup and the disk loss.
 async fn play(stage: Stage, grants: u32, kind: Backup) -> Result<Ending> {
-    let (locks, storage) = (stage.lane("lock service"), stage.lane("storage"));
-    let (first, second) = (stage.lane("worker 1"), stage.lane("worker 2"));
+    let locks = stage.lane("lock service");
+    let storage = stage.lane("storage");
+    let first = stage.lane("worker 1");
+    let second = stage.lane("worker 2");
     let [data, saved, restored] =
         ["old", "backup", "restored"].map(|name| stage.directory().join(name));
     let report = stage.directory().join("report.txt");
@@ -34,6 +37,8 @@ async fn play(stage: Stage, grants: u32, kind: Backup) -> Result<Ending> {
         Backup::Snapshot => save(&old, &saved).await?,
     }
     locks.mark(Tone::Plain, "backup");
+
+    // The storage sees a token that the backup does not know about.
     let mut token = 0;
     for _ in 0..grants {
         token = take_lock(&client).await?;
@@ -41,18 +46,22 @@ async fn play(stage: Stage, grants: u32, kind: Backup) -> Result<Ending> {
     first.state(Tone::Held, format!("works, token {token}"));
     write(&first, &storage, &report, token, "monday", true)?;
     first.state(Tone::Over, "frozen");
+
     old.stop().await;
     locks.state(Tone::Over, "its disk is lost");
 
+    // A plain copy issues the same tokens again. A restore skips past them.
     let directory = match kind {
         Backup::Copy => saved,
         Backup::Snapshot => restore(saved, restored)?,
     };
     let (new, client) = serve(&directory).await?;
     locks.state(Tone::Plain, "resumes from the backup");
+
     let newer = take_lock(&client).await?;
     second.state(Tone::Held, format!("works, token {newer}"));
     write(&second, &storage, &report, newer, "tuesday", true)?;
+
     first.state(Tone::Held, "wakes up, resumes");
     write(&first, &storage, &report, token, "monday", false)?;
     new.stop().await;

@@ -17,23 +17,32 @@ story!("sick-instance", list_in_a_file(), registry());
 const ORDERS: usize = 30;
 const NAMES: [&str; 3] = ["server 1", "server 2", "server 3"];
 
+/// The shop has a fixed list of servers, so it keeps calling one that only returns errors.
 async fn list_in_a_file(stage: Stage) -> Result<Ending> {
-    let (shop, servers) = (stage.lane("shop"), start_servers(&stage).await?);
+    let shop = stage.lane("shop");
+    let servers = start_servers(&stage).await?;
+
     let file = stage.directory().join("servers.txt");
     std::fs::write(
         &file,
         servers.iter().map(|server| format!("127.0.0.1:{}\n", server.port)).collect::<String>(),
     )?;
     shop.mark(Tone::Plain, "has a list of 3 servers");
+
     servers[2].falls_ill();
     stage.lane(NAMES[2]).state(Tone::Over, "has lost its database");
     let list = std::fs::read_to_string(&file)?;
     order_all(&stage, &list.lines().map(str::to_owned).collect::<Vec<_>>()).await
 }
 
+/// The registry checks the servers' health, and the shop follows its list. So a sick server drops
+/// out before the orders are sent.
 async fn registry(stage: Stage) -> Result<Ending> {
-    let (shop, servers) = (stage.lane("shop"), start_servers(&stage).await?);
-    let (registry, mut registered) = (stage.client().registry(), Vec::new());
+    let shop = stage.lane("shop");
+    let servers = start_servers(&stage).await?;
+
+    let registry = stage.client().registry();
+    let mut registered = Vec::new();
     for (name, server) in NAMES.iter().zip(&servers) {
         let check = ServiceCheck::http("/health")
             .interval(Duration::from_secs(1))
@@ -42,15 +51,18 @@ async fn registry(stage: Stage) -> Result<Ending> {
             registry.register("invoices", *name, "127.0.0.1", server.port).check(check).await?,
         );
     }
+
     let mut list = registry.follow("invoices").await?;
     until_there_are(3, &mut list).await?;
     shop.mark(Tone::Plain, "gets 3 addresses");
+
     servers[2].falls_ill();
     stage.lane(NAMES[2]).state(Tone::Over, "has lost its database");
     let since = Instant::now();
     until_there_are(2, &mut list).await?;
     let noticed = since.elapsed();
     shop.mark(Tone::Done, "learns: one is sick");
+
     let addresses: Vec<String> =
         list.now().instances.iter().map(|server| server.authority()).collect();
     Ok(order_all(&stage, &addresses).await?.number("noticed after, ms", noticed.as_millis()))
@@ -82,11 +94,11 @@ async fn order_all(stage: &Stage, addresses: &[String]) -> Result<Ending> {
         );
     }
     let missing = ORDERS as u64 - made.iter().sum::<u64>();
-    let says = match missing {
+    let summary = match missing {
         0 => "Only healthy servers are asked, and every invoice is made.",
         _ => "Every third order ends with an error until the file is corrected.",
     };
-    Ok(Ending::new(missing, says).number("errors", missing))
+    Ok(Ending::new(missing, summary).number("errors", missing))
 }
 
 /// A small web server.
@@ -105,9 +117,10 @@ async fn start_servers(stage: &Stage) -> Result<Vec<Invoices>> {
     let mut servers = Vec::new();
     for name in NAMES {
         stage.lane(name);
-        let (listener, is_sick) =
-            (TcpListener::bind("127.0.0.1:0").await?, Arc::new(AtomicBool::new(false)));
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let is_sick = Arc::new(AtomicBool::new(false));
         servers.push(Invoices { port: listener.local_addr()?.port(), is_sick: is_sick.clone() });
+
         tokio::spawn(async move {
             while let Ok((mut caller, _)) = listener.accept().await {
                 let status = if is_sick.load(Ordering::SeqCst) {

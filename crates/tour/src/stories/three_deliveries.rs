@@ -34,8 +34,11 @@ enum Fate {
     AcknowledgementLost,
 }
 
+/// Sends a credit of 1 € to each account over a lossy network, then counts the accounts that got
+/// none or two.
 async fn play(stage: Stage, delivers: Delivers) -> Result<Ending> {
     let [queue, network, bank] = ["queue", "network", "bank"].map(|name| stage.lane(name));
+
     let credits = stage.client().queue("credits");
     for hundred in 0..MESSAGES / 100 {
         credits
@@ -45,7 +48,7 @@ async fn play(stage: Stage, delivers: Delivers) -> Result<Ending> {
     queue.sends(&bank, Tone::Plain, format!("{MESSAGES} messages: 1 € each"));
     let fates = send_all(stage.client(), &credits, delivers).await?;
 
-    let count = |fate| fates.iter().filter(|it| **it == fate).count();
+    let count = |fate| fates.iter().filter(|other| **other == fate).count();
     network.mark(Tone::Over, format!("loses {} messages", count(Fate::Lost)));
     network
         .mark(Tone::Over, format!("loses {} acknowledgements", count(Fate::AcknowledgementLost)));
@@ -58,6 +61,7 @@ async fn play(stage: Stage, delivers: Delivers) -> Result<Ending> {
         ),
     }
 
+    // An account that was never credited has no counter.
     let request = v1::CounterListRequest {
         prefix: "balance/".to_owned(),
         limit: Some(1_000),
@@ -66,10 +70,9 @@ async fn play(stage: Stage, delivers: Delivers) -> Result<Ending> {
     let balances = stage.client().read(request).await?.counters;
     let missing = MESSAGES - balances.len() as u64;
     let twice = balances.iter().filter(|balance| balance.value > 1).count() as u64;
-    bank.mark(
-        Tone::Plain,
-        format!("books {} credits", balances.iter().map(|balance| balance.value).sum::<i64>()),
-    );
+    let total: i64 = balances.iter().map(|balance| balance.value).sum();
+    bank.mark(Tone::Plain, format!("books {total} credits"));
+
     let (tone, result) = match (missing, twice) {
         (0, 0) => (Tone::Done, format!("{MESSAGES} people have 1 €")),
         (0, _) => (Tone::Wrong, format!("{twice} people have 2 €")),
@@ -102,19 +105,24 @@ async fn send_all(client: &Client, queue: &Queue, delivers: Delivers) -> Result<
     Ok(fates)
 }
 
+/// Carries one message over the simulated network, and books its credit if it arrives.
 async fn deliver(client: Client, job: Delivery, delivers: Delivers) -> Result<Fate> {
+    // On the first attempt, one message in ten is lost, and so is one acknowledgement in ten.
     let account = String::from_utf8_lossy(job.payload()).into_owned();
     let fate = match account.chars().last() {
         Some('3') if job.attempt() == 1 => Fate::Lost,
         Some('7') if job.attempt() == 1 => Fate::AcknowledgementLost,
         _ => Fate::Delivered,
     };
+
+    // Acknowledging before the work means that the queue never sends the message again.
     if delivers == Delivers::AtMostOnce {
         job.ack().await?;
     }
     if fate == Fate::Lost {
         return Ok(fate);
     }
+
     let credit = Step::add(format!("balance/{account}"), 1);
     let credit = match delivers {
         Delivers::EffectOnce => {
@@ -123,6 +131,8 @@ async fn deliver(client: Client, job: Delivery, delivers: Delivers) -> Result<Fa
         _ => credit,
     };
     client.transaction().then(credit).await?;
+
+    // Acknowledging after the work means that either kind of loss causes a redelivery.
     if delivers != Delivers::AtMostOnce && fate == Fate::Delivered {
         match job.ack().await {
             // The acknowledgement came too late: the queue has already redelivered the message.

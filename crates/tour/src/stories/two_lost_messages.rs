@@ -6,15 +6,25 @@ use tenure_client::{Client, Step};
 
 use crate::{Ending, Lane, Stage, Tone};
 
-story!("two-lost-messages", play(true, false), play(false, false), play(true, true));
+story!("two-lost-messages", play(Retry::WithoutKey), play(Retry::Never), play(Retry::WithKey));
 
-async fn play(stage: Stage, sends_again: bool, has_key: bool) -> Result<Ending> {
+/// Whether the shop sends a refund again when it gets no response.
+#[derive(Clone, Copy, PartialEq)]
+enum Retry {
+    Never,
+    WithoutKey,
+    WithKey,
+}
+
+/// Ann's refund is lost, and so is the acknowledgement of Bob's. The shop cannot tell the two cases
+/// apart, so it must treat them alike.
+async fn play(stage: Stage, retry: Retry) -> Result<Ending> {
     let shop = stage.lane("shop");
     let [ann, bob] = [("ann", "Ann's bank"), ("bob", "Bob's bank")].map(|(account, name)| Bank {
         account,
         lane: stage.lane(name),
         client: stage.client().clone(),
-        has_key,
+        has_key: retry == Retry::WithKey,
     });
 
     shop.sends(&ann.lane, Tone::Plain, "refund 10 €");
@@ -24,17 +34,18 @@ async fn play(stage: Stage, sends_again: bool, has_key: bool) -> Result<Ending> 
     bob.lane.mark(Tone::Over, "its acknowledgement is lost");
     shop.state(Tone::Waiting, "no response from either");
 
-    if sends_again {
+    if retry == Retry::Never {
+        shop.state(Tone::Over, "gives up on both");
+    } else {
         for bank in [&ann, &bob] {
             shop.sends(&bank.lane, Tone::Plain, "refund 10 €, again");
             bank.book().await?;
         }
-    } else {
-        shop.state(Tone::Over, "gives up on both");
     }
 
-    let (ann, bob) = (ann.balance().await?, bob.balance().await?);
-    let says = match (ann, bob) {
+    let ann = ann.balance().await?;
+    let bob = bob.balance().await?;
+    let summary = match (ann, bob) {
         (10, 10) => {
             "Both have their 10 €, although the shop still cannot tell which message was lost."
         }
@@ -42,7 +53,7 @@ async fn play(stage: Stage, sends_again: bool, has_key: bool) -> Result<Ending> 
         _ => "Ann has her 10 €, and Bob has 20 €.",
     };
     let damage = [ann, bob].into_iter().filter(|balance| *balance != 10).count() as u64;
-    Ok(Ending::new(damage, says)
+    Ok(Ending::new(damage, summary)
         .number("Ann has", format!("{ann} €"))
         .number("Bob has", format!("{bob} €")))
 }
@@ -58,13 +69,14 @@ impl Bank {
     /// Records a received refund.
     async fn book(&self) -> Result<()> {
         let credit = Step::add(self.account, 10);
-        let credit = match self.has_key {
-            true => Step::once(
+        let credit = if self.has_key {
+            Step::once(
                 &self.client.idempotent(""),
                 &format!("refund=7,to={}", self.account),
                 [credit],
-            ),
-            false => credit,
+            )
+        } else {
+            credit
         };
         let done = self.client.transaction().then(credit).await?.replies;
         let (tone, does) = match done.first().and_then(|done| done.reply.as_ref()) {

@@ -14,6 +14,8 @@ story!("welcome-mail", play(false), play(true));
 /// minimum.
 const LEASE: Duration = Duration::from_secs(1);
 
+/// A worker sends a mail and dies before it acknowledges the job, so another worker repeats it.
+/// With a key, the mail service recognizes the repeat.
 async fn play(stage: Stage, has_key: bool) -> Result<Ending> {
     let [first, second, mailer] =
         ["worker 1", "worker 2", "mail service"].map(|name| stage.lane(name));
@@ -23,17 +25,17 @@ async fn play(stage: Stage, has_key: bool) -> Result<Ending> {
     let dying = Worker { lane: first.clone(), mailer: mailer.clone(), has_key, dies: true };
     stage.process(|client| async move { dying.work(&client).await }).await?;
     first.state(Tone::Over, "dead");
+
     second.state(Tone::Waiting, "waits for a job");
-    Worker { lane: second, mailer: mailer.clone(), has_key, dies: false }
-        .work(stage.client())
-        .await?;
+    let survivor = Worker { lane: second, mailer: mailer.clone(), has_key, dies: false };
+    survivor.work(stage.client()).await?;
 
     let mails = mailer.sent.lock().unwrap_or_else(PoisonError::into_inner).len() as u64;
-    let says = match mails {
+    let summary = match mails {
         1 => "Ada got one welcome mail, although two workers asked for it.",
         _ => "Ada got two welcome mails.",
     };
-    Ok(Ending::new(mails.abs_diff(1), says).number("mails to Ada", mails))
+    Ok(Ending::new(mails.abs_diff(1), summary).number("mails to Ada", mails))
 }
 
 struct Worker {
@@ -45,6 +47,7 @@ struct Worker {
 }
 
 impl Worker {
+    /// Receives the job and sends its mail. A worker that `dies` stops before it records that.
     async fn work(&self, client: &Client) -> Result<()> {
         // Only the worker that dies needs a short lease, so that its death is noticed soon.
         let lease = if self.dies { LEASE } else { 30 * LEASE };
@@ -52,12 +55,15 @@ impl Worker {
             client.queue("welcome").receive().visibility(lease).wait(Duration::from_secs(20));
         let job = receive.await?.pop().context("the job does not come")?;
         self.lane.state(Tone::Held, format!("job: welcome Ada, try {}", job.attempt()));
+
+        // Every attempt has the same effect key, so the mail service can drop a duplicate.
         let attempt = if self.has_key { Some(begin(client, lease).await?) } else { None };
         self.lane.sends(&self.mailer.lane, Tone::Plain, "mail to Ada");
         self.mailer.send(attempt.as_ref().map(Attempt::effect_key));
         if self.dies {
             return Ok(());
         }
+
         if let Some(attempt) = attempt {
             attempt.complete(&StoredResult::new("sent")).await?;
         }

@@ -15,7 +15,8 @@ story!(
 /// Runs the story with three idempotency keys: for the order, for its retry, and for a second
 /// purchase.
 async fn play(stage: Stage, keys: [&str; 3]) -> Result<Ending> {
-    let (phone, shop) = (stage.lane("Ada's phone"), stage.lane("shop"));
+    let phone = stage.lane("Ada's phone");
+    let shop = stage.lane("shop");
     let books = stage.client().counter("books/ada");
     let orders = stage.client().idempotent("ada POST /orders");
     let sell = async || {
@@ -30,17 +31,20 @@ async fn play(stage: Stage, keys: [&str; 3]) -> Result<Ending> {
     ];
     for ((action, is_purchase), key) in requests.into_iter().zip(keys) {
         phone.sends(&shop, Tone::Plain, action);
-        let ran = orders.run(key, |_| sell()).await?;
-        let tone = if ran.replayed == is_purchase { Tone::Wrong } else { Tone::Done };
-        let does = if ran.replayed { "known, sells nothing" } else { "new, sells a book" };
-        shop.mark(tone, format!("{key}: {does}"));
+        let outcome = orders.run(key, |_| sell()).await?;
+
+        // A purchase must sell a book, and a retry must be replayed.
+        let is_wrong = outcome.replayed == is_purchase;
+        let tone = if is_wrong { Tone::Wrong } else { Tone::Done };
+        let effect = if outcome.replayed { "known, sells nothing" } else { "new, sells a book" };
+        shop.mark(tone, format!("{key}: {effect}"));
         if action == "orders a book" {
             shop.mark(Tone::Over, "the response is lost");
         }
     }
 
     let sold = books.get().await?.map_or(0, |books| books.value);
-    let says = match sold {
+    let summary = match sold {
         2 => "Ada wanted two books. She paid for two and gets two.",
         3.. => "Ada wanted two books and paid for three.",
         _ => {
@@ -48,5 +52,5 @@ async fn play(stage: Stage, keys: [&str; 3]) -> Result<Ending> {
              orders."
         }
     };
-    Ok(Ending::new(sold.abs_diff(2), says).number("books wanted", 2).number("books sold", sold))
+    Ok(Ending::new(sold.abs_diff(2), summary).number("books wanted", 2).number("books sold", sold))
 }
