@@ -44,8 +44,10 @@ const SETUPS: [Setup; 4] = [
     Setup { name: "TLS and users", tls: true, users: true },
 ];
 
+/// Measures puts in each setup, from one client and from many, and prints the best rounds.
 pub(crate) async fn run(args: AccessArgs) -> Result<()> {
     let program = args.tenure.program()?;
+
     let mut best: [Option<(RunStats, RunStats)>; SETUPS.len()] = Default::default();
     for round in 0..args.rounds.max(1) {
         for (setup, best) in SETUPS.iter().zip(&mut best) {
@@ -57,20 +59,23 @@ pub(crate) async fn run(args: AccessArgs) -> Result<()> {
                 round + 1,
                 setup.name
             );
-            if best
+
+            let is_cheapest = best
                 .as_ref()
-                .is_none_or(|(_, before)| many.server_us_per_op() < before.server_us_per_op())
-            {
+                .is_none_or(|(_, previous)| many.server_us_per_op() < previous.server_us_per_op());
+            if is_cheapest {
                 *best = Some((one, many));
             }
         }
     }
+
     println!(
         "| setup | put p50 ms, 1 client | puts/s, {CLIENTS} clients | p50 ms | server us/put |"
     );
     println!("|---|---|---|---|---|");
     for (setup, (one, many)) in SETUPS.iter().zip(best.iter().flatten()) {
-        let (rate, cost) = (many.rate(), many.server_us_per_op());
+        let rate = many.rate();
+        let cost = many.server_us_per_op();
         println!(
             "| {} | {:.2} | {rate:.0} | {:.2} | {cost:.1} |",
             setup.name,
@@ -81,18 +86,23 @@ pub(crate) async fn run(args: AccessArgs) -> Result<()> {
     Ok(())
 }
 
+/// Starts a server with the setup's TLS and users, and waits until it accepts writes.
 async fn serve(program: &Path, setup: Setup) -> Result<Server> {
-    let (directory, port) = (Directory::new("access")?, free_port()?);
+    let directory = Directory::new("access")?;
+    let port = free_port()?;
     let password = directory.path().join("password");
     std::fs::write(&password, PASSWORD)?;
+
     let mut command = Command::new(program);
     command
         .args(["serve", "--listen", &format!("127.0.0.1:{port}"), "--data-dir"])
         .arg(directory.path().join("data"));
     command.args(setup.tls.then_some("--auto-tls"));
     let server = Server::launch("tenure", command, directory, port).await?;
+
     // Wait until the new member has become leader.
     Client::with_options(endpoint(&server, setup), options(setup, false))?.put("ready", "").await?;
+
     if setup.users {
         let file = password.display().to_string();
         for words in [
@@ -104,12 +114,13 @@ async fn serve(program: &Path, setup: Setup) -> Result<Server> {
         ] {
             let mut command = Command::new(program);
             command.arg("--endpoints").arg(endpoint(&server, setup)[0].as_str()).args(words);
-            let done = command.args(setup.tls.then_some("--insecure-skip-tls-verify")).output()?;
+            let output =
+                command.args(setup.tls.then_some("--insecure-skip-tls-verify")).output()?;
             ensure!(
-                done.status.success(),
+                output.status.success(),
                 "tenure {}: {}",
                 words.join(" "),
-                String::from_utf8_lossy(&done.stderr)
+                String::from_utf8_lossy(&output.stderr)
             );
         }
     }

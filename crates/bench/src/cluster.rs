@@ -149,14 +149,14 @@ impl Cluster {
             Kind::Tenure => self.admit_to_tenure(programs, leader, &address).await?,
             Kind::Etcd => self.admit_to_etcd(leader, &address).await?,
         };
+
         self.members.push(Member::spawn(self.kind, programs, address, flags)?);
         self.wait_for_newest(leader, learner).await?;
         let took = began.elapsed();
+
         // Check that the new member really has the data.
-        let (newest, old) = (
-            count(&self.endpoint(self.members.len() - 1)).await?,
-            count(&self.endpoint(leader)).await?,
-        );
+        let newest = count(&self.endpoint(self.members.len() - 1)).await?;
+        let old = count(&self.endpoint(leader)).await?;
         ensure!(newest == old, "the new member has {newest} keys and not {old}");
         Ok(took)
     }
@@ -188,12 +188,15 @@ impl Cluster {
         Ok((began, None, vec!["--join".to_owned(), token.to_owned()]))
     }
 
+    /// Adds a learner to etcd. Returns when the successful request began, the learner's id, and the
+    /// flags to start it with.
     async fn admit_to_etcd(&self, leader: usize, address: &MemberAddress) -> Result<Admission> {
         let request = pb::MemberAddRequest {
             peer_ur_ls: vec![format!("http://{}", address.peer())],
             is_learner: true,
         };
         let first = Instant::now();
+
         // A new etcd cluster rejects the request for a few seconds, until its members have been up
         // long enough.
         let (began, response) = loop {
@@ -204,6 +207,7 @@ impl Cluster {
                 Err(_) => tokio::time::sleep(Duration::from_millis(200)).await,
             }
         };
+
         let mut all: Vec<MemberAddress> =
             self.members.iter().map(|p| p.address().clone()).collect();
         all.push(address.clone());
@@ -212,16 +216,22 @@ impl Cluster {
         Ok((began, Some(response.member.context("no member in the response")?.id), flags))
     }
 
+    /// Waits until the newest member votes and has caught up. `to_promote` is its id if it is an
+    /// etcd learner, which needs an explicit promotion.
     async fn wait_for_newest(&mut self, leader: usize, mut to_promote: Option<u64>) -> Result<()> {
-        let (began, limit) = (Instant::now(), 10 * CATCH_UP_TIMEOUT);
+        let began = Instant::now();
+        let limit = 10 * CATCH_UP_TIMEOUT;
         let leader = self.endpoint(leader);
         let newest = self.members.last_mut().context("no member")?;
+
         while began.elapsed() < limit {
             newest.check()?;
+
             // Compare with the leader's index from a moment ago: under load, the new member never
             // has the very latest entry.
             let goal = status(&leader).await.map(|s| s.raft_index);
             tokio::time::sleep(POLL_INTERVAL).await;
+
             if let Some(id) = to_promote {
                 // etcd refuses the promotion until the learner has nearly caught up.
                 let request = pb::MemberPromoteRequest { id };

@@ -49,29 +49,36 @@ const CELLS: [(RequestKind, usize, &str); 4] = [
     (RequestKind::KeyedPost, 64, "POST with a key, 64 clients"),
 ];
 
+/// Measures each workload through each proxy, in alternating rounds, and prints the medians.
 pub(crate) async fn run(args: GateArgs) -> Result<()> {
     let tenure = args.tenure.program()?;
-    let application = nginx("application", None, false).await?;
+    let application = nginx("application", None, Connections::New).await?;
     println!(
         "| work | proxy | requests/s | p50 ms | p99 ms | proxy us/request | per proxy CPU s | gate \
          / this |"
     );
     println!("|---|---|---|---|---|---|---|---|");
+
     for (work, clients, name) in CELLS.into_iter().filter(|(.., name)| name.contains(&args.only)) {
-        let proxies = &["tenure gate", "nginx", "nginx, new connections"]
-            [..2 + usize::from(work == RequestKind::KeyedPost)];
+        let proxies: &[&str] = if work == RequestKind::KeyedPost {
+            &["tenure gate", "nginx", "nginx, new connections"]
+        } else {
+            &["tenure gate", "nginx"]
+        };
+
         let mut results: Vec<_> = proxies.iter().map(|_| Rounds::default()).collect();
         for _ in 0..args.rounds {
             for (proxy, rounds) in proxies.iter().zip(&mut results) {
                 let server = match *proxy {
                     "tenure gate" => gate(&tenure, application.port).await?,
-                    _ => nginx("nginx", Some(application.port), *proxy == "nginx").await?,
+                    "nginx" => nginx("nginx", Some(application.port), Connections::Reused).await?,
+                    _ => nginx("nginx", Some(application.port), Connections::New).await?,
                 };
-                rounds.add(
-                    measure(&server, work, clients, args.duration).await?.printed(proxy, name),
-                )?;
+                let stats = measure(&server, work, clients, args.duration).await?;
+                rounds.add(stats.printed(proxy, name))?;
             }
         }
+
         for (proxy, rounds) in proxies.iter().zip(&results) {
             println!("| {name} | {proxy} | {} |", rounds.cells(results.first()));
         }
@@ -79,11 +86,23 @@ pub(crate) async fn run(args: GateArgs) -> Result<()> {
     Ok(())
 }
 
-/// Starts an nginx that either responds directly or proxies everything to `upstream`. With
-/// `reuses`, it keeps its upstream connections open.
-async fn nginx(name: &'static str, upstream: Option<u16>, reuses: bool) -> Result<Server> {
+/// Whether nginx keeps its upstream connections open between requests.
+#[derive(Clone, Copy, PartialEq)]
+enum Connections {
+    Reused,
+    New,
+}
+
+/// Starts an nginx that either responds directly or proxies everything to `upstream`.
+async fn nginx(
+    name: &'static str,
+    upstream: Option<u16>,
+    connections: Connections,
+) -> Result<Server> {
     let program = find("nginx").context("nginx is not installed: apt-get install nginx-light")?;
-    let (directory, port) = (Directory::new(name)?, free_port()?);
+    let directory = Directory::new(name)?;
+    let port = free_port()?;
+
     let location = match upstream {
         None => "return 200 \"done\\n\";".to_owned(),
         Some(_) => {
@@ -91,10 +110,11 @@ async fn nginx(name: &'static str, upstream: Option<u16>, reuses: bool) -> Resul
                 .to_owned()
         }
     };
-    let idle = if reuses { "keepalive 64;" } else { "" };
+    let idle = if connections == Connections::Reused { "keepalive 64;" } else { "" };
     let upstream = upstream.map_or_else(String::new, |port| {
         format!("upstream app {{ server 127.0.0.1:{port}; {idle} }}")
     });
+
     let mut config = String::new();
     write!(
         config,
@@ -108,13 +128,16 @@ async fn nginx(name: &'static str, upstream: Option<u16>, reuses: bool) -> Resul
     )?;
     let file = directory.path().join("nginx.conf");
     std::fs::write(&file, config)?;
+
     let mut command = Command::new(program);
     command.arg("-p").arg(directory.path()).arg("-c").arg(&file);
     Server::launch(name, command, directory, port).await
 }
 
 async fn gate(program: &PathBuf, upstream: u16) -> Result<Server> {
-    let (directory, port) = (Directory::new("gate")?, free_port()?);
+    let directory = Directory::new("gate")?;
+    let port = free_port()?;
+
     let mut command = Command::new(program);
     command.args([
         "gate",

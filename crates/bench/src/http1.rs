@@ -23,8 +23,11 @@ impl HttpStream {
 
     /// Reads a request or a response with a `Content-Length`. Returns its first line and its body.
     pub(crate) async fn read(&mut self) -> Result<(String, Vec<u8>)> {
-        let (mut first, mut line, mut length) = (String::new(), String::new(), 0);
+        let mut first = String::new();
         self.0.read_line(&mut first).await?;
+
+        let mut line = String::new();
+        let mut length = 0;
         while line != "\r\n" {
             line.clear();
             ensure!(self.0.read_line(&mut line).await? > 0, "the connection was closed");
@@ -34,6 +37,7 @@ impl HttpStream {
                 length = value.trim().parse()?;
             }
         }
+
         let mut body = vec![0; length];
         self.0.read_exact(&mut body).await?;
         Ok((first, body))

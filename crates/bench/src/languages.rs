@@ -41,6 +41,7 @@ struct Measurement {
     p50_ms: f64,
 }
 
+/// Runs each language's benchmark program against new servers, and prints a row for each call.
 pub(crate) async fn run(args: LanguagesArgs) -> Result<()> {
     let program = args.tenure.program()?;
     println!(
@@ -48,10 +49,12 @@ pub(crate) async fn run(args: LanguagesArgs) -> Result<()> {
          Redis, p50 ms |"
     );
     println!("|---|---|---|---|---|---|---|---|");
+
     for (language, command) in &args.programs {
         for &clients in &args.clients {
             let tenure = Server::start(Engine::Tenure, &program).await?;
             let redis = Server::start(Engine::Redis, &program).await?;
+
             let line = format!(
                 "exec {command} --tenure 127.0.0.1:{} --redis 127.0.0.1:{} --clients {clients} \
                  --seconds {}",
@@ -59,21 +62,26 @@ pub(crate) async fn run(args: LanguagesArgs) -> Result<()> {
                 redis.port,
                 args.duration.as_secs().max(1)
             );
-            let done = Command::new("sh").args(["-c", &line]).output()?;
-            let stdout = String::from_utf8_lossy(&done.stdout);
+            let output = Command::new("sh").args(["-c", &line]).output()?;
+            let stdout = String::from_utf8_lossy(&output.stdout);
             ensure!(
-                done.status.success(),
+                output.status.success(),
                 "{line}: {}{stdout}",
-                String::from_utf8_lossy(&done.stderr)
+                String::from_utf8_lossy(&output.stderr)
             );
-            let measured: Vec<Measurement> = stdout
+
+            // The program prints a line of JSON for each server and call.
+            let measurements: Vec<Measurement> = stdout
                 .lines()
                 .map(serde_json::from_str)
                 .collect::<Result<_, _>>()
                 .with_context(|| line.clone())?;
+
             for work in ["put", "lock", "once", "get"] {
-                let of = |peer: &str| measured.iter().find(|it| it.peer == peer && it.work == work);
-                let (Some(ours), Some(theirs)) = (of("tenure"), of("redis")) else {
+                let find = |peer: &str| {
+                    measurements.iter().find(|row| row.peer == peer && row.work == work)
+                };
+                let (Some(ours), Some(theirs)) = (find("tenure"), find("redis")) else {
                     anyhow::bail!("{line}: it did not measure each {work}: {stdout}")
                 };
                 println!(

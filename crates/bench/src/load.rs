@@ -81,57 +81,76 @@ async fn closed_loop_during<C: Load, T>(
     let measuring = Arc::new(AtomicBool::new(false));
     let stop = Arc::new(AtomicBool::new(false));
     let mut tasks = Vec::new();
-    for mut client in clients {
-        let (measuring, stop) = (measuring.clone(), stop.clone());
-        tasks.push(tokio::spawn(async move {
-            let (mut latencies, mut errors) = (Histogram::new(), 0u64);
-            let mut last_error = None;
-            while !stop.load(Ordering::Relaxed) {
-                let began = Instant::now();
-                match client.operate().await {
-                    Ok(()) if measuring.load(Ordering::Relaxed) => latencies.add(began.elapsed()),
-                    Ok(()) => {}
-                    Err(e) => {
-                        errors += 1;
-                        last_error = Some(e);
-                        // Back off, so that a rejected client does not take CPU time from the
-                        // server.
-                        tokio::time::sleep(Duration::from_millis(5)).await;
-                    }
-                }
-            }
-            (latencies, errors, last_error)
-        }));
+    for client in clients {
+        tasks.push(tokio::spawn(run_client(client, measuring.clone(), stop.clone())));
     }
-    tokio::time::sleep((target.duration / 5).min(Duration::from_millis(500))).await;
+
+    let warm_up = (target.duration / 5).min(Duration::from_millis(500));
+    tokio::time::sleep(warm_up).await;
+
     let window = Window::open(&target.pids)?;
     measuring.store(true, Ordering::Relaxed);
-    let done = work.await;
+    let output = work.await;
     measuring.store(false, Ordering::Relaxed);
     let mut stats = window.close(Histogram::new(), 0, 0)?;
     stop.store(true, Ordering::Relaxed);
-    let (mut least, mut most) = (u64::MAX, 0);
-    let mut last = None;
+
+    // Add up the clients. The fewest and most operations of any client show how fair the server is.
+    let mut fewest = u64::MAX;
+    let mut most = 0;
+    let mut last_error = None;
     for task in tasks {
-        let (latencies, errors, last_error) = task.await?;
-        stats.latencies.merge(&latencies);
-        stats.errors += errors;
-        least = least.min(latencies.count());
-        most = most.max(latencies.count());
-        match last_error {
-            Some(e) if latencies.count() == 0 => {
-                return Err(e.context("a client never got a response"));
+        let client = task.await?;
+        let operations = client.latencies.count();
+        stats.latencies.merge(&client.latencies);
+        stats.errors += client.errors;
+        fewest = fewest.min(operations);
+        most = most.max(operations);
+
+        if let Some(error) = client.last_error {
+            if operations == 0 {
+                return Err(error.context("a client never got a response"));
             }
-            Some(e) => last = Some(e),
-            None => {}
+            last_error = Some(error);
         }
     }
-    if let Some(e) = last {
-        eprintln!("{} operations failed, the last one by: {e:#}", stats.errors);
+
+    if let Some(error) = last_error {
+        eprintln!("{} operations failed, the last one by: {error:#}", stats.errors);
     }
     stats.operations = stats.latencies.count();
-    stats.fairness = Some((most, least));
-    Ok((stats, done))
+    stats.fairness = Some((most, fewest));
+    Ok((stats, output))
+}
+
+struct ClientStats {
+    latencies: Histogram,
+    errors: u64,
+    last_error: Option<anyhow::Error>,
+}
+
+/// Repeats the client's operation until `stop` is set. Latencies count only while `measuring` is
+/// set, but errors always count.
+async fn run_client(
+    mut client: impl Load,
+    measuring: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
+) -> ClientStats {
+    let mut stats = ClientStats { latencies: Histogram::new(), errors: 0, last_error: None };
+    while !stop.load(Ordering::Relaxed) {
+        let began = Instant::now();
+        match client.operate().await {
+            Ok(()) if measuring.load(Ordering::Relaxed) => stats.latencies.add(began.elapsed()),
+            Ok(()) => {}
+            Err(error) => {
+                stats.errors += 1;
+                stats.last_error = Some(error);
+                // Back off, so that a rejected client does not take CPU time from the server.
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        }
+    }
+    stats
 }
 
 struct PutClient {
@@ -302,7 +321,10 @@ impl RecipeMutex {
         format!("{}/{:x}", self.prefix, self.lease)
     }
 
+    /// Locks as etcd's Go client does: each contender creates a key under the prefix, and the
+    /// oldest key owns the lock.
     async fn lock(&mut self) -> Result<()> {
+        // One transaction creates our key, or reads it if it exists, and finds the oldest key.
         let mine: Bytes = self.my_key().into();
         let absent = pb::Compare {
             result: pb::compare::CompareResult::Equal as i32,
@@ -314,7 +336,7 @@ impl RecipeMutex {
         let range = |request| pb::RequestOp {
             request: Some(pb::request_op::Request::RequestRange(request)),
         };
-        let first = pb::RangeRequest {
+        let oldest = pb::RangeRequest {
             key: self.prefix.clone().into(),
             range_end: prefix_end(&self.prefix),
             sort_order: pb::range_request::SortOrder::Ascend as i32,
@@ -324,13 +346,15 @@ impl RecipeMutex {
         };
         let txn = pb::TxnRequest {
             compare: vec![absent],
-            success: vec![put_op(mine.clone(), Bytes::new(), self.lease), range(first.clone())],
+            success: vec![put_op(mine.clone(), Bytes::new(), self.lease), range(oldest.clone())],
             failure: vec![
                 range(pb::RangeRequest { key: mine.clone(), ..Default::default() }),
-                range(first),
+                range(oldest),
             ],
         };
         let response = self.rpc.unary(&txn).await?;
+
+        // The revision that created our key is our position in the queue.
         let mut my_revision = response.header.as_ref().context("no header")?.revision;
         let ranges: Vec<_> = response
             .responses
@@ -343,11 +367,13 @@ impl RecipeMutex {
         if !response.succeeded {
             my_revision = ranges[0].kvs[0].create_revision;
         }
+
         let owner = ranges.last().context("no owner range")?;
         if owner.kvs.is_empty() || owner.kvs[0].create_revision == my_revision {
             return Ok(());
         }
         self.wait_for_predecessors(my_revision).await?;
+
         // Like etcd's Go client, check that the lease did not expire during the wait.
         let response =
             self.rpc.unary(&pb::RangeRequest { key: mine, ..Default::default() }).await?;
@@ -394,15 +420,25 @@ impl Load for RecipeMutex {
     }
 }
 
-/// Measures lock acquire and release using the recipe from etcd's Go client. With `shared`, all
-/// clients contend for one lock.
-pub(crate) async fn recipe_mutex(target: &Target, shared: bool) -> Result<RunStats> {
+/// Whether the clients compete for one lock, or each has its own.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Locks {
+    Shared,
+    PerClient,
+}
+
+/// Measures lock acquire and release using the recipe from etcd's Go client. With `Locks::Shared`,
+/// all clients contend for one lock.
+pub(crate) async fn recipe_mutex(target: &Target, locks: Locks) -> Result<RunStats> {
     let mut clients = Vec::new();
     for i in 0..target.clients {
         let mut rpc = Rpc::connect(target.endpoint(i)).await?;
         let lease = grant(&mut rpc, 60).await?;
-        let prefix =
-            if shared { "bench-mutex/hot".to_owned() } else { format!("bench-mutex/own{i}") };
+        let prefix = if locks == Locks::Shared {
+            "bench-mutex/hot".to_owned()
+        } else {
+            format!("bench-mutex/own{i}")
+        };
         clients.push(RecipeMutex { rpc, prefix, lease });
     }
     closed_loop(target, clients).await
@@ -473,33 +509,20 @@ pub(crate) async fn watch_fan_out(target: &Target, watchers: usize) -> Result<Ru
     let sent_at = Arc::new(AtomicU64::new(0));
     let goal = Arc::new(AtomicU64::new(u64::MAX));
     let hot: Bytes = "bench-watch/hot".into();
+
+    // Each connection has a task that counts its events, and wakes the writer at the `goal`.
     let mut tasks = Vec::new();
     let (stop, stopping) = tokio::sync::watch::channel(false);
-    for c in 0..connections {
-        let mut rpc = Rpc::connect(target.endpoint(c)).await?;
-        let mut stream = rpc.stream::<pb::WatchRequest>().await?;
-        let mine = watchers / connections + usize::from(c < watchers % connections);
-        for id in 0..mine {
-            stream.send(&create_watch(hot.clone(), Bytes::new(), 0, id as i64 + 1))?;
-        }
-        let mut created = 0;
-        while created < mine {
-            let response: pb::WatchResponse =
-                stream.receive.next().await?.context("the watch ended")?;
-            ensure!(
-                response.created && !response.canceled,
-                "a watch was refused: {}",
-                response.cancel_reason
-            );
-            created += 1;
-        }
-        let (received, all_received, sent_at, goal, mut stopping) = (
-            received.clone(),
-            all_received.clone(),
-            sent_at.clone(),
-            goal.clone(),
-            stopping.clone(),
-        );
+    for connection in 0..connections {
+        let mut rpc = Rpc::connect(target.endpoint(connection)).await?;
+        let share = watchers / connections + usize::from(connection < watchers % connections);
+        let stream = open_watches(&mut rpc, &hot, share).await?;
+
+        let received = received.clone();
+        let all_received = all_received.clone();
+        let sent_at = sent_at.clone();
+        let goal = goal.clone();
+        let mut stopping = stopping.clone();
         tasks.push(tokio::spawn(async move {
             // Keep both halves of the stream: if the sending half is dropped, the server ends the
             // watches.
@@ -511,14 +534,18 @@ pub(crate) async fn watch_fan_out(target: &Target, watchers: usize) -> Result<Ru
                     _ = stopping.changed() => return latencies,
                 };
                 let Ok(Some(_)) = message else { return latencies };
+
                 let delay = began.elapsed().as_nanos() as u64 - sent_at.load(Ordering::Relaxed);
                 latencies.add(Duration::from_nanos(delay));
-                if received.fetch_add(1, Ordering::Relaxed) + 1 >= goal.load(Ordering::Relaxed) {
+                let total = received.fetch_add(1, Ordering::Relaxed) + 1;
+                if total >= goal.load(Ordering::Relaxed) {
                     all_received.notify_one();
                 }
             }
         }));
     }
+
+    // Write the key, wait until every watcher has the event, and repeat.
     let mut rpc = Rpc::connect(target.endpoint(0)).await?;
     let value: Bytes = Rng::new(5).bytes(target.value_bytes).into();
     let window = Window::open(&target.pids)?;
@@ -530,12 +557,14 @@ pub(crate) async fn watch_fan_out(target: &Target, watchers: usize) -> Result<Ru
         let request =
             pb::PutRequest { key: hot.clone(), value: value.clone(), ..Default::default() };
         rpc.unary(&request).await?;
+
         while received.load(Ordering::Relaxed) < puts * watchers as u64 {
             tokio::time::timeout(Duration::from_secs(30), all_received.notified())
                 .await
                 .context("events were lost")?;
         }
     }
+
     let operations = received.load(Ordering::Relaxed);
     let mut stats = window.close(Histogram::new(), operations, 0)?;
     stop.send_replace(true);
@@ -543,6 +572,25 @@ pub(crate) async fn watch_fan_out(target: &Target, watchers: usize) -> Result<Ru
         stats.latencies.merge(&task.await?);
     }
     Ok(stats)
+}
+
+/// Opens a stream with `count` watches of `key`, and waits until the server has confirmed them.
+async fn open_watches(rpc: &mut Rpc, key: &Bytes, count: usize) -> Result<Stream> {
+    let mut stream = rpc.stream::<pb::WatchRequest>().await?;
+    for id in 0..count {
+        stream.send(&create_watch(key.clone(), Bytes::new(), 0, id as i64 + 1))?;
+    }
+
+    for _ in 0..count {
+        let response: pb::WatchResponse =
+            stream.receive.next().await?.context("the watch ended")?;
+        ensure!(
+            response.created && !response.canceled,
+            "a watch was refused: {}",
+            response.cancel_reason
+        );
+    }
+    Ok(stream)
 }
 
 /// Keeps `leases` leases alive over a few streams, renewing each every 20 s. Each keep-alive
@@ -554,33 +602,20 @@ pub(crate) async fn leases(target: &Target, leases: u64, ttl_seconds: i64) -> Re
     let stop = Arc::new(AtomicBool::new(false));
     let mut tasks = Vec::new();
     let ready = Arc::new(tokio::sync::Barrier::new(streams + 1));
-    for s in 0..streams as u64 {
-        let (endpoint, renewed, lost, stop, ready) = (
-            target.endpoint(s as usize).to_owned(),
-            renewed.clone(),
-            lost.clone(),
-            stop.clone(),
-            ready.clone(),
-        );
+
+    for stream in 0..streams {
+        let endpoint = target.endpoint(stream).to_owned();
+        let renewed = renewed.clone();
+        let lost = lost.clone();
+        let stop = stop.clone();
+        let ready = ready.clone();
         tasks.push(tokio::spawn(async move {
             let mut rpc = Rpc::connect(&endpoint).await?;
-            let mut ids = Vec::new();
-            let grants: Vec<_> = (0..leases / streams as u64).collect();
-            // Grant 32 leases concurrently, so that the setup does not take longer than the
-            // measurement.
-            for chunk in grants.chunks(32) {
-                let mut inflight = tokio::task::JoinSet::new();
-                for _ in chunk {
-                    let mut rpc = rpc.clone();
-                    inflight.spawn(async move { grant(&mut rpc, ttl_seconds).await });
-                }
-                while let Some(id) = inflight.join_next().await {
-                    ids.push(id??);
-                }
-            }
+            let ids = grant_many(&rpc, leases / streams as u64, ttl_seconds).await?;
             let Stream { mut send, mut receive } =
                 rpc.stream::<pb::LeaseKeepAliveRequest>().await?;
             ready.wait().await;
+
             let reader = tokio::spawn(async move {
                 while let Ok(Some(response)) = receive.next::<pb::LeaseKeepAliveResponse>().await {
                     renewed.fetch_add(1, Ordering::Relaxed);
@@ -589,13 +624,14 @@ pub(crate) async fn leases(target: &Target, leases: u64, ttl_seconds: i64) -> Re
                     }
                 }
             });
-            // Spread this stream's keep-alives over 20 s, in steps of 20 ms.
-            let per_step = (ids.len() / 1000).max(1);
-            let mut next = s as usize * 7 % ids.len().max(1);
+
+            // Spread this stream's keep-alives over 20 s, in 1,000 ticks of 20 ms.
+            let per_tick = (ids.len() / 1000).max(1);
+            let mut next = stream * 7 % ids.len().max(1);
             let mut ticks = tokio::time::interval(Duration::from_millis(20));
             while !stop.load(Ordering::Relaxed) {
                 ticks.tick().await;
-                for _ in 0..per_step {
+                for _ in 0..per_tick {
                     next = (next + 1) % ids.len();
                     send.send_data(frame(&pb::LeaseKeepAliveRequest { id: ids[next] }), false)?;
                 }
@@ -604,6 +640,8 @@ pub(crate) async fn leases(target: &Target, leases: u64, ttl_seconds: i64) -> Re
             anyhow::Ok(())
         }));
     }
+
+    // Measure once all streams have their leases and have been renewing for a second.
     ready.wait().await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     let before = renewed.load(Ordering::Relaxed);
@@ -611,9 +649,27 @@ pub(crate) async fn leases(target: &Target, leases: u64, ttl_seconds: i64) -> Re
     tokio::time::sleep(target.duration).await;
     let operations = renewed.load(Ordering::Relaxed) - before;
     let stats = window.close(Histogram::new(), operations, lost.load(Ordering::Relaxed))?;
+
     stop.store(true, Ordering::Relaxed);
     for task in tasks {
         task.await??;
     }
     Ok(stats)
+}
+
+/// Grants `count` leases, 32 at a time, so that the setup does not take longer than the
+/// measurement. Returns their ids.
+async fn grant_many(rpc: &Rpc, count: u64, ttl_seconds: i64) -> Result<Vec<i64>> {
+    let mut ids = Vec::new();
+    for first in (0..count).step_by(32) {
+        let mut inflight = tokio::task::JoinSet::new();
+        for _ in first..count.min(first + 32) {
+            let mut rpc = rpc.clone();
+            inflight.spawn(async move { grant(&mut rpc, ttl_seconds).await });
+        }
+        while let Some(id) = inflight.join_next().await {
+            ids.push(id??);
+        }
+    }
+    Ok(ids)
 }

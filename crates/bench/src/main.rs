@@ -189,6 +189,7 @@ async fn compare(args: CompareArgs) -> Result<()> {
     }
 }
 
+/// Runs one workload against servers that are already running, and prints its statistics.
 async fn run(args: RunArgs) -> Result<()> {
     let target = load::Target {
         endpoints: args.endpoints,
@@ -198,21 +199,24 @@ async fn run(args: RunArgs) -> Result<()> {
         value_bytes: args.value_bytes,
         keys: args.keys,
     };
+
+    // Reads need keys to find.
     if matches!(args.workload, Workload::Get | Workload::Range | Workload::NativeGet) {
         load::fill(target.endpoint(0), args.keys.max(10_000), args.value_bytes).await?;
     }
+
     let stats = match args.workload {
         Workload::Put => load::put(&target).await?,
         Workload::Get => load::get(&target).await?,
         Workload::Range => load::range(&target, 10_000).await?,
-        Workload::Mutex => load::recipe_mutex(&target, false).await?,
-        Workload::MutexHot => load::recipe_mutex(&target, true).await?,
+        Workload::Mutex => load::recipe_mutex(&target, load::Locks::PerClient).await?,
+        Workload::MutexHot => load::recipe_mutex(&target, load::Locks::Shared).await?,
         Workload::Watch => load::watch_fan_out(&target, args.clients).await?,
         Workload::Leases => load::leases(&target, args.clients as u64, 60).await?,
         Workload::NativePut => native::put(&target).await?,
         Workload::NativeGet => native::get(&target).await?,
-        Workload::NativeLock => native::lock(&target, false).await?,
-        Workload::NativeLockHot => native::lock(&target, true).await?,
+        Workload::NativeLock => native::lock(&target, load::Locks::PerClient).await?,
+        Workload::NativeLockHot => native::lock(&target, load::Locks::Shared).await?,
     };
     println!("{stats}");
     Ok(())

@@ -159,8 +159,12 @@ impl Rounds {
         let of = |value: fn(&RunStats) -> f64| median(self.0.iter().map(value));
         let pairs = ours.into_iter().flat_map(|ours| ours.0.iter().zip(&self.0));
         let ratio = median(pairs.map(|(ours, theirs)| ours.per_cpu() / theirs.per_cpu()));
-        let (rate, p50, p99) = (of(RunStats::rate), of(|it| it.p(0.5)), of(|it| it.p(0.99)));
-        let (cpu, per_cpu) = (of(RunStats::server_us_per_op), of(RunStats::per_cpu));
+
+        let rate = of(RunStats::rate);
+        let p50 = of(|stats| stats.p(0.5));
+        let p99 = of(|stats| stats.p(0.99));
+        let cpu = of(RunStats::server_us_per_op);
+        let per_cpu = of(RunStats::per_cpu);
         format!("{rate:.0} | {p50:.2} | {p99:.2} | {cpu:.0} | {per_cpu:.0} | {ratio:.2}")
     }
 }
@@ -175,12 +179,15 @@ fn median(values: impl Iterator<Item = f64>) -> f64 {
 
 impl fmt::Display for RunStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (p50, p99, p999) = (self.p(0.5), self.p(0.99), self.p(0.999));
+        let p50 = self.p(0.5);
+        let p99 = self.p(0.99);
+        let p999 = self.p(0.999);
         write!(
             f,
             "{:.0} operations/s, p50 {p50:.2} ms, p99 {p99:.2} ms, p99.9 {p999:.2} ms",
             self.rate()
         )?;
+
         if self.server_cpu_seconds.is_some() {
             write!(f, ", server {:.1} us/operation", self.server_us_per_op())?;
         }

@@ -107,8 +107,10 @@ impl Member {
         address: MemberAddress,
         membership: Vec<String>,
     ) -> Result<Self> {
-        let (program, directory) = (programs.of(kind).to_owned(), Directory::new(kind.name())?);
-        let (started, first_write) = (Instant::now(), Duration::ZERO);
+        let program = programs.of(kind).to_owned();
+        let directory = Directory::new(kind.name())?;
+        let started = Instant::now();
+        let first_write = Duration::ZERO;
         let child = launch(kind, &program, directory.path(), &address, &membership)?;
         Ok(Self { child, kind, program, directory, address, membership, started, first_write })
     }
@@ -213,6 +215,7 @@ impl Drop for Member {
     }
 }
 
+/// Starts a Tenure or etcd process that keeps its data and its log in `directory`.
 fn launch(
     kind: Kind,
     program: &Path,
@@ -222,7 +225,9 @@ fn launch(
 ) -> Result<Child> {
     let mut command = Command::new(program);
     let data = directory.join("data").display().to_string();
-    let (client, peer) = (format!("127.0.0.1:{}", address.port), address.peer());
+    let client = format!("127.0.0.1:{}", address.port);
+    let peer = address.peer();
+
     match kind {
         Kind::Tenure => {
             command.args(["serve", "--data-dir", &data, "--listen", &client]);
@@ -232,7 +237,8 @@ fn launch(
             }
         }
         Kind::Etcd => {
-            let (client, peer) = (format!("http://{client}"), format!("http://{peer}"));
+            let client = format!("http://{client}");
+            let peer = format!("http://{peer}");
             command.args([
                 "--data-dir",
                 &data,
@@ -246,6 +252,7 @@ fn launch(
         }
     }
     command.args(["--name", &address.name]).args(flags);
+
     let log = std::fs::OpenOptions::new().create(true).append(true).open(directory.join("log"))?;
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
     command.spawn().with_context(|| format!("starting {}", program.display()))

@@ -1,7 +1,7 @@
 //! The workloads of the native API, using the Rust client. All callers of an endpoint share one
 //! connection, and the client batches their requests.
 
-use crate::load::{Load, Rng, Target, closed_loop, key};
+use crate::load::{Load, Locks, Rng, Target, closed_loop, key};
 use crate::measure::RunStats;
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
@@ -83,14 +83,15 @@ impl Load for LockCaller {
     }
 }
 
-/// Measures lock acquire and release, with one session and connection per caller. With `shared`,
-/// all callers contend for one lock.
-pub(crate) async fn lock(target: &Target, shared: bool) -> Result<RunStats> {
+/// Measures lock acquire and release, with one session and connection per caller. With
+/// `Locks::Shared`, all callers contend for one lock.
+pub(crate) async fn lock(target: &Target, locks: Locks) -> Result<RunStats> {
     let mut callers = Vec::new();
     for i in 0..target.clients {
         let client = Client::connect([target.endpoint(i)]).await?;
         let session = client.session().ttl(Duration::from_secs(60)).await?;
-        let name = if shared { "bench/hot".to_owned() } else { format!("bench/own{i}") };
+        let name =
+            if locks == Locks::Shared { "bench/hot".to_owned() } else { format!("bench/own{i}") };
         callers.push(LockCaller { session, name });
     }
     closed_loop(target, callers).await

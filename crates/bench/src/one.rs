@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 pub(crate) async fn run(programs: &Programs, duration: Duration, only: &[String]) -> Result<()> {
     let wants =
         |group: &str| only.is_empty() || only.iter().any(|part| group.contains(part.as_str()));
+
     let mut table = Table::default();
     if wants("empty") {
         empty(&mut table, programs).await?;
@@ -35,6 +36,7 @@ pub(crate) async fn run(programs: &Programs, duration: Duration, only: &[String]
     if wants("million") {
         million(&mut table, programs, duration).await?;
     }
+
     table.print();
     Ok(())
 }
@@ -50,10 +52,17 @@ async fn both<T>(
 }
 
 fn target(member: &Member, clients: usize, duration: Duration) -> Target {
-    let (endpoints, pids) = (vec![member.endpoint()], vec![member.pid()]);
-    Target { endpoints, pids, clients, duration, value_bytes: 256, keys: 10_000 }
+    Target {
+        endpoints: vec![member.endpoint()],
+        pids: vec![member.pid()],
+        clients,
+        duration,
+        value_bytes: 256,
+        keys: 10_000,
+    }
 }
 
+/// Compares puts from 1, 64 and 256 clients. The last argument of each row is its goal.
 async fn puts(table: &mut Table, programs: &Programs, duration: Duration) -> Result<()> {
     let put = async |clients: usize| {
         let name = format!("put, {clients} clients");
@@ -63,6 +72,8 @@ async fn puts(table: &mut Table, programs: &Programs, duration: Duration) -> Res
         })
         .await
     };
+
+    // No durable put can be faster than one sync and one round trip.
     let (ours, theirs) = put(1).await?;
     let floor = sync_ms()? + round_trip_ms()?;
     eprintln!("one fdatasync plus one loopback round trip: {floor:.3} ms");
@@ -76,6 +87,7 @@ async fn puts(table: &mut Table, programs: &Programs, duration: Duration) -> Res
     table.at_least("put 256 B, 256 clients", PER_CPU, ours.per_cpu(), theirs.per_cpu(), 4.0);
     table.at_most("put p99, 256 clients", "ms", ours.p(0.99), theirs.p(0.99), 1.0);
 
+    // etcd has no native API, so this row compares with its 256 clients from above.
     let member = Member::start(Kind::Tenure, programs).await?;
     load::fill(&member.endpoint(), 10_000, 256).await?;
     let native = native::put(&target(&member, 256, duration))
@@ -91,9 +103,18 @@ async fn puts(table: &mut Table, programs: &Programs, duration: Duration) -> Res
     Ok(())
 }
 
+/// Compares gets and large ranges by the work done per second of server CPU time.
 async fn reads(table: &mut Table, programs: &Programs, duration: Duration) -> Result<()> {
+    struct PerCpu {
+        get64: f64,
+        get256: f64,
+        range: f64,
+        native: f64,
+    }
+
     let (ours, theirs) = both(programs, async |member| {
         load::fill(&member.endpoint(), 10_000, 256).await?;
+
         let name = member.name();
         let get64 =
             load::get(&target(member, 64, duration)).await?.printed(name, "get, 64 clients");
@@ -106,42 +127,71 @@ async fn reads(table: &mut Table, programs: &Programs, duration: Duration) -> Re
             Kind::Tenure => native::get(&target(member, 256, duration))
                 .await?
                 .printed(name, "native get, 256 callers"),
+            // etcd has no native API, so its ordinary gets are the comparison.
             Kind::Etcd => get256.clone(),
         };
-        Ok([get64, get256, range, native].map(|stats| stats.per_cpu()))
+        Ok(PerCpu {
+            get64: get64.per_cpu(),
+            get256: get256.per_cpu(),
+            range: range.per_cpu(),
+            native: native.per_cpu(),
+        })
     })
     .await?;
-    table.at_least("linearizable get, 64 clients", PER_CPU, ours[0], theirs[0], 3.0);
-    table.at_least("linearizable get, 256 clients", PER_CPU, ours[1], theirs[1], 1.8);
-    table.at_least("range of 10,000 keys", "keys/server CPU s", ours[2], theirs[2], 4.0);
-    table.at_least("native get, 256 callers", PER_CPU, ours[3], theirs[3], 8.0);
+
+    table.at_least("linearizable get, 64 clients", PER_CPU, ours.get64, theirs.get64, 3.0);
+    table.at_least("linearizable get, 256 clients", PER_CPU, ours.get256, theirs.get256, 1.8);
+    table.at_least("range of 10,000 keys", "keys/server CPU s", ours.range, theirs.range, 4.0);
+    table.at_least("native get, 256 callers", PER_CPU, ours.native, theirs.native, 8.0);
     Ok(())
 }
 
 /// Compares native locks with etcd's two kinds: the recipe of its Go client, and its lock service.
 async fn locks(table: &mut Table, programs: &Programs, duration: Duration) -> Result<()> {
+    struct LockStats {
+        recipe: f64,
+        alone: f64,
+        contended: f64,
+        fairness: f64,
+    }
+
     let (ours, theirs) = both(programs, async |member| {
-        let (name, one, many) =
-            (member.name(), target(member, 1, duration), target(member, 64, duration));
-        let recipe = load::recipe_mutex(&one, false).await?.printed(name, "mutex recipe, 1 client");
-        let (own, hot) = match member.kind {
+        let name = member.name();
+        let one = target(member, 1, duration);
+        let many = target(member, 64, duration);
+
+        let recipe = load::recipe_mutex(&one, load::Locks::PerClient)
+            .await?
+            .printed(name, "mutex recipe, 1 client");
+        let (alone, contended) = match member.kind {
             Kind::Tenure => (
-                native::lock(&one, false).await?.printed(name, "native lock, 1 client"),
-                native::lock(&many, true).await?.printed(name, "native lock, 64 contenders"),
+                native::lock(&one, load::Locks::PerClient)
+                    .await?
+                    .printed(name, "native lock, 1 client"),
+                native::lock(&many, load::Locks::Shared)
+                    .await?
+                    .printed(name, "native lock, 64 contenders"),
             ),
             Kind::Etcd => (
                 recipe.clone(),
                 load::lock_rpc(&many).await?.printed(name, "lock RPC, 64 contenders"),
             ),
         };
-        let (most, least) = hot.fairness.unwrap_or((0, 0));
-        Ok([recipe.rate(), own.rate(), hot.rate(), most as f64 / least.max(1) as f64])
+
+        let (most, least) = contended.fairness.unwrap_or((0, 0));
+        Ok(LockStats {
+            recipe: recipe.rate(),
+            alone: alone.rate(),
+            contended: contended.rate(),
+            fairness: most as f64 / least.max(1) as f64,
+        })
     })
     .await?;
-    table.at_least("etcd mutex recipe, 1 client", "pairs/s", ours[0], theirs[0], 1.0);
-    table.at_least("lock acquire + release, 1 client", "pairs/s", ours[1], theirs[1], 2.5);
-    table.at_least("one lock, 64 contenders", "handoffs/s", ours[2], theirs[2], 4.0);
-    table.below("one lock, fairness max/min", "ratio", ours[3], theirs[3], 1.1);
+
+    table.at_least("etcd mutex recipe, 1 client", "pairs/s", ours.recipe, theirs.recipe, 1.0);
+    table.at_least("lock acquire + release, 1 client", "pairs/s", ours.alone, theirs.alone, 2.5);
+    table.at_least("one lock, 64 contenders", "handoffs/s", ours.contended, theirs.contended, 4.0);
+    table.below("one lock, fairness max/min", "ratio", ours.fairness, theirs.fairness, 1.1);
     Ok(())
 }
 
@@ -215,8 +265,8 @@ async fn snapshot_under_load(
 }
 
 async fn empty(table: &mut Table, programs: &Programs) -> Result<()> {
-    let (ours, theirs) =
-        (empty_server(Kind::Tenure, programs).await?, empty_server(Kind::Etcd, programs).await?);
+    let ours = empty_server(Kind::Tenure, programs).await?;
+    let theirs = empty_server(Kind::Etcd, programs).await?;
     table.below("empty: start to first write", "ms", ours[0], theirs[0], 12.0);
     table.below("empty: resident memory", "MiB", ours[1], theirs[1], 20.0);
     table.below("empty: idle processor", "% of a core", ours[2], theirs[2], 0.3);
@@ -272,6 +322,7 @@ fn round_trip_ms() -> Result<f64> {
             member.write_all(&buffer)?;
         }
     });
+
     let mut socket = std::net::TcpStream::connect(address)?;
     socket.set_nodelay(true)?;
     let mut buffer = [7; 256];
@@ -282,6 +333,8 @@ fn round_trip_ms() -> Result<f64> {
         socket.read_exact(&mut buffer)?;
         times.push(began.elapsed().as_secs_f64() * 1e3);
     }
+
+    // Closing the socket ends the echo thread, with an error that is expected.
     drop(socket);
     let _ = echo.join();
     Ok(median(times))

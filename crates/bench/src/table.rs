@@ -93,14 +93,16 @@ impl Table {
     pub(crate) fn print(&self) {
         println!("| what | tenure | etcd | unit | tenure / etcd | goal | met |");
         println!("|---|---|---|---|---|---|---|");
+
         for r in &self.rows {
             let (goal, met) = match &r.goal {
                 Some((goal, met)) => (goal.as_str(), if *met { "yes" } else { "**no**" }),
                 None => ("-", "-"),
             };
-            let (tenure, etcd) = (number(r.tenure), number(r.etcd));
-            let ratio = Some(r.tenure / r.etcd).filter(|ratio| ratio.is_finite());
-            let ratio = ratio.map_or("-".to_owned(), |ratio| format!("{ratio:.2}"));
+            let tenure = number(r.tenure);
+            let etcd = number(r.etcd);
+            let ratio = r.tenure / r.etcd;
+            let ratio = if ratio.is_finite() { format!("{ratio:.2}") } else { "-".to_owned() };
             println!("| {} | {tenure} | {etcd} | {} | {ratio} | {goal} | {met} |", r.label, r.unit);
         }
     }

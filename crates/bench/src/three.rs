@@ -80,32 +80,33 @@ pub(crate) async fn run(
 ) -> Result<()> {
     let mut run = Run { programs, duration, settings, table: Table::default(), failed: false };
     for cell in <Cell as clap::ValueEnum>::value_variants() {
-        if settings.cells.is_empty() || settings.cells.contains(cell) {
-            match cell {
-                Cell::Put64 => {
-                    run.steady("put 256 B, 64 clients", 64, 4.0, async |_, t| load::put(t).await)
-                        .await
-                }
-                Cell::Put256 => {
-                    run.steady("put 256 B, 256 clients", 256, 4.0, async |_, t| load::put(t).await)
-                        .await
-                }
-                Cell::Native => {
-                    run.steady("native put 256 B, 256 callers", 256, 6.0, native_put).await
-                }
-                Cell::Get64 => {
-                    run.steady("linearizable get, 64 clients", 64, 1.8, async |_, t| {
-                        load::get(t).await
-                    })
-                    .await;
-                }
-                Cell::Failover => run.failover().await,
-                Cell::LeadershipTransfer => run.transfer_leadership().await,
-                Cell::Growth => run.growth().await,
-                Cell::Elections => run.elections().await,
+        if !settings.cells.is_empty() && !settings.cells.contains(cell) {
+            continue;
+        }
+
+        // A steady load has a number of clients, and the factor by which Tenure should beat etcd.
+        match cell {
+            Cell::Put64 => {
+                run.steady("put 256 B, 64 clients", 64, 4.0, async |_, t| load::put(t).await).await
             }
+            Cell::Put256 => {
+                run.steady("put 256 B, 256 clients", 256, 4.0, async |_, t| load::put(t).await)
+                    .await
+            }
+            Cell::Native => run.steady("native put 256 B, 256 callers", 256, 6.0, native_put).await,
+            Cell::Get64 => {
+                run.steady("linearizable get, 64 clients", 64, 1.8, async |_, t| {
+                    load::get(t).await
+                })
+                .await;
+            }
+            Cell::Failover => run.failover().await,
+            Cell::LeadershipTransfer => run.transfer_leadership().await,
+            Cell::Growth => run.growth().await,
+            Cell::Elections => run.elections().await,
         }
     }
+
     run.table.print();
     ensure!(!run.failed, "some cells failed");
     Ok(())
@@ -148,7 +149,8 @@ impl Run<'_> {
         cell: &str,
         measure: impl AsyncFn(&mut Cluster) -> Result<T>,
     ) -> Both<T> {
-        let (mut tenure, mut etcd) = (None, None);
+        let mut tenure = None;
+        let mut etcd = None;
         for (kind, side) in [(Kind::Tenure, &mut tenure), (Kind::Etcd, &mut etcd)] {
             let measured = match Cluster::start(kind, self.programs, MEMBERS).await {
                 Ok(mut cluster) => measure(&mut cluster).await,
@@ -213,13 +215,15 @@ impl Run<'_> {
         self.table.add("kill -9 of the leader: longest", "ms", ours, theirs);
     }
 
+    /// Measures how long writes pause when the leader hands over, beside their usual longest pause.
     async fn transfer_leadership(&mut self) {
         let rounds = self.settings.rounds;
         for method in [TransferMethod::Stop, TransferMethod::Move] {
             let name = method.name();
             let both = self
                 .both(name, async |cluster| {
-                    let (mut usual, mut gaps) = (Vec::new(), Vec::new());
+                    let mut usual = Vec::new();
+                    let mut gaps = Vec::new();
                     for round in 1..=rounds {
                         let WriteGap { before, during } =
                             transfer_leadership(cluster, method).await?;
@@ -233,6 +237,7 @@ impl Run<'_> {
                     Ok((usual, gaps))
                 })
                 .await;
+
             let (ours, theirs) = both.map(|(usual, _)| median(usual.clone()));
             self.table.add(
                 &format!("{name}: silence in the second before, median"),
@@ -240,6 +245,7 @@ impl Run<'_> {
                 ours,
                 theirs,
             );
+
             let (ours, theirs) = both.map(|(_, gaps)| median(gaps.clone()));
             self.table.below(
                 &format!("{name}: silence, median of {rounds}"),
@@ -253,26 +259,37 @@ impl Run<'_> {
         }
     }
 
+    /// Measures how long a new member takes to catch up under load, and how much it slows puts
+    /// down.
     async fn growth(&mut self) {
-        let (programs, keys) = (self.programs, self.settings.growth_keys);
+        struct Growth {
+            seconds: f64,
+            p99_before: f64,
+            p99_during: f64,
+        }
+
+        let programs = self.programs;
+        let keys = self.settings.growth_keys;
         let duration = self.duration;
         let both = self
             .both("growth", async |cluster| {
                 let target = filled(cluster, GROWTH_CLIENTS, duration, keys).await?;
                 let before =
                     load::put(&target).await?.printed(cluster.name(), "put before the growth");
+
                 let (during, took) = load::put_during(&target, cluster.grow(programs)).await?;
                 let took = took?.as_secs_f64();
                 let during = during.printed(cluster.name(), "put during the growth");
                 eprintln!("{} growth: {took:.2} s", cluster.name());
-                Ok((took, before.p(0.99), during.p(0.99)))
+                Ok(Growth { seconds: took, p99_before: before.p(0.99), p99_during: during.p(0.99) })
             })
             .await;
-        let (ours, theirs) = both.map(|(took, ..)| *took);
+
+        let (ours, theirs) = both.map(|growth| growth.seconds);
         self.table.below(&format!("new member, {keys} keys: caught up"), "s", ours, theirs, 15.0);
-        let (ours, theirs) = both.map(|(_, before, _)| *before);
+        let (ours, theirs) = both.map(|growth| growth.p99_before);
         self.table.add(&format!("put p99 before it, {GROWTH_CLIENTS} clients"), "ms", ours, theirs);
-        let (ours, theirs) = both.map(|(_, before, during)| during / before);
+        let (ours, theirs) = both.map(|growth| growth.p99_during / growth.p99_before);
         self.table.below("put p99 during it / before it", "ratio", ours, theirs, 2.0);
     }
 
@@ -375,10 +392,13 @@ struct WriteGap {
 async fn transfer_leadership(cluster: &mut Cluster, method: TransferMethod) -> Result<WriteGap> {
     let leader = cluster.leader().await?;
     let other = (leader + 1) % MEMBERS;
+
+    // After a warm-up, write undisturbed for a while, to learn the usual gap between writes.
     let mut writer = Writer::start(&[cluster.endpoint(other)]).await?;
     tokio::time::sleep(Duration::from_millis(200)).await;
     let steady = Instant::now();
     tokio::time::sleep(Duration::from_millis(800)).await;
+
     let began = Instant::now();
     match method {
         TransferMethod::Stop => {
@@ -391,11 +411,14 @@ async fn transfer_leadership(cluster: &mut Cluster, method: TransferMethod) -> R
     let ended = Instant::now();
     let acknowledged = writer.acknowledged();
     drop(writer);
+
+    // Make the cluster whole again for the next round.
     match method {
         TransferMethod::Stop => cluster.restart(leader).await?,
         TransferMethod::Move => cluster.wait_until_caught_up().await?,
     }
     ensure!(cluster.leader().await? != leader, "the leader still leads");
+
     let before = longest_gap(&acknowledged, steady, began);
     let during = longest_gap(&acknowledged, began, ended);
     Ok(WriteGap { before: ms(before), during: ms(during) })
@@ -414,19 +437,24 @@ struct Ack {
 }
 
 impl Writer {
+    /// Sends a put every `WRITE_INTERVAL`, to the endpoints in turn, and records when each is
+    /// acknowledged.
     async fn start(endpoints: &[String]) -> Result<Self> {
         let mut connections = Vec::new();
         for endpoint in endpoints {
             connections.push(Rpc::connect(endpoint).await?);
         }
+
         let (sender, acks) = mpsc::unbounded_channel();
         let task = tokio::spawn(async move {
             let mut ticks = tokio::time::interval(WRITE_INTERVAL);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
             for n in 0.. {
                 ticks.tick().await;
-                let (mut rpc, sender) =
-                    (connections[n % connections.len()].clone(), sender.clone());
+
+                // Each put has its own task, so that a stalled put does not delay the next.
+                let mut rpc = connections[n % connections.len()].clone();
+                let sender = sender.clone();
                 tokio::spawn(async move {
                     let put = pb::PutRequest {
                         key: key(n as u64).into(),

@@ -60,14 +60,20 @@ async fn serve(mut stream: HttpStream, log: mpsc::UnboundedSender<Write>) -> Res
 }
 
 async fn commit(file: File, mut waiting: mpsc::UnboundedReceiver<Write>) -> Result<()> {
-    let (mut batch, mut offset) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut offset = 0;
     while waiting.recv_many(&mut batch, usize::MAX).await > 0 {
         let bytes = batch.iter().map(|(body, _)| body.as_slice()).collect::<Vec<_>>().concat();
-        offset = if offset + bytes.len() > FILE_BYTES { 0 } else { offset };
+        if offset + bytes.len() > FILE_BYTES {
+            offset = 0;
+        }
         file.write_all_at(&bytes, offset as u64)?;
         file.sync_data()?;
         offset += bytes.len();
-        batch.drain(..).for_each(|(_, synced)| _ = synced.send(()));
+
+        for (_, synced) in batch.drain(..) {
+            let _ = synced.send(());
+        }
     }
     Ok(())
 }

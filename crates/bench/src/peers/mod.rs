@@ -100,32 +100,35 @@ impl Caller {
     }
 }
 
+/// Measures each workload on each server, in alternating rounds, and prints the medians.
 pub(crate) async fn run(args: PeersArgs) -> Result<()> {
     let program = args.tenure.program()?;
     if let Some(count) = args.scale {
         return scale::run(&Programs { tenure: program, etcd: PathBuf::new() }, count).await;
     }
+
     println!(
         "| work | server | operations/s | p50 ms | p99 ms | server us/operation | per server CPU s \
          | Tenure / this |"
     );
     println!("|---|---|---|---|---|---|---|---|");
+
     for (name, work, callers) in
         WORKLOADS.into_iter().filter(|(name, ..)| name.contains(&args.only))
     {
         // The floor cannot make a caller wait.
-        let engines =
-            args.servers.iter().filter(|it| **it != Engine::Floor || work != Work::SharedLock);
+        let engines = args
+            .servers
+            .iter()
+            .filter(|engine| **engine != Engine::Floor || work != Work::SharedLock);
         let mut results: Vec<_> = engines.map(|engine| (*engine, Rounds::default())).collect();
         for _ in 0..args.rounds {
             for (engine, rounds) in &mut results {
-                rounds.add(
-                    measure(*engine, &program, work, callers, args.duration)
-                        .await?
-                        .printed(engine.name(), name),
-                )?;
+                let stats = measure(*engine, &program, work, callers, args.duration).await?;
+                rounds.add(stats.printed(engine.name(), name))?;
             }
         }
+
         let ours =
             results.iter().find(|(engine, _)| *engine == Engine::Tenure).map(|(_, rounds)| rounds);
         for (engine, rounds) in &results {
@@ -144,23 +147,20 @@ async fn measure(
 ) -> Result<RunStats> {
     let server = &Server::start(engine, program).await?;
     let callers = (0..count).map(|number| Caller::new(work, number));
+
     match engine {
         Engine::Tenure | Engine::Floor => {
-            measure_all(server, duration, callers.map(|it| tenure::TenureCaller::open(server, it)))
-                .await
+            let connections = callers.map(|caller| tenure::TenureCaller::open(server, caller));
+            measure_all(server, duration, connections).await
         }
         Engine::Redis => {
-            measure_all(server, duration, callers.map(|it| redis::RedisCaller::open(server, it)))
-                .await
+            let connections = callers.map(|caller| redis::RedisCaller::open(server, caller));
+            measure_all(server, duration, connections).await
         }
         Engine::Postgres => {
             postgres::create_tables(server).await?;
-            measure_all(
-                server,
-                duration,
-                callers.map(|it| postgres::PostgresCaller::open(server, it)),
-            )
-            .await
+            let connections = callers.map(|caller| postgres::PostgresCaller::open(server, caller));
+            measure_all(server, duration, connections).await
         }
     }
 }
@@ -175,11 +175,16 @@ async fn measure_all<C: Load>(
     for connection in connections {
         clients.push(connection.await?);
     }
+
     // List the processes only after connecting, because PostgreSQL starts one per connection.
-    let (endpoints, pids) = (Vec::new(), server.pids()?);
-    closed_loop(
-        &Target { endpoints, pids, clients: clients.len(), duration, value_bytes: 0, keys: 0 },
-        clients,
-    )
-    .await
+    let pids = server.pids()?;
+    let target = Target {
+        endpoints: Vec::new(),
+        pids,
+        clients: clients.len(),
+        duration,
+        value_bytes: 0,
+        keys: 0,
+    };
+    closed_loop(&target, clients).await
 }

@@ -88,21 +88,22 @@ impl PostgresCaller {
 }
 
 impl Load for PostgresCaller {
+    /// Runs one operation of the workload, whose prepared statements are in `steps`.
     async fn operate(&mut self) -> Result<()> {
         let key = self.caller.next_key();
-        let (Self { client, steps, .. }, Caller { name, lock, payload, .. }) =
-            (&*self, &self.caller);
+        let Self { client, steps, .. } = &*self;
+        let Caller { name, lock, payload, .. } = &self.caller;
+
         match self.caller.work {
+            // Claim a key, then store its result.
             Work::Once => {
-                ensure!(
-                    client.execute(&steps[0], &[&key, name]).await? == 1,
-                    "the key was not new"
-                );
-                ensure!(
-                    client.execute(&steps[1], &[&key, name, payload]).await? == 1,
-                    "the claim was lost"
-                );
+                let rows = client.execute(&steps[0], &[&key, name]).await?;
+                ensure!(rows == 1, "the key was not new");
+                let rows = client.execute(&steps[1], &[&key, name, payload]).await?;
+                ensure!(rows == 1, "the claim was lost");
             }
+
+            // Enqueue a job, then acknowledge the previous job and receive the next.
             Work::Job => {
                 client.execute(&steps[0], &[payload]).await?;
                 // Another worker may have locked the only job that this statement sees.
@@ -112,17 +113,20 @@ impl Load for PostgresCaller {
                     }
                 };
             }
+
+            // Acquire a lock that no other caller wants, then release it.
             Work::OwnLock => {
                 client.query_one(&steps[0], &[lock, name]).await?;
-                ensure!(client.execute(&steps[1], &[lock, name]).await? == 1, "the lock was lost");
+                let rows = client.execute(&steps[1], &[lock, name]).await?;
+                ensure!(rows == 1, "the lock was lost");
             }
+
+            // Wait for the advisory lock, commit a new token, then unlock.
             Work::SharedLock => {
                 client.query_one(&steps[0], &[]).await?;
                 client.query_one(&steps[1], &[lock]).await?;
-                ensure!(
-                    client.query_one(&steps[2], &[]).await?.get::<_, bool>(0),
-                    "the lock was not held"
-                );
+                let was_held: bool = client.query_one(&steps[2], &[]).await?.get(0);
+                ensure!(was_held, "the lock was not held");
             }
         }
         Ok(())

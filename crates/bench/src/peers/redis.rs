@@ -64,14 +64,17 @@ impl Redis {
         Ok(self.0.get_mut().write_all(&b).await?)
     }
 
+    /// Reads one value in RESP, the Redis protocol. Its first character gives its type.
     async fn read(&mut self) -> Result<Resp> {
         let mut line = String::new();
         self.0.read_line(&mut line).await?;
+
         Ok(match line.trim_end().split_at_checked(1).context("Redis closed the connection")? {
             ("+", text) => Resp::Text(text.into()),
             (":", number) => Resp::Number(number.parse()?),
             ("$" | "*", "-1") => Resp::Nil,
             ("$", length) => {
+                // The text is followed by CRLF, which its length does not include.
                 let mut text = vec![0; length.parse::<usize>()? + 2];
                 self.0.read_exact(&mut text).await?;
                 text.truncate(text.len() - 2);
@@ -162,12 +165,14 @@ impl RedisCaller {
 
     /// Redis has no queue of waiters, so its clients try again after a pause.
     async fn lock(&mut self) -> Result<()> {
-        let (Caller { name, lock, numbers, .. }, [_, acquire, release]) =
-            (&mut self.caller, &self.scripts);
+        let Caller { name, lock, numbers, .. } = &mut self.caller;
+        let [_, acquire, release] = &self.scripts;
+
         let acquire = ["EVALSHA", acquire, "2", lock, "token", name, &LEASE_MS.to_string()];
         while self.redis.call(&acquire).await? == Resp::Number(0) {
             tokio::time::sleep(Duration::from_millis(1 + numbers.next() % 9)).await;
         }
+
         ensure!(
             self.redis.call(&["EVALSHA", release, "1", lock, name]).await? == Resp::Number(1),
             "the lock was lost"
@@ -186,23 +191,37 @@ impl Load for RedisCaller {
     }
 }
 
+/// What `fill` stores.
+#[derive(Clone, Copy)]
+pub(super) enum Objects {
+    Jobs,
+    Results,
+}
+
 /// Adds `count` jobs to a stream, or `count` keys with results, 1,000 per write.
-pub(super) async fn fill(server: &Server, count: u64, stream: bool) -> Result<()> {
+pub(super) async fn fill(server: &Server, count: u64, objects: Objects) -> Result<()> {
     let mut redis = Redis::connect(server).await?;
     for thousand in 0..count / 1000 {
         let mut numbers = Rng::new(thousand + 1);
-        let command = |n| {
-            let (key, bytes) =
-                (format!("bench/{:012}", thousand * 1000 + n), numbers.bytes(PAYLOAD_BYTES));
-            match stream {
-                true => [b"XADD".into(), b"jobs".into(), b"*".into(), b"p".into(), bytes].to_vec(),
-                false => {
-                    [b"SET".into(), key.into(), bytes, b"NX".into(), b"EX".into(), b"86400".into()]
-                        .to_vec()
+        let mut commands: Vec<Vec<Vec<u8>>> = Vec::with_capacity(1000);
+        for n in 0..1000 {
+            let key = format!("bench/{:012}", thousand * 1000 + n);
+            let bytes = numbers.bytes(PAYLOAD_BYTES);
+            commands.push(match objects {
+                Objects::Jobs => {
+                    vec![b"XADD".into(), b"jobs".into(), b"*".into(), b"p".into(), bytes]
                 }
-            }
-        };
-        let commands: Vec<Vec<Vec<u8>>> = (0..1000).map(command).collect();
+                Objects::Results => vec![
+                    b"SET".into(),
+                    key.into(),
+                    bytes,
+                    b"NX".into(),
+                    b"EX".into(),
+                    b"86400".into(),
+                ],
+            });
+        }
+
         redis.send(&commands.iter().map(Vec::as_slice).collect::<Vec<_>>()).await?;
         for _ in 0..1000 {
             ensure!(matches!(redis.read().await?, Resp::Text(_)), "Redis took no more");

@@ -25,12 +25,26 @@ const MAX_IN_FLIGHT: u64 = 256;
 /// The number of sessions that are renewed every 20 ms, each on its own connection.
 const RENEWERS: usize = 16;
 
+/// Prints the memory that jobs, records and sessions need, each on a new server. Then measures the
+/// mass expiry of leases.
 pub(super) async fn run(programs: &Programs, objects: u64) -> Result<()> {
     println!("| what | server | number | seconds to make | MiB | bytes each |");
     println!("|---|---|---|---|---|---|");
-    let row = |label: &str, server: &str, n: u64, made: Duration, mib: f64| {
-        let each = mib * 1_048_576.0 / n as f64;
-        println!("| {label} | {server} | {n} | {:.1} | {mib:.0} | {each:.0} |", made.as_secs_f64());
+    let row = |label: &str, server: &str, count: u64, time: Duration, mib: f64| {
+        let each = mib * 1_048_576.0 / count as f64;
+        println!(
+            "| {label} | {server} | {count} | {:.1} | {mib:.0} | {each:.0} |",
+            time.as_secs_f64()
+        );
+    };
+    let redis_row = |label: &'static str, kind: redis::Objects| async move {
+        let server = Server::start(Engine::Redis, &programs.tenure).await?;
+        let pid = *server.pids()?.first().context("no process")?;
+        let before = rss_mib(pid)?;
+        let began = Instant::now();
+        redis::fill(&server, objects, kind).await?;
+        row(label, "Redis", objects, began.elapsed(), rss_mib(pid)? - before);
+        anyhow::Ok(())
     };
 
     let (member, before) = fresh(programs).await?;
@@ -38,15 +52,7 @@ pub(super) async fn run(programs: &Programs, objects: u64) -> Result<()> {
     tenure::enqueue(&member.endpoint(), objects).await?;
     row("queued jobs of 256 B", "Tenure", objects, began.elapsed(), member.rss_mib()? - before);
     drop(member);
-    let redis = |label: &'static str, list: bool| async move {
-        let server = Server::start(Engine::Redis, &programs.tenure).await?;
-        let pid = *server.pids()?.first().context("no process")?;
-        let (before, began) = (rss_mib(pid)?, Instant::now());
-        redis::fill(&server, objects, list).await?;
-        row(label, "Redis", objects, began.elapsed(), rss_mib(pid)? - before);
-        anyhow::Ok(())
-    };
-    redis("queued jobs of 256 B", true).await?;
+    redis_row("queued jobs of 256 B", redis::Objects::Jobs).await?;
 
     let (member, before) = fresh(programs).await?;
     let began = Instant::now();
@@ -59,7 +65,7 @@ pub(super) async fn run(programs: &Programs, objects: u64) -> Result<()> {
         member.rss_mib()? - before,
     );
     drop(member);
-    redis("completed idempotency records of 256 B", false).await?;
+    redis_row("completed idempotency records of 256 B", redis::Objects::Results).await?;
 
     let (member, before) = fresh(programs).await?;
     let began = Instant::now();
@@ -68,6 +74,7 @@ pub(super) async fn run(programs: &Programs, objects: u64) -> Result<()> {
     make(&member.endpoint(), sessions, session).await?;
     row("native sessions", "Tenure", sessions, began.elapsed(), member.rss_mib()? - before);
     drop(member);
+
     storm(programs, objects).await
 }
 
@@ -95,10 +102,16 @@ async fn make<Q: Method + 'static>(
     .await
 }
 
+// The phases of `storm`, which index its histograms.
+const BEFORE: u64 = 0;
+const DURING: u64 = 1;
+const AFTER: u64 = 2;
+
 /// Lets all leases expire within one second while a few sessions are renewed.
 async fn storm(programs: &Programs, leases: u64) -> Result<()> {
     let member = Member::start(Kind::Tenure, programs).await?;
     let endpoint = member.endpoint();
+
     // The common expiry time, late enough for all leases to be granted first. etcd lease TTLs are
     // whole seconds.
     let end = Instant::now() + Duration::from_secs(30 + leases / 8_000);
@@ -107,84 +120,100 @@ async fn storm(programs: &Programs, leases: u64) -> Result<()> {
         pb::LeaseGrantRequest { ttl: ttl.max(5), ..Default::default() }
     })
     .await?;
+
     let stop = Arc::new(AtomicBool::new(false));
-    let phase = Arc::new(AtomicU64::new(0));
-    let mut tasks = Vec::new();
+    let phase = Arc::new(AtomicU64::new(BEFORE));
+    let mut renewers = Vec::new();
     for _ in 0..RENEWERS {
-        let mut rpc = Rpc::connect(&endpoint).await?;
-        let made = rpc
-            .unary(&v1::SessionCreateRequest { ttl_ms: Some(10_000), ..Default::default() })
-            .await?;
-        let renew = v1::SessionRenewRequest {
-            sessions: vec![v1::SessionRef { id: made.id, token: Some(made.token) }],
-            ..Default::default()
-        };
-        let (stop, phase) = (stop.clone(), phase.clone());
-        tasks.push(tokio::spawn(async move {
-            let mut seen = [Histogram::new(), Histogram::new(), Histogram::new()];
-            let mut ticks = tokio::time::interval(Duration::from_millis(20));
-            while !stop.load(Ordering::Relaxed) {
-                ticks.tick().await;
-                let (at, began) = (phase.load(Ordering::Relaxed) as usize, Instant::now());
-                let response = rpc.unary(&renew).await?;
-                ensure!(
-                    response.renewals.iter().all(|renewal| renewal.error.is_none()),
-                    "a session was lost"
-                );
-                seen[at].add(began.elapsed());
-            }
-            anyhow::Ok(seen)
-        }));
+        renewers.push(start_renewer(&endpoint, phase.clone(), stop.clone()).await?);
     }
+
     let mut status_rpc = Rpc::connect(&endpoint).await?;
-    let there = alive(&mut status_rpc).await?;
-    ensure!(there >= leases, "only {there} of {leases} leases were there before the end");
-    tokio::time::sleep(
-        end.saturating_duration_since(Instant::now()).saturating_sub(Duration::from_secs(2)),
-    )
-    .await;
-    phase.store(1, Ordering::Relaxed);
-    let (mut first, began) = (None, Instant::now());
-    loop {
-        let left = alive(&mut status_rpc).await?;
-        if left < leases && first.is_none() {
-            first = Some(Instant::now());
-        }
-        if left <= RENEWERS as u64 {
-            break;
-        }
-        ensure!(
-            began.elapsed() < Duration::from_secs(300),
-            "{left} sessions are left after five minutes"
-        );
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    let took = first.map(|at| at.elapsed()).unwrap_or_default();
-    phase.store(2, Ordering::Relaxed);
+    let count = alive(&mut status_rpc).await?;
+    ensure!(count >= leases, "only {count} of {leases} leases were there before the end");
+    let until_end = end.saturating_duration_since(Instant::now());
+    tokio::time::sleep(until_end.saturating_sub(Duration::from_secs(2))).await;
+
+    phase.store(DURING, Ordering::Relaxed);
+    let expiry_time = wait_for_expiry(&mut status_rpc, leases).await?;
+
+    phase.store(AFTER, Ordering::Relaxed);
     tokio::time::sleep(Duration::from_secs(3)).await;
     stop.store(true, Ordering::Relaxed);
+
     let mut phases = [Histogram::new(), Histogram::new(), Histogram::new()];
-    for task in tasks {
-        for (all, own) in phases.iter_mut().zip(task.await??) {
-            all.merge(&own);
+    for renewer in renewers {
+        for (total, latencies) in phases.iter_mut().zip(renewer.await??) {
+            total.merge(&latencies);
         }
     }
+
     println!();
-    println!("{leases} leases ended within {:.1} s.", took.as_secs_f64());
+    println!("{leases} leases ended within {:.1} s.", expiry_time.as_secs_f64());
     println!();
     println!("| renewals of {RENEWERS} other sessions | number | p50 ms | p99 ms | p99.9 ms |");
     println!("|---|---|---|---|---|");
-    for (when, seen) in ["before", "while the leases end", "after"].iter().zip(&phases) {
-        let p = |q| seen.percentile_ms(q);
-        println!(
-            "| {when} | {} | {:.2} | {:.2} | {:.2} |",
-            seen.count(),
-            p(0.5),
-            p(0.99),
-            p(0.999)
-        );
+    for (when, latencies) in ["before", "while the leases end", "after"].iter().zip(&phases) {
+        let [p50, p99, p999] = [0.5, 0.99, 0.999].map(|q| latencies.percentile_ms(q));
+        println!("| {when} | {} | {p50:.2} | {p99:.2} | {p999:.2} |", latencies.count());
     }
     Ok(())
+}
+
+/// Creates a session, and a task that renews it until `stop` is set. The task returns the latencies
+/// of each phase.
+async fn start_renewer(
+    endpoint: &str,
+    phase: Arc<AtomicU64>,
+    stop: Arc<AtomicBool>,
+) -> Result<tokio::task::JoinHandle<Result<[Histogram; 3]>>> {
+    let mut rpc = Rpc::connect(endpoint).await?;
+    let create = v1::SessionCreateRequest { ttl_ms: Some(10_000), ..Default::default() };
+    let session = rpc.unary(&create).await?;
+    let renew = v1::SessionRenewRequest {
+        sessions: vec![v1::SessionRef { id: session.id, token: Some(session.token) }],
+        ..Default::default()
+    };
+
+    Ok(tokio::spawn(async move {
+        let mut latencies = [Histogram::new(), Histogram::new(), Histogram::new()];
+        let mut ticks = tokio::time::interval(Duration::from_millis(20));
+        while !stop.load(Ordering::Relaxed) {
+            ticks.tick().await;
+
+            // A renewal counts for the phase in which it began.
+            let phase = phase.load(Ordering::Relaxed) as usize;
+            let began = Instant::now();
+            let response = rpc.unary(&renew).await?;
+            ensure!(
+                response.renewals.iter().all(|renewal| renewal.error.is_none()),
+                "a session was lost"
+            );
+            latencies[phase].add(began.elapsed());
+        }
+        Ok(latencies)
+    }))
+}
+
+/// Waits until only the renewers' sessions remain. Returns the time since leases began to expire.
+async fn wait_for_expiry(rpc: &mut Rpc, leases: u64) -> Result<Duration> {
+    let began = Instant::now();
+    let mut first_expiry = None;
+    loop {
+        let remaining = alive(rpc).await?;
+        if remaining < leases && first_expiry.is_none() {
+            first_expiry = Some(Instant::now());
+        }
+        if remaining <= RENEWERS as u64 {
+            return Ok(first_expiry.map(|at| at.elapsed()).unwrap_or_default());
+        }
+
+        ensure!(
+            began.elapsed() < Duration::from_secs(300),
+            "{remaining} sessions are left after five minutes"
+        );
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
 }
 
 /// The number of live sessions, leases included.

@@ -74,34 +74,28 @@ impl Server {
             Engine::Redis => installed("redis-server")?,
             Engine::Floor => std::env::current_exe()?,
         };
-        let (directory, port) = (Directory::new(engine.name())?, free_port()?);
+
+        let directory = Directory::new(engine.name())?;
+        let port = free_port()?;
         let data = directory.path().join("data");
         std::fs::create_dir(&data)?;
+
         let mut command = Command::new(&program);
         match engine {
             Engine::Tenure => {
-                _ = command
-                    .args(["serve", "--listen", &format!("127.0.0.1:{port}"), "--data-dir"])
-                    .arg(data)
+                command.args(["serve", "--listen", &format!("127.0.0.1:{port}")]);
+                command.arg("--data-dir").arg(data);
             }
             Engine::Postgres => postgres(&mut command, &program, &directory, &data, port)?,
             Engine::Redis => {
-                command.args([
-                    "--bind",
-                    "127.0.0.1",
-                    "--port",
-                    &port.to_string(),
-                    "--save",
-                    "",
-                    "--appendonly",
-                    "yes",
-                ]);
-                command
-                    .args(["--appendfsync", "always", "--loglevel", "warning"])
-                    .arg("--dir")
-                    .arg(&data);
+                command.args(["--bind", "127.0.0.1", "--port", &port.to_string()]);
+                // Take no snapshots, but sync every write, as the other servers do.
+                command.args(["--save", "", "--appendonly", "yes", "--appendfsync", "always"]);
+                command.args(["--loglevel", "warning", "--dir"]).arg(&data);
             }
-            Engine::Floor => _ = command.args(["floor", &port.to_string()]).arg(data.join("log")),
+            Engine::Floor => {
+                command.args(["floor", &port.to_string()]).arg(data.join("log"));
+            }
         }
         Self::launch(engine.name(), command, directory, port).await
     }
@@ -154,8 +148,8 @@ fn parent_of(pid: u32) -> Option<u32> {
     stat.rsplit(')').next()?.split_whitespace().nth(1)?.parse().ok()
 }
 
-/// Creates a new database. PostgreSQL refuses to run as root, so under root it runs as another
-/// user.
+/// Creates a new database, and sets up `command` to serve it. PostgreSQL refuses to run as root, so
+/// under root it runs as another user.
 fn postgres(
     command: &mut Command,
     program: &Path,
@@ -164,6 +158,7 @@ fn postgres(
     port: u16,
 ) -> Result<()> {
     const UNPRIVILEGED: u32 = 65_534;
+
     let is_root = rustix::process::geteuid().is_root();
     let mut init = Command::new(program.with_file_name("initdb"));
     if is_root {
@@ -173,11 +168,13 @@ fn postgres(
         init.uid(UNPRIVILEGED);
         command.uid(UNPRIVILEGED);
     }
+
     init.args(["-U", "bench", "-A", "trust", "-E", "UTF8", "--no-locale", "-D"])
         .arg(data)
         .current_dir(data);
-    let done = init.stdin(Stdio::null()).output().context("initdb")?;
-    ensure!(done.status.success(), "initdb failed: {}", String::from_utf8_lossy(&done.stderr));
+    let output = init.stdin(Stdio::null()).output().context("initdb")?;
+    ensure!(output.status.success(), "initdb failed: {}", String::from_utf8_lossy(&output.stderr));
+
     command.arg("-D").arg(data).args(["-h", "127.0.0.1", "-p", &port.to_string(), "-k"]).arg(data);
     command.args(["-c", "max_connections=300", "-c", "shared_buffers=256MB"]).current_dir(data);
     Ok(())

@@ -48,7 +48,8 @@ struct Grant {
 
 impl TenureCaller {
     pub(super) async fn open(server: &Server, mut caller: Caller) -> Result<Self> {
-        let (stream, series) = (HttpStream::connect(server.port).await?, caller.numbers.next());
+        let stream = HttpStream::connect(server.port).await?;
+        let series = caller.numbers.next();
         Ok(Self { stream, caller, series, seq: 0, received: None })
     }
 
@@ -66,19 +67,21 @@ impl TenureCaller {
     /// Like `call`, with a request id, so that the server remembers the response for a retry.
     async fn change<R: for<'a> Deserialize<'a>>(&mut self, call: &str, fields: &str) -> Result<R> {
         self.seq += 1;
-        let (series, seq) = (self.series, self.seq);
+        let Self { series, seq, .. } = *self;
         let id =
             format!(r#"{{"series":{{"series":"{series}","seq":"{seq}","acked_below":"{seq}"}}}}"#);
         self.call(call, &format!(r#"{fields},"request":{id}"#)).await
     }
 
     async fn once(&mut self) -> Result<()> {
-        let (key, waiter, name) =
-            (self.caller.next_key(), self.caller.numbers.next(), &self.caller.name);
+        let key = self.caller.next_key();
+        let waiter = self.caller.numbers.next();
+        let name = &self.caller.name;
         let begin = format!(
             r#""key":"{key}","note":"{name}","attempt_ttl_ms":{LEASE_MS},"waiter":"{waiter:x}""#
         );
         let attempt = self.change::<BeginReply>("idempotency:begin", &begin).await?.granted.attempt;
+
         let complete = format!(
             r#""key":"{key}","attempt":{attempt},"result":{{"body":"{}"}}"#,
             self.caller.payload
@@ -89,7 +92,9 @@ impl TenureCaller {
     async fn job(&mut self) -> Result<()> {
         let enqueue = format!(r#""queue":"jobs","jobs":[{{"payload":"{}"}}]"#, self.caller.payload);
         self.change::<IgnoredAny>("queues:enqueue", &enqueue).await?;
-        let (receiver, name) = (self.caller.numbers.next(), &self.caller.name);
+
+        let receiver = self.caller.numbers.next();
+        let name = &self.caller.name;
         let receive = format!(
             r#""queues":["jobs"],"receiver":"{receiver:x}","worker":"{name}","wait_ms":20000"#
         );
@@ -108,14 +113,15 @@ impl TenureCaller {
 
     /// Each lock has its own session, which ends with the release.
     async fn lock(&mut self) -> Result<()> {
-        let (session, Caller { name, lock, work, .. }) =
-            (self.caller.numbers.next() >> 1, &self.caller);
+        let session = self.caller.numbers.next() >> 1;
+        let Caller { name, lock, work, .. } = &self.caller;
         let wait = if *work == Work::SharedLock { r#","wait_ms":20000"# } else { "" };
         let held = format!(r#""name":"{lock}","session":{session}"#);
         let acquire = format!(
             r#""name":"{lock}","owner_id":"{name}/{session:x}","ttl_ms":{LEASE_MS},"session_id":{session},"session_name":"{name}","session_metadata":{{"host":"bench","pid":"4711"}}{wait}"#
         );
         let Grant { token, session_token } = self.change("locks:acquire", &acquire).await?;
+
         let end = format!(r#"{{"session_end":{{"id":{session},"token":{session_token}}}}}"#);
         let release =
             format!(r#""requires":[{{"lock_held":{{{held},"token":{token}}}}}],"then":[{end}]"#);
