@@ -213,12 +213,8 @@ mod tests {
         let doubling = |keyword: &str, last: Value| {
             let mut defs: serde_json::Map<String, Value> = (0..40)
                 .map(|n| {
-                    (
-                        format!("a{n}"),
-                        json!({ keyword: [{"$ref": format!(
-                    "#/$defs/a{}", n + 1
-                )}, {"$ref": format!("#/$defs/a{}", n + 1)}] }),
-                    )
+                    let next = json!({"$ref": format!("#/$defs/a{}", n + 1)});
+                    (format!("a{n}"), json!({ keyword: [next, next] }))
                 })
                 .collect();
             defs.insert("a40".to_owned(), last);

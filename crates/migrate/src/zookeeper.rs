@@ -290,8 +290,8 @@ impl Mirror {
         self.connection.sync().await?;
         let zxid = self.zxid();
         self.read_changed().await?;
-        (self.start, self.comparison) =
-            ((zxid, self.changes), Comparison::Nodes { from: Bound::Unbounded });
+        self.start = (zxid, self.changes);
+        self.comparison = Comparison::Nodes { from: Bound::Unbounded };
         Ok(())
     }
 

@@ -203,13 +203,12 @@ impl JobIndex {
     /// Some other ready or leased jobs of the queue that have expired at the same worker as this
     /// one.
     pub(crate) fn other_suspects(&self, id: JobId, job: &Job) -> impl Iterator<Item = JobId> {
-        let all =
-            suspicions(id, job).flat_map(|(queue, worker, _)| {
-                self.suspects
+        let all = suspicions(id, job).flat_map(|(queue, worker, _)| {
+            self.suspects
                 .range((queue, worker, FIRST_ID)..)
-.take_while(move |suspect| matches!(**suspect, (of, at, _) if of == queue && at == worker))
+                .take_while(move |(of, at, _)| *of == queue && *at == worker)
                 .take(16)
-            });
+        });
         all.map(|(_, _, other)| *other).filter(move |other| *other != id)
     }
 

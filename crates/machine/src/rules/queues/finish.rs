@@ -615,6 +615,7 @@ impl Commit<'_> {
         self.add_to_job_history(key, &mut job, &lease, &end);
         self.count_delivery(key, id, &mut job, &end);
         let attempt = job.attempt;
+        let is_spent = self.has_spent_attempts(key, id, &job);
 
         // If this handler or an earlier one may have done the work, the job must not run again.
         let is_unconfirmed = end.how == DeliveryOutcome::Unconfirmed;
@@ -632,7 +633,6 @@ impl Commit<'_> {
             return move_reply(CANCELLED, 0, attempt);
         }
 
-        let is_spent = self.has_spent_attempts(key, id, &job);
         if end.dead || (is_spent && end.how != DeliveryOutcome::Released) {
             let reason = if end.dead { texts::JOB_REJECTED } else { texts::ATTEMPTS_SPENT };
             self.finish_job(key, id, job, JobOutcome::Dead(reason));
@@ -687,7 +687,7 @@ impl Commit<'_> {
         }
     }
 
-    /// Whether a job that has just failed gets no further attempt.
+    /// Whether a job that has just failed gets no further attempt. Charges for reading its steps.
     fn has_spent_attempts(&self, key: &ObjectKey, id: JobId, job: &Job) -> bool {
         let queue = self.queue(key);
         let max = max_attempts(job, &queue.settings);
