@@ -68,8 +68,9 @@ impl TlsSettings {
 
         // Go has two names for each suite with ChaCha20.
         let full_name = |suite: &String| {
+            let suite = suite.trim();
             let suffix = if suite.ends_with("_POLY1305") { "_SHA256" } else { "" };
-            format!("{}{suffix}", suite.trim())
+            format!("{suite}{suffix}")
         };
         let wanted: Vec<String> = self.cipher_suites.iter().map(full_name).collect();
 
@@ -702,4 +703,21 @@ fn describe_error(error: &io::Error) -> Option<String> {
 
 fn since_1970() -> Duration {
     Duration::from_secs(UnixTime::now().as_secs())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spaces_around_the_short_name_of_a_suite_are_ignored() {
+        let suites_for = |name: &str| {
+            let settings = TlsSettings { cipher_suites: vec![name.into()], ..Default::default() };
+            settings.provider().unwrap().cipher_suites
+        };
+        assert_eq!(
+            suites_for(" TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305 "),
+            suites_for("TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256")
+        );
+    }
 }
