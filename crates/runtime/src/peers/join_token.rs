@@ -142,7 +142,7 @@ impl JoinToken {
         let damaged =
             || "the join token is damaged: copy the whole line again, and nothing else".to_owned();
         let text = text.trim();
-        let Some(rest) = text.strip_prefix(PREFIX).filter(|_| text.len() <= TEXT_MAX) else {
+        let Some(rest) = text.strip_prefix(PREFIX) else {
             return Err(if has_version_prefix(text) {
                 "the join token was made by another release: run the same release as the other \
                  members"
@@ -153,6 +153,9 @@ impl JoinToken {
                 )
             });
         };
+        if text.len() > TEXT_MAX {
+            return Err(damaged());
+        }
 
         // The checksum reveals a token that was cut off or mistyped.
         let bytes = URL_SAFE_NO_PAD.decode(rest).map_err(|_| damaged())?;
@@ -263,5 +266,6 @@ mod tests {
         check("K10abc::server:x", "not a join token");
         check("tenure2-AAAA", "another release");
         check("tenure1-AAAA", "damaged");
+        check(&format!("tenure1-{}", "A".repeat(TEXT_MAX)), "damaged");
     }
 }
