@@ -101,6 +101,22 @@ def test_watches_that_overlap_give_one_event_for_each_change(start):
     assert client.events == [(CHANGED, "/a/b")] * 3
 
 
+def test_an_event_that_an_acl_hides_is_not_counted_as_sent(start):
+    member = start()[0]
+    client = Client(member)
+    client.must(create("/a"), (106, Wire().text("/a").int(1)))
+
+    def packets_for(request):
+        before = mntr_value(member, "packets_sent")
+        client.must(request)
+        return mntr_value(member, "packets_sent") - before
+
+    visible = packets_for(create("/a/open"))
+    hidden = packets_for(create("/a/secret", acl=[(31, "digest", "bob:x")]))
+    assert client.events == [(CREATED, "/a/open")]
+    assert hidden == visible - 1
+
+
 def test_no_event_is_lost_wherever_the_connection_is_cut(start):
     cluster, rng = start(3), random.Random(1)
     writer, reader, paths = Client(cluster[0]), Client(cluster[1]), [f"/n{n}" for n in range(20)]

@@ -562,9 +562,9 @@ impl<'a> ClientConnection<'a> {
                     if acl_allows(&event.acl, &self.identities, perms::READ) {
                         let zxid = event.revision.0 as i64;
                         requests::put_event(&mut self.socket.out, event.kind, &event.path, zxid);
+                        self.metrics.sent.add(1);
                     }
                 }
-                self.metrics.sent.add(events.len() as u64);
             }
             // The session has ended or moved to another connection. If the client asked to close
             // it, wait for that response instead.
