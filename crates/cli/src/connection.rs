@@ -949,7 +949,7 @@ pub(crate) enum ContextCommand {
     Delete { name: String },
 }
 
-/// Runs `tenure context`. The subcommands that change something write the file at the end.
+/// Runs `tenure context`. The subcommands that change something report it only once it is written.
 pub(crate) fn run(common: &CommonArgs, command: ContextCommand) -> CommandResult {
     let mut contexts = Contexts::read()?;
     match command {
@@ -964,24 +964,26 @@ pub(crate) fn run(common: &CommonArgs, command: ContextCommand) -> CommandResult
         }
         ContextCommand::Use { name } => {
             contexts.get(&name)?;
+            contexts.current = Some(name.clone());
+            contexts.write()?;
             out!("context `{name}` is now in use");
-            contexts.current = Some(name);
         }
         ContextCommand::Put { name } => {
             let context = contexts.all.entry(name.clone()).or_default();
             store_flags(context, &common.given)?;
             contexts.current.get_or_insert_with(|| name.clone());
+            contexts.write()?;
+
             let used = if contexts.is_current(&name) { ", and is in use" } else { "" };
             out!("context `{name}` is in {}{used}", contexts.path.display());
         }
         ContextCommand::Delete { name } => {
             let existed = contexts.all.remove(&name).is_some();
-            print_deleted(existed);
             contexts.current.take_if(|current| *current == name);
+            contexts.write()?;
+            print_deleted(existed);
         }
     }
-
-    contexts.write()?;
     Ok(ExitCode::SUCCESS)
 }
 

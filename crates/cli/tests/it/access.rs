@@ -380,6 +380,16 @@ fn a_lost_root_password_is_set_anew_on_the_machine_of_a_member() {
 }
 
 #[test]
+fn a_context_that_cannot_be_stored_is_not_reported_as_stored() {
+    let mut command = std::process::Command::new(TENURE);
+    crate::common::isolated(&mut command);
+    command.env("TENURE_CONTEXTS", "/dev/null").args(["context", "put", "here"]);
+    let output = run_command(&mut command, "");
+    assert!(output.err.contains("cannot be stored"), "{output:?}");
+    assert_eq!(output.out, "");
+}
+
+#[test]
 fn contexts_supply_defaults_for_flags() {
     let server = Server::start(&[CHEAP_HASHES]);
     let person = Person::new(&server);
