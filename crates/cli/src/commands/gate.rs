@@ -131,7 +131,7 @@ enum GateCommand {
 enum RequestDecision {
     /// It was done, with this result
     Complete,
-    /// It may be tried again
+    /// It was not done: free the key, so that the request runs again
     Release,
 }
 
