@@ -355,6 +355,15 @@ pub struct RunOutcome<T = StoredResult> {
 
 pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
+/// What a stored result means. Either way, the work does not run again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ResultKind {
+    /// The work was done.
+    Success,
+    /// The work has failed permanently.
+    Failure,
+}
+
 /// How work reports that it failed.
 #[derive(Debug)]
 pub enum Failure {
@@ -617,8 +626,10 @@ impl Idempotent {
         let settling = async {
             let decision = settle(unknown).await?;
             match &decision {
-                Some(Decision::Complete(result)) => attempt.finish(result, false).await?,
-                Some(Decision::Fail(result)) => attempt.finish(result, true).await?,
+                Some(Decision::Complete(result)) => {
+                    attempt.finish(result, ResultKind::Success).await?
+                }
+                Some(Decision::Fail(result)) => attempt.finish(result, ResultKind::Failure).await?,
                 // If the lease has expired meanwhile, another caller may have done the work.
                 Some(Decision::Release) => {
                     attempt.heartbeat(None, None).await.and(attempt.check())?
@@ -1080,8 +1091,10 @@ impl Idempotent {
         }
 
         match outcome.map_err(|failure| self.apply_declarations(failure, attempt.number())) {
-            Ok(result) => self.store_outcome(attempt, result, false).await,
-            Err(Failure::Final(result)) => self.store_outcome(attempt, result, true).await,
+            Ok(result) => self.store_outcome(attempt, result, ResultKind::Success).await,
+            Err(Failure::Final(result)) => {
+                self.store_outcome(attempt, result, ResultKind::Failure).await
+            }
             Err(Failure::Retryable(error)) => {
                 log_unreported(key, retry_until_response(|| attempt.release()).await);
                 Err(RunError::Work(error))
@@ -1115,7 +1128,7 @@ impl Idempotent {
         &self,
         attempt: Attempt,
         result: StoredResult,
-        failed: bool,
+        kind: ResultKind,
     ) -> Result<RunOutcome, RunError> {
         let key = attempt.key();
         if result.body.len() > BODY_BYTES_MAX {
@@ -1130,7 +1143,7 @@ impl Idempotent {
         let delivering = {
             let attempt = attempt.clone();
             let result = result.clone();
-            async move { retry_until_response(|| attempt.store(&result, failed)).await }
+            async move { retry_until_response(|| attempt.store(&result, kind)).await }
         };
         let delivery = finish_if_dropped(&self.client, delivering, |rest| rest.map(drop)).await;
         let is_retained = match delivery {
@@ -1148,11 +1161,11 @@ impl Idempotent {
 
         // The first attempt of a job must not see more than later ones, or they could branch apart.
         let is_withheld = self.is_step() && !is_retained;
-        match (failed, is_withheld) {
-            (true, true) => Err(RunError::failed(result.without_content())),
-            (true, false) => Err(RunError::failed(result)),
-            (false, true) => Err(RunError::missing_value()),
-            (false, false) => Ok(RunOutcome { result, replayed: false, unconfirmed: false }),
+        match kind {
+            ResultKind::Failure if is_withheld => Err(RunError::failed(result.without_content())),
+            ResultKind::Failure => Err(RunError::failed(result)),
+            ResultKind::Success if is_withheld => Err(RunError::missing_value()),
+            ResultKind::Success => Ok(RunOutcome { result, replayed: false, unconfirmed: false }),
         }
     }
 
@@ -1429,27 +1442,27 @@ impl Attempt {
         }
     }
 
-    /// Ends the attempt with its result. `failed` marks the result as a permanent failure. If the
+    /// Ends the attempt with its result, which is either a success or a permanent failure. If the
     /// service refuses the result, only its size and digest are stored, so that the work does not
     /// run again.
     ///
     /// # Errors
     /// [`Code::Fenced`]: a person has decided about this attempt, or another one has replaced it.
     /// After a [retryable](Error::retryable) error, call this again.
-    pub async fn finish(&self, result: &StoredResult, failed: bool) -> Result<(), Error> {
-        self.store(result, failed).await.map(drop)
+    pub async fn finish(&self, result: &StoredResult, kind: ResultKind) -> Result<(), Error> {
+        self.store(result, kind).await.map(drop)
     }
 
     /// Like [`Attempt::finish`], and returns whether the body was retained.
-    async fn store(&self, result: &StoredResult, failed: bool) -> Result<bool, Error> {
-        match self.finish_as(result, failed).await {
+    async fn store(&self, result: &StoredResult, kind: ResultKind) -> Result<bool, Error> {
+        match self.finish_as(result, kind).await {
             Err(Error::Refused(problem)) if problem.code != Code::Fenced && !problem.retryable => {
                 tracing::warn!(
                     %problem,
                     key = self.key(),
                     "could not store a result: it will not be replayed"
                 );
-                self.finish_as(&result.without_content(), failed).await
+                self.finish_as(&result.without_content(), kind).await
             }
             finished => finished,
         }
@@ -1459,12 +1472,12 @@ impl Attempt {
     ///
     /// # Errors
     /// [`Code::Fenced`].
-    pub async fn deliver(&self, result: &StoredResult, failed: bool) -> Result<(), Error> {
-        retry_until_response(|| self.finish(result, failed)).await
+    pub async fn deliver(&self, result: &StoredResult, kind: ResultKind) -> Result<(), Error> {
+        retry_until_response(|| self.finish(result, kind)).await
     }
 
-    async fn finish_as(&self, result: &StoredResult, failed: bool) -> Result<bool, Error> {
-        let not_retained = if failed {
+    async fn finish_as(&self, result: &StoredResult, kind: ResultKind) -> Result<bool, Error> {
+        let not_retained = if kind == ResultKind::Failure {
             let how = v1::idempotency_fail_request::How::Final(result.wire());
             self.end(how, "").await?.not_retained
         } else {

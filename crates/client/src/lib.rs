@@ -120,8 +120,8 @@ pub use failure::StoredFailure;
 pub use grpc::AuthToken;
 pub use idempotent::{
     Attempt, BODY_BYTES_MAX, BeginOutcome, BodySink, Decision, FOREVER, Failure, Fingerprint,
-    Idempotent, InFlight, Replay, RunError, RunOutcome, Settlement, StoredResult, UnknownOutcome,
-    derive,
+    Idempotent, InFlight, Replay, ResultKind, RunError, RunOutcome, Settlement, StoredResult,
+    UnknownOutcome, derive,
 };
 pub use job_result::{JobResult, JobResultError, ReadJobResult};
 pub use kv::{Delete, DeleteReply, Get, LockProof, Put, PutReply, Range, RangeReply};

@@ -58,7 +58,7 @@ use tenure_client::http::{
 };
 use tenure_client::{
     Attempt, BODY_BYTES_MAX, BeginOutcome, BodySink, Code, Decision, Error, Fingerprint,
-    Idempotent, OnUnknown, Problem, Replay, Settlement, StoredResult, UnknownOutcome,
+    Idempotent, OnUnknown, Problem, Replay, ResultKind, Settlement, StoredResult, UnknownOutcome,
     finish_if_dropped, retry_until_response, v1,
 };
 use tokio::sync::{SemaphorePermit, oneshot, watch};
@@ -1310,7 +1310,8 @@ impl Run {
                 AttemptEnd::Result(result) => {
                     // Concurrently, so that they share one disk sync.
                     let second = finish_second(second.as_ref().filter(|_| !frees_key));
-                    let (stored, _) = tokio::join!(attempt.deliver(&result, false), second);
+                    let delivery = attempt.deliver(&result, ResultKind::Success);
+                    let (stored, _) = tokio::join!(delivery, second);
                     stored
                 }
                 AttemptEnd::Unknown(reason) => {

@@ -24,7 +24,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use tenure_client::{
     BeginOutcome, BodySink, BootTime, Client, Code, Decision, Error, FOREVER, Fingerprint,
-    Idempotent, OnUnknown, Replay, StoredResult, check_once_key,
+    Idempotent, OnUnknown, Replay, ResultKind, StoredResult, check_once_key,
 };
 use tenure_gate::is_second_record;
 use tenure_wire::tenure::v1;
@@ -1010,7 +1010,8 @@ async fn run_attempt(
         if has_failed && args.retry_failures {
             attempt.release().await
         } else {
-            attempt.finish(&result, has_failed).await
+            let kind = if has_failed { ResultKind::Failure } else { ResultKind::Success };
+            attempt.finish(&result, kind).await
         }
     };
     supervise::report_with_retries(signals, &consequence, report).await?;

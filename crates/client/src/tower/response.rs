@@ -259,7 +259,9 @@ impl Recorder {
                 AttemptEnd::Unknown(reason) => {
                     retry_until_response(|| attempt.abandon(&reason)).await
                 }
-                AttemptEnd::Stored(result) => attempt.deliver(&result, false).await,
+                AttemptEnd::Stored(result) => {
+                    attempt.deliver(&result, crate::ResultKind::Success).await
+                }
             };
             if let Err(error) = &ended {
                 tracing::warn!(%error, key = attempt.key(), "the end of an attempt was not stored");
