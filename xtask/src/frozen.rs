@@ -74,7 +74,7 @@ const PLANTS: [Plant; 9] = [
     (
         "gate",
         "crates/gate/src/caller.rs",
-        &[(r#"["sess", "sid""#, r#"["theme", "sid""#)],
+        &[(r#""sess", "sid""#, r#""theme", "sid""#)],
         "--test it gate::frozen::",
     ),
 ];
