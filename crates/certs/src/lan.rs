@@ -57,7 +57,8 @@ impl LanTls {
             ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13])?;
         let mut client =
             client.with_root_certificates(roots).with_client_auth_cert(vec![certificate], key)?;
-        // A peer port would take this name for a call from a former cluster.
+        // Do not send `MEMBER_NAME` in the handshake: a peer port would take it for a call from a
+        // former cluster.
         client.enable_sni = false;
 
         Ok(Self { server: server.into(), client: client.into(), name: MEMBER_NAME.try_into()? })

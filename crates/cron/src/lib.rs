@@ -225,8 +225,11 @@ impl OffsetPeriod {
 }
 
 impl Cron {
-    /// The first tick after `at` and before `until`, if it is in this period between two clock
-    /// changes.
+    /// The first tick after `at` and before `until` within `period`, a time between two clock
+    /// changes. Instants are Unix milliseconds, and adding an offset gives local time.
+    ///
+    /// A calendar with fixed times makes up for the change at the start of the period, so that no
+    /// tick is lost or repeated. One that `follows_clock`, such as `*/5 * * * *`, does not.
     fn first_in(&self, period: &OffsetPeriod, at: i64, until: i64) -> Option<i64> {
         let mut from = period.begins.max(at + 1);
 
@@ -349,6 +352,9 @@ fn read_every(text: &str) -> Result<u64, String> {
 
 /// Parses the five fields of a cron expression. An error names the wrong field.
 fn read_fields(text: &str) -> Result<Cron, String> {
+    const DAY_FIELD: usize = 2;
+    const WEEKDAY_FIELD: usize = 4;
+
     let texts: Vec<&str> = text.split_whitespace().collect();
     if let Some(zone) = texts.iter().find(|text| text.contains('=')) {
         return Err(format!("`{zone}` does not belong here: the time zone is a separate setting"));
@@ -367,7 +373,8 @@ fn read_fields(text: &str) -> Result<Cron, String> {
         }
     };
 
-    // As in cron(8), either of the two day fields suffices, unless one begins with a star.
+    // As in cron(8), either of the two day fields suffices, unless one begins with a star. A `+`
+    // before the weekday also asks for both.
     let has_star = |field: &str| field.starts_with(['*', '?']);
     let needs_both_days = has_star(day) || has_star(weekday) || weekday.starts_with('+');
     let parser = CronParser::builder().sloppy_ranges(true).dom_and_dow(needs_both_days).build();
@@ -382,12 +389,14 @@ fn read_fields(text: &str) -> Result<Cron, String> {
         })
     };
 
-    let days_early = read_days_early(day, weekday).map_err(in_field(2))?;
+    // `croner` lacks `L-3`, three days before the month's last. It gets `L`, and the ticks are
+    // shifted afterwards.
+    let days_early = read_days_early(day, weekday).map_err(in_field(DAY_FIELD))?;
     let mut fields = Vec::new();
     for (index, field) in FIELDS.iter().enumerate() {
         let text = match index {
-            2 if days_early > 0 => "L",
-            4 => weekday.strip_prefix('+').unwrap_or(weekday),
+            DAY_FIELD if days_early > 0 => "L",
+            WEEKDAY_FIELD => weekday.strip_prefix('+').unwrap_or(weekday),
             _ => texts[index],
         };
         let text = field.normalize(text).map_err(in_field(index))?;

@@ -69,6 +69,9 @@ impl Pattern {
     }
 
     /// True if the pattern matches somewhere in the text.
+    ///
+    /// A *thread* is an instruction at which a possible match waits for the next character. All
+    /// threads advance together, and each new one starts at instruction 0.
     pub(crate) fn is_match(&self, text: &str, budget: &mut Budget) -> Result<bool, LimitExceeded> {
         budget.take(1 + self.program.len() / 8)?;
         let mut now = Threads::new(self.program.len());

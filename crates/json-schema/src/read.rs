@@ -179,6 +179,7 @@ impl<'s> SchemaCompiler<'s> {
             Value::Bool(true) => Vec::new(),
             Value::Bool(false) => vec![Rule::Never],
             Value::Object(all) => {
+                // A resource is the nearest enclosing schema with an `$id`, which may be this one.
                 let resource = self.named(schema, id, resource, at)?;
                 self.known.insert(std::ptr::from_ref(schema), (id, resource));
                 self.rules(&Keywords { all, resource, at }, id)?

@@ -442,7 +442,8 @@ impl Machine {
             return Some(self.reply(Err(denied)));
         }
 
-        // If the transaction ends the session of its request id, the reply cannot be stored.
+        // If the transaction ends the session of its request id, the reply cannot be stored. The
+        // token also reveals a session that was ended and created again under the same id.
         let incarnation = session.and_then(|id| self.token_of(id));
         let (outcome, id_fits) = self.run(txn, Some(request), ticket, out);
         let can_remember = id_fits && session.is_none_or(|id| self.token_of(id) == incarnation);

@@ -583,13 +583,14 @@ impl Machine {
         self.marks.find(stamp, revision)
     }
 
-    /// The compaction that is needed because history exceeds its share of memory, or would soon
-    /// cause writes to be refused. The estimate assumes that history is spread evenly over the
-    /// revisions. But all of it may depend on the newest revision, for example after everything was
-    /// deleted. So at least one revision is compacted, or half of them if memory is short, and the
+    /// The compaction that is needed because history takes more than `percent` of the memory limit,
+    /// or would soon cause writes to be refused.
+    ///
+    /// The estimate assumes that history is spread evenly over the revisions, and may free too
+    /// little. So at least one revision is compacted, or half of them if memory is short, and the
     /// leader calls this again.
     ///
-    /// If several namespaces have history, only the largest one is cut.
+    /// If several namespaces have history, only the largest one is *cut*: compacted by itself.
     fn compactable_by_memory(&self, percent: u64) -> Option<Op> {
         let Memory { used, history, soft, hard, .. } = self.memory();
 
@@ -602,13 +603,15 @@ impl Machine {
             return Some(cut);
         }
 
+        // A limit of zero is not set.
         let limit = [soft, hard].into_iter().find(|limit| *limit > 0)?;
         let allowed = (u128::from(limit) * u128::from(percent) / 100) as u64;
         let excess = history.saturating_sub(allowed);
         let is_worth_cutting = history > limit / 64;
         let is_memory_short = used > self.memory_limits.reclaim_threshold()? && is_worth_cutting;
 
-        // One namespace's history must not cost the others theirs.
+        // One namespace's history must not cost the others theirs. But a cut only frees keys, so it
+        // is not used if the history of native objects (`ring`) is larger.
         if let Some((namespace, largest)) = self.keys.largest_history()
             && largest > self.ring.memory()
         {

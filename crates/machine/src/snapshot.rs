@@ -142,7 +142,7 @@ impl Machine {
         b.varint(self.keys.compacted().0);
         b.signed(self.compact_floor);
 
-        // Only a restored cluster has a gap.
+        // The gap is how far restores have advanced the counters. It is zero without a restore.
         b.varint(self.gap);
         if self.gap > 0 {
             (self.restored_at, self.first_znode_sequence).write(&mut b);
@@ -202,6 +202,7 @@ impl Machine {
             Section::InSeries => self.requests.in_series.write_slice(b, max_bytes, requests::write),
 
             Section::Ring => running.write_ring(b, max_bytes),
+            // The compaction marks were encoded for only one of these two formats.
             Section::Marks | Section::NextMarks => {
                 let (section, marks) = &mut running.marks;
                 if running.section == *section {
@@ -368,7 +369,7 @@ impl SnapshotLoader {
         self.compacted = Revision(r.varint(SUBJECT)?);
         m.compact_floor = r.signed(SUBJECT)?;
 
-        // Only a restored cluster has a gap.
+        // The gap is how far restores have advanced the counters. It is zero without a restore.
         m.gap = r.varint(SUBJECT)?;
         if m.gap > 0 {
             (m.restored_at, m.first_znode_sequence) = Coded::read(r, SUBJECT)?;

@@ -131,20 +131,29 @@ impl Coded for Txn {
     }
 
     fn read(r: &mut Reader<'_>, _: &'static str) -> Result<Self, DecodeError> {
+        const HAS_PROOF: u8 = 1;
+        const HAS_LOOKUPS: u8 = 2;
+
         let subject = "a transaction";
         let (principal, flags): (_, u8) = Coded::read(r, subject)?;
+        let has_proof = flags & HAS_PROOF != 0;
+        let other_flags = flags & !HAS_PROOF;
+
         let txn = Self {
             principal,
-            proof: (flags & 1 == 1).then(|| Coded::read(r, subject)).transpose()?,
+            proof: has_proof.then(|| Coded::read(r, subject)).transpose()?,
             namespace: Coded::read(r, subject)?,
             request: Coded::read(r, subject)?,
             requires: Coded::read(r, subject)?,
             compares: Coded::read(r, subject)?,
             then: Coded::read(r, subject)?,
             otherwise: Coded::read(r, subject)?,
-            lookups: if flags >> 1 == 1 { Coded::read(r, subject)? } else { Vec::new() },
+            lookups: if other_flags == HAS_LOOKUPS { Coded::read(r, subject)? } else { Vec::new() },
         };
-        if flags >> 1 == u8::from(!txn.lookups.is_empty()) {
+
+        // Refuse what `write` never produces: an unknown flag, or a flag for an empty list.
+        let expected_flags = if txn.lookups.is_empty() { 0 } else { HAS_LOOKUPS };
+        if other_flags == expected_flags {
             Ok(txn)
         } else {
             Err(DecodeError::Malformed { subject })

@@ -429,6 +429,7 @@ impl ConsulOp {
     /// disk are full: locks must be releasable, and a live service must stay listed.
     fn grows(&self) -> bool {
         match self {
+            // An unlock also writes a value. Up to 1 KiB, it counts as a mere release.
             Self::Key(op) if op.verb == KeyVerb::Unlock => op.value.len() > 1 << 10,
             Self::Key(op) => !op.verb.only_reads() && !op.verb.deletes(),
             Self::Node { verb, .. } | Self::Service { verb, .. } | Self::Check { verb, .. } => {

@@ -161,7 +161,8 @@ impl Commit<'_> {
         let class = budget_class(ops);
         self.meter.charge_reads(reads.keys);
 
-        // Members are exempt, except for the results of probes, which users can cause at will.
+        // The members' own transactions (`SYSTEM`) are exempt too, except in the class `Unlimited`:
+        // it includes the results of probes, which users can cause at will.
         let is_exempt = match class {
             BudgetClass::NeverRefused => true,
             BudgetClass::Limited => &*txn.principal == SYSTEM,
@@ -172,6 +173,7 @@ impl Commit<'_> {
         }
 
         // A user who owes a whole budget only gets work in proportion to the request's size.
+        // Otherwise the class `Unlimited` runs without a limit, though it still adds to the debt.
         let budget = self.m.limit(Limit::TxnWork);
         let debt = self.work_debt();
         let is_throttled = debt >= budget;
@@ -188,6 +190,7 @@ impl Commit<'_> {
             self.push_lock_changes();
         }
         let within_budget = self.check_budget();
+        // Above the budget everything is undone, even changes that would survive a refusal.
         self.keeps_changes &= within_budget.is_ok();
 
         // Expensive work becomes a debt, even if it is undone.
@@ -394,6 +397,7 @@ impl<'a> Budget<'a> {
                 self.depth -= 1;
                 Ok(())
             }
+            // A flat allowance for checking a condition and describing its failure.
             Op::Explain | Op::Require(_) => self.spend(Cost { keys: 10, bytes: 8 << 10 }),
             Op::Call(logged) => self.spend(logged.call.cost(self.machine, self.namespace)),
             _ => self.spend(Cost { keys: 1, bytes: 0 }),

@@ -291,14 +291,16 @@ impl Rule for v1::ConfigSetSchemaRequest {
 
         // The server has checked the content against the new schema before the log. That check is
         // void if another version has been published since.
-        let checked = commit.server_input.checked_with();
+        let checked_version = commit.server_input.checked_with();
         let current = config.current_number();
-        if !self.schema.is_empty() && checked != current {
+        if !self.schema.is_empty() && checked_version != current {
             let reason = format!(
                 "`{}` was published while the schema was checked: it is at {}",
                 self.key, config.newest
             );
-            return Err(conflict(&self.key, reason, &config).fact("checked", checked).into());
+            return Err(conflict(&self.key, reason, &config)
+                .fact("checked", checked_version)
+                .into());
         }
 
         if self.schema.is_empty() {

@@ -229,7 +229,8 @@ fn run_begin(
     begin: &Begin,
     commit: &mut Commit<'_>,
 ) -> Result<v1::IdempotencyBeginReply, Rejection> {
-    // A disconnect cancels a named wait, and a retry by id would then get the undone attempt.
+    // A wait with a `waiter` name is cancelled when its caller disconnects, which undoes any
+    // attempt that it was granted. A retry with a request id would get that undone attempt.
     let has_one_name = commit.txn.request.is_none() || begin.waiter.is_empty() || !begin.may_wait();
     ensure(
         has_one_name,
@@ -237,7 +238,8 @@ fn run_begin(
         "a call that waits can have a request id or a `waiter`, not both",
     )?;
 
-    // These two changes stay even if the call is refused below.
+    // The caller's settings may lengthen the retention, or make an unknown outcome need a decision.
+    // If the call is alone in its transaction, both changes stay even if it is refused below.
     let key = commit.idempotency_key(&begin.scope, &begin.key)?;
     let is_extended = commit.extend_retention(&key, begin);
     let is_escalated = commit.escalate_unknown(&key, begin);
@@ -250,8 +252,9 @@ fn run_begin(
     };
     commit.charge_archived_result(&record);
 
-    // A different request is refused, unless it is the original of a running correction, or may
-    // start a correction itself.
+    // A request with another fingerprint is refused, except around a *correction*: a different
+    // request that replaces a result marked as replaceable. While a correction runs, the original
+    // request still gets its result.
     if let Some(refusal) = record.fingerprint_mismatch(begin) {
         if let Some((first, done)) = record.corrected(begin, now) {
             return reply(replay(&begin.key, first, done, now)?);
@@ -269,6 +272,7 @@ fn run_begin(
     };
     let is_step = !begin.job_id.is_empty();
     match phase {
+        // A step of a job never waits: its worker releases the job instead.
         AttemptPhase::Running if is_step => Err(running(&begin.key, &record, now)),
         AttemptPhase::Running if begin.wait_ms == 0 => {
             reply(BeginResult::InFlight(record.in_flight(now)))
@@ -279,6 +283,8 @@ fn run_begin(
             Ok(v1::IdempotencyBeginReply::default())
         }
 
+        // The last attempt has left no result. `Abandoned` means that its outcome is unknown, and
+        // `Released` that it has failed and may be tried again.
         AttemptPhase::NeedsReconcile => Err(needs_reconcile(&begin.key, &record, now)),
         AttemptPhase::Abandoned if !may_repeat(begin) => {
             Err(needs_reconcile(&begin.key, &record, now))
@@ -287,6 +293,7 @@ fn run_begin(
             reply(BeginResult::Granted(commit.grant_attempt(&key, begin)?))
         }
 
+        // The outcome is unknown, but the work counts as done.
         AttemptPhase::Skipped if is_step => {
             let step = record.into_owned();
             reply(commit.skip_step(&key, step)?)
@@ -315,15 +322,18 @@ impl Rule for v1::IdempotencyOnceRequest {
         let key = commit.idempotency_key(&self.scope, &self.key)?;
         let begin = begin_of_once(self);
         let now = commit.m.stamp;
+
+        // A longer retention stays even if the call is refused below.
         let is_extended = commit.extend_retention(&key, &begin);
         commit.keeps_changes = is_extended && commit.alone;
 
         let record = commit.record(&key)?;
         let record = record.as_deref();
         let already_done = record.is_some_and(|record| record.is_claimed(now));
+
+        // `WasDone` has the record's state at the start of the transaction. If that differs now, an
+        // earlier operation has used the same key.
         if commit.server_input == ServerInput::WasDone(!already_done) {
-            // An earlier operation of the same transaction has changed the record since the
-            // compares were evaluated.
             return Err(Rejection::invalid(format!(
                 "a transaction can use the key `{}` only once",
                 self.key
@@ -390,6 +400,7 @@ impl Rule for v1::IdempotencyDeleteRequest {
         ensure(self.reason.len() <= REASON_BYTES, "reason", "a reason can have at most 1,024 bytes")
     }
 
+    /// Deletes a record, so that its work can run again. The first waiter gets the new attempt.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyDeleteReply, Rejection> {
         let key = commit.idempotency_key(&self.scope, &self.key)?;
         let Some(record) = commit.record(&key)? else {
@@ -432,6 +443,7 @@ impl Rule for v1::IdempotencyHeartbeatRequest {
         self.on_unknown.map_or(Ok(()), check_on_unknown)
     }
 
+    /// Extends the lease of an attempt, and may change its policy for an unknown outcome.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyHeartbeatReply, Rejection> {
         let key = commit.idempotency_key(&self.scope, &self.key)?;
         let (record, mut open) = commit.attempt_of(&key, &self.key, self.attempt)?;
@@ -525,6 +537,9 @@ impl Rule for v1::IdempotencyFailRequest {
         }
     }
 
+    /// Ends an attempt as its worker reports: with a final failure, which is stored as the result;
+    /// with a retryable one; with nothing run, which undoes the attempt; or with an unknown
+    /// outcome.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyFailReply, Rejection> {
         let key = commit.idempotency_key(&self.scope, &self.key)?;
         if let Some(How::Final(result)) = &self.how {
@@ -557,12 +572,14 @@ impl Rule for v1::IdempotencyFailRequest {
 
         match self.how {
             Some(How::NothingRan(_)) => {
+                // After a restore, the caller's `settle` function checks whether the work has run
+                // before. Find out whether it was asked for this very attempt.
                 let was_settled = open.before.as_ref().is_some_and(|before| before.was_settled);
                 let has_asked_settle = open.is_settled && !was_settled;
                 commit.undo_attempt(&key, record, open)?;
 
-                // `settle` could not decide, which raises an alarm. This change could not be undone
-                // if a later operation were rejected.
+                // If so, nothing ran because `settle` could not decide, which raises an alarm. The
+                // alarm cannot be undone, so the call must be alone in its transaction.
                 if has_asked_settle && commit.alone {
                     commit.m.recovery.undecided_at = Some(commit.m.wall);
                 }
@@ -646,6 +663,8 @@ impl Rule for v1::IdempotencyReconcileRequest {
             let refusal = RuleError::new(RuleErrorCode::Conflict, reason);
             Err(record.add_details(refusal, name, now).into())
         };
+
+        // Find the attempt to decide about. `None` is a finished step that only lacks its value.
         let open = match &record.state {
             RecordState::Open(open) if open.phase == AttemptPhase::Running => {
                 return Err(running(name, &record, now));
@@ -1063,7 +1082,7 @@ impl IdempotencyRecord {
             return mismatch(algorithm, &how);
         }
 
-        // A stub only has a hash of the digest.
+        // An archived record keeps only a hash of the digest in memory.
         let is_same = match self.archived() {
             Some(_) => fingerprint_hash(&print.digest) == *stored.digest,
             None => print.digest == stored.digest,
@@ -1127,8 +1146,9 @@ impl IdempotencyRecord {
             RecordState::Open(open) if self.attempt_end(open) > now => {
                 (open.began, open.on_unknown)
             }
-            // `settle` relies on this age to rule out a request that is still under way, and the
-            // attempt may have sent one at its last moment.
+            // An ended attempt counts from its end, because it may have sent a request at its last
+            // moment. A client's `settle` function uses this age to rule out that such a request is
+            // still under way.
             RecordState::Open(open) => (self.attempt_end(open), open.on_unknown),
             RecordState::Done(done) => (done.at, OnUnknown::Ask),
         };
@@ -1379,7 +1399,8 @@ impl Commit<'_> {
         let newest = previous.map_or(Revision(0), |record| record.attempt);
         assert!(newest < attempt, "attempt {attempt} of {key:?} is not newer than {newest}");
 
-        // The generation is part of the effect key. Only a deletion changes it, by its tombstone.
+        // The generation is part of the effect key, by which other systems recognise a repeat. It
+        // only changes when the record is deleted, which leaves the new one in a tombstone.
         let tombstone_key = key.sibling::<RecordTombstone>();
         let tombstone = self.object::<RecordTombstone>(&tombstone_key).cloned();
         let generation = match previous.or(corrects.as_deref()) {
@@ -1387,7 +1408,9 @@ impl Commit<'_> {
             None => tombstone.as_ref().map_or(Revision(0), |tombstone| tombstone.generation),
         };
 
-        // A recent restore may have lost an attempt, unless a caller has already looked for it.
+        // A recent restore may have lost an attempt, so the grant warns that the work may have run.
+        // The key is *settled*, and needs no warning, once a person or a caller's `settle` function
+        // has checked that.
         let before = previous.and_then(IdempotencyRecord::as_previous_attempt);
         let was_settled = before.as_ref().is_some_and(|before| before.was_settled);
         let since_restore_ms = self.m.since_restore_ms().filter(|_| !was_settled);
@@ -1600,8 +1623,12 @@ impl Commit<'_> {
         }
     }
 
-    /// Ends an attempt without a result. The first waiter that may repeat the work gets the next
-    /// attempt. If there is none, all waiters are refused until the record is reconciled.
+    /// Ends an attempt without a result. The new `phase` decides what happens to the waiters:
+    ///
+    /// - `Released`: the first one gets the next attempt.
+    /// - `Skipped`: all learn that the work counts as done.
+    /// - `Abandoned`: the first one that may repeat the work gets the next attempt.
+    /// - Otherwise, or if none may repeat it, all are refused until the record is reconciled.
     fn stop_attempt(
         &mut self,
         key: &ObjectKey,
@@ -1699,8 +1726,9 @@ impl Commit<'_> {
         self.stop_attempt(key, record, open, before.phase)
     }
 
-    /// Ends a request without a result. The key becomes free, or reverts to the result that the
-    /// request was correcting. Waiters get that result, or start the next correction.
+    /// Forgets a request that has left no result, which frees its key. If the request was a
+    /// correction, the key reverts to `corrects`, the result that it was meant to replace. Waiters
+    /// then get that result, or start the next correction.
     fn forget_attempts(
         &mut self,
         key: &ObjectKey,
@@ -1711,7 +1739,8 @@ impl Commit<'_> {
         let first = corrects.filter(|first| first.state_at(now).is_some());
         self.set_record(key, first.as_deref().cloned());
 
-        // A stub leads nowhere if an operator has given up the record store meanwhile.
+        // The key is also free if the old result cannot be found again: it was archived, and an
+        // operator has given up the record store meanwhile.
         let Some(first) = first.filter(|_| matches!(self.record(key), Ok(Some(_)))) else {
             return self.grant_first_attempt(key, |_| true).map(drop);
         };
@@ -1726,6 +1755,7 @@ impl Commit<'_> {
             self.replay_to_waiters(&repeats, &first, done);
         }
 
+        // The first other waiter starts a correction, unless new work must wait for an operator.
         let Some((number, begin)) = corrections.into_iter().next() else { return Ok(()) };
         if self.m.holds_work() {
             self.cancel_held_begins(key);
@@ -1898,6 +1928,9 @@ fn is_predictable(key: &str) -> bool {
 
 /// Replays the stored result. If it was not retained, returns an error, because the work must not
 /// run again.
+///
+/// An *archived* record has moved to a file, which rules never read. Memory then has little more
+/// than its status, and whether the file has the result's body.
 fn replay(
     key: &str,
     record: &IdempotencyRecord,
@@ -1911,7 +1944,7 @@ fn replay(
                 .fact("status", result.status);
             record.add_details(refusal.fact("failed", done.failed), key, now)
         };
-        // A stub has neither the size nor the digest.
+        // The size and the digest of an archived result are not in memory.
         if done.archived.is_some() {
             return Err(refuse(format!("`{key}` has run; its result is not kept")).into());
         }
@@ -1922,7 +1955,8 @@ fn replay(
         return Err(refusal.fact("size", lost.size).fact("sha256", sha256).into());
     }
 
-    // A stub gives a reference, which the member replaces with the result from the record file.
+    // For an archived record, `result()` adds a reference to the file. The member replaces that
+    // with the real result before it sends the reply.
     if done.archived.is_some() {
         result = done.result();
     }

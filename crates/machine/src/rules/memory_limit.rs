@@ -174,7 +174,7 @@ impl Machine {
             return Some(tier);
         }
 
-        // An object that gets a deadline grows by its entry in the index.
+        // A few more bytes are mere upkeep. That includes the index entry for a new deadline.
         if old.is_some() && added <= JITTER_BYTES + INDEXED_BYTES {
             return Some(Tier::Upkeep);
         }
@@ -197,7 +197,8 @@ impl Machine {
         Some(if grows_slightly || (is_small && supports_lock) { Tier::Growth } else { Tier::Data })
     }
 
-    /// The tier of those changes whose size does not matter. The first matching arm counts.
+    /// The tier of a change, which says how full the memory may be for it, if the kind of change
+    /// alone decides that. `None` if its size matters. The first matching arm counts.
     fn tier_by_kind(key: &ObjectKey, old: Option<&Object>, new: &Object) -> Option<Tier> {
         Some(match (old, new) {
             (_, Object::ConsulSession(_) | Object::LockEvents(_) | Object::LockDelay(_)) => {
@@ -208,7 +209,8 @@ impl Machine {
                 Tier::Coordination
             }
 
-            // A retry that extends a record must not be refused before its replay would be.
+            // These are written when a retry extends the retention of an archived record. That must
+            // not be refused while a plain replay would still succeed.
             (_, Object::RowChange(_) | Object::StoredSum(_)) => Tier::Growth,
 
             // Without their steps, the jobs that have filled the memory could not finish.
@@ -362,8 +364,10 @@ impl Commit<'_> {
             return Ok(true);
         }
 
-        // Memory is short. First, the changes themselves must fit.
-        let is_unchanged = matches!(self.done(), ([], []));
+        // Memory is short. First, the changes themselves must fit. Operations that *finalize*,
+        // which means that they only end or renew something, have their own check.
+        let (undo_log, changes) = self.done();
+        let is_unchanged = undo_log.is_empty() && changes.is_empty();
         let finalizes = ops.iter().all(only_finalizes);
         let added = bytes.saturating_sub(before.bytes);
         if added > 0 && finalizes {
@@ -388,7 +392,9 @@ impl Commit<'_> {
             return Err(self.capacity_error(tier, id_bytes));
         }
 
-        // A release or a deletion may use the last reserve, and must work even without that.
+        // The id of a release or a deletion may use the last reserve. Even without that, it
+        // succeeds unremembered if it has changed the size of the state, or memory could never be
+        // freed.
         if self.reclaim_for(Tier::Release, id_bytes) {
             Ok(true)
         } else if bytes != before.bytes {

@@ -136,8 +136,11 @@ enum Phase {
 }
 
 impl QueryContext<'_> {
-    /// Fills a page as far as that needs no file. If a file is next, the page's cursor names it, so
-    /// that the member reads it.
+    /// Fills a page with records from memory, until it is full or a file is next. Rules cannot read
+    /// files, so the page's cursor then names the file, and the member reads it.
+    ///
+    /// A list has two phases: first memory, with the files that were written since the list began,
+    /// and then the older files.
     fn continue_list(
         &self,
         list: &Request,
@@ -173,6 +176,7 @@ impl QueryContext<'_> {
         reply.records.extend(records);
         cursor.after_in_memory = last;
 
+        // `page` returns an empty name once it has reached the end.
         let is_memory_done = cursor.after_in_memory.is_empty();
         if is_memory_done {
             return self.continue_list(list, reply, Cursor { file: 0, ..cursor }, Phase::OldFiles);

@@ -154,7 +154,10 @@ impl Rule for v1::RestoreConfigureRequest {
         ensure(is_cluster, "voters", "a cluster has 1 to 32 voters")
     }
 
-    /// Lets an operator change a restored cluster's settle period, and the voters that it awaits.
+    /// Lets an operator change the two precautions of a restored cluster:
+    ///
+    /// - It is a *waiting copy*, and accepts no writes, until enough voters have started.
+    /// - During the *settle period* that follows, grants warn that their work may have run before.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::RestoreConfigureReply, Rejection> {
         // The change could not be undone if a later operation were rejected.
         ensure(commit.alone, "request", "this call must be the only one of its transaction")?;

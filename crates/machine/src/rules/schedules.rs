@@ -235,8 +235,10 @@ impl Commit<'_> {
     pub(crate) fn tick(&mut self, tick: &ScheduleTick) -> TickOutcome {
         let Ok((key, schedule)) = self.schedule(&tick.name) else { return TickOutcome::Stale };
 
-        // The proposer may have lost leadership, and another leader may have run the tick.
-        let is_new = schedule.last == tick.seen && !(tick.run && tick.at == schedule.last);
+        // The proposal is stale if the schedule has changed since the leader read it, or if another
+        // leader has run the tick. `seen` is the last tick that the proposer knew.
+        let repeats_last_run = tick.run && tick.at == schedule.last;
+        let is_new = schedule.last == tick.seen && !repeats_last_run;
         if schedule.changed != tick.changed || schedule.paused || !is_new || tick.next <= tick.at {
             return TickOutcome::Stale;
         }
@@ -246,6 +248,7 @@ impl Commit<'_> {
             let job = job_of(&schedule.plan, &tick.name, Some(tick.at));
             let work_key = WorkKey::of_tick(&tick.name, tick.at);
             match self.enqueue_job(&schedule.plan.queue, &job, work_key) {
+                // The tick was on time, but has merged into an existing job.
                 Ok(job) if job.duplicate => {
                     advanced.skipped += 1;
                     advanced.was_missed = false;
@@ -255,6 +258,8 @@ impl Commit<'_> {
             }
             advanced.tick_failure = None;
         } else if schedule.next.is_some_and(|next| next <= tick.at) {
+            // A due tick was too late to run. If none was due, the proposal only sets the time from
+            // which the calendar counts.
             advanced.skipped += 1;
             advanced.was_missed = true;
         }
@@ -287,7 +292,7 @@ impl Commit<'_> {
     }
 
     /// If a schedule has enqueued this job, records there that the job has finished or has failed
-    /// an attempt. `state` is as in [`RunOutcome`].
+    /// an attempt. `state` is an index into `JOB_STATES`.
     pub(super) fn record_run(&mut self, queue: &ObjectKey, id: JobId, job: &Job, state: usize) {
         let mut headers = job.options.iter().flat_map(|options| &options.headers);
         let Some((_, name)) = headers.find(|(header, _)| &**header == SCHEDULE_HEADER) else {
@@ -297,7 +302,8 @@ impl Commit<'_> {
         let Some(schedule) = self.object::<Schedule>(&key) else { return };
 
         // Any producer can set the header, and a handler may copy it to the jobs that it enqueues.
-        // Only the job of a tick has a work key without an idempotency key.
+        // So the job must be the schedule's newest, or that of an earlier tick. Only the job of a
+        // tick has a work key without an idempotency key.
         let is_tick = job.work_key().is_some() && job.idempotency_key().is_none();
         let is_own = schedule.job_id.is_some_and(|newest| id == newest || (id < newest && is_tick));
         if !is_own {

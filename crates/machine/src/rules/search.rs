@@ -65,6 +65,9 @@ impl Machine {
 impl Read for v1::SearchRequest {
     /// Returns a page of the matches in memory and in the record store. A candidate in a record
     /// file gets a placeholder, which `finish_search` replaces.
+    ///
+    /// The index in memory and the store's rows are both ordered by a numeric *position*. A page
+    /// covers the same range of positions in both, and its cursor is where the next range begins.
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::SearchReply, RuleError> {
         ensure((1..=1_024).contains(&self.key.len()), "key", "a key must have 1 to 1,024 bytes")?;
         let from = if self.after.is_empty() { Ok(0u64) } else { self.after.parse() };
@@ -192,6 +195,7 @@ impl QueryContext<'_> {
         let Some(name) = record_key_of(key, object) else { return };
         let (scope, bare) = split_name(name.name());
 
+        // An expired record matches nothing. An ordinary one is listed as a record.
         if let Object::IdempotencyRecord(record) = object {
             if record.state_at(self.machine.stamp).is_none() {
                 return;
@@ -207,7 +211,7 @@ impl QueryContext<'_> {
             return;
         }
 
-        // Its scope is a mark, a letter for the kind, and the name of the pool or the queue.
+        // Its scope is a marker byte, `p` for a pool or `q` for a queue, and that one's name.
         match scope {
             [_, b'p', pool @ ..] if self.caller().sees(Kind::Pools, pool) => {
                 let Some(reservation) = self.reservation_of(object) else { return };

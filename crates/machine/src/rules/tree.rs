@@ -57,7 +57,7 @@ impl Commit<'_> {
     }
 
     /// Moves a ZooKeeper session to a new connection. From now on, the older connection cannot
-    /// write.
+    /// write. `seen` is the newest revision that the client has seen, or 0 to move in any case.
     pub(crate) fn tree_connect(
         &mut self,
         id: SessionId,
@@ -69,14 +69,15 @@ impl Commit<'_> {
             return Err(Rejection::SessionExpired { session: id });
         }
 
-        // A client that has not seen the newest connection has moved on since it sent this request.
-        // The token 0 says that the session has stayed where it was.
+        // A request that predates the newest connection was delayed, and its client has reconnected
+        // since. The token 0 says that the session has not moved.
         let ttl_ms = session.attrs.create.ttl_ms;
         let (connected_at, _) = session.connection;
         if seen != Revision(0) && seen < connected_at {
             return Ok(OpReply::SessionCreated { id, token: 0, ttl_ms });
         }
 
+        // A connection is identified by this revision, and numbers its writes from 0.
         let mut moved = Session { connection: (self.at, 0), ..session.clone() };
         // A session from before access control gets its user now, so that it ends with that user.
         if moved.attrs.principal.is_empty() && !self.txn.principal.is_empty() {
@@ -112,7 +113,7 @@ impl Commit<'_> {
         let mut results = Vec::with_capacity(write.changes.len());
         for (at, change) in write.changes.iter().enumerate() {
             let result = self.tree_change(write, change)?;
-            self.meter.charge(0);
+            self.meter.charge_operation();
             self.check_budget()?;
             match result {
                 Ok(result) => results.push(result),
@@ -451,6 +452,8 @@ fn grantees_of<'a>(
     identities: &'a [Identity],
 ) -> Result<Vec<(&'a str, &'a str)>, ZnodeError> {
     let AclEntry { scheme, id, .. } = entry;
+
+    // `auth` stands for every identity with which the caller has logged in.
     if &**scheme == "auth" {
         let authenticated: Vec<_> = identities
             .iter()

@@ -207,9 +207,10 @@ impl Commit<'_> {
         }))
     }
 
-    /// Remembers the end of the key's work for its retention, plus `extra_ms`. An earlier record of
-    /// the key is replaced, but never by one that expires sooner. That is not checked in the record
-    /// store, because work must be able to end without it.
+    /// Stores a finished record for the key of a job or a reservation, so that a repeat learns how
+    /// the work has ended. It is kept for the key's retention plus `extra_ms`, and at least as long
+    /// as the record that it replaces. A failed lookup of that record is ignored, because work must
+    /// be able to end without the record store.
     pub(super) fn end_work(
         &mut self,
         namespace: NamespaceId,
@@ -224,8 +225,8 @@ impl Commit<'_> {
             .unwrap_or_default()
             .map_or(0, |earlier| earlier.remaining_ms(now));
 
-        // The end goes into fields that a stub keeps: the attempt, its number and the status. So a
-        // repeat never has to read a record file.
+        // `end` is packed into fields that stay in memory when the record is archived: the attempt,
+        // its number and the status. So a repeat never has to read a record file.
         let fingerprint =
             v1::Fingerprint { algorithm: MARK.into(), digest: key.fingerprint.to_vec().into() };
         let result = v1::IdempotencyResult { status: end.index, ..Default::default() }

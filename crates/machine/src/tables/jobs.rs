@@ -394,6 +394,7 @@ impl JobIndex {
             JobState::Leased(lease) => self.by_call.extend(lease.call.map(|call| (call, id))),
             _ => {}
         }
+        // Suspects are jobs whose recent deliveries have expired, indexed by worker.
         if matches!(new.state.index(), READY | LEASED) {
             self.suspects.extend(suspicions(id, new));
         }

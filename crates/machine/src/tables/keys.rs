@@ -492,6 +492,8 @@ impl KeyStore {
         } else {
             live.min(range.last_max().unwrap_or(range.fetch_max()) as u64)
         };
+
+        // Every read also counts the keys of its span, which is far cheaper than examining them.
         let keys = examined + live / COUNTED_AT_ONCE;
         if range.count_only || keys > keys_max {
             return Cost { keys, bytes: 0 };

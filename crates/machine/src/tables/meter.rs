@@ -35,6 +35,11 @@ impl Meter {
         self.add(OPERATION_BYTES + bytes as u64);
     }
 
+    /// Charges the fixed cost of one operation, without any bytes.
+    pub(crate) fn charge_operation(&self) {
+        self.charge(0);
+    }
+
     /// Charges for examining `count` entries.
     pub(crate) fn charge_reads(&self, count: u64) {
         self.add(count.saturating_mul(READ_BYTES));
@@ -86,6 +91,7 @@ pub(crate) fn written_bytes(old: Option<&Object>, new: &Object) -> usize {
     let is_kept = std::ptr::eq(before, after) || before == after;
     let payload_bytes = if is_kept { 0 } else { after.len() };
 
+    // The numbers are flat charges for each ACL entry and each slot.
     let other_bytes = match new {
         Object::Znode(node) => {
             node.acl.iter().map(|entry| 32 + entry.scheme.len() + entry.id.len()).sum()

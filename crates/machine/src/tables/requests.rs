@@ -350,6 +350,8 @@ impl Requests {
         max_open: u64,
         max_kept: u64,
     ) -> Lookup {
+        // For a numbered request: its key, whether the client has acknowledged its reply, and how
+        // many requests its session or series has stored.
         let (key, is_acked, open) = match *request {
             RequestId::Uuid(uuid) => {
                 return self.lookup_one_shot(principal, uuid, digest, now, max_kept);

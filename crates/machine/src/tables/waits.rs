@@ -362,8 +362,10 @@ impl Waits {
         (callers.len() > CALLERS_MAX).then(|| callers.remove(0))
     }
 
-    /// The reverse of `add_to_indexes`.
+    /// Removes a waiter from the totals, from the indexes over all waiters, and from its queues.
     fn remove_from_indexes(&mut self, number: WaiterNumber, old: &Waiter) {
+        // For the deadlock search, a lock's waiters are grouped by the mode that they want. Those
+        // whose owners also wait for something else are in the group `BUSY` instead.
         let owner = old.owner_key();
         let is_lone = old.on.len() == 1 && !self.waits_elsewhere(&owner, number);
 
@@ -409,8 +411,7 @@ impl Waits {
             }
         }
 
-        // The owner may have only one wait left, which the deadlock search can then treat as
-        // simple.
+        // If the owner has only one wait left, that wait leaves `BUSY`.
         if !is_lone {
             self.regroup_last_wait(&owner, Delta::Remove);
         }
@@ -599,9 +600,13 @@ impl Waits {
         self.queues.get(key).and_then(|q| q.order.last()).is_some_and(|(last, _)| *last > rank)
     }
 
-    /// For deadlock detection: a sample of a lock's waiters between two queue positions, in order.
-    /// The sample is enough to decide whether any waiter in that range waits for `target`, because
-    /// waiters whose owners wait for nothing else are interchangeable.
+    /// The waiters of a lock in `from..to` that the deadlock search must examine to decide whether
+    /// any of them waits for the owner `target`. They are returned in queue order.
+    ///
+    /// Waiters that want the same mode, and whose owners wait for nothing else, are blocked by the
+    /// same holders. They form a group, of which a sample is enough. The group `BUSY` has the
+    /// waiters whose owners also wait elsewhere. Each of those may lead to a different cycle, so up
+    /// to `max` are returned, which is as many as the search can afford.
     pub(crate) fn ahead(
         &self,
         key: &ObjectKey,
@@ -613,18 +618,20 @@ impl Waits {
         let Some(queue) = self.queues.get(key).filter(|_| from < to) else { return Vec::new() };
 
         let mut positions: Vec<WaiterPosition> = Vec::new();
-        for (group, all) in queue.groups.iter() {
-            // Sample two waiters from each group, because one of them may belong to the `target`
-            // owner.
-            positions.extend(all.range(from..to).take(if *group == BUSY { max } else { 2 }));
+        for (group, waiters) in queue.groups.iter() {
+            // A sample has two waiters, because one of them may belong to `target` itself.
+            let count = if *group == BUSY { max } else { 2 };
+            positions.extend(waiters.range(from..to).take(count));
         }
 
         // The target's own waits always count, because they close a cycle.
-        let own =
-            queue.owners.range((target.clone(), 0)..).take_while(|(owner, _)| owner == target);
-        let own =
-            own.take(max).filter_map(|(_, number)| Some((self.table.get(number)?.rank, *number)));
-        positions.extend(own.filter(|position| (from..to).contains(position)));
+        let target_positions = queue
+            .owners
+            .range((target.clone(), 0)..)
+            .take_while(|(owner, _)| owner == target)
+            .take(max)
+            .filter_map(|(_, number)| Some((self.table.get(number)?.rank, *number)));
+        positions.extend(target_positions.filter(|position| (from..to).contains(position)));
 
         positions.sort_unstable();
         positions.dedup();

@@ -395,6 +395,7 @@ impl<'a> Caller<'a> {
         let is_covered = match names {
             NameSet::One(name) => covers_one(action, name),
             NameSet::Prefix(prefix) => match &*end_of_prefix(prefix) {
+                // No name comes after this prefix.
                 [0] => permissions.covers(action, prefix, None),
                 end => permissions.covers(action, prefix, Some(end)),
             },
@@ -474,6 +475,8 @@ impl<'a> Caller<'a> {
             loop {
                 let item = rest.next()?;
                 let name = name_of(&item);
+                // A child object, such as a hold of a pool, is named `owner\0child`. Permissions
+                // apply to the owner's name.
                 let owner = owner_of(kind, name);
                 if self.sees(kind, owner) {
                     return Some(item);
@@ -483,8 +486,8 @@ impl<'a> Caller<'a> {
                 let AccessLevel::Only(permissions) = self.allowed else { return None };
                 let next = permissions.next_range((self.namespace, kind, Verb::Read), owner)?;
 
-                // The next permitted range may begin among the child objects of `owner`.
-                // Permissions apply to the parent's name, so skip these children.
+                // If that range begins among the children of `owner`, skip them all: `owner\x01` is
+                // the first name after them.
                 let behind_owner = [owner, &[1]].concat();
                 rest = walk(Bound::Included(if next > name { next } else { &behind_owner }));
             }
@@ -750,7 +753,8 @@ impl<'a> Caller<'a> {
                 self.may(Kind::Keys, verb, NameSet::One(event.name.as_bytes()))
             }
 
-            // These also store the name in the caller's spelling.
+            // Node names ignore case, but permissions do not. These operations store the caller's
+            // spelling, so they need the permission for that too.
             ConsulOp::Node { verb: CatalogVerb::Set(_), spec } | ConsulOp::Attach { spec, .. } => {
                 catalog.node(&spec.name)?;
                 catalog.name(&spec.name)
@@ -874,6 +878,7 @@ impl<'a> Caller<'a> {
             Some(end) if end.len() >= head && end[..head] == start[..head] => {
                 NameSet::Range(name, Some(&end[head..]))
             }
+            // An empty span is checked like its first name.
             Some(end) if end <= start => NameSet::One(name),
             // The span reaches to the last name of its kind.
             Some(end) if *end == *end_of_prefix(&start[..head]) => NameSet::Range(name, None),
@@ -1016,6 +1021,7 @@ impl CatalogAccess<'_> {
                 self.service(node, &spec.service)
             }
             AgentOp::RemoveCheck(id) | AgentOp::Heartbeat { check: id, .. } => self.check(node, id),
+            // The result of the agent's own probe needs the permission for the node.
             AgentOp::Probed { check: id, .. } => match machine.catalog_check(node, id) {
                 Some(check) if check.spec.runner != consul::CheckRunner::Agent => {
                     self.check(node, id)

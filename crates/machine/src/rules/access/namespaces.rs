@@ -62,7 +62,7 @@ impl Rule for v1::NamespaceConfigureRequest {
         let namespace = Namespace { id, quota: self.quota.unwrap_or_default() };
         let found = Some(commit.m.namespace_message(&self.name, &namespace));
         commit.set_global(&self.name, Some(namespace));
-        commit.set_access(|_| {});
+        commit.bump_access_revision();
         Ok(v1::NamespaceConfigureReply { found, ..Default::default() })
     }
 }
@@ -90,7 +90,7 @@ impl Rule for v1::NamespaceDeleteRequest {
             commit.set_global(&name, Some(role));
         }
 
-        commit.set_access(|_| {});
+        commit.bump_access_revision();
         Ok(v1::NamespaceDeleteReply::default())
     }
 }

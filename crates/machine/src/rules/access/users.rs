@@ -46,6 +46,11 @@ impl Commit<'_> {
         revision
     }
 
+    /// Records that users, roles or namespaces have changed. Returns the new access revision.
+    pub(super) fn bump_access_revision(&mut self) -> u64 {
+        self.set_access(|_| {})
+    }
+
     /// Puts, replaces or removes an object that belongs to no namespace.
     pub(super) fn set_global<T: Stored>(&mut self, name: &str, new: Option<T>) {
         self.set_object_silently(&ObjectKey::global::<T>(name), new.map(T::into_object));
@@ -75,7 +80,7 @@ impl Commit<'_> {
     pub(crate) fn end_login(&mut self, name: &str, login: u64, for_ms: u64) -> OpReply {
         let now = self.m.stamp;
         let Some(user) = self.m.user(name).cloned() else { return OpReply::Done };
-        let since = self.set_access(|_| {});
+        let since = self.bump_access_revision();
 
         let logouts = self.m.global::<Logouts>(name);
         let mut ended = logouts.map_or_else(Vec::new, |logouts| logouts.ended.clone());
@@ -215,7 +220,7 @@ impl Rule for v1::UserAddRequest {
         }
         self.roles.iter().try_for_each(|role| commit.has_role(role))?;
 
-        let since = commit.set_access(|_| {});
+        let since = commit.bump_access_revision();
         let password = self.password_hash.as_str().into();
         let mut user = User { password, no_password: self.no_password, roles: Vec::new(), since };
         for role in &self.roles {
@@ -238,7 +243,7 @@ impl Rule for v1::UserDeleteRequest {
         commit.set_global::<User>(&self.name, None);
         commit.set_global::<Logouts>(&self.name, None);
         commit.end_sessions_of_user(&self.name)?;
-        commit.set_access(|_| {});
+        commit.bump_access_revision();
         Ok(v1::UserDeleteReply::default())
     }
 }
@@ -254,7 +259,7 @@ impl Rule for v1::UserSetPasswordRequest {
         // A user who had only a certificate can log in with the password from now on.
         let no_password = user.no_password && self.password_hash.is_empty();
         check_hash(&self.password_hash, !no_password)?;
-        let since = commit.set_access(|_| {});
+        let since = commit.bump_access_revision();
         let password = self.password_hash.as_str().into();
         commit.set_global(&self.name, Some(User { password, no_password, since, ..user }));
         Ok(v1::UserSetPasswordReply::default())
@@ -267,7 +272,7 @@ impl Rule for v1::UserGrantRequest {
         commit.has_role(&self.role)?;
         if add_role(&mut user, &self.role) {
             commit.set_global(&self.name, Some(user));
-            commit.set_access(|_| {});
+            commit.bump_access_revision();
         }
         Ok(v1::UserGrantReply::default())
     }
@@ -288,7 +293,7 @@ impl Rule for v1::UserRevokeRequest {
             return Err(RuleError::conflict(&self.role, reason).into());
         }
         commit.set_global(&self.name, Some(user));
-        commit.set_access(|_| {});
+        commit.bump_access_revision();
         Ok(v1::UserRevokeReply::default())
     }
 }
@@ -314,7 +319,7 @@ impl Rule for v1::RoleAddRequest {
                 .for_each(|permission| role.grant(permission));
         }
         commit.set_global(&self.name, Some(role));
-        commit.set_access(|_| {});
+        commit.bump_access_revision();
         Ok(v1::RoleAddReply::default())
     }
 }
@@ -340,7 +345,7 @@ impl Rule for v1::RoleDeleteRequest {
             commit.set_global(&name, Some(user));
         }
 
-        commit.set_access(|_| {});
+        commit.bump_access_revision();
         Ok(v1::RoleDeleteReply::default())
     }
 }
@@ -365,7 +370,7 @@ impl Rule for v1::RoleGrantRequest {
             role.set(permission, verbs);
         }
         commit.set_global(&self.name, Some(role));
-        commit.set_access(|_| {});
+        commit.bump_access_revision();
         Ok(v1::RoleGrantReply::default())
     }
 }
@@ -396,7 +401,7 @@ impl Rule for v1::RoleRevokeRequest {
             return Err(RuleError::conflict(&self.name, reason).into());
         }
         commit.set_global(&self.name, Some(role));
-        commit.set_access(|_| {});
+        commit.bump_access_revision();
         Ok(v1::RoleRevokeReply::default())
     }
 }

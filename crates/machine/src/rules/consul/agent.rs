@@ -334,9 +334,12 @@ impl Machine {
             .or_else(|| self.at_other_member(own, |node| self.catalog_service(node, id)))
     }
 
-    /// The service that `find` returns for exactly one other member. Each machine may run its own
-    /// service with the same id, such as `web`. So a service without an address is not matched
-    /// while its member is alive on a different machine.
+    /// Finds a service that was registered through another member than `own`, as happens behind a
+    /// load balancer. `find` looks for it on one node.
+    ///
+    /// Each machine may run its own service with the same id, such as `web`. So there is no match
+    /// if several members have the service, or if it has no address and its member is alive on a
+    /// different machine.
     fn at_other_member<'a>(
         &'a self,
         own: &str,

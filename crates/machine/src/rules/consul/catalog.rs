@@ -304,6 +304,7 @@ impl Commit<'_> {
             checked,
             reason: worst.map(|check| reason_for(&check.spec.id)).unwrap_or_default(),
             since: old.filter(|old| old.checked == checked).map_or(self.m.stamp, |old| old.since),
+            // The guard against mass failure only counts critical instances that were once up.
             was_up: checked == Health::Critical
                 && old.is_some_and(|old| old.checked != Health::Critical || old.was_up),
             draining: checks().any(|check| check.is_maintenance()),
@@ -391,7 +392,8 @@ impl Commit<'_> {
         };
         self.publish_check(check)?;
 
-        // A mere change of the status must never be refused.
+        // Only a registration may be refused for its size. A change of status must succeed, and so
+        // must `serfHealth`, the check that shows whether the node's agent is alive.
         if is_registration { self.check_node_size(node, bytes_before) } else { Ok(()) }
     }
 
@@ -402,8 +404,9 @@ impl Commit<'_> {
         check: &CatalogCheck,
         result: &CheckResult,
     ) -> Result<(), Rejection> {
-        // The status must be stored even in full memory, but a longer output need not be. A check
-        // has two copies of it, and each counts twice.
+        // The status must be stored even in full memory. The output is then cut to the space that
+        // the check already has: that of its last output, or its reservation. The factor is 4
+        // because a check has two copies of the output, and each counts twice.
         let mut output = &*result.output;
         if !self.m.has_capacity(NamespaceId::DEFAULT, Tier::Data, 4 * output.len() as u64) {
             let reserved = if matches!(check.spec.runner, CheckRunner::Ttl(_)) {
@@ -415,6 +418,7 @@ impl Commit<'_> {
         }
         let result = &CheckResult { status: result.status, output: output.into() };
 
+        // Clients see `result`. Until that is published again, only `newest_output` changes.
         let new = CatalogCheck {
             heartbeat_deadline: self.next_heartbeat_deadline(&check.spec),
             newest_output: result.output.clone(),
@@ -531,6 +535,8 @@ impl Commit<'_> {
         let until = self.observe_term().plus(ttl_ms);
         let term = self.m.position.term.0;
         let is_extended = heartbeat_term != term && until > self.m.stamp;
+
+        // Clients see no change if the TTL restarts, or if the check is critical already.
         if is_extended || check.result.status == Health::Critical {
             let heartbeat_deadline = is_extended.then_some((until, term));
             self.set_object_silently(

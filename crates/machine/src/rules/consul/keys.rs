@@ -55,6 +55,7 @@ impl Commit<'_> {
             KeyVerb::Cas if is_stale => return refuse("set", "index is stale"),
             // As in Consul, a plain write resets the key's `LockIndex`.
             KeyVerb::Set | KeyVerb::Cas => KeyLock { holder, index: 0 },
+            // The `Free` verbs leave a locked key alone, without an error.
             KeyVerb::SetFree | KeyVerb::DeleteFree if holder.is_some() => return Ok(Vec::new()),
             KeyVerb::SetFree => KeyLock { holder: None, index },
 
@@ -72,6 +73,7 @@ impl Commit<'_> {
                     self.m.consul_keys(key).filter(|pair| !pair.is_deleted).cloned().collect();
                 return self.delete_consul_keys(&live);
             }
+            // The remaining verbs delete one key, and their preconditions hold.
             _ => return self.delete_consul_keys(old.as_slice()),
         };
 

@@ -61,7 +61,7 @@ impl Commit<'_> {
         let mut reply_bytes = 0;
         for op in ops {
             let result = self.consul_op(op);
-            self.meter.charge(0);
+            self.meter.charge_operation();
             self.check_budget()?;
             for row in result.iter().flatten() {
                 reply_bytes += self.charge_row(row)?;
@@ -75,7 +75,7 @@ impl Commit<'_> {
     fn consul_ops(&mut self, ops: &[ConsulOp]) -> Result<ConsulReply, Rejection> {
         let mut rows = Vec::new();
         for op in ops {
-            self.meter.charge(0);
+            self.meter.charge_operation();
             self.check_budget()?;
             match self.m.check_key(op).and_then(|()| self.consul_op(op)) {
                 Ok(more) => {

@@ -130,10 +130,11 @@ impl Machine {
             .any(|(n, lock)| n == HELD_EXAMINED_MAX || is_wanted(lock) || self.waits.len(lock) > 0)
     }
 
-    /// Runs the search, and returns its result and its cost.
+    /// Searches for a deadlock that waiting for `want` would cause. Also returns the cost of the
+    /// search, in edges of the graph of who waits for whom.
     fn search(&self, want: &Acquire, edges_max: usize) -> (SearchResult, usize) {
-        // There is no cycle unless someone can be waiting for this owner. Besides a holder, that
-        // can be a waiter for several locks, who is ahead in one queue while it waits in another.
+        // There is no cycle unless someone can be waiting for this owner: because it holds a lock,
+        // already waits in a queue, or gets ahead in one queue while it waits in another.
         let may_block_others = self.may_be_waited_for(want);
         let overtakes = want.items.len() > 1
             && want.items.iter().any(|(key, _)| self.waits.has_waiter_behind(key, want.rank));
@@ -167,8 +168,9 @@ impl Machine {
             return (SearchResult::Nothing, chain.edges);
         }
 
-        // The chain search treats an owner that it is still examining as not waiting, so it may
-        // have missed a deadlock among permit holders.
+        // Some holders of permits are stuck (`is_partial`), though too few for a deadlock. The
+        // chain search treats an owner that it is still examining as not waiting, so it may have
+        // missed others. The knot search decides.
         let mut knot = KnotSearch::new(self, owner, want, edges_max);
         let result = knot.find();
         (result, chain.edges + knot.edges)
@@ -260,7 +262,9 @@ impl ChainSearch<'_> {
         false
     }
 
-    /// A wait for permits is stuck only if too few of them can become free.
+    /// Whether a wait for permits is stuck: too few can become free, because their holders wait,
+    /// directly or not, for the owner of the new wait. If so, adds one such cycle to `steps`. False
+    /// once `count` reports that the search has become too expensive.
     fn is_stuck_at_permits(
         &mut self,
         waits: PendingWait<'_>,
@@ -294,6 +298,7 @@ impl ChainSearch<'_> {
 
         let can_become_free = u64::from(wide.shape.permits).saturating_sub(stuck);
         if can_become_free >= u64::from(permits.count) {
+            // With some holders stuck, a second search must confirm this: see `KnotSearch`.
             self.is_partial |= stuck > 0;
             return false;
         }
@@ -477,10 +482,10 @@ impl<'a> KnotSearch<'a> {
         let m = self.m;
         let mut all = Vec::new();
 
-        // The waiters ahead in the queue are served first.
+        // The waiters ahead in the queue are served first. They have no token yet.
         let max = self.edges_max / FOLLOW_COST;
-        for (_, ahead) in m.waits.ahead(&open.key, (i64::MIN, 0), open.position, &self.target, max)
-        {
+        let queue_front = (i64::MIN, 0);
+        for (_, ahead) in m.waits.ahead(&open.key, queue_front, open.position, &self.target, max) {
             self.edges += FOLLOW_COST;
             if self.gave_up() {
                 return Vec::new();

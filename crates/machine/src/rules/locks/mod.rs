@@ -454,7 +454,8 @@ impl AcquireParams<'_> {
 impl Commit<'_> {
     // ---- Acquire ----
 
-    /// Grants the locks, waits (`None`), or refuses.
+    /// Grants the locks, waits (`None`), or refuses. `many` says that the call is
+    /// `LockAcquireMany`, whose wait ends with a different reply message.
     fn acquire(
         &mut self,
         params: &AcquireParams<'_>,
@@ -903,7 +904,8 @@ impl Commit<'_> {
         is_kept
     }
 
-    /// Adds a hold to a `Lock::Wide`. Returns the slot numbers of the granted permits.
+    /// Adds a hold to a `Lock::Wide`, the form for locks with several holders or with options.
+    /// Returns the slot numbers of the granted permits.
     fn hold(
         &mut self,
         key: &ObjectKey,

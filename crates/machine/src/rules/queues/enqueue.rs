@@ -122,6 +122,7 @@ impl Commit<'_> {
         let mut job = Job {
             queue: number,
             payload: text_or_bytes_field("payload", &new.payload, &new.payload_bytes)?.into(),
+            // The lowest rank is delivered first, and 7 is the highest priority.
             rank: (7 - new.priority) as u8,
             attempt: 0,
             token: Revision(0),

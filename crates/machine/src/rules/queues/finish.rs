@@ -419,8 +419,9 @@ impl Commit<'_> {
         }
     }
 
-    /// Accepts the end of a handler whose delivery has expired or was abandoned. Returns the job as
-    /// it was before, or `None` if the receipt has no such right.
+    /// Accepts a worker's report that arrives after its delivery has expired or was abandoned, so
+    /// that the job does not run again. Returns the job as it was before. Returns `None` if the
+    /// delivery has ended otherwise, the job is over, or the call is not alone in its transaction.
     fn report_late(&mut self, receipt: &Receipt, report: LateReport) -> Option<Job> {
         let job_key = receipt.id.key(self.txn.namespace);
         let before = self.object::<Job>(&job_key)?;
@@ -516,7 +517,9 @@ impl Commit<'_> {
 
         let state = job.state.index();
         self.record_run(key, id, &job, state);
-        self.end_job_key(&job_key, &job, state, if is_dead { retention_ms } else { 0 });
+        // While a dead job can be redriven, no other job may take its idempotency key.
+        let redrivable_ms = if is_dead { retention_ms } else { 0 };
+        self.end_job_key(&job_key, &job, state, redrivable_ms);
 
         let group = job.group().cloned();
         if remove_at > self.m.stamp {
@@ -617,9 +620,12 @@ impl Commit<'_> {
         let attempt = job.attempt;
         let is_spent = self.has_spent_attempts(key, id, &job);
 
-        // If this handler or an earlier one may have done the work, the job must not run again.
+        // The job must not run again if its work may be done: this handler could not confirm its
+        // outcome, or the handler of an earlier delivery has reported late.
         let is_unconfirmed = end.how == DeliveryOutcome::Unconfirmed;
-        match lease.late.as_ref().or(is_unconfirmed.then_some(&LateReport::Unconfirmed)) {
+        let report = lease.late.as_ref().or(is_unconfirmed.then_some(&LateReport::Unconfirmed));
+        match report {
+            // A cancellation overrides an unconfirmed outcome, but not a success.
             Some(LateReport::Unconfirmed) if lease.cancel => {}
             Some(report) => {
                 let state = self.finish_as_reported(key, id, job, report);
@@ -633,6 +639,7 @@ impl Commit<'_> {
             return move_reply(CANCELLED, 0, attempt);
         }
 
+        // A release uses no attempt, so it cannot be the job's last one.
         if end.dead || (is_spent && end.how != DeliveryOutcome::Released) {
             let reason = if end.dead { texts::JOB_REJECTED } else { texts::ATTEMPTS_SPENT };
             self.finish_job(key, id, job, JobOutcome::Dead(reason));
@@ -758,8 +765,9 @@ impl Commit<'_> {
             state if state.finished().is_some() => return self.remove_object(job_key),
 
             JobState::Leased(_) => {
-                // One expiry is usually a deployment or a lost machine. After two, a job may be the
-                // cause, and the backoff separates it from the jobs that have run beside it.
+                // The first expiry is usually a deployment or a lost machine, so the job returns at
+                // once. After two, the job may be the cause. It gets the queue's backoff (`None`),
+                // which separates it from the jobs that have run beside it.
                 let delay_ms = job.last_expiry().is_none().then_some(0);
                 let end =
                     DeliveryEnd::new(DeliveryOutcome::Expired, texts::VISIBILITY_OVER, delay_ms);
@@ -847,7 +855,8 @@ pub(super) fn fenced(receipt: &Receipt, job: Option<&Job>, machine: &Machine) ->
     let start = format!("receipt {presented} of job {id} is stale");
 
     let refusal = match job {
-        // Clients take "gone" as proof that an earlier try of their ack has succeeded.
+        // A job that a restore may have lost must not be called "gone": clients take that as proof
+        // that an earlier try of their ack has succeeded.
         None if presented < machine.restored_at => {
             let reason = format!(
                 "{start}: the cluster was restored from a backup, and does not have the job"

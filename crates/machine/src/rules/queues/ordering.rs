@@ -167,8 +167,9 @@ impl Commit<'_> {
         }
     }
 
-    /// Updates whether the first job of a group is ready. `at_head` names a job that returns to the
-    /// head of the queue.
+    /// The jobs of a group are delivered in order. This makes the first pending one ready if it may
+    /// start now, or holds it back if it no longer may. It joins the back of the queue, unless it
+    /// is the job `at_head`.
     pub(super) fn advance_group(&mut self, key: &ObjectKey, group: &str, at_head: Option<JobId>) {
         let queue = self.queue(key);
         let queued = self.jobs_of_queue(queue.number);
@@ -176,6 +177,7 @@ impl Commit<'_> {
         let Some((order, id)) = head else { return };
         let job_key = id.key(key.namespace());
         let Some(job) = self.object::<Job>(&job_key) else { return };
+
         let state = match (&job.state, self.may_start_in_group(key, group, order)) {
             (JobState::Held, true) => {
                 let placement = if at_head == Some(id) { Placement::Head } else { Placement::Back };
@@ -184,6 +186,7 @@ impl Commit<'_> {
             (JobState::Ready { .. }, false) => JobState::Held,
             _ => return,
         };
+
         let job = Job { state, ..job.clone() };
         self.put_object(&job_key, job);
     }

@@ -289,6 +289,7 @@ impl Commit<'_> {
         let draining = old.as_ref().is_some_and(|old| old.draining);
         let user = if is_probed { self.txn.principal.clone() } else { Box::default() };
 
+        // An orphan has lost its session and has no check to compare, so its address suffices.
         let has_same_probe = |old: &Instance| {
             let has_same_address = old.spec.address == spec.address && old.spec.port == spec.port;
             is_probed && has_same_address && (old.spec.check == spec.check || old.is_orphaned())

@@ -255,7 +255,9 @@ impl CopyPlan {
         self.files.keys().next().copied()
     }
 
-    /// Adds the records of the next file. A slot whose record is lost still gets a row.
+    /// Adds a database row to the batch for each live slot of the next planned file. A slot is the
+    /// summary of a record that stays in memory, and `records` are the full ones, read from the
+    /// file. A slot whose record is lost still gets a row, so that its work never runs again.
     pub fn add_file(&mut self, records: &[FinishedRecord]) {
         let Some((file, planned)) = self.files.pop_first() else { return };
         let PlannedFile { namespace, namespace_name, index } = planned;
@@ -287,7 +289,7 @@ impl CopyPlan {
                 algorithm: index.algorithm_of(&slot).into(),
                 namespace: namespace_name.clone(),
             };
-            // A live slot is newer than a row change of its name, or says the same.
+            // This may replace a planned update or deletion of the row. A live slot is never older.
             self.batch.rows.insert(slot.name, RowWrite::Put(RowSlot::of(&stored), contents));
         }
     }
@@ -356,14 +358,19 @@ impl Machine {
         by_certainty.into_iter().find(|problem| problems.contains(problem)).map_or(Ok(()), Err)
     }
 
-    /// Judges one bucket by the history of its mark, which lists its writers, newest first.
+    /// Checks that a bucket, one part of the record store, has all the records that the members
+    /// have dropped from their own state.
+    ///
+    /// A *writer* is a leader that copies records during one term. The bucket's mark lists its
+    /// writers, newest first, and up to which revision each has copied. Unknown writers may belong
+    /// to another copy of this cluster, which takes the store over with a *claim*.
     fn problem_of_bucket(&self, store: &StoreState, mark: &Mark) -> Option<StoreProblem> {
         let writer_of = |entry: &LastMark| {
             store.writers.iter().chain(&store.former).find(|writer| writer.id == entry.writer)
         };
 
-        // One of this state's writers must have copied all that was dropped. Beyond its end in this
-        // state, a writer has copied the history of another cluster.
+        // A known writer must have copied all that was dropped. Revisions after the end of its term
+        // here do not count: it has copied those from another copy of the cluster.
         let is_complete = |entry: &LastMark| {
             writer_of(entry).is_some_and(|writer| {
                 entry.revision.min(writer.end.unwrap_or(self.revision)) >= store.dropped
@@ -416,7 +423,10 @@ impl Machine {
         Ok((batch, StoreOp::Claim { epoch, mark: revision, was_empty: marks.is_empty() }))
     }
 
-    /// The next copy, for the buckets that are furthest behind. `None` if this term has no writer.
+    /// Plans the next batch of records to copy to the store. The store is divided into buckets,
+    /// each with a mark that says up to which revision it is complete, and which leader (*writer*)
+    /// wrote it. The batch is for the buckets that are furthest behind. `None` if this term has no
+    /// writer.
     pub fn plan_copy(&self, marks: &Marks) -> Result<Option<CopyPlan>, StoreProblem> {
         self.check_store(marks)?;
         let Some(writer) = self.open_writer() else { return Ok(None) };
@@ -439,7 +449,8 @@ impl Machine {
                 Some(old) if old.writer == writer => {
                     Mark { revision, has_copied: has_records || old.has_copied, ..old.clone() }
                 }
-                // An idle copy of the members' disks must not take the store from the original.
+                // With nothing to write, keep the other writer's mark. This cluster may be an idle
+                // clone of the members' disks, which must not take the store from the original.
                 Some(old) if !has_records && !is_catching_up => old.clone(),
                 _ => Mark {
                     has_copied: has_records,
@@ -518,8 +529,9 @@ impl Machine {
         self.store().is_some_and(|store| store.dropped.0 == 0 && !store.reached.contains(&member))
     }
 
-    /// The next drop, if the members would still keep `window` of the copied records afterwards.
-    /// They keep fewer if those took more than a quarter of the memory limit.
+    /// Plans a *drop*: the members forget their oldest records, which the store already has. They
+    /// keep `window` of the copied records, or fewer if those would take more than a quarter of the
+    /// memory limit.
     pub fn plan_drop(&self, marks: &Marks, window: u64) -> Option<StoreOp> {
         self.check_store(marks).ok()?;
 

@@ -395,13 +395,17 @@ fn add_to_sums(
 }
 
 impl Commit<'_> {
-    /// Extends the row of a record to the retention of `stub`, or removes it. Call this before the
-    /// record or its slot changes. `stays` means that the key will have a record in memory.
+    /// Notes a change to an archived record as a `RowChange`, which overrides the record's database
+    /// row until the leader has copied it there. The row gets the retention of `stub`, the record's
+    /// new summary, or is removed if that is `None`.
+    ///
+    /// Call this before the record or its slot changes. `stays_in_memory` means that the key will
+    /// have a record in memory.
     pub(super) fn change_row(
         &mut self,
         key: &ObjectKey,
         stub: Option<&IdempotencyRecord>,
-        stays: bool,
+        stays_in_memory: bool,
     ) {
         if !self.m.has_store() {
             return;
@@ -410,9 +414,9 @@ impl Commit<'_> {
         let Some(old) = self.archived_slot(key) else { return };
         let new = stub.map(|stub| StoredSlot { slot: old.slot.extended(stub), ..old.clone() });
 
-        // Even an unchanged slot gets a row change if the state would otherwise know nothing of it.
+        // An unchanged row needs no note, unless that would be the key's only trace in the state.
         let is_in_file = self.m.objects.indexes.records.find(key).is_some();
-        if new.as_ref() == Some(&old) && (stays || is_in_file) {
+        if new.as_ref() == Some(&old) && (stays_in_memory || is_in_file) {
             return;
         }
 
@@ -432,7 +436,8 @@ impl Commit<'_> {
         );
     }
 
-    /// The live slot of a key that has a row, or is in a file and will get one.
+    /// The slot (the fixed-size summary) of a key's archived record, whether that is in a record
+    /// file or only in the store. `None` if there is no such record, or it has expired.
     fn archived_slot(&self, key: &ObjectKey) -> Option<StoredSlot> {
         let m = &*self.m;
         let with_names = |slot, algorithm: &str| {
@@ -444,12 +449,14 @@ impl Commit<'_> {
         }
 
         let Some(record) = m.objects.get::<IdempotencyRecord>(key) else {
-            // Only the end of a job or a hold has no lookup. It had one when the work began.
+            // Use the row that the member has looked up for this transaction. Only the end of a job
+            // or a hold comes without a lookup: its key was looked up when the work began.
             return m.stored_slot(key, &self.txn.lookups).ok().flatten();
         };
 
-        // Only a correction is in memory while its key has a row. It carries the stub of that row,
-        // which counts unless a row change is newer.
+        // A key is only both in memory and in the store during a correction: an attempt to replace
+        // its result. That attempt carries a summary (stub) of the row. A pending change of the
+        // row, which `stored_slot` finds without lookups, is newer.
         let RecordState::Open(open) = &record.state else { return None };
         let stub = open.corrects.as_deref()?;
         let slot = RecordSlot::of_stub(key, stub)?;
@@ -503,6 +510,10 @@ impl Commit<'_> {
 
     /// Applies a change of the record store's state. It was planned from an earlier state, so each
     /// arm's guard checks that the plan still holds.
+    ///
+    /// A *writer* is the leader that copies records to the store during one term. An *epoch* lasts
+    /// until an operator claims a store. Records are *dropped* from the members once they are
+    /// copied.
     pub(crate) fn store_op(&mut self, op: &StoreOp) -> Result<(), RuleError> {
         let old = self.m.store().cloned();
         let term = self.m.position.term;
@@ -524,6 +535,7 @@ impl Commit<'_> {
                 store
             }
 
+            // A member reports that it can connect to the store. The first drop waits for all.
             (StoreOp::Reached { member }, Some(mut store)) => {
                 let is_live = |id| self.m.member(id).is_some_and(|record| record.is_live());
                 store.reached.retain(|id| id != member && is_live(*id));

@@ -121,7 +121,9 @@ impl<'a> QueryContext<'a> {
         self.stored.map(|rows| rows.lookups(&[short_hash(key.as_bytes())])).unwrap_or_default()
     }
 
-    /// The rows of `stored` that have not expired, and that nothing in memory overrides.
+    /// The rows that the member has fetched from the store for this query, each with its record.
+    /// Leaves out those that have expired, or that memory overrides. The store is not needed until
+    /// the members have dropped records to it.
     pub(in crate::rules) fn live_rows(&self) -> Result<Vec<LiveRow<'a>>, RuleError> {
         let machine = self.machine;
         if machine.dropped_to_store().0 == 0 {
