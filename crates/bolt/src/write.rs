@@ -238,9 +238,10 @@ fn page(number: u64, kind: u16, level: &Level) -> Vec<u8> {
     page.extend_from_slice(&kind.to_le_bytes());
     // The cast is safe: a page of 4096 bytes holds at most 255 elements.
     page.extend_from_slice(&(level.elements.len() as u16).to_le_bytes());
-    page.extend_from_slice(&(level.pages() as u32 - 1).to_le_bytes());
+    let overflow_pages = level.pages() as u32 - 1;
+    page.extend_from_slice(&overflow_pages.to_le_bytes());
 
-    // Positions are relative to the element itself.
+    // Each element has the position of its key, relative to the element itself.
     let mut position = level.elements.len() * ELEMENT;
     for element in &level.elements {
         let key_bytes = element.key.len();

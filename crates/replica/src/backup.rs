@@ -72,7 +72,8 @@ pub fn backup_part(file: u64, records: &[FinishedRecord]) -> Vec<u8> {
     part
 }
 
-/// Checks the parts from `offset` to the end of the backup, and returns where each file is.
+/// Checks the parts of a backup from `offset` to its end. Each part holds one record file. Returns
+/// the offset and the length of each file, by its id.
 fn read_parts(
     disk: &mut dyn Disk,
     name: &str,

@@ -398,7 +398,8 @@ fn alarms(members: &[MemberView], leader: Option<MemberId>) -> Vec<Problem> {
     let mut problems: Vec<Problem> = Vec::new();
     for member in members {
         for (kind, text) in &member.alarms {
-            // These texts name a member, and there may be several. In others, only figures vary.
+            // An alarm of these kinds is about one member, so each text is a separate problem.
+            // The texts of any other kind differ only in their figures.
             let names_member = matches!(
                 kind,
                 ProblemKind::Diverged

@@ -58,6 +58,8 @@ use std::collections::{BTreeSet, VecDeque};
 /// At startup, a log up to this size is copied completely into a new segment, and its old segments
 /// are removed.
 const COPY_WHOLE_BYTES: usize = 256 << 10;
+/// The id and end offset of the previous segment, for a segment that begins the log.
+const NO_PREDECESSOR: (u64, u32) = (0, 0);
 /// The size of the log segment created at startup if the disk is nearly full.
 const SMALL_SEGMENT_BYTES: u64 = 64 << 10;
 /// An entry's file offset is indexed once per this many bytes, to find old entries without reading
@@ -341,7 +343,7 @@ impl Log {
             ..RecoveredLog::default()
         };
         let mut log = Self::new(identity, sizes, 1, &contents);
-        log.start_segment(disk, (0, 0), before, &[])?;
+        log.start_segment(disk, NO_PREDECESSOR, before, &[])?;
         Ok((log, contents))
     }
 
@@ -367,11 +369,13 @@ impl Log {
         }
 
         // A torn write may have kept the entries of a new term, but not the term itself.
-        recovered.restore_vote((recovered.last().term, 0));
+        let no_vote = raft::INVALID_ID;
+        recovered.restore_vote((recovered.last().term, no_vote));
         files.check(&recovered, covered)?;
 
         if recovered.torn.is_some() {
-            // What follows destroys the evidence. An earlier acceptance does not cover this loss.
+            // Continuing the log erases the torn write, so leave a file that records it. If the
+            // operator has accepted an earlier loss, that does not cover this one.
             crate::identity::write_atomically(disk, TORN_LOG_FILE, &[])?;
             remove_if_exists(disk, LOSS_ACCEPTED_FILE).during("remove", LOSS_ACCEPTED_FILE)?;
             disk.sync_directory().during("sync the directory of", TORN_LOG_FILE)?;
@@ -440,19 +444,21 @@ impl Log {
         recovered: &RecoveredLog,
     ) -> Result<Vec<String>, OpenError> {
         // A short log becomes one record, in a segment without a predecessor.
-        let bytes: usize =
-            recovered.entries.iter().map(|e| e.data.len() + e.context.len() + 32).sum();
-        if bytes <= COPY_WHOLE_BYTES && recovered.unloaded == 0 {
+        const ENTRY_OVERHEAD_BYTES: usize = 32;
+        let size = |entry: &Entry| entry.data.len() + entry.context.len() + ENTRY_OVERHEAD_BYTES;
+        let bytes: usize = recovered.entries.iter().map(size).sum();
+        let is_all_in_memory = recovered.unloaded == 0;
+        if bytes <= COPY_WHOLE_BYTES && is_all_in_memory {
             let mut body = Vec::new();
             record::put_entries(&mut body, recovered.hard_state.commit, &recovered.entries);
             let whole = Record { kind: RecordKind::Entries, synced: 0, body: body.into() };
             let records = if recovered.entries.is_empty() { &[][..] } else { &[whole] };
-            self.start_segment(disk, (0, 0), recovered.before, records)?;
+            self.start_segment(disk, NO_PREDECESSOR, recovered.before, records)?;
             return Ok(segments.iter().map(|s| segment_file(s.id)).collect());
         }
 
         // A long log keeps its segments. The new one begins with the first entry of the tail.
-        let previous = segments.back().map_or((0, 0), |segment| (segment.id, segment.end));
+        let previous = segments.back().map_or(NO_PREDECESSOR, |segment| (segment.id, segment.end));
         let first_in_tail =
             tail.iter().filter_map(|record| first_entry(record.kind, &record.body)).min();
         let first = first_in_tail.unwrap_or(self.last() + 1).max(recovered.before.index + 1);
@@ -464,6 +470,9 @@ impl Log {
 
     /// Creates a segment that contains `records`. The file gets its final name only when all its
     /// bytes are on disk, so an interrupted start never looks like a torn write.
+    ///
+    /// `previous` is the id and the end offset of the segment that this one continues, and `before`
+    /// is the entry that precedes `records`.
     fn start_segment(
         &mut self,
         disk: &mut dyn Disk,
@@ -478,7 +487,8 @@ impl Log {
         for record in records {
             self.put(record.kind, |out| out.extend_from_slice(&record.body));
         }
-        self.seal_pending(id, HEADER_BYTES as u32, 0);
+        let synced_up_to = 0;
+        self.seal_pending(id, HEADER_BYTES as u32, synced_up_to);
         let end = self.pending.len() as u32;
 
         // Preallocate less on a nearly full disk, but always enough for the records.
@@ -496,6 +506,7 @@ impl Log {
         disk.rename(PREPARE_TEMPORARY, &file).during("rename", &file)?;
         disk.sync_directory().during("sync the directory of", &file)?;
 
+        // The log continues here. No record proves yet that any of these bytes were synced.
         self.segments.push_back(Segment {
             id,
             first_index: before.index + 1,
@@ -662,7 +673,8 @@ impl Log {
         }
         let &Segment { id, end: first_record, .. } = self.newest();
 
-        // The header of a new segment is synced together with its first records.
+        // The buffer begins with space for a segment header. A new segment writes its header
+        // together with its first records, and an existing segment skips that space.
         let start = if is_new { 0 } else { first_record };
         let skipped = if is_new { 0 } else { HEADER_BYTES };
         self.seal_pending(id, first_record, start);
@@ -680,10 +692,12 @@ impl Log {
 
         self.bytes_written += len as u64;
         let end = start + len as u32;
-        // A sync marker carries no data, so no later record needs to prove that it was synced.
-        let only_marks =
+
+        // These records prove that all bytes before them were synced. Sync markers carry no data,
+        // so they need no such proof themselves.
+        let has_only_markers =
             self.pending_records.iter().all(|record| record.kind == RecordKind::Synced);
-        self.proven = if only_marks { end } else { start };
+        self.proven = if has_only_markers { end } else { start };
         self.durable_commit = self.hard_state.commit;
         self.last = self.pending_last;
         self.record_written(first_record, end);
@@ -1093,8 +1107,8 @@ impl LogFiles {
         let mut torn = None;
         for &id in ids.iter().rev() {
             match read_header(disk, id, identity)? {
-                // Segment ids start at 1. So once a header names 0 as its predecessor, all older
-                // files are unused.
+                // The chain skips this file. Segment ids start at 1, so once a header names 0 as
+                // its predecessor, this applies to all older files.
                 _ if previous.is_some_and(|previous| previous != id) => {
                     unused.push(segment_file(id))
                 }
@@ -1142,8 +1156,9 @@ impl LogFiles {
         Ok(Self { chain, unused, torn, next_id: highest + 1 })
     }
 
-    /// Reads all segments. Also returns the trailing records that are not proven to be synced. A
-    /// long log keeps only the data of the entries after `covered` in memory.
+    /// Replays all segments, and returns the log, its segments, and the trailing records that are
+    /// not proven to be synced. A snapshot has the entries up to `covered`, so a long log does not
+    /// keep their data in memory.
     fn read(
         &self,
         disk: &mut dyn Disk,
@@ -1154,6 +1169,7 @@ impl LogFiles {
         let mut segments = VecDeque::new();
         let mut tail = Vec::new();
         for (position, header) in self.chain.iter().enumerate() {
+            // Every segment but the last is closed: the next header says where it ends.
             let closed = self.chain.get(position + 1).map(|next| next.previous_end);
 
             // The oldest header has the state from which the replay starts.
@@ -1365,8 +1381,8 @@ fn read_segment(
                 .ok_or_else(|| damaged(at, "this growth has no length"))?;
             file_bytes = bytes;
         } else if closed.is_none() {
-            // `Grown` records are not copied to the new segment, because they only apply to this
-            // file.
+            // Records of the last segment may have to be copied to a new one. That excludes
+            // `Grown` records, which only apply to this file.
             records.push((at, record));
         }
         at = next;

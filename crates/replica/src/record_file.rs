@@ -248,9 +248,10 @@ impl RecordJob {
                 let is_live = |record: &FinishedRecord| index.live_part(record).is_some();
                 out.records = distinct(ours.into_iter().chain(theirs).filter(is_live).collect());
 
-                // Write even if nothing was added: the file may be left from a job whose last sync
-                // failed.
-                if *stores && (!bytes.is_empty() || index.count_missing(&out.records, None) == 0) {
+                // Store the result if a peer has sent a copy, or the file is complete. Write even
+                // if nothing was added: the file may be left from a job whose last sync failed.
+                let has_peer_copy = !bytes.is_empty();
+                if *stores && (has_peer_copy || index.count_missing(&out.records, None) == 0) {
                     out.len = write(disk, file, &out.records)?;
                 }
             }

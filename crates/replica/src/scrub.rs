@@ -78,10 +78,11 @@ impl ScrubJob {
                 (HEADER_BYTES as u64, *end == HEADER_BYTES as u64)
             }
             Contents::Segment { id, seed, end, .. } => {
-                match self.verify_records(disk, *id, *seed, *end)? {
-                    0 => return damaged(offset, "the checksum of this record is wrong"),
-                    bytes => (offset + bytes, offset + bytes >= *end),
+                let intact_bytes = self.verify_records(disk, *id, *seed, *end)?;
+                if intact_bytes == 0 {
+                    return damaged(offset, "the checksum of this record is wrong");
                 }
+                (offset + intact_bytes, offset + intact_bytes >= *end)
             }
             Contents::Snapshot(totals) => {
                 snapshot::verify(disk, file, offset..offset + CHUNK_BYTES, totals)?

@@ -141,6 +141,8 @@ impl SessionDeadlines {
 
     /// Returns at most `max` session operations (expiries and TTL checkpoints) that the leader of
     /// this term should propose now. Sessions with a returned expiry are marked as expiring.
+    ///
+    /// A checkpoint logs a session's remaining time, so that a new leader can continue from it.
     pub(crate) fn due(&mut self, now: u64, term: Term, max: usize) -> Vec<Op> {
         let mut due = Vec::new();
         while due.len() < max {

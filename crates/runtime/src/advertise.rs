@@ -67,7 +67,8 @@ pub fn certificate_hosts(
 ) -> Vec<String> {
     let mut names = own_names(config, own_peer);
     let loopback = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
-    names.extend(loopback.into_iter().chain([own_ip(false).to_string()]));
+    let prefers_ipv6 = false;
+    names.extend(loopback.into_iter().chain([own_ip(prefers_ipv6).to_string()]));
     names.extend(addresses.map(|address| address.ip().to_string()));
 
     let names = names.into_iter().map(|name| match name.strip_prefix('.') {

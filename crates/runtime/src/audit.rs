@@ -402,8 +402,8 @@ impl Audit {
             .wait_timeout_while(queue, pause, must_wait)
             .unwrap_or_else(PoisonError::into_inner);
 
-        // Add the lines that count refusals and lost lines. The queue of a busy log is never empty,
-        // so also check the windows of refusals periodically.
+        // Refusals beyond a limit are only counted, and get one line when their time window ends.
+        // Check for that periodically too, because the queue of a busy log is never empty.
         if queue.lines.is_empty()
             || queue.windows_checked_at.is_none_or(|at| at.elapsed() >= IDLE_INTERVAL)
         {
@@ -766,6 +766,7 @@ impl AuditEntry {
         // full.
         let may_have_changed = written.revision.is_some() || written.is_unknown();
         if (is_refused || (is_anonymous && !is_ok)) && !may_have_changed {
+            // Refusals are counted by user, or by network if the caller is unidentified.
             let caller = match &identity {
                 Some((user, _)) => (user.clone(), None),
                 None => (None, self.address.map(|address| network(address.ip()))),
@@ -825,7 +826,7 @@ impl AuditEntry {
             // New changes are refused when half of the queue is full, so only the changes that were
             // in flight at that moment can exceed it.
             AuditCategory::Change if audit.is_required && may_have_changed => usize::MAX,
-            // Half of the queue is reserved for changes.
+            // Half of the queue is reserved for changes, and for other calls that made one.
             category if category == AuditCategory::Change || written.is_visible => QUEUE_BYTES_MAX,
             _ => QUEUE_BYTES_MAX / 2,
         };

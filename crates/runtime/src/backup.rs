@@ -165,6 +165,7 @@ pub fn restore(
     let lost_from_ms = Some(machine.wall().0.0).filter(|ms| *ms > 0);
 
     // Choose the first revision. It must not repeat one that the old cluster is known to have used.
+    // `Backup::restore` refuses those up to the backup's own, so only later ones are checked here.
     let newest = backup_revision.max(Revision(config.newest_revision));
     let revision = match config.revision.map(Revision) {
         Some(revision) if backup_revision < revision && revision <= newest => {
@@ -186,7 +187,8 @@ pub fn restore(
     let cluster_token = config.cluster_token.clone();
     let member = member_id(&name, &cluster_token);
 
-    let mut directory = FsDisk::open(&config.data_dir, true)?;
+    let fsync = true;
+    let mut directory = FsDisk::open(&config.data_dir, fsync)?;
     let options = RestoreOptions {
         member,
         name,

@@ -171,7 +171,8 @@ impl MessageLayout {
     }
 
     /// Finds the first field or enum value that this release does not know, at most `depth`
-    /// messages deep. The search of a message ends where its encoding is invalid.
+    /// messages deep. Returns the part of the request to blame, and a description of what is
+    /// unknown. The search of a message ends where its encoding is invalid.
     fn find_unknown_within(&self, mut message: &[u8], depth: u32) -> Option<(&str, String)> {
         while !message.is_empty() {
             let mut lookahead = message;

@@ -280,7 +280,10 @@ struct Probe {
     is_awaited: bool,
 }
 
-/// Checks the store, and records the result for the calls that need it.
+/// Checks that the store can be read and matches this cluster's state, and records the result in
+/// the store's health. The check uses the marks, which say how far each bucket is complete.
+///
+/// A problem of the store gives an empty `Probe`. Only a failed query of the state is an error.
 async fn probe(handle: &Handle) -> Result<Probe, RequestError> {
     let member = MemberId(handle.identity.member());
     let check = move |machine: &Machine, marks: &Marks| {
@@ -289,7 +292,7 @@ async fn probe(handle: &Handle) -> Result<Probe, RequestError> {
         Ok(Probe { uncopied_records: machine.uncopied_records(marks), is_awaited })
     };
 
-    // The marks are read before the state, so a healthy store can appear to be behind.
+    // The marks are read before the state, so a healthy store can appear to be behind. Retry then.
     let mut result = with_marks(handle, check).await;
     for _ in 1..TRIES_MAX {
         if matches!(result, Ok(Err(StoreProblem::Behind))) {
@@ -297,8 +300,8 @@ async fn probe(handle: &Handle) -> Result<Probe, RequestError> {
         }
     }
 
-    // Record whether the store may have keys that the state lacks. A failed probe keeps the last
-    // finding. Without one, a store that cannot be read is assumed to have no such keys.
+    // `history` is an error if the store may have keys that the state lacks. A failed probe keeps
+    // the last finding. Without one, a store that cannot be read is assumed to have no such keys.
     let mut health = lock(&handle.store.health);
     health.history = match result {
         Ok(Err(problem)) if needs_claim(problem) => Some(Err(problem)),
@@ -434,8 +437,9 @@ impl CopyDecision {
     }
 }
 
-/// Drops what is beyond the window, and copies one batch, if this member leads. Returns whether to
-/// continue at once.
+/// Takes the leader's next step in moving records to the store. It either copies one batch, or
+/// proposes a change, such as dropping copied records beyond the `window` that members keep.
+/// Returns whether to continue at once.
 async fn copy_batch(member: &Handle, window: u64, pace: &mut CopyPace) -> Result<bool, StoreError> {
     let is_leader = member
         .query(Consistency::Stale, |view| view.member.is_leader() && view.machine.cluster() != 0)
@@ -444,6 +448,7 @@ async fn copy_batch(member: &Handle, window: u64, pace: &mut CopyPace) -> Result
         return Ok(false);
     }
 
+    // Compare the state with the store's marks, which say how far each bucket has been copied.
     let writer = random_id()?;
     let decide =
         move |machine: &Machine, marks: &Marks| CopyDecision::new(machine, marks, writer, window);
@@ -468,7 +473,8 @@ async fn copy_batch(member: &Handle, window: u64, pace: &mut CopyPace) -> Result
         let records = records.map_err(|error| format!("a record file cannot be read: {error}"))?;
         plan.add_file(&records);
     }
-    // The records of a file that another leader has dropped meanwhile would look lost.
+
+    // If another leader has dropped files meanwhile, their records would look lost. Plan again.
     let dropped_now =
         member.query(Consistency::Stale, |view| view.machine.dropped_to_store()).await?;
     if dropped_now != dropped {
@@ -519,8 +525,11 @@ pub async fn status(handle: &Handle) -> Result<v1::RecordStoreStatus, RequestErr
         .await
 }
 
-/// Starts a new epoch in the store, unless the cluster can already use it. After a failure, it can
-/// be called again. The caller must have checked the permission.
+/// Takes the store over for this cluster, for example after a restore, unless it is usable already.
+/// A new random epoch in each bucket's mark shuts the previous writer out.
+///
+/// The inner error is a refusal. After a failure, this can be called again. The caller must have
+/// checked the permission.
 pub async fn claim(
     handle: &Handle,
     accept_loss: bool,
@@ -535,7 +544,7 @@ pub async fn claim(
         return refuse(&cause);
     }
 
-    // The old cluster may still be moving the marks.
+    // The old cluster may still be writing, so retry after a conflict.
     for _ in 0..TRIES_MAX {
         let epoch = random_id()?;
         let decide = move |machine: &Machine, marks: &Marks| {

@@ -113,6 +113,7 @@ impl Connection {
 
         client.batch_execute(SESSION_SETTINGS).await?;
 
+        // The start time tells this server apart from others behind the same host name.
         let server = client
             .query_typed_one("SELECT pg_postmaster_start_time()::text", &[])
             .await?

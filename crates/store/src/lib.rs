@@ -122,7 +122,8 @@ impl PostgresStore {
         }
     }
 
-    /// Reads the rows with these names, and the marks of their buckets.
+    /// Reads the rows with these names, and the marks of their buckets. A mark says how far its
+    /// bucket is complete, and is a row whose name is the bucket's number.
     async fn select_names(
         &self,
         db: &mut Connection,
@@ -218,7 +219,8 @@ fn all_marks() -> Vec<Vec<u8>> {
     (0..BUCKETS).map(|bucket| vec![bucket]).collect()
 }
 
-/// Reads the first `limit` rows in these ranges of positions, and all marks.
+/// Reads one page of a listing: the first `limit` rows in these ranges of positions. Also reads the
+/// mark of each bucket, a row that says how far the bucket is complete.
 async fn select_page(
     db: &mut Connection,
     namespace: NamespaceId,
@@ -227,7 +229,8 @@ async fn select_page(
 ) -> Result<Vec<Row>, Error> {
     let namespace = namespace.0.cast_signed();
 
-    // A limit cannot share a scan with the marks, so first find where the page ends.
+    // Rows and marks must come from one scan, which cannot have a limit. So first find where the
+    // page ends.
     let mut bounds = Vec::new();
     let mut remaining = limit;
     for range in ranges {
@@ -246,7 +249,7 @@ async fn select_page(
         bounds.push((start, end));
     }
 
-    // Read those rows again, together with the marks. Each range adds two parameters.
+    // Read those rows again, together with the marks. Each range adds two parameters, from $3 on.
     let mut sql =
         "SELECT name, slot, position, file, record FROM tenure_records WHERE name = ANY($1)"
             .to_owned();
@@ -357,8 +360,8 @@ fn column<'a, R, T>(rows: &'a [R], value: impl Fn(&'a R) -> T) -> Vec<T> {
     rows.iter().map(value).collect()
 }
 
-/// Replaces each mark that still has its expected old value, and inserts the new marks. Returns
-/// whether all marks were as expected. Their locks then keep other writers out.
+/// Advances the marks, which say how far each bucket is complete, with a compare-and-swap. Returns
+/// whether all marks had their expected old values. Their row locks then keep other writers out.
 async fn move_marks(db: &mut Connection, batch: &StoreBatch) -> Result<bool, Error> {
     let (existing, new): (Vec<_>, Vec<_>) =
         batch.marks.iter().partition(|(_, (old, _))| old.is_some());

@@ -148,7 +148,8 @@ impl TlsSettings {
             return Ok(None);
         };
 
-        // rustls would trust each of these as it is. libpq needs a chain that ends in a valid root.
+        // rustls would trust each of these as it is, but libpq needs a chain that ends in a valid
+        // root. The roots are also pinned: a server may present one as its own certificate.
         let (mut pinned, intermediates): (Vec<_>, Vec<_>) =
             certificates.into_iter().partition(is_valid_root);
         if pinned.is_empty() {
@@ -318,6 +319,7 @@ impl Verifier {
 }
 
 impl ServerCertVerifier for Verifier {
+    /// Checks the server's certificate as libpq would. Without authorities, any is accepted.
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,

@@ -125,8 +125,9 @@ impl<'a> ClusterView<'a> {
             add(*id, name, address);
         }
 
-        // A member that has rejoined has another id than the flags imply.
-        for record in self.machine.members().filter(|record| record.join == [0; 32]) {
+        // A member that has rejoined has another id than the flags imply, so match it by name.
+        let has_no_join_token = |record: &&MemberRecord| record.join == [0; 32];
+        for record in self.machine.members().filter(has_no_join_token) {
             for (_, name, address) in &self.config.peers {
                 if **name == *record.name {
                     add(record.id, name, address);

@@ -143,8 +143,12 @@ impl Comparison {
         }
     }
 
-    /// Ends the newest round that can be judged, if `is_due` or something has changed. `snapshot`
-    /// is the log index of this member's newest snapshot.
+    /// Ends the newest round that can be judged, and returns a verdict if this member must act. In
+    /// a round, the members report their checksums at one log index, and a checksum wins if a
+    /// majority of the voters has it.
+    ///
+    /// Does nothing unless `is_due` or something has changed. `snapshot` is the log index of this
+    /// member's newest snapshot.
     pub(super) fn end_round(
         &mut self,
         view: ClusterView<'_>,
@@ -184,7 +188,8 @@ impl Comparison {
             }
             Some(_) => {
                 self.confirmed = round.index;
-                // Without a snapshot, a replay of the log may lead to the state that has lost.
+                // This state has won. A stalemate still lasts until a snapshot has saved it,
+                // because a replay of the log might lead to the state that has lost.
                 if self.stalemate.is_some() {
                     let decided_at = *self.decided.get_or_insert(round.index);
                     if snapshot < decided_at {

@@ -83,9 +83,10 @@ impl DataDirectory {
         Ok(directory)
     }
 
-    /// Makes all initial members the voters of a directory that a migration or a restore has
-    /// created, unless it has run already.
-    /// Otherwise each copy would be a cluster of its own.
+    /// Prepares a directory that a migration or a restore has created for a cluster of several
+    /// members, by making all initial members its voters. Otherwise each member with such a copy of
+    /// the data would be a cluster of its own. Does nothing once a member has run with the
+    /// directory.
     fn share_copy<D: Disk>(&mut self, disk: &mut D, config: &Config) -> Result<(), OpenError> {
         let Self { machine, recovered, newest: Some(newest), .. } = self else { return Ok(()) };
         let is_shared = config.voters().len() > 1;
@@ -94,9 +95,10 @@ impl DataDirectory {
             || !recovered.entries.is_empty();
         let index = newest.meta.index;
         let conf = ConfState::from((config.voters(), Vec::new()));
+        let has_state = machine.cluster() != 0;
         if !is_shared
             || has_run
-            || machine.cluster() == 0
+            || !has_state
             || raft_proto::conf_state_eq(&conf, &recovered.conf.state)
         {
             return Ok(());
@@ -147,7 +149,8 @@ impl DataDirectory {
                     machine.skip_by_operator(at)
                 }
                 EntryType::EntryNormal => {
-                    observer.on_start(entry.index, true, &entry.data);
+                    let is_replay = true;
+                    observer.on_start(entry.index, is_replay, &entry.data);
                     let result = machine.apply_encoded(at, &entry.data, &mut applied);
                     observer.on_finish(entry.index);
                     if let Err(fault) = result {
@@ -366,7 +369,8 @@ fn make_directory<D: Disk>(
     sizes: SegmentSizes,
     names: &[String],
 ) -> Result<DataDirectory, OpenError> {
-    // A member that rejoins keeps its record files, and any files that an operator has put there.
+    // Refuse a directory with files that may hold data. But a member that rejoins keeps its record
+    // files, and any files that an operator has put there.
     let must_be_gone = |name: &str| is_member_file(name) && record_file::id_of(name).is_none();
     let is_rejoining = RejoinRequest::is_new_id(config.member);
     for name in names.iter().filter(|name| !is_rejoining || must_be_gone(name)) {
@@ -387,7 +391,8 @@ fn make_directory<D: Disk>(
         storage: std::array::from_fn(|i| config.random[i]),
     };
     let conf = ConfState::from((config.voters(), Vec::new()));
-    let (log, recovered) = Log::create(disk, &identity, sizes, conf, (0, 0))?;
+    let before_first_entry = (0, 0);
+    let (log, recovered) = Log::create(disk, &identity, sizes, conf, before_first_entry)?;
     identity.store(disk)?;
 
     Ok(DataDirectory {

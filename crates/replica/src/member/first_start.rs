@@ -102,9 +102,12 @@ impl<D: Disk> Member<D> {
         (is_copy && self.raft.conf().voters.len() > 1).then(|| self.machine.revision().0)
     }
 
-    /// If this member has a copy, refuses a peer that has data too. Their logs are unrelated.
+    /// Ensures that a new cluster starts from only one copy of migrated or restored data. If this
+    /// member has such a copy, it refuses an initial member that has data too, because their logs
+    /// are unrelated. If the peer's copy is newer, this member also gives up its own.
     pub(super) fn compare_copies(&mut self, hello: &Hello) -> Result<(), PeerRefusal> {
-        // Even under etcd's rule, empty members must not begin without data that they know of.
+        // Once a listed member is known to have a copy, a majority of empty members must not
+        // begin without it.
         if hello.copy_revision.is_some()
             && self.config.peers.iter().any(|(_, name, _)| *name == hello.name)
         {
@@ -133,15 +136,16 @@ impl<D: Disk> Member<D> {
                 let their_rank = (hello.applied_wall_ms, theirs, hello.member);
                 let our_rank = (applied_wall.0, own, self.config.member);
                 if their_rank > our_rank {
-                    self.registration.supersede(match hello.restored_at {
-                        0 => format!(
+                    let is_peer_restored = hello.restored_at > 0;
+                    self.registration.supersede(if is_peer_restored {
+                        format!(
+                            "member `{name}` was restored from a backup that is at least as new"
+                        )
+                    } else {
+                        format!(
                             "member `{name}` has a copy up to revision {theirs}, and this \
-                            member up to {own}"
-                        ),
-                        _ => format!(
-                            "member `{name}` was restored from a backup that is at least \
-                            as new"
-                        ),
+                             member up to {own}"
+                        )
                     });
                 }
                 format!(
@@ -223,8 +227,10 @@ impl<D: Disk> Member<D> {
         absent == 0 || (is_majority_enough && 2 * absent < self.raft.conf().voters.len())
     }
 
-    /// Whether a message may reach the Raft library, which assumes that no directory is ever wiped.
+    /// Whether a message may reach the Raft library at what looks like this member's first start.
+    /// Its directory may in fact have been wiped, which the library assumes never happens.
     pub(super) fn admit_at_first_start(&self, message: &Message) -> bool {
+        // If there is a backup to restore, for example, no empty cluster may be founded.
         if self.founding_obstacle().is_some() && elects_empty_log(message) {
             return false;
         }
@@ -242,7 +248,8 @@ impl<D: Disk> Member<D> {
             }
             // These two are the only ways to become a candidate.
             MessageType::MsgRequestPreVoteResponse | MessageType::MsgTimeoutNow => {
-                message.reject || may_elect((0, 0))
+                let empty_log = (0, 0);
+                message.reject || may_elect(empty_log)
             }
             // Following a leader needs less: enough members with data that one of them would know
             // of an earlier directory.

@@ -271,7 +271,8 @@ impl<'a> MessageChecker<'a> {
             return invalid("it contradicts what is committed");
         }
 
-        // The library would acknowledge these entries without comparing them.
+        // The library would acknowledge entries up to the commit index without comparing them. It
+        // reports the term 0 for an entry that is no longer in the log.
         let differs =
             |entry: &Entry| log.term(entry.index).is_ok_and(|term| term != 0 && term != entry.term);
         if m.entries.iter().take_while(|entry| entry.index <= log.committed).any(differs) {

@@ -194,16 +194,18 @@ impl<D: Disk> Member<D> {
         self.early_vote.start(self.clock.elapsed, before);
     }
 
-    /// Records that a peer refused this member's `Hello`.
+    /// Handles a peer's refusal of this member's `Hello`. The operator sees it as an alarm, and a
+    /// final refusal may make this member rejoin or retire.
     pub fn handle_refusal(&mut self, by: MemberId, refusal: &PeerRefusal) {
         if !view!(self).is_known(by) {
             return;
         }
         let now = self.clock.elapsed;
 
-        // After a restore, the operator must choose. Rejoining would silently undo the restore.
-        // Retiring the others would stop a healthy cluster, if the restore was meant to repair this
-        // member.
+        // If this member has restored data, or waits for a peer's copy, a fatal refusal means that
+        // the peer has other data, and the operator must choose. Rejoining would silently undo the
+        // restore. Retiring the others would stop a healthy cluster, if the restore was meant to
+        // repair this member.
         let is_restored = self.copy_revision().is_some() && self.machine.restored_at().0 > 0;
         let awaits_copy = self.config.had_copy && self.is_empty() && self.config.join.is_none();
         if refusal.kind == RefusalKind::Fatal && (is_restored || awaits_copy) {
@@ -230,8 +232,10 @@ impl<D: Disk> Member<D> {
         let (_, peer_applied) = hello.applied;
         let is_same_cluster = hello.cluster == self.machine.cluster()
             && hello.cluster_token == self.config.cluster_token;
+        // `compare_copies` and `compare_late_copy` deal with restored or migrated data.
+        let is_unused_copy = hello.copy_revision.is_some();
         if !is_same_cluster
-            || hello.copy_revision.is_some()
+            || is_unused_copy
             || !self.forks.has_forked(view, &hello.history, peer_applied)
         {
             return Ok(());
@@ -262,7 +266,7 @@ impl<D: Disk> Member<D> {
         self.handle_disconnect(hello.member, hello.boot);
 
         // The connection to the peer may be older than the fork, so the peer would see no new
-        // `Hello`. This makes it close that connection.
+        // `Hello`. Stats with this member's history make it notice the fork, and disconnect.
         let applied = self.machine.position().index.0;
         let history = self.forks.history().epochs().to_vec();
         let stats = PeerStats { applied, history, ..PeerStats::default() };
@@ -300,8 +304,8 @@ impl<D: Disk> Member<D> {
             ));
         }
 
-        // The cluster ids must match, if both sides know theirs. A joining member has it from its
-        // token.
+        // The cluster ids must match, unless one is zero, which means that it is not known yet. A
+        // joining member has the id from its token.
         let own = self.machine.cluster();
         let expected =
             if own == 0 { self.config.join.as_ref().map_or(0, |join| join.cluster) } else { own };
@@ -314,6 +318,7 @@ impl<D: Disk> Member<D> {
             ));
         }
 
+        let is_founding = hello.cluster == 0 && hello.join == [0; 16];
         match self.machine.member(hello.member) {
             Some(record) => self.check_record(hello, record),
             None if view!(self).is_known(hello.member) || self.may_be_added_since(hello) => {
@@ -321,7 +326,7 @@ impl<D: Disk> Member<D> {
             }
             // The peer was started as an initial member of a new cluster, and would create a second
             // cluster beside this one.
-            None if own != 0 && hello.cluster == 0 && hello.join == [0; 16] => fatal(format!(
+            None if own != 0 && is_founding => fatal(format!(
                 "`{name}` was started to found a cluster with this member, which has one already: \
                  add `{name}` with `tenure member add`, and start it as that says"
             )),
@@ -412,9 +417,11 @@ impl<D: Disk> Member<D> {
         Ok(())
     }
 
-    /// What the log records about a member's data directory. Entries that are not yet known to be
-    /// committed count too: they may have been applied before a restart, and that member proposed
-    /// them itself.
+    /// What the log records about a member's data directory: its id, its number of starts, and how
+    /// far its log has reached. These reveal a directory that was wiped or rolled back.
+    ///
+    /// Entries that are not yet known to be committed count too: they may have been applied before
+    /// a restart, and that member proposed them itself.
     fn known_directory(&self, id: MemberId) -> RegisteredDirectory {
         let record = self.machine.member(id);
         let mut known = RegisteredDirectory {

@@ -198,9 +198,10 @@ impl<D: Disk> Member<D> {
         let (wall, mut away_ms) =
             batches.last().map_or(self.machine.wall(), |batch| (batch.wall, batch.leaderless_ms));
 
-        // The time without a leader is measured by the wall clock. If that clock has jumped
-        // backwards, the time is taken as zero.
-        if wall.0 > 0 {
+        // Add the time since the last entry to `away_ms`, the total time without a leader. It is
+        // measured by the wall clock, and taken as zero if that clock has jumped backwards.
+        let has_earlier_entry = wall.0 > 0;
+        if has_earlier_entry {
             away_ms = away_ms.saturating_add(self.clock.wall.0.saturating_sub(wall.0));
         }
 
@@ -222,13 +223,15 @@ impl<D: Disk> Member<D> {
             self.propose_soon(Op::MemberSeen { id: old, index: Index(index) });
         }
 
+        // The first leader writes the genesis, which gives the cluster its identity.
         let is_new_cluster = applied == 0 && last == 0;
         if is_new_cluster { self.genesis() } else { self.record_restart() }
     }
 
-    /// Marks this point of the log if a majority has just started from its disks, which may be old
-    /// copies. A start counts as recent until the membership table has its number.
+    /// Proposes a `MajorityRestarted` entry if most voters have just restarted. Their disks may be
+    /// old copies, so writes may have been lost at this point of the log.
     fn record_restart(&mut self) -> Result<(), Fault> {
+        // A voter has just restarted if its count of starts is not in the membership table yet.
         let has_restarted = |id: MemberId| {
             let boots = if id == self.config.member {
                 Some(self.registration.boots())
@@ -335,6 +338,7 @@ impl<D: Disk> Member<D> {
             self.requests.refuse_unchecked_growth(lead.first_number, &mut self.outbox);
         }
 
+        // The genesis gives the cluster its id. Propose it if no earlier leader has committed one.
         let needs_genesis = lead.serving && !lead.genesis && self.machine.cluster() == 0;
         if needs_genesis {
             self.genesis()?;

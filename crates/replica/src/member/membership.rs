@@ -129,7 +129,9 @@ impl<D: Disk> Member<D> {
             cluster_version: self.config.cluster_version,
             release: self.config.release.as_str().into(),
         };
-        let number = self.requests.push(Txn::of_member(op), 256, now, Requester::Member);
+        let estimated_bytes = 256;
+        let number =
+            self.requests.push(Txn::of_member(op), estimated_bytes, now, Requester::Member);
         self.registration.await_reply(number);
     }
 

@@ -277,6 +277,7 @@ impl<D: Disk> Member<D> {
             damaged,
         } = directory;
 
+        // Alert the operator if recovery has cut off the end of the log.
         let conf = &recovered.conf.state;
         let is_sole_voter = conf.voters == [config.member.0];
         let torn_tail = |(file, offset)| Alarm::TornTail {
@@ -295,7 +296,7 @@ impl<D: Disk> Member<D> {
         }
 
         // Trim the cache now, because recovered entries keep alive the large buffers that the log
-        // was read into.
+        // was read into. Only peers need applied entries, so a single member keeps none.
         let conf = &store.conf.state;
         let is_alone = conf.voters == [config.member.0] && conf.learners.is_empty();
         store.trim(applied, if is_alone { 0 } else { CACHE_BYTES });
@@ -630,7 +631,8 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    /// Handles a batch of requests that a follower forwarded to this member.
+    /// Queues or refuses the writes that a follower has forwarded to this member as its leader.
+    /// `to_boot` identifies the run of this process for which they were meant.
     fn handle_forwarded(&mut self, from: MemberId, to_boot: u64, batch: &[u8]) {
         let Ok(batch) = Batch::decode(batch) else {
             return self.inbox.refuse(from, "what it forwards cannot be read");
@@ -639,10 +641,12 @@ impl<D: Disk> Member<D> {
             return;
         }
 
+        // A follower may forward only its own callers' writes, and no operations of a leader.
         let Origin { member, boot, first } = batch.origin;
         let supported = self.config.cluster_version;
+        let is_numbered_as_read = first >= READ_NUMBERS;
         if member != from
-            || first >= READ_NUMBERS
+            || is_numbered_as_read
             || batch.txns.iter().any(|txn| guard::is_leader_only(from, txn, supported))
         {
             return self.inbox.refuse(from, "it forwards what only a leader may propose");
@@ -923,10 +927,12 @@ impl<D: Disk> Member<D> {
             self.timers.make_urgent(Timer::SendStats);
         }
         self.work_in_poll = 0;
-        if self.reads.is_paused() {
+        let leader_has_refused_read = self.reads.is_paused();
+        if leader_has_refused_read {
             self.leader_tracker.record_refused_read(self.clock.elapsed);
         }
 
+        // Stop here if the peers no longer accept this member.
         self.check_standing(ticks)?;
 
         // A member that still listens for an existing cluster must not elect itself.
@@ -1009,6 +1015,7 @@ impl<D: Disk> Member<D> {
         }
         self.transfer_leadership_if_disk_slow();
 
+        // The peers learn at once if there is a change in which members keep up with the leader.
         let has_news = self.lead.is_some()
             && self.synced.track(&self.config, &self.raft, &self.links, self.clock.elapsed);
         if has_news || token.ticks > 0 || self.timers.is_urgent(Timer::SendStats) {
@@ -1031,7 +1038,8 @@ impl<D: Disk> Member<D> {
         Ok(())
     }
 
-    /// Takes part in the comparison of states. Fails if this member is outvoted.
+    /// Compares the checksum of this member's state with those of its peers, in periodic rounds.
+    /// Fails if a majority has another checksum, and so outvotes this member.
     fn compare_states(&mut self, is_due: bool, send: &mut SendFn<'_>) -> Result<(), Fault> {
         // The leader begins the rounds. Each member that joins one sends its checksum at once.
         let begins_round = self.lead.is_some()
@@ -1130,7 +1138,9 @@ impl<D: Disk> Member<D> {
 
         match kind {
             MessageType::MsgAppendResponse => {
-                // The library would count an acknowledgement even from an unregistered directory.
+                // An acknowledgement from a data directory that is not registered yet must not
+                // commit anything, but the library would count it. So only let the replication
+                // continue.
                 let is_current_term = message.term == self.raft.term() && self.lead.is_some();
                 if !message.reject && is_current_term && !self.counts_toward_quorum(from) {
                     return self.raft.advance_probe(from, message.index);
@@ -1250,10 +1260,10 @@ impl<D: Disk> Member<D> {
         };
 
         // All earlier entries are synced, so a leader may send its messages in parallel with its
-        // own sync. But a new term or vote must be on disk first.
+        // own sync. But a new term or vote must be on disk first, and so must a change of the
+        // members (see `apply_conf_change`). Only tests break this rule, with `has_bug!`.
         let mut messages = ready.take_messages();
         let sabotaged = has_bug!(self.config, SendBeforeSync);
-        // So must a change of the members: see `apply_conf_change`.
         let changes_members =
             ready.committed_entries().iter().any(|e| e.entry_type != EntryType::EntryNormal);
         if !(is_vote || changes_members) || sabotaged {
@@ -1576,7 +1586,7 @@ impl<D: Disk> Member<D> {
         }
 
         // A member that catches up applies in one poll what took the leader minutes. Beyond a limit
-        // it drops the changes, and watchers catch up from the state.
+        // it drops the changes, and `restored` makes the watchers catch up from the state.
         if self.work_in_poll < self.config.poll_work_max {
             out.changes.append(&mut applied.changes);
         } else {

@@ -531,7 +531,8 @@ impl RecordFiles {
         self.jobs.push(Job::Records { file, job: RecordJob::Read { ticket, only, unwritten } });
     }
 
-    /// Handles the result of a read job. It is `None` after an IO error, which proves no loss.
+    /// Continues a caller's read after a job has read one of its files. If records are missing from
+    /// the file, starts a repair. `result` is `None` after an IO error, which proves no loss.
     fn read_done(
         &mut self,
         view: ClusterView<'_>,
@@ -558,8 +559,9 @@ impl RecordFiles {
                 self.blocked.insert(ticket, read);
                 return;
             }
-            if read.merges != self.merges {
-                // A repair may have added the record after the job ran.
+            let has_merged_since = read.merges != self.merges;
+            if has_merged_since {
+                // A repair may have added the record after the job ran, so read the file again.
                 return self.continue_read(view, ticket, read, outbox);
             }
             if !self.have_all_voters_responded(view, file) {
@@ -571,7 +573,7 @@ impl RecordFiles {
             return self.finish_read(view, ticket, read, outbox);
         }
 
-        // This file has yielded all that it can. Continue with the next one.
+        // Any record that is still missing is lost. Continue with the next file.
         read.wanted.pop();
         read.found.append(&mut read.partial);
         self.continue_read(view, ticket, read, outbox);
@@ -711,8 +713,8 @@ impl RecordFiles {
         }
     }
 
-    /// Handles a file that was merged with the copy of `from`. The repair ends if the file is
-    /// complete, and otherwise moves on to the next source.
+    /// Continues the repair of a file after a job has merged it with the copy of member `from`. The
+    /// repair ends if the file is complete, and otherwise moves on to the next member.
     fn merge_done(
         &mut self,
         view: ClusterView<'_>,
@@ -722,7 +724,8 @@ impl RecordFiles {
         outbox: &mut Outbox,
     ) {
         self.merges += 1;
-        if merged.len > 0 {
+        let was_written = merged.len > 0;
+        if was_written {
             self.set_stored(file, merged.len);
             self.dirty.insert(file);
         }
@@ -733,10 +736,13 @@ impl RecordFiles {
 
             let index = view.machine().record_file(file).unwrap_or(&repair.index);
             if index.count_missing(&merged.records, None) == 0 {
-                let is_skipped = repair.is_skipped;
+                let was_left_to_others = repair.is_skipped;
                 self.repairs.remove(&file);
-                // Later files are not damaged: they belong to a snapshot that is being fetched.
-                if from != view.own() && !is_skipped && file <= view.machine().revision().0 {
+
+                // Report only real damage. A file's id is a revision, and files beyond the state's
+                // revision belong to a snapshot that is being fetched.
+                let is_of_current_state = file <= view.machine().revision().0;
+                if from != view.own() && !was_left_to_others && is_of_current_state {
                     let file = crate::record_file::name(file);
                     let peer = view.name_of(from);
                     self.repaired.push(format!(
@@ -881,6 +887,8 @@ impl RecordFiles {
                 }
                 return None;
             }
+            // A merge that stores nothing has either checked this member's own file, or decoded a
+            // peer's copy for which the disk has no space.
             RecordJob::Merge { from, stores: false, .. } => {
                 self.fetches.remove(&file);
                 let records = output.map(|output| output.records).unwrap_or_default();
@@ -899,8 +907,11 @@ impl RecordFiles {
                     Some(merged) => self.merge_done(view, from, file, &merged, outbox),
                     None => {
                         self.repairs.get_mut(&file)?.failures += 1;
-                        // A failed job delays all others, which one unreadable file must not do.
-                        if file <= view.machine().revision().0 {
+                        // Reporting a failure pauses all jobs, which one unreadable file must not
+                        // do. The exception is a file of a fetched snapshot, whose id is a later
+                        // revision.
+                        let is_of_current_state = file <= view.machine().revision().0;
+                        if is_of_current_state {
                             return None;
                         }
                     }
@@ -938,7 +949,8 @@ impl RecordFiles {
             }
         }
 
-        // Absent voters alone are no reason to report a full disk.
+        // Absent voters alone are no reason to report a full disk. Neither is there a reason before
+        // any record is in a file: until then, the reserve for records is zero.
         let lacks_space = with_space < connected && with_space <= voters.len() / 2;
         let refusal = if lacks_space && reserve(view) > 0 {
             AdmissionError::DiskFullForRecords

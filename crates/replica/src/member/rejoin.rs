@@ -57,8 +57,10 @@ impl<D: Disk> Member<D> {
         RejoinResponse::Wait("the leader has proposed it".to_owned())
     }
 
-    /// The changes of the membership table that let a process rejoin, or else the response.
+    /// Plans the changes of the membership table that let a process rejoin under a new id. If there
+    /// is nothing to propose, `Err` has the response to the process, which may also be a grant.
     fn plan_rejoin(&mut self, request: &RejoinRequest) -> Result<Vec<Op>, RejoinResponse> {
+        // A cluster id is zero if the process, or this member, does not know it.
         let cluster = self.machine.cluster();
         let is_ours = request.cluster_token == self.config.cluster_token
             && [0, cluster].contains(&request.cluster);
@@ -97,7 +99,8 @@ impl<D: Disk> Member<D> {
 
         if let Some(reason) = self.obstacle(request, &old) {
             self.links.record_refused_rejoin(old.id, reason.clone());
-            // A follower may be behind. But one of two voters never has a leader.
+            // Only a leader refuses for good, because a follower may be behind. But if one of two
+            // voters has lost its data, no leader can be elected, so the other voter decides.
             let decides = self.is_leader()
                 || (self.raft.leader().is_none() && self.raft.conf().voters.len() <= 2);
             return if decides { Err(RejoinResponse::Refused(reason)) } else { wait(&reason) };
@@ -170,8 +173,8 @@ impl<D: Disk> Member<D> {
         }])
     }
 
-    /// The newest live record with the name of the process. Only the leader refuses, because the
-    /// table of another member may be outdated.
+    /// Finds the member that a rejoining process claims to be: the live member of that name that no
+    /// other is replacing. Only the leader refuses, because a follower's table may be outdated.
     fn find_rejoining(&self, request: &RejoinRequest) -> Result<&MemberRecord, RejoinResponse> {
         let name = &request.name;
         let namesakes = || self.machine.members().filter(|record| *record.name == **name);
@@ -193,6 +196,7 @@ impl<D: Disk> Member<D> {
         let Some(record) =
             namesakes().find(|record| record.is_live() && self.successor_of(record.id).is_none())
         else {
+            // The member is being replaced, has been removed, or has never existed.
             let successor = namesakes()
                 .filter(|record| record.is_live())
                 .find_map(|record| self.successor_of(record.id));
@@ -212,7 +216,8 @@ impl<D: Disk> Member<D> {
             return never_started();
         }
 
-        // The operator has given the name of a removed member to another machine.
+        // The process is at the address of a removed member, whose name the operator has given to
+        // another machine with a join token. It must not take that machine's place.
         let is_here = |record: &MemberRecord| *record.peer == *request.peer;
         let was_here =
             !is_here(record) && namesakes().any(|former| !former.is_live() && is_here(former));
@@ -249,7 +254,8 @@ impl<D: Disk> Member<D> {
                 && stats.any(|stats| !stats.unheard.contains(&id.0)))
     }
 
-    /// Why a rejoin would not help, so that a person is needed.
+    /// The reason why member `old` must not rejoin automatically, if there is one. The text says
+    /// what the operator should do instead.
     fn obstacle(&self, request: &RejoinRequest, old: &MemberRecord) -> Option<String> {
         let voters = &self.raft.conf().voters;
         let others = || {
@@ -258,7 +264,8 @@ impl<D: Disk> Member<D> {
                 .filter(|other| other.name != old.name && voters.contains(&other.id.0))
         };
 
-        // The rejoining member's vote does not count, or a faulty release would spread by rejoins.
+        // A release that replays the log differently must already run on a majority. The rejoining
+        // member does not count, or a faulty release would spread by rejoins.
         let with_release = others().filter(|other| *other.release == *request.release).count();
         if request.loss == DataLoss::OtherRelease && with_release <= voters.len() / 2 {
             return Some(format!(
@@ -293,7 +300,8 @@ impl<D: Disk> Member<D> {
         let differing: Vec<_> = others()
             .filter(|other| other.has_registered() && without_build(&other.release) != version)
             .collect();
-        // A release that misreads or misapplies the log would do so again.
+        // If most voters run another release, this one may have caused the loss, by misreading or
+        // misapplying the log. It would do so again.
         let is_suspect = request.loss != DataLoss::Empty && differing.len() > voters.len() / 2;
         if is_suspect || request.cluster_version < self.machine.cluster_version() {
             let own = &request.release;

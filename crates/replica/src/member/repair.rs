@@ -286,7 +286,7 @@ impl<D: Disk> Member<D> {
         self.scrubber.add_damage(file, offset, reason);
     }
 
-    /// Takes the next step of the repairs.
+    /// Takes the next step towards replacing the damaged files with new ones, written from memory.
     pub(super) fn repair(&mut self, out: &mut Effects) {
         self.snapshots.set_repair_due(false);
         if !self.is_repairing() || self.snapshots.is_writing() {
@@ -312,7 +312,8 @@ impl<D: Disk> Member<D> {
         // Other files are replaced by a new snapshot, once the damaged entries are applied.
         let applied = self.machine.position().index.0;
         let Some(end) = self.log.end_of_damage().filter(|end| *end <= applied) else {
-            // Those entries may be committed only after a follower has received a snapshot.
+            // It is too early for that, unless a follower waits for a snapshot and there is none to
+            // send: the damaged entries may not be committed until that follower has caught up.
             let is_awaited = self.raft.store().newest.is_none() && self.snapshots.is_requested();
             return self.snapshots.set_repair_due(is_awaited);
         };

@@ -49,7 +49,8 @@ impl Checkpoint {
         stored.filter(|checkpoint| checkpoint.is_of_majority || checkpoint.release != release)
     }
 
-    /// Replays `log` onto `machine`, which is a snapshot, and fails if the result differs.
+    /// Checks that `release` reaches the checksum in this checkpoint, by replaying `log` onto
+    /// `machine`, the state from a snapshot.
     pub(super) fn verify(
         self,
         mut machine: Machine,
@@ -57,6 +58,7 @@ impl Checkpoint {
         skipped: &SkippedEntries,
         release: &str,
     ) -> Result<(), OpenError> {
+        // No member has the id zero, so no replies are produced.
         let mut output = ApplyOutput { callers: Some((MemberId(0), 0)), ..ApplyOutput::default() };
         for entry in log.entries.iter().take_while(|entry| entry.index <= self.at.index.0) {
             if entry.index != machine.position().index.0 + 1 {
@@ -77,8 +79,9 @@ impl Checkpoint {
 
         let differs = match machine.position() {
             at if at == self.at => machine.checksum() != self.checksum,
-            // A newer snapshot has the state that was outvoted. In all other cases, either no entry
-            // is replayed, or the end of the log is lost.
+            // The replay cannot end at the checkpoint if the snapshot is newer, or the end of the
+            // log is lost, so there is nothing to compare. But if a majority has outvoted this
+            // member at the checkpoint, a newer snapshot is known to have the wrong state.
             at => self.is_of_majority && at.index > self.at.index,
         };
         if !differs {

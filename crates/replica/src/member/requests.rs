@@ -290,6 +290,7 @@ impl Requests {
         (cluster_version, max_bytes): (u16, usize),
         outbox: &mut Outbox,
     ) {
+        // Leave out the requests that this leader has already refused.
         let mut selected = self.take_queued(|q| !q.tried.contains(&to));
         // Sort by ticket number, because the leader accepts only increasing numbers, and a request
         // that another leader refused was requeued behind newer ones.
@@ -430,7 +431,8 @@ impl Requests {
     }
 
     /// Fails the requests that `late` reports as overdue. `late` gets a request's arrival time, and
-    /// whether a leader that can still commit the request has it.
+    /// whether the request deserves more time, because a leader can still commit it or the
+    /// leadership is being transferred. `followed` is the current leader and term.
     pub(super) fn fail_overdue(
         &mut self,
         late: impl Fn(u64, bool) -> bool,

@@ -354,7 +354,8 @@ impl<D: Disk> Member<D> {
         alarms.iter().take(ALARMS_MAX).map(|alarm| (alarm.kind(), text(alarm))).collect()
     }
 
-    /// Sends the stats if they are due, or if a member's standing has changed.
+    /// Sends this member's stats to all peers. That happens periodically, and at once if its
+    /// standing changes: its disk space, the synced members, or the voters that it cannot hear.
     pub(super) fn send_stats(&mut self) {
         let now = self.clock.elapsed;
         // Only the leader reports which members are synced.

@@ -215,8 +215,10 @@ impl Context {
             let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, self.catch_up()).await;
         }
 
-        // A member without a state does not know yet whether access control is on.
-        if self.identity.cluster() == 0
+        // A member without a state does not know yet whether access control is on. Calls on backups
+        // and members are authorized only here, so they wait for the state.
+        let lacks_state = self.identity.cluster() == 0;
+        if lacks_state
             && matches!(
                 required_access(path),
                 Some(RequiredAccess::Read(_) | RequiredAccess::Manage(_))
@@ -225,7 +227,7 @@ impl Context {
             self.query(Consistency::Linearizable, |_| ()).await.map_err(AuthError::Failed)?;
         }
 
-        // Without access control, every caller is admitted, unless remote callers must be users.
+        // On an exposed port, a caller from another machine must be a user in every mode.
         let mode = self.access.borrow().mode;
         let is_remote = call.peer.is_some_and(|peer| !peer.ip().to_canonical().is_loopback());
         let needs_user = self.settings.needs_users && is_remote;
@@ -233,24 +235,13 @@ impl Context {
             if needs_user {
                 return Err(AuthError::RemoteCaller);
             }
-            if let Some(entry) = &self.audit_entry {
-                let identity = call.client_cn.as_deref().map(|name| (Some(name), CERTIFICATE));
-                let is_admitted = true;
-                entry.set_identity(identity, is_admitted);
-            }
-            // The caller must keep its streams, waits and sessions if access control is enabled
-            // later.
-            if let Some(name) = &call.client_cn
-                && credentials(call).is_none()
-            {
-                self.handle.principal = Principal::certified(name);
-            }
+            self.admit_without_access_control(call);
             return Ok(self);
         }
 
         // Identify the caller. Bad credentials are tolerated in a login request, which may still
-        // carry an old token. Observe mode refuses only the callers that would be refused both with
-        // and without access control.
+        // carry an old token. Observe mode is a trial of access control, so it refuses a caller
+        // only if that caller must be a user anyway.
         let is_login =
             ["/etcdserverpb.Auth/Authenticate", "/tenure.v1.Access/Login"].contains(&path);
         let is_lenient = is_login || (mode == AccessMode::Observe && !needs_user);
@@ -272,6 +263,23 @@ impl Context {
         }
         self.check_required_access(path).await?;
         Ok(self)
+    }
+
+    /// Admits a caller while access control is off. Only its certificate can identify it.
+    fn admit_without_access_control(&mut self, call: &RequestMetadata) {
+        if let Some(entry) = &self.audit_entry {
+            let identity = call.client_cn.as_deref().map(|name| (Some(name), CERTIFICATE));
+            let is_admitted = true;
+            entry.set_identity(identity, is_admitted);
+        }
+
+        // With a name, the caller keeps its streams, waits and sessions if access control is
+        // enabled later.
+        if let Some(name) = &call.client_cn
+            && credentials(call).is_none()
+        {
+            self.handle.principal = Principal::certified(name);
+        }
     }
 
     /// Checks that the caller has the access that the call at `path` requires.
@@ -302,7 +310,7 @@ impl Context {
         };
 
         // Calls that bypass the log are authorized only here, so the check needs the newest state.
-        // But status and backup calls must also work without a majority.
+        // But calls for the status (`Login`) and for backups (`Read`) must work without a majority.
         let verdict = match required {
             Some(RequiredAccess::Login) => self.query(Consistency::Stale, authorize).await,
             Some(RequiredAccess::Read(_)) => match self
@@ -375,7 +383,7 @@ impl Context {
         caller.query(Consistency::Stale, visible).await.unwrap_or_default()
     }
 
-    /// Identifies the caller of a call.
+    /// Identifies a caller by its password or token, or by its certificate if it sends neither.
     async fn identify(&self, call: &RequestMetadata) -> Result<Principal, AuthError> {
         let Some(header) = credentials(call) else {
             let common_name = call.client_cn.as_deref();
@@ -390,7 +398,8 @@ impl Context {
                 entry.set_claimed_name(&name);
             }
 
-            // Skip the slow check if this password was verified before, and has not changed since.
+            // Skip the slow check if this password was verified before, and is still the user's.
+            // `since` is the revision that set the password.
             let cached_since = self.settings.logins.passwords.verified(&name, &password);
             let is_current = |since: &u64| {
                 self.access.borrow().users.get(&*name).is_some_and(|user| user.since == *since)

@@ -120,7 +120,8 @@ impl Passwords {
             let started = Instant::now();
             let is_right = match hash {
                 Some(hash) => bcrypt::verify(&password, &hash).unwrap_or(false),
-                // Hash anyway, so that an unknown user takes as long as an existing one.
+                // Hash anyway, so that an unknown user takes as long as an existing one. Hashing
+                // succeeds with any valid cost, so the result is false.
                 None => bcrypt::hash_with_salt(&password, cost, [0; 16]).is_err(),
             };
             (is_right, started.elapsed())

@@ -575,6 +575,7 @@ impl DriverLoop {
         let record = self.member.machine().member(MemberId(self.handle.identity.member()));
         let removed_by = record.and_then(|record| record.removed_by);
 
+        // A member stops on purpose if a peer has a newer copy of the data, or if it has left.
         let is_planned = matches!(
             (fault, removed_by),
             (Fault::Superseded { .. }, _) | (Fault::Expelled { .. }, Some(Remover::Itself))
@@ -586,6 +587,7 @@ impl DriverLoop {
         match (fault, removed_by) {
             (Fault::Superseded { .. }, _) => DriverExit::Superseded(reason),
             (Fault::Expelled { .. }, Some(by)) => DriverExit::Removed { by, reason },
+            // It is still a member, but its data is unusable, so it may rejoin.
             (Fault::Expelled { .. } | Fault::Diverged { .. }, None) => {
                 let loss = if self.member.is_empty() { DataLoss::Empty } else { DataLoss::Damaged };
                 DriverExit::Lost { loss, reason }
@@ -639,7 +641,8 @@ impl DriverLoop {
         let has_failed_store_reads = self.start_store_reads();
         self.flush_responses();
 
-        // Do not sleep: a new leader should run its readiness check (a linearizable read) at once.
+        // Do not sleep while work remains. That includes a new leader's readiness check (a
+        // linearizable read), which should run at once.
         let may_be_ready = self.ready.is_some() && self.member.is_leader();
         if has_more_slices || has_failed_store_reads || may_be_ready {
             return Ok(Duration::ZERO);
@@ -1034,12 +1037,15 @@ impl DriverLoop {
                 Err(cause) => write.error = Some(RuleError::store_unavailable(cause)),
             }
 
-            // Some writes may only be proposed if the response shows that the store fits this
-            // cluster.
+            // Wiped members would take old keys for new ones, and only the store can reveal that.
+            // While this is in doubt, a write with an unknown key needs admission. It must be
+            // retried if this member may merely lag behind the store.
             let machine = self.member.machine();
             let store = &self.handle.store;
             let admission =
                 store.needs_admission(machine, &write.txn).then(|| store.admit(machine, response));
+
+            // An abandoned write would grant something to a caller that has left, so it is dropped.
             if write.is_abandoned() || matches!(admission, Some(Admission::Retry)) {
                 self.responses.reply(write.caller, Err(RequestError::Overloaded));
             } else if let Some(Admission::Refuse(error)) = admission {

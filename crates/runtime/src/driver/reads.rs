@@ -284,7 +284,8 @@ impl ReadScheduler {
         !self.long_ranges.is_empty()
     }
 
-    /// Reads the next slice of a long range, and replies after the last slice.
+    /// Reads the next slice of a long range, and replies after the last slice. All slices are read
+    /// at the revision `long.at`, so writes between them do not show.
     fn gather(&mut self, mut long: LongRange, state: &mut ReadContext<'_>) {
         if long.caller.is_closed() {
             return drop_in_background(long.records);
@@ -293,7 +294,8 @@ impl ReadScheduler {
         // If compaction has overtaken the read, start again at the current revision.
         let machine = state.member.machine();
         if long.at < machine.compacted_for_key(&long.range.span.start) {
-            if long.range.revision > 0 || long.restarts == RESTARTS_MAX {
+            let has_fixed_revision = long.range.revision > 0;
+            if has_fixed_revision || long.restarts == RESTARTS_MAX {
                 // Fall back to reading the range in a single pass, which compaction cannot
                 // interrupt. If the caller requested a fixed revision, the read reports that it was
                 // compacted.
@@ -334,7 +336,15 @@ impl ReadScheduler {
             return;
         }
 
-        // The reply counts all keys in the range, even if the limit has ended the read early.
+        Self::finish_long_range(long, resume, state);
+    }
+
+    /// Replies with the records of a long range. `resume` is set if the caller's limit has ended
+    /// the read before the end of the range.
+    fn finish_long_range(mut long: LongRange, resume: Option<Key>, state: &mut ReadContext<'_>) {
+        let machine = state.member.machine();
+
+        // The reply counts all keys in the range, even those beyond the limit.
         let count = match resume {
             None => Ok(long.records.len() as u64),
             Some(_) => {
@@ -345,7 +355,7 @@ impl ReadScheduler {
         };
 
         // Sorting and filtering are left to the caller, so that they do not delay the driver.
-        long.records.truncate(max);
+        long.records.truncate(long.range.fetch_max());
         let result = count.map(|count| {
             if long.range.sorts_or_filters() {
                 let reply = RangeReply { records: long.records, count, ..RangeReply::default() };

@@ -146,6 +146,7 @@ impl ConnectionSlots {
         self.evict_idle_at(Instant::now());
     }
 
+    /// Closes the connections that have been idle for the longest, to free slots for new ones.
     fn evict_idle_at(&mut self, now: Instant) {
         // A connection is idle if no call is open, and its counters have not moved for a while.
         let mut idle = Vec::new();

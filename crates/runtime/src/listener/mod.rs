@@ -127,7 +127,8 @@ pub async fn serve<P: Protocol>(
     let mut failures = 0_u32;
     let mut stop = std::pin::pin!(stop);
 
-    // Reload the certificates in the background. A change may reject connections that are open.
+    // Reload the certificates in the background, except on a LAN port, where they never change. A
+    // change may reject connections that are open.
     let tls = port.tls.clone();
     let mut tls_changes = tls.as_ref().map(|tls| tls.changes());
     let reload_task = match tls.clone() {
@@ -272,6 +273,7 @@ async fn connection<P: Protocol>(
             };
 
             peer.subject = identity.subject();
+            // The certificates of a LAN port name no user.
             peer.certified = identity.owner().filter(|_| !tls.is_of_lan);
             peer.rejection = tls.check_client(&identity);
             // This is the only place that sets the connection's identity, so `set` cannot fail.

@@ -455,12 +455,14 @@ impl ListenerTls {
             }
         }
 
+        // Revocations come from the operator's list, and from the data directory's if it exists.
         let mut revoked = RevocationList::default();
         let own_crl = inputs.files.contains_key(&settings.own_crl).then_some(&settings.own_crl);
         for file in settings.crl.iter().chain(own_crl) {
             revoked.add(file, inputs.file(file)?)?;
         }
 
+        // As in Go, a client may also present a certificate from the CA file as its own.
         let pinned = match &settings.trusted_ca {
             Some(file) => tenure_certs::chain(file, inputs.file(file)?)?,
             None => Vec::new(),
@@ -470,7 +472,8 @@ impl ListenerTls {
     }
 
     /// Builds the rustls configuration, and the verifier of client certificates if any authority is
-    /// trusted.
+    /// trusted. `chain` and `key` are this member's. A client's certificate must be issued by one
+    /// of the `roots`, or be one of the `pinned` certificates itself.
     fn config(
         &self,
         chain: Vec<CertificateDer<'static>>,

@@ -206,7 +206,8 @@ async fn handshake_inbound(
     }
 }
 
-/// Reads the dialler's first frame (hello, join, invite or rejoin), and responds to it.
+/// Reads the dialler's first frame (hello, join, invite or rejoin), and responds to it. Only an
+/// accepted hello keeps the connection open.
 async fn greet(
     shared: &Arc<PeersShared>,
     stream: &mut BoxStream,
@@ -251,9 +252,10 @@ async fn greet(
     let (guard, own_hello) = shared.greet(hello, lane).await?;
     let welcome = || frame::of(frame::kind::WELCOME, &own_hello.encode());
 
-    if dialled != own_hello.member && dialled != MemberId::default() {
-        // The dialler wants another member at this address, such as this member's predecessor.
-        // It will hang up, so its working connection must stay.
+    let accepts_any_member = dialled == MemberId::default();
+    if dialled != own_hello.member && !accepts_any_member {
+        // The dialler wants another member at this address, such as this member's predecessor. It
+        // will hang up, so this connection must not replace its working one to this member.
         stream.write_all(&welcome()).await.map_err(classify_io_error)?;
         return Err(DisconnectReason::Closed);
     }

@@ -364,7 +364,8 @@ impl PeerCredentials {
         let (_, stream) = dial::connect(&[address.to_owned()]).await?;
         let Some(config) = &self.tls else { return Ok(Box::new(stream)) };
 
-        // Certificates from the cluster secret all have one name. The operator's name their host.
+        // All certificates from the cluster secret have the same name, whereas a certificate from
+        // the operator's CA names its host.
         let (name, untrusted_hint) = match self.secrets {
             Some(_) => (MEMBER_NAME, "it has another secret: check --cluster-secret-file"),
             None => {

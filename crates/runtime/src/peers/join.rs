@@ -83,7 +83,8 @@ fn check_token<'a>(
     let refuse = |reason: String| Err(PeerRefusal { kind: RefusalKind::Fatal, reason });
 
     // Check the secret first, so that a caller without it learns nothing else. The member table has
-    // no digest for a member that was added through the etcd API.
+    // no digest for a member that was added through the etcd API: its secret is derived from the
+    // cluster secret.
     let has_digest = record.join != [0; 32];
     let expected = if has_digest {
         record.join

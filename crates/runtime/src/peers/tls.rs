@@ -324,6 +324,7 @@ impl CertSource {
                     .certificate(*member, now, *lifetime)
                     .map_err(|error| unusable(&error))?;
 
+                // A joining member has no certificate yet, so a dialler need not present one.
                 let roots = authority::roots(&secrets.keys()?);
                 let pinned = Vec::new();
                 let revoked = RevocationList::default();
@@ -359,7 +360,9 @@ enum ClientCertificate {
     Optional,
 }
 
-/// Builds the TLS configurations for accepted and for dialled connections.
+/// Builds the TLS configurations for accepted and for dialled connections. `chain` and `key` are
+/// this member's. A peer's certificate must be issued by one of the `roots`, or be one of the
+/// `pinned` certificates itself.
 fn configs(
     roots: Arc<RootCertStore>,
     pinned: Vec<CertificateDer<'static>>,

@@ -87,7 +87,8 @@ impl TrustSource {
             return Ok(Self::Join(Box::new(token)));
         }
 
-        // A member that has lost its secret must not fall back to plain text.
+        // A member that has lost its secret must not fall back to plain text. Only a member that
+        // authenticates its peers stores their addresses, so that file shows whether it used TLS.
         let has_used_tls =
             std::fs::metadata(config.data_dir.join(PEERS_FILE)).is_ok_and(|file| file.len() > 0);
         if has_used_tls {
@@ -119,7 +120,8 @@ impl TrustSource {
     }
 
     /// Stores or generates the secret, and decides how peer connections are secured. Call this once
-    /// the directory is known to belong to this member.
+    /// the directory is known to belong to this member. `is_migrating` means that the cluster has
+    /// used plain text so far, and is switching to TLS.
     pub fn resolve(
         self,
         config: &Config,

@@ -174,11 +174,12 @@ impl<C: Check> Prober<C> {
     /// `stored`, its result in the state.
     async fn probe_regularly(&self, check: C, stored: watch::Receiver<CheckResult>) {
         let Some(probe) = check.probe() else { return };
+        // Probe slots are shared fairly among users. Without a user, the service counts as one.
         let user: Arc<str> =
             if probe.user.is_empty() { check.service() } else { &probe.user }.into();
 
-        // Spread the first probes over the interval. But a check that does not pass, or whose
-        // result an agent cannot trust, is probed soon.
+        // Spread the first probes over the interval. But probe soon if the check does not pass, or
+        // if this is an agent, whose machine may have rebooted since the stored result.
         let can_wait = stored.borrow().status == Health::Passing && !self.is_of_agent;
         let delay_max =
             if can_wait { probe.interval } else { probe.interval.min(FIRST_PROBE_WITHIN) };
@@ -191,6 +192,7 @@ impl<C: Check> Prober<C> {
             let attempt = self.probe_once(&check, &probe, &user).await;
             drop(slot);
 
+            // A status changes only after enough successes, or failures, in a row.
             let length = streak.count(&attempt.outcome);
             let stored_result = stored.borrow().clone();
             let result = self.result_to_report(
@@ -448,7 +450,8 @@ async fn run_instance_checks(context: &Context, ports: &Arc<ClusterPorts>, is_ac
     let policy = context.settings.probe_targets.clone();
     let mut scheduler = Scheduler::new(policy, ports.clone(), is_active, report);
 
-    // A version is `None` on a follower, which runs no checks.
+    // Reload the checks whenever their version changes. It is `None` on a follower, which runs
+    // none.
     let mut running_version = None;
     while !context.is_stopping() {
         let query = |View { machine, member, .. }: &View<'_>| {
@@ -616,6 +619,7 @@ async fn run_consul_checks(context: &Context, ports: &Arc<ClusterPorts>, is_acti
     let policy = context.settings.probe_targets.clone();
     let mut scheduler = Scheduler::new(policy, ports.clone(), is_active, report);
 
+    // A version is whether this member leads, and the index of the catalog's last change.
     let mut running_version = (false, 0);
     while !context.is_stopping() {
         // Read the checks only if this member's role or the catalog has changed.

@@ -489,11 +489,13 @@ async fn grpc(stream: Box<dyn ProbeStream>, origin: &str, service: &str) -> Prob
             .header("te", "trailers")
             .body(())
             .map_err(|error| error.to_string())?;
-        let (response, mut body) = client.send_request(request, false).map_err(failed)?;
+        let ends_stream = false;
+        let (response, mut body) = client.send_request(request, ends_stream).map_err(failed)?;
 
         let mut message = BytesMut::new();
         frame_message(&pb::HealthCheckRequest { service: service.to_owned() }, &mut message);
-        body.send_data(message.freeze(), true).map_err(failed)?;
+        let ends_stream = true;
+        body.send_data(message.freeze(), ends_stream).map_err(failed)?;
         read_response(response.await.map_err(failed)?).await
     };
 

@@ -65,7 +65,8 @@ impl ScheduleRunner {
     async fn propose_due(&mut self) -> Duration {
         let mut cursor: Option<DueSchedule> = None;
         loop {
-            // Read the next page of due schedules. Only the leader gets one.
+            // Read the next page of due schedules, if this member leads. From time to time, also
+            // read those that are ahead: a wrong clock may have moved them into the future.
             let after = cursor.take();
             let started = Instant::now();
             let checks_ahead = started >= self.check_ahead_at;
@@ -87,8 +88,7 @@ impl ScheduleRunner {
                 return CHECK_EVERY;
             };
 
-            // From time to time, bring back the schedules that a wrong clock has moved into the
-            // future.
+            // Bring back the schedules that are further ahead than clock skew can explain.
             if checks_ahead {
                 self.check_ahead_at = started + CHECK_AHEAD_EVERY;
                 let is_too_far = |due: &DueSchedule| {
@@ -150,7 +150,8 @@ impl ScheduleRunner {
         }
     }
 
-    /// Counts and logs the outcome of a proposed tick, and plans the retry if it was refused.
+    /// Counts and logs the outcome of a proposed tick, and plans the retry if it was refused. The
+    /// outcome is `Ok(None)` if the tick was not new.
     fn record_outcome(&mut self, due: DueSchedule, outcome: Result<Option<ScheduleTick>, String>) {
         let metrics = &self.context.metrics.schedules;
         let schedule = due.schedule;
@@ -170,6 +171,7 @@ impl ScheduleRunner {
                 } else if tick.run {
                     metrics.done.fetch_add(1, Ordering::Relaxed);
                 } else if schedule.next.is_some() {
+                    // Without a `next`, the tick has only started the schedule, and missed nothing.
                     metrics.skipped.fetch_add(1, Ordering::Relaxed);
                     tracing::warn!(schedule = %name, tick_ms = tick.at, "missed ticks are skipped");
                 }

@@ -378,8 +378,10 @@ impl Dispatcher {
         }
     }
 
-    /// Sends a znode change to its watchers. A response queue that is full loses all its znode
-    /// watches. So does a queue with a persistent watch, when no visits are left.
+    /// Sends a znode change to its watchers. A watcher that cannot keep up loses all its znode
+    /// watches, and is notified that it is behind. That happens if its response queue is full, or
+    /// if its watch is persistent and `visits_left`, the number of watches that this iteration of
+    /// the driver may still visit, is used up.
     fn fire(
         &mut self,
         change: &Change,
@@ -408,7 +410,8 @@ impl Dispatcher {
                 true
             };
             if !keeps_watches {
-                responses.add(queue, 0, StreamItem::Behind(event.revision));
+                let tag = 0;
+                responses.add(queue, tag, StreamItem::Behind(event.revision));
                 self.znode_queues.remove(&id);
                 self.znodes.remove_watcher(id);
             }

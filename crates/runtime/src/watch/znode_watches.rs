@@ -160,7 +160,8 @@ impl ZnodeWatches {
     }
 
     /// Finds the watchers of an event at `path`, each with whether its watch is persistent, and
-    /// removes the one-shot watches that fire.
+    /// removes the one-shot watches that fire. Each match counts against `visits_left`, which
+    /// limits the work of one iteration of the driver.
     fn watchers_of(&mut self, path: &str, kind: EventKind, visits_left: &mut usize) -> Watchers {
         // The kinds of watches that this event triggers.
         let (once, persistent) = match kind {
@@ -169,6 +170,7 @@ impl ZnodeWatches {
             EventKind::ChildrenChanged => (CHILDREN, PERSISTENT),
         };
 
+        // Fire the watches on the path itself. Each entry keeps the kinds that the closure returns.
         let mut watchers = Vec::new();
         self.retain(path, |entry| {
             if entry.kinds() & (once | persistent) != 0 {
@@ -182,8 +184,8 @@ impl ZnodeWatches {
         if self.has_recursive && persistent & RECURSIVE != 0 {
             let ancestors = path.match_indices('/').map(|(end, _)| &path[..end.max(1)]);
             if *visits_left == 0 {
-                // The dispatcher is removing the watchers that exceeded the limit. Purge their
-                // entries, so that later changes do not visit them again.
+                // At the limit, the dispatcher removes persistent watchers. `retain` purges the
+                // entries of removed watchers, so that later changes do not visit them again.
                 for ancestor in ancestors.clone() {
                     self.retain(ancestor, WatchEntry::kinds);
                 }
