@@ -229,7 +229,8 @@ pub(crate) async fn roots(call: &Call) -> HandlerResult {
     // The root never changes, so a blocking query waits until it times out.
     let query = call.blocking_query(move |_, _| {
         let text = roots.to_string();
-        Ok(QueryResult::new((1, topic::<CatalogNode>("")), move |_| {
+        let index = 1;
+        Ok(QueryResult::new((index, topic::<CatalogNode>("")), move |_| {
             Ok(Payload::new(JSON, text.clone()))
         }))
     });
@@ -481,6 +482,7 @@ pub(crate) fn read_service(
     if spec.name.is_empty() {
         return Err(ConsulError::bad_request("Missing service name"));
     }
+    // `details` is JSON text, whose field names may have any case and underscores.
     let has_sidecar =
         spec.details.to_ascii_lowercase().replace('_', "").contains("\"sidecarservice\":{");
     if has_sidecar {
@@ -873,6 +875,7 @@ pub(crate) async fn attach(call: &Call) -> HandlerResult {
     let digest = <sha2::Sha256 as sha2::Digest>::digest(name.as_bytes());
     let id = tenure_machine::consul::Uuid { bytes: std::array::from_fn(|at| digest[at]) };
 
+    // Record where the agent itself listens, because health checks must not probe those ports.
     // Use the address of the connection. If the caller could choose it, it could stop the probes of
     // any other machine.
     let source: Box<str> = call
@@ -892,7 +895,9 @@ pub(crate) async fn attach(call: &Call) -> HandlerResult {
     let remove_after_ms = fields.number("LeaveAfterMs")?;
     let agent = Agent { session: new_uuid()?, is_member: false, remove_after_ms, listeners };
     let node = agent_node(&name, &id.to_string(), &address, json!(fields.map("Meta")?));
-    api::attach(&call.context, node, agent, 0).await??;
+    // Only a member is listed as a service with a port.
+    let service_port = 0;
+    api::attach(&call.context, node, agent, service_port).await??;
 
     let mut reply = describe_cluster(call, source).await?;
     reply["Node"] = crate::definitions::export(call, name, fields.take("Version")).await?;

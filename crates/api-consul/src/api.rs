@@ -282,6 +282,8 @@ pub(crate) fn agent_node(name: &str, id: &str, address: &str, mut meta: Value) -
 
 /// Renews an agent's session. Registers the agent's node if it has no session or its description
 /// has changed. The inner error is a rejection by the state machine.
+///
+/// A member is an agent too, and is also listed as an instance of `MEMBERS_SERVICE` at `port`.
 pub(crate) async fn attach(
     context: &Context,
     spec: NodeSpec,
@@ -296,6 +298,7 @@ pub(crate) async fn attach(
         let name = &wanted.name;
         let node =
             machine.catalog_node(name).filter(|node| node.is_attached && node.spec == wanted)?;
+        // Compare all settings except the session id.
         let known = node
             .agent
             .as_ref()

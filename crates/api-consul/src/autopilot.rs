@@ -121,8 +121,9 @@ fn servers(view: &View<'_>) -> Vec<Server> {
     all.collect()
 }
 
-/// What the leader must write so that the services of removed servers are no longer listed as
-/// healthy. A node keeps passing if its session ended while it was a member.
+/// Returns the writes with which the leader fails the liveness checks of removed servers, so that
+/// their services are no longer listed as healthy. The end of a member's session does not fail that
+/// check by itself.
 fn failures_of_removed_nodes(View { machine, member, .. }: &View<'_>) -> Vec<ConsulOp> {
     if !member.is_leader() {
         return Vec::new();
@@ -143,6 +144,24 @@ fn failures_of_removed_nodes(View { machine, member, .. }: &View<'_>) -> Vec<Con
         (!is_back).then_some(ConsulOp::Check { verb: CatalogVerb::Set(None), node, spec, result })
     });
     failures.collect()
+}
+
+/// Describes the servers once each healthy one has sent a new message, or after `LEAVE_WAIT`.
+/// Without that wait, a server that has just failed would still count as connected.
+async fn servers_after_contact(call: &Call) -> Result<Vec<Server>, ConsulError> {
+    let started_at = Instant::now();
+    let mut all = call.query(Consistency::Linearizable, servers).await?;
+
+    // A silence longer than our wait means that the server has sent nothing since we started.
+    let mut waited = Duration::ZERO;
+    while all.iter().any(|server| server.is_healthy && server.silence > waited)
+        && waited < LEAVE_WAIT
+    {
+        sleep(INTERVAL).await;
+        waited = started_at.elapsed();
+        all = call.query(Consistency::Stale, servers).await?;
+    }
+    Ok(all)
 }
 
 /// The numbers of healthy voters other than `without`, and of all voters.
@@ -204,8 +223,11 @@ fn plan_leave(all: &[Server], own: u64, within: Duration) -> LeaveStep {
 struct Absences(BTreeMap<u64, u32>);
 
 impl Absences {
-    /// Counts a check, and returns the server to remove. A member that is not in `expects` does not
-    /// run as `consul agent`, and could not rejoin.
+    /// Records which servers are absent in this round. Returns a server that has left or seems
+    /// dead, if enough healthy voters remain to remove it.
+    ///
+    /// `expects` has the `bootstrap_expect` of each server that runs as `consul agent`. Other
+    /// members are never removed, because they could not rejoin.
     fn check<'a>(
         &mut self,
         all: &'a [Server],
@@ -252,11 +274,14 @@ impl ConsulApi {
                 context.handle.set_replaceable_members(replaceable.clone()).await;
             }
 
+            // Fail the liveness checks of servers that were removed earlier. A write that fails is
+            // repeated in the next round.
             let failures = context.query(Consistency::Stale, failures_of_removed_nodes).await;
             for op in failures.unwrap_or_default() {
                 let _ = Call::own(self.clone()).write(op).await;
             }
 
+            // Only the leader removes servers, so a follower checks an empty list.
             let of_leader =
                 |view: &View<'_>| if view.member.is_leader() { servers(view) } else { Vec::new() };
             let all = context.query(Consistency::Stale, of_leader).await.unwrap_or_default();
@@ -352,6 +377,7 @@ impl ConsulApi {
                     }
                 };
 
+                // Only voters that have sent a message since we began count as healthy.
                 match plan_leave(&all, own, waited) {
                     LeaveStep::Done => return Vote::Gone,
                     _ if !self.can_rejoin() => return stays("it could not rejoin by itself"),
@@ -374,8 +400,11 @@ impl ConsulApi {
         timeout(VOTE_WAIT, attempts).await.unwrap_or_else(|_| stays(&obstacle))
     }
 
-    /// Marks this server as having left, unless the others would have no majority. They need fewer
-    /// voters for that if it `may_give_up_vote`.
+    /// Announces that this server leaves, with a mark in its catalog node. Fails and removes the
+    /// mark if the other servers would be left without a majority.
+    ///
+    /// `may_give_up_vote` says that the server may also remove itself as a voter, so that the
+    /// others only need a majority of the smaller cluster.
     pub(crate) async fn mark_as_leaving(
         self: &Arc<Self>,
         may_give_up_vote: bool,
@@ -386,42 +415,35 @@ impl ConsulApi {
         loop {
             // Mark first and count afterwards, so that servers that leave together see each other.
             self.set_left(true).await?;
-            let marked = Instant::now();
-            let mut all = call.query(Consistency::Linearizable, servers).await?;
+            let all = servers_after_contact(&call).await?;
 
-            // A server that has just failed still counts as connected. Wait until each has sent a
-            // message since the mark, or has timed out.
-            let mut waited = Duration::ZERO;
-            while all.iter().any(|server| server.is_healthy && server.silence > waited)
-                && waited < LEAVE_WAIT
-            {
-                sleep(INTERVAL).await;
-                waited = marked.elapsed();
-                all = call.query(Consistency::Stale, servers).await?;
-            }
-
-            let (healthy, voters) = count_voters(&all, self.context.identity.member());
-            let votes_after =
-                if may_give_up_vote && healthy >= VOTERS_MIN { voters - 1 } else { voters };
-            if all.len() == 1 || healthy > votes_after / 2 {
+            // `voters` includes this server, if it votes. It only gives up that vote if at least
+            // `VOTERS_MIN` healthy voters remain.
+            let this_id = self.context.identity.member();
+            let (healthy_others, voters) = count_voters(&all, this_id);
+            let gives_up_vote = may_give_up_vote && healthy_others >= VOTERS_MIN;
+            let voters_after = if gives_up_vote { voters - 1 } else { voters };
+            let is_alone = all.len() == 1;
+            if is_alone || healthy_others > voters_after / 2 {
                 return Ok(());
             }
 
             // Leaving now would cost the majority. Take the mark back, and only try again if the
             // membership is about to change.
             self.set_left(false).await?;
-            let own = self.context.identity.member();
             let is_joining = |server: &Server| server.is_connected && !server.votes;
             let is_leaving =
-                |server: &Server| server.is_connected && server.has_left && server.id != own;
-            let may_improve = healthy >= voters_needed(&all, &self.expects())
-                || all.iter().any(is_joining)
-                || (voters > VOTERS_MIN && all.iter().any(is_leaving));
+                |server: &Server| server.is_connected && server.has_left && server.id != this_id;
+            let leader_can_remove_dead = healthy_others >= voters_needed(&all, &self.expects());
+            let gains_voter = all.iter().any(is_joining);
+            let other_may_give_up_vote = voters > VOTERS_MIN && all.iter().any(is_leaving);
+            let may_improve = leader_can_remove_dead || gains_voter || other_may_give_up_vote;
             if !may_improve || Instant::now() >= deadline {
                 return Err(ConsulError::internal(format!(
-                    "this server stays, because only {healthy} of {voters} voters would remain, \
-                     which is not a majority. Start another server first, or shrink the cluster \
-                     with `consul operator raft remove-peer`. SIGTERM stops this one in any case"
+                    "this server stays, because only {healthy_others} of {voters} voters would \
+                     remain, which is not a majority. Start another server first, or shrink the \
+                     cluster with `consul operator raft remove-peer`. SIGTERM stops this one in \
+                     any case"
                 )));
             }
 

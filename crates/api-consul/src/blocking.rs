@@ -92,8 +92,10 @@ pub(crate) struct BlockingQuery {
 
 /// A query result with its rendered response.
 struct RenderedResult {
+    /// The index that is reported to the client.
     index: u64,
-    changed: u64,
+    /// The response has been the same since this revision.
+    unchanged_since: u64,
     topic: Span,
     /// The revision of the state when the query was evaluated.
     revision: u64,
@@ -141,8 +143,10 @@ impl Call {
             current = self.evaluate(&query, Consistency::Linearizable).await?;
         }
 
+        // Only wait if the client has sent an index and already has this response: either nothing
+        // has changed since that index, or the response at that index had the same digest.
         let is_unchanged = || {
-            current.changed <= client_index
+            current.unchanged_since <= client_index
                 || self.api.cached_digest(self.query_key(client_index)) == Some(current.digest)
         };
         if client_index == 0 || !is_unchanged() {
@@ -166,6 +170,7 @@ impl Call {
             current = self.evaluate(&query, Consistency::Stale).await?;
             let has_changed = current.digest != first_digest;
             if has_changed || timed_out {
+                // An unchanged response keeps the client's index, if that index is valid here.
                 let index = if has_changed || is_foreign { current.index } else { client_index };
                 return Ok(self.with_index(index, current, consistency));
             }
@@ -178,7 +183,8 @@ impl Call {
         wait + wait / 16 / 256 * (getrandom::u32().unwrap_or(0) % 256)
     }
 
-    /// Waits until the topic may have changed after the revision `after`. Returns true on timeout.
+    /// Waits until a key in `topic` may have changed after the revision `after`. Returns true on
+    /// timeout.
     async fn wait(
         &self,
         watch: &mut Option<(Span, ResponseReceiver)>,
@@ -269,10 +275,11 @@ impl Call {
         };
         let ((index, digest, page), _) = self.context.compute(render).await?;
 
-        // A query with its own kind of index has no revision of its last change. It counts as
-        // changed whenever its index differs from the client's.
-        let changed = changed.unwrap_or(if index == query.client_index { 0 } else { u64::MAX });
-        Ok(RenderedResult { index, changed, topic, revision, page, digest })
+        // A query whose index is not a revision cannot say when it last changed. Treat it as never
+        // changed (0) if the client has the same index, and otherwise as newer than any index.
+        let unchanged_since =
+            changed.unwrap_or(if index == query.client_index { 0 } else { u64::MAX });
+        Ok(RenderedResult { index, unchanged_since, topic, revision, page, digest })
     }
 
     /// The digest cache key for this request's query at `index`.
@@ -294,7 +301,7 @@ impl Call {
     ) -> Response<Body> {
         // A single key's index changes only when its response does, so its digest need not be
         // cached.
-        if current.topic.end.is_some() || self.path != "kv/" || current.changed != index {
+        if current.topic.end.is_some() || self.path != "kv/" || current.unchanged_since != index {
             self.api.cache_digest(self.query_key(index), current.digest);
         }
         let mut response = self.respond(current.page);

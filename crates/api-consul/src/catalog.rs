@@ -154,13 +154,19 @@ impl Selection {
 
 type Rendered = Result<Payload, ConsulError>;
 
-/// Charges an entry that a read has collected. The state shares its services and checks with the
-/// read, except those of native instances and the redacted checks of nodes, which are built for it.
+/// Charges the request's budget for the estimated memory of one collected node or instance.
+///
+/// Most services and checks are shared with the state, and only cost a pointer. Two kinds are built
+/// for the read and cost their full size: a native instance with its checks, and a node's check
+/// that was redacted for this caller.
 pub(crate) fn charge_entry(
     services: &[Arc<CatalogService>],
     checks: &[Arc<CatalogCheck>],
     budget: &mut RequestBudget,
 ) -> Result<(), LimitExceeded> {
+    const OBJECT_BYTES: usize = 1_024;
+    const TEXT_OVERHEAD: usize = 32;
+
     // An object with a single reference was built for this read.
     let mut copied_bytes = 0;
     if let Some(service) = services.first()
@@ -168,13 +174,13 @@ pub(crate) fn charge_entry(
     {
         let ServiceSpec { tags, meta, .. } = &service.spec;
         let texts = tags.iter().chain(meta.iter().flat_map(|(key, value)| [key, value]));
-        let text_bytes: usize = texts.map(|text| 32 + text.len()).sum();
-        copied_bytes += (1 + checks.len()) * (1_024 + text_bytes);
+        let text_bytes: usize = texts.map(|text| TEXT_OVERHEAD + text.len()).sum();
+        copied_bytes += (1 + checks.len()) * (OBJECT_BYTES + text_bytes);
     }
     for check in checks {
         let is_redacted = check.spec.service.is_empty() && Arc::strong_count(check) == 1;
         if is_redacted {
-            copied_bytes += 1_024 + 2 * check.spec.id.len();
+            copied_bytes += OBJECT_BYTES + 2 * check.spec.id.len();
         }
     }
 
@@ -216,7 +222,7 @@ async fn by_service(call: &Call, render: RenderInstances) -> HandlerResult {
         // Filtering and rendering happen later, off the driver's thread.
         let selection = selection.clone();
         Ok(QueryResult::new(changes, move |budget| {
-            // This also moves a long sort off the network thread.
+            // A large charge moves the work off the network thread, and with it a long sort.
             budget.charge(ENTRY_BYTES * all.len())?;
             let mut wanted = Vec::new();
             for listed in &all {
@@ -360,7 +366,7 @@ pub(crate) async fn services(call: &Call) -> HandlerResult {
                     continue;
                 }
 
-                // Only new names and tags take memory.
+                // Only new names and tags take memory. A charge of 0 still checks the time limit.
                 let is_new_name = !tags.contains_key(&*service.spec.name);
                 budget.charge(if is_new_name { 2 * ENTRY_BYTES } else { 0 })?;
                 let service_tags = tags.entry(&service.spec.name).or_default();

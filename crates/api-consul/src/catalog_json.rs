@@ -83,8 +83,8 @@ fn is_header_map(value: &Value) -> bool {
     value.as_object().is_some_and(|map| map.values().all(is_texts))
 }
 
-/// Checks a field that is stored without being interpreted. `name` is `None` where clients accept
-/// any type.
+/// Checks a field that Tenure only stores and returns, so that its value cannot break the clients
+/// that read it later. Without a `name`, any type is allowed and only the nesting is limited.
 fn check_opaque(name: Option<&str>, value: &Value, depth: usize) -> Result<(), ConsulError> {
     if depth > DEPTH_MAX {
         return Err(ConsulError::bad_request(format!(

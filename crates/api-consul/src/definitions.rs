@@ -119,11 +119,12 @@ pub(crate) async fn put_files(call: &Call) -> HandlerResult {
     apply_files(call, call.decode(Definitions::read).await?).await
 }
 
-/// Registers what the files define, and removes what only earlier files defined.
+/// Registers what a node's configuration files define, and removes what only earlier files defined.
 async fn apply_files(
     call: &Call,
     Definitions { mut services, checks, .. }: Definitions,
 ) -> HandlerResult {
+    // This member applies its own files one reload at a time.
     let _lock = if call.is_own() { Some(call.api.applying_files.lock().await) } else { None };
     let before = registered(call, call.node()).await?;
     let mut outcome = Outcome::default();
@@ -285,11 +286,12 @@ async fn leave_cluster(call: &Call) -> Result<Vote, ConsulError> {
 
 // ---- The copy that an agent keeps ----
 
-/// Describes a node for its agent. `Definitions` is left out if the agent has this `Version`.
+/// Describes the services and checks of a node, so that its agent can keep a copy. The definitions
+/// are left out if the agent's copy, which has `known_version`, is current.
 pub(crate) async fn export(
     call: &Call,
     name: Box<str>,
-    known: Value,
+    known_version: Value,
 ) -> Result<Value, ConsulError> {
     let Registered { created, services, checks } = registered(call, name).await?;
 
@@ -298,7 +300,7 @@ pub(crate) async fn export(
     let check_revisions = checks.iter().map(|check| check.modified.0.max(check.token.0));
     let newest = service_revisions.chain(check_revisions).max();
     let version = json!([created, newest, services.len(), checks.len()]);
-    if version == known {
+    if version == known_version {
         return Ok(json!({"Created": created}));
     }
 

@@ -25,7 +25,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use simple_dns::rdata::{A, AAAA, CNAME, OPT, RData, SOA, SRV};
 use simple_dns::{CLASS, Name, OPCODE, Packet, PacketFlag, QTYPE, RCODE, ResourceRecord, TYPE};
-use tenure_machine::{Health, Kind, NamespaceId};
+use tenure_machine::{Health, Kind, NamespaceId, v1};
 use tenure_runtime::driver::handle::View;
 use tenure_runtime::limits::memory_budget::{ConnectionBudget, MemoryUse};
 use tenure_runtime::limits::request_budget::{LimitExceeded, RequestBudget};
@@ -302,12 +302,13 @@ struct ResolvedHost {
 /// Chooses at most `max` random hosts for a name. Returns `None` if the name has no host at all,
 /// not even for another type of record.
 fn targets(
-    View { machine, principal, .. }: &View<'_>,
+    view: &View<'_>,
     (lookup_target, kind): (&LookupTarget, QTYPE),
     max: usize,
     budget: &mut RequestBudget,
 ) -> Result<Option<Vec<ResolvedHost>>, LimitExceeded> {
-    let only =
+    let View { machine, principal, .. } = view;
+    let host_at =
         |address: &str| ResolvedHost { address: address.to_owned(), ..ResolvedHost::default() };
     let readable_node = |name: &str| {
         machine.catalog_node(name).filter(|node| machine.can_read_node(*principal, node))
@@ -316,28 +317,15 @@ fn targets(
     let (name, tag) = match lookup_target {
         LookupTarget::Service { name, tag } => (name, tag),
         LookupTarget::Node(name) => {
-            return Ok(readable_node(name).map(|node| vec![only(&node.spec.address)]));
+            return Ok(readable_node(name).map(|node| vec![host_at(&node.spec.address)]));
         }
-        LookupTarget::Address(address) => return Ok(Some(vec![only(&address.to_string())])),
+        LookupTarget::Address(address) => return Ok(Some(vec![host_at(&address.to_string())])),
+        // A name such as `service.consul` exists, but has no records of its own.
         LookupTarget::Inner => return Ok(Some(Vec::new())),
         LookupTarget::Unknown => return Ok(None),
     };
 
-    // Collect the instances that have the tag and can take requests.
-    let spellings = machine.services_ignoring_case(name);
-    let visible =
-        spellings.iter().filter(|(name, _)| machine.can_list(*principal, Kind::Services, name));
-    let mut specs = Vec::new();
-    for (_, instance, is_kept) in
-        visible.flat_map(|(name, _)| machine.instances(NamespaceId::DEFAULT, name))
-    {
-        budget.check_time()?;
-        let is_serving = !instance.draining && (instance.checked != Health::Critical || is_kept);
-        let has_tag = || instance.spec.tags.iter().any(|other| other.eq_ignore_ascii_case(tag));
-        if is_serving && (tag.is_empty() || has_tag()) {
-            specs.push(&instance.spec);
-        }
-    }
+    let mut specs = serving_instances(view, name, tag, budget)?;
 
     // Choose among them with a Fisher-Yates shuffle that stops when it has enough.
     let random = RandomState::new();
@@ -354,7 +342,8 @@ fn targets(
         specs.swap(at, other);
         let spec = specs[at];
 
-        // An SRV query takes any host. An address query takes each IP of its family once.
+        // An SRV query takes any host. An address query takes each IP of its family once, and notes
+        // the first host name as an `alias` for a CNAME.
         let is_usable = match spec.address.parse::<IpAddr>() {
             Ok(_) if is_srv => true,
             Ok(ip) => {
@@ -381,7 +370,7 @@ fn targets(
             node,
             port: spec.port as u16,
             weight: spec.weight as u16,
-            ..only(&spec.address)
+            ..host_at(&spec.address)
         });
     }
 
@@ -389,9 +378,35 @@ fn targets(
     if ips.is_empty()
         && let Some(alias) = alias
     {
-        chosen.push(only(alias));
+        chosen.push(host_at(alias));
     }
     Ok((!specs.is_empty()).then_some(chosen))
+}
+
+/// The instances of a service that have `tag` and can take requests. An empty tag matches all.
+/// During a mass failure, a service may keep its critical instances listed (`is_kept`).
+fn serving_instances<'a>(
+    View { machine, principal, .. }: &'a View<'_>,
+    name: &str,
+    tag: &str,
+    budget: &mut RequestBudget,
+) -> Result<Vec<&'a v1::ServiceInstance>, LimitExceeded> {
+    let spellings = machine.services_ignoring_case(name);
+    let visible =
+        spellings.iter().filter(|(name, _)| machine.can_list(*principal, Kind::Services, name));
+
+    let mut specs = Vec::new();
+    for (_, instance, is_kept) in
+        visible.flat_map(|(name, _)| machine.instances(NamespaceId::DEFAULT, name))
+    {
+        budget.check_time()?;
+        let is_serving = !instance.draining && (instance.checked != Health::Critical || is_kept);
+        let has_tag = || instance.spec.tags.iter().any(|other| other.eq_ignore_ascii_case(tag));
+        if is_serving && (tag.is_empty() || has_tag()) {
+            specs.push(&*instance.spec);
+        }
+    }
+    Ok(specs)
 }
 
 // ---- Responses ----
@@ -454,6 +469,9 @@ impl ConsulApi {
         let record_bytes = RECORD_MEMORY + 32 * labels.len();
         let message = message.clone();
         let datacenter = self.datacenter.clone();
+
+        // Build the response within the request's budget. That may happen on another thread, so the
+        // closure parses its own handle of the message.
         let build = move |budget: &mut RequestBudget| {
             let question = parse(&message).expect("it was parsed before");
             let code = if targets.is_some() { RCODE::NoError } else { RCODE::NameError };

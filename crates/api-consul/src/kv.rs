@@ -91,14 +91,17 @@ fn read(
         })?
     };
 
-    // The index is that of the newest change, including deletions. If a newer deletion may have
-    // lost its tombstone, only the current revision is safe.
+    // The index is that of the newest change. Deletions count, because `pairs` includes their
+    // tombstones, but the tombstones up to `purged` are gone. If one of them may have been the
+    // newest change, or nothing was found, only the current revision is safe. A single key that was
+    // found cannot have lost a tombstone.
     let newest = pairs.iter().map(|pair| pair.modified.0).max().unwrap_or(0);
     let purged =
         if is_one && newest > 0 { 0 } else { machine.table_index(TableIndex::REAPED_TOMBSTONES) };
     let index = if newest > 0 && newest >= purged { newest } else { machine.revision().0 };
 
-    // Only a list of changes shows deleted keys.
+    // Only a list of the changes after an index shows deleted keys. It needs every tombstone since
+    // that index. Index 0 asks for the whole tree instead.
     match mode {
         ReadMode::Changes(after)
             if after > 0 && (after < purged || after > machine.revision().0) =>
@@ -125,6 +128,7 @@ fn render(
     mode: &ReadMode,
     budget: &mut RequestBudget,
 ) -> Result<Payload, ConsulError> {
+    // No keys means 404, except for a listing of the root or of changes.
     let mut out = match (mode, pairs) {
         (ReadMode::Keys(_), []) if prefix.is_empty() => return Ok(Payload::new(JSON, "[]")),
         (ReadMode::Changes(_), []) => return Ok(Payload::new(JSON, "[]")),

@@ -44,27 +44,30 @@ pub(crate) async fn create(call: &Call) -> HandlerResult {
     let ttl_text = fields.text("TTL")?;
     let ttl = parse_ttl(&ttl_text)?;
 
-    // `Checks` is the older name. As in Consul, an empty list under either name means no check.
-    let serf = || vec![Box::from(SERF_CHECK)];
-    let mut list = |name| if fields.has(name) { fields.texts(name) } else { Ok(serf()) };
-    let mut old = list("Checks")?;
-    let mut of_node = list("NodeChecks")?;
-    if old.is_empty() {
-        of_node.clear();
-    } else if old == serf() || of_node.is_empty() {
-        old.clear();
+    // Node checks come as `NodeChecks` or under the older name `Checks`, and both default to the
+    // agent's liveness check. As in Consul, an empty list under either name clears both. A `Checks`
+    // that only has the default leaves the choice to `NodeChecks`.
+    let default_checks = || vec![Box::from(SERF_CHECK)];
+    let mut list = |name| if fields.has(name) { fields.texts(name) } else { Ok(default_checks()) };
+    let mut legacy_checks = list("Checks")?;
+    let mut node_checks = list("NodeChecks")?;
+    if legacy_checks.is_empty() {
+        node_checks.clear();
+    } else if legacy_checks == default_checks() || node_checks.is_empty() {
+        legacy_checks.clear();
     }
-    let of_services =
+    let service_checks =
         fields.objects("ServiceChecks")?.into_iter().map(|mut check| check.text("ID"));
-    let of_services = of_services.collect::<Result<Vec<_>, _>>()?;
+    let service_checks = service_checks.collect::<Result<Vec<_>, _>>()?;
 
     // Keep the TTL and the checks in the form in which reads return them.
     let rendered: Vec<_> =
-        of_services.iter().map(|id| json!({"ID": id, "Namespace": ""})).collect();
+        service_checks.iter().map(|id| json!({"ID": id, "Namespace": ""})).collect();
     let rendered = (!rendered.is_empty()).then_some(rendered);
-    let mut details = json!({"TTL": ttl_text, "NodeChecks": of_node, "ServiceChecks": rendered});
-    if !old.is_empty() {
-        details["Checks"] = json!(old);
+    let mut details =
+        json!({"TTL": ttl_text, "NodeChecks": node_checks, "ServiceChecks": rendered});
+    if !legacy_checks.is_empty() {
+        details["Checks"] = json!(legacy_checks);
     }
 
     let id = new_uuid()?;
@@ -76,7 +79,7 @@ pub(crate) async fn create(call: &Call) -> HandlerResult {
         lock_delay_ns: lock_delay.as_nanos() as u64,
         deletes,
         ttl_ms: millis(ttl),
-        checks: [old, of_node, of_services].concat(),
+        checks: [legacy_checks, node_checks, service_checks].concat(),
         details: details.to_string().into(),
         created: Revision(0),
     };
@@ -281,6 +284,7 @@ pub(crate) async fn events(call: &Call) -> HandlerResult {
                 }
             }
 
+            // Fold the id's two halves into one number. An empty list has index 1.
             let id = listed.last().map(|last| u128::from_be_bytes(last.id.bytes));
             let index = id.map_or(1, |id| (id >> 64) as u64 ^ id as u64);
             let page = render::rows(listed, (&Filter::default(), None), budget, |event| {

@@ -421,7 +421,8 @@ fn unreadable(reason: impl std::fmt::Display) -> ConsulError {
     ConsulError::bad_request(format!("failed to read snapshot file: {reason}"))
 }
 
-/// Converts the contents of `state.bin` to its index and operations.
+/// Reads `state.bin`. Returns the snapshot's index, and the operations that restore its keys and
+/// its external nodes, which are the nodes without an agent.
 pub(crate) fn read_state(
     state: &mut impl io::BufRead,
     budget: &mut RequestBudget,
@@ -457,6 +458,7 @@ pub(crate) fn read_state(
             && record["PeerName"].as_str().is_none_or(str::is_empty)
         {
             let node = record["Node"].as_str().unwrap_or_default().to_owned();
+            // The liveness check reveals an agent, unless Tenure has marked the node as external.
             let has_agent = record["Check"]["CheckID"].as_str() == Some(SERF_CHECK)
                 && record[EXTERNAL].is_nil();
             if has_agent {

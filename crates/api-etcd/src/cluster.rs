@@ -200,6 +200,7 @@ async fn check_remove(context: &Context, id: MemberId) -> Result<(), Status> {
     if is_connected && healthy <= majority(all) { Err(UNHEALTHY.into()) } else { Ok(()) }
 }
 
+/// Adds a voter or a learner to the membership table.
 async fn member_add(
     context: Context,
     request: pb::MemberAddRequest,
@@ -213,7 +214,9 @@ async fn member_add(
     let role = if request.is_learner { MemberRole::Learner } else { MemberRole::Voter };
     // In etcd, a member gets its name when it starts. Tenure needs a name now, so generate one.
     let name = format!("m{:016x}", id.0).into();
-    let add = Op::MemberAdd { id, name, peer, role, replaces: None, join: [0; 32] };
+    // etcd's response cannot carry a join secret. `tenure member token` issues one later.
+    let no_secret = [0; 32];
+    let add = Op::MemberAdd { id, name, peer, role, replaces: None, join: no_secret };
     let record = apply_change(&context, add).await?;
 
     // Describe the member as etcd does before its first start: without a name or client URLs.

@@ -263,6 +263,7 @@ fn op_body(
     const RESPONSE_PUT: u8 = 2;
     const RESPONSE_DELETE_RANGE: u8 = 3;
     const RESPONSE_TXN: u8 = 4;
+    const PUT_PREV_KV: u8 = 2;
 
     // Each response has its own header, whose revision depends on whether the transaction has
     // changed anything so far.
@@ -271,7 +272,7 @@ fn op_body(
             tracker.changed = true;
             put_inner_header(out, tracker.revision());
             if let Some(prev) = prev {
-                put_key_value(out, 2, prev, KeyFields::All);
+                put_key_value(out, PUT_PREV_KV, prev, KeyFields::All);
             }
             RESPONSE_PUT
         }
@@ -282,6 +283,7 @@ fn op_body(
             RESPONSE_DELETE_RANGE
         }
         (OpReply::Txn(inner), Request::RequestTxn(request)) => {
+            // The header of a nested transaction has no revision.
             put_inner_header(out, 0);
             txn_body(out, inner, request, tracker);
             RESPONSE_TXN

@@ -77,7 +77,8 @@ pub(crate) async fn hash_kv(
             hash_revision: hash.revision,
         };
 
-        // After a compaction, only the cache has the hash that etcd would return.
+        // After a compaction, only the cache has the hash that etcd would return. Without a cached
+        // hash, the revision of the compaction itself can still be hashed, but no earlier one.
         let is_compacted = requested > 0 && requested <= compacted.0 as i64;
         if let Some(hash) = cache.find(requested).filter(|_| is_compacted) {
             return Ok(to_response(hash));

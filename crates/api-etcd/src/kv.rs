@@ -239,6 +239,11 @@ async fn range_stream(
     mut incoming: Incoming,
     outgoing: Outgoing,
 ) -> Result<(), Status> {
+    // Field numbers in `RangeResponse`.
+    const KVS: u8 = 2;
+    const MORE: u8 = 3;
+    const COUNT: u8 = 4;
+
     let Some(message) = incoming.next().await else { return Ok(()) };
     let request: pb::RangeRequest = decode(message?)?;
     check_range(&request)?;
@@ -280,7 +285,7 @@ async fn range_stream(
 
         let mut body = BytesMut::new();
         for record in &slice.records[..wanted as usize] {
-            encode::put_key_value(&mut body, 2, record, fields);
+            encode::put_key_value(&mut body, KVS, record, fields);
             if body.len() >= CHUNK_BYTES {
                 outgoing.send_chunk(framed_range(&body)).await?;
                 body.clear();
@@ -290,8 +295,8 @@ async fn range_stream(
         if slice.is_last {
             let has_more = count > sent;
             encode::put_header(&mut body, &context.identity, slice.current.0);
-            protobuf::put_number(&mut body, 3, u64::from(has_more));
-            protobuf::put_number(&mut body, 4, count);
+            protobuf::put_number(&mut body, MORE, u64::from(has_more));
+            protobuf::put_number(&mut body, COUNT, count);
             outgoing.send_chunk(framed_range(&body)).await?;
             return Ok(());
         }
@@ -300,6 +305,7 @@ async fn range_stream(
         }
     }
 
+    // The driver has stopped before the last slice.
     Err(errors::STOPPED.into())
 }
 
@@ -484,7 +490,8 @@ fn op(op: &pb::RequestOp) -> Option<Op> {
     })
 }
 
-/// Converts a compare. Returns `None` if it is always true, as etcd treats an unknown relation.
+/// Converts an etcd compare to the state machine's. Returns `None` for a compare that is always
+/// true, which can happen if its relation or target is unknown.
 fn compare(compare: &pb::Compare) -> Option<Compare> {
     use pb::compare::{CompareResult, CompareTarget as Target, TargetUnion};
 
@@ -525,7 +532,8 @@ fn compare(compare: &pb::Compare) -> Option<Compare> {
         // test that the key exists.
         (None, Some(CompareTarget::Value(_))) => (Relation::Greater, CompareTarget::Version(0)),
         (None, _) | (Some(Relation::Equal), None) => return None,
-        // Return a compare that is always false: no version is negative.
+        // An unknown target fails every other relation. So does this compare, because no version is
+        // negative.
         (Some(_), None) => (Relation::Less, CompareTarget::Version(0)),
     };
     Some(Compare { span: key_span(&compare.key, &compare.range_end), relation, target })

@@ -210,7 +210,9 @@ async fn keep_alive(
         {
             ids.push(keep_alive_id(message?)?);
         }
-        let sessions: Vec<_> = ids.iter().map(|&id| (SessionId(id as u64), 0)).collect();
+        // etcd names a lease by its id alone, without the session's token.
+        let no_token = 0;
+        let sessions: Vec<_> = ids.iter().map(|&id| (SessionId(id as u64), no_token)).collect();
         let (renewals, revision) =
             context.renew(Renewals::of(SessionApi::Etcd, sessions)).await.map_err(failed)?;
 

@@ -81,6 +81,8 @@ pub fn is_out_of_space(alarms: &[Alarm], memory: &Memory) -> bool {
     memory.refuses_keys() || alarms.iter().any(|alarm| matches!(alarm, Alarm::DiskFull { .. }))
 }
 
+/// Lists this member's alarms.
+///
 /// Only the member itself raises and clears alarms. Disarming an alarm returns it if it is active,
 /// but does not clear it.
 async fn alarm(context: Context, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Status> {
@@ -177,6 +179,7 @@ async fn move_leader(
     Ok(pb::MoveLeaderResponse { header: None })
 }
 
+/// Refuses every downgrade, with the responses that etcd's clients expect.
 async fn downgrade(
     context: Context,
     request: pb::DowngradeRequest,

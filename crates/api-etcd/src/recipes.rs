@@ -161,6 +161,7 @@ async fn observe(
     };
     let all = oldest_key_request(&request.name);
 
+    // `next_changes` returns `None` after a compaction. The loop then looks up the leader again.
     let run = async {
         loop {
             // The oldest key is the leader's. If there is none, wait for the first candidate.
@@ -271,7 +272,8 @@ impl Contender {
             [&prefix[..], format!("{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat(),
         );
 
-        // Create the key, or read it if it exists. Both branches then read the lock owner's key.
+        // Create the key if it is missing (create revision 0), or else read it. Both branches then
+        // read the lock owner's key.
         let put = put_op(&pb::PutRequest { key: key.clone(), value, lease, ..Default::default() });
         let owner = || Op::Range(range_op(&oldest_key_request(name)));
         let mut txn = if_created_at(&key, 0, put);

@@ -205,6 +205,7 @@ impl WatchStream {
             self.handle_items().await?;
             self.handle_requests().await?;
             self.request_history().await?;
+            // Free the encoded events that this round's watchers have shared.
             self.last = None;
             self.metrics.events.fetch_add(std::mem::take(&mut self.events), Ordering::Relaxed);
             self.flush()?;
@@ -354,7 +355,10 @@ impl WatchStream {
     }
 
     /// Queues the events that pass a watcher's filters, with `revision` in the header. A lagging
-    /// watcher only accepts events from history. Returns false if the events cannot be queued now.
+    /// watcher only accepts events from history.
+    ///
+    /// Returns false if the events must be offered again later, because the client is not reading
+    /// or memory is short. Having nothing to send counts as success.
     fn send_events<'c>(
         &mut self,
         tag: Tag,
@@ -470,7 +474,8 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Sends a slice of history to a watcher that is behind.
+    /// Sends a slice of history to a watcher that is behind. The watcher then either receives live
+    /// changes again, or is queued for another slice from its first unsent revision.
     async fn send_history(&mut self, tag: Tag, slice: HistorySlice) -> Result<(), Status> {
         let HistorySlice { changes, mut next, now, live, memory: permit } = slice;
         let Some(from) = self.watchers.get(&tag).map(|watcher| watcher.next) else {
@@ -479,14 +484,14 @@ impl WatchStream {
 
         // If the memory budget is too small for the whole slice, try only its first revision.
         let is_complete = self.send_events(tag, now, changes.iter(), EventSource::History)?;
-        let mut is_sent = is_complete;
+        let mut has_sent_any = is_complete;
         if !is_complete
             && self.unsent.is_empty()
             && let Some(first) = changes.first().map(|change| change.record.mod_revision())
         {
             let of_first =
                 changes.iter().take_while(|change| change.record.mod_revision() == first);
-            is_sent = self.send_events(tag, now, of_first, EventSource::History)?;
+            has_sent_any = self.send_events(tag, now, of_first, EventSource::History)?;
             next = first.next();
         }
         drop((changes, permit));
@@ -494,23 +499,27 @@ impl WatchStream {
         // If the slice reaches the present, the dispatcher has made the watcher live. That only
         // stands if the whole slice was sent.
         let Some(watcher) = self.watchers.get_mut(&tag) else { return Ok(()) };
-        if is_complete && let Some(at) = live {
+        if is_complete && let Some(registration) = live {
             watcher.next = next;
-            watcher.state = WatcherState::Live(at);
+            watcher.state = WatcherState::Live(registration);
             // The response queue is ordered, so all changes queued before this slice have been
             // handled.
             self.received = self.received.max(now);
             self.metrics.slow_watchers.fetch_sub(1, Ordering::Relaxed);
         } else {
-            watcher.next = if is_sent { next } else { from };
+            watcher.next = if has_sent_any { next } else { from };
             self.behind.insert((watcher.next, tag));
-            if let Some(at) = live {
-                self.context.unwatch(self.receiver.queue(), tag, at).await.map_err(failed)?;
+            if let Some(registration) = live {
+                self.context
+                    .unwatch(self.receiver.queue(), tag, registration)
+                    .await
+                    .map_err(failed)?;
             }
         }
 
-        // If the client is not the obstacle, memory is. Pause instead of retrying at once.
-        let made_progress = is_sent && (next > from || live.is_some());
+        // No progress although the client has read everything means that memory is short. Pause
+        // instead of retrying at once.
+        let made_progress = has_sent_any && (next > from || live.is_some());
         if !made_progress && self.unsent.is_empty() {
             self.flush()?;
             tokio::time::sleep(MEMORY_RETRY_INTERVAL).await;

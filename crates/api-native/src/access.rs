@@ -26,6 +26,8 @@ async fn login(context: Context, request: v1::LoginRequest) -> Result<v1::LoginR
         return Err(Box::new(errors::no_users()));
     }
 
+    // A token ends when its user's password changes after the revision `since`, or when its `login`
+    // is logged out. A password starts a new login.
     let (user, since, login) = match &*request.user {
         // Certificate users get no token, because it would outlive an expired or revoked
         // certificate.

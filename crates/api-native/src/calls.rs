@@ -85,7 +85,7 @@ pub(crate) fn txn_op(
 }
 
 /// Converts a call to a state machine operation, after the checks and additions that only the
-/// server can make.
+/// server can make. Also returns what the server must remember to handle the reply.
 fn op(
     context: &Context,
     caller: Option<IpAddr>,
@@ -112,6 +112,7 @@ fn op(
         }) => {
             *ttl_ms = granted_ttl(context, Some(*ttl_ms))?;
             let session = match (*session_id, request) {
+                // The caller has not chosen an id.
                 (0, _) => id_for(request)?,
                 // Without a request id, a disconnect would end the session, even if it is an older
                 // one with the same id.
@@ -122,7 +123,8 @@ fn op(
             };
             server_input = ServerInput::Session(session);
 
-            // A chosen id may be used again, so a replayed timeout must not end its session.
+            // Remember the session, to end it if the wait fails. An id that the caller chose may be
+            // used again, so a replayed timeout must not end its session.
             if *session_id == 0 {
                 pending_state = PendingState::Session(namespace, session);
             }

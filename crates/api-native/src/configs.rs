@@ -164,12 +164,16 @@ async fn check(context: &Context, txn: &mut Txn) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Validates one call's content and returns which schema was used: see `ServerInput::CheckedWith`.
-/// `copied` is the content that a rollback restores.
+/// Validates new content against its key's schema, or a new schema against its key's content.
+/// `rollback_content` is the content that a rollback restores.
+///
+/// Returns what the call was validated against: the schema's number for new content, the content's
+/// version for a new schema, or 0 if the key has no such counterpart. The state machine rejects
+/// the call if that number has changed by the time it is applied.
 async fn check_one(
     call: &Call,
     config: Config,
-    copied: Option<Arc<[u8]>>,
+    rollback_content: Option<Arc<[u8]>>,
 ) -> Result<u64, ApiError> {
     let Config { current, schema, .. } = config;
     match call {
@@ -186,7 +190,7 @@ async fn check_one(
 
             check_against_schema(schema, || content.into(), "content").await
         }
-        Call::ConfigRollback(_) => match copied {
+        Call::ConfigRollback(_) => match rollback_content {
             Some(content) => check_against_schema(schema, || content, "version").await,
             // The state machine refuses to restore a version that does not exist.
             None => Ok(schema.map_or(0, |schema| schema.number)),
@@ -430,7 +434,8 @@ impl<'a> ConfigWatcher<'a> {
         self.send_all().await
     }
 
-    /// Sends all keys, page by page. Changes that happen meanwhile are sent afterwards.
+    /// Sends all keys, page by page. Returns the revision after which the watch must follow
+    /// changes.
     async fn send_all(&mut self) -> Result<Revision, Status> {
         let mut after: Option<Box<[u8]>> = None;
         let mut first_revision = None;

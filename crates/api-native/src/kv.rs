@@ -273,6 +273,7 @@ pub(crate) fn range(context: &Context, request: &v1::RangeRequest) -> Result<Pla
     Ok(Plan::Ready(read, ResponseEncoder::Range(Box::new(RangePage { delivered }))))
 }
 
+/// Validates a range request, and converts it to the state machine's read.
 fn range_op(namespace: NamespaceId, request: &v1::RangeRequest) -> Result<Range, ApiError> {
     if request.limit == Some(0) {
         return Err(invalid_field(

@@ -198,12 +198,14 @@ fn mount_planned(router: &mut Routes<'_>, context: &Context, path: &'static str,
                 .map_err(into_status)?;
 
             // If the client disconnects, dropping `waits` cancels a wait that it cannot resume.
+            // Its ids only matter in a pipeline, which has many requests.
+            const ONLY_REQUEST: u64 = 0;
             let waits = waits::OpenWaits::of(&context);
             if let Plan::Ready(request, _) = &plan {
-                waits.register(0, request);
+                waits.register(ONLY_REQUEST, request);
             }
             let response = run(&context, plan).await;
-            waits.complete(0);
+            waits.complete(ONLY_REQUEST);
             response
         }
     });
@@ -503,14 +505,16 @@ impl ResponseEncoder {
         // This is a retry whose first result was not kept. All that is known is whether its
         // `expect` condition held.
         if let [OpReply::ResultNotRetained] = result.results[..] {
-            return Err(Box::new(match self {
-                Self::Change(PendingState::Expectation { is_negated })
-                    if result.succeeded == is_negated =>
-                {
-                    errors::conflict_not_retained()
+            let is_conflict = match self {
+                // Negated compares succeed when the condition does not hold.
+                Self::Change(PendingState::Expectation { is_negated }) => {
+                    result.succeeded == is_negated
                 }
-                _ => errors::not_retained(),
-            }));
+                _ => false,
+            };
+            let error =
+                if is_conflict { errors::conflict_not_retained() } else { errors::not_retained() };
+            return Err(Box::new(error));
         }
 
         let pending_state = match self {

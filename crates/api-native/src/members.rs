@@ -344,8 +344,8 @@ fn connected_address(context: &Context, id: MemberId) -> Option<String> {
     links.into_iter().find(|link| link.member == id && link.is_connected).map(|link| link.address)
 }
 
-/// Builds a join token. It lists each other member with its address in the membership table and any
-/// addresses at which it is currently connected.
+/// Builds the token with which the new member `record` joins. It lists each other member with its
+/// address in the membership table and any addresses at which it is currently connected.
 async fn token_for(
     context: &Context,
     record: &MemberRecord,
@@ -354,7 +354,8 @@ async fn token_for(
     let record = record.clone();
     let links = context.peers.get().map_or_else(Vec::new, |peers| peers.stats().links);
 
-    // The token also tells the new member how the peers secure their connections.
+    // The token also says how the peers secure their connections: with an `authority` derived from
+    // the cluster secret, or with the operator's certificates (`tls`).
     let is_secure = context.settings.peer_urls.iter().any(|url| url.starts_with("https://"));
     let authority = match secrets(context) {
         Some(secrets) => Some(
@@ -366,6 +367,7 @@ async fn token_for(
     };
 
     let read = move |view: &View<'_>| {
+        // The peer greeting has the cluster token and our addresses. Its time (0) is not used here.
         let hello = view.member.hello(0);
         let mut others = Vec::new();
         for other in view.machine.members().filter(|other| other.is_live() && other.id != record.id)

@@ -264,7 +264,8 @@ impl Pipeline {
                 && let Some((responder, bytes, plan)) = planned.next()
             {
                 if let Plan::Pending(plan) = plan {
-                    // `finish_plans` keeps receiving while this function runs, so sending cannot
+                    // A plan that still has to read the state holds a slot while `finish_plans`
+                    // completes it. That receiver runs as long as this function, so sending cannot
                     // fail.
                     self.open.requests.fetch_add(1, Ordering::Relaxed);
                     drop(self.pending.send((responder, bytes, plan)));
@@ -370,6 +371,9 @@ async fn send_ready_responses(
     while let Some((tag, item)) = receiver.try_next() {
         let StreamItem::Reply(outcome) = item else { continue };
         let OpenRequest { responder, encoder, stale, waits, slots, bytes } = open.take(tag);
+
+        // The request's slots are freed when its response is sent. Requests that may wait for other
+        // clients have a separate limit.
         if waits {
             completed.waiting += slots;
         } else {
@@ -456,6 +460,8 @@ impl<'a> ResponseFrame<'a> {
         mut response: Result<Bytes, ApiError>,
         kind: errors::CallKind,
     ) {
+        const REPLIES_FIELD: u8 = 1;
+
         let Responder { id, record } = responder;
         if let Some(record) = record {
             record.end(response.clone().map_err(crate::into_status).as_deref());
@@ -479,7 +485,7 @@ impl<'a> ResponseFrame<'a> {
         let reply = v1::Reply { id, result: Some(result) };
         let len = reply.encoded_len();
         self.bytes.reserve(len + 8);
-        protobuf::put_message_head(&mut self.bytes, 1, len);
+        protobuf::put_message_head(&mut self.bytes, REPLIES_FIELD, len);
         // A `BytesMut` grows on demand, so encoding cannot fail.
         let encoded = reply.encode(&mut self.bytes);
         debug_assert!(encoded.is_ok(), "a BytesMut grows on demand");

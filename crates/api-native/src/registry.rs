@@ -74,24 +74,26 @@ pub(crate) async fn wait(
     let namespace = namespace(context, &query_request.namespace)?;
     let after = Revision(query_request.after);
 
-    // Read when the service last changed (`index`), and the current revision (`at`).
+    // Read when the service last changed, and the current revision.
     let service = query_request.service.clone();
     let found = query(context, Consistency::Linearizable, move |view| {
         authorize(view.machine, view.principal, &service_span(namespace, &service))?;
         let known = view.machine.service(namespace, &service);
-        // The caller may know a service that a restore has taken back.
+        // A restore may have removed a service that the caller knows, so a missing service counts
+        // as changed by the last restore. A caller without `after` knows no service yet.
         let absent_since = if after.0 == 0 { 0 } else { view.machine.restored_at().0 };
         Ok((known.map_or(absent_since, |service| service.index), view.machine.revision()))
     });
-    let (index, at) =
+    let (changed_at, newest) =
         found.await?.map_err(|denied: Box<tenure_machine::RuleError>| to_error(*denied))?;
 
-    if index > after.0 {
+    if changed_at > after.0 {
         return Ok(());
     }
-    if after > at {
+    if after > newest {
         let reason = format!(
-            "the newest revision of this cluster is {at}, below {after}: ask without `after` first"
+            "the newest revision of this cluster is {newest}, below {after}: ask without `after` \
+             first"
         );
         return Err(invalid_field("after", reason));
     }
@@ -100,7 +102,7 @@ pub(crate) async fn wait(
     let mut subscription = Subscription::new(
         &context.handle,
         service_span(namespace, &query_request.service),
-        at.next(),
+        newest.next(),
         PROGRESS_INTERVAL,
     );
     let changed = async {
@@ -332,6 +334,7 @@ impl ServiceWatch {
                 continue;
             }
 
+            // The caller also sees whether the service's guard against mass failures is active.
             let was_guarded = self.guarded;
             let response = self.build_response(changed);
             let is_visible_change = !response.instances.is_empty()
@@ -372,8 +375,10 @@ impl ServiceWatch {
         }
     }
 
-    /// Builds the response for the `changed` instances, and for instances that the service's guard
-    /// against mass failures has started or stopped keeping listed.
+    /// Builds the response for the `changed` instances, and notes what the client then has.
+    ///
+    /// During a mass failure, a service is `guarded`: its failing instances are "kept" in the list.
+    /// An instance that starts or stops being kept counts as changed too.
     fn build_response(&mut self, mut changed: BTreeSet<String>) -> v1::ServiceWatchReply {
         self.guarded = self.service.as_ref().is_some_and(|service| service.guarded.is_some());
         for (id, instance) in &self.instances {

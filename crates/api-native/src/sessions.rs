@@ -280,6 +280,7 @@ async fn keep_alive(
     Ok(())
 }
 
+/// Describes one session, with the objects that it owns if the request sets `owned`.
 async fn get(
     context: Context,
     request: v1::SessionGetRequest,

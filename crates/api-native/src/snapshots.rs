@@ -67,7 +67,8 @@ async fn follow(
         .map_err(|error| Status::undecodable(&error))?
         .index;
 
-    // After a linearizable read, an entry that is not applied here is not part of this history.
+    // After a linearizable read, this member has applied every committed entry. So a higher index
+    // cannot come from this cluster's log.
     let read = |view: &View<'_>| (view.member.status(), view.machine.is_waiting_copy());
     let (newest, is_waiting_copy) =
         query(&context, Consistency::Linearizable, read).await.map_err(into_status)?;

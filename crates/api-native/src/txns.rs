@@ -212,6 +212,8 @@ impl Planner<'_> {
                 })?;
                 reject_txn_level_fields(&envelope.namespace, envelope.request.is_some())?;
 
+                // The caller cannot retry such a call, so a wait gets a random name by which a
+                // disconnect can cancel it.
                 if self.request_id.is_none() {
                     call.without_request_id(None, sessions::id_for(None)?.0);
                 }

@@ -105,7 +105,7 @@ struct WatchSpec {
     /// The position after which the watch starts. `None` starts with the next change.
     after: Option<Position>,
     /// The part of the resume token that identifies the cluster that issued it.
-    mark: Option<String>,
+    cluster_suffix: Option<String>,
     /// The request field that `after` came from, for error messages.
     field: &'static str,
     snapshot: bool,
@@ -133,9 +133,9 @@ impl WatchSpec {
             ));
         }
 
-        // A watch starts at `revision`, after `resume`, or else now. The mark at the end of
-        // `resume` identifies the cluster that issued it.
-        let (resume, mark) = split_cluster_suffix(&request.resume);
+        // A watch starts at `revision`, after `resume`, or else now. The suffix of `resume`
+        // identifies the cluster that issued it.
+        let (resume, cluster_suffix) = split_cluster_suffix(&request.resume);
         let after = match (request.revision, resume) {
             (None, "") => None,
             (Some(revision), "") => Some(Position::end_of(Revision(revision - 1))),
@@ -152,7 +152,8 @@ impl WatchSpec {
                 Some(Position::parse(resume).ok_or_else(invalid)?)
             }
         };
-        let mark = mark.map(str::to_owned);
+        let cluster_suffix = cluster_suffix.map(str::to_owned);
+        // Later errors about the start position name this field.
         let field = if resume.is_empty() { "revision" } else { "resume" };
 
         let bookmark_ms = request.bookmark_ms.unwrap_or(BOOKMARK_DEFAULT_MS);
@@ -165,7 +166,7 @@ impl WatchSpec {
             span,
             is_keys,
             after,
-            mark,
+            cluster_suffix,
             field,
             snapshot: request.snapshot,
             prev: request.prev,
@@ -341,8 +342,9 @@ async fn stream(
     }
 }
 
-/// Sends all changes after `from`, or from now on. Returns the lowest retained revision once the
-/// next changes have been compacted.
+/// Sends all changes after `from`, or from now on. Returns only if the next changes are not
+/// available, usually after a compaction. The result is the lowest revision from which a watch can
+/// continue.
 async fn follow(
     context: &Context,
     spec: &WatchSpec,
@@ -350,33 +352,33 @@ async fn follow(
     sender: &mut EventSender<'_>,
 ) -> Result<Revision, Status> {
     // Subscribe, and tell the client where it starts: with a snapshot or with a bookmark.
-    let (mut after, mut subscription, mut first) = match from {
+    let (mut after, mut subscription, mut first_event) = match from {
         None if spec.snapshot => match snapshot(context, spec, sender).await? {
-            (_, _, Some(lowest)) => return Ok(lowest),
-            (after, subscription, None) => (after, subscription, None),
+            SentSnapshot { compacted_below: Some(lowest), .. } => return Ok(lowest),
+            SentSnapshot { after, subscription, .. } => (after, subscription, None),
         },
         from => {
             let after = match start_position(context, spec, from).await? {
                 Ok(after) => after,
                 // This cluster never reached the requested position. The client accepts snapshots,
-                // so send a new one instead of an error.
+                // so treat this like a compaction, which leads to a new snapshot.
                 Err(newest) if spec.snapshot => return Ok(newest.next()),
                 Err(newest) => return Err(spec.never_reached(newest)),
             };
             let mut subscription = spec.stream_subscription(context, after, sender);
             // If the first changes have been compacted, report that before any bookmark.
-            let first = subscription.try_next().await.map_err(failed)?;
-            if let Some(SubscriptionEvent::Compacted(lowest)) = first {
+            let first_event = subscription.try_next().await.map_err(failed)?;
+            if let Some(SubscriptionEvent::Compacted(lowest)) = first_event {
                 return Ok(lowest);
             }
             sender.put(position_event(Type::Bookmark, after)).await?;
             sender.flush().await?;
-            (after, subscription, first)
+            (after, subscription, first_event)
         }
     };
 
     loop {
-        let event = match first.take() {
+        let event = match first_event.take() {
             Some(event) => event,
             None => subscription.next().await.map_err(failed)?,
         };
@@ -410,22 +412,32 @@ async fn start_position(
         let now = context.query(Consistency::Linearizable, |view| view.machine.revision()).await;
         return Ok(Ok(Position::end_of(now.map_err(failed)?)));
     };
-    let known =
-        check_resume_position(&context.handle, Revision(after.revision), spec.mark.as_deref())
-            .await;
+    let known = check_resume_position(
+        &context.handle,
+        Revision(after.revision),
+        spec.cluster_suffix.as_deref(),
+    )
+    .await;
     Ok(known.map_err(failed)?.map(|()| after))
+}
+
+/// Where a watch continues after its snapshot.
+struct SentSnapshot {
+    /// The client has every change up to this position.
+    after: Position,
+    subscription: Subscription,
+    /// The lowest retained revision, if a compaction has left the snapshot incomplete.
+    compacted_below: Option<Revision>,
 }
 
 /// Sends all objects, then the changes made meanwhile, so that the client has the consistent state
 /// at one revision. These responses have no resume token: a client that loses the stream starts a
 /// new snapshot.
-///
-/// If changes were lost, the last value of the result is the lowest retained revision.
 async fn snapshot(
     context: &Context,
     spec: &WatchSpec,
     sender: &mut EventSender<'_>,
-) -> Result<(Position, Subscription, Option<Revision>), Status> {
+) -> Result<SentSnapshot, Status> {
     let mut page = charged_page(context, spec, None, sender).await?;
     let start = Position::end_of(page.revision);
     let mut subscription = spec.stream_subscription(context, start, sender);
@@ -449,7 +461,7 @@ async fn snapshot(
 
     // Native objects have no history to page through, so the pages may be from different revisions.
     // Send the changes between those revisions. The subscription already has them, because the
-    // pages reflect them.
+    // pages reflect them, so the loop ends when it is drained.
     while after > start {
         match subscription.try_next().await.map_err(failed)? {
             Some(SubscriptionEvent::Changes(changes)) => {
@@ -466,7 +478,7 @@ async fn snapshot(
                 after = after.max(Position::end_of(revision))
             }
             Some(SubscriptionEvent::Compacted(lowest)) => {
-                return Ok((after, subscription, Some(lowest)));
+                return Ok(SentSnapshot { after, subscription, compacted_below: Some(lowest) });
             }
             None => break,
         }
@@ -474,7 +486,7 @@ async fn snapshot(
 
     sender.put(position_event(Type::Synced, after)).await?;
     sender.flush().await?;
-    Ok((after, subscription, None))
+    Ok(SentSnapshot { after, subscription, compacted_below: None })
 }
 
 struct SnapshotPage {
@@ -771,6 +783,8 @@ async fn poll_events(
             SubscriptionEvent::Progress(revision) => {
                 return Ok((Vec::new(), after.max(Position::end_of(revision))));
             }
+            // After a compaction, send a new snapshot if the client accepts one. Otherwise a watch
+            // of keys fails, and a watch of native objects gets RESYNC_REQUIRED.
             SubscriptionEvent::Compacted(lowest) if spec.snapshot => {
                 return poll_resync(context, spec, lowest).await;
             }

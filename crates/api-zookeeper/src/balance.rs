@@ -57,32 +57,37 @@ impl Rebalancer {
         self.arrivals += 1;
     }
 
-    /// Advances the rebalancer by one tick. `links` lists the other members, each with how long it
-    /// has been connected.
+    /// Decides how many of this member's `connections` may be closed in this tick, so that their
+    /// clients move to a member that has returned. `links` lists the other members, each with the
+    /// age of its link, or `None` if it is disconnected.
     pub(crate) fn tick(
         &mut self,
         now: Instant,
         links: &[(MemberId, Option<Duration>)],
         connections: u64,
     ) {
+        const EXCESS_MIN: u64 = 2;
+        const TICKS_PER_PLAN: u64 = 20;
+        const MOVES_PER_TICK_MIN: u64 = 2;
+
         let connected = || links.iter().filter_map(|(member, time)| Some((*member, (*time)?)));
         let share = connections / (connected().count() as u64 + 1);
 
         // Start a plan when a member has returned: its link is younger than the last tick that saw
         // it.
-        for (member, time) in connected() {
+        for (member, link_age) in connected() {
             let previous = self.seen.insert(member, (now, self.arrivals));
             let Some((left_at, arrivals)) = previous else { continue };
-            let has_returned = time < now - left_at;
+            let has_returned = link_age < now - left_at;
 
             // Shed that member's share, but no more clients than arrived while it was away.
             let excess = share.min(self.arrivals - arrivals);
-            if has_returned && excess >= 2 {
+            if has_returned && excess >= EXCESS_MIN {
                 self.plan = Some(RebalancePlan {
                     left_at,
                     returned_at: now,
                     keep: connections - excess,
-                    per_tick: (excess / 20).max(2),
+                    per_tick: (excess / TICKS_PER_PLAN).max(MOVES_PER_TICK_MIN),
                     permits: 0,
                     moved: HashSet::new(),
                 });

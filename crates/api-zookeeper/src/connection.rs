@@ -347,6 +347,7 @@ impl<'a> ClientConnection<'a> {
             && let Some(open) = self.open.get_mut(self.sent)
             && !matches!(open.state, RequestState::Waiting(DecodedRequest::Read(_)))
         {
+            // The first `sent` open requests have started, and their tags count up from `first`.
             // Take the request out of its slot. `Reading` is only a placeholder here.
             let tag = self.first + self.sent as u64;
             let RequestState::Waiting(work) =
@@ -396,6 +397,7 @@ impl<'a> ClientConnection<'a> {
             };
 
             self.sent += 1;
+            // Check the next request only now, because this one may have been its login.
             self.require_login();
         }
         self.submit(requests).await
@@ -464,7 +466,7 @@ impl<'a> ClientConnection<'a> {
 
     fn respond_to_login(&mut self, is_valid: bool) -> RequestState {
         if is_valid {
-            RequestState::responded(requests::code_only(0))
+            RequestState::responded(requests::code_only(requests::OK))
         } else {
             self.refuse(requests::AUTH_FAILED)
         }
@@ -483,7 +485,7 @@ impl<'a> ClientConnection<'a> {
                 if user.is_some_and(|user| !self.add_identity("sasl", &user)) {
                     return self.refuse(requests::AUTH_FAILED);
                 }
-                let mut response = requests::code_only(0);
+                let mut response = requests::code_only(requests::OK);
                 response.text(&token);
                 RequestState::responded(response)
             }
@@ -611,7 +613,7 @@ impl<'a> ClientConnection<'a> {
     /// are next in order.
     fn finish_request(&mut self, tag: Tag, reply: DriverReply) -> Result<(), CloseReason> {
         let index = (tag - self.first) as usize;
-        let is_only_one = self.sent == 1;
+        let is_only_one_in_flight = self.sent == 1;
 
         // If `is_last`, the connection closes after the response.
         let (response, revision, is_last) = match (&self.open[index].state, reply) {
@@ -624,7 +626,7 @@ impl<'a> ClientConnection<'a> {
                     // The user lacks the permission. The write did not consume its sequence number,
                     // so the next write reuses it. That only works if no later write is in flight.
                     Err(Rejection::Refused(refusal))
-                        if refusal.code == RuleErrorCode::Denied && is_only_one =>
+                        if refusal.code == RuleErrorCode::Denied && is_only_one_in_flight =>
                     {
                         self.writes -= 1;
                         requests::code_only(requests::NO_AUTH)
@@ -645,7 +647,7 @@ impl<'a> ClientConnection<'a> {
             }
             // A ping is the moment at which an idle client can be moved to another member.
             (RequestState::Pinging, DriverReply::Renewed(_, revision)) => {
-                (requests::code_only(0), revision, self.should_move())
+                (requests::code_only(requests::OK), revision, self.should_move())
             }
             (RequestState::Closing, DriverReply::Write(written))
                 if written.reply.result.is_err() =>
@@ -653,7 +655,7 @@ impl<'a> ClientConnection<'a> {
                 return Err(CloseReason::Normal);
             }
             (RequestState::Closing, DriverReply::Write(written)) => {
-                (requests::code_only(0), written.reply.revision, true)
+                (requests::code_only(requests::OK), written.reply.revision, true)
             }
             _ => panic!("the response does not belong to request {tag}"),
         };

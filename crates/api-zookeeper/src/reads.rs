@@ -76,7 +76,7 @@ impl CustomRead for ReadBatch {
             let start = out.len();
             requests::put_frame(&mut out, xid, self.zxid as i64, |out| {
                 let start = out.len();
-                out.int(0);
+                out.int(requests::OK);
                 if let Err(code) = self.respond(view, &lookup, &mut watcher, &mut budget, out) {
                     out.truncate(start);
                     out.shrink_to(BATCH_BYTES);
@@ -84,8 +84,8 @@ impl CustomRead for ReadBatch {
                 }
             });
 
-            // A single read that exceeds the budget closes the connection. A multi-read has its
-            // error code.
+            // A read of one znode that exceeds the budget closes the connection. A multi-read has
+            // already reported the error in its response.
             if let Some(exceeded) = budget.exceeded() {
                 self.refusal = matches!(lookup, ReadRequest::Node { .. }).then_some(exceeded);
                 break;
@@ -178,9 +178,10 @@ impl ReadBatch {
             ReadRequest::AddWatch(path, kinds) => {
                 watcher.add(path, *kinds);
                 // The body of this response repeats the error code.
-                out.int(0);
+                out.int(requests::OK);
             }
             ReadRequest::RemoveWatch { path, kinds, only_checks } => {
+                // `kinds` is a bit set. Removing no bits only looks up which watches exist.
                 let to_remove = if *only_checks { 0 } else { *kinds };
                 let previous_kinds = watcher.remove(path, to_remove);
                 if previous_kinds & kinds == 0 {
@@ -256,7 +257,9 @@ impl ReadBatch {
                 charge(names.iter().map(|name| 4 + name.len()).sum())?;
                 out.texts(&names);
             }
+            // What the client sees of an ACL depends on whether it may administer the znode.
             op::GET_ACL => put_acl(out, node, self.node(view, path, perms::ADMIN).is_ok()),
+            // Every znode except the root itself is below the root.
             op::GET_ALL_CHILDREN_NUMBER if path == "/" => {
                 out.int(view.machine.znode_count() as i32 - 1)
             }
@@ -285,7 +288,8 @@ impl ReadBatch {
         view.machine.znode(path, &self.identities, permissions).map(|node| &**node)
     }
 
-    /// Sends the events that the client has missed since `seen`, and sets its other watches again.
+    /// Restores the watches of a client that has reconnected. A watch whose znode has changed after
+    /// the zxid `seen` fires at once, and the others are set again.
     fn set_watches(
         &self,
         view: &View<'_>,
@@ -295,17 +299,18 @@ impl ReadBatch {
         out: &mut Vec<u8>,
     ) {
         // A restore may have taken back what the client saw, so any znode may differ.
-        let is_lost = seen < view.machine.restored_at().0;
+        let predates_restore = seen < view.machine.restored_at().0;
 
-        for (path, missed) in watches {
+        for (path, watch) in watches {
             // As in ZooKeeper, skip the ACL check: a client may authenticate after this request.
-            let (kind, zxid) = match (self.node(view, path, 0), missed) {
+            let no_permissions = 0;
+            let (kind, zxid) = match (self.node(view, path, no_permissions), watch) {
                 (Ok(node), RestoredWatch::Creation) => (EventKind::Created, node.created.0 as i64),
-                (Ok(node), RestoredWatch::Data) if is_lost || node.changed.0 > seen => {
+                (Ok(node), RestoredWatch::Data) if predates_restore || node.changed.0 > seen => {
                     (EventKind::DataChanged, node.changed.0 as i64)
                 }
                 (Ok(node), RestoredWatch::Children)
-                    if is_lost || node.children_changed.0 > seen =>
+                    if predates_restore || node.children_changed.0 > seen =>
                 {
                     (EventKind::ChildrenChanged, node.children_changed.0 as i64)
                 }
@@ -314,7 +319,7 @@ impl ReadBatch {
                     (EventKind::Deleted, -1)
                 }
                 _ => {
-                    watcher.add(path, missed.kinds());
+                    watcher.add(path, watch.kinds());
                     continue;
                 }
             };

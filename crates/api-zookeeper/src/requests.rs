@@ -54,6 +54,9 @@ opcodes! {
     CLOSE = -11,
 }
 
+/// The code of a successful response.
+pub(crate) const OK: i32 = 0;
+
 /// ZooKeeper error codes that do not come from the state machine.
 pub(crate) const RUNTIME_INCONSISTENCY: i32 = -2;
 pub(crate) const MARSHALLING: i32 = -5;
@@ -234,7 +237,7 @@ pub(crate) fn decode(number: i32, r: &mut Reader<'_>) -> Result<DecodedRequest, 
         op::WHO_AM_I => DecodedRequest::Read(ReadRequest::WhoAmI),
 
         op::SYNC => {
-            let mut out = code_only(0);
+            let mut out = code_only(OK);
             out.text(r.text()?);
             DecodedRequest::Sync(out)
         }
@@ -244,7 +247,7 @@ pub(crate) fn decode(number: i32, r: &mut Reader<'_>) -> Result<DecodedRequest, 
             }
             (_, "x509", _) => DecodedRequest::X509,
             // These schemes need no credentials: the client's address is already known.
-            (_, "ip" | "world", _) => DecodedRequest::Respond(0),
+            (_, "ip" | "world", _) => DecodedRequest::Respond(OK),
             _ => DecodedRequest::Refuse(AUTH_FAILED),
         },
 
@@ -400,14 +403,14 @@ impl WriteKind {
         match (self, reply) {
             (Self::One(_), TreeReply::Failed { reason, .. }) => code_only(code(*reason)),
             (Self::One(number), TreeReply::Done(results)) => {
-                let mut out = code_only(0);
+                let mut out = code_only(OK);
                 for result in results {
                     put_result(&mut out, *number, result);
                 }
                 out
             }
             (Self::Many(numbers), reply) => {
-                let mut out = code_only(0);
+                let mut out = code_only(OK);
                 for (index, number) in numbers.iter().enumerate() {
                     // Clients only recognize `CREATE` and `CREATE2` as the result of a create.
                     let number = if matches!(*number, op::CREATE_CONTAINER | op::CREATE_TTL) {
@@ -425,7 +428,7 @@ impl WriteKind {
                             // Operations before the failed one report success, and later ones
                             // report that they were not tried.
                             let code = match index.cmp(&(*at as usize)) {
-                                std::cmp::Ordering::Less => 0,
+                                std::cmp::Ordering::Less => OK,
                                 std::cmp::Ordering::Equal => code(*reason),
                                 std::cmp::Ordering::Greater => RUNTIME_INCONSISTENCY,
                             };

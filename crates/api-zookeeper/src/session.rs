@@ -108,11 +108,14 @@ impl Session {
         let receiver = ResponseReceiver::new(Some(peer.budget.clone()));
         member_context.watch(vec![watch_of(id, &member_context, &receiver)]).await?;
 
-        // Bind the session to this connection. A response of zeros means that it has expired.
+        // Bind the session to this connection, which gets a fencing token. By the newest revision
+        // that the client has `seen`, the state machine detects an outdated request. 0 skips that
+        // check.
         let seen = if is_resumed { connect_request.seen } else { Revision(0) };
         let bind = Op::TreeConnect { session: id, secret, seen };
         let then = create.map(Op::SessionCreate).into_iter().chain([bind]);
-        let Some((mut connection, ttl_ms)) = connect(context, then.collect()).await? else {
+        let Some((mut token, ttl_ms)) = connect(context, then.collect()).await? else {
+            // A response of zeros means that the session has expired.
             connect_request.respond(&mut socket.out, 0, SessionId(0), [0; 16]);
             return Err(CloseReason::Normal);
         };
@@ -127,13 +130,14 @@ impl Session {
         }
         connect_request.respond(&mut socket.out, ttl_ms, id, secret);
 
-        if connection == Revision(0) {
-            // The session has a connection that is newer than this connect request. Take the
-            // session over only after a first request proves that the client still uses this
-            // connection.
+        if token == Revision(0) {
+            // The session was not bound, because it has a connection that is newer than this
+            // connect request. Take it over only after a first request proves that the client still
+            // uses this connection.
             let request = async {
                 while !socket.has_more() {
-                    socket.exchange(true).await?;
+                    let may_read = true;
+                    socket.exchange(may_read).await?;
                 }
                 Ok::<(), CloseReason>(())
             };
@@ -141,11 +145,12 @@ impl Session {
                 .await
                 .map_err(|_| CloseReason::Normal)??;
             let again = vec![Op::TreeConnect { session: id, secret, seen: Revision(0) }];
-            (connection, _) = connect(context, again).await?.ok_or(CloseReason::Normal)?;
+            (token, _) = connect(context, again).await?.ok_or(CloseReason::Normal)?;
         }
 
-        let seen = if is_resumed { seen.min(connection) } else { connection };
-        Ok(Self { id, ttl_ms, connection, seen, is_resumed, receiver })
+        // The token is the revision of the binding, so a higher `seen` is not from this history.
+        let seen = if is_resumed { seen.min(token) } else { token };
+        Ok(Self { id, ttl_ms, connection: token, seen, is_resumed, receiver })
     }
 }
 

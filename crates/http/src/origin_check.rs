@@ -47,6 +47,8 @@ impl OriginCheck {
     pub fn check<B>(&self, request: &Request<B>) -> Result<(), String> {
         let headers = request.headers();
         let authority = request.uri().authority().map(|authority| authority.as_str());
+        // A `Host` that is not text gets a placeholder with a dot, because dotless names are
+        // allowed.
         let hosts = headers.get_all(header::HOST).iter().map(|host| host.to_str().unwrap_or("?.?"));
 
         // Stop DNS rebinding. Load balancers may use any name for health checks.

@@ -89,6 +89,7 @@ pub(crate) async fn serve(state: &ServerState, head: Parts, peer: ClientInfo) ->
         return redirect_to_single_slash(uri);
     }
 
+    // A monitoring port does not serve the tour.
     if let Some(tour) = state.config.tour.filter(|_| !state.is_for_pages()) {
         if path == "/tour" {
             let mut response = plain(StatusCode::TEMPORARY_REDIRECT, "");
@@ -132,7 +133,7 @@ pub(crate) async fn serve(state: &ServerState, head: Parts, peer: ClientInfo) ->
         "/health" => health(state, query).await,
         "/metrics" => metrics(state, head.headers, peer).await,
         "/openapi.json" => with_content_type("application/json", openapi(state)),
-        _ => checks(state, path.starts_with("/livez"), subpath, query).await,
+        _ => checks(state, path, subpath, query).await,
     }
 }
 
@@ -200,12 +201,12 @@ async fn health(state: &ServerState, query: &str) -> Response<Body> {
 /// Serves `/livez`, `/readyz`, and individual checks such as `/readyz/non_learner`.
 async fn checks(
     state: &ServerState,
-    live: bool,
+    path: &str,
     only: Option<&str>,
     query: &str,
 ) -> Response<Body> {
     let mut names = CHECKS.to_vec();
-    if live {
+    if path.starts_with("/livez") {
         names.retain(|name| *name == LIVE_CHECK);
     }
     match only {

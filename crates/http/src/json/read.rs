@@ -95,7 +95,8 @@ impl MessageEncoder {
             return Err(Error::custom(format!("messages are nested more than {DEPTH_MAX} deep")));
         }
 
-        // Both buffers are shared with the enclosing messages, so note where this one begins.
+        // `given` lists the fields read so far, and `message` has their bytes. Both are shared with
+        // the enclosing messages, so note where this message begins.
         let first = self.given.len();
         let start = self.message.len();
         while let Some(JsonKey(name)) = object.next_key()? {
@@ -312,6 +313,7 @@ impl<'de> Visitor<'de> for FieldVisitor<'_> {
         }
     }
 
+    /// Encodes a JSON string as the field's type: text, base64 bytes, an enum name or a number.
     fn visit_str<E: Error>(self, text: &str) -> Result<(), E> {
         // Do not quote long values in error messages.
         let found = if text.len() <= 64 {
@@ -359,6 +361,7 @@ impl<'de> Visitor<'de> for FieldVisitor<'_> {
         Ok(())
     }
 
+    /// Encodes a JSON object as a nested message, or as the entries of a map field.
     fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<(), A::Error> {
         let layout = match self.kind {
             FieldType::Message(inner) if self.form != Cardinality::List => inner.layout(),

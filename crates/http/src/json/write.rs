@@ -52,17 +52,15 @@ impl<'m> JsonWriter<'m> {
             };
             let raw = last(field.number);
 
-            // The native API writes default values, but etcd's gateway omits them. Of a text field
-            // and its twin for bytes, only one is written.
-            let is_written = match (field.form, field.twin) {
-                (Cardinality::Optional, _) => raw.is_some(),
-                (Cardinality::List | Cardinality::Map, _) => layout.is_native || raw.is_some(),
-                _ if !layout.is_native
-                    || (field.twin.is_some() && matches!(field.kind, FieldType::Bytes)) =>
-                {
-                    is_set(raw)
-                }
-                (Cardinality::Plain, twin) => !is_set(twin.and_then(last)),
+            // The native API writes default values, but etcd's gateway omits them. A text field may
+            // have a twin for binary data, such as `key` and `key_bytes`. If the twin is set, it is
+            // written instead of the text.
+            let is_bytes_twin = field.twin.is_some() && matches!(field.kind, FieldType::Bytes);
+            let is_written = match field.form {
+                Cardinality::Optional => raw.is_some(),
+                Cardinality::List | Cardinality::Map => layout.is_native || raw.is_some(),
+                Cardinality::Plain if !layout.is_native || is_bytes_twin => is_set(raw),
+                Cardinality::Plain => !is_set(field.twin.and_then(last)),
             };
             if !is_written {
                 continue;

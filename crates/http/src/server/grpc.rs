@@ -169,6 +169,7 @@ async fn unary(
         match incoming.next().await {
             Some(Ok(message)) => {
                 refuse_second(&mut incoming)?;
+                // Only a large request has a memory permit, which then stays with the call.
                 let Some(permit) = incoming.close() else { return method(call, message).await };
                 let bytes = message.len();
                 // Boxed, so that the future of a small call stays small.
@@ -370,6 +371,7 @@ async fn stream(
             return Poll::Ready(pump.finish(Err(deadline_exceeded())));
         }
 
+        // The pump ends with the service's result, or with `None` if the caller is gone.
         match pump.poll(cx) {
             Poll::Ready(Some(result)) => Poll::Ready(pump.finish(result)),
             Poll::Ready(None) => Poll::Ready(Code::Cancelled),

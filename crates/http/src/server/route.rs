@@ -98,9 +98,13 @@ pub(super) async fn handle_request(
         *request.method_mut() = Method::GET;
     }
 
+    // A mounted API, such as Consul's, has its own routes. It gets every request on its dedicated
+    // port, and elsewhere only the requests that it claims.
     let mounted =
         state.mounted.get().filter(|api| state.is_dedicated || api.claims(request.headers()));
-    // The members of another cluster may check whether this member is healthy, but nothing more.
+
+    // A member that runs a service's health check sends this header. It may ask whether this member
+    // is healthy, but nothing more.
     if request.headers().contains_key(PROBE_HEADER)
         && (mounted.is_some() || !is_health(request.uri().path()))
     {

@@ -145,7 +145,8 @@ impl Socket {
         self.read.clone()
     }
 
-    /// Writes a delayed acknowledgement and then `parts`. Returns how much of `parts` was written.
+    /// Writes any delayed PING acknowledgement, followed by as much of `parts` as the socket takes.
+    /// Returns how many bytes of `parts` were written.
     fn poll_write_all(
         &mut self,
         cx: &mut Context<'_>,

@@ -639,6 +639,7 @@ fn idempotency_key(message: &mut DynamicMessage, headers: &HeaderMap) -> Result<
     let key = key.to_str().map_err(|_| Status::invalid_argument("Idempotency-Key is not text"))?;
     let key = unquoted(key);
 
+    // Some calls assign work, which the request names. That name must not be the request id.
     if is_work_key(message, key) {
         return Err(Status::invalid_argument(
             "Idempotency-Key must identify this call, not the work: two callers with the same key \
@@ -750,7 +751,9 @@ async fn unary(
     if let Some(etag) = etag {
         headers.insert(header::ETAG, conditions::header_value(etag));
     }
-    if is_native && rule.output.number(&encoded, "header.replayed") == Some(1) {
+    let is_replayed =
+        is_native && rule.output.number(&encoded, "header.replayed") == Some(u64::from(true));
+    if is_replayed {
         headers.insert(IDEMPOTENT_REPLAYED, HeaderValue::from_static("true"));
     }
     Ok(response)

@@ -174,6 +174,7 @@ struct JsonMessages {
 impl tokio_stream::Stream for JsonMessages {
     type Item = Result<Bytes, Status>;
 
+    /// Decodes the next request from the HTTP body, within limits on its size, memory and time.
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
         loop {
@@ -306,12 +307,15 @@ impl Drop for CallEnd {
 }
 
 impl JsonResponses {
-    /// The next chunk of lines. Returns `None` at the end, or the error that the stream ended with.
+    /// Converts the service's ready messages to the next chunk of JSON lines. Returns `None` at the
+    /// end, or the error that the stream ended with.
     fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         self.poll_service(cx);
 
-        // Fill the chunk. Each round advances the message that is closest to being written. For
-        // etcd, each message is a chunk of its own.
+        // A message is taken from the service as frames, joined, and rendered. A large one first
+        // waits for memory, and is rendered on another thread. The loop tries these stages from
+        // last to first, which keeps the messages in order. For etcd, each message is a chunk of
+        // its own.
         let mut chunk = BytesMut::new();
         let mut memory = None;
         let enough = if self.encoding == Encoding::EtcdJson { 1 } else { CHUNK_BYTES };
@@ -326,7 +330,7 @@ impl JsonResponses {
             }
 
             // Thousands of streams may share the parts of a response. Joining them makes a copy, so
-            // the memory must be reserved first.
+            // the memory must be reserved first, with room for the JSON text.
             if let Some(len) = self.deframer.message_len()?
                 && len >= LARGE_BYTES
                 && self.reserved.is_none()
