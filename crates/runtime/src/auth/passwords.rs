@@ -120,9 +120,11 @@ impl Passwords {
             let started = Instant::now();
             let is_right = match hash {
                 Some(hash) => bcrypt::verify(&password, &hash).unwrap_or(false),
-                // Hash anyway, so that an unknown user takes as long as an existing one. Hashing
-                // succeeds with any valid cost, so the result is false.
-                None => bcrypt::hash_with_salt(&password, cost, [0; 16]).is_err(),
+                // Hash anyway, so that an unknown user takes as long as an existing one.
+                None => {
+                    drop(std::hint::black_box(bcrypt::hash_with_salt(&password, cost, [0; 16])));
+                    false
+                }
             };
             (is_right, started.elapsed())
         });
@@ -293,6 +295,14 @@ mod tests {
         enqueue(&mut waiting, attempt(3, "bob"));
         waiting.queue.next().unwrap()();
         assert_eq!(*served.lock().unwrap(), ["eve", "bob", "bob"]);
+    }
+
+    #[tokio::test]
+    async fn an_unknown_user_is_refused_even_if_hashing_fails() {
+        let invalid_cost = 3;
+        let eve = LoginAttempt { peer: None, name: "eve" };
+        let result = Passwords::new(invalid_cost).check(eve, None, "secret").await;
+        assert!(matches!(result, Err(AuthError::Password)));
     }
 
     #[tokio::test]
