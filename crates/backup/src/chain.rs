@@ -301,7 +301,7 @@ impl Chain {
         Ok(chains)
     }
 
-    /// Lists one chain.
+    /// Lists the objects of one chain: its bases (full backups), and the log that follows them.
     ///
     /// # Errors
     /// If the store fails.
@@ -362,6 +362,7 @@ pub(crate) async fn segments(store: &Store, chain: &str, from: u64) -> Result<Ve
 }
 
 /// Chooses the chain to restore. `prefix` narrows the choice to a cluster or to one chain.
+/// A chain is an unbroken piece of one history: bases (full backups), and the log between them.
 ///
 /// # Errors
 /// If no chain reaches that point, or if the choice would be a guess.
@@ -397,6 +398,7 @@ pub fn choose<'a>(chains: &'a [Chain], prefix: &str, until: Until) -> Result<&'a
         Clocks::with_log_at(reaching().next_back().map_or(0, |newest| newest.last_time_ms));
     let rivals = reaching().find_map(|a| Some((a, reaching().find(|b| a.is_rival_of(b, clocks))?)));
     if let Some((a, b)) = rivals {
+        // If a restore separates the two, name the newest chain of each restore.
         let newest: BTreeMap<_, _> =
             reaching().map(|chain| (chain.restored_at(), &*chain.name)).collect();
         let names = if a.restored_at() == b.restored_at() {
@@ -411,11 +413,12 @@ pub fn choose<'a>(chains: &'a [Chain], prefix: &str, until: Until) -> Result<&'a
         ));
     }
 
-    // After a rollback, the newer history may have fewer entries.
+    // Another chain is newer although it has fewer entries, as after a rollback.
     if reaching().any(|chain| chain.end_ms(clocks) > furthest.end_ms(clocks)) {
         return refuse("the chains have different histories: choose one with --chain NAME");
     }
 
+    // The wanted time is after the end of this chain, but before a later chain's first base.
     if let Until::Time(ms) = until
         && furthest.end_ms(clocks) < ms
         && named.iter().any(|chain| chain.last_index > furthest.last_index)

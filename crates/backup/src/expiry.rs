@@ -30,8 +30,14 @@ pub(crate) struct Verified {
     pub(crate) base: Base,
 }
 
-/// The chains in which something expires, each with the index of its first entry that stays.
-/// `u64::MAX` means that the whole chain expires.
+/// In a plan, the index of the first entry to keep if a whole chain expires.
+const KEEP_NOTHING: u64 = u64::MAX;
+
+/// Decides what is not needed to restore the last `keep_ms`. Returns the chains in which something
+/// expires, each with the index of its first entry that stays.
+///
+/// A chain is an unbroken piece of history with bases (full backups). `verified` is this writer's
+/// newest base that has proved restorable. `is_full` means that the store needs space.
 fn plan<'a>(
     chains: &'a [Chain],
     verified: &Verified,
@@ -49,12 +55,14 @@ fn plan<'a>(
 
     let mut plan = Vec::new();
     for chain in candidates() {
+        // The chains from the other side of a restore stay longer: that may have been a drill.
         let is_foreign = chain.restored_at().is_some_and(|at| at != verified.base.restored_at);
         let keep_ms = if is_foreign && !is_full { keep_ms.max(OTHER_HISTORY_MS) } else { keep_ms };
         let cutoff_ms = clocks.earliest().saturating_sub(keep_ms);
 
-        // A chain has the state until the next one begins, however long ago its last write was. Two
-        // writers of an idle cluster must not keep replacing each other's chains.
+        // A chain is needed until another has a later base from before the cutoff. If both have the
+        // same revision, only the newer chain replaces the older one. Otherwise two writers of an
+        // idle cluster would keep replacing each other's chains.
         let is_replaced_by = |other: &Chain| {
             oldest_needed_base(other, verified, clocks, cutoff_ms).is_some_and(|base| {
                 let has_changed =
@@ -64,7 +72,7 @@ fn plan<'a>(
         };
 
         if chain.name != verified.chain && candidates().any(is_replaced_by) {
-            plan.push((chain, u64::MAX));
+            plan.push((chain, KEEP_NOTHING));
         } else if let Some(base) = oldest_needed_base(chain, verified, clocks, cutoff_ms)
             && base.index > chain.bases[0].index
         {
@@ -94,6 +102,9 @@ fn oldest_needed_base(
 
 /// Deletes what is not needed to restore the last `keep_ms`. `is_full` means that the store has
 /// refused a base. `orphans` carries the parts that no base uses from one call to the next.
+///
+/// A base is a full backup, stored in parts. `verified` is this writer's newest base that has
+/// proved restorable, and nothing is deleted unless it is still whole.
 pub(crate) async fn expire(
     store: &Store,
     verified: &Verified,
@@ -115,6 +126,7 @@ pub(crate) async fn expire(
 
     let mut plan = plan(&chains, verified, clocks, keep_ms, is_full);
     if has_open_fork {
+        // The cluster has lost writes that only other chains have. They stay for an operator.
         plan.retain(|(chain, _)| chain.name == own.name);
     }
 

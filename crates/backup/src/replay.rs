@@ -143,6 +143,57 @@ pub(crate) fn decode_segment(name: &str, content: Bytes) -> Result<SnapshotFollo
     decoded.map_err(|error| Error::Damaged(format!("{name} cannot be read: {error}")))
 }
 
+/// What a replay remembers from one entry of the log to the next.
+struct LogCursor {
+    output: ApplyOutput,
+    /// The indexes and digests of the newest applied entries, for segments that overlap.
+    applied: VecDeque<(u64, u32)>,
+    /// The time of the last state that has passed its check.
+    proven_ms: u64,
+}
+
+impl LogCursor {
+    fn new(state: &Replayed) -> Self {
+        // No member has this id, so no replies are computed for callers.
+        let output = ApplyOutput { callers: Some((MemberId(0), 0)), ..ApplyOutput::default() };
+        Self { output, applied: VecDeque::new(), proven_ms: state.machine.wall().0.0 }
+    }
+
+    fn forget_before(&mut self, first: u64) {
+        self.applied.drain(..self.applied.partition_point(|(index, _)| *index < first));
+    }
+
+    /// Applies an entry if it is new, and compares the state with the cluster's checksum. Segments
+    /// may overlap, so an entry may come again, and must then equal its first copy.
+    fn replay(&mut self, entry: &LogEntry, state: &mut Replayed) -> Result<(), Error> {
+        let position = state.machine.position().index.0;
+        let digest = digest_of(entry);
+        let first_copy = self.applied.binary_search_by_key(&entry.index, |(index, _)| *index);
+        let result = if first_copy.is_ok_and(|at| self.applied[at] != (entry.index, digest)) {
+            Err(Error::Damaged(format!("the log has two different entries {}", entry.index)))
+        } else if entry.index < position {
+            Ok(())
+        } else if entry.index == position {
+            state.check(entry)
+        } else {
+            self.applied.push_back((entry.index, digest));
+            state.apply(entry, &mut self.output).and_then(|()| state.check(entry))
+        };
+
+        // After damage, report up to which time a restore works. That time must exclude this entry,
+        // even if the one before has the same.
+        if let Err(Error::Damaged(reason)) = result {
+            let time_ms =
+                Batch::time_of(&entry.data).map_or(u64::MAX, |time| time.0.saturating_sub(1));
+            return Err(Error::Incomplete { reason, until_ms: self.proven_ms.min(time_ms) });
+        }
+        result?;
+
+        self.proven_ms = state.machine.wall().0.0;
+        Ok(())
+    }
+}
+
 impl Replayer<'_> {
     /// Rebuilds the state at `until`. If a base is damaged, it begins with an older one.
     ///
@@ -168,7 +219,9 @@ impl Replayer<'_> {
         until: Until,
         on_damage: OnDamage,
     ) -> Result<Replayed, Error> {
-        // A later base may seem old enough, if its clock was behind.
+        // Stop at the first base that is too new, because a later one may only seem old enough if
+        // its clock was behind. A time in the future is itself wrong, so it does not stop the
+        // search.
         let clocks = Clocks::with_log_at(chain.last_time_ms);
         let count = chain
             .bases
@@ -247,7 +300,8 @@ impl Replayer<'_> {
         Err(Error::Damaged(format!("{} has no base", chain.name)))
     }
 
-    /// Counts the requests after the entry `index`, as far as the logs can be read.
+    /// Counts the requests that a restore to the entry `index` would lose, as far as the logs can
+    /// be read.
     ///
     /// # Errors
     /// If the store fails.
@@ -293,8 +347,9 @@ impl Replayer<'_> {
         let file = tempfile::tempfile_in(self.temp_dir).map_err(temp_failed)?;
         let ids = base.parts(self.store, &chain.name).await?;
 
-        // Each file of results is a part of its own, and the last part only marks the end. If a
-        // part of the state is dropped instead, its checksums fail below.
+        // With `DropResults`, a damaged part after the first is left out, assuming that it is a
+        // file of stored results. If it held state instead, the checksums fail below. The last part
+        // only marks the end, so it can be rebuilt.
         let mut len = 0;
         let mut parts =
             std::pin::pin!(self.fetch(ids.iter().map(|id| part_name(&chain.name, id))).enumerate());
@@ -326,7 +381,9 @@ impl Replayer<'_> {
         Ok(Replayed { machine, file, len, record_files: record_files.unwrap_or_default() })
     }
 
-    /// Applies the log up to `until`, or one entry further if that is a revision.
+    /// Applies the chain's log to `state`, up to `until`. An entry may take several revisions, so a
+    /// target revision may be overshot. If the log is damaged before the target, the error says up
+    /// to which time a restore would succeed.
     async fn advance(
         &self,
         chain: &Chain,
@@ -352,12 +409,8 @@ impl Replayer<'_> {
             _ => is_reached(machine),
         };
 
-        let mut output = ApplyOutput { callers: Some((MemberId(0), 0)), ..ApplyOutput::default() };
-        // The digests of the newest applied entries, for segments that overlap.
-        let mut applied: VecDeque<(u64, u32)> = VecDeque::new();
+        let mut cursor = LogCursor::new(state);
         let mut damage = None;
-        // The time of the last state that has passed its check.
-        let mut proven_ms = state.machine.wall().0.0;
         while let Some((segment, entries)) = objects.next().await {
             let next_index = state.machine.position().index.0 + 1;
             if segment.first > next_index {
@@ -377,38 +430,13 @@ impl Replayer<'_> {
                 entries => entries?,
             };
 
-            // Apply and check each new entry. A repeated entry must equal its first copy.
-            applied.drain(..applied.partition_point(|(index, _)| *index < segment.first));
+            cursor.forget_before(segment.first);
             for entry in entries.iter().take_while(|entry| entry.index <= end) {
-                let position = state.machine.position().index.0;
-                let digest = digest_of(entry);
-                let first_copy = applied.binary_search_by_key(&entry.index, |(index, _)| *index);
-                let result = if first_copy.is_ok_and(|at| applied[at] != (entry.index, digest)) {
-                    Err(Error::Damaged(format!(
-                        "the log has two different entries {}",
-                        entry.index
-                    )))
-                } else if entry.index < position {
-                    Ok(())
-                } else if entry.index == position {
-                    state.check(entry)
-                } else if is_beyond_target(entry, &state.machine) {
+                let is_new = entry.index > state.machine.position().index.0;
+                if is_new && is_beyond_target(entry, &state.machine) {
                     return Ok(());
-                } else {
-                    applied.push_back((entry.index, digest));
-                    state.apply(entry, &mut output).and_then(|()| state.check(entry))
-                };
-
-                match result {
-                    // The time must exclude this entry, even if the one before has the same.
-                    Err(Error::Damaged(reason)) => {
-                        let time_ms = Batch::time_of(&entry.data)
-                            .map_or(u64::MAX, |time| time.0.saturating_sub(1));
-                        return Err(Error::Incomplete { reason, until_ms: proven_ms.min(time_ms) });
-                    }
-                    result => result?,
                 }
-                proven_ms = state.machine.wall().0.0;
+                cursor.replay(entry, state)?;
             }
 
             let done = state.machine.position().index.0 - start;
@@ -429,7 +457,7 @@ impl Replayer<'_> {
         }
         let reason = damage
             .unwrap_or_else(|| format!("entries {} to {end} of the log are missing", position + 1));
-        Err(Error::Incomplete { reason, until_ms: proven_ms })
+        Err(Error::Incomplete { reason, until_ms: cursor.proven_ms })
     }
 
     /// Fetches and decodes segments in order. Each must have exactly the entries that its name

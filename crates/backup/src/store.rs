@@ -221,7 +221,8 @@ impl Store {
     /// Removes the files that killed processes have left halfway through a put, two directories
     /// below `directory`. No listing shows them, but they may contain deleted results.
     pub(crate) async fn remove_unfinished(&self, directory: &str) {
-        if self.root.is_none() {
+        let is_directory = self.root.is_some();
+        if !is_directory {
             return;
         }
 

@@ -304,7 +304,8 @@ impl<E: Environment> Writer<E> {
         }
     }
 
-    /// Writes one chain after another. Returns only if a setting is wrong before the first chain.
+    /// Writes one chain (an unbroken piece of the log, with its full backups) after another.
+    /// Returns only if a setting is wrong before the first chain.
     async fn write_chains(&self) -> Error {
         let mut broken = None;
         loop {
@@ -313,7 +314,8 @@ impl<E: Environment> Writer<E> {
                 Err(error @ Error::Setting(_)) if broken.is_none() => return error,
                 Err(error) => {
                     self.record(Task::Follow, Err(&error));
-                    // Each try lists the whole location, so slow down if it is taken.
+                    // Each try lists the whole location, so slow down if it belongs to another
+                    // cluster.
                     let is_taken =
                         lock(&self.report).alarms[Alarm::OtherCluster as usize].is_some();
                     let pause = if is_taken {
@@ -368,7 +370,8 @@ impl<E: Environment> Writer<E> {
         Ok(own)
     }
 
-    /// Chooses the newest chain of the cluster, or a new one if that is `broken` or unusable.
+    /// Chooses the chain to write: the cluster's newest, or a new one if that is unusable or is
+    /// `broken`, the chain that has just ended. Returns the cluster's id and the chain's name.
     async fn find_chain(&self, broken: Option<&str>) -> Result<(u64, String), Error> {
         let opened = self.open_log(0).await.inspect_err(|_| self.use_next_member());
         let cluster = opened.map(|(_, reply)| reply.cluster_id)?;
@@ -410,7 +413,11 @@ impl<E: Environment> Writer<E> {
 
     // Forks.
 
-    /// Reports the chains with entries that the cluster lacks, and returns their names.
+    /// Finds the forks: chains of the backup with entries that the cluster lacks, as after a start
+    /// from old disks. Reports them to the cluster, which raises an alarm, and returns their names.
+    ///
+    /// `restored_at` grows with each restore. Chains from before the cluster's own restore are
+    /// ignored.
     async fn report_forks(
         &self,
         cluster_id: u64,
@@ -424,7 +431,8 @@ impl<E: Environment> Writer<E> {
             return Err(Error::Unavailable("the member belongs to another cluster".to_owned()));
         }
 
-        // Find the chains in which each history ends, because an alarm should name one of those.
+        // An alarm should name the chain in which a history ends. `heads` has those of the
+        // cluster's own restore, and `later_chain` is the longest of any later restore.
         let same_restore =
             lineages.iter().filter(|lineage| lineage.restored_at == cluster.restored_at);
         let of_later_restore =
@@ -438,12 +446,14 @@ impl<E: Environment> Writer<E> {
         let mut shared_index = 0;
         for lineage in lineages.iter().filter(|lineage| lineage.restored_at >= cluster.restored_at)
         {
-            // Find out whether this chain has left the cluster's history, and why.
+            // Find out whether this chain has left the cluster's history, and why. `id` identifies
+            // the fork in the report.
             let chain = &lineage.chain.name;
             let (id, cause) = if lineage.restored_at > cluster.restored_at {
                 (lineage.restored_at, ForkCause::LaterRestore)
             } else if let Some(fork) = lineage.fork_of_cluster(&cluster) {
-                // If an older chain has followed the cluster past the fork, it has not gone back.
+                // If an older chain shares the cluster's log beyond the fork, the cluster was not
+                // rolled back. Then members with copies of its disks wrote this chain.
                 let is_rollback = fork.has_restarted && shared_index < fork.index;
                 (fork.id, if is_rollback { ForkCause::Rollback } else { ForkCause::DiskClone })
             } else if self.lacks_entry(&cluster, &lineage.last).await? {
@@ -453,7 +463,9 @@ impl<E: Environment> Writer<E> {
                 continue;
             };
 
-            // The alarm names the first chain that is reported, which must have the whole history.
+            // The alarm names the first chain that is reported, which must have the whole lost
+            // history. So after a rollback only its last chain is reported, and a later restore
+            // that has run for longer takes a chain's place.
             if cause != ForkCause::Rollback || heads.contains(&lineage.chain) {
                 let continued =
                     later_chain.filter(|later| later.last_time_ms > lineage.chain.last_time_ms);
@@ -629,13 +641,15 @@ impl<E: Environment> Writer<E> {
             let caught_up_at = lock(&self.progress).caught_up_at;
             let needed = lock(&self.progress).needed;
 
-            // Stop at what was needed when the round began, so that it ends under load too.
+            // Store the log up to the index that was needed when the round began, so that the round
+            // ends under load too.
             let mut result = Ok(());
             while result.is_ok() && self.has_unstored() && lock(&self.progress).stored < needed {
                 result = self.put_segment(chain, writer).await;
             }
 
-            // All writes from before `caught_up_at` can now be restored.
+            // At `caught_up_at`, this writer had received the whole log. So all writes from before
+            // then can now be restored.
             if result.is_ok() && lock(&self.progress).is_restorable && caught_up_at.is_some() {
                 let mut report = lock(&self.report);
                 // The first progress after a stall may end an alarm, so report it at once.
@@ -714,6 +728,7 @@ impl<E: Environment> Writer<E> {
         let chain = Chain::read(&self.store, name).await?;
         let (end, end_ms) = chain.unbroken;
         let damage = match chain.bases.last() {
+            // A new chain is still waiting for its first base.
             None if !was_restorable => return Ok((chain, false)),
             None => Some("its bases are missing".to_owned()),
             Some(base) => match base.check_parts(&self.store, name).await {
@@ -731,12 +746,14 @@ impl<E: Environment> Writer<E> {
             return Box::pin(self.list_chain(name)).await;
         }
 
-        // A restore would end at the hole, so the backup lags from that time on.
+        // A restore would end at the hole, so the backup lags from that time on. Without a base,
+        // `end` is 0 and nothing can be restored.
         if end < stored {
             let behind = Duration::from_millis(self.clocks().earliest().saturating_sub(end_ms));
             lock(&self.report).stored_at = Instant::now().checked_sub(behind).filter(|_| end > 0);
         }
 
+        // After damage, the alarm only ends with a new verification.
         let is_restorable = damage.is_none();
         lock(&self.report).has_verdict &= is_restorable;
         lock(&self.progress).is_restorable = is_restorable;
@@ -960,7 +977,9 @@ impl<E: Environment> Writer<E> {
         }
     }
 
-    /// Verifies the newest base. Fails only if that should be tried again.
+    /// Verifies that the newest base (a full backup) can be restored, and reports the verdict. A
+    /// bad base raises an alarm, and starts a repair: a new base is stored. Returns an error only
+    /// if there is no verdict, so that it should be tried again.
     async fn verify(
         &self,
         chain: &Chain,
@@ -973,7 +992,7 @@ impl<E: Environment> Writer<E> {
 
         match self.environment.verify(&chain.name, base_count).await {
             Err(error @ Error::Unavailable(_)) => return Err(error),
-            // The failure stays visible until the next regular verification.
+            // The repair has worked, but its alarm stays until the next regular verification.
             Ok(()) if was_repairing => state.is_repairing = false,
             Ok(()) => {
                 tracing::info!("the base at revision {} is verified", base.revision);
@@ -1019,8 +1038,9 @@ impl<E: Environment> Writer<E> {
         })
     }
 
-    /// Stores the parts of a base that the store lacks, notes them in `added`, and stores their
-    /// list.
+    /// Stores a new base: a member's snapshot in parts, and then the list of those parts. Parts are
+    /// named after their content, so only missing ones are stored. These are noted in `added`. Any
+    /// failure to store is taken as a sign that the store is full.
     async fn put_objects(
         &self,
         cluster: u64,
@@ -1046,12 +1066,16 @@ impl<E: Environment> Writer<E> {
             let chunk =
                 chunk.ok_or_else(|| Error::Unavailable("the base has ended early".to_owned()))?;
             part.extend_from_slice(&chunk.bytes);
+
+            // Only the last chunk has the total size. A part also ends with each file, so that
+            // bases can share the files that have not changed.
             is_complete = chunk.total_bytes > 0;
             let ends_file = chunk.bytes.len() < CHUNK_BYTES;
             let ends_part = is_complete || ends_file || part.len() >= PART_BYTES;
             if part.is_empty() || !ends_part {
                 continue;
             }
+
             if base.bytes == 0 {
                 read_header(&mut base, cluster, &part)?;
             }

@@ -450,6 +450,7 @@ impl Client {
         loop {
             let login = credentials.current();
             let outcome = pipeline.send(call.clone()).await;
+            // Only a refused login is handled here. If it came over an open connection, note which.
             let stale_link = match &outcome {
                 Err(SendError::Refused(problem)) if problem.code == Code::Unauthenticated => None,
                 Ok(CallResponse { result: Err(error), link })
@@ -559,11 +560,13 @@ impl Client {
                 Err(error) if is_unavailable(&error) => error,
                 done => return done,
             };
+            // If only the record store is down, the cluster itself has no outage.
             if error.code() != Some(Code::StoreUnavailable) {
                 self.record_outage(&error.reason());
             }
 
-            // Work that has begun waits out an outage, so each failure moves its deadline.
+            // Work that has begun waits out an outage, so each failure moves its deadline. Other
+            // calls may give up early (`fail_fast`), unless the member is merely slow.
             let was_refused = error.code().is_some();
             let give_up_at = if let Some(remaining) = outage_wait_left(self, began) {
                 until = Instant::now() + remaining.min(pause + self.timeout());
@@ -582,7 +585,9 @@ impl Client {
         }
     }
 
-    /// Makes a call over the pipeline, and retries it under the same request id.
+    /// Makes a call over the shared connection (the pipeline), and retries it until it gets a final
+    /// response or its time is up. Every try has the same request id, so a change is applied once.
+    /// `tries` remembers whether one may have arrived, which decides the kind of error.
     async fn call(&self, plan: CallPlan, path: &'static str, body: Bytes) -> Result<Bytes, Error> {
         if plan.changes {
             check_change(path)?;
@@ -593,7 +598,7 @@ impl Client {
         tries.until += self.await_dns().await;
         self.log_in(tries.until).await?;
         if Instant::now() >= tries.until {
-            // The login has waited out an outage.
+            // The login has waited out an outage, so the call gets its full time again.
             tries =
                 RetryState::new(CallPlan { until: Instant::now() + tries.time_allowed(), ..plan });
         }
@@ -630,6 +635,8 @@ impl Client {
                             continue;
                         }
                     }
+
+                    // Respect the pause that the server asks for.
                     if !self.should_fail_fast() {
                         tries.pause = tries.pause.max(problem.retry_after.unwrap_or_default());
                     }
@@ -637,7 +644,8 @@ impl Client {
                 Ok(Err(SendError::NotSent(reason))) => tries.reason = reason,
                 Ok(Err(SendError::Refused(problem))) => return Err(tries.refused(*problem)),
                 Ok(Err(SendError::Broken(reason))) => tries.lost(reason),
-                // This try has timed out.
+                // This try has timed out. If there was no connection all along, it cannot have been
+                // sent. Otherwise its outcome is unknown, and the connection may be dead.
                 Err(_) => {
                     if self.inner.pipeline.was_disconnected_since(epoch) {
                         tries.not_sent(&self.connect_timeout_reason());
@@ -652,7 +660,8 @@ impl Client {
                 }
             }
 
-            // Pause before the next try, if there is time for one.
+            // Pause before the next try, if there is time for one. A refusal because of the record
+            // store is not an outage of the cluster.
             if tries.store_refusal.is_none() {
                 self.record_outage(&tries.reason);
             }
@@ -660,7 +669,8 @@ impl Client {
                 return Err(tries.failed());
             }
             sleep(tries.next_pause()).await;
-            // The process may have been frozen during the pause.
+            // The process may have been frozen during the pause, until the server forgot the
+            // request id or the caller lost its lock.
             if !tries.may_resend(BootTime::now()) || is_write_after_lost_lock(path) {
                 return Err(tries.failed());
             }
@@ -693,6 +703,8 @@ impl Client {
 
     /// Sends a call that needs the record store to each member, until one can serve it. Moving the
     /// pipeline instead would break all other calls again and again while the store is down.
+    ///
+    /// Returns the call's final result, or `None` if the caller should keep retrying.
     async fn try_beside_pipeline(
         &self,
         call: &Call,
@@ -892,6 +904,7 @@ impl Client {
             return self.first_response(attempt).await;
         }
 
+        // The request's type is not known here, so borrow the plan of another change.
         let plan = CallPlan {
             name: path,
             sent_once: id.is_none(),

@@ -198,7 +198,8 @@ impl CredentialsInner {
         }
     }
 
-    /// Returns a token with its TTL, or `None` if access control is off.
+    /// Logs in at the first member that responds. Returns a token with its TTL, or `None` if access
+    /// control is off. If members are busy or have no quorum, it pauses and asks them all again.
     async fn log_in(&self) -> Result<Option<(AsciiMetadataValue, Duration)>, Error> {
         let (request, auth_token) = match &self.user {
             Some((name, password)) => (
@@ -253,6 +254,7 @@ impl CredentialsInner {
                         return Ok(None);
                     }
                     Some(_) => return Err(last_error),
+                    // This member has not responded, so try the next.
                     None => {}
                 }
             }

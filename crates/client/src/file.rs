@@ -125,6 +125,7 @@ fn copy_access(old_path: &Path, new: &File) -> io::Result<()> {
     let has_group = fchown(new, None, Some(old.gid())).is_ok();
     let mode = match (has_owner, has_group) {
         (true, true) => old.mode() & 0o7777,
+        // Under another owner, the setuid, setgid and sticky bits are dropped.
         (false, true) => old.mode() & 0o777,
         // The file keeps this process's group, which gets only the permissions that all users had.
         (_, false) => (old.mode() & 0o707) | ((old.mode() & 0o007) << 3),

@@ -671,6 +671,7 @@ impl Rejection {
     /// Builds the problem+json response.
     #[must_use]
     pub fn into_response<B: From<Bytes>>(self) -> Response<B> {
+        // A kind such as `guard:fenced` names its own family of problem types.
         let family = if self.kind.contains(':') { "urn:tenure:" } else { PROBLEM_TYPES };
         let mut problem = serde_json::json!({
             "type": format!("{family}{}", self.kind),

@@ -630,7 +630,8 @@ impl Idempotent {
                     attempt.finish(result, ResultKind::Success).await?
                 }
                 Some(Decision::Fail(result)) => attempt.finish(result, ResultKind::Failure).await?,
-                // If the lease has expired meanwhile, another caller may have done the work.
+                // The work has not run, so this attempt will do it. Check its lease first: if that
+                // has expired meanwhile, another caller may have done the work.
                 Some(Decision::Release) => {
                     attempt.heartbeat(None, None).await.and(attempt.check())?
                 }
@@ -641,6 +642,7 @@ impl Idempotent {
 
         match settling.await {
             Ok(Some(decision)) => {
+                // Taking the attempt out of its guard keeps it from being undone.
                 let attempt = unused.0.take();
                 return Ok(if decision == Decision::Release { attempt } else { None });
             }
@@ -687,6 +689,7 @@ impl Idempotent {
             let record = self.get(key).await?;
             let is_unknown = ["needs-reconcile", "abandoned"].contains(&&*record.state);
             if record.attempt != attempt || !is_unknown {
+                // Another caller has decided it meanwhile.
                 return Ok(true);
             }
 
@@ -800,7 +803,8 @@ impl Idempotent {
                 Some(BeginOutcome::Granted(attempt)) => {
                     _ = undo_persistently(|| attempt.nothing_ran()).await
                 }
-                // After a long outage, the server has forgotten the request id, but not the name.
+                // After a long outage, the server has forgotten the request id. It can still cancel
+                // the attempt by the name in `begin.waiter`.
                 _ => cancel().await,
             }
         };
@@ -909,7 +913,8 @@ impl Idempotent {
         started
     }
 
-    /// Starts sending heartbeats for a granted attempt.
+    /// Turns the server's grant into an [`Attempt`], and starts its heartbeats. `sent` is when the
+    /// request was sent: the lease cannot have begun earlier.
     async fn start(
         &self,
         key: &str,
@@ -1046,28 +1051,30 @@ impl Idempotent {
         }
         unused.0 = None;
 
-        // Run the work until it ends, another attempt replaces this one, or the job loses its
-        // lease.
+        // If an unknown outcome can be retried or settled, the work is cancelled when its job loses
+        // the lease. Otherwise no other worker could repeat it, so it is protected from that.
         let may_repeat = self.request.on_unknown() == OnUnknown::Retry || self.request.has_settle;
         let scope = if may_repeat {
             Scope::repeatable_work(&self.client)
         } else {
             Scope::protected_work(&self.client)
         };
+
+        // Run the work until it ends, another attempt replaces this one, or it is cancelled.
         let working =
             AssertUnwindSafe(scope.around(async { work(attempt.clone()).await })).catch_unwind();
-        let outcome = tokio::select! {
+        let ending = tokio::select! {
             biased;
             problem = attempt.superseded() => return Err(Error::Refused(Box::new(problem)).into()),
-            outcome = working => Ok(outcome),
+            outcome_or_panic = working => Ok(outcome_or_panic),
             reason = scope.cancelled() => Err(reason),
         };
-        let outcome = match outcome {
+        let outcome = match ending {
             Ok(Ok(outcome)) => outcome,
             Err(reason) => {
                 attempt.abandon_in_background("the job's lease ran out while the work ran");
-                // `try_join!` would drop protected work beside this run as soon as it sees the
-                // error.
+                // Wait for concurrent runs first. If the caller combines them with `try_join!`,
+                // this error would drop their protected work.
                 run.end_and_await_others().await;
                 return Err(Error::Lost(reason).into());
             }
@@ -1090,6 +1097,7 @@ impl Idempotent {
             crate::testing::crash_if_planned(&self.client, &attempt).boxed().await?;
         }
 
+        // Store a final outcome, free the key for a retry, or mark the outcome as unknown.
         match outcome.map_err(|failure| self.apply_declarations(failure, attempt.number())) {
             Ok(result) => self.store_outcome(attempt, result, ResultKind::Success).await,
             Err(Failure::Final(result)) => {
@@ -1147,6 +1155,8 @@ impl Idempotent {
         };
         let delivery = finish_if_dropped(&self.client, delivering, |rest| rest.map(drop)).await;
         let is_retained = match delivery {
+            // A restore or a deletion has removed the record, but no other attempt has replaced
+            // this one. So its result is the only one, and the caller still gets it.
             Err(Error::Refused(problem))
                 if problem.code == Code::Fenced && !problem.is_superseded() && !self.is_step() =>
             {
@@ -1159,7 +1169,8 @@ impl Idempotent {
             delivery => delivery?,
         };
 
-        // The first attempt of a job must not see more than later ones, or they could branch apart.
+        // If a step's result was not retained, later attempts of the job cannot see it. So this
+        // attempt must not see it either, or they could take different branches.
         let is_withheld = self.is_step() && !is_retained;
         match kind {
             ResultKind::Failure if is_withheld => Err(RunError::failed(result.without_content())),

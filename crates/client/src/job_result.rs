@@ -114,6 +114,7 @@ impl ReadJobResult<'_> {
         let v1::Job { id, state, reason, mut attempts, result, result_bytes, .. } = job;
 
         let (code, message) = match &*state {
+            // A job that is done only has a reason if its result was not kept.
             "done" if reason.is_empty() => return Ok(either(result, result_bytes)),
             "done" => (Code::ResultNotRetained, format!("job {id} is done, but {reason}")),
             "dead" | "cancelled" => {

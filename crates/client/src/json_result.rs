@@ -73,9 +73,11 @@ impl Idempotent {
         let RunOutcome { result, replayed, unconfirmed } = self.run(key, store).await?;
         let result = match fresh_value {
             Some(value) => value,
+            // The work was skipped, which only a type that can be empty may hide.
             None if unconfirmed => {
                 T::deserialize(Value::Null).map_err(|_| RunError::Unconfirmed)?
             }
+            // The step was declared done without a value. Only a type such as `()` needs none.
             None if !result.has_value() && size_of::<T>() > 0 => {
                 return Err(RunError::missing_value());
             }

@@ -141,7 +141,7 @@ impl Client {
                 done => return done.map(|reply| reply.revision),
             }
 
-            // A random pause that grows with each try spreads out the competing callers.
+            // A random pause of up to 10 ms per try so far spreads out the competing callers.
             sleep(Duration::from_millis(tries * u64::from(jitter()) / 25)).await;
         }
         Ok(current.map_or(0, |record| record.mod_revision))

@@ -65,6 +65,7 @@ fn misprinted_value_in(key: &str) -> Option<String> {
     };
     let previous_words = [""].iter().chain(&words);
     let missing = previous_words.zip(&words).find(is_missing).map(|(_, word)| *word);
+    // `<nil>` and `%!` are what Go prints for a missing value.
     if let Some(missing) = missing.or_else(|| contains(&["<nil>", "%!"])) {
         return refuse(
             &format!("`{missing}`"),

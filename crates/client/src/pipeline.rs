@@ -341,7 +341,7 @@ impl Dispatcher {
     /// Tries each endpoint once, starting with the last endpoint that worked.
     async fn connect(&mut self) -> Result<Link, SendError> {
         // The endpoints may belong to different clusters, so choose one before the first
-        // connection.
+        // connection. The id is 0 until then.
         let mut cluster = self.info.cluster.load(Ordering::Relaxed);
         if cluster == 0 && self.remotes.len() > 1 {
             let choice =
@@ -407,6 +407,7 @@ impl Dispatcher {
             }
 
             // Write the next message, take more commands, or read responses, whichever is ready.
+            // Calls that wait at the server, as for a lock, do not count towards the limit.
             let has_capacity = state.open.len() - state.waits < OPEN_MAX;
             tokio::select! {
                 // If the request stream is closed, the response stream reports the reason, which
@@ -432,6 +433,7 @@ impl Dispatcher {
                     }
                 }
                 message = link.replies.message() => match message {
+                    // Learn the member's cluster first, if it had none when the connection opened.
                     Ok(Some(replies)) => match self.identify(&mut link.identity).await {
                         Ok(()) => state.receive(replies),
                         Err(reason) => break reason,
@@ -445,6 +447,7 @@ impl Dispatcher {
             }
         };
 
+        // Fail the open calls, and let the next connection try another endpoint.
         tracing::debug!(link = self.links, reason, "connection given up");
         self.next += 1;
         state.fail(&reason, denial);
@@ -481,8 +484,9 @@ impl ConnectionState {
     /// Processes commands. Returns an error if a command requires closing the connection. Calls
     /// that arrived together with that command stay in the list, and use the next connection.
     fn handle_commands(&mut self, commands: &mut Vec<Command>) -> Result<(), String> {
-        // A complaint is out of date if a response has arrived since, or if it is about an earlier
-        // connection.
+        // Callers ask to close the connection after a timeout (`Suspect`) or a refusal
+        // (`Disconnect`). That is out of date if a response has arrived since, or if it is about an
+        // earlier connection.
         let reason = commands.iter().find_map(|command| match command {
             Command::Suspect(sent) if self.last_reply < *sent => Some("no response in time"),
             Command::Disconnect(link) if *link == self.link => Some("the member cannot serve"),

@@ -744,8 +744,8 @@ impl JobAction {
         chain(error).find_map(Self::of_error)
     }
 
-    /// The action that this error calls for, apart from its sources, or `None` for an ordinary
-    /// error.
+    /// What happens to a job whose handler has returned this error. The error's sources are not
+    /// considered. Returns `None` for an ordinary error, which calls for no special action.
     fn of_error(error: &(dyn std::error::Error + 'static)) -> Option<Self> {
         if error.is::<Handover>() {
             return Some(Self::PutBack);
@@ -758,6 +758,7 @@ impl JobAction {
         }
 
         match error.downcast_ref() {
+            // The failure is stored, so every retry would get it again.
             Some(RunError::Failed(_)) => return Some(Self::Reject),
             Some(RunError::AttemptEnded(cause)) => {
                 return Some(Self::of_step(cause).unwrap_or(Self::Retry(None)));
@@ -765,8 +766,9 @@ impl JobAction {
             _ => {}
         }
 
-        // A release restarts the handler without using an attempt. Only a handler with steps is
-        // written for that.
+        // The server's refusals only count if a step got them. Most of them release the job, which
+        // restarts the handler without using an attempt, and only a handler with steps expects
+        // that.
         let problem = error.downcast_ref::<Error>()?.problem()?;
         if !problem.facts.contains_key("step") {
             return None;

@@ -342,6 +342,7 @@ impl RegisterInstance<'_> {
     /// Registers the instance, and starts the task that keeps it registered.
     async fn run(self) -> Result<Registration, Error> {
         let Self { client, mut request } = self;
+        // Without a session or a check, nothing would notice that the instance has died.
         if request.session == 0 && request.check.is_none() {
             request.check = Some(ServiceCheck::ttl(TTL_DEFAULT).0);
         }
@@ -364,7 +365,8 @@ impl RegisterInstance<'_> {
             pending_request: Mutex::new(None),
         });
 
-        // A registration with only a session needs no heartbeats.
+        // A TTL needs heartbeats. With another check, the task only verifies that the registration
+        // still exists. A registration with only a session needs no task.
         let interval = match ttl {
             Some(ttl) => Some(ttl / 3),
             None if core.request.check.is_some() => Some(CHECK_EVERY),
@@ -565,6 +567,9 @@ impl RegistrationCore {
 
         let plan = self.client.plan::<v1::ServiceRegisterRequest>();
         let result = self.client.change_as(&id, plan, self.request.clone()).await;
+
+        // After a repeat, only a refusal that the server made by the request id settles the earlier
+        // tries too.
         let is_outcome_known = match &result {
             Ok(_) => true,
             Err(error) if is_first => error.outcome() == Outcome::NotApplied,

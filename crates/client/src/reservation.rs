@@ -246,7 +246,8 @@ impl<'a> Reserve<'a> {
         let reservation =
             Reservation { hold, key, resolved, is_confirmed: resolved, renewals, open_in_scope };
 
-        // If the call has waited out an outage, that deadline is far too early.
+        // Inside begun work, such as a job, the call may have waited out an outage. A deadline that
+        // counts from the first try is then far too early, so extend the hold to get a new one.
         let length = Duration::from_millis(reservation.hold.grant.hold_ms);
         if !resolved && Scope::of_call().is_some() && deadline.since(BootTime::now()) < length / 2 {
             reservation.hold.extend(length).await?;

@@ -77,6 +77,8 @@ impl Delivery {
         handler: impl Future<Output = Result<(), JobFailure>>,
     ) -> Result<(), JobFailure> {
         let outcome = self.steps.scope.around(handler).await;
+
+        // A handler that succeeds while a step is still running has guessed that step's outcome.
         let had_to_stop =
             self.steps.scope.check().is_err() || self.has_seen_stop.load(Ordering::Relaxed);
         let has_guessed =
@@ -97,7 +99,8 @@ impl Delivery {
             return Err(failure.clone());
         }
 
-        // A handler that fails drops its other steps, so its own error comes first.
+        // A handler that fails drops its running steps, so its own error comes before theirs. If a
+        // step's stored failure ends the job, add a hint on how to continue.
         if let Err(failure) = &outcome {
             if let Some(step) = failed_step(failure)
                 && failure.action == JobAction::Reject
@@ -109,6 +112,7 @@ impl Delivery {
             }
         }
 
+        // A step that was dropped halfway overrides a success, or an explicit choice like a snooze.
         match &progress.dropped {
             Some(step) => {
                 Err(JobFailure::retry(format!("the step `{step}` was cancelled while it ran")))
@@ -257,20 +261,24 @@ impl JobStep<'_> {
             && !self.job.steps.scope.has_open_hold()
     }
 
-    /// Runs the step, and ends the attempt unless that gives a stored outcome.
+    /// Runs this step, and records its progress in the job. A value or a declared failure is
+    /// stored, and returned to the handler. Any other error ends the job's attempt.
     async fn track<T>(
         &self,
         run: impl Future<Output = Result<RunOutcome<T>, RunError>>,
     ) -> Result<T, RunError> {
         let steps = &self.job.steps;
         let scope = self.job.scope_of_caller();
-        if scope.is_same(&steps.scope) && self.is_handover_due() {
-            // Steps that overlap would otherwise never leave a moment for the handover.
+        let is_top_level = scope.is_same(&steps.scope);
+
+        // A stopping worker hands the job over to another one between two steps. Wait for the
+        // running steps, because overlapping ones would never leave a moment for that.
+        if is_top_level && self.is_handover_due() {
             scope.wait_until_idle().await;
         }
         scope.check().map_err(|ended| RunError::AttemptEnded(Arc::new(ended.into())))?;
 
-        // A stopping worker hands the job over instead of beginning another step.
+        // Claim the step's name, and run the step unless the handover can happen now.
         let mut running = RunningStep::new(steps, &scope, &self.name);
         let outcome = match steps.claim(&self.name) {
             Ok(()) if steps.scope.runs_in_progress() == 0 && self.is_handover_due() => {
@@ -287,13 +295,15 @@ impl JobStep<'_> {
         match outcome {
             Ok(outcome) => Ok(outcome.result),
             Err(RunError::Failed(mut failure)) => {
-                // `try_join!` would drop the other steps, in every attempt, so the job could never
-                // get past this failure. A nested step would wait for the step around it.
+                // Let the other steps finish first. A handler's `try_join!` would drop them on this
+                // error, in every attempt, so the job could never get past it. A nested step cannot
+                // wait, because the step around it is one of them.
                 drop(running);
-                if scope.is_same(&steps.scope) {
+                if is_top_level {
                     let _ = tokio::time::timeout(FAILURE_WAIT, steps.wait_until_idle()).await;
                 }
 
+                // Note how many steps had begun by now, for the hint to the operator.
                 steps.progress.send_modify(|progress| {
                     progress.failed.insert(self.name.clone(), progress.used_names.len());
                 });
@@ -307,7 +317,8 @@ impl JobStep<'_> {
         }
     }
 
-    /// Remembers why the attempt has ended, and returns the error for the handler.
+    /// Records this step's error as the reason why the job's attempt has ended, and returns the
+    /// error for the handler.
     fn record_error(&self, mut error: RunError) -> RunError {
         if let RunError::Service(Error::Refused(problem)) = &mut error {
             problem.facts.insert("step".to_owned(), self.name.clone());
@@ -326,6 +337,7 @@ impl JobStep<'_> {
                 self.job.id()
             ));
         } else if failure.action == JobAction::Reject {
+            // The step has run, but its result is not available.
             failure = failure.with_hint(format!(
                 "supply it with `tenure once reconcile {} complete --body VALUE`, \
                  and continue with `tenure job retry {}`",

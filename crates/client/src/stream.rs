@@ -155,7 +155,7 @@ impl<Q: ResumableRequest> ResumableStream<Q> {
         // Drop the stream, so that the next call opens a new one.
         tracing::debug!(method = Q::PATH, reason, "stream lost");
         if self.tries > 0 {
-            // The member opened the stream, and then sent nothing.
+            // Any message resets `tries`, so the member has opened the stream and sent nothing.
             self.client.record_outage(&reason);
         }
         self.responses = None;
@@ -176,6 +176,7 @@ impl<Q: ResumableRequest> ResumableStream<Q> {
 
         let mut reason = String::new();
         for (number, (remote, channel)) in members {
+            // Open the stream, and check at the same time that the member serves our cluster.
             let request = self.request.clone();
             let auth_token = self.login.auth_token.clone();
             let opening = async {

@@ -84,11 +84,12 @@ use http::{Method, Request, Response, StatusCode, request::Parts};
 use http_body::Body;
 use http_body_util::{BodyExt as _, Full};
 use tenure_wire::tenure::v1::OnUnknown;
+use tokio::sync::oneshot;
 use tower_layer::Layer;
 use tower_service::Service;
 use tracing::Instrument as _;
 
-use self::cors::CorsCache;
+use self::cors::{CorsCache, CorsEntry};
 pub use self::response::ResponseBody;
 use self::response::{BoxBody, Recorder, boxed};
 use crate::client::Client;
@@ -313,6 +314,8 @@ where
         self.inner.poll_ready(context)
     }
 
+    /// Serves one request. With an idempotency key, the service runs once, and retries get its
+    /// stored response.
     fn call(&mut self, request: Request<B>) -> Self::Future {
         // Call the service instance that `poll_ready` was called on, and leave the clone in its
         // place.
@@ -353,38 +356,9 @@ where
                 not_stored_headers: settings.not_stored_headers.clone(),
             };
 
-            // Call the service and record its response, unless another attempt replaces this one.
             let scope = Scope::request(&settings.records.client);
-            let work = async move {
-                let call =
-                    async move { inner.call(Request::from_parts(parts, B::from(body))).await };
-                let call = AssertUnwindSafe(scope.around(call));
-                let outcome = tokio::select! {
-                    _ = recorder.attempt.superseded() => None,
-                    outcome = call.catch_unwind() => {
-                        Some(outcome.map(|result| result.map(|response| response.map(boxed))))
-                    }
-                };
-                match outcome {
-                    Some(Ok(Ok(response))) => {
-                        cors.learn(response.headers());
-                        Ok(recorder.record(response).await)
-                    }
-                    Some(Ok(Err(error))) => {
-                        recorder.unknown("the service returned an error").await;
-                        Err(error)
-                    }
-                    Some(Err(panic)) => {
-                        recorder.unknown("the service panicked").await;
-                        resume_unwind(panic)
-                    }
-                    None => {
-                        let mut response = refuse(Rejection::superseded());
-                        cors.apply(response.headers_mut());
-                        Ok((response, None))
-                    }
-                }
-            };
+            let call = async move { inner.call(Request::from_parts(parts, B::from(body))).await };
+            let work = call_and_record(call, scope, recorder, cors);
 
             // The work continues if the client disconnects. Its logs still belong to the request.
             let (response, on_discard) = match tokio::spawn(work.in_current_span()).await {
@@ -394,6 +368,46 @@ where
             };
             Ok(response.map(|body| ResponseBody::new(body, on_discard)))
         })
+    }
+}
+
+/// Awaits the service's `call`, and records its response, unless another attempt replaces this one.
+/// After an error or a panic, the outcome is unknown. Returns what [`Recorder::record`] does.
+async fn call_and_record<R, E>(
+    call: impl Future<Output = Result<Response<R>, E>>,
+    scope: Scope,
+    recorder: Recorder,
+    cors: CorsEntry,
+) -> Result<(Response<BoxBody>, Option<oneshot::Sender<()>>), E>
+where
+    R: Body<Data = Bytes> + Send + 'static,
+    R::Error: Into<BoxError>,
+{
+    let call = AssertUnwindSafe(scope.around(call));
+    let outcome = tokio::select! {
+        _ = recorder.attempt.superseded() => {
+            let mut response = refuse(Rejection::superseded());
+            cors.apply(response.headers_mut());
+            return Ok((response, None));
+        }
+        outcome = call.catch_unwind() => {
+            outcome.map(|result| result.map(|response| response.map(boxed)))
+        }
+    };
+
+    match outcome {
+        Ok(Ok(response)) => {
+            cors.learn(response.headers());
+            Ok(recorder.record(response).await)
+        }
+        Ok(Err(error)) => {
+            recorder.unknown("the service returned an error").await;
+            Err(error)
+        }
+        Err(panic) => {
+            recorder.unknown("the service panicked").await;
+            resume_unwind(panic)
+        }
     }
 }
 

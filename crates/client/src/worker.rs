@@ -285,9 +285,11 @@ impl Work {
         // Also stop if the sender was dropped, because nothing could stop the worker any more.
         while stopped.borrow().is_none() && stopped.has_changed().is_ok() {
             receive.request.sequence += 1;
-            // The server prefers the first queue.
+            // The server prefers the first queue, so the queues take turns.
             receive.request.queues.rotate_left(1);
-            // After two timeouts, the cluster or the network may just be slow.
+
+            // The response may be `slack` later than the end of the server's wait. After two
+            // timeouts, allow more: the cluster or the network may just be slow.
             let slack = if timeouts < 2 {
                 RECEIVE_SLACK
             } else {
@@ -303,7 +305,7 @@ impl Work {
             let received = tokio::select! {
                 biased;
                 received = self.next(call, &receive.request.receiver, &mut stopped) => received,
-                // The call may hang on a silent connection, with the ack in it.
+                // Keep the finished job's lease, because the call with its ack may hang.
                 Some(never) = OptionFuture::from(finished.as_deref().map(keep_alive)) => never,
             };
 
@@ -313,6 +315,7 @@ impl Work {
                     let queue = &self.queue.name;
                     tracing::debug!(queue, %error, "a call of a worker has failed");
                     if due.elapsed() >= slack {
+                        // The call has timed out, so its connection may be dead.
                         timeouts += 1;
                         self.queue.client.suspect(due);
                     }
@@ -361,9 +364,15 @@ impl Work {
             stats.finished(is_acked);
         }
 
-        let v1::ReceiveRequest { receiver, sequence, last_received, .. } = receive.request;
+        self.cancel_unanswered(receive.request).await;
+        Ok(stats)
+    }
+
+    /// Cancels a loop's last receive call if it got no response, because it may have been given a
+    /// job.
+    async fn cancel_unanswered(&self, last_request: v1::ReceiveRequest) {
+        let v1::ReceiveRequest { receiver, sequence, last_received, .. } = last_request;
         if last_received < sequence {
-            // The last call got no response, but it may have been given a job.
             let cancel = v1::QueueCancelWaitRequest {
                 receiver,
                 sequence: sequence + 1,
@@ -372,7 +381,6 @@ impl Work {
             };
             let _ = timeout(self.cancel_limit(), self.queue.client.change(cancel)).await;
         }
-        Ok(stats)
     }
 
     /// Runs a job, or puts it back if the worker is stopping. Returns `true` if the job is done,
@@ -412,6 +420,7 @@ impl Work {
                 stats.lost += 1;
                 self.nack(job, &JobFailure::retry("cancelled"), stopped).await;
             }
+            // Another delivery has replaced this one, so the server would refuse a report.
             JobOutcome::Fenced => stats.lost += 1,
             JobOutcome::Lost => {
                 stats.lost += 1;
@@ -558,7 +567,9 @@ impl Work {
         JobOutcome::TimedOut(JobFailure::retry(format!("the attempt timed out after {limit:?}")))
     }
 
-    /// Runs the handler, and sends heartbeats meanwhile.
+    /// Runs the handler in its own task, and sends heartbeats meanwhile. Ends the handler early if
+    /// the delivery is lost, the job is cancelled, or its time limit or the worker's grace period
+    /// is over.
     async fn run_job(
         &self,
         job: &Arc<Delivery>,
@@ -581,13 +592,15 @@ impl Work {
             () = out_of_time(stopped) => JobOutcome::OutOfGrace,
         };
 
-        // After the deadline, a handler with a `stop_time` allowance may still succeed.
+        // If the delivery's deadline has already passed, a handler still gets its `stop_time` to
+        // wind down, and may succeed in it. Check that before a refusal ends the lease.
         let gets_stop_time = !job.lease.is_valid() && !self.stop_time.is_zero();
         if matches!(outcome, JobOutcome::Fenced) {
             job.lease.end(LostReason::EndedByServer);
         }
 
-        // The job may belong to another worker by now, so tell the handler's task to give up.
+        // The job may belong to another worker by now, so tell the handler's task to give up. It
+        // polls the handler once more. If it blocks until a time limit, it is left behind.
         if matches!(outcome, JobOutcome::Lost | JobOutcome::Fenced) && !gets_stop_time {
             // If the process was paused, whatever the handler awaits may be ready too. Let the
             // runtime notice that first.
@@ -613,7 +626,19 @@ impl Work {
             return outcome;
         }
 
-        // Otherwise ask the handler to stop, and give it `stop_time` to do so.
+        self.stop_handler(job, running, outcome).await
+    }
+
+    /// Stops a running handler in three stages: asks it, aborts it, and finally stops waiting for
+    /// it. Returns `outcome`, the reason for the stop, unless the handler still decides the job
+    /// itself.
+    async fn stop_handler(
+        &self,
+        job: &Arc<Delivery>,
+        mut running: AbortOnDropHandle<Result<(), JobFailure>>,
+        outcome: JobOutcome,
+    ) -> JobOutcome {
+        // Ask the handler to stop, and give it `stop_time` to do so.
         let is_timeout = matches!(outcome, JobOutcome::TimedOut(_));
         job.stopping.store(true, Ordering::Relaxed);
         let stopping = tokio::select! {
@@ -625,7 +650,8 @@ impl Work {
         }
 
         // An aborted handler runs until its next `.await`. Wait for that, so that no other worker
-        // gets the job earlier.
+        // gets the job earlier. After a timeout, the wait is short and the lease is renewed
+        // meanwhile. Otherwise it lasts for the rest of the lease, if there is any.
         running.abort();
         let lease_left = job.deadline().since(BootTime::now());
         let limit = if is_timeout || lease_left.is_zero() { ABANDON_AFTER } else { lease_left };

@@ -165,31 +165,44 @@ type BeginResult = Result<BeginOutcome, Error>;
 
 /// How the application's response reaches the client.
 enum Delivery {
-    /// Nothing has been sent yet.
-    Held(oneshot::Sender<Response<ResponseBody>>),
+    /// Nothing has been sent yet. `frames` has the body.
+    Held { reply: oneshot::Sender<Response<ResponseBody>>, frames: VecDeque<Frame<Bytes>> },
     /// The head has been sent, and the body is on its way.
     Streaming(Relay),
 }
 
+/// A response body that the gate has read, but whose end the client has not seen yet.
+struct ReceivedBody {
+    /// The copy of the body for the idempotency record.
+    copy: BodySink,
+    trailers: HeaderMap,
+    /// An error if the body broke off.
+    completion: Result<(), hyper::Error>,
+    delivery: Delivery,
+}
+
 impl GateState {
-    /// Reads the whole request, and determines its idempotency key, its caller and its records. If
-    /// it has no key, the inner `Err` returns the request.
+    /// Reads the whole request, and determines its idempotency key, its caller and its records.
+    /// `header_key` is the key from the headers, if they have one.
+    ///
+    /// A request that turns out to have no key is handed back as `Ok(Err(..))`, to be forwarded.
+    /// `Err` is the response that refuses the request.
     pub(crate) async fn read(
         &self,
         route: &Arc<Route>,
         mut parts: Parts,
         body: Incoming,
-        key: Option<String>,
+        header_key: Option<String>,
         fence: Option<(String, u64)>,
     ) -> Result<Result<KeyedRequest, (Parts, BufferedBody)>, Response<ResponseBody>> {
         let body = self.body(body, route.max_body).await.map_err(Rejection::into_response)?;
         let (text, memory_permit) = self
-            .text(route, &parts, &body)
+            .load_for_fingerprint(route, &parts, &body)
             .await
             .map_err(|error| spool_full(&error).into_response())?;
 
         // Unless a header had the key, the body may have it.
-        let key = match (&route.key, key) {
+        let key = match (&route.key, header_key) {
             (_, Some(key)) => key,
             (KeyLocation::Body(pointer), None) => {
                 match key_in_body(&parts, &text, pointer)
@@ -219,6 +232,7 @@ impl GateState {
         let is_event = route.profile == config::Profile::Webhook;
         let address = if is_event { compared_uri } else { path.to_owned() };
         let content = if is_event {
+            // All events get the fingerprint of an empty request, so that only their keys count.
             fingerprint(&Request::new(()).into_parts().0, &[], &Bytes::new(), &[])
         } else if memory_permit.is_some() {
             // The body is large, so this takes a while.
@@ -236,7 +250,9 @@ impl GateState {
             }
             _ => Caller::of(route, &parts.headers, &query_credentials),
         };
-        // Event ids may be short, because a single provider chooses all of them.
+
+        // All guests share their keys, so these must be hard to guess. Event ids may be short,
+        // because a single provider chooses all of them.
         if caller.name.as_deref() == Some(GUEST) && !is_event {
             check_guest_key(&key).map_err(|reason| Rejection::malformed(reason).into_response())?;
         }
@@ -281,8 +297,12 @@ impl GateState {
         Ok(Caller::named(&name))
     }
 
-    /// The main record of a request, and its second record if it needs one. The module header
-    /// explains which record detects what.
+    /// Chooses the idempotency records of a request. The main record stores the response. The
+    /// second one only marks the key as used, to detect a repeat that would get another main
+    /// record.
+    ///
+    /// Each record is in the scope of an owner: the caller's name, the caller's opaque token, or
+    /// the request's content. `address` is the request's path, with the query for a webhook.
     fn records_for(
         &self,
         route: &Route,
@@ -302,13 +322,15 @@ impl GateState {
         let (main_scope, second) = match &caller.name {
             // This route identifies every caller by a stable name, so one record is enough.
             Some(name) if route.names_callers() => (scope(name), None),
-            // The retry may come with an opaque token, so mark the record that it would use.
+            // The retry may come with an opaque token, so mark the record that it would use. All
+            // named callers may share that mark, but a guest's differs from theirs.
             Some(name) => {
                 let fingerprint =
                     if name == GUEST { with_proof(content, caller, key) } else { content.clone() };
                 (scope(name), Some(second_record(&content_owner, fingerprint, route.retention)))
             }
-            // An opaque token may change before the retry, so the content owns the main record.
+            // An opaque token may change before the retry, so the content owns the main record. The
+            // second one detects that this token reuses the key for other content.
             None => {
                 let token_owner = format!("token {}", hex(&caller.proof));
                 let second = second_record(&token_owner, content.clone(), route.key_retention);
@@ -405,7 +427,7 @@ impl GateState {
 
     /// Loads a body into memory for fingerprinting, and returns it with a permit for that memory.
     /// For a very large body, returns its digest instead.
-    async fn text(
+    async fn load_for_fingerprint(
         &self,
         route: &Route,
         parts: &Parts,
@@ -415,7 +437,8 @@ impl GateState {
             return Ok((body.clone(), None));
         }
 
-        // A multipart form has a new boundary in each retry, so its digest would differ.
+        // A digest is not enough if the key is in the body, or for a multipart form, which has a
+        // new boundary in each retry.
         let is_form = parts
             .headers
             .get(CONTENT_TYPE)
@@ -433,7 +456,7 @@ impl GateState {
         }
 
         // Parsed JSON needs several times the size of its text, so reserve four times as much.
-        let kib = (body.len() >> 8).min(READING_KIB_MAX as u64) as u32;
+        let kib = (body.len() / (1024 / 4)).min(READING_KIB_MAX as u64) as u32;
         let permit = self.reading.acquire_many(kib).await.expect("the semaphore is never closed");
         Ok((body.bytes()?, Some(permit)))
     }
@@ -470,13 +493,16 @@ impl GateState {
         }
     }
 
-    /// Begins an attempt. If the request must not run, returns its response.
+    /// Begins an attempt on the key's main record, and on the second record, which detects a repeat
+    /// with other credentials. If the request must not run, `Err` has the stored response or a
+    /// refusal.
     async fn begin(&self, keyed: &KeyedRequest) -> Result<Run, Response<ResponseBody>> {
         let newest_token = self.tokens.newest();
         let draining = self.draining.subscribe();
-        let mut records = keyed.records.clone();
         let (outcome, second_outcome) = self.begin_both(keyed, &draining).await;
 
+        // The second record is granted to this request, was finished by an earlier one, or objects.
+        // It only marks the key as used, so it does not matter if its result is gone.
         let mut second = None;
         let mut second_age = None;
         let mut second_error = None;
@@ -500,14 +526,35 @@ impl GateState {
                 let run = Run { attempt, second: None, shared: None, draining };
                 run.end(AttemptEnd::NothingRan).await;
             }
+
+            // A named caller's second record is found by content, so only the credentials can
+            // differ.
             let is_same_request = has_name && error.code() == Some(Code::Mismatch);
             let refusal =
                 if is_same_request { caller_unsure(keyed) } else { Rejection::of(&error) };
             return Err(self.refuse(refusal));
         }
 
-        // Each round either returns, or removes one reason why the attempt was not granted. A
-        // record may also disappear between two calls.
+        self.resolve_begin(keyed, newest_token, draining, outcome, second, second_age).await
+    }
+
+    /// Turns the `outcome` of beginning the key's main record into a run, or else into the client's
+    /// response (`Err`). It begins again if the obstacle can be removed: by waiting for a running
+    /// attempt, by settling an unknown outcome, or by checking the caller's new credentials.
+    ///
+    /// `newest_token` is the newest token that the gate had seen before `outcome`. The second
+    /// record only marks the key as used: `second` is this request's attempt on it, and
+    /// `second_age` is the time since an earlier request finished it.
+    async fn resolve_begin(
+        &self,
+        keyed: &KeyedRequest,
+        newest_token: u64,
+        draining: watch::Receiver<bool>,
+        outcome: BeginResult,
+        second: Option<Attempt>,
+        second_age: Option<Duration>,
+    ) -> Result<Run, Response<ResponseBody>> {
+        let mut records = keyed.records.clone();
         let mut first_outcome = Some(outcome);
         let mut has_passed_check = false;
         let mut has_waited = keyed.route.wait().is_zero();
@@ -522,6 +569,7 @@ impl GateState {
                         .settle_after_restore(keyed, &records, &attempt, second.as_ref())
                         .await?;
                     if !must_run {
+                        // The hook has stored a result, which the next round replays.
                         continue;
                     }
 
@@ -559,6 +607,8 @@ impl GateState {
                     } else {
                         finish_second(second.as_ref()).await;
                     }
+
+                    // The application may have revoked the caller's access since the first request.
                     if keyed.route.check.is_some() && !has_passed_check {
                         Box::pin(self.check(&keyed.route, &keyed.parts)).await?;
                     }
@@ -572,6 +622,7 @@ impl GateState {
                     let refusal = match is_settled {
                         Some(true) => continue,
                         Some(false) => self.unknown_outcome(keyed, &error),
+                        // The hook has failed, so a later retry may still get a decision.
                         None => self.unknown_outcome(keyed, &error).until_settled(),
                     };
                     return Err(self.refuse(refusal));
@@ -580,8 +631,12 @@ impl GateState {
                 // The key was used with other content, or with other credentials.
                 Err(error) if error.code() == Some(Code::Mismatch) => {
                     let Some(stored) = self.stored_fingerprint(&records, &keyed.key).await? else {
+                        // The record has just disappeared, so the key is free.
                         continue;
                     };
+
+                    // A fingerprint has the digests of the content and the credentials, in either
+                    // order.
                     let content = &keyed.content.digest;
                     let is_same_content =
                         stored.digest.starts_with(content) || stored.digest.ends_with(content);
@@ -592,7 +647,10 @@ impl GateState {
 
                     // A named caller may use its record if the application accepts the new
                     // credentials.
-                    if !has_name || keyed.route.check.is_none() || has_passed_check {
+                    if keyed.caller.name.is_none()
+                        || keyed.route.check.is_none()
+                        || has_passed_check
+                    {
                         return Err(self.refuse(caller_unsure(keyed)));
                     }
                     Box::pin(self.check(&keyed.route, &keyed.parts)).await?;
@@ -781,7 +839,7 @@ impl GateState {
     }
 
     /// Ends the attempt according to the application's response, and passes that response on. If it
-    /// is to be stored, the client sees its end only afterwards.
+    /// is to be stored, the client sees its end only afterwards, so that a retry gets the same one.
     async fn store(
         &self,
         keyed: &KeyedRequest,
@@ -790,104 +848,96 @@ impl GateState {
         reply: oneshot::Sender<Response<ResponseBody>>,
     ) {
         // The application may state whether to store its response. Otherwise the status decides.
-        let (mut parts, mut body) = response.into_parts();
-        let stated = take_outcome_header(&mut parts.headers);
+        let route = &keyed.route;
+        let (mut head, body) = response.into_parts();
+        let stated_verdict = take_outcome_header(&mut head.headers);
+        let is_stated = stated_verdict.is_some();
         let verdict_for = |status| {
-            stated.unwrap_or_else(|| {
-                verdict(keyed.route.status_policy(), status, keyed.has_forgery_token)
-            })
+            stated_verdict
+                .unwrap_or_else(|| verdict(route.status_policy(), status, keyed.has_forgery_token))
         };
-        let status = call_status(&parts.headers).unwrap_or(parts.status);
-        let verdict = verdict_for(status);
-        if verdict != Verdict::Store {
-            self.end_without_storing(keyed, &run, verdict, stated.is_some(), status).await;
-            drop(reply.send(Response::from_parts(parts, ResponseBody::App(body))));
+
+        // A response that is not to be stored passes straight through.
+        let head_status = call_status(&head.headers).unwrap_or(head.status);
+        let head_verdict = verdict_for(head_status);
+        if head_verdict != Verdict::Store {
+            self.end_without_storing(keyed, &run, head_verdict, is_stated, head_status).await;
+            drop(reply.send(Response::from_parts(head, ResponseBody::App(body))));
             return;
         }
 
-        let mut head = StoredResult {
-            status: u32::from(parts.status.as_u16()),
-            headers: headers_to_store(&keyed.route, &parts).await,
-            // After a client error or a redirect to the login page, a corrected or authenticated
-            // request may reuse the idempotency key.
-            replaceable: status.is_client_error() || leads_to_login(&parts),
-            ..StoredResult::default()
-        };
-        parts
-            .headers
-            .insert(EXPIRES, http_date(keyed.route.key_retention.max(keyed.route.retention)));
+        let stored_head = head_to_store(route, &head, head_status).await;
+        head.headers.insert(EXPIRES, http_date(route.key_retention.max(route.retention)));
+        let ReceivedBody { copy, trailers, completion, delivery } =
+            self.receive_body(route, &head, body, reply).await;
 
-        // Collect the body and the trailers for the record, as they pass.
-        let mut sink = BodySink::default();
+        // End the attempt. The verdict may change, because gRPC has its status in the trailers.
+        let final_status = call_status(&trailers).unwrap_or(head_status);
+        let final_verdict = verdict_for(final_status);
+        let mut is_superseded = false;
+        if completion.is_err() {
+            self.unknown(keyed, &run, "an incomplete response").await;
+        } else if final_verdict != Verdict::Store {
+            head.headers.remove(EXPIRES);
+            self.end_without_storing(keyed, &run, final_verdict, is_stated, final_status).await;
+        } else {
+            self.metrics.count(Outcome::Executed);
+            let result = complete_result(stored_head, copy, &trailers);
+            is_superseded = run.end(AttemptEnd::Result(result)).await;
+        }
+
+        // Now the client gets the rest, even if storing has timed out. The request has run, and
+        // after an error the client would repeat it.
+        match delivery {
+            Delivery::Streaming(relay) => relay.finish(completion).await,
+            Delivery::Held { reply, frames } => {
+                let _ = reply.send(match completion {
+                    Err(error) => broken_response(route, &error).into_response(),
+                    Ok(()) if is_superseded => Rejection::superseded().into_response(),
+                    Ok(()) => Response::from_parts(
+                        head,
+                        ResponseBody::Buffered { buffered: frames, rest: None },
+                    ),
+                });
+            }
+        }
+    }
+
+    /// Reads the application's response body to its end, and keeps a copy for the record. A short
+    /// response is held back. A slow or large one is streamed to the client through `reply`, except
+    /// for its end.
+    async fn receive_body(
+        &self,
+        route: &Route,
+        head: &http::response::Parts,
+        mut body: UpstreamResponseBody,
+        reply: oneshot::Sender<Response<ResponseBody>>,
+    ) -> ReceivedBody {
+        let mut copy = BodySink::default();
         let mut trailers = HeaderMap::new();
-        let mut keep = |frame: &Frame<Bytes>| {
-            if let Some(data) = frame.data_ref().filter(|_| keyed.route.store == Store::Response) {
-                sink.push(data);
+        let mut copy_frame = |frame: &Frame<Bytes>| {
+            if let Some(data) = frame.data_ref()
+                && route.store == Store::Response
+            {
+                copy.push(data);
             }
             trailers.extend(frame.trailers_ref().cloned().unwrap_or_default());
         };
 
-        // A short response is held back until it is stored. A slow or large one is streamed.
-        let mut held = VecDeque::new();
-        let end = hold_body(&parts.headers, &mut body, &mut held, &mut keep).await;
-        let (end, delivery) = match end {
-            Some(end) => (end, Delivery::Held(reply)),
-            None => {
-                let (mut relay, rest) = Relay::new(&self.spool_dir);
-                let streamed = ResponseBody::Buffered {
-                    buffered: std::mem::take(&mut held),
-                    rest: Some(rest),
-                };
-                let _ = reply.send(Response::from_parts(parts.clone(), streamed));
-                let end = relay.read(&mut body, OnDisconnect::KeepReading, keep).await;
-                (end, Delivery::Streaming(relay))
-            }
-        };
-        drop(body);
-
-        // End the attempt. The verdict may change, because gRPC has its status in the trailers.
-        let status = call_status(&trailers).unwrap_or(status);
-        let verdict = verdict_for(status);
-        let mut is_superseded = false;
-        if end.is_err() {
-            self.unknown(keyed, &run, "an incomplete response").await;
-        } else if verdict != Verdict::Store {
-            parts.headers.remove(EXPIRES);
-            self.end_without_storing(keyed, &run, verdict, stated.is_some(), status).await;
-        } else {
-            self.metrics.count(Outcome::Executed);
-            head.headers.extend(stored_trailers(&trailers));
-            let StoredResult { body, not_retained, .. } = sink.finish();
-            is_superseded =
-                run.end(AttemptEnd::Result(StoredResult { body, not_retained, ..head })).await;
+        let mut frames = VecDeque::new();
+        let early_completion =
+            hold_body(&head.headers, &mut body, &mut frames, &mut copy_frame).await;
+        if let Some(completion) = early_completion {
+            let delivery = Delivery::Held { reply, frames };
+            return ReceivedBody { copy, trailers, completion, delivery };
         }
 
-        let reply = match delivery {
-            // Let the client see the end of the response only now that it is stored.
-            Delivery::Streaming(relay) => return relay.finish(end).await,
-            Delivery::Held(reply) => reply,
-        };
-
-        // Send the response even if storing it takes too long. The request has run, and after
-        // an error the client would repeat it.
-        let response = match end {
-            Err(error) => {
-                let reason =
-                    format!("the response is incomplete, so it is unknown what was done: {error}");
-                Rejection::new(
-                    StatusCode::BAD_GATEWAY,
-                    "response-broken",
-                    keyed.route.retry_if_unknown(),
-                    reason,
-                )
-                .into_response()
-            }
-            Ok(()) if is_superseded => Rejection::superseded().into_response(),
-            Ok(()) => {
-                Response::from_parts(parts, ResponseBody::Buffered { buffered: held, rest: None })
-            }
-        };
-        let _ = reply.send(response);
+        // Send what has arrived, and relay the rest. The record needs it even if the client leaves.
+        let (mut relay, rest) = Relay::new(&self.spool_dir);
+        let streamed = ResponseBody::Buffered { buffered: frames, rest: Some(rest) };
+        let _ = reply.send(Response::from_parts(head.clone(), streamed));
+        let completion = relay.read(&mut body, OnDisconnect::KeepReading, copy_frame).await;
+        ReceivedBody { copy, trailers, completion, delivery: Delivery::Streaming(relay) }
     }
 
     /// Ends an attempt whose response is not stored. `is_stated` means that the application has set
@@ -1077,8 +1127,37 @@ async fn replay_response(route: &Route, replay: &Replay) -> Response<ResponseBod
     response
 }
 
-/// The headers for the record of a response, in their original case. `OMITTED` headers name what a
-/// replay will lack.
+/// The result to store for a response, still without its body. For a gRPC call, `status` is the
+/// HTTP equivalent of the call's status.
+async fn head_to_store(
+    route: &Route,
+    head: &http::response::Parts,
+    status: StatusCode,
+) -> StoredResult {
+    StoredResult {
+        status: u32::from(head.status.as_u16()),
+        headers: headers_to_store(route, head).await,
+        // After a client error or a redirect to the login page, a corrected or authenticated
+        // request may reuse the idempotency key.
+        replaceable: status.is_client_error() || leads_to_login(head),
+        ..StoredResult::default()
+    }
+}
+
+/// Adds the body and the trailers to the result of [`head_to_store`].
+fn complete_result(mut head: StoredResult, copy: BodySink, trailers: &HeaderMap) -> StoredResult {
+    head.headers.extend(stored_trailers(trailers));
+    let StoredResult { body, not_retained, .. } = copy.finish();
+    StoredResult { body, not_retained, ..head }
+}
+
+fn broken_response(route: &Route, error: &hyper::Error) -> Rejection {
+    let reason = format!("the response is incomplete, so it is unknown what was done: {error}");
+    Rejection::new(StatusCode::BAD_GATEWAY, "response-broken", route.retry_if_unknown(), reason)
+}
+
+/// The headers for the record of a response, in their original case. For each part that a replay
+/// will lack, such as a cookie or the body, an `OMITTED` header with its name is added.
 async fn headers_to_store(
     route: &Route,
     response: &http::response::Parts,
@@ -1282,6 +1361,8 @@ enum AttemptEnd {
 impl Run {
     /// Ends the attempt. Returns true if a newer attempt has replaced it. This retries until the
     /// Tenure server has stored the outcome, but the client waits only briefly.
+    ///
+    /// The key's second record, which only marks it as used, is freed or finished along with it.
     async fn end(&self, end: AttemptEnd) -> bool {
         let attempt = self.attempt.clone();
         let second = self.second.clone();
@@ -1289,6 +1370,7 @@ impl Run {
         let running = self.draining.clone();
 
         let storing = tokio::spawn(async move {
+            // A gate that is stopping waits until this is dropped.
             let _running = running;
 
             // If the key becomes free, free its second record first, so that it refuses no retry.

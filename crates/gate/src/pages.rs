@@ -52,14 +52,16 @@ async fn page(
 /// Checks that the Tenure server and the application can be reached. This does not check the disk:
 /// requests without an idempotency key work even if it is full.
 async fn ready(gate: &GateState) -> (StatusCode, String) {
-    // After a loss of the records, the gate is not ready and gets no requests whose tokens could
-    // show a restore. So ask the server for its revision instead.
+    // If the idempotency records were rolled back, the gate is not ready until a backup is
+    // restored. It usually notices that by a jump in the tokens of its attempts, but now it gets no
+    // requests. Tokens are revisions, so ask the server for its revision instead.
     if gate.tokens.are_replaced()
         && let Ok(Ok(status)) =
             timeout(CHECK_TIMEOUT, gate.client.read(tenure_client::v1::StatusGetRequest::default()))
                 .await
     {
-        gate.tokens.observe(0, status.revision);
+        let no_earlier_token = 0;
+        gate.tokens.observe(no_earlier_token, status.revision);
     }
 
     let (records, application) = tokio::join!(

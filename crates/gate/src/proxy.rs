@@ -287,6 +287,8 @@ impl GateState {
         }
         forwarded(&mut parts.headers, peer, self.routes.trusts(peer));
         if is_preflight {
+            // The gate's own request headers are hidden from the application's CORS check, and
+            // allowed in its response below.
             without_own_names(&mut parts.headers);
         }
 
@@ -325,6 +327,7 @@ impl GateState {
         body: Incoming,
         upgrade: Option<(HeaderValue, OnUpgrade)>,
     ) -> Response<ResponseBody> {
+        // The route may name the fenced resource, using what the stars of its pattern have matched.
         let path = normalize_path(parts.uri.path()).into_owned();
         let (route, stars) = self.routes.of(&parts.method, &path);
         let resource =
@@ -425,14 +428,20 @@ impl GateState {
             .unwrap_or_else(|_| Rejection::unavailable("the gate is stopping").into_response())
     }
 
-    /// Streams a request to the application, and the response to the client.
+    /// Streams a request to the application, and the response to the client. A body that is still
+    /// arriving reports its `progress`, so that a long upload does not time out.
     async fn forward(
         self: &Arc<Self>,
         parts: Parts,
         (body, progress): (UpstreamRequestBody, Option<Progress>),
         upgrade: Option<(HeaderValue, OnUpgrade)>,
     ) -> Response<ResponseBody> {
-        let limit = self.routes.of(&parts.method, &normalize_path(parts.uri.path())).0.timeout;
+        let limit = {
+            let path = normalize_path(parts.uri.path());
+            let (route, _) = self.routes.of(&parts.method, &path);
+            route.timeout
+        };
+
         // The application may close an idle connection at any time, and only reads can be repeated.
         let reuse = if upgrade.is_some() {
             Reuse::Never
@@ -442,6 +451,7 @@ impl GateState {
             Reuse::Recent
         };
 
+        // A gate that is stopping waits until this is dropped.
         let _running = self.draining.subscribe();
         let request = Request::from_parts(parts, body);
         let sending = std::pin::pin!(self.upstream.send(request, reuse));

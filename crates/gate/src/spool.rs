@@ -217,8 +217,9 @@ impl Relay {
         (relay, frames)
     }
 
-    /// Reads the response to its end, and calls `each` with each frame. Meanwhile, it passes
-    /// buffered frames to the client as fast as the client takes them.
+    /// Reads the application's response to its end, and calls `each` with each frame. Frames are
+    /// buffered in memory and then in a temporary file, and passed to the client as fast as it
+    /// takes them. [`Self::finish`] sends those that remain.
     pub(crate) async fn read(
         &mut self,
         body: &mut (impl Body<Data = Bytes, Error = hyper::Error> + Unpin),
@@ -228,7 +229,8 @@ impl Relay {
         let needs_client = on_disconnect == OnDisconnect::Stop;
         loop {
             let has_more = self.has_more();
-            // Data only waits in `last` if the file could not take it. Then the application waits.
+            // `last` queues what follows the temporary file. It only has data if that file could
+            // not take it, and then reading pauses until the client has caught up.
             let is_full = self.last.iter().any(Frame::is_data);
 
             tokio::select! {
@@ -244,7 +246,7 @@ impl Relay {
                 },
                 permit = self.to_client.clone().reserve_owned(), if has_more => match permit {
                     Ok(permit) => drop(permit.send(self.next())),
-                    Err(_) => self.forget(),
+                    Err(_) => self.discard_buffered(),
                 },
                 () = self.to_client.closed(), if needs_client => return Ok(()),
             }
@@ -314,7 +316,7 @@ impl Relay {
     }
 
     /// Drops all buffered response data, because the client has disconnected.
-    fn forget(&mut self) {
+    fn discard_buffered(&mut self) {
         (self.first, self.last, self.spilled) = Default::default();
         self.first_bytes = 0;
         self.read = 0;

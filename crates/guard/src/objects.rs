@@ -197,7 +197,8 @@ impl GuardedStore {
         }
     }
 
-    /// Opens an object, and raises its fence to `token`.
+    /// Opens an object, and raises its fence (the highest token that has written it) to `token`.
+    /// `foreign` says what to do with an object that has no fence, or one from another issuer.
     async fn open_as(
         &self,
         path: &Path,
@@ -214,6 +215,7 @@ impl GuardedStore {
             }
         };
 
+        // Refuse a stale token. An object with a version but no fence was written without a guard.
         let (known, mut content) = self.get_version(path).await?;
         match known.fence.map(|fence| token.check(fence.highest)) {
             Some(Err(Rejection::OtherIssuer { .. })) if foreign == Foreign::Adopt => {}
@@ -285,7 +287,8 @@ impl GuardedStore {
         Ok(self.store.put_opts(path, payload, mode.into()).await?.into())
     }
 
-    /// Tests that this store refuses conflicting writes, and accepts others.
+    /// Tests that this store refuses conflicting writes, and accepts others, by racing writes to
+    /// the object `probe`. Returns whether the store wants its ETags with or without quotes.
     async fn test_conditions(&self, probe: &Path) -> Result<Etags, ObjectProblem> {
         let mut etags = Etags::Quoted;
         let mut refusals = 0;

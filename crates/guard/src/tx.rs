@@ -121,6 +121,8 @@ impl<DB: Dialect> Tx<DB> {
 
     /// Raises the fence of `resource` to `token` in this transaction, or fails if the token is
     /// stale.
+    ///
+    /// `operation` is an optional sequence number, which orders the writes under one token.
     async fn fence_as(
         mut self,
         resource: &str,
@@ -137,11 +139,13 @@ impl<DB: Dialect> Tx<DB> {
             name(resource)?,
             Value::Number(Some(number(token)?)),
             Value::Number(operation.map(|operation| number(&operation.to_string())).transpose()?),
+            // `-` stands for a token without an issuer.
             Value::Text(Some(issuer).filter(|issuer| *issuer != "-")),
         ];
 
         match (self.execute(DB::FENCE, &values).await, DB::USED) {
-            // This dialect's error does not name the tokens, so look up the highest one.
+            // A dialect has the query `USED` if its error does not name the tokens. Look up the
+            // highest one for the message.
             (Err(Error::Fenced(reason)), Some(query)) => {
                 let rows = DB::fetch(&mut self.0, query, &values[..1]).await.unwrap_or_default();
                 let highest = rows.into_iter().flatten().flatten().next().unwrap_or_default();

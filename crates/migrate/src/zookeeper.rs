@@ -272,6 +272,7 @@ impl Mirror {
         // With nothing left to copy, a running comparison continues, and may find more.
         match replace(&mut self.comparison, Comparison::Done) {
             Comparison::Nodes { from } => self.compare(from).await?,
+            // The last phase lists the znodes whose number of children differs from the copy's.
             Comparison::Children => self.unlisted = self.miscounted().map(Into::into).collect(),
             Comparison::Done => self.wait().await?,
         }
@@ -421,8 +422,9 @@ impl Mirror {
         }
     }
 
-    /// Compares a batch of znodes with the responses that Tenure would give for them, and queues
-    /// the znodes that differ to be read again.
+    /// Compares the next batch of copied znodes, beginning at the path `from`, with ZooKeeper's.
+    /// This finds changes that no event has reported. Znodes that differ are queued to be read
+    /// again.
     async fn compare(&mut self, from: Bound<Box<str>>) -> Result<(), SourceError> {
         // `multiRead` was added in the same release as recursive watches.
         let is_multi = self.is_watching();
@@ -440,20 +442,21 @@ impl Mirror {
                 && let Some((path, MirroredZnode { node, .. })) = rest.next()
             {
                 if is_multi {
-                    part_header(&mut body, op::GET_DATA, false);
+                    part_header(&mut body, op::GET_DATA);
                 }
                 body.text(path);
-                body.flag(false);
+                body.flag(false); // no watch
                 size += path.len() + node.data.as_ref().map_or(0, |data| data.len()) + STAT_BYTES;
                 group.push((path, node));
             }
             if is_multi {
-                part_header(&mut body, -1, true);
+                part_header(&mut body, END_OF_PARTS);
             }
             self.connection.request(if is_multi { op::MULTI_READ } else { op::GET_DATA }, &body);
             groups.push(group);
         }
 
+        // Note where the next batch begins. After the last one, the children are counted.
         self.comparison = match rest.next() {
             Some((path, _)) => Comparison::Nodes { from: Bound::Included(path.clone()) },
             None => Comparison::Children,
@@ -463,10 +466,11 @@ impl Mirror {
         let mut stat = Vec::new();
         for group in groups {
             let (code, body) = self.connection.response().await?;
-            let r = &mut Reader(&body);
+            let is_ok = code == 0;
+            let reader = &mut Reader(&body);
             for (path, node) in group {
-                let is_found = code == 0 && (!is_multi || is_part_found(r)?);
-                if !is_found || !equals_response(node, r, &mut stat)? {
+                let is_found = is_ok && (!is_multi || is_part_found(reader)?);
+                if !is_found || !equals_response(node, reader, &mut stat)? {
                     self.unread.push(path.clone());
                 }
             }
@@ -549,14 +553,14 @@ impl SourceConnection {
         hello.bytes(Some(&[0; 16])); // and so no password
         hello.flag(false); // no read-only server
         connection.out.bytes(Some(&hello));
-        // Old releases omit the last byte of the response.
+        // The response has 37 bytes, but old releases omit the last one.
         if connection.frame(37).await?.len() < 36 {
             return Err(SourceError::Malformed);
         }
 
         for login in logins {
             let mut body = Vec::new();
-            body.int(0);
+            body.int(0); // type, unused
             body.text("digest");
             body.text(login);
             connection.request(op::AUTH, &body);
@@ -704,7 +708,8 @@ impl SourceConnection {
             }
             if path.starts_with('/') && !is_system_path(path) {
                 // A creation or a deletion also changes the parent.
-                *self.changed.entry(path.into()).or_default() |= kind != DATA_CHANGED;
+                let has_parent_changed = self.changed.entry(path.into()).or_default();
+                *has_parent_changed |= kind != DATA_CHANGED;
             }
         }
     }
@@ -721,10 +726,13 @@ impl SourceConnection {
     }
 }
 
+/// The operation number that marks the end of a `multiRead`.
+const END_OF_PARTS: i32 = -1;
+
 /// Writes the header that precedes each operation of a `multiRead`, or its end marker.
-fn part_header(body: &mut Vec<u8>, number: i32, is_end: bool) {
+fn part_header(body: &mut Vec<u8>, number: i32) {
     body.int(number);
-    body.flag(is_end);
+    body.flag(number == END_OF_PARTS);
     body.int(-1);
 }
 

@@ -144,7 +144,10 @@ impl LanApi {
         })
     }
 
-    /// The response to a greeting. `caller` is its body, if its sender is admitted.
+    /// Responds to another server's greeting: who this member is, whether its cluster serves, and
+    /// what the cluster knows about the caller. From this, the caller learns whether it was removed
+    /// or is in a second cluster. `caller` is the greeting's body, or `None` if its sender is not
+    /// admitted.
     pub(crate) async fn hello(&self, source: IpAddr, caller: Option<Value>) -> Value {
         let mut reply = self.introduction();
         let is_forming = self.lan.awaited_voters.load(Ordering::Relaxed) > 0;
@@ -181,6 +184,7 @@ impl LanApi {
                 add_confirmed_caller(&lan, &caller, source, record);
             }
 
+            // A new or restored cluster is incomplete while it waits for its voters.
             let is_complete = !is_forming && !machine.is_waiting_copy();
             [
                 ("Restoring", !is_complete && machine.restored_at().0 > 0),
@@ -205,7 +209,9 @@ impl LanApi {
         mentioned.extend(servers.map(|(_, server)| server.address).take(capacity));
     }
 
-    /// Greets the other servers, until this one must end for the returned reason.
+    /// Greets the other servers in rounds, to keep their addresses up to date. Returns only if a
+    /// reply shows that this server must end: it was removed, is in a second cluster, or a restore
+    /// has replaced it.
     pub(crate) async fn greet_servers(self: Arc<Self>) -> DriverExit {
         let mut outsiders = Outsiders::default();
         let mut rounds = 0;
@@ -223,7 +229,9 @@ impl LanApi {
             targets.extend(&seeds);
             targets.remove(&self.lan.address);
 
-            // Removed founders are greeted by name, since another server may have their address.
+            // A removed server that once founded this cluster would found another if it returned
+            // without its data, so it is greeted too. `For` names it, since another server may have
+            // its address by now.
             let mut founders = self.removed_founders().await;
             founders
                 .retain(|address, _| *address != self.lan.address && !targets.contains(address));
@@ -278,6 +286,9 @@ impl LanApi {
         let is_same_restore = reply["RestoredAt"].as_u64().unwrap_or(0) == identity.restored_at();
         let their_cluster = reply["Cluster"].as_u64().unwrap_or(0);
         let our_cluster = identity.cluster();
+
+        // A cluster with another server of this name is unrelated. If it later reports that member
+        // as missing, it does not mean this server.
         if reply["Namesake"] == true && outsiders.unrelated_clusters.len() < KNOWN_MAX {
             outsiders.unrelated_clusters.insert(their_cluster);
         }
@@ -287,7 +298,8 @@ impl LanApi {
             return ReplyOutcome::Handled;
         }
 
-        // If another cluster misses this server, this one may have been founded by mistake.
+        // If another cluster lists this server as an absent member, our cluster may have been
+        // founded by mistake. Then this server gives way: it stops.
         if their_cluster != our_cluster {
             let is_missed =
                 reply["Missed"] == true && !outsiders.unrelated_clusters.contains(&their_cluster);
@@ -306,6 +318,7 @@ impl LanApi {
             return ReplyOutcome::Handled;
         }
 
+        // The cluster is the same, but one side was restored from a backup without the other.
         if !is_same_restore {
             if let Some(exit) = self.compare_restores(address, is_seed, reply).await {
                 return ReplyOutcome::Exit(exit);
@@ -329,8 +342,9 @@ impl LanApi {
         ReplyOutcome::Member
     }
 
-    /// Handles the reply of a server on the other side of a restore. Returns how this server must
-    /// end, if that side has replaced its own.
+    /// Handles the reply of a server that has this cluster's id, but not the same last restore from
+    /// a backup. Only the side with the newer restore may continue. Returns how this server must
+    /// end, if it is on the older side and the newer one serves.
     async fn compare_restores(
         &self,
         address: SocketAddr,
@@ -340,8 +354,8 @@ impl LanApi {
         let restored_at = reply["RestoredAt"].as_u64().filter(|_| reply["Serving"] == true)?;
         let handle = &self.context.handle;
 
-        // The older side still serves. Recording that only makes a waiting copy ask an operator, so
-        // it needs no proof.
+        // The older side still serves. If our restored cluster accepts no writes yet, record that.
+        // It only makes the cluster wait for an operator, so the sender need not be trusted.
         if restored_at < self.context.identity.restored_at() {
             let is_watching =
                 handle.query(Consistency::Stale, |view| view.machine.watches_old_cluster()).await;
@@ -411,7 +425,8 @@ impl LanApi {
             witnesses.iter().map(|(name, server)| (server.peer.clone(), name.clone())).collect();
         let reason = Rejoin::of(&self.config, &Vec::new()).ok()??.confirm_removal(peers).await?;
 
-        // A removal is committed, so only the leader of a second cluster can be unaware of it.
+        // A removal is committed. So if our own leader still lists this server, it leads a second
+        // cluster, and this server must stop instead of rejoining.
         let id = MemberId(self.context.identity.member());
         let is_live =
             move |view: &View<'_>| view.machine.member(id).is_some_and(|record| record.is_live());
@@ -451,7 +466,8 @@ impl LanApi {
         }
         servers.extend(self.lan.servers.borrow().clone());
 
-        // Last comes what each server says about itself. An unconfirmed one cannot change `expect`.
+        // Last comes what each server says about itself, with the confirmed ones at the end. An
+        // unconfirmed one cannot change its known `bootstrap_expect`.
         let mut direct: Vec<_> = replies.iter().filter_map(parse).collect();
         direct.sort_by_key(is_confirmed);
         for (name, server) in direct.iter_mut().filter(|entry| !is_confirmed(entry)) {

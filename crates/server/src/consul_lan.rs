@@ -190,7 +190,8 @@ fn may_found(
         }
     }
 
-    // Of the servers that may bootstrap, the founder has the newest copy, or else the lowest id.
+    // Of the servers with a `bootstrap_expect`, the founder is the one that was restored from the
+    // newest backup, or else has the lowest id.
     let founder = waiting
         .values()
         .filter(|server| server.expect > 0)
@@ -231,12 +232,14 @@ pub(crate) async fn find_cluster(
     let has_data = !is_empty(config)?;
     let copy = RestoredCopy::read(&config.data_dir).filter(|_| has_data);
     let mut expect = match copy {
+        // Data that was restored from a backup waits for as many servers as the backup had voters.
         Some(copy) => lan.expect.max(copy.voters),
         None if has_data => return Ok(()),
         // A former member with the cluster's secret rejoins by itself.
         None if had_peers && TrustSource::of(config).is_ok_and(|trust| trust.is_secure()) => {
             return Ok(());
         }
+        // This server's cluster exists elsewhere, so it must not found another.
         None if had_peers || had_copy(&config.data_dir) => 0,
         None => lan.expect,
     };
@@ -253,7 +256,9 @@ pub(crate) async fn find_cluster(
             Err(StartError::Dialled { caller }) => {
                 lock(&lan.seeds).insert(SocketAddr::new(caller, lan.address.port()).to_string());
             }
+            // A member has greeted it, so there is a cluster to join.
             Ok(()) if is_greeted => {}
+            // No cluster knows this server, so it founds its own at once.
             Ok(()) => return set_awaited_voters(config, &lan, 1),
             Err(error) => return Err(error),
         }
@@ -378,6 +383,7 @@ impl Lobby {
             let mut problems = Vec::new();
             for (&address, greeting) in &greeted {
                 match greeting {
+                    // This server has data from a backup, and joining would undo that restore.
                     Greeting::Member { is_restoring: false } if self.own.copy_ms.is_some() => {
                         problems.push(format!(
                             "{address} already has a cluster. To join it, empty this server's \
@@ -529,7 +535,7 @@ impl Lobby {
             return Ok(Err("its response has no name".to_owned()));
         };
 
-        // Another server's restored copy has founded the cluster, so this one's is not needed.
+        // This server was restored from a backup, but so was the founder, whose data it will get.
         if self.own.copy_ms.is_some() && !is_empty(config)? {
             set_copy_aside(config, &format!("the server at {member} was restored too"))?;
             RestoredCopy::forget(&config.data_dir)?;
@@ -544,6 +550,7 @@ impl Lobby {
         if config.join.is_none() {
             config.cluster_secret = text(&reply["Secret"]);
             let peers = reply["Peers"].as_object().into_iter().flatten();
+            // Only names and addresses are stored, so the id does not matter.
             let peers = peers
                 .map(|(name, peer)| (MemberId(0), name.clone(), Vec::from_iter(text(peer))))
                 .collect();
@@ -688,34 +695,39 @@ impl HttpApi for LanApi {
                 return *refusal;
             }
 
-            match request.uri().path() {
-                // Even a caller that is not admitted gets a reply, so that it founds no second
-                // cluster. What it says about itself is ignored.
-                HELLO => {
-                    let caller = read_json(request).await;
-                    let is_for_this_server =
-                        caller["For"].as_str().is_none_or(|name| name == self.config.name);
-                    let caller = (admits(&self.lan, &peer) && is_for_this_server).then_some(caller);
-                    respond(&self.hello(peer.address.ip().to_canonical(), caller).await)
-                }
-                _ if !admits(&self.lan, &peer) => plain(NOT_ADMITTED, CLOSED),
-                JOIN => {
-                    let login = tenure_api_consul::login_of(request.headers());
-                    let call = RequestMetadata::from_client(peer, Encoding::Grpc, login);
-                    let awaited = self.lan.awaited_voters.load(Ordering::Relaxed);
-                    match self.join(call, read_json(request).await).await {
-                        Ok(mut reply) => {
-                            reply["Awaited"] = json!(awaited);
-                            respond(&reply)
-                        }
-                        Err(reason) => plain(StatusCode::CONFLICT, reason),
-                    }
-                }
-                _ if self.lan.awaited_voters.load(Ordering::Relaxed) > 0 => {
-                    plain(StatusCode::INTERNAL_SERVER_ERROR, NO_LEADER)
-                }
-                _ => self.consul.clone().serve(request, peer).await,
+            // Even a caller that is not admitted gets a reply to its greeting, so that it founds no
+            // second cluster. What it says about itself is ignored.
+            if request.uri().path() == HELLO {
+                let caller = read_json(request).await;
+                let is_for_this_server =
+                    caller["For"].as_str().is_none_or(|name| name == self.config.name);
+                let caller = (admits(&self.lan, &peer) && is_for_this_server).then_some(caller);
+                return respond(&self.hello(peer.address.ip().to_canonical(), caller).await);
             }
+            if !admits(&self.lan, &peer) {
+                return plain(NOT_ADMITTED, CLOSED);
+            }
+
+            // A joining server also learns how many voters a new cluster is waiting for.
+            if request.uri().path() == JOIN {
+                let login = tenure_api_consul::login_of(request.headers());
+                let call = RequestMetadata::from_client(peer, Encoding::Grpc, login);
+                let awaited = self.lan.awaited_voters.load(Ordering::Relaxed);
+                return match self.join(call, read_json(request).await).await {
+                    Ok(mut reply) => {
+                        reply["Awaited"] = json!(awaited);
+                        respond(&reply)
+                    }
+                    Err(reason) => plain(StatusCode::CONFLICT, reason),
+                };
+            }
+
+            // Anything else is for Consul's API, which opens once the cluster has its voters.
+            let is_forming = self.lan.awaited_voters.load(Ordering::Relaxed) > 0;
+            if is_forming {
+                return plain(StatusCode::INTERNAL_SERVER_ERROR, NO_LEADER);
+            }
+            self.consul.clone().serve(request, peer).await
         })
     }
 }
@@ -792,7 +804,8 @@ impl LanApi {
         Ok(())
     }
 
-    /// Opens the API once the new cluster has its voters.
+    /// Waits until a new or restored cluster has its voters, and then opens Consul's API by setting
+    /// `awaited_voters` to zero.
     pub(crate) async fn await_voters(self: Arc<Self>) {
         let mut awaited = self.lan.awaited_voters.load(Ordering::Relaxed);
         if awaited == 0 {
@@ -810,9 +823,11 @@ impl LanApi {
                 )
             };
             let counted = self.context.handle.query(Consistency::Stale, count).await;
+            // If the query fails, count no voters, and leave the expectation as it was.
             let (voters, expected, is_restoring) = counted.unwrap_or((0, expected_before, true));
 
             // During a restore, `tenure member expect` may lower the number of voters to wait for.
+            // At other times `expected_before` is zero, so no change is followed.
             if expected < expected_before {
                 awaited = expected as usize;
             }

@@ -320,7 +320,8 @@ fn namespaces(out: &mut Exposition, stats: &MemberStats, is_visible: impl Fn(&st
     }
 }
 
-/// Twelve series for each queue.
+/// Writes the metrics of each queue. The ages in `queues` are as of the last log entry, so
+/// `idle_ms`, the time since then, is added to them.
 fn queues(out: &mut Exposition, queues: &[QueueStats], idle_ms: u64) {
     fn labels(queue: &QueueStats) -> [(&str, &str); 2] {
         let namespace =

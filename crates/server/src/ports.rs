@@ -119,7 +119,8 @@ impl Ports {
             .collect()
     }
 
-    /// Loads or issues the certificates. If `is_joining`, the cluster secret arrives later.
+    /// Gives each port its TLS settings, with certificates that are loaded from files or issued
+    /// from the cluster secret. If `is_joining`, that secret arrives later.
     pub(crate) fn load_tls(
         &mut self,
         config: &Config,
@@ -134,7 +135,7 @@ impl Ports {
         let load = |listeners: &[(SocketAddr, bool)]| {
             let Some(tls) = client_tls(config, listeners) else { return Ok(None) };
             // Like etcd, a member without a cluster secret signs its own certificate. No client can
-            // have one from that authority.
+            // have one from that authority, so client certificates then need a trusted CA.
             let signs_itself = config.as_etcd.is_some()
                 && tls.pair.is_none()
                 && (!tls.client_cert_auth || tls.trusted_ca.is_some());

@@ -141,8 +141,11 @@ enum History {
 }
 
 impl Rejoin {
+    /// Prepares the request to rejoin, and collects the addresses of the members to ask. `known`
+    /// has the peers of this member's last run.
+    ///
     /// Returns `None` for a member that never rejoins: it knows no other member, cannot prove that
-    /// it belongs to them, or follows etcd's rules. `known` has the peers of its last run.
+    /// it belongs to them, or follows etcd's rules.
     pub(crate) fn of(config: &Config, known: &PeerList) -> Result<Option<Self>, StartError> {
         if config.as_etcd.is_some() {
             return Ok(None);
@@ -234,8 +237,8 @@ impl Rejoin {
         matches!(self.request_all().await, Verdict::Removed(_))
     }
 
-    /// If the data directory is empty although the cluster knows an earlier one, rejoins: puts a
-    /// join token into `config`.
+    /// Rejoins if the data directory is empty although the cluster has seen this member run: puts a
+    /// join token into `config`. Changes nothing if this is the member's first start.
     pub(crate) async fn run_if_wiped(mut self, config: &mut Config) -> Result<(), StartError> {
         if !is_empty(config)? {
             return Ok(());
@@ -287,18 +290,23 @@ impl Rejoin {
             tracing::warn!("{cause}. Asking the other members to let this one rejoin");
         }
 
-        // Complete the request with what the old directory still shows.
+        // Unless `--cluster-token` is set, use the token of the old directory, if it is readable.
         let mut disk = FsDisk::open(&config.data_dir, config.fsync)?;
         if let Ok(Some((_, token))) = tenure_replica::owner_of(&mut disk, &config.name)
             && self.request.cluster_token == DEFAULT_CLUSTER_TOKEN
         {
             self.request.cluster_token = token;
         }
+
+        // The members decide by the kind of loss, so report it as precisely as possible.
         let now_s = (config.clock)() / 1_000;
         self.request.loss = match loss {
+            // An earlier round has learned that this member was removed.
             _ if self.request.loss == DataLoss::Removed => DataLoss::Removed,
             DataLoss::Empty | DataLoss::Removed => loss,
+            // An operator has given up the entries that only this member has.
             _ if config.data_dir.join(FORK_ACCEPTED_FILE).exists() => DataLoss::Accepted,
+            // The files were set aside recently or often, so rejoining has not helped.
             _ if is_repeated(&set_aside_times(&config.data_dir), now_s) => DataLoss::DamagedAgain,
             _ => loss,
         };
@@ -309,7 +317,7 @@ impl Rejoin {
             Outcome::Pending => return Ok(false),
         };
 
-        // Without this file, a crash could leave what looks like the directory of a new cluster.
+        // Store the peers first, or a crash could leave what looks like a new cluster's directory.
         let peers: Vec<_> =
             join.peers.iter().map(|(id, name, at)| (*id, name.clone(), vec![at.clone()])).collect();
         store_peers(config, join.cluster, &peers);
@@ -530,10 +538,12 @@ impl Rejoin {
     }
 }
 
-/// Fails if a cluster dials the peer address of a member that is about to found another one. This
-/// is for a member without credentials: a wiped first member has lost its secret with its
-/// directory. It cannot check the caller, so it only listens briefly, and only before it has any
-/// data.
+/// Keeps a wiped member from founding a second cluster: fails if its old cluster still dials its
+/// peer address.
+///
+/// This is for a member that cannot rejoin, because it has lost the cluster secret with its
+/// directory. It cannot authenticate the caller, so it only listens briefly, and only before it has
+/// any data.
 pub(crate) async fn check_not_dialled(config: &Config) -> Result<(), StartError> {
     let is_alone = config.cluster.is_empty() && config.join.is_none() && config.as_etcd.is_none();
     // Most members with the default address never get a peer, and should start at once.

@@ -177,7 +177,8 @@ impl Server {
                 started => return started,
             };
 
-            // The data is unusable. All rounds share one request to rejoin.
+            // The data is unusable. All rounds share one request to rejoin. Files are only replaced
+            // if the directory is known to have been a member's.
             if waiting.is_none() {
                 waiting = Rejoin::of(&config, &Vec::new())?
                     .filter(|rejoin| loss == DataLoss::Empty || rejoin.owns_directory(&config));
@@ -223,8 +224,11 @@ impl Server {
         let is_joining = matches!(trust, PeerSecurity::Join(_));
         ports.load_tls(&config, &own_peer, &settings, is_joining)?;
 
-        // Hand the member to its driver.
+        // An empty member with a backup location founds no cluster until it has looked for a
+        // backup.
         let checks_backup = member.is_empty() && founding::first_obstacle(&config).is_some();
+
+        // Hand the member to its driver, which publishes the peers to connect to in `wanted`.
         let (ready, is_ready) = oneshot::channel();
         let peers = Arc::new(OnceLock::new());
         let (peer_list, wanted) = tokio::sync::watch::channel(Vec::new());
@@ -245,7 +249,7 @@ impl Server {
         // Start the background tasks. They act as the member itself, while the APIs authenticate
         // each caller separately.
         let internal = context.clone().into_member();
-        let may_be_called = is_alone && peer_listener.is_some();
+        let has_peer_port = peer_listener.is_some();
         let connecting = tokio::spawn(maintain_peers(
             config.clone(),
             own_id,
@@ -254,6 +258,10 @@ impl Server {
             wanted.clone(),
             internal.clone(),
         ));
+
+        // A single member with an open peer port may be dialled by a cluster that it once belonged
+        // to.
+        let may_be_called = is_alone && has_peer_port;
         let waits_until_ready = is_alone && !checks_backup;
         let mut tasks = start_tasks(
             &config,
@@ -464,13 +472,16 @@ impl OpenMember {
         let is_new = tenure_replica::owner_of(&mut disk, &config.name)?.is_none();
         let crash_loop = CrashLoopGuard::open(&disk, &config.data_dir)?;
 
+        // Derive the replica's settings. A member that has set its restored or migrated data aside
+        // for another member's must not found a cluster without that member.
         let mut member_config =
             member_config(config, &mut disk, ports.address(), ports.numbers(config)?)?;
         member_config.had_copy = had_copy(&config.data_dir);
         member_config.bootstrap_with_majority &= !member_config.had_copy;
         member_config.apply_observer = crash_loop.clone();
-        let is_migrating = trust.is_migrating(config, is_new);
-        member_config.peers_authenticated = is_secure && !is_migrating;
+        let is_moving_to_tls = trust.is_migrating(config, is_new);
+        member_config.peers_authenticated = is_secure && !is_moving_to_tls;
+
         let own_peer = member_config.peers.iter().find(|(id, ..)| *id == member_config.member);
         let own_peer = own_peer.map_or_else(String::new, |(.., address)| address.clone());
         let own_id = member_config.member;
@@ -480,7 +491,8 @@ impl OpenMember {
         if member_config.peers.len() > 1 || has_token {
             peer_listener = Some(listen_for_peers(config, is_secure)?);
         } else if may_have_had_peers(config, &trust, is_new) {
-            // A single member does not need the port, so another process may have it.
+            // This may be a wiped member whose cluster still dials it. But a single member does not
+            // need the port, so another process may have it.
             peer_listener = listen_for_peers(config, is_secure).ok();
             member_config.listens_alone |= peer_listener.is_some();
         }
@@ -491,19 +503,7 @@ impl OpenMember {
             tokio::task::spawn_blocking(move || Member::open(opened, member_config, clock::now()));
         let member = opening.await.map_err(|error| StartError::Fault(error.to_string()))??;
 
-        // A join that has not received any state cannot continue without its token.
-        let is_joining = member.is_empty() && member.status().voters.is_empty();
-        if is_joining && !has_token && config.as_etcd.is_none() {
-            return Err(StartError::JoinInterrupted);
-        }
-
-        // Migrated or restored data has no log and no members before its first start.
-        let is_unused_copy = member.machine().cluster() != 0
-            && member.status().snapshot_index == member.status().last_index
-            && member.machine().members().next().is_none();
-        if is_unused_copy {
-            as_etcd::check_list_for_copy(config)?;
-        }
+        check_opened_data(config, &member, has_token)?;
 
         RestoredCopy::forget(&config.data_dir)?;
         disk.make_private();
@@ -511,12 +511,15 @@ impl OpenMember {
             // Members of the old cluster learn here that it has been replaced.
             peer_listener = listen_for_peers(config, is_secure).ok();
         }
+
         crash_loop.enable_recording(&disk);
         let status = member.status();
         log_start(config, &status, is_new);
         let is_alone = status.voters.len() == 1 && status.members.len() <= 1;
 
-        // Records of removed members show that an operator has shrunk the ensemble on purpose.
+        // A ZooKeeper configuration with several servers does not fit data that has always run
+        // alone. Records of removed members would show that an operator has shrunk the ensemble on
+        // purpose.
         let names_ensemble = config.as_zookeeper.is_some() && config.cluster.len() > 1;
         if names_ensemble && is_alone && member.machine().members().count() <= 1 {
             return Err(StartError::Setting(format!(
@@ -527,15 +530,41 @@ impl OpenMember {
             )));
         }
 
-        // An empty directory or a copy lacks a secret too, but has never been part of a cluster.
-        let is_migrating = is_migrating && !member.is_empty() && member.copy_revision().is_none();
-        let trust = trust.resolve(config, own_id, is_alone, is_migrating)?;
+        // Empty, restored or migrated data lacks a secret too, but has never had plain-text peers.
+        let had_plain_peers =
+            is_moving_to_tls && !member.is_empty() && member.copy_revision().is_none();
+        let trust = trust.resolve(config, own_id, is_alone, had_plain_peers)?;
         Ok(Self { member, disk, crash_loop, own_peer, peer_listener, trust, is_alone })
     }
 }
 
-/// Starts the member's background tasks. A single member first waits until it is ready, which it
-/// may never be if another cluster can call it.
+/// Fails if a member that is not part of a cluster yet lacks the settings to become so.
+fn check_opened_data(
+    config: &Config,
+    member: &Member<FsDisk>,
+    has_token: bool,
+) -> Result<(), StartError> {
+    // A join that has not received any state cannot continue without its token.
+    let is_joining = member.is_empty() && member.status().voters.is_empty();
+    if is_joining && !has_token && config.as_etcd.is_none() {
+        return Err(StartError::JoinInterrupted);
+    }
+
+    // Migrated or restored data has no log and no members before its first start.
+    let is_unused_copy = member.machine().cluster() != 0
+        && member.status().snapshot_index == member.status().last_index
+        && member.machine().members().next().is_none();
+    if is_unused_copy {
+        as_etcd::check_list_for_copy(config)?;
+    }
+    Ok(())
+}
+
+/// Starts the member's background tasks.
+///
+/// With `waits_until_ready`, which is for a single member, it first waits until the member serves.
+/// `may_be_called` limits that wait: a cluster may dial this member as one of its own, and then it
+/// refuses to serve alone.
 async fn start_tasks(
     config: &Config,
     internal: &Context,
@@ -551,7 +580,8 @@ async fn start_tasks(
             Ok(()) = &mut is_ready => true,
             () = tokio::time::sleep(CALLED_TIMEOUT), if may_be_called => false,
             ending = driver.ended() => return match ending {
-                // The owner of the server finds it ended, and lets it rejoin.
+                // That cluster has shown that this member lost its data. The start succeeds, so
+                // that the owner of the server finds it ended, and lets it rejoin.
                 DriverExit::Lost { .. } if may_be_called => Ok(tasks),
                 _ => Err(StartError::Fault(ending.to_string())),
             },
@@ -661,8 +691,9 @@ fn listen_for_peers(config: &Config, is_secure: bool) -> Result<Vec<TcpListener>
     config.peer_addresses().map(listen).collect()
 }
 
-/// Maintains the connections to peers. Without a `listener`, the peer port is opened only once
-/// there are peers, because a single member needs no second port.
+/// Keeps this member connected to the peers that the driver publishes in `wanted`. Without a
+/// `listener`, the peer port is opened only once there are peers, because a single member needs no
+/// second port.
 async fn maintain_peers(
     config: Config,
     own_id: MemberId,

@@ -212,54 +212,65 @@ struct Membership {
 /// Determines the membership from the join token or else the flags, and from the data directory.
 fn membership(config: &Config, disk: &mut FsDisk) -> Result<Membership, StartError> {
     let owner = tenure_replica::owner_of(disk, &config.name)?;
-    let mut id = member_id(&config.name, &config.cluster_token);
-    let mut cluster_token = config.cluster_token.clone();
-    let mut peers = Vec::new();
-    let mut join = None;
+    match &config.join {
+        Some(token) => membership_from_token(config, token, owner.map(|(id, _)| id)),
+        None => membership_from_flags(config, owner),
+    }
+}
 
-    if let Some(text) = &config.join {
-        let token = JoinToken::decode(text).map_err(StartError::Join)?;
-        if token.name != config.name {
-            let reason = format!(
-                "the token is for a member called `{}`: start it with --name {0}",
-                token.name
-            );
-            return Err(StartError::Join(reason));
-        }
+/// The membership of a member with a join token, which comes from an operator or from a rejoin
+/// after data loss. `stored_id` is the id in its data directory, if it has run before.
+fn membership_from_token(
+    config: &Config,
+    token: &str,
+    stored_id: Option<MemberId>,
+) -> Result<Membership, StartError> {
+    let token = JoinToken::decode(token).map_err(StartError::Join)?;
+    if token.name != config.name {
+        let reason =
+            format!("the token is for a member called `{}`: start it with --name {0}", token.name);
+        return Err(StartError::Join(reason));
+    }
 
-        // A member that has rejoined since then has a newer id than its token.
-        id = match owner {
-            Some((stored_id, _)) if RejoinRequest::is_new_id(stored_id) => stored_id,
-            _ => token.member,
-        };
-        join = (id == token.member).then(|| token.join());
-        cluster_token = token.cluster_token;
-        if !config.cluster.is_empty() {
-            peers.push((id, config.name.clone(), token.peer));
-        }
-    } else {
-        peers = static_members(config)?;
-        // A data directory keeps the member id that it was created with. Its state lists the other
-        // members.
-        if let Some((stored_id, stored_token)) = owner
-            && stored_id != id
-        {
-            for (peer_id, ..) in &mut peers {
-                if *peer_id == id {
-                    *peer_id = stored_id;
-                }
-            }
-            id = stored_id;
-            if cluster_token == DEFAULT_CLUSTER_TOKEN {
-                cluster_token = stored_token;
-            }
+    // A member that has rejoined since the token was issued has a new id, and must not use the
+    // token to join again.
+    let rejoined_id = stored_id.filter(|id| RejoinRequest::is_new_id(*id));
+    let id = rejoined_id.unwrap_or(token.member);
+    let join = (id == token.member).then(|| token.join());
+
+    // With `--cluster`, the member's address is the one in that list, which a rejoin has copied
+    // into the token.
+    let address =
+        if config.cluster.is_empty() { advertise::peer_address(config)? } else { token.peer };
+    let peers = vec![(id, config.name.clone(), address)];
+    Ok(Membership { id, cluster_token: token.cluster_token, peers, join })
+}
+
+/// The membership of a member without a join token. `owner` has the member id and the cluster token
+/// in its data directory, if it has run before.
+fn membership_from_flags(
+    config: &Config,
+    owner: Option<(MemberId, String)>,
+) -> Result<Membership, StartError> {
+    let derived_id = member_id(&config.name, &config.cluster_token);
+    let mut peers = static_members(config)?;
+    let Some((stored_id, stored_token)) = owner.filter(|(id, _)| *id != derived_id) else {
+        let cluster_token = config.cluster_token.clone();
+        return Ok(Membership { id: derived_id, cluster_token, peers, join: None });
+    };
+
+    // The directory has another id than the flags imply, for example because the member once joined
+    // with a token. It keeps that id.
+    for (id, ..) in &mut peers {
+        if *id == derived_id {
+            *id = stored_id;
         }
     }
 
-    if peers.is_empty() {
-        peers.push((id, config.name.clone(), advertise::peer_address(config)?));
-    }
-    Ok(Membership { id, cluster_token, peers, join })
+    // An explicit `--cluster-token` stays, so that another cluster's directory is refused.
+    let is_explicit = config.cluster_token != DEFAULT_CLUSTER_TOKEN;
+    let cluster_token = if is_explicit { config.cluster_token.clone() } else { stored_token };
+    Ok(Membership { id: stored_id, cluster_token, peers, join: None })
 }
 
 /// Translates the member's settings into those of the replica.

@@ -125,7 +125,11 @@ struct RecordedBody {
 }
 
 impl Recorder {
-    /// Starts to record a response. Returns it, and the sender for [`ResponseBody::new`].
+    /// Ends the attempt according to the service's response. If that is to be stored, a task copies
+    /// its body on the way to the client.
+    ///
+    /// Returns the response to send, and a sender for [`ResponseBody::new`]. That fires if an outer
+    /// layer discards a successful response, whose outcome then counts as unknown.
     pub(super) async fn record(
         self,
         response: Response<BoxBody>,
@@ -148,8 +152,8 @@ impl Recorder {
         };
 
         let (on_discard, discarded) = oneshot::channel();
-        // An outer layer may replace a client error with an error page. That is harmless, because
-        // no commit depends on it.
+        // Discarding is harmless if the service has stated the outcome itself. So is replacing a
+        // client error with an error page, because no commit depends on it.
         let on_discard = (stated.is_none() && !head.replaceable).then_some(on_discard);
 
         let (to_client, frames) = mpsc::unbounded_channel();
@@ -161,6 +165,7 @@ impl Recorder {
             let not_discarded = async {
                 let reason = "an outer layer replaced the successful response, perhaps because its \
                     commit failed";
+                // A sender that is dropped without firing means that nothing was discarded.
                 discarded.await.map_or(Ok(()), |()| Err(BoxError::from(reason)))
             };
             let content = tokio::select! {

@@ -47,7 +47,7 @@ use tenure_runtime::tasks::checks::{ConsulCheck, Scheduler};
 use tenure_runtime::{StartError, lock, strip_scheme};
 use tenure_wire::tenure::v1::Health;
 use tokio::net::TcpListener;
-use tokio::sync::{Mutex, Notify, watch};
+use tokio::sync::{Mutex, MutexGuard, Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::cache::Cache;
@@ -247,6 +247,7 @@ impl Agent {
         agent.serve_dns(dns, &memory);
 
         // The remembered addresses go first: those of the settings may belong to removed servers.
+        // So take the latter out of the pool, and let `set_cluster` add both in that order.
         for address in &agent.config.join {
             agent.members.remove(address);
         }
@@ -324,18 +325,22 @@ impl Agent {
         }
     }
 
-    /// Renews or registers the node, and then its services. Fails only if the node has failed.
+    /// Renews or registers this agent's node in the catalog, and then its services and checks. Only
+    /// a failure of the first part is returned. Others are logged, and retried by a later call.
     async fn synchronize(&self, node: &mut NodeState) -> Result<(), String> {
         if node.has_left {
             return Ok(());
         }
+
+        // `Created` changes if the cluster has removed the node, and so lost its services.
         let current = self.attach(node).await?;
         let created = &current["Created"];
-        let mut result = Ok(());
-        // Each attempt writes to the log, so do not repeat a hopeless one at every renewal.
+
+        // Each registration writes to the log, so do not repeat a failed one at every renewal.
         let may_try = node.problem.as_ref().is_none_or(|(_, at)| at.elapsed() >= 5 * RENEW_EVERY);
 
-        // Register the definitions of the files, if they have changed or the node is a new one.
+        // Register what the configuration files define, if they have changed or the node is new.
+        let mut result = Ok(());
         let files = self
             .config
             .files
@@ -352,13 +357,15 @@ impl Agent {
             }
         }
 
-        // If the cluster has created the node again, its services and checks are restored from the
-        // copy. Otherwise the copy follows the cluster.
-        if node.copy["Created"].is_null() || node.copy["Created"] == *created {
+        // The agent keeps a copy of the node's services and checks. The copy follows the cluster,
+        // unless the node was created again: then they are restored from it.
+        let is_same_node = node.copy["Created"].is_null() || node.copy["Created"] == *created;
+        if is_same_node {
             self.keep_copy(node, current);
         } else if may_try {
             match self.restore(&node.copy["Definitions"]).await {
-                // The copy may have checks and maintenance for the services of the files.
+                // The copy may have checks and maintenance for the files' services, which have
+                // failed to register. So leave it marked as old, to be restored again.
                 Ok(()) if result.is_err() => {}
                 Ok(()) => node.copy["Created"] = created.clone(),
                 Err(reason) => result = Err(reason),
@@ -454,7 +461,8 @@ impl Agent {
     }
 
     /// Registers or renews the node, and learns the cluster's ports and addresses.
-    /// Returns a member's description of the node, which has no definitions if the copy is current.
+    /// Returns a member's description of the node. It omits the services and checks if the agent's
+    /// copy of them has the current `Version`.
     async fn attach(&self, state: &mut NodeState) -> Result<Value, String> {
         let config = &self.config;
 
@@ -494,6 +502,8 @@ impl Agent {
         // program.
         let is_reachable =
             |url: &String| address.is_loopback() || !tenure_replica::is_loopback(strip_scheme(url));
+
+        // With an `encrypt` key (`lan_tls`), the agent uses only LAN ports, and no client URLs.
         let urls = texts(&cluster["Members"])
             .filter(|_| config.credentials.lan_tls.is_none())
             .map(str::to_owned);
@@ -538,8 +548,11 @@ impl Agent {
         }
     }
 
-    /// The first revision of the newest restore of `cluster` that serves, and one of its servers.
-    /// Only former servers and those of `retry_join` are asked, and they must have the key.
+    /// Looks for servers that run `cluster` after a restore from a backup, so that the agent can
+    /// follow them. Returns the first revision of the newest such restore, and one of its servers.
+    ///
+    /// Only former servers and those of `retry_join` are asked, and they must have the `encrypt`
+    /// key.
     async fn find_newest_restore(&self, cluster: &Value) -> Option<(u64, SocketAddr)> {
         let tls = self.config.credentials.lan_tls.as_ref()?;
         let digest = &datacenter_digest(&self.config.lan.as_ref()?.datacenter);
@@ -832,10 +845,12 @@ impl Agent {
         // A leave holds the node's lock throughout, so that no renewal registers the node again.
         let action =
             head.uri.path().strip_prefix("/v1/agent/").filter(|_| head.method == Method::PUT);
-        let mut leaving = if action == Some("leave") { Some(self.node.lock().await) } else { None };
-        if let Some(node) = &mut leaving {
+        let mut leaving_node =
+            if action == Some("leave") { Some(self.node.lock().await) } else { None };
+        if let Some(node) = &mut leaving_node {
             self.synchronize(node).await.map_err(failed)?;
         }
+
         let (response, body) = self
             .members
             .send((&head.method, path), headers, body)
@@ -843,21 +858,11 @@ impl Agent {
             .map_err(failed)?
             .into_parts();
 
-        // Do the agent's own part of a successful action.
-        match (action.filter(|_| response.status == StatusCode::OK), leaving) {
-            (Some(_), Some(mut node)) => {
-                node.has_left = true;
-                self.left.notify_one();
+        match action {
+            Some(action) if response.status == StatusCode::OK => {
+                self.finish_action(action, leaving_node).await.map_err(failed)?;
             }
-            (Some("reload"), _) => self.reload_files().await.map_err(failed)?,
-            (Some(action), _) if action.contains("register") || action.contains("maintenance") => {
-                // The change is committed, so it succeeds even if the agent learns of it later.
-                let learned = timeout(RENEW_EVERY, self.learn_change()).await;
-                if learned != Ok(Ok(())) {
-                    self.changed.notify_one();
-                }
-            }
-            _ => {}
+            _ => drop(leaving_node),
         }
 
         let body = buffer(body.map_err(Into::into).boxed_unsync(), usize::MAX, budget).await;
@@ -867,6 +872,28 @@ impl Agent {
             failed(format!("{outcome}the agent cannot pass on the response: {reason}"))
         })?;
         Ok(Response::from_parts(response, body))
+    }
+
+    /// Does the agent's own part of `PUT /v1/agent/ACTION`, after a member has accepted it.
+    /// `leaving_node` is the locked node if the action is `leave`.
+    async fn finish_action(
+        &self,
+        action: &str,
+        leaving_node: Option<MutexGuard<'_, NodeState>>,
+    ) -> Result<(), String> {
+        if let Some(mut node) = leaving_node {
+            node.has_left = true;
+            self.left.notify_one();
+        } else if action == "reload" {
+            self.reload_files().await?;
+        } else if action.contains("register") || action.contains("maintenance") {
+            // The change is committed, so it succeeds even if the agent learns of it later.
+            let learned = timeout(RENEW_EVERY, self.learn_change()).await;
+            if learned != Ok(Ok(())) {
+                self.changed.notify_one();
+            }
+        }
+        Ok(())
     }
 
     /// Reads the configuration files again, and registers their services and checks at once.
