@@ -240,7 +240,10 @@ const WITHOUT_CONTEXT: &str = "serve, log, restore, migrate, guard, tour, simula
     man-pages, options, help, context, certs";
 const LOGIN_FLAGS: [&str; 2] = ["user", "password-file"];
 
-/// Reads the connection flags and variables, and merges them with the context.
+/// Works out which servers a command uses, and as which user.
+///
+/// This merges the connection flags and variables with a context, which is a stored set of such
+/// flags with a login token.
 pub(crate) fn read(matches: &ArgMatches) -> Result<CommonArgs, Failure> {
     let command = matches.subcommand_name().unwrap_or_default();
     let mut given = explicit_flags(matches)?;
@@ -325,9 +328,12 @@ fn normalize_identity(
     Ok(())
 }
 
-/// Merges a context's settings with the given flags and environment variables. Returns all flags,
-/// plus the context's login token if it may be sent to these endpoints. Variables that do not apply
-/// are removed from `given`.
+/// Merges the stored settings of the context `name` with the `given` flags and environment
+/// variables. Returns all flags, plus the context's login token if it may be sent to their
+/// endpoints.
+///
+/// Flags always override the context. So do variables, unless the context was chosen with
+/// `--context` (`is_named`). Variables that do not apply are removed from `given`.
 fn merge(
     name: &str,
     context: &Context,
@@ -345,17 +351,7 @@ fn merge(
     }
 
     if is_named {
-        // An explicitly named context overrides variables. If the variables name other servers, the
-        // user and namespace in the variables are meant for those servers and are ignored too.
-        let endpoints = given
-            .get("endpoints")
-            .filter(|setting| !setting.is_flag && flags.contains_key("endpoints"));
-        let are_elsewhere = endpoints.is_some_and(|setting| !context.has_endpoints(&setting.value));
-        let is_elsewhere =
-            |flag: &str| are_elsewhere && (flag == "namespace" || LOGIN_FLAGS.contains(&flag));
-        given.retain(|flag, setting| {
-            setting.is_flag || !(flags.contains_key(flag) || is_elsewhere(flag))
-        });
+        remove_overridden_variables(given, context, &flags);
     }
 
     // Withhold the context's login from other servers, which could use it to act as this user.
@@ -383,6 +379,27 @@ fn merge(
     // The flags and variables that remain in `given` override the context.
     flags.extend(given.iter().map(|(flag, setting)| (flag.clone(), setting.value.clone())));
     (flags, token)
+}
+
+/// Removes the variables from `given` that a context chosen with `--context` overrides with its
+/// `flags`.
+fn remove_overridden_variables(
+    given: &mut BTreeMap<String, FlagValue>,
+    context: &Context,
+    flags: &BTreeMap<String, String>,
+) {
+    // If the variables name other servers, their login and namespace are meant for those servers,
+    // and are removed too.
+    let endpoints = given
+        .get("endpoints")
+        .filter(|setting| !setting.is_flag && flags.contains_key("endpoints"));
+    let are_elsewhere = endpoints.is_some_and(|setting| !context.has_endpoints(&setting.value));
+    let is_elsewhere =
+        |flag: &str| are_elsewhere && (flag == "namespace" || LOGIN_FLAGS.contains(&flag));
+
+    given.retain(|flag, setting| {
+        setting.is_flag || !(flags.contains_key(flag) || is_elsewhere(flag))
+    });
 }
 
 impl CommonArgs {
@@ -532,6 +549,8 @@ impl CommonArgs {
     /// user.
     pub(crate) fn variables(&self) -> Vec<(&'static str, OsString)> {
         let Identity { namespace, user, password_file, context, .. } = &self.identity;
+        // The child cannot read a pipe or standard input again. Give it the file that holds the
+        // password which this process has already read, if there is one.
         let password_file = match password_file {
             Some(file) if Path::new(file).is_file() => Some(file.clone()),
             _ => locked(&CACHED_PASSWORD).as_ref().and_then(|known| known.file.clone()),
@@ -665,6 +684,7 @@ enum Echo {
 
 /// Prompts on `/dev/tty`, because standard input may be redirected.
 fn prompt(question: &str, echo: Echo) -> Result<String, Failure> {
+    // The bytes of Ctrl-C and Ctrl-\.
     const INTERRUPT: u8 = 3;
     const QUIT: u8 = 28;
     let mut terminal = File::options().read(true).write(true).open("/dev/tty").map_err(|_| {
@@ -1062,7 +1082,9 @@ pub(crate) async fn log_in(common: &CommonArgs, args: LoginArgs) -> CommandResul
     check_name(&user)?;
     let client = CommonArgs { identity: Identity::default(), ..common.clone() }.client()?;
 
-    // The context or the environment may name another user's password file.
+    // The context or the environment may name another user's password file. Use the file only if it
+    // is configured for this user, comes from a flag, or comes from a variable while no user is
+    // given.
     let mut identity = common.identity.clone();
     let is_for_login = |file: &FlagValue| file.is_flag || !common.given.contains_key("user");
     let is_users_file = identity.user.as_ref() == Some(&user)

@@ -160,6 +160,7 @@ pub(crate) fn exit_code_for(error: &Error) -> u8 {
     }
 }
 
+/// The exit code with which a command reports that the server has refused a call.
 fn exit_code_for_code(code: Code) -> u8 {
     match code {
         Code::Held | Code::TimeoutWaiting => exit::FAILURE,
@@ -173,8 +174,8 @@ fn exit_code_for_code(code: Code) -> u8 {
         Code::Compacted => exit::COMPACTED,
         Code::Quota | Code::RateLimited => exit::QUOTA,
         Code::NoQuorum => exit::UNAVAILABLE,
-        // A script that passed on 75 would restart without using an attempt, and repeat its
-        // effects.
+        // Inside a job, avoid `TEMPFAIL`. If the job's script exited with that code, the worker
+        // would run the job again without counting an attempt, and repeat its effects.
         Code::StoreUnavailable if std::env::var_os("TENURE_JOB").is_some() => exit::UNAVAILABLE,
         Code::StoreUnavailable => exit::TEMPFAIL,
         Code::TooLarge | Code::Invalid => exit::USAGE,

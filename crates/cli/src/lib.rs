@@ -344,8 +344,9 @@ fn with_shared_flags(cli: clap::Command) -> clap::Command {
 /// Parses the arguments. If there is a settings file, parses them again with its settings.
 fn parse() -> Result<(CommonArgs, CliCommand), Failure> {
     let all: Vec<OsString> = std::env::args_os().collect();
+    // Define only the commands that the arguments name. If that parser fails, `matches` parses with
+    // all commands, which it needs to render the help or an error.
     let mut cli = command_line_for(&all);
-    // Rendering help or an error needs the complete command line.
     let matches = cli.try_get_matches_from_mut(&all).unwrap_or_else(|_| matches(&all));
     let common = connection::read(&matches)?;
     let matches = match serve::merge_config_file(&all, &matches)? {
@@ -452,8 +453,8 @@ fn matches(all: &[OsString]) -> clap::ArgMatches {
             std::process::exit(crate::error::exit::USAGE.into());
         }
 
-        // Parse again with fixed usage lines. If there is a hint, it replaces all but
-        // the first paragraph.
+        // For a real error, parse again so that the message has our own usage lines. If we have a
+        // hint, it replaces all but the message's first paragraph.
         if e.use_stderr() {
             let mut cli = command_line();
             cli.build();
@@ -473,7 +474,8 @@ fn matches(all: &[OsString]) -> clap::ArgMatches {
     })
 }
 
-/// Dispatches a command to its module.
+/// Dispatches a command to its module. With `block_on_calls`, a command waits out an outage if it
+/// is part of a script under `tenure once` or `tenure queue work`.
 fn run(common: &CommonArgs, command: CliCommand) -> CommandResult {
     match command {
         CliCommand::Lock(args) => block_on_calls(common, lock::run(common, args)),

@@ -7,6 +7,7 @@
 //! Some commands take a name where others take a verb, as in `tenure lock NAME COMMAND`. In those
 //! commands, a word that is commonly used as a verb is accepted as a name only after `--`.
 
+use std::borrow::Cow;
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
@@ -249,8 +250,8 @@ pub(crate) fn refuse_ambiguous(
     let positionals = verb.unwrap_or(command).get_positionals();
     let values = positionals.filter_map(|arg| matches.get_raw(arg.get_id().as_str())).flatten();
     let values: Vec<_> = values.map(|value| value.to_string_lossy()).collect();
+    // Words after `--` are taken literally, so only the values before it can be ambiguous.
     let escaped = all.iter().skip_while(|word| *word != "--").skip(1).count();
-    // The arguments before `--`.
     let plain = &values[..values.len().saturating_sub(escaped)];
     let line = CommandLine::new(all);
     let Some(first) = plain.first() else { return Ok(()) };
@@ -304,7 +305,19 @@ pub(crate) fn refuse_ambiguous(
         return Ok(());
     }
 
-    // In `tenure lock NAME COMMAND` and its like, either word may have been meant as a verb.
+    refuse_misplaced_verb(command, &line, plain, values.len())
+}
+
+/// Fails if either word of `tenure lock NAME PROGRAM`, or of a similar `command`, was probably
+/// meant as a verb. Of its `value_count` positional values, `plain` has those before `--`.
+fn refuse_misplaced_verb(
+    command: &Command,
+    line: &CommandLine,
+    plain: &[Cow<'_, str>],
+    value_count: usize,
+) -> Result<(), Failure> {
+    let Some(first) = plain.first() else { return Ok(()) };
+    let name = command.get_name();
     let is_verb = |word: &str| {
         let is_synonym = SYNONYMS.iter().any(|(words, _)| contains(words, word));
         is_synonym
@@ -312,6 +325,7 @@ pub(crate) fn refuse_ambiguous(
             || explanation(name, word).is_some()
             || command.find_subcommand(word).is_some()
     };
+
     if is_verb(first) {
         let hint = format!(
             "{}\nhint: {}",
@@ -320,6 +334,7 @@ pub(crate) fn refuse_ambiguous(
         );
         return Err(Failure::usage(format!("`{first}` is a reserved word, not a name")).hint(hint));
     }
+
     match plain.get(1) {
         Some(word) if is_verb(word) && !is_program(word) => {
             let failure = Failure::usage(format!(
@@ -327,7 +342,8 @@ pub(crate) fn refuse_ambiguous(
             ));
             Err(failure.hint(line.hint([name, word], command, word)))
         }
-        Some(word) if values.len() == 2 && contains(USELESS_ALONE, word) => {
+        // A program such as `rm` exists, but without arguments it is more likely meant as a verb.
+        Some(word) if value_count == 2 && contains(USELESS_ALONE, word) => {
             let failure = Failure::usage(format!(
                 "a verb comes before the name; to run `{word}`, put `--` before it"
             ));
@@ -406,6 +422,8 @@ pub(crate) fn suggest(cli: &Command, error: &mut clap::Error, all: &[OsString]) 
         return None;
     }
 
+    // Below a kind of object, the hint is about its verbs. At the top level, it lists the kinds
+    // that have this verb.
     if let Some(written) = path.last() {
         return Some(line.hint([written, &wrong], command, &wrong));
     }

@@ -112,6 +112,7 @@ impl NewPassword {
     }
 }
 
+/// Runs `tenure user`: lists, adds and deletes users, and changes their passwords and roles.
 pub(crate) async fn user(common: &CommonArgs, args: UserArgs) -> CommandResult {
     let client = args.as_member.apply(common)?.client()?;
     match args.command {
@@ -303,6 +304,7 @@ impl PermissionArgs {
     }
 }
 
+/// Runs `tenure role`: lists, adds and deletes roles, and changes their permissions.
 pub(crate) async fn role(common: &CommonArgs, args: RoleArgs) -> CommandResult {
     let common = &args.as_member.apply(common)?;
     let client = common.client()?;
@@ -401,6 +403,8 @@ fn permission_row(permission: &Permission) -> Vec<String> {
     let verbs: Vec<&str> =
         verbs.into_iter().filter(|(may, _)| *may).map(|(_, verb)| verb).collect();
 
+    // A permission covers keys, or else objects by name or prefix. As in etcd, an empty range end
+    // means a single key, and a zero byte means no upper limit.
     let names = match (&*permission.name, &*permission.prefix) {
         _ if !permission.key.is_empty() => match &*permission.range_end {
             [] => permission.key.escape_ascii().to_string(),
@@ -414,6 +418,7 @@ fn permission_row(permission: &Permission) -> Vec<String> {
         (name, _) => name.to_owned(),
     };
 
+    // Kinds that belong to the whole cluster have neither names nor a namespace.
     let (names, namespace) = match &*permission.namespace {
         _ if CLUSTER_KINDS.contains(&&*permission.kind) => (String::new(), ""),
         "" => (names, "default"),
@@ -451,6 +456,7 @@ enum AccessCommand {
     Disable,
 }
 
+/// Runs `tenure access`: shows the state of access control, or turns it on or off.
 pub(crate) async fn access(common: &CommonArgs, args: AccessArgs) -> CommandResult {
     let client = args.as_member.apply(common)?.client()?;
     match args.command {

@@ -195,6 +195,7 @@ pub(crate) fn is_store(location: &str) -> bool {
     Store::is_url(location) || Path::new(location).is_dir()
 }
 
+/// Runs a subcommand of `tenure backup`, for a continuous backup (a store) or a single file.
 pub(crate) async fn run(common: &CommonArgs, command: BackupCommand) -> CommandResult {
     match command {
         BackupCommand::Run(args) => keep_up_to_date(common, &args).await,
@@ -273,6 +274,8 @@ impl Environment for Process<'_> {
         self.common.endpoints.len().max(1)
     }
 
+    /// Connects and logs in to the endpoint with the index `member`. A denied login is a wrong
+    /// setting, and every other failure counts as an outage.
     async fn connect(&self, member: usize) -> Result<(Channel, AuthToken), Error> {
         let failed = |failure: Failure| match failure.exit {
             exit::DENIED => Error::Setting(failure.message),
@@ -306,6 +309,7 @@ impl Environment for Process<'_> {
         )))
     }
 
+    /// Verifies a chain by running `tenure backup verify` in a child process.
     async fn verify(&self, chain: &str, bases: usize) -> Result<(), Error> {
         let mut child = tokio::process::Command::new(PLATFORM.current_exe());
         child.args(["backup", "verify", &format!("--bases={bases}"), "--chain", chain]);
@@ -496,7 +500,11 @@ pub(crate) struct Intent {
     pub(crate) accepts_loss: bool,
 }
 
-/// Replays a continuous backup for a restore. The temporary file goes into `data_dir`.
+/// Replays the continuous backup at `url` up to the point that the operator wants to restore.
+/// The temporary file goes into `data_dir`.
+///
+/// A backup consists of chains: full snapshots (bases), with the log that follows them. Only one
+/// chain is replayed, but the cluster's other chains show how far that cluster had come.
 pub(crate) async fn read(
     url: &str,
     source: &SourceArgs,
@@ -520,6 +528,8 @@ pub(crate) async fn read(
     let temp_dir = temp_dir.ancestors().find(|path| path.is_dir()).unwrap_or(&temp_dir);
     let replayer = Replayer { store: &store, temp_dir, on_event: &print_events() };
     let state = replay(&replayer, chain, &intent).await?;
+
+    // The chain has ended before the requested revision. The number may have been meant as a time.
     if let Until::Revision(wanted) = intent.until
         && state.machine.position().index.0 == chain.last_index
         && state.machine.revision().0 < wanted
@@ -532,6 +542,8 @@ pub(crate) async fn read(
             .hint("write a time like 2030-01-31T08:00Z; without --until, all is restored"));
     }
 
+    // Find the cluster's last known activity. Ignore chains that both began and ended before this
+    // one.
     let newer = related
         .iter()
         .filter(|other| other.name >= chain.name || other.last_index >= chain.last_index);
@@ -556,7 +568,8 @@ fn of_same_cluster(chains: &[Chain], chain: &Chain) -> Vec<Chain> {
     chains.iter().filter(|other| other.cluster() == chain.cluster()).cloned().collect()
 }
 
-/// Fails if the chains from which a restore would choose have forked.
+/// Fails if the chains from which a restore would choose have forked into different histories.
+/// The operator must then pick one with `--chain`, whose value is `prefix`.
 async fn check_one_history(
     store: &Store,
     chains: &[Chain],
@@ -628,7 +641,8 @@ fn check_not_grown(before: &[Chain], after: &[Chain]) -> Result<(), Failure> {
     .hint("stop the old members first. To look at old data beside a running cluster, use --clone"))
 }
 
-/// Fails if the `related` chains have writes that `state` lacks, unless the operator accepts that.
+/// Fails if restoring `state`, which was replayed from `chain`, would forget writes that are in the
+/// cluster's backup chains (`related`). If the operator accepts the loss, it only warns.
 async fn check_forgotten_writes(
     replayer: &Replayer<'_>,
     related: &[Chain],

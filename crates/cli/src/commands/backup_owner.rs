@@ -63,10 +63,13 @@ impl Location {
 }
 
 impl BackupLocation for Location {
+    /// Explains why `member` must not found a new, empty cluster: this location has the backup of
+    /// an earlier cluster, or cannot be read. Returns `None` if there is no backup.
     fn founding_obstacle(
         &self,
         member: &Config,
     ) -> Pin<Box<dyn Future<Output = Option<String>> + Send + '_>> {
+        // Prepare the advice on how to restore instead.
         let directory = quoted(&member.data_dir.display().to_string());
         let name = quoted(&member.name);
         let flags = format!(

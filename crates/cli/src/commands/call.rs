@@ -115,6 +115,7 @@ async fn invoke(common: &CommonArgs, name: &str, request: &[u8]) -> Result<Value
     let request = json::read(shape, request)
         .map_err(|error| Failure::usage(format!("invalid request for {name}: {error}")))?;
 
+    // Only writes have a field for the request's id.
     let is_write = method.input().get_field(REQUEST_FIELD).is_some();
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
     let client = common.client()?;

@@ -104,6 +104,7 @@ pub(crate) enum CertsCommand {
     },
 }
 
+/// Runs `tenure certs`: issues, shows or revokes certificates, and prints how to use the result.
 pub(crate) fn run(command: CertsCommand) -> CommandResult {
     match command {
         CertsCommand::Ca(secret_source) => out!("{}", secret_source.certs()?.ca().trim_end()),

@@ -281,6 +281,7 @@ impl Instance {
     }
 }
 
+/// Runs a subcommand of `tenure config`.
 pub(crate) async fn run(common: &CommonArgs, command: ConfigCommand) -> CommandResult {
     let client = common.client()?;
     match command {
@@ -361,26 +362,16 @@ pub(crate) async fn run(common: &CommonArgs, command: ConfigCommand) -> CommandR
                 v1::ConfigSetSchemaRequest { key: key.clone(), schema, ..Default::default() };
             show_change_result("schema set", &key, client.change(request).await)
         }
-        ConfigCommand::Delete { key, if_version, note, purge } => {
-            let request = v1::ConfigDeleteRequest { key: key.clone(), ..Default::default() };
-            let request = if purge {
-                let stored = optional(history(&client, &key).await)?.unwrap_or_default();
-                let Some(newest) = stored.versions.first() else {
-                    return show::<v1::ConfigChangeReply>(key, || print_deleted(false));
-                };
-                v1::ConfigDeleteRequest { purge_version: Some(newest.version), ..request }
-            } else {
-                v1::ConfigDeleteRequest {
-                    author: note.by,
-                    comment: note.reason,
-                    expect_version: if_version,
-                    ..request
-                }
+        ConfigCommand::Delete { key, purge: true, .. } => purge(&client, key).await,
+        ConfigCommand::Delete { key, if_version, note, .. } => {
+            let request = v1::ConfigDeleteRequest {
+                key: key.clone(),
+                author: note.by,
+                comment: note.reason,
+                expect_version: if_version,
+                ..Default::default()
             };
-
-            let reply = optional(client.change(request).await)
-                .map_err(|error| config_failure(&key, error))?;
-            show::<v1::ConfigChangeReply>(key, || print_deleted(reply.is_some()))
+            delete(&client, key, request).await
         }
         ConfigCommand::Watch { key, prefix, instance, limit } => {
             let watching = instance
@@ -391,6 +382,28 @@ pub(crate) async fn run(common: &CommonArgs, command: ConfigCommand) -> CommandR
         ConfigCommand::Run(args) => run_command(common, args).await,
         ConfigCommand::List { of, all } => list_keys(&client, &of, all).await,
     }
+}
+
+/// Deletes a key together with its history. The request has to name the newest version.
+async fn purge(client: &Client, key: String) -> CommandResult {
+    let stored = optional(history(client, &key).await)?.unwrap_or_default();
+    let Some(newest) = stored.versions.first() else {
+        return show::<v1::ConfigChangeReply>(key, || print_deleted(false));
+    };
+
+    let request = v1::ConfigDeleteRequest {
+        key: key.clone(),
+        purge_version: Some(newest.version),
+        ..Default::default()
+    };
+    delete(client, key, request).await
+}
+
+/// Sends a deletion, and prints whether the key existed.
+async fn delete(client: &Client, key: String, request: v1::ConfigDeleteRequest) -> CommandResult {
+    let reply =
+        optional(client.change(request).await).map_err(|error| config_failure(&key, error))?;
+    show::<v1::ConfigChangeReply>(key, || print_deleted(reply.is_some()))
 }
 
 fn history_row(config: &v1::ConfigVersion) -> Vec<String> {
@@ -422,6 +435,8 @@ fn key_row(config: &v1::ConfigVersion) -> Vec<String> {
     row![config.key, version, schema, media, format_timestamp(config.time_ms), config.author]
 }
 
+/// Lists the keys that have a published version. With `all`, it includes deleted keys, and keys
+/// that only have a candidate (a version that is still being rolled out).
 async fn list_keys(client: &Client, of: &ListArgs, all: bool) -> CommandResult {
     let headings = "KEY, VERSION, SCHEMA, TYPE, PUBLISHED, AUTHOR";
     let exit_code = list!(
@@ -623,7 +638,8 @@ async fn write_initial_settings(client: &Client, args: &RunArgs) -> Result<(), F
     }
 }
 
-/// Runs the command until it ends. Returns `None` if it must be restarted with newer settings.
+/// Runs the command until it ends, and meanwhile writes each new version of its settings to its
+/// file. Returns `None` if the command was stopped so that it can restart with those settings.
 async fn run_once(
     common: &CommonArgs,
     args: &RunArgs,
@@ -644,6 +660,7 @@ async fn run_once(
         });
     let mut running = std::pin::pin!(command.run());
 
+    // After a signal to terminate, the command is not restarted, even if its settings are outdated.
     let mut is_ending = false;
     let mut is_watching = true;
     loop {
@@ -653,7 +670,8 @@ async fn run_once(
             biased;
             ended = &mut running => {
                 let ended = ended?;
-                return Ok((is_ending || !outdated.load(Ordering::Relaxed)).then_some(ended));
+                let must_restart = !is_ending && outdated.load(Ordering::Relaxed);
+                return Ok(if must_restart { None } else { Some(ended) });
             }
             signal = signals.next() => {
                 is_ending |= [Signal::TERM, Signal::INT, Signal::QUIT].contains(&signal);
@@ -663,8 +681,8 @@ async fn run_once(
             event = changes.next(), if is_watching => event,
         };
 
-        let event = match event {
-            Ok(event) => event,
+        match event {
+            Ok(event) => apply_change(args, event, &outdated),
             // The watch retries during outages, so an error means that the server refused it. Keep
             // the command running.
             Err(error) => {
@@ -672,29 +690,31 @@ async fn run_once(
                     "warning: {error}; the command continues, but gets no further changes"
                 ));
                 is_watching = false;
-                continue;
             }
-        };
-        let ConfigEvent::Put(version) = event else {
-            print_nonblocking(format!(
-                "warning: `{}` was deleted; the command continues with its current settings",
-                args.key
-            ));
-            continue;
-        };
+        }
+    }
+}
 
-        // If the file's content changes, the command gets its reload signal or is restarted.
-        match store(&args.file, &version.content) {
-            Ok(false) => {}
-            Ok(true) => match args.signal {
-                Some(signal) => supervise::signal_reload(signal),
-                None => outdated.store(true, Ordering::Relaxed),
-            },
-            // The command continues with the old settings.
-            Err(failure) => print_nonblocking(format!(
-                "warning: version {}: {}",
-                version.version, failure.message
-            )),
+/// Writes a new version to the running command's settings file. If the content has changed, it
+/// sends the reload signal or, without one, sets `outdated` to request a restart.
+fn apply_change(args: &RunArgs, event: ConfigEvent, outdated: &AtomicBool) {
+    let ConfigEvent::Put(version) = event else {
+        print_nonblocking(format!(
+            "warning: `{}` was deleted; the command continues with its current settings",
+            args.key
+        ));
+        return;
+    };
+
+    match store(&args.file, &version.content) {
+        Ok(false) => {}
+        Ok(true) => match args.signal {
+            Some(signal) => supervise::signal_reload(signal),
+            None => outdated.store(true, Ordering::Relaxed),
+        },
+        // The command continues with the old settings.
+        Err(failure) => {
+            print_nonblocking(format!("warning: version {}: {}", version.version, failure.message))
         }
     }
 }

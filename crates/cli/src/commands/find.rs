@@ -32,6 +32,7 @@ pub(crate) async fn run(common: &CommonArgs, FindArgs { key }: FindArgs) -> Comm
         let page = client.read(request.clone()).await?;
 
         // A search returns only summaries, so read each record and job in full if it still exists.
+        // The gate may write a second record for a request. Skip it, to show each request once.
         for brief in page.records.into_iter().filter(|record| !is_second_record(record)) {
             let record =
                 optional(client.idempotent(&brief.scope).get(&brief.key).await)?.unwrap_or(brief);

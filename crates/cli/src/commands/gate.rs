@@ -247,8 +247,8 @@ fn serve_gate(common: &CommonArgs, args: &GateArgs) -> CommandResult {
     result
 }
 
-/// Starts and registers the gate. Also starts an embedded member if no other server stores the
-/// records.
+/// Starts the gate, registers it as a service instance, and prints its addresses. Its idempotency
+/// records are stored in other servers or, if there are none, in an embedded member.
 async fn start(
     common: &CommonArgs,
     args: &GateArgs,
@@ -267,19 +267,7 @@ async fn start(
         (None, servers) => servers.unwrap_or_default(),
     };
 
-    // The member in this process has no users and no namespaces, and uses plain text.
-    let client = match &member {
-        Some(member) => {
-            let options = ClientOptions::default()
-                .timeout(common.command_timeout)
-                .in_process(member.in_process());
-            Client::with_options(
-                endpoints.iter().map(|address| format!("http://{address}")),
-                options,
-            )?
-        }
-        None => common.quiet_client(&endpoints)?,
-    };
+    let client = record_client(common, member.as_ref(), &endpoints)?;
 
     let records = endpoints.join(",");
     let command = command_for(common, &records, member.is_some())?;
@@ -306,26 +294,11 @@ async fn start(
 
     // Report where the records are, and which other gates share them.
     let kept = match &member {
-        Some(_) => {
-            let directory = std::path::absolute(args.directory())
-                .unwrap_or_else(|_| args.directory().to_owned());
-            // Point out a new data directory: a gate started in another directory or a new
-            // container has lost its idempotency keys.
-            let new = if had_data { "" } else { ", which is new: no earlier key is known" };
-            format!("kept by this gate in {}{new}", directory.display())
-        }
+        Some(_) => describe_data_dir(args.directory(), had_data),
         None if common.endpoints_given => "kept by the servers that --endpoints names".to_owned(),
         None => "kept by the running server; with --data-dir DIR, the gate runs its own".to_owned(),
     };
-    let shared = if others.is_empty() {
-        format!(
-            "no other gate shares them; to share them, start a gate with --endpoints {records} \
-             --service {}",
-            quoted(&service)
-        )
-    } else {
-        format!("shared with the gates {}", others.join(", "))
-    };
+    let shared = describe_sharing(&others, &records, &service);
 
     let mut out = std::io::stdout();
     // The gate keeps running even if standard output is closed.
@@ -336,6 +309,43 @@ async fn start(
     );
     let _ = out.flush();
     Ok((gate, member, registered))
+}
+
+/// Creates the client for the gate's records, which are in the embedded `member` if there is one.
+fn record_client(
+    common: &CommonArgs,
+    member: Option<&Server>,
+    endpoints: &[String],
+) -> Result<Client, Failure> {
+    let Some(member) = member else { return common.quiet_client(endpoints) };
+
+    // The member in this process has no users and no namespaces, and uses plain text.
+    let options =
+        ClientOptions::default().timeout(common.command_timeout).in_process(member.in_process());
+    let urls = endpoints.iter().map(|address| format!("http://{address}"));
+    Ok(Client::with_options(urls, options)?)
+}
+
+/// Says where the embedded member keeps the records.
+fn describe_data_dir(directory: &Path, had_data: bool) -> String {
+    let directory = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
+    // Point out a new data directory: a gate started in another directory or a new
+    // container has lost its idempotency keys.
+    let new = if had_data { "" } else { ", which is new: no earlier key is known" };
+    format!("kept by this gate in {}{new}", directory.display())
+}
+
+/// Names the other gates that use the same records, or says how to start such a gate.
+fn describe_sharing(others: &[String], records: &str, service: &str) -> String {
+    if others.is_empty() {
+        format!(
+            "no other gate shares them; to share them, start a gate with --endpoints {records} \
+             --service {}",
+            quoted(service)
+        )
+    } else {
+        format!("shared with the gates {}", others.join(", "))
+    }
 }
 
 async fn bind(flag: &str, address: &str) -> Result<TcpListener, Failure> {
@@ -382,9 +392,10 @@ async fn find_record_servers(
     Ok(Some(common.endpoints.clone()))
 }
 
-/// Returns the start of a suggested command, with all the flags needed to find the idempotency
-/// records.
+/// Returns the start of the commands that the gate suggests to operators: `tenure`, with the flags
+/// needed to reach its idempotency records. `records` lists the endpoints that store them.
 fn command_for(common: &CommonArgs, records: &str, is_embedded: bool) -> Result<String, Failure> {
+    // Whether a command without any flags would reach these endpoints.
     let is_usual = !common.endpoints_given && records == common.endpoints.join(",");
 
     // For other servers, repeat this command's flags, and add the settings that came from
@@ -545,7 +556,8 @@ async fn list_unknown(
     Ok(())
 }
 
-/// Applies `decision` to the matching requests with an unknown outcome.
+/// Applies `decision` to the matching requests with an unknown outcome, and prints how many were
+/// settled. `yes` is the `--yes` flag, which allows settling several at once.
 async fn settle_requests(
     common: &CommonArgs,
     client: &Client,
@@ -577,8 +589,8 @@ async fn settle_requests(
         && open.len() <= 1
     {
         settle(open).await?;
-    } else if let (open @ 1.., _) = list_requests(client, filter, UNKNOWN).await? {
-        let reason = format!("{open} requests match, and nothing was decided");
+    } else if let (match_count @ 1.., _) = list_requests(client, filter, UNKNOWN).await? {
+        let reason = format!("{match_count} requests match, and nothing was decided");
         return Err(Failure::usage(reason).hint("--yes settles all of them"));
     }
 
@@ -622,8 +634,8 @@ async fn print_owners(common: &CommonArgs, client: &Client) {
     );
 }
 
-/// Passes the matching requests to `handle`, page by page. They are in `state`, unless that is
-/// empty.
+/// Passes the gate's requests that match `filter` to `handle`, page by page, each with its HTTP
+/// status. An empty `state` selects the records in all states.
 async fn for_requests(
     client: &Client,
     filter: &RequestFilter,
@@ -631,6 +643,7 @@ async fn for_requests(
     mut handle: impl AsyncFnMut(Vec<Request>) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let is_match = |record: &IdempotencyRecord| {
+        // The gate notes each request in its record as `METHOD PATH`.
         let (method, path) = record.note.split_once(' ').unwrap_or_default();
         record.scope.starts_with(SCOPE_PREFIX)
             && filter.since.is_none_or(|since| Duration::from_millis(record.since_ms) <= since)

@@ -143,12 +143,14 @@ fn write_file(args: &FileArgs) -> CommandResult {
     // Recording one by default would lock out writers that only pass the token number.
     let inherited =
         inherited_tokens().find(|(_, value, _)| *value == number && args.issuer.is_none());
-    let result = apply(token).or_else(|error| {
-        match (&error.problem, inherited.and_then(|(.., issuer)| token.of_issuer(&issuer).ok())) {
-            (Problem::Refused(Rejection::OtherIssuer { .. }), Some(token)) => apply(token),
-            _ => Err(error),
-        }
-    });
+    let mut result = apply(token);
+    if let Err(error) = &result
+        && matches!(error.problem, Problem::Refused(Rejection::OtherIssuer { .. }))
+        && let Some((.., issuer)) = inherited
+        && let Ok(token_with_issuer) = token.of_issuer(&issuer)
+    {
+        result = apply(token_with_issuer);
+    }
 
     result.map(|()| ExitCode::SUCCESS).map_err(|error| {
         let code =

@@ -213,7 +213,8 @@ pub(crate) async fn list(client: &Client, args: JobListArgs) -> CommandResult {
                 Err(error) if is_all_queues && error.code() == Some(Code::NotFound) => break,
                 page => page?,
             };
-            if listing.page_size().is_none() && !page.jobs.is_empty() {
+            let is_at_limit = listing.page_size().is_none();
+            if is_at_limit && !page.jobs.is_empty() {
                 return listing.finish_truncated();
             }
 

@@ -205,6 +205,7 @@ pub(crate) async fn get(common: &CommonArgs, args: GetArgs) -> CommandResult {
     // To read a single key, end the range at the next possible key, which has a zero byte appended.
     let end = end.or_else(|| is_single_key.then(|| [&key[..], &[0]].concat()));
 
+    // For `--revision` and `--limit`, 0 means that the flag is not set.
     let range = client
         .range(key.clone())
         .set_if(args.revision > 0, |range| range.at(args.revision))
@@ -332,6 +333,7 @@ pub(crate) async fn put(common: &CommonArgs, args: PutArgs) -> CommandResult {
     })
 }
 
+/// Deletes a key, a range or a prefix, if the conditions in the flags hold.
 pub(crate) async fn delete(common: &CommonArgs, args: DeleteArgs) -> CommandResult {
     let client = common.client()?;
     let (key, range_end, prefix) = args.span.bytes();

@@ -777,6 +777,7 @@ fn row(info: &v1::Lock) -> Vec<String> {
 
 /// Prints a summary of a lock, and then tables of its holders, waiters and recent events.
 fn print_lock(info: &v1::Lock) {
+    // Only a semaphore has permits.
     let free = match info.permits {
         0 => String::new(),
         all => format!(", {} of {all} permits free", info.permits_free),

@@ -78,9 +78,11 @@ pub(crate) fn run(command: LogCommand) -> CommandResult {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Lets a member continue although writes are lost, by renaming the marker file that it left. A
-/// repeat succeeds too. This works through files because a cluster without a leader cannot
-/// authenticate anyone.
+/// Runs `tenure log accept-loss`: lets a member continue although writes are lost.
+///
+/// Such a member leaves a marker file, and renaming that file gives the operator's consent. If it
+/// is already renamed, the command succeeds again. An API call would not work here, because a
+/// cluster without a leader cannot authenticate anyone.
 fn accept_loss(directory: &Path) -> Result<(), Failure> {
     let path = directory.display();
 

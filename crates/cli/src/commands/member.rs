@@ -123,6 +123,7 @@ pub(crate) enum MemberCommand {
     },
 }
 
+/// Runs a subcommand of `tenure member`.
 pub(crate) async fn run(common: &CommonArgs, command: MemberCommand) -> CommandResult {
     match command {
         MemberCommand::List(LimitArg { limit }) => list_members(common, limit).await,
@@ -134,7 +135,8 @@ pub(crate) async fn run(common: &CommonArgs, command: MemberCommand) -> CommandR
             show_fields::<v1::MemberUpdateReply>(member.name)
         }
         MemberCommand::Expect { voters, accept_loss } => {
-            // Such a member has no leader, so the call would only time out.
+            // A member that still waits for its cluster's first start has no leader, so the call
+            // would only time out.
             if let Some(alarm) = alarm_text(common, ProblemKind::FirstStart).await {
                 let reason = "this member was started with a list of members, which `member \
                     expect` cannot change";
@@ -266,7 +268,8 @@ async fn alarm_text(common: &CommonArgs, kind: ProblemKind) -> Option<String> {
     alarms.find(|(name, _)| *name == kind.name()).map(|(_, text)| text)
 }
 
-/// Resolves diverged states in favour of `member`, by removing the voters that stand in its way.
+/// Runs `tenure member keep`. When the voters' states differ and no state has a majority, this
+/// removes other voters until the state of `member` has one. Checksums identify the states.
 async fn keep(common: &CommonArgs, member: &str) -> CommandResult {
     let v1::MemberListReply { mut members, member_id, .. } =
         call(common, v1::MemberListRequest {}).await?;
@@ -281,7 +284,8 @@ async fn keep(common: &CommonArgs, member: &str) -> CommandResult {
         return Err(Failure::new(exit::CONFLICT, reason));
     };
 
-    // The responding member stops if it is removed, so it must be the last one.
+    // The member that handles our calls (`member_id`) stops if it is removed, so it must be removed
+    // last. Put it first, because `removals_to_keep` prefers later voters.
     members.sort_by_key(|member| member.id != member_id);
     let voters = members
         .iter()
@@ -406,6 +410,7 @@ fn status_failure(status: &tonic::Status) -> Failure {
             "the change may have been made: check with `tenure member list`, and use another \
              member with --endpoints",
         ),
+        // These two are not caused by absent voters, so the hint below would mislead.
         Code::Unavailable if message.contains("record store") => {
             Failure::new(exit::TEMPFAIL, message)
         }
@@ -479,7 +484,8 @@ fn client_flags(common: &CommonArgs, peer: &str, members: &[Member]) -> &'static
     }
 }
 
-/// The command line that starts a member, and whether it must run on this machine.
+/// Returns the `tenure serve` command line that starts a new member with its join `token`, and
+/// whether the member's address is on this machine. `clients` has the flags for client security.
 fn serve_command(member: &Member, token: &str, peer_tls: bool, clients: &str) -> (String, bool) {
     let Member { name, peer, .. } = member;
     let host = peer.rsplit_once(':').map_or("127.0.0.1", |(host, _)| host);
@@ -491,6 +497,7 @@ fn serve_command(member: &Member, token: &str, peer_tls: bool, clients: &str) ->
     // another from the peer port, so that members added at the same time get different ports.
     let peer_port =
         peer.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok()).unwrap_or(2380);
+    // The candidates are 100 apart: first above the peer port, and then below it.
     let mut ports = (1..600).map(|n| {
         peer_port
             .checked_add(100 * n)

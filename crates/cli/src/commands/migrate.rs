@@ -350,7 +350,9 @@ impl EtcdSource {
             }
         })
         .await?;
-        import::read(file, Path::new("the snapshot that was sent"), false).map_err(import_failure)
+        let skip_hash_check = false;
+        import::read(file, Path::new("the snapshot that was sent"), skip_hash_check)
+            .map_err(import_failure)
     }
 
     /// Applies the source etcd's changes to the copy until the user starts the cutover.
@@ -584,7 +586,7 @@ impl EtcdSource {
             while let Some(response) = requests.join_next().await {
                 let lease =
                     response.map_err(|error| Failure::new(exit::FAILURE, error.to_string()))??;
-                // A lease that has ended since it was listed reports a TTL of -1.
+                // Leave out a lease that has ended since it was listed: it has no granted TTL.
                 if lease.granted_ttl > 0 {
                     leases.push((lease.id, lease.granted_ttl));
                 }
@@ -593,12 +595,16 @@ impl EtcdSource {
         Ok(leases)
     }
 
-    /// The source's checksum at the copy's revision, or `None` if that revision has since been
-    /// compacted.
+    /// Computes the checksum of all keys in the source etcd at the copy's revision, for comparison
+    /// with the copy. Returns `None` if the source has compacted that revision.
     async fn sum(&self, copy: &ImportedState) -> Result<Option<Checksum>, Failure> {
+        const FIRST_PAGE_KEYS: i64 = 40;
+        /// An estimate of what a record takes in a response besides its key and value.
+        const RECORD_OVERHEAD_BYTES: usize = 32;
+
         let (channel, proof) = self.connect().await?;
         let mut sum = ChecksumBuilder::default();
-        let mut limit = 40;
+        let mut limit = FIRST_PAGE_KEYS;
         let mut key = ALL_KEYS.to_vec();
 
         loop {
@@ -614,8 +620,11 @@ impl EtcdSource {
                 return Ok(None);
             };
 
-            let bytes: usize =
-                page.kvs.iter().map(|key| key.key.len() + key.value.len() + 32).sum();
+            let bytes: usize = page
+                .kvs
+                .iter()
+                .map(|key| key.key.len() + key.value.len() + RECORD_OVERHEAD_BYTES)
+                .sum();
             if let Some(last) = page.kvs.last() {
                 // The next page starts at the smallest key after this one.
                 key = last.key.to_vec();
@@ -791,6 +800,7 @@ async fn follow_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
         let mut compared_at = Instant::now();
         let mut reported_zxid = mirror.zxid();
         while !switch_wanted.load(Ordering::Relaxed) {
+            // Besides applying changes, compare the whole copy with the source from time to time.
             let progress = if mirror.is_complete() && compared_at.elapsed() >= COMPARE_EVERY {
                 mirror.begin_comparison().await
             } else {
@@ -870,25 +880,19 @@ async fn compare_zookeeper(mirror: &mut Mirror) -> Result<Option<Tree>, SourceEr
     Ok(None)
 }
 
-/// Writes the directory and prints a summary.
-async fn bootstrap_from_zookeeper(
+/// Writes the new member's data directory from `state`. If the source ZooKeeper changes meanwhile,
+/// the copy is incomplete, so this removes the directory again and fails.
+async fn write_while_watching(
     mut mirror: Mirror,
-    tree: Tree,
-    args: &FromZookeeperArgs,
-) -> CommandResult {
-    let Tree { nodes, zxid, ephemeral, skipped, unknown_schemes } = tree;
-    let NewMemberArgs { data_dir, name, cluster_token } = &args.member;
-    let count = nodes.len();
-    let directory = data_dir.display();
-
-    err!("all nodes are compared; writing the directory");
+    state: impl FnOnce() -> ImportedState + Send + 'static,
+    member: &NewMemberArgs,
+) -> Result<NewCluster, Failure> {
+    let NewMemberArgs { data_dir, name, cluster_token } = member;
     let writing = tokio::task::spawn_blocking({
         let data_dir = data_dir.clone();
         let name = name.clone();
         let cluster_token = cluster_token.clone();
-        move || {
-            ImportedState::of_nodes(nodes, zxid).create_cluster(&data_dir, &name, &cluster_token)
-        }
+        move || state().create_cluster(&data_dir, &name, &cluster_token)
     });
 
     // Keep watching while the directory is written, to detect clients that were not stopped.
@@ -896,10 +900,11 @@ async fn bootstrap_from_zookeeper(
     while is_connected && !writing.is_finished() {
         is_connected = mirror.wait().await.is_ok();
     }
-    let NewCluster { member, cluster, issuer, sum } = writing
+    let cluster = writing
         .await
         .map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?
         .map_err(import_failure)?;
+
     let changed = if is_connected { mirror.close().await.ok().flatten() } else { None };
     if let Some(path) = &changed {
         remove_new_member(data_dir)?;
@@ -909,6 +914,24 @@ async fn bootstrap_from_zookeeper(
         return Err(Failure::new(exit::CONFLICT, reason)
             .hint("the directory was removed. Stop its clients, and copy again"));
     }
+    Ok(cluster)
+}
+
+/// Writes the data directory from the copied znodes, and prints what was copied and left out.
+async fn bootstrap_from_zookeeper(
+    mirror: Mirror,
+    tree: Tree,
+    args: &FromZookeeperArgs,
+) -> CommandResult {
+    let Tree { nodes, zxid, ephemeral, skipped, unknown_schemes } = tree;
+    let NewMemberArgs { data_dir, name, .. } = &args.member;
+    let count = nodes.len();
+    let directory = data_dir.display();
+
+    err!("all nodes are compared; writing the directory");
+    let state = move || ImportedState::of_nodes(nodes, zxid);
+    let NewCluster { member, cluster, issuer, sum } =
+        write_while_watching(mirror, state, &args.member).await?;
 
     for (scheme, entries) in &unknown_schemes {
         err!(

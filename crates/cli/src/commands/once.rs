@@ -382,6 +382,8 @@ fn retention(text: &str) -> Result<Duration, tenure_client::units::ParseError> {
 /// Runs the user's command once, or a subcommand that inspects or changes idempotency records.
 pub(crate) async fn run(common: &CommonArgs, mut args: OnceArgs) -> CommandResult {
     let Some(action) = args.action.take() else {
+        // Inside a job, ask the worker not to stop this run when the job's lease expires, which
+        // would leave its outcome unknown. Work that may be repeated needs no such protection.
         let may_repeat = args.on_unknown == OnUnknown::Retry;
         let running = once(common, args);
         return if may_repeat {
@@ -450,9 +452,11 @@ async fn delete_record(
     reason: String,
     token: Option<u64>,
 ) -> CommandResult {
+    // Without `--scope`, the key may be that of a job's failed step, which identifies its scope.
     if scope.is_empty() {
         scope = scope_of_failed_step(client, &key).await.unwrap_or_default();
     }
+
     if token.is_none()
         && let Some(record) = optional(client.idempotent(scope.clone()).get(&key).await)?
         && record.state == "running"
@@ -589,8 +593,10 @@ fn unknown_reason(record: &v1::IdempotencyRecord) -> &str {
     if record.reason.is_empty() { "its process died or lost contact" } else { &record.reason }
 }
 
-/// The scope and the key of the record that an operator means. They usually know the key of a
-/// request, or its effect key, but not the scope that the middleware gave it.
+/// Finds the scope and the key of the record that an operator means. Operators usually know the key
+/// of a request, or its effect key, but not the scope that the middleware gave it.
+///
+/// `given` is the value of `--scope`. `verb` completes the error "nothing was ...".
 async fn locate(
     client: &Client,
     key: String,
@@ -611,6 +617,7 @@ async fn locate(
     // the command would decide for another caller.
     let records = records_with_key(client, &key).await?;
     match (&records[..], given) {
+        // Let the caller's own request report that the record is missing.
         ([], _) => Ok((scope, key)),
         ([only], given) if given.as_ref().is_none_or(|given| *given == only.scope) => {
             Ok((only.scope.clone(), only.key.clone()))
@@ -867,33 +874,13 @@ async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
         return show_record(&records, key).await;
     }
 
-    // The fingerprint makes the server refuse the same key for a different command.
-    let words = args.command.iter().map(|word| word.as_bytes()).collect::<Vec<_>>().join(&0);
-    let without_fingerprint = records.clone();
-    let records =
-        records.set_if(!args.any_command, |records| records.fingerprint(Fingerprint::of(words)));
-    // Without `--wait`, print no waiting message: on a slow server, it would describe this run's
-    // own attempt.
-    let quiet = args.quiet || args.wait.is_zero();
-    let begin = async || {
-        let outcome = begin(&records, key, quiet).await;
-        let is_mismatch = outcome.as_ref().is_err_and(|error| error.code() == Some(Code::Mismatch));
-        // A record stored by `--mark-done` or by a program has no command fingerprint to compare.
-        let is_mark =
-            |record: v1::IdempotencyRecord| record.fingerprint.is_none() && record.result.is_some();
-        if is_mismatch && records.get(key).await.is_ok_and(is_mark) {
-            return begin(&without_fingerprint, key, quiet).await;
-        }
-        outcome
-    };
-
     let mut signals = Signals::catch()?;
     let outcome = if args.wait.is_zero() {
         // Without `--wait`, do not abort on a signal: the response arrives soon, and may grant an
         // attempt that must be released.
-        begin().await
+        begin_command(&records, key, &args).await
     } else {
-        signals.or_terminate(begin()).await?
+        signals.or_terminate(begin_command(&records, key, &args)).await?
     };
 
     match outcome {
@@ -915,6 +902,33 @@ async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
     }
 }
 
+/// Requests an attempt for the user's command. Unless `--any-command` is set, the request has a
+/// fingerprint of the command, so that the server refuses the same key for a different command.
+async fn begin_command(
+    records: &Idempotent,
+    key: &str,
+    args: &OnceArgs,
+) -> Result<BeginOutcome, Error> {
+    let words = args.command.iter().map(|word| word.as_bytes()).collect::<Vec<_>>().join(&0);
+    let with_fingerprint = records
+        .clone()
+        .set_if(!args.any_command, |records| records.fingerprint(Fingerprint::of(words)));
+    // Without `--wait`, print no waiting message: on a slow server, it would describe this run's
+    // own attempt.
+    let quiet = args.quiet || args.wait.is_zero();
+    let outcome = begin(&with_fingerprint, key, quiet).await;
+
+    // A result stored by `--mark-done` or by a program has no fingerprint, and so never matches.
+    // Ask again without ours, to get that result.
+    let is_mismatch = outcome.as_ref().is_err_and(|error| error.code() == Some(Code::Mismatch));
+    let is_result_without_fingerprint =
+        |record: v1::IdempotencyRecord| record.fingerprint.is_none() && record.result.is_some();
+    if is_mismatch && with_fingerprint.get(key).await.is_ok_and(is_result_without_fingerprint) {
+        return begin(records, key, quiet).await;
+    }
+    outcome
+}
+
 /// Gives the client time to undo an attempt that may have been granted although no response
 /// arrived. Returns the failure to report.
 async fn wait_for_undo(client: &Client, signals: &mut Signals, key: &str, scope: &str) -> Failure {
@@ -932,7 +946,8 @@ async fn wait_for_undo(client: &Client, signals: &mut Signals, key: &str, scope:
 }
 
 /// Runs the command under a granted attempt, and reports one of three outcomes to the server: it
-/// never started, it was cut short, or it finished.
+/// never started, it was cut short, or it finished. If the server has already taken the attempt
+/// away, there is nothing to report, and this fails.
 async fn run_attempt(
     common: &CommonArgs,
     args: &OnceArgs,
@@ -952,19 +967,8 @@ async fn run_attempt(
     }
 
     let output = Arc::new(Mutex::new(BodySink::default()));
-    let checked_attempt = attempt.clone();
     let captured = output.clone();
-    let command = supervise::Command::new(common, &args.command)
-        .env("TENURE_KEY", attempt.effect_key())
-        .token(supervise::Grant::Once, attempt.token(), client)
-        .env("TENURE_ONCE_ATTEMPT", attempt.number().to_string())
-        .with_lease(move || match (checked_attempt.check(), checked_attempt.deadline()) {
-            // Without a deadline, no other attempt starts automatically, so the command may finish
-            // even if no server responds.
-            (Ok(()), None) => LeaseStatus::Unlimited,
-            (check, deadline) => LeaseStatus::of(check, deadline.unwrap_or_else(BootTime::now)),
-        })
-        .finishing_leftovers()
+    let command = attempt_command(common, args, client, &attempt)
         .tap_stdout(move |bytes| locked(&captured).push(bytes));
     let ended = match signals.forward_during(command.run()).await {
         Ok(ended) => ended,
@@ -979,13 +983,7 @@ async fn run_attempt(
     }
 
     // A command that was cut short may or may not have done its work.
-    let has_timed_out = args.retry_failures && ended.code() == TIMED_OUT;
-    if ended.stopped.is_some() || ended.was_killed() || has_timed_out {
-        let reason = match &ended.stopped {
-            Some(reason) => format!("the command was stopped: {reason}"),
-            None if has_timed_out => format!("the command timed out (exit code {TIMED_OUT})"),
-            None => format!("signal {} ended the command", ended.code().saturating_sub(128)),
-        };
+    if let Some(reason) = cut_short_reason(&ended, args) {
         let abandon = async || attempt.abandon(&reason).await;
         supervise::report_with_retries(signals, &consequence, abandon).await?;
 
@@ -1016,6 +1014,41 @@ async fn run_attempt(
     };
     supervise::report_with_retries(signals, &consequence, report).await?;
     ended.exit_result()
+}
+
+/// Builds the user's command, with the attempt in its environment and as its lease.
+fn attempt_command(
+    common: &CommonArgs,
+    args: &OnceArgs,
+    client: &Client,
+    attempt: &tenure_client::Attempt,
+) -> supervise::Command {
+    let checked_attempt = attempt.clone();
+    supervise::Command::new(common, &args.command)
+        .env("TENURE_KEY", attempt.effect_key())
+        .token(supervise::Grant::Once, attempt.token(), client)
+        .env("TENURE_ONCE_ATTEMPT", attempt.number().to_string())
+        .with_lease(move || match (checked_attempt.check(), checked_attempt.deadline()) {
+            // Without a deadline, no other attempt starts automatically, so the command may finish
+            // even if no server responds.
+            (Ok(()), None) => LeaseStatus::Unlimited,
+            (check, deadline) => LeaseStatus::of(check, deadline.unwrap_or_else(BootTime::now)),
+        })
+        .finishing_leftovers()
+}
+
+/// Says why the command did not run to its end, or returns `None` if it did.
+fn cut_short_reason(ended: &supervise::CommandExit, args: &OnceArgs) -> Option<String> {
+    if let Some(reason) = &ended.stopped {
+        return Some(format!("the command was stopped: {reason}"));
+    }
+    // As an ordinary failure, a timeout would be retried, although the work may have been done.
+    if args.retry_failures && ended.code() == TIMED_OUT {
+        return Some(format!("the command timed out (exit code {TIMED_OUT})"));
+    }
+    ended
+        .was_killed()
+        .then(|| format!("signal {} ended the command", ended.code().saturating_sub(128)))
 }
 
 #[cfg(test)]

@@ -312,6 +312,7 @@ pub(crate) struct WorkArgs {
     command: Vec<OsString>,
 }
 
+/// Runs a subcommand of `tenure queue`.
 pub(crate) async fn run(common: &CommonArgs, command: QueueCommand) -> CommandResult {
     if let QueueCommand::Work(args) = command {
         return work(common, args).await;
@@ -335,7 +336,7 @@ pub(crate) async fn run(common: &CommonArgs, command: QueueCommand) -> CommandRe
         QueueCommand::Pause { queue } => set_paused(&client, &queue, true).await,
         QueueCommand::Resume { queue } => set_paused(&client, &queue, false).await,
         QueueCommand::Purge { queue, state } => {
-            let purged = purge(&client, &queue, state, false).await?;
+            let purged = purge(&client, &queue, state, AfterPurge::KeepQueue).await?;
             show::<v1::SweepReply>(queue, || out!("purged {}", purged.count))
         }
         QueueCommand::Delete { queue, force } => delete(&client, &queue, force).await,
@@ -426,18 +427,24 @@ async fn redrive(
     }
 }
 
+#[derive(Clone, Copy)]
+enum AfterPurge {
+    KeepQueue,
+    RemoveQueue,
+}
+
 /// Purges a queue in as many calls as needed, and returns the combined result.
 async fn purge(
     client: &Client,
     name: &str,
     states: Vec<String>,
-    remove: bool,
+    after: AfterPurge,
 ) -> Result<v1::SweepReply, Failure> {
     let request = v1::PurgeRequest {
         queue: name.to_owned(),
         confirm: name.to_owned(),
         states,
-        remove,
+        remove: matches!(after, AfterPurge::RemoveQueue),
         ..Default::default()
     };
 
@@ -464,7 +471,8 @@ async fn delete(client: &Client, name: &str, force: bool) -> CommandResult {
         );
         return Err(failure.hint("stop its workers first, or add --force"));
     }
-    let purged = purge(client, name, job::STATES.map(str::to_owned).into(), true).await?;
+    let states = job::STATES.map(str::to_owned).into();
+    let purged = purge(client, name, states, AfterPurge::RemoveQueue).await?;
     show::<v1::SweepReply>(name, || match purged.count {
         0 => print_deleted(true),
         1 => out!("deleted the queue and 1 job"),
@@ -763,8 +771,8 @@ async fn work(common: &CommonArgs, args: WorkArgs) -> CommandResult {
         return Err(missing.hint_if(supervise::shell_hint(&args.command)));
     }
 
-    // Once this is set, the worker takes no more jobs. At that time, it interrupts the running
-    // ones.
+    // Once `stop_at` has a time, the worker takes no more jobs, and at that time it interrupts the
+    // running ones. A time that is `FOREVER` away lets them finish.
     let (stop_at, stop_receiver) = watch::channel(None);
     let stop_at = Arc::new(stop_at);
     let cannot_run = Arc::new(Mutex::new(None));
@@ -809,25 +817,8 @@ async fn work(common: &CommonArgs, args: WorkArgs) -> CommandResult {
         .worker(args.by.unwrap_or_else(default_holder_name))
         .with(args.visibility, Work::visibility);
 
-    // The first signal lets the running jobs finish, and the second interrupts them.
-    let mut working = std::pin::pin!(work.run_under(stop_receiver));
-    let result = loop {
-        tokio::select! {
-            result = &mut working => break result,
-            signal = signals.next() => match signal {
-                Signal::INT | Signal::TERM if stop_at.borrow().is_none() => {
-                    let grace = if signal == Signal::INT { FOREVER } else { args.grace };
-                    stop_at.send_replace(Some(Instant::now() + grace));
-                    err!("stopping: finishing the running jobs (Ctrl-C again stops them)");
-                }
-                Signal::INT | Signal::TERM | Signal::HUP | Signal::QUIT => {
-                    err!("stopping at once: interrupting the running jobs");
-                    stop_at.send_replace(Some(Instant::now()));
-                }
-                signal => supervise::forward_signal(signal),
-            },
-        }
-    };
+    let result =
+        stop_on_signals(work.run_under(stop_receiver), &mut signals, &stop_at, args.grace).await;
 
     if let Some(failure) = locked(&cannot_run).take() {
         return Err(failure
@@ -842,6 +833,36 @@ async fn work(common: &CommonArgs, args: WorkArgs) -> CommandResult {
         counts.released
     );
     Ok(ExitCode::SUCCESS)
+}
+
+/// Waits for the worker, and turns signals into the time at which it interrupts its jobs.
+///
+/// The first Ctrl-C lets the running jobs finish, and the first SIGTERM gives them `grace`.
+/// A second signal interrupts them at once, and so do SIGHUP and SIGQUIT.
+async fn stop_on_signals<T>(
+    working: impl Future<Output = T>,
+    signals: &mut Signals,
+    stop_at: &watch::Sender<Option<Instant>>,
+    grace: Duration,
+) -> T {
+    let mut working = std::pin::pin!(working);
+    loop {
+        tokio::select! {
+            result = &mut working => break result,
+            signal = signals.next() => match signal {
+                Signal::INT | Signal::TERM if stop_at.borrow().is_none() => {
+                    let grace = if signal == Signal::INT { FOREVER } else { grace };
+                    stop_at.send_replace(Some(Instant::now() + grace));
+                    err!("stopping: finishing the running jobs (Ctrl-C again stops them)");
+                }
+                Signal::INT | Signal::TERM | Signal::HUP | Signal::QUIT => {
+                    err!("stopping at once: interrupting the running jobs");
+                    stop_at.send_replace(Some(Instant::now()));
+                }
+                signal => supervise::forward_signal(signal),
+            },
+        }
+    }
 }
 
 /// Whether the program exists.
@@ -903,6 +924,7 @@ impl JobRunner {
                 err!("{name} may have finished, and is not repeated: {reason}");
                 Err(JobFailure::unconfirmed(reason))
             }
+            // The job is still ours, but it was cancelled or the worker is stopping.
             (Some(reason), _)
                 if job.check().is_ok() && (job.must_stop() || job.is_cancel_requested()) =>
             {
@@ -913,6 +935,7 @@ impl JobRunner {
                     JobFailure::retry(reason.to_string())
                 })
             }
+            // The command ran out of time, or the job's lease was lost.
             (Some(reason), _) => failed(reason),
             (None, Some(0)) => {
                 job.mark_finished();

@@ -257,6 +257,7 @@ async fn run_under(
     }
 
     let command = supervise::Command::new(common, &take.run)
+        // Do not pass on the key of an outer `tenure reserve`.
         .without_env(|name| name == "TENURE_RESERVATION_KEY")
         .env("TENURE_POOL", hold.pool())
         .env("TENURE_RESERVATION", hold.id().to_string())

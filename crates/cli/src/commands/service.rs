@@ -179,6 +179,7 @@ fn health() -> impl TypedValueParser<Value = Health> {
     ])
 }
 
+/// Runs a subcommand of `tenure service`.
 pub(crate) async fn run(common: &CommonArgs, command: ServiceCommand) -> CommandResult {
     let client = common.client()?;
     let registry = client.registry();
@@ -468,6 +469,7 @@ async fn run_registered(
                     }
                 }
             }
+            // Another process has registered the same instance, so it is no longer ours to remove.
             () = replaced(registration.as_ref()) => {
                 if let Some(old) = registration.take() {
                     warn_replaced(registry, &old).await;
@@ -478,8 +480,8 @@ async fn run_registered(
 
     // The command has ended, so remove its instance, within a time limit.
     let removal = async {
-        // Wait for a registration that is in flight, because the server may already have applied
-        // it.
+        // Wait for a registration request that is in flight, because the server may already have
+        // applied it. If that request fails, do not wait for the retry.
         let response = |cx: &mut Context<'_>| match register.as_mut().poll(cx) {
             Poll::Pending if is_in_flight.get() => Poll::Pending,
             Poll::Pending => Poll::Ready(None),

@@ -188,6 +188,8 @@ fn scene(members: usize, moments: &[TimelineEvent]) -> Scene {
     for TimelineEvent { at_us, subject, event_kind } in moments {
         let subject = if *subject == Subject::All { Subject::Network } else { *subject };
         let lane = scene.lane(&subject.to_string());
+        // Each event becomes a step in its lane: a lasting state, the end of a state (`Idle`), or a
+        // mark at one moment. The tone selects its colour, and `Held` is that of a leader.
         let (kind, tone) = match event_kind {
             EventKind::Leads { .. } => (Kind::State, Tone::Held),
             // A leader that resumes after a pause still believes that it leads, until another

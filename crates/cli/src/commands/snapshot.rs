@@ -99,8 +99,8 @@ async fn rotation_pattern(common: &CommonArgs, format: Format) -> Result<String,
     Ok(format!("{format}-{cluster:016x}-%Y%m%dT%H%M%SZ"))
 }
 
-/// Deletes old backups, keeping `new` and the `others` most recent other files. `new` is always
-/// kept, because its name may sort oldest if the clock was set back.
+/// Deletes old backups in `directory`, except for `new` and the most recent others, whose number is
+/// `others`. `new` is always kept, because its name may sort oldest if the clock was set back.
 fn delete_older(directory: &Path, names: &str, new: &Path, others: usize) -> Result<(), Failure> {
     let wrong =
         |path: &Path, error| Failure::new(exit::FAILURE, format!("{}: {error}", path.display()));

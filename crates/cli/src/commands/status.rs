@@ -45,12 +45,13 @@ struct Probe {
 pub(crate) async fn run(common: &CommonArgs, checks_health: bool) -> CommandResult {
     // Logging in needs a majority, but members may still report their status, so continue without a
     // login.
-    let proof = match tokio::time::timeout(common.command_timeout, common.credentials()).await {
+    let token = match tokio::time::timeout(common.command_timeout, common.credentials()).await {
         Ok(Err(failure)) if failure.exit != exit::UNAVAILABLE => return Err(failure),
-        proof => proof.ok().and_then(Result::ok).flatten(),
+        token => token.ok().and_then(Result::ok).flatten(),
     };
-    let access = (common.tls()?, proof);
+    let access = (common.tls()?, token);
 
+    // If a member responds although it is reported as down or behind, retry for a moment.
     let started = tokio::time::Instant::now();
     let mut all = probe_cluster(common, &access).await;
     while may_be_settling(&all) && started.elapsed() < RETRY_FOR {
@@ -59,6 +60,7 @@ pub(crate) async fn run(common: &CommonArgs, checks_health: bool) -> CommandResu
     }
     add_other_clusters(&mut all);
 
+    // The best informed member's response speaks for the cluster. Without any, explain why.
     let view = best_view(&all);
     let documents = all.iter().map(document).collect::<Result<Vec<_>, Failure>>()?;
     let exit_code =
@@ -86,6 +88,7 @@ pub(crate) async fn run(common: &CommonArgs, checks_health: bool) -> CommandResu
 
 /// Queries the given endpoints, and then the members that are not among them.
 async fn probe_cluster(common: &CommonArgs, access: &Credentials) -> Vec<Probe> {
+    // Each target is an endpoint and its member's name, which is not known yet for these.
     let named = common.endpoints.iter().map(|endpoint| (endpoint.clone(), String::new())).collect();
     let mut all = probe_all(named, access, common.command_timeout).await;
     let Some(view) = best_view(&all) else { return all };
@@ -388,13 +391,15 @@ fn print_members(view: &StatusGetReply, all: &[Probe], members: &[&v1::Member]) 
 }
 
 /// Prints the alarms, and a hint on how to bring back the voters that are down.
+/// `view` is the best informed member's response, and `all` has the result for each endpoint.
 fn print_problems(view: &StatusGetReply, all: &[Probe], members: &[&v1::Member]) {
-    // A member that is running but cut off from the majority cannot serve clients.
+    // A running member counts as down if the cluster has a majority and this member is cut off from
+    // it.
     let serves = |response: &StatusGetReply| response.has_majority || !view.has_majority;
     let down = down_voters(view, |member| response_of(member, view, all).is_some_and(serves));
 
     for v1::HealthProblem { kind, member, text, .. } in problems(view) {
-        // The first line and the hint explain these.
+        // The status's first line reports a lost majority, and the hint below covers down voters.
         let is_explained =
             kind == ProblemKind::NoMajority.name() || down.iter().any(|down| down.name == *member);
         match kind.as_str() {
@@ -413,7 +418,8 @@ fn print_problems(view: &StatusGetReply, all: &[Probe], members: &[&v1::Member])
         }
     }
 
-    // The directory of such a member belongs to another cluster, so restarting it would not help.
+    // A member that responds as part of another cluster has that cluster's data, so restarting it
+    // would not help.
     let is_elsewhere = |member: &v1::Member| {
         responses(all)
             .any(|response| response.name == member.name && is_other_cluster(response, view))
@@ -592,8 +598,8 @@ fn summary_line(view: &StatusGetReply) -> String {
     format!("cluster {:016x}: {summary}{leader}", view.cluster_id)
 }
 
-/// A member's row in the table. Without its own `response`, the row shows what `view` knows about
-/// it.
+/// A member's row in the table. If the member has sent no `response` itself, the row relies on
+/// `view`, the response of the best informed member.
 fn row(
     member: &v1::Member,
     response: Option<&StatusGetReply>,

@@ -46,16 +46,17 @@ pub(crate) async fn run(common: &CommonArgs, command: StoreCommand) -> CommandRe
     let exit_code = show::<v1::RecordStoreStatus>(status.stored_records, || {
         let name = format!("the record store {}", status.location);
         let name = name.trim_end();
-        match (status.attached, status.location.is_empty(), &*status.problem) {
-            (false, true, _) => out!("this cluster has no record store"),
-            _ if matches!(command, StoreCommand::Detach { .. }) => {
-                out!("{name} is detached: restart the members without --record-store")
-            }
-            (false, _, "") => {
-                out!("{name} responds, and is used once the leader has --record-store")
-            }
-            (true, _, "") => out!("{name} works"),
-            (.., problem) => out!("{name} cannot be used, because {problem}"),
+        let has_store = status.attached || !status.location.is_empty();
+        if !has_store {
+            out!("this cluster has no record store");
+        } else if matches!(command, StoreCommand::Detach { .. }) {
+            out!("{name} is detached: restart the members without --record-store");
+        } else if !status.problem.is_empty() {
+            out!("{name} cannot be used, because {}", status.problem);
+        } else if status.attached {
+            out!("{name} works");
+        } else {
+            out!("{name} responds, and is used once the leader has --record-store");
         }
 
         out!("records at the members: {}", status.member_records);

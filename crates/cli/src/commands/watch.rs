@@ -132,6 +132,8 @@ async fn watch_objects(
     Ok(ExitCode::SUCCESS)
 }
 
+/// Prints an event of a watch on locks or other objects. A change is one line with the object's
+/// attributes (facts), followed by their previous values if the event has them.
 fn print_object_event(event: &ObjectEvent) -> Result<(), Failure> {
     let (kind, object) = match event {
         ObjectEvent::Snapshot(object) => (Type::Snapshot, object),

@@ -108,6 +108,7 @@ impl WaitLine {
             err!("{text}");
             self.at = Instant::now();
         } else {
+            // Nothing was shown, so a new holder must still count as new next time.
             return;
         }
         self.holder = Some(reason.holder);

@@ -221,6 +221,16 @@ async fn run_keeper() -> io::Result<()> {
     };
     state.report(KeeperEvent::Started(command.as_raw_pid()));
 
+    follow_orders(&mut state, socket, &mut child_changed).await
+}
+
+/// Reaps the command's processes and carries out the supervisor's one-byte orders. Returns on the
+/// order to detach, or when all processes are gone after a kill order or the supervisor's exit.
+async fn follow_orders(
+    state: &mut KeeperState,
+    socket: UnixStream,
+    child_changed: &mut tokio::signal::unix::Signal,
+) -> io::Result<()> {
     socket.set_nonblocking(true)?;
     let mut orders = tokio::net::UnixStream::from_std(socket)?;
     let mut is_killing = false;
@@ -253,6 +263,7 @@ async fn run_keeper() -> io::Result<()> {
             // meantime.
             () = tokio::time::sleep(Duration::from_millis(10)), if is_killing => {}
             () = tokio::time::sleep(TERMINAL_POLL_INTERVAL), if state.waits_for_terminal => {}
+            // Without a subreaper (macOS), no signal reports the exit of an orphan, so poll.
             () = tokio::time::sleep(SCAN_INTERVAL),
                 if state.has_ended && state.tracker.is_some() =>
             {
@@ -311,6 +322,8 @@ impl KeeperState {
             .union(WaitIdOptions::NOHANG);
 
         while !self.is_empty {
+            // While the command has the terminal, reap nothing until the command itself exits or
+            // stops.
             if self.previous_foreground.is_some() {
                 // Restore the foreground group before `wait`. A process group disappears when its
                 // last process is reaped, and the terminal cannot be taken from it afterwards.
@@ -404,13 +417,15 @@ impl KeeperState {
         let spares_group = order & OUTSIDE_GROUP != 0;
         let is_command_only = order & COMMAND_ONLY != 0;
 
+        // Remember whether we have suspended the command, to tell that from a stop by the terminal.
         self.is_stop_ordered = match signal {
             Signal::TSTP | Signal::STOP => true,
             Signal::CONT => false,
             _ => self.is_stop_ordered,
         };
 
-        // Scan first, because a process that the signal ends no longer leads to its children.
+        // On systems without a subreaper, a tracker finds the descendants. Scan before signalling,
+        // because a process that has ended no longer leads to its children.
         let tracked = self.tracker.as_mut().map(|tracker| {
             if order == KILL_ALL {
                 // The command must not run past its deadline during the scan.
@@ -420,6 +435,7 @@ impl KeeperState {
             tracker.scan()
         });
 
+        // Signal the command or its group, or else each descendant. `KILL_ALL` does both.
         if !targets_descendants || order == KILL_ALL {
             if !is_command_only {
                 let _ = kill_process_group(self.command, signal);

@@ -681,7 +681,8 @@ struct Watchdog<'a> {
 }
 
 /// The watchdog thread's work: starts the command, supervises it to its end, and cleans up.
-/// `theirs` is the keeper's end of `socket`.
+/// The command runs as the child of a helper process, the keeper. `theirs` is the keeper's end of
+/// `socket`.
 fn watch(
     mut command: Command,
     socket: &KeeperSocket,
@@ -698,13 +699,14 @@ fn watch(
         LeaseStatus::Unlimited => Duration::MAX,
     };
 
-    let [least, most] = WARNING_LEAD_RANGE;
-    // Note which outputs are captured, because `start` takes the taps.
+    // Note the descriptors of the captured outputs (1 is stdout, 2 is stderr), because `start`
+    // takes their callbacks (taps) out of the command.
     let tapped =
         [1, 2].into_iter().filter(|descriptor| command.taps[descriptor - 1].is_some()).collect();
     let started = start(&mut command, socket, theirs).map_err(cannot_start);
     let (keeper, pumps) = started.inspect_err(|_| socket.close())?;
 
+    let [least, most] = WARNING_LEAD_RANGE;
     let mut watchdog = Watchdog {
         socket,
         keeper,
@@ -737,8 +739,9 @@ fn watch(
     Ok(CommandExit { status, is_interrupted: watchdog.is_interrupted(), stopped: watchdog.stopped })
 }
 
-/// Spawns the keeper, connects the pipes, and sends it the command to run. After an error, no
-/// keeper is left.
+/// Spawns the keeper (the helper process that runs the command), and sends it the command over
+/// `socket`, whose other end is `theirs`. Returns the keeper, and the threads that copy captured
+/// output. After an error, no keeper is left.
 fn start(
     command: &mut Command,
     socket: &KeeperSocket,
@@ -803,12 +806,15 @@ fn prepare_pipes(
 }
 
 impl Watchdog<'_> {
-    /// Runs until nothing is left to supervise.
+    /// Alternates between checking the lease and handling events from the keeper (the command's
+    /// parent process). Returns when the command has ended, and none of the processes that it has
+    /// left behind (leftovers) needs to be waited for.
     fn watch(&mut self) -> Result<(), Failure> {
         loop {
             // Check the lease first in every iteration, so that the check is the first action after
-            // this process was frozen. But work that finished during the freeze must be reported as
-            // done, not as stopped.
+            // this process was frozen. The exception is work whose result is recorded (`Finish`):
+            // read pending events first, so that work which finished during the freeze counts as
+            // done.
             let may_have_finished = self.command.leftovers == Leftovers::Finish
                 && self.socket.has_event(Duration::ZERO);
             let pause = if may_have_finished { Duration::ZERO } else { self.check() };
@@ -876,6 +882,8 @@ impl Watchdog<'_> {
             }
             lease_status => lease_status,
         };
+        // The work is the command itself, or the background processes awaited after its success.
+        let is_working = self.status.is_none() || self.finishing.is_some();
         let next = match (lease_status, self.stop_state) {
             (LeaseStatus::Lost(reason), _) => {
                 // Do not report a command that has already exited as stopped, unless the lease also
@@ -892,9 +900,7 @@ impl Watchdog<'_> {
             (LeaseStatus::Until(deadline), StopState::Stopping(None)) => deadline.since(now),
 
             // It has not been asked yet. Do so on request, or when only the grace period is left.
-            (LeaseStatus::StopRequested(reason), StopState::Running)
-                if self.status.is_none() || self.finishing.is_some() =>
-            {
+            (LeaseStatus::StopRequested(reason), StopState::Running) if is_working => {
                 self.ask_to_stop(reason, Some(now.plus(GRACE)), GRACE);
                 GRACE
             }
@@ -1058,10 +1064,14 @@ impl Watchdog<'_> {
                 "interrupted by a signal before the command started",
             ));
         }
+
+        // If the command or its awaited background work was still running, it counts as stopped.
         if self.status.is_none() || self.finishing.is_some() {
             self.stopped.get_or_insert("its keeper was killed".to_owned());
         }
 
+        // On systems where we do not inherit orphans, note the descendants before their parents
+        // die.
         let mut tracker = ProcessTracker::if_needed(self.group);
         tracker.as_mut().map(ProcessTracker::scan);
         if let Some(group) = self.group {

@@ -485,7 +485,7 @@ pub(crate) struct ServeArgs {
 }
 
 /// Adds the settings file's values to the arguments, unless a flag or environment variable already
-/// sets them. Returns `None` without a settings file.
+/// sets them. Returns `None` if there is no file to merge, as with `--dev` or another command.
 pub(crate) fn merge_config_file(
     all: &[OsString],
     matches: &ArgMatches,
@@ -701,6 +701,8 @@ pub(crate) fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
 /// Runs a member until a signal or a fatal error stops it. `announce` runs concurrently with the
 /// member, and may take a long time. It runs again after a rejoin.
 pub(crate) fn run_member(config: Config, announce: impl AsyncFn(&Server)) -> CommandResult {
+    // A member that acts as a Consul server may be set to leave its cluster when it is stopped,
+    // which needs extra time.
     let leaves = config.as_consul.as_ref().is_some_and(|consul| consul.leaves_on_terminate);
     if leaves {
         DRAIN_TIME.get_or_init(|| LEAVE_TIME);

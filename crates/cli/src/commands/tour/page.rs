@@ -57,7 +57,7 @@ const FILES: [(&str, &str, &str); 5] = [
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// Runs `tenure tour --serve`.
+/// Runs `tenure tour --serve`: serves the tour's pages over HTTP until a signal arrives.
 pub(super) async fn serve(listen: SocketAddr) -> CommandResult {
     let listener = TcpListener::bind(listen)
         .await
@@ -77,7 +77,12 @@ pub(super) async fn serve(listen: SocketAddr) -> CommandResult {
         let service = hyper::service::service_fn(|request: Request<Incoming>| async move {
             Ok::<_, Infallible>(match OriginCheck::default().check(&request) {
                 Ok(()) => {
-                    handle(request.method(), request.uri().path().trim_start_matches('/'), true)
+                    let may_run_stories = true;
+                    handle(
+                        request.method(),
+                        request.uri().path().trim_start_matches('/'),
+                        may_run_stories,
+                    )
                 }
                 Err(_) => refuse(
                     StatusCode::FORBIDDEN,

@@ -137,8 +137,9 @@ impl ConsulConfig {
             }
         }
 
-        // The start script of Consul's container image turns this variable into one of the files.
-        // Its position among them is unknown, so it must not turn a restriction off.
+        // The start script of Consul's container image turns the `LOCAL_CONFIG` variable into one
+        // of the files, at an unknown position among them. So check for unsupported security
+        // settings now, before the variable can override and hide them.
         settings.check()?;
         settings.add_text(LOCAL_CONFIG, &std::env::var(LOCAL_CONFIG).unwrap_or_default())?;
         for (key, value) in given {
@@ -427,9 +428,11 @@ fn keep_key(directory: &Path, configured: Option<String>) -> Result<Option<Strin
     };
 
     match (configured, read(KEYRING_FILE)) {
+        // Without a configured key, use our stored key, or else the one that Consul has left.
         (None, Ok(None)) => read("serf/local.keyring"),
         (None, stored) => stored,
         (key, Ok(stored)) if key == stored => Ok(key),
+        // A configured key replaces a stored key that is different or unreadable.
         (key, _) => {
             write_private(directory, KEYRING_FILE, &json!([key]).to_string())
                 .map_err(|error| failed(KEYRING_FILE, error.to_string()))?;
@@ -480,6 +483,7 @@ fn start(flags: &[String]) -> CommandResult {
     let default_bind = if is_dev { Ipv4Addr::LOCALHOST } else { Ipv4Addr::UNSPECIFIED };
     let bind = settings.take_ip("bind_addr")?.unwrap_or(default_bind.into());
 
+    // The `encrypt` key is remembered in the data directory, unless that is turned off.
     let key = settings.take("encrypt");
     let keeps_key = !settings.is_on("disable_keyring_file") && !is_dev;
     let key = match settings.0.get("data_dir").and_then(Value::as_str) {
@@ -553,6 +557,7 @@ fn run_client(node: Node, mut settings: ConsulConfig) -> CommandResult {
     }
 
     let args = AgentArgs {
+        // With servers to join, the agent works out its own address.
         advertise: node.advertise.or(default_address().filter(|_| join.is_empty())),
         join,
         lan: Some(AgentLan { port, datacenter: node.datacenter() }),
@@ -575,6 +580,7 @@ fn run_client(node: Node, mut settings: ConsulConfig) -> CommandResult {
 /// Runs a Consul server as a member, by translating its settings into flags of `tenure serve`.
 ///
 /// `expect` is the number of servers that form a new cluster, or 0 if this one may only join.
+/// `has_own_ports` means that the operator has set `ports.http`.
 fn run_server(
     mut node: Node,
     mut settings: ConsulConfig,
@@ -590,30 +596,14 @@ fn run_server(
         .or_else(|| settings.take("data_dir"));
     let directory = directory.ok_or_else(|| Failure::usage("specify `data_dir`, or -dev"))?;
 
-    // Tenure's client port exposes much more than Consul's API, so bind it to loopback only.
-    let is_free = !has_own_ports && std::net::TcpListener::bind("127.0.0.1:2379").is_ok();
-    let own_port = settings.take("ports.grpc").filter(|port| port != "-1");
-    let own_port = own_port.unwrap_or(if is_free { "2379" } else { "0" }.to_owned());
-
-    // The flags take only the first HTTP and DNS address. The others become ports below.
-    let mut flags = vec![
-        ("name", node.name.clone()),
-        ("data-dir", directory),
-        ("consul", node.http.remove(0)),
-        ("listen", join_host_port("127.0.0.1", &own_port)),
-    ];
-    if !node.dns.is_empty() {
-        flags.push(("dns", node.dns.remove(0)));
-    }
-    flags.extend(node.datacenter.clone().map(|name| ("consul-datacenter", name)));
     let address =
         node.advertise.or_else(templates::private_address).unwrap_or(Ipv4Addr::LOCALHOST.into());
-    let peer_port = settings.take_number("ports.server")?;
-    flags.extend(peer_flags(node.bind, address, peer_port));
-
+    let flags = server_flags(&mut node, &mut settings, directory, address, has_own_ports)?;
     let args = serve::with_defaults(&flags, &[])?;
     serve::prepare_process(&args)?;
     let mut config = serve::config(args.clone())?;
+
+    // The flags have taken the first HTTP and DNS address. Add ports for the others.
     for (protocol, more) in [(PortProtocol::Consul, &node.http), (PortProtocol::Dns, &node.dns)] {
         config.ports.extend(
             more.iter()
@@ -621,7 +611,7 @@ fn run_server(
         );
     }
 
-    // Servers with TLS for clients have no LAN port.
+    // Other nodes join through the LAN port. Servers with TLS for clients have none.
     let lan = match config.client_tls {
         None => Some(open_ports(&mut config, &node, address, expect)?),
         Some(_) => {
@@ -641,6 +631,47 @@ fn run_server(
     config.consul_node_id = settings.take("node_id");
     config.consul_node_meta = node.meta;
 
+    refuse_consul_data(&config)?;
+    if let Some(warning) = settings.ignored_settings_warning() {
+        tracing::warn!("{warning}");
+    }
+    serve::run_prepared(config, &args)
+}
+
+/// Translates a server's settings into flags of `tenure serve`. This takes the first HTTP and DNS
+/// address out of `node`. `address` is the one that the node advertises.
+fn server_flags(
+    node: &mut Node,
+    settings: &mut ConsulConfig,
+    directory: String,
+    address: IpAddr,
+    has_own_ports: bool,
+) -> Result<Vec<(&'static str, String)>, Failure> {
+    // Tenure's client port exposes much more than Consul's API, so bind it to loopback only.
+    // It is `ports.grpc`, unless that is off (-1). Otherwise a node with the default HTTP port
+    // takes 2379 if it is free, and other nodes take any free port (0).
+    let is_free = !has_own_ports && std::net::TcpListener::bind("127.0.0.1:2379").is_ok();
+    let own_port = settings.take("ports.grpc").filter(|port| port != "-1");
+    let own_port = own_port.unwrap_or(if is_free { "2379" } else { "0" }.to_owned());
+
+    let mut flags = vec![
+        ("name", node.name.clone()),
+        ("data-dir", directory),
+        ("consul", node.http.remove(0)),
+        ("listen", join_host_port("127.0.0.1", &own_port)),
+    ];
+    if !node.dns.is_empty() {
+        flags.push(("dns", node.dns.remove(0)));
+    }
+    flags.extend(node.datacenter.clone().map(|name| ("consul-datacenter", name)));
+
+    let peer_port = settings.take_number("ports.server")?;
+    flags.extend(peer_flags(node.bind, address, peer_port));
+    Ok(flags)
+}
+
+/// Fails if the data directory has Consul's data (`raft`), but no member's (`identity`).
+fn refuse_consul_data(config: &Config) -> Result<(), Failure> {
     if config.data_dir.join("raft").exists() && !config.data_dir.join("identity").exists() {
         let reason = format!(
             "{} contains Consul's data, and this member would start without it",
@@ -649,10 +680,7 @@ fn run_server(
         return Err(Failure::usage(reason)
             .hint("use another `data_dir`, and copy the data with `tenure migrate from-consul`"));
     }
-    if let Some(warning) = settings.ignored_settings_warning() {
-        tracing::warn!("{warning}");
-    }
-    serve::run_prepared(config, &args)
+    Ok(())
 }
 
 /// The flags for the peer port. If Tenure's own variables set up the cluster, Consul's defaults do
@@ -668,8 +696,10 @@ fn peer_flags(bind: IpAddr, advertise: IpAddr, port: Option<u16>) -> Vec<(&'stat
     vec![("peer-listen", address(bind, port)), ("peer-advertise", address(advertise, port))]
 }
 
-/// Serves the addresses that the operator has chosen in plain text, as Consul does, and adds the
-/// LAN port. `address` is that of the node.
+/// Allows plain text on the HTTP addresses that the operator has chosen, as Consul does. Also adds
+/// the LAN port, through which other nodes join, and returns its state.
+///
+/// `address` is the node's own. `expect` is the number of servers that form a new cluster.
 fn open_ports(
     config: &mut Config,
     node: &Node,
@@ -700,6 +730,7 @@ fn open_ports(
         address: SocketAddr::new(address, node.lan_port),
         datacenter_digest: datacenter_digest(&config.consul_datacenter),
         tls: node.lan_tls()?,
+        // Any address may join if the API is open anyway, or if joining needs the `encrypt` key.
         admits_all: is_open || node.key.is_some(),
         trusted: Default::default(),
         expect,

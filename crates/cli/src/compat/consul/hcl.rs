@@ -46,16 +46,19 @@ fn as_object(mut rest: &str) -> Result<String, String> {
         let is_blank = token.name("blank").is_some();
 
         if token.name("marker").is_some() {
+            // A heredoc becomes an ordinary string.
             let (body, after) = read_heredoc(&token, &rest[length..])?;
             length = rest.len() - after.len();
             out += &literal(&json!(body).to_string());
         } else if let Some(after_key) = token.name("after_key") {
+            // A key, followed by `=` or a block. Its offset in the output is its unique number.
             let comma = if follows_value { "," } else { "" };
             let key = literal(token["word"].trim_matches('"'));
             let brace = if after_key.as_str().ends_with('{') { "{" } else { "" };
             out += &format!("{comma}{line_breaks}\"{} {key}\" = {brace}", out.len());
             line_breaks.clear();
         } else if !is_blank {
+            // Other tokens are copied. A line break may not follow `=` or precede a comma.
             let stays_on_line = out.ends_with("= ") || &token[0] == ",";
             if !stays_on_line {
                 out += &line_breaks;
@@ -64,6 +67,7 @@ fn as_object(mut rest: &str) -> Result<String, String> {
             out += &literal(&token[0]);
         }
 
+        // Note whether the next key needs a comma, and how deeply the output is nested.
         if !is_blank {
             follows_value = !out.ends_with([' ', '{', '[', ',']);
             if out.ends_with(['{', '[', '(']) {

@@ -71,7 +71,8 @@ impl Item {
         }
     }
 
-    /// Digests of this item's name and of its content in `all`. The second is 0 if it is absent.
+    /// Identifies a version of this item, so that two versions can be compared. Returns a digest of
+    /// its name and a digest of its content in `all`. The latter is 0 if `all` lacks the item.
     fn fingerprint(&self, all: &Items) -> (u64, u64) {
         let fields: &[&str] = match self {
             Self::Key(_) => &["Value", "Flags", "Session"],
@@ -129,10 +130,13 @@ struct Plan<'a> {
     extra: Vec<String>,
 }
 
-/// Works out how to make `copy` equal to `source`. The manifest shows which differences come from
-/// Tenure's own clients.
+/// Works out which items must change to make Tenure's `copy` equal to the Consul `source`.
+///
+/// The manifest has the fingerprints (digests of name and content) of what earlier runs wrote.
+/// A change is a conflict if it would overwrite what Tenure's own clients have written since.
 fn plan<'a>(source: &'a Items, copy: &'a Items, manifest: &Manifest) -> Plan<'a> {
     let mut plan = Plan::default();
+    // Whether the manifest has the item's name, with any content.
     let was_copied = |item: &Item| {
         let (name, _) = item.fingerprint(&Items::new());
         manifest.range((name, 0)..=(name, u64::MAX)).next().is_some()
@@ -200,7 +204,8 @@ impl ManifestStore<'_> {
             .map_err(|failure| failure.hint(hint))
     }
 
-    /// Reads the manifest, one key at a time, and leaves `next` after the last key.
+    /// Reads the manifest: the fingerprints of the items that earlier runs have copied. It is
+    /// spread over numbered keys. Afterwards, `self.next` is the first unused number.
     async fn read(&mut self) -> Result<Manifest, Failure> {
         let mut manifest = Manifest::new();
         loop {
@@ -269,7 +274,8 @@ pub(crate) async fn run(
     };
     let from_consul = async |path: &str| get(source, path).await;
 
-    // Read both sides, and plan the changes.
+    // Read both sides, and plan the changes. Sessions are not copied, so neither are lock holders.
+    // The manifest, which is stored in Tenure, lists what earlier runs have written.
     let mut wanted = read(&from_consul).await?;
     let before = read(&from_tenure).await?.items;
     wanted.release_locks();
@@ -504,6 +510,8 @@ async fn write_catalog(
             Item::Check(name, id) => (name, "Check", &**id),
         };
 
+        // Register an item that the source has, and deregister any other. A registration always
+        // describes the node, but for a service or a check (`part`) it must not update it.
         let (path, request) = match (wanted.get(&Item::Node(name.clone())), wanted.get(item)) {
             (Some(node), Some(part)) => {
                 let part = Some(part).filter(|_| !id.is_empty());
@@ -598,6 +606,7 @@ async fn get(address: &str, path: &str) -> Result<Value, Failure> {
         )
     };
     match head.status {
+        // The header shows that Consul's API has responded, and not some other web server.
         StatusCode::NOT_FOUND if head.headers.contains_key("x-consul-index") => Ok(Value::Null),
         StatusCode::OK => serde_json::from_slice(&body).map_err(|_| wrong()),
         _ => Err(wrong()),

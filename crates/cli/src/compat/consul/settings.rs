@@ -107,7 +107,8 @@ pub(super) fn key_of(flag: &str) -> Option<(&'static str, FlagKind)> {
         })
 }
 
-/// Fails if the setting with this path must not be ignored.
+/// Fails if the Consul setting at the dotted path `key` is unknown, or is a security setting that
+/// Tenure would not enforce. A setting that is turned off is always accepted.
 pub(super) fn check(key: &str, value: &Value) -> Result<(), Failure> {
     let is_off = value == false || matches!(value.as_str(), Some("" | "disabled" | "permissive"));
     if is_off {
@@ -119,7 +120,7 @@ pub(super) fn check(key: &str, value: &Value) -> Result<(), Failure> {
         .strip_prefix("tls.")
         .and_then(|rest| rest.split_once('.'))
         .map_or(key, |(_, name)| name);
-    // An entry in a list also covers the settings below it.
+    // A list's entries have the form `KEY:FLAG`. Each also covers the settings below its key.
     let is_in = |list: &str| {
         let keys = list.split_whitespace().filter_map(|entry| entry.split(':').next());
         keys.filter_map(|key| name.strip_prefix(key))

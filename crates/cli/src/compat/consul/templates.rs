@@ -89,14 +89,15 @@ fn evaluate(pipeline: &str, mut all: Vec<Interface>) -> Result<String, String> {
         if text.is_some() {
             return Err(unsupported());
         }
-        text = apply(&call, &mut all).ok_or_else(unsupported)?;
+        apply(&call, &mut all).ok_or_else(unsupported)?;
+        text = text_of(&call, &all);
     }
     text.ok_or_else(|| "the template must end with `attr \"address\"`".to_owned())
 }
 
-/// Applies a function to the interfaces, and returns its text if it has one. The outer `None` means
-/// that the call is not supported.
-fn apply(call: &[&str], all: &mut Vec<Interface>) -> Option<Option<String>> {
+/// Filters and sorts the interfaces as one function of a template does. `call` is the function's
+/// name followed by its arguments. Returns `None` if the call is not supported.
+fn apply(call: &[&str], all: &mut Vec<Interface>) -> Option<()> {
     match *call {
         ["GetAllInterfaces"] | ["attr", "address"] | ["join", "address", _] => {}
         ["GetDefaultInterfaces"] => all.retain(|interface| interface.is_default),
@@ -112,6 +113,7 @@ fn apply(call: &[&str], all: &mut Vec<Interface>) -> Option<Option<String>> {
             all.retain(|&Interface { ip, .. }| {
                 is_forwardable(ip) && is_private(ip) == wants_private
             });
+            // Prefer the default interface, then those that are up, IPv4, and larger networks.
             all.sort_by_key(|&Interface { ip, prefix_len, is_default, is_up, .. }| {
                 (!is_default, !is_up, ip.is_ipv6(), prefix_len)
             });
@@ -130,38 +132,44 @@ fn apply(call: &[&str], all: &mut Vec<Interface>) -> Option<Option<String>> {
             let mut matches = matches.into_iter();
             all.retain(|_| matches.next() == Some(verb == "include"));
         }
-        ["sort", keys] => {
-            // The sort is stable, so the key that is applied last takes precedence.
-            for key in keys.rsplit(',').map(str::trim) {
-                let compare: fn(&Interface, &Interface) -> std::cmp::Ordering =
-                    match key.trim_start_matches(['+', '-']) {
-                        "address" => |a, b| a.ip.cmp(&b.ip),
-                        "default" => |a, b| b.is_default.cmp(&a.is_default),
-                        "name" => |a, b| a.name.cmp(&b.name),
-                        "private" => |a, b| is_private(b.ip).cmp(&is_private(a.ip)),
-                        "size" => |a, b| a.prefix_len.cmp(&b.prefix_len),
-                        "type" => |a, b| a.ip.is_ipv6().cmp(&b.ip.is_ipv6()),
-                        _ => return None,
-                    };
-                all.sort_by(
-                    |a, b| if key.starts_with('-') { compare(b, a) } else { compare(a, b) },
-                );
-            }
-        }
+        ["sort", keys] => sort(all, keys)?,
         ["limit", count] => all.truncate(count.parse().ok()?),
         _ => return None,
     }
+    Some(())
+}
 
-    // Some functions turn the remaining interfaces into text.
+/// Sorts by comma-separated `keys`, in descending order for a key that starts with `-`. Returns
+/// `None` if a key is not supported.
+fn sort(all: &mut [Interface], keys: &str) -> Option<()> {
+    // The sort is stable, so the key that is applied last takes precedence.
+    for key in keys.rsplit(',').map(str::trim) {
+        let compare: fn(&Interface, &Interface) -> std::cmp::Ordering =
+            match key.trim_start_matches(['+', '-']) {
+                "address" => |a, b| a.ip.cmp(&b.ip),
+                "default" => |a, b| b.is_default.cmp(&a.is_default),
+                "name" => |a, b| a.name.cmp(&b.name),
+                "private" => |a, b| is_private(b.ip).cmp(&is_private(a.ip)),
+                "size" => |a, b| a.prefix_len.cmp(&b.prefix_len),
+                "type" => |a, b| a.ip.is_ipv6().cmp(&b.ip.is_ipv6()),
+                _ => return None,
+            };
+        all.sort_by(|a, b| if key.starts_with('-') { compare(b, a) } else { compare(a, b) });
+    }
+    Some(())
+}
+
+/// The text that a function makes of the interfaces, or `None` if it only filters or sorts them.
+fn text_of(call: &[&str], all: &[Interface]) -> Option<String> {
     let addresses: Vec<String> = all.iter().map(|interface| interface.ip.to_string()).collect();
-    Some(match *call {
+    match *call {
         ["join", _, separator] => Some(addresses.join(separator)),
         [name, ..] if name.ends_with("IPs") => Some(addresses.join(" ")),
         [name, ..] if name.ends_with("IP") || name == "attr" => {
             Some(addresses.into_iter().next().unwrap_or_default())
         }
         _ => None,
-    })
+    }
 }
 
 impl Interface {

@@ -83,7 +83,7 @@ impl EtcdFlags {
         let by_flags: BTreeSet<&str> = self.values.keys().copied().collect();
         let mut outdated = Vec::new();
         for (variable, value) in all.filter(|(name, _)| name.starts_with("ETCD_")) {
-            // Up to etcd 3.3, these made certificates mandatory.
+            // Up to etcd 3.3, these two variables made client certificates mandatory.
             if matches!(&*variable, "ETCD_CA_FILE" | "ETCD_PEER_CA_FILE") && !value.is_empty() {
                 outdated.push(variable.clone());
             }
@@ -127,7 +127,8 @@ impl EtcdFlags {
         let mut settings = yaml::read(&text).map_err(wrong)?;
         // An empty value counts as not set.
         settings.retain(|setting| !setting.value.is_empty());
-        // etcd reads TLS settings only in their groups, so a stray key must not override them.
+        // Apply the top-level keys first, so that the keys in groups override them: etcd reads TLS
+        // settings only in their groups.
         settings.sort_by_key(|setting| !setting.group.is_empty());
 
         let mut unknown = Vec::new();
@@ -152,8 +153,8 @@ impl EtcdFlags {
 
         // An unknown key only causes a warning, unless it may be meant to restrict access.
         for (name, value) in unknown {
-            // Popular templates have these misspelled or outdated keys beside the trusted file,
-            // which already makes certificates mandatory.
+            // Popular templates have these two keys misspelled or outdated. That is harmless if
+            // `trusted-ca-file` is set too, because it already makes certificates mandatory.
             let is_covered = ["ca-file", "client-cert-auth"].iter().any(|key| name.ends_with(key))
                 && given.has_authority_for(&name);
             if may_restrict_access(&name) && value != "false" && !is_covered {
@@ -323,10 +324,12 @@ struct MemberUrls {
 }
 
 impl MemberUrls {
-    /// Reads all flags with URLs, for the member `name`.
+    /// Reads from etcd's flags where the member `name` listens and which URLs it advertises, and
+    /// fills in the defaults. Remarks for the operator are added to `notes`.
     fn read(given: &EtcdFlags, name: &str, notes: &mut Vec<String>) -> Result<Self, Failure> {
         let clients = given.urls("listen-client-urls", "http://localhost:2379")?;
         let mut peers = given.urls("listen-peer-urls", "http://localhost:2380")?;
+        // The first URL becomes the main peer port, so put loopback addresses last.
         peers.sort_by_key(|url| is_loopback(&url.address));
 
         // By default, advertise a listener that other machines can reach. For peers, the member's

@@ -166,8 +166,8 @@ pub(crate) fn run(ZookeeperArgs { file, flags }: ZookeeperArgs) -> CommandResult
         tls.is_certificate_optional = true;
     }
 
-    // A member's data directory always contains the file `identity`. A member that joins or rejoins
-    // needs no data, because it gets the znodes from the cluster.
+    // Refuse to start empty beside ZooKeeper's data. A member with data has the file `identity`. A
+    // member that joins, or rejoins with its `peers` file, gets the znodes from the cluster.
     let is_empty = config.join.is_none()
         && !["identity", "peers"].iter().any(|file| config.data_dir.join(file).exists());
     if is_empty
@@ -191,6 +191,8 @@ pub(crate) fn run(ZookeeperArgs { file, flags }: ZookeeperArgs) -> CommandResult
     for note in settings.notes(&config) {
         tracing::warn!("{note}");
     }
+
+    // A hint about `--listen` should name the setting in `zoo.cfg` instead.
     serve::run_prepared(config, &args).map_err(|failure| match &failure.hint {
         Some(hint) if hint.contains("--listen HOST:PORT") => failure.hint(
             "this is Tenure's own port: admin.serverPort chooses another one, and 0 any free port",

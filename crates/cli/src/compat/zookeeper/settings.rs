@@ -141,6 +141,8 @@ impl ZooCfg {
     fn of(keys: Properties, jvm_flags: &str) -> Result<Self, String> {
         let mut settings = Self { keys, ..Self::default() };
         settings.add_system_properties(jvm_flags);
+        // An empty value counts as not set, but an empty list of four-letter words is a
+        // restriction.
         settings.keys.retain(|key, value| !value.is_empty() || key == WORDS_KEY);
         settings.check_refused()?;
         settings.logins()?;
@@ -349,6 +351,7 @@ impl ZooCfg {
             ServerLine::parse(&key, &value).map_err(|reason| format!("{key}={value}: {reason}"))
         };
         let members: Vec<ServerLine> = lines.map(parse).collect::<Result<_, _>>()?;
+        // With several servers, the file `myid` says which line describes this one.
         let own = match &members[..] {
             [] | [_] => members.first(),
             _ => Some(find_own(&members, &data_dir.join("myid"))?),
@@ -357,9 +360,10 @@ impl ZooCfg {
         // Tenure's client port takes the place of ZooKeeper's admin server. Members on one machine
         // cannot all use the default port, so they take any free one.
         let shares_machine = own.is_some_and(|own| own.shares_machine(&members));
-        match (self.switch("admin.enableServer")?, self.number::<u16>("admin.serverPort")?) {
-            (None | Some(true), Some(port)) => self.set("listen", format!("127.0.0.1:{port}")),
-            (None | Some(true), None) if !shares_machine => {}
+        let is_admin_enabled = self.switch("admin.enableServer")?.unwrap_or(true);
+        match self.number::<u16>("admin.serverPort")? {
+            Some(port) if is_admin_enabled => self.set("listen", format!("127.0.0.1:{port}")),
+            None if is_admin_enabled && !shares_machine => {}
             _ => self.set("listen", "127.0.0.1:0"),
         }
 
@@ -388,6 +392,7 @@ impl ZooCfg {
     /// Sets the port for ZooKeeper clients, and its TLS. `of_member` is the client address in this
     /// member's `server.ID` line.
     fn client_port(&mut self, of_member: Option<String>) -> Result<(), String> {
+        // Both `clientPort` and that line can give the plain-text address. Their ports must agree.
         let plain = match (self.address("clientPort")?, of_member) {
             (Some(own), Some(other)) if own.rsplit(':').next() != other.rsplit(':').next() => {
                 return Err(format!(
