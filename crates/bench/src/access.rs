@@ -48,6 +48,8 @@ const SETUPS: [Setup; 4] = [
 pub(crate) async fn run(args: AccessArgs) -> Result<()> {
     let program = args.tenure.program()?;
 
+    // For each setup, the results with one client and with many, from the round with the least CPU
+    // time per put.
     let mut best: [Option<(RunStats, RunStats)>; SETUPS.len()] = Default::default();
     for round in 0..args.rounds.max(1) {
         for (setup, best) in SETUPS.iter().zip(&mut best) {

@@ -507,6 +507,7 @@ pub(crate) async fn watch_fan_out(target: &Target, watchers: usize) -> Result<Ru
     let began = Instant::now();
     // When the latest put was sent, in nanoseconds since `began`.
     let sent_at = Arc::new(AtomicU64::new(0));
+    // The total number of events at which every watcher has received the latest put.
     let goal = Arc::new(AtomicU64::new(u64::MAX));
     let hot: Bytes = "bench-watch/hot".into();
 
@@ -603,6 +604,7 @@ pub(crate) async fn leases(target: &Target, leases: u64, ttl_seconds: i64) -> Re
     let mut tasks = Vec::new();
     let ready = Arc::new(tokio::sync::Barrier::new(streams + 1));
 
+    // Each stream's task grants its share of the leases, and renews them until `stop` is set.
     for stream in 0..streams {
         let endpoint = target.endpoint(stream).to_owned();
         let renewed = renewed.clone();
@@ -616,6 +618,7 @@ pub(crate) async fn leases(target: &Target, leases: u64, ttl_seconds: i64) -> Re
                 rpc.stream::<pb::LeaseKeepAliveRequest>().await?;
             ready.wait().await;
 
+            // Count the responses. One without a TTL means that the lease has expired.
             let reader = tokio::spawn(async move {
                 while let Ok(Some(response)) = receive.next::<pb::LeaseKeepAliveResponse>().await {
                     renewed.fetch_add(1, Ordering::Relaxed);

@@ -231,7 +231,8 @@ fn launch(
     match kind {
         Kind::Tenure => {
             command.args(["serve", "--data-dir", &data, "--listen", &client]);
-            // With a peer port, a new single member first listens two seconds for an old cluster.
+            // Give only cluster members a peer port. With one, a new single member would first
+            // spend two seconds listening for an old cluster.
             if flags.iter().any(|flag| flag == "--cluster" || flag == "--join") {
                 command.args(["--peer-listen", &peer]);
             }

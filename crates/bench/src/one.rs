@@ -139,6 +139,7 @@ async fn reads(table: &mut Table, programs: &Programs, duration: Duration) -> Re
     })
     .await?;
 
+    // The last argument is the goal: the factor by which Tenure should beat etcd.
     table.at_least("linearizable get, 64 clients", PER_CPU, ours.get64, theirs.get64, 3.0);
     table.at_least("linearizable get, 256 clients", PER_CPU, ours.get256, theirs.get256, 1.8);
     table.at_least("range of 10,000 keys", "keys/server CPU s", ours.range, theirs.range, 4.0);
@@ -178,6 +179,7 @@ async fn locks(table: &mut Table, programs: &Programs, duration: Duration) -> Re
             ),
         };
 
+        // Fairness compares the contenders that got the lock most and least often.
         let (most, least) = contended.fairness.unwrap_or((0, 0));
         Ok(LockStats {
             recipe: recipe.rate(),
@@ -188,6 +190,7 @@ async fn locks(table: &mut Table, programs: &Programs, duration: Duration) -> Re
     })
     .await?;
 
+    // The last argument is the goal: a factor over etcd, or for fairness an upper limit.
     table.at_least("etcd mutex recipe, 1 client", "pairs/s", ours.recipe, theirs.recipe, 1.0);
     table.at_least("lock acquire + release, 1 client", "pairs/s", ours.alone, theirs.alone, 2.5);
     table.at_least("one lock, 64 contenders", "handoffs/s", ours.contended, theirs.contended, 4.0);

@@ -66,7 +66,8 @@ async fn measure_filling(programs: &Programs, member: &Member, records: u64) -> 
         (records - sample) as f64 / began.elapsed().as_secs_f64()
     );
 
-    // Alternate with empty members, because the speed of a shared machine drifts.
+    // Add up the CPU time per record, in microseconds, over ten parts. Alternate with empty
+    // members, because the speed of a shared machine drifts.
     let mut full = 0.0;
     let mut empty = 0.0;
     for first in (records - sample..records).step_by(sample.div_ceil(10) as usize) {
@@ -216,7 +217,8 @@ async fn expiry(programs: &Programs, records: u64) -> Result<()> {
     let member = Member::start(Kind::Tenure, programs).await?;
     let endpoint = member.endpoint();
 
-    // Choose each record's retention so that they all expire at `end`.
+    // Choose each record's retention so that they all expire at `end`, which leaves time to store
+    // them first.
     let end = Instant::now() + Duration::from_secs(60 + records / 12_000);
     store(&endpoint, 0..records, move |now| {
         (end.saturating_duration_since(now).as_millis() as u64).max(60_000)

@@ -64,6 +64,8 @@ struct Subject {
 /// Fills a member that has a record store, then compares its cost per key with the alternatives.
 pub(crate) async fn run(args: StoreArgs) -> Result<()> {
     let tenure = args.tenure.program()?;
+
+    // Estimate the disk space: bytes per key and per preloaded row, and 4 GiB to spare.
     let disk = rustix::fs::statvfs(std::env::temp_dir())?;
     let needed = args.keys * 1_000 + args.preload as u64 * 500 + (4 << 30);
     ensure!(
@@ -286,6 +288,7 @@ async fn compare_new_keys(
         connections.push((sql, statements));
     }
 
+    // For each other member: its name, its CPU time so far, and the total duration of its rounds.
     let mut members = Vec::new();
     for (name, program) in others {
         let other = Subject::start(program.clone()).await?;

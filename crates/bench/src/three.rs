@@ -246,6 +246,7 @@ impl Run<'_> {
                 theirs,
             );
 
+            // The goal is that no handover pauses writes for 20 ms.
             let (ours, theirs) = both.map(|(_, gaps)| median(gaps.clone()));
             self.table.below(
                 &format!("{name}: silence, median of {rounds}"),
@@ -285,6 +286,7 @@ impl Run<'_> {
             })
             .await;
 
+        // The goals: catch up within 15 s, and less than double the p99 latency meanwhile.
         let (ours, theirs) = both.map(|growth| growth.seconds);
         self.table.below(&format!("new member, {keys} keys: caught up"), "s", ours, theirs, 15.0);
         let (ours, theirs) = both.map(|growth| growth.p99_before);

@@ -163,8 +163,8 @@ fn poll(member: &mut Member<SimDisk>, disk: &SimDisk, now: u64) {
     effects.jobs.into_iter().for_each(|job| member.job_done(run_job(&mut disk.clone(), job)));
 }
 
-/// One input for each kind of operation and of read, and what the clients of a few simulated
-/// members sent.
+/// The fuzzer's starting inputs: one for each kind of operation, one with every kind of read, and
+/// the requests that clients sent in a few simulations.
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     // The simulator's hook is a plain function, so it records into a static.
     static SENT: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());

@@ -573,18 +573,17 @@ impl Disk for SimDisk {
         }
         directory.file(name)?.write(offset, data);
 
-        // Remember the last write to the log, where damage looks like a torn write.
+        // Remember the byte range of the last write to the log, because recovery cannot tell damage
+        // there from a torn write.
         if name.starts_with("log-") {
             // The calls between two syncs count as one write.
-            let earlier = directory
-                .unsynced_from
-                .get(name)
-                .map(|start| (*start, start + directory.last_write_len));
-            let (start, end) =
-                earlier.map_or((offset, end), |(from, to)| (from.min(offset), to.max(end)));
-            directory.unsynced_from.insert(name.to_owned(), start);
-            directory.last_write = Some((name.to_owned(), start));
-            directory.last_write_len = end - start;
+            let range = match directory.unsynced_from.get(name) {
+                Some(&start) => start.min(offset)..end.max(start + directory.last_write_len),
+                None => offset..end,
+            };
+            directory.unsynced_from.insert(name.to_owned(), range.start);
+            directory.last_write = Some((name.to_owned(), range.start));
+            directory.last_write_len = range.end - range.start;
         }
 
         if loses_power { Err(power_lost_error()) } else { Ok(()) }

@@ -237,6 +237,7 @@ impl ListRun {
         // Count the rare outcomes, to show that the lists reach them.
         self.counts.add("transactions", batch.txns.len() as u64);
         for (ticket, reply) in &expected.replies {
+            // A reply to a ticket from an earlier entry ends a wait for a lock.
             let waited = ticket.number < batch.origin.first;
             self.counts.add("replayed", reply.replayed.into());
             match &reply.result {
@@ -375,6 +376,7 @@ impl EntryGenerator {
             return self.member_txn();
         }
 
+        // A new request reads or writes keys, uses a lock or a session, or compacts the history.
         let mut txn = match self.random.weighted(&[6, 3, 6, 2, 6, 3, 1, 2]) {
             0 => self.kv_txn(),
             1 => Txn::of(self.range()),
@@ -382,6 +384,7 @@ impl EntryGenerator {
             3 => Txn::of(Op::SessionCreate(self.create())),
             4 => Txn::of(self.release()),
             5 => Txn::of(self.session_end()),
+            // The revision may be negative or in the future, to cover the rejections too.
             6 => Txn::of(Op::Compact {
                 revision: self.random.below(self.model.revision() + 4) as i64 - 1,
             }),
@@ -532,6 +535,8 @@ impl EntryGenerator {
         let mut ops = Vec::new();
         for _ in 0..self.random.below(4) {
             match self.random.below(8) {
+                // Half of the operations are puts. Their position determines the digit in their
+                // value.
                 0..=3 => {
                     let put = self.put(ops.len() as u8);
                     if !used_spans.iter().any(|s| s.contains(put.key.as_bytes())) {
@@ -539,6 +544,7 @@ impl EntryGenerator {
                         ops.push(Op::Put(put));
                     }
                 }
+                // A quarter delete a span of keys.
                 4 | 5 => {
                     let span = self.span();
                     if !used_spans.iter().any(|s| overlap(s, &span)) {
@@ -546,6 +552,7 @@ impl EntryGenerator {
                         ops.push(Op::Delete(Delete { span, prev: self.random.coin() }));
                     }
                 }
+                // The rest are nested transactions, while the depth allows, and range reads.
                 6 if depth > 0 => {
                     let compares =
                         if self.random.coin() { vec![self.compare()] } else { Vec::new() };
@@ -592,11 +599,13 @@ impl EntryGenerator {
             // Only lock `x` has waiters, so that waits never form a cycle, which the model does not
             // detect. The cluster simulations cover deadlocks.
             _ if name != "x" => Wait::None,
+            // For `x`, cover all three kinds of wait, mostly with a deadline.
             0 => Wait::None,
             1 => Wait::Forever,
             _ => Wait::Ms(self.random.below(3_000)),
         };
 
+        // Session 0 asks for a new session, whose id the server supplies beside the request.
         let request = v1::LockAcquireRequest {
             name,
             session: if new_session.is_some() { 0 } else { self.session_id().0 },
@@ -633,7 +642,8 @@ impl EntryGenerator {
             .into()
     }
 
-    /// Operations of several kinds in one commit.
+    /// Draws a transaction with a put and up to three lock or session operations, to test how they
+    /// interact within one commit.
     fn mixed(&mut self) -> Txn {
         let mut txn = Txn { then: vec![Op::Put(self.put(3))], ..Txn::default() };
         for _ in 0..self.random.between(1, 3) {
@@ -646,14 +656,15 @@ impl EntryGenerator {
             txn.then.push(op);
         }
 
-        // Make some transactions invalid: write a key twice, or add an operation that must be the
-        // only one.
+        // Add an operation that may make the transaction invalid.
         match self.random.below(12) {
+            // A put or a delete may hit the first put's key, which must not be written twice.
             0 | 1 => txn.then.push(Op::Put(self.put(4))),
             2 => {
                 let span = Span { start: self.key(), end: Some(self.key()) };
                 txn.then.push(Op::Delete(Delete { span, prev: false }));
             }
+            // A compaction or a membership change must be alone in its transaction.
             3 => txn.then.push(Op::Compact { revision: 1 }),
             4 => txn.then.push(self.member_op()),
             _ => {}
@@ -674,6 +685,7 @@ impl EntryGenerator {
         let peer = word(self.random.below(6));
 
         match self.random.weighted(&[6, 2, 2, 1, 4, 1, 1]) {
+            // An operator adds a member, sometimes as a replacement, or changes an existing one.
             0 => Op::MemberAdd {
                 id: MemberId(self.random.below(6)),
                 name: word(self.random.below(6)),
@@ -685,6 +697,8 @@ impl EntryGenerator {
             1 => Op::MemberPromote { id },
             2 => Op::remove_member(id),
             3 => Op::MemberUpdate { id, peer },
+            // A member registers after a start. Its storage id, boot count and version vary, so
+            // that it may seem to have a foreign directory, an old copy or an old release.
             4 => Op::MemberRegister {
                 id,
                 storage: [self.random.below(3) as u8; 16],
@@ -695,6 +709,7 @@ impl EntryGenerator {
                 cluster_version: self.random.below(3) as u16,
                 release: "r".into(),
             },
+            // The cluster records a member's progress in the log, or raises its own version.
             5 => Op::MemberSeen { id, index: Index(self.random.below(9)) },
             _ => Op::RaiseVersion { to: CLUSTER_VERSION },
         }

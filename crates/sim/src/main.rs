@@ -122,10 +122,12 @@ impl Case {
             Self::Fuzz => fuzz::run(seed, verbose),
             Self::MaliciousPeer => malicious_peer::run(seed, verbose),
             Self::Cluster => simulate(seed, cluster),
+            // The seed is also the disk call at which the power fails while the cluster grows.
             Self::Grow => simulate(seed, Options { die_at: Some(seed), ..cluster }),
             Self::Divergence => world::run_divergence(seed, verbose).map(|report| report.counts),
             Self::Tree => simulate(seed, Options { tree: true, ..cluster }),
             Self::Consul => simulate(seed, Options { consul: true, ..cluster }),
+            // In these two cases, every fifth or tenth seed runs a single member.
             Self::Records => {
                 simulate(seed, Options { records: true, alone: seed % 5 == 4, ..cluster })
             }
@@ -252,6 +254,7 @@ fn main() -> ExitCode {
     let selected = SEEDS.into_iter().filter(|(listed, ..)| case == Case::All || *listed == case);
     for (case, fixed, varying) in selected {
         match (seed, seeds) {
+            // One given seed, or a given number of consecutive seeds.
             (Some(seed), _) => summary.run(case, seed..seed + 1, tier, trace),
             (None, Some(seeds)) => summary.run(case, from..from.saturating_add(seeds), tier, trace),
             // By default, run the fixed seeds, and others that change with the source code.

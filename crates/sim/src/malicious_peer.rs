@@ -23,6 +23,39 @@ const ROUNDS: u64 = 40;
 /// How many real messages are captured, to derive forged ones from them.
 const CAPTURED_MAX: usize = 200;
 
+/// The bytes with which every encoded `PeerMessage::Raft` begins.
+const RAFT_MESSAGE_PREFIX: [u8; 2] = [1, 1];
+/// An encoded snapshot without its position: eight bytes of data, the voters 1, 2 and 3, and no
+/// learners or pending membership change.
+const FORGED_SNAPSHOT: [u8; 17] = [8, 200, 0, 0, 0, 0, 0, 0, 0, 3, 1, 2, 3, 0, 0, 0, 0];
+/// An encoded snapshot whose data, members and position are all empty.
+const EMPTY_SNAPSHOT: [u8; 8] = [0; 8];
+
+/// The numbers of Raft's message types.
+mod raft_type {
+    pub(super) const APPEND: u64 = 3;
+    const APPEND_RESPONSE: u64 = 4;
+    pub(super) const SNAPSHOT: u64 = 7;
+    const HEARTBEAT: u64 = 8;
+    const UNREACHABLE: u64 = 10;
+    const TRANSFER_LEADER: u64 = 13;
+    const TIMEOUT_NOW: u64 = 14;
+    const READ_INDEX: u64 = 15;
+    const READ_INDEX_RESPONSE: u64 = 16;
+    pub(super) const FIRST_UNDEFINED: u64 = 19;
+
+    /// The types that disturb a cluster without casting a vote or appending an entry.
+    pub(super) const DISRUPTIVE: [u64; 7] = [
+        APPEND_RESPONSE,
+        HEARTBEAT,
+        UNREACHABLE,
+        TRANSFER_LEADER,
+        TIMEOUT_NOW,
+        READ_INDEX,
+        READ_INDEX_RESPONSE,
+    ];
+}
+
 /// The identity that the malicious peer claims, and which messages it may send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Attacker {
@@ -226,6 +259,7 @@ impl Group {
         let to = (impersonated + 1 + random.index(SIZE - 1)) % SIZE;
         let from = match attacker {
             Attacker::Outsider => {
+                // An outsider first introduces itself, under an id that no member has.
                 let from = MemberId(*random.pick(&[0, 9, 666, 667, u64::MAX]));
                 self.send_hello_as(to, from, random);
                 from
@@ -242,19 +276,21 @@ impl Group {
                 return Ok(());
             }
             1 if attacker != Attacker::Member => {
-                // Replay a real message with a few bytes changed.
+                // Replay a real message with a few bytes changed. It could be a vote or an append,
+                // which `Attacker::Member` must not send.
                 let captured = self.captured.get(random.index(self.captured.len().max(1)));
                 captured.map(|bytes| mutate(bytes.clone(), random)).unwrap_or_default()
             }
             2 => {
-                // Forge one of the remaining message types, with fields that may or may not be
-                // valid.
+                // Forge a peer message other than Raft's (tag 1), with fields that may or may not
+                // be valid.
                 let mut bytes = vec![random.between(2, 12) as u8];
                 for _ in 0..random.below(6) {
                     put_varint(&mut bytes, self.boundary_value(to, random));
                 }
                 bytes
             }
+            // Most forgeries are Raft messages.
             _ => self.forge_raft_message(attacker, from, to, random),
         };
 
@@ -303,6 +339,9 @@ impl Group {
     }
 
     /// Builds a forged Raft message field by field, in the encoding of `raft-proto`.
+    ///
+    /// `Attacker::Member` may only disrupt: nothing that it sends may count as a vote or commit an
+    /// entry. Other attackers may send anything.
     fn forge_raft_message(
         &self,
         attacker: Attacker,
@@ -310,35 +349,34 @@ impl Group {
         to: usize,
         random: &mut Random,
     ) -> Vec<u8> {
-        const APPEND: u64 = 3;
-        const APPEND_RESPONSE: u64 = 4;
-        const SNAPSHOT: u64 = 7;
-        const HEARTBEAT: u64 = 8;
-
         let status = self.members[to].status();
         let may_send_anything = attacker != Attacker::Member;
 
-        // Mostly use the receiver's term, so that the message is not simply ignored.
         let kind = if may_send_anything {
-            random.below(20)
+            random.between(0, raft_type::FIRST_UNDEFINED)
         } else {
-            *random.pick(&[APPEND_RESPONSE, HEARTBEAT, 10, 13, 14, 15, 16])
+            *random.pick(&raft_type::DISRUPTIVE)
         };
         let term = match random.below(6) {
+            // Terms at a boundary, somewhat ahead, or absurdly far ahead.
             0 => self.boundary_value(to, random),
             1 => status.term + random.below(3_000),
             2 => 1_700_000_000_000,
+            // Half have the receiver's term, so that the message is not simply ignored.
             _ => status.term,
         };
+
+        // The header: type, receiver, sender, term, and the position that the entries follow.
         let log_term = self.boundary_value(to, random).min(term);
         let previous_index = self.boundary_value(to, random);
-        let mut bytes = vec![1, 1];
+        let mut bytes = RAFT_MESSAGE_PREFIX.to_vec();
         for field in [kind, to as u64 + 1, from.0, term, log_term, previous_index] {
             put_varint(&mut bytes, field);
         }
 
-        // Encode the message's log entries.
-        let entries = if may_send_anything && kind == APPEND { random.below(3) } else { 0 };
+        // The log entries, whose indexes may have gaps. Their data and context have length 0.
+        let entries =
+            if may_send_anything && kind == raft_type::APPEND { random.below(3) } else { 0 };
         put_varint(&mut bytes, entries);
         for n in 0..entries {
             let index = if random.coin() {
@@ -352,32 +390,33 @@ impl Group {
             }
         }
 
-        // A disrupting member must not cause a false commit, so it only sends harmless commit
-        // indexes, and its append responses always reject.
+        // A commit index is harmless if the receiver has already reached it, or lacks that entry.
         let commit =
             if may_send_anything || random.coin() { self.boundary_value(to, random) } else { 0 };
         let is_harmless = commit <= status.committed || commit > status.last_index;
         put_varint(&mut bytes, if may_send_anything || is_harmless { commit } else { 0 });
-        put_varint(&mut bytes, 0);
+        let commit_term = 0;
+        put_varint(&mut bytes, commit_term);
 
-        // Encode the message's snapshot: data, members and log position.
-        if kind == SNAPSHOT {
-            bytes.extend([8, 200, 0, 0, 0, 0, 0, 0, 0, 3, 1, 2, 3, 0, 0, 0, 0]);
+        // The snapshot and its position in the log. Other message types carry an empty one.
+        if kind == raft_type::SNAPSHOT {
+            bytes.extend(FORGED_SNAPSHOT);
+            put_varint(&mut bytes, self.boundary_value(to, random));
+            put_varint(&mut bytes, status.term);
         } else {
-            bytes.extend([0; 6]);
-        }
-        let position =
-            if kind == SNAPSHOT { [self.boundary_value(to, random), status.term] } else { [0; 2] };
-        for field in position {
-            put_varint(&mut bytes, field);
+            bytes.extend(EMPTY_SNAPSHOT);
         }
 
-        let request_snapshot = random.below(10) / 9;
+        // One message in ten requests a snapshot. A disrupting member always rejects, because an
+        // accepted append counts towards a commit.
+        let request_snapshot = u64::from(random.below(10) == 9);
         let rejects = !may_send_anything || random.coin();
         let reject_hint = self.boundary_value(to, random);
         put_varint(&mut bytes, request_snapshot);
         bytes.push(u8::from(rejects));
         put_varint(&mut bytes, reject_hint);
+
+        // The context and the two priorities stay empty.
         bytes.extend([0; 3]);
         bytes
     }

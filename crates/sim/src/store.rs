@@ -1,8 +1,10 @@
-//! Hands records over to a record store that lags, fails, loses writes, and is swapped.
+//! Hands records over to a record store that lags, fails, loses writes, and is swapped. The state
+//! that does so, the *subject*, must behave like a *reference* that keeps all records in memory.
+//! The store's *marks* say up to which revision each of its buckets is complete.
 //!
-//! Two states get the same calls. One copies and drops its records after a few entries, and the
-//! other keeps them all in memory. The first may refuse a call for want of the store. Every other
-//! reply, list and search must be the same.
+//! Both states get the same calls. The subject copies and drops its records after a few entries,
+//! and may refuse a call for want of the store. Every other reply, list and search must be the
+//! same.
 //!
 //! Lookups, batches and drops take effect late, and in any order. The store is a map. Half of its
 //! buckets, or all, can return to an old copy. The cluster changes its term, is restored, and
@@ -78,6 +80,8 @@ impl MapStore {
                 rows.sort_by_key(|(.., row)| row.position);
                 rows.truncate(*limit);
             }
+            // The rows of the first record file in `files` that has any to list. Rows without a
+            // scope are never listed.
             StoreQuery::NextFile { scope, files, .. } => {
                 rows.retain(|(.., row)| {
                     let is_in_scope =
@@ -180,7 +184,8 @@ impl State {
         Ok(records)
     }
 
-    /// One page of a read, completed as the API does it.
+    /// Runs a query as the API layer does: with the rows that it needs from the store, and with
+    /// archived records filled into the reply. A list returns one page.
     fn read(&self, query: &Query, store: &MapStore) -> Result<QueryReply, RuleError> {
         let view = QueryContext::new(&self.machine, NS);
         let stored = view.store_query(query).map(|wanted| store.read(&wanted));
@@ -199,6 +204,8 @@ impl State {
                 }
             }
             (Query::IdempotencyList(list), QueryReply::IdempotencyList(page)) => {
+                // A list continues file by file, from the store if the file's records have moved
+                // there.
                 while let Some(file) = file_of_page(list, page) {
                     *page = match view.store_query_of_page(list, page) {
                         Some(wanted) => QueryContext { stored: Some(&store.read(&wanted)), ..view }
@@ -333,7 +340,7 @@ struct Simulation {
     next_key: u64,
 }
 
-/// Runs one seed.
+/// Runs one seed: takes random actions on both states, and attaches the store early in the run.
 ///
 /// # Errors
 /// The first difference between the two states.
@@ -363,8 +370,8 @@ pub fn run(seed: u64, verbose: bool, bug: Option<StoreBug>) -> Result<Counts, St
             sim.add_key();
         }
         if step == attach_store_at {
-            // The reference never archives. But with a store, a redrive restarts its key's
-            // retention.
+            // Attach the store to the reference too, although it never archives: having a store
+            // changes a rule, since a redrive then restarts its key's retention.
             sim.apply_to_both(Op::Store(StoreOp::begin_writer(0, &Marks::new())));
         }
         sim.step()?;
@@ -423,25 +430,33 @@ impl Simulation {
     fn step(&mut self) -> Result<(), String> {
         let key = *self.random.pick(&Vec::from_iter(self.keys.keys().copied()));
         match self.random.weighted(&[400, 150, 150, 60, 8, 25, 8, 6, 20, 5, 4, 2]) {
+            // A client makes a call, which begins with a lookup in the store.
             0 => {
                 let txn = self.new_txn(key);
-                let call = self.look_up(key, txn, false);
+                let is_retry = false;
+                let call = self.look_up(key, txn, is_retry);
                 return self.start(call);
             }
+            // Any one of the delayed calls, batches and drops takes effect, so they are reordered.
             1 if !self.delayed.is_empty() => {
                 let next = self.delayed.swap_remove(self.random.index(self.delayed.len()));
                 return self.deliver(next);
             }
+            // The leader copies records to the store, or drops those that it has copied.
             2 => return self.lead().map_or(Ok(()), |next| self.start(next)),
+            // Both states must give the same answers.
             3 => return self.compare_reads(key),
             4 => return self.compare_lists(),
+            // Up to 40 s pass, so that records expire.
             5 => {
                 self.now.stamp += self.random.below(40_000);
                 self.align();
             }
 
-            // The store's replica catches up, the store fails over, or an operator repairs it.
+            // The store's replica catches up.
             6 => self.replica = self.store.clone(),
+            // Half of the store's buckets, or all, fail over to the replica or to an empty
+            // database.
             7 => {
                 self.event("stores that lost writes");
                 let older = if self.random.chance(1, 4) {
@@ -451,14 +466,15 @@ impl Simulation {
                 };
                 self.store.fail_over(older, *self.random.pick(&[0, BUCKETS / 2]));
             }
+            // An operator repairs the store, if it needs that.
             8 => return self.repair(),
 
-            // The cluster gets a new leader that has loaded a snapshot, is backed up, or is
-            // restored.
+            // The cluster gets a new leader, which knows only what a snapshot contains.
             9 => {
                 self.now.term += 1;
                 self.subject = self.subject.copy_by_snapshot();
             }
+            // The cluster is backed up, or returns to its last backup.
             10 => {
                 self.backup = Some(Backup {
                     subject: self.subject.copy_by_snapshot(),
@@ -468,6 +484,7 @@ impl Simulation {
                 });
             }
             11 => self.restore(),
+            // Case 1, when nothing is delayed.
             _ => {}
         }
         Ok(())
@@ -511,6 +528,10 @@ impl Simulation {
     // ---- Callers ----
 
     /// Draws an operation that suits a key's use, with the tokens that its caller last received.
+    ///
+    /// Jobs, reservations and idempotency calls all keep records under their keys. Over time, the
+    /// draws take each key through its whole life, and repeat requests whose record has moved to
+    /// the store.
     fn new_op(&mut self, number: u64) -> Op {
         let key = &number.to_string();
         let key_use = KeyUse::of(number);
@@ -529,6 +550,7 @@ impl Simulation {
         let result = message!(IdempotencyResult, body: body, replaceable: replaceable);
 
         match (key_use, random.below(10)) {
+            // A job is mostly enqueued or received. It ends with an ack, or as a dead letter.
             (KeyUse::Job, ..3) => {
                 let payload = content.to_string();
                 let job =
@@ -543,12 +565,14 @@ impl Simulation {
             (KeyUse::Job, 7) => {
                 message!(NackRequest, id: job_id, token: job_token, dead: true).into()
             }
-            // After an earlier redrive, the reference would keep the key beyond its retention.
+            // Redrive the dead letters, or purge the waiting jobs. A redrive needs the store:
+            // before that, the reference would keep the key beyond its retention.
             (KeyUse::Job, 8) if self.subject.machine.has_store() => {
                 message!(RedriveRequest, queue: key).into()
             }
             (KeyUse::Job, _) => message!(PurgeRequest, queue: key, confirm: key).into(),
 
+            // A reservation is mostly made or repeated, and otherwise confirmed or returned.
             (KeyUse::Reservation, ..6) => message!(
                 ReserveRequest,
                 pool: key, key: key, quantity: 1 + content, key_retention_ms: retention_ms
@@ -562,9 +586,11 @@ impl Simulation {
                 message!(PoolReturnRequest, name: key, key: key, quantity: 1u64).into()
             }
 
-            // All other keys name idempotency records.
+            // All other keys name idempotency records. Mostly, an attempt begins or completes.
             (_, ..3) => {
-                // Not for replaceable results: once expired, those stay in memory, but not on disk.
+                // Only a `RetainedKey` outlives its result, and that result is never replaceable.
+                // An expired replaceable result stays in memory but not on disk, so the states
+                // would differ.
                 let key_retention_ms =
                     if key_use == KeyUse::RetainedKey { *random.pick(&[0, 3 * MINUTE]) } else { 0 };
                 let begin = message!(
@@ -577,11 +603,13 @@ impl Simulation {
                 message!(IdempotencyCompleteRequest, key: key, attempt: attempt, result: result)
                     .into()
             }
+            // Begin and complete in one call.
             (_, 6 | 7) => message!(
                 IdempotencyOnceRequest,
                 key: key, fingerprint: fingerprint, result: result, retention_ms: retention_ms
             )
             .into(),
+            // Free the key for another attempt, or delete its record.
             (_, 8) => {
                 let how = random.pick(&[How::NothingRan(true), How::Retryable(true)]).clone();
                 message!(IdempotencyFailRequest, key: key, attempt: attempt, how: how).into()
@@ -598,7 +626,9 @@ impl Simulation {
         let is_record = !matches!(KeyUse::of(key), KeyUse::Job | KeyUse::Reservation);
         let not_done = Box::new(Condition::NotDone(RecordName::new("", &key.to_string())));
         match self.random.below(16) {
+            // A second operation must see what the first did to the record.
             0 if is_record => then.push(self.new_op(key)),
+            // A condition needs the record too: as a requirement, or as a nested comparison.
             1 => then.insert(0, Op::Require(not_done)),
             2 => {
                 let span = Span::one(Key::from_bytes(b""));
@@ -638,6 +668,8 @@ impl Simulation {
     /// a newer lookup in the store, the call is retried later instead.
     fn call(&mut self, key: u64, mut txn: Txn) -> Result<(), String> {
         self.align();
+
+        // This deliberate bug makes an outdated lookup seem recent enough.
         if self.bug == Some(StoreBug::TrustOldMark) {
             for lookup in &mut txn.lookups {
                 lookup.mark = lookup.mark.max(self.subject.machine.dropped_to_store());
@@ -656,7 +688,8 @@ impl Simulation {
         });
         if reply.result.as_ref().is_err_and(Rejection::needs_lookup) {
             self.event("calls without a valid lookup");
-            let retry = self.look_up(key, txn, true);
+            let is_retry = true;
+            let retry = self.look_up(key, txn, is_retry);
             self.delayed.push(retry);
             return Ok(());
         }
@@ -667,6 +700,7 @@ impl Simulation {
             backup.changed_keys.insert(key);
         }
 
+        // The reference needs no lookups. Its reply supplies the tokens for the key's later calls.
         let expected = self
             .reference
             .apply(self.now, Some(Txn { lookups: Vec::new(), ..txn }))
@@ -677,7 +711,9 @@ impl Simulation {
             self.keys.entry(key).or_default().remember(call);
         }
 
-        // A transaction that replays a record and deletes it cannot read the result any more.
+        // The subject's reply only refers to archived results, so fetch them before comparing. Skip
+        // the comparison if they cannot be read, or if a second operation may have deleted the
+        // record that the first one replayed.
         let is_resolvable = reply.is_of_single_call() || reply.record_refs().is_empty();
         let Ok(records) = self.subject.records(reply.record_refs(), &self.store) else {
             return Ok(());
@@ -749,6 +785,8 @@ impl Simulation {
                     other => return Err(format!("a list gets {other:?}")),
                 };
 
+                // Ignore keys that were given up after a restore, since the states may differ on
+                // them.
                 let is_in_use =
                     |key: &str| key.parse().is_ok_and(|key| self.keys.contains_key(&key));
                 records.extend(page.records.into_iter().filter(|record| is_in_use(&record.key)));
@@ -783,6 +821,7 @@ impl Simulation {
             }
         }
 
+        // If records can be dropped, do so only half of the time, so that copying can run ahead.
         if let Some(mut op) = machine.plan_drop(&self.store.marks, self.window)
             && self.random.coin()
         {
@@ -815,8 +854,9 @@ impl Simulation {
         Some(Delayed::Batch(batch))
     }
 
-    /// Follows the advice of the alarm, without accepting a loss: restores a store that lacks
-    /// records, and claims it if the cluster still cannot use it.
+    /// Acts as an operator whose cluster cannot use its store. Restores the store from a complete
+    /// copy if it lacks records. If that is not enough, claims it: makes this cluster its only
+    /// user.
     fn repair(&mut self) -> Result<(), String> {
         self.align();
         if matches!(
@@ -832,10 +872,14 @@ impl Simulation {
 
         // A claim has two halves: new marks in the store, and then an entry in the log.
         self.event("claims");
-        let planned = self.subject.machine.plan_claim(&self.store.marks, self.random.u64(), false);
+        let epoch = self.random.u64();
+        let accept_loss = false;
+        let planned = self.subject.machine.plan_claim(&self.store.marks, epoch, accept_loss);
         let (mut batch, op) = planned.map_err(|problem| {
             format!("no copy of the store has the dropped records: {problem:?}")
         })?;
+
+        // Write the new marks, which a deliberate bug may distort.
         for (old, new) in batch.marks.values_mut() {
             match (self.bug, old) {
                 (Some(StoreBug::KeepMarks), Some(old)) => {
@@ -847,6 +891,7 @@ impl Simulation {
         }
         self.store.write(batch);
 
+        // From now on, the cluster from before the last restore must be locked out.
         let replaced = self.replaced.take();
         if replaced.is_some_and(|old| old.machine.check_store(&self.store.marks).is_ok()) {
             return Err("the replaced cluster can still use the store".to_owned());
@@ -863,7 +908,9 @@ impl Simulation {
         Ok(())
     }
 
-    /// Returns to the backup: by a restore, or as members that start from old disks.
+    /// Returns both states to the last backup, while the store keeps its newer rows. This happens
+    /// by a proper restore, which skips revisions, or as if the members had started from old disk
+    /// images.
     fn restore(&mut self) {
         let Some(mut backup) =
             self.backup.take().filter(|backup| backup.subject.machine.has_store())
@@ -879,7 +926,8 @@ impl Simulation {
                 state.machine.restore(revision, None).expect("the revision is new");
             }
 
-            // A lasting record that the backup has in a file is exempt from the rule below.
+            // Keep using a changed key if the backup has its record in a file, and that record
+            // outlasts the run.
             let is_in_file = |record: &IdempotencyRecord| {
                 let RecordState::Done(done) = &record.state else { return false };
                 record.retention_ms == DAY
@@ -896,7 +944,8 @@ impl Simulation {
                 .retain(|key| !record(key).is_some_and(|record| is_in_file(&record)));
         }
 
-        // Stop using keys that changed since the backup: only the store may remember that.
+        // Stop using the keys that changed since the backup. The store may remember those changes
+        // while the reference does not, so their replies could differ.
         self.keys.retain(|key, _| !backup.changed_keys.contains(key));
         // The old cluster's batches still arrive, but its log is gone.
         self.delayed.retain(|work| matches!(work, Delayed::Batch(_)));

@@ -57,6 +57,8 @@ impl Members {
                 release,
                 ..
             } => {
+                // A member that starts must still have its own directory, not an older copy of it,
+                // and a release that supports the cluster's version.
                 if *storage == [0; 16] {
                     return invalid("a storage id");
                 }

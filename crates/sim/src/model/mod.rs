@@ -257,6 +257,9 @@ impl Model {
 
     /// Runs a transaction at most once for its request id. Returns `None` while it waits for a
     /// lock.
+    ///
+    /// Each remembered request takes one of a limited number of slots. A transaction that only ends
+    /// sessions or releases locks runs even if none is free, and is then not remembered.
     fn apply_txn(
         &mut self,
         txn: &Txn,
@@ -264,6 +267,8 @@ impl Model {
         expected: &mut ExpectedResults,
     ) -> Option<Reply> {
         let key = txn.request.map(request_key);
+
+        // Free the slots of the replies that the client has received.
         if let Some(request) = txn.request
             && let Err(rejection) = self.acknowledge(request)
         {
@@ -287,6 +292,7 @@ impl Model {
                     let callers =
                         &mut self.waiters.iter_mut().find(|w| w.number == number)?.callers;
                     callers.push(ticket);
+                    // Only a limited number of retries may share one wait, so the oldest gives way.
                     if callers.len() > CALLERS_MAX {
                         let oldest = callers.remove(0);
                         expected.replies.push((oldest, self.reply(Err(too_many_retries()))));
@@ -296,7 +302,7 @@ impl Model {
             }
         }
 
-        // A new request id needs a free slot. Some transactions run without one, unremembered.
+        // A new request id needs a free slot.
         let is_full = match key {
             None => false,
             Some((Scope::OneShot(_), _)) => self.one_shots() >= self.limit(Limit::OneShotRequests),
@@ -311,16 +317,18 @@ impl Model {
             return Some(self.reply(Err(rate_limited())));
         }
 
-        let incarnation = |model: &Self| match key {
+        let session_token = |model: &Self| match key {
             Some((Scope::Session(id), _)) => model.sessions.get(&id).map(|session| session.token),
             _ => None,
         };
-        let before = incarnation(self);
+        let token_before = session_token(self);
         let reply = self.run(txn, ticket, key, expected);
 
-        // Do not store the reply if the request ended its own session, because a session's
-        // deduplication records end with it.
-        if let Some(key) = key.filter(|_| incarnation(self) == before) {
+        // Remember the request, unless it ended its own session: a session's remembered requests
+        // end with it.
+        if let Some(key) = key
+            && session_token(self) == token_before
+        {
             let state = match &reply {
                 Some(reply) => RequestState::Completed(self.stamp, reply.clone()),
                 None => RequestState::Waiting(self.next_waiter),
@@ -332,8 +340,12 @@ impl Model {
 
     /// Forgets the replies that a client has acknowledged. Retrying an acknowledged request is
     /// refused.
+    ///
+    /// Requests are numbered within a scope, which is a session or a series that the client
+    /// chose. Each request acknowledges all replies in its scope below `acked_below`.
     fn acknowledge(&mut self, request: RequestId) -> Result<(), Rejection> {
         let (scope, _) = request_key(request);
+        // `forgotten` is the rejection for a request whose reply is no longer remembered.
         let (seq, acked_below, forgotten) = match request {
             RequestId::Uuid(_) => return Ok(()),
             RequestId::Session { session, seq, acked_below } => {
@@ -346,6 +358,7 @@ impl Model {
         match scope {
             Scope::Session(id) if !self.sessions.contains_key(&id) => return Err(forgotten),
             Scope::Series(id) if !self.series.contains_key(&id) => {
+                // A series counts against the same limit as requests with a UUID.
                 if self.one_shots() >= self.limit(Limit::OneShotRequests) {
                     return Err(rate_limited());
                 }
@@ -623,6 +636,7 @@ impl Model {
     /// Reads, filters, sorts and limits a range of keys as etcd does. `base` is the revision before
     /// the transaction.
     fn range(&self, range: &Range, base: u64) -> Result<RangeReply, Rejection> {
+        // Revision 0 reads the newest state. Any other must still be in the history.
         if range.revision > base as i64 {
             return Err(Rejection::FutureRevision { current: Revision(base) });
         }
@@ -658,9 +672,11 @@ impl Model {
         // sorting.
         let cut_first = range.order == Order::None && bounds == [0; 4] && limit > 0;
         if cut_first {
+            // The extra record shows whether there are more.
             records.truncate(limit + 1);
         }
 
+        // Apply the revision filters. A bound of 0 is unset.
         records.retain(|record| {
             let modified = record.meta().mod_revision.0 as i64;
             let created = record.meta().create_revision.0 as i64;
@@ -753,6 +769,7 @@ impl Model {
             self.commit.ended_waits.push((waiter, Err(Rejection::SessionExpired { session: id })));
         }
 
+        // A released key keeps its value, but belongs to no session (id 0).
         let session = self.sessions[&id].clone();
         let owned: Vec<Record> = self
             .keys
@@ -813,6 +830,7 @@ impl Model {
             Some(create) => self.may_create(create)?,
         }
 
+        // A lock without a holder is granted at once.
         let name = request.name.as_bytes();
         let owner = request.owner_id.as_bytes();
         let Some(holder) = self.locks.get(name).cloned() else {
@@ -850,6 +868,7 @@ impl Model {
             return Err(Rejection::Quota { subject: "", limit: self.limit(Limit::LockWaiters) });
         }
 
+        // Join the queue. The caller gets its real reply when the wait ends.
         if let Some(create) = &create {
             self.create(create);
         }

@@ -117,7 +117,8 @@ impl ConfigOracle {
         }
     }
 
-    /// Records an acknowledged change. `at` is the revision of its commit.
+    /// Records that call `number` changed a configuration key at revision `at`, and checks the
+    /// version number that the change received.
     pub fn changed(
         &mut self,
         number: u64,
@@ -131,6 +132,9 @@ impl ConfigOracle {
 
         // Version numbers are checked only for keys that are just published and rolled back.
         let Some(versions) = self.versions(key) else { return Ok(()) };
+
+        // A call that expected a version must get the next one. `copy_of` is the version that a
+        // rollback copies, or 0 for new content.
         let (expected, copy_of) = match call {
             Call::ConfigPublish(publish) => (publish.expect_version, 0),
             Call::ConfigRollback(copy) => (copy.expect_version, copy.version),
@@ -176,6 +180,9 @@ impl ConfigOracle {
 
     /// Reads a key as each instance in each zone, and checks that the rollout reaches the right
     /// ones.
+    ///
+    /// A rollout delivers a candidate version to a share of the instances whose labels match. All
+    /// other instances get the current version.
     fn check_readers(&mut self, key: &'static str, config: &Config) -> Result<(), String> {
         for (instance, zone) in (0..INSTANCES).flat_map(|n| ZONES.map(|zone| (n, zone))) {
             let labels = [format!("zone={zone}")];
@@ -226,6 +233,7 @@ impl ConfigOracle {
             }
         }
 
+        // A reader that names no instance takes no part in a rollout.
         let delivered = config.for_instance(key, "", &[]);
         if delivered != config.current.as_ref() {
             return Err(format!("{key}: a reader without labels gets {delivered:?} of {config:?}"));

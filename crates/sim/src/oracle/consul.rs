@@ -50,6 +50,7 @@ impl ConsulOracle {
     /// Checks that a member has no session without its node and checks, and no key held by an ended
     /// session. Also records the times from which lock delays are checked at the end.
     pub fn inspect(&mut self, machine: &Machine) -> Result<(), String> {
+        // Keep the earliest log time at which any member had this revision.
         let revision = machine.revision();
         let stamp = machine.stamp();
         let now = (revision, stamp);

@@ -79,6 +79,7 @@ fn describe(resource: &Resource) -> String {
 
 impl GrantOracle {
     /// Records a grant. Fails if its session had ended, or a conflicting grant has the same token.
+    // Tokens are revisions, so a token also says when the grant was made.
     pub fn granted(&mut self, resource: Resource, token: u64, grant: Grant) -> Result<(), String> {
         if let Some((ended, _)) =
             self.sessions.get(&grant.session).filter(|(ended, _)| *ended < token)
@@ -210,6 +211,7 @@ impl GrantOracle {
                 }
 
                 // The grant is held at least until its release is requested or its session ends.
+                // These times, like `observed_at`, are steps of the simulation.
                 let release = self.may_end.get(&(resource.clone(), *token)).copied();
                 let session_end = self.sessions.get(&grant.session).map(|(_, step)| *step);
                 let held_until = release.into_iter().chain(session_end).min().unwrap_or(u64::MAX);

@@ -195,13 +195,15 @@ impl Ledger {
             return Ok(());
         }
 
-        // A value names the call that wrote it. That call may take effect once, unless refused.
+        // Every value names the call that wrote it. A commit without values only deletes.
         let Some(call) = commit.iter().find(|r| !r.is_tombstone()).and_then(writer) else {
             return self.check_deletion(revision, commit);
         };
         let Some(write) = self.writes.get(&call) else {
             return Err(format!("commit {revision} belongs to no call or session: {commit:?}"));
         };
+
+        // A call takes effect at most once, and never if it was refused.
         if let Some(first) = write.revision {
             return Err(format!("call {call} was done at {first} and again at {revision}"));
         }

@@ -36,11 +36,14 @@ pub fn check(history: &[Operation]) -> Result<(), String> {
     let mut known = Vec::new();
     let mut unknown = Vec::new();
     for operation in history {
-        match (operation.ended, operation.written_value) {
-            (Some(_), _) => known.push(*operation),
-            (None, Some(Some(call))) if !read_values.contains(&call) => {}
-            (None, Some(_)) => unknown.push(*operation),
-            (None, None) => {}
+        if operation.ended.is_some() {
+            known.push(*operation);
+        } else if let Some(value) = operation.written_value {
+            let is_delete = value.is_none();
+            let was_read = value.is_some_and(|call| read_values.contains(&call));
+            if is_delete || was_read {
+                unknown.push(*operation);
+            }
         }
     }
     known.sort_by_key(|operation| operation.began);
@@ -97,11 +100,14 @@ impl Search<'_> {
 
     /// Pushes the positions that the search can reach by linearizing one more operation.
     fn next(&self, position: Position, stack: &mut Vec<Position>) {
+        // `known` is sorted by start. The operations before `base` are linearized, and `mask` has a
+        // bit for each of the next `WINDOW` that is linearized too. The others are pending.
         let is_pending = |i: usize| {
             i - position.base >= WINDOW || position.mask & (1 << (i - position.base)) == 0
         };
 
-        // An operation cannot be next if it began after another pending operation had ended.
+        // `horizon` is the earliest end of a pending operation. An operation that began after it
+        // cannot be next.
         let mut horizon = u64::MAX;
         for i in position.base..self.known.len() {
             if self.known[i].began > horizon {

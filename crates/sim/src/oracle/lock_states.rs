@@ -182,6 +182,8 @@ impl LockStateOracle {
 
     /// Checks that no waiter was overtaken by a later arrival.
     fn check_order(&self, name: &[u8], before: &LockState, now: &LockState) -> Result<(), String> {
+        // Tokens are revisions, so a hold with a higher token was granted between the two states. A
+        // hold in its lock delay only reserves the lock for its former owner.
         let is_new =
             |hold: &&HoldInfo| hold.delay_until.is_none() && hold.holder.token.0 > before.revision;
         for new in now.holds.iter().filter(is_new) {
@@ -280,6 +282,7 @@ fn checked_lock_state(machine: &Machine, name: &[u8]) -> Result<LockState, Strin
 
 /// Checks that the holders of a lock are compatible, and that its first waiter has to wait.
 fn check_lock(info: &LockInfo) -> Result<(), String> {
+    // A hold in its lock delay only reserves the lock, so it does not count as a holder here.
     let live = || info.holds.iter().filter(|hold| hold.delay_until.is_none());
     if live().any(|hold| hold.mode == HoldMode::Exclusive) && live().count() > 1 {
         return Err("a writer is not alone".to_owned());
@@ -299,7 +302,7 @@ fn check_lock(info: &LockInfo) -> Result<(), String> {
         return Err("a holder has other permits than it asked for".to_owned());
     }
 
-    // A waiter for several locks may be blocked by another one.
+    // Owners named `many` wait for several locks at once, so another lock may block them.
     let Some(first) = info.waiters.first().filter(|first| !first.owner.starts_with(b"many")) else {
         return Ok(());
     };

@@ -111,7 +111,8 @@ pub struct PrimitiveOracle {
 }
 
 impl PrimitiveOracle {
-    /// Checks and records a successful call. `at` is the revision of its commit.
+    /// Passes a successful call to the checks of its primitive. `number` identifies the call, and
+    /// `at` is the revision of its commit.
     pub fn completed(
         &mut self,
         number: u64,
@@ -232,6 +233,8 @@ impl PrimitiveOracle {
                 self.may_end(instance(&request.instance), request.token())
             }
 
+            // With `Ask`, an unknown outcome blocks the key, until one of the next two calls frees
+            // it.
             Call::IdempotencyBegin(begin) if begin.on_unknown() == v1::OnUnknown::Ask => {
                 self.no_retry.insert(begin.key.clone());
             }
@@ -424,6 +427,7 @@ impl PrimitiveOracle {
                 );
             }
             (Call::LockRelease(release), CallReply::LockRelease(reply)) => {
+                // A release may hand the lock to a chosen session. 0 means that it names none.
                 if release.to() != 0 {
                     self.successors.push((release.token, at, SessionId(release.to())));
                 }

@@ -95,6 +95,9 @@ impl RetentionOracle {
 
     /// Compares a key's record with the one from the last inspection, and checks that its result is
     /// kept neither too long nor too briefly.
+    ///
+    /// `stamp` is the log time of this inspection, and `self.stamp` that of the last one. A
+    /// record's `since` is when it got its result, or `None` while an attempt is running.
     fn compare(
         &mut self,
         key: &'static str,
@@ -120,14 +123,20 @@ impl RetentionOracle {
 
         // The rest concerns a record that has changed or gone.
         let Some(before) = before.filter(|before| now != Some(*before)) else { return Ok(()) };
-        // Attempt numbers restart when an idempotency key is reused after its record was removed.
+
+        // Note where a record was removed, because other checks treat a reused key as a new one. A
+        // different record must be a new one if the old one was final, or if the attempt numbers
+        // have restarted.
         let is_new_generation = |now: ObservedRecord| {
-            before.since.is_some() || now.token != before.token && now.number <= before.number
+            let was_completed = before.since.is_some();
+            let has_restarted = now.token != before.token && now.number <= before.number;
+            was_completed || has_restarted
         };
         if now.is_none_or(is_new_generation) {
             self.ends.entry(key).or_default().push(self.revision);
         }
 
+        // A result must stay unchanged for its whole retention.
         match before.since {
             Some(since) if since.plus(retention_ms(key)) > stamp => Err(format!(
                 "{key} was {before:?} and is {now:?} at {stamp}, before its retention is over"

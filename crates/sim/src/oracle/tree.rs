@@ -163,7 +163,8 @@ impl TreeOracle {
 
         // Znodes and sessions were read separately, so restore their order within each commit.
         changes.sort_by_key(|change| change.record.meta().index);
-        self.observe(member, &changes, true)?;
+        let may_skip_commits = true;
+        self.observe(member, &changes, may_skip_commits)?;
         self.emitted.insert(member, machine.revision());
         Ok(())
     }
@@ -175,6 +176,8 @@ impl TreeOracle {
             match (session_of(record), path_of(record), WatchedValue::of(record)) {
                 // A session begins or moves. This revision identifies its connection.
                 (Some(session), _, Some(_)) => drop(commit.sessions.insert(session, at)),
+                // A session ends. The counts show that runs reach both ways of losing ephemeral
+                // znodes.
                 (Some(session), _, None) => {
                     commit.sessions.remove(&session);
                     let had_nodes = records.iter().any(|record| path_of(record).is_some());
@@ -186,12 +189,14 @@ impl TreeOracle {
                     };
                     self.counts.add(label, had_nodes.into());
                 }
+                // A znode is created or changed.
                 (_, Some(path), Some(WatchedValue::Object(Object::Znode(node)))) => {
                     let is_new = commit.znodes.insert(path.into(), node).is_none();
                     if is_new {
                         self.created(path, at, &commit)?;
                     }
                 }
+                // A znode is deleted.
                 (_, Some(path), None) if commit.znodes.contains_key(path) => {
                     commit.znodes.remove(path);
                 }
@@ -215,6 +220,7 @@ impl TreeOracle {
             let parent = &path[..path.rfind('/').unwrap_or(0).max(1)];
             *children.entry(parent).or_default() += 1;
 
+            // A znode's name identifies the write that created it, and so its session.
             let write = parse(path)
                 .and_then(|(_, connection, number, _)| self.writes.get(&connection)?.get(number));
             if let Some(write) = write
@@ -241,6 +247,8 @@ impl TreeOracle {
 
     /// Records that a write has taken effect, as shown by the znode that it created.
     fn created(&mut self, path: &str, at: Revision, commit: &TreeCommit) -> Result<(), String> {
+        // The name identifies the write. A sequential znode's name also has a number, which must
+        // grow within its parent.
         let Some((parent, connection, number, sequence)) = parse(path) else { return Ok(()) };
         if let Some(sequence) = sequence {
             self.counts.add("sequence names", 1);
@@ -306,6 +314,7 @@ impl TreeOracle {
                 self.counts.add("writes to the tree", 1);
                 WriteOutcome::Done
             }
+            // The write ran, but one of its changes failed. Here, `at` is the index of that change.
             Some((_, Ok([OpReply::Tree(TreeReply::Failed { at, .. })]))) => {
                 self.counts.add("multis that failed half-way", (*at > 0).into());
                 WriteOutcome::Failed
@@ -339,6 +348,8 @@ impl TreeOracle {
     /// Checks that a connection's writes took effect in order, none after a lost one, and none that
     /// was reported as failed or refused.
     fn check_order(&self, connection: Revision) -> Result<(), String> {
+        // The number of the first lost write, and the revision of the latest commit so far. A
+        // write's `at` is the revision at which it changed the tree, if it did.
         let mut lost = None;
         let mut newest = None;
         for (number, write) in self.writes[&connection].iter().enumerate() {
@@ -352,6 +363,7 @@ impl TreeOracle {
                         write.outcome
                     ));
                 }
+                // A write that failed was executed too, although it changed nothing.
                 (Some(_), _, Some(lost)) | (_, WriteOutcome::Failed, Some(lost)) => {
                     return error(format!("was executed, but write {lost} before it was lost"));
                 }

@@ -33,6 +33,13 @@ pub(super) enum AttemptOutcome {
     Renewed(Result<Renewal, Rejection>),
 }
 
+/// Whether a call ended with the result that its client asked for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CallEnd {
+    Success,
+    Failure,
+}
+
 impl World {
     /// Lets a client make a random request, and schedules its next one.
     pub(super) fn run_client(&mut self, index: usize) -> Result<(), String> {
@@ -192,6 +199,7 @@ impl World {
 
     /// Sends one attempt of a call.
     fn send(&mut self, number: u64) -> Result<(), String> {
+        // Do nothing if the call has ended, or an attempt is still in flight.
         let Some(call) = self.calls.get_mut(&number).filter(|c| !c.open) else { return Ok(()) };
         call.attempts += 1;
         call.open = true;
@@ -222,6 +230,7 @@ impl World {
     /// Handles an attempt that arrives at a member's API layer: replies at once, or submits it to
     /// the member and lets the caller wait for its ticket.
     fn request(&mut self, number: u64, attempt: u32, to: usize) -> Result<(), String> {
+        // A paused process handles the request later. A stopped one refuses the connection.
         if self.nodes[to].paused {
             self.schedule(100_000, move |w| w.request(number, attempt, to));
             return Ok(());
@@ -239,6 +248,7 @@ impl World {
             return self.reply(to, caller, outcome);
         }
 
+        // As in the server, configuration content is validated before it is proposed.
         let wall_ms = self.wall_ms(to);
         let n = &mut self.nodes[to];
         let Some(member) = &mut n.member else { return Ok(()) };
@@ -249,7 +259,8 @@ impl World {
             return self.reply(to, caller, AttemptOutcome::Refused);
         }
 
-        // Inject the run's deliberate bug, if it concerns requests.
+        // Deliberate bugs, which the checks must catch: drop the request id of a late repeat, so
+        // that it runs again, or let a test's hook change the request.
         let repeat = txn.request.and_then(|id| self.repeated.get(&id));
         if self.options.bug == Some(Bug::ForgetReplies)
             && repeat.is_some_and(|repeat| self.now > repeat.since_us + 60 * SECOND)
@@ -265,6 +276,8 @@ impl World {
                 first: Vec::new(),
             };
             tamper(&mut api_request);
+
+            // The hook may add transactions to submit first. No client waits for them (call 0).
             for first in api_request.first {
                 let caller = Caller { call: 0, ..caller };
                 n.tickets.extend(member.submit(first).map(|ticket| (ticket, caller)));
@@ -289,7 +302,9 @@ impl World {
         // This bug acknowledges a write before it is committed.
         let is_early = self.options.bug == Some(Bug::EarlyReplies) && call.is_plain_write();
         if is_early && self.random.chance(1, 4) {
-            self.ledger.acknowledge(0, member.machine().revision().next().0, true)?;
+            let next_revision = member.machine().revision().next();
+            let took_effect = true;
+            self.ledger.acknowledge(0, next_revision.0, took_effect)?;
         }
 
         // The member owes a reply by a deadline, unless the call is meant to wait.
@@ -370,9 +385,10 @@ impl World {
     fn handle_outcome(&mut self, call: &Call, outcome: AttemptOutcome) -> Result<(), String> {
         let number = call.number;
         match outcome {
+            // A call without side effects leaves nothing in doubt, so the client just gives up.
             AttemptOutcome::Unknown | AttemptOutcome::Refused if call.is_side_effect_free() => {
                 self.switch_member(call);
-                self.close_call(number, false);
+                self.close_call(number, CallEnd::Failure);
                 Ok(())
             }
             AttemptOutcome::Unknown => {
@@ -385,28 +401,32 @@ impl World {
                 self.counts.add("refused", 1);
                 self.switch_member(call);
 
-                // A refusal says nothing about an earlier attempt whose outcome is unknown.
+                // A refusal says nothing about an earlier attempt whose outcome is unknown, so keep
+                // trying. Membership changes are always retried.
                 if call.unknown || matches!(call.kind, CallKind::Admin(_)) {
                     self.retry(number);
                     return Ok(());
                 }
 
-                self.close_call(number, false);
-                self.ledger.acknowledge(number, 0, false)
+                // No attempt was accepted, so the call has no revision, and must never take effect.
+                self.close_call(number, CallEnd::Failure);
+                let took_effect = false;
+                self.ledger.acknowledge(number, 0, took_effect)
             }
 
             AttemptOutcome::Read { records, revision } => {
                 self.counts.add("acknowledged", 1);
-                self.close_call(number, true);
+                self.close_call(number, CallEnd::Success);
                 self.check_read(call, &records, revision)
             }
             AttemptOutcome::Renewed(result) => {
-                self.close_call(number, true);
+                self.close_call(number, CallEnd::Success);
                 self.check_renewal(call, result)
             }
             AttemptOutcome::Done(reply) => {
                 self.counts.add("acknowledged", 1);
-                self.close_call(number, reply.result.is_ok());
+                let end = if reply.result.is_ok() { CallEnd::Success } else { CallEnd::Failure };
+                self.close_call(number, end);
                 self.check_reply(call, reply)
             }
         }
@@ -447,10 +467,11 @@ impl World {
         let call = call.clone();
         self.counts.add("unknown", 1);
         self.record_unknown(&call);
-        self.close_call(number, false);
+        self.close_call(number, CallEnd::Failure);
     }
 
-    fn close_call(&mut self, number: u64, good: bool) {
+    fn close_call(&mut self, number: u64, end: CallEnd) {
+        let succeeded = end == CallEnd::Success;
         let Some(call) = self.calls.remove(&number) else { return };
         if let Some(client) = call.client {
             self.clients[client].close(call.txn.request);
@@ -458,11 +479,11 @@ impl World {
         if let Some(probe) = self.probes.get_mut(&call.node) {
             if probe.write == Some(number) {
                 probe.write = None;
-                probe.wrote = good;
+                probe.wrote = succeeded;
             }
             if probe.read == Some(number) {
                 probe.read = None;
-                probe.did_read = good;
+                probe.did_read = succeeded;
             }
         }
     }
@@ -476,6 +497,7 @@ impl World {
     ) -> Result<(), String> {
         for (ticket, completion) in completions {
             let n = &mut self.nodes[node];
+            // No caller waits for a request that the simulation itself has duplicated.
             if let Some(txn) = n.duplicates.remove(&ticket) {
                 self.check_duplicate_reply(&txn, completion)?;
                 continue;

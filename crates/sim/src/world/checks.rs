@@ -72,10 +72,12 @@ impl World {
         // Track the newest voters, so that faults destroy only a minority of their directories.
         if index > self.known_voters.index {
             let voters = member.status().voters;
+            // A wiped member must rejoin in place of its old self, so the size stays the same.
             if self.options.wipes && voters.len() != self.params.members {
                 return Err(format!("the number of voters has changed: {voters:?}"));
             }
 
+            // The membership table runs ahead of Raft's configuration.
             let table = machine.members().filter(|member| member.role == MemberRole::Voter);
             let future_voters = table.map(|member| member.id).collect();
             let have_all_registered = (0..self.params.members)
@@ -83,9 +85,11 @@ impl World {
             self.known_voters = KnownVoters { index, voters, future_voters, have_all_registered };
         }
 
-        // A state that was changed on purpose is expected to differ from the others.
+        // Compare with the other members' states at this entry, unless this one was corrupted on
+        // purpose. Between full dumps, only a summary is compared.
         if !n.corrupted {
-            self.guarantees.position(&n.name, machine, if self.options.alone { 2 } else { 8 })?;
+            let entries_per_full_dump = if self.options.alone { 2 } else { 8 };
+            self.guarantees.position(&n.name, machine, entries_per_full_dump)?;
         }
         self.primitives.inspect(machine).map_err(|reason| format!("{}: {reason}", n.name))?;
         if self.options.consul {
@@ -187,6 +191,7 @@ impl World {
             )?;
             self.guarantees.check_recovered(last, machine)?;
             self.guarantees.leads_again(self.now);
+            // Calls that were lost with the old process have now either taken effect or never will.
             n.lost.drain(..).for_each(|call| self.ledger.seal(call));
         }
 

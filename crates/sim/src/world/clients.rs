@@ -84,6 +84,7 @@ impl Client {
         // Cover all three kinds of id: numbered in the session, numbered in a series, or
         // standalone.
         match self.session {
+            // A session's remembered replies end with it, so its own end uses another kind of id.
             Some((session, ..))
                 if random.chance(2, 3) && !matches!(txn.then[..], [Op::SessionEnd { .. }]) =>
             {
@@ -95,6 +96,7 @@ impl Client {
                 })
             }
             _ if random.coin() => {
+                // Begin a series if there is none yet (0), and occasionally replace it.
                 if self.series == 0 || random.chance(1, 30) {
                     self.series = random.u64();
                     self.in_series = SequenceNumbers::default();
@@ -268,6 +270,7 @@ pub(super) fn draw(
     }
 
     match random.below(12) {
+        // Read from one member's state, which may lag.
         0 => (CallKind::StaleRead, Txn::default()),
         // Compare-and-swap a key, expecting the revision at which the client last read it.
         1 | 2 if !requester.client.read.is_empty() => {
@@ -275,6 +278,7 @@ pub(super) fn draw(
             let (key, version) = *random.pick(&known);
             (CallKind::Swap, swap(requester.number, Key::from_bytes(key), *version))
         }
+        // Mostly use keys, sessions and plain locks, or make a linearizable read.
         _ => {
             let Some(mut txn) = basic(requester, random) else {
                 return (CallKind::Read, Txn::default());
@@ -293,7 +297,7 @@ pub(super) fn draw(
     }
 }
 
-/// Generates a basic transaction, or `None` for a read.
+/// Draws a transaction on keys, sessions or plain locks. `None` stands for a linearizable read.
 fn basic(requester: &Requester<'_>, random: &mut Random) -> Option<Txn> {
     let Requester { number, client, .. } = *requester;
 
@@ -308,8 +312,10 @@ fn basic(requester: &Requester<'_>, random: &mut Random) -> Option<Txn> {
     };
 
     Some(match random.weighted(&[10, 3, 6, 5, 6, 4, 2, 4, 3, 1, 1]) {
+        // Delete or read keys.
         1 => delete(random),
         2 => return None,
+        // Compete for a lock, with every kind of wait.
         3 => {
             let name = lock_name(random);
             let wait = *random.pick(&[Wait::None, Wait::Ms(400), Wait::Ms(5_000), Wait::Forever]);
@@ -321,6 +327,7 @@ fn basic(requester: &Requester<'_>, random: &mut Random) -> Option<Txn> {
             };
             Txn::of(request.into())
         }
+        // Release a lock that the client holds, or write under its token.
         4 if !client.held.is_empty() => release(random.pick(&client.held), session),
         5 if !client.held.is_empty() => guarded(number, random.pick(&client.held), random),
         // Use the token of a lock that the client no longer holds, to test fencing.
@@ -328,11 +335,12 @@ fn basic(requester: &Requester<'_>, random: &mut Random) -> Option<Txn> {
             let lock = random.pick(&client.stale);
             if random.coin() { release(lock, session) } else { guarded(number, lock, random) }
         }
-        // Attach a key to the session.
+        // Attach a key to the session, so that the session's end has keys to clean up.
         7 => {
             let key = Key::new(Space::Keys, NS, format!("a{}", random.below(ATTACHED)).as_bytes());
             Txn::of(Op::Put(Put { session, ..put(number, key, padding(random)) }))
         }
+        // Cancel a wait, which may not exist or may just have been granted.
         8 => {
             let request = v1::LockCancelWaitRequest {
                 name: lock_name(random),
@@ -341,10 +349,12 @@ fn basic(requester: &Requester<'_>, random: &mut Random) -> Option<Txn> {
             };
             Txn::of(request.into())
         }
+        // Rarely, end the session, or compact all but the latest revisions.
         9 => Txn::of(Op::SessionEnd { session, token: random.coin().then_some(token) }),
         10 => Txn::of(Op::Compact {
             revision: requester.newest.saturating_sub(random.below(30)) as i64,
         }),
+        // Write keys: case 0, and any case above for which the client has no lock.
         _ => write(number, random),
     })
 }

@@ -58,6 +58,7 @@ impl World {
             }
         }
 
+        // Renew any incarnation of the session (token 0). A renewal's ticket has no operation.
         if let Some(session) = self.consul.sessions[client] {
             self.consul.tickets.insert(member.renew(session.session(), 0), (client, None));
         }
@@ -126,6 +127,7 @@ fn draw_ops(client: usize, session: &mut Option<Uuid>, random: &mut Random) -> V
         })
     };
     let op = match random.weighted(&[30, 2, 2, 12, 1, 1, 1, 1, 1]) {
+        // Use a shared key, or keep the session's health check passing.
         0 => key(KeyVerb::Lock, random),
         1 => key(KeyVerb::Unlock, random),
         2 => key(KeyVerb::Set, random),

@@ -74,6 +74,9 @@ impl World {
     }
 
     /// Wipes the directory, or replaces it by an older copy or by that of another member.
+    ///
+    /// This tests that the cluster detects the wrong directory, from the boot count and the log
+    /// index that the other voters have recorded for the member. Undetectable cases are skipped.
     pub(super) fn replace_directory(&mut self, node: usize) -> Result<(), String> {
         let Some((known_boots, known_index)) =
             self.known_elsewhere(node).filter(|_| self.may_lose(node))
@@ -85,12 +88,14 @@ impl World {
             // Do not wipe the founder of a single-member cluster: it would just create a new,
             // unrelated cluster.
             0 if self.params.members == 1 && node == 0 => return Ok(()),
+            // An empty directory.
             0 => SimDisk::new(self.random.fork()),
-            // Use a copy only if all other voters can tell that it is outdated.
+            // An older copy, if all other voters can tell that it is outdated.
             1 => match &self.nodes[node].copy {
                 Some(copy) if copy.boots < known_boots => copy.disk.copy(),
                 Some(copy) if copy.last_index < known_index => {
-                    // A torn log explains the missing entries, so the member may recover.
+                    // Skip a copy with a torn log: that explains the missing entries, so the member
+                    // may rightly recover.
                     let disk = copy.disk.copy();
                     if self.open_copy(node, disk.copy()).is_ok_and(|opened| opened.torn)
                         || disk.content(TORN_LOG_FILE).is_some()
@@ -204,6 +209,7 @@ impl World {
             Err(OpenError::Io { .. }) => {
                 return Err(format!("{flip:?} shows as an error of the disk"));
             }
+            // The damage is detected. Sometimes keep it, so that the cluster loses this directory.
             Err(reason) => {
                 self.counts.add("refused flips", 1);
                 let stays_damaged = self.may_lose(node) && self.random.coin();
@@ -213,12 +219,16 @@ impl World {
                 }
                 stays_damaged
             }
+            // Nothing is lost. But a member that reports a torn log counts as having lost entries,
+            // so keep such a flip only if the cluster can afford that.
             Ok(opened) if is_harmless(&opened) => {
                 self.counts.add("harmless flips", 1);
                 // A second flip could hit the other copy of a vote.
-                self.nodes[node].lost_entries = opened.torn && self.may_lose(node);
-                !opened.torn || self.nodes[node].lost_entries
+                let counts_as_loss = opened.torn && self.may_lose(node);
+                self.nodes[node].lost_entries = counts_as_loss;
+                !opened.torn || counts_as_loss
             }
+            // Damage to the last write looks like a torn write, so its entries may be dropped.
             Ok(opened)
                 if opened.torn && disk.is_in_last_batch(&flip) && opened.last_index <= index =>
             {
@@ -232,6 +242,7 @@ impl World {
                 }
                 may_lose
             }
+            // Anything else is silent corruption.
             Ok(opened) => {
                 return Err(format!(
                     "n{node}: {flip:?} was served as {opened:?}\ninstead of {index} and\n{state}"

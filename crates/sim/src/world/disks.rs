@@ -18,9 +18,13 @@ impl World {
         let node = self.random.index(self.nodes.len());
         let disk = self.nodes[node].disk.clone();
         match self.random.below(16) {
+            // Damage a member's last write in a crash: while only a bare majority has it, or at
+            // once.
             0 | 1 => self.endanger_last_write(node),
             2 => return self.crash_and_damage_last_write(node),
+            // Slow down a disk, preferably the leader's.
             3 | 4 => self.nodes[self.leader().unwrap_or(node)].disk.set_slow(Some(400)),
+            // Most often, flip a bit under a running member.
             _ => {
                 // Rot only the files that a running member scrubs, since it must find the damage.
                 let is_scrubbed = |name: &str| {
@@ -38,8 +42,9 @@ impl World {
         Ok(())
     }
 
-    /// Lets a bare majority commit some entries. Then all of its members crash, and one loses its
-    /// last write. That member and the others are a majority too.
+    /// Tests that committed entries survive when a majority lacks them. A bare majority commits
+    /// some entries and crashes, and one of its members loses its last write. That member and the
+    /// minority are then enough for an election. The minority is chosen from node `first` onwards.
     fn endanger_last_write(&mut self, first: usize) {
         let Some(leader) = self.leader() else { return };
         let count = self.nodes.len();

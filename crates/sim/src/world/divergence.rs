@@ -34,13 +34,14 @@ pub fn run_divergence(seed: u64, verbose: bool) -> Result<Report, String> {
 }
 
 impl World {
-    /// Changes the state of `changed` members while `absent` others are down, and checks that the
-    /// cluster ends up with one state.
+    /// Corrupts the state of `changed_count` members while `absent_count` others are down, and
+    /// checks that the cluster ends up with one state. Members vote on the right state with their
+    /// checksums.
     fn diverge(
         &mut self,
         changes_leader: bool,
-        changed: usize,
-        absent: usize,
+        changed_count: usize,
+        absent_count: usize,
     ) -> Result<(), String> {
         self.open();
         let all: Vec<usize> = (0..self.nodes.len()).collect();
@@ -57,7 +58,7 @@ impl World {
         let mut present = all.clone();
         let leader = self.leader();
         present.sort_by_key(|node| Some(*node) != leader);
-        let absent = present.split_off(all.len() - absent);
+        let absent = present.split_off(all.len() - absent_count);
         for &node in &absent {
             self.stay_down.insert(node);
             self.end(node, ExitKind::Killed)?;
@@ -67,8 +68,8 @@ impl World {
         let delay = self.random.below(2 * SECOND);
         self.run_to(self.now + delay, |_| false)?;
 
-        let first_changed = usize::from(!changes_leader);
-        let changed = present[first_changed..][..changed].to_vec();
+        let first_changed = if changes_leader { 0 } else { 1 };
+        let changed = present[first_changed..][..changed_count].to_vec();
         // A member that is changed at a later entry would rightly help to outvote the other one.
         self.wait_for("the members to change have applied the same entries", |w| {
             let applied = |node: &usize| w.status(*node).map(|status| status.applied);
@@ -81,10 +82,10 @@ impl World {
         if !has_majority {
             self.check_stalemate(&present)?;
             self.network.quality = NetworkQuality::default();
-            let needs_operator = absent.is_empty()
-                || self.random.coin()
-                || !self.try_break_tie(&absent, &changed)?;
-            if needs_operator {
+            let voters_return = !absent.is_empty() && !self.random.coin();
+            let is_decided =
+                if voters_return { self.try_break_tie(&absent, &changed)? } else { false };
+            if !is_decided {
                 self.keep_any(&present)?;
                 return self.heal();
             }
@@ -194,8 +195,9 @@ impl World {
         Ok(())
     }
 
-    /// Does what `tenure member keep` does for one of the members. That member loses power as soon
-    /// as the last removal has taken effect.
+    /// Ends a stalemate between different states as `tenure member keep` does: picks a member, and
+    /// removes others until its state wins. That member then loses power, to show that the decision
+    /// is durable.
     fn keep_any(&mut self, present: &[usize]) -> Result<(), String> {
         let kept = *self.random.pick(present);
 
@@ -226,7 +228,7 @@ impl World {
             self.wait_for("a member is removed", is_removed)?;
         }
 
-        // A restart would undo a change that is only in memory.
+        // Spare a corrupted member: its change is only in memory, so a restart would undo it.
         if !self.nodes[kept].corrupted {
             self.end(kept, ExitKind::Power)?;
         }

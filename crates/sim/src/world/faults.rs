@@ -189,6 +189,7 @@ impl World {
     }
 
     /// Injects directory faults after a member's process has ended, and schedules its restart.
+    /// `last_index` is the end of its log, or `None` if its directory must not be copied.
     pub(super) fn after_process_exit(
         &mut self,
         node: usize,
@@ -196,7 +197,11 @@ impl World {
     ) -> Result<(), String> {
         let n = &self.nodes[node];
         let unrepaired = n.disk.take_rot().pop();
+
+        // Spare a directory that is already lost, and runs that are ending or have one planned
+        // fault.
         if !n.is_lost() && !self.healing && self.options.die_at.is_none() {
+            // A later fault may bring this copy back as an outdated directory.
             self.keep_copy(node, last_index);
             match self.options.bug {
                 Some(Bug::CutLogs) => self.cut_log(node),

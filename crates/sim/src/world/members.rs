@@ -54,12 +54,14 @@ impl World {
         let may_add = self.nodes.len() < MEMBERS_MAX && roles.len() < self.params.members + 2;
 
         match self.random.below(8) {
+            // Grow the cluster, mostly by a learner that needs a promotion later.
             0..=2 if may_add => self.add(MemberRole::Learner, None),
             3 if may_add => self.add(MemberRole::Voter, None),
             4 if !learners.is_empty() => {
                 let id = *self.random.pick(&learners);
                 self.request_change(MemberChange::Promote, Op::MemberPromote { id })
             }
+            // Remove any member, as long as three remain.
             5 if voters.len() > 3 || voters.len() + learners.len() > 3 => {
                 let (id, _) = *self.random.pick(&roles);
                 // With one voter fewer, the lost directories might no longer be a minority.
@@ -70,6 +72,7 @@ impl World {
                 }
                 self.request_change(MemberChange::Remove, Op::remove_member(id))
             }
+            // Replace a voter by a new member.
             6 if may_add && voters.len() >= 3 => {
                 let old = *self.random.pick(&voters);
                 self.add(MemberRole::Voter, Some(old))

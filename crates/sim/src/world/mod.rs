@@ -183,11 +183,14 @@ impl RunParams {
         // Some seeds include a long idle period (up to an hour, if that is fast to simulate). These
         // runs use primitives whose records expire after a retention time.
         let (members, rest_s) = match seed % 36 {
+            // Most specialised runs have no idle period. Wipes need a majority that keeps its data.
             _ if options.alone => (1, 0),
             _ if options.wipes => (members.max(3), 0),
             _ if options.tree || options.consul || options.disks => (members, 0),
+            // 62 s outlast the shortest retention, which is a minute.
             n if options.records => (members, if n % 4 == 0 { 62 } else { 0 }),
             3 => (members, *random.fork().pick(&[62, 660])),
+            // Outlast the retention of an hour, with a single member to keep the run fast.
             20 => (1, 3_700),
             _ => (members, 0),
         };
@@ -316,6 +319,8 @@ impl World {
             .map(|n| Node::new(founder_id(n), &format!("n{n}"), &mut random))
             .collect();
 
+        // Runs with one planned fault, or with clients of their own kind, have few ordinary
+        // clients.
         let client_count = match options {
             Options { size: Some(size), .. } => size.clients,
             Options { die_at: Some(_), .. }
@@ -355,6 +360,7 @@ impl World {
         // Plant the bugs and the power loss that must be in place before the first start.
         match self.options.bug {
             Some(Bug::Disk(lie)) => self.nodes.iter().for_each(|n| n.disk.set_bug(Some(lie))),
+            // The rate is in ten-thousandths, so this clock runs twice as fast.
             Some(Bug::FastClock) => self.nodes[0].clock.rate = 20_000,
             _ => {}
         }

@@ -274,6 +274,7 @@ fn lock_name(name: &[u8]) -> String {
 fn acquire(requester: &Requester<'_>, session: SessionId, random: &mut Random) -> Op {
     let mode = if random.chance(1, 3) { v1::LockMode::Exclusive } else { v1::LockMode::Shared };
     let rw = v1::LockItem { name: "rw".into(), mode: mode.into(), ..Default::default() };
+    // `of` is the total number of permits that the client expects, which a resize may have changed.
     let of = *random.pick(&[2, PERMITS, PERMITS, PERMITS, 4]);
     let permits = v1::LockItem {
         name: lock_name(PERMITS_LOCK),
@@ -282,10 +283,12 @@ fn acquire(requester: &Requester<'_>, session: SessionId, random: &mut Random) -
         of,
     };
 
-    // The oracle recognises the kind of request by the owner's name (`lock_states.rs`).
+    // Priorities range from -1 to 1. The oracle recognises the kind of request by the start of the
+    // owner's name (`lock_states.rs`).
     let number = requester.number;
     let mut priority = random.weighted(&[4, 1, 1]) as i32 - 1;
     let (mut locks, owner_id) = match random.below(8) {
+        // Both locks at once.
         0 => (vec![rw, permits], format!("many{number}p{priority}")),
         // A stable owner name lets the client reclaim a lock reserved for it, and reacquire one it
         // holds.
@@ -293,6 +296,7 @@ fn acquire(requester: &Requester<'_>, session: SessionId, random: &mut Random) -
             priority = 0;
             (vec![rw], format!("same{}", requester.index))
         }
+        // Usually one of the two locks, with an owner that belongs to this call alone.
         3..=5 => (vec![rw], format!("c{number}p{priority}")),
         _ => (vec![permits], format!("c{number}p{priority}")),
     };
@@ -300,8 +304,10 @@ fn acquire(requester: &Requester<'_>, session: SessionId, random: &mut Random) -
     let wait_ms = *random.pick(&[0, 0, 500, 2_000, u64::MAX]);
     let lock_delay_ms = *random.pick(&[0, 0, 1_500]);
     let min_hold_ms = *random.pick(&[0, 0, 0, 700]);
+    // Any of the three rules for which wait is refused in a deadlock.
     let on_deadlock = random.below(3) as i32;
 
+    // One lock and several locks have different request types, with the same options.
     if locks.len() == 1 {
         use v1::lock_acquire_request::Wait;
         let wait =
@@ -370,9 +376,11 @@ fn use_lock(release: v1::LockReleaseRequest, random: &mut Random) -> Txn {
 fn elect(requester: &Requester<'_>, session: SessionId, random: &mut Random) -> Op {
     let name = ELECTION.to_owned();
     let value_bytes = requester.number.to_be_bytes().to_vec().into();
+    // The client's recent leaderships, each kept as the request that would end it.
     let leads = &requester.client.holdings.leads;
 
     match random.below(7) {
+        // Publish a value, which only the current leader may do.
         0 | 1 if !leads.is_empty() => {
             let v1::LockReleaseRequest { session, token, .. } = *random.pick(leads);
             v1::LockPublishRequest { name, session, token, value_bytes, ..Default::default() }
@@ -390,6 +398,7 @@ fn elect(requester: &Requester<'_>, session: SessionId, random: &mut Random) -> 
             v1::LockReleaseRequest { to, ..random.pick(leads).clone() }.into()
         }
         _ => {
+            // Campaign with a priority from -1 to 1, so that some candidates overtake others.
             use v1::lock_acquire_request::Wait;
             let priority = random.weighted(&[1, 3, 1]) as i32 - 1;
             let wait = *random.pick(&[None, Some(Wait::WaitMs(2_000)), Some(Wait::Forever(true))]);
@@ -410,6 +419,7 @@ fn elect(requester: &Requester<'_>, session: SessionId, random: &mut Random) -> 
 /// Generates a request that deregisters, drains or renews one of the client's service instances, or
 /// registers one.
 fn instance(requester: &Requester<'_>, session: SessionId, random: &mut Random) -> Op {
+    // Each earlier registration is kept as the request that would end it. Its token may be stale.
     let known = &requester.client.holdings.instances;
     if !known.is_empty() && random.chance(2, 3) {
         let deregister = random.pick(known).clone();
@@ -418,17 +428,20 @@ fn instance(requester: &Requester<'_>, session: SessionId, random: &mut Random) 
         let token = deregister.token;
         return match random.below(6) {
             0 => deregister.into(),
+            // Drain the instance, or undo that.
             1 | 2 => {
                 let undo = !random.coin();
                 v1::ServiceDrainRequest { service, instance, token, undo, ..Default::default() }
                     .into()
             }
+            // Most often, keep it alive.
             _ => v1::ServiceHeartbeatRequest { service, instance, token, ..Default::default() }
                 .into(),
         };
     }
 
-    // Some instances have no session, and are probed by the leader instead.
+    // Register an instance, sometimes in place of an earlier one. Half have no session (0), and are
+    // probed by the leader instead.
     let probed = random.coin();
     let instance = name(if probed { "a" } else { "i" }, random);
     let previous = known.iter().rev().find(|old| old.instance == instance);
@@ -485,7 +498,8 @@ fn roll_out(requester: &Requester<'_>, random: &mut Random) -> Op {
     let rollout =
         v1::ConfigRollout { share: *random.pick(&[0, 1_000, 3_000, 6_000, ROLLOUT_ALL]), labels };
 
-    // If a rollout is under way, usually continue or end it.
+    // A rollout is under way if there is a candidate version. Then usually promote or abort it, or,
+    // most often, change which instances get it.
     let version = known.candidate_version;
     if version > 0 && random.chance(3, 4) {
         return match random.below(6) {
@@ -503,19 +517,23 @@ fn roll_out(requester: &Requester<'_>, random: &mut Random) -> Op {
 
     let expect_version = random.chance(1, 2).then_some(known.current_version);
     match random.below(16) {
+        // Rarely, delete the key, or purge it together with its history.
         0 => v1::ConfigDeleteRequest { key, expect_version, ..Default::default() }.into(),
         1 => {
             let purge_version = Some(known.version.max(known.current_version).max(1));
             v1::ConfigDeleteRequest { key, purge_version, ..Default::default() }.into()
         }
+        // Remove the schema, or set one that about half of all contents violate.
         2..=4 => {
             let schema = (*random.pick(&["", configs::EVEN, configs::ODD])).to_owned();
             v1::ConfigSetSchemaRequest { key, schema, ..Default::default() }.into()
         }
+        // Return to an earlier version, which the current schema may no longer allow.
         5 | 6 if known.version > 0 => {
             let version = random.between(1, known.version);
             v1::ConfigRollbackRequest { key, version, expect_version, ..Default::default() }.into()
         }
+        // Publish new content: gradually in cases 10 to 15, if there is a version to replace.
         choice => {
             let is_gradual = choice > 9 && known.current_version > 0;
             let rollout = is_gradual.then_some(rollout);
@@ -532,6 +550,7 @@ pub(super) fn check_schema_at_api(machine: &Machine, txn: &mut Txn) -> bool {
     let Some(key) = configs::key(call) else { return true };
     let Some(config) = machine.object::<Config>(NS, key.as_bytes()) else { return true };
     let schema = config.schema.as_ref();
+    // The state machine refuses the call if this number has changed meanwhile. 0 means no schema.
     let schema_number = schema.map_or(0, |schema| schema.number);
 
     match call {
@@ -545,7 +564,8 @@ pub(super) fn check_schema_at_api(machine: &Machine, txn: &mut Txn) -> bool {
             old.is_none_or(|old| configs::satisfies_schema(&old.content, schema))
         }
         Call::ConfigSetSchema(set) => {
-            // Here the roles are reversed: the current content must satisfy the new schema.
+            // Here the roles are reversed: the current content must satisfy the new schema, so
+            // record the content's version. An empty text removes the schema.
             *server_input =
                 ServerInput::check(config.current.as_ref().map_or(0, |current| current.number));
             let schema = ConfigSchema {
@@ -566,6 +586,8 @@ pub(super) fn check_schema_at_api(machine: &Machine, txn: &mut Txn) -> bool {
 /// Generates a request that creates a schedule, or updates, runs, pauses, resumes or deletes an
 /// existing one.
 fn schedule(requester: &Requester<'_>, random: &mut Random) -> Op {
+    // A schedule's name has the number of the call that created it, which decides whether its runs
+    // may overlap. `fact` is the precondition of the put.
     let put = |name: String, fact, random: &mut Random| {
         let number = name.strip_prefix(SCHEDULE).and_then(|number| number.parse().ok());
         let put = v1::SchedulePutRequest {
@@ -589,11 +611,13 @@ fn schedule(requester: &Requester<'_>, random: &mut Random) -> Op {
 
     let (name, revision) = random.pick(known).clone();
     match random.below(14) {
+        // Rarely delete the schedule or run it by hand. Mostly pause or resume it, which races with
+        // the leader's ticks.
         0 => v1::ScheduleDeleteRequest { name, ..Default::default() }.into(),
         1 => v1::ScheduleRunRequest { name, ..Default::default() }.into(),
         2..=5 => v1::SchedulePauseRequest { name, ..Default::default() }.into(),
         6..=10 => v1::ScheduleResumeRequest { name, ..Default::default() }.into(),
-        // A deleted schedule is not created again under its name.
+        // Update it. Expecting a revision ensures that a deleted schedule is not created again.
         _ => put(name, Fact::Revision(revision.max(1)), random),
     }
 }
@@ -644,19 +668,23 @@ fn use_receipt(number: u64, receipt: v1::JobReceipt, random: &mut Random) -> Txn
     let receipts = vec![receipt];
 
     match random.below(6) {
+        // Give the job back, so that it is delivered again.
         0 => {
             let delay_ms = Some(random.below(500));
             let reason = "simulated".to_owned();
             Txn::of(v1::NackRequest { id, token, delay_ms, reason, ..Default::default() }.into())
         }
+        // Keep the job for longer.
         1 => Txn::of(
             v1::JobHeartbeatRequest { id, token, extend_ms: Some(2_000), ..Default::default() }
                 .into(),
         ),
+        // Finish the job, and receive the next one in the same call.
         2 => {
             let receive = Some(receive(random));
             Txn::of(v1::AckRequest { receipts, receive, ..Default::default() }.into())
         }
+        // Finish the job, and mark its effect in the same commit. No job may be marked twice.
         _ => {
             let once = once(format!("job={id}"), number);
             let ack = v1::AckRequest { receipts, ..Default::default() };
@@ -688,10 +716,12 @@ fn use_attempt(number: u64, key: String, attempt: u64, random: &mut Random) -> T
     let scope = SCOPE.to_owned();
 
     Txn::of(match random.below(8) {
+        // The worker reports a failure that allows another attempt.
         0 => {
             let how = Some(v1::idempotency_fail_request::How::Retryable(true));
             v1::IdempotencyFailRequest { scope, key, attempt, how, ..Default::default() }.into()
         }
+        // An operator settles an unknown outcome by freeing the key.
         1 => {
             let decision = Some(v1::idempotency_reconcile_request::Decision::Release(true));
             v1::IdempotencyReconcileRequest {
@@ -703,6 +733,7 @@ fn use_attempt(number: u64, key: String, attempt: u64, random: &mut Random) -> T
             }
             .into()
         }
+        // The worker needs more time.
         2 | 3 => {
             let attempt_ttl_ms = Some(random.between(1_000, 3_000));
             v1::IdempotencyHeartbeatRequest {
@@ -714,6 +745,7 @@ fn use_attempt(number: u64, key: String, attempt: u64, random: &mut Random) -> T
             }
             .into()
         }
+        // In half of the cases, the worker stores a result.
         _ => {
             // The call's number makes each result unique, so that a wrong replay is noticed.
             let result = Some(v1::IdempotencyResult {

@@ -158,6 +158,7 @@ impl World {
         let peers = member.peers();
         let hello = member.hello(wall);
 
+        // Peers are found by address. A handshake needs both directions of the network.
         for address in peers.into_iter().flat_map(|(.., addresses)| addresses) {
             let Some(to) = self.nodes.iter().position(|n| n.peer == address && n.listens()) else {
                 continue;
@@ -196,6 +197,7 @@ impl World {
 
     /// Delivers a `Hello`. An accepted request gets a response, and an accepted response opens the
     /// connection. A refusal ends the connection, and is sent back.
+    /// `serial` tells this connection from earlier ones between the same pair of nodes.
     fn deliver_hello(
         &mut self,
         pair: Pair,

@@ -355,6 +355,8 @@ impl World {
         for (to, lane, bytes) in sent {
             self.transmit(node, to, lane, &bytes);
         }
+
+        // After a majority was rolled back, the usual guarantees do not hold (`rollback.rs`).
         if self.is_unchecked {
             out.changes.clear();
             out.completions.clear();
@@ -432,6 +434,7 @@ impl World {
         let n = &self.nodes[node];
 
         match fault {
+            // Disk errors are injected. Sometimes the power fails too, which loses unsynced writes.
             Fault::Disk { .. } => {
                 self.counts.add("stops because of the disk", 1);
                 let how = if n.disk.is_dead() || self.random.chance(1, 3) {
@@ -441,6 +444,8 @@ impl World {
                 };
                 self.end(node, how)
             }
+            // The cluster may expel a member after a majority was rolled back, if the simulation
+            // swapped its directory, or if it was removed.
             Fault::Expelled { .. } if self.is_unchecked => self.rejoin_after_refusal(node),
             Fault::Expelled { .. } if n.condition == NodeCondition::Impostor => {
                 self.counts.add("refused directories", 1);
@@ -449,6 +454,7 @@ impl World {
             Fault::Expelled { .. } if n.condition == NodeCondition::Removed => {
                 self.end(node, ExitKind::Killed)
             }
+            // A member whose state was corrupted on purpose has been outvoted, and stays down.
             Fault::Diverged { .. } if n.corrupted => {
                 self.counts.add("outvoted members", 1);
                 self.nodes[node].condition = NodeCondition::Damaged;
@@ -463,8 +469,9 @@ impl World {
         self.trace.log(|| format!("{} us: n{node} ends: {how:?}", self.now));
         let n = &mut self.nodes[node];
 
-        // Do not copy the data directory while its member is the only voter. If restored, such a
-        // copy would commit entries on its own, and no other member could prevent it.
+        // Given a `last_index`, `after_process_exit` may copy the directory to restore it later.
+        // Prevent that for a sole voter: its copy would commit entries on its own, and no other
+        // member could stop it.
         let status = n.member.take().map(|m| m.status());
         let last_index = status.filter(|s| s.voters.len() > 1).map(|s| s.last_index);
 

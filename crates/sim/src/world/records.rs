@@ -55,7 +55,8 @@ impl World {
         let n = &mut self.nodes[node];
         let Some(member) = n.member.as_mut().filter(|_| !n.paused) else { return Ok(()) };
 
-        // The first request makes record files tiny. Only the replies to `once` are checked.
+        // First make record files tiny. After that, delete a known key that is not permanent, or
+        // send `once` with a fresh result. Only the replies to `once` are checked.
         let has_default_limit =
             member.machine().limit(Limit::RecordsPerFile) == Limit::RecordsPerFile.default_value();
         let (op, key_to_check) = if has_default_limit {
@@ -65,6 +66,7 @@ impl World {
         } else {
             let body = format!("{key}:{:0200}", self.random.u64());
             let result = Some(v1::IdempotencyResult { body, ..Default::default() });
+            // A permanent key outlasts the run. The others expire after a minute.
             let retention_ms =
                 Some(if is_permanent(number) { 10_000_000 + self.now } else { 60_000 });
             let once = v1::IdempotencyOnceRequest {
@@ -199,7 +201,8 @@ impl World {
         file.map_or(Ok(()), |file| self.check_loss(node, file))
     }
 
-    /// Reads every file at every member, and waits until no member keeps a dead file.
+    /// Checks at the end of a run that every member can read all of its record files, and has
+    /// deleted the ones that it no longer needs.
     pub(super) fn check_record_files(&mut self, members: &BTreeSet<usize>) -> Result<(), String> {
         for &node in members {
             let files =

@@ -115,8 +115,8 @@ impl World {
             ));
         }
 
-        // The request's session has ended, or the client has since acknowledged the reply. Either
-        // way, the member can no longer determine the request's outcome.
+        // A retry may be rejected because its session has ended, or its reply was already
+        // acknowledged. That says nothing about an earlier attempt, whose outcome stays unknown.
         let is_undetermined = match &reply.result {
             Err(Rejection::SessionExpired { .. } | Rejection::Invalid { .. }) => true,
             Err(reason) => reason.is_outcome_unknown(),
@@ -227,6 +227,9 @@ impl World {
 
     /// Adds what a transaction read and wrote to the histories of its registers, for the
     /// linearizability check. A value is identified by the call that wrote it.
+    ///
+    /// A register is a key that this check covers. For both the read and the written value, `None`
+    /// means that there was no such access, and `Some(None)` that the key is absent.
     fn record_done(&mut self, call: &Call, result: &TxnReply) {
         // A failed swap reads the registers instead.
         if !result.succeeded {
@@ -258,10 +261,12 @@ impl World {
                         Some(CompareTarget::ModRevision(at)) => {
                             Some(self.ledger.written(key, *at as u64).and_then(writer))
                         }
+                        // Any other put reads only if it asked for the previous value.
                         _ => put.prev.then(|| prev.as_ref().and_then(writer)),
                     };
                     self.record(call, key, read_value, Some(Some(call.number)));
                 }
+                // A delete reads and clears every register in its span.
                 (Op::Delete(delete), OpReply::Delete { prev, .. }) => {
                     let prev: BTreeMap<&[u8], Option<u64>> =
                         prev.iter().map(|r| (r.key(), writer(r))).collect();

@@ -37,6 +37,7 @@ impl World {
         self.wait_for("all members have registered", |w| w.known_voters.have_all_registered)?;
         self.run_to(self.now + SECOND, |_| false)?;
 
+        // Raft's guarantees end here, so turn the usual checks off. A bare majority gets old disks.
         self.is_unchecked = true;
         let count = self.nodes.len();
         let first = self.random.index(count);
@@ -66,6 +67,9 @@ impl World {
                 self.describe_members()
             ));
         }
+
+        // The cluster may stop, or keep the payment. If it serves without it, it must raise an
+        // alarm.
         match self.serving_leader() {
             None => self.counts.add("rollbacks that stop the cluster", 1),
             Some(leader) if self.has_payment(leader) => {
@@ -131,6 +135,7 @@ impl World {
             ));
         }
 
+        // Accept the loss as an operator would, at each member that still has the payment.
         self.stay_down.clear();
         for &node in intact {
             let accepted = self.nodes[node].disk.rename(FORKED_FILE, FORK_ACCEPTED_FILE);
@@ -138,7 +143,7 @@ impl World {
             self.start(node)?;
         }
 
-        // A torn log is a warning for ten minutes.
+        // Allow warnings: the power loss may have torn a log, which is reported for ten minutes.
         self.wait_for("the cluster is whole", |w| {
             health(w).is_some_and(|health| health.level <= HealthLevel::Warning)
         })

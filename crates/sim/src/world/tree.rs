@@ -114,8 +114,11 @@ impl World {
         let connection = &mut connections[id];
         let Some(since) = connection.since else { return Ok(()) };
 
+        // Pipeline a few requests, mostly writes.
         for _ in 0..self.random.between(1, 5) {
             let request = match self.random.weighted(&[4, 1, 2]) {
+                // A write creates a znode named after its connection and number, so that the oracle
+                // can recognise its commit even if the reply is lost.
                 0 => {
                     let session = connection.session;
                     let number = connection.sent;
@@ -141,13 +144,18 @@ impl World {
             connection.inbox.push_back(request);
         }
 
-        // With these requests still in flight, sometimes move, or close or abandon the session.
+        // Occasionally leave while these requests are still in flight.
         match self.random.below(60) {
+            // Move the session to a new connection, which races with the old one's writes.
             0..=3 => self.connect_to_tree(index),
-            ending @ (4 | 5) => {
-                if ending == 4 {
-                    connection.inbox.push_back(Request::Close);
-                }
+            // Close the session.
+            4 => {
+                connection.inbox.push_back(Request::Close);
+                client.session = None;
+                client.connection = None;
+            }
+            // Abandon the session, so that it expires.
+            5 => {
                 client.session = None;
                 client.connection = None;
             }
@@ -313,8 +321,9 @@ impl World {
         if is_late { self.emit_changes(node, out) } else { Ok(()) }
     }
 
-    /// Emits changes. A connection is closed when its session ends or moves, and when a snapshot
-    /// skips events.
+    /// Shows a member's changes to the oracle, and closes the connections that they invalidate:
+    /// those whose session has ended or moved, or all of them if a snapshot (`out.restored`)
+    /// skipped events.
     fn emit_changes(&mut self, node: usize, out: &Effects) -> Result<(), String> {
         self.tree
             .oracle
@@ -337,6 +346,8 @@ impl World {
                 }
                 connection.is_closed = true;
 
+                // Count a rare race: a delayed connect took the session from the client's newer
+                // connection.
                 let has_moved = !record.is_tombstone();
                 let is_in_use = self.tree.clients[connection.client].connection == Some(id);
                 if has_moved && is_in_use {
@@ -370,11 +381,12 @@ impl World {
             tamper(&Txn::default(), reply);
         }
 
+        // `done_at` is the revision of the reply, if the request succeeded.
         let reply = if let Completion::Done(reply) = &completion { Some(reply) } else { None };
         let done_at = reply.filter(|reply| reply.result.is_ok()).map(|reply| reply.revision);
         let stays_open = match (request, &completion, done_at) {
             // The session already has a newer connection. Retry the connect only if the client
-            // still uses this one.
+            // still uses this one, and with revision 0, which moves the session in any case.
             (Request::Connect(..), _, Some(_)) if reply.is_some_and(is_late_connect) => {
                 let is_in_use = self.tree_client(id).is_some();
                 self.counts.add("late connects that moved no session", (!is_in_use).into());
@@ -421,10 +433,12 @@ impl World {
                 self.guarantees.renewed(session, renewal.token, step, sent_us, self.now)?;
                 true
             }
+            // The session was closed, or the request failed or has an unknown outcome.
             _ => false,
         };
         self.tree.connections[id].is_closed |= !stays_open;
 
+        // Only an open connection carries the reply to the client.
         let now = self.now;
         if !self.tree.connections[id].is_closed
             && let Some(client) = self.tree_client(id)
@@ -475,8 +489,10 @@ fn draw_changes(name: &str, paths: &mut Vec<Arc<str>>, random: &mut Random) -> V
         let version = *random.pick(&[-1, -1, -1, -1, 0, 1]);
         let path = (*paths[at]).into();
         changes.push(match random.below(6) {
+            // A check or an update may expect the wrong version, which fails the multi half-way.
             0 => TreeChange::Check { path, version },
             1 => TreeChange::SetData { path, data: data(), version },
+            // Most changes are deletions. The client forgets the path at once.
             _ => {
                 paths.swap_remove(at);
                 TreeChange::Delete { path, version: -1 }

@@ -116,7 +116,8 @@ impl World {
             return Ok(());
         }
 
-        // No member could refuse them if the last one had missed their registration.
+        // Only `node` keeps its data, so it must know every registration to refuse the empty
+        // members.
         let Some(member) = &self.nodes[node].member else { return Ok(()) };
         let registered = member.machine().members().filter(|record| record.has_registered());
         if registered.count() < self.nodes.len() {

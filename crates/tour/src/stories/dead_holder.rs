@@ -95,7 +95,8 @@ async fn short_lease(stage: Stage) -> Result<Ending> {
     let mut changes = client.watch(KEY).from_revision(revision + 1).await?;
     let change = changes.next().await.context("the watch has ended")??;
     ensure!(change.kind == EventKind::Delete, "the key was written");
-    write_key(client, 0).await?.context("the lock is taken")?;
+    let no_lease = 0;
+    write_key(client, no_lease).await?.context("the lock is taken")?;
     second.state(Tone::Held, "has the lock too");
     let second_must_pay = bank.payments == 0;
     second.mark(Tone::Plain, "not paid yet: begins");

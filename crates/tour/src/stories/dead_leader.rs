@@ -40,6 +40,7 @@ async fn play(stage: Stage, ends_with_session: bool) -> Result<Ending> {
         move |client| async move {
             let session = client.session().ttl(LEASE).await?;
             let phone = TcpListener::bind(address).await?;
+            // Session 0 means none, so the key then outlives the server.
             let bound_to = if ends_with_session { session.id() } else { 0 };
             client.put(KEY, phone.local_addr()?.to_string()).session(bound_to).await?;
             leads.fire();

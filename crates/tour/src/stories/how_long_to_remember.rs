@@ -41,15 +41,15 @@ async fn play(stage: Stage, retention: u64) -> Result<Ending> {
     records.hour += NIGHT;
     phone.state(Tone::Held, "07:00 back");
     phone.sends(&shop, Tone::Plain, "07:00 pays 30 €, same key");
-    let again = records.pay(&["ada".to_owned()])?;
-    match again {
+    let repeated_charges = records.pay(&["ada".to_owned()])?;
+    match repeated_charges {
         0 => shop.mark(Tone::Done, "knows the key: charges nothing"),
         _ => shop.mark(Tone::Wrong, "forgot the key: charges again"),
     }
 
     // A month of such orders shows the total damage, and what the keys cost in memory.
     let (others, bytes) = month(&mut records)?;
-    let twice = again + others;
+    let twice = repeated_charges + others;
     shop.state(Tone::Plain, "a month later");
 
     let summary = match twice {

@@ -77,7 +77,10 @@ async fn by_majority(stage: Stage) -> Result<Ending> {
     let network = stage.lane("network");
     let customers = stage.lane("customers");
 
-    let mut cluster = Cluster::new(7, 3, 0);
+    let seed = 7;
+    let members = 3;
+    let background_clients = 0;
+    let mut cluster = Cluster::new(seed, members, background_clients);
     let leader = first_leader(&mut cluster)?;
     old.state(Tone::Held, "leads");
     ensure!(

@@ -44,7 +44,7 @@ async fn play(stage: Stage, grants: u32, kind: Backup) -> Result<Ending> {
         token = take_lock(&client).await?;
     }
     first.state(Tone::Held, format!("works, token {token}"));
-    write(&first, &storage, &report, token, "monday", true)?;
+    write(&first, &storage, &report, token, "monday", Holder::Current)?;
     first.state(Tone::Over, "frozen");
 
     old.stop().await;
@@ -60,10 +60,10 @@ async fn play(stage: Stage, grants: u32, kind: Backup) -> Result<Ending> {
 
     let newer = take_lock(&client).await?;
     second.state(Tone::Held, format!("works, token {newer}"));
-    write(&second, &storage, &report, newer, "tuesday", true)?;
+    write(&second, &storage, &report, newer, "tuesday", Holder::Current)?;
 
     first.state(Tone::Held, "wakes up, resumes");
-    write(&first, &storage, &report, token, "monday", false)?;
+    write(&first, &storage, &report, token, "monday", Holder::Former)?;
     new.stop().await;
 
     Ok(match std::fs::read_to_string(&report)?.as_str() {
@@ -132,21 +132,30 @@ async fn take_lock(client: &Client) -> Result<u64> {
     Ok(token)
 }
 
+/// Whether a worker still has the lock when it writes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Holder {
+    Current,
+    Former,
+}
+
+/// Writes the report under a token, and shows whether the storage decided rightly.
 fn write(
     worker: &Lane,
     storage: &Lane,
     report: &Path,
     token: u64,
     text: &str,
-    is_due: bool,
+    holder: Holder,
 ) -> Result<()> {
+    let should_succeed = holder == Holder::Current;
     worker.sends(storage, Tone::Plain, format!("writes “{text}”"));
     let tone = |is_right| if is_right { Tone::Done } else { Tone::Wrong };
     match files::write(report, files::Token::new(token), text) {
-        Ok(()) => storage.mark(tone(is_due), format!("stored, token {token}")),
+        Ok(()) => storage.mark(tone(should_succeed), format!("stored, token {token}")),
         Err(error) if error.is_stale() => {
-            let verdict = if is_due { "refused" } else { "protected" };
-            storage.mark(tone(!is_due), format!("{verdict}: token {token} is stale"));
+            let verdict = if should_succeed { "refused" } else { "protected" };
+            storage.mark(tone(!should_succeed), format!("{verdict}: token {token} is stale"));
         }
         Err(error) => return Err(error.into()),
     }
