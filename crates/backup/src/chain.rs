@@ -393,19 +393,13 @@ pub fn choose<'a>(chains: &'a [Chain], prefix: &str, until: Until) -> Result<&'a
         });
     };
 
+    // A clock that was ahead must not make a chain look newer. So its times are judged against this
+    // machine's clock and the end of the newest chain, which is the last in the list.
+    let newest_log_ms = reaching().next_back().map_or(0, |newest| newest.last_time_ms);
+    let clocks = Clocks::with_log_at(newest_log_ms);
+
     // Only an operator can choose between histories that ran side by side.
-    let clocks =
-        Clocks::with_log_at(reaching().next_back().map_or(0, |newest| newest.last_time_ms));
-    let rivals = reaching().find_map(|a| Some((a, reaching().find(|b| a.is_rival_of(b, clocks))?)));
-    if let Some((a, b)) = rivals {
-        // If a restore separates the two, name the newest chain of each restore.
-        let newest: BTreeMap<_, _> =
-            reaching().map(|chain| (chain.restored_at(), &*chain.name)).collect();
-        let names = if a.restored_at() == b.restored_at() {
-            vec![&*a.name, &b.name]
-        } else {
-            newest.into_values().collect()
-        };
+    if let Some(names) = rival_histories(&reaching().collect::<Vec<_>>(), clocks) {
         return refuse(&format!(
             "different histories ran at the same time. From the oldest history to the newest, they \
              end in the chains {}: choose one with --chain NAME",
@@ -427,6 +421,22 @@ pub fn choose<'a>(chains: &'a [Chain], prefix: &str, until: Until) -> Result<&'a
         return Err(Error::Incomplete { reason, until_ms: furthest.end_ms(clocks) });
     }
     Ok(furthest)
+}
+
+/// If two of these chains, oldest first, ran side by side: the names from which to choose.
+fn rival_histories<'a>(chains: &[&'a Chain], clocks: Clocks) -> Option<Vec<&'a str>> {
+    let mut pairs = chains.iter().flat_map(|a| chains.iter().map(move |b| (*a, *b)));
+    let (a, b) = pairs.find(|(a, b)| a.is_rival_of(b, clocks))?;
+    if a.restored_at() == b.restored_at() {
+        return Some(vec![&a.name, &b.name]);
+    }
+
+    // A restore separates the two, so name the newest chain of each restore.
+    let mut newest = BTreeMap::new();
+    for chain in chains {
+        newest.insert(chain.restored_at(), &*chain.name);
+    }
+    Some(newest.into_values().collect())
 }
 
 #[cfg(test)]

@@ -324,12 +324,16 @@ impl JobStep<'_> {
             problem.facts.insert("step".to_owned(), self.name.clone());
         }
         let error = Arc::new(error);
-        if matches!(*error, RunError::Service(Error::AttemptEnded)) {
-            // Another step is the cause.
+
+        // This step was not even sent, because another step had already ended the attempt. That one
+        // has recorded the cause.
+        let was_not_sent = matches!(*error, RunError::Service(Error::AttemptEnded));
+        if was_not_sent {
             return RunError::AttemptEnded(error);
         }
 
-        // If a retry cannot get past this step, tell the operator how to continue.
+        // Most errors retry the job. `classified` picks out those after which the job only has to
+        // wait, and those that no retry can get past. For these, tell the operator how to continue.
         let mut failure = JobFailure::retry(RunError::AttemptEnded(error.clone())).classified();
         if matches!(*error, RunError::Decode(_)) {
             failure = failure.with_hint(format!(

@@ -505,6 +505,7 @@ pub(crate) struct Intent {
 ///
 /// A backup consists of chains: full snapshots (bases), with the log that follows them. Only one
 /// chain is replayed, but the cluster's other chains show how far that cluster had come.
+/// If the restore replaces that cluster, this also checks that it has stopped writing.
 pub(crate) async fn read(
     url: &str,
     source: &SourceArgs,
@@ -542,12 +543,12 @@ pub(crate) async fn read(
             .hint("write a time like 2030-01-31T08:00Z; without --until, all is restored"));
     }
 
-    // Find the cluster's last known activity. Ignore chains that both began and ended before this
-    // one.
-    let newer = related
-        .iter()
-        .filter(|other| other.name >= chain.name || other.last_index >= chain.last_index);
-    let newest_ms = newer.map(|other| other.last_time_ms).max().unwrap_or(0);
+    // Find the cluster's last known activity, in all chains but those that both began and ended
+    // before this one. The names of chains sort by their start.
+    let is_earlier = |other: &Chain| other.name < chain.name && other.last_index < chain.last_index;
+    let later = related.iter().filter(|other| !is_earlier(other));
+    let newest_ms = later.map(|other| other.last_time_ms).max().unwrap_or(0);
+
     if intent.replaces {
         // The old cluster must be gone. If its backup is recent, give it time to show new writes.
         let is_recent =
@@ -559,6 +560,7 @@ pub(crate) async fn read(
         check_forgotten_writes(&replayer, &related, chain, &state, &intent).await?;
     }
 
+    // The restored cluster must begin above the revisions of every chain, or tokens could repeat.
     let newest_revision =
         related.iter().flat_map(|chain| &chain.bases).map(|base| base.revision).max().unwrap_or(0);
     Ok(Restorable { state, newest_ms, newest_revision })
