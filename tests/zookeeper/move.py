@@ -406,6 +406,15 @@ def a_write_after_the_comparison_is_reported(address):
             move.ends(10, "lacks a later change of /late")
 
 
+def a_connection_that_is_lost_after_the_copy_is_reported(address):
+    proxy = Proxy(address)
+    with Client(address) as client:
+        client.create("/unwatched")
+    proxy.once(CLOSE, "", proxy.cut)
+    with Migration(f"{proxy.address}/unwatched") as move:
+        move.ends(0, "later writes would have gone unnoticed")
+
+
 def a_second_ctrl_c_cancels(address):
     proxy = Proxy(address)
     with Client(address) as client:
@@ -522,6 +531,7 @@ def main():
         (a_zookeeper_without_recursive_watches_is_compared_instead,),
         (what_the_login_cannot_read_is_never_skipped,),
         (a_write_after_the_comparison_is_reported,),
+        (a_connection_that_is_lost_after_the_copy_is_reported,),
         (a_second_ctrl_c_cancels,),
         (wrong_arguments_get_a_clear_error,),
         (a_restored_snapshot_skips_names_and_has_no_sessions,),

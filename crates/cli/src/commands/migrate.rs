@@ -905,7 +905,14 @@ async fn write_while_watching(
         .map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?
         .map_err(import_failure)?;
 
-    let changed = if is_connected { mirror.close().await.ok().flatten() } else { None };
+    let last_check = if is_connected { mirror.close().await.ok() } else { None };
+    let Some(changed) = last_check else {
+        err!(
+            "warning: lost the connection to the ZooKeeper after the copy, so later writes would \
+             have gone unnoticed; copy again unless its clients were stopped"
+        );
+        return Ok(cluster);
+    };
     if let Some(path) = &changed {
         remove_new_member(data_dir)?;
         let reason = format!(
