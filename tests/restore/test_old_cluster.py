@@ -83,6 +83,8 @@ def test_the_newer_writes_of_one_old_member_can_be_saved(cluster, tmp_path):
     gone.destroy()
     copy.restore(source=file)
     alarm = copy.start(wait=False).await_alarm("PEER", "has run")
+    # The advice must not depend on which of the two has dialled last.
+    old.await_log("tenure backup save --stale")
 
     old.tenure(*hinted(alarm, "backup save", FILE=tmp_path / "last"))
     old.destroy()

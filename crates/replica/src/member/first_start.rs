@@ -23,6 +23,7 @@
 
 use super::Member;
 use super::links::Link;
+use super::restores::keep_one;
 use crate::disk::Disk;
 use crate::effects::Alarm;
 use crate::peer::{Hello, PeerRefusal, RefusalKind};
@@ -124,7 +125,10 @@ impl<D: Disk> Member<D> {
 
         let name = &hello.name;
         let own_name = &self.config.name;
+        let is_restored = self.machine.restored_at().0 > 0;
         let reason = match hello.copy_revision {
+            // The alarm shows the last refusal in either direction, so both give the same advice.
+            None if is_restored => keep_one(own_name, name),
             None => format!(
                 "`{own_name}` has a new copy of the data, but `{name}` has run with its own: keep \
                  only one of the two data directories"
