@@ -133,9 +133,10 @@ class Member(launch.Member):
         self.until(lambda: text in self.log(self.log_start), f"`{text}` in the log of {self.name}")
 
     def assert_refuses(self, alarm):
-        # The series is missing until the member has first assessed its health.
-        self.until(lambda: "tenure_health_problems" in self.read("metrics"), "the first assessment")
-        self.until(lambda: self.metric(f'health_problems{{kind="{alarm}"}}'), alarm)
+        # The series is missing until the member has assessed its health. That is also the case
+        # after it has set its copy aside, and started again.
+        raised = rf'(?m)^tenure_health_problems{{kind="{alarm}"}} [1-9]'
+        self.until(lambda: re.search(raised, self.read("metrics")), alarm)
         assert not self.begin("new") and not self.is_ready()
         self.read("livez")
 
