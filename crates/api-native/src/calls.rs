@@ -18,8 +18,8 @@ use crate::errors::{self, CallKind};
 use crate::sessions::{fill_remaining_from_leader, granted_ttl, id_for, query};
 use crate::{
     ApiError, Caller, PendingState, Plan, PlanFn, ResponseEncoder, Routes, access, admit,
-    check_rate_limit, header_of, into_status, invalid_field, mount_planned, namespace, records,
-    registry, request_id, schedules, to_error,
+    check_rate_limit, header_of, into_status, invalid_field, jobs, mount_planned, namespace,
+    records, registry, request_id, schedules, to_error,
 };
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
@@ -147,14 +147,18 @@ fn op(
 
 /// Serves a read-only call: runs it on the state machine, and encodes the response.
 async fn run_query(context: &Context, path: &str, message: Bytes) -> Result<Bytes, ApiError> {
-    let request =
+    let mut request =
         Query::read(path, message).map_err(|error| invalid_field("body", error.to_string()))?;
     let namespace =
         crate::in_namespace(context, || namespace(context, request.namespace())).await?;
 
-    // A service lookup may be a long poll, which first waits for a change.
-    if let Query::ServiceGet(get) = &request {
-        registry::wait(context, get).await?;
+    // A long poll first waits for a change.
+    match &mut request {
+        Query::ServiceGet(get) => registry::wait(context, get).await?,
+        Query::JobGet(get) if get.wait_ms > 0 => {
+            Box::pin(jobs::wait_for_end(context, namespace, get)).await?;
+        }
+        _ => {}
     }
 
     let consistency = Consistency::stale_if(request.is_stale());

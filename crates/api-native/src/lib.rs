@@ -13,6 +13,7 @@ mod access;
 pub(crate) mod calls;
 mod configs;
 pub mod errors;
+mod jobs;
 pub(crate) mod kv;
 pub mod members;
 pub(crate) mod pipeline;

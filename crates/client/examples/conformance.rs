@@ -22,10 +22,10 @@ use serde_json::{Value, json};
 use tenure_client::tower::{IDEMPOTENCY_KEY, IDEMPOTENT_REPLAYED, IdempotencyLayer};
 use tenure_client::{
     Attempt, Check, Client, ClientOptions, Config, Decision, Delivery, Error, EventKind,
-    Fingerprint, Idempotent, JobResultError, LeaseState, LockGuard, MergeScope, NewJob,
+    Fingerprint, Idempotent, JobHandle, JobResultError, LeaseState, LockGuard, MergeScope, NewJob,
     OnDuplicate, OnUnknown, Record, Registration, Reservation, RetryableError, RunError,
-    ServiceCheck, Session, Settlement, Snooze, Step, StoredResult, TlsOptions, UnknownOutcome,
-    Watch, v1,
+    SendOutcome, ServiceCheck, Session, Settlement, Snooze, Step, StoredResult, TlsOptions,
+    UnknownOutcome, Watch, v1,
 };
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
@@ -343,6 +343,7 @@ impl Driver {
                 Ok(json!({}))
             }
             "work.generated" => work_on_generated(&client, args).map(|()| json!({})),
+            "pool.restock" => done(client.pool(text("pool")).restock(number("amount")).await),
             "pool.take" => Ok(json!({
                 "taken": client.pool(text("pool")).take(text("key"), number("amount")).await?,
             })),
@@ -434,12 +435,32 @@ impl Driver {
                     v1::QueueSettings { rate_limit, rate_period_ms, ..Default::default() };
                 done(client.queue(text("queue")).configure(settings).await)
             }
+            "job.status" => {
+                let job = job_handle(&client, args).status().await?;
+                Ok(json!({
+                    "id": job.id,
+                    "state": job.state,
+                    "progress": job.progress,
+                    "waiting_for": job.waiting_for,
+                    "unread": job.unread,
+                }))
+            }
+            "job.cancel" => {
+                Ok(json!({"state": job_handle(&client, args).cancel(text("reason")).await?}))
+            }
+            "job.run_now" => Ok(json!({"woken": job_handle(&client, args).run_now().await?})),
+            "job.send" => {
+                let job = job_handle(&client, args);
+                let outcome = match job.send_json(text("name"), &args["value"]).await? {
+                    SendOutcome::Stored => "stored",
+                    SendOutcome::Repeat => "repeat",
+                    SendOutcome::Conflict => "conflict",
+                    SendOutcome::TooLate => "too-late",
+                };
+                Ok(json!({"outcome": outcome}))
+            }
             "job.result" => {
-                let queue = client.queue(text("queue"));
-                let read = args["id"]
-                    .as_str()
-                    .map_or_else(|| queue.job_result(text("key")), |id| client.job_result(id));
-                let result = read.wait(time("wait_ms")).await?;
+                let result = job_handle(&client, args).result().wait(time("wait_ms")).await?;
                 let text = (!result.is_empty()).then(|| String::from_utf8_lossy(&result));
                 Ok(json!({
                     "result": serde_json::from_slice(&result).unwrap_or_else(|_| json!(text)),
@@ -529,6 +550,13 @@ fn name(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
+fn job_handle(client: &Client, args: &Value) -> JobHandle {
+    match args["id"].as_str() {
+        Some(id) => client.job(id),
+        None => client.queue(name(&args["queue"])).job(name(&args["key"])),
+    }
+}
+
 fn done(result: Result<(), Error>) -> Result<Value, Failure> {
     Ok(result.map(|()| json!({}))?)
 }
@@ -578,8 +606,15 @@ fn work(client: &Client, args: &Value) -> Worker {
             let trace = opentelemetry::Context::current().span().span_context().trace_id();
             traces.lock().expect("no panic").push(trace.to_string());
             let body = job.payload_str().unwrap_or_default();
+            for text in args["progress"].as_array().into_iter().flatten() {
+                job.report_progress(name(text));
+            }
             let values = run_steps_under_lock(&client, &job, &args).await?;
             let result = match (&args["returns"], args["repeat"].as_u64()) {
+                _ if args["returns_tick"] == true => {
+                    let tick = job.scheduled_at().unwrap_or(std::time::UNIX_EPOCH);
+                    json!(tick.duration_since(std::time::UNIX_EPOCH)?.as_millis())
+                }
                 (Value::String(text), Some(count)) => text.repeat(count.try_into()?).into(),
                 (Value::Null, _) if !values.is_empty() => values.into(),
                 (other, _) => other.clone(),
@@ -713,7 +748,12 @@ async fn run_and_report(
     args: Value,
     begun: oneshot::Sender<()>,
 ) -> Result<Value, Failure> {
-    let outcome = run_step(&client, &job, &args, begun).await;
+    let outcome = if args["wait_ms"].is_null() && args["sleep_ms"].is_null() {
+        run_step(&client, &job, &args, begun).await.map(Value::from)
+    } else {
+        drop(begun);
+        run_wait(&client, &job, &args).await
+    };
     let value = catch(&client, &args, outcome).await?;
 
     if let Some(url) = args["seen"].as_str() {
@@ -727,10 +767,10 @@ async fn run_and_report(
 async fn catch(
     client: &Client,
     args: &Value,
-    outcome: Result<Option<String>, RunError>,
+    outcome: Result<Value, RunError>,
 ) -> Result<Value, RunError> {
     match outcome {
-        Ok(value) => Ok(value.into()),
+        Ok(value) => Ok(value),
         Err(error) if args["catch"] != true => Err(error),
         Err(RunError::Failed(stored)) => {
             Ok(json!({"type": stored.error_type, "message": stored.message, "code": stored.code}))
@@ -739,6 +779,27 @@ async fn catch(
             let _ = client.put("compensated", "yes").await;
             Ok("caught".into())
         }
+    }
+}
+
+async fn run_wait(client: &Client, job: &Delivery, args: &Value) -> Result<Value, RunError> {
+    let waiting = async {
+        let wait_name = name(&args["name"]);
+        if let Some(ms) = args["sleep_ms"].as_u64() {
+            job.sleep(wait_name, Duration::from_millis(ms)).await?;
+            return Ok(json!("slept"));
+        }
+        let timeout = Duration::from_millis(args["wait_ms"].as_u64().unwrap_or_default());
+        Ok(job.wait_json(wait_name, timeout).await?.unwrap_or(json!("timed-out")))
+    };
+    let Some(inside) = args["inside"].as_str() else { return waiting.await };
+
+    let ttl = Duration::from_secs(600);
+    let work = |_| async { Ok(waiting.await?) };
+    if inside == "step" {
+        job.step("outer").attempt_ttl(ttl).run_json(work).await
+    } else {
+        Ok(client.idempotent("").attempt_ttl(ttl).run_json("outer", work).await?.result)
     }
 }
 

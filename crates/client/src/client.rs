@@ -836,6 +836,15 @@ impl Client {
     /// # Errors
     /// [`Error::Unavailable`] if no endpoint responds, and the refusals of the call.
     pub async fn read<Q: Method>(&self, request: Q) -> Result<Q::Reply, Error> {
+        self.long_poll(request, Duration::ZERO).await
+    }
+
+    /// Makes a read whose response the server may hold back for `wait`.
+    pub(crate) async fn long_poll<Q: Method>(
+        &self,
+        request: Q,
+        wait: Duration,
+    ) -> Result<Q::Reply, Error> {
         let request = Bytes::from(self.with_namespace(request).to_bytes());
         let attempt = |channel| {
             let request = request.clone();
@@ -848,7 +857,7 @@ impl Client {
                 }
             }
         };
-        let response = self.first_response(attempt).await?;
+        let response = self.first_response(wait, attempt).await?;
         self.report_response(&response);
         Ok(response)
     }
@@ -901,7 +910,7 @@ impl Client {
                     }
                 }
             };
-            return self.first_response(attempt).await;
+            return self.first_response(wait, attempt).await;
         }
 
         // The request's type is not known here, so borrow the plan of another change.
@@ -914,20 +923,26 @@ impl Client {
     }
 
     /// Tries the members round robin until one responds.
-    async fn first_response<T, Fut>(&self, attempt: impl Fn(Channel) -> Fut) -> Result<T, Error>
+    async fn first_response<T, Fut>(
+        &self,
+        wait: Duration,
+        attempt: impl Fn(Channel) -> Fut,
+    ) -> Result<T, Error>
     where
         Fut: Future<Output = Result<T, Error>>,
     {
         self.await_dns().await;
         let until = Instant::now() + self.inner.options.timeout;
         self.log_in(until).await?;
-        self.while_unavailable(until, |until| self.try_each_member(until, &attempt)).await
+        self.while_unavailable(until, |until| self.try_each_member(until, wait, &attempt)).await
     }
 
-    /// Tries each member at most once, until one responds.
+    /// Tries each member at most once, until one responds. The `wait` of a long poll does not count
+    /// against the deadline.
     async fn try_each_member<T, Fut>(
         &self,
-        until: Instant,
+        mut until: Instant,
+        wait: Duration,
         attempt: &impl Fn(Channel) -> Fut,
     ) -> Result<T, Error>
     where
@@ -938,8 +953,11 @@ impl Client {
         let mut last_error = timed_out();
 
         for (number, (remote, channel)) in self.members_in_order() {
-            let deadline = until.min(Instant::now() + self.member_timeout());
+            let sent = Instant::now();
+            let deadline = until.min(sent + self.member_timeout()) + wait;
             let response = timeout_at(deadline, attempt(channel.clone())).await;
+            until += sent.elapsed().min(wait);
+
             last_error = match response.unwrap_or_else(|_| Err(timed_out())) {
                 // The error lists every member that could not be reached.
                 Err(Error::Unavailable { reason }) => {

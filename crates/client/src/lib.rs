@@ -72,8 +72,8 @@ mod hints;
 #[cfg(feature = "http")]
 pub mod http;
 mod idempotent;
+mod job_handle;
 mod job_lease;
-mod job_result;
 #[cfg(feature = "json")]
 mod json_result;
 mod kv;
@@ -101,6 +101,7 @@ mod trace;
 mod txn;
 #[doc(hidden)]
 pub mod units;
+mod wait;
 mod watch;
 mod worker;
 
@@ -123,7 +124,7 @@ pub use idempotent::{
     Idempotent, InFlight, Replay, ResultKind, RunError, RunOutcome, Settlement, StoredResult,
     UnknownOutcome, derive,
 };
-pub use job_result::{JobResult, JobResultError, ReadJobResult};
+pub use job_handle::{JobHandle, JobResult, JobResultError, ReadJobResult, SendOutcome};
 pub use kv::{Delete, DeleteReply, Get, LockProof, Put, PutReply, Range, RangeReply};
 pub use lease::{LeaseState, LeaseTiming, LostReason};
 pub use lock::{Acquire, LockGuard};

@@ -35,6 +35,7 @@ use crate::requests::random_name;
 use crate::scope::{RunGuard, Scope, parent_job};
 use crate::step::{Handover, Steps};
 use crate::trace::{self, Span};
+use crate::wait::Suspension;
 use crate::worker::Abandonment;
 
 /// The maximum time that one receive call waits for a job.
@@ -42,6 +43,7 @@ const WAIT_MAX: Duration = Duration::from_secs(20);
 const DELAY_MAX: Duration = Duration::from_secs(366 * 86_400);
 /// How much of a job's error the server stores.
 const REASON_BYTES_MAX: usize = 1_024;
+const PROGRESS_BYTES_MAX: usize = 16 << 10;
 const RESULT_BYTES_MAX: usize = 16 << 10;
 /// The default retention of the key of a job or a reservation.
 pub(crate) const KEY_RETENTION_MS: u64 = 7 * 86_400_000;
@@ -362,6 +364,7 @@ pub struct Delivery {
     pub(crate) has_seen_stop: AtomicBool,
     pub(crate) abandonment: Abandonment,
     pub(crate) steps: Steps,
+    pub(crate) progress: tokio::sync::watch::Sender<String>,
     /// What the worker's handler has returned.
     pub(crate) result: std::sync::OnceLock<Bytes>,
 }
@@ -377,6 +380,7 @@ impl Delivery {
         let steps = Steps::new(Scope::handler(&client, lease.clone()));
         let [cancelled, yielding, stopping, has_seen_stop] = [const { AtomicBool::new(false) }; 4];
         Self {
+            progress: Default::default(),
             client,
             job,
             lease,
@@ -467,6 +471,14 @@ impl Delivery {
     #[must_use]
     pub fn headers(&self) -> &BTreeMap<String, String> {
         &self.job.headers
+    }
+
+    /// The time of the schedule's tick that has enqueued the job, even if the job runs later. `None`
+    /// for any other job.
+    #[must_use]
+    pub fn scheduled_at(&self) -> Option<SystemTime> {
+        let unix_ms = self.job.headers.get("tenure-tick-ms")?.parse().ok()?;
+        UNIX_EPOCH.checked_add(Duration::from_millis(unix_ms))
     }
 
     /// The W3C trace context of the caller that enqueued the job: traceparent and tracestate.
@@ -582,6 +594,15 @@ impl Delivery {
         Ok(())
     }
 
+    /// Shows how far the handler has got, in the job's status and on the page. The worker sends the
+    /// newest text within about a second, cut to 16 KiB. Without a worker, use
+    /// [`Delivery::heartbeat`].
+    pub fn report_progress(&self, text: impl Into<String>) {
+        let mut text = text.into();
+        text.truncate(text.floor_char_boundary(PROGRESS_BYTES_MAX));
+        self.progress.send_replace(text);
+    }
+
     fn receipt(&self) -> v1::JobReceipt {
         self.receipt_with(self.result.get().cloned().unwrap_or_default())
     }
@@ -668,7 +689,8 @@ impl Delivery {
             JobAction::Release
             | JobAction::PutBack
             | JobAction::Snooze(_)
-            | JobAction::AwaitDecision => {
+            | JobAction::AwaitDecision
+            | JobAction::Suspend => {
                 let request = v1::JobReleaseRequest {
                     id,
                     token,
@@ -677,6 +699,7 @@ impl Delivery {
                     delay_ms,
                     reason,
                     awaits_decision: action == JobAction::AwaitDecision,
+                    suspend: action == JobAction::Suspend,
                     ..Default::default()
                 };
                 self.client.change(request).await.map(drop)
@@ -735,6 +758,7 @@ pub(crate) enum JobAction {
     Release,
     Snooze(Duration),
     AwaitDecision,
+    Suspend,
     PutBack,
 }
 
@@ -747,6 +771,9 @@ impl JobAction {
     /// What happens to a job whose handler has returned this error. The error's sources are not
     /// considered. Returns `None` for an ordinary error, which calls for no special action.
     fn of_error(error: &(dyn std::error::Error + 'static)) -> Option<Self> {
+        if error.is::<Suspension>() {
+            return Some(Self::Suspend);
+        }
         if error.is::<Handover>() {
             return Some(Self::PutBack);
         }
@@ -852,7 +879,11 @@ impl JobFailure {
         let Some(error) = self.error.as_deref().filter(|_| !self.is_explicit()) else {
             return self;
         };
-        Self { action: JobAction::of_chain(error).unwrap_or(self.action), ..self }
+        match JobAction::of_chain(error).unwrap_or(self.action) {
+            // Nothing has gone wrong, so there is nothing to log or to store.
+            action @ JobAction::Suspend => Self { error: None, action, hint: None },
+            action => Self { action, ..self },
+        }
     }
 
     /// Whether the job waits without using an attempt.
@@ -863,6 +894,7 @@ impl JobFailure {
                 | JobAction::PutBack
                 | JobAction::Snooze(_)
                 | JobAction::AwaitDecision
+                | JobAction::Suspend
         )
     }
 

@@ -54,6 +54,16 @@ impl Pool {
         self.client.change(request).await.map(drop)
     }
 
+    /// Adds `quantity` units to the pool. Every call adds them again, so a job calls it in a step.
+    ///
+    /// # Errors
+    /// [`Code::NotFound`] for an unknown pool.
+    pub async fn restock(&self, quantity: u64) -> Result<(), Error> {
+        let request =
+            v1::PoolRestockRequest { name: self.name.clone(), quantity, ..Default::default() };
+        self.client.change(request).await.map(drop)
+    }
+
     /// Takes units in one commit, once for each key within seven days. Returns whether the key has
     /// them: false if too few are free, or if it has given them back. For another retention, use
     /// [`Client::reserve`].

@@ -178,6 +178,11 @@ impl Scope {
         !matches!(self.0.kind, ScopeKind::Request(_) | ScopeKind::Command { .. })
     }
 
+    /// Whether this is the work of a step or a `once`.
+    pub(crate) fn is_work(&self) -> bool {
+        matches!(self.0.kind, ScopeKind::RepeatableWork | ScopeKind::ProtectedWork)
+    }
+
     /// Ends this scope, and all scopes around it.
     pub(crate) fn end(&self) {
         for scope in self.enclosing().filter(|scope| scope.can_end()) {

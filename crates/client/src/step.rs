@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::TryFutureExt as _;
 use tenure_wire::tenure::v1::OnUnknown;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -19,7 +20,7 @@ use tokio::time::Instant;
 use crate::causes::chain;
 use crate::error::Error;
 use crate::idempotent::{
-    Attempt, Failure, Idempotent, RunError, RunOutcome, Settlement, StoredResult, UnknownOutcome,
+    Attempt, Failure, Idempotent, RunError, Settlement, StoredResult, UnknownOutcome,
 };
 use crate::job_lease::Supervision;
 use crate::queue::{Delivery, JobAction, JobFailure};
@@ -121,6 +122,14 @@ impl Delivery {
         }
     }
 
+    /// Ends the attempt for a mistake in the handler that every retry would repeat.
+    pub(crate) fn reject(&self, reason: String) -> RunError {
+        self.scope_of_caller().end();
+        self.steps.scope.end();
+        self.steps.record_failure(JobFailure::reject(reason.clone()));
+        RunError::AttemptEnded(Arc::new(Error::Invalid(reason).into()))
+    }
+
     fn hint_for_failure(&self, step: &str, progress: &StepProgress) -> String {
         if progress.failed.get(step).is_some_and(|used_then| *used_then < progress.used_names.len())
         {
@@ -213,7 +222,8 @@ impl JobStep<'_> {
         Fut: Future<Output = Result<StoredResult, Failure>>,
     {
         let work = |attempt| self.unless_stopping(|| work(attempt));
-        self.track(self.records.run(self.job.step_key(&self.name), work)).await
+        let run = self.records.run(self.job.step_key(&self.name), work);
+        self.track(run.map_ok(|outcome| outcome.result)).await
     }
 
     /// Like [`JobStep::run`], for a value that is stored as JSON (feature `json`).
@@ -229,7 +239,8 @@ impl JobStep<'_> {
         Fut: Future<Output = Result<T, Failure>>,
     {
         let work = |attempt| self.unless_stopping(|| work(attempt));
-        self.track(self.records.run_json(self.job.step_key(&self.name), work)).await
+        let run = self.records.run_json(self.job.step_key(&self.name), work);
+        self.track(run.map_ok(|outcome| outcome.result)).await
     }
 
     /// Starts the work of a granted step, unless the worker has begun to stop since the step was
@@ -263,9 +274,9 @@ impl JobStep<'_> {
 
     /// Runs this step, and records its progress in the job. A value or a declared failure is
     /// stored, and returned to the handler. Any other error ends the job's attempt.
-    async fn track<T>(
+    pub(crate) async fn track<T>(
         &self,
-        run: impl Future<Output = Result<RunOutcome<T>, RunError>>,
+        run: impl Future<Output = Result<T, RunError>>,
     ) -> Result<T, RunError> {
         let steps = &self.job.steps;
         let scope = self.job.scope_of_caller();
@@ -293,7 +304,7 @@ impl JobStep<'_> {
         }
 
         match outcome {
-            Ok(outcome) => Ok(outcome.result),
+            Ok(value) => Ok(value),
             Err(RunError::Failed(mut failure)) => {
                 // Let the other steps finish first. A handler's `try_join!` would drop them on this
                 // error, in every attempt, so the job could never get past it. A nested step cannot
@@ -343,24 +354,14 @@ impl JobStep<'_> {
         } else if failure.action == JobAction::Reject {
             // The step has run, but its result is not available.
             failure = failure.with_hint(format!(
-                "supply it with `tenure once reconcile {} complete --body VALUE`, \
-                 and continue with `tenure job retry {}`",
-                shell_word(&self.job.step_key(&self.name)),
-                self.job.id()
+                "supply it with `tenure job reconcile {id} --step {} complete --body VALUE`, \
+                 and continue with `tenure job retry {id}`",
+                shell_word(&self.name),
+                id = self.job.id()
             ));
         }
 
-        // The first failure counts, unless it is only a release: a snooze must not let another step
-        // fail for ever without using up the attempts.
-        self.job.steps.progress.send_modify(|progress| {
-            let takes_precedence = match &progress.failure {
-                Some(first) => first.is_release() && !failure.is_release(),
-                None => true,
-            };
-            if takes_precedence {
-                progress.failure = Some(failure);
-            }
-        });
+        self.job.steps.record_failure(failure);
         RunError::AttemptEnded(error)
     }
 }
@@ -402,6 +403,22 @@ impl Steps {
 
     pub(crate) fn hand_over_from(&self, from: Option<Instant>) {
         self.progress.send_modify(|progress| progress.handover_from = from);
+    }
+
+    /// The first failure counts, unless it is only a release: a snooze must not let another step
+    /// fail for ever without using up the attempts. A suspension yields to everything, or a step
+    /// would be left alone until the wait has ended.
+    fn record_failure(&self, failure: JobFailure) {
+        self.progress.send_modify(|progress| {
+            let takes_precedence = match &progress.failure {
+                Some(first) if first.action == JobAction::Suspend => true,
+                Some(first) => first.is_release() && !failure.is_release(),
+                None => true,
+            };
+            if takes_precedence {
+                progress.failure = Some(failure);
+            }
+        });
     }
 
     async fn wait_until_idle(&self) {

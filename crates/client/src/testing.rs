@@ -187,6 +187,48 @@ impl TestServer {
             .unwrap_or_else(|_| panic!("no job of `{queue}` waits for a retry"));
     }
 
+    /// Waits until a job of the queue is suspended in the wait or sleep with this name, and lets the
+    /// time run out for all that are.
+    ///
+    /// # Panics
+    /// If no job gets there within a minute.
+    pub async fn skip_wait(&self, queue: &str, name: &str) {
+        let skipping = async {
+            while !self.try_skip_wait(queue, name).await {
+                sleep(POLL_EVERY).await;
+            }
+        };
+        timeout(TIMEOUT, skipping)
+            .await
+            .unwrap_or_else(|_| panic!("no job of `{queue}` waits for `{name}`"));
+    }
+
+    async fn try_skip_wait(&self, queue: &str, name: &str) -> bool {
+        let page = |after, limit| v1::JobListRequest {
+            queue: queue.to_owned(),
+            state: "all".to_owned(),
+            brief: true,
+            after,
+            limit: Some(limit),
+            ..Default::default()
+        };
+        // The queue may not exist yet.
+        let jobs = self.client.list(usize::MAX, page, |reply| (reply.jobs, reply.next)).await;
+
+        let mut has_skipped = false;
+        for job in jobs.unwrap_or_default() {
+            if job.waiting_for.iter().any(|awaited| awaited == name) {
+                let request = v1::JobRunNowRequest {
+                    id: job.id,
+                    skip_wait: name.to_owned(),
+                    ..Default::default()
+                };
+                has_skipped |= self.client.change(request).await.expect("the job exists").woken;
+            }
+        }
+        has_skipped
+    }
+
     /// Takes a lock away from all its holders, as if their sessions had expired. The server refuses
     /// their tokens at once, and [`LockGuard::lost`](crate::LockGuard::lost) returns soon after.
     ///

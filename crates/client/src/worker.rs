@@ -29,8 +29,8 @@ use crate::client::retry_until_response;
 use crate::clock::{BootTime, millis};
 use crate::declare::setters;
 use crate::error::{Code, Error, Problem};
+use crate::job_handle::JobResult;
 use crate::job_lease::Supervision;
-use crate::job_result::JobResult;
 use crate::lease::LostReason;
 use crate::queue::{Delivery, DynError, JobAction, JobFailure, Queue, Receive, cancel_wait};
 use crate::requests::{jitter, random_name};
@@ -47,6 +47,8 @@ const RECEIVE_SLACK: Duration = Duration::from_secs(3);
 /// if that is longer. A job that is delivered later stays leased until its visibility timeout
 /// expires.
 const CANCEL_WAIT_TIMEOUT: Duration = Duration::from_millis(800);
+/// The shortest time between two reports of a job's progress, each of which is a write.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// How long running jobs may continue after the worker was stopped.
 const GRACE: Duration = Duration::from_secs(30);
 /// How long a worker waits for a handler that has timed out, but blocks its thread.
@@ -146,7 +148,7 @@ pub struct WorkStats {
     /// Deliveries that were lost or cancelled while the handler ran, or whose outcome could not be
     /// reported.
     pub lost: u64,
-    /// Jobs that were released while the worker was stopping.
+    /// Deliveries that ended without using an attempt, as at a wait, a snooze or a handover.
     pub released: u64,
 }
 
@@ -542,6 +544,7 @@ impl Work {
         job.lease.set_supervision(Supervision::Running);
         let outcome = tokio::select! {
             never = plan_handover(job, stopped.clone()) => never,
+            never = send_progress(job) => never,
             outcome = self.run_job(job, &span, stopped) => outcome,
         };
         job.lease.set_supervision(Supervision::Over);
@@ -759,6 +762,21 @@ async fn log_outages(queue: Queue) {
 /// `None` while the worker may run. After it was stopped, the time until which its jobs may
 /// continue.
 type StopSignal = watch::Receiver<Option<Instant>>;
+
+/// Sends the handler's newest report of its progress.
+async fn send_progress<T>(job: &Delivery) -> T {
+    let mut reports = job.progress.subscribe();
+    let mut sent = String::new();
+    loop {
+        // The job has the sender, so this cannot fail.
+        let _ = reports.wait_for(|text| *text != sent).await;
+        let text = reports.borrow().clone();
+        if Box::pin(job.heartbeat(&text)).await.is_ok() {
+            sent = text;
+        }
+        sleep(PROGRESS_INTERVAL).await;
+    }
+}
 
 /// Tells the job's steps when the second half of the grace period begins.
 async fn plan_handover<T>(job: &Delivery, mut stopped: StopSignal) -> T {

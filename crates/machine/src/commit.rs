@@ -19,7 +19,7 @@ use crate::tables::locks::{HoldKey, HoldMode, Lock, LockHold, LockShape};
 use crate::tables::meter::{Meter, written_bytes};
 use crate::tables::objects;
 use crate::tables::schema::{
-    LOCKS, LockEvent, Object, ObjectKey, Stored, has_history, is_watched, kind_of,
+    LOCKS, LockEvent, Object, ObjectKey, Stored, ends_job, has_history, is_watched, kind_of,
 };
 use crate::tables::sessions::{Session, SessionAttrs};
 use crate::tables::waits::{WaitTarget, Waiter, WaiterNumber};
@@ -589,7 +589,7 @@ impl<'a> Commit<'a> {
     pub(crate) fn set_object(&mut self, key: &ObjectKey, new: Option<Object>) {
         let index = self.next_index();
         let old = self.m.objects.set(key, new.clone());
-        if is_watched(key.kind()) {
+        if is_watched(key.kind()) || ends_job(old.as_ref(), new.as_ref()) {
             let record = objects::record(key, new.as_ref(), self.at, index);
             // Watchers get the whole object, so they do not need the previous version. The
             // exception is a deleted znode, whose old ACL decides who may see the deletion.

@@ -540,11 +540,17 @@ impl Machine {
     /// The earliest log time at which a wait, lock or object is due. The leader must propose an
     /// entry then. `leaderless_ms` is the value that this entry will have.
     pub fn next_deadline(&self, leaderless_ms: u64) -> Option<LogTime> {
-        let deadlines = [
-            self.waits.next_deadline(),
-            self.objects.next_deadline(leaderless_ms),
-            self.locks.next_deadline(),
-        ];
+        // This assumes no outage until then, because log time stops while there is no leader.
+        let end_of_delay =
+            self.objects.next_age().map(|age| LogTime(age.0.saturating_sub(leaderless_ms)));
+        self.next_log_deadline().into_iter().chain(end_of_delay).min()
+    }
+
+    /// The earliest deadline that counts in log time, and so is postponed if a leader fails long after
+    /// its last entry. Delays and the waits of jobs count that time too.
+    pub fn next_log_deadline(&self) -> Option<LogTime> {
+        let deadlines =
+            [self.waits.next_deadline(), self.objects.next_deadline(), self.locks.next_deadline()];
         deadlines.into_iter().flatten().min()
     }
 

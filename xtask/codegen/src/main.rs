@@ -88,6 +88,8 @@ fn generate(proto: &Path) -> Result<Files> {
     let mut config = prost_build::Config::new();
     // Ordered maps, so that equal messages have equal bytes.
     config.bytes(["."]).btree_map(["."]).service_generator(Box::new(Methods::new(&commented)));
+    // Few records have this field, and it would enlarge the reply of every call.
+    config.boxed(".tenure.v1.IdempotencyRecord.step");
     let by_package = commented
         .file
         .into_iter()

@@ -1,58 +1,91 @@
-//! `tenure job`: shows, cancels, retries and deletes single jobs, and lists the jobs of queues.
+//! `tenure job`: shows and changes single jobs, and lists the jobs of queues.
 
 use std::cmp::Reverse;
 use std::time::Duration;
 
 use clap::builder::PossibleValuesParser;
-use clap::{Args, Subcommand};
-use tenure_client::{Client, Code, JobResultError};
+use clap::{Args, Subcommand, ValueEnum as _};
+use serde_json::Value;
+use tenure_client::{Client, Code, JobHandle, JobResultError, SendOutcome};
 use tenure_wire::tenure::v1;
 
+use crate::commands::find::RecordPages;
+use crate::commands::once::{DecisionArg, ErrorArgs, ResultArgs, for_scope};
 use crate::common::{duration, print_deleted, quoted, readable, text_or_bytes};
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit, optional};
 use crate::output::listing::Listing;
-use crate::output::{format_duration_ms, preview, print_extra_table, print_fields, show};
+use crate::output::{
+    format_duration_ms, format_timestamp, preview, print_extra_table, print_fields, show,
+};
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  tenure job get 5-0      its payload, its attempts and their errors
-  tenure job retry 5-0    if it is dead
+  tenure job get 5-0        its payload, attempts, steps and waits
+  tenure job retry 5-0      if it is dead
+  tenure job run-now 5-0    if it is delayed, snoozed or sleeping
   tenure job cancel 5-0
-  tenure job delete 5-0
+  tenure job send --queue invoices --key inv-7 --name paid
+  tenure job reconcile --queue invoices --key inv-7 --step mail complete
 
 `tenure queue put` adds a job, and `tenure queue jobs` lists their ids.";
 
 /// The job states, in the order in which a job usually passes through them.
-pub(crate) const STATES: [&str; 8] =
-    ["scheduled", "held", "backoff", "ready", "leased", "dead", "cancelled", "done"];
+pub(crate) const STATES: [&str; 12] = [
+    "scheduled",
+    "held",
+    "ready",
+    "leased",
+    "backoff",
+    "snoozed",
+    "sleeping",
+    "waiting",
+    "needs-decision",
+    "dead",
+    "cancelled",
+    "done",
+];
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum JobCommand {
-    /// Show a job with its attempts and its steps
-    Get { job: String },
+    /// Show a job with its attempts, steps and waits
+    Get(JobArg),
     /// Print what the handler of a job has returned
     ///
     /// Exits with 14 if the job has not finished, with 1 and its error if it is dead, with 20 if it
     /// was cancelled, and with 21 if its result was not kept.
     Result {
-        #[arg(required_unless_present = "key", conflicts_with_all = ["queue", "key"])]
-        job: Option<String>,
-        /// Queue to which the job with --key was added
-        #[arg(long, requires = "key")]
-        queue: Option<String>,
-        /// Idempotency key of the job, instead of its id
-        #[arg(long, requires = "queue")]
-        key: Option<String>,
+        #[command(flatten)]
+        job: JobArg,
         /// Wait this long for the job to finish
         #[arg(long, value_name = "DURATION", value_parser = duration)]
         wait: Option<Duration>,
     },
+    /// Send a value to a job that waits for it, or will
+    ///
+    /// The first value wins, and a repeat changes nothing. Exits with 15 if the name has another
+    /// value, with 10 if it is too late, with 19 if there is no such job, and with 21 if the job has
+    /// ended and is no longer kept.
+    Send {
+        #[command(flatten)]
+        job: JobArg,
+        /// Name under which the job waits
+        #[arg(long)]
+        name: String,
+        /// JSON, or any other text
+        #[arg(long, default_value = "true", value_name = "TEXT", allow_negative_numbers = true)]
+        value: String,
+    },
+    /// End a job's delay, backoff, snooze or sleep
+    RunNow(JobArg),
+    /// Decide the unknown outcome of a job's step
+    Reconcile(ReconcileArgs),
     /// Try a dead job again, or end its pause after a failed attempt
     #[command(alias = "redrive")]
-    Retry { job: String },
+    Retry(JobArg),
     /// Cancel a job; if it is running, its worker is asked to stop
     Cancel {
-        job: String,
+        #[command(flatten)]
+        job: JobArg,
         /// Why, for people who check later
         #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
         reason: String,
@@ -61,7 +94,78 @@ pub(crate) enum JobCommand {
         force: bool,
     },
     /// Delete a job that is not running
-    Delete { job: String },
+    Delete(JobArg),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct JobArg {
+    #[arg(required_unless_present = "key", conflicts_with_all = ["queue", "key"])]
+    job: Option<String>,
+    /// Queue to which the job with --key was added
+    #[arg(long, requires = "key")]
+    queue: Option<String>,
+    /// Idempotency key of the job, instead of its id
+    #[arg(long, requires = "queue")]
+    key: Option<String>,
+}
+
+impl JobArg {
+    /// The id or the key, whichever was given.
+    fn name(&self) -> &str {
+        self.job.as_deref().or(self.key.as_deref()).unwrap_or_default()
+    }
+
+    fn handle(&self, client: &Client) -> JobHandle {
+        match &self.queue {
+            Some(queue) => client.queue(queue).job(self.name()),
+            None => client.job(self.name()),
+        }
+    }
+
+    fn request(&self) -> v1::JobGetRequest {
+        v1::JobGetRequest {
+            id: self.job.clone().unwrap_or_default(),
+            queue: self.queue.clone().unwrap_or_default(),
+            key: self.key.clone().unwrap_or_default(),
+            ..Default::default()
+        }
+    }
+
+    async fn read(&self, client: &Client) -> Result<v1::Job, tenure_client::Error> {
+        Ok(client.read(self.request()).await?.job.unwrap_or_default())
+    }
+
+    fn owns(&self, step: &v1::StepOfJob) -> bool {
+        match &self.queue {
+            Some(queue) => step.queue == *queue && step.job_key == self.name(),
+            None => step.job_id == self.name(),
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ReconcileArgs {
+    /// The job's id, unless --key is given, and what is known of the step: complete (it was done),
+    /// fail (it has failed for good), or release (it was not done, so run it again)
+    // These are one argument, because clap cannot leave out the first of two if a flag may follow it.
+    #[arg(required = true, value_name = "[JOB] DECISION")]
+    words: Vec<String>,
+    /// Queue to which the job with --key was added
+    #[arg(long, requires = "key")]
+    queue: Option<String>,
+    /// Idempotency key of the job, instead of its id
+    #[arg(long, requires = "queue")]
+    key: Option<String>,
+    /// Name of the step
+    #[arg(long, value_name = "NAME")]
+    step: String,
+    /// Decide only about this attempt [default: the newest]
+    #[arg(long, value_name = "N")]
+    token: Option<u64>,
+    #[command(flatten)]
+    result: ResultArgs,
+    #[command(flatten)]
+    error: ErrorArgs,
 }
 
 #[derive(Debug, Args)]
@@ -79,34 +183,165 @@ pub(crate) struct JobListArgs {
 pub(crate) async fn run(common: &CommonArgs, command: JobCommand) -> CommandResult {
     let client = common.client()?;
     match command {
-        JobCommand::Get { job } => {
-            let found = read_job(&client, &job).await?.unwrap_or_default();
-            show::<v1::JobGetReply>(job, || print_job(&found))
+        JobCommand::Get(job) => {
+            let found = job.read(&client).await?;
+            show::<v1::JobGetReply>(&found.id, || print_job(&found))
         }
-        JobCommand::Result { job, queue, key, wait } => {
-            let queue = queue.map(|name| client.queue(name));
-            let name = job.or(key).unwrap_or_default();
-            let read = match &queue {
-                Some(queue) => queue.job_result(&name),
-                None => client.job_result(&name),
-            };
-            let result = read.wait(wait.unwrap_or_default()).await.map_err(result_failure)?;
-            show::<v1::JobGetReply>(name, || out!("{}", String::from_utf8_lossy(&result)))
+        JobCommand::Result { job, wait } => {
+            let result = job.handle(&client).result().wait(wait.unwrap_or_default()).await;
+            let result = result.map_err(result_failure)?;
+            show::<v1::JobGetReply>(job.name(), || out!("{}", String::from_utf8_lossy(&result)))
         }
-        JobCommand::Retry { job } => retry(&client, job).await,
-        JobCommand::Cancel { job: id, reason, force } => {
+        JobCommand::Send { job, name, value } => send(&client, &job, &name, value).await,
+        JobCommand::RunNow(job) => run_now(&client, &job).await,
+        JobCommand::Reconcile(args) => reconcile(&client, args).await,
+        JobCommand::Retry(job) => retry(&client, job.read(&client).await?).await,
+        JobCommand::Cancel { job, reason, force } => {
+            let v1::JobGetRequest { id, queue, key, .. } = job.request();
             let request =
-                v1::JobCancelRequest { id: id.clone(), reason, force, ..Default::default() };
+                v1::JobCancelRequest { id, queue, key, reason, force, ..Default::default() };
             let reply = client.change(request).await?;
-            show_cancellation(&id, &reply.state)
+            show_cancellation(job.name(), &reply.state)
         }
-        JobCommand::Delete { job } => delete(&client, job).await,
+        JobCommand::Delete(job) => delete(&client, &job).await,
     }
 }
 
-async fn read_job(client: &Client, id: &str) -> Result<Option<v1::Job>, tenure_client::Error> {
-    let request = v1::JobGetRequest { id: id.to_owned(), ..Default::default() };
-    Ok(client.read(request).await?.job)
+/// Sends a value in the encoding of the clients, so that the server recognises their repeats.
+async fn send(client: &Client, job: &JobArg, name: &str, text: String) -> CommandResult {
+    let json = match serde_json::from_str(&text) {
+        // A long number would lose digits.
+        Ok(Value::Number(_)) => text,
+        Ok(mut value) => {
+            value.sort_all_objects();
+            value.to_string()
+        }
+        Err(_) => Value::String(text).to_string(),
+    };
+    let outcome = job.handle(client).send(name, json).await?;
+
+    let (code, reason) = match outcome {
+        SendOutcome::Stored => return show::<v1::JobSendReply>(job.name(), || out!("stored")),
+        SendOutcome::Repeat => {
+            return show::<v1::JobSendReply>(job.name(), || out!("repeat: it was stored before"));
+        }
+        SendOutcome::Conflict => (
+            exit::MISMATCH,
+            format!("conflict: `{name}` has another value, or is a step or a sleep"),
+        ),
+        SendOutcome::TooLate => {
+            (exit::CONFLICT, format!("too late: `{name}` has timed out, or its job has ended"))
+        }
+    };
+    Err(Failure::new(code, format!("{reason}, so the value was not stored")))
+}
+
+async fn run_now(client: &Client, job: &JobArg) -> CommandResult {
+    let name = job.name();
+    let handle = job.handle(client);
+    if handle.run_now().await? {
+        return show::<v1::JobRunNowReply>(name, || out!("job {name} is due now"));
+    }
+
+    let job = handle.status().await?;
+    let reason = format!("cannot run job {name} now: its state is {}", describe_state(&job));
+    Err(Failure::new(exit::CONFLICT, reason).hint_if(next_action(&job)))
+}
+
+async fn reconcile(client: &Client, args: ReconcileArgs) -> CommandResult {
+    let ReconcileArgs { words, queue, key, step, token, result, error } = args;
+    let usage =
+        || Failure::usage("name the job by its id or by --key, and add complete, fail or release");
+    let (id, decision) = match (&words[..], &key) {
+        ([id, decision], None) => (Some(id.clone()), decision),
+        ([decision], Some(_)) => (None, decision),
+        _ => return Err(usage()),
+    };
+    let ignore_case = false;
+    let decision = DecisionArg::from_str(decision, ignore_case).map_err(|_| usage())?;
+    let decision = decision.with(result, error)?;
+
+    let job = JobArg { job: id, queue, key };
+    let Some(v1::JobStep { scope, key, .. }) = find_step(client, &job, &step).await? else {
+        let reason = format!("job {} has no step `{step}` to decide", job.name());
+        let hint = format!(
+            "`{} once list --state needs-reconcile` lists the unknown outcomes",
+            command_prefix()
+        );
+        return Err(Failure::new(exit::NOT_FOUND, reason).hint(hint));
+    };
+
+    let decision = for_scope(&scope, decision);
+    client.idempotent(&scope).reconcile(&key, token.unwrap_or_default(), decision).await?;
+    show::<v1::IdempotencyReconcileReply>(&step, || {
+        out!("decided step `{step}` of job {}", job.name())
+    })
+}
+
+/// Finds the scope and the key of a step's record.
+async fn find_step(
+    client: &Client,
+    job: &JobArg,
+    name: &str,
+) -> Result<Option<v1::JobStep>, Failure> {
+    let steps = optional(job.handle(client).status().await)?.unwrap_or_default().steps;
+    if let Some(step) = steps.into_iter().find(|step| step.name == name && !step.key.is_empty()) {
+        return Ok(Some(step));
+    }
+
+    // A step with an unknown outcome outlives its job.
+    let mut pages = RecordPages::new(client, None, "needs-reconcile");
+    while let Some(records) = pages.next().await? {
+        for v1::IdempotencyRecord { scope, key, step, .. } in records {
+            if step.is_some_and(|step| step.name == name && job.owns(&step)) {
+                return Ok(Some(v1::JobStep { scope, key, ..Default::default() }));
+            }
+        }
+    }
+    Ok(None)
+}
+
+pub(crate) fn decision_hint(id: &str, step: &str) -> String {
+    format!(
+        "decide with `{} job reconcile {id} --step {} DECISION`",
+        command_prefix(),
+        quoted(step)
+    )
+}
+
+/// The command that lets a job continue, if there is one.
+fn next_action(job: &v1::Job) -> Option<String> {
+    let tenure = command_prefix();
+    let id = &job.id;
+    Some(match &*job.state {
+        "scheduled" | "backoff" | "snoozed" | "sleeping" => {
+            format!("`{tenure} job run-now {id}` ends the pause")
+        }
+        "waiting" => {
+            let is_awaited =
+                |wait: &&v1::JobWait| !wait.sleep && job.waiting_for.contains(&wait.name);
+            let name = quoted(&job.waits.iter().find(is_awaited)?.name);
+            format!("`{tenure} job send {id} --name {name} --value VALUE` ends the wait")
+        }
+        "needs-decision" => {
+            let hint = decision_hint(id, job.waiting_for.first()?);
+            format!("{hint}: complete, fail, or release to run it again")
+        }
+        "dead" if !job.details_expired => format!("`{tenure} job retry {id}` tries it again"),
+        _ => return None,
+    })
+}
+
+/// A job's state, with what it waits for.
+fn describe_state(job: &v1::Job) -> String {
+    let names = job.waiting_for.join("`, `");
+    match &*job.state {
+        "waiting" => format!("waiting for `{names}`"),
+        "sleeping" => format!("sleeping in `{names}`"),
+        "needs-decision" => format!("needs-decision on step `{names}`"),
+        state if job.cancel_requested => format!("{state}, and asked to stop"),
+        state => state.to_owned(),
+    }
 }
 
 fn result_failure(error: JobResultError) -> Failure {
@@ -120,11 +355,11 @@ fn result_failure(error: JobResultError) -> Failure {
 }
 
 /// Retries a failed job, or explains why the server did not.
-async fn retry(client: &Client, id: String) -> CommandResult {
-    let job = read_job(client, &id).await?.unwrap_or_default();
+async fn retry(client: &Client, job: v1::Job) -> CommandResult {
+    let id = job.id.clone();
     let backoff = job.state == "backoff";
     let request = v1::RedriveRequest {
-        queue: job.queue,
+        queue: job.queue.clone(),
         ids: vec![id.clone()],
         backoff,
         ..Default::default()
@@ -136,11 +371,11 @@ async fn retry(client: &Client, id: String) -> CommandResult {
 
     let reason = match &*reply.key_holder {
         "" if job.state == "dead" => "its queue is full".to_owned(),
-        "" if backoff => "it has not failed: its handler has snoozed or released it".to_owned(),
-        "" => format!("its state is {}, and only failed jobs can be retried", job.state),
+        "" => format!("its state is {}, and only failed jobs can be retried", describe_state(&job)),
         other => format!("job {other} has its key"),
     };
-    Err(Failure::new(exit::CONFLICT, format!("cannot retry job {id}: {reason}")))
+    let hint = next_action(&job).filter(|_| job.state != "dead");
+    Err(Failure::new(exit::CONFLICT, format!("cannot retry job {id}: {reason}")).hint_if(hint))
 }
 
 /// Reports what a cancellation achieved, given the job's `state` after it.
@@ -157,10 +392,11 @@ fn show_cancellation(id: &str, state: &str) -> CommandResult {
 }
 
 /// Deletes a job by purging it from its queue, or explains why the server kept it.
-async fn delete(client: &Client, id: String) -> CommandResult {
-    let Some(job) = optional(read_job(client, &id).await)?.flatten() else {
-        return show::<v1::SweepReply>(id, || print_deleted(false));
+async fn delete(client: &Client, job: &JobArg) -> CommandResult {
+    let Some(job) = optional(job.read(client).await)? else {
+        return show::<v1::SweepReply>(job.name(), || print_deleted(false));
     };
+    let id = job.id;
     let request = v1::PurgeRequest {
         queue: job.queue.clone(),
         confirm: job.queue,
@@ -239,8 +475,12 @@ async fn queue_names(client: &Client) -> Result<Vec<String>, tenure_client::Erro
 
 fn job_row(job: &v1::Job) -> Vec<String> {
     let reason = match job.attempts.last() {
-        Some(attempt) if job.state != "done" && !attempt.error.is_empty() => &attempt.error,
-        _ => &job.reason,
+        _ if !job.waiting_for.is_empty() => describe_state(job),
+        _ if job.state == "done" && !job.unread.is_empty() => {
+            format!("unread: {}", job.unread.join(", "))
+        }
+        Some(attempt) if job.state != "done" && !attempt.error.is_empty() => attempt.error.clone(),
+        _ => job.reason.clone(),
     };
     let age = format_duration_ms(job.age_ms);
     row![job.id, job.state, job.attempt, age, preview(payload(job)), preview(reason.as_bytes())]
@@ -265,7 +505,7 @@ fn excerpt(value: &[u8], size: u64) -> String {
 pub(crate) fn print_job(job: &v1::Job) {
     let result = text_or_bytes(&job.result, &job.result_bytes);
     let unless_zero = |number: i64| if number == 0 { String::new() } else { number.to_string() };
-    let stop_note = if job.cancel_requested { ", and asked to stop" } else { "" };
+    let tick = job.headers.get("tenure-tick-ms").and_then(|unix_ms| unix_ms.parse().ok());
     let headers: Vec<_> =
         job.headers.iter().map(|(name, value)| format!("{name}={value}")).collect();
     let remaining =
@@ -273,6 +513,8 @@ pub(crate) fn print_job(job: &v1::Job) {
     let remaining_label = match &*job.state {
         _ if is_finished(job) => "kept for",
         "leased" => "visibility left",
+        "waiting" => "times out in",
+        "needs-decision" => "checks again in",
         _ => "ready in",
     };
 
@@ -281,11 +523,13 @@ pub(crate) fn print_job(job: &v1::Job) {
         ("job", job.id.clone()),
         ("queue", job.queue.clone()),
         ("key", job.key().to_owned()),
-        ("state", job.state.clone() + stop_note),
+        ("state", describe_state(job)),
+        ("tick", tick.map(format_timestamp).unwrap_or_default()),
         ("reason", job.reason.clone()),
         ("payload", excerpt(payload(job), job.payload_size)),
         ("progress", job.progress.clone()),
         ("result", excerpt(result, result.len() as u64)),
+        ("unread values", job.unread.join(", ")),
         ("details", if job.details_expired { "no longer kept" } else { "" }.to_owned()),
         ("attempt", unless_zero(job.attempt.into())),
         ("token", unless_zero(job.token.cast_signed())),
@@ -297,6 +541,7 @@ pub(crate) fn print_job(job: &v1::Job) {
         ("traceparent", job.traceparent.clone()),
         (remaining_label, remaining),
         ("effect key", job.effect_key.clone()),
+        ("to continue", next_action(job).unwrap_or_default()),
     ]);
     print_timeline(job);
 }
@@ -305,62 +550,131 @@ fn is_finished(job: &v1::Job) -> bool {
     ["done", "dead", "cancelled"].contains(&&*job.state)
 }
 
-/// Prints what has happened to a job, oldest first. All times are in milliseconds before now.
+/// One row of a job's timeline. Its times are in milliseconds before now.
+#[derive(Default)]
+struct Event {
+    began_ms: u64,
+    ended_ms: Option<u64>,
+    title: String,
+    outcome: String,
+    detail: String,
+}
+
+/// Prints what has happened to a job, oldest first.
 fn print_timeline(job: &v1::Job) {
+    let moment =
+        |began_ms, title: &str| Event { began_ms, title: title.to_owned(), ..Event::default() };
+
     let mut events = Vec::new();
-    let mut add = |began: u64, ended: Option<u64>, event: String, outcome: &str, detail: &str| {
-        let took =
-            ended.map(|ended| format_duration_ms(began.saturating_sub(ended))).unwrap_or_default();
-        events.push((
-            Reverse(began),
-            row![format_duration_ms(began) + " ago", event, outcome, took, detail],
-        ));
-    };
-    let attempt = |number: u32, worker: &str| {
-        format!("attempt {number}{}{worker}", if worker.is_empty() { "" } else { " by " })
-    };
-
     if !job.details_expired {
-        add(job.age_ms, None, "enqueued".to_owned(), "", "");
+        events.push(moment(job.age_ms, "enqueued"));
     }
-    for past in &job.attempts {
-        add(
-            past.began_ms,
-            Some(past.ended_ms),
-            attempt(past.attempt, &past.worker),
-            &past.how,
-            &past.error,
-        );
-    }
-
-    // The attempt that finished the job, or is still running, is not among the past ones.
-    if let Some(run_ms) = job.run_ms {
-        let outcome = if job.state == "done" { "succeeded" } else { "cancelled" };
-        add(
-            job.since_ms + run_ms,
-            Some(job.since_ms),
-            attempt(job.attempt, &job.worker),
-            outcome,
-            "",
-        );
-    } else if job.state == "leased" {
-        add(job.since_ms, None, attempt(job.attempt, &job.worker), "running", "");
-    }
-
-    for step in &job.steps {
-        let detail = match step.attempts {
-            _ if step.state == "needs-reconcile" && !step.key.is_empty() => {
-                format!("decide with `{} once reconcile {}`", command_prefix(), quoted(&step.key))
-            }
-            0 | 1 => String::new(),
-            attempts => format!("{attempts} attempts"),
-        };
-        add(step.began_ms, step.ended_ms, format!("  step {}", step.name), &step.state, &detail);
-    }
+    events.extend(attempt_events(job));
+    events.extend(job.steps.iter().map(|step| step_event(job, step)));
+    events.extend(job.waits.iter().map(wait_event));
     if is_finished(job) {
-        add(job.since_ms, None, job.state.clone(), "", "");
+        events.push(moment(job.since_ms, &job.state));
+    }
+    events.sort_by_key(|event| Reverse(event.began_ms));
+
+    let rows = events.into_iter().map(|event| {
+        let took = event.ended_ms.map(|ended_ms| event.began_ms.saturating_sub(ended_ms));
+        let took = took.map(format_duration_ms).unwrap_or_default();
+        let when = format_duration_ms(event.began_ms) + " ago";
+        row![when, event.title, event.outcome, took, event.detail]
+    });
+    print_extra_table("WHEN, EVENT, OUTCOME, TOOK, DETAIL", rows);
+}
+
+/// The deliveries of a job. Those that have ended with the same error in a row share one event.
+fn attempt_events(job: &v1::Job) -> Vec<Event> {
+    // The delivery that has finished the job, or is still running, is not among the past ones.
+    let mut deliveries = job.attempts.clone();
+    if job.run_ms.is_some() || job.state == "leased" {
+        let how = match &*job.state {
+            "leased" => "running",
+            "done" => "succeeded",
+            _ => "cancelled",
+        };
+        deliveries.push(v1::PastAttempt {
+            attempt: job.attempt,
+            worker: job.worker.clone(),
+            began_ms: job.since_ms + job.run_ms(),
+            ended_ms: job.since_ms,
+            how: how.to_owned(),
+            ..Default::default()
+        });
     }
 
-    events.sort_by_key(|(began, _)| *began);
-    print_extra_table("WHEN, EVENT, OUTCOME, TOOK, DETAIL", events.into_iter().map(|(_, row)| row));
+    let is_same_error = |a: &v1::PastAttempt, b: &v1::PastAttempt| {
+        !a.error.is_empty() && a.error == b.error && a.how == b.how
+    };
+    let mut events: Vec<Event> = Vec::new();
+    for group in deliveries.chunk_by(is_same_error) {
+        let first = &group[0];
+        let last = &group[group.len() - 1];
+
+        let is_wake = events.last().is_some_and(|previous| previous.outcome == "suspended");
+        let mut title = if first.attempt < last.attempt {
+            format!("attempts {} to {}", first.attempt, last.attempt)
+        } else if is_wake {
+            "resumed".to_owned()
+        } else {
+            format!("attempt {}", first.attempt)
+        };
+        if !first.worker.is_empty() && group.iter().all(|other| other.worker == first.worker) {
+            title += &format!(" by {}", first.worker);
+        }
+
+        let outcome = match group.len() {
+            1 => first.how.clone(),
+            count => format!("{} {count} times", first.how),
+        };
+        events.push(Event {
+            began_ms: first.began_ms,
+            ended_ms: (last.how != "running").then_some(last.ended_ms),
+            title,
+            outcome,
+            detail: first.error.clone(),
+        });
+    }
+    events
+}
+
+fn step_event(job: &v1::Job, step: &v1::JobStep) -> Event {
+    let detail = match step.attempts {
+        _ if step.state == "needs-reconcile" && !step.key.is_empty() => {
+            decision_hint(&job.id, &step.name)
+        }
+        0 | 1 => String::new(),
+        attempts => format!("{attempts} attempts"),
+    };
+    Event {
+        began_ms: step.began_ms,
+        ended_ms: step.ended_ms,
+        title: format!("  step {}", step.name),
+        outcome: step.state.clone(),
+        detail,
+    }
+}
+
+/// A wait or a sleep. A value that no wait has asked for yet appears at its arrival.
+fn wait_event(wait: &v1::JobWait) -> Event {
+    let kind = match wait.began_ms {
+        None => "value",
+        Some(_) if wait.sleep => "sleep",
+        Some(_) => "wait",
+    };
+    let detail = if wait.state == "pending" {
+        format!("{} left", format_duration_ms(wait.remaining_ms))
+    } else {
+        excerpt(wait.value.as_bytes(), wait.value_size)
+    };
+    Event {
+        began_ms: wait.began_ms.unwrap_or(wait.ended_ms()),
+        ended_ms: wait.began_ms.and(wait.ended_ms),
+        title: format!("  {kind} {}", wait.name),
+        outcome: wait.state.clone(),
+        detail,
+    }
 }

@@ -307,7 +307,7 @@ fn header(text: &str) -> Result<(String, String), String> {
 }
 
 #[derive(Debug, Args)]
-struct ErrorArgs {
+pub(crate) struct ErrorArgs {
     /// With `fail`: the type name that the program sees, such as CardError
     #[arg(long, value_name = "NAME")]
     error_type: Option<String>,
@@ -317,7 +317,7 @@ struct ErrorArgs {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum DecisionArg {
+pub(crate) enum DecisionArg {
     /// It was done, with this result
     Complete,
     /// It has failed for good, as with a declined card; --body is the error's message
@@ -327,7 +327,7 @@ enum DecisionArg {
 }
 
 impl DecisionArg {
-    fn with(self, result: ResultArgs, error: ErrorArgs) -> Result<Decision, Failure> {
+    pub(crate) fn with(self, result: ResultArgs, error: ErrorArgs) -> Result<Decision, Failure> {
         let ErrorArgs { error_type, error_code } = error;
         match self {
             Self::Fail => {
@@ -495,7 +495,7 @@ async fn scope_of_failed_step(client: &Client, key: &str) -> Option<String> {
 }
 
 /// A handler branches on the value of its step, so `false` must not reach it as text.
-fn for_scope(scope: &str, mut decision: Decision) -> Decision {
+pub(crate) fn for_scope(scope: &str, mut decision: Decision) -> Decision {
     if let Decision::Complete(result) = &mut decision
         && scope.starts_with(tenure_machine::STEP_SCOPE_PREFIX)
         && result.headers.is_empty()
@@ -574,7 +574,12 @@ fn print_unknown_page(
 ) -> Result<(), Failure> {
     let names: Vec<_> = records.iter().map(|record| &record.key).collect();
     let rows = records.iter().map(|record| {
-        row![record.key, record.scope, format!("{:.0}", began(record)), unknown_reason(record)]
+        row![
+            display_name(record),
+            record.scope,
+            format!("{:.0}", began(record)),
+            unknown_reason(record)
+        ]
     });
     let items = records.iter().map(|record| {
         json!({
@@ -657,6 +662,23 @@ fn scopes_hint(records: &[v1::IdempotencyRecord]) -> String {
 
 // ---- Output ----
 
+/// The key of a record, or for a step, its name and its job.
+fn display_name(record: &v1::IdempotencyRecord) -> String {
+    let Some(step) = &record.step else { return record.key.clone() };
+    let job = if step.job_key.is_empty() { &step.job_id } else { &step.job_key };
+    format!("step {} of {}", quoted(&step.name), quoted(job))
+}
+
+/// The record's note, or the command that decides it if it is an unknown step.
+fn display_note(record: &v1::IdempotencyRecord) -> String {
+    match &record.step {
+        Some(step) if record.state == "needs-reconcile" => {
+            super::job::decision_hint(&step.job_id, &step.name)
+        }
+        _ => record.note.clone(),
+    }
+}
+
 fn row(record: &v1::IdempotencyRecord) -> Vec<String> {
     let since = format_duration_ms(record.since_ms);
     let remaining = if record.remaining_ms == 0 {
@@ -665,14 +687,14 @@ fn row(record: &v1::IdempotencyRecord) -> Vec<String> {
         format_duration_ms(record.remaining_ms)
     };
     row![
-        record.key,
+        display_name(record),
         record.scope,
         record.state,
         record.attempt,
         record.attempt_no,
         since,
         remaining,
-        record.note
+        display_note(record)
     ]
 }
 

@@ -322,7 +322,7 @@ pub(crate) async fn run(common: &CommonArgs, command: QueueCommand) -> CommandRe
     match command {
         QueueCommand::Put(args) => put(&client, *args).await,
         QueueCommand::List(args) => {
-            let headings = "QUEUE, READY, LATER, LEASED, DEAD, RECEIVERS, OLDEST";
+            let headings = "QUEUE, READY, LATER, WAITING, LEASED, DEAD, RECEIVERS, OLDEST";
             list!(
                 client, QueueListRequest { prefix: args.prefix } => queues, args.limit,
                 headings, queue_row
@@ -382,9 +382,10 @@ pub(crate) async fn run(common: &CommonArgs, command: QueueCommand) -> CommandRe
 }
 
 fn queue_row(queue: &v1::Queue) -> Vec<String> {
-    let later = queue.scheduled + queue.backoff + queue.held;
+    let later = queue.scheduled + queue.backoff + queue.snoozed + queue.held;
+    let waiting = queue.sleeping + queue.waiting + queue.needs_decision;
     let oldest = format_duration_ms(queue.oldest_ready_ms);
-    row![queue.name, queue.ready, later, queue.leased, queue.dead, queue.receivers, oldest]
+    row![queue.name, queue.ready, later, waiting, queue.leased, queue.dead, queue.receivers, oldest]
 }
 
 pub(crate) async fn read(client: &Client, name: &str) -> Result<v1::Queue, tenure_client::Error> {

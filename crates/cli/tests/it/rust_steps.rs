@@ -59,12 +59,13 @@ where
     read_job(server).await
 }
 
-/// Runs a command line that begins with `tenure`.
-async fn run_command(server: &TestServer, line: &str) {
+/// Runs a command line that begins with `tenure`, and returns its output.
+async fn run_command(server: &TestServer, line: &str) -> String {
     let mut shell = tokio::process::Command::new("sh");
     shell.args(["-c", &line.replacen("tenure", "\"$0\"", 1), env!("CARGO_BIN_EXE_tenure")]);
     let output = shell.env("TENURE_ENDPOINTS", server.endpoint()).output().await.unwrap();
     assert!(output.status.success(), "{line}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
 }
 
 async fn follow_hint(server: &TestServer, dead: &v1::Job) {
@@ -371,4 +372,85 @@ async fn a_handover_waits_for_running_steps_and_for_an_open_hold() {
         let has_begun_mail = read_job(&server).await.steps.iter().any(|step| step.name == "mail");
         assert_eq!((done.released, has_begun_mail), (u64::from(!has_hold), has_hold));
     }
+}
+
+const THREE_DAYS: Duration = Duration::from_secs(3 * 86_400);
+
+/// The first command in backticks that a command's output suggests.
+fn suggested_command(output: &str) -> &str {
+    output.split('`').find(|part| part.starts_with("tenure ")).expect(output)
+}
+
+#[tokio::test]
+async fn a_suspended_job_continues_by_the_test_kit_and_by_its_hints() {
+    async fn handler(job: Arc<Delivery>) -> Result<(), RunError> {
+        assert_eq!(job.wait("paid", THREE_DAYS).await?, None);
+        job.sleep("pause", THREE_DAYS).await?;
+        assert_eq!(job.wait_json("Ann's reply", THREE_DAYS).await?, Some("VALUE".to_owned()));
+        Ok(())
+    }
+
+    let server = start_with_job(1).await;
+    let operating = async {
+        server.skip_wait("q", "paid").await;
+        for state in ["sleeping", "waiting"] {
+            until(state, async || read_job(&server).await.state == state).await;
+            let output = run_command(&server, "tenure job get --queue q --key k").await;
+            run_command(&server, suggested_command(&output)).await;
+        }
+    };
+    let (job, ()) = tokio::join!(run_job(&server, handler), operating);
+    assert_eq!(job.state, "done", "{job:?}");
+}
+
+#[tokio::test]
+async fn a_pending_wait_lets_a_chain_of_steps_beside_it_finish() {
+    let server = start_with_job(1).await;
+    let handle = server.client().queue("q").job("k");
+    let handler = move |job: Arc<Delivery>| {
+        let handle = handle.clone();
+        async move {
+            let steps = async {
+                for name in ["first", "second"] {
+                    job.step(name).run_json(async |_| Ok(())).await?;
+                }
+                job.step("ask")
+                    .run_json(async |_| Ok(handle.send("paid", "1").await.map(drop)?))
+                    .await
+            };
+            tokio::try_join!(job.wait("paid", THREE_DAYS), steps).map(drop)
+        }
+    };
+
+    let job = run_job(&server, handler).await;
+    assert_eq!(job.state, "done", "{job:?}");
+    assert!(job.steps.iter().all(|step| step.attempts == 1), "{job:?}");
+}
+
+#[tokio::test]
+async fn an_unknown_step_is_shown_and_decided_by_name_even_after_its_job_is_deleted() {
+    let server = start_with_job(1).await;
+    let job = server.client().queue("q").receive().await.unwrap().remove(0);
+    job.step("mail").run_json(time_out).await.unwrap_err();
+    run_command(&server, "tenure job cancel --queue q --key k --force").await;
+    run_command(&server, "tenure job delete --queue q --key k").await;
+
+    let list = "tenure once list --state needs-reconcile";
+    let output = run_command(&server, list).await;
+    assert!(output.contains("step mail of k") && !output.contains("mail@"), "{output}");
+    run_command(&server, &suggested_command(&output).replace("DECISION", "complete")).await;
+    assert!(!run_command(&server, list).await.contains("mail"));
+}
+
+#[tokio::test]
+async fn equal_errors_share_a_row_of_the_timeline() {
+    let server = start_with_job(3).await;
+    for _ in 0..3 {
+        let job = server.client().queue("q").receive().await.unwrap().remove(0);
+        job.nack(RetryableError::new("no route").delay(Duration::ZERO)).await.unwrap();
+    }
+
+    let output = run_command(&server, "tenure job get --queue q --key k").await;
+    assert_eq!(output.matches("no route").count(), 1, "{output}");
+    assert!(output.contains("attempts 1 to 3") && output.contains("failed 3 times"), "{output}");
 }

@@ -52,7 +52,7 @@ macro_rules! list_of_changes {
                 JobNack(NackRequest) = 63: write job;
                 JobRelease(JobReleaseRequest) = 64: write job;
                 JobHeartbeat(JobHeartbeatRequest) = 65: write job;
-                JobCancel(JobCancelRequest) = 66: write job;
+                JobCancel(JobCancelRequest) = 66: itself;
                 ServiceRegister(ServiceRegisterRequest) = 80: write Services service;
                 ServiceDeregister(ServiceDeregisterRequest) = 81: write Services service;
                 ServiceHeartbeat(ServiceHeartbeatRequest) = 82: write Services service;
@@ -83,6 +83,9 @@ macro_rules! list_of_changes {
                 JobRedrive(RedriveRequest) = 68: itself;
                 JobPurge(PurgeRequest) = 69: manage Queues queue;
                 QueueConfigure(QueueConfigureRequest) = 70: manage Queues queue;
+                JobRunNow(JobRunNowRequest) = 71: itself;
+                JobWait(JobWaitRequest) = 72: write job;
+                JobSend(JobSendRequest) = 73: itself;
                 ConfigSetSchema(ConfigSetSchemaRequest) = 106: manage Configs key;
                 LockAcquireMany(LockAcquireManyRequest) = 122: itself;
                 LockCancelWait(LockCancelWaitRequest) = 123: write Locks name;

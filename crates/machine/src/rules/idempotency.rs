@@ -1174,6 +1174,7 @@ impl IdempotencyRecord {
                 _ => None,
             },
             reason: self.unknown_reason().unwrap_or_default().to_owned(),
+            step: self.step_message(scope, key).map(Box::new),
             ..Default::default()
         }
     }
@@ -1429,7 +1430,7 @@ impl Commit<'_> {
             waiter: begin.waiter.as_str().into(),
             before,
             corrects,
-            job: JobId::parse(&begin.job_id).map(Box::new),
+            job: JobId::parse(&begin.job_id).map(|id| Box::new(self.step_owner(id))),
             is_settled: was_settled || (may_have_run && begin.has_settle),
         };
         let record =
@@ -1949,8 +1950,11 @@ fn replay(
             return Err(refuse(format!("`{key}` has run; its result is not kept")).into());
         }
 
-        let refusal =
-            refuse(format!("`{key}` has run; its result of {} bytes is not kept", lost.size));
+        let refusal = refuse(format!(
+            "{} has run; its result of {} bytes is not kept",
+            record.title(key),
+            lost.size
+        ));
         let sha256: String = lost.sha256.iter().map(|b| format!("{b:02x}")).collect();
         return Err(refusal.fact("size", lost.size).fact("sha256", sha256).into());
     }
@@ -1969,7 +1973,7 @@ fn replay(
 }
 
 fn running(key: &str, record: &IdempotencyRecord, now: LogTime) -> Rejection {
-    let reason = format!("attempt {} of `{key}` is running", record.number);
+    let reason = format!("attempt {} of {} is running", record.number, record.title(key));
     let refusal = record.add_details(RuleError::new(RuleErrorCode::InFlight, reason), key, now);
     refusal.retry_after(record.in_flight(now).retry_after_ms).into()
 }
@@ -1979,9 +1983,10 @@ fn needs_reconcile(key: &str, record: &IdempotencyRecord, now: LogTime) -> Rejec
         .unknown_reason()
         .map_or("died or lost contact,".to_owned(), |reason| format!("failed ({reason}),"));
     let message = format!(
-        "attempt {} of `{key}` {cause} and may have done its work: check whether it did, then \
+        "attempt {} of {} {cause} and may have done its work: check whether it did, then \
          decide with reconcile",
-        record.number
+        record.number,
+        record.title(key)
     );
     let mut refusal =
         record.add_details(RuleError::new(RuleErrorCode::NeedsReconcile, message), key, now);

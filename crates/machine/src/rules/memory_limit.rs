@@ -65,6 +65,8 @@ const LOCKS_PER_SESSION: u64 = 128;
 /// An overwrite may add this many bytes, such as the name of a lease's new holder, after new keys
 /// are refused. A session's key with such a value counts as a lock.
 pub(crate) const SMALL_BYTES: usize = 256;
+/// A value of up to this size can be sent to a job for as long as its steps can be stored.
+const SMALL_VALUE_BYTES: usize = 1 << 10;
 /// A session's object of up to this accounted size, such as an ephemeral znode, counts as a lock.
 const LOCK_OBJECT_BYTES: u64 = 1_280;
 /// A refusal of up to this size is remembered whenever its request id fits.
@@ -217,6 +219,15 @@ impl Machine {
             (_, Object::IdempotencyRecord(_)) if is_step(key) => Tier::Request,
             (Some(Object::Job(old)), Object::Job(new)) if old.step_count() < new.step_count() => {
                 Tier::Request
+            }
+
+            // The same goes for their waits and values. But large values would soon take the reserve.
+            (Some(Object::Job(old)), Object::Job(new))
+                if old.waits().len() < new.waits().len()
+                    || old.value_bytes() < new.value_bytes() =>
+            {
+                let is_small = new.value_bytes() <= old.value_bytes() + SMALL_VALUE_BYTES;
+                if is_small { Tier::Request } else { Tier::FollowUp }
             }
 
             // New work is refused first.

@@ -35,7 +35,8 @@ use crate::rules::queues::job::{check_job, check_queue_name};
 use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
 use crate::tables::schema::{
-    BACKOFF, DEAD, JOB_STATES, Job, JobState, ObjectKey, RunOutcome, Schedule, TickFailure, WorkKey,
+    BACKOFF, DEAD, JOB_STATES, Job, JobState, LEASED, ObjectKey, RunOutcome, Schedule, TickFailure,
+    WorkKey,
 };
 use crate::types::*;
 
@@ -291,8 +292,8 @@ impl Commit<'_> {
         TickOutcome::Refused(reason)
     }
 
-    /// If a schedule has enqueued this job, records there that the job has finished or has failed
-    /// an attempt. `state` is an index into `JOB_STATES`.
+    /// If a schedule has enqueued this job, records there that the job has finished, has failed
+    /// an attempt, or is suspended. `state` is an index into `JOB_STATES`.
     pub(super) fn record_run(&mut self, queue: &ObjectKey, id: JobId, job: &Job, state: usize) {
         let mut headers = job.options.iter().flat_map(|options| &options.headers);
         let Some((_, name)) = headers.find(|(header, _)| &**header == SCHEDULE_HEADER) else {
@@ -472,7 +473,7 @@ impl Schedule {
 
         let outcome = self.outcome.filter(|outcome| Some(outcome.job) == self.job_id)?;
         match usize::from(outcome.state) {
-            BACKOFF => None,
+            ..=LEASED => None,
             state => JOB_STATES.get(state).copied(),
         }
     }

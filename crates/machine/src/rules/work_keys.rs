@@ -14,8 +14,8 @@ use tenure_wire::tenure::v1;
 use crate::commit::Commit;
 use crate::entry::command::{JobId, Txn};
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure};
+use crate::entry::store::StoreLookup;
 use crate::rules::idempotency::RETENTION_MS;
-use crate::rules::reads::QueryContext;
 use crate::state::Machine;
 use crate::tables::indexes::open_key;
 use crate::tables::queue_settings::KEY_MAX;
@@ -148,26 +148,24 @@ impl Machine {
         key.check_content(first.is_none_or(|first| first.fingerprint == key.fingerprint))?;
         Ok(found)
     }
-}
 
-impl QueryContext<'_> {
     /// The job that has this key, and its state if it has ended.
     pub(super) fn job_with_key(
         &self,
+        namespace: NamespaceId,
         queue: &str,
         key: &str,
+        lookups: &[StoreLookup],
     ) -> Result<(JobId, Option<u32>), RuleError> {
-        let machine = self.machine;
         let missing = || RuleError::not_found("job", key);
-        let record_key =
-            WorkKey::in_queue(queue, key).ok_or_else(missing)?.record_key(self.namespace);
-        if let Some(job) = machine.objects.indexes.open_keys.get(&record_key) {
+        let record_key = WorkKey::in_queue(queue, key).ok_or_else(missing)?.record_key(namespace);
+        if let Some(job) = self.objects.indexes.open_keys.get(&record_key) {
             return Ok((JobId::of_key(job), None));
         }
 
-        let record = machine.record(&record_key, &self.lookups(&record_key))?;
+        let record = self.record(&record_key, lookups)?;
         let record =
-            record.filter(|record| record.state_at(machine.stamp).is_some()).ok_or_else(missing)?;
+            record.filter(|record| record.state_at(self.stamp).is_some()).ok_or_else(missing)?;
         let RecordState::Done(done) = &record.state else { return Err(missing()) };
         Ok((
             JobId { revision: record.attempt.0, index: done.stored_result().status },

@@ -10,7 +10,9 @@
 use crate::entry::codec;
 use crate::entry::command::JobId;
 use crate::tables::counts::{ByNamespace, CountBy, Delta, subtract};
-use crate::tables::schema::{DONE, Job, JobState, LEASED, ObjectKey, READY, ReceiveCall};
+use crate::tables::schema::{
+    DONE, JOB_STATES, Job, JobState, LEASED, ObjectKey, READY, ReceiveCall,
+};
 use crate::tables::visits::{Map, Set};
 use crate::types::{Age, LogTime, NamespaceId};
 use std::collections::BTreeSet;
@@ -31,7 +33,7 @@ pub(crate) struct JobIndex {
     /// be rejected as a duplicate.
     unique: Set<(u64, Arc<str>, JobId)>,
     /// The number of jobs in all queues, by the position of their state in `JOB_STATES`.
-    counts: [u64; 8],
+    counts: [u64; JOB_STATES.len()],
     /// The number of jobs in all queues that keep failing.
     pub(crate) failing: u64,
     /// Unfinished jobs, by namespace.
@@ -61,7 +63,7 @@ const SUBQUEUE_BYTES: u64 = 440;
 #[derive(Default)]
 pub(crate) struct QueueJobs {
     /// The number of jobs in each state, indexed like `JOB_STATES`.
-    pub(crate) counts: [u64; 8],
+    pub(crate) counts: [u64; JOB_STATES.len()],
     /// For metrics, and not part of the state: how many attempts this member has seen succeed and
     /// fail.
     pub(crate) succeeded: u64,
@@ -158,6 +160,8 @@ fn sequence(job: &Job) -> Option<u64> {
 /// How many attempts of an unfinished job have failed.
 fn failures(job: &Job) -> u32 {
     match job.state.index() {
+        // The job has got past its failures, and may now wait for days.
+        _ if job.state.is_suspended() => 0,
         ..LEASED => job.attempt,
         LEASED => job.attempt.saturating_sub(1),
         _ => 0,
@@ -182,7 +186,7 @@ impl JobIndex {
         self.queues.get(&queue)
     }
 
-    pub(crate) fn counts(&self) -> [u64; 8] {
+    pub(crate) fn counts(&self) -> [u64; JOB_STATES.len()] {
         self.counts
     }
 

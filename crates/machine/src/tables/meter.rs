@@ -11,7 +11,7 @@
 use std::cell::Cell;
 
 use crate::entry::coded::encoded;
-use crate::tables::schema::{Job, Object, RecordState};
+use crate::tables::schema::{Job, Object, RecordState, Stored as _};
 
 /// The work of one change of a table with its undo record, in logical bytes.
 pub(crate) const OPERATION_BYTES: u64 = 256;
@@ -97,12 +97,24 @@ pub(crate) fn written_bytes(old: Option<&Object>, new: &Object) -> usize {
             node.acl.iter().map(|entry| 32 + entry.scheme.len() + entry.id.len()).sum()
         }
         Object::ConsulKey(pair) => pair.key.len(),
-        Object::Job(job) => encoded(&Job { payload: Default::default(), ..(**job).clone() }).len(),
+        Object::Job(job) => written_job_bytes(old.and_then(Job::of), job),
         Object::IdempotencyRecord(record) => record.note.len() + record.fingerprint.len(),
         Object::RecordFile(file) => 64 * file.slots.len(),
         other => logical_bytes(other),
     };
     payload_bytes + other_bytes
+}
+
+/// The bytes that a change of a job writes, without its payload. The values that were sent to it are
+/// shared with its old version, so only a new one counts.
+fn written_job_bytes(old: Option<&Job>, new: &Job) -> usize {
+    let mut bare = Job { payload: Default::default(), ..new.clone() };
+    for wait in bare.waits_mut() {
+        wait.value = None;
+    }
+
+    let new_value_bytes = new.value_bytes().saturating_sub(old.map_or(0, Job::value_bytes));
+    encoded(&bare).len() + new_value_bytes
 }
 
 fn payload(object: &Object) -> &[u8] {

@@ -189,11 +189,12 @@ impl Objects {
         self.session_counts.get(&session)
     }
 
-    /// The log time of the earliest object deadline. Assumes no outage until then, because log time
-    /// stops while the cluster has no leader.
-    pub(crate) fn next_deadline(&self, leaderless_ms: u64) -> Option<LogTime> {
-        let ripe = self.ages.first().map(|(age, _)| LogTime(age.0.saturating_sub(leaderless_ms)));
-        self.deadlines.first().map(|(deadline, _)| *deadline).into_iter().chain(ripe).min()
+    pub(crate) fn next_deadline(&self) -> Option<LogTime> {
+        self.deadlines.first().map(|(deadline, _)| *deadline)
+    }
+
+    pub(crate) fn next_age(&self) -> Option<Age> {
+        self.ages.first().map(|(age, _)| *age)
     }
 
     pub(crate) fn next_time(&self) -> Option<WallTime> {

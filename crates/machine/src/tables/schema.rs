@@ -47,6 +47,8 @@ enum WatchMode {
     Busy,
     /// Watchers only learn that an object has changed. No history is kept.
     Signal,
+    /// Like `Signal`, but only for the change that ends a job.
+    SignalAtEnd,
 }
 
 /// Declares the kinds: the letter in keys, the number in encodings, and whether it is watched.
@@ -122,7 +124,7 @@ kinds! {
     Instance = b'r', 5, Yes;
     IdempotencyRecord = b'i', 6, No;
     Queue = b'q', 7, No;
-    Job = b'j', 8, No;
+    Job = b'j', 8, SignalAtEnd;
     Schedule = b't', 9, No;
     LockEvents = b'v', 12, No;
     Sequence = b'n', 13, Busy;
@@ -151,18 +153,26 @@ kinds! {
 }
 
 pub(crate) fn is_watched(kind: u8) -> bool {
-    watch_mode(kind) != WatchMode::No
+    !matches!(watch_mode(kind), WatchMode::No | WatchMode::SignalAtEnd)
+}
+
+/// Whether this change finishes a job, or deletes an unfinished one.
+pub(crate) fn ends_job(old: Option<&Object>, new: Option<&Object>) -> bool {
+    let is_unfinished = |object: Option<&Object>| {
+        object.and_then(Job::of).is_some_and(|job| job.state.finished().is_none())
+    };
+    is_unfinished(old) && !is_unfinished(new)
 }
 
 /// Whether an object kind changes too often for the shared ring buffer of recent changes. A watch
 /// that covers all kinds omits such kinds.
 pub fn is_busy(kind: u8) -> bool {
-    matches!(watch_mode(kind), WatchMode::Busy | WatchMode::Signal)
+    watch_mode(kind) == WatchMode::Busy || is_signal(kind)
 }
 
 /// Whether watchers of this kind only learn that an object changed, without its contents.
 pub(crate) fn is_signal(kind: u8) -> bool {
-    watch_mode(kind) == WatchMode::Signal
+    matches!(watch_mode(kind), WatchMode::Signal | WatchMode::SignalAtEnd)
 }
 
 /// Whether the changes of a kind are kept. ZooKeeper clients never ask for history.
@@ -651,7 +661,17 @@ coded_struct! {
         /// Whether a `settle` function or a person has let the work run since the newest restore.
         pub(crate) is_settled: bool,
         /// The job of which this work is a step.
-        pub(crate) job: Option<Box<JobId>>,
+        pub(crate) job: Option<Box<StepOwner>>,
+    }
+}
+
+coded_struct! {
+    /// The job of a step.
+    pub(crate) struct StepOwner as "the job of a step" {
+        pub(crate) id: JobId,
+        /// The job's idempotency key, or empty. A step with an unknown outcome outlives its job, and
+        /// a person then needs the key to decide it.
+        pub(crate) key: Box<str>,
     }
 }
 
@@ -896,7 +916,8 @@ impl Tracked for IdempotencyRecord {
                     AttemptPhase::Running => RESULT_RESERVED_BYTES + END_RESERVED_BYTES,
                     _ => reasons.map(|reason| reason.len()).sum(),
                 };
-                OPEN_BYTES + open.waiter.len() + corrected + rest
+                let job_key = open.job.as_ref().map_or(0, |job| job.key.len());
+                OPEN_BYTES + open.waiter.len() + job_key + corrected + rest
             }
             RecordState::Done(done) => DONE_BYTES + done.result.len(),
         };
@@ -1376,6 +1397,7 @@ coded_struct! {
         pub traceparent: Box<str>,
         pub tracestate: Box<str>,
         pub(crate) steps: Option<Box<JobSteps>>,
+        pub(crate) waits: Vec<JobWait>,
     }
 }
 
@@ -1395,6 +1417,42 @@ coded_struct! {
         pub(crate) names: Vec<Box<str>>,
         /// The token of the last delivery that was released to wait for a step.
         pub(crate) awaited_by: Revision,
+    }
+}
+
+coded_struct! {
+    /// A wait or a sleep of a job: see `rules/queues/waits.rs`.
+    pub(crate) struct JobWait as "a wait of a job" {
+        pub(crate) name: Box<str>,
+        /// `None` until the handler has reached the wait.
+        pub(crate) timer: Option<WaitTimer>,
+        pub(crate) value: Option<SentValue>,
+    }
+}
+
+coded_struct! {
+    pub(crate) struct WaitTimer as "the timer of a wait" {
+        pub(crate) began: LogTime,
+        pub(crate) deadline: Age,
+        pub(crate) is_sleep: bool,
+        /// Whether a rule has acted on the deadline, which then stays passed whatever the clock says.
+        pub(crate) has_fired: bool,
+        /// The token of the last delivery that has found the wait pending.
+        pub(crate) pending_for: Revision,
+    }
+}
+
+coded_struct! {
+    pub(crate) struct SentValue as "a value for a job" {
+        /// Only its start remains if it was read and the job is done or cancelled.
+        pub(crate) text: Arc<str>,
+        /// The length of the whole value.
+        pub(crate) size: u32,
+        pub(crate) digest: [u8; 16],
+        pub(crate) arrived: LogTime,
+        /// The same moment on the clock of deadlines.
+        pub(crate) arrived_age: Age,
+        pub(crate) is_read: bool,
     }
 }
 
@@ -1491,12 +1549,27 @@ coded_enum! {
 }
 
 coded_enum! {
+    /// Why a job pauses between two deliveries. Callers see each cause as a state of its own.
+    #[derive(Copy, Eq)]
+    pub enum PauseCause as "a cause of a pause" {
+        /// An attempt has failed.
+        Backoff = 1,
+        /// The worker has released the job.
+        Snooze = 2,
+        Sleep = 3,
+        Wait = 4,
+        /// The outcome of a step is unknown.
+        Decision = 5,
+    }
+}
+
+coded_enum! {
     /// The states of a job, in the order of its life. The numbers never change.
     pub enum JobState as "a state of a job" {
         /// Enqueued for later.
         Scheduled(DueTime) = 1,
         /// The job was released or has failed, and waits to be delivered again.
-        Backoff(Age) = 2,
+        Paused { cause: PauseCause, until: Age } = 2,
         /// The job waits for earlier jobs of its group.
         Held = 3,
         /// Ready for delivery. `sequence` is the job's position in the round robin of tenants.
@@ -1508,24 +1581,48 @@ coded_enum! {
     }
 }
 
-/// The names of the states, in the order of their numbers.
-pub const JOB_STATES: [&str; 8] =
-    ["scheduled", "backoff", "held", "ready", "leased", "done", "dead", "cancelled"];
+/// The names of the states: the pending ones, the running one, and the finished ones.
+pub const JOB_STATES: [&str; 12] = [
+    "scheduled",
+    "backoff",
+    "snoozed",
+    "sleeping",
+    "waiting",
+    "needs-decision",
+    "held",
+    "ready",
+    "leased",
+    "done",
+    "dead",
+    "cancelled",
+];
 /// Indexes into `JOB_STATES`.
+pub(crate) const SCHEDULED: usize = 0;
 pub(crate) const BACKOFF: usize = 1;
-pub(crate) const READY: usize = 3;
-pub(crate) const LEASED: usize = 4;
-pub(crate) const DONE: usize = 5;
-pub(crate) const DEAD: usize = 6;
-pub(crate) const CANCELLED: usize = 7;
+pub(crate) const SNOOZED: usize = 2;
+pub(crate) const SLEEPING: usize = 3;
+pub(crate) const WAITING: usize = 4;
+pub(crate) const NEEDS_DECISION: usize = 5;
+pub(crate) const HELD: usize = 6;
+pub(crate) const READY: usize = 7;
+pub(crate) const LEASED: usize = 8;
+pub(crate) const DONE: usize = 9;
+pub(crate) const DEAD: usize = 10;
+pub(crate) const CANCELLED: usize = 11;
 
 impl JobState {
-    /// The index of the state's name in `JOB_STATES`, which is the state's number minus one.
+    /// The index of the state's name in `JOB_STATES`.
     pub fn index(&self) -> usize {
         match self {
-            Self::Scheduled(_) => 0,
-            Self::Backoff(_) => 1,
-            Self::Held => 2,
+            Self::Scheduled(_) => SCHEDULED,
+            Self::Paused { cause, .. } => match cause {
+                PauseCause::Backoff => BACKOFF,
+                PauseCause::Snooze => SNOOZED,
+                PauseCause::Sleep => SLEEPING,
+                PauseCause::Wait => WAITING,
+                PauseCause::Decision => NEEDS_DECISION,
+            },
+            Self::Held => HELD,
             Self::Ready { .. } => READY,
             Self::Leased(_) => LEASED,
             Self::Done(_) => DONE,
@@ -1541,6 +1638,11 @@ impl JobState {
     /// Whether the job waits for a delivery.
     pub fn is_pending(&self) -> bool {
         self.index() <= READY
+    }
+
+    /// Whether the job's handler is in a wait or a sleep.
+    pub(crate) fn is_suspended(&self) -> bool {
+        matches!(self.index(), SLEEPING | WAITING)
     }
 
     pub fn finished(&self) -> Option<&JobEnd> {
@@ -1567,6 +1669,8 @@ coded_enum! {
         Succeeded = 5,
         /// The handler returned after it was asked to stop, and may have finished.
         Unconfirmed = 6,
+        /// The handler has reached a wait or a sleep, which does not count as an attempt.
+        Suspended = 7,
     }
 }
 
@@ -1579,7 +1683,12 @@ impl DeliveryOutcome {
             Self::Abandoned => "abandoned",
             Self::Succeeded => "succeeded",
             Self::Unconfirmed => "unconfirmed",
+            Self::Suspended => "suspended",
         }
+    }
+
+    pub(crate) fn uses_attempt(self) -> bool {
+        !matches!(self, Self::Released | Self::Suspended)
     }
 }
 
@@ -1602,6 +1711,11 @@ impl JobId {
         name[..8].copy_from_slice(&self.revision.to_be_bytes());
         name[8..].copy_from_slice(&self.index.to_be_bytes());
         ObjectKey::of::<Job>(namespace, &name)
+    }
+
+    /// The span whose watchers learn of the job's end.
+    pub fn span(self, namespace: NamespaceId) -> Span {
+        Span::one(self.key(namespace).native_key())
     }
 
     pub(crate) fn of_key(key: &ObjectKey) -> Self {
@@ -1632,8 +1746,6 @@ coded_struct! {
         pub enqueued_wall: WallTime,
         /// How many times in a row workers have released the job.
         pub release_count: u8,
-        /// Whether the last delivery that has ended was a failure, and not a release.
-        pub(crate) has_just_failed: bool,
         pub state: JobState,
         pub options: Option<Arc<JobOptions>>,
         /// A limited number of the job's past deliveries, oldest first.
@@ -1663,6 +1775,22 @@ impl Job {
 
     pub(crate) fn work_key(&self) -> Option<&WorkKey> {
         self.options.as_ref()?.key.as_ref()
+    }
+
+    pub(crate) fn waits(&self) -> &[JobWait] {
+        self.options.as_ref().map_or(&[], |options| &options.waits)
+    }
+
+    pub(crate) fn waits_mut(&mut self) -> &mut [JobWait] {
+        match &mut self.options {
+            Some(options) if !options.waits.is_empty() => &mut Arc::make_mut(options).waits,
+            _ => &mut [],
+        }
+    }
+
+    /// The stored size of the values that were sent to the job.
+    pub(crate) fn value_bytes(&self) -> usize {
+        self.waits().iter().flat_map(|wait| &wait.value).map(|value| value.text.len()).sum()
     }
 
     /// The idempotency key that the producer has set.
@@ -1729,7 +1857,9 @@ impl Job {
 }
 
 /// The size of a job's options without their strings.
-const OPTIONS_BYTES: usize = 224;
+const OPTIONS_BYTES: usize = 248;
+/// The size of a wait without its name and the text of its value.
+const WAIT_BYTES: usize = 144;
 pub(crate) const PAST_BYTES: usize = 96;
 const STEP_SUMMARY_BYTES: usize = 80;
 /// The size of a job's result for which a delivery has memory reserved.
@@ -1755,7 +1885,10 @@ impl JobOptions {
         let trace = self.traceparent.len() + self.tracestate.len();
         let texts = self.steps.iter().flat_map(|steps| steps.names.iter().chain([&steps.scope]));
         let steps: usize = texts.map(|text| text.len() + STEP_SUMMARY_BYTES).sum();
-        OPTIONS_BYTES + one(&self.tenant) + one(&self.group) + merge + headers + trace + steps
+        let waits: usize = self.waits.iter().map(|wait| wait.name.len() + WAIT_BYTES).sum();
+
+        let names = one(&self.tenant) + one(&self.group) + merge;
+        OPTIONS_BYTES + names + headers + trace + steps + waits
     }
 }
 
@@ -1784,7 +1917,8 @@ impl Tracked for Job {
             state => state.finished().map_or(DEAD_RESERVED_BYTES, JobEnd::bytes),
         };
 
-        (INDEX_ENTRY_BYTES + PAYLOAD_BYTES + self.payload.len() + options + past + state) as u64
+        let contents = self.payload.len() + self.value_bytes();
+        (INDEX_ENTRY_BYTES + PAYLOAD_BYTES + contents + options + past + state) as u64
             + self.work_key().map_or(0, |key| key.bytes(self.open_key().is_some()))
     }
 
@@ -1797,7 +1931,9 @@ impl Tracked for Job {
 
     fn due_age(&self) -> Option<Age> {
         let later = match &self.state {
-            JobState::Scheduled(DueTime::After(age)) | JobState::Backoff(age) => Some(*age),
+            JobState::Scheduled(DueTime::After(age)) | JobState::Paused { until: age, .. } => {
+                Some(*age)
+            }
             _ => None,
         };
         later.into_iter().chain(self.expires()).min()
@@ -1820,7 +1956,7 @@ impl Tracked for Job {
     fn digest(&self) -> Option<u64> {
         let state = match &self.state {
             JobState::Scheduled(DueTime::After(Age(at)) | DueTime::At(WallTime(at)))
-            | JobState::Backoff(Age(at)) => *at,
+            | JobState::Paused { until: Age(at), .. } => *at,
             JobState::Held => 0,
             JobState::Ready { sequence, .. } => *sequence,
             JobState::Leased(lease) => {

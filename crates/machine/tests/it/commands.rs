@@ -27,7 +27,8 @@ const UNLIMITED: &str = "Delete SessionEnd SessionExpire Probed Tick UserDelete 
     PoolDelete PoolResize PoolRestock PoolReturn ReservationConfirm ReservationCancel \
     ReservationExtend ReservationCancelWait IdempotencyHeartbeat IdempotencyComplete \
     IdempotencyFail IdempotencyReconcile IdempotencyDelete IdempotencyCancelWait JobAck JobNack \
-    JobRelease JobHeartbeat JobCancel JobPurge QueueCancelWait ServiceDeregister ServiceHeartbeat \
+    JobRelease JobHeartbeat JobCancel JobRunNow \
+    JobPurge QueueCancelWait ServiceDeregister ServiceHeartbeat \
     ServiceDrain ScheduleDelete SchedulePause ConfigAbort ConfigDelete LockRelease LockCancelWait \
     LockForceRelease BackupReport BackupForget RestoreConfigure ZnodeDelete Tree/Delete \
     BackupReportFork BackupAcceptLoss Consul/Key/Unlock Consul/Key/Delete Consul/Key/DeleteCas \
@@ -447,7 +448,10 @@ fn queues(w: &mut Walk) {
     w.run(m!(JobHeartbeatRequest, id: &id, token: token, progress: value('h')));
     w.run(m!(AckRequest, receipts: [m!(JobReceipt, id: id, token: token, result: value('r'))]));
     let (id, token) = deliver(w);
+    w.run(m!(JobWaitRequest, id: &id, token: token, name: "paid", timeout_ms: 60_000u64));
+    w.run(m!(JobSendRequest, id: &id, name: "paid", value: value('s')));
     w.run(m!(JobReleaseRequest, id: &id, token: token));
+    w.run(m!(JobRunNowRequest, id: &id));
     w.run(m!(JobCancelRequest, id: id, reason: value('c')));
     let (id, token) = deliver(w);
     w.run(m!(NackRequest, id: id, token: token, dead: true, reason: value('n')));

@@ -8,7 +8,7 @@ use tenure_machine::*;
 
 use crate::work::{Log, m};
 
-const DAY_MS: u64 = 86_400_000;
+pub(crate) const DAY_MS: u64 = 86_400_000;
 
 /// A request about the step `$name` of a job.
 macro_rules! of_step {
@@ -21,21 +21,21 @@ macro_rules! of_step {
     };
 }
 
-fn call(log: &mut Log, op: impl Into<Op>) -> Result<CallReply, String> {
+pub(crate) fn call(log: &mut Log, op: impl Into<Op>) -> Result<CallReply, String> {
     match log.submit(Txn::of(op.into())).map_err(|error| format!("{error:?}"))? {
         OpReply::Call(reply) => Ok(CallReply::clone(&reply)),
         other => panic!("{other:?}"),
     }
 }
 
-fn receive(log: &mut Log, queue: &str) -> Vec<v1::DeliveredJob> {
+pub(crate) fn receive(log: &mut Log, queue: &str) -> Vec<v1::DeliveredJob> {
     match call(log, m!(ReceiveRequest, queues: [queue.to_owned()], max: 100u32)) {
         Ok(CallReply::JobReceive(reply)) => reply.jobs,
         other => panic!("{other:?}"),
     }
 }
 
-fn started(max_attempts: u32) -> (Log, v1::DeliveredJob) {
+pub(crate) fn started(max_attempts: u32) -> (Log, v1::DeliveredJob) {
     let mut log = Log::default();
     log.run(
         m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, key: "k", max_attempts: max_attempts)]),
@@ -68,14 +68,14 @@ fn begin_with(
     }
 }
 
-fn granted(log: &mut Log, job: &v1::DeliveredJob, name: &str) -> u64 {
+pub(crate) fn granted(log: &mut Log, job: &v1::DeliveredJob, name: &str) -> u64 {
     match begin(log, job, name) {
         Ok(Begun::Granted(granted)) => granted.attempt,
         other => panic!("{other:?}"),
     }
 }
 
-fn read(log: &Log) -> Result<v1::Job, RuleError> {
+pub(crate) fn read(log: &Log) -> Result<v1::Job, RuleError> {
     let query = Query::JobGet(m!(JobGetRequest, queue: "q", key: "k"));
     match query.run(&QueryContext::new(&log.machine, NamespaceId::DEFAULT))? {
         QueryReply::JobGet(reply) => Ok(reply.job.unwrap()),

@@ -14,6 +14,7 @@ mod frozen_logs;
 mod golden;
 mod growth;
 mod job_steps;
+mod job_waits;
 mod limits;
 mod memory;
 mod native;

@@ -560,7 +560,10 @@ fn queues(w: &mut World) {
     let (id, token) = w.deliver(queue);
     w.call(FEW, m!(NackRequest, id: id, token: token));
     let (id, token) = w.deliver(queue);
+    w.call(FEW, m!(JobWaitRequest, id: &id, token: token, name: "paid", timeout_ms: 60_000u64));
+    w.call(FEW, m!(JobSendRequest, id: &id, name: "paid", value: "true"));
     w.call(FEW, m!(JobReleaseRequest, id: &id, token: token));
+    w.call(FEW, m!(JobRunNowRequest, id: &id));
     w.call(FEW, m!(JobCancelRequest, id: id));
     // After 20 high-priority deliveries in a row, the oldest job of a lower priority is delivered.
     w.run(m!(EnqueueRequest, queue: queue, jobs: vec![m!(NewJob, priority: 1); 30]));

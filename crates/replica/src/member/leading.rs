@@ -139,7 +139,7 @@ impl LeaderState {
     /// proposed entry is in flight.
     fn next_stamp_at(&self, clock: &Clock, machine: &Machine, is_idle: bool) -> u64 {
         let deadline = machine.next_deadline(self.away_ms(clock));
-        let near = deadline.is_some_and(|d| d.0 <= self.stamped.0.saturating_add(NEAR_MS));
+        let near = machine.next_log_deadline().is_some_and(|due| due <= self.stamped.plus(NEAR_MS));
         let regular = self.stamped.plus(if near { STAMP_NEAR_MS } else { STAMP_FAR_MS });
         // A deadline needs no new timestamp if an entry in flight already has a later one.
         let stamp =

@@ -1846,6 +1846,11 @@ pub struct JobReleaseRequest {
     /// If a step of the job needs a decision, pause until that is made, but at most ten minutes.
     #[prost(bool, tag = "7")]
     pub awaits_decision: bool,
+    /// Pause until one of the waits and sleeps ends that were `pending` for this delivery. If one has
+    /// ended meanwhile, the job is ready at once. INVALID with `stopping`, `delay_ms` or
+    /// `awaits_decision`.
+    #[prost(bool, tag = "8")]
+    pub suspend: bool,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -1925,7 +1930,7 @@ pub struct QueueCancelWaitReply {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JobCancelRequest {
-    /// Required. The job to cancel.
+    /// The job to cancel. Set this, or `queue` and `key`.
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
     /// An explanation, which is stored with the job if this call cancels it at once. The first 1,024
@@ -1936,10 +1941,121 @@ pub struct JobCancelRequest {
     /// FENCED.
     #[prost(bool, tag = "3")]
     pub force: bool,
+    /// The queue to which the job was added.
+    #[prost(string, tag = "4")]
+    pub queue: ::prost::alloc::string::String,
+    /// The idempotency key that the job was enqueued with.
+    #[prost(string, tag = "5")]
+    pub key: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
     pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobRunNowRequest {
+    /// The job to run. Set this, or `queue` and `key`.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// The queue to which the job was added.
+    #[prost(string, tag = "2")]
+    pub queue: ::prost::alloc::string::String,
+    /// The idempotency key that the job was enqueued with.
+    #[prost(string, tag = "3")]
+    pub key: ::prost::alloc::string::String,
+    /// For tests: only let the time of the wait or sleep with this name run out, if the job is
+    /// suspended for it.
+    #[prost(string, tag = "4")]
+    pub skip_wait: ::prost::alloc::string::String,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobRunNowReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// Whether this call has ended a pause.
+    #[prost(bool, tag = "2")]
+    pub woken: bool,
+    /// The job's state after this call.
+    #[prost(string, tag = "3")]
+    pub state: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobWaitRequest {
+    /// Required. The job's id, as returned by Receive.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// Required. The token of the delivery, as returned by Receive.
+    #[prost(uint64, tag = "2")]
+    pub token: u64,
+    /// Required. 1 to 128 bytes, without a comma. A job can have 100 names for its steps, waits and
+    /// sleeps together.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    /// How long to wait, even if the service is down in between: at most 366 days. Only the first call
+    /// with this name counts. Default: 0, which only takes a value that has already arrived.
+    #[prost(uint64, tag = "4")]
+    pub timeout_ms: u64,
+    /// Wait for the whole time, and accept no value.
+    #[prost(bool, tag = "5")]
+    pub sleep: bool,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobWaitReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// `pending`, `received`, `timed-out`, or for a sleep `elapsed`. Only `pending` can change.
+    #[prost(string, tag = "2")]
+    pub state: ::prost::alloc::string::String,
+    /// If the state is `received`: the value that was sent.
+    #[prost(string, tag = "3")]
+    pub value: ::prost::alloc::string::String,
+    /// Orders the waits of a job by when they have ended, the earliest first. 0 while it is pending.
+    #[prost(uint64, tag = "4")]
+    pub end_order: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobSendRequest {
+    /// The job to send to. Set this, or `queue` and `key`.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// The queue to which the job was added.
+    #[prost(string, tag = "2")]
+    pub queue: ::prost::alloc::string::String,
+    /// The idempotency key that the job was enqueued with.
+    #[prost(string, tag = "3")]
+    pub key: ::prost::alloc::string::String,
+    /// Required. The name under which the job waits: 1 to 128 bytes, without a comma.
+    #[prost(string, tag = "4")]
+    pub name: ::prost::alloc::string::String,
+    /// Required. The clients read it as JSON if it is valid JSON, and otherwise as text. It cannot be
+    /// `null`, which would look like a timeout. At most 256 KiB, and 1 MiB for all values of a job.
+    #[prost(string, tag = "5")]
+    pub value: ::prost::alloc::string::String,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobSendReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// `stored`, or why nothing has changed: `repeat` (the same bytes are stored under this name),
+    /// `conflict` (the name has another value, or belongs to a step or a sleep), or `too-late` (the
+    /// wait has timed out, or the job is done or cancelled).
+    #[prost(string, tag = "2")]
+    pub outcome: ::prost::alloc::string::String,
+    /// The job's state after this call.
+    #[prost(string, tag = "3")]
+    pub state: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RedriveRequest {
@@ -1971,7 +2087,7 @@ pub struct RedriveRequest {
     #[prost(uint64, tag = "9")]
     pub before: u64,
     /// Retry the jobs that pause after a failed attempt, instead of the dead ones. They keep their
-    /// count of attempts and their position. Snoozed jobs are left alone. INVALID with `to`.
+    /// count of attempts and their position. No other pause is ended. INVALID with `to`.
     #[prost(bool, tag = "10")]
     pub backoff: bool,
     #[prost(string, tag = "14")]
@@ -2179,7 +2295,7 @@ pub struct Queue {
     /// The number of jobs that were enqueued for later.
     #[prost(uint64, tag = "3")]
     pub scheduled: u64,
-    /// The number of jobs that are pausing before their next attempt.
+    /// The number of jobs that are pausing after a failed attempt.
     #[prost(uint64, tag = "4")]
     pub backoff: u64,
     /// The number of jobs that are waiting for an earlier job of their FIFO group.
@@ -2224,9 +2340,21 @@ pub struct Queue {
     #[prost(uint64, tag = "18")]
     pub failed_last_minute: u64,
     /// The number of unfinished jobs that keep failing: they have failed five times, or at least once
-    /// while the queue's last ten attempts have all failed.
+    /// while the queue's last ten attempts have all failed. Sleeping and waiting jobs do not count.
     #[prost(uint64, tag = "19")]
     pub failing: u64,
+    /// The number of jobs that their workers have put off.
+    #[prost(uint64, tag = "20")]
+    pub snoozed: u64,
+    /// The number of jobs that are suspended until a time.
+    #[prost(uint64, tag = "21")]
+    pub sleeping: u64,
+    /// The number of jobs that are suspended until a value is sent to them.
+    #[prost(uint64, tag = "22")]
+    pub waiting: u64,
+    /// The number of jobs that wait for the decision on a step with an unknown outcome.
+    #[prost(uint64, tag = "23")]
+    pub needs_decision: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TenantCount {
@@ -2276,8 +2404,9 @@ pub struct Job {
     #[prost(string, tag = "2")]
     pub queue: ::prost::alloc::string::String,
     /// `scheduled` (enqueued for later), `held` (behind an earlier job of its group), `ready`,
-    /// `leased` (being worked on), `backoff` (pausing before the next attempt), `done`, `dead` or
-    /// `cancelled`.
+    /// `leased` (being worked on), `backoff` (pausing after a failed attempt), `snoozed` (put off by
+    /// its worker), `sleeping`, `waiting` (for a value), `needs-decision` (on a step with an unknown
+    /// outcome), `done`, `dead` or `cancelled`.
     #[prost(string, tag = "3")]
     pub state: ::prost::alloc::string::String,
     /// The data for the worker. Empty once the job is done or cancelled.
@@ -2374,6 +2503,16 @@ pub struct Job {
     /// `since_ms` and `remaining_ms`.
     #[prost(bool, tag = "33")]
     pub details_expired: bool,
+    /// The job's waits and sleeps, and the values that have arrived before their wait. Empty in lists.
+    #[prost(message, repeated, tag = "34")]
+    pub waits: ::prost::alloc::vec::Vec<JobWait>,
+    /// While the job is `sleeping`, `waiting` or `needs-decision`: the names of the sleeps, waits or
+    /// steps that hold it up.
+    #[prost(string, repeated, tag = "35")]
+    pub waiting_for: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The names of the values that were sent to the job, but that its handler has not read.
+    #[prost(string, repeated, tag = "36")]
+    pub unread: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PastAttempt {
@@ -2393,7 +2532,8 @@ pub struct PastAttempt {
     #[prost(uint64, tag = "5")]
     pub ended_ms: u64,
     /// How the attempt ended: `failed` (Nack), `expired` (the visibility timeout passed), `released`
-    /// (Release) or `abandoned`. After a late report: `succeeded` or `unconfirmed`.
+    /// (Release), `suspended` (for a wait or a sleep) or `abandoned`. After a late report: `succeeded`
+    /// or `unconfirmed`.
     #[prost(string, tag = "6")]
     pub how: ::prost::alloc::string::String,
     /// The `reason` that was passed to Nack, or a note that the visibility timeout expired.
@@ -2425,6 +2565,34 @@ pub struct JobStep {
     pub attempts: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobWait {
+    /// The name that the handler or the sender has used.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// `pending`, `received`, `timed-out`, `elapsed` (a sleep is over), `unread` (the handler has not
+    /// read the value), or `cancelled` (the job has ended first).
+    #[prost(string, tag = "2")]
+    pub state: ::prost::alloc::string::String,
+    /// It is a sleep.
+    #[prost(bool, tag = "3")]
+    pub sleep: bool,
+    /// Milliseconds since the wait began. Absent if the handler has not reached it.
+    #[prost(uint64, optional, tag = "4")]
+    pub began_ms: ::core::option::Option<u64>,
+    /// Milliseconds since the value arrived, or else since the wait ended. Absent while it is pending.
+    #[prost(uint64, optional, tag = "5")]
+    pub ended_ms: ::core::option::Option<u64>,
+    /// While it is pending: milliseconds until its time runs out.
+    #[prost(uint64, tag = "6")]
+    pub remaining_ms: u64,
+    /// The whole value while it is unread, and afterwards its first 120 bytes.
+    #[prost(string, tag = "7")]
+    pub value: ::prost::alloc::string::String,
+    /// The length of the whole value in bytes.
+    #[prost(uint64, tag = "8")]
+    pub value_size: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JobGetRequest {
     /// The job to read, for example `1042-1`. Set this, or `queue` and `key`.
     #[prost(string, tag = "1")]
@@ -2437,6 +2605,10 @@ pub struct JobGetRequest {
     /// The idempotency key that the job was enqueued with.
     #[prost(string, tag = "4")]
     pub key: ::prost::alloc::string::String,
+    /// Respond as soon as the job is done, dead or cancelled, or else after this many milliseconds: at
+    /// most 60,000. Waiting writes nothing to the log. Default: 0, which does not wait.
+    #[prost(uint64, tag = "5")]
+    pub wait_ms: u64,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
 }
@@ -2562,6 +2734,12 @@ method!(
 );
 reply!(QueueCancelWaitReply, "tenure.v1", "QueueCancelWaitReply", header);
 method!(JobCancelRequest, "/tenure.v1.Queues/Cancel", MoveReply, namespace);
+method!(JobRunNowRequest, "/tenure.v1.Queues/RunNow", JobRunNowReply, namespace);
+reply!(JobRunNowReply, "tenure.v1", "JobRunNowReply", header);
+method!(JobWaitRequest, "/tenure.v1.Queues/Wait", JobWaitReply, namespace);
+reply!(JobWaitReply, "tenure.v1", "JobWaitReply", header);
+method!(JobSendRequest, "/tenure.v1.Queues/Send", JobSendReply, namespace);
+reply!(JobSendReply, "tenure.v1", "JobSendReply", header);
 method!(RedriveRequest, "/tenure.v1.Queues/Redrive", SweepReply, namespace);
 reply!(SweepReply, "tenure.v1", "SweepReply", header);
 method!(PurgeRequest, "/tenure.v1.Queues/Purge", SweepReply, namespace);
@@ -3131,6 +3309,25 @@ pub struct IdempotencyRecord {
     /// leader's clock. The ages above leave out the time for which the cluster was down.
     #[prost(uint64, optional, tag = "19")]
     pub began_unix_ms: ::core::option::Option<u64>,
+    /// Present if the record is a step of a job, and has no result yet.
+    #[prost(message, optional, boxed, tag = "20")]
+    pub step: ::core::option::Option<::prost::alloc::boxed::Box<StepOfJob>>,
+}
+/// Names a step as people know it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StepOfJob {
+    /// The name that the handler has given the step.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The queue in which the job began its first step.
+    #[prost(string, tag = "2")]
+    pub queue: ::prost::alloc::string::String,
+    /// The job's id. The job itself may no longer be kept.
+    #[prost(string, tag = "3")]
+    pub job_id: ::prost::alloc::string::String,
+    /// The idempotency key that the job was enqueued with, or empty.
+    #[prost(string, tag = "4")]
+    pub job_key: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IdempotencyGetRequest {

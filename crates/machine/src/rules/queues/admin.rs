@@ -1,5 +1,5 @@
-//! Operator calls for jobs: cancel them, redrive dead ones, or purge them. A call moves a limited
-//! number of jobs, and returns where to continue.
+//! Calls that intervene in jobs: cancel them, run them now, redrive dead ones, or purge them. A call
+//! moves a limited number of jobs, and returns where to continue.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,12 +15,13 @@ use crate::rules::calls::Rule;
 use crate::rules::queues::finish::{JobOutcome, move_reply, truncate};
 use crate::rules::queues::job::{DELAY_MAX_MS, after_job, check_queue_name, job_id, state_index};
 use crate::rules::queues::ordering::Placement;
+use crate::rules::queues::selector::JobSelector;
 use crate::state::Machine;
 use crate::tables::keys::Cost;
 use crate::tables::queue_settings::KEY_MAX;
 use crate::tables::schema::{
     BACKOFF, CANCELLED, DEAD, DueTime, JOB_STATES, Job, JobLease, JobState, LEASED, ObjectKey,
-    Queue, READY,
+    PauseCause, Queue, READY, SCHEDULED, SLEEPING, SNOOZED,
 };
 use crate::types::*;
 
@@ -34,14 +35,12 @@ impl Rule for v1::JobCancelRequest {
     const ONLY_FINALIZES: bool = true;
 
     fn check(&self) -> Result<(), RuleError> {
-        job_id("id", &self.id).map(drop)
+        JobSelector::try_from(self).map(drop)
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::MoveReply, Rejection> {
-        let id = job_id("id", &self.id)?;
+        let (id, mut job) = commit.selected_job(self.try_into()?)?;
         let job_key = id.key(commit.txn.namespace);
-        let found = commit.object::<Job>(&job_key).cloned();
-        let mut job = found.ok_or_else(|| RuleError::not_found("job", &self.id))?;
         let key = commit.queue_of(&job);
         let attempt = job.attempt;
 
@@ -67,6 +66,31 @@ impl Rule for v1::JobCancelRequest {
             }
         };
         Ok(move_reply(state, 0, attempt))
+    }
+}
+
+impl Rule for v1::JobRunNowRequest {
+    const ONLY_FINALIZES: bool = true;
+
+    fn check(&self) -> Result<(), RuleError> {
+        JobSelector::try_from(self).map(drop)
+    }
+
+    fn run(&self, commit: &mut Commit<'_>) -> Result<v1::JobRunNowReply, Rejection> {
+        let (id, mut job) = commit.selected_job(self.try_into()?)?;
+        let skipped_wait = Some(&*self.skip_wait).filter(|name| !name.is_empty());
+
+        // A handler acts on the timeout of a wait, so only a test that names the wait may cause one.
+        let woken = match skipped_wait {
+            Some(name) => job.is_suspended_for(name),
+            None => matches!(job.state.index(), SCHEDULED | BACKOFF | SNOOZED | SLEEPING),
+        };
+        if woken && job.state.is_suspended() {
+            job.fire_timers(skipped_wait, commit.m.age());
+        }
+
+        let state = if woken { commit.end_pause(id, job) } else { job.state.name() };
+        Ok(v1::JobRunNowReply { woken, state: state.to_owned(), ..Default::default() })
     }
 }
 
@@ -142,8 +166,9 @@ impl Rule for v1::RedriveRequest {
             let delay_ms = position.saturating_mul(1_000).checked_div(self.rate()).unwrap_or(0);
             let delay_ms = delay_ms.min(DELAY_MAX_MS);
 
-            if let JobState::Backoff(until) = job.state {
-                let state = JobState::Backoff(until.min(commit.m.age().plus(delay_ms)));
+            if let JobState::Paused { cause, until } = job.state {
+                let until = until.min(commit.m.age().plus(delay_ms));
+                let state = JobState::Paused { cause, until };
                 commit.put_object(&job_key, Job { state, ..job });
                 tally.count += 1;
                 continue;
@@ -242,7 +267,7 @@ impl Commit<'_> {
     fn matches_redrive(job: &Job, redrive: &v1::RedriveRequest) -> bool {
         let reason = match &job.state {
             JobState::Dead(end) if !redrive.backoff => &end.reason,
-            JobState::Backoff(_) if redrive.backoff && job.has_just_failed => "",
+            JobState::Paused { cause: PauseCause::Backoff, .. } if redrive.backoff => "",
             _ => return false,
         };
 

@@ -48,6 +48,12 @@ impl Rule for v1::EnqueueRequest {
 }
 
 impl Machine {
+    /// Whether this job was cancelled before its first delivery, and so no longer has its key.
+    pub fn has_freed_key(&self, namespace: NamespaceId, id: JobId) -> bool {
+        let job = self.objects.get::<Job>(&id.key(namespace));
+        job.is_some_and(|job| job.state.index() == CANCELLED && job.token == Revision(0))
+    }
+
     /// The job that holds this merge key in a queue, if any.
     pub(super) fn job_with_merge_key(&self, number: u64, key: &Arc<str>) -> Option<JobId> {
         self.objects.indexes.jobs.with_key(number, key).next()
@@ -130,7 +136,6 @@ impl Commit<'_> {
             enqueued_age: self.m.age(),
             enqueued_wall: self.m.wall,
             release_count: 0,
-            has_just_failed: false,
             state: JobState::Held,
             options,
             past: None,

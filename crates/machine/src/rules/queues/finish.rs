@@ -24,7 +24,8 @@ use crate::tables::keys::Cost;
 use crate::tables::memory::Tier;
 use crate::tables::schema::{
     BACKOFF, CANCELLED, DEAD, DONE, DeliveryOutcome, JOB_RESULT_RESERVED_BYTES, JOB_STATES, Job,
-    JobEnd, JobLease, JobState, LEASED, LateReport, ObjectKey, PAST_BYTES, PastDelivery, Queue,
+    JobEnd, JobLease, JobState, LEASED, LateReport, ObjectKey, PAST_BYTES, PastDelivery,
+    PauseCause, Queue, WAITING,
 };
 use crate::types::*;
 
@@ -57,6 +58,8 @@ struct DeliveryEnd<'a> {
     error: &'a str,
     /// The delay before the next delivery. If `None`, the backoff determines it.
     delay_ms: Option<u64>,
+    /// The reason for that delay.
+    cause: PauseCause,
     dead: bool,
     /// Whether the handler is still running.
     abandoned: bool,
@@ -66,7 +69,16 @@ struct DeliveryEnd<'a> {
 
 impl<'a> DeliveryEnd<'a> {
     fn new(how: DeliveryOutcome, error: &'a str, delay_ms: Option<u64>) -> Self {
-        Self { how, error: truncate(error), delay_ms, dead: false, abandoned: false, yields: false }
+        let cause = if how.uses_attempt() { PauseCause::Backoff } else { PauseCause::Snooze };
+        Self {
+            how,
+            error: truncate(error),
+            delay_ms,
+            cause,
+            dead: false,
+            abandoned: false,
+            yields: false,
+        }
     }
 }
 
@@ -223,28 +235,43 @@ impl Rule for v1::JobReleaseRequest {
 
     fn check(&self) -> Result<(), RuleError> {
         ensure(self.delay_ms() <= DELAY_MAX_MS, "delay_ms", "a delay can be at most 366 days")?;
+
+        let has_other_pause = self.stopping || self.delay_ms.is_some() || self.awaits_decision;
+        let reason = "it cannot be combined with `stopping`, `delay_ms` or `awaits_decision`";
+        ensure(!(self.suspend && has_other_pause), "suspend", reason)?;
+
         Receipt::new("id", &self.id, self.token).map(drop)
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::MoveReply, Rejection> {
         let receipt = Receipt::new("id", &self.id, self.token)?;
+        let job_key = receipt.id.key(commit.txn.namespace);
+        let (job, _) = commit.leased_job(&receipt)?;
+
         // If the worker released the job because it is shutting down, the job is not at fault, so
         // redeliver it next, without a delay.
         let delay_ms = self.stopping.then_some(0).or(self.delay_ms);
-        // The decision may have been made since the worker looked.
-        let job_key = receipt.id.key(commit.txn.namespace);
-        let is_blocked = self.awaits_decision
-            && commit.has_unknown_step(&job_key, commit.leased_job(&receipt)?.0);
-        if is_blocked || delay_ms.is_none() {
+        let mut end = DeliveryEnd::new(DeliveryOutcome::Released, &self.reason, delay_ms);
+        end.abandoned = self.abandoned;
+        end.yields = !self.stopping;
+
+        // A value or a decision may have arrived since the worker looked, so the job's own state
+        // decides how long it pauses.
+        if self.suspend
+            && let Some(suspension) = job.suspension(commit.m.age())
+        {
+            end.how = DeliveryOutcome::Suspended;
+            end.cause = suspension.cause;
+            end.delay_ms = Some(suspension.delay_ms);
+        } else if self.awaits_decision && commit.has_unknown_step(&job_key, job) {
+            end.cause = PauseCause::Decision;
+            end.delay_ms = Some(DECISION_PAUSE_MS);
+            commit.await_steps(&job_key);
+        } else if delay_ms.is_none() {
             commit.await_steps(&job_key);
         }
 
-        let delay_ms = if is_blocked { Some(DECISION_PAUSE_MS) } else { delay_ms };
-        let end = DeliveryEnd::new(DeliveryOutcome::Released, &self.reason, delay_ms);
-        commit.end_delivery(
-            &receipt,
-            DeliveryEnd { abandoned: self.abandoned, yields: !self.stopping, ..end },
-        )
+        commit.end_delivery(&receipt, end)
     }
 }
 
@@ -507,6 +534,7 @@ impl Commit<'_> {
             if job.payload.len() > PAYLOAD_START_BYTES {
                 job.payload = job.payload[..PAYLOAD_START_BYTES].into();
             }
+            job.close_waits(self.m.age());
             self.forget_steps(&job_key, &job);
             if let Some(options) = &mut job.options
                 && options.steps.is_some()
@@ -640,7 +668,7 @@ impl Commit<'_> {
         }
 
         // A release uses no attempt, so it cannot be the job's last one.
-        if end.dead || (is_spent && end.how != DeliveryOutcome::Released) {
+        if end.dead || (is_spent && end.how.uses_attempt()) {
             let reason = if end.dead { texts::JOB_REJECTED } else { texts::ATTEMPTS_SPENT };
             self.finish_job(key, id, job, JobOutcome::Dead(reason));
             return move_reply(DEAD, 0, attempt);
@@ -678,13 +706,18 @@ impl Commit<'_> {
 
     /// Counts a failure against the job and its queue. A release gives the attempt back instead.
     fn count_delivery(&mut self, key: &ObjectKey, id: JobId, job: &mut Job, end: &DeliveryEnd<'_>) {
-        job.has_just_failed = end.how != DeliveryOutcome::Released;
-        if job.has_just_failed {
+        if end.how.uses_attempt() {
             job.release_count = 0;
             self.count_attempt(key, AttemptOutcome::Failure);
             self.count_for_breaker(key, AttemptOutcome::Failure);
             self.record_run(key, id, job, BACKOFF);
             return;
+        }
+
+        // The schedule of a suspended job is neither failing nor short of workers.
+        if end.how == DeliveryOutcome::Suspended {
+            job.release_count = 0;
+            self.record_run(key, id, job, WAITING);
         }
 
         job.attempt = job.attempt.saturating_sub(1);
@@ -732,7 +765,9 @@ impl Commit<'_> {
             // Hold the job for now, because the group index still counts this delivery as in
             // flight. `advance_group` makes it ready below.
             (0, Some(_)) => JobState::Held,
-            (delay_ms, _) => JobState::Backoff(self.m.age().plus(delay_ms)),
+            (delay_ms, _) => {
+                JobState::Paused { cause: end.cause, until: self.m.age().plus(delay_ms) }
+            }
         };
 
         let job_key = id.key(key.namespace());
@@ -748,7 +783,7 @@ impl Commit<'_> {
     /// Handles a job whose deadline has passed: its delay, visibility timeout, time to live or
     /// retention has ended.
     pub(crate) fn job_due(&mut self, job_key: &ObjectKey) {
-        let Some(mut job) = self.object::<Job>(job_key).cloned() else { return };
+        let Some(job) = self.object::<Job>(job_key).cloned() else { return };
         let key = self.queue_of(&job);
         let id = JobId::of_key(job_key);
         let group = job.group().cloned();
@@ -779,20 +814,32 @@ impl Commit<'_> {
                 self.finish_job(&key, id, job, JobOutcome::Dead(reason));
             }
 
-            // A delay or a backoff is over.
-            state => {
-                // A job that failed returns to the head of the queue. A job that was released goes
-                // to the back: it uses no attempts, so it could starve the others for ever.
-                let placement = match state {
-                    JobState::Backoff(_) if job.has_just_failed => Placement::Head,
-                    _ => Placement::Back,
-                };
-                job.state = self.open_job_state(&key, id, &job, placement);
-                self.put_object(job_key, job);
-            }
+            // A delay or a pause is over.
+            _ => self.resume_job(&key, id, job),
         }
 
         self.serve_queue(&key, group.as_deref());
+    }
+
+    /// Ends the delay or the pause of a job early, and returns the name of its new state.
+    pub(super) fn end_pause(&mut self, id: JobId, job: Job) -> &'static str {
+        let key = self.queue_of(&job);
+        let group = job.group().cloned();
+        self.resume_job(&key, id, job);
+        self.serve_queue(&key, group.as_deref());
+
+        let job = self.object::<Job>(&id.key(key.namespace()));
+        job.expect("it was just stored").state.name()
+    }
+
+    /// Makes a job ready, or holds it behind the earlier jobs of its group.
+    fn resume_job(&mut self, key: &ObjectKey, id: JobId, mut job: Job) {
+        // A job that failed returns to the head of the queue. A job that was released goes to the
+        // back: it uses no attempts, so it could starve the others for ever.
+        let placement =
+            if job.state.index() == BACKOFF { Placement::Head } else { Placement::Back };
+        job.state = self.open_job_state(key, id, &job, placement);
+        self.put_object(&id.key(key.namespace()), job);
     }
 }
 

@@ -54,6 +54,7 @@ impl JobOptions {
             traceparent: new.traceparent.as_str().into(),
             tracestate: new.tracestate.as_str().into(),
             steps: None,
+            waits: Vec::new(),
         };
         (options != Self::default()).then(|| Arc::new(options))
     }

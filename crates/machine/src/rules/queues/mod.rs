@@ -50,6 +50,8 @@
 //! - `job`: new jobs, and the names and ids in requests
 //! - `enqueue`, `receive` and `finish`: the life cycle of a job
 //! - `steps`: the parts of a job that each run once
+//! - `waits`: the parts of a job that end by a value from outside, or after a time
+//! - `selector`: finds a job by its id or its key
 //! - `ordering`: the order in which jobs are delivered
 //! - `settings` and `admin`: calls for operators
 //! - `reads`: reads of queues and jobs
@@ -61,5 +63,7 @@ pub(crate) mod job;
 mod ordering;
 pub(crate) mod reads;
 mod receive;
+mod selector;
 mod settings;
 pub(super) mod steps;
+mod waits;

@@ -10,7 +10,7 @@ use crate::entry::rule_error::text;
 use crate::rules::queues::finish::backoff_ms;
 use crate::rules::queues::job::{group_wait_key, max_attempts};
 use crate::tables::jobs::QueueJobs;
-use crate::tables::schema::{Job, JobState, LEASED, ObjectKey, Queue, READY};
+use crate::tables::schema::{Job, JobState, LEASED, ObjectKey, PauseCause, Queue, READY};
 use crate::tables::waits::WaiterNumber;
 
 /// The spacing between a tenant's consecutive round-robin sequence numbers, at weight 1.
@@ -122,7 +122,8 @@ impl Commit<'_> {
         if self.must_wait_for_suspect(key, id, job) {
             let jitter_ms = codec::mix(codec::mix(self.m.stamp.0, id.revision), id.index.into())
                 % ISOLATION_CHECK_MS;
-            return JobState::Backoff(self.m.age().plus(ISOLATION_CHECK_MS + jitter_ms));
+            let until = self.m.age().plus(ISOLATION_CHECK_MS + jitter_ms);
+            return JobState::Paused { cause: PauseCause::Backoff, until };
         }
         JobState::Ready {
             sequence: self.sequence_for_job(key, job, placement),

@@ -3,22 +3,25 @@
 use tenure_wire::tenure::v1;
 
 use crate::entry::command::JobId;
-use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text, text_or_bytes};
-use crate::rules::access::checks::{Caller, CheckPermissions, NameSet};
+use crate::entry::rule_error::{RuleError, ensure, text, text_or_bytes};
+use crate::rules::access::checks::CheckPermissions as _;
 use crate::rules::pages::{page, page_limit};
-use crate::rules::queues::job::{
-    PAYLOAD_START_BYTES, after_job, check_queue_name, job_id, state_index,
-};
+use crate::rules::queues::job::{PAYLOAD_START_BYTES, after_job, check_queue_name, state_index};
+use crate::rules::queues::selector::JobSelector;
 use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
-use crate::tables::permissions::Verb;
-use crate::tables::schema::{DueTime, JOB_STATES, Job, JobState, Kind, ObjectKey, Queue, READY};
+use crate::tables::schema::{
+    BACKOFF, CANCELLED, DEAD, DONE, DueTime, HELD, JOB_STATES, Job, JobState, LEASED,
+    NEEDS_DECISION, ObjectKey, Queue, READY, SCHEDULED, SLEEPING, SNOOZED, WAITING,
+};
 use crate::types::{Age, NamespaceId};
 
 /// The maximum number of tenants listed in the reply for one queue.
 const TENANTS_MAX: usize = 100;
 /// The maximum size of a job payload that is included in listings.
 const LISTED_PAYLOAD_MAX: usize = 1_024;
+/// How long a read may wait for the end of its job.
+const WAIT_MAX_MS: u64 = 60_000;
 
 impl Read for v1::QueueGetRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::QueueGetReply, RuleError> {
@@ -38,43 +41,30 @@ impl Read for v1::QueueListRequest {
     }
 }
 
-impl CheckPermissions for v1::JobGetRequest {
-    fn check_permissions(&self, caller: &Caller<'_>) -> Result<(), RuleError> {
-        match JobId::parse(&self.id) {
-            Some(id) => caller.job(Verb::Read, id),
-            None if self.key.is_empty() => caller.logged_in(),
-            None => caller.may(Kind::Queues, Verb::Read, NameSet::One(self.queue.as_bytes())),
-        }
+impl Read for v1::JobGetRequest {
+    fn read(&self, view: &QueryContext<'_>) -> Result<v1::JobGetReply, RuleError> {
+        let (id, job) = view.requested_job(self)?;
+
+        let message = job_message(view, id, usize::MAX, usize::MAX).map(|message| v1::Job {
+            steps: view.machine.step_messages(&id.key(view.namespace), view.now()),
+            waits: job.wait_messages(view),
+            ..message
+        });
+        Ok(v1::JobGetReply { job: message, ..Default::default() })
     }
 }
 
-impl Read for v1::JobGetRequest {
-    /// Finds a job by its id, or by its queue and idempotency key.
-    fn read(&self, view: &QueryContext<'_>) -> Result<v1::JobGetReply, RuleError> {
-        let (id, final_state) = if self.key.is_empty() && self.queue.is_empty() {
-            (job_id("id", &self.id)?, None)
-        } else {
-            ensure(
-                self.id.is_empty() && !self.key.is_empty(),
-                "key",
-                "specify either `id`, or `queue` and `key`",
-            )?;
-            check_queue_name("queue", &self.queue)?;
-            view.job_with_key(&self.queue, &self.key)?
-        };
+impl QueryContext<'_> {
+    fn requested_job(&self, request: &v1::JobGetRequest) -> Result<(JobId, &Job), RuleError> {
+        ensure(request.wait_ms <= WAIT_MAX_MS, "wait_ms", "a read can wait at most 60 seconds")?;
+        self.selected_job(JobSelector::try_from(request)?)
+    }
 
-        let Some(mut job) = job_message(view, id, usize::MAX, usize::MAX) else {
-            // A key is remembered for longer than its job, and knows how that has ended.
-            let Some(state) = final_state.map(|index| JOB_STATES[index as usize]) else {
-                return Err(RuleError::not_found("job", &self.id));
-            };
-            let reason = format!("job {id} is {state}, but its details are no longer kept");
-            let refusal = RuleError::new(RuleErrorCode::ResultNotRetained, reason);
-            return Err(refusal.fact("job", id).fact("state", state));
-        };
-
-        job.steps = view.machine.step_messages(&id.key(view.namespace), view.now());
-        Ok(v1::JobGetReply { job: Some(job), ..Default::default() })
+    /// The job that a read has to wait for. `None` if it has ended, or if the read will be refused.
+    pub fn unfinished_job(&self, request: &v1::JobGetRequest) -> Option<JobId> {
+        request.check_permissions(&self.caller()).ok()?;
+        let (id, job) = self.requested_job(request).ok()?;
+        job.state.finished().is_none().then_some(id)
     }
 }
 
@@ -113,22 +103,25 @@ fn queue_message(
     let key = ObjectKey::of::<Queue>(view.namespace, name.as_bytes());
 
     let queued = machine.objects.indexes.jobs.of_queue(queue.number);
-    let [scheduled, backoff, held, ready, leased, done, dead, cancelled] =
-        queued.map_or([0; 8], |queued| queued.counts);
+    let counts = queued.map(|queued| queued.counts).unwrap_or_default();
     let oldest = queued.and_then(|queued| queued.ready_since());
     let tenants = queued.map(|queued| queued.tenants(tenants_max)).unwrap_or_default().into_iter();
 
     v1::Queue {
         name,
         settings: Some(queue.settings.clone()),
-        scheduled,
-        backoff,
-        held,
-        ready,
-        leased,
-        done,
-        dead,
-        cancelled,
+        scheduled: counts[SCHEDULED],
+        backoff: counts[BACKOFF],
+        snoozed: counts[SNOOZED],
+        sleeping: counts[SLEEPING],
+        waiting: counts[WAITING],
+        needs_decision: counts[NEEDS_DECISION],
+        held: counts[HELD],
+        ready: counts[READY],
+        leased: counts[LEASED],
+        done: counts[DONE],
+        dead: counts[DEAD],
+        cancelled: counts[CANCELLED],
         failing: queued.map_or(0, |queued| queued.failing()),
         receivers: machine.receivers(&key),
         oldest_ready_ms: oldest.map_or(0, |since| machine.ms_since(since) + view.idle_ms),
@@ -185,6 +178,8 @@ pub(in crate::rules) fn job_message(
         since_ms: now.saturating_sub(job.since().0),
         returned: u32::from(job.release_count),
         attempts: past.collect(),
+        waiting_for: waiting_for(view, id, job),
+        unread: job.unread_names(),
         ..Default::default()
     };
 
@@ -200,6 +195,15 @@ pub(in crate::rules) fn job_message(
     add_payload(&mut message, job, payload_max);
     add_state_details(&mut message, job, view);
     Some(message)
+}
+
+/// The names of the sleeps, waits or unknown steps that hold a job up.
+fn waiting_for(view: &QueryContext<'_>, id: JobId, job: &Job) -> Vec<String> {
+    match job.state.index() {
+        SLEEPING | WAITING => job.awaited().map(|(wait, _)| wait.name.to_string()).collect(),
+        NEEDS_DECISION => view.machine.unknown_steps(&id.key(view.namespace), job),
+        _ => Vec::new(),
+    }
 }
 
 /// Adds the payload, or only its start if it is too large or is no longer stored in full.
@@ -227,8 +231,8 @@ fn add_state_details(message: &mut v1::Job, job: &Job, view: &QueryContext<'_>) 
         JobState::Scheduled(DueTime::At(moment)) => {
             message.remaining_ms = moment.0.saturating_sub(view.wall.0);
         }
-        JobState::Scheduled(DueTime::After(age)) | JobState::Backoff(age) => {
-            message.remaining_ms = age.0.saturating_sub(view.machine.age().0);
+        JobState::Scheduled(DueTime::After(age)) | JobState::Paused { until: age, .. } => {
+            message.remaining_ms = age.0.saturating_sub(view.machine.age().plus(view.idle_ms).0);
         }
 
         JobState::Leased(lease) => {
@@ -267,7 +271,7 @@ fn payload_start(payload: &[u8], whole_len: usize) -> String {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct JobCounts {
     /// The job count for each state, indexed like `JOB_STATES`.
-    pub states: [u64; 8],
+    pub states: [u64; JOB_STATES.len()],
     /// The number of unfinished jobs that keep failing.
     pub failing: u64,
     oldest_ready_ms: u64,

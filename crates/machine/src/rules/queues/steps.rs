@@ -23,19 +23,26 @@ use crate::rules::queues::finish::fenced;
 use crate::state::Machine;
 use crate::tables::schema::{
     AttemptPhase, DoneRecord, IdempotencyRecord, Job, JobState, JobSteps, ObjectKey, OpenRecord,
-    RecordState, RecordTombstone, STEP_SCOPE_PREFIX, StepSummary,
+    RecordState, RecordTombstone, STEP_SCOPE_PREFIX, StepOwner, StepSummary,
 };
 use crate::types::{LogTime, Revision};
 
 /// The retention of a step that belongs to a job: the longest that a record can have.
 const KEPT_WITH_JOB_MS: u64 = *RETENTION_MS.end();
-const STEPS_MAX: usize = 100;
+/// The note of a step's record, up to the id of its job.
+const NOTE_START: &str = "a step of job ";
+/// The limit for a job's steps, waits and sleeps together.
+const NAMES_MAX: usize = 100;
 const NAME_BYTES_MAX: usize = 128;
 /// Marks a step that was decided without a value.
 const NO_VALUE_HEADER: &str = "Tenure-Value";
 
 pub(in crate::rules) fn step_name(key: &str) -> &str {
     key.rsplit_once('@').map_or("", |(name, _)| name)
+}
+
+pub(super) fn is_step_name(name: &str) -> bool {
+    (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(',')
 }
 
 /// Keeps other work out of the scopes of steps, whose permissions and storage differ.
@@ -51,8 +58,7 @@ pub(in crate::rules) fn check_step(begin: &Begin) -> Result<(), RuleError> {
     if begin.job_id.is_empty() {
         return check_ordinary_scope(&begin.scope);
     }
-    let name = step_name(&begin.key);
-    let is_name = (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(',');
+    let is_name = is_step_name(step_name(&begin.key));
     ensure(is_name, "key", "the name of a step must have 1 to 128 bytes, and no comma")?;
     // Its delivery could end during the wait.
     ensure(begin.wait_ms == 0, "wait_ms", "a step cannot wait: release its job instead")?;
@@ -93,17 +99,18 @@ impl Job {
         }
     }
 
-    fn has_step(&self, name: &str) -> bool {
+    pub(super) fn has_step(&self, name: &str) -> bool {
         self.steps().is_some_and(|steps| steps.names.iter().any(|known| **known == *name))
     }
 
-    fn check_step_limit(&self, id: JobId) -> Result<(), RuleError> {
-        if self.step_count() < STEPS_MAX {
+    pub(super) fn check_name_limit(&self, field: &str, id: JobId) -> Result<(), RuleError> {
+        if self.step_count() + self.waits().len() < NAMES_MAX {
             return Ok(());
         }
-        let reason =
-            format!("job {id} already has {STEPS_MAX} steps: enqueue further work as jobs");
-        Err(RuleError::invalid("key", reason).fact("limit", STEPS_MAX))
+        let reason = format!(
+            "job {id} already has {NAMES_MAX} steps and waits: enqueue further work as jobs"
+        );
+        Err(RuleError::invalid(field, reason).fact("limit", NAMES_MAX))
     }
 
     fn add_step(&mut self, scope: &str, name: &str) {
@@ -136,6 +143,19 @@ impl Machine {
     ) -> Vec<(RecordName, &IdempotencyRecord)> {
         let keys = self.step_keys(job_key, job);
         keys.into_iter().filter_map(|(name, key)| Some((name, self.objects.get(&key)?))).collect()
+    }
+
+    /// The names of the steps that need a decision, or will if their worker has died.
+    pub(super) fn unknown_steps(&self, job_key: &ObjectKey, job: &Job) -> Vec<String> {
+        let is_unknown = |open: &OpenRecord| {
+            matches!(
+                (open.phase, open.on_unknown),
+                (AttemptPhase::NeedsReconcile, _) | (AttemptPhase::Running, OnUnknown::Ask)
+            )
+        };
+        let records = self.step_records(job_key, job);
+        let unknown = records.iter().filter(|(_, record)| open(record).is_some_and(is_unknown));
+        unknown.map(|(name, _)| step_name(&name.key).to_owned()).collect()
     }
 
     pub(super) fn step_summaries(&self, job_key: &ObjectKey, job: &Job) -> Vec<StepSummary> {
@@ -186,6 +206,27 @@ impl Machine {
     }
 }
 
+impl IdempotencyRecord {
+    /// How an error names this record. People know a step by its name and its job, not by its key.
+    pub(in crate::rules) fn title(&self, key: &str) -> String {
+        match self.note.strip_prefix(NOTE_START) {
+            Some(id) => format!("step `{}` of job {id}", step_name(key)),
+            None => format!("`{key}`"),
+        }
+    }
+
+    /// `None` unless this record is an unfinished step.
+    pub(in crate::rules) fn step_message(&self, scope: &str, key: &str) -> Option<v1::StepOfJob> {
+        let job = open(self)?.job.as_ref()?;
+        Some(v1::StepOfJob {
+            name: step_name(key).to_owned(),
+            queue: scope.strip_prefix(STEP_SCOPE_PREFIX)?.to_owned(),
+            job_id: job.id.to_string(),
+            job_key: job.key.to_string(),
+        })
+    }
+}
+
 impl StepSummary {
     fn of(name: &RecordName, record: &IdempotencyRecord, now: LogTime) -> Self {
         Self {
@@ -229,7 +270,7 @@ impl Commit<'_> {
         let name = step_name(&begin.key);
 
         if !job.has_step(name) {
-            job.check_step_limit(id)?;
+            job.check_name_limit("key", id)?;
 
             // An earlier job with the same key may have left this step behind. It must end first,
             // but its result is not this job's.
@@ -248,7 +289,7 @@ impl Commit<'_> {
 
         // The job deletes its steps when it ends, so they must not expire before that.
         Ok(Begin {
-            note: format!("a step of job {id}"),
+            note: format!("{NOTE_START}{id}"),
             retention_ms: Some(KEPT_WITH_JOB_MS),
             key_retention_ms: 0,
             ..begin.clone()
@@ -267,16 +308,27 @@ impl Commit<'_> {
             return Err(fenced(&receipt, None, self.m));
         }
 
-        let (job, lease) = self.leased_job(&receipt)?;
-        if lease.cancel {
-            let reason = format!("job {id} is cancelled, and begins no step");
-            return Err(RuleError::new(RuleErrorCode::Cancelled, reason));
-        }
-
+        let job = self.continuing_job(&receipt)?;
         let expected_key = format!("{}@{}", step_name(&begin.key), job.effect_key(id, self.m));
         let reason = "the key of a step must be its name, `@`, and the effect key of its job";
         ensure(begin.key == expected_key, "key", reason)?;
         Ok((id, job.clone()))
+    }
+
+    /// The job of a valid receipt, unless it is cancelled and so must not go any further.
+    pub(super) fn continuing_job(&self, receipt: &Receipt) -> Result<&Job, RuleError> {
+        let (job, lease) = self.leased_job(receipt)?;
+        if lease.cancel {
+            let reason = format!("job {} is cancelled, and begins no step", receipt.id);
+            return Err(RuleError::new(RuleErrorCode::Cancelled, reason));
+        }
+        Ok(job)
+    }
+
+    pub(in crate::rules) fn step_owner(&self, id: JobId) -> StepOwner {
+        let job = self.object::<Job>(&id.key(self.txn.namespace));
+        let key = job.and_then(Job::idempotency_key).map_or("", |key| key.text());
+        StepOwner { id, key: key.into() }
     }
 
     /// The record of a step that has outlived its job, and so has an ordinary retention.
@@ -287,14 +339,7 @@ impl Commit<'_> {
     /// Whether a step needs a decision, or will if its worker has died.
     pub(super) fn has_unknown_step(&self, job_key: &ObjectKey, job: &Job) -> bool {
         self.meter.charge_reads(job.step_count() as _);
-        self.m.step_records(job_key, job).into_iter().filter_map(|(.., record)| open(record)).any(
-            |open| {
-                matches!(
-                    (open.phase, open.on_unknown),
-                    (AttemptPhase::NeedsReconcile, _) | (AttemptPhase::Running, OnUnknown::Ask)
-                )
-            },
-        )
+        !self.m.unknown_steps(job_key, job).is_empty()
     }
 
     /// Lets the end of a step cut short the pause that follows the current delivery.
@@ -312,17 +357,19 @@ impl Commit<'_> {
     /// Ends the pause of the job that waits for this unfinished record, if any. A step that runs
     /// beside another must not end that one's snooze or backoff.
     pub(in crate::rules) fn wake_job_of_step(&mut self, key: &ObjectKey) {
-        let Some(OpenRecord { job: Some(id), phase, .. }) = self.object(key).and_then(open) else {
+        let Some(OpenRecord { job: Some(owner), phase, .. }) = self.object(key).and_then(open)
+        else {
             return;
         };
-        let job_key = id.key(key.namespace());
-        let Some(job @ Job { state: JobState::Backoff(_), .. }) = self.object(&job_key) else {
+        let job_key = owner.id.key(key.namespace());
+        let Some(job @ Job { state: JobState::Paused { cause, .. }, .. }) = self.object(&job_key)
+        else {
             return;
         };
 
         let awaits_step = job.steps().is_some_and(|steps| steps.awaited_by == job.token);
         if awaits_step || *phase == AttemptPhase::NeedsReconcile {
-            let due_now = JobState::Backoff(self.m.age());
+            let due_now = JobState::Paused { cause: *cause, until: self.m.age() };
             self.put_object(&job_key, Job { state: due_now, ..job.clone() });
         }
     }

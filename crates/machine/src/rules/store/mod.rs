@@ -151,6 +151,11 @@ fn collect_names(op: &Op, names: &mut Vec<Vec<u8>>) {
                 let keys = jobs.iter().filter_map(|job| WorkKey::in_queue(queue, &job.key));
                 names.extend(keys.map(name_of));
             }
+            Call::JobCancel(v1::JobCancelRequest { queue, key, .. })
+            | Call::JobRunNow(v1::JobRunNowRequest { queue, key, .. })
+            | Call::JobSend(v1::JobSendRequest { queue, key, .. }) => {
+                names.extend(WorkKey::in_queue(queue, key).map(name_of));
+            }
             Call::Reserve(v1::ReserveRequest { pool, key, .. })
             | Call::PoolReturn(v1::PoolReturnRequest { name: pool, key, .. }) => {
                 names.extend(WorkKey::in_pool(pool, key).map(name_of));

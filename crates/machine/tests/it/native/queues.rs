@@ -317,7 +317,17 @@ pub(super) fn show(
     Some(match query.run(&context) {
         Err(_) => format!("no {topic} {}", rest[0]),
         Ok(QueryReply::QueueGet(v1::QueueGetReply { queue: Some(queue), .. })) => {
-            let counts = [queue.scheduled, queue.backoff, queue.held, queue.ready, queue.leased];
+            let counts = [
+                queue.scheduled,
+                queue.backoff,
+                queue.snoozed,
+                queue.sleeping,
+                queue.waiting,
+                queue.needs_decision,
+                queue.held,
+                queue.ready,
+                queue.leased,
+            ];
             let counts = counts.into_iter().chain([queue.done, queue.dead, queue.cancelled]);
             let counts = JOB_STATES.iter().zip(counts).filter(|(_, count)| *count > 0);
             let counts: String = counts.map(|(state, count)| format!(" {state}={count}")).collect();

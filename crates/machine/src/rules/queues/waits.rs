@@ -1,0 +1,316 @@
+//! Waits: steps of a job that are completed from outside, by a value or by a deadline.
+//!
+//! A wait has two halves, which may come in either order. The handler starts its *timer*, and a
+//! sender supplies its *value*. A value that arrives before the deadline wins, and a later one is
+//! refused, so every attempt of the job gets the same outcome. A sleep is a wait that ignores
+//! values.
+//!
+//! A worker whose wait is pending *suspends* the job: it releases it until one of its pending waits
+//! ends. The release looks at the waits again, so a value that arrives just before it is not missed.
+//!
+//! Waits have no worker and no unknown outcome, so they are stored in the job, and not as
+//! idempotency records. When the job ends, a value that was read shrinks to its start and its
+//! digest, which still identifies a repeat. An unread value stays whole, for a person to see.
+
+use std::sync::Arc;
+
+use tenure_wire::tenure::v1;
+
+use crate::commit::Commit;
+use crate::entry::command::{JobId, Receipt};
+use crate::entry::reply::Rejection;
+use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure};
+use crate::rules::calls::Rule;
+use crate::rules::queues::job::{DELAY_MAX_MS, PAYLOAD_START_BYTES};
+use crate::rules::queues::selector::JobSelector;
+use crate::rules::queues::steps::is_step_name;
+use crate::rules::reads::QueryContext;
+use crate::tables::record_index::short_hash;
+use crate::tables::schema::{Job, JobState, JobWait, PauseCause, SentValue, WaitTimer};
+use crate::types::{Age, LogTime, Revision};
+
+const VALUE_BYTES_MAX: usize = 256 << 10;
+/// The limit for all values of one job, which are stored and read together.
+const JOB_VALUE_BYTES_MAX: usize = 1 << 20;
+
+fn check_name(name: &str) -> Result<(), RuleError> {
+    ensure(is_step_name(name), "name", "the name of a wait must have 1 to 128 bytes, and no comma")
+}
+
+// ---- The handler's half ----
+
+impl Rule for v1::JobWaitRequest {
+    fn check(&self) -> Result<(), RuleError> {
+        check_name(&self.name)?;
+        ensure(self.timeout_ms <= DELAY_MAX_MS, "timeout_ms", "a job can wait at most 366 days")?;
+        Receipt::new("id", &self.id, self.token).map(drop)
+    }
+
+    fn run(&self, commit: &mut Commit<'_>) -> Result<v1::JobWaitReply, Rejection> {
+        let receipt = Receipt::new("id", &self.id, self.token)?;
+        let mut job = commit.continuing_job(&receipt)?.clone();
+        let now = commit.m.age();
+
+        // Only the first call starts the timer, so a replay does not extend it.
+        let wait = job.find_or_add_wait(receipt.id, &self.name)?;
+        let timer = wait.timer.get_or_insert(WaitTimer {
+            began: commit.m.stamp,
+            deadline: now.plus(self.timeout_ms),
+            is_sleep: self.sleep,
+            has_fired: false,
+            pending_for: Revision(0),
+        });
+
+        let mut reply = v1::JobWaitReply::default();
+        match &mut wait.value {
+            Some(value) if !timer.is_sleep => {
+                value.is_read = true;
+                reply.state = "received".into();
+                reply.value = value.text.to_string();
+                reply.end_order = value.arrived_age.0;
+            }
+            _ if timer.is_over(now) => {
+                timer.has_fired = true;
+                reply.state = timer.final_state().into();
+                reply.end_order = timer.deadline.0;
+            }
+            _ => {
+                timer.pending_for = receipt.token;
+                reply.state = "pending".into();
+            }
+        }
+
+        commit.put_object(&receipt.id.key(commit.txn.namespace), job);
+        Ok(reply)
+    }
+}
+
+// ---- The sender's half ----
+
+impl Rule for v1::JobSendRequest {
+    fn check(&self) -> Result<(), RuleError> {
+        JobSelector::try_from(self)?;
+        check_name(&self.name)?;
+
+        let len = self.value.len();
+        if len > VALUE_BYTES_MAX {
+            let reason =
+                format!("a value can have at most {VALUE_BYTES_MAX} bytes, but this one has {len}");
+            let refusal = RuleError::new(RuleErrorCode::TooLarge, reason);
+            return Err(refusal.fact("limit", VALUE_BYTES_MAX));
+        }
+
+        let reason = "an empty value or `null` would look like a timeout: send `true` instead";
+        ensure(!matches!(self.value.trim(), "" | "null"), "value", reason)
+    }
+
+    fn run(&self, commit: &mut Commit<'_>) -> Result<v1::JobSendReply, Rejection> {
+        let (id, mut job) = commit.selected_job(self.try_into()?)?;
+        let reply = |outcome: &str, state: &str| v1::JobSendReply {
+            outcome: outcome.into(),
+            state: state.into(),
+            ..Default::default()
+        };
+
+        let value = SentValue {
+            text: self.value.as_str().into(),
+            size: self.value.len() as u32,
+            digest: short_hash(self.value.as_bytes()),
+            arrived: commit.m.stamp,
+            arrived_age: commit.m.age(),
+            is_read: false,
+        };
+        if let Some(outcome) = job.reason_to_drop(&self.name, &value) {
+            return Ok(reply(outcome, job.state.name()));
+        }
+
+        job.check_value_limit(id, &value)?;
+        job.find_or_add_wait(id, &self.name)?.value = Some(value);
+
+        if job.is_suspended_for(&self.name) {
+            return Ok(reply("stored", commit.end_pause(id, job)));
+        }
+        let state = job.state.name();
+        commit.put_object(&id.key(commit.txn.namespace), job);
+        Ok(reply("stored", state))
+    }
+}
+
+impl Job {
+    /// Why a value is not stored, as its sender learns it. `None` if it is welcome.
+    fn reason_to_drop(&self, name: &str, value: &SentValue) -> Option<&'static str> {
+        let wait = self.waits().iter().find(|wait| *wait.name == *name);
+        if let Some(first) = wait.and_then(|wait| wait.value.as_ref()) {
+            return Some(if first.digest == value.digest { "repeat" } else { "conflict" });
+        }
+
+        // A dead job can be retried, so it still accepts values.
+        if matches!(self.state, JobState::Done(_) | JobState::Cancelled(_)) {
+            return Some("too-late");
+        }
+
+        match wait.and_then(|wait| wait.timer.as_ref()) {
+            Some(timer) if timer.is_sleep => Some("conflict"),
+            Some(timer) if timer.is_over(value.arrived_age) => Some("too-late"),
+            None if self.has_step(name) => Some("conflict"),
+            _ => None,
+        }
+    }
+
+    fn check_value_limit(&self, id: JobId, value: &SentValue) -> Result<(), RuleError> {
+        if self.value_bytes() + value.text.len() <= JOB_VALUE_BYTES_MAX {
+            return Ok(());
+        }
+        let reason = format!(
+            "the values of job {id} can have at most {JOB_VALUE_BYTES_MAX} bytes together: send \
+             only the fields that its handler needs"
+        );
+        Err(RuleError::new(RuleErrorCode::TooLarge, reason).fact("limit", JOB_VALUE_BYTES_MAX))
+    }
+
+    fn find_or_add_wait(&mut self, id: JobId, name: &str) -> Result<&mut JobWait, RuleError> {
+        if let Some(position) = self.waits().iter().position(|wait| *wait.name == *name) {
+            return Ok(&mut self.waits_mut()[position]);
+        }
+        self.check_name_limit("name", id)?;
+
+        // Most jobs have one or two waits, and keep them for days, so allocate no spare capacity.
+        let waits = &mut Arc::make_mut(self.options.get_or_insert_default()).waits;
+        waits.reserve_exact(1);
+        waits.push(JobWait { name: name.into(), timer: None, value: None });
+        Ok(waits.last_mut().expect("it was just added"))
+    }
+}
+
+// ---- Suspension ----
+
+/// The pause of a job that its worker suspends.
+pub(super) struct Suspension {
+    pub(super) cause: PauseCause,
+    pub(super) delay_ms: u64,
+}
+
+impl Job {
+    /// The waits that were pending for the newest delivery. An older release of the handler may have
+    /// begun others, which hold nothing up.
+    pub(super) fn awaited(&self) -> impl Iterator<Item = (&JobWait, &WaitTimer)> {
+        let begun = self.waits().iter().filter_map(|wait| Some((wait, wait.timer.as_ref()?)));
+        begun.filter(|(_, timer)| timer.pending_for == self.token)
+    }
+
+    pub(super) fn is_suspended_for(&self, name: &str) -> bool {
+        self.state.is_suspended() && self.awaited().any(|(wait, _)| *wait.name == *name)
+    }
+
+    /// The pause until the first awaited wait ends. `None` if the delivery has met no pending wait.
+    pub(super) fn suspension(&self, now: Age) -> Option<Suspension> {
+        let delays = self.awaited().map(|(wait, timer)| {
+            let has_value = wait.value.is_some() && !timer.is_sleep;
+            if has_value { 0 } else { timer.remaining_ms(now) }
+        });
+        let delay_ms = delays.min()?;
+
+        let only_sleeps = self.awaited().all(|(_, timer)| timer.is_sleep);
+        let cause = if only_sleeps { PauseCause::Sleep } else { PauseCause::Wait };
+        Some(Suspension { cause, delay_ms })
+    }
+
+    /// Lets the time of the awaited waits run out now: the one with this name, or else all.
+    pub(super) fn fire_timers(&mut self, name: Option<&str>, now: Age) {
+        let token = self.token;
+        for wait in self.waits_mut() {
+            let Some(timer) = &mut wait.timer else { continue };
+            if timer.pending_for == token && name.is_none_or(|name| *wait.name == *name) {
+                timer.deadline = timer.deadline.min(now);
+                timer.has_fired = true;
+            }
+        }
+    }
+
+    /// Reduces the waits of a job that will never run again to what senders and people still need.
+    pub(super) fn close_waits(&mut self, now: Age) {
+        for wait in self.waits_mut() {
+            if let Some(timer) = &mut wait.timer {
+                timer.has_fired = timer.is_over(now);
+            }
+            if let Some(value) = &mut wait.value {
+                value.text = value.shown_text().into();
+            }
+        }
+    }
+}
+
+impl WaitTimer {
+    fn remaining_ms(&self, now: Age) -> u64 {
+        if self.has_fired { 0 } else { self.deadline.0.saturating_sub(now.0) }
+    }
+
+    fn is_over(&self, now: Age) -> bool {
+        self.remaining_ms(now) == 0
+    }
+
+    fn final_state(&self) -> &'static str {
+        if self.is_sleep { "elapsed" } else { "timed-out" }
+    }
+}
+
+// ---- Reads ----
+
+impl SentValue {
+    fn shown_text(&self) -> &str {
+        if !self.is_read {
+            return &self.text;
+        }
+        &self.text[..self.text.floor_char_boundary(PAYLOAD_START_BYTES)]
+    }
+}
+
+impl Job {
+    pub(super) fn unread_names(&self) -> Vec<String> {
+        let is_unread = |wait: &&JobWait| wait.value.as_ref().is_some_and(|value| !value.is_read);
+        self.waits().iter().filter(is_unread).map(|wait| wait.name.to_string()).collect()
+    }
+
+    pub(super) fn wait_messages(&self, view: &QueryContext<'_>) -> Vec<v1::JobWait> {
+        self.waits().iter().map(|wait| self.wait_message(wait, view)).collect()
+    }
+
+    /// A wait as the API shows it. Its state comes from its value if it has one, and otherwise from
+    /// its timer.
+    fn wait_message(&self, wait: &JobWait, view: &QueryContext<'_>) -> v1::JobWait {
+        let now = view.machine.age().plus(view.idle_ms);
+        let ms_since = |time: LogTime| view.now().0.saturating_sub(time.0);
+        let mut message = v1::JobWait { name: wait.name.to_string(), ..Default::default() };
+
+        if let Some(timer) = &wait.timer {
+            message.sleep = timer.is_sleep;
+            message.began_ms = Some(ms_since(timer.began));
+            match &self.state {
+                JobState::Done(end) | JobState::Cancelled(end) if !timer.has_fired => {
+                    message.state = "cancelled".into();
+                    message.ended_ms = Some(ms_since(end.at));
+                }
+                _ if timer.is_over(now) => {
+                    // Only the deadline counts the time in which the cluster was down, so it could
+                    // appear to come before the begin.
+                    let since_deadline = now.0.saturating_sub(timer.deadline.0);
+                    message.state = timer.final_state().into();
+                    message.ended_ms = Some(since_deadline.min(ms_since(timer.began)));
+                }
+                _ => {
+                    message.state = "pending".into();
+                    message.remaining_ms = timer.remaining_ms(now);
+                }
+            }
+        }
+
+        if let Some(value) = &wait.value {
+            message.state = if value.is_read { "received" } else { "unread" }.into();
+            message.ended_ms = Some(ms_since(value.arrived));
+            message.remaining_ms = 0;
+            message.value = value.shown_text().into();
+            message.value_size = value.size.into();
+        }
+        message
+    }
+}

@@ -1,0 +1,271 @@
+//! Waits and sleeps of jobs, and the calls that end a job's pause.
+
+use tenure_machine::*;
+
+use crate::job_steps::{DAY_MS, call, granted, read, receive, started};
+use crate::work::{Log, m};
+
+fn try_wait(log: &mut Log, request: v1::JobWaitRequest) -> Result<String, String> {
+    match call(log, request)? {
+        CallReply::JobWait(reply) if reply.state == "received" => Ok(reply.value),
+        CallReply::JobWait(reply) => Ok(reply.state),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn for_a_day(job: &v1::DeliveredJob, name: &str) -> v1::JobWaitRequest {
+    m!(JobWaitRequest, id: &job.id, token: job.token, name: name, timeout_ms: DAY_MS)
+}
+
+/// Returns the value, or else the state of the wait.
+fn wait(log: &mut Log, job: &v1::DeliveredJob, name: &str) -> String {
+    try_wait(log, for_a_day(job, name)).unwrap()
+}
+
+fn sleep(log: &mut Log, job: &v1::DeliveredJob, name: &str) -> String {
+    try_wait(log, v1::JobWaitRequest { sleep: true, ..for_a_day(job, name) }).unwrap()
+}
+
+fn suspend(log: &mut Log, job: &v1::DeliveredJob) {
+    log.run(m!(JobReleaseRequest, id: &job.id, token: job.token, suspend: true));
+}
+
+fn ack(log: &mut Log, job: &v1::DeliveredJob) {
+    log.run(m!(AckRequest, receipts: [m!(JobReceipt, id: &job.id, token: job.token)]));
+}
+
+/// Returns the outcome, or the error.
+fn send(log: &mut Log, name: &str, value: &str) -> String {
+    match call(log, m!(JobSendRequest, queue: "q", key: "k", name: name, value: value)) {
+        Ok(CallReply::JobSend(reply)) => reply.outcome,
+        other => format!("{other:?}"),
+    }
+}
+
+fn state(log: &Log) -> String {
+    read(log).unwrap().state
+}
+
+fn next(log: &mut Log) -> v1::DeliveredJob {
+    receive(log, "q").remove(0)
+}
+
+/// A job with a single attempt, which waits a day for `paid`.
+fn waiting() -> Log {
+    let (mut log, job) = started(1);
+    assert_eq!(wait(&mut log, &job, "paid"), "pending");
+    suspend(&mut log, &job);
+    log.fork()
+}
+
+#[test]
+fn a_value_reaches_its_wait_whenever_it_arrives() {
+    let (mut before_wait, job) = started(1);
+    let mut before_release = before_wait.fork();
+    assert_eq!(send(&mut before_wait, "paid", "1"), "stored");
+    assert_eq!(wait(&mut before_wait, &job, "paid"), "1");
+
+    wait(&mut before_release, &job, "paid");
+    assert_eq!(send(&mut before_release, "paid", "1"), "stored");
+    suspend(&mut before_release, &job);
+
+    let mut at_last_moment = waiting();
+    at_last_moment.apply(DAY_MS - 1, vec![]);
+    assert_eq!(send(&mut at_last_moment, "paid", "1"), "stored");
+
+    for mut log in [before_release, at_last_moment] {
+        assert_eq!(state(&log), "ready");
+        log.apply(2 * DAY_MS, vec![]);
+        let job = next(&mut log);
+        assert_eq!(job.attempt, 1);
+        assert_eq!(wait(&mut log, &job, "paid"), "1");
+    }
+}
+
+#[test]
+fn a_replay_does_not_extend_a_timeout_and_a_late_value_does_not_undo_it() {
+    let (mut log, job) = started(3);
+    wait(&mut log, &job, "paid");
+    log.apply(DAY_MS / 2, vec![]);
+    let job = next(&mut log);
+    wait(&mut log, &job, "paid");
+    suspend(&mut log, &job);
+
+    log.apply(DAY_MS / 2, vec![]);
+    assert_eq!(send(&mut log, "paid", "1"), "too-late");
+    let job = next(&mut log);
+    assert_eq!(wait(&mut log, &job, "paid"), "timed-out");
+}
+
+#[test]
+fn the_sender_learns_the_outcome_for_as_long_as_the_job_is_kept() {
+    assert!(send(&mut Log::default(), "paid", "1").contains("NotFound"));
+
+    let [first, second] = ["a", "b"].map(|end| "é".repeat(500) + end);
+    let (mut log, job) = started(1);
+    send(&mut log, "paid", &first);
+    send(&mut log, "refunded", &second);
+    assert_eq!(send(&mut log, "paid", &second), "conflict");
+    assert_eq!(wait(&mut log, &job, "paid"), first);
+    ack(&mut log, &job);
+
+    assert_eq!(send(&mut log, "paid", &first), "repeat");
+    assert_eq!(send(&mut log, "paid", &second), "conflict");
+    assert_eq!(send(&mut log, "disputed", &first), "too-late");
+    let done = read(&log).unwrap();
+    assert_eq!(done.unread, ["refunded"]);
+    assert_eq!(done.waits[1].value, second);
+
+    log.apply(2 * DAY_MS, vec![]);
+    assert!(send(&mut log, "paid", &first).contains("ResultNotRetained"));
+}
+
+#[test]
+fn a_value_completes_no_step_and_no_sleep() {
+    let (mut log, job) = started(1);
+    send(&mut log, "early step", "1");
+    send(&mut log, "early sleep", "1");
+    granted(&mut log, &job, "early step");
+    granted(&mut log, &job, "step");
+    assert_eq!(sleep(&mut log, &job, "early sleep"), "pending");
+    sleep(&mut log, &job, "sleep");
+    suspend(&mut log, &job);
+
+    assert_eq!(send(&mut log, "step", "1"), "conflict");
+    assert_eq!(send(&mut log, "sleep", "1"), "conflict");
+    assert_eq!(send(&mut log, "other", "1"), "stored");
+    assert_eq!(state(&log), "sleeping");
+}
+
+#[test]
+fn a_dead_job_keeps_a_value_for_its_retry() {
+    let (mut log, job) = started(1);
+    log.run(m!(NackRequest, id: &job.id, token: job.token));
+    assert_eq!(send(&mut log, "paid", "1"), "stored");
+    assert_eq!(state(&log), "dead");
+
+    log.run(m!(RedriveRequest, queue: "q"));
+    let job = next(&mut log);
+    assert_eq!(wait(&mut log, &job, "paid"), "1");
+}
+
+#[test]
+fn each_pause_has_its_name_and_only_the_right_calls_end_it() {
+    let (mut failed, job) = started(3);
+    let [mut snoozed, mut sleeping, mut unknown] = [(); 3].map(|()| failed.fork());
+    failed.run(m!(NackRequest, id: &job.id, token: job.token, delay_ms: DAY_MS));
+    snoozed.run(m!(JobReleaseRequest, id: &job.id, token: job.token, delay_ms: DAY_MS));
+    sleep(&mut sleeping, &job, "pause");
+    suspend(&mut sleeping, &job);
+    granted(&mut unknown, &job, "mail");
+    unknown.run(m!(JobReleaseRequest, id: &job.id, token: job.token, awaits_decision: true));
+    let mut delayed = Log::default();
+    delayed.run(m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, key: "k", delay_ms: DAY_MS)]));
+
+    for (mut log, pause, waiting_for, after_retry, after_run_now) in [
+        (delayed, "scheduled", "", "scheduled", "ready"),
+        (failed, "backoff", "", "ready", "ready"),
+        (snoozed, "snoozed", "", "snoozed", "ready"),
+        (sleeping, "sleeping", "pause", "sleeping", "ready"),
+        (waiting(), "waiting", "paid", "waiting", "waiting"),
+        (unknown, "needs-decision", "mail", "needs-decision", "needs-decision"),
+    ] {
+        assert_eq!(state(&log), pause);
+        assert_eq!(read(&log).unwrap().waiting_for.concat(), waiting_for);
+
+        let mut retried = log.fork();
+        retried.run(m!(RedriveRequest, queue: "q", backoff: true));
+        retried.apply(1, vec![]);
+        assert_eq!(state(&retried), after_retry);
+
+        log.run(m!(JobRunNowRequest, queue: "q", key: "k"));
+        assert_eq!(state(&log), after_run_now);
+    }
+}
+
+#[test]
+fn a_skipped_wait_and_a_shortened_sleep_stay_over() {
+    let mut log = waiting();
+    log.run(m!(JobRunNowRequest, queue: "q", key: "k", skip_wait: "other"));
+    assert_eq!(state(&log), "waiting");
+    log.run(m!(JobRunNowRequest, queue: "q", key: "k", skip_wait: "paid"));
+
+    let job = next(&mut log);
+    sleep(&mut log, &job, "pause");
+    suspend(&mut log, &job);
+    log.run(m!(JobRunNowRequest, id: &job.id));
+
+    let job = next(&mut log);
+    assert_eq!(wait(&mut log, &job, "paid"), "timed-out");
+    assert_eq!(sleep(&mut log, &job, "pause"), "elapsed");
+    assert_eq!(sleep(&mut log, &job, "next pause"), "pending");
+}
+
+#[test]
+fn a_waiting_job_holds_up_its_group_but_not_its_queue() {
+    let mut log = Log::default();
+    log.run(m!(QueueConfigureRequest, queue: "q", settings: m!(QueueSettings, in_flight: 1u64)));
+    let first = m!(NewJob, key: "k", group: "g", ttl_ms: 1_000u64);
+    let jobs = [first, m!(NewJob, group: "g"), m!(NewJob, key: "other")];
+    log.run(m!(EnqueueRequest, queue: "q", jobs: jobs));
+    let job = next(&mut log);
+    wait(&mut log, &job, "paid");
+    suspend(&mut log, &job);
+
+    let other = next(&mut log);
+    assert_eq!(other.key(), "other");
+    ack(&mut log, &other);
+    log.apply(60_000, vec![]);
+    assert_eq!(receive(&mut log, "q"), []);
+
+    send(&mut log, "paid", "1");
+    assert_eq!(next(&mut log).key(), "k");
+}
+
+#[test]
+fn a_job_that_has_got_past_its_failures_waits_without_an_alarm_or_timestamps() {
+    let (mut log, mut job) = started(20);
+    for _ in 0..5 {
+        log.run(m!(NackRequest, id: &job.id, token: job.token, delay_ms: 0u64));
+        job = next(&mut log);
+    }
+    assert_eq!(log.machine.job_counts().failing, 1);
+
+    wait(&mut log, &job, "paid");
+    suspend(&mut log, &job);
+    assert_eq!(log.machine.job_counts().failing, 0);
+    assert_eq!(log.machine.next_log_deadline(), None);
+}
+
+#[test]
+fn a_stale_or_cancelled_delivery_begins_no_wait() {
+    let (mut log, job) = started(3);
+    let mut expired = log.fork();
+    expired.apply(60_000, vec![]);
+    assert!(try_wait(&mut expired, for_a_day(&job, "paid")).unwrap_err().contains("Fenced"));
+
+    wait(&mut log, &job, "paid");
+    log.run(m!(JobCancelRequest, queue: "q", key: "k"));
+    assert!(try_wait(&mut log, for_a_day(&job, "other")).unwrap_err().contains("Cancelled"));
+    suspend(&mut log, &job);
+    assert_eq!(state(&log), "cancelled");
+    assert_eq!(read(&log).unwrap().waits[0].state, "cancelled");
+}
+
+#[test]
+fn the_values_of_a_job_are_limited_in_size_and_number() {
+    let (mut log, job) = started(1);
+    let mut many = log.fork();
+    assert!(send(&mut log, "paid", "null").contains("timeout"));
+    for name in ["a", "b", "c", "d"] {
+        assert_eq!(send(&mut log, name, &"x".repeat(256 << 10)), "stored");
+    }
+    assert!(send(&mut log, "e", "1").contains("TooLarge"));
+
+    granted(&mut many, &job, "charge");
+    for number in 1..100 {
+        assert_eq!(send(&mut many, &number.to_string(), "1"), "stored");
+    }
+    assert!(send(&mut many, "100", "1").contains("already has 100"));
+    assert_eq!(wait(&mut many, &job, "99"), "1");
+}
