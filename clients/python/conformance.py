@@ -179,6 +179,15 @@ def enqueue(a: Args) -> Any:
         context.detach(token)
 
 
+def job_handle(a: Args) -> tenure.JobHandle:
+    return client.job(a.get("id"), queue=a.get("queue"), key=a.get("key"))
+
+
+def job_status(a: Args) -> Any:
+    status = asdict(job_handle(a).status())
+    return {name: status[name] for name in ("id", "state", "progress", "waiting_for", "unread")}
+
+
 class Step:
     """One entry in the `steps` of `work`."""
 
@@ -218,7 +227,18 @@ class Step:
                 self.client.put("compensated", "yes")
             return "caught"
 
+    def wait(self, attempt: object = None) -> Any:
+        return wait_value(self.a, begin_wait(self.job, self.a))
+
     def run(self) -> Any:
+        if is_wait(self.a):
+            self.begun.set()
+            if self.a.get("inside") == "step":
+                return self.job.step("outer", self.wait, ttl=600)
+            if self.a.get("inside") == "once":
+                return self.client.once("outer", self.wait, ttl=600).result
+            return self.wait()
+
         value = self.job.step(self.a["name"], self.work, **step_options(self.a))
         bool(value)  # A placeholder raises here.
         return value
@@ -274,7 +294,18 @@ class AsyncStep:
                 await self.client.put("compensated", "yes")
             return "caught"
 
+    async def wait(self, attempt: object = None) -> Any:
+        return wait_value(self.a, await begin_wait(self.job, self.a))
+
     async def run(self) -> Any:
+        if is_wait(self.a):
+            self.begun.set()
+            if self.a.get("inside") == "step":
+                return await self.job.step("outer", self.wait, ttl=600)
+            if self.a.get("inside") == "once":
+                return (await self.client.once("outer", self.wait, ttl=600)).result
+            return await self.wait()
+
         options = step_options(self.a)
         if settle := options["settle"]:
             options["settle"] = functools.partial(in_thread, settle)
@@ -310,6 +341,22 @@ def in_thread(function: Callable[..., Any], *args: object) -> asyncio.Future[Any
 
     threading.Thread(target=call, daemon=True).start()
     return asyncio.wrap_future(result)
+
+
+def is_wait(a: Args) -> bool:
+    return "wait_ms" in a or "sleep_ms" in a
+
+
+def begin_wait(job: tenure.Job, a: Args) -> Any:
+    if "sleep_ms" in a:
+        return job.sleep(a["name"], a["sleep_ms"] / 1000)
+    return job.wait(a["name"], a["wait_ms"] / 1000)
+
+
+def wait_value(a: Args, value: Any) -> Any:
+    if "sleep_ms" in a:
+        return "slept"
+    return "timed-out" if value is None else value
 
 
 def step_options(a: Args) -> Args:
@@ -422,6 +469,8 @@ class Work:
     def handle(self, job: tenure.Job) -> Any:
         a = self.a
         self.trace_ids.append(f"{trace.get_current_span().get_span_context().trace_id:032x}")
+        for text in a.get("progress", []):
+            job.report_progress(text)
         with client.lock(a["lock"], ttl=600) if "lock" in a else contextlib.nullcontext():
             values = run_steps(job, a.get("steps", []), self.client)
         if a.get("gives_up"):
@@ -440,6 +489,8 @@ class Work:
         if a.get("fail"):
             raise RuntimeError("the scenario wants this error")
         self.bodies.append(job.text)
+        if a.get("returns_tick"):
+            return round(job.scheduled_at.timestamp() * 1000) if job.scheduled_at else 0
         result = a.get("returns", values or None)
         return result * int(a.get("repeat", 1)) if isinstance(result, str) else result
 
@@ -565,12 +616,17 @@ CALLS: Dict[str, Callable[[Args], Any]] = {
     "settings": settings,
     "pool": lambda a: client.pool(a["name"]).create(a["size"]),
     "pool.take": lambda a: {"taken": client.pool(a["pool"]).take(a["key"], a.get("amount", 1))},
+    "pool.restock": lambda a: client.pool(a["pool"]).restock(a["amount"]),
     "reserve": reserve,
     "list": lambda a: {"keys": [record.key for record in client.list(a["prefix"])]},
     "update": update,
     "watch": lambda a: client.watch(**a),
     "enqueue.options": lambda a: {"id": client.enqueue(**keywords(a)).id},
-    "job.result": lambda a: {"result": client.job_result(**keywords(a))},
+    "job.result": lambda a: {"result": job_handle(a).result(a.get("wait_ms", 0) / 1000)},
+    "job.status": job_status,
+    "job.cancel": lambda a: {"state": job_handle(a).cancel(a.get("reason", ""))},
+    "job.run_now": lambda a: {"woken": job_handle(a).run_now()},
+    "job.send": lambda a: {"outcome": job_handle(a).send(a["name"], a["value"])},
     "queue.configure": lambda a: client.configure_queue(a["queue"], **keywords(a, "queue")),
     "schedule.put": lambda a: client.schedule(a["name"]).put(**keywords(a, "name")),
     "schedule.get": get_schedule,

@@ -136,11 +136,15 @@ func (p *paymentsRun) awaitIdle() error {
 func (p *paymentsRun) checkIdle(namespace, queue string, waiting int) error {
 	var reply struct {
 		Queue struct {
-			Scheduled, Backoff, Ready, Leased, Dead int `json:",string"`
+			Scheduled, Backoff, Snoozed, Ready, Leased, Dead int `json:",string"`
+			NeedsDecision                                    int `json:"needs_decision,string"`
 		}
 	}
 	err := p.client.Read(context.Background(), "queues:get", tenure.Fields{"namespace": namespace, "name": queue}, &reply)
-	if q := reply.Queue; err != nil || q.Ready+q.Leased+q.Dead > 0 || q.Scheduled+q.Backoff > waiting {
+
+	q := reply.Queue
+	paused := q.Scheduled + q.Backoff + q.Snoozed + q.NeedsDecision
+	if err != nil || q.Ready+q.Leased+q.Dead > 0 || paused > waiting {
 		return errors.Join(err, fmt.Errorf("%s/%s has the jobs %+v", namespace, queue, q))
 	}
 	return nil

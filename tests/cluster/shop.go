@@ -289,7 +289,7 @@ func (s *shop) order(header http.Header, r *http.Request) (receipt string, err e
 		}
 		header.Set("Job", job.ID)
 	}
-	switch err = s.client.JobResultByKey(r.Context(), "payments", payment, nil); {
+	switch err = s.client.JobByKey("payments", payment).Result(r.Context(), nil); {
 	case errors.Is(err, tenure.ErrInFlight):
 		err = errPending
 	case errors.Is(err, tenure.ErrNotFound):

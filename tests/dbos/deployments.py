@@ -139,7 +139,7 @@ class OnTenure(Deployment):
 
     def outcome(self, order):
         try:
-            return self.client.job_result(queue="checkouts", key=order)
+            return self.client.job(queue="checkouts", key=order).result()
         except tenure.NotFoundError:
             return "not accepted"
         except tenure.InFlightError as error:

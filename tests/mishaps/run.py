@@ -276,11 +276,11 @@ class Cell(contextlib.ExitStack):
         """Waits until all requests and leases have ended, and the job is finished or keeps failing."""
 
         def has_job_settled():
-            self.failing_jobs = [it for it in self.jobs("backoff") if it["attempt"] > 1]
+            self.failing_jobs = [it for it in self.jobs("backoff") + self.jobs("needs-decision") if it["attempt"] > 1]
             if self.failing_jobs and self.records("needs-reconcile", "failed"):
                 return True
             [queue] = [it for it in self.rows("queues") if it["name"] == self.recipe.queue]
-            return not any(int(queue[state]) for state in ("ready", "backoff", "leased"))
+            return not any(int(queue[state]) for state in ("ready", "backoff", "snoozed", "needs_decision", "leased"))
 
         for request in self.requests:
             self.exit_code(request)
@@ -355,14 +355,14 @@ class JobCell(Cell):
 
     def decide(self, job):
         """If the job waits for a decision, makes it from the provider's records."""
-        if job["state"] != "backoff" or job["attempts"][-1]["how"] != "released":
+        if job["state"] not in ("needs-decision", "snoozed"):
             return
         for step in job["steps"]:
             if step["state"] == "needs-reconcile":
                 assert self.recipe.steps.get(step["name"]) == UNKEYED, f"`{step['name']}` is safe to retry, but asks"
                 decision = "complete --body receipt" if self.provider.counts()[step["name"]] else "release"
                 # This fails if the step's `settle` decides first.
-                self.exit_code(self.spawn(f"tenure once reconcile {shlex.quote(step['key'])} {decision}"))
+                self.exit_code(self.spawn(f"tenure job reconcile --step {step['name']} {job['id']} {decision}"))
                 self.has_decided = True
 
     def settle(self):

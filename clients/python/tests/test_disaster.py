@@ -213,7 +213,8 @@ def test_nobody_pays_twice_across_a_restore(own_server: Server, tmp_path: Path) 
         def unfinished_jobs() -> int:
             counts = client.read("queues:get", {"name": "charges"})["queue"]
             assert int(counts["dead"]) == 0
-            return sum(int(counts[state]) for state in ("ready", "scheduled", "backoff", "leased"))
+            states = ("ready", "scheduled", "backoff", "snoozed", "needs_decision", "leased")
+            return sum(int(counts[state]) for state in states)
 
         until(lambda: not unfinished_jobs(), "the end of all jobs")
         page: Dict[str, Any] = {"all_scopes": True, "state": "needs-reconcile"}

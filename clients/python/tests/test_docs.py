@@ -6,7 +6,9 @@ import inspect
 import json
 import re
 import subprocess
-from typing import Any, Iterator, List, Tuple
+import sys
+import threading
+from typing import Any, Dict, Iterator, List, Tuple
 from unittest.mock import Mock
 
 import pytest
@@ -75,7 +77,7 @@ def test_the_calls_in_the_guide_to_jobs_are_accepted(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr("signal.signal", Mock())
     with testing.serve() as server:
         exec("".join(blocks("docs/guides/jobs.md", "python")), {"send": print})
-        assert server.client.enqueue("invoices", {"order": 48}, key="order-48").duplicate
+        assert server.client.read("queues:get", {"name": "invoices"})["queue"]["cancelled"] == "1"
 
 
 def test_the_cache_is_refreshed_unless_another_process_has_the_lock(programs: Programs) -> None:
@@ -134,3 +136,30 @@ def test_every_public_function_and_parameter_is_described() -> None:
             if not re.search(rf"`{one}`|^ *(\w+, )*{one}(, \w+)*: ", text, re.M):
                 missing.append(f"{name}({one})")
     assert not missing, " ".join(missing)
+
+
+def test_the_handlers_in_the_guide_to_waits_finish(monkeypatch: pytest.MonkeyPatch) -> None:
+    done = Mock(return_value="done")
+    shop = Mock(start_payment=done, cancel_or_confirm=done, ship=done, send_survey=done)
+    monkeypatch.setitem(sys.modules, "shop", shop)
+    page: Dict[str, Any] = {}
+    exec("".join(blocks("docs/guides/waits.md", "python")), page)
+    handlers = {"orders": page["fulfil"], "surveys": page["follow_up"], "trials": page["trial"]}
+
+    with testing.serve() as server:
+        worker = tenure.worker(handlers)
+        thread = threading.Thread(target=worker.run)
+        thread.start()
+        try:
+            order = tenure.enqueue("orders", "lamp", key="order-48")
+            page["on_webhook"]("order-48", "paid")
+            assert order.result(wait=SOON) == "shipped"
+
+            survey = tenure.enqueue("surveys", "ada")
+            server.skip_wait("surveys", "pause")
+            assert survey.result(wait=SOON) is None
+
+            page["test_a_trial_expires"](server)
+        finally:
+            worker.stop()
+            thread.join()

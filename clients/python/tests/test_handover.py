@@ -206,7 +206,7 @@ asyncio.run(client.worker("{name}", handle, grace=0, visibility={LONG}).run())
     id = client.enqueue(name, "", max_attempts=1).id
     token = programs.run("-c", source).split()[0]
     with pytest.raises(tenure.JobFailedError, match="the worker stopped before"):
-        client.job_result(id)
+        client.job(id).result()
 
     # Only an abandoned delivery can still report a success.
     client.change("queues:ack", {"receipts": [{"id": id, "token": token}]})

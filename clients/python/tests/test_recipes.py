@@ -128,7 +128,7 @@ def test_the_example_shop(programs: Programs) -> None:
         assert [buy("3", "flaky"), buy("4")] == ["paid", "sold out"]
         with tenure.Client(endpoint) as client:
             for order in ("1", "3"):
-                client.job_result(queue="mails", key=f"receipt-{order}", wait=SOON)
+                client.job(queue="mails", key=f"receipt-{order}").result(wait=SOON)
     finally:
         shop.terminate()
         output = shop.communicate(timeout=SOON)[0]

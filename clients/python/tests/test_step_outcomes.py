@@ -126,7 +126,7 @@ def test_the_hint_runs_a_failed_step_again(client: tenure.Client, name: str) -> 
 
     follow_hint(job)
     with working(name, handle, False):
-        assert client.job_result(job["id"], wait=SOON) == "paid"
+        assert client.job(job["id"]).result(wait=SOON) == "paid"
 
 
 def test_the_hint_does_not_repeat_a_compensated_step(client: tenure.Client, name: str) -> None:
@@ -528,7 +528,7 @@ def test_the_hint_supplies_a_value_that_settle_left_out(client: tenure.Client, n
     job = death(client, name, handle, attempts=5)
     follow_hint(job)
     with working(name, handle, False):
-        assert client.job_result(job["id"], wait=SOON) == "VALUE"
+        assert client.job(job["id"]).result(wait=SOON) == "VALUE"
 
 
 @pytest.mark.parametrize("value", ["", None, b""])

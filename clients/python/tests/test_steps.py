@@ -40,7 +40,7 @@ def test_an_async_job_resumes_after_its_finished_steps(client: tenure.Client, na
         async with tenure.AsyncClient() as other:
             await other.configure_queue(name, max_attempts=1)
             job = await other.enqueue(name, "", key=7)
-            return await job.result(wait=SOON), await other.job_result(job.id)
+            return await job.result(wait=SOON), await other.job(job.id).result()
 
     with working(name, handle, True):
         assert asyncio.run(produce()) == ("sent", "sent")
@@ -154,7 +154,10 @@ def test_a_job_continues_after_a_decision(client: tenure.Client, name: str, is_a
     client.configure_queue(name, max_attempts=2, backoff_first=0.01)
     job, work = client.enqueue(name, ""), Mock(side_effect=TimeoutError())
     with working(name, lambda job: job.step("mail", work, ttl=LONG), is_async):
-        until(lambda: int(read_job(client, job.id)["remaining_ms"]) > 2000 * SOON, "the pause")
+        await_state(client, job.id, "needs-decision")
+        with pytest.raises(tenure.InFlightError, match="its step `mail` needs a decision"):
+            job.result()
+
         [step] = read_job(client, job.id)["steps"]
         record = {"scope": step["scope"], "key": step["key"]}
         token = client.read("idempotency:get", record)["record"]["attempt"]
@@ -170,7 +173,7 @@ def test_a_snooze_has_its_delay_and_is_no_failure(client: tenure.Client, name: s
     with working(name, Mock(side_effect=tenure.Snooze(86400)), False, on_error=on_error):
         until(lambda: int(read_job(client, job.id)["remaining_ms"]) > 80_000_000, "the snooze")
     on_error.assert_not_called()
-    with pytest.raises(tenure.InFlightError):
+    with pytest.raises(tenure.InFlightError, match="it is snoozed"):
         job.result()
 
 
@@ -193,7 +196,7 @@ def test_a_wait_outlasts_an_outage(
     with working(name, lambda job: "42", False):
         await_state(client, job.id, "done")
     reads = [tenure.UnavailableError(), client._core.read("/v1/jobs:get", {"id": job.id})]
-    monkeypatch.setattr(client._core, "read", Mock(side_effect=reads))
+    monkeypatch.setattr(client._core, "try_once", Mock(side_effect=reads))
     assert job.result(wait=SOON) == "42"
 
 

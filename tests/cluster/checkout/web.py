@@ -11,7 +11,7 @@ def pay(route):
     order, headers = flask.request.args["payment"], {}
     try:
         if flask.request.method == "GET":
-            return tenure.job_result(queue="checkouts", key=order)
+            return tenure.job(queue="checkouts", key=order).result()
         job = tenure.enqueue("checkouts", {"order": order}, key=order)
         headers["Job"] = job.id
         return job.result(wait=1), headers

@@ -22,7 +22,7 @@ from ._default import (
     get_leader,
     idempotent,
     issuer,
-    job_result,
+    job,
     leader,
     lock,
     once,
@@ -69,7 +69,7 @@ from ._errors import (
     WaitEndedError,
 )
 from ._exchange import effect_key
-from ._job_results import AsyncEnqueuedJob, EnqueuedJob
+from ._job_handles import AsyncEnqueuedJob, AsyncJobHandle, EnqueuedJob, JobHandle, JobStatus
 from ._jobs import AsyncSchedule, Schedule, ScheduleInfo
 from ._kv import Record, Transaction, TransactionResult
 from ._locks import AsyncGrant, Grant, Leader
@@ -90,6 +90,7 @@ __all__ = [
     "AsyncCounter",
     "AsyncEnqueuedJob",
     "AsyncGrant",
+    "AsyncJobHandle",
     "AsyncPool",
     "AsyncRegistration",
     "AsyncRegistry",
@@ -119,6 +120,8 @@ __all__ = [
     "InvalidError",
     "Job",
     "JobFailedError",
+    "JobHandle",
+    "JobStatus",
     "JobTimeoutError",
     "Leader",
     "LimitError",
@@ -166,7 +169,7 @@ __all__ = [
     "get_leader",
     "idempotent",
     "issuer",
-    "job_result",
+    "job",
     "leader",
     "lock",
     "once",

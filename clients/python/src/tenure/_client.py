@@ -45,7 +45,7 @@ from ._errors import InvalidError
 from ._flows import Redirectable, awaiting, blocking
 from ._http import locate
 from ._idempotent import KEY_RETENTION, RETENTION, Rule
-from ._job_results import AsyncEnqueuedJob, job_result
+from ._job_handles import AsyncEnqueuedJob, AsyncJobHandle, JobHandle
 from ._jobs import AsyncSchedule, JobOptions, Schedule
 from ._keys import Id, key_fields
 from ._locks import AsyncLock, Lock, LockBase
@@ -315,7 +315,6 @@ class Client(ClientBase[Lock, Worker]):
     get_leader = blocking(_locks.get_leader)
     once = blocking(_once.once)
     enqueue = blocking(_jobs.enqueue)
-    job_result = blocking(job_result)
     configure_queue = blocking(_jobs.configure_queue)
     settings = blocking(_settings.settings)
     issuer = blocking(_kv.issuer)
@@ -325,6 +324,12 @@ class Client(ClientBase[Lock, Worker]):
     def counter(self, name: str) -> Counter:
         """Returns the counter `name`, which starts at 0."""
         return Counter(self._core, name)
+
+    def job(
+        self, id: Optional[str] = None, *, queue: Optional[str] = None, key: Optional[Id] = None
+    ) -> JobHandle:
+        """Returns a handle for the job with this `id`, or with this `key` in `queue`."""
+        return JobHandle(self._core, id, queue, key)
 
     def pool(self, name: str) -> Pool:
         """Returns the pool `name`, which must be created before `reserve` can use it."""
@@ -429,7 +434,6 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
     transaction = awaiting(_kv.transaction)
     get_leader = awaiting(_locks.get_leader)
     once = awaiting(_once.once)
-    job_result = awaiting(job_result)
     configure_queue = awaiting(_jobs.configure_queue)
     settings = awaiting(_settings.settings)
     issuer = awaiting(_kv.issuer)
@@ -439,6 +443,12 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
     def counter(self, name: str) -> AsyncCounter:
         """Returns the counter `name`, which starts at 0."""
         return AsyncCounter(self._core, name)
+
+    def job(
+        self, id: Optional[str] = None, *, queue: Optional[str] = None, key: Optional[Id] = None
+    ) -> AsyncJobHandle:
+        """Returns a handle for the job with this `id`, or with this `key` in `queue`."""
+        return AsyncJobHandle(self._core, id, queue, key)
 
     def pool(self, name: str) -> AsyncPool:
         """Returns the pool `name`, which must be created before `reserve` can use it."""

@@ -83,10 +83,10 @@ class Reject(Exception):
 
 
 class AttemptEnded(BaseException):
-    """A step has no stored outcome, so its handler cannot continue. `__cause__` is the reason.
+    """A step or wait has no stored outcome, so its handler must end. `__cause__` is the reason.
 
     `except Exception` does not catch this. If a handler catches it anyway, its further changes
-    raise it again, and the worker still reports the step's error."""
+    raise it again, and the worker still reports the step's error or suspends the job."""
 
 
 class LostError(TenureError):
@@ -297,6 +297,13 @@ def describe(error: BaseException, limit: int = 256) -> str:
     """Describes any error, even if its text cannot be created or encoded."""
     text = f"{type(error).__name__}: {message_of(error)}".removesuffix(": ")
     return text[:limit].encode(errors="replace").decode()
+
+
+def describe_work(begin: Mapping[str, Any]) -> str:
+    """Names the step or `once` of a begin request. People do not know the key of a step."""
+    if "job_id" in begin:
+        return f"the step `{begin['key'].rpartition('@')[0]}` of job {begin['job_id']}"
+    return f"`{begin['key']}`"
 
 
 def log_error(

@@ -23,7 +23,7 @@ from ._errors import (
     Snooze,
     describe,
 )
-from ._job_steps import Handover
+from ._job_steps import Handover, Suspension
 from ._running_job import EXPLICIT_ERRORS, Job, receipt
 
 REASON_BYTES_MAX = 1000
@@ -45,8 +45,8 @@ def put_back(job: Job) -> Tuple[str, Json]:
 def nack_interrupted(job: Job) -> Json:
     """The nack for a handler that was still running when its worker stopped."""
     # If the handler may have acted on a guess, not even a worker that stops lets it run again.
-    if job._steps.early_return is not None:
-        return nack(job._steps.early_return, job)
+    if job._steps.fatal_error is not None:
+        return nack(job._steps.fatal_error, job)
 
     return {
         **receipt(job),
@@ -96,6 +96,8 @@ def release(error: Exception, job: Job) -> Optional[Json]:
     if job._cancel_requested:
         return None
 
+    if isinstance(error, Suspension):
+        return {**receipt(job), "suspend": True}
     if isinstance(error, Handover):
         _, body = put_back(job)
         return body

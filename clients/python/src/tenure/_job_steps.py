@@ -7,6 +7,9 @@ this, each for the handlers that get past the previous one:
 - The step raises `AttemptEnded`, which `except Exception` does not catch.
 - The client refuses further changes from the handler: see `_scope.py`.
 - The worker reports the step's error, whatever the handler returns or raises.
+
+A wait or a sleep is a step without work, whose outcome the server decides. If it has none yet, it
+ends the attempt in the same way, and the worker suspends the job instead of reporting an error.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ from typing import (
     List,
     NoReturn,
     Optional,
+    Sequence,
     Set,
     TypeVar,
     cast,
@@ -54,7 +58,7 @@ from ._failures import is_catch_all
 from ._flows import Flow, Pause
 from ._lease import Lease, now
 from ._once import Once, Work, count_cancellations, run_once
-from ._results import NO_VALUE, encode_exactly, lacks_value
+from ._results import NO_VALUE, encode_exactly, json_or_text, lacks_value
 from ._scope import WorkScope, current_work
 from ._settle import Done
 from ._threads import mutex
@@ -82,6 +86,16 @@ class Handover(Exception):
         return f"the worker is stopping, so another one runs the step `{self.args[0]}`"
 
 
+class Suspension(Exception):
+    """The job leaves its worker until a wait or a sleep has ended. This uses no attempt."""
+
+    has_reached_handler = False
+    """False if the handler had already ended, or has cancelled the wait."""
+
+    def __str__(self) -> str:
+        return f"the job is suspended until {self.args[0]} has ended"
+
+
 class JobSteps:
     """The steps of one attempt. They may run in several threads or tasks."""
 
@@ -89,14 +103,14 @@ class JobSteps:
         self._job = job
         self.errors: List[Exception] = []
         """The errors that have ended the attempt, oldest first."""
-        self.early_return: Optional[Exception] = None
-        """Set if the handler has returned while a step was running. The job is then dead."""
+        self.fatal_error: Optional[Exception] = None
+        """Set if the handler has left a step running, or has misplaced a wait. The job is dead."""
 
         self._unstarted: Dict[StepWork, Coroutine[Any, Any, Any]] = {}
         self._used: Set[str] = set()
         self._running: Dict[StepWork, Optional[asyncio.Task[Any]]] = {}
         self._waiting: Dict[StepWork, Optional[asyncio.Task[Any]]] = {}
-        """The calls that wait for a handover. They are not in progress."""
+        """The calls that wait for a handover or a suspension. They are not in progress."""
 
         self._holds: List[Lease] = []
         self._failures: List[FailedError] = []
@@ -106,6 +120,7 @@ class JobSteps:
         self._interruptions: List[Exception] = []
 
         self._has_stored_outcome = False
+        self._has_handler_ended = False
         self._is_closed = False
         self._mutex = mutex()
 
@@ -113,11 +128,12 @@ class JobSteps:
         """Returns the step's value, or a coroutine in an async worker."""
         core = self._job._core
         step.scope = WorkScope(self._calling_scope())
+        flow = self._run_wait(step) if isinstance(step, Wait) else self._run(step)
         if not self._job._is_async:
-            return core.run(self._run(step), "step")
+            return core.run(flow, step.kind)
 
         self._job._scope.before_async_call = self._await_cancellations
-        coroutine = core.run_async(self._run(step), "step")
+        coroutine = core.run_async(flow, step.kind)
         self._unstarted[step] = coroutine
         return coroutine
 
@@ -139,11 +155,7 @@ class JobSteps:
             if isinstance(outcome, FailedError):
                 yield from self._hold_failure(step)
         except BaseException as error:
-            step.end_attempt(error)
-            if issubclass(type(error), (Exception, AttemptEnded)):
-                yield from self.hold_error(error)
-            if issubclass(type(error), Exception):
-                step.scope.check_step()  # Raises `AttemptEnded` in place of the error.
+            yield from self._end_with(step, error)
             raise
         finally:
             self._running.pop(step, None)
@@ -155,6 +167,14 @@ class JobSteps:
         if outcome._missing is not None:
             return Placeholder(step.name, lambda: self._miss_value(step))
         return outcome.result
+
+    def _end_with(self, step: StepWork, error: BaseException) -> Flow[None]:
+        """Ends the attempt, and raises `AttemptEnded` in place of an ordinary error."""
+        step.end_attempt(error)
+        if issubclass(type(error), (Exception, AttemptEnded)):
+            yield from self.hold_error(error)
+        if issubclass(type(error), Exception):
+            step.scope.check_step()
 
     def hold_error(self, error: BaseException) -> Flow[None]:
         """Keeps an error that follows from a lost lease away from protected work."""
@@ -204,12 +224,11 @@ class JobSteps:
 
         with self._mutex:
             if self._is_closed:
-                raise LostError(f"the step `{step.name}` cannot begin: its handler has ended")
+                raise LostError(f"{step} cannot begin: its handler has ended")
             if step.name in self._used:
-                raise InvalidError(
-                    f"the step `{step.name}` is used twice: give each step its own name"
-                )
-            self._hand_over_if_due(step)
+                raise InvalidError(f"{step} is used twice: give each {step.kind} its own name")
+            if not isinstance(step, Wait):
+                self._hand_over_if_due(step)
 
             self._used.add(step.name)
             self._acted_on.update(self._failures)
@@ -218,6 +237,110 @@ class JobSteps:
     def check_start(self, step: StepWork) -> None:
         self._job.check()
         self._hand_over_if_due(step)
+
+    # Waits and sleeps.
+
+    def _run_wait(self, wait: Wait) -> Flow[Any]:
+        """Returns the stored outcome of a wait, or else ends the attempt."""
+        self._unstarted.pop(wait, None)
+        try:
+            self._calling_scope().check_step()
+            self._refuse_if_nested(wait)
+            self._refuse_if_holding(wait)
+            self._admit(wait)
+
+            outcome = yield from self._read_outcome(wait)
+            if outcome["state"] == "pending":
+                yield from self._suspend(wait)
+        except BaseException as error:
+            yield from self._end_with(wait, error)
+            raise
+        finally:
+            self._running.pop(wait, None)
+            self._waiting.pop(wait, None)
+
+        return json_or_text(outcome["value"]) if outcome["state"] == "received" else None
+
+    def _refuse_if_nested(self, wait: Wait) -> None:
+        """A suspension would interrupt the work around the wait."""
+        if self._calling_scope() is not current_work():
+            # Any running work may have started this thread, and must not act on the error.
+            self._refuse(
+                f"{wait} is in a thread without the handler's context, perhaps inside a step: "
+                "move it out to the handler, or start the thread with contextvars.copy_context()",
+                [work.scope for work in self._job._in_progress.all()],
+            )
+
+        if self._may_be_nested(wait):
+            self._refuse(f"{wait} is inside a step or a `once`: move it out to the handler")
+
+    def _refuse_if_holding(self, wait: Wait) -> None:
+        if not all(hold.has_ended() for hold in self._holds):
+            self._refuse(
+                f"{wait} would cancel an unconfirmed hold: "
+                "confirm the reservation first, or move the wait out of its block"
+            )
+
+    def _refuse(self, message: str, other_scopes: Sequence[WorkScope] = ()) -> NoReturn:
+        """Makes the job dead, even if its handler catches the error."""
+        self.fatal_error = InvalidError(message)
+        for scope in other_scopes:
+            scope.end(self.fatal_error)
+        self.end_attempt(self.fatal_error)
+
+    def _read_outcome(self, wait: Wait) -> Flow[Json]:
+        """Counts as work in progress, so that an outage does not cancel the handler."""
+        job = self._job
+        job._in_progress.add(wait)
+        try:
+            outcome = yield from job._core.change("/v1/jobs:wait", wait.request)
+            yield from job._revive()
+            return outcome
+        finally:
+            job._in_progress.remove(wait)
+
+    def _suspend(self, wait: Wait) -> Flow[None]:
+        """Raises `Suspension` once the other work has ended, which a task group would cancel."""
+        with self._mutex:
+            self._waiting[wait] = self._running.pop(wait)
+
+        suspension = Suspension(str(wait))
+        try:
+            yield from self._wait_until_idle()
+        except asyncio.CancelledError:
+            # The program has cancelled the wait, but must not continue without its outcome.
+            if not self._job._scope.saw_cancellation:
+                wait.end_attempt(suspension)
+            raise
+
+        if not self.errors:
+            self._refuse_if_holding(wait)
+        suspension.has_reached_handler = not self._has_handler_ended
+        raise suspension
+
+    def _wait_until_idle(self) -> Flow[None]:
+        """Waits for a pause in which nothing runs or begins, so that a chain of steps continues."""
+        while True:
+            was_busy = self._is_busy()
+            # The other work may be waiting for the caller. The job's time limit ends that deadlock.
+            if was_busy and not self._job._is_wanted():
+                self._job.check()
+
+            used_count = len(self._used)
+            yield Pause(POLL_PAUSE)
+            if not (was_busy or self._is_busy()) and len(self._used) == used_count:
+                return
+
+    def _is_busy(self) -> bool:
+        if self._running or self._job._in_progress.all():
+            return True
+
+        awaits_handover = any(not isinstance(step, Wait) for step in self._waiting.copy())
+        is_confirming = any(hold.is_reporting and not hold.has_ended() for hold in self._holds)
+        return awaits_handover or is_confirming
+
+    def _suspension(self) -> Optional[Suspension]:
+        return next((error for error in self.errors if isinstance(error, Suspension)), None)
 
     # Handing the job over.
 
@@ -281,9 +404,17 @@ class JobSteps:
         """Ends the attempt because of an error of this step."""
         error = readable(error)
         if isinstance(error, (UnavailableError, UnknownError)):
-            named(error, "step")
+            named(error, step.kind)
         if isinstance(error, RefusedError) and not step.has_begun:
             error = self._interpret_refusal(step, error)
+
+        # A suspension refuses or cancels the calls beside it. They have not failed.
+        suspension = error if isinstance(error, Suspension) else self._suspension()
+        if suspension and not step.has_begun:
+            _silence_current_task()
+            if not isinstance(error, Exception):
+                step.scope.end(suspension)
+                return
 
         # The cause is already recorded, for example by a nested step.
         if isinstance(error, AttemptEnded) and self.errors:
@@ -326,7 +457,7 @@ class JobSteps:
 
     def _interruption(self, step: StepWork, cause: BaseException) -> Exception:
         kind = LostError if self._job._scope.saw_cancellation else RuntimeError
-        error = kind(f"the step `{step.name}` was interrupted by {describe(cause)}")
+        error = kind(f"{step} was interrupted by {describe(cause)}")
         error.__cause__ = cause
         return error
 
@@ -336,8 +467,8 @@ class JobSteps:
         detail = (
             f"the step `{step.name}` is done, but its value was not stored{reason}: "
             "make the step return plain data; then supply the value with "
-            f"`tenure once reconcile {shlex.quote(step.key)} complete --body VALUE`, "
-            f"and continue with `tenure job retry {self._job.id}`"
+            f"`tenure job reconcile {self._job.id} --step {shlex.quote(step.name)} "
+            f"complete --body VALUE`, and continue with `tenure job retry {self._job.id}`"
         )
         error = refused({"code": "RESULT_NOT_RETAINED", "detail": detail})
         self._missing_values.append(error)
@@ -355,17 +486,17 @@ class JobSteps:
         """Raises if the handler has returned without the outcome of a step."""
         # `asyncio.gather` raises the first error without waiting for the other steps.
         is_excused = self.errors or self._failures or self._job._scope.saw_cancellation
-        running = next(iter(self._running.copy()), None)
+        waits = [step for step in self._waiting.copy() if isinstance(step, Wait)]
+        running = next(iter([*self._running.copy(), *waits]), None)
         if running is not None and not is_excused:
-            self.early_return = InvalidError(
-                f"the handler returned while the step `{running.name}` was running, and may have "
+            self._refuse(
+                f"the handler returned while {running} was running, and may have "
                 "acted on a guess: wait for every step, and put timeouts inside its work"
             )
-            self.end_attempt(self.early_return)
 
         unstarted = next(iter(self._unstarted.copy()), None)
         if unstarted is not None:
-            raise InvalidError(f"the step `{unstarted.name}` has not run: await it")
+            raise InvalidError(f"{unstarted} has not run: await it")
 
     def wait(self) -> None:
         """Waits until the running steps are stored, or the worker gives up the job."""
@@ -387,6 +518,7 @@ class JobSteps:
         """Refuses new steps if there is nothing left to wait for. Returns whether that is so."""
         is_given_up = self._job._is_interrupted or self._job._scope.is_abandoned
         with self._mutex:
+            self._has_handler_ended = True
             self._is_closed = is_given_up or not (self._running or self._waiting)
             return self._is_closed
 
@@ -394,26 +526,35 @@ class JobSteps:
         self, raised: Optional[Exception], only_waits: Callable[[Exception], object]
     ) -> Optional[Exception]:
         """Chooses between the errors of the steps and the one that the handler has `raised`."""
-        if self.early_return is not None:
-            return self.early_return
+        if self.fatal_error is not None:
+            return self.fatal_error
 
         # A failure outranks a wait, or it could repeat forever beside a step that snoozes.
-        step_errors = [error for error in self.errors if not _is_among(error, self._interruptions)]
+        errors = [error for error in self.errors if not isinstance(error, Suspension)]
+        step_errors = [error for error in errors if not _is_among(error, self._interruptions)]
         for error in step_errors:
             if not only_waits(error):
                 return error
         if step_errors:
             return step_errors[0]
 
-        # Interruptions come last, because a task group cancels its steps when one of them fails.
+        # Interruptions come next, because a task group cancels its steps when one of them fails.
         if raised is not None and self.uncaught_failure(raised):
             return raised
-        return self.errors[0] if self.errors else raised
+        if errors:
+            return errors[0]
+
+        # A wait must not hide an error that the handler has raised without knowing of it.
+        suspension = self._suspension()
+        if suspension is None or raised is None:
+            return suspension or raised
+        is_cause = any(isinstance(cause, Suspension) for cause in with_causes(raised))
+        return suspension if suspension.has_reached_handler or is_cause else raised
 
     def is_final(self, error: Exception) -> bool:
         """Whether no attempt can get past the error that this one reports."""
         if _is_among(error, self.errors):
-            return error is self.early_return or _is_among(error, self._missing_values)
+            return error is self.fatal_error or _is_among(error, self._missing_values)
         return isinstance(error, Reject) or self.uncaught_failure(error) is not None
 
     def uncaught_failure(self, error: Exception) -> Optional[FailedError]:
@@ -461,13 +602,20 @@ def _is_being_cancelled(step: StepWork, task: Optional[asyncio.Task[Any]]) -> bo
     return count_cancellations(task) > 0
 
 
+def _silence_current_task() -> None:
+    """Keeps asyncio from logging the error of a task that its handler will no longer await."""
+    task = asyncio.current_task() if asyncio._get_running_loop() else None
+    if task is not None:
+        task.add_done_callback(lambda done: done.cancelled() or done.exception())
+
+
 def _is_among(error: Exception, errors: List[Exception]) -> bool:
     """`in` would call the error's `__eq__`."""
     return any(error is one for one in errors)
 
 
 def ends_attempt_if_misused(step: F) -> F:
-    """Keeps a handler from taking a wrong argument of `Job.step` for a failure of the work."""
+    """Keeps a handler from taking a wrong argument of a step or wait for its outcome."""
 
     @functools.wraps(step)
     def checked(job: Job, *args: Any, **options: Any) -> Any:
@@ -484,6 +632,8 @@ def ends_attempt_if_misused(step: F) -> F:
 class StepWork(Work):
     """How the work of a step differs from that of `once`."""
 
+    kind = "step"
+
     def __init__(self, steps: JobSteps, name: str, *work: Any) -> None:
         super().__init__(*work)
         self.steps = steps
@@ -494,6 +644,9 @@ class StepWork(Work):
         """False if its caller has lost the handler's context."""
         self.holds_failure = False
         """Its failure is stored, and it only waits for other steps."""
+
+    def __str__(self) -> str:
+        return f"the {self.kind} `{self.name}`"
 
     def declares(self, error: BaseException) -> bool:
         return issubclass(type(error), Reject) or super().declares(error)
@@ -536,6 +689,15 @@ class StepWork(Work):
 
     def without_stored_value(self, value: object) -> Once:
         return Once(missing=refused({"code": "RESULT_NOT_RETAINED"}))
+
+
+class Wait(StepWork):
+    """A wait or a sleep. It is tracked like a step whose work never begins."""
+
+    def __init__(self, steps: JobSteps, kind: str, name: str, request: Json) -> None:
+        super().__init__(steps, name, {"key": name}, lambda attempt: None, None, None)
+        self.kind = kind
+        self.request = {**request, "name": name, "sleep": kind == "sleep"}
 
 
 class Placeholder:

@@ -11,7 +11,7 @@ from . import _core, _traces
 from ._core import Json, given, milliseconds
 from ._errors import InvalidError, NotFoundError
 from ._flows import Flow, Handle, HasCore, awaiting, blocking
-from ._job_results import EnqueuedJob
+from ._job_handles import EnqueuedJob
 from ._keys import Id, id_text, key_fields
 from ._results import to_json
 
@@ -54,8 +54,8 @@ class JobOptions(ScheduledJobOptions, total=False):
 def enqueue(
     on: HasCore, queue: str, payload: object, **options: Unpack[JobOptions]
 ) -> Flow[EnqueuedJob]:
-    """Adds a job to `queue`, and returns a handle with its `id` and `result()`. Raises `LimitError`
-    if the queue is full.
+    """Adds a job to `queue`, and returns a `JobHandle` with its `id`. Raises `LimitError` if the
+    queue is full.
 
     payload: up to 256 KiB of text, bytes, or anything that JSON can hold. The handler reads it as
     `job.text`, `job.payload` or `job.json()`. Text is sent unchanged, not as a JSON string.

@@ -277,6 +277,8 @@ def acquire(lock: LockBase, kind: Type[H], claim: LockClaim) -> Flow[H]:
         span.set("tenure.token", held.token)
 
     claim.attach(held)
+    if job := current_work().running_job():
+        job._add_lock(held)
     return held
 
 

@@ -37,6 +37,7 @@ from ._errors import (
     UnavailableError,
     UnknownError,
     describe,
+    describe_work,
     is_temporary,
     refused,
 )
@@ -120,11 +121,12 @@ class Attempt:
             self._since_restore = int(granted["since_restore_ms"]) / 1000
         self._core = core
         self._name = _name(body, granted)
+        self._label = describe_work(body)
         self._is_step = "job_id" in body
         self._is_protected = False
 
         ttl = int(granted["attempt_ttl_ms"]) / 1000
-        label = f"attempt {self.number} of `{body['key']}`"
+        label = f"attempt {self.number} of {self._label}"
         self._lease = WorkLease(label, ttl, sent, current_scope())
         heartbeats = core.keep(self._lease, _HEARTBEAT, self._name, _ttl)
         core.background.renew(self._lease, heartbeats)
@@ -274,7 +276,7 @@ def begin(core: Core, body: Json) -> Flow[Union[Attempt, Json]]:
             request.done()
         else:
             # The server may have granted an attempt that will never run.
-            label = f"the report that `{body['key']}` never ran"
+            label = f"the report that {describe_work(body)} never ran"
             core.background.finish(label, lambda: _undo_begin(core, body, request))
         raise
     request.done()
@@ -286,7 +288,7 @@ def begin(core: Core, body: Json) -> Flow[Union[Attempt, Json]]:
         return Attempt(core, body, granted, sent)
     if "in_flight" in response:
         retry_after_ms = response["in_flight"]["retry_after_ms"]
-        raise _in_flight(f"another caller is working on `{body['key']}`", retry_after_ms)
+        raise _in_flight(f"another caller is working on {describe_work(body)}", retry_after_ms)
     return response["replay"]  # type: ignore[no-any-return]
 
 
@@ -349,7 +351,7 @@ def _may_run(attempt: Attempt, settler: Settler) -> Flow[bool]:
     reason = "the cluster was restored from a backup"
     try:
         lost_attempt = UnknownAttempt(key, attempt.effect_key, attempt.number, reason, age)
-        decision = yield from settler.decide(lost_attempt)
+        decision = yield from settler.decide(lost_attempt, attempt._label)
         if "release" in decision:
             # The work never ran. It may run now, if the lease has outlasted `settle`.
             attempt._lease.scope.check()
@@ -370,13 +372,13 @@ def _may_run(attempt: Attempt, settler: Settler) -> Flow[bool]:
         except TenureError as error:
             if is_temporary(error):
                 raise
-            log.warning("the outcome of `%s` could not be settled: %s", key, error)
+            log.warning("the outcome of %s could not be settled: %s", attempt._label, error)
 
     # Nothing is settled. Give the grant back, so that a later call asks again.
     yield from undo(attempt)
     detail = (
-        f"`{key}` may have run before the cluster was restored, and settle has not decided yet: "
-        "try again later"
+        f"{attempt._label} may have run before the cluster was restored, "
+        "and settle has not decided yet: try again later"
     )
     raise _in_flight(detail, UNDECIDED_RETRY_AFTER_MS, undecided="true")
 
@@ -692,9 +694,9 @@ def _store(attempt: Attempt, call: str, outcome: Json) -> Flow[Json]:
     except TenureError as error:
         if not is_temporary(error):
             raise
-        key = attempt._name["key"]
         state = "is done" if call == "complete" else "has failed"
-        raise UnknownError(f"`{key}` {state}, but this is not stored yet: {error}") from error
+        message = f"{attempt._label} {state}, but this is not stored yet: {error}"
+        raise UnknownError(message) from error
 
 
 def _is_unstarted(result: object, work: object) -> bool:

@@ -45,6 +45,12 @@ def create(pool: Handle, size: int) -> Flow[None]:
     yield from pool._core.change("/v1/pools:create", {"name": pool.name, "capacity": size})
 
 
+def restock(pool: Handle, quantity: int) -> Flow[None]:
+    """Adds `quantity` units to the pool. Raises `NotFoundError` if it does not exist."""
+    _check_quantity(quantity)
+    yield from pool._core.change("/v1/pools:restock", {"name": pool.name, "quantity": quantity})
+
+
 def available(pool: Handle) -> Flow[int]:
     """Returns how many units are free. Raises `NotFoundError` if the pool does not exist."""
     response = yield from pool._core.read("/v1/pools:get", {"name": pool.name, "limit": 1})
@@ -104,6 +110,7 @@ class Pool(Handle):
     """Units that customers can take or reserve, such as the seats of a concert."""
 
     create = blocking(create)
+    restock = blocking(restock)
     available = blocking(available)
     take = blocking(take)
     give_back = blocking(return_units)
@@ -113,6 +120,7 @@ class AsyncPool(Handle):
     """A `Pool` for asyncio."""
 
     create = awaiting(create)
+    restock = awaiting(restock)
     available = awaiting(available)
     take = awaiting(take)
     give_back = awaiting(return_units)
@@ -322,7 +330,7 @@ def _try_reserve(core: Core, kind: Type[H], body: Json, wait: float) -> Flow[H]:
     if not hold.confirmed and is_late(granted, hold._lease.ttl):
         yield from _renew_late_grant(hold, body["hold_ms"])
 
-    # A stopping worker must not hand the job over while this hold is open.
+    # The job must not be handed over or suspended while this hold is open.
     job = current_work().running_job()
     if job is not None and not hold.confirmed:
         job._steps.add_hold(hold._lease)

@@ -106,13 +106,26 @@ def to_json(value: object) -> bytes:
     return text.encode(errors="backslashreplace")
 
 
+def to_sorted_json(value: object) -> str:
+    """Encodes equal values as the same text in all clients, or raises."""
+    # Decode it first, so that integer keys are sorted as text.
+    plain = json.loads(to_json(value), parse_float=_number)
+    return json.dumps(plain, ensure_ascii=False, separators=(",", ":"), sort_keys=True)
+
+
+def json_or_text(text: str) -> Any:
+    try:
+        # `int` refuses `NaN` and `Infinity`, which only Python takes for JSON.
+        return json.loads(text, parse_constant=int)
+    except (ValueError, RecursionError):
+        return text
+
+
 def fingerprint_of(value: object) -> Json:
     """Returns the fingerprint that all clients compute for a value."""
     try:
         if not isinstance(value, (str, bytes, bytearray, memoryview)):
-            # Decode it first, so that integer keys are sorted as text.
-            plain = json.loads(to_json(value), parse_float=_number)
-            value = json.dumps(plain, ensure_ascii=False, separators=(",", ":"), sort_keys=True)
+            value = to_sorted_json(value)
         digest = hashlib.sha256(value.encode() if isinstance(value, str) else value).digest()
     except (TypeError, ValueError, RecursionError) as error:
         raise InvalidError(

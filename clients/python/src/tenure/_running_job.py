@@ -6,7 +6,9 @@ must stop: the lease is lost, the job is cancelled or has timed out, or its work
 
 from __future__ import annotations
 
+import functools
 import json
+import weakref
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -14,6 +16,7 @@ from typing import (
     Callable,
     Coroutine,
     Dict,
+    List,
     Literal,
     Optional,
     TypedDict,
@@ -22,18 +25,22 @@ from typing import (
 )
 
 from . import _databases, _traces
-from ._core import Core, Json, read_payload
+from ._core import Core, Json, milliseconds, read_payload
 from ._errors import JobTimeoutError, LostError, Reject, RetryableError
 from ._failures import FailsWith
-from ._flows import Flow
-from ._job_steps import Handover, JobSteps, StepWork, ends_attempt_if_misused
+from ._flows import Do, Flow
+from ._job_handles import tick_of
+from ._job_progress import Progress
+from ._job_steps import Handover, JobSteps, StepWork, Suspension, Wait, ends_attempt_if_misused
 from ._lease import WorkLease, now
 from ._local_end import WorkInProgress
+from ._locks import GrantBase, leave
 from ._once import Attempt, begin_body
 from ._outages import BegunWork
 from ._scope import HandlerScope, current_work
 from ._session import TTL
 from ._settle import SettleResult, UnknownAttempt
+from ._threads import mutex
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -48,7 +55,7 @@ ABANDON_AFTER = 5.0
 _HEARTBEAT = "/v1/queues:heartbeat"
 
 # The errors that say how an attempt ends, even after its time limit or the worker's stop.
-EXPLICIT_ERRORS = (RetryableError, Reject, JobTimeoutError, Handover)
+EXPLICIT_ERRORS = (RetryableError, Reject, JobTimeoutError, Handover, Suspension)
 
 
 class StepOptions(TypedDict, total=False):
@@ -74,6 +81,8 @@ class Job:
         self.max_attempts: int = job["max_attempts"]
         self.headers: Dict[str, str] = job["headers"]
         self.last_error: str = job["last_error"]
+        self.scheduled_at = tick_of(self.headers)
+        """The time of its schedule's tick in UTC, however late the job runs, or else `None`."""
 
         self._core = core
         self._effect_key: str = job["effect_key"]
@@ -103,6 +112,9 @@ class Job:
         self._scope.work.begun = BegunWork(core, self._is_wanted)
         self._steps = JobSteps(self)
         self._in_progress = WorkInProgress()
+        self._progress = Progress(self)
+        self._locks: List[weakref.ref[GrantBase]] = []
+        self._mutex = mutex()
         self._result: Json = {}
         self._exits = False
         """The handler has called `sys.exit`."""
@@ -203,6 +215,38 @@ class Job:
 
         return self._steps.run(StepWork(self._steps, name, body, work, settle, fails_with))
 
+    @ends_attempt_if_misused
+    def wait(self, name: str, timeout: float) -> Any:
+        """Returns the value that `JobHandle.send` sends to this job under `name`, or `None` if the
+        time runs out first. In an `AsyncWorker`, await it.
+
+            payment = job.wait("paid", timeout=3600)
+
+        Until then, the job is suspended: this raises `AttemptEnded`, and the handler later runs
+        again from its start, without using an attempt. Code outside of steps is repeated.
+
+        name: as for a step, and different from the names of all steps, waits and sleeps.
+        timeout: seconds from the first call, up to 366 days. 0 only looks for the value.
+
+        The job is dead if it waits inside a step or `once`, with an unconfirmed reservation, or in
+        a thread without the handler's context.
+        """
+        request = {**receipt(self), "timeout_ms": milliseconds(max(timeout, 0), "timeout")}
+        return self._steps.run(Wait(self._steps, "wait", name, request))
+
+    @ends_attempt_if_misused
+    def sleep(self, name: str, duration: float) -> Any:
+        """Suspends the job for `duration` seconds, up to 366 days. A negative duration counts as 0.
+        The `name` and the rules are those of `wait`. In an `AsyncWorker`, await it."""
+        request = {**receipt(self), "timeout_ms": milliseconds(max(duration, 0), "duration")}
+        return self._steps.run(Wait(self._steps, "sleep", name, request))
+
+    def report_progress(self, text: str) -> None:
+        """Shows the first 16 KiB of `text` in the job's status while this attempt runs. The newest
+        report is sent in the background, at most once a second. This never blocks or raises, and
+        needs no `await`."""
+        self._progress.report(text)
+
     @property
     def cancelled(self) -> bool:
         """Whether `check()` would raise. Once this was read as true, returning from the handler
@@ -243,6 +287,21 @@ class Job:
         # A thread without the handler's context may belong to any of its running work.
         return self._in_progress.is_all_protected()
 
+    def _add_lock(self, held: GrantBase) -> None:
+        """The references are weak, because a grant that the handler drops must release its lock."""
+        with self._mutex:
+            self._locks = [weakref.ref(grant) for grant in (*self._held_locks(), held)]
+
+    def _held_locks(self) -> List[GrantBase]:
+        grants = [reference() for reference in self._locks]
+        return [grant for grant in grants if grant is not None and not grant._released]
+
+    def _release_locks(self) -> Flow[None]:
+        for held in self._held_locks():
+            # The lock may belong to another client, with another login.
+            run = held._core.run_async if self._is_async else held._core.run
+            yield Do(functools.partial(run, leave(held, failed=True)))
+
     def _revive(self) -> Flow[None]:
         """Renews the lease at once if it has only ended on this worker's clock."""
         if self._is_wanted():
@@ -280,6 +339,11 @@ class Job:
         """Renews the lease until it ends, and then stops the handler."""
         yield from self._core.keep(self._lease, _HEARTBEAT, receipt(self), self._on_heartbeat)
         self._stop()
+
+    def _send_progress(self, text: str) -> Flow[None]:
+        body = {**receipt(self), "progress": text}
+        heartbeat, sent = yield from self._core.renew_now(_HEARTBEAT, body)
+        self._lease.renewed(sent, self._on_heartbeat(heartbeat) / 1000)
 
     def _on_heartbeat(self, heartbeat: Json) -> int:
         """Acts on the response to a heartbeat. Returns the lease's new ttl in milliseconds."""

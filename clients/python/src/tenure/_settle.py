@@ -22,6 +22,7 @@ from ._errors import (
     NeedsReconcileError,
     NotFoundError,
     TenureError,
+    describe_work,
     log_error,
 )
 from ._failures import encode_failure
@@ -108,7 +109,7 @@ class Settler:
     encode: Callable[[Done], Json]
     can_fail: bool = True
 
-    def decide(self, attempt: UnknownAttempt) -> Flow[Json]:
+    def decide(self, attempt: UnknownAttempt, label: str) -> Flow[Json]:
         """Returns the decision as the field `complete`, `fail` or `release`, or else no field."""
         try:
             decision = yield from self.ask(attempt)
@@ -127,7 +128,7 @@ class Settler:
                     "settle must return Done(result), Failed(error), NotDone() or Undecided()"
                 )
         except Exception as error:
-            log_error(error, "settle has failed, so the outcome of `%s` stays unknown", attempt.key)
+            log_error(error, "settle has failed, so the outcome of %s stays unknown", label)
         return {}
 
     def reconcile(self, core: Core, begin: Json, refusal: NeedsReconcileError) -> Flow[bool]:
@@ -146,7 +147,7 @@ class Settler:
             number = record["attempt_no"]
             age = int(record["since_ms"]) / 1000
             attempt = UnknownAttempt(key, record["effect_key"], number, record["reason"], age)
-            decision = yield from self.decide(attempt)
+            decision = yield from self.decide(attempt, describe_work(begin))
             if not decision:
                 return False
 
@@ -155,6 +156,6 @@ class Settler:
         except (ConflictError, FencedError, NotFoundError, InFlightError):
             pass  # Someone else has decided.
         except TenureError as error:
-            log.warning("the outcome of `%s` could not be settled: %s", key, error)
+            log.warning("the outcome of %s could not be settled: %s", describe_work(begin), error)
             return False
         return True

@@ -57,8 +57,8 @@ from ._errors import (
 )
 from ._flows import Do, Flow, HasCore, Pause, has_run
 from ._http import retire_connections
-from ._job_results import encode_result
-from ._job_steps import Handover
+from ._job_handles import encode_result
+from ._job_steps import Handover, Suspension
 from ._lease import now
 from ._retries import PAUSE_MIN
 from ._running_job import EXPLICIT_ERRORS, GRACE, Job, receipt
@@ -435,7 +435,7 @@ class WorkerBase(HasCore):
         except BaseException as interruption:
             job._span.end(interruption)
             raise
-        job._span.end(None if isinstance(error, Handover) else error)
+        job._span.end(None if isinstance(error, (Handover, Suspension)) else error)
         return error
 
     def _call(self, job: Job, call: Handler) -> Flow[Optional[Exception]]:
@@ -445,7 +445,9 @@ class WorkerBase(HasCore):
         try:
             raised = yield from _error_of(job, call)
             error = job._steps.error_to_report(raised, lambda one: reports.release(one, job))
-            if error is not None:
+            if isinstance(error, Suspension):
+                yield from job._release_locks()
+            elif error is not None:
                 yield from self._publish_error(error, job)
             return error
         finally:

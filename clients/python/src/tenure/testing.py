@@ -85,7 +85,7 @@ class Server:
         name = {"scope": record["scope"], "key": record["key"]}
         same = {it: record.get(it) for it in ("on_unknown", "retention_ms", "fingerprint", "note")}
         if _is_step(record):
-            job_id = record["note"].rpartition(" ")[2]
+            job_id = record["step"]["job_id"]
             job = self.client.read("jobs:get", {"id": job_id})["job"]
             same.update(job_id=job_id, job_token=job["token"])
 
@@ -142,6 +142,37 @@ class Server:
             if monotonic() >= until:
                 raise InvalidError(f"no job of `{queue}` was in its backoff within {wait:g} s")
             time.sleep(0.02)
+
+    def skip_wait(self, queue: str, name: str, wait: float = 30) -> None:
+        """Lets the time run out for the jobs of `queue` that are suspended in the wait or sleep
+        `name`. Waits up to `wait` seconds for such a job, and then raises `InvalidError`.
+
+        In an async test, call this through `asyncio.to_thread`.
+        """
+        until = monotonic() + wait
+        while True:
+            jobs = [*self._list_jobs(queue, "sleeping"), *self._list_jobs(queue, "waiting")]
+            replies = [
+                self.client.change("jobs:run-now", {"id": job["id"], "skip_wait": name})
+                for job in jobs
+                if name in job["waiting_for"]
+            ]
+            if any(reply["woken"] for reply in replies):
+                return
+
+            if monotonic() >= until:
+                raise InvalidError(f"no job of `{queue}` waited for `{name}` within {wait:g} s")
+            time.sleep(0.02)
+
+    def _list_jobs(self, queue: str, state: str) -> Iterator[Json]:
+        query = {"queue": queue, "state": state, "brief": True, "limit": 1000}
+        with contextlib.suppress(NotFoundError):
+            while True:
+                page = self.client.read("jobs", query)
+                yield from page["jobs"]
+                if not page["next"]:
+                    return
+                query["after"] = page["next"]
 
     def _check_faults_happened(self) -> None:
         missed = [f"the step `{name}` never ran in this process" for name in self._crashes]
