@@ -46,8 +46,8 @@ type attempt struct {
 	Attempt
 	client  *Client
 	ref     Fields // identifies the attempt in API calls
-	isStep  bool
-	retries bool // when the lease has expired, another attempt may begin
+	step    string // the name of its step, or empty
+	retries bool   // when the lease has expired, another attempt may begin
 	budget  *waitBudget
 
 	users        atomic.Int32            // the work, and reports on their way: the lease is renewed for them
@@ -183,7 +183,7 @@ func (c *Client) newAttempt(
 		},
 		client:  c,
 		ref:     key.with(Fields{"attempt": granted.Attempt}),
-		isStep:  o.step != "",
+		step:    o.step,
 		retries: o.onUnknown == Retry,
 		budget:  o.budget,
 	}
@@ -342,7 +342,7 @@ func (a *attempt) store(ctx context.Context, call string, outcome Fields) (isRet
 	a.lease.isReporting.Store(true)
 	err := a.client.deliver(ctx, call, a.ref["key"], report, a.release)
 
-	mustBeStored := a.isStep || outcome["final"] != nil
+	mustBeStored := a.step != "" || outcome["final"] != nil
 	if isRecordGone(err) && !mustBeStored { // an error would make the caller repeat the work
 		a.client.log.Warn("tenure: an outcome is not stored, because its record was removed", "key", a.ref["key"])
 		return false, nil

@@ -42,10 +42,7 @@ type FailedError struct {
 
 // Error names the work and the failure, and includes the end of the message.
 func (f *FailedError) Error() string {
-	work := f.Key
-	if f.Step != "" {
-		work = "the step `" + f.Step + "`"
-	}
+	work := workName(f.Key, f.Step)
 	kind := cmp.Or(f.Type, fmt.Sprint("status ", f.Status))
 	if f.Code != "" {
 		kind += " (" + f.Code + ")"

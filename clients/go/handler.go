@@ -24,6 +24,7 @@ type handlerRun struct {
 	isAbandoned atomic.Bool
 	failedCheck atomic.Bool  // a Check has reported the loss of the job, or the abandonment
 	openHolds   atomic.Int32 // reservations that are neither confirmed nor cancelled
+	locks       sync.Map     // has a key for each *Lock that it or its steps have taken, and not released
 	contextUse
 }
 
@@ -61,6 +62,12 @@ func (h *handlerRun) openHold() (closeHold func()) {
 	}
 	h.openHolds.Add(1)
 	return sync.OnceFunc(func() { h.openHolds.Add(-1) })
+}
+
+func (h *handlerRun) releaseLocks(ctx context.Context) {
+	for lock := range h.locks.Range {
+		lock.(*Lock).Release(ctx)
+	}
 }
 
 // lateOutcome returns the outcome of a handler that has returned nil after its context had ended.

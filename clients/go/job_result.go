@@ -14,6 +14,10 @@ import (
 // jobResultMax is the size in bytes of the largest job result that the server stores.
 const jobResultMax = 16 << 10
 
+// resultWaitMax is how long one call waits for a result. Proxies may close a connection that is
+// silent for longer.
+const resultWaitMax = 20 * time.Second
+
 // Returning makes a handler for a Worker that stores what handle returns as the job's result.
 //
 // If JSON cannot hold the result, or it has more than 16 KiB, the job is still done. The worker
@@ -61,98 +65,91 @@ func (e *JobFailedError) Error() string {
 	return strings.TrimSuffix(fmt.Sprintf("tenure: job %s is %s: %s", e.ID, e.State, e.LastError), ": ")
 }
 
-// EnqueuedJob is the producer's handle of a job.
-type EnqueuedJob struct {
-	ID        string // identifies the job
-	Duplicate bool   // an earlier job has the IdempotencyKey or MergeKey, so none was added
-	State     string // for a duplicate, the earlier job's state, such as "ready" or "done"
-
-	client     *Client
-	queue, key string
-}
-
-// JobResult is [EnqueuedJob.Result] for the job with this id.
-func (c *Client) JobResult(ctx context.Context, id string, into any, options ...ResultOption) error {
-	return EnqueuedJob{ID: id, client: c}.Result(ctx, into, options...)
-}
-
-// JobResultByKey is [EnqueuedJob.Result] for the job with this IdempotencyKey.
-func (c *Client) JobResultByKey(ctx context.Context, queue string, key Key, into any, options ...ResultOption) error {
-	text, err := KeyText(key)
-	if err != nil {
-		return err
-	}
-	return EnqueuedJob{client: c, queue: queue, key: text}.Result(ctx, into, options...)
-}
-
 // Result decodes the job's result into a pointer, unless that is nil or the job is done without a
 // result. A result that is not JSON, such as a command's output, needs a *string or an *any.
 //
 // It waits as long as Wait allows, even through an outage, and by default not at all. Errors:
-//   - ErrInFlight: the job has not ended yet. The fact "state" has its state.
+//   - ErrInFlight: the job has not finished. The facts "state" and "waiting_for" say why.
 //   - *JobFailedError: it is dead or cancelled.
 //   - ErrResultNotRetained: it is done, but its result was not stored, or is no longer stored.
 //   - ErrNotFound: the job is unknown.
-func (j EnqueuedJob) Result(ctx context.Context, into any, options ...ResultOption) (err error) {
+func (j JobHandle) Result(ctx context.Context, into any, options ...ResultOption) (err error) {
 	defer observeFailure(ctx, &err)
 	ctx = unobserved(ctx)
 	o, err := collect(options)
 	if err != nil {
 		return err
 	}
-	for began, pause := time.Now(), pauseMin; ; pause = min(pause*3/2, pauseMax) {
-		job, err := j.read(ctx)
-		if err == nil {
-			err = job.decodeResult(into)
+
+	// The first read does not wait, so that a caller whose context ends still learns the state.
+	began := time.Now()
+	left := func() time.Duration { return o.wait - time.Since(began) }
+	err = j.readResult(ctx, into, 0)
+
+	for isRetryable(err) && left() > 0 {
+		sent := time.Now()
+		latest := j.readResult(ctx, into, min(left(), resultWaitMax))
+		if !isRetryable(latest) {
+			return latest
 		}
-		left := o.wait - time.Since(began)
-		if !isRetryable(err) || left <= 0 {
-			return err
-		}
-		if !sleep(ctx, min(pause, left)) {
+
+		// A call that has waited needs no pause, but one that has failed at once does.
+		sleep(ctx, min(pauseMax-time.Since(sent), left()))
+		if ctx.Err() != nil {
 			return errors.Join(err, ctx.Err())
 		}
+		err = latest
 	}
+	return err
 }
 
-type storedJob struct {
-	ID, State, Reason, Result string
-	ResultBytes               []byte `json:"result_bytes"`
-	Attempts                  []struct{ Error string }
-}
-
-// read prefers the key, which usually outlives the job. But it may be free again, or reused.
-func (j EnqueuedJob) read(ctx context.Context) (storedJob, error) {
-	// A distant deadline must not extend the Wait. Begun work still waits out an outage.
-	_, hasDeadline := ctx.Deadline()
-	if hasDeadline && begunWorkOf(ctx) == nil {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, j.client.timeout)
-		defer cancel()
-	}
-
-	get := func(body Fields) (storedJob, error) {
-		var reply struct{ Job storedJob }
-		err := j.client.Read(ctx, "jobs:get", body, &reply)
-		return reply.Job, err
-	}
-	if j.key == "" {
-		return get(Fields{"id": j.ID})
-	}
-	job, err := get(Fields{"queue": j.queue, "key": j.key})
-	var refused *RefusedError
-	if errors.As(err, &refused) && isAny(err, ErrResultNotRetained, ErrNotFound) {
-		job = storedJob{ID: refused.Facts["job"], State: refused.Facts["state"]}
+func (j JobHandle) readResult(ctx context.Context, into any, wait time.Duration) error {
+	job, err := j.read(ctx, wait)
+	if ended, _ := jobOfKey(err); willNotRun(ended.State) {
+		job = ended
 	} else if err != nil {
-		return job, err
+		return err
 	}
-	if j.ID != "" && job.ID != j.ID {
-		return get(Fields{"id": j.ID})
-	}
-	if willNotRun(job.State) {
-		return job, nil
-	}
-	return job, err
+	return job.decodeResult(into)
+}
+
+// read returns the job when it has finished, when the wait has passed, or after a failed try.
+func (j JobHandle) read(ctx context.Context, wait time.Duration) (storedJob, error) {
+	c := j.client
+	var reply struct{ Job storedJob }
+	err := j.call(ctx, func(ref Fields) error {
+		// This gets a single try, because a retry would wait for the whole time again.
+		if wait > 0 {
+			body := ref.with(Fields{"wait_ms": wait.Milliseconds()})
+			err := c.once(ctx, wait+min(c.timeout, tryMax), c.waits, "jobs:get", body, &reply)
+			if err == nil || finalRefusal(err) != nil {
+				return err
+			}
+		}
+
+		// A distant deadline must not extend the Wait. Begun work still waits out an outage.
+		reading := ctx
+		if _, hasDeadline := unobserved(ctx).Deadline(); hasDeadline && begunWorkOf(ctx) == nil {
+			var cancel context.CancelFunc
+			reading, cancel = context.WithTimeout(ctx, c.timeout)
+			defer cancel()
+		}
+		return c.Read(reading, "jobs:get", ref, &reply)
+	})
+	return reply.Job, err
+}
+
+// storedJob is a job in the format of the server.
+type storedJob struct {
+	ID, Queue, Key, State    string
+	Reason, Progress, Result string
+	ResultBytes              []byte `json:"result_bytes"`
+	Attempt                  int
+	Attempts                 []struct{ Error string }
+	Headers                  map[string]string
+	Remaining                int64    `json:"remaining_ms,string"`
+	WaitingFor               []string `json:"waiting_for"`
+	Unread                   []string
 }
 
 func willNotRun(state string) bool { return state == "dead" || state == "cancelled" }
@@ -161,31 +158,55 @@ func (j storedJob) decodeResult(into any) error {
 	facts := map[string]string{"job": j.ID, "state": j.State}
 	switch {
 	case willNotRun(j.State):
-		reason := j.Reason
-		if last := len(j.Attempts) - 1; last >= 0 && !strings.Contains(reason, j.Attempts[last].Error) {
-			reason = strings.TrimPrefix(reason+": "+j.Attempts[last].Error, ": ")
-		}
-		return &JobFailedError{ID: j.ID, State: j.State, LastError: reason}
+		return &JobFailedError{ID: j.ID, State: j.State, LastError: j.lastError()}
 	case j.State != "done":
+		facts["waiting_for"] = strings.Join(j.WaitingFor, ",")
 		return &RefusedError{Code: ErrInFlight, Facts: facts, Retryable: true,
-			Detail: fmt.Sprintf("job %s has not ended yet: its state is %s", j.ID, j.State)}
+			Detail: fmt.Sprintf("job %s has not finished: %s", j.ID, j.describeState())}
 	case j.Reason != "":
 		return &RefusedError{Code: ErrResultNotRetained, Facts: facts,
 			Detail: fmt.Sprintf("job %s is done, but has no result: %s", j.ID, j.Reason)}
 	}
+
 	text := either(j.Result, j.ResultBytes)
 	if text == "" || into == nil {
 		return nil
 	}
-	if err := json.Unmarshal([]byte(text), into); err != nil {
-		switch into := into.(type) {
-		case *string:
-			*into = text
-		case *any:
-			*into = text
-		default:
-			return fmt.Errorf("tenure: job %s is done, but its result does not fit a %T: %w", j.ID, into, err)
-		}
+	if err := decodeJSONOrText(text, into); err != nil {
+		return fmt.Errorf("tenure: job %s is done, but its result does not fit a %T: %w", j.ID, into, err)
 	}
 	return nil
+}
+
+func (j storedJob) describeState() string {
+	names := "`" + strings.Join(j.WaitingFor, "`, `") + "`"
+	switch j.State {
+	case "waiting":
+		return "it waits for " + names
+	case "sleeping":
+		return "it sleeps in " + names
+	case "needs-decision":
+		return "its step " + names + " needs a decision"
+	case "snoozed":
+		return "it is snoozed"
+	case "backoff":
+		return strings.TrimSuffix("it waits for a retry after: "+j.lastError(), " after: ")
+	}
+	return "its state is " + j.State
+}
+
+// lastError returns the newest error of an attempt, after the reason if the job will not run.
+func (j storedJob) lastError() string {
+	newest := ""
+	for _, attempt := range j.Attempts {
+		newest = or(attempt.Error, newest)
+	}
+
+	switch {
+	case !willNotRun(j.State) || j.Reason == "":
+		return newest
+	case strings.Contains(j.Reason, newest):
+		return j.Reason
+	}
+	return j.Reason + ": " + newest
 }

@@ -203,6 +203,9 @@ func (s *Session) hold(ctx context.Context, name, owner string, granted lockGran
 	if l.work != nil {
 		l.work.locks.Store(l, nil)
 	}
+	if l.handler != nil {
+		l.handler.locks.Store(l, nil)
+	}
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -328,6 +331,9 @@ func (l *Lock) wasLost() bool { return l.check() != nil && !l.wasReleasedInTime.
 func (l *Lock) Release(ctx context.Context) error {
 	if l.work != nil {
 		l.work.locks.Delete(l)
+	}
+	if l.handler != nil {
+		l.handler.locks.Delete(l)
 	}
 
 	s := l.session

@@ -113,7 +113,7 @@ func tracedOnce[T any](
 
 		if err == nil && use.readErr.Load() {
 			err = fmt.Errorf("tenure: %s returned after it was asked to stop, and may not have finished: %w",
-				name, working.Err())
+				workName(name, o.step), working.Err())
 		}
 		return result, o.withoutForeignCause(working, readable(err))
 	})
@@ -152,8 +152,12 @@ func fingerprintBytes(value reflect.Value) ([]byte, error) {
 	case value.Kind() == reflect.Slice && value.Type().Elem().Kind() == reflect.Uint8:
 		return value.Bytes(), nil
 	}
+	return sortedJSON(value.Interface())
+}
 
-	text, err := json.Marshal(value.Interface())
+// sortedJSON returns compact JSON with sorted keys, as the clients for other languages write it.
+func sortedJSON(value any) ([]byte, error) {
+	text, err := json.Marshal(value)
 	if err != nil {
 		return nil, err
 	}
@@ -171,10 +175,19 @@ func fingerprintBytes(value reflect.Value) ([]byte, error) {
 	return []byte(unescapeSeparators(strings.TrimSpace(sorted.String()))), err
 }
 
+// workName names work in a message. The key of a step would mean nothing to its reader.
+func workName(key, step string) string {
+	if step != "" {
+		return "the step `" + step + "`"
+	}
+	return key
+}
+
 // errPanicked ends the span of work that never returns.
 var errPanicked = errors.New("the work has panicked or ended its goroutine")
 
 // runOnce begins the key, and then either runs the work or returns an earlier attempt's outcome.
+// isWorkOnStack looks for its name.
 func runOnce[T any](
 	ctx context.Context, c *Client, name string, o options,
 	work func(context.Context, Attempt) (T, error),
@@ -203,7 +216,7 @@ func runOnce[T any](
 		return Done[T]{}, &FailedError{Key: name, Step: o.step, Status: replay.Result.Status,
 			Type: replay.header("Error-Type"), Code: replay.header("Error-Code"), Message: replay.body()}
 	case o.step != "":
-		return replayedValue[T](name, replay)
+		return replayedValue[T](workName(name, o.step), replay)
 	}
 	return replayedResult[T](name, replay)
 }
@@ -237,7 +250,7 @@ func runWork[T any](
 	// Work that has continued without the outcome of a step inside it proves nothing.
 	if ended := workScopeOf(ctx).endedBy(); ended != nil {
 		reason = reasonOf(ended)
-		return Done[T]{}, fmt.Errorf("tenure: %w inside %s: %w", ErrAttemptEnded, name, ended)
+		return Done[T]{}, fmt.Errorf("tenure: %w inside %s: %w", ErrAttemptEnded, workName(name, o.step), ended)
 	}
 
 	switch {
@@ -287,9 +300,9 @@ func storeResult[T any](ctx context.Context, a *attempt, name string, result T) 
 	digest := sha256.Sum256(body)
 	isRetained, err := a.complete(ctx, Fields{}, content, len(body), digest[:])
 	if err != nil {
-		return Done[T]{}, fmt.Errorf("tenure: %s was done, but this could not be stored: %w", name, err)
+		return Done[T]{}, fmt.Errorf("tenure: %s was done, but this could not be stored: %w", workName(name, a.step), err)
 	}
-	if a.isStep && !isRetained {
+	if a.step != "" && !isRetained {
 		return Done[T]{}, errNoValue
 	}
 	return Done[T]{Result: result, Ran: true}, nil
@@ -300,7 +313,8 @@ func (a *attempt) storeFailure(ctx context.Context, name, step string, cause err
 	failed := describeFailure(cause)
 	isRetained, err := a.store(ctx, "fail", Fields{"final": failed.encode()})
 	if err != nil {
-		return fmt.Errorf("tenure: %s has failed (%s), but this could not be stored: %w", name, failed.Message, err)
+		return fmt.Errorf("tenure: %s has failed (%s), but this could not be stored: %w",
+			workName(name, step), failed.Message, err)
 	}
 
 	if !isRetained {

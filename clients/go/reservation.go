@@ -57,6 +57,12 @@ func (p Pool) Create(ctx context.Context, size int) error {
 	return p.client.Change(ctx, "pools:create", Fields{"name": p.name, "capacity": size}, nil)
 }
 
+// Restock adds units to the pool, or returns ErrNotFound if it does not exist. Each call adds them
+// again, so use GiveBack to return the units of an order.
+func (p Pool) Restock(ctx context.Context, quantity int) error {
+	return p.client.Change(ctx, "pools:restock", Fields{"name": p.name, "quantity": quantity}, nil)
+}
+
 // Available returns how many units are free now, or ErrNotFound if the pool does not exist.
 func (p Pool) Available(ctx context.Context) (int, error) {
 	var reply struct {

@@ -21,18 +21,19 @@ import (
 	"time"
 )
 
-// ErrAttemptEnded means that a step has no stored outcome, so this attempt of its job cannot
-// continue. Return from the handler. See [Step].
+// ErrAttemptEnded means that a step or a wait has no stored outcome, so this attempt of its job
+// cannot continue. Return from the handler. See [Step] and [WaitFor].
 var ErrAttemptEnded = errors.New("the attempt has ended")
 
 const (
 	// failureWait is how long a stored failure waits for other steps, which may be waiting for it.
 	failureWait = 30 * time.Second
-	// stepGap is how long it waits for a goroutine whose step has ended to begin its next one.
+	// stepGap is how long a stored failure or a pending wait allows for another goroutine to begin
+	// its next step.
 	stepGap = 50 * time.Millisecond
 )
 
-// stepTracker holds the steps of one attempt of a job.
+// stepTracker holds the steps and waits of one attempt of a job.
 type stepTracker struct {
 	ctx                  context.Context // the handler's
 	root                 *workScope
@@ -42,16 +43,21 @@ type stepTracker struct {
 	mu         sync.Mutex      // also guards the scopes
 	names      map[string]bool // every name that the attempt has used
 	running    map[string]*runningStep
-	failures   map[string]int // for each step that has returned a failure, how many had begun by then
-	hasOverlap bool           // two steps have run at the same time
-	changed    chan struct{}  // closed and replaced when running changes
-	idle       chan struct{}  // closed when the handler has returned, and no step is running
+	works      map[*workScope]bool // the scope of each step and Once in progress
+	failures   map[string]int      // for each step that has returned a failure, how many had begun by then
+	hasOverlap bool                // two steps have run at the same time
+	changed    chan struct{}       // closed and replaced when running or works changes
+	idle       chan struct{}       // closed when the handler has returned, and no step is running
+
+	hasFailureBesideWait bool // a step has returned its stored failure while a wait was running
 }
 
 type runningStep struct {
 	ctx       context.Context // the caller's
 	caller    *workScope
 	hasFailed bool // its failure is stored, and waits for the other steps
+	isWait    bool // it is a wait or a sleep
+	isPending bool // it will suspend the job when the other steps have ended
 }
 
 // workScope is a handler, or the work of a step or Once in it. It is nil outside a worker.
@@ -69,6 +75,7 @@ func newStepTracker(ctx context.Context) *stepTracker {
 		stepGap:     stepGap,
 		names:       map[string]bool{},
 		running:     map[string]*runningStep{},
+		works:       map[*workScope]bool{},
 		failures:    map[string]int{},
 		changed:     make(chan struct{}),
 		idle:        make(chan struct{}),
@@ -86,12 +93,15 @@ func (t *stepTracker) callerOf(ctx context.Context) *workScope {
 }
 
 // begin counts a step as running until finish is called.
-func (t *stepTracker) begin(ctx context.Context, caller *workScope, name string) error {
+func (t *stepTracker) begin(name string, step runningStep) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	caller = caller.active()
-	if caller.hasReturned || t.isIdle() {
+	step.caller = step.caller.active()
+	if step.caller.err == errSuspended {
+		return fmt.Errorf("tenure: %w: the job was suspended before the step %q began", ErrAttemptEnded, name)
+	}
+	if step.caller.hasReturned || t.isIdle() {
 		return fmt.Errorf("tenure: %w: its handler returned before the step %q began", ErrAttemptEnded, name)
 	}
 	if t.names[name] {
@@ -99,7 +109,7 @@ func (t *stepTracker) begin(ctx context.Context, caller *workScope, name string)
 	}
 
 	t.names[name] = true
-	t.running[name] = &runningStep{ctx: unobserved(ctx), caller: caller}
+	t.running[name] = &step
 	t.hasOverlap = t.hasOverlap || len(t.running) > 1
 	t.announceChange()
 	return nil
@@ -111,7 +121,11 @@ func (t *stepTracker) finish(name string) {
 
 	if t.running[name].hasFailed {
 		t.failures[name] = len(t.names)
-	} else {
+		t.hasFailureBesideWait = t.hasFailureBesideWait || t.hasRunningWait()
+	}
+
+	// Other held failures need not start their gap again, but a pending wait must see every end.
+	if !t.running[name].hasFailed || t.hasRunningWait() {
 		t.announceChange()
 	}
 
@@ -170,7 +184,7 @@ func (t *stepTracker) activity() (isBusy bool, changed <-chan struct{}) {
 	defer t.mu.Unlock()
 
 	for _, step := range t.running {
-		isBusy = isBusy || !step.hasFailed
+		isBusy = isBusy || !step.hasFailed && !step.isPending
 	}
 	return isBusy, t.changed
 }
@@ -194,7 +208,9 @@ func (t *stepTracker) handlerReturned() (running []string, isExcused bool) {
 	if t.isIdle() {
 		close(t.idle)
 	}
-	return slices.Sorted(maps.Keys(t.running)), len(t.failures) > 0 || t.root.err != nil
+
+	isExcused = t.root.err != nil || len(t.failures) > 0 && !t.hasRunningWait()
+	return slices.Sorted(maps.Keys(t.running)), isExcused
 }
 
 func (t *stepTracker) isIdle() bool { return t.root.hasReturned && len(t.running) == 0 }
@@ -207,7 +223,14 @@ func (t *stepTracker) isCancelledByProgram(ctx context.Context) bool {
 // outcome returns the outcome of the attempt, given what its handler has returned.
 func (t *stepTracker) outcome(returned error) error {
 	ended := t.root.endedBy()
-	if ended == nil || rankOf(ended) == rankCancelled && uncaughtFailure(returned) != nil {
+	if ended == nil {
+		return returned
+	}
+
+	t.mu.Lock()
+	yieldsToFailure := rankOf(ended) == rankCancelled || ended == errSuspended && t.hasFailureBesideWait
+	t.mu.Unlock()
+	if yieldsToFailure && uncaughtFailure(returned) != nil {
 		return returned
 	}
 	return ended
@@ -232,11 +255,24 @@ func (s *workScope) enter(ctx context.Context) (_ context.Context, leave func())
 	if s == nil {
 		return ctx, func() {}
 	}
-	inner := &workScope{steps: s.steps, parent: s}
+	t := s.steps
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	inner := &workScope{steps: t, parent: s}
+	if t.root.err == errSuspended && !t.isReported.Load() {
+		inner.err = errSuspended // the job was suspended after the caller's check
+	}
+	t.works[inner] = true
+	t.announceChange()
+
 	return context.WithValue(ctx, workScopeKey{}, inner), func() {
-		s.steps.mu.Lock()
-		defer s.steps.mu.Unlock()
+		t.mu.Lock()
+		defer t.mu.Unlock()
+
 		inner.hasReturned = true
+		delete(t.works, inner)
+		t.announceChange()
 	}
 }
 
@@ -248,13 +284,19 @@ func (s *workScope) active() *workScope {
 	return s
 }
 
-// end ends this scope and all around it. The first error of the highest rank stays.
-func (s *workScope) end(err error) {
+// endAtStep ends this scope with the error of a step or a wait that was called with ctx.
+func (s *workScope) endAtStep(ctx context.Context, err error) {
+	// A program usually cancels a step because of another error, which should decide instead.
+	if s.steps.isCancelledByProgram(ctx) && rankOf(err) == rankFails && !isRejection(err) {
+		err = cancelledStepError{err}
+	}
+
 	s.steps.mu.Lock()
 	defer s.steps.mu.Unlock()
 	s.endLocked(err)
 }
 
+// endLocked ends this scope and all around it. The first error of the highest rank stays.
 func (s *workScope) endLocked(err error) {
 	for ; s != nil; s = s.parent {
 		if s.err == nil || rankOf(err) > rankOf(s.err) {
@@ -267,6 +309,7 @@ func (s *workScope) endLocked(err error) {
 // as in an errgroup. A job that keeps failing must use its attempts, even if another step snoozes.
 const (
 	rankCancelled = iota
+	rankSuspended
 	rankHandover
 	rankWaits
 	rankFails
@@ -275,6 +318,9 @@ const (
 func rankOf(err error) int {
 	if _, isCancelled := err.(cancelledStepError); isCancelled {
 		return rankCancelled
+	}
+	if err == errSuspended {
+		return rankSuspended
 	}
 	if errors.Is(err, errHandover) {
 		return rankHandover

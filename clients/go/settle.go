@@ -193,7 +193,7 @@ func (a *attempt) settleRestored(ctx context.Context, age time.Duration, o optio
 		a.client.log.Warn("tenure: could not settle an unknown outcome", "key", key, "error", err)
 	}
 	refused := &RefusedError{Code: ErrInFlight, Retryable: true, RetryAfter: undecidedPause,
-		Detail: "`" + key + "` may have run before the cluster was restored, " +
+		Detail: workName("`"+key+"`", o.step) + " may have run before the cluster was restored, " +
 			"and Settle has not decided yet: try again later"}
 	refused.markUndecided()
 	return false, errors.Join(refused, ctx.Err())

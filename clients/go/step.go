@@ -57,15 +57,12 @@ func Step[T any](
 
 	// Every error except a stored failure ends the job's attempt.
 	endAttempt := func(err error) error {
-		// A program usually cancels a step because of another error, which should decide instead.
-		if job.steps.isCancelledByProgram(ctx) && rankOf(err) == rankFails && !isRejection(err) {
-			err = cancelledStepError{err}
-		}
-		caller.end(err)
+		caller.endAtStep(ctx, err)
 		return fmt.Errorf("tenure: %w at the step %q: %w", ErrAttemptEnded, name, err)
 	}
 
-	if err := job.steps.begin(ctx, caller, name); errors.Is(err, ErrAttemptEnded) {
+	step := runningStep{ctx: unobserved(ctx), caller: caller}
+	if err := job.steps.begin(name, step); errors.Is(err, ErrAttemptEnded) {
 		return value, err
 	} else if err != nil {
 		return value, endAttempt(err)
@@ -101,10 +98,7 @@ func runStep[T any](
 	o.scope = job.stepScope
 	o.fields = Fields{"job_id": job.ID, "job_token": job.Token}
 	key := name + "@" + job.EffectKey
-
-	if begunWorkOf(ctx) == nil { // ctx does not come from the handler
-		ctx = context.WithValue(ctx, workKey{}, job.steps.ctx.Value(workKey{}))
-	}
+	ctx = job.withHandlerWork(ctx)
 
 	hasRun := false
 	run := func(ctx context.Context, a Attempt) (_ T, err error) {
@@ -115,19 +109,27 @@ func runStep[T any](
 	done, err := tracedOnce(ctx, job.client, job.steps.callerOf(ctx), key, o, run)
 
 	if err == errNoValue {
-		err = Reject(missingValueError(job, name, key))
+		err = Reject(missingValueError(job, name))
 	} else if !hasRun { // the work's own errors say nothing about the job
 		err = job.handleBeginError(name, err)
 	}
 	return done.Result, err
 }
 
-func missingValueError(job *Job, step, key string) error {
+// withHandlerWork lets calls wait out an outage, even if ctx does not come from the handler.
+func (j *Job) withHandlerWork(ctx context.Context) context.Context {
+	if begunWorkOf(ctx) != nil {
+		return ctx
+	}
+	return context.WithValue(ctx, workKey{}, j.steps.ctx.Value(workKey{}))
+}
+
+func missingValueError(job *Job, step string) error {
 	return &RefusedError{Code: ErrResultNotRetained, Detail: fmt.Sprintf(
 		"the step `%s` is done, but its value was not stored: "+
 			"make the step return plain data, supply the value with "+
-			"`tenure once reconcile %s complete --body VALUE`, and continue with `tenure job retry %s`",
-		step, shellWord(key), job.ID)}
+			"`tenure job reconcile %s --step %s complete --body VALUE`, and continue with `tenure job retry %s`",
+		step, job.ID, shellWord(step), job.ID)}
 }
 
 // handleBeginError acts on the error, if any, of a step whose work has not run in this attempt. It
@@ -163,7 +165,7 @@ var errNoValue = errors.New("the step is done, but has no stored value")
 
 // replayedValue decodes the value of a step. Unlike Once, it never takes a missing value for the
 // zero value, because false may mean "sold out".
-func replayedValue[T any](key string, replay *replay) (done Done[T], _ error) {
+func replayedValue[T any](name string, replay *replay) (done Done[T], _ error) {
 	// Only struct{} and any can do without a value.
 	valueType := reflect.TypeFor[T]()
 	if valueType.Kind() == reflect.Struct && valueType.NumField() == 0 {
@@ -176,7 +178,7 @@ func replayedValue[T any](key string, replay *replay) (done Done[T], _ error) {
 		return done, errNoValue
 	}
 
-	done, err := replayedResult[T](key, replay)
+	done, err := replayedResult[T](name, replay)
 	if err != nil || replay.Unconfirmed {
 		return done, err
 	}
@@ -188,7 +190,7 @@ func replayedValue[T any](key string, replay *replay) (done Done[T], _ error) {
 	// encoding/json accepts null for every type, so check that a T can really be null.
 	if body := strings.TrimSpace(replay.body()); body == "" || body == "null" {
 		if encoded, _ := json.Marshal(done.Result); string(encoded) != body {
-			return done, undecodable[T](key, fmt.Errorf("it is %q", body))
+			return done, undecodable[T](name, fmt.Errorf("it is %q", body))
 		}
 	}
 	return done, nil

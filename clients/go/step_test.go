@@ -209,7 +209,7 @@ func TestACancelledStepDoesNotOverrideTheStepThatCausedIt(t *testing.T) {
 		})
 	}
 
-	awaitState(t, client, groupWith(Snooze(time.Hour)).ID, "backoff")
+	awaitState(t, client, groupWith(Snooze(time.Hour)).ID, "snoozed")
 	wantsDead(t, groupWith(Reject(errDeclined)), "under a new effect key, use `tenure once delete")
 }
 
@@ -345,7 +345,12 @@ func TestADelayOutOfRangeStillMeansThatNothingWasDone(t *testing.T) {
 			_, err := Step(ctx, job, "charge", failing(busy))
 			return err
 		})
-		awaitState(t, client, added.ID, "backoff")
+
+		state := "backoff"
+		if isSnooze(busy) {
+			state = "snoozed"
+		}
+		awaitState(t, client, added.ID, state)
 		wantsSteps(t, added, "[{released}]")
 	}
 }
@@ -376,7 +381,7 @@ func TestEvenTheFirstAttemptMissesAValueThatCannotBeStored(t *testing.T) {
 			Step(ctx, job, "charge", returning(value))
 			return nil
 		})
-		wantsDead(t, added, "return plain data, supply the value with `tenure once reconcile charge@")
+		wantsDead(t, added, "return plain data, supply the value with `tenure job reconcile "+added.ID+" --step charge")
 		wantsSteps(t, added, "[{completed}]")
 	}
 }
@@ -397,7 +402,7 @@ func settledStep[T any](t *testing.T, verdict Verdict) EnqueuedJob {
 
 func TestAMissingValueIsNotTheZeroValue(t *testing.T) {
 	t.Parallel()
-	wantsDead(t, settledStep[bool](t, WasDone(nil)), "once reconcile stock@")
+	wantsDead(t, settledStep[bool](t, WasDone(nil)), "--step stock complete")
 	for _, added := range []EnqueuedJob{
 		settledStep[struct{}](t, WasDone(nil)), settledStep[any](t, WasDone(nil)),
 		settledStep[string](t, WasDone("")), settledStep[*limits](t, WasDone((*limits)(nil))),
@@ -439,7 +444,7 @@ func TestALimitAtTheBeginOfAStepUsesNoAttempt(t *testing.T) {
 		added := working(t, client, Returning(func(ctx context.Context, job *Job) (string, error) {
 			return Step(ctx, job, "charge", returning("paid"))
 		}))
-		awaitState(t, client, added.ID, "backoff")
+		awaitState(t, client, added.ID, "snoozed")
 	}
 }
 
@@ -477,7 +482,7 @@ func TestASnoozeClearsOnlyTheInnermostWork(t *testing.T) {
 		})
 		return err
 	})
-	awaitState(t, client, added.ID, "backoff")
+	awaitState(t, client, added.ID, "snoozed")
 	var reply struct {
 		Job struct {
 			Remaining int64 `json:"remaining_ms,string"`

@@ -219,6 +219,9 @@ func (e *snoozeError) Error() string {
 	if e.how["stopping"] != nil {
 		return "the worker is stopping, and hands the job over"
 	}
+	if e.how["suspend"] != nil {
+		return "the job is suspended"
+	}
 	return "the job is snoozed"
 }
 
@@ -557,6 +560,7 @@ func (w *Worker) process(graceCtx context.Context, isHandoverDue *atomic.Bool, j
 
 	result, late := w.runHandler(working, job)
 	defer job.steps.isReported.Store(true)
+	job.progress.close()
 
 	// If a step cannot begin yet, the job waits for it in the queue.
 	err := result.err
@@ -598,6 +602,9 @@ func (w *Worker) process(graceCtx context.Context, isHandoverDue *atomic.Bool, j
 	case late != nil:
 		w.sendOutcome(graceCtx, job, verdict{err, Fields{"abandoned": true}})
 		go w.sendLateOutcome(graceCtx, job, late)
+	case err == errSuspended:
+		job.handler.releaseLocks(graceCtx)
+		w.sendOutcome(graceCtx, job, err)
 	case err != nil:
 		w.sendOutcome(graceCtx, job, err)
 	}
@@ -709,7 +716,7 @@ func (w *Worker) handleAndAwaitSteps(ctx context.Context, job *Job) error {
 	// Success does not count while a step was running, unless that only waited for a handover.
 	running = slices.DeleteFunc(running, job.handler.supervisor.isPostponed)
 	if err == nil && len(running) > 0 && !isExcused {
-		err = invalid("the handler returned while the step `%s` was running, and may have acted on a guess: "+
+		err = invalid("the handler returned while the step or wait `%s` was running, and may have acted on a guess: "+
 			"wait for every step, and put timeouts inside its work", running[0])
 
 		// A retry would get the step's real outcome, and keep what the handler has done without it.
@@ -866,7 +873,7 @@ func (w *Worker) ackReceipts(job *Job) []Fields {
 
 // Job is a job that was delivered to this process.
 type Job struct {
-	ID  string // as in EnqueuedJob
+	ID  string // as in JobHandle
 	Key string // the IdempotencyKey that the job was enqueued with, or empty
 	// EffectKey is the same for all attempts of this job, even after a redrive or a restore. If you
 	// send it to a provider that supports idempotency keys, the effect happens once even if the job
@@ -879,11 +886,13 @@ type Job struct {
 	MaxAttempts int               // the number of attempts before it becomes a dead letter
 	LastError   string            // the error of the previous attempt
 	Headers     map[string]string // what the producer has set with Headers
+	ScheduledAt time.Time         // the tick of the schedule that has made it, or the zero time
 	// Traceparent and Tracestate are the producer's W3C trace context, or empty.
 	Traceparent, Tracestate string
 
 	client    *Client
 	lease     workLease
+	progress  progressReporter
 	stepScope string
 	result    []byte // JSON, or nil if there is none
 	resultErr error  // why the result cannot be stored
@@ -927,6 +936,7 @@ func (j *Job) UnmarshalJSON(text []byte) error {
 	j.MaxAttempts = wire.MaxAttempts
 	j.LastError = wire.LastError
 	j.Headers = wire.Headers
+	j.ScheduledAt = tickOf(wire.Headers)
 	j.Traceparent = wire.Traceparent
 	j.Tracestate = wire.Tracestate
 	j.stepScope = wire.StepScope
@@ -960,8 +970,13 @@ func (j *Job) heartbeat(ctx context.Context) func(timeout time.Duration) (time.D
 			Remaining       int64 `json:"remaining_ms,string"`
 			CancelRequested bool  `json:"cancel_requested"`
 		}
+		body := j.receipt()
+		if text := j.progress.text.Load(); text != nil {
+			body["progress"] = *text
+		}
+
 		c := j.client
-		err := c.once(ctx, timeout, c.renewals, "queues:heartbeat", j.receipt(), &reply)
+		err := c.once(ctx, timeout, c.renewals, "queues:heartbeat", body, &reply)
 		if reply.CancelRequested {
 			j.handler.stop(errJobCancelled)
 		}

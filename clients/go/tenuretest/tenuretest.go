@@ -252,6 +252,56 @@ func (s *Server) SkipBackoff(queue string) {
 	s.t.Fatalf("tenuretest: no job of the queue %q pauses after a failed attempt", queue)
 }
 
+// SkipWait waits until a job of the queue is suspended for the wait or sleep with this name, and lets
+// that time run out for all such jobs. The test fails if none gets there within 30 s.
+func (s *Server) SkipWait(queue, name string) {
+	s.t.Helper()
+	for end := time.Now().Add(30 * time.Second); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
+		ids := slices.Concat(s.suspendedJobs(queue, "sleeping", name), s.suspendedJobs(queue, "waiting", name))
+
+		hasSkipped := false
+		for _, id := range ids {
+			var reply struct{ Woken bool }
+			body := tenure.Fields{"id": id, "skip_wait": name}
+			s.check(s.Client.Change(context.Background(), "jobs:run-now", body, &reply))
+			hasSkipped = hasSkipped || reply.Woken
+		}
+		if hasSkipped {
+			return
+		}
+	}
+	s.t.Fatalf("tenuretest: no job of the queue %q is suspended for %q", queue, name)
+}
+
+// suspendedJobs returns the ids of the jobs in a state that wait for this name.
+func (s *Server) suspendedJobs(queue, state, name string) (ids []string) {
+	s.t.Helper()
+	body := tenure.Fields{"queue": queue, "state": state, "brief": true}
+	for {
+		var page struct {
+			Next string
+			Jobs []struct {
+				ID         string
+				WaitingFor []string `json:"waiting_for"`
+			}
+		}
+		err := s.Client.Read(context.Background(), "jobs", body, &page)
+		if !errors.Is(err, tenure.ErrNotFound) { // the first job creates the queue
+			s.check(err)
+		}
+
+		for _, job := range page.Jobs {
+			if slices.Contains(job.WaitingFor, name) {
+				ids = append(ids, job.ID)
+			}
+		}
+		if page.Next == "" {
+			return ids
+		}
+		body["after"] = page.Next
+	}
+}
+
 // RevokeLock takes a lock or a leadership from its holders. Writes with RequireLock fail at once.
 // The holder's Check and Context notice it with the next renewal, after at most a third of the TTL.
 func (s *Server) RevokeLock(name string) {

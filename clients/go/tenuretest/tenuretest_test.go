@@ -176,6 +176,29 @@ func TestAStepThatIsCrashedOrExpiredIsSkipped(t *testing.T) {
 	}
 }
 
+func TestSkipWaitEndsASleepAndTimesOutAWait(t *testing.T) {
+	s := Start(t)
+	handle := func(ctx context.Context, job *tenure.Job) (bool, error) {
+		if err := tenure.Sleep(ctx, job, "pause", time.Hour); err != nil {
+			return false, err
+		}
+		_, isPaid, err := tenure.WaitFor[bool](ctx, job, "paid", time.Hour)
+		return isPaid, err
+	}
+	go s.Client.Worker("invoices", tenure.Returning(handle)).Run(t.Context())
+	job, err := s.Client.Enqueue(t.Context(), "invoices", nil)
+	s.check(err)
+
+	s.SkipWait("invoices", "pause")
+	s.SkipWait("invoices", "paid")
+
+	isPaid := true
+	s.check(job.Result(t.Context(), &isPaid, tenure.Wait(member.Timeout)))
+	if isPaid {
+		t.Error("the wait has not timed out")
+	}
+}
+
 type failureRecorder struct {
 	testing.TB
 	hasFailed bool

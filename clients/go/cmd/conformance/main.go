@@ -33,31 +33,31 @@ type line struct {
 	As   string // the name under which to store the object that the call creates
 	On   string // the name of an object that an earlier call created
 	Args struct {
-		Name, Key, Value, Queue, Pool, Session string
-		Caller, Default, File, URL, Profile    string
-		Retention                              ms `json:"retention_ms"`
-		Body, Result                           any
-		TTL                                    ms     `json:"ttl_ms"`
-		Wait                                   ms     `json:"wait_ms"`
-		Work                                   ms     `json:"work_ms"`
-		Timeout                                ms     `json:"timeout_ms"`
-		Visibility                             ms     `json:"visibility_ms"`
-		JobTimeout                             *ms    `json:"job_timeout_ms"`
-		IgnoresCancel                          bool   `json:"ignores_cancel"`
-		GivesUp                                bool   `json:"gives_up"`
-		IfRefused                              bool   `json:"if_refused"`
-		MergeKey                               string `json:"merge_key"`
-		Once, Lock                             string
-		Renew                                  *bool
-		Fingerprint                            any
-		Slow                                   any
-		Traceparent                            string
-		By                                     int64
-		Status, Size, Amount, Repeat           int
-		After, Settle                          string
-		IfRevision                             *uint64 `json:"if_revision"`
-		Fail, Unknown, Declined                bool
-		OnUnknown                              string `json:"on_unknown"`
+		Name, Key, Reason, Queue, Pool, Session string
+		Caller, Default, File, URL, Profile     string
+		Retention                               ms `json:"retention_ms"`
+		Body, Result, Value                     any
+		TTL                                     ms     `json:"ttl_ms"`
+		Wait                                    ms     `json:"wait_ms"`
+		Work                                    ms     `json:"work_ms"`
+		Timeout                                 ms     `json:"timeout_ms"`
+		Visibility                              ms     `json:"visibility_ms"`
+		JobTimeout                              *ms    `json:"job_timeout_ms"`
+		IgnoresCancel                           bool   `json:"ignores_cancel"`
+		GivesUp                                 bool   `json:"gives_up"`
+		IfRefused                               bool   `json:"if_refused"`
+		MergeKey                                string `json:"merge_key"`
+		Once, Lock                              string
+		Renew                                   *bool
+		Fingerprint                             any
+		Slow                                    any
+		Traceparent                             string
+		By                                      int64
+		Status, Size, Amount, Repeat            int
+		After, Settle                           string
+		IfRevision                              *uint64 `json:"if_revision"`
+		Fail, Unknown, Declined                 bool
+		OnUnknown                               string `json:"on_unknown"`
 
 		Prefix, Append, Calendar, Group, Tenant string
 		Service, Instance, Address              string
@@ -75,11 +75,12 @@ type line struct {
 		NoOverlap                               bool   `json:"no_overlap"`
 		Grace                                   ms     `json:"grace_ms"`
 		ID                                      string
-		Queues                                  []string
+		Queues, Progress                        []string
 		Steps                                   []step
 		Returns                                 any
-		RateLimit                               int `json:"rate_limit"`
-		RatePeriod                              ms  `json:"rate_period_ms"`
+		ReturnsTick                             bool `json:"returns_tick"`
+		RateLimit                               int  `json:"rate_limit"`
+		RatePeriod                              ms   `json:"rate_period_ms"`
 		If, Put                                 []struct {
 			Key   string
 			Value *string
@@ -240,10 +241,10 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		if err != nil {
 			return nil, err
 		}
-		revision, err := c.Put(ctx, a.Key, a.Value, tenure.RequireLock(lock))
+		revision, err := c.Put(ctx, a.Key, text(a.Value), tenure.RequireLock(lock))
 		return response{"revision": revision}, err
 	case "leader":
-		leader, err := c.Leader(ctx, a.Name, tenure.Value(a.Value),
+		leader, err := c.Leader(ctx, a.Name, tenure.Value(text(a.Value)),
 			tenure.TTL(a.TTL.duration()), tenure.Wait(a.Wait.duration()))
 		if err != nil {
 			return nil, err
@@ -255,7 +256,7 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		if a.IfRevision != nil {
 			options = append(options, tenure.IfRevision(*a.IfRevision))
 		}
-		revision, err := c.Put(ctx, a.Key, a.Value, options...)
+		revision, err := c.Put(ctx, a.Key, text(a.Value), options...)
 		return response{"revision": revision}, err
 	case "get":
 		record, err := c.Get(ctx, a.Key)
@@ -421,11 +422,20 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		return response{"id": job.ID}, err
 	case "job.result":
 		var result any
-		wait := tenure.Wait(a.Wait.duration())
-		if a.ID == "" {
-			return response{"result": &result}, c.JobResultByKey(ctx, a.Queue, a.Key, &result, wait)
-		}
-		return response{"result": &result}, c.JobResult(ctx, a.ID, &result, wait)
+		return response{"result": &result}, d.job(l).Result(ctx, &result, tenure.Wait(a.Wait.duration()))
+	case "job.status":
+		status, err := d.job(l).Status(ctx)
+		return response{"id": status.ID, "state": status.State, "progress": status.Progress,
+			"waiting_for": append([]string{}, status.WaitingFor...), "unread": append([]string{}, status.Unread...)}, err
+	case "job.cancel":
+		state, err := d.job(l).Cancel(ctx, a.Reason)
+		return response{"state": state}, err
+	case "job.run_now":
+		wasWoken, err := d.job(l).RunNow(ctx)
+		return response{"woken": wasWoken}, err
+	case "job.send":
+		outcome, err := d.job(l).Send(ctx, a.Name, a.Value)
+		return response{"outcome": outcome}, err
 	case "queue.configure":
 		return nil, c.ConfigureQueue(ctx, a.Queue, tenure.RateLimit(a.RateLimit, a.RatePeriod.duration()))
 	case "work":
@@ -491,6 +501,8 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		return response{"value": settings.Get()}, nil
 	case "pool":
 		return nil, c.Pool(a.Name).Create(ctx, a.Size)
+	case "pool.restock":
+		return nil, c.Pool(a.Pool).Restock(ctx, a.Amount)
 	case "pool.take":
 		taken, err := c.Pool(a.Pool).Take(ctx, a.Key, a.Amount)
 		return response{"taken": taken}, err
@@ -530,6 +542,13 @@ func addIf[O any](options []O, isGiven bool, option O) []O {
 		return append(options, option)
 	}
 	return options
+}
+
+func (d *driver) job(l line) tenure.JobHandle {
+	if l.Args.ID == "" {
+		return d.client.JobByKey(l.Args.Queue, l.Args.Key)
+	}
+	return d.client.Job(l.Args.ID)
 }
 
 func (d *driver) lock(ctx context.Context, l line) (*tenure.Lock, error) {
@@ -644,6 +663,10 @@ type runningWorker struct {
 
 // handle runs a job as the call `work` describes.
 func (w *runningWorker) handle(ctx context.Context, job *tenure.Job, l line) (any, error) {
+	for _, text := range l.Args.Progress {
+		job.ReportProgress(text)
+	}
+
 	values, err := runSteps(ctx, w.client, job, l.Args.Steps, l.Args.Lock)
 	if err != nil {
 		return nil, workError{err}
@@ -652,6 +675,8 @@ func (w *runningWorker) handle(ctx context.Context, job *tenure.Job, l line) (an
 	result := l.Args.Returns
 	if text, isText := result.(string); isText {
 		result = strings.Repeat(text, max(l.Args.Repeat, 1))
+	} else if l.Args.ReturnsTick {
+		result = max(job.ScheduledAt.UnixMilli(), 0)
 	} else if result == nil && values != nil {
 		result = values
 	}

@@ -20,7 +20,7 @@ import (
 
 const longTTL = tenure.TTL(10 * time.Minute)
 
-// step is a step of a job that calls the provider.
+// step is a step of a job that calls the provider, or a wait or a sleep.
 type step struct {
 	Name, URL, Settle  string
 	OnUnknown          string `json:"on_unknown"`
@@ -31,6 +31,9 @@ type step struct {
 	TTL                ms `json:"ttl_ms"`
 	Enqueue, Seen      string
 	Cancellable        bool
+	Wait               *ms `json:"wait_ms"`
+	Sleep              *ms `json:"sleep_ms"`
+	Inside             string
 }
 
 // ProviderError is the one error type of a provider's library.
@@ -128,6 +131,24 @@ func runSteps(ctx context.Context, c *tenure.Client, job *tenure.Job, steps []st
 }
 
 func (s step) run(ctx context.Context, c *tenure.Client, job *tenure.Job, begun func()) (any, error) {
+	run := s.runStep
+	if s.Wait != nil || s.Sleep != nil {
+		run = s.runWait
+	}
+	value, err := run(ctx, c, job, begun)
+	if err == nil || !s.Catch {
+		return value, err
+	}
+
+	var failed *tenure.FailedError
+	if errors.As(err, &failed) {
+		return response{"type": failed.Type, "message": failed.Message, "code": failed.Code}, nil
+	}
+	c.Put(ctx, "compensated", "yes")
+	return "caught", nil
+}
+
+func (s step) runStep(ctx context.Context, c *tenure.Client, job *tenure.Job, begun func()) (any, error) {
 	onUnknown := tenure.OnUnknown(strings.ToUpper(cmp.Or(s.OnUnknown, "ask")))
 	ttl := cmp.Or(tenure.TTL(s.TTL.duration()), longTTL)
 	options := []tenure.StepOption{onUnknown, settleAt(s.Settle), ttl}
@@ -145,17 +166,33 @@ func (s step) run(ctx context.Context, c *tenure.Client, job *tenure.Job, begun 
 		}
 		return s.charge(ctx, c, attempt.EffectKey)
 	}
-	value, err := tenure.Step(ctx, job, s.Name, work, options...)
-	if err == nil || !s.Catch {
-		return value, err
+	return tenure.Step(ctx, job, s.Name, work, options...)
+}
+
+func (s step) runWait(ctx context.Context, c *tenure.Client, job *tenure.Job, begun func()) (any, error) {
+	begun()
+
+	work := func(ctx context.Context, _ tenure.Attempt) (any, error) { return s.wait(ctx, job) }
+	switch s.Inside {
+	case "step":
+		return tenure.Step(ctx, job, "outer", work, longTTL)
+	case "once":
+		done, err := tenure.OnceJSON(ctx, c, "outer", work, longTTL)
+		return done.Result, err
+	}
+	return s.wait(ctx, job)
+}
+
+func (s step) wait(ctx context.Context, job *tenure.Job) (any, error) {
+	if s.Sleep != nil {
+		return "slept", tenure.Sleep(ctx, job, s.Name, s.Sleep.duration())
 	}
 
-	var failed *tenure.FailedError
-	if errors.As(err, &failed) {
-		return response{"type": failed.Type, "message": failed.Message, "code": failed.Code}, nil
+	value, ok, err := tenure.WaitFor[any](ctx, job, s.Name, s.Wait.duration())
+	if !ok {
+		value = "timed-out"
 	}
-	c.Put(ctx, "compensated", "yes")
-	return "caught", nil
+	return value, err
 }
 
 func (s step) reportSeen(value any) error {
