@@ -259,6 +259,7 @@ function input(
 /** The kind of permission that each call needs, by the first word of its path. */
 const CHANGED = {
   ...Object.fromEntries(Object.keys(KINDS).map((kind) => [kind, kind])),
+  jobs: "queues",
   kv: "keys",
   reservations: "pools",
   // No permission is needed, because users may end their own sessions.
@@ -286,10 +287,11 @@ function missingPermission(call) {
 /**
  * A button that opens a dialog. Its key depends on the action, so a redraw cannot swap the action
  * in the middle of a click. If the user lacks the permission, the button explains which one is
- * missing. If `isReady` returns false for the button, the click is ignored.
+ * missing. If `isReady` returns false for the button, the click is ignored. `isPermitted` says that
+ * another permission covers the call.
  */
-export function button(text, { isReady = () => true, ...options }) {
-  const permission = missingPermission(options.call);
+export function button(text, { isReady = () => true, isPermitted, ...options }) {
+  const permission = !isPermitted && missingPermission(options.call);
   return h(
     "button",
     {

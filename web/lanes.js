@@ -13,24 +13,24 @@ const LINES_MAX = 4;
  * `{ at, tone, text }`. Times are in milliseconds before now; `to` is 0 if the bar has not ended. A
  * name is a text or a link.
  *
- * With `start`, the axis counts from the first bar, and `start` is the label of that end. Times are
- * then relative to the other end, which may be long ago.
+ * With `endLabel`, the axis only names its start and its end. Times are then relative to that end,
+ * which may be long ago. A bar may have its own `title`.
  */
-export function lanes(rows, label, start) {
+export function lanes(rows, label, endLabel) {
   // The oldest bar or mark sets the scale. Positions are measured from the right edge.
   const longest = Math.max(
-    start ? 1 : 1_000,
+    endLabel ? 1 : 1_000,
     ...rows.flatMap((row) => [...row.bars.map((bar) => bar.from), ...row.marks.map((mark) => mark.at)]),
   );
-  const step = start ? longest : (STEPS.find((step) => longest / step <= LINES_MAX) ?? longest / LINES_MAX);
+  const step = endLabel ? longest : (STEPS.find((step) => longest / step <= LINES_MAX) ?? longest / LINES_MAX);
   const percent = (ms) => `${((100 * ms) / longest).toFixed(2)}%`;
 
-  const bar = ({ from, to, tone, text }) =>
+  const bar = ({ from, to, tone, text, title }) =>
     h(
       "span",
       {
         class: `bar ${tone}`,
-        title: `${text}, for ${span(from - to)}${to && !start ? `, until ${span(to)} ago` : ""}`,
+        title: title ?? `${text}, for ${span(from - to)}${to ? `, until ${span(to)} ago` : ""}`,
         style: { right: percent(to), width: percent(from - to) },
       },
       h("span", {}, text),
@@ -57,10 +57,29 @@ export function lanes(rows, label, start) {
     h(
       "figcaption",
       {},
-      h("span", {}, start ? `+${duration(longest)}` : "now"),
-      ticks.map((ms) => h("span", { style: { right: percent(ms) } }, start ?? span(ms))),
+      h("span", {}, endLabel ?? "now"),
+      ticks.map((ms) => h("span", { style: { right: percent(ms) } }, endLabel ? "start" : span(ms))),
     ),
   );
+}
+
+/**
+ * A timeline of one job. No interval between two events is drawn longer than `gapMax` milliseconds,
+ * so a step of 5 ms stays visible beside a wait of three days.
+ */
+export function compressedLanes(rows, label, gapMax) {
+  const times = rows.flatMap((row) => row.bars.flatMap((bar) => [bar.from, bar.to])).sort((a, b) => a - b);
+  const positions = new Map();
+  let length = 0;
+  for (const [at, time] of times.entries()) {
+    if (at) length += Math.min(time - times[at - 1], gapMax);
+    positions.set(time, length);
+  }
+
+  const place = (bar) => ({ ...bar, from: positions.get(bar.from), to: positions.get(bar.to) });
+  const placed = rows.map((row) => ({ ...row, bars: row.bars.map(place), marks: [] }));
+  const total = times.at(-1) - times[0];
+  return lanes(placed, label, `+${duration(total)}${length < total ? ", pauses shortened" : ""}`);
 }
 
 /** The member takes a sample every five seconds. A longer pause than this appears as a gap. */

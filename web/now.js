@@ -14,7 +14,7 @@ import {
   isFailing,
   listQueues,
   listRecords,
-  recordName,
+  recordLink,
   scheduleState,
   unknownReason,
 } from "./work.js";
@@ -306,9 +306,14 @@ const KINDS = [
     problem: "with an unknown outcome",
     find: (lists) => lists.attempts,
     draw: (record) => [
-      link("once", recordName(record), record.key),
+      recordLink(record),
       wrong("outcome unknown"),
-      excerpt(["for ", since(record.since_ms), record.note && ` · ${record.note}`, ` · ${unknownReason(record)}`]),
+      excerpt([
+        "for ",
+        since(record.since_ms),
+        !record.step && record.note && ` · ${record.note}`,
+        ` · ${unknownReason(record)}`,
+      ]),
       decisions(record),
     ],
   },

@@ -8,7 +8,7 @@ import { ago, valueSize } from "./dom.js";
 import { lockKind } from "./locks.js";
 import { KINDS, OF_CLUSTER, may, mayReadAll } from "./permissions.js";
 import { all, cluster, list, loadNamespaces, namespace } from "./server.js";
-import { RESULTS_MAX, keyState, recordName, searchKey } from "./work.js";
+import { RESULTS_MAX, keyState, recordLabel, recordName, searchKey } from "./work.js";
 
 const PAGE = 1_000;
 
@@ -126,9 +126,15 @@ function keyMatch(row, query) {
     section: "work",
     kind,
     name: kind === "job" ? row.id : recordName({ scope, key }),
-    displayName: key,
+    displayName: kind === "once" ? recordLabel({ ...row, key }) : key,
     namespace: other,
-    summary: [keyState(row), " · ", ago(row.since_ms), scope && ` · ${scope}`, other && ` · namespace ${other}`],
+    summary: [
+      keyState(row),
+      " · ",
+      ago(row.since_ms),
+      scope && !row.step && ` · ${scope}`,
+      other && ` · namespace ${other}`,
+    ],
   };
 }
 

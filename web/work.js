@@ -7,6 +7,7 @@ import {
   copyButton,
   count,
   duration,
+  exactTime,
   excerpt,
   facts,
   collapsible,
@@ -18,14 +19,16 @@ import {
   plural,
   since,
   size,
+  span,
   state,
   table,
   valueSize,
 } from "./dom.js";
-import { chart, lanes } from "./lanes.js";
-import { choice, numberColumn, filter, hidden, namedList, sortableTable, tab, tabs, top } from "./lists.js";
+import { chart, compressedLanes } from "./lanes.js";
+import { choice, numberColumn, filter, hidden, namedList, sortableTable, tab, tabs, to, top } from "./lists.js";
 import { REASON, bulkButton, button, callCommand, command, drawResponse, exportButton, shell } from "./dialog.js";
 import { addLastErrors, problems } from "./now.js";
+import { may } from "./permissions.js";
 import { ApiError, all, batch, change, get, list, readLists } from "./server.js";
 
 export const title = "Work";
@@ -56,7 +59,8 @@ export function draw(data, route) {
   ];
 }
 
-const later = (queue) => Number(queue.scheduled) + Number(queue.backoff) + Number(queue.held);
+const jobCount = (queue, state) => Number(queue[state.replace("-", "_")] ?? 0);
+const later = (queue) => LATER.reduce((sum, state) => sum + jobCount(queue, state), 0);
 const lastMinute = (queue) => Number(queue.done_last_minute ?? 0) + Number(queue.failed_last_minute ?? 0);
 const rate = ({ done_last_minute: done, failed_last_minute: failed }) =>
   [Number(done) && `${count(done)} done`, Number(failed) && `${count(failed)} failed`].filter(Boolean).join(", ");
@@ -156,12 +160,15 @@ export async function listQueues(query) {
 
 export const isFailing = (queue) => [queue.failing, queue.pause_remaining_ms].some(Number);
 
+/** The reason of a release is not an error. */
+const hasFailed = (attempt) => attempt.error && attempt.how !== "released";
+
 /** Sets `lastError` to the newest error on the first page of a queue's unfinished jobs. */
 export async function addLastError(queue) {
   for (const state of ["backoff", "ready", "leased"]) {
     if (queue.lastError || !Number(queue[state])) continue;
     const reply = await list("jobs", { queue: queue.name, state, brief: true }).catch(() => null);
-    const attempts = reply?.jobs.flatMap((job) => job.attempts).filter((attempt) => attempt.error);
+    const attempts = reply?.jobs.flatMap((job) => job.attempts).filter(hasFailed);
     // `ended_ms` is an age, so the smallest is the newest.
     queue.lastError = attempts?.sort((a, b) => a.ended_ms - b.ended_ms)[0]?.error;
   }
@@ -178,7 +185,7 @@ export const failure = (queue) => [
 /** A button that ends the pause after a failed attempt, for one job or for all of a queue. */
 const retryNow = (queue, id) =>
   button("Retry now", {
-    title: `Retry ${id ? `job ${id}` : `the waiting jobs of ${queue}`} now?`,
+    title: `Retry ${id ? `job ${id}` : `the failed jobs of ${queue}`} now?`,
     confirmLabel: "Retry now",
     description: "Fix the cause first, because this uses an attempt. A paused queue stays paused.",
     call: "queues:redrive",
@@ -214,6 +221,7 @@ function activity(queue) {
 const queueStates = (queue) => [
   Number(queue.failing) && ["wrong", "failing"],
   Number(queue.dead) && ["wrong", "dead jobs"],
+  Number(queue.needs_decision) && ["wrong", "needs a decision"],
   pauseState(queue) || activity(queue),
 ];
 
@@ -254,13 +262,24 @@ function parseRecordName(name) {
   }
 }
 
+const isStep = (record) => String(record.scope).startsWith("job-steps/");
+
+/** Names a record for people. The key of a step ends with a hash that means nothing to them. */
+export function recordLabel(record) {
+  const { step, key } = record;
+  if (step) return `${step.name} of ${step.job_key || `job ${step.job_id}`} in ${step.queue}`;
+  return isStep(record) ? key.replace(/@\w+$/, "") : key;
+}
+
+export const recordLink = (record) => link("once", recordName(record), recordLabel(record));
+
 /** The gate keeps a second record of most requests, to recognise a retry with other credentials. */
 const isSecondRecord = (record) => record.scope.startsWith("gate ") && !record.note;
 
 /** Why the outcome of a record's work is unknown. */
 export const unknownReason = (record) => record.reason || "its process died or lost contact";
 
-/** After this many records, ready jobs or done jobs, a list continues in another part. */
+/** After this many records, or jobs that need no attention, a list continues in another part. */
 const PART_SIZE = 1_000;
 
 /** Lists records in an unfinished state, for which the member reads nothing from disk. */
@@ -311,13 +330,13 @@ function drawRecords(found, route) {
       label: "Unfinished records",
       ...found,
       page: "after",
-      matches: (record) => record.key.startsWith(key),
+      matches: (record) => record.key.startsWith(key) || record.step?.job_key.startsWith(key),
       filtered: `${key && `keys that begin with “${key}”; `}state: ${states[route.state ?? ""]}`,
       age: "since_ms",
       actions: (records, selection) => recordActions(records, selection, key !== ""),
       key: recordName,
       columns: [
-        ["Key", (record) => link("once", recordName(record), record.key), null, (record) => record.key],
+        ["Key", recordLink, null, recordLabel],
         ["Scope", (record) => record.scope, "less"],
         ["Note", (record) => record.note],
         ["Reason", (record) => record.reason],
@@ -363,7 +382,7 @@ function recordActions(records, selection, isFiltered) {
 const UNKNOWN = ["needs-reconcile", "abandoned", "skipped"];
 
 /** The field of a reconcile request for what the user has entered. */
-function decisionField(decision, { body, type, code }, isStep) {
+function decisionField(decision, { body, type, code }, record) {
   if (decision === "release") return true;
 
   if (decision === "fail") {
@@ -375,7 +394,7 @@ function decisionField(decision, { body, type, code }, isStep) {
   }
 
   // A handler branches on the value of its step, so `false` must not reach it as text.
-  const headers = isStep && isJson(body) ? [{ name: "Content-Type", value: "application/json" }] : [];
+  const headers = isStep(record) && isJson(body) ? [{ name: "Content-Type", value: "application/json" }] : [];
   return { body, headers };
 }
 
@@ -395,26 +414,35 @@ function decisionFlags({ body, type, code }) {
 
 /** The buttons that decide an unknown outcome. Only a record's details offer to delete it. */
 export function decisions(record, { mayForget } = {}) {
-  const { scope, key, attempt } = record;
-  const isStep = scope.startsWith("job-steps/");
+  const { scope, key, attempt, step } = record;
+  const label = recordLabel(record);
+  const isPermitted = isStep(record) && may("write", "queues");
   const flags = [...(scope ? ["--scope", scope] : []), "--token", attempt];
 
   /** Another user may have decided since the dialog was opened. */
   const precondition = async () => {
     const { record: current } = await get("idempotency", { scope, key });
     if (current.state === record.state) return;
-    const detail = `\`${key}\` is now ${current.state}`;
+    const detail = `\`${label}\` is now ${current.state}`;
     throw new ApiError({ code: "CONFLICT", title: "Too late", detail, outcome: "not_applied" });
   };
 
   const reconcile = (text, decision, more) =>
     button(text, {
-      title: `${key}: ${text.toLowerCase()}?`,
+      title: `${label}: ${text.toLowerCase()}?`,
       confirmLabel: text,
       precondition,
+      isPermitted,
       call: "idempotency:reconcile",
-      message: (input) => ({ scope, key, attempt, [decision]: decisionField(decision, input, isStep) }),
-      shell: (input) => command("once reconcile", [...flags, ...decisionFlags(input)], [key, decision]),
+      message: (input) => ({ scope, key, attempt, [decision]: decisionField(decision, input, record) }),
+      shell: (input) =>
+        step
+          ? command(
+              "job reconcile",
+              [`--step=${step.name}`, "--token", attempt, ...decisionFlags(input)],
+              [step.job_id, decision],
+            )
+          : command("once reconcile", [...flags, ...decisionFlags(input)], [key, decision]),
       ...more,
     });
 
@@ -431,7 +459,7 @@ export function decisions(record, { mayForget } = {}) {
             description:
               "This releases the key, so the next caller does the work. If it was done after all, it happens twice.",
           }),
-          isStep &&
+          isStep(record) &&
             reconcile("It has failed", "fail", {
               description: "The job's handler gets this failure, as for a declined card. The work is not repeated.",
               fields: {
@@ -445,7 +473,7 @@ export function decisions(record, { mayForget } = {}) {
 
     mayForget &&
       button("Forget it", {
-        title: `Forget ${key}?`,
+        title: `Forget ${label}?`,
         confirmLabel: "Forget it",
         harmful: true,
         closesDetails: true,
@@ -477,10 +505,13 @@ const effectKey = ({ effect_key: key }) => ["Effect key", key && copyButton(key,
 
 const once = {
   title: "Done once",
-  displayName: (name) => parseRecordName(name).key,
+  displayName: (name) => recordLabel(parseRecordName(name)),
   async load({ name }) {
     const { record } = await get("idempotency", parseRecordName(name));
-    // The key of a step ends with the effect key of its job.
+    const { step } = record;
+    if (step) return { record, job: { id: step.job_id, key: step.job_key || undefined, queue: step.queue } };
+
+    // A finished step does not name its job, but its key ends with the job's effect key.
     const key = record.key.match(/@([^@]+)$/)?.[1];
     const found = key && (await searchKey({ key }).catch(() => null));
     return { record, job: found?.rows.find((row) => row.queue && row.effect_key === key) };
@@ -495,7 +526,7 @@ const once = {
 
       facts([
         ["Unknown because", UNKNOWN.includes(record.state) ? unknownReason(record) : ""],
-        ["Step of", job && link("job", job.id, job.key)],
+        ["Step of", job && [link("job", job.id, job.key), " in ", link("queue", job.queue)]],
         ["Scope", record.scope],
         ["Note", record.note],
         ["Decided by", record.decided_by === "" ? "an anonymous user" : record.decided_by],
@@ -511,7 +542,11 @@ const once = {
         ["Result", record.result && result(record.result)],
         effectKey(record),
       ]),
-      shell(command("once get", record.scope ? ["--scope", record.scope] : [], [record.key])),
+      shell(
+        record.step
+          ? command("job get", [], [job.id])
+          : command("once get", record.scope ? ["--scope", record.scope] : [], [record.key]),
+      ),
     ];
   },
 };
@@ -559,20 +594,29 @@ const keyView = (title, parent) => ({
 
 // ---- Queues and jobs ----
 
-const STATES = ["ready", "leased", "scheduled", "backoff", "held", "dead", "done", "cancelled"];
+/** The pauses that use no attempt. Most queues never have them, so their empty tabs are hidden. */
+const PAUSES = ["snoozed", "sleeping", "waiting", "needs-decision"];
+const LATER = ["scheduled", "backoff", ...PAUSES, "held"];
+const STATES = ["ready", "leased", ...LATER, "dead", "done", "cancelled"];
 const JOB_TONES = {
   ready: "waiting",
   leased: "held",
-  scheduled: "plain",
   backoff: "waiting",
-  held: "plain",
+  "needs-decision": "wrong",
   dead: "wrong",
   done: "done",
   cancelled: "over",
 };
-const JOB_WORDS = { leased: "running", backoff: "waiting for a retry", held: "waiting for its group" };
-const jobState = (name) => state(JOB_TONES[name], JOB_WORDS[name] ?? name);
+const JOB_WORDS = {
+  leased: "running",
+  backoff: "waiting for a retry",
+  waiting: "waiting for a value",
+  "needs-decision": "waiting for a decision",
+  held: "waiting for its group",
+};
+const jobState = (name) => state(JOB_TONES[name] ?? "plain", JOB_WORDS[name] ?? name);
 
+const REMAINING_LABELS = { leased: "Lease", sleeping: "Sleep", waiting: "Timeout", "needs-decision": "Next check" };
 const ENDED = ["done", "dead", "cancelled"];
 
 const queue = {
@@ -583,15 +627,17 @@ const queue = {
     if (isFailing(queue)) await addLastError(queue);
 
     // Remember the initial tab, so that the buttons do not suddenly act on jobs in another state.
-    route.tab ??= ["dead", "backoff", "leased"].find((state) => Number(queue[state])) ?? "ready";
+    const byUrgency = ["dead", "needs-decision", "backoff", "leased", "ready", "waiting", "sleeping", "snoozed"];
+    route.tab ??= byUrgency.find((state) => jobCount(queue, state)) ?? "ready";
     const state = route.tab;
-    const rowsMax = ["ready", "done"].includes(state) ? PART_SIZE : undefined;
+    const rowsMax = ["ready", "sleeping", "waiting", "done"].includes(state) ? PART_SIZE : undefined;
     const { rows, more } = await all("jobs", { queue: name, state, after, brief: true }, "jobs", undefined, rowsMax);
     return { queue, samples, state, rows, more };
   },
   draw(data, route) {
     const { queue, samples, state: selected } = data;
     const { name } = queue;
+    const hasTab = (state) => !PAUSES.includes(state) || state === selected || jobCount(queue, state);
     const pause = (paused) =>
       button(paused ? "Pause" : "Resume", {
         title: `${paused ? "Pause" : "Resume"} ${name}?`,
@@ -623,15 +669,54 @@ const queue = {
 
       tabs(
         route,
-        STATES.map((name) => [name, `${JOB_WORDS[name] ?? name} ${count(queue[name])}`]),
+        STATES.filter(hasTab).map((name) => [name, `${JOB_WORDS[name] ?? name} ${count(jobCount(queue, name))}`]),
         selected,
       ),
-      selected === "dead" ? filter(route, "Only reasons that contain", "reason", "jobs") : null,
+      ["dead", "backoff"].includes(selected) && [
+        errorGroups(data.rows, route),
+        filter(route, "Only reasons that contain", "reason", "jobs"),
+      ],
       jobTable(data, route),
       shell(callCommand("queues:get", { name })),
     ];
   },
 };
+
+const ERROR_GROUPS_MAX = 5;
+
+/** The most frequent errors of these jobs, if any is repeated. Each links to its jobs. */
+function errorGroups(jobs, route) {
+  const counts = new Map();
+  for (const [error] of jobs.map(errors)) if (error) counts.set(error, (counts.get(error) ?? 0) + 1);
+  const groups = [...counts].sort(([, a], [, b]) => b - a).slice(0, ERROR_GROUPS_MAX);
+  if (!groups.some(([, number]) => number > 1)) return null;
+
+  const row = ([reason, number]) => [h("a", { href: to(route, { reason }) }, plural(number, "job")), excerpt(reason)];
+  return h("div", { key: "errors", id: "errors" }, facts(groups.map(row)));
+}
+
+const nameList = (names) => names.join(", ");
+const unread = (job) => job.unread.length > 0 && h("small", {}, ` unread: ${nameList(job.unread)}`);
+
+/** The columns that explain why jobs are in their state. */
+function stateColumns(selected) {
+  // Payloads may be secret, but a user must be able to tell dead jobs apart.
+  if (selected === "dead")
+    return [
+      ["Payload", payloadStart],
+      ["Last error", (job) => excerpt(errors(job)[0])],
+    ];
+
+  const waitsFor = ["Waits for", (job) => nameList(job.waiting_for)];
+  if (selected === "needs-decision") return [waitsFor];
+  if (["sleeping", "waiting"].includes(selected))
+    return [waitsFor, [REMAINING_LABELS[selected], (job) => left(job.remaining_ms), null, "remaining_ms"]];
+
+  return [
+    ["Payload", (job) => size(job.payload_size), null, "payload_size"],
+    ["Worker or reason", (job) => job.worker || excerpt(errors(job)[0])],
+  ];
+}
 
 /** The jobs of a queue that are in the selected state. */
 const jobTable = ({ queue, state: selected, rows, more }, route) =>
@@ -647,19 +732,10 @@ const jobTable = ({ queue, state: selected, rows, more }, route) =>
     actions: (jobs, selection) => jobActions(jobs, selection, queue, selected),
     key: (job) => job.id,
     columns: [
-      ["Job", (job) => link("job", job.id, job.key)],
+      ["Job", (job) => [link("job", job.id, job.key), unread(job)]],
       ["Age", (job) => since(job.age_ms), null, "age_ms"],
       numberColumn("Attempt", "attempt"),
-      ...(selected === "dead"
-        ? [
-            // Payloads may be secret, but a user must be able to tell dead jobs apart.
-            ["Payload", payloadStart],
-            ["Last error", (job) => excerpt(errors(job)[0])],
-          ]
-        : [
-            ["Payload", (job) => size(job.payload_size), null, "payload_size"],
-            ["Worker or reason", (job) => job.worker || (errors(job)[0] ?? "")],
-          ]),
+      ...stateColumns(selected),
     ],
     empty: `No jobs are ${JOB_WORDS[selected] ?? selected}.`,
   });
@@ -684,9 +760,9 @@ function minuteChart(title, samples, field) {
 /** The bulk actions that are possible for these jobs, which are all in the `selected` state. */
 function jobActions(jobs, selection, queue, selected) {
   const { name } = queue;
-  const isAll = jobs.length > 1 && jobs.length === Number(queue[selected]);
+  const isAll = jobs.length > 1 && jobs.length === jobCount(queue, selected);
   const countLabel = `${isAll ? "all " : ""}${plural(jobs.length, "job")}`;
-  const stateLabel = selected === "leased" ? "running" : selected;
+  const stateLabel = { leased: "running", backoff: "failed", "needs-decision": "undecided" }[selected] ?? selected;
   const ids = jobs.map((job) => job.id);
   const act = (confirmLabel, options) =>
     bulkButton(`${confirmLabel} ${countLabel}`, ids, {
@@ -765,7 +841,7 @@ function preview(text, bytes, label) {
   return [h("code", {}, text.slice(0, PREVIEW_LENGTH), isCut && "…"), isCut && secret(text, bytes, label)];
 }
 
-const ATTEMPT_TONES = { ...JOB_TONES, running: "held", released: "plain", succeeded: "done" };
+const ATTEMPT_TONES = { ...JOB_TONES, running: "held", released: "plain", suspended: "plain", succeeded: "done" };
 const attemptState = ({ how }) => [ATTEMPT_TONES[how] ?? "wrong", how];
 
 /** All deliveries of a job. Its `attempts` lack the one that is running or has finished the job. */
@@ -775,24 +851,84 @@ function deliveries(job) {
   return run ? [...attempts, { ...job, how: job.state, began_ms: Number(ms) + Number(run), ended_ms: ms }] : attempts;
 }
 
-/** The attempts and the steps of a job, from its first delivery to the end of its last. */
-function timeline(attempts, steps) {
-  const end = attempts.at(-1).ended_ms;
-  // A step may have been decided after the last attempt.
-  const bar = ({ began_ms: from, ended_ms: to = end }, [tone, text]) => ({
-    from: from - end,
-    to: Math.max(0, to - end),
-    tone,
-    text,
-  });
-  const rows = [
-    { name: "Attempts", bars: attempts.map((attempt) => bar(attempt, attemptState(attempt))), marks: [] },
-    ...steps.map((step) => ({ name: step.name, bars: [bar(step, recordState(step))], marks: [] })),
-  ];
-  return lanes(rows, "Timeline", "start");
+/**
+ * The rows of a job's history, the newest first. A delivery after a wait continues its attempt, and
+ * the newest of several equal errors stands for all of them.
+ */
+function attemptRows(deliveries) {
+  const attempts = [];
+  for (const delivery of deliveries) {
+    const earlier = attempts.at(-1)?.how === "suspended" ? attempts.pop() : null;
+    const runMs = delivery.began_ms - delivery.ended_ms + (earlier?.runMs ?? 0);
+    const { token, began_ms } = earlier ?? delivery;
+    attempts.push({ ...delivery, token, began_ms, runMs, times: 1 });
+  }
+
+  const rows = [];
+  for (const attempt of attempts.reverse()) {
+    const newer = rows.find(({ how, error }) => how === attempt.how && error === attempt.error);
+    if (newer) newer.times += 1;
+    else rows.push(attempt);
+  }
+  return rows;
 }
 
-const took = ({ began_ms: from, ended_ms: to }) => to !== undefined && duration(from - to);
+const isWait = (step) => "sleep" in step;
+
+function stepState(step) {
+  if (!isWait(step)) return recordState(step);
+  if (step.state === "pending") return ["plain", step.sleep ? "sleeping" : "waiting"];
+  if (step.state === "elapsed") return ["done", "slept"];
+  return [step.state === "received" ? "done" : "over", step.state.replace("-", " ")];
+}
+
+/** The deliveries of a job, with its steps and waits. */
+function timeline(deliveries, steps) {
+  const bar = (from, to, [tone, text]) => {
+    // A value may have arrived before its wait began.
+    to = Math.min(from, to);
+    return { from: Number(from), to, tone, text, title: `${text}, ${duration(from - to)}` };
+  };
+  const stepBar = (step) => {
+    const unfinishedEnd = isWait(step) ? 0 : deliveries.at(-1).ended_ms;
+    const drawn = bar(step.began_ms, step.ended_ms ?? unfinishedEnd, stepState(step));
+    // The width of a wait does not show its length.
+    return isWait(step) ? { ...drawn, text: span(drawn.from - drawn.to) } : drawn;
+  };
+
+  const runState = (run) => (run.how === "suspended" ? ["done", "ran"] : attemptState(run));
+  const runs = deliveries.map((run) => bar(run.began_ms, run.ended_ms, runState(run)));
+  const rows = steps.filter((step) => step.began_ms).map((step) => ({ name: step.name, bars: [stepBar(step)] }));
+  const longestRun = Math.max(1, ...runs.map(({ from, to }) => from - to));
+  return compressedLanes([{ name: "Handler", bars: runs }, ...rows], "Timeline", longestRun);
+}
+
+function stepTime(step) {
+  if (step.state === "pending") return left(step.remaining_ms);
+  return step.began_ms && step.ended_ms && duration(step.began_ms - step.ended_ms);
+}
+
+const sentValue = ({ value, value_size: bytes }) =>
+  value && h("div", {}, preview(value, "", "value"), valueSize(value) < bytes && "…");
+
+const runNowButton = (job) =>
+  button("Run now", {
+    title: `Run job ${job.id} now?`,
+    confirmLabel: "Run now",
+    description: "This ends its pause. A paused queue stays paused.",
+    call: "jobs:run-now",
+    message: () => ({ id: job.id }),
+    shell: command("job run-now", [], [job.id]),
+    done: (reply) => !reply.woken && ["Nothing has changed. The job is ", jobState(reply.state), "."],
+  });
+
+const undecidedStep = (record) =>
+  h(
+    "section",
+    { key: record.key },
+    h("p", {}, "The outcome of the step ", h("strong", {}, record.step?.name), ` is unknown: ${unknownReason(record)}`),
+    decisions(record),
+  );
 
 const retryButton = (job) =>
   button("Retry", {
@@ -824,21 +960,34 @@ function cancelButton(job) {
 
 const job = {
   title: "Job",
-  load: ({ name }) => get("jobs", { id: name }),
-  draw({ job }) {
+  async load({ name }) {
+    const { job } = await get("jobs", { id: name });
+
+    // A decision names the attempt of its step, which only the record has.
+    const isUndecided = (step) => step?.key && step.state === "needs-reconcile";
+    const read = ({ scope, key }) => get("idempotency", { scope, key }).catch(() => ({}));
+    const replies = await Promise.all(job.steps.filter(isUndecided).map(read));
+    return { job, undecided: replies.map((reply) => reply.record).filter(isUndecided) };
+  },
+  draw({ job, undecided }) {
     const isOpen = !ENDED.includes(job.state);
     const attempts = deliveries(job);
-    let remainingLabel = "Stored";
-    if (isOpen) remainingLabel = job.state === "leased" ? "Lease" : "Delay";
+    const steps = [...job.steps, ...job.waits].sort((a, b) => (b.began_ms ?? 0) - (a.began_ms ?? 0));
+    const remainingLabel = isOpen ? (REMAINING_LABELS[job.state] ?? "Delay") : "Stored";
+    const { "tenure-schedule": schedule, "tenure-tick-ms": tick, ...headers } = job.headers;
 
     return [
       lead(job, "queue", isOpen),
       facts([
         ["Key", job.key && h("strong", {}, job.key)],
+        ["Waits for", nameList(job.waiting_for)],
+        ["Unread values", nameList(job.unread)],
         ["Payload", preview(job.payload, job.payload_bytes, "payload") || payloadStart(job)],
         ["Result", preview(job.result, job.result_bytes, "result")],
         ["Reason", job.reason],
         ["Progress", job.progress],
+        ["Schedule", schedule && link("schedule", schedule)],
+        ["Tick", tick && exactTime(tick)],
         ["Enqueued", ago(job.age_ms)],
         [remainingLabel, Number(job.remaining_ms) ? left(job.remaining_ms) : ""],
       ]),
@@ -847,23 +996,25 @@ const job = {
         { class: "buttons" },
         job.state === "dead" && retryButton(job),
         job.state === "backoff" && retryNow(job.queue, job.id),
+        ["scheduled", "snoozed", "sleeping"].includes(job.state) && runNowButton(job),
         isOpen && cancelButton(job),
       ),
+      undecided.map(undecidedStep),
 
-      attempts.length ? timeline(attempts, job.steps) : null,
-      job.steps.length
+      attempts.length ? timeline(attempts, steps) : null,
+      steps.length
         ? [
             h("h3", {}, "Steps"),
             table({
               id: "steps",
               label: "Steps",
-              rows: job.steps,
+              rows: steps,
               key: (step) => step.name,
               columns: [
-                ["Step", (step) => (step.key ? link("once", recordName(step), step.name) : step.name)],
-                ["State", keyState],
+                ["Step", (step) => [step.key ? link("once", recordName(step), step.name) : step.name, sentValue(step)]],
+                ["State", (step) => state(...stepState(step))],
                 ["Attempts", (step) => step.attempts],
-                ["Took", took],
+                ["Time", stepTime],
               ],
             }),
           ]
@@ -873,15 +1024,20 @@ const job = {
       table({
         id: "attempts",
         label: "Attempts",
-        rows: [...attempts].reverse(),
+        rows: attemptRows(attempts),
         key: (attempt) => attempt.token,
         columns: [
           [
             "Attempt",
-            (attempt) => [`${attempt.attempt}. `, state(...attemptState(attempt)), h("pre", {}, attempt.error)],
+            (attempt) => [
+              `${attempt.attempt}. `,
+              state(...attemptState(attempt)),
+              attempt.times > 1 && ` ${attempt.times} times`,
+              h("pre", {}, attempt.error),
+            ],
           ],
           ["Started", (attempt) => ago(attempt.began_ms)],
-          ["Took", took],
+          ["Took", (attempt) => duration(attempt.runMs)],
           ["Worker", (attempt) => attempt.worker],
         ],
         empty: "No worker has received this job.",
@@ -893,7 +1049,7 @@ const job = {
         ["Tenant", job.tenant],
         ["Merge key", job.merge_key],
         effectKey(job),
-        ...Object.entries(job.headers),
+        ...Object.entries(headers),
       ]),
       shell(command("job get", [], [job.id])),
     ];

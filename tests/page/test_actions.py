@@ -134,6 +134,22 @@ def one_waiting_job_is_retried_now(shop, name):
     assert [state_of(shop, job) for job in jobs] == ["ready", "backoff"]
 
 
+@action("Run now")
+def a_sleeping_job_runs_now(shop, name):
+    (job,) = enqueue(shop, name, {})
+    traffic.suspend(shop, name, "pause", sleep=True)
+    yield details_url("work", "job", job)
+    assert state_of(shop, job) == "ready"
+
+
+@action("Delete 1 job", confirm="{name}")
+def a_waiting_job_is_deleted(shop, name):
+    enqueue(shop, name, {})
+    traffic.suspend(shop, name, "paid")
+    yield details_url("work", "queue", name)
+    assert shop.call("queues:get", name=name)["queue"]["waiting"] == "0"
+
+
 @action("Retry 1 job")
 def only_filtered_jobs_are_retried(shop, name):
     jobs = dead_jobs(shop, name, "no mailbox", "no route")

@@ -11,7 +11,7 @@ from dialogs import close_dialog, submit
 from launch import until
 from members import HOUR, Member
 from test_access import BOB, guard, opened
-from test_actions import details_url, enqueue
+from test_actions import dead_jobs, details_url, enqueue
 from test_truth import REFUSED
 from test_views import found_by_axe
 
@@ -44,6 +44,10 @@ def search(page, text):
 
 def fact(page, name):
     return page.locator(f"#open dt:text-is('{name}') + dd")
+
+
+def actions(page):
+    return page.locator("#open .buttons button")
 
 
 def test_a_pasted_key_is_found_in_any_scope(shop, reader):
@@ -106,7 +110,7 @@ def test_a_finished_job_has_a_story_and_a_link(shop, reader, shot):
     expect(fact(page, "Result")).to_have_text("paid")
     attempts = [re.compile("2. done.*worker-2"), re.compile("1. failed.*the bank did not respond.*worker-1")]
     expect(page.locator("#attempts tbody tr")).to_have_text(attempts)
-    expect(page.locator("#open .who")).to_have_text(["Attempts", "stock", "charge", "mail"])
+    expect(page.locator("#open .who")).to_have_text(["Handler", "stock", "charge", "mail"])
     expect(page.locator("#open .bar")).to_have_text(["failed", *["done"] * 4])
     expect(page.locator("#steps [data-label=Attempts]")).to_have_text(["1", "2", "1"])
     assert found_by_axe(page, "#open") == []
@@ -124,6 +128,90 @@ def test_a_step_with_an_unknown_outcome_and_its_job_link_to_each_other(shop, rea
     expect(page.locator("#attempts")).to_contain_text("running")
     page.get_by_text("Show payload").click()
     expect(fact(page, "Payload").locator("pre")).to_have_text(payload)
+
+
+def test_an_unknown_step_is_named_by_its_job_and_decided_there(member, browser, shot):
+    enqueue(member, "checkouts", {"key": "order-7"})
+    job = traffic.receive_checkout(member, "worker-1")
+    member.call("idempotency:fail", **traffic.begin_step(member, job, "mail"), unknown=True)
+    member.call("queues:release", id=job["id"], token=job["token"], awaits_decision=True)
+
+    page = browser.open(member.url, details_url("now", "job", job["id"]))
+    expect(page.locator(".problems a")).to_have_text(["mail of order-7 in checkouts"])
+    expect(page.locator("#open .lead")).to_contain_text("waiting for a decision")
+    expect(actions(page)).to_have_text(["Cancel", "It was done", "It was not done", "It has failed"])
+    shot(page, "undecided")
+
+    actions(page).get_by_text("It was done").click()
+    expect(page.get_by_role("dialog")).not_to_contain_text("mail@")
+    submit(page)
+    expect(page.locator("#open .lead")).to_contain_text("ready")
+
+
+def test_a_waiting_job_says_what_it_waits_for_and_is_no_problem(member, browser):
+    (job,) = enqueue(member, "invoices", {})
+    traffic.suspend(member, "invoices", "paid")
+    member.call("jobs:send", id=job, name="payed", value="4900")
+
+    page = browser.open(member.url, details_url("now", "queue", "invoices"))
+    expect(page.locator("#headline h1")).to_have_text("All is well.")
+    expect(page.locator("#jobs [data-label='Waits for']")).to_have_text("paid")
+    page.locator("#jobs").get_by_role("link").click()
+    expect(fact(page, "Waits for")).to_have_text("paid")
+    expect(fact(page, "Unread values")).to_have_text("payed")
+    expect(page.locator("#steps tbody tr").last).to_contain_text("4900")
+    expect(actions(page)).to_have_text(["Cancel"])
+
+
+def test_a_wake_is_no_new_attempt(shop, reader):
+    (job,) = enqueue(shop, "woken", {})
+    traffic.suspend(shop, "woken", "paid")
+    shop.call("jobs:send", id=job, name="paid", value="true")
+    traffic.suspend(shop, "woken", "pause", sleep=True)
+
+    page = reader.at(shop.url, details_url("work", "job", job))
+    expect(page.locator("#open .who")).to_have_text(["Handler", "paid", "pause"])
+    expect(page.locator("#attempts tbody tr")).to_have_text([re.compile("1. suspended")])
+
+
+def test_a_wait_of_days_leaves_room_for_a_run_of_milliseconds(shop, browser):
+    (job,) = enqueue(shop, "patient", {})
+    traffic.suspend(shop, "patient", "paid")
+    reply = shop.call("jobs:get", id=job)
+    reply["job"]["attempts"][0].update(began_ms=str(72 * HOUR + 5), ended_ms=str(72 * HOUR))
+    reply["job"]["waits"][0].update(began_ms=str(72 * HOUR))
+
+    context = browser.context()
+    context.route("**/v1/jobs:get", lambda route: route.fulfill(json=reply))
+    bars = browser.open(shop.url, details_url("services", "job", job), context).locator("#open .bar")
+    expect(bars).to_have_text(["ran", "3 d"])
+    assert bars.evaluate_all("bars => bars.map(bar => bar.style.width)") == ["50%", "50%"]
+    context.unroute_all(behavior="ignoreErrors")
+
+
+def test_equal_errors_of_a_job_are_one_row(shop, reader):
+    (job,) = enqueue(shop, "flaky", {})
+    for reason in ("timeout", "timeout", "refused"):
+        delivery = shop.call("queues:receive", queues=["flaky"], visibility_ms=HOUR)["jobs"][0]
+        shop.call("queues:nack", id=job, token=delivery["token"], reason=reason, delay_ms=HOUR)
+        shop.call("jobs:run-now", id=job)
+
+    page = reader.at(shop.url, details_url("work", "job", job))
+    expect(page.locator("#attempts tbody tr")).to_have_text([re.compile("refused"), re.compile("2 times.*timeout")])
+
+
+def test_dead_jobs_are_counted_and_selected_by_their_error(shop, reader):
+    dead_jobs(shop, "bounces", "no route", "no mailbox", "no mailbox")
+    page = reader.at(shop.url, details_url("work", "queue", "bounces"))
+    expect(page.locator("#errors dd")).to_have_text(["no mailbox", "no route"])
+    page.locator("#errors").get_by_role("link", name="2 jobs").click()
+    expect(page.locator("#jobs tbody tr")).to_have_count(2)
+
+
+def test_a_job_shows_the_tick_of_its_schedule(shop, reader):
+    (job,) = enqueue(shop, "ticks", {"headers": {"tenure-schedule": "nightly", "tenure-tick-ms": "1750000000000"}})
+    page = reader.at(shop.url, details_url("work", "job", job))
+    expect(fact(page, "Tick")).to_contain_text("Jun 2025")
 
 
 def test_a_job_is_found_after_its_details_have_expired(shop, reader):

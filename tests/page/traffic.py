@@ -199,6 +199,14 @@ def begin_step(shop, job, name, **more):
     return {**step, "attempt": reply["granted"]["attempt"]}
 
 
+def suspend(shop, queue, name, sleep=False):
+    """Receives a job, and lets it wait or sleep for a day."""
+    job = shop.call("queues:receive", queues=[queue], visibility_ms=3_600_000)["jobs"][0]
+    receipt = {"id": job["id"], "token": job["token"]}
+    shop.call("jobs:wait", **receipt, name=name, timeout_ms=86_400_000, sleep=sleep)
+    shop.call("queues:release", **receipt, suspend=True)
+
+
 def records(shop):
     scope = "POST /orders"
 
