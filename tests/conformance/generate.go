@@ -5,7 +5,8 @@ package main
 //   - plan.go makes them,
 //   - trial.go runs them with a client,
 //   - recorder.go is the provider that the handlers call,
-//   - oracle.go checks the promises, and
+//   - oracle.go checks the promises,
+//   - waits.go adds waits and sleeps to these, and
 //   - this file reports the findings.
 
 import (

@@ -1,6 +1,6 @@
 package main
 
-// The oracle checks the history of a generated handler against the four promises in README.md. It
+// The oracle checks the history of a generated handler against the five promises in README.md. It
 // is a function of what the provider has recorded, the faults, and the job's final state.
 //
 // Promise 2 excuses a frozen worker, and a busy machine can freeze one at any time. So a finding
@@ -15,7 +15,7 @@ import (
 	"time"
 )
 
-// event is a call that has reached the provider.
+// event is a call that has reached the provider, or a value that was sent to a job.
 type event struct {
 	at       time.Duration
 	kind     string
@@ -32,6 +32,7 @@ const (
 	cancelEvent = "cancel" // the work has stopped waiting for its response
 	settleEvent = "settle" // a settle function asks about a step
 	seenEvent   = "seen"   // the handler continues after a step
+	sendEvent   = "send"   // the member has responded to a value for a wait
 )
 
 // What a handler can see instead of a value.
@@ -65,10 +66,9 @@ const (
 
 // jobStatus is a job as the HTTP API shows it.
 type jobStatus struct {
-	State     string
-	Remaining millis `json:"remaining_ms,string"`
-	Steps     []stepStatus
-	Attempts  []pastDelivery
+	State    string
+	Steps    []stepStatus
+	Attempts []pastDelivery
 }
 
 type stepStatus struct{ Name, State string }
@@ -95,8 +95,7 @@ func (j jobStatus) hasStep(state string) bool {
 
 // isAtRest reports whether the job has ended, or waits for a decision that the server reports.
 func (j jobStatus) isAtRest() bool {
-	// Any other pause ends within a minute.
-	awaitsDecision := j.State == "backoff" && j.Remaining > 60_000 && j.hasStep("needs-reconcile")
+	awaitsDecision := j.State == "needs-decision" && j.hasStep("needs-reconcile")
 	return j.State == "done" || (j.State == "dead" || awaitsDecision) && !j.hasStep("running")
 }
 
@@ -128,8 +127,12 @@ type finding struct {
 const noStep = -1
 
 func (h history) check() []finding {
-	findings := slices.Concat(h.checkStarts(), h.checkEnd())
-	for step := range h.Steps {
+	findings := slices.Concat(h.checkStarts(), h.checkEnd(), h.checkSuspensions())
+	for step, s := range h.Steps {
+		if s.Wait != nil {
+			findings = append(findings, h.checkWait(step)...)
+			continue
+		}
 		findings = slices.Concat(findings, h.checkOutcomes(step), h.checkRepeats(step), h.checkUnknown(step))
 	}
 	return slices.DeleteFunc(findings, func(f finding) bool { return f.blame == excused })
@@ -297,7 +300,7 @@ func (h history) explainByFaults(token uint64, step int) (_ blame, cause string)
 	if at := slices.IndexFunc(h.job.Attempts, func(p pastDelivery) bool { return p.Token == token }); at >= 0 {
 		past = h.job.Attempts[at]
 	}
-	keptLease := past.How == "failed" || past.How == "released"
+	keptLease := past.How == "failed" || past.How == "released" || past.How == "suspended"
 	neededRenewal := (past.BeganAgo - past.EndedAgo).duration() > h.lease/2
 	mayHaveStalled := met[stall] || neededRenewal
 
@@ -402,8 +405,8 @@ func (h history) checkEnd() []finding {
 		return nil
 	}
 
-	for step := range h.Steps {
-		if !slices.Contains([]string{"completed", "failed", "skipped"}, h.job.stateOf(step)) {
+	for step, s := range h.Steps {
+		if s.Wait == nil && !slices.Contains([]string{"completed", "failed", "skipped"}, h.job.stateOf(step)) {
 			return []finding{{4, violated, "a job is done, but a step has no stored outcome", step}}
 		}
 	}
@@ -431,6 +434,10 @@ func (h history) describe(step int) []string {
 
 	for _, e := range h.events {
 		line := fmt.Sprintf("%5.1f s  worker %d, delivery %d: %s", e.at.Seconds(), e.worker, e.token, e.kind)
+		if e.kind == sendEvent {
+			line = fmt.Sprintf("%5.1f s  send %q to wait", e.at.Seconds(), e.value)
+		}
+
 		if e.kind == startEvent {
 			lines = append(lines, line+" "+e.response)
 		} else if step == noStep || e.step == step {

@@ -200,16 +200,43 @@ func TestAJobEndsOrIsReported(t *testing.T) {
 	newHistory().end("leased").expect(t, "4")
 	newHistory(asks).end("dead", "running").expect(t, "4")
 
-	h := newHistory(asks).run(10, 1, 0, broken).end("backoff")
-	h.job.Remaining = 600_000
+	h := newHistory(asks).run(10, 1, 0, broken).end("needs-decision")
 	h.expect(t, "4")
-	h.end("backoff", "needs-reconcile").expect(t)
+	h.end("needs-decision", "needs-reconcile").expect(t)
 }
 
 func TestADoneJobHidesNoUnknownOutcome(t *testing.T) {
 	stored(asks).end("done", "completed").expect(t)
 	stored(retries).end("done", "abandoned").expect(t, "4")
 	newHistory(asks).run(10, 1, 0, paid).see(11, 1, 0, caughtError).end("done", "completed").expect(t, "4")
+}
+
+func suspended(w plannedWait) *history {
+	return newHistory(handlerStep{Wait: &w}).endDelivery("suspended", 0)
+}
+
+func (h *history) send(value, response string) *history {
+	return h.add(11, event{kind: sendEvent, value: value, response: response})
+}
+
+func TestAHandlerSeesTheValueThatWasAccepted(t *testing.T) {
+	w := plannedWait{Timeout: 2000}
+	suspended(w).send("yes", "repeat").send("no", "conflict").see(11, 2, 0, "yes").expect(t)
+	suspended(w).send("yes", "too-late").see(13, 2, 0, timedOutOutcome).expect(t)
+	suspended(w).send("yes", "stored").see(13, 2, 0, timedOutOutcome).expect(t, "5")
+	suspended(w).send("yes", "too-late").see(13, 2, 0, "yes").expect(t, "5")
+	suspended(w).send("yes", "stored").send("no", "stored").expect(t, "5")
+}
+
+func TestASleepLastsItsTime(t *testing.T) {
+	w := plannedWait{Timeout: 2000, IsSleep: true}
+	suspended(w).see(12, 2, 0, sleptOutcome).expect(t)
+	suspended(w).see(11, 2, 0, sleptOutcome).expect(t, "5")
+}
+
+func TestWaitingUsesNoAttempt(t *testing.T) {
+	suspended(plannedWait{}).endDelivery("failed", 0).expect(t, "5")
+	suspended(plannedWait{}).endDelivery("failed", 0).meet(freeze, 0, 10, 20).expect(t)
 }
 
 func TestAPrintedScenarioIsThePlanOfItsSeed(t *testing.T) {

@@ -87,6 +87,8 @@ type handlerStep struct {
 	Beside      bool   `json:"beside,omitempty"`
 	Cancellable bool   `json:"cancellable,omitempty"`
 	Retry       millis `json:"retry_ms,omitempty"`
+
+	Wait *plannedWait `json:"wait,omitempty"` // if set, only Catch and Beside apply too
 }
 
 // stepLease is long enough that a step cannot expire before its job. So the job's history shows
@@ -215,10 +217,15 @@ func (g generator) handler(name string) handler {
 	case shape < 45: // a step that is still running when a fault has used up its leases
 		h = long
 		h.Steps = []handlerStep{{work: work{Takes: 2 * g.Lease}, Cancellable: true}}
+	case shape < 50: // nothing but waits
+		h.Steps = []handlerStep{g.wait(), g.wait()}
 	default:
 		h.Effect.Enqueues = g.chance(10)
 		for range 1 + g.IntN(5) {
 			h.Steps = append(h.Steps, g.step())
+		}
+		for len(h.Steps) < 7 && g.chance(35) {
+			h.Steps = slices.Insert(h.Steps, g.IntN(len(h.Steps)+1), g.wait())
 		}
 	}
 	return h

@@ -65,9 +65,18 @@ func (p plan) payload(index int) string {
 	h := p.Handlers[index]
 	steps := []any{}
 	for i, s := range h.Steps {
-		fields := fieldsOf(s.work, i, runEvent)
+		var fields object
+		switch {
+		case s.Wait == nil:
+			fields = fieldsOf(s.work, i, runEvent)
+			fields["ttl_ms"] = p.stepLease()
+		case s.Wait.IsSleep:
+			fields = object{"sleep_ms": s.Wait.Timeout}
+		default:
+			fields = object{"wait_ms": s.Wait.Timeout}
+		}
+
 		fields["name"] = strconv.Itoa(i)
-		fields["ttl_ms"] = p.stepLease()
 		fields["seen"] = url(i, seenEvent) + "?outcome="
 		fields["catch"] = s.Catch
 		fields["beside"] = s.Beside

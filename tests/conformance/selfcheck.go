@@ -107,6 +107,12 @@ var generatedBugs = []struct {
 	{bug{description: "an ended attempt can still make changes", file: "_scope.py",
 		from: "_ALWAYS_ALLOWED.fullmatch(path)", to: "True"},
 		"promise 4: a handler made a change"},
+	{bug{description: "a wait loses its value", file: "_job_steps.py",
+		from: `outcome["state"] == "received"`, to: "False"},
+		"promise 5: a handler and the senders disagree"},
+	{bug{description: "a pending wait looks like a timeout", file: "_job_steps.py",
+		from: `outcome["state"] == "pending"`, to: "False"},
+		"promise 5: a wait or a sleep ended before its time"},
 }
 
 // selfcheckGenerated runs the same handlers without a bug, and then with each one.
@@ -115,7 +121,13 @@ func selfcheckGenerated(o options) (bool, error) {
 	if err != nil {
 		return false, err
 	}
+
+	// Few generated handlers restart after they have caught a failure, so add one.
 	p := generate(0, []string{noFault})
+	p.Handlers = append(p.Handlers, handler{Name: "replayed-failure", MaxAttempts: 5, Steps: []handlerStep{
+		{work: work{Responses: []string{declined}}, Declare: true, Catch: true},
+		{work: work{Responses: []string{busy}}},
+	}})
 	if it := judgeTrial(o.binary, python, p); it.word == "FAIL" {
 		return false, fmt.Errorf("the handlers fail without a bug: %s", it.details)
 	}

@@ -63,11 +63,16 @@ func runTrial(binary string, client client, p plan) (result trialResult, _ error
 	if err != nil {
 		return result, err
 	}
+
+	awaitSenders := t.startSenders(ids)
 	for _, f := range p.Faults {
 		time.Sleep(f.After.duration())
 		if err := t.inject(f); err != nil {
 			return result, fmt.Errorf("%s: %w", f.Kind, err)
 		}
+	}
+	if err := awaitSenders(); err != nil {
+		return result, err
 	}
 
 	jobs, err := t.awaitRest(ids)
@@ -439,7 +444,7 @@ func (t *trial) collect(jobs []jobStatus) (result trialResult, _ error) {
 	}
 
 	// A driver that cannot run its handlers would keep all promises.
-	hasStarted := slices.ContainsFunc(result.histories, func(h history) bool { return len(h.events) > 0 })
+	hasStarted := slices.ContainsFunc(result.histories, func(h history) bool { return len(h.starts()) > 0 })
 	if !hasStarted {
 		return result, fmt.Errorf("no handler has reached the provider:\n%s", t.workers[0].lastWords())
 	}
