@@ -25,6 +25,7 @@ type Args = Record<string, any>;
 const made = new Map<string, any>();
 const client = new tenure.Client();
 const ms = (duration: number | undefined) => (duration === undefined ? undefined : { ms: duration });
+const handleOf = ({ id, queue, key }: Args) => client.job(id ?? { queue, key });
 const keyed = (key: string | undefined) => (key === undefined ? {} : { key });
 
 const calls: Record<string, (args: Args, on: any) => unknown> = {
@@ -117,9 +118,14 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
       retention: ms(args.retention_ms),
       expireAfter: ms(args.expire_after_ms),
     }),
-  "job.result": async ({ id, queue, key, wait_ms }) => ({
-    result: (await client.jobResult(id ?? { queue, key }, { wait: ms(wait_ms) })) ?? null,
-  }),
+  "job.result": async (args) => ({ result: (await handleOf(args).result({ wait: ms(args.wait_ms) })) ?? null }),
+  "job.status": async (args) => {
+    const { id, state, progress = "", waitingFor, unread } = await handleOf(args).status();
+    return { id, state, progress, waiting_for: waitingFor, unread };
+  },
+  "job.cancel": async (args) => ({ state: await handleOf(args).cancel(args.reason) }),
+  "job.run_now": async (args) => ({ woken: await handleOf(args).runNow() }),
+  "job.send": async (args) => ({ outcome: await handleOf(args).send(args.name, args.value) }),
   "queue.configure": ({ queue, rate_limit, rate_period_ms }) =>
     client.configureQueue(queue, { rateLimit: rate_limit, ratePeriod: ms(rate_period_ms) }),
   work: async ({ queue, queues, visibility_ms, timeout_ms, job_timeout_ms, ...handler }) => {
@@ -130,6 +136,7 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     const options = { visibility: ms(visibility_ms), jobTimeout: ms(job_timeout_ms), signal: stop.signal };
     const own = within(timeout_ms);
     const done = own.worker(queues ?? queue, options, async (job) => {
+      for (const text of handler.progress ?? []) await job.progress(text);
       const run = () => steps && runSteps(own, job, steps);
       const values = await (handler.lock ? client.lock(handler.lock, { ttl: "600s" }, run) : run());
       trace_ids.push(trace.getActiveSpan()?.spanContext().traceId ?? "");
@@ -150,6 +157,7 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
       }
       if (fail) throw new Error("the scenario wants this");
       bodies.push(job.text);
+      if (handler.returns_tick) return job.scheduledAt?.getTime() ?? 0;
       return typeof returns === "string" ? returns.repeat(repeat ?? 1) : (returns ?? values);
     });
     return [{ bodies, trace_ids, stop, done }, {}];
@@ -195,6 +203,7 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
 
   pool: ({ name, size }) => client.pool(name).create(size),
   "pool.take": async ({ pool, key, amount }) => ({ taken: await client.pool(pool).take(key, { quantity: amount }) }),
+  "pool.restock": ({ pool, amount }) => client.pool(pool).restock(amount),
   reserve: ({ pool, amount, ttl_ms, key, renew }) =>
     new Promise((resolve, reject) => {
       // The work never ends: a later call confirms or cancels.
@@ -260,6 +269,10 @@ async function runStep(client: tenure.Client, job: tenure.Job, step: Args, onBeg
   };
 
   try {
+    if ("wait_ms" in step || "sleep_ms" in step) {
+      onBegin();
+      return await runWait(client, job, step);
+    }
     return (await job.step<unknown>(step.name, options, work))?.valueOf() ?? null;
   } catch (error) {
     if (!step.catch) throw error;
@@ -267,6 +280,18 @@ async function runStep(client: tenure.Client, job: tenure.Job, step: Args, onBeg
     await client.put("compensated", "yes").catch(() => {});
     return "caught";
   }
+}
+
+async function runWait(client: tenure.Client, job: tenure.Job, step: Args): Promise<unknown> {
+  const wait = async () => {
+    if ("wait_ms" in step) return (await job.wait(step.name, { ms: step.wait_ms })) ?? "timed-out";
+    await job.sleep(step.name, { ms: step.sleep_ms });
+    return "slept";
+  };
+
+  if (step.inside === "step") return job.step("outer", { ttl: "600s" }, wait);
+  if (step.inside === "once") return (await client.once("outer", { ttl: "600s" }, wait)).result;
+  return wait();
 }
 
 async function doStep(client: tenure.Client, step: Args, effectKey: string, signal?: AbortSignal): Promise<unknown> {

@@ -21,6 +21,7 @@ import {
 import { HandlerScope, refuseIfAbandoned } from "./handler.js";
 import { Lease, renewIfLate } from "./lease.js";
 import { withParentJob } from "./parent-job.js";
+import { recordLabel } from "./record-label.js";
 import { markUndecided, settle, type SettleHook, settleRestored } from "./settle.js";
 import { sleep } from "./signals.js";
 import { clearTimeout, setTimeout } from "./timers.js";
@@ -108,7 +109,7 @@ export async function begin(
 
       // A restore may have lost this key's record. If the hook finds that the work has run, the
       // next begin returns the replay.
-      const finding = await settleRestored(attempt, name.key, Number(granted.since_restore_ms), hook, signal);
+      const finding = await settleRestored(attempt, name, Number(granted.since_restore_ms), hook, signal);
       if (finding === "not-done") return attempt;
       continue;
     }
@@ -116,13 +117,17 @@ export async function begin(
     if ("replay" in response) return response.replay;
 
     // Another caller is doing the work, so poll for its result.
-    if (bootTime() >= deadline) throw inFlightError(name, response.in_flight);
+    if (bootTime() >= deadline) throw inFlightError(name, recordLabel(name), response.in_flight);
     await sleep(Math.min(Number(response.in_flight.retry_after_ms), POLL_EVERY_MS), signal);
   }
 }
 
-function inFlightError({ key }: RecordName, { attempt, attempt_no, retry_after_ms }: InFlight): RefusedError {
-  const detail = `attempt ${attempt_no} of \`${key}\` is running`;
+function inFlightError(
+  { key }: RecordName,
+  label: string,
+  { attempt, attempt_no, retry_after_ms }: InFlight,
+): RefusedError {
+  const detail = `attempt ${attempt_no} of ${label} is running`;
   const facts = { name: key, attempt, attempt_no: `${attempt_no}` };
   return refused({ code: "IN_FLIGHT", detail, facts, outcome: "none", retryable: true, retry_after_ms });
 }
@@ -215,6 +220,7 @@ export class Attempt {
   readonly #lease: Lease;
   readonly #calls: Calls;
   readonly #name: Body;
+  readonly #label: string;
   readonly #scope = HandlerScope.current();
 
   /** @internal `sent` is when the first try of the begin call was sent. */
@@ -223,10 +229,11 @@ export class Attempt {
     this.token = Number(granted.attempt);
     this.number = granted.attempt_no;
     this.#calls = calls;
+    this.#label = recordLabel(name);
     this.#name = { attempt: granted.attempt, ...name };
 
     const ttlMs = Number(granted.attempt_ttl_ms);
-    this.#lease = new Lease(`\`${name.key}\``, ttlMs, sent, this.#scope);
+    this.#lease = new Lease(this.#label, ttlMs, sent, this.#scope);
     type Beat = { attempt_ttl_ms: string };
     this.#lease.keepUntilRefused<Beat>(calls, "/v1/idempotency:heartbeat", this.#name, (beat) => beat.attempt_ttl_ms);
   }
@@ -308,7 +315,7 @@ export class Attempt {
       void calls.backlog.add(key, () => calls.tryInBackground(path, body)).then(() => this.#leave());
 
       // An `UnavailableError` would claim that nothing has changed, although the work has run.
-      throw new UnknownError(`the report of \`${key}\``, (error as Error).message, { cause: error });
+      throw new UnknownError(`the report of ${this.#label}`, (error as Error).message, { cause: error });
     }
   }
 }

@@ -467,8 +467,7 @@ export class Calls {
   }
 
   #plannedRequest(path: string, body: Body, plan: Plan, tries: Tries, tryMs: number): Exchange {
-    const lane = plan.lane === "calls" && RECORD_CALLS.test(path) ? "records" : plan.lane;
-    const request = this.#request(lane, path, body, tryMs, plan.signal);
+    const request = this.#request(laneOf(path, plan), path, body, tryMs, plan.signal);
     // Retries are sent alone, in case it was their batch that failed.
     request.mayBatch = !tries.hasFailed && plan.lane === "calls" && QUICK.has(path);
     request.isBackground = plan.isBackground;
@@ -593,6 +592,12 @@ export class Calls {
     const cannotServe = error instanceof NoResponseError || code === "NO_QUORUM" || code === "STORE_UNAVAILABLE";
     if (cannotServe) this.#next(at);
   }
+}
+
+function laneOf(path: string, { lane }: Plan): Lane {
+  if (lane === "calls" && RECORD_CALLS.test(path)) return "records";
+  if (lane === "waits" && path === "/v1/jobs:get") return "results";
+  return lane;
 }
 
 function isInLiveJob(): boolean {

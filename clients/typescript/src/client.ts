@@ -9,7 +9,7 @@ import { enqueue, type EnqueueOptions } from "./enqueue.js";
 import { ConflictError, InvalidError, named, NotFoundError } from "./errors.js";
 import { refuseIfAbandoned } from "./handler.js";
 import type { Job } from "./job.js";
-import { type EnqueuedJob, jobResult, type ResultOptions } from "./job-result.js";
+import { type EnqueuedJob, JobHandle } from "./job-handle.js";
 import { type LockGuard, lock, type LockOptions, withLock } from "./lock.js";
 import {
   content,
@@ -209,11 +209,10 @@ export class Client {
     return named("enqueue", enqueue(this.#calls, queue, payload, options));
   }
 
-  /** Like `EnqueuedJob.result`, for the job with this id, or with this key in a queue. */
-  // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
-  async jobResult<T = any>(job: string | { queue: string; key: Id }, options: ResultOptions = {}): Promise<T> {
+  /** Returns the handle of the job with this id, or with this key in a queue. It makes no call. */
+  job(job: string | { queue: string; key: Id }): JobHandle {
     const name = typeof job === "string" ? { id: job } : { queue: job.queue, key: idText(job.key) };
-    return jobResult(this.#calls, name, options);
+    return new JobHandle(this.#calls, name);
   }
 
   /** Changes the given settings of a queue, and creates it if necessary. */

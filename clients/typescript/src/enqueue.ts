@@ -5,7 +5,8 @@ import { types } from "node:util";
 import type { Body, CallOptions, Calls } from "./calls.js";
 import { type Duration, millis, millisOr, retentionMillis } from "./duration.js";
 import { InvalidError, warn } from "./errors.js";
-import { type EnqueuedJob, jobResult, willNotRun } from "./job-result.js";
+import { type EnqueuedJob, JobHandle } from "./job-handle.js";
+import { willNotRun } from "./job-result.js";
 import { content } from "./keys.js";
 import { type Id, idText } from "./once-keys.js";
 import { messagingSpan, traceFields } from "./tracing.js";
@@ -124,7 +125,7 @@ export async function enqueue(
     }
 
     span.set("messaging.message.id", id);
-    const name = { id, queue, key: job.key };
-    return { id, duplicate, state, result: (options) => jobResult(calls, name, options) };
+    const handle = new JobHandle(calls, { id, queue, key: job.key as string | undefined });
+    return Object.assign(handle, { id, duplicate, state });
   });
 }

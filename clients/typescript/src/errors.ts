@@ -98,8 +98,13 @@ export class Reject extends Error {
 /**
  * A step has no stored outcome, so this attempt at the job is over. The worker reports the `cause`,
  * whatever the handler does next, and the handler's further changes throw this error too.
+ *
+ * A wait or a sleep throws it without a `cause` to suspend the job, which is not a failure.
  */
 export class AttemptEndedError extends TenureError {
+  /** @internal */
+  isSuspension = false;
+
   constructor(message: string, options?: ErrorOptions) {
     super("ATTEMPT_ENDED", message, options);
   }

@@ -25,6 +25,8 @@ export class HandlerScope {
   readonly onAbandon = new Set<() => void>();
   /** Its reservations that are neither confirmed nor cancelled. */
   readonly openHolds = new Set<object>();
+  /** The locks that it has acquired, and not released. */
+  readonly heldLocks = new Set<{ release(): Promise<void> }>();
   hasEnded = false;
 
   constructor(readonly label: string) {}
@@ -42,6 +44,11 @@ export class HandlerScope {
     } finally {
       this.hasEnded = true;
     }
+  }
+
+  /** Never throws: a lock that cannot be released is lost, or expires. */
+  async releaseLocks(): Promise<void> {
+    await Promise.allSettled([...this.heldLocks].map((lock) => lock.release()));
   }
 
   abandon(): void {

@@ -33,7 +33,8 @@ export {
 } from "./errors.js";
 export type { FailsWith } from "./failures.js";
 export { Job, Snooze } from "./job.js";
-export type { EnqueuedJob, ResultOptions } from "./job-result.js";
+export type { EnqueuedJob, JobHandle, ResultOptions, SendOutcome } from "./job-handle.js";
+export type { JobState, JobStatus } from "./job-result.js";
 export { LockGuard, type LockOptions } from "./lock.js";
 export type { Entry, PutOptions, Requirements } from "./keys.js";
 export { effectKey, type IdempotentOptions, type Middleware, type SettledResponse, storeAfter } from "./middleware.js";

@@ -43,8 +43,8 @@ export function releaseForStep(error: unknown): Body | undefined {
  * has aborted comes last, because the usual reason for that is the error of another step.
  */
 export function decisiveEnding(job: Job, thrown: unknown): Ending | undefined {
-  const { earlyReturn, endings } = job.steps;
-  if (earlyReturn) return earlyReturn;
+  const { misuse, endings } = job.steps;
+  if (misuse) return misuse;
 
   const withoutAborts = endings.filter(({ error }) => !withCauses(error).some(isAbortError));
   if (withoutAborts.length === 0) return uncaughtFailure(thrown) ? undefined : endings[0];

@@ -1,62 +1,71 @@
-// The result of a job: its worker stores it as JSON in the ack, and producers poll for it.
+// The result and the status of a job. Its worker stores the result as JSON in the ack.
 
-import type { Body, CallOptions, Calls } from "./calls.js";
-import { bootTime } from "./clock.js";
-import { type Wait, waitMillis } from "./duration.js";
-import {
-  InFlightError,
-  isTemporary,
-  JobFailedError,
-  named,
-  NotFoundError,
-  NotRetainedError,
-  refused,
-} from "./errors.js";
+import { JobFailedError, refused } from "./errors.js";
 import { probing } from "./placeholder.js";
-import { refuseLoss } from "./results.js";
-import { sleep } from "./signals.js";
+import { jsonOrText, refuseLoss } from "./results.js";
 
 const RESULT_BYTES_MAX = 16 << 10;
-const [PAUSE_MIN_MS, PAUSE_MAX_MS] = [20, 500];
 
-/** The options for reading a job's result. */
-export interface ResultOptions extends CallOptions {
-  /**
-   * How long to wait for the job to end, even through an outage. Inside begun work, the last read
-   * waits out an outage like any other. Default: 0.
-   */
-  wait?: Wait | undefined;
-}
+/**
+ * A job is `scheduled` for later, `held` behind its group, `leased` while its handler runs, in
+ * `backoff` after a failed attempt, and `needs-decision` if the outcome of a step is unknown.
+ */
+export type JobState =
+  | "scheduled"
+  | "held"
+  | "ready"
+  | "leased"
+  | "backoff"
+  | "snoozed"
+  | "sleeping"
+  | "waiting"
+  | "needs-decision"
+  | "done"
+  | "dead"
+  | "cancelled";
 
-/** The producer's handle of a job. */
-export interface EnqueuedJob {
+/** A job at one moment. */
+export interface JobStatus {
   /** Identifies the job. */
   id: string;
-  /** Whether an earlier job has the `key` or `mergeKey`, so that none was added. */
-  duplicate: boolean;
-  /** For a duplicate: the earlier job's state, such as `ready` or `done`. */
-  state: string | undefined;
-  /**
-   * What the job's handler has returned. A result that is not JSON, such as a command's output, is
-   * returned as text or bytes. Throws:
-   * - an `InFlightError` with the fact `state`, if the job has not ended;
-   * - a `JobFailedError`, if it is dead or cancelled;
-   * - a `NotRetainedError`, if it is done, but its result was not stored or is no longer stored;
-   * - a `NotFoundError`, if the job is unknown.
-   */
-  // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
-  result<T = any>(options?: ResultOptions): Promise<T>;
+  /** The queue that the job is in. */
+  queue: string;
+  /** The idempotency key that the job was enqueued with. */
+  key: string | undefined;
+  /** What the job is doing, or how it has ended. */
+  state: JobState;
+  /** How many attempts it has used, including a running one. */
+  attempt: number;
+  /** What the running handler has last passed to `job.progress`. */
+  progress: string | undefined;
+  /** The names of the waits, sleeps or undecided steps that hold it up. */
+  waitingFor: string[];
+  /** The names of the values that were sent to it, but that its handler has not read. */
+  unread: string[];
+  /** Why its last failed attempt has failed, or why it is dead or cancelled. */
+  lastError: string | undefined;
+  /** Milliseconds until its pause, wait or lease ends, or until a finished job is deleted. */
+  remainingMs: number;
+  /** The time of the tick, if a schedule's calendar has enqueued the job. */
+  scheduledAt: Date | undefined;
 }
 
-type JobName = { id?: string; queue?: string; key?: unknown };
-
-interface StoredJob {
+/** A job in the JSON of the API. Most fields are missing if only its key is still kept. */
+export interface StoredJob {
   id: string;
-  state: string;
-  reason: string;
+  state: JobState;
+  queue?: string;
+  key?: string | undefined;
+  attempt?: number;
+  progress?: string;
+  waiting_for?: string[];
+  unread?: string[];
+  remaining_ms?: string;
+  headers?: Record<string, string>;
+  reason?: string;
   result?: string;
   result_bytes?: string;
-  attempts: { error: string }[];
+  attempts?: { how: string; error: string }[];
 }
 
 /** The JSON text of a result. Throws if it cannot be stored. */
@@ -71,56 +80,75 @@ export function willNotRun(state: string | undefined): state is "dead" | "cancel
   return state === "dead" || state === "cancelled";
 }
 
-export async function jobResult<T>(calls: Calls, name: JobName, { wait, signal }: ResultOptions = {}): Promise<T> {
-  const until = bootTime() + waitMillis(wait);
-
-  for (let pause = PAUSE_MIN_MS; ; pause = Math.min(pause * 1.5, PAUSE_MAX_MS)) {
-    try {
-      const job = await named("result", read(calls, name, signal));
-      return resultOf(job) as T;
-    } catch (error) {
-      const left = until - bootTime();
-      if (left <= 0 || calls.closed.aborted || !(error instanceof InFlightError || isTemporary(error))) throw error;
-      await sleep(Math.min(pause, left), signal);
-    }
-  }
+/** The time of the schedule's tick in the headers of a job. */
+export function tickOf(headers: Record<string, string> = {}): Date | undefined {
+  const unixMs = headers["tenure-tick-ms"] ?? "";
+  return /^\d+$/.test(unixMs) ? new Date(Number(unixMs)) : undefined;
 }
 
-/** Prefers the key, which usually outlives the job. But it may be free again, or reused. */
-async function read(calls: Calls, { id, queue, key }: JobName, signal?: AbortSignal): Promise<StoredJob> {
-  const get = async (body: Body) => (await calls.read<{ job: StoredJob }>("/v1/jobs:get", body, { signal })).job;
-  if (key === undefined) return get({ id });
-  try {
-    const job = await get({ queue, key });
-    if (!id || job.id === id) return job;
-  } catch (error) {
-    if (!(error instanceof NotRetainedError || error instanceof NotFoundError)) throw error;
-    const { job, state } = error.facts;
-    if (!id || job === id) throw willNotRun(state) ? new JobFailedError(`${job}`, state, "") : error;
-  }
-  return get({ id });
+export function statusOf(job: StoredJob): JobStatus {
+  return {
+    id: job.id,
+    queue: job.queue ?? "",
+    key: job.key || undefined,
+    state: job.state,
+    attempt: job.attempt ?? 0,
+    progress: job.progress || undefined,
+    waitingFor: job.waiting_for ?? [],
+    unread: job.unread ?? [],
+    lastError: lastErrorOf(job) || undefined,
+    remainingMs: Number(job.remaining_ms ?? 0),
+    scheduledAt: tickOf(job.headers),
+  };
 }
 
-function resultOf({ id, state, reason, result, result_bytes, attempts }: StoredJob): unknown {
-  if (willNotRun(state)) {
-    const last = attempts.at(-1)?.error ?? "";
-    throw new JobFailedError(id, state, reason.includes(last) ? reason : [reason, last].filter(Boolean).join(": "));
-  }
+/** Returns the result of a job, or throws the reason why it has none. */
+export function resultOf(job: StoredJob): unknown {
+  const { id, state, reason, result, result_bytes, waiting_for = [] } = job;
+  if (willNotRun(state)) throw new JobFailedError(id, state, lastErrorOf(job));
+
   const problem = { facts: { job: id, state }, outcome: "none", retryable: state !== "done", retry_after_ms: "0" };
   if (state !== "done") {
-    throw refused({ ...problem, code: "IN_FLIGHT", detail: `job ${id} has not ended yet: its state is ${state}` });
-  }
-  if (reason) {
+    const facts = { ...problem.facts, waiting_for: waiting_for.join() };
     throw refused({
       ...problem,
-      code: "RESULT_NOT_RETAINED",
-      detail: `job ${id} is done, but has no result: ${reason}`,
+      facts,
+      code: "IN_FLIGHT",
+      detail: `job ${id} has not finished: ${whyUnfinished(job)}`,
     });
   }
+  if (reason) {
+    const detail = `job ${id} is done, but has no result: ${reason}`;
+    throw refused({ ...problem, code: "RESULT_NOT_RETAINED", detail });
+  }
+
   if (result_bytes) return Buffer.from(result_bytes, "base64");
-  try {
-    return result ? JSON.parse(result) : undefined;
-  } catch {
-    return result;
+  return result ? jsonOrText(result) : undefined;
+}
+
+function lastErrorOf({ state, reason = "", attempts = [] }: StoredJob): string {
+  if (!willNotRun(state)) return attempts.findLast(({ how, error }) => error && how !== "released")?.error ?? "";
+
+  const last = attempts.at(-1)?.error ?? "";
+  return reason.includes(last) ? reason : [reason, last].filter(Boolean).join(": ");
+}
+
+function whyUnfinished(job: StoredJob): string {
+  const names = job.waiting_for?.map((name) => `\`${name}\``).join(", ");
+  const lastError = lastErrorOf(job);
+
+  switch (job.state) {
+    case "waiting":
+      return `it waits for ${names}`;
+    case "sleeping":
+      return `it sleeps in ${names}`;
+    case "needs-decision":
+      return `its step ${names} needs a decision`;
+    case "snoozed":
+      return "it is snoozed";
+    case "backoff":
+      return lastError ? `it waits for a retry after: ${lastError}` : "it waits for a retry";
+    default:
+      return `its state is ${job.state}`;
   }
 }

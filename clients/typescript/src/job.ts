@@ -16,13 +16,16 @@ import { notAfterNow } from "./clock.js";
 import { brand } from "./copies.js";
 import type { Duration } from "./duration.js";
 import { FencedError, LostError, type RefusedError, RetryableError } from "./errors.js";
+import { truncate } from "./failures.js";
 import { HandlerScope } from "./handler.js";
+import { tickOf } from "./job-result.js";
 import { Lease } from "./lease.js";
 import { isUndecided } from "./settle.js";
 import { type StepOptions, Steps } from "./steps.js";
 import type { TraceFields } from "./tracing.js";
 
 const HEARTBEAT = "/v1/queues:heartbeat";
+const PROGRESS_BYTES_MAX = 16 << 10;
 
 /**
  * Thrown by a handler to return its job to the queue without losing an attempt. In the work of a
@@ -79,6 +82,8 @@ export class Job {
   readonly maxAttempts: number;
   /** The headers that the job was enqueued with. */
   readonly headers: Readonly<Record<string, string>>;
+  /** The time of the tick, if a schedule's calendar has enqueued the job, however late it runs. */
+  readonly scheduledAt: Date | undefined;
   /** Why the last attempt failed. */
   readonly lastError: string | undefined;
   /** The payload. */
@@ -111,6 +116,7 @@ export class Job {
     this.attempt = job.attempt;
     this.maxAttempts = job.max_attempts;
     this.headers = job.headers;
+    this.scheduledAt = tickOf(job.headers);
     this.lastError = job.last_error || undefined;
     this.bytes = Buffer.from(job.payload ?? job.payload_bytes ?? "", job.payload === undefined ? "base64" : "utf8");
     this.trace = { traceparent: job.traceparent, tracestate: job.tracestate };
@@ -200,6 +206,31 @@ export class Job {
     return this.steps.start(name, rest);
   }
 
+  /**
+   * Returns the value that `JobHandle.send` gives this job under `name`, or `undefined` if none has
+   * arrived within `timeout`: at most 366 days, or 0 to only look. The outcome is stored like that
+   * of a step, and the same rules apply to the name.
+   *
+   * Until then, the job is suspended: this throws an `AttemptEndedError` once no step is running,
+   * and the worker releases the job and the handler's locks. That uses no attempt. **When the job
+   * wakes, its handler runs again from the start**, and repeats the code outside of steps.
+   *
+   * Waits that overlap return only when all of them have ended, in the order in which they did.
+   * Waiting inside a step or `once`, or with an unconfirmed reservation, makes the job dead.
+   */
+  // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
+  wait<T = any>(name: string, timeout: Duration | 0): Promise<T | undefined> {
+    return this.steps.startWait("wait", name, timeout) as Promise<T | undefined>;
+  }
+
+  /**
+   * Like `wait`, but accepts no value. The time counts from the job's first call with this name,
+   * and a negative one counts as 0. `JobHandle.runNow` ends it early.
+   */
+  sleep(name: string, duration: Duration | 0): Promise<void> {
+    return this.steps.startWait("sleep", name, duration) as Promise<void>;
+  }
+
   /** @internal Throws if the caller must not begin a step or `once`. */
   refuseIfCancelled(): void {
     const { refusal } = this.cancellation;
@@ -225,11 +256,11 @@ export class Job {
     }
   }
 
-  /** Reports a human-readable progress message, and extends the job's visibility. */
+  /** Reports a progress message, of which 16 KiB are kept, and extends the job's visibility. */
   async progress(text: string): Promise<void> {
     this.check();
     const sent = notAfterNow();
-    await this.#calls.repeat(HEARTBEAT, { ...this.receipt, progress: text });
+    await this.#calls.repeat(HEARTBEAT, { ...this.receipt, progress: truncate(text, PROGRESS_BYTES_MAX) });
     this.#lease.renewed(this.#visibilityMs, sent);
   }
 

@@ -112,6 +112,7 @@ export class LockGuard implements AsyncDisposable {
     };
     session.holders.add(this.#checkOwned);
     this.#scope?.onAbandon.add(this.#abandon);
+    this.#scope?.heldLocks.add(this);
     this.#work?.ownLocks.add(this);
   }
 
@@ -165,6 +166,7 @@ export class LockGuard implements AsyncDisposable {
     const lost = this.#ended === ABANDONED ? this.session.lostReason : this.#lostReason();
     this.#end(lost ?? "it was released");
     this.#wasReleasedInTime = lost === undefined;
+    this.#scope?.heldLocks.delete(this);
     this.#work?.ownLocks.delete(this);
 
     // An outage does not make a release fail, so there is no need to wait it out.

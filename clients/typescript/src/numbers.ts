@@ -104,6 +104,14 @@ export class Pool {
     await named("giveBack", this.#calls.change("/v1/pools:return", body, { signal }));
   }
 
+  /**
+   * Adds new units to the pool. Throws a `NotFoundError` if it does not exist. It has no key, so a
+   * second call adds them again.
+   */
+  async restock(quantity: number, options?: CallOptions): Promise<void> {
+    await named("restock", this.#calls.change("/v1/pools:restock", { name: this.name, quantity }, options));
+  }
+
   /** Returns how many units are currently free. */
   async available(options?: CallOptions): Promise<number> {
     type Got = { pool: { available: string } };

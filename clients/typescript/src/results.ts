@@ -45,10 +45,14 @@ export function decode(result: StoredResult): unknown {
   if (type === BYTES_TYPE || !isUtf8(body)) return body;
   const text = body.toString();
   if (type !== JSON_TYPE) return text;
+  return text === "" ? undefined : jsonOrText(text);
+}
+
+/** Stored text may be invalid JSON, because an operator or a command can store anything. */
+export function jsonOrText(text: string): unknown {
   try {
-    return text === "" ? undefined : JSON.parse(text);
+    return JSON.parse(text);
   } catch {
-    // The body may be invalid JSON, because an operator can store any result.
     return text;
   }
 }
@@ -76,11 +80,16 @@ export function isPlainObject(value: unknown): value is Record<string, unknown> 
 export function fingerprintOf(value: unknown): Body {
   try {
     const isRaw = typeof value === "string" || types.isUint8Array(value);
-    const content = isRaw ? value : sortedJson(JSON.parse(JSON.stringify(value, refuseLoss)));
+    const content = isRaw ? value : canonicalJson(value);
     return { algorithm: "sha256-1", digest: createHash("sha256").update(content).digest("base64") };
   } catch (error) {
     throw new InvalidError(`fingerprint: JSON cannot hold it (${messageOf(error)})`);
   }
+}
+
+/** Compact JSON with sorted keys, so equal values have equal text. Throws if data would be lost. */
+export function canonicalJson(value: unknown): string {
+  return sortedJson(JSON.parse(JSON.stringify(value, refuseLoss)));
 }
 
 /** A replacer cannot sort keys, because objects always list their integer keys first. */

@@ -11,6 +11,7 @@ import type { Attempt, RecordName } from "./attempt.js";
 import type { Body, Calls } from "./calls.js";
 import { InvalidError, isTemporary, type NeedsReconcileError, refused, RefusedError, warn } from "./errors.js";
 import { describeError, isInstance, withCauses } from "./outcome.js";
+import { recordLabel } from "./record-label.js";
 import { alive } from "./signals.js";
 
 /** An attempt whose outcome is unknown. */
@@ -90,7 +91,7 @@ export async function settle(
     if (!isStillUnknown) return true;
 
     const { effect_key: effectKey, attempt_no: number, reason, since_ms } = record;
-    const decision = await decide(hook, { key: name.key, effectKey, number, reason, ageMs: Number(since_ms) });
+    const decision = await decide(hook, name, { key: name.key, effectKey, number, reason, ageMs: Number(since_ms) });
     if (decision === undefined) return false;
 
     await calls.change("/v1/idempotency:reconcile", { ...name, attempt, ...decision }, { signal });
@@ -98,7 +99,7 @@ export async function settle(
   } catch (error) {
     signal?.throwIfAborted();
     if (error instanceof RefusedError && DECIDED_ELSEWHERE.includes(error.code)) return true;
-    warn(`\`${name.key}\` could not be settled: ${describeError(error)}`);
+    warn(`${recordLabel(name)} could not be settled: ${describeError(error)}`);
     return false;
   }
 }
@@ -109,14 +110,15 @@ export async function settle(
  */
 export async function settleRestored(
   attempt: Attempt,
-  key: string,
+  name: RecordName,
   ageMs: number,
   hook: SettleHook,
   signal: AbortSignal | undefined,
 ): Promise<"done" | "not-done"> {
+  const { key } = name;
   const { effectKey, number } = attempt;
   const reason = "the cluster was restored from a backup";
-  const decision = await decide(hook, { key, effectKey, number, reason, ageMs });
+  const decision = await decide(hook, name, { key, effectKey, number, reason, ageMs });
 
   const isWanted = () => !attempt.isLost && !signal?.aborted;
   if (decision?.release && isWanted()) return "not-done";
@@ -130,7 +132,7 @@ export async function settleRestored(
     } catch (error) {
       // The backlog delivers the result.
       if (isTemporary(error)) throw error;
-      warn(`\`${key}\` could not be settled: ${describeError(error)}`);
+      warn(`${recordLabel(name)} could not be settled: ${describeError(error)}`);
     }
   }
 
@@ -138,7 +140,7 @@ export async function settleRestored(
   await attempt.fail({ nothing_ran: true }, isWanted).catch(() => {});
   signal?.throwIfAborted();
 
-  const detail = `\`${key}\` may have run before the cluster was restored, and settle has not decided: try again later`;
+  const detail = `${recordLabel(name)} may have run before the cluster was restored, and settle has not decided: try again later`;
   const retry = { retryable: true, retry_after_ms: `${UNDECIDED_PAUSE_MS}` };
   throw markUndecided(refused({ code: "IN_FLIGHT", detail, facts: { name: key }, outcome: "none", ...retry }));
 }
@@ -157,6 +159,7 @@ export function isUndecided(thrown: unknown): boolean {
 /** Calls the hook, and returns its answer as fields of the reconcile call, if it has decided. */
 async function decide(
   hook: SettleHook,
+  name: RecordName,
   unknown: UnknownAttempt,
 ): Promise<{ complete?: Body; fail?: Body; release?: true } | undefined> {
   try {
@@ -167,7 +170,7 @@ async function decide(
     if (found?.outcome === "undecided") return undefined;
     throw new InvalidError('return an object whose `outcome` is "done", "failed", "not-done" or "undecided"');
   } catch (error) {
-    warn(`the settle function failed for \`${unknown.key}\`: ${describeError(error)}`);
+    warn(`the settle function failed for ${recordLabel(name)}: ${describeError(error)}`);
     return undefined;
   }
 }

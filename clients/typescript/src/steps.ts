@@ -5,20 +5,24 @@
 // `work-scope.ts` refuses the handler's further changes.
 //
 // A stopping worker ends the attempt in the same way, to hand the job over between two steps.
+// So does a wait or a sleep that is not over, to suspend the job.
 
 import { required, type Rest, split } from "./arguments.js";
 import type { Attempt } from "./attempt.js";
 import { BegunWork } from "./begun-work.js";
 import type { Calls } from "./calls.js";
 import { shared } from "./copies.js";
+import type { Duration } from "./duration.js";
 import { AttemptEndedError, type FailedError, InvalidError, log, refused, RefusedError } from "./errors.js";
+import { Execution } from "./execution.js";
 import type { Job } from "./job.js";
 import { type OnceOptions, runOnce, type StoredOutcome } from "./once.js";
 import { describeError, isInstance } from "./outcome.js";
 import { placeholder } from "./placeholder.js";
 import type { Settlement, UnknownAttempt } from "./settle.js";
 import { onAbort } from "./signals.js";
-import { clearTimeout, setImmediate, setTimeout } from "./timers.js";
+import { clearTimeout, nextTurn, setImmediate, setTimeout } from "./timers.js";
+import { waitFields, WaitGroup, type WaitKind, type WaitResponse } from "./waits.js";
 import { WorkScope } from "./work-scope.js";
 
 /** How long a stored failure waits for other steps, which may themselves be waiting for it. */
@@ -82,8 +86,10 @@ interface StepCall {
 export class Steps {
   /** In the order in which they happened. */
   readonly endings: Ending[] = [];
-  /** Set if the handler has returned without waiting for a step. It overrides all `endings`. */
-  earlyReturn: Ending | undefined;
+  /** Set if the handler has returned early, or has misplaced a wait. It overrides all `endings`. */
+  misuse: Ending | undefined;
+  /** Set if a pending wait has ended the attempt. Any of the `endings` overrides it. */
+  isSuspended = false;
   /** Set when half of the worker's grace period has passed. */
   isHandoverDue = false;
   readonly #calls: Calls;
@@ -93,6 +99,7 @@ export class Steps {
   readonly #handlerScope = new WorkScope();
   readonly #begun = new Map<string, StepCall>();
   readonly #running = new Set<StepCall>();
+  readonly #waits = new WaitGroup((label) => this.#suspend(label));
   /** The errors that the handler got for the endings. */
   readonly #thrown = new Set<unknown>();
   /** One function for each stored failure that waits for the other steps. */
@@ -156,13 +163,23 @@ export class Steps {
     return promise;
   }
 
+  startWait(kind: WaitKind, name: string, duration: Duration | 0): Promise<unknown> {
+    return new StepPromise((resolve) => {
+      const label = labelOf(kind, name);
+      this.#refuseIfEnded(label);
+      this.#refuseWaitInsideWork(label);
+      this.#refuseWaitWithHold(label);
+
+      const call = this.#handlerScope.run(() => this.#job.work.run(() => this.#callWait(kind, name, duration)));
+      resolve(this.#waits.add(label, call));
+    });
+  }
+
   /** Returns a step's stored value, or throws its stored failure. Other errors end the attempt. */
   async #run<T>(call: StepCall, rest: Rest<StepOptions<T>, Attempt, T>): Promise<T> {
     const scope = this.#currentScope();
-    if (this.#hasHandlerEnded && scope === this.#handlerScope) {
-      scope.end(new AttemptEndedError(`the step \`${call.name}\` was called after its handler had ended: await it`));
-    }
-    if (scope.endedBy) throw scope.endedBy;
+    const label = labelOf("step", call.name);
+    this.#refuseIfEnded(label);
 
     // Get the stored outcome. The step counts as running while its failure is held back.
     let outcome: StoredOutcome<T>;
@@ -175,7 +192,7 @@ export class Steps {
         if (scope === this.#handlerScope) await this.#waitForOtherSteps();
       }
     } catch (error) {
-      throw this.#end(call.name, { error, isPermanent: false });
+      throw this.#end(label, { error, isPermanent: false });
     } finally {
       this.#running.delete(call);
       this.#releaseFailuresIfIdle();
@@ -196,14 +213,7 @@ export class Steps {
   async #runOrReplay<T>(call: StepCall, rest: Rest<StepOptions<T>, Attempt, T>): Promise<StoredOutcome<T>> {
     const { name } = call;
     const [{ onUnknown, failsWith, settle, ttl }, work] = split(rest);
-
-    if (typeof name !== "string") throw new InvalidError('step: give its name first, such as "charge"');
-    if (this.#begun.has(name)) {
-      throw new InvalidError(
-        `step: \`${name}\` is used twice in this attempt. In a loop, add the item's id to the name`,
-      );
-    }
-    this.#begun.set(name, call);
+    this.#claimName("step", call);
 
     // A job is handed over only between steps, and never inside other work.
     const job = this.#job;
@@ -232,6 +242,86 @@ export class Steps {
       if (!hasRun && isInstance(error, RefusedError)) job.noteRefusedStep(name, error);
       throw error;
     }
+  }
+
+  #refuseIfEnded(label: string): void {
+    const scope = this.#currentScope();
+    if (this.#hasHandlerEnded && scope === this.#handlerScope) {
+      scope.end(new AttemptEndedError(`${label} was called after its handler had ended: await it`));
+    }
+    if (scope.endedBy) throw scope.endedBy;
+  }
+
+  #claimName(kind: "step" | WaitKind, call: StepCall): void {
+    const { name } = call;
+    if (typeof name !== "string") throw new InvalidError(`${kind}: give its name first, such as "charge"`);
+    if (this.#begun.has(name)) {
+      throw new InvalidError(
+        `${kind}: \`${name}\` is used twice in this attempt. In a loop, add the item's id to the name`,
+      );
+    }
+    this.#begun.set(name, call);
+  }
+
+  /** Begins a wait, or reads its stored outcome. An error ends the attempt. */
+  async #callWait(kind: WaitKind, name: string, duration: Duration | 0): Promise<WaitResponse> {
+    const job = this.#job;
+    const noteRefusal = (error: unknown) => {
+      if (error instanceof RefusedError) job.noteRefusedStep(name, error);
+      throw error;
+    };
+
+    try {
+      this.#claimName(kind, { name });
+      const body = { ...job.receipt, ...waitFields(kind, name, duration) };
+
+      // As an execution, the call outlasts an outage like the begin of a step.
+      const execution = new Execution(this.#calls, {});
+      return await execution.run(() => this.#calls.repeat<WaitResponse>("/v1/jobs:wait", body)).catch(noteRefusal);
+    } catch (error) {
+      throw this.#end(labelOf(kind, name), { error, isPermanent: false });
+    }
+  }
+
+  /** Ends the attempt for a pending wait, as soon as that interrupts no step or `once`. */
+  async #suspend(label: string): Promise<never> {
+    const { cancellation } = this.#job;
+    const isBusy = () => this.#running.size > 0 || cancellation.effectsInProgress > 0;
+    do {
+      await cancellation.waitForEffects();
+      // Let a branch whose step has just ended call its next one.
+      await nextTurn();
+    } while (isBusy() && !this.#stop.aborted);
+
+    // A step may itself be awaiting this wait. Only a stop, as at the time limit, ends that.
+    if (isBusy()) throw this.#end(label, { error: this.#stop.reason, isPermanent: false });
+    this.#refuseIfEnded(label);
+    this.#refuseWaitWithHold(label);
+
+    const error = new AttemptEndedError(`${label} has suspended the job, whose handler will run again`);
+    error.isSuspension = true;
+    this.isSuspended = true;
+    this.#handlerScope.end(error);
+    throw error;
+  }
+
+  #refuseWaitInsideWork(label: string): void {
+    if (this.#currentScope() === this.#handlerScope) return;
+    throw this.#endForMisuse(label, "is inside a step or `once`, which cannot be suspended: move the wait out of it");
+  }
+
+  #refuseWaitWithHold(label: string): void {
+    if (this.#job.scope.openHolds.size === 0) return;
+    throw this.#endForMisuse(
+      label,
+      "would cancel an unconfirmed reservation: move the wait out of it, or confirm first",
+    );
+  }
+
+  #endForMisuse(label: string, problem: string): Error {
+    const ending = { error: new InvalidError(`${label} ${problem}`), isPermanent: true };
+    this.misuse ??= ending;
+    return this.#end(label, ending);
   }
 
   /**
@@ -285,7 +375,7 @@ export class Steps {
   #placeholder(name: string, reason?: string): unknown {
     const detail =
       `the step \`${name}\` is done, but its value was not stored: make the step return plain data, supply the value with ` +
-      `\`tenure once reconcile ${shellWord(this.#keyOf(name))} complete --body VALUE\`, ` +
+      `\`tenure job reconcile ${this.#job.id} --step ${shellWord(name)} complete --body VALUE\`, ` +
       `and continue with \`tenure job retry ${this.#job.id}\``;
     const problem = { detail, facts: {}, outcome: "none", retryable: false, retry_after_ms: "0" };
 
@@ -294,18 +384,17 @@ export class Steps {
         log(`the value of the step \`${name}\` cannot be stored: ${reason}. Return plain data, such as an id`);
       }
       const error = refused({ ...problem, code: "RESULT_NOT_RETAINED" });
-      return this.#end(name, { error, isPermanent: true });
+      return this.#end(labelOf("step", name), { error, isPermanent: true });
     });
   }
 
   /** Ends the attempt, and returns the error for the handler. */
-  #end(name: unknown, ending: Ending): Error {
+  #end(label: string, ending: Ending): Error {
     const cause = ending.error;
     // A nested step has already ended it.
     if (this.#thrown.has(cause)) return cause as Error;
 
-    const step = typeof name === "string" ? `the step \`${name}\`` : "a step";
-    const error = new AttemptEndedError(`${step} has ended this attempt: ${describeError(cause)}`, { cause });
+    const error = new AttemptEndedError(`${label} has ended this attempt: ${describeError(cause)}`, { cause });
     this.endings.push(ending);
     this.#thrown.add(error);
     this.#currentScope().end(error);
@@ -326,30 +415,36 @@ export class Steps {
   /** No result counts if the handler has stopped waiting for a step, as in `Promise.race`. */
   #requireAwaited(): void {
     const call = [...this.#running].find(({ isPostponed }) => !isPostponed);
-    if (!call) return;
+    const label = call ? labelOf("step", call.name) : this.#waits.openLabel;
+    if (!label) return;
 
     const error = new InvalidError(
-      `the handler returned while the step \`${call.name}\` was running, and may have acted on a guess: ` +
-        "wait for every step, and put timeouts inside its work",
+      `the handler returned while ${label} was running, and may have acted on a guess: ` +
+        (call ? "wait for every step, and put timeouts inside its work" : "await every wait and sleep"),
     );
 
     // A retry would get the step's real outcome, and keep what the handler has done without it.
     const hadToReturn = this.#handlerScope.endedBy || this.#job.wasLeaseLost || this.#stop.aborted;
-    if (!hadToReturn) this.earlyReturn = { error, isPermanent: true };
+    if (!hadToReturn) this.misuse = { error, isPermanent: true };
     throw error;
   }
 
   async #waitForRunning(): Promise<void> {
-    while (this.#running.size > 0) {
+    while (this.#running.size > 0 || this.#waits.openLabel) {
       await Promise.all([...this.#running].map(({ promise }) => promise?.ended));
+      await this.#waits.settled;
       // Let the code that has awaited these steps continue, because it may call another.
-      await new Promise<void>((resolve) => setImmediate(resolve));
+      await nextTurn();
     }
   }
 
   #keyOf(name: string): string {
     return `${name}@${this.#job.effectKey}`;
   }
+}
+
+function labelOf(kind: "step" | WaitKind, name: unknown): string {
+  return typeof name === "string" ? `the ${kind} \`${name}\`` : `a ${kind}`;
 }
 
 /** @internal Quotes an argument of a command, if a shell needs that. */

@@ -17,8 +17,9 @@ import { addressesOf, Calls, TEST_ENDPOINTS } from "./calls.js";
 import { Client } from "./client.js";
 import { bootTime } from "./clock.js";
 import { shared } from "./copies.js";
-import { InvalidError, RetryableError, TenureError } from "./errors.js";
+import { InvalidError, NotFoundError, RetryableError, TenureError } from "./errors.js";
 import { type IdempotencyKey, keyText } from "./once-keys.js";
+import { STEP_SCOPE, stepOf } from "./record-label.js";
 import { sleep } from "./signals.js";
 import { stepHooks } from "./steps.js";
 import { requireRealTicks } from "./timers.js";
@@ -54,6 +55,11 @@ export interface TestServer extends AsyncDisposable {
    */
   skipBackoff(queue: string): Promise<void>;
   /**
+   * Waits until a job of this queue is suspended for the wait or sleep with this name, and lets
+   * that time run out for all such jobs. Throws if there is none within 30 s.
+   */
+  skipWait(queue: string, name: string): Promise<void>;
+  /**
    * Takes a lock away from its holders. Guarded writes and the release fail at once, and
    * `held.signal` is aborted after the next renewal.
    */
@@ -70,8 +76,7 @@ export type TestContext = { after: Hook } | { onTestFinished: Hook };
  * The variables that stay set during a test, because they do not affect where a client connects.
  */
 const KEPT = ["TENURE_BINARY", "TENURE_SERVICE"];
-const STEP_SCOPE = "job-steps/";
-const BACKOFF_WAIT_MS = 30_000;
+const SKIP_TIMEOUT_MS = 30_000;
 const POLL_MS = 20;
 const testServer = shared("testServer", { isRunning: false });
 
@@ -111,6 +116,7 @@ export async function tenureServer(context?: TestContext): Promise<TestServer> {
     expireAttempt: (key) => expireAttempt(client, keyText(key)),
     crashStep: (name) => crashes.add(name),
     skipBackoff: (queue) => skipBackoff(client, queue),
+    skipWait: (queue, name) => skipWait(client, queue, name),
     revokeLock: (name) => revokeLock(client, name),
     stop,
     [Symbol.asyncDispose]: stop,
@@ -153,7 +159,7 @@ class StepCrashes {
 }
 
 async function skipBackoff(client: Client, queue: string): Promise<void> {
-  const until = bootTime() + BACKOFF_WAIT_MS;
+  const until = bootTime() + SKIP_TIMEOUT_MS;
   while (bootTime() < until) {
     const { count } = await client.change<{ count: string }>("queues:redrive", { queue, backoff: true });
     if (Number(count) > 0) return;
@@ -162,13 +168,37 @@ async function skipBackoff(client: Client, queue: string): Promise<void> {
   throw new InvalidError(`skipBackoff: no job of \`${queue}\` is pausing after a failed attempt`);
 }
 
-type RunningRecord = { scope: string; key: string; [field: string]: unknown };
+async function skipWait(client: Client, queue: string, name: string): Promise<void> {
+  const skip = ({ id }: ListedJob) => client.change<{ woken: boolean }>("jobs:run-now", { id, skip_wait: name });
 
-/** The name of a step, and the effect key of its job. */
-function stepOf({ scope, key }: RunningRecord): { name: string; effectKey: string } | undefined {
-  const at = key.lastIndexOf("@");
-  return scope.startsWith(STEP_SCOPE) ? { name: key.slice(0, at), effectKey: key.slice(at + 1) } : undefined;
+  const until = bootTime() + SKIP_TIMEOUT_MS;
+  while (bootTime() < until) {
+    const sleeping = await listJobs(client, queue, "sleeping");
+    const waiting = await listJobs(client, queue, "waiting");
+    const matching = [...sleeping, ...waiting].filter(({ waiting_for }) => waiting_for.includes(name));
+
+    const responses = await Promise.all(matching.map(skip));
+    if (responses.some(({ woken }) => woken)) return;
+    await sleep(POLL_MS);
+  }
+  throw new InvalidError(`skipWait: no job of \`${queue}\` is waiting for \`${name}\``);
 }
+
+type ListedJob = { id: string; token: string; effect_key: string; waiting_for: string[] };
+
+/** The jobs in one state. A queue that does not exist yet has none. */
+async function listJobs(client: Client, queue: string, state: string, after?: string): Promise<ListedJob[]> {
+  try {
+    const query = { queue, state, after, brief: true, limit: 1000 };
+    const { jobs, next } = await client.read<{ jobs: ListedJob[]; next: string }>("jobs", query);
+    return next ? [...jobs, ...(await listJobs(client, queue, state, next))] : jobs;
+  } catch (error) {
+    if (error instanceof NotFoundError) return [];
+    throw error;
+  }
+}
+
+type RunningRecord = { scope: string; key: string; [field: string]: unknown };
 
 async function findRunning(client: Client, text: string): Promise<RunningRecord> {
   const query = { all_scopes: true, state: "running", limit: 1000 };
@@ -190,9 +220,7 @@ async function receiptOf(client: Client, record: RunningRecord): Promise<object>
   const step = stepOf(record);
   if (!step) return {};
 
-  type Listed = { jobs: { id: string; token: string; effect_key: string }[] };
-  const query = { queue: record.scope.slice(STEP_SCOPE.length), state: "leased", limit: 1000 };
-  const { jobs } = await client.read<Listed>("jobs", query);
+  const jobs = await listJobs(client, record.scope.slice(STEP_SCOPE.length), "leased");
   const job = jobs.find(({ effect_key }) => effect_key === step.effectKey);
   return { job_id: job?.id, job_token: job?.token };
 }

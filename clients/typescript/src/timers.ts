@@ -58,6 +58,11 @@ export const setTimeout: (run: () => void, ms: number) => Timer =
 
 export const setImmediate: (run: () => void) => unknown = isFake(immediate) ? (run) => setTimeout(run, 0) : immediate;
 
+/** Waits until the code that is ready to continue has run. */
+export function nextTurn(): Promise<void> {
+  return new Promise((resolve) => setImmediate(resolve));
+}
+
 export function clearTimeout(timer: Timer | undefined): void {
   if (timer instanceof SocketTimer) timer.clear();
   else if (timer) clear(timer as NodeJS.Timeout);

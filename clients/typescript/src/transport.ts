@@ -1,8 +1,8 @@
 // The connections to one server, and the requests on them.
 //
-// Renewals, waits, calls that may need the record store, and all other calls use separate
-// connections. So a renewal never waits behind other calls, and a release never waits behind
-// waiting callers or a slow database.
+// Renewals, waits for a job's result, other waits, calls that may need the record store, and all
+// other calls use separate connections. So a renewal never waits behind other calls, a worker never
+// behind callers that need its results, and a release never behind waiters or a slow database.
 //
 // Quick calls that are made in the same iteration of the event loop share a request, in which the
 // server responds to each call separately. A caller that gives up does not affect the others, and
@@ -29,10 +29,10 @@ import { clearTimeout, nextTick, setImmediate, setTimeout, type Timer } from "./
 const { ClientRequest } = http;
 
 /** Which connections a call uses. */
-export type Lane = "calls" | "records" | "waits" | "renewals";
+export type Lane = "calls" | "records" | "waits" | "results" | "renewals";
 
 /** The maximum number of connections to one server. Further calls wait until one is free. */
-const CONNECTIONS_MAX: Record<Lane, number> = { calls: 64, records: 64, waits: 1000, renewals: 16 };
+const CONNECTIONS_MAX: Record<Lane, number> = { calls: 64, records: 64, waits: 1000, results: 1000, renewals: 16 };
 /** An idle connection is closed after this time. So a client does not have to be closed. */
 const IDLE_MS = 60_000;
 /** How long a server may take to accept a connection, once its address is known. */
@@ -192,7 +192,13 @@ export class Server {
     const pool = (lane: Lane): Pool => {
       return { max: CONNECTIONS_MAX[lane], sockets: new Set(), idle: [], waiting: [], batch: [], batchCharacters: 0 };
     };
-    this.#pools = { calls: pool("calls"), records: pool("records"), waits: pool("waits"), renewals: pool("renewals") };
+    this.#pools = {
+      calls: pool("calls"),
+      records: pool("records"),
+      waits: pool("waits"),
+      results: pool("results"),
+      renewals: pool("renewals"),
+    };
   }
 
   /** Sends a call and reads its response. Throws `NoResponseError`, or the reason of the signal. */

@@ -68,7 +68,7 @@ export interface WorkStats {
   failed: number;
   /** Jobs that another worker got before their handler had ended. */
   lost: number;
-  /** Jobs that returned to the queue without losing an attempt, as after a `Snooze`. */
+  /** Jobs that returned to the queue without losing an attempt, as for a wait or a `Snooze`. */
   released: number;
 }
 
@@ -399,7 +399,7 @@ class Worker {
       return "done";
     } catch (thrown) {
       // A handler is abandoned either after its time limit, or after the grace period.
-      const isHandlerRunning = job.scope.isAbandoned && !job.steps.earlyReturn;
+      const isHandlerRunning = job.scope.isAbandoned && !job.steps.misuse;
       if (isHandlerRunning && thrown !== timeout) return "interrupted";
 
       // A step's error overrides what the handler has thrown. But the report of an abandoned
@@ -407,7 +407,11 @@ class Worker {
       const ending = isHandlerRunning ? undefined : decisiveEnding(job, thrown);
       const error = ending ? ending.error : thrown;
 
-      // A handover or a snooze does not use an attempt.
+      // A suspension, a handover or a snooze does not use an attempt.
+      if (job.steps.isSuspended && !ending && !isHandlerRunning) {
+        await job.scope.releaseLocks();
+        return { release: { suspend: true } };
+      }
       if (ending && findCause(error, Handover)) return { release: { stopping: true } };
       const snooze = findCause(error, Snooze);
       if (snooze) return { release: { delay_ms: snooze.delayMs } };

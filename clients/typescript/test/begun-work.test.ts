@@ -120,7 +120,7 @@ describe("a call inside begun work", () => {
   test("reads a job's result even if an outage outlasts its wait", async () => {
     const { id } = await attempt(() => "sent");
     failTries("jobs:get", SOON_MS, noConnection);
-    assert.equal((await inOnce(() => client.jobResult(id, { wait: "1s" }))).result, "sent");
+    assert.equal((await inOnce(() => client.job(id).result({ wait: "1s" }))).result, "sent");
   });
 
   test("does not wait for a proxy that refuses its login", async () => {

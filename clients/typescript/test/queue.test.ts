@@ -626,7 +626,7 @@ describe("steps and results", () => {
     const busy = () => Promise.reject(new Error("busy", { cause: new Snooze("2h") }));
     startWorker(t, { snoozed: (job) => job.step("outer", () => job.step("inner", busy)) });
     const id = await add("snoozed", "");
-    await until("it is snoozed", async () => (await jobOf(id)).state === "backoff");
+    await until("it is snoozed", async () => (await jobOf(id)).state === "snoozed");
     const { attempt, remaining_ms, steps } = await jobOf(id);
     const unknown = steps.map(({ state }: any) => state === "needs-reconcile");
     assert.deepEqual([attempt, remaining_ms > 3_600_000, unknown], [0, true, [true, false]]);

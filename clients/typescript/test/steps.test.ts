@@ -348,7 +348,7 @@ describe("any other error of a step", { concurrency: true }, () => {
     const cancel = () => AbortSignal.abort().throwIfAborted();
     for (const [first, second, expected] of [
       [snooze, lose, ["backoff", 1]],
-      [snooze, cancel, ["backoff", 0]],
+      [snooze, cancel, ["snoozed", 0]],
       [decline, cancel, ["dead", 1]],
     ] as const) {
       const job = await attempt((job) => {
@@ -420,7 +420,7 @@ describe("a value that cannot be stored", { concurrency: true }, () => {
         [first.state, second.state, second.reason, work.mock.callCount()],
         ["dead", "dead", first.reason, 1],
       );
-      assert.match(first.reason, /return plain data.*reconcile charge@.* --body .*job retry/);
+      assert.match(first.reason, /return plain data.*job reconcile \S+ --step charge complete --body .*job retry/);
     }
   });
 });

@@ -111,6 +111,19 @@ test("a test can crash a step, expire it by its name, and skip the backoff", asy
   await assert.rejects(server.stop(), /`misspelt` has not run/);
 });
 
+test("a test can skip a wait and a sleep", async (t) => {
+  const server = await tenureServer(t);
+  void production.worker("orders", async (job) => {
+    await job.sleep("pause", "3d");
+    return (await job.wait("paid", "3d")) ?? "unpaid";
+  });
+  const job = await server.client.enqueue("orders", "");
+
+  await server.skipWait("orders", "pause");
+  await server.skipWait("orders", "paid");
+  assert.equal(await job.result({ wait: "1m" }), "unpaid");
+});
+
 const start = 'await (await import("tenure-client/testing")).tenureServer(); console.log("ready");';
 
 test("a missing program is explained", async () => {

@@ -1,0 +1,83 @@
+// The waits and sleeps of one attempt at a job.
+//
+// A wait is one call, which returns its stored outcome or says that it is pending. Waits that
+// overlap form a group. If one of them is pending, the job is suspended. Otherwise they return in
+// the order in which they ended, so `Promise.race` has the same winner in every attempt.
+
+import type { Body } from "./calls.js";
+import { type Duration, millis } from "./duration.js";
+import { jsonOrText } from "./results.js";
+import { nextTurn } from "./timers.js";
+
+export type WaitKind = "wait" | "sleep";
+
+export interface WaitResponse {
+  state: "pending" | "received" | "timed-out" | "elapsed";
+  value: string;
+  end_order: string;
+}
+
+interface OpenWait {
+  /** Names the wait in errors. */
+  label: string;
+  call: Promise<WaitResponse>;
+  resolve(value: unknown): void;
+  reject(error: unknown): void;
+}
+
+export class WaitGroup {
+  /** Resolves when the waits that have begun so far have returned or thrown. */
+  settled = Promise.resolve();
+  readonly #open: OpenWait[] = [];
+  readonly #suspend: (label: string) => Promise<never>;
+
+  /** `suspend` ends the attempt for a pending wait, and throws the error for the handler. */
+  constructor(suspend: (label: string) => Promise<never>) {
+    this.#suspend = suspend;
+  }
+
+  /** The label of a wait that has no outcome yet, if there is one. */
+  get openLabel(): string | undefined {
+    return this.#open[0]?.label;
+  }
+
+  /** Returns the value of a wait, once all waits of the group have ended. */
+  add(label: string, call: Promise<WaitResponse>): Promise<unknown> {
+    // The call may fail before the group looks at it.
+    call.catch(() => {});
+
+    return new Promise((resolve, reject) => {
+      this.#open.push({ label, call, resolve, reject });
+      if (this.#open.length === 1) this.settled = this.#settle();
+    });
+  }
+
+  async #settle(): Promise<void> {
+    const waits: (OpenWait & WaitResponse)[] = [];
+    try {
+      // This loop also reaches the waits that are added meanwhile.
+      for (const wait of this.#open) waits.push({ ...wait, ...(await wait.call) });
+
+      const pending = waits.find(({ state }) => state === "pending");
+      if (pending) await this.#suspend(pending.label);
+    } catch (error) {
+      for (const { reject } of this.#open.splice(0)) reject(error);
+      return;
+    }
+
+    this.#open.length = 0;
+    waits.sort((a, b) => Number(a.end_order) - Number(b.end_order));
+    for (const { state, value, resolve } of waits) {
+      resolve(state === "received" ? jsonOrText(value) : undefined);
+      // The winner of a race must not depend on how many functions wrap each wait.
+      await nextTurn();
+    }
+  }
+}
+
+/** The fields of the call. A duration that is computed from a past deadline counts as 0. */
+export function waitFields(kind: WaitKind, name: string, duration: Duration | 0): Body {
+  const isNegative = typeof duration === "object" && Object.values(duration).some((amount) => amount < 0);
+  const timeout_ms = duration === 0 || isNegative ? 0 : millis(duration, kind === "wait" ? "timeout" : "sleep");
+  return { name, timeout_ms, sleep: kind === "sleep" };
+}

@@ -1,0 +1,175 @@
+// Waits, sleeps and job handles. The conformance suite has the promises that all clients share.
+
+import assert from "node:assert/strict";
+import { describe, test } from "node:test";
+
+import { Client, type EnqueuedJob, type Handler, InvalidError, type Job, type WorkerOptions } from "tenure-client";
+
+import { logOf } from "./logs.js";
+import { LONG } from "./patience.js";
+import { Program, serve, soon, TestProxy, until } from "./server.js";
+
+const { client, address } = await serve();
+
+let queues = 0;
+
+/** Adds a job to a new queue. */
+const newJob = () => client.enqueue(`waits-${queues++}`, "");
+const read = async ({ id }: { id: string }) => (await client.read<any>("jobs:get", { id })).job;
+const stepStates = async (job: EnqueuedJob) => (await read(job)).steps.map(({ state }: any) => state);
+const waitHasBegun = (job: Job) => until("the wait begins", async () => (await read(job)).waits.length > 0);
+
+/** Delivers a job once, and returns its status afterwards. */
+async function deliver(handle: EnqueuedJob, handler: Handler, options?: WorkerOptions) {
+  const { queue } = await handle.status();
+  const stop = new AbortController();
+  const working = client.worker(queue, { signal: stop.signal, visibility: LONG, ...options }, (job) => {
+    stop.abort();
+    return handler(job);
+  });
+
+  await soon("the delivery", working);
+  return handle.status();
+}
+
+describe("a suspension", { concurrency: true }, () => {
+  test("is not a failure, whatever the handler throws afterwards", async () => {
+    const handler = (job: Job) => job.wait("paid", "1d").catch(() => Promise.reject(new Error("unpaid")));
+    const { state, attempt, waitingFor, queue } = await deliver(await newJob(), handler);
+
+    assert.deepEqual([state, attempt, waitingFor, logOf(queue)], ["waiting", 0, ["paid"], []]);
+  });
+
+  test("neither ends the process nor is logged if it reaches a branch that nothing awaits", async () => {
+    const handle = await client.enqueue("branches", "");
+    const source = `
+      import { Client } from "tenure-client";
+      const stop = new AbortController();
+      await new Client().worker("branches", { signal: stop.signal }, async (job) => {
+        stop.abort();
+        const branches = ["first", "second"].map(async (name) => await job.sleep(name, "1d"));
+        for (const branch of branches) await branch;
+      });`;
+    const program = new Program(["--input-type=module", "-e", source], "survives", { TENURE_ENDPOINTS: address });
+
+    assert.deepEqual([await program.ended, program.out, (await handle.status()).state], [0, "", "sleeping"]);
+  });
+
+  test("lets a chain of steps beside it finish", async () => {
+    const handle = await newJob();
+    const chain = async (job: Job) => {
+      await job.step("first", () => waitHasBegun(job));
+      await client.once("between", () => {});
+      await job.step("second", () => {});
+    };
+    const { state } = await deliver(handle, (job) => Promise.all([job.wait("paid", "1d"), chain(job)]));
+
+    assert.deepEqual([state, await stepStates(handle)], ["waiting", ["completed", "completed"]]);
+  });
+
+  for (const failsWith of [undefined, RangeError]) {
+    test(`does not hide the ${failsWith ? "stored failure" : "error"} of a step beside it`, async () => {
+      const { lastError } = await deliver(await newJob(), (job) => {
+        const fail = () => waitHasBegun(job).then(() => Promise.reject(new RangeError("no funds")));
+        return Promise.all([job.wait("paid", "1d"), job.step("charge", { failsWith }, fail)]);
+      });
+
+      assert.match(`${lastError}`, /no funds/);
+    });
+  }
+
+  test("releases the locks that the handler still holds", async () => {
+    await deliver(await newJob(), async (job) => {
+      await client.lock("account", { ttl: LONG });
+      await job.sleep("pause", "1d");
+    });
+
+    assert.equal(await client.getLeader("account"), undefined);
+  });
+});
+
+describe("a wait", { concurrency: true }, () => {
+  test("wins a race if it has ended first, however it is wrapped", async () => {
+    const handle = await newJob();
+    const race = (job: Job) => Promise.race([job.wait("a", "1d"), job.wait("b", "1d").then(String).then(String)]);
+
+    await handle.send("b", "earlier");
+    assert.deepEqual((await deliver(handle, race)).waitingFor, ["a"]);
+
+    await handle.send("a", "later");
+    await deliver(handle, race);
+    assert.equal(await handle.result(), "earlier");
+  });
+
+  test("whose time has already passed does not suspend the job", async () => {
+    const handler = (job: Job) => Promise.all([job.wait("paid", 0), job.sleep("pause", { ms: -5 })]);
+    assert.equal((await deliver(await newJob(), handler)).state, "done");
+  });
+
+  test("that is not awaited does not complete the job", async () => {
+    const { state, lastError } = await deliver(await newJob(), (job) => void job.sleep("pause", "1d"));
+    assert.equal(state, "dead");
+    assert.match(`${lastError}`, /await every wait/);
+  });
+
+  test("inside a step leaves its outcome unknown, even if the work catches the error", async () => {
+    const handle = await newJob();
+    await handle.send("paid");
+    const { state, lastError } = await deliver(handle, (job) =>
+      job.step("charge", () => job.wait("paid", 0).catch(() => 1)),
+    );
+
+    assert.equal(state, "dead");
+    assert.match(`${lastError}`, /move the wait out/);
+    assert.deepEqual(await stepStates(handle), ["needs-reconcile"]);
+  });
+
+  test("is refused during an unconfirmed reservation", async () => {
+    await client.pool("seats").create(1);
+    const { state, lastError } = await deliver(await newJob(), (job) =>
+      client.reserve("seats", () => job.wait("paid", 0)),
+    );
+    assert.equal(state, "dead");
+    assert.match(`${lastError}`, /unconfirmed reservation/);
+  });
+
+  test("that a step awaits ends at the time limit", async () => {
+    const handler = (job: Job) => {
+      const paid = job.wait("paid", "1d");
+      return job.step("charge", () => paid);
+    };
+    const { lastError } = await deliver(await newJob(), handler, { jobTimeout: "300ms" });
+
+    assert.match(`${lastError}`, /timed out/);
+  });
+});
+
+describe("a handle", { concurrency: true }, () => {
+  test("refuses values that would not arrive as they are", async () => {
+    for (const value of [null, Buffer.from("paid"), NaN, new Map()]) {
+      await assert.rejects(client.job("1-0").send("paid", value), InvalidError);
+    }
+  });
+
+  test("knows how its job has ended while only the key is kept", async () => {
+    await client.configureQueue("forgetful", { retention: "1ms" });
+    const handle = await client.enqueue("forgetful", "", { key: 1 });
+    await deliver(handle, () => {});
+    await until("the job is deleted", () => read(handle).then(() => false, Boolean));
+
+    const { id, state } = await handle.status();
+    assert.deepEqual([id, state, await handle.cancel(), await handle.runNow()], [handle.id, "done", "done", false]);
+    await assert.rejects(handle.send("paid"), { name: "NotRetainedError" });
+  });
+
+  test("waits for results without using the connections of other calls", async () => {
+    const proxy = await TestProxy.to(address);
+    const { id } = await newJob();
+    const handle = new Client({ endpoints: proxy.address }).job(id);
+    const results = Array.from({ length: 70 }, () => handle.result({ wait: LONG }).catch(({ state }) => state));
+    await until("all are waiting", () => proxy.connections >= 70);
+
+    await handle.cancel();
+    assert.deepEqual(new Set(await Promise.all(results)), new Set(["cancelled"]));
+  });
+});
