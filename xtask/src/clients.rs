@@ -100,6 +100,14 @@ pub(crate) const DEPLOY: Suite = suite("own-clients/deploy", &[PYTHON, CURL], "-
     with_member(t, "tests/deploy")?.run(&(tools::own_python(t)? + "/bin/pytest"), "-q", args)
 });
 
+/// The tests of the billing example. `chaos` bills 300 customers under faults instead.
+pub(crate) const BILLING: Suite = suite("own-clients/billing", &[NODE], "test", |t, args| {
+    build_typescript(t)?;
+    tools::node_modules(t, "examples/billing")?;
+    let t = t.in_directory("examples/billing").with("TENURE_BINARY", &ours(t, "tenure")?);
+    t.run("npm", "run --silent", args)
+});
+
 /// Each client's own tests, and the scenarios that all clients must pass.
 pub(crate) const OWN: &[Suite] = &[
     PYTHON_CLIENT,
@@ -110,6 +118,7 @@ pub(crate) const OWN: &[Suite] = &[
     HANDLERS,
     MISHAPS,
     DEPLOY,
+    BILLING,
 ];
 
 fn page(t: &Runner, args: &[&str]) -> Result {

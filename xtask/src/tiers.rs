@@ -100,6 +100,7 @@ impl Tier {
             clients::CONFORMANCE.with_args("-tier first -table ../docs/guides/clients.md"),
             clients::HANDLERS,
             clients::MISHAPS.with_args("--sample"),
+            clients::BILLING,
             rust::SIM.with_args("all --tier first"),
             etcd::CLUSTER.with_args("-duration 20s"),
             etcd::GO_CLIENT,
@@ -126,6 +127,7 @@ impl Tier {
                 clients::PYTHON_CLIENT.with_more_args("tests/", SLOW_PYTHON_TESTS),
                 clients::MISHAPS,
                 clients::DEPLOY,
+                clients::BILLING.with_args("chaos"),
             ],
             &[zookeeper::KAZOO.with_args("-n 6 kazoo.tests.test_client kazoo.tests.test_watchers")],
             &[zookeeper::PROMISES, zookeeper::DIFF, zookeeper::MOVE, zookeeper::NODE_CLIENT],
@@ -175,6 +177,7 @@ const FIRST_DOWNLOADS: &[Download] = &[
     (&PYTHON, "what our client's tests need", tools::own_python),
     (&PYTHON, "the test suite of JSON Schema", tools::json_schema_suite),
     (&NODE, "TypeScript, Biome", |t| node_modules(t, "clients/typescript")),
+    (&NODE, "Stripe", |t| node_modules(t, "examples/billing")),
 ];
 
 const SECOND_DOWNLOADS: &[Download] = &[
