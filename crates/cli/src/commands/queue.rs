@@ -112,6 +112,8 @@ pub(crate) enum QueueCommand {
     /// Deliver jobs again, even if the breaker has paused the queue
     Resume { queue: String },
     /// Delete the jobs that wait to be delivered, and keep the queue
+    ///
+    /// Sleeping and waiting jobs are halfway through their work, so only --state deletes them.
     Purge {
         queue: String,
         /// Delete the jobs in this state instead; repeatable
@@ -336,6 +338,17 @@ pub(crate) async fn run(common: &CommonArgs, command: QueueCommand) -> CommandRe
         QueueCommand::Pause { queue } => set_paused(&client, &queue, true).await,
         QueueCommand::Resume { queue } => set_paused(&client, &queue, false).await,
         QueueCommand::Purge { queue, state } => {
+            if state.is_empty()
+                && let Ok(counts) = read(&client, &queue).await
+                && counts.sleeping + counts.waiting > 0
+            {
+                err!(
+                    "note: {} sleeping and {} waiting jobs are kept, unless --state names them",
+                    counts.sleeping,
+                    counts.waiting
+                );
+            }
+
             let purged = purge(&client, &queue, state, AfterPurge::KeepQueue).await?;
             show::<v1::SweepReply>(queue, || out!("purged {}", purged.count))
         }

@@ -191,6 +191,15 @@ fn a_skipped_wait_and_a_shortened_sleep_stay_over() {
     log.run(m!(JobRunNowRequest, queue: "q", key: "k", skip_wait: "paid"));
 
     let job = next(&mut log);
+    try_wait(
+        &mut log,
+        v1::JobWaitRequest {
+            sleep: true,
+            timeout_ms: 30 * DAY_MS,
+            ..for_a_day(&job, "next pause")
+        },
+    )
+    .unwrap();
     sleep(&mut log, &job, "pause");
     suspend(&mut log, &job);
     log.run(m!(JobRunNowRequest, id: &job.id));
@@ -268,4 +277,35 @@ fn the_values_of_a_job_are_limited_in_size_and_number() {
     }
     assert!(send(&mut many, "100", "1").contains("already has 100"));
     assert_eq!(wait(&mut many, &job, "99"), "1");
+}
+
+#[test]
+fn a_purge_deletes_a_waiting_job_only_on_request() {
+    let mut log = waiting();
+    log.run(m!(PurgeRequest, queue: "q", confirm: "q"));
+    assert_eq!(state(&log), "waiting");
+
+    log.run(m!(PurgeRequest, queue: "q", confirm: "q", states: ["waiting".to_owned()]));
+    assert!(read(&log).is_err());
+}
+
+#[test]
+fn a_few_failures_among_waiting_jobs_trip_no_breaker_and_raise_no_alarm() {
+    let mut log = Log::default();
+    let settings = m!(QueueSettings, breaker: m!(QueueBreaker, percent: 50u32));
+    log.run(m!(QueueConfigureRequest, queue: "q", settings: settings));
+    log.run(m!(EnqueueRequest, queue: "q", jobs: vec![m!(NewJob); 100]));
+
+    for (position, job) in receive(&mut log, "q").iter().enumerate() {
+        if position % 5 == 4 {
+            log.run(m!(NackRequest, id: &job.id, token: job.token, delay_ms: DAY_MS));
+        } else {
+            wait(&mut log, job, "paid");
+            suspend(&mut log, job);
+        }
+    }
+
+    let (queues, _) = log.machine.queue_stats();
+    assert!(!queues[0].is_paused);
+    assert_eq!(queues[0].jobs.failing, 0);
 }

@@ -21,7 +21,7 @@ use crate::tables::keys::Cost;
 use crate::tables::queue_settings::KEY_MAX;
 use crate::tables::schema::{
     BACKOFF, CANCELLED, DEAD, DueTime, JOB_STATES, Job, JobLease, JobState, LEASED, ObjectKey,
-    PauseCause, Queue, READY, SCHEDULED, SLEEPING, SNOOZED,
+    PauseCause, Queue, READY, SCHEDULED, SLEEPING, SNOOZED, WAITING,
 };
 use crate::types::*;
 
@@ -86,7 +86,7 @@ impl Rule for v1::JobRunNowRequest {
             None => matches!(job.state.index(), SCHEDULED | BACKOFF | SNOOZED | SLEEPING),
         };
         if woken && job.state.is_suspended() {
-            job.fire_timers(skipped_wait, commit.m.age());
+            job.fire_timer(skipped_wait, commit.m.age());
         }
 
         let state = if woken { commit.end_pause(id, job) } else { job.state.name() };
@@ -389,10 +389,12 @@ impl Rule for v1::PurgeRequest {
         let mut states: Vec<usize> =
             self.states.iter().map(|name| state_index("states", name)).collect::<Result<_, _>>()?;
         if states.is_empty() {
-            // Without `states`, purge the jobs that wait for delivery. If ids are given, purge in
-            // any state except leased.
-            let last = if self.ids.is_empty() { READY } else { JOB_STATES.len() - 1 };
-            states = (0..=last).filter(|state| *state != LEASED).collect();
+            // A suspended job is no backlog: it is halfway through, and may wait for a payment.
+            states = if self.ids.is_empty() {
+                (0..=READY).filter(|state| !matches!(*state, SLEEPING | WAITING)).collect()
+            } else {
+                (0..JOB_STATES.len()).filter(|state| *state != LEASED).collect()
+            };
         }
         if commit.jobs_of_queue(number).is_none() {
             return Ok(v1::SweepReply::default());

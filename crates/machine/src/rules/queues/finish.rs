@@ -714,9 +714,12 @@ impl Commit<'_> {
             return;
         }
 
-        // The schedule of a suspended job is neither failing nor short of workers.
+        // A handler that reaches a wait has succeeded so far. If only failures counted until the
+        // first job is done, a healthy queue and its schedule would appear to fail for days.
         if end.how == DeliveryOutcome::Suspended {
             job.release_count = 0;
+            self.update_failure_streak(key, AttemptOutcome::Success);
+            self.count_for_breaker(key, AttemptOutcome::Success);
             self.record_run(key, id, job, WAITING);
         }
 

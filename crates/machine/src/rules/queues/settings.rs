@@ -168,8 +168,12 @@ impl Commit<'_> {
     pub(super) fn count_attempt(&mut self, key: &ObjectKey, outcome: AttemptOutcome) {
         let succeeded = outcome == AttemptOutcome::Success;
         self.ended_attempts.push((self.queue(key).number, succeeded));
+        self.update_failure_streak(key, outcome);
+    }
+
+    pub(super) fn update_failure_streak(&mut self, key: &ObjectKey, outcome: AttemptOutcome) {
         let queue = self.queue(key);
-        let failure_streak = if succeeded {
+        let failure_streak = if outcome == AttemptOutcome::Success {
             0
         } else {
             FAILURE_STREAK_MAX.min(queue.failure_streak.saturating_add(1))

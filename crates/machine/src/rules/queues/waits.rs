@@ -215,15 +215,16 @@ impl Job {
         Some(Suspension { cause, delay_ms })
     }
 
-    /// Lets the time of the awaited waits run out now: the one with this name, or else all.
-    pub(super) fn fire_timers(&mut self, name: Option<&str>, now: Age) {
+    /// Lets the time of an awaited wait run out now: the one with this name, or else the earliest.
+    pub(super) fn fire_timer(&mut self, name: Option<&str>, now: Age) {
         let token = self.token;
-        for wait in self.waits_mut() {
-            let Some(timer) = &mut wait.timer else { continue };
-            if timer.pending_for == token && name.is_none_or(|name| *wait.name == *name) {
-                timer.deadline = timer.deadline.min(now);
-                timer.has_fired = true;
-            }
+        let is_named = |wait: &&mut JobWait| name.is_none_or(|name| *wait.name == *name);
+        let timers = self.waits_mut().iter_mut().filter(is_named).flat_map(|wait| &mut wait.timer);
+        let awaited = timers.filter(|timer| timer.pending_for == token);
+
+        if let Some(timer) = awaited.min_by_key(|timer| timer.deadline) {
+            timer.deadline = timer.deadline.min(now);
+            timer.has_fired = true;
         }
     }
 
