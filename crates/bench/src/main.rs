@@ -31,6 +31,7 @@ mod rpc;
 mod store;
 mod table;
 mod three;
+mod waits;
 
 use anyhow::{Result, ensure};
 use clap::Parser;
@@ -62,6 +63,8 @@ enum Command {
     Languages(languages::LanguagesArgs),
     /// Measure millions of idempotency records on disk, and print a Markdown table
     Records(records::RecordsArgs),
+    /// Measure the memory of waiting jobs, and print a Markdown table
+    Waits(waits::WaitsArgs),
     /// Measure a member whose old records move to PostgreSQL, and print a Markdown table
     Store(store::StoreArgs),
     /// Run the least that a durable server must do; `peers` starts this
@@ -173,6 +176,7 @@ async fn main() -> Result<()> {
         Command::Languages(args) => languages::run(args).await,
         Command::Store(args) => store::run(args).await,
         Command::Records(args) => records::run(args).await,
+        Command::Waits(args) => waits::run(args).await,
         // It has its own runtime, with one thread.
         Command::Floor(args) => tokio::task::spawn_blocking(|| peers::floor::run(args)).await?,
     }
