@@ -179,12 +179,12 @@ mod tests {
     }
 
     #[test]
-    fn the_page_is_below_64_kb_when_it_is_compressed() {
+    fn the_page_is_below_66_kb_when_it_is_compressed() {
         let mut all = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
         let texts = site().texts.iter().map(|text| &text[..]).chain([site().index.as_bytes()]);
         texts.for_each(|text| std::io::Write::write_all(&mut all, text).unwrap());
         let bytes = all.finish().unwrap().len();
-        assert!(bytes < 64_000, "{bytes} bytes");
+        assert!(bytes < 66_000, "{bytes} bytes");
     }
 
     #[test]

@@ -9,7 +9,7 @@ const client = new tenure.Client();
 async function pay(request, response) {
   const order = new URL(request.url, "http://shop").searchParams.get("payment");
   try {
-    if (request.method === "GET") return [200, await client.jobResult({ queue: "checkouts", key: order })];
+    if (request.method === "GET") return [200, await client.job({ queue: "checkouts", key: order }).result()];
     const job = await client.enqueue("checkouts", { order }, { key: order });
     response.setHeader("Job", job.id);
     return [200, await job.result({ wait: "1s" })];

@@ -144,7 +144,18 @@ fn a_user_without_permissions_can_call_nothing() {
     log.add_user("eve", "");
     // An empty request for one of the following calls names no object, so there is no permission to
     // check. They are tested with names below.
-    let name_several = ["Receive", "Ack", "CancelWait", "Nack", "Release", "Heartbeat", "Cancel"];
+    let name_several = [
+        "Receive",
+        "Ack",
+        "CancelWait",
+        "Nack",
+        "Release",
+        "Heartbeat",
+        "Cancel",
+        "RunNow",
+        "Wait",
+        "Send",
+    ];
     let name_several = name_several.map(|name| format!("Queues/{name}"));
     for &(path, number) in Call::PATHS {
         let (call, _) = Call::read(number, Default::default()).unwrap();
@@ -157,7 +168,10 @@ fn a_user_without_permissions_can_call_nothing() {
         log.call("root", v1::AccessEnableRequest::default()).unwrap();
     }
     let text = || "x".to_owned();
-    let several: [Op; 6] = [
+    let several: [Op; 9] = [
+        v1::JobCancelRequest { queue: text(), key: text(), ..Default::default() }.into(),
+        v1::JobRunNowRequest { queue: text(), key: text(), ..Default::default() }.into(),
+        v1::JobSendRequest { queue: text(), key: text(), ..Default::default() }.into(),
         v1::LockAcquireManyRequest {
             locks: vec![v1::LockItem { name: text(), ..Default::default() }],
             ..Default::default()

@@ -300,7 +300,7 @@ fn a_job_waits_for_the_decision_about_its_step_even_after_its_last_attempt() {
     let waiting = read(&log).unwrap();
     assert_eq!(
         (&*waiting.state, waiting.attempt, &*waiting.steps[0].state),
-        ("backoff", 1, "needs-reconcile")
+        ("needs-decision", 1, "needs-reconcile")
     );
     log.run(
         of_step!(IdempotencyReconcileRequest, job, "charge", decision: Decision::Release(true)),

@@ -704,6 +704,14 @@ fn show_change(change: &Change) -> String {
     let meta = change.record.meta();
     let space = if change.record.key()[0] == Space::Native as u8 { "native " } else { "" };
     let position = format!("{}.{}", meta.mod_revision, meta.index);
+    if space == "native "
+        && let [Job::KIND, id @ ..] = change.record.name()
+    {
+        let revision = u64::from_be_bytes(id[..8].try_into().unwrap());
+        let index = u32::from_be_bytes(id[8..].try_into().unwrap());
+        return format!("{position} job {revision}-{index} has ended");
+    }
+
     let before = change
         .before
         .as_ref()

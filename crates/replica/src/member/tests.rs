@@ -891,7 +891,9 @@ fn an_outage_counts_towards_delays_and_dates() {
         let jobs = vec![v1::NewJob { delay_ms, run_at_unix_ms, ..Default::default() }];
         Txn::of(v1::EnqueueRequest { queue: "q".to_owned(), jobs, ..Default::default() }.into())
     };
-    let ready = |rig: &Rig| rig.member.machine().job_counts().states[3];
+    let ready_state =
+        tenure_machine::JOB_STATES.iter().position(|state| *state == "ready").unwrap();
+    let ready = |rig: &Rig| rig.member.machine().job_counts().states[ready_state];
     let mut wall = 1_000_000;
     let mut rig = Rig::on_at(MemoryDisk::new(), config(1), wall);
     rig.run(raise);
