@@ -1,14 +1,16 @@
 # Three members on one machine, for development. Create their secret once:
 #
-#   docker load --input tenure-VERSION-image.tar
-#   echo "TENURE_CLUSTER_SECRET=$(docker run --rm tenure:VERSION member secret)" > .env
+#   docker build --tag tenure ..
+#   echo "TENURE_CLUSTER_SECRET=$(docker run --rm tenure member secret)" > .env
 #   docker compose up --detach
 #   docker compose exec n0 tenure status
 
 name: tenure
 
 x-member: &member
-  image: tenure:VERSION
+  image: tenure
+  # The image is only on this machine. One of the same name in a registry is not ours.
+  pull_policy: never
   restart: unless-stopped
   # Time for a leader to transfer leadership, and for the member to close its data directory.
   stop_grace_period: 15s
@@ -23,6 +25,7 @@ x-environment: &environment
 services:
   n0:
     <<: *member
+    build: ..
     environment: {<<: *environment, TENURE_NAME: n0}
     ports: ["127.0.0.1:2379:2379"]
     volumes: ["n0:/data"]

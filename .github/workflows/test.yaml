@@ -47,3 +47,20 @@ jobs:
         with:
           save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: cargo xtask smoke
+
+  image:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - run: docker build --tag tenure .
+      - name: Start three members, and write through them
+        working-directory: packaging
+        timeout-minutes: 3
+        run: |
+          echo "TENURE_CLUSTER_SECRET=$(docker run --rm tenure member secret)" > .env
+          docker compose up --detach
+          until docker compose exec -T n0 tenure put greeting hello; do sleep 1; done
+          until docker compose exec -T n2 tenure get greeting | grep hello; do sleep 1; done
