@@ -122,10 +122,10 @@ fn a_member_starts_with_the_settings_file_for_operators() {
     let steps = steps(section(&page("docs/operating/start.md"), "## A settings file"));
     let mut terminal = computer.terminal();
     terminal.run("mount -t tmpfs none /var/lib && ip address add 10.0.0.1/24 dev lo");
-    terminal.run("PATH=$PWD/target/release:$PATH");
+    terminal.run("PATH=$PWD/target/quick:$PATH");
     terminal.follow(&steps[..1]);
     let _server =
-        computer.serve(&format!("target/release/{}", steps[1].commands), "https://127.0.0.1:2379");
+        computer.serve(&format!("target/quick/{}", steps[1].commands), "https://127.0.0.1:2379");
     terminal.follow(&steps[2..]);
 }
 
@@ -255,7 +255,7 @@ impl<'c> Operator<'c> {
             10.0.0.$n dev lo; done",
         );
         operator
-            .run("ln -s $PWD/target/release/tenure bin && mkdir backup && echo secret > password");
+            .run("ln -s $PWD/target/quick/tenure bin && mkdir backup && echo secret > password");
         operator
     }
 
@@ -423,8 +423,8 @@ impl Computer {
         }
         // The home directory is in memory, so that a busy disk cannot delay the renewal of a lease.
         let script = r#"set -e; ip link set lo up; mount -t tmpfs none "$1"; cd "$1"
-            mkdir -p bin target/release; ln -s "$2" target/release/tenure
-            echo 'shift 3; exec target/release/tenure "$@"' > bin/cargo; chmod +x bin/cargo
+            mkdir -p bin target/quick; ln -s "$2" target/quick/tenure
+            echo 'shift 4; exec target/quick/tenure "$@"' > bin/cargo; chmod +x bin/cargo
             echo ready; cat; exit"#;
         let home = tempfile::tempdir().unwrap();
         let mut unshare = Command::new("unshare");

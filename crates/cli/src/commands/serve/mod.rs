@@ -686,6 +686,13 @@ pub(crate) fn run_prepared(config: Config, args: &ServeArgs) -> CommandResult {
     if args.unsafe_no_fsync {
         tracing::warn!("--unsafe-no-fsync: a crash of this machine WILL lose acknowledged writes");
     }
+    // Debug builds are for Tenure's own tests and developers, who need no reminder.
+    if cfg!(all(unoptimised, not(debug_assertions))) {
+        tracing::warn!(
+            "this build is not optimised, and is five to ten times slower: for real work and for \
+             measuring, build with `cargo build --release --bin tenure`"
+        );
+    }
     run_member(config, async |server: &Server| announce(server, args).await)
 }
 
