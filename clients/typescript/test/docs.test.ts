@@ -32,6 +32,18 @@ test("the programs of the README run", async () => {
   assert.match(program.out, /^charging with key \w+\nreceipt\n/);
 });
 
+test("the example of the project's README charges once in two runs", async () => {
+  const readme = readFileSync(join(import.meta.dirname, "../../../../README.md"), "utf8");
+  const example = /```ts\n(.*?)```/s.exec(readme)?.[1] ?? "";
+  const env = { TENURE_ENDPOINTS: (await serve()).address };
+
+  for (const expected of ["charging\nreceipt\n", "receipt\n"]) {
+    const program = new Program(["--input-type=module", "-e", example], "survives", env);
+    assert.equal(await program.ended, 0, program.out);
+    assert.equal(program.out, expected);
+  }
+});
+
 test("every public name, method and option has a comment", () => {
   // The compiler writes declarations in a fixed layout, without internal members.
   const read = (module: string) => readFileSync(join(import.meta.dirname, `../package/${module}.d.ts`), "utf8");
