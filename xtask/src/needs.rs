@@ -87,9 +87,8 @@ pub(crate) const OF_RUST_TESTS: &[Need] = &[
     IP,
     POSTGRESQL,
     PYTHON,
-    // This prerequisite is always met. It only keeps slow tests, which wait for one of the server's
-    // timers, out of plain `cargo test`.
-    need("a minute", "true", ""),
+    // This prerequisite is always met. It only keeps slow tests out of plain `cargo test`.
+    need("time", "true", ""),
     need("flock", "command -v flock", "util-linux"),
     need("jq", "command -v jq", "jq"),
     need("MariaDB", "command -v mariadbd && command -v mariadb", "mariadb-server"),

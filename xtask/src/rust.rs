@@ -256,7 +256,7 @@ fn with_s3(t: &Runner, server: &str, args: &[&str]) -> Result {
     t.run(
         &path("tests/objects/with-s3"),
         "",
-        &[&[server, "cargo", "test", "--test", "it", "--"], args].concat(),
+        &[&[server, "cargo", "test", "--test", "it", "--", "--include-ignored"], args].concat(),
     )
 }
 

@@ -27,7 +27,8 @@ pub(crate) const CHECKS: [Suite; 6] = [
 /// groups can share a core.
 const GROUPS_AT_ONCE: usize = 3;
 
-/// Filters for the Rust tests of the second tier.
+/// Filters for the Rust tests of the second tier. Mark each as `#[ignore = "needs time"]` too, so
+/// that plain `cargo test` leaves it out.
 const SLOW_RUST_TESTS: &[&str] = &[
     // The simulator's planted bugs.
     "bugs::",
@@ -98,7 +99,7 @@ impl Tier {
             clients::TYPESCRIPT_CLIENT,
             clients::GO_CLIENT,
             clients::CONFORMANCE.with_args("-tier first -table ../docs/guides/clients.md"),
-            clients::HANDLERS,
+            clients::HANDLERS.with_args("-seed 1 -seeds 1 -parallel 2"),
             clients::MISHAPS.with_args("--sample"),
             clients::BILLING,
             rust::SIM.with_args("all --tier first"),
@@ -120,6 +121,7 @@ impl Tier {
             ][..],
             &[
                 clients::PYTHON_FRAMEWORKS,
+                clients::HANDLERS.with_args("-seed 2 -seeds 2 -parallel 2"),
                 clients::CONFORMANCE
                     .with_args("-tier second -selfcheck -table ../docs/guides/clients.md"),
             ],

@@ -905,6 +905,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs time"]
     fn clocks_change_as_for_cronie() {
         let zones = [
             "Europe/Berlin",

@@ -686,6 +686,7 @@ async fn a_lock_is_kept_over_a_new_login() {
 /// The login token is refreshed while a call waits, and then a password change invalidates both the
 /// old and the new token.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs time"]
 async fn a_new_password_does_not_end_a_long_wait() {
     let server = Server::start(&["--auth-token-ttl", "8s", CHEAP_HASHES]);
     let admin = Person::new(&server);

@@ -394,6 +394,7 @@ fn closed_after(address: &str, label: &str, sent: &[u8]) -> Duration {
 /// This test waits for the server's fixed timeouts: ten seconds for a request head, and thirty for
 /// a body.
 #[test]
+#[ignore = "needs time"]
 fn stalled_connections_are_closed_and_others_are_served() {
     let server = Server::start(&[]);
     let files = server.open_files();
@@ -493,6 +494,7 @@ fn dns_rebinding_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs time"]
 async fn a_watcher_that_does_not_read_costs_little_and_catches_up() {
     const EVENTS: i64 = 1000;
     const VALUE: usize = 100 << 10;
@@ -717,6 +719,7 @@ fn offset_in(text: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_flipped_byte_of_the_log_is_named_and_never_served() {
     let mut server = Server::start(&[]);
     let value = "x".repeat(10_000);

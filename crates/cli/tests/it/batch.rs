@@ -127,6 +127,7 @@ fn the_changes_of_a_batch_share_a_sync() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn large_reads_fill_a_batch_only_up_to_a_limit() {
     let server = Server::start(&[]);
     let value = json!({ "key": "large", "value": "x".repeat(1 << 20) });

@@ -348,6 +348,7 @@ fn a_session_of_zookeeper_or_consul_cannot_be_used_through_another_protocol() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_permission_for_a_node_does_not_move_or_remove_its_services() {
     let (server, consul) = Consul::start(&[]);
     add_users(&server, &[("host", "write")]);

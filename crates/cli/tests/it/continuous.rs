@@ -175,6 +175,7 @@ fn pay(server: &Server, key: &str, result: &str) {
 
 /// A fault comes before or after an operation. The writer then either continues, or crashes.
 #[tokio::test]
+#[ignore = "needs time"]
 async fn a_failure_at_each_operation_of_the_store_loses_nothing() {
     // Writers that shared a member would wait for each other's snapshots.
     let servers = [(); 8].map(|()| Server::start(&[NO_FSYNC]));
@@ -273,6 +274,7 @@ async fn store_history(server: &Server, location: &Location) -> Vec<v1::LogEntry
 }
 
 #[tokio::test]
+#[ignore = "needs time"]
 async fn every_entry_restores_to_its_checksum() {
     let (server, location) = (Server::start(&[NO_FSYNC]), Location::new());
     let (mut files, mut last_revision) = (Vec::new(), 0);
@@ -301,6 +303,7 @@ async fn every_entry_restores_to_its_checksum() {
 }
 
 #[tokio::test]
+#[ignore = "needs time"]
 async fn damage_to_any_object_names_a_time_that_can_be_restored() {
     let (server, location) = (Server::start(&[NO_FSYNC]), Location::in_directory());
     let entries = store_history(&server, &location).await;
@@ -412,6 +415,7 @@ async fn old_bases_expire_only_after_a_verification() {
 }
 
 #[tokio::test]
+#[ignore = "needs time"]
 async fn another_history_or_a_lost_log_begins_a_new_chain() {
     let (mut server, location) = (Server::start(&[NO_FSYNC]), Location::new());
     let back_up = async |server: &Server| {
@@ -468,6 +472,7 @@ fn is_healthy(server: &Server) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "needs time"]
 async fn a_missing_object_is_replaced_and_an_unmounted_directory_is_not_written() {
     let (server, location) = (Server::start(&[NO_FSYNC]), Location::in_directory());
     let work = async {
@@ -714,6 +719,7 @@ impl Drop for Uploader {
 }
 
 #[tokio::test]
+#[ignore = "needs time"]
 async fn three_members_come_back_with_one_command_each() {
     let location = Location::new();
     let secret = secret_in(location.directory.path());

@@ -88,6 +88,7 @@ const SLOW_SYNCS: &str = r#"
 "#;
 
 #[test]
+#[ignore = "needs time"]
 fn a_leader_with_a_slow_disk_transfers_leadership() {
     let (shared, (peers, cluster)) = (tempfile::tempdir().unwrap(), three_peers());
     let library = shared.path().join("slow.so");

@@ -66,6 +66,7 @@ fn with_a_wrong_leader(size: usize, absent: usize, flags: &[&str]) -> Vec<Member
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_leader_whose_state_differs_stops_alone() {
     let mut members = with_a_wrong_leader(3, 0, &[]);
     let wrong = &mut members[0];
@@ -88,6 +89,7 @@ fn a_leader_whose_state_differs_stops_alone() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn with_the_secret_it_rejoins_in_the_same_process() {
     let directory = tempfile::tempdir().unwrap();
     let mut members =
@@ -99,6 +101,7 @@ fn with_the_secret_it_rejoins_in_the_same_process() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn an_operator_chooses_a_state_if_none_has_a_majority() {
     let mut members = with_a_wrong_leader(2, 0, &[]);
     let (name, right) = (members[1].name.clone(), members[1].server.address.clone());
@@ -125,6 +128,7 @@ fn an_operator_chooses_a_state_if_none_has_a_majority() {
 
 /// The flipped bit is also in the leader's copy of the log entry, which the third member lacks.
 #[test]
+#[ignore = "needs time"]
 fn a_returning_voter_breaks_the_tie() {
     let mut members = with_a_wrong_leader(3, 1, &[]);
     let right = members[1].server.address.clone();

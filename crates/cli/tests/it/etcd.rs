@@ -93,6 +93,7 @@ fn a_cluster_grows_like_an_etcd_cluster() {
 
 /// As in etcd, the cluster health check before a member removal is on by default.
 #[test]
+#[ignore = "needs time"]
 fn a_frozen_member_is_not_healthy() {
     let named: Vec<(&str, String)> =
         ["infra0", "infra1", "infra2"].map(|name| (name, free_address())).into();

@@ -36,6 +36,7 @@ pub(crate) fn four_letter_word(address: &str, word: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_frozen_follower_counts_nowhere() {
     let (mut members, _) = stable_three(&[NO_FSYNC, ZOOKEEPER]);
     for member in &members {

@@ -267,6 +267,7 @@ mod leaving {
     /// 20 clients each get 13 MB of JSON. `tests/it/unread.rs` of `tenure-server` does the same
     /// over gRPC.
     #[test]
+    #[ignore = "needs time"]
     fn unread_responses_cost_little() {
         let server = Server::start(&[]);
         fill(&server);
@@ -424,6 +425,7 @@ mod watchers {
 
     /// The watchers start in the past, and read their events only later.
     #[tokio::test]
+    #[ignore = "needs time"]
     async fn thousands_of_watchers_of_a_large_change() {
         const WATCHERS: usize = 4_000;
         let server = Server::start(&[]);
@@ -457,6 +459,7 @@ mod watchers {
     }
 
     #[tokio::test]
+    #[ignore = "needs time"]
     async fn unread_streams_keep_only_their_position() {
         const STREAMS: usize = 200;
         const PUTS: i64 = 12;
@@ -494,6 +497,7 @@ mod watchers {
 
     /// Each change is serialised to JSON once per stream, which is the slowest step.
     #[tokio::test]
+    #[ignore = "needs time"]
     async fn many_streams_of_json() {
         const STREAMS: usize = 50;
         let server = Server::start(&[]);
@@ -520,6 +524,7 @@ mod watchers {
     }
 
     #[tokio::test]
+    #[ignore = "needs time"]
     async fn streams_of_etcd_json_keep_no_copy_of_a_large_change() {
         const STREAMS: usize = 200;
         let server = Server::start(&["--memory-buffer-limit", "64MiB"]);
@@ -555,6 +560,7 @@ mod watchers {
 
     /// The server stops reading requests while their responses are not read.
     #[tokio::test]
+    #[ignore = "needs time"]
     async fn responses_to_requests_are_bounded() {
         let server = Server::start(&[]);
         let mut watch = Call::open(&connect(&server).await, "/etcdserverpb.Watch/Watch").await;
@@ -700,6 +706,7 @@ mod memory {
     }
 
     #[test]
+    #[ignore = "needs time"]
     fn accounted_memory_approximates_resident_memory() {
         let server = Server::start(&[]);
         create_objects(&server, 0..2_000);
@@ -717,6 +724,7 @@ mod memory {
     }
 
     #[test]
+    #[ignore = "needs time"]
     fn an_alarm_names_the_data_and_the_time_left_before_it_is_refused() {
         let server =
             Server::start(&["--memory-hard-limit", "256KiB", "--memory-soft-limit", "192KiB"]);

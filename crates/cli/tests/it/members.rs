@@ -171,6 +171,7 @@ fn a_member_that_the_majority_needs_is_not_removed() {
 
 /// The connections of a frozen process stay open, but it cannot vote.
 #[test]
+#[ignore = "needs time"]
 fn a_frozen_member_counts_as_down() {
     only_the_lost_one_is_removed(|server| server.freeze());
 }
@@ -240,6 +241,7 @@ fn a_follower_knows_the_leases_and_moves_the_leader() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn three_start_together_and_say_when_they_have_no_majority() {
     let (mut members, cluster) = stable_three(&[NO_FSYNC]);
     let endpoints: Vec<String> = members.iter().map(|m| m.address().to_owned()).collect();
@@ -302,6 +304,7 @@ fn three_start_together_and_say_when_they_have_no_majority() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn no_tick_of_a_schedule_comes_twice_when_the_leader_changes() {
     let (mut members, cluster) = stable_three(&[]);
     let endpoints: Vec<String> = members.iter().map(|m| m.address().to_owned()).collect();
@@ -407,6 +410,7 @@ fn peer_of(endpoint: &str, name: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_mistyped_address_costs_no_majority() {
     let mut first = Member::begin("n0", &free_address(), &[]);
     first.server.await_ready();
@@ -564,6 +568,7 @@ fn a_full_follower_passes_requests_on() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn members_change_on_full_disks() {
     let (mut members, cluster) = three();
     for member in &mut members {
@@ -719,6 +724,7 @@ fn speak_tls(endpoint: &str) -> bool {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn one_secret_makes_three_members_speak_tls() {
     let directory = tempfile::tempdir().unwrap();
     let secret = secret_in(directory.path());

@@ -54,6 +54,7 @@ fn assert_replays_all(server: &Server) {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn results_survive_a_kill_and_a_restore() {
     let mut server = filled();
     let backup = server.directory.path().join("backup");
@@ -95,6 +96,7 @@ fn a_stop_saves_a_state_that_would_take_long_to_replay() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn the_pages_of_a_list_form_one_table_or_document() {
     let server = Server::start(&[]);
     for first in (0..1_100).step_by(100) {
@@ -144,6 +146,7 @@ fn a_lost_file_is_reported_and_its_work_does_not_run_again() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_list_has_only_the_archived_records_that_its_caller_may_see() {
     let server = filled();
     let at = &server.address;
@@ -182,6 +185,7 @@ fn a_list_has_only_the_archived_records_that_its_caller_may_see() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_quota_also_limits_the_disk() {
     let server = Server::start(&[]);
     ok(&server.address, &["namespace", "create", "small", "--max-memory", "256KiB"]);

@@ -78,6 +78,7 @@ fn every_endpoint_is_tried_before_failing() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_missing_majority_is_reported_soon() {
     let mut members: Vec<Server> =
         stable_three(&[]).0.into_iter().map(|member| member.server).collect();

@@ -82,6 +82,7 @@ fn damage_log(directory: &Path) {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_wiped_member_rejoins_and_keeps_the_same_clients_out() {
     let mut cluster = Cluster::start();
     cluster
@@ -106,6 +107,7 @@ fn a_wiped_member_rejoins_and_keeps_the_same_clients_out() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn two_wiped_members_found_no_second_cluster() {
     let mut cluster = Cluster::start();
     cluster.members[0].server.kill();
@@ -129,6 +131,7 @@ fn two_wiped_members_found_no_second_cluster() {
 
 /// A guard remembers the first issuer that it sees, so a wrong one would block a resource for good.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs time"]
 async fn a_member_without_data_names_no_wrong_issuer() {
     let mut cluster = Cluster::start();
     (0..3).for_each(|n| cluster.wipe(n));
@@ -173,6 +176,7 @@ fn neither_a_wrong_secret_nor_a_removed_member_gets_in() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_damaged_member_sets_its_files_aside_after_the_majority_has_agreed_and_only_once() {
     let mut cluster = Cluster::start();
     [2, 1].into_iter().for_each(|n| cluster.members[n].server.stop());
@@ -200,6 +204,7 @@ fn a_damaged_member_sets_its_files_aside_after_the_majority_has_agreed_and_only_
 }
 
 #[test]
+#[ignore = "needs time"]
 fn the_founder_of_a_grown_cluster_finds_the_others_and_the_secret_in_its_directory() {
     let mut first = Member::begin("n0", &free_address(), &[]);
     first.server.await_ready();
@@ -251,6 +256,7 @@ fn a_member_without_data_lets_no_stranger_in() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_member_that_waits_to_rejoin_tries_its_own_directory_again() {
     let mut cluster = Cluster::start();
     [2, 1].into_iter().for_each(|n| cluster.members[n].server.stop());
@@ -307,6 +313,7 @@ fn a_wiped_founder_without_the_secret_does_not_start_while_it_is_dialled() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn the_newest_copy_is_kept_until_an_operator_gives_it_up() {
     let mut cluster = Cluster::start();
     let data: Vec<_> = cluster.members.iter().map(|it| it.server.data.clone()).collect();

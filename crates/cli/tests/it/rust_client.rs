@@ -329,6 +329,7 @@ async fn a_failed_release_continues_in_the_background() {
 /// Interactive commands fail fast if no server is listening, but must wait for a server that is
 /// merely slow.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs time"]
 async fn a_client_in_a_hurry_waits_for_a_slow_server() {
     let server = Server::start(&[]);
     let slow = async || {

@@ -155,6 +155,7 @@ fn our_clients_continue_when_their_member_is_cut_off() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn our_clients_continue_when_their_member_is_frozen() {
     continue_elsewhere(|group| group.servers[0].freeze());
 }

@@ -74,6 +74,7 @@ fn an_entry_that_ends_the_member_is_left_out() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn all_members_leave_out_the_same() {
     let named_at: Vec<(String, String)> =
         (0..3).map(|n| (format!("n{n}"), free_address())).collect();

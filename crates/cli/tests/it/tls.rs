@@ -820,6 +820,7 @@ fn the_secure_port_of_a_zoo_cfg_needs_a_certificate() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn three_members_move_to_tls_while_clients_write() {
     let (mut members, cluster) = stable_three(&[]);
     let directory = tempfile::tempdir().unwrap();

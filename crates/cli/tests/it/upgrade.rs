@@ -75,6 +75,7 @@ fn a_member_that_another_release_outvotes_goes_back_with_its_directory() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn only_the_release_of_the_majority_may_rejoin() {
     let directory = tempfile::tempdir().unwrap();
     let secret = secret_in(directory.path());
@@ -105,6 +106,7 @@ fn only_the_release_of_the_majority_may_rejoin() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn every_member_can_go_back_until_the_operator_finishes() {
     let (mut members, list) = stable_three(&[]);
     let (flags, first) = (["--cluster", &list], members[0].address().to_owned());
@@ -151,6 +153,7 @@ fn every_member_can_go_back_until_the_operator_finishes() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_restore_retires_the_old_members_and_can_be_undone() {
     let directory = tempfile::tempdir().unwrap();
     let (secret, backup) = (secret_in(directory.path()), directory.path().join("backup"));

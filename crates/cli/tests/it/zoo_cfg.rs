@@ -150,6 +150,7 @@ fn the_data_of_a_zookeeper_is_not_silently_left_behind() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn copies_on_several_machines_form_one_ensemble_with_the_newest() {
     let (_source, mut client, source) = crate::znodes::start();
     let clients = [(); 3].map(|()| free_address());

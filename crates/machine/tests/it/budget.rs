@@ -311,6 +311,7 @@ fn grown(op: Op, widths: &[usize]) -> Txn {
 /// With 50,000 keys in the state, no request visits them more than a few times, however often it
 /// repeats an expensive operation.
 #[test]
+#[ignore = "needs time"]
 fn the_visits_and_the_reply_of_every_request_are_bounded() {
     const LONG: Duration = Duration::from_millis(if cfg!(debug_assertions) { 3_000 } else { 300 });
     let mut log = Log::filled(50_000, 100);

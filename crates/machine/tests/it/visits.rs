@@ -59,6 +59,7 @@ macro_rules! m {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn no_call_takes_more_visits_because_more_objects_exist() {
     #[allow(clippy::disallowed_methods, reason = "this is the test, not the machine")]
     let objects =

@@ -895,6 +895,7 @@ fn one_far_behind() -> (Group, u64) {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_crash_at_every_step_of_taking_a_snapshot_leaves_a_member_that_starts() {
     for crash_at in 0..60 {
         let (mut group, late) = one_far_behind();

@@ -308,6 +308,7 @@ fn a_last_batch_torn_anywhere_is_whole_or_absent() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_flip_in_synced_data_is_reported_with_its_offset() {
     let (disk, name, start, _) = log_with_a_last_batch();
     for byte in crate::record::HEADER_BYTES..start {

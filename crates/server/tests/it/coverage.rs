@@ -165,6 +165,7 @@ async fn every_change_has_its_line_in_the_audit_log() {
 /// Whether a request still runs after its caller has left is a race. But every revision that was
 /// taken must have a line.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs time"]
 async fn every_change_has_its_line_even_if_the_caller_hangs_up() {
     let mut faults = Faults::default();
     for (script, transport) in WALKS {
@@ -229,6 +230,7 @@ async fn a_required_audit_log_stops_every_change() {
 /// Tries each change with a limit that the state already exceeds. If the change is refused, it is
 /// repeated without that limit, because later steps need it.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs time"]
 async fn no_request_grows_a_full_state() {
     let mut faults = Faults::default();
     for script in [Script::Http, Script::ZooKeeper] {
@@ -275,6 +277,7 @@ async fn no_request_grows_a_full_state() {
 
 /// Repeats each read that has a large response, and leaves the response unread.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs time"]
 async fn every_large_response_is_charged_to_the_memory_budget() {
     let mut faults = Faults::default();
     for (script, transport) in WALKS {

@@ -12,6 +12,7 @@ const LONGEST: f64 = 1.0;
 
 /// Each worker holds its own lock and waits for one shared lock. Then their session ends.
 #[tokio::test]
+#[ignore = "needs time"]
 async fn thousands_of_waiters_on_one_lock_end_with_their_session() {
     let fixture = Fixture::start().await;
     let channel = fixture.channel().await;

@@ -116,6 +116,7 @@ async fn send_requests(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs time"]
 async fn a_large_range_arrives_whole_while_others_write() {
     let fixture = Fixture::start().await;
     // Store more than the 32 MiB that all large responses on one connection may use together.
@@ -198,6 +199,7 @@ async fn http1(fixture: &Fixture, path: &str, body: &str) -> (String, String) {
 
 /// A client requests 300 ranges of 10 MB each, and reads none of the responses.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs time"]
 async fn unread_ranges_cost_little_and_end() {
     let timeout = Duration::from_secs(4);
     let fixture = Fixture::start_with(|config| config.http.unread_timeout = timeout).await;
@@ -236,6 +238,7 @@ async fn unread_ranges_cost_little_and_end() {
 
 /// The connection buffers small responses completely. It ends if they stay unread.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs time"]
 async fn unread_small_responses_end_the_connection() {
     let timeout = Duration::from_secs(1);
     let fixture = Fixture::start_with(|config| config.http.unread_timeout = timeout).await;
@@ -253,6 +256,7 @@ async fn unread_small_responses_end_the_connection() {
 
 /// An HTTP/1.1 connection whose client reads nothing, and another with a slow client.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs time"]
 async fn a_client_that_reads_nothing_is_disconnected() {
     let timeout = Duration::from_secs(4);
     let fixture = Fixture::start_with(|config| config.http.unread_timeout = timeout).await;
@@ -293,6 +297,7 @@ async fn a_client_that_reads_nothing_is_disconnected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs time"]
 async fn the_keys_of_a_lease_are_charged_before_they_are_copied() {
     let fixture = Fixture::start_with(|config| config.http.buffer_bytes_max = 24 << 20).await;
     let mut caller = Caller::new(fixture.channel().await);

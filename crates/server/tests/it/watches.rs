@@ -506,6 +506,7 @@ async fn a_compacted_position_is_reported() {
 }
 
 #[tokio::test]
+#[ignore = "needs time"]
 async fn a_ring_overflow_is_reported() {
     let fixture = Fixture::start().await;
     let mut kv = Kv::new(fixture.channel().await);

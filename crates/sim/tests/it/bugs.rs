@@ -109,6 +109,7 @@ fn inside(sabotage: Sabotage, seeds: Range<u64>, words: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_log_that_is_dropped_before_the_results_are_synced() {
     let bug = Some(Bug::Inside(Sabotage::SkipRecordSync));
     caught_in(
@@ -119,6 +120,7 @@ fn a_log_that_is_dropped_before_the_results_are_synced() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_vote_of_a_member_whose_last_write_was_damaged() {
     let bug = Some(Bug::Inside(Sabotage::VoteWithTornLog));
     caught_in(
@@ -130,6 +132,7 @@ fn a_vote_of_a_member_whose_last_write_was_damaged() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn an_acknowledgement_before_the_sync() {
     inside(
         Sabotage::AckBeforeSync,
@@ -146,6 +149,7 @@ fn an_acknowledgement_before_the_sync() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_message_before_term_and_vote_are_synced() {
     inside(
         Sabotage::SendBeforeSync,
@@ -161,26 +165,31 @@ fn a_message_before_term_and_vote_are_synced() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_vote_that_is_forgotten() {
     inside(Sabotage::ForgetVote, 0..60, &["is led by", "term should be set", "an invalid message"]);
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_read_without_a_read_index() {
     inside(Sabotage::SkipReadIndex, 0..120, &["a read at"]);
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_read_served_from_local_state() {
     caught(Bug::SkipReadIndex, 0..60, &["a read at"]);
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_renewal_accepted_without_confirmation() {
     caught(Bug::RenewAtOnce, 0..60, &["was owed until", "was accepted"]);
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_wiped_member_that_keeps_its_id() {
     let words = [
         "an invalid message",
@@ -193,11 +202,13 @@ fn a_wiped_member_that_keeps_its_id() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_majority_of_wiped_members_that_founds_a_cluster() {
     caught_with_wipes(Bug::BootstrapWithMajority, &["on a directory that is not its own"]);
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_connected_member_that_is_replaced() {
     caught_with_wipes(
         Bug::Inside(Sabotage::ReplaceConnected),
@@ -206,6 +217,7 @@ fn a_connected_member_that_is_replaced() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_fork_that_is_ignored() {
     let run = |seed| {
         tenure_sim::world::run_rollback(seed, false, Some(Bug::Inside(Sabotage::IgnoreFork)))
@@ -219,12 +231,14 @@ fn a_fork_that_is_ignored() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_local_flag_in_apply() {
     // Either the state comparison or the change comparison may detect the divergence first.
     inside(Sabotage::LocalFlagInApply, 0..20, &["gave", "here and was"]);
 }
 
 #[test]
+#[ignore = "needs time"]
 fn an_entry_that_is_applied_twice() {
     // Applying an entry twice may first show as a compare that fails the second time, or as a
     // register that reverts. States can also diverge, because a member that installed a snapshot
@@ -243,6 +257,7 @@ fn an_entry_that_is_applied_twice() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_grant_to_a_dead_session() {
     // The bug: a wait that ended with its session is reported as granted.
     let tamper = |txn: &Txn, reply: &mut Reply| {
@@ -257,6 +272,7 @@ fn a_grant_to_a_dead_session() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_forward_that_is_repeated() {
     // Deletion records do not identify their call. So a repeated deletion is detected through the
     // register's value, or through a failed compare.
@@ -280,6 +296,7 @@ fn second_holder(txn: &Txn, reply: &mut Reply) {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_second_holder() {
     caught_in_reply(second_holder, &["went to", "is held by"]);
 }
@@ -292,11 +309,13 @@ fn wrong_replay(_: &Txn, reply: &mut Reply) {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_different_reply_to_a_retry() {
     caught_in_reply(wrong_replay, &["was acknowledged at", "got the reply", "had been reported"]);
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_number_for_each_try() {
     // The checks may detect a side effect of the repeated request first, as in
     // `a_forward_that_is_repeated`.
@@ -317,6 +336,7 @@ fn a_number_for_each_try() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn open_requests_treated_as_acknowledged() {
     caught_in_request(
         |api| {
@@ -329,11 +349,13 @@ fn open_requests_treated_as_acknowledged() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_clock_that_runs_fast() {
     caught(Bug::FastClock, 0..60, &["was owed until"]);
 }
 
 #[test]
+#[ignore = "needs time"]
 fn logs_that_are_cut() {
     caught(
         Bug::CutLogs,
@@ -343,6 +365,7 @@ fn logs_that_are_cut() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn disks_that_do_not_sync() {
     caught(
         Bug::Disk(DiskBug::Sync),
@@ -352,6 +375,7 @@ fn disks_that_do_not_sync() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn an_api_that_substitutes_a_newer_lock_token() {
     caught_in_request(
         |api| {
@@ -365,6 +389,7 @@ fn an_api_that_substitutes_a_newer_lock_token() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn an_api_that_substitutes_a_newer_leader_token() {
     caught_in_request(
         |api| {
@@ -383,6 +408,7 @@ fn an_api_that_substitutes_a_newer_leader_token() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn an_api_that_substitutes_a_newer_instance_token() {
     caught_in_request_from(
         67,
@@ -414,6 +440,7 @@ fn an_api_that_substitutes_a_newer_instance_token() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn permits_without_slots() {
     // The bug: permits are reported as slots 0 to n-1, instead of their real slots.
     let tamper = |_: &Txn, reply: &mut Reply| {
@@ -436,6 +463,7 @@ fn permits_without_slots() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_reader_beside_a_writer() {
     // The bug: a reader that was refused the lock gets a successful reply.
     let tamper = |txn: &Txn, reply: &mut Reply| {
@@ -451,6 +479,7 @@ fn a_reader_beside_a_writer() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_publish_that_ignores_the_expected_version() {
     caught_in_request(
         |api| {
@@ -465,6 +494,7 @@ fn a_publish_that_ignores_the_expected_version() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn leadership_passed_to_the_wrong_successor() {
     caught_in_request_from(
         122,
@@ -480,6 +510,7 @@ fn leadership_passed_to_the_wrong_successor() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn markers_that_a_jump_of_the_clock_clears_away() {
     caught_in_request(
         |api| {
@@ -498,6 +529,7 @@ fn markers_that_a_jump_of_the_clock_clears_away() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_late_result_that_is_refused() {
     let tamper = |txn: &Txn, reply: &mut Reply| {
         if matches!(first_call(txn), Some(Call::IdempotencyComplete(_))) && reply.result.is_ok() {
@@ -508,6 +540,7 @@ fn a_late_result_that_is_refused() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_confirmed_reservation_that_is_cancelled() {
     let tamper = |txn: &Txn, reply: &mut Reply| {
         if let (Some(Call::ReservationCancel(hold)), Err(_)) = (first_call(txn), &reply.result) {
@@ -521,6 +554,7 @@ fn a_confirmed_reservation_that_is_cancelled() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn results_and_markers_that_expire_early() {
     caught_in_request_from(
         56,
@@ -538,11 +572,13 @@ fn results_and_markers_that_expire_early() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn replies_that_are_forgotten_early() {
     caught(Bug::ForgetReplies, 0..300, &["ran again"]);
 }
 
 #[test]
+#[ignore = "needs time"]
 fn ticks_that_are_taken_from_the_clock() {
     caught_in_request_from(
         86,
@@ -558,6 +594,7 @@ fn ticks_that_are_taken_from_the_clock() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_tick_that_ends_a_pause() {
     // The bug: a tick also resumes another, paused schedule.
     caught_in_request_from(
@@ -577,6 +614,7 @@ fn a_tick_that_ends_a_pause() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn overlapping_jobs_of_a_schedule() {
     caught_in_request(
         |api| {
@@ -591,11 +629,13 @@ fn overlapping_jobs_of_a_schedule() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn leader_tasks_that_no_member_takes_over() {
     caught(Bug::OneRunner, 0..300, &["is not done"]);
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_health_report_from_a_former_leader() {
     caught_in_request_from(
         234,
@@ -609,11 +649,13 @@ fn a_health_report_from_a_former_leader() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_content_that_breaks_its_schema() {
     caught(Bug::SkipSchema, 0..300, &["breaks the schema"]);
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_candidate_rolled_out_to_all_instances() {
     caught_in_request(
         |api| {
@@ -628,6 +670,7 @@ fn a_candidate_rolled_out_to_all_instances() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn one_permit_more() {
     caught_in_request(
         |api| {
@@ -657,6 +700,7 @@ fn new_nodes(txn: &mut Txn) -> impl Iterator<Item = &mut NewZnode> {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_write_behind_a_lost_one() {
     caught_in(
         Options { bug: Some(Bug::SkipLostWrite), ..with_tree() },
@@ -666,11 +710,13 @@ fn a_write_behind_a_lost_one() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn events_after_the_reply() {
     caught_in(Options { bug: Some(Bug::LateEvents), ..with_tree() }, 0..20, &["before its events"]);
 }
 
 #[test]
+#[ignore = "needs time"]
 fn sequence_numbers_picked_by_the_api() {
     let tamper = |api: &mut ApiRequest<'_>| {
         // Only change writes with a single znode: a second znode of the same name would just make
@@ -690,6 +736,7 @@ fn sequence_numbers_picked_by_the_api() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn ephemeral_nodes_that_stay() {
     let tamper = |api: &mut ApiRequest<'_>| {
         new_nodes(api.txn).for_each(|new| new.lifetime = ZnodeLifetime::UntilDeleted)
@@ -702,6 +749,7 @@ fn ephemeral_nodes_that_stay() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_failed_multi_that_leaves_changes() {
     let tamper = |_: &Txn, reply: &mut Reply| {
         if let Ok(TxnReply { results, .. }) = &mut reply.result
@@ -718,6 +766,7 @@ fn a_failed_multi_that_leaves_changes() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn honest_clients_of_the_tree_pass_and_reach_the_hard_cases() {
     let reports: Vec<_> = (0..12).map(|seed| run(seed, with_tree()).unwrap()).collect();
     assert_eq!(reports[0].hash, run(0, with_tree()).unwrap().hash);
@@ -747,6 +796,7 @@ fn new_session<'a>(api: &'a mut ApiRequest<'_>) -> Option<&'a mut consul::Consul
 }
 
 #[test]
+#[ignore = "needs time"]
 fn an_api_that_drops_the_lock_delay() {
     let tamper = |api: &mut ApiRequest<'_>| {
         new_session(api).into_iter().for_each(|new| new.lock_delay_ns = 0)
@@ -759,6 +809,7 @@ fn an_api_that_drops_the_lock_delay() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn an_api_that_drops_the_checks_of_a_session() {
     let tamper =
         |api: &mut ApiRequest<'_>| new_session(api).into_iter().for_each(|new| new.checks.clear());
@@ -770,6 +821,7 @@ fn an_api_that_drops_the_checks_of_a_session() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn an_api_that_grants_a_held_key() {
     let tamper = |_: &Txn, reply: &mut Reply| {
         if let Ok([OpReply::Consul(response)]) =
@@ -786,6 +838,7 @@ fn an_api_that_grants_a_held_key() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn honest_clients_of_consul_pass_and_take_over_locks() {
     let reports: Vec<_> = (0..6).map(|seed| run(seed, with_consul()).unwrap()).collect();
     assert!(reports.iter().any(|report| report.counts.sum("grants after a lock delay") > 0));
@@ -794,21 +847,25 @@ fn honest_clients_of_consul_pass_and_take_over_locks() {
 // Single-member clusters. Any check may be the first to notice that the directory has changed.
 
 #[test]
+#[ignore = "needs time"]
 fn a_disk_that_does_not_sync() {
     caught_alone(Bug::Disk(DiskBug::Sync), &[""]);
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_disk_that_does_not_sync_names() {
     caught_alone(Bug::Disk(DiskBug::SyncDirectory), &[""]);
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_lost_sector() {
     caught_alone(Bug::Disk(DiskBug::LoseSector), &[""]);
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_premature_reply() {
     caught_alone(
         Bug::EarlyReplies,
@@ -817,26 +874,31 @@ fn a_premature_reply() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_log_that_is_cut() {
     caught_alone(Bug::CutLogs, &[""]);
 }
 
 #[test]
+#[ignore = "needs time"]
 fn an_older_directory() {
     caught_alone(Bug::OldDirectories, &[""]);
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_second_holder_of_one_member() {
     caught_in_reply_alone(second_holder, &["went to", "is held by"]);
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_clock_of_one_member_that_runs_fast() {
     caught_alone(Bug::FastClock, &["was owed until"]);
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_different_reply_to_a_retry_at_a_single_member() {
     caught_in_reply_alone(
         wrong_replay,
@@ -845,6 +907,7 @@ fn a_different_reply_to_a_retry_at_a_single_member() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn honest_runs_pass_and_are_the_same_twice() {
     for (seed, alone) in (0..10).flat_map(|seed| [(seed, false), (seed, true)]) {
         let options = Options { alone, ..Options::default() };

@@ -78,6 +78,7 @@ fn pass(mut from: &TcpStream, mut to: &TcpStream, most: u64, cuts: &AtomicUsize)
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_key_runs_once_whatever_breaks() {
     let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
     let (rounds, clients, seed) = if is_whole_proof() { (20, 500, now) } else { (3, 100, 1) };

@@ -461,6 +461,7 @@ fn a_request_with_an_unknown_outcome_is_one_row_with_its_reason() {
 
 /// The gate is killed while the application works, which may have charged the card.
 #[test]
+#[ignore = "needs time"]
 fn a_killed_gate_leaves_an_unknown_outcome() {
     let latch = Latch::default();
     let app = App::start({
@@ -519,7 +520,7 @@ fn two_gates_share_their_records() {
 /// idempotency key is still known. The minimum retention is a minute by the replicated log's clock,
 /// which a test cannot advance.
 #[test]
-#[ignore = "needs a minute"]
+#[ignore = "needs time"]
 fn the_key_outlives_its_response() {
     let app = App::charging();
     let gate =

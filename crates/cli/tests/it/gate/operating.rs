@@ -110,6 +110,7 @@ fn a_gate_that_cannot_start_says_why() {
 /// Without a flag, the gate keeps its keys in the server that `gate list` uses, even after a
 /// restart.
 #[test]
+#[ignore = "needs time"]
 fn a_gate_uses_a_running_server() {
     let mut server = Server::start(&[]);
     let app = App::start(|_, _| Err(std::io::Error::other("died")));
@@ -214,6 +215,7 @@ fn a_request_in_the_backlog_of_a_stopping_application_needs_no_person() {
 
 /// An application that never responds does not keep the gate from stopping.
 #[test]
+#[ignore = "needs time"]
 fn a_gate_does_not_wait_forever_before_it_stops() {
     let (app, latch) = App::held();
     let mut gate = Gate::with(&app, "timeout = \"1s\"");

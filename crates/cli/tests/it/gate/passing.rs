@@ -337,6 +337,7 @@ fn header_names_keep_their_case() {
 
 /// Clients that send slowly or read nothing cost no memory, and do not occupy the application.
 #[test]
+#[ignore = "needs time"]
 fn large_bodies_wait_on_the_disk() {
     const SIZE: usize = 4 << 20;
     const REST: usize = 10_000;

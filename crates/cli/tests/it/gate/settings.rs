@@ -135,6 +135,7 @@ fn a_profile_can_refuse_to_wait() {
 }
 
 #[test]
+#[ignore = "needs time"]
 fn a_keyed_request_has_a_largest_size() {
     let app = App::charging();
     let gate = Gate::with(&app, "[[route]]\nmatch = 'POST /small'\nmax_body = '1KiB'\n");
