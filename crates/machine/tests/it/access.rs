@@ -196,6 +196,23 @@ fn a_user_without_permissions_can_call_nothing() {
     }
 }
 
+#[test]
+fn the_key_of_a_job_gives_no_way_into_the_queue_to_which_it_was_moved() {
+    use crate::work::m;
+
+    let mut log = Log::with_users();
+    log.add_role("producer", vec![may("queues", "public", "read write")]);
+    log.add_user("eve", "producer");
+    let job = m!(NewJob, key: "k", ttl_ms: 1u64);
+    log.call("eve", m!(EnqueueRequest, queue: "public", jobs: [job])).unwrap();
+    let send = |name: &str| m!(JobSendRequest, queue: "public", key: "k", name: name, value: "1");
+    log.call("eve", send("first")).unwrap();
+
+    log.call("root", m!(RedriveRequest, queue: "public", to: "secret")).unwrap();
+    log.call("eve", send("approval")).unwrap_err();
+    log.call("root", send("approval")).unwrap();
+}
+
 /// etcd's rules for keys: each operation needs its permission, whichever branch runs.
 #[test]
 fn each_operation_needs_its_permission() {

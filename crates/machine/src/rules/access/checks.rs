@@ -939,6 +939,16 @@ impl<'a> Caller<'a> {
         })
     }
 
+    /// Checks the queue to which the job with this key was added, so that its producer can always
+    /// read its result. A change also needs the queue to which a redrive has moved it.
+    pub(crate) fn job_with_key(&self, verb: Verb, queue: &str, key: &str) -> Result<(), RuleError> {
+        self.may(Kind::Queues, verb, NameSet::One(queue.as_bytes()))?;
+        match self.machine.job_with_key(self.namespace, queue, key, &[]) {
+            Ok((id, _)) if !matches!(verb, Verb::Read) => self.job(verb, id),
+            _ => Ok(()),
+        }
+    }
+
     /// Like [`Self::job`], for a job id given as text.
     pub(crate) fn job_named(&self, verb: Verb, id: &str) -> Result<(), RuleError> {
         JobId::parse(id).map_or_else(|| self.logged_in(), |id| self.job(verb, id))

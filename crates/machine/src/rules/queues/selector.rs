@@ -6,13 +6,13 @@ use crate::commit::Commit;
 use crate::entry::command::JobId;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure};
 use crate::entry::store::StoreLookup;
-use crate::rules::access::checks::{Caller, CheckPermissions, NameSet};
+use crate::rules::access::checks::{Caller, CheckPermissions};
 use crate::rules::queues::job::{check_queue_name, job_id};
 use crate::rules::reads::QueryContext;
 use crate::rules::work_keys::check_key;
 use crate::state::Machine;
 use crate::tables::permissions::Verb;
-use crate::tables::schema::{JOB_STATES, Job, Kind, WorkKey};
+use crate::tables::schema::{JOB_STATES, Job, WorkKey};
 use crate::types::NamespaceId;
 
 #[derive(Clone, Copy)]
@@ -40,9 +40,7 @@ impl<'a> JobSelector<'a> {
     fn check_permission(self, caller: &Caller<'_>, verb: Verb) -> Result<(), RuleError> {
         match self {
             Self::Id(id) => caller.job(verb, id),
-            Self::Key { queue, .. } => {
-                caller.may(Kind::Queues, verb, NameSet::One(queue.as_bytes()))
-            }
+            Self::Key { queue, key } => caller.job_with_key(verb, queue, key),
         }
     }
 }
