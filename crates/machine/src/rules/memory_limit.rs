@@ -23,6 +23,10 @@
 //! and so may the records, holds and jobs that their handlers add. These have an allowance for each
 //! delivery, or one job that fans out would take the whole reserve.
 //!
+//! A job that waits frees its worker, but keeps its steps. So a whole backlog could begin, and leave
+//! no room for any job to finish. While memory is short, a queue therefore limits how many of its
+//! jobs are suspended. Those that wake are always delivered first.
+//!
 //! # Request ids
 //!
 //! A remembered request takes memory too. If that is not available, a transaction that changed
@@ -65,7 +69,7 @@ const LOCKS_PER_SESSION: u64 = 128;
 /// An overwrite may add this many bytes, such as the name of a lease's new holder, after new keys
 /// are refused. A session's key with such a value counts as a lock.
 pub(crate) const SMALL_BYTES: usize = 256;
-/// A value of up to this size can be sent to a job for as long as its steps can be stored.
+/// A value of up to this size can still be sent to a job after other data is refused.
 const SMALL_VALUE_BYTES: usize = 1 << 10;
 /// A session's object of up to this accounted size, such as an ephemeral znode, counts as a lock.
 const LOCK_OBJECT_BYTES: u64 = 1_280;
@@ -221,13 +225,13 @@ impl Machine {
                 Tier::Request
             }
 
-            // The same goes for their waits and values. But large values would soon take the reserve.
-            (Some(Object::Job(old)), Object::Job(new))
-                if old.waits().len() < new.waits().len()
-                    || old.value_bytes() < new.value_bytes() =>
-            {
+            // The same goes for their waits. Their values must leave room for the steps that follow.
+            (Some(Object::Job(old)), Object::Job(new)) if old.value_bytes() < new.value_bytes() => {
                 let is_small = new.value_bytes() <= old.value_bytes() + SMALL_VALUE_BYTES;
-                if is_small { Tier::Request } else { Tier::FollowUp }
+                if is_small { Tier::FollowUp } else { Tier::Data }
+            }
+            (Some(Object::Job(old)), Object::Job(new)) if old.waits().len() < new.waits().len() => {
+                Tier::Request
             }
 
             // New work is refused first.
@@ -263,6 +267,23 @@ impl Machine {
     /// Whether `more` bytes of this tier fit into the namespace's quota and the memory limit.
     pub(crate) fn has_capacity(&self, namespace: NamespaceId, tier: Tier, more: u64) -> bool {
         self.excess(namespace, tier, more) == [0, 0]
+    }
+
+    /// Whether new jobs are refused, unless finished work can be dropped for them.
+    pub(crate) fn is_short_of_memory(&self, namespace: NamespaceId) -> bool {
+        !self.has_capacity(namespace, Tier::Traffic, 0)
+    }
+
+    /// How many suspended jobs a queue may have while memory is short: as many as the reserve has
+    /// allowances for. So a few jobs that wait for days do not stop their queue.
+    pub(crate) fn suspended_jobs_max(&self, namespace: NamespaceId) -> u64 {
+        let memory = self.limit(Limit::MemoryBytes);
+        let limit = match self.quota(namespace).bytes {
+            0 => memory,
+            quota => quota.min(memory),
+        };
+        let reserve = Tier::FollowUp.ceiling(limit) - Tier::Traffic.ceiling(limit);
+        (reserve / JOB_ALLOWANCE_BYTES).max(1)
     }
 
     /// Whether there is memory to remember a request that adds nothing else.

@@ -309,3 +309,38 @@ fn a_few_failures_among_waiting_jobs_trip_no_breaker_and_raise_no_alarm() {
     assert!(!queues[0].is_paused);
     assert_eq!(queues[0].jobs.failing, 0);
 }
+
+#[test]
+fn a_backlog_of_jobs_that_wait_drains_although_it_has_filled_the_memory() {
+    let mut log = Log::default();
+    log.submit(Txn::of_member(Op::SetLimit { limit: Limit::MemoryBytes, value: 1 << 20 })).unwrap();
+    let enqueue = m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, payload: "x".repeat(1_000))]);
+    let mut unfinished = 0;
+    while call(&mut log, enqueue.clone()).is_ok() {
+        unfinished += 1;
+    }
+
+    let step = |log: &mut Log, job: &v1::DeliveredJob, name: &str| {
+        let attempt = granted(log, job, name);
+        let key = format!("{name}@{}", job.effect_key);
+        log.run(m!(IdempotencyCompleteRequest, scope: &job.step_scope, key: key, attempt: attempt));
+    };
+    for _ in 0..20 {
+        while let Ok(CallReply::JobReceive(reply)) =
+            call(&mut log, m!(ReceiveRequest, queues: ["q".to_owned()]))
+            && let Some(job) = reply.jobs.first()
+        {
+            let request = v1::JobWaitRequest { timeout_ms: 1_000, ..for_a_day(job, "paid") };
+            if try_wait(&mut log, request).unwrap() == "pending" {
+                step(&mut log, job, "charge");
+                suspend(&mut log, job);
+            } else {
+                step(&mut log, job, "book");
+                ack(&mut log, job);
+                unfinished -= 1;
+            }
+        }
+        log.apply(1_000, vec![]);
+    }
+    assert_eq!(unfinished, 0);
+}

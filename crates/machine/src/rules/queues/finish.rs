@@ -262,6 +262,7 @@ impl Rule for v1::JobReleaseRequest {
         {
             end.how = DeliveryOutcome::Suspended;
             end.cause = suspension.cause;
+            end.yields = false;
             end.delay_ms = Some(suspension.delay_ms);
         } else if self.awaits_decision && commit.has_unknown_step(&job_key, job) {
             end.cause = PauseCause::Decision;
@@ -837,10 +838,11 @@ impl Commit<'_> {
 
     /// Makes a job ready, or holds it behind the earlier jobs of its group.
     fn resume_job(&mut self, key: &ObjectKey, id: JobId, mut job: Job) {
-        // A job that failed returns to the head of the queue. A job that was released goes to the
-        // back: it uses no attempts, so it could starve the others for ever.
-        let placement =
-            if job.state.index() == BACKOFF { Placement::Head } else { Placement::Back };
+        // A job that has failed or waited returns to the head of the queue, so that begun work ends
+        // before a backlog begins. A snoozed job goes to the back: nothing limits how often it
+        // returns, so it could starve the others for ever.
+        let goes_first = job.state.index() == BACKOFF || job.state.is_suspended();
+        let placement = if goes_first { Placement::Head } else { Placement::Back };
         job.state = self.open_job_state(key, id, &job, placement);
         self.put_object(&id.key(key.namespace()), job);
     }

@@ -20,7 +20,7 @@ use crate::tables::keys::Cost;
 use crate::tables::locks::OwnerKey;
 use crate::tables::memory::Tier;
 use crate::tables::schema::{
-    DELIVERY_BYTES, Job, JobLease, JobState, ObjectKey, Queue, ReceiveCall,
+    DELIVERY_BYTES, Job, JobLease, JobState, ObjectKey, Queue, ReceiveCall, SLEEPING, WAITING,
 };
 use crate::tables::waits::{WaitTarget, WaiterNumber, WaitingReceive};
 use crate::types::*;
@@ -169,6 +169,13 @@ impl Commit<'_> {
         }
         if let Some(call) = call {
             self.release_lost_calls(call, receive.last_received);
+        }
+
+        // Finished jobs must not keep new ones from beginning.
+        let holds_back =
+            |name: &String| self.holds_back_new_jobs(&self.object_key::<Queue>(name.as_bytes()));
+        if self.m.is_short_of_memory(namespace) && receive.queues.iter().any(holds_back) {
+            self.reclaim_for(Tier::Traffic, 0);
         }
 
         let jobs = self.fill_receive(namespace, receive, call);
@@ -347,6 +354,7 @@ impl Commit<'_> {
                 && bytes < REPLY_BYTES_MAX
                 && let Some(id) = self.next_job(&key, &receive.groups)
                 && self.has_capacity_for_delivery(namespace, receive)
+                && self.may_begin_or_continue(&key, id)
                 && let Some(job) = self.deliver_job(&key, name, id, receive, call)
             {
                 bytes += job.payload.len() + job.payload_bytes.len();
@@ -368,6 +376,24 @@ impl Commit<'_> {
             Tier::Delivery,
             (DELIVERY_BYTES + receive.worker.len()) as u64,
         ) || self.m.objects.indexes.jobs.leased_in(namespace) == 0
+    }
+
+    fn may_begin_or_continue(&self, key: &ObjectKey, id: JobId) -> bool {
+        let has_begun = |job: &Job| job.token != Revision(0);
+        !self.holds_back_new_jobs(key)
+            || self.object(&id.key(key.namespace())).is_some_and(has_begun)
+    }
+
+    /// Whether the suspended jobs of a queue need the memory that is left: see `memory_limit.rs`.
+    fn holds_back_new_jobs(&self, key: &ObjectKey) -> bool {
+        let namespace = key.namespace();
+        if !self.m.is_short_of_memory(namespace) {
+            return false;
+        }
+
+        let queued = self.object::<Queue>(key).and_then(|queue| self.jobs_of_queue(queue.number));
+        let suspended = queued.map_or(0, |queued| queued.counts[SLEEPING] + queued.counts[WAITING]);
+        suspended >= self.m.suspended_jobs_max(namespace)
     }
 
     /// Leases a ready job to a worker, with this commit's revision as the delivery's token.
