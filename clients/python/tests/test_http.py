@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import json
 import select
 import socket
@@ -16,11 +17,11 @@ import pytest
 import tenure
 from conftest import Server
 from patience import SOON, until
-from tenure import _batch, _http
+from tenure import _batch, _http, _messages
 from tenure._batch import CALLS_MAX, may_join
 from tenure._core import Json
 from tenure._flows import ApiRequest, ApiResponse, NoResponse, Reply
-from tenure._http import BadResponse, RoundTrip
+from tenure._messages import BadResponse, ResponseParser
 
 OK = b"HTTP/1.1 200 OK\r\n"
 CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
@@ -36,13 +37,17 @@ def lasting_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_http, "IDLE_SECONDS", 10 * SOON)
 
 
+@pytest.fixture(params=["h11", "httptools"])
+def each_parser(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_messages, "HAS_HTTPTOOLS", request.param == "httptools")
+
+
 def parse(data: bytes, piece_size: int) -> Tuple[Optional[ApiResponse], bool]:
-    trip = RoundTrip()
-    trip.encode(ApiRequest("http://member:2379/", b"{}", SOON), {})
+    parser = ResponseParser()
     for piece in [data[at : at + piece_size] for at in range(0, len(data), piece_size)] + [b""]:
-        if response := trip.feed(piece):
+        if response := parser.feed(piece):
             break
-    return response, trip.keeps_alive
+    return response, parser.keeps_alive
 
 
 @pytest.mark.parametrize(
@@ -58,16 +63,18 @@ def parse(data: bytes, piece_size: int) -> Tuple[Optional[ApiResponse], bool]:
         (OK + b"\r\nhello", False),
     ],
 )
+@pytest.mark.usefixtures("each_parser")
 def test_a_response_may_arrive_in_any_pieces(data: bytes, keeps_alive: bool) -> None:
     for piece_size in range(1, len(data) + 1):
         assert parse(data, piece_size) == (ApiResponse(200, b"hello"), keeps_alive)
 
 
 @pytest.mark.parametrize("data", [HELLO, EARLY_HINTS + HELLO, WITH_TRAILERS])
+@pytest.mark.usefixtures("each_parser")
 def test_a_partial_response_is_an_error(data: bytes) -> None:
-    for end in range(len(data)):
+    for end, piece_size in itertools.product(range(len(data)), (7, len(data))):
         with pytest.raises(BadResponse, match="closed"):
-            parse(data[:end], 7)
+            parse(data[:end], piece_size)
 
 
 @pytest.mark.parametrize(
@@ -86,16 +93,43 @@ def test_a_partial_response_is_an_error(data: bytes) -> None:
         (CHUNKED + b"1\r\nabc\r\n", "chunk"),
         (OK + b"Padding: 1\r\n" * 100, "too long"),
         (OK + b"Content-Length: 1001\r\n\r\n", "larger"),
+        (OK + b"Content-Length: 1001\r\n\r\n" + b"a" * 1001, "larger"),
         (CHUNKED + b"1\r\na\r\n" * 1001, "larger"),
         (OK + b"\r\n" + b"a" * 2000, "larger"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
+@pytest.mark.usefixtures("each_parser")
 def test_garbage_is_refused(data: bytes, reason: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_http, "HEAD_BYTES_MAX", 1000)
-    monkeypatch.setattr(_http, "BODY_BYTES_MAX", 1000)
-    with pytest.raises(BadResponse, match=reason):
-        parse(data, 100)
+    monkeypatch.setattr(_messages, "HEAD_BYTES_MAX", 1000)
+    monkeypatch.setattr(_messages, "BODY_BYTES_MAX", 1000)
+    for piece_size in 100, len(data):
+        with pytest.raises(BadResponse, match=reason):
+            parse(data, piece_size)
+
+
+@pytest.mark.parametrize(
+    "header", [b"Date: now", b"Connection: close", b"Transfer-Encoding: a", b"content-length: 4"]
+)
+def test_the_parsers_agree_on_damaged_responses(
+    header: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def outcome(data: bytes, has_httptools: bool) -> object:
+        monkeypatch.setattr(_messages, "HAS_HTTPTOOLS", has_httptools)
+        try:
+            return parse(data, len(data))
+        except BadResponse as error:
+            return str(error)
+
+    intact = HELLO.replace(OK, OK + header + b"\r\n")
+    for at, byte in itertools.product(range(len(intact) + 1), b"\0\t\n\r ,14:\xff"):
+        damaged = intact[:at] + bytes([byte]) + intact[at + 1 :]
+        assert outcome(damaged, True) == outcome(damaged, False), damaged
+
+
+def test_httptools_alone_parses_the_usual_response(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ResponseParser, "_read_events", None)
+    assert parse(HELLO, len(HELLO)) == (ApiResponse(200, b"hello"), True)
 
 
 class Scripted:
@@ -188,6 +222,7 @@ def test_a_connection_is_reused_after_hints_and_trailers(
     assert len(scripted.connections) == 1
 
 
+@pytest.mark.usefixtures("each_parser")
 def test_surplus_bytes_are_not_the_next_response(scripted: Scripted, send: Sender) -> None:
     scripted.respond = lambda path, body: HELLO + HELLO.replace(b"hello", b"stale")
     assert [send(), send()] == [ApiResponse(200, b"hello")] * 2
@@ -209,6 +244,7 @@ def test_a_response_may_end_with_its_connection(scripted: Scripted, send: Sender
         b"what?\r\n\r\n",
     ],
 )
+@pytest.mark.usefixtures("each_parser")
 def test_a_request_without_a_response_may_have_arrived(
     scripted: Scripted, send: Sender, response: bytes
 ) -> None:
@@ -271,6 +307,7 @@ def test_an_illegal_header_is_neither_sent_nor_quoted(
 
 
 @pytest.mark.parametrize("start", [b"", OK, CHUNKED])
+@pytest.mark.usefixtures("each_parser")
 def test_a_malformed_response_is_not_quoted(scripted: Scripted, send: Sender, start: bytes) -> None:
     """A server that does not speak HTTP may echo the request."""
     scripted.respond = lambda path, body: start + b"Bearer secret\r\n\r\n"

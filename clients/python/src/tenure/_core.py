@@ -82,8 +82,8 @@ TIMEOUT = 5.0
 # How long to wait for a member's cluster id, in the first and in the second round.
 CHOOSE_TRIES = (0.2, 1.0)
 CHECK_EVERY = 5.0
-# Renewal tasks start after this delay, so that most short leases never wake the background thread.
-RENEW_AFTER = 0.05
+# The longest delay before a lease gets its renewal task. Most leases end sooner, and need none.
+RENEW_AFTER = 1.0
 # How long an exiting program waits for calls that release a resource, measured from their first
 # try.
 EXIT_TIMEOUT = 0.8
@@ -656,7 +656,7 @@ class Background:
         self._slots: Optional[asyncio.Semaphore] = None
         self._tasks: Set[asyncio.Task[Any]] = set()
 
-        self._new_leases: List[Tuple[Lease, Flow[None]]] = []
+        self._new_leases: Dict[Lease, Flow[None]] = {}
         self._gathers_until = 0.0
         """Until this time, new leases in `_new_leases` are picked up by an already started task."""
         self._unfinished: Dict[Callable[[], Flow[None]], Optional[float]] = {}
@@ -671,16 +671,22 @@ class Background:
     def renew(self, lease: Lease, flow: Flow[None]) -> None:
         """Runs the flow that renews a lease, after a short delay. Most leases end before then, and
         waking the background thread for each of them would cost more than their calls."""
-        if lease.pause() < 2 * RENEW_AFTER:
-            return self.spawn(flow)
+        delay = min(RENEW_AFTER, lease.pause() / 2)
 
         with self._mutex:
-            if now() >= self._gathers_until:
+            is_picked_up_in_time = 0 < self._gathers_until - now() <= delay
+            if not is_picked_up_in_time:
                 self._gathers_until = 0
-                self._new_leases = []
-                self._start(self._renew_later(self._new_leases))
-                self._gathers_until = now() + RENEW_AFTER
-            self._new_leases.append((lease, flow))
+                self._new_leases = {}
+                due = now() + delay
+                self._start(self._renew_later(self._new_leases, due))
+                self._gathers_until = due
+
+            leases = self._new_leases
+            leases[lease] = flow
+
+        # Otherwise a busy worker would keep the payloads of all jobs of the last second.
+        lease.on_end = lambda ended: leases.pop(ended, None)
 
     def finish(
         self, label: str, make: Callable[[], Flow[None]], began: Optional[float] = None
@@ -704,13 +710,17 @@ class Background:
         with contextlib.suppress(TenureError), outside_of_work():
             await core.run_async(flow, http=self._http, slots=slots)
 
-    async def _renew_later(self, leases: List[Tuple[Lease, Flow[None]]]) -> None:
-        await asyncio.sleep(RENEW_AFTER)
+    async def _renew_later(self, leases: Dict[Lease, Flow[None]], due: float) -> None:
+        await asyncio.sleep(due - now())
         with self._mutex:
             if leases is self._new_leases:
                 self._gathers_until = 0
-                self._new_leases = []
-        for lease, flow in leases:
+                self._new_leases = {}
+
+        # Other threads may still remove leases.
+        remaining = leases.copy()
+        leases.clear()
+        for lease, flow in remaining.items():
             if lease.needs_renewal():
                 self._begin(self._run(flow))
 
@@ -764,7 +774,7 @@ class Background:
         with self._mutex:
             loop, self._loop = self._loop, None
             self._gathers_until = 0
-            self._new_leases = []
+            self._new_leases = {}
         if loop is None:
             return
 

@@ -1,7 +1,7 @@
 """HTTP/1.1 connections, for threads and for asyncio.
 
-h11 writes the requests and parses the responses. It does no I/O, so this module owns the sockets,
-and knows whether a failure came before or after the first byte of a request was written.
+`_messages.py` encodes the requests and parses the responses. This module owns the sockets, so it
+knows whether a failure came before or after the first byte of a request was written.
 
 Each request has a connection to itself, so it never waits behind another one. Nothing is retried
 here: a failure becomes a `NoResponse`, which records whether the member may have received the
@@ -16,7 +16,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import re
 import select
 import socket
 import ssl
@@ -38,11 +37,10 @@ from typing import (
 )
 from urllib.parse import quote, urlsplit
 
-import h11
-
 from ._dns import REFRESH_AFTER, RETRY_AFTER, Host, address_of, host_named
-from ._flows import ApiRequest, ApiResponse, NoResponse, Reply
+from ._flows import ApiRequest, NoResponse, Reply
 from ._lease import now
+from ._messages import BadRequest, BadResponse, ResponseParser, encode_request
 
 T = TypeVar("T")
 
@@ -52,8 +50,6 @@ IDLE_SECONDS = 5.0
 # The limit on idle connections per member. Connections in use need no limit: each caller has at
 # most one.
 IDLE_MAX = 64
-HEAD_BYTES_MAX = 64 << 10
-BODY_BYTES_MAX = 256 << 20
 
 
 class Origin(NamedTuple):
@@ -80,70 +76,13 @@ def host_of(url: str) -> Host:
     return host_named(locate(url)[0].host)
 
 
-class BadResponse(OSError):
-    """The bytes from the server are not a complete HTTP response."""
-
-
-class RoundTrip:
-    """One request and its response, as bytes. It does no I/O."""
-
-    def __init__(self) -> None:
-        self._protocol = h11.Connection(h11.CLIENT, max_incomplete_event_size=HEAD_BYTES_MAX)
-        self._status, self._body = 0, bytearray()
-
-    def encode(self, request: ApiRequest, headers: Mapping[str, str]) -> Union[bytes, NoResponse]:
-        """Returns the bytes to send, unless the request would not be valid HTTP."""
-        _, host, path = locate(request.url)
-        fields = [("host", host), *headers.items()]
-        if request.body:
-            fields.append(("content-length", str(len(request.body))))
-        method, send = "POST" if request.body else "GET", self._protocol.send
-        try:
-            head = send(h11.Request(method=method, target=path, headers=fields))
-        except h11.LocalProtocolError as error:
-            reason = f"the request is not valid HTTP: {_reason(error)}"
-            return NoResponse(reason, sent=False, is_outage=False)
-        return head + send(h11.Data(request.body)) + send(h11.EndOfMessage())
-
-    def feed(self, data: bytes) -> Optional[ApiResponse]:
-        """Returns the response once it is complete. Empty `data` is the end of the connection.
-        Interim (1xx) responses and trailers are ignored."""
-        self._protocol.receive_data(data)
-        try:
-            while (event := self._protocol.next_event()) is not h11.NEED_DATA:
-                if type(event) is h11.Response:
-                    self._status = event.status_code
-                    _check_size(int(dict(event.headers).get(b"content-length", 0)))
-                elif type(event) is h11.Data:
-                    _check_size(len(self._body) + len(event.data))
-                    self._body += event.data
-                elif type(event) is h11.EndOfMessage:
-                    response = ApiResponse(self._status, bytes(self._body))
-                    self._body.clear()  # An idle connection may keep this object.
-                    return response
-        except h11.RemoteProtocolError as error:
-            if data:
-                raise BadResponse(f"the response is not valid HTTP: {_reason(error)}") from None
-        if not data:
-            raise BadResponse("the server closed the connection without a complete response")
-        return None
-
-    @property
-    def keeps_alive(self) -> bool:
-        """The response is complete, and the connection can carry another request."""
-        # Surplus bytes would be mistaken for the response to the next request.
-        surplus, is_closed = self._protocol.trailing_data
-        return self._protocol.their_state is h11.DONE and not surplus and not is_closed
-
-
-def _reason(error: h11.ProtocolError) -> str:
-    """Returns h11's message without the bytes that it quotes, which may contain credentials."""
-    return re.split(r""":? (?:bytearray\()?b['"]""", str(error))[0]
-
-
-def _check_size(size: int) -> None:
-    if size > BODY_BYTES_MAX:
-        raise BadResponse(f"the response is larger than {BODY_BYTES_MAX >> 20} MiB")
+def _encode(request: ApiRequest, headers: Mapping[str, str]) -> Union[bytes, NoResponse]:
+    """Returns the bytes to send, unless the request would not be valid HTTP."""
+    _, host, path = locate(request.url)
+    try:
+        return encode_request(host, path, headers, request.body)
+    except BadRequest as error:
+        return NoResponse(str(error), sent=False, is_outage=False)
 
 
 C = TypeVar("C", socket.socket, "Connection")
@@ -250,15 +189,16 @@ class Http(Pool[socket.socket]):
     def send_on(self, connection: socket.socket, request: ApiRequest) -> Reply:
         is_reusable = False
         try:
-            trip = RoundTrip()
-            data = trip.encode(request, self._headers)
+            data = _encode(request, self._headers)
             if isinstance(data, NoResponse):
                 return data
             connection.settimeout(request.timeout)
             is_written = _write(connection, data)
-            while (response := trip.feed(connection.recv(65536))) is None:
+
+            parser = ResponseParser()
+            while (response := parser.feed(connection.recv(65536))) is None:
                 pass
-            is_reusable = is_written and trip.keeps_alive
+            is_reusable = is_written and parser.keeps_alive
             return response
         except OSError as error:
             retire_connections(request.url)
@@ -329,8 +269,7 @@ class Connection(asyncio.Protocol):
         self.is_reusable = False
         if transport is None:
             return NoResponse("the server closed the connection", sent=False)
-        trip = RoundTrip()
-        data = trip.encode(request, headers)
+        data = _encode(request, headers)
         if isinstance(data, NoResponse):
             return data
 
@@ -343,7 +282,8 @@ class Connection(asyncio.Protocol):
             else:
                 self._timer = loop.call_later(request.timeout, check, progress())
 
-        self._trip, self._reply = trip, loop.create_future()
+        self._parser = ResponseParser()
+        self._reply = loop.create_future()
         transport.write(data)
         self._timer = loop.call_later(request.timeout, check, progress())
         try:
@@ -364,12 +304,12 @@ class Connection(asyncio.Protocol):
             return self.close()  # The server sent bytes although no request is in flight.
         self._received += len(data)
         try:
-            response = self._trip.feed(data)
+            response = self._parser.feed(data)
         except BadResponse as error:
             return self._end(_no_response(error, sent=True))
         if response is not None:
             is_written = self._transport is not None and not self._transport.get_write_buffer_size()
-            self.is_reusable = is_written and self._trip.keeps_alive
+            self.is_reusable = is_written and self._parser.keeps_alive
             self._end(response)
 
     def eof_received(self) -> None:

@@ -18,7 +18,7 @@ import math
 import os
 import random
 import time
-from typing import Optional, Sequence
+from typing import Callable, Optional, Sequence
 
 from ._errors import LostError
 from ._scope import NO_HANDLER, HandlerScope
@@ -69,6 +69,8 @@ class Lease:
         """Its result is on its way, so it is renewed whatever becomes of its handler."""
         self.should_yield: Sequence[str] = ()
         """Locks of the session that a waiter with a higher priority wants."""
+        self.on_end: Optional[Callable[[Lease], object]] = None
+        """Called by `end`. It must take no mutex, because the garbage collector can end a lease."""
         self._pid = os.getpid()
         self._mutex = mutex()
 
@@ -130,6 +132,9 @@ class Lease:
         if not self.has_ended():
             with self._mutex:
                 self._end_reason = reason
+
+        if self.on_end is not None:
+            self.on_end(self)
 
     def pause(self) -> float:
         """Seconds until the next renewal: a third of the ttl, so that two more tries fit."""
