@@ -24,7 +24,7 @@ from launch import WAIT, Member, Running, environment
 HERE = pathlib.Path(__file__).resolve().parent
 STOCK = 1_000_000
 
-Request = collections.namedtuple("Request", "key time")
+Request = collections.namedtuple("Request", "key time pid")
 
 
 def cpu_seconds(processes):
@@ -87,6 +87,14 @@ class Deployment(Running):
         for process in self.processes:
             process.wait()
 
+    def kill_for_good(self, instance, worker_pid):
+        """Kills an instance and the process that runs its checkout. On DBOS they are the same."""
+        self.instances.remove(instance)
+        for process in self.processes:
+            if process.pid in (instance.pid, worker_pid):
+                process.kill()
+                process.wait()
+
     def order(self, instance):
         self.orders.append(order := uuid.uuid4().hex)
         with contextlib.suppress(BrokenPipeError):
@@ -107,9 +115,9 @@ class Deployment(Running):
         """The requests for a "charge" or a "mail" that the providers have received, by order."""
         found = collections.defaultdict(list)
         for line in self.ledger.read_text().split("\n")[:-1]:
-            its_kind, order, key, time = line.split()
+            its_kind, order, key, time, pid = line.split()
             if its_kind == kind:
-                found[order].append(Request(key, float(time)))
+                found[order].append(Request(key, float(time), int(pid)))
         return found
 
     def outcome(self, order):

@@ -1,8 +1,8 @@
 """Runs the same checkout on Tenure and on DBOS, and prints a table for docs/operating/performance.md.
 
-The arguments select parts: speed, recovery, kills. All three take about six minutes, and need an
-idle machine. The run fails if either system loses an order, miscounts the stock, or repeats an
-effect against its promise. A slow result is printed, but is not a failure.
+The arguments select parts: speed, recovery, takeover, kills. Together they take about eight minutes,
+and need an idle machine. The run fails if either system loses an order, miscounts the stock, or
+repeats an effect against its promise. A slow result is printed, but is not a failure.
 """
 
 import collections
@@ -10,6 +10,7 @@ import concurrent.futures
 import contextlib
 import functools
 import importlib.metadata
+import importlib.util
 import math
 import os
 import pathlib
@@ -29,6 +30,8 @@ SPEED_ROUNDS, ROUND_SECONDS, RECOVERY_ROUNDS = 5, 3, 3
 KILL_ROUNDS, KILLED_INSTANCES = 10, 4
 # The providers' response time while processes are killed, in seconds.
 DELAY = 0.1
+# How long the surviving instances get to continue a checkout: twice the lease of a Tenure job.
+TAKEOVER_SECONDS = 60
 
 
 def print_row(*cells):
@@ -115,36 +118,91 @@ def speed():
                 assert counts.pop("orders") and not any(counts.values()), counts
 
 
-def interrupt_charge(shop, victim):
-    """Kills and restarts the victim during a charge. Returns a function that returns the seconds
-    from the kill to the order's mail, or None until then."""
+def begin_charge(shop):
+    """Places an order. Returns it and its request to the payment provider, which is still open."""
     order = shop.order(shop.instances[0])
-    until(lambda: order in shop.requests("charge"), "the charge")
-    killed = time.monotonic()
+    requests = until(lambda: shop.requests("charge")[order], "the charge")
+    return order, requests[0]
+
+
+def mail_timer(shop, order):
+    """Returns a function that returns the seconds from now to the order's mail, or None until then."""
+    start = time.monotonic()
+    return lambda: next((it.time - start for it in shop.requests("mail")[order]), None)
+
+
+def wait_for_mails(timers, seconds):
+    end = time.monotonic() + seconds
+    while not all(timer() for timer in timers) and time.monotonic() < end:
+        time.sleep(0.1)
+
+
+def interrupt_charge(shop, victim):
+    """Kills and restarts the victim during a charge. Returns a timer that starts at the kill."""
+    order, _ = begin_charge(shop)
+    timer = mail_timer(shop, order)
     if victim == "server":
         shop.server.kill()
         shop.server.start()
     else:
         shop.kill_application()
         shop.start_application()
-    return lambda: next((it.time - killed for it in shop.requests("mail")[order]), None)
+    return timer
 
 
 def recovery():
+    """The killed process restarts at once. On DBOS, the application keeps its executor ID."""
     # Each round has its own shops, so that long waits for a timeout can overlap.
     with deployed(SYSTEMS * RECOVERY_ROUNDS, 1, 3 * DELAY) as shops:
         for victim in "server", "application":
             timers = []
             for shop in shops:
                 timers.append(timer := interrupt_charge(shop, victim))
-                end = time.monotonic() + 5
-                while not timer() and time.monotonic() < end:
-                    time.sleep(0.1)
+                wait_for_mails([timer], 5)
             seconds = [until(timer, "the recovery") for timer in timers]
             print_row(f"{victim} killed", "seconds to the mail", spread(seconds[0::2]), spread(seconds[1::2]))
             # Only a checkout that was killed inside its charge sends that request again.
             for counts in map(audit, shops):
                 assert counts["double charges without keys"] == (victim == "application"), counts
+
+
+def takeover():
+    """The killed instance never returns, but a second one keeps running.
+
+    Tenure gives the job to another worker when its lease ends. A DBOS workflow has no lease:
+    `DBOS.launch` recovers only the workflows of its own executor ID. Other workflows wait for a call
+    such as `resume_workflow`, or for DBOS's Conductor service, which is not measured here.
+    """
+    label = "application killed, never restarted"
+    with deployed(SYSTEMS * RECOVERY_ROUNDS, 2, 3 * DELAY) as shops:
+        orders, timers = {}, {}
+        for shop in shops:
+            orders[shop], charge = begin_charge(shop)
+            timers[shop] = mail_timer(shop, orders[shop])
+            shop.kill_for_good(shop.instances[0], charge.pid)
+            shop.wait_until_ready()
+
+        wait_for_mails(timers.values(), TAKEOVER_SECONDS)
+        seconds = [timers[shop]() for shop in shops]
+        sides = seconds[0::2], seconds[1::2]
+        finished = [[it for it in side if it] for side in sides]
+        print_row(label, f"checkouts of {RECOVERY_ROUNDS} finished after {TAKEOVER_SECONDS} s", *map(len, finished))
+        print_row(label, "seconds to the mail", *(spread(it) if it else "not resumed" for it in finished))
+
+        resumed = [resume_by_hand(shop, orders[shop]) for shop in shops[1::2] if not timers[shop]()]
+        if resumed:
+            print_row(label, "seconds from an operator's call to the mail", "no call", spread(resumed))
+
+        for counts in map(audit, shops):
+            assert counts["double charges without keys"] == 1, counts
+            assert not counts["double charges with keys"] and not counts["double mails"], counts
+
+
+def resume_by_hand(shop, order):
+    """Resumes a DBOS workflow as an operator would. Returns the seconds to its mail."""
+    timer = mail_timer(shop, order)
+    shop.client.resume_workflow(order)
+    return until(timer, "the resumed workflow")
 
 
 def kill_round(shop, seconds):
@@ -178,8 +236,9 @@ def kills():
 
 
 if __name__ == "__main__":
-    parts = {it.__name__: it for it in (speed, recovery, kills)}
-    machine = f"Python {platform.python_version()}, {os.cpu_count()} cores"
+    parts = {it.__name__: it for it in (speed, recovery, takeover, kills)}
+    parser = "httptools" if importlib.util.find_spec("httptools") else "h11"
+    machine = f"Python {platform.python_version()} with {parser}, {os.cpu_count()} cores"
     print_row(machine, "median (range) of the rounds", "Tenure", f"DBOS {importlib.metadata.version('dbos')}")
     print_row(*["---"] * 4)
     for name in sys.argv[1:] or parts:

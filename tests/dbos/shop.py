@@ -16,7 +16,7 @@ DELAY = float(os.environ["DELAY"])
 def call_provider(kind, order, key):
     if one_way := DELAY * random.uniform(0.25, 0.75):
         time.sleep(one_way)
-    os.write(LEDGER, f"{kind} {order} {key} {time.monotonic()}\n".encode())
+    os.write(LEDGER, f"{kind} {order} {key} {time.monotonic()} {os.getpid()}\n".encode())
     if one_way:
         time.sleep(one_way)
 

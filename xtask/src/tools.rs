@@ -116,7 +116,8 @@ pub(crate) fn own_python(t: &Runner) -> Result<String> {
 
 /// A Python interpreter with DBOS and our own client.
 pub(crate) fn dbos(t: &Runner) -> Result<String> {
-    let packages = "--editable clients/python dbos psutil --constraint=tests/dbos/constraints.txt";
+    let packages =
+        "--editable clients/python[fast] dbos psutil --constraint=tests/dbos/constraints.txt";
     Ok(python(t, "dbos", packages)? + "/bin/python")
 }
 
