@@ -28,8 +28,8 @@ var ErrAttemptEnded = errors.New("the attempt has ended")
 const (
 	// failureWait is how long a stored failure waits for other steps, which may be waiting for it.
 	failureWait = 30 * time.Second
-	// stepGap is how long a stored failure or a pending wait allows for another goroutine to begin
-	// its next step.
+	// stepGap is how long a stored failure or a wait allows for another goroutine to begin its
+	// next step.
 	stepGap = 50 * time.Millisecond
 )
 
@@ -55,10 +55,14 @@ type stepTracker struct {
 type runningStep struct {
 	ctx       context.Context // the caller's
 	caller    *workScope
-	hasFailed bool // its failure is stored, and waits for the other steps
-	isWait    bool // it is a wait or a sleep
-	isPending bool // it will suspend the job when the other steps have ended
+	hasFailed bool   // its failure is stored, and waits for the other steps
+	isWait    bool   // it is a wait or a sleep
+	isAlone   bool   // no other step, wait or Once has run beside it
+	turn      uint64 // of a wait: 0 during its call, and then its end order or pendingTurn
 }
+
+// hasOutcome reports whether the step or wait has ended, and only waits for others.
+func (s *runningStep) hasOutcome() bool { return s.hasFailed || s.turn != 0 && s.turn != pendingTurn }
 
 // workScope is a handler, or the work of a step or Once in it. It is nil outside a worker.
 type workScope struct {
@@ -112,6 +116,7 @@ func (t *stepTracker) begin(name string, step runningStep) error {
 	t.running[name] = &step
 	t.hasOverlap = t.hasOverlap || len(t.running) > 1
 	t.announceChange()
+	step.isAlone = len(t.running) == 1 && len(t.works) == 0
 	return nil
 }
 
@@ -124,7 +129,7 @@ func (t *stepTracker) finish(name string) {
 		t.hasFailureBesideWait = t.hasFailureBesideWait || t.hasRunningWait()
 	}
 
-	// Other held failures need not start their gap again, but a pending wait must see every end.
+	// Other held failures need not start their gap again, but a wait must see every end.
 	if !t.running[name].hasFailed || t.hasRunningWait() {
 		t.announceChange()
 	}
@@ -136,6 +141,10 @@ func (t *stepTracker) finish(name string) {
 }
 
 func (t *stepTracker) announceChange() {
+	for _, step := range t.running {
+		step.isAlone = false
+	}
+
 	close(t.changed)
 	t.changed = make(chan struct{})
 }
@@ -184,7 +193,7 @@ func (t *stepTracker) activity() (isBusy bool, changed <-chan struct{}) {
 	defer t.mu.Unlock()
 
 	for _, step := range t.running {
-		isBusy = isBusy || !step.hasFailed && !step.isPending
+		isBusy = isBusy || !step.hasFailed && step.turn == 0
 	}
 	return isBusy, t.changed
 }
@@ -347,7 +356,7 @@ func (s *workScope) endedBy() error {
 	// A program that cancels a step in another goroutine may continue before that has returned.
 	s = s.active()
 	for name, step := range s.steps.running {
-		if step.caller == s && !step.hasFailed && s.steps.isCancelledByProgram(step.ctx) {
+		if step.caller == s && !step.hasOutcome() && s.steps.isCancelledByProgram(step.ctx) {
 			err := fmt.Errorf("the step %q was cancelled while it ran: %w", name, step.ctx.Err())
 			s.endLocked(cancelledStepError{err})
 		}

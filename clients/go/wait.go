@@ -7,12 +7,14 @@ package tenure
 //
 // A pending wait returns its error only when no other work of the handler is in progress, because
 // an errgroup would cancel that work. So work must never contain a wait: each would wait for the
-// other.
+// other. A wait with an outcome lets that work finish too, or it would win a select in the replay
+// that it had lost while it was pending.
 
 import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"reflect"
 	"runtime"
 	"strings"
@@ -22,6 +24,9 @@ import (
 // errSuspended releases a job until one of its pending waits ends. Never wrap it in an error for
 // the handler: like any snooze, it would state that the enclosing work did nothing.
 var errSuspended = &snoozeError{Fields{"suspend": true}}
+
+// pendingTurn puts a pending wait after all waits that have ended.
+const pendingTurn = math.MaxUint64
 
 // WaitFor returns the value that [JobHandle.Send] gives to this job under this name, even if it has
 // arrived earlier. If the timeout passes first, ok is false. Every attempt gets the same outcome.
@@ -33,6 +38,9 @@ var errSuspended = &snoozeError{Fields{"suspend": true}}
 // WaitFor then lets every running step and Once finish, and returns ErrAttemptEnded. Return from the
 // handler, whose locks are released. It runs again from the start when the job wakes, and repeats
 // its code outside of steps.
+//
+// An outcome is also returned only after the work beside it, and after waits that ended earlier. If
+// the program cancels ctx meanwhile, WaitFor returns context.Canceled, and the attempt continues.
 //
 // Every other error ends the attempt too, as in [Step]. The job becomes a dead letter if the value
 // is not a T, if the handler has an unconfirmed Reservation, or if WaitFor is called inside a step,
@@ -88,16 +96,30 @@ func (j *Job) wait(ctx context.Context, name string, details Fields, decode func
 		err = j.handleBeginError(name, err)
 	case reply.State == "pending":
 		err = j.steps.suspendWhenIdle(ctx, name)
-	case reply.State == "received" && decode != nil:
-		err = recovering(func() error { return decode(reply.Value) })
+	default:
+		err = j.steps.holdOutcome(name, reply.EndOrder)
 	}
 	if err != nil {
 		return endAttempt(err)
 	}
+
+	// An errgroup cancels this branch after a stored failure, which the handler may still act on.
+	if j.steps.isCancelledByProgram(ctx) && unobserved(ctx).Err() == context.Canceled {
+		return context.Canceled
+	}
+
+	if reply.State == "received" && decode != nil {
+		if err := recovering(func() error { return decode(reply.Value) }); err != nil {
+			return endAttempt(err)
+		}
+	}
 	return nil
 }
 
-type waitResponse struct{ State, Value string }
+type waitResponse struct {
+	State, Value string
+	EndOrder     uint64 `json:"end_order,string"`
+}
 
 // sendWait makes the call as a supervised task, so that an outage does not stop the handler.
 func (j *Job) sendWait(ctx context.Context, name string, details Fields) (reply waitResponse, err error) {
@@ -161,15 +183,27 @@ func isWorkOnStack() bool {
 	return false
 }
 
+// holdOutcome delays a wait that has ended until its turn, unless nothing has run beside it.
+func (t *stepTracker) holdOutcome(name string, endOrder uint64) error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	if t.running[name].isAlone {
+		return nil
+	}
+	if err := t.awaitTurn(t.ctx, name, endOrder); err != nil {
+		return cancelledStepError{err}
+	}
+	return nil
+}
+
 // suspendWhenIdle ends the attempt for a pending wait, once the handler has nothing else in
 // progress. It always returns an error.
 func (t *stepTracker) suspendWhenIdle(ctx context.Context, name string) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	t.running[name].isPending = true
-	t.announceChange()
-	if err := t.awaitOnlyPendingWaits(unobserved(ctx)); err != nil {
+	if err := t.awaitTurn(unobserved(ctx), name, pendingTurn); err != nil {
 		return cancelledStepError{err}
 	}
 
@@ -185,12 +219,15 @@ func (t *stepTracker) suspendWhenIdle(ctx context.Context, name string) error {
 	return fmt.Errorf("tenure: %w: the job is suspended for %q", ErrAttemptEnded, name)
 }
 
-// awaitOnlyPendingWaits returns nil when nothing else has run for stepGap, or the cause if ctx or
-// the handler's context ends first. The caller holds the mutex.
-func (t *stepTracker) awaitOnlyPendingWaits(ctx context.Context) error {
+// awaitTurn returns nil when it has been the wait's turn for stepGap, or the cause if ctx or the
+// handler's context ends first. The caller holds the mutex.
+func (t *stepTracker) awaitTurn(ctx context.Context, name string, turn uint64) error {
+	t.running[name].turn = turn
+	t.announceChange()
+
 	for t.root.err != errSuspended {
 		var quiet <-chan time.Time
-		if t.hasOnlyPendingWaits() {
+		if t.isTurn(name) {
 			quiet = time.After(t.stepGap)
 		}
 		changed := t.changed
@@ -208,7 +245,7 @@ func (t *stepTracker) awaitOnlyPendingWaits(ctx context.Context) error {
 		t.mu.Lock()
 
 		// The end of the grace period interrupts nothing in a job that is about to be suspended.
-		if stopped == errStopping && t.hasOnlyPendingWaits() {
+		if stopped == errStopping && t.isTurn(name) {
 			return nil
 		}
 		if stopped != nil || changed == t.changed {
@@ -218,9 +255,13 @@ func (t *stepTracker) awaitOnlyPendingWaits(ctx context.Context) error {
 	return nil
 }
 
-func (t *stepTracker) hasOnlyPendingWaits() bool {
-	for _, step := range t.running {
-		if !step.isPending {
+// isTurn reports whether only waits are left, and none of them has ended before this one. Names
+// decide between waits that ended at the same moment.
+func (t *stepTracker) isTurn(name string) bool {
+	turn := t.running[name].turn
+	for otherName, other := range t.running {
+		winsTie := other.turn == turn && other.hasOutcome() && otherName < name
+		if other.turn < turn || winsTie {
 			return false
 		}
 	}

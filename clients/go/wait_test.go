@@ -9,13 +9,13 @@ import (
 	"time"
 )
 
-// awaitPending waits until a wait is ready to suspend its job.
-func awaitPending(t *testing.T, job *Job, name string) {
-	eventually(t, "the wait is pending", func() bool {
+// awaitResponse waits until a wait has its response, and only waits for its turn.
+func awaitResponse(t *testing.T, job *Job, name string) {
+	eventually(t, "the wait has its response", func() bool {
 		job.steps.mu.Lock()
 		defer job.steps.mu.Unlock()
 		wait := job.steps.running[name]
-		return wait != nil && wait.isPending
+		return wait != nil && wait.turn != 0
 	})
 }
 
@@ -37,7 +37,7 @@ func TestAWaitThatAStepHidesInAGoroutineEndsWithTheHandlersContext(t *testing.T)
 		_, err := Step(ctx, job, "charge", func(context.Context, Attempt) (string, error) {
 			slept := make(chan error)
 			go func() { slept <- Sleep(context.Background(), job, "pause", time.Hour) }()
-			awaitPending(t, job, "pause")
+			awaitResponse(t, job, "pause")
 			job.handler.stop(jobTimeoutError(time.Minute))
 			return "", <-slept
 		})
@@ -86,7 +86,7 @@ func TestAHandlerThatLeavesAWaitBehindIsNotDone(t *testing.T) {
 			return nil
 		})
 		go Sleep(ctx, job, "pause", time.Hour)
-		awaitPending(t, job, "pause")
+		awaitResponse(t, job, "pause")
 		return nil
 	})
 	wantsDead(t, added, "the handler returned while")
@@ -102,7 +102,7 @@ func TestASuspensionCancelsNoOnceBesideIt(t *testing.T) {
 		begun := make(chan struct{})
 		go client.Once(ctx, key, func(ctx context.Context, _ Attempt) (string, error) {
 			close(begun)
-			awaitPending(t, job, "pause")
+			awaitResponse(t, job, "pause")
 			return "sent", ctx.Err()
 		})
 		<-begun
@@ -121,12 +121,87 @@ func TestAnUncaughtFailureOverridesTheSuspensionBesideIt(t *testing.T) {
 		slept := make(chan error)
 		_, err := Step(ctx, job, "charge", func(context.Context, Attempt) (string, error) {
 			go func() { slept <- Sleep(ctx, job, "pause", time.Hour) }()
-			awaitPending(t, job, "pause")
+			awaitResponse(t, job, "pause")
 			return "", Reject(errors.New("declined"))
 		})
 		return errors.Join(err, <-slept)
 	})
 	wantsDead(t, added, "declined")
+}
+
+func TestAStepWinsARaceWithAWaitThatHasEnded(t *testing.T) {
+	t.Parallel()
+	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+		slept := make(chan error, 1)
+		Step(ctx, job, "slow", func(context.Context, Attempt) (string, error) {
+			go func() { slept <- Sleep(ctx, job, "pause", 0) }()
+			awaitResponse(t, job, "pause")
+			if len(slept) > 0 {
+				t.Error("the sleep has returned before the step")
+			}
+			return "", nil
+		})
+		return <-slept
+	})
+	awaitState(t, added.client, added.ID, "done")
+}
+
+func TestWaitsReturnInTheOrderInWhichTheyEnded(t *testing.T) {
+	t.Parallel()
+	client, returned := connect(t), make(chan string, 3)
+	added := working(t, client, func(ctx context.Context, job *Job) error {
+		job.steps.stepGap = 250 * time.Millisecond
+		client.Job(job.ID).Send(ctx, "first", true)
+		client.Job(job.ID).Send(ctx, "second", true)
+
+		Step(ctx, job, "start", func(context.Context, Attempt) (string, error) {
+			for _, name := range []string{"pending", "second", "first"} {
+				go func() {
+					WaitFor[bool](ctx, job, name, time.Hour)
+					returned <- name
+				}()
+				awaitResponse(t, job, name)
+			}
+			return "", nil
+		})
+
+		if order := <-returned + " " + <-returned + " " + <-returned; order != "first second pending" {
+			t.Error(order)
+		}
+		return nil
+	})
+	awaitState(t, client, added.ID, "waiting")
+}
+
+func TestALoneWaitReturnsWithoutAGap(t *testing.T) {
+	t.Parallel()
+	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+		job.steps.stepGap = time.Hour
+		Step(ctx, job, "charge", returning("paid"))
+		return Sleep(ctx, job, "pause", 0)
+	})
+	awaitState(t, added.client, added.ID, "done")
+}
+
+func TestAHandlerCanActOnAFailureThatCancelsAnEndedWait(t *testing.T) {
+	t.Parallel()
+	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+		group, cancel := context.WithCancel(ctx)
+		defer cancel()
+
+		slept := make(chan error)
+		Step(ctx, job, "charge", func(context.Context, Attempt) (string, error) {
+			go func() { slept <- Sleep(group, job, "pause", 0) }()
+			awaitResponse(t, job, "pause")
+			cancel()
+			return "", Reject(errors.New("declined"))
+		})
+		wants(t, <-slept, context.Canceled)
+
+		_, err := Step(ctx, job, "undo", returning("undone"))
+		return err
+	})
+	awaitState(t, added.client, added.ID, "done")
 }
 
 func TestASuspensionReleasesAForgottenLock(t *testing.T) {

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import gc
 import math
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from typing import Any, Callable, List
 from unittest.mock import Mock
 
@@ -15,11 +17,12 @@ import tenure
 from conftest import Network
 from patience import LONG, SOON, until
 from tenure import testing
+from tenure._flows import Flow, Pause
 from test_queue import await_state, read_job, working
 from test_steps import both_workers, needs_task_group, outcome
 
 
-async def until_pending(job: tenure.Job) -> None:
+async def until_held(job: tenure.Job) -> None:
     await asyncio.to_thread(until, lambda: job._steps._waiting, "the wait")
 
 
@@ -84,7 +87,7 @@ def test_a_task_group_finishes_its_steps_before_the_suspension(
     client: tenure.Client, name: str
 ) -> None:
     async def chain(job: tenure.Job) -> None:
-        await job.step("charge", lambda step: until_pending(job), ttl=LONG)
+        await job.step("charge", lambda step: until_held(job), ttl=LONG)
         await job.step("mail", lambda step: asyncio.sleep(0), ttl=LONG)
 
     async def handle(job: tenure.Job) -> Any:
@@ -123,7 +126,7 @@ def test_a_wait_does_not_hide_an_earlier_error(
 ) -> None:
     async def handle(job: tenure.Job) -> None:
         wait = asyncio.ensure_future(job.wait("paid", LONG))
-        await job.step("charge", lambda step: until_pending(job), ttl=LONG)
+        await job.step("charge", lambda step: until_held(job), ttl=LONG)
         if cancels:
             wait.cancel()
         raise KeyError("vat")
@@ -137,7 +140,7 @@ def test_a_handler_cannot_continue_by_cancelling_its_wait(client: tenure.Client,
 
     async def handle(job: tenure.Job) -> None:
         wait = asyncio.ensure_future(job.wait("paid", LONG))
-        await job.step("charge", lambda step: until_pending(job), ttl=LONG)
+        await job.step("charge", lambda step: until_held(job), ttl=LONG)
         wait.cancel()
         await asyncio.wait([wait])
         await job.step("ship", ship)
@@ -152,12 +155,131 @@ def test_a_sleep_that_is_not_awaited_fails_the_job(client: tenure.Client, name: 
         outcome(client, name, lambda job: job.sleep("pause", LONG).close(), is_async=True)
 
 
+@pytest.mark.parametrize("is_tested", [False, True])
+def test_a_forgotten_await_is_found_before_the_next_effect(
+    client: tenure.Client, name: str, is_tested: bool
+) -> None:
+    ship = Mock()
+
+    async def handle(job: tenure.Job) -> None:
+        with contextlib.closing(job.wait("paid", LONG)) as paid:
+            if is_tested and paid:
+                ship()
+            await job.step("ship", ship)
+
+    with pytest.raises(tenure.JobFailedError, match="await it where") as failure:
+        outcome(client, name, handle, is_async=True, attempts=5)
+
+    dead = read_job(client, failure.value.id)
+    assert (dead["attempt"], dead["steps"], ship.called) == (1, [], False)
+
+
+def test_a_wait_may_start_just_after_the_step_beside_it(client: tenure.Client, name: str) -> None:
+    async def handle(job: tenure.Job) -> Any:
+        paid = asyncio.wait_for(job.wait("paid", 0), LONG)
+        return await asyncio.gather(job.step("mail", Mock(return_value="sent"), ttl=LONG), paid)
+
+    assert outcome(client, name, handle, is_async=True) == ["sent", None]
+
+
+def test_a_step_wins_a_race_in_every_attempt(client: tenure.Client, name: str) -> None:
+    step_has_won = []
+
+    async def chain(job: tenure.Job) -> None:
+        await job.step("charge", lambda step: until_held(job), ttl=LONG)
+        await job.step("mail", lambda step: asyncio.sleep(0), ttl=LONG)
+
+    async def handle(job: tenure.Job) -> None:
+        wait = asyncio.create_task(job.wait("stop", LONG))
+        steps = asyncio.create_task(chain(job))
+        done, _ = await asyncio.wait([wait, steps], return_when=asyncio.FIRST_COMPLETED)
+        step_has_won.append(done == {steps})
+        await wait
+
+    job = client.enqueue(name, "", max_attempts=1)
+    with working(name, handle, True):
+        await_state(client, job.id, "waiting")
+        job.send("stop")
+        job.result(wait=SOON)
+    assert step_has_won == [True, True]
+
+
+def test_a_wait_in_a_thread_returns_after_the_step(client: tenure.Client, name: str) -> None:
+    def handle(job: tenure.Job) -> Any:
+        context = contextvars.copy_context()
+
+        def work(step: object) -> bool:
+            wait = threads.submit(context.run, job.wait, "stop", 0)
+            until(lambda: wait.done() or job._steps._waiting)
+            return wait.done()
+
+        with ThreadPoolExecutor(1) as threads:
+            return job.step("slow", work, ttl=LONG)
+
+    assert outcome(client, name, handle) is False
+
+
+def test_branches_continue_in_the_order_in_which_their_waits_ended(
+    client: tenure.Client, name: str
+) -> None:
+    shipped: List[str] = []
+
+    async def branch(job: tenure.Job, item: str) -> None:
+        await job.wait(item, LONG)
+        await job.step(f"ship-{item}", lambda step: asyncio.sleep(0), ttl=LONG)
+        shipped.append(item)
+
+    job = client.enqueue(name, "", max_attempts=1)
+    job.send("c")
+    job.send("b")
+    with working(name, lambda job: asyncio.gather(*(branch(job, item) for item in "abc")), True):
+        await_state(client, job.id, "waiting")
+    assert shipped == ["c", "b"]
+
+
+def test_a_handler_can_act_on_a_failure_that_cancels_an_ended_wait(
+    client: tenure.Client, name: str
+) -> None:
+    async def handle(job: tenure.Job) -> Any:
+        wait = asyncio.create_task(job.wait("stop", 0))
+        with contextlib.suppress(tenure.FailedError):
+            await job.step("charge", Mock(side_effect=tenure.Reject("declined")), ttl=LONG)
+        wait.cancel()
+        await job.step("undo", lambda step: asyncio.sleep(0), ttl=LONG)
+        return wait.cancelled()
+
+    assert outcome(client, name, handle, is_async=True) is True
+
+
+def test_sleeps_that_end_together_have_a_fixed_order(
+    client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    woken = []
+
+    def read_tie(*args: object) -> Flow[Any]:
+        yield Pause(0)
+        return {"state": "elapsed", "end_order": "7"}
+
+    async def branch(job: tenure.Job, sleep: str) -> None:
+        await job.sleep(sleep, 0)
+        woken.append(sleep)
+
+    monkeypatch.setattr("tenure._job_steps.JobSteps._read_outcome", read_tie)
+    outcome(client, name, lambda job: asyncio.gather(branch(job, "b"), branch(job, "a")), True)
+    assert woken == ["a", "b"]
+
+
+def test_a_timedelta_is_refused_with_a_hint(client: tenure.Client, name: str) -> None:
+    with pytest.raises(tenure.JobFailedError, match="total_seconds"):
+        outcome(client, name, lambda job: job.sleep("pause", timedelta(days=1)))
+
+
 def test_a_wait_that_is_left_behind_fails_the_job(client: tenure.Client, name: str) -> None:
     tasks: List[object] = []
 
     async def handle(job: tenure.Job) -> None:
         tasks.append(asyncio.ensure_future(job.wait("paid", LONG)))
-        await job.step("ship", lambda step: until_pending(job), ttl=LONG)
+        await job.step("ship", lambda step: until_held(job), ttl=LONG)
 
     with pytest.raises(tenure.JobFailedError, match="while the wait `paid` was running"):
         outcome(client, name, handle, is_async=True)

@@ -215,8 +215,9 @@ export class Job {
    * and the worker releases the job and the handler's locks. That uses no attempt. **When the job
    * wakes, its handler runs again from the start**, and repeats the code outside of steps.
    *
-   * Waits that overlap return only when all of them have ended, in the order in which they did.
-   * Waiting inside a step or `once`, or with an unconfirmed reservation, makes the job dead.
+   * Waits that overlap return only when all of them have ended, in the order in which they did, and
+   * after the steps beside them. The job is dead if it waits inside a step or `once`, or with an
+   * unconfirmed reservation, or if it calls a step before it has awaited the wait.
    */
   // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
   wait<T = any>(name: string, timeout: Duration | 0): Promise<T | undefined> {

@@ -82,6 +82,11 @@ interface StepCall {
   begunBeforeFailure?: number;
 }
 
+interface WaitCall {
+  label: string;
+  promise: StepPromise<unknown>;
+}
+
 /** @internal */
 export class Steps {
   /** In the order in which they happened. */
@@ -99,7 +104,11 @@ export class Steps {
   readonly #handlerScope = new WorkScope();
   readonly #begun = new Map<string, StepCall>();
   readonly #running = new Set<StepCall>();
-  readonly #waits = new WaitGroup((label) => this.#suspend(label));
+  readonly #waits = new WaitGroup({
+    waitUntilIdle: (label) => this.#waitUntilIdle(label),
+    suspend: (label) => this.#suspend(label),
+  });
+  readonly #waitCalls: WaitCall[] = [];
   /** The errors that the handler got for the endings. */
   readonly #thrown = new Set<unknown>();
   /** One function for each stored failure that waits for the other steps. */
@@ -136,6 +145,7 @@ export class Steps {
     }
 
     if (this.#handlerScope.endedBy) throw this.#handlerScope.endedBy;
+    this.#refuseUnawaited(this.#waitCalls);
 
     // A stored failure that the handler has never awaited counts as uncaught.
     for (const { failure, promise } of this.#begun.values()) {
@@ -164,8 +174,8 @@ export class Steps {
   }
 
   startWait(kind: WaitKind, name: string, duration: Duration | 0): Promise<unknown> {
-    return new StepPromise((resolve) => {
-      const label = labelOf(kind, name);
+    const label = labelOf(kind, name);
+    const promise = new StepPromise((resolve) => {
       this.#refuseIfEnded(label);
       this.#refuseWaitInsideWork(label);
       this.#refuseWaitWithHold(label);
@@ -173,6 +183,9 @@ export class Steps {
       const call = this.#handlerScope.run(() => this.#job.work.run(() => this.#callWait(kind, name, duration)));
       resolve(this.#waits.add(label, call));
     });
+
+    this.#waitCalls.push({ label, promise });
+    return promise;
   }
 
   /** Returns a step's stored value, or throws its stored failure. Other errors end the attempt. */
@@ -214,6 +227,13 @@ export class Steps {
     const { name } = call;
     const [{ onUnknown, failsWith, settle, ttl }, work] = split(rest);
     this.#claimName("step", call);
+
+    // `Promise.all` attaches to an earlier wait only after this step has been called.
+    const unawaited = this.#waitCalls.filter(({ promise }) => !promise.isAwaited);
+    if (unawaited.length > 0 && this.#currentScope() === this.#handlerScope) {
+      await nextTurn();
+      this.#refuseUnawaited(unawaited);
+    }
 
     // A job is handed over only between steps, and never inside other work.
     const job = this.#job;
@@ -283,8 +303,7 @@ export class Steps {
     }
   }
 
-  /** Ends the attempt for a pending wait, as soon as that interrupts no step or `once`. */
-  async #suspend(label: string): Promise<never> {
+  async #waitUntilIdle(label: string): Promise<void> {
     const { cancellation } = this.#job;
     const isBusy = () => this.#running.size > 0 || cancellation.effectsInProgress > 0;
     do {
@@ -295,6 +314,9 @@ export class Steps {
 
     // A step may itself be awaiting this wait. Only a stop, as at the time limit, ends that.
     if (isBusy()) throw this.#end(label, { error: this.#stop.reason, isPermanent: false });
+  }
+
+  #suspend(label: string): never {
     this.#refuseIfEnded(label);
     this.#refuseWaitWithHold(label);
 
@@ -303,6 +325,15 @@ export class Steps {
     this.isSuspended = true;
     this.#handlerScope.end(error);
     throw error;
+  }
+
+  #refuseUnawaited(waits: WaitCall[]): void {
+    const forgotten = waits.find(({ promise }) => !promise.isAwaited);
+    if (!forgotten) return;
+    throw this.#endForMisuse(
+      forgotten.label,
+      "is not awaited: await it where its outcome is needed. A value that arrives earlier is kept",
+    );
   }
 
   #refuseWaitInsideWork(label: string): void {

@@ -1,8 +1,9 @@
 // The waits and sleeps of one attempt at a job.
 //
 // A wait is one call, which returns its stored outcome or says that it is pending. Waits that
-// overlap form a group. If one of them is pending, the job is suspended. Otherwise they return in
-// the order in which they ended, so `Promise.race` has the same winner in every attempt.
+// overlap form a group, which stays open until no step is running. If one of them is pending, the
+// job is then suspended. Otherwise they return in the order in which they ended. So `Promise.race`
+// has the same winner in every attempt: a step, or else the wait that ended first.
 
 import type { Body } from "./calls.js";
 import { type Duration, millis } from "./duration.js";
@@ -25,15 +26,21 @@ interface OpenWait {
   reject(error: unknown): void;
 }
 
+interface WaitHooks {
+  /** Resolves when no step or `once` is in progress. */
+  waitUntilIdle(label: string): Promise<void>;
+  /** Ends the attempt for a pending wait, and throws the error for the handler. */
+  suspend(label: string): never;
+}
+
 export class WaitGroup {
   /** Resolves when the waits that have begun so far have returned or thrown. */
   settled = Promise.resolve();
   readonly #open: OpenWait[] = [];
-  readonly #suspend: (label: string) => Promise<never>;
+  readonly #hooks: WaitHooks;
 
-  /** `suspend` ends the attempt for a pending wait, and throws the error for the handler. */
-  constructor(suspend: (label: string) => Promise<never>) {
-    this.#suspend = suspend;
+  constructor(hooks: WaitHooks) {
+    this.#hooks = hooks;
   }
 
   /** The label of a wait that has no outcome yet, if there is one. */
@@ -56,10 +63,13 @@ export class WaitGroup {
     const waits: (OpenWait & WaitResponse)[] = [];
     try {
       // This loop also reaches the waits that are added meanwhile.
-      for (const wait of this.#open) waits.push({ ...wait, ...(await wait.call) });
+      for (const wait of this.#open) {
+        waits.push({ ...wait, ...(await wait.call) });
+        if (wait === this.#open.at(-1)) await this.#hooks.waitUntilIdle(wait.label);
+      }
 
       const pending = waits.find(({ state }) => state === "pending");
-      if (pending) await this.#suspend(pending.label);
+      if (pending) this.#hooks.suspend(pending.label);
     } catch (error) {
       for (const { reject } of this.#open.splice(0)) reject(error);
       return;

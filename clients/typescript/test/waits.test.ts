@@ -101,6 +101,47 @@ describe("a wait", { concurrency: true }, () => {
     assert.equal(await handle.result(), "earlier");
   });
 
+  for (const fails of [false, true]) {
+    test(`loses a race with a step's ${fails ? "failure" : "value"} in every attempt`, async () => {
+      const handle = await newJob();
+      const winners: string[] = [];
+      const chain = async (job: Job) => {
+        await job.step("first", () => waitHasBegun(job));
+        await job.step("second", { failsWith: RangeError }, () => fails && Promise.reject(new RangeError()));
+        return "step";
+      };
+      const race = async (job: Job) => {
+        const stop = job.wait("stop", "1d");
+        winners.push(await Promise.race([stop, chain(job).catch(() => "step")]));
+        await stop;
+      };
+
+      await deliver(handle, race);
+      await handle.send("stop", "wait");
+      const { state } = await deliver(handle, race);
+      assert.deepEqual([state, winners], ["done", ["step", "step"]]);
+    });
+  }
+
+  test("that is not awaited keeps the next step from beginning", async () => {
+    const handle = await newJob();
+    const { state, lastError } = await deliver(handle, async (job) => {
+      void job.sleep("pause", "1d");
+      await job.step("ship", () => {}).catch(() => {});
+    });
+
+    assert.deepEqual([state, await stepStates(handle)], ["dead", []]);
+    assert.match(`${lastError}`, /`pause` is not awaited: await it where/);
+  });
+
+  test("that is not awaited does not complete the job even after it has ended", async () => {
+    const { state } = await deliver(await newJob(), async (job) => {
+      void job.wait("paid", 0);
+      await job.sleep("pause", 0);
+    });
+    assert.equal(state, "dead");
+  });
+
   test("whose time has already passed does not suspend the job", async () => {
     const handler = (job: Job) => Promise.all([job.wait("paid", 0), job.sleep("pause", { ms: -5 })]);
     assert.equal((await deliver(await newJob(), handler)).state, "done");
@@ -136,7 +177,7 @@ describe("a wait", { concurrency: true }, () => {
   test("that a step awaits ends at the time limit", async () => {
     const handler = (job: Job) => {
       const paid = job.wait("paid", "1d");
-      return job.step("charge", () => paid);
+      return Promise.all([paid, job.step("charge", () => paid)]);
     };
     const { lastError } = await deliver(await newJob(), handler, { jobTimeout: "300ms" });
 

@@ -89,14 +89,15 @@ impl Delivery {
 
         let waiting = async {
             let reply = self.client.change(request).await?;
+
+            // The steps beside this wait finish first. Otherwise `try_join!` would drop them at a
+            // suspension, and a race with one of them would have another winner after the wake.
+            self.steps.scope.wait_until_idle().await;
+
             match &*reply.state {
                 "received" => decode(reply.value).map(Some),
                 "timed-out" | "elapsed" => Ok(None),
-                _ => {
-                    // A handler's `try_join!` would drop the steps beside this wait.
-                    self.steps.scope.wait_until_idle().await;
-                    Err(RunError::Work(Suspension(name.clone()).into()))
-                }
+                _ => Err(RunError::Work(Suspension(name.clone()).into())),
             }
         };
         self.step(&name).track(waiting).await

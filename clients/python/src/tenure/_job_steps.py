@@ -10,6 +10,7 @@ this, each for the handlers that get past the previous one:
 
 A wait or a sleep is a step without work, whose outcome the server decides. If it has none yet, it
 ends the attempt in the same way, and the worker suspends the job instead of reporting an error.
+Either way, it lets the steps beside it finish first, so a race has one winner in all attempts.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import contextlib
 import functools
 import inspect
 import logging
+import math
 import shlex
 import time
 import traceback
@@ -28,6 +30,7 @@ from typing import (
     Callable,
     Coroutine,
     Dict,
+    Generator,
     List,
     NoReturn,
     Optional,
@@ -74,6 +77,8 @@ F = TypeVar("F", bound=Callable[..., Any])
 POLL_PAUSE = 0.01
 # How long a stored failure waits for other steps. They may be waiting for its caller.
 HOLD_FAILURE_MAX = 30.0
+# How many turns of the event loop a wait may need to start. Each task around it takes one.
+START_TURNS_MAX = 10
 
 # Called between the work of a step and its report. `tenure.testing` sets it during a test.
 after_work: Optional[Callable[[StepWork], None]] = None
@@ -110,7 +115,7 @@ class JobSteps:
         self._used: Set[str] = set()
         self._running: Dict[StepWork, Optional[asyncio.Task[Any]]] = {}
         self._waiting: Dict[StepWork, Optional[asyncio.Task[Any]]] = {}
-        """The calls that wait for a handover or a suspension. They are not in progress."""
+        """The calls that wait for a handover, or for their turn. They are not in progress."""
 
         self._holds: List[Lease] = []
         self._failures: List[FailedError] = []
@@ -135,7 +140,7 @@ class JobSteps:
         self._job._scope.before_async_call = self._await_cancellations
         coroutine = core.run_async(flow, step.kind)
         self._unstarted[step] = coroutine
-        return coroutine
+        return WaitCoroutine(step, coroutine) if isinstance(step, Wait) else coroutine
 
     def _run(self, step: StepWork) -> Flow[Any]:
         """Runs or replays a step. Returns its stored value, or raises its stored failure. Any other
@@ -146,6 +151,7 @@ class JobSteps:
         try:
             yield from self._wait_for_handover(step)
             self._admit(step)
+            yield from self._require_started_waits(step)
 
             # The caller may be a shared task, with the context of another job.
             with self._calling_scope().current():
@@ -249,17 +255,53 @@ class JobSteps:
             self._refuse_if_holding(wait)
             self._admit(wait)
 
+            used_count = len(self._used)
+            was_alone = self._is_alone(wait)
             outcome = yield from self._read_outcome(wait)
+
             if outcome["state"] == "pending":
                 yield from self._suspend(wait)
+            elif not (was_alone and self._is_alone(wait) and len(self._used) == used_count):
+                wait.end_order = int(outcome["end_order"])
+                yield from self._wait_for_turn(wait)
         except BaseException as error:
-            yield from self._end_with(wait, error)
+            if not self._is_harmless_cancellation(wait, error):
+                yield from self._end_with(wait, error)
             raise
         finally:
             self._running.pop(wait, None)
             self._waiting.pop(wait, None)
 
         return json_or_text(outcome["value"]) if outcome["state"] == "received" else None
+
+    def _is_alone(self, wait: Wait) -> bool:
+        return not (self._other_work(wait) or self._waiting)
+
+    def _is_harmless_cancellation(self, wait: Wait, error: BaseException) -> bool:
+        """Whether the program has dropped an ended wait because of another stored outcome, as a
+        task group does after a failure. Every attempt will do the same."""
+        if not isinstance(error, asyncio.CancelledError) or self._job._scope.saw_cancellation:
+            return False
+        return wait.end_order < math.inf and (bool(self._failures) or not self._is_busy())
+
+    def _require_started_waits(self, step: StepWork) -> Flow[None]:
+        """Keeps a step from running after a wait whose `await` was forgotten."""
+        for wait, coroutine in self._unstarted.copy().items():
+            if not isinstance(wait, Wait) or self._may_be_nested(step):
+                continue
+
+            for _ in range(START_TURNS_MAX):
+                if inspect.getcoroutinestate(coroutine) != inspect.CORO_CREATED:
+                    break
+                yield Pause(0)
+            else:
+                self.refuse_unawaited(wait)
+
+    def refuse_unawaited(self, wait: Wait) -> NoReturn:
+        self._refuse(
+            f"{wait} has not run: await it where its outcome is needed. "
+            "A value that arrives earlier is kept"
+        )
 
     def _refuse_if_nested(self, wait: Wait) -> None:
         """A suspension would interrupt the work around the wait."""
@@ -301,12 +343,9 @@ class JobSteps:
 
     def _suspend(self, wait: Wait) -> Flow[None]:
         """Raises `Suspension` once the other work has ended, which a task group would cancel."""
-        with self._mutex:
-            self._waiting[wait] = self._running.pop(wait)
-
         suspension = Suspension(str(wait))
         try:
-            yield from self._wait_until_idle()
+            yield from self._wait_for_turn(wait)
         except asyncio.CancelledError:
             # The program has cancelled the wait, but must not continue without its outcome.
             if not self._job._scope.saw_cancellation:
@@ -318,10 +357,15 @@ class JobSteps:
         suspension.has_reached_handler = not self._has_handler_ended
         raise suspension
 
-    def _wait_until_idle(self) -> Flow[None]:
-        """Waits for a pause in which nothing runs or begins, so that a chain of steps continues."""
+    def _wait_for_turn(self, wait: Wait) -> Flow[None]:
+        """Waits for a pause in which nothing runs or begins, so that a chain of steps continues.
+        Waits take their turns in the order in which they ended."""
+        with self._mutex:
+            self._waiting[wait] = self._running[wait]
+            del self._running[wait]
+
         while True:
-            was_busy = self._is_busy()
+            was_busy = self._is_busy() or self._has_earlier_wait(wait)
             # The other work may be waiting for the caller. The job's time limit ends that deadlock.
             if was_busy and not self._job._is_wanted():
                 self._job.check()
@@ -330,6 +374,12 @@ class JobSteps:
             yield Pause(POLL_PAUSE)
             if not (was_busy or self._is_busy()) and len(self._used) == used_count:
                 return
+
+    def _has_earlier_wait(self, wait: Wait) -> bool:
+        """Names decide between waits that ended at the same moment."""
+        waits = [other for other in self._waiting.copy() if isinstance(other, Wait)]
+        ended = [other for other in waits if other.end_order < math.inf]
+        return any((other.end_order, other.name) < (wait.end_order, wait.name) for other in ended)
 
     def _is_busy(self) -> bool:
         if self._running or self._job._in_progress.all():
@@ -495,6 +545,8 @@ class JobSteps:
             )
 
         unstarted = next(iter(self._unstarted.copy()), None)
+        if isinstance(unstarted, Wait) and not is_excused:
+            self.refuse_unawaited(unstarted)
         if unstarted is not None:
             raise InvalidError(f"{unstarted} has not run: await it")
 
@@ -698,6 +750,35 @@ class Wait(StepWork):
         super().__init__(steps, name, {"key": name}, lambda attempt: None, None, None)
         self.kind = kind
         self.request = {**request, "name": name, "sleep": kind == "sleep"}
+        self.end_order = math.inf
+        """Its position among the job's ended waits. A pending wait comes last."""
+
+
+class WaitCoroutine(Coroutine[Any, Any, Any]):
+    """A wait in an async worker. A plain coroutine would count as true in `if job.wait(...)`."""
+
+    def __init__(self, wait: Wait, coroutine: Coroutine[Any, Any, Any]) -> None:
+        self._wait = wait
+        self._coroutine = coroutine
+
+    def __bool__(self) -> NoReturn:
+        self._wait.steps.refuse_unawaited(self._wait)
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return self._coroutine.__await__()
+
+    def __getattr__(self, name: str) -> Any:
+        # Task libraries and debuggers read attributes such as `cr_frame`.
+        return getattr(self._coroutine, name)
+
+    def send(self, value: Any) -> Any:
+        return self._coroutine.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._coroutine.throw(*error)
+
+    def close(self) -> None:
+        self._coroutine.close()
 
 
 class Placeholder:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import json
 import weakref
+from datetime import timedelta
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -26,7 +27,7 @@ from typing import (
 
 from . import _databases, _traces
 from ._core import Core, Json, milliseconds, read_payload
-from ._errors import JobTimeoutError, LostError, Reject, RetryableError
+from ._errors import InvalidError, JobTimeoutError, LostError, Reject, RetryableError
 from ._failures import FailsWith
 from ._flows import Do, Flow
 from ._job_handles import tick_of
@@ -231,14 +232,14 @@ class Job:
         The job is dead if it waits inside a step or `once`, with an unconfirmed reservation, or in
         a thread without the handler's context.
         """
-        request = {**receipt(self), "timeout_ms": milliseconds(max(timeout, 0), "timeout")}
+        request = {**receipt(self), "timeout_ms": _wait_ms(timeout, "timeout")}
         return self._steps.run(Wait(self._steps, "wait", name, request))
 
     @ends_attempt_if_misused
     def sleep(self, name: str, duration: float) -> Any:
         """Suspends the job for `duration` seconds, up to 366 days. A negative duration counts as 0.
         The `name` and the rules are those of `wait`. In an `AsyncWorker`, await it."""
-        request = {**receipt(self), "timeout_ms": milliseconds(max(duration, 0), "duration")}
+        request = {**receipt(self), "timeout_ms": _wait_ms(duration, "duration")}
         return self._steps.run(Wait(self._steps, "sleep", name, request))
 
     def report_progress(self, text: str) -> None:
@@ -361,3 +362,10 @@ class Job:
 
 def receipt(job: Job) -> Json:
     return {"id": job.id, "token": job.token}
+
+
+def _wait_ms(seconds: float, label: str) -> int:
+    """A duration that is computed from a past deadline counts as 0."""
+    if isinstance(seconds, timedelta):
+        raise InvalidError(f"{label} must be a number of seconds: use `.total_seconds()`")
+    return milliseconds(max(seconds, 0), label)

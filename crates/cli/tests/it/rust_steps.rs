@@ -454,3 +454,21 @@ async fn equal_errors_share_a_row_of_the_timeline() {
     assert_eq!(output.matches("no route").count(), 1, "{output}");
     assert!(output.contains("attempts 1 to 3") && output.contains("failed 3 times"), "{output}");
 }
+
+#[tokio::test]
+async fn a_step_wins_its_race_with_a_wait_even_if_the_value_has_arrived() {
+    let server = start_with_job(1).await;
+    let queue = server.client().queue("q");
+    let _ = queue.job("k").send("cancel", "true").await.unwrap();
+    let job = queue.receive().await.unwrap().remove(0);
+
+    let slow_step = job.step("slow").run_json(async |_| {
+        until("the value is read", async || read_job(&server).await.unread.is_empty()).await;
+        Ok(())
+    });
+    tokio::select! {
+        biased;
+        outcome = slow_step => outcome.unwrap(),
+        outcome = job.wait("cancel", THREE_DAYS) => panic!("the wait has won: {outcome:?}"),
+    }
+}
