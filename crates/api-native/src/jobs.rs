@@ -1,4 +1,5 @@
-//! Waits for the end of a job. Only this member knows of the wait, so nothing is written to the log.
+//! Waits for the end of a job. Only this member knows of the wait, so nothing is written to the
+//! log.
 
 use std::time::Duration;
 

@@ -12,7 +12,8 @@ use crate::declare::{awaitable, either, setters};
 use crate::error::{Code, Error, Problem};
 use crate::queue::Queue;
 
-/// How long one call waits for the end of a job. Proxies close connections that are silent for long.
+/// How long one call waits for the end of a job. Proxies close connections that are silent for
+/// long.
 const WAIT_MAX: Duration = Duration::from_secs(20);
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(250);
 
@@ -121,8 +122,8 @@ impl JobHandle {
         ReadJobResult { job: self, wait: Duration::ZERO }
     }
 
-    /// Cancels the job, and undoes none of its steps. Returns its state: `cancelled`, `leased` if its
-    /// worker has yet to stop, or `done` if it is too late.
+    /// Cancels the job, and undoes none of its steps. Returns its state: `cancelled`, `leased` if
+    /// its worker has yet to stop, or `done` if it is too late.
     ///
     /// # Errors
     /// [`Code::NotFound`], and the errors of every change.
@@ -136,8 +137,8 @@ impl JobHandle {
         }
     }
 
-    /// Ends the job's delay, backoff, snooze or sleep, and returns whether there was one. It does not
-    /// end a wait for a value or a decision.
+    /// Ends the job's delay, backoff, snooze or sleep, and returns whether there was one. It does
+    /// not end a wait for a value or a decision.
     ///
     /// # Errors
     /// [`Code::NotFound`], and the errors of every change.
@@ -150,12 +151,13 @@ impl JobHandle {
         }
     }
 
-    /// Sends a value of up to 256 KiB to the job's [wait](crate::Delivery::wait) with this name. The
-    /// first value wins, and is kept if the wait has not begun yet.
+    /// Sends a value of up to 256 KiB to the job's [wait](crate::Delivery::wait) with this name.
+    /// The first value wins, and is kept if the wait has not begun yet.
     ///
     /// # Errors
-    /// [`Code::NotFound`] if there is no such job, [`Code::ResultNotRetained`] if it has ended and is
-    /// no longer kept, [`Code::Invalid`] for an empty value or `null`, and the errors of every change.
+    /// [`Code::NotFound`] if there is no such job, [`Code::ResultNotRetained`] if it has ended and
+    /// is no longer kept, [`Code::Invalid`] for an empty value or `null`, and the errors of every
+    /// change.
     pub async fn send(
         &self,
         name: impl Into<String>,

@@ -473,8 +473,8 @@ impl Delivery {
         &self.job.headers
     }
 
-    /// The time of the schedule's tick that has enqueued the job, even if the job runs later. `None`
-    /// for any other job.
+    /// The time of the schedule's tick that has enqueued the job, even if the job runs later.
+    /// `None` for any other job.
     #[must_use]
     pub fn scheduled_at(&self) -> Option<SystemTime> {
         let unix_ms = self.job.headers.get("tenure-tick-ms")?.parse().ok()?;

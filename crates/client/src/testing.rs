@@ -187,8 +187,8 @@ impl TestServer {
             .unwrap_or_else(|_| panic!("no job of `{queue}` waits for a retry"));
     }
 
-    /// Waits until a job of the queue is suspended in the wait or sleep with this name, and lets the
-    /// time run out for all that are.
+    /// Waits until a job of the queue is suspended in the wait or sleep with this name, and lets
+    /// the time run out for all that are.
     ///
     /// # Panics
     /// If no job gets there within a minute.

@@ -1,7 +1,7 @@
 //! Waits and sleeps: steps of a job that are completed from outside.
 //!
-//! The server stores their outcomes. If it has none yet, the wait ends the attempt as a step's error
-//! would (`step.rs`), and the worker *suspends* the job instead of reporting a failure.
+//! The server stores their outcomes. If it has none yet, the wait ends the attempt as a step's
+//! error would (`step.rs`), and the worker *suspends* the job instead of reporting a failure.
 
 use std::time::Duration;
 

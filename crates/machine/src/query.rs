@@ -546,8 +546,8 @@ impl Machine {
         self.next_log_deadline().into_iter().chain(end_of_delay).min()
     }
 
-    /// The earliest deadline that counts in log time, and so is postponed if a leader fails long after
-    /// its last entry. Delays and the waits of jobs count that time too.
+    /// The earliest deadline that counts in log time, and so is postponed if a leader fails long
+    /// after its last entry. Delays and the waits of jobs count that time too.
     pub fn next_log_deadline(&self) -> Option<LogTime> {
         let deadlines =
             [self.waits.next_deadline(), self.objects.next_deadline(), self.locks.next_deadline()];

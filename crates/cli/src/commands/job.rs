@@ -63,8 +63,8 @@ pub(crate) enum JobCommand {
     /// Send a value to a job that waits for it, or will
     ///
     /// The first value wins, and a repeat changes nothing. Exits with 15 if the name has another
-    /// value, with 10 if it is too late, with 19 if there is no such job, and with 21 if the job has
-    /// ended and is no longer kept.
+    /// value, with 10 if it is too late, with 19 if there is no such job, and with 21 if the job
+    /// has ended and is no longer kept.
     Send {
         #[command(flatten)]
         job: JobArg,
@@ -147,7 +147,8 @@ impl JobArg {
 pub(crate) struct ReconcileArgs {
     /// The job's id, unless --key is given, and what is known of the step: complete (it was done),
     /// fail (it has failed for good), or release (it was not done, so run it again)
-    // These are one argument, because clap cannot leave out the first of two if a flag may follow it.
+    // These are one argument, because clap cannot leave out the first of two if a flag may follow
+    // it.
     #[arg(required = true, value_name = "[JOB] DECISION")]
     words: Vec<String>,
     /// Queue to which the job with --key was added

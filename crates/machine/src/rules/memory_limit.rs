@@ -23,9 +23,9 @@
 //! and so may the records, holds and jobs that their handlers add. These have an allowance for each
 //! delivery, or one job that fans out would take the whole reserve.
 //!
-//! A job that waits frees its worker, but keeps its steps. So a whole backlog could begin, and leave
-//! no room for any job to finish. While memory is short, a queue therefore limits how many of its
-//! jobs are suspended. Those that wake are always delivered first.
+//! A job that waits frees its worker, but keeps its steps. So a whole backlog could begin, and
+//! leave no room for any job to finish. While memory is short, a queue therefore limits how many of
+//! its jobs are suspended. Those that wake are always delivered first.
 //!
 //! # Request ids
 //!
@@ -225,7 +225,8 @@ impl Machine {
                 Tier::Request
             }
 
-            // The same goes for their waits. Their values must leave room for the steps that follow.
+            // The same goes for their waits. Their values must leave room for the steps that
+            // follow.
             (Some(Object::Job(old)), Object::Job(new)) if old.value_bytes() < new.value_bytes() => {
                 let is_small = new.value_bytes() <= old.value_bytes() + SMALL_VALUE_BYTES;
                 if is_small { Tier::FollowUp } else { Tier::Data }

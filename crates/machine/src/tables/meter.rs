@@ -105,8 +105,8 @@ pub(crate) fn written_bytes(old: Option<&Object>, new: &Object) -> usize {
     payload_bytes + other_bytes
 }
 
-/// The bytes that a change of a job writes, without its payload. The values that were sent to it are
-/// shared with its old version, so only a new one counts.
+/// The bytes that a change of a job writes, without its payload. The values that were sent to it
+/// are shared with its old version, so only a new one counts.
 fn written_job_bytes(old: Option<&Job>, new: &Job) -> usize {
     let mut bare = Job { payload: Default::default(), ..new.clone() };
     for wait in bare.waits_mut() {

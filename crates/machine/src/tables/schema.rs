@@ -669,8 +669,8 @@ coded_struct! {
     /// The job of a step.
     pub(crate) struct StepOwner as "the job of a step" {
         pub(crate) id: JobId,
-        /// The job's idempotency key, or empty. A step with an unknown outcome outlives its job, and
-        /// a person then needs the key to decide it.
+        /// The job's idempotency key, or empty. A step with an unknown outcome outlives its job,
+        /// and a person then needs the key to decide it.
         pub(crate) key: Box<str>,
     }
 }
@@ -1435,7 +1435,8 @@ coded_struct! {
         pub(crate) began: LogTime,
         pub(crate) deadline: Age,
         pub(crate) is_sleep: bool,
-        /// Whether a rule has acted on the deadline, which then stays passed whatever the clock says.
+        /// Whether a rule has acted on the deadline, which then stays passed whatever the clock
+        /// says.
         pub(crate) has_fired: bool,
         /// The token of the last delivery that has found the wait pending.
         pub(crate) pending_for: Revision,

@@ -1,5 +1,5 @@
-//! Calls that intervene in jobs: cancel them, run them now, redrive dead ones, or purge them. A call
-//! moves a limited number of jobs, and returns where to continue.
+//! Calls that intervene in jobs: cancel them, run them now, redrive dead ones, or purge them. A
+//! call moves a limited number of jobs, and returns where to continue.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -80,7 +80,8 @@ impl Rule for v1::JobRunNowRequest {
         let (id, mut job) = commit.selected_job(self.try_into()?)?;
         let skipped_wait = Some(&*self.skip_wait).filter(|name| !name.is_empty());
 
-        // A handler acts on the timeout of a wait, so only a test that names the wait may cause one.
+        // A handler acts on the timeout of a wait, so only a test that names the wait may cause
+        // one.
         let woken = match skipped_wait {
             Some(name) => job.is_suspended_for(name),
             None => matches!(job.state.index(), SCHEDULED | BACKOFF | SNOOZED | SLEEPING),

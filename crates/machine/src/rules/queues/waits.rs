@@ -6,7 +6,8 @@
 //! values.
 //!
 //! A worker whose wait is pending *suspends* the job: it releases it until one of its pending waits
-//! ends. The release looks at the waits again, so a value that arrives just before it is not missed.
+//! ends. The release looks at the waits again, so a value that arrives just before it is not
+//! missed.
 //!
 //! Waits have no worker and no unknown outcome, so they are stored in the job, and not as
 //! idempotency records. When the job ends, a value that was read shrinks to its start and its
@@ -191,8 +192,8 @@ pub(super) struct Suspension {
 }
 
 impl Job {
-    /// The waits that were pending for the newest delivery. An older release of the handler may have
-    /// begun others, which hold nothing up.
+    /// The waits that were pending for the newest delivery. An older release of the handler may
+    /// have begun others, which hold nothing up.
     pub(super) fn awaited(&self) -> impl Iterator<Item = (&JobWait, &WaitTimer)> {
         let begun = self.waits().iter().filter_map(|wait| Some((wait, wait.timer.as_ref()?)));
         begun.filter(|(_, timer)| timer.pending_for == self.token)
