@@ -222,7 +222,7 @@ impl JobStep<'_> {
         Fut: Future<Output = Result<StoredResult, Failure>>,
     {
         let work = |attempt| self.unless_stopping(|| work(attempt));
-        let run = self.records.run(self.job.step_key(&self.name), work);
+        let run = Box::pin(self.records.run(self.job.step_key(&self.name), work));
         self.track(run.map_ok(|outcome| outcome.result)).await
     }
 
@@ -239,7 +239,7 @@ impl JobStep<'_> {
         Fut: Future<Output = Result<T, Failure>>,
     {
         let work = |attempt| self.unless_stopping(|| work(attempt));
-        let run = self.records.run_json(self.job.step_key(&self.name), work);
+        let run = Box::pin(self.records.run_json(self.job.step_key(&self.name), work));
         self.track(run.map_ok(|outcome| outcome.result)).await
     }
 
@@ -274,9 +274,12 @@ impl JobStep<'_> {
 
     /// Runs this step, and records its progress in the job. A value or a declared failure is
     /// stored, and returned to the handler. Any other error ends the job's attempt.
+    ///
+    /// `run` is boxed, because a handler with several steps could otherwise overflow its stack in a
+    /// debug build.
     pub(crate) async fn track<T>(
         &self,
-        run: impl Future<Output = Result<T, RunError>>,
+        run: impl Future<Output = Result<T, RunError>> + Unpin,
     ) -> Result<T, RunError> {
         let steps = &self.job.steps;
         let scope = self.job.scope_of_caller();
@@ -295,7 +298,7 @@ impl JobStep<'_> {
             Ok(()) if steps.scope.runs_in_progress() == 0 && self.is_handover_due() => {
                 Err(RunError::Work(Handover.into()))
             }
-            Ok(()) => scope.around(Box::pin(run)).await,
+            Ok(()) => scope.around(run).await,
             Err(error) => Err(error.into()),
         };
         running.has_returned = true;

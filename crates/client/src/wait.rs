@@ -87,7 +87,7 @@ impl Delivery {
         let name = request.name.clone();
         self.check_may_suspend(&name)?;
 
-        let waiting = async {
+        let waiting = Box::pin(async {
             let reply = self.client.change(request).await?;
 
             // The steps beside this wait finish first. Otherwise `try_join!` would drop them at a
@@ -99,7 +99,7 @@ impl Delivery {
                 "timed-out" | "elapsed" => Ok(None),
                 _ => Err(RunError::Work(Suspension(name.clone()).into())),
             }
-        };
+        });
         self.step(&name).track(waiting).await
     }
 

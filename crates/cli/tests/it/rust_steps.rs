@@ -472,3 +472,16 @@ async fn a_step_wins_its_race_with_a_wait_even_if_the_value_has_arrived() {
         outcome = job.wait("cancel", THREE_DAYS) => panic!("the wait has won: {outcome:?}"),
     }
 }
+
+/// A debug build copies futures on the stack, several times for each `.await` of a handler.
+#[tokio::test]
+async fn the_futures_of_steps_and_waits_are_small() {
+    let server = start_with_job(1).await;
+    let job = server.client().queue("q").receive().await.unwrap().remove(0);
+
+    let sizes = [
+        size_of_val(&job.step("charge").run_json(time_out)),
+        size_of_val(&job.wait("paid", THREE_DAYS)),
+    ];
+    assert!(sizes.iter().all(|size| *size < 4_096), "{sizes:?}");
+}
