@@ -141,7 +141,7 @@ class Shop:
         with contextlib.suppress(tenure.TenureError):
             if order.channel == "once":
                 return self.charge_once(order)
-            self.client.enqueue("charges", order, key=order.key, max_attempts=3)
+            self.client.enqueue("charges", order, key=order.key)
             record = self.client.read("idempotency:get", {"key": order.key})["record"]
             if record["state"] == "completed":
                 return str(record["result"]["body"])
