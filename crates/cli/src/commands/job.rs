@@ -22,8 +22,8 @@ use crate::output::{
 pub(crate) const EXAMPLES: &str = "Examples:
   tenure job get 5-0        its payload, attempts, steps and waits
   tenure job retry 5-0      if it is dead
-  tenure job run-now 5-0    if it is delayed, snoozed or sleeping
   tenure job cancel 5-0
+  tenure job run-now --queue invoices --key inv-7
   tenure job send --queue invoices --key inv-7 --name paid
   tenure job reconcile --queue invoices --key inv-7 --step mail complete
 

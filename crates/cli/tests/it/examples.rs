@@ -35,10 +35,11 @@ const PROGRAMS: [&str; 4] = ["psql", "mysql", "sqlite3", "make-report"];
 
 /// The setup script that creates what the examples of a command expect. A line `A=>B` in the
 /// script's output replaces A with B in the examples.
-const SETUP: [(&str, &str); 11] = [
+const SETUP: [(&str, &str); 12] = [
     ("get, kv get", "tenure put config/colour green"),
     ("queue work", "tenure queue put mails x"),
     ("job", DEAD_JOB),
+    ("job", JOB_WITH_UNKNOWN_STEP),
     ("config", "for n in 1 2 3; do tenure config put app/limits $n >&2; done"),
     ("config run", "tenure config put app/limits 1"),
     ("session", r#"tenure call sessions:create '{"id": "4931692404377748858", "ttl_ms": 600000}'"#),
@@ -52,6 +53,15 @@ const DEAD_JOB: &str = r#"id=$(tenure queue put mails x)
     token=$(tenure call queues:receive '{"queues": ["mails"]}' -o yaml | sed -n 's/.* token: //p')
     tenure call queues:nack "{\"id\": \"$id\", \"token\": $token, \"dead\": true}"
     echo "5-0=>$id""#;
+const JOB_WITH_UNKNOWN_STEP: &str = r#"id=$(tenure queue put invoices x --key inv-7)
+    field() { sed -n "s/.* $1: //p" | tr -d '"'; }
+    job=$(tenure call queues:receive '{"queues": ["invoices"]}' -o yaml)
+    token=$(echo "$job" | field token)
+    step="\"scope\": \"job-steps/invoices\", \"key\": \"mail@$(echo "$job" | field effect_key)\""
+    begin="{$step, \"job_id\": \"$id\", \"job_token\": $token}"
+    attempt=$(tenure call idempotency:begin "$begin" -o yaml | field attempt)
+    tenure call idempotency:fail "{$step, \"attempt\": $attempt, \"unknown\": true}"
+    tenure call queues:nack "{\"id\": \"$id\", \"token\": $token, \"delay_ms\": 3600000}""#;
 const USERS: &str = "tenure namespace create billing
     for user in root alice; do tenure user add $user --password-file password; done
     tenure access enable";
