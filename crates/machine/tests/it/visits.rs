@@ -138,7 +138,9 @@ impl World {
         w.run(m!(AccessEnableRequest));
 
         let Counts { keys, sessions, locks_held, waiters, requests, .. } = w.machine.counts();
-        let jobs = w.machine.job_counts().states;
+        let jobs = std::collections::BTreeMap::from_iter(
+            JOB_STATES.into_iter().zip(w.machine.job_counts().states),
+        );
         let counts = [
             keys,
             sessions,
@@ -146,8 +148,8 @@ impl World {
             waiters,
             requests,
             w.machine.znode_count(),
-            jobs[3],
-            jobs[6],
+            jobs["ready"],
+            jobs["dead"],
         ];
         assert!(counts.iter().all(|count| *count >= objects), "{counts:?}");
         w
