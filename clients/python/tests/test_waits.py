@@ -7,9 +7,10 @@ import contextlib
 import contextvars
 import gc
 import math
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
-from typing import Any, Callable, List
+from typing import Any, Callable, List, cast
 from unittest.mock import Mock
 
 import pytest
@@ -33,6 +34,30 @@ def test_waiting_for_a_result_does_not_poll(
     with working(name, lambda job: until(lambda: network.calls("jobs:get")), False):
         job.result(wait=SOON)
     assert network.calls("jobs:get") == ["jobs:get"]
+
+
+def test_waits_for_results_beyond_the_limit_poll(
+    client: tenure.Client, name: str, network: Network, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tenure._job_handles.OPEN_READS_MAX", 2, raising=False)
+    monkeypatch.setattr("tenure._job_handles.RESULT_WAIT_MAX", SOON)
+    ids = [client.enqueue(name, "").id for _ in range(5)]
+
+    async def wait_for_last() -> None:
+        async with tenure.AsyncClient() as other:
+            waits = [asyncio.create_task(other.job(id).result(wait=LONG)) for id in ids]
+            await asyncio.to_thread(until, lambda: len(network.calls("jobs:get")) >= len(ids))
+            await other.job(ids[-1]).cancel()
+            with pytest.raises(tenure.JobFailedError):
+                await waits[-1]
+
+            for wait in waits:
+                wait.cancel()
+            await asyncio.wait(waits)
+
+    asyncio.run(wait_for_last())
+    reads = [request for request in network.requests if request.url.endswith("jobs:get")]
+    assert sum(not read.may_join for read in reads[: len(ids)]) == 2
 
 
 def test_a_handle_knows_the_state_when_only_the_key_is_kept(
@@ -249,6 +274,188 @@ def test_a_handler_can_act_on_a_failure_that_cancels_an_ended_wait(
         return wait.cancelled()
 
     assert outcome(client, name, handle, is_async=True) is True
+
+
+def decline(job: tenure.Job) -> Any:
+    return job.step("charge", Mock(side_effect=tenure.Reject("declined")), ttl=LONG)
+
+
+async def join_in_group(*calls: Any) -> None:
+    try:
+        async with asyncio.TaskGroup() as group:
+            for call in calls:
+                group.create_task(call)
+    except Exception as errors:
+        raise cast(Any, errors).exceptions[0] from None
+
+
+@pytest.fixture
+def patient_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A handler may take any time to act on a failure."""
+    monkeypatch.setattr("tenure._job_steps.FAILURE_POLLS", math.inf, raising=False)
+
+
+@pytest.mark.usefixtures("patient_waits")
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize(
+    "join", [asyncio.gather, pytest.param(join_in_group, marks=needs_task_group)]
+)
+def test_a_failure_drops_the_pending_wait_beside_it_in_every_attempt(
+    client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture, join: Any, order: int
+) -> None:
+    ship = Mock()
+    restock = Mock(side_effect=[tenure.Snooze(0), "restocked"])
+
+    async def approval(job: tenure.Job) -> None:
+        ship(await job.wait("approval", LONG))
+
+    async def handle(job: tenure.Job) -> Any:
+        try:
+            await join(*[decline(job), approval(job)][::order])
+        except tenure.FailedError:
+            return await job.step("restock", restock, ttl=LONG)
+
+    assert outcome(client, name, handle, is_async=True) == "restocked"
+    gc.collect()
+    ship.assert_not_called()
+    assert "AttemptEnded" not in caplog.text
+
+
+@pytest.mark.usefixtures("patient_waits")
+def test_a_failure_drops_a_wait_in_a_thread(client: tenure.Client, name: str) -> None:
+    waits = []
+
+    def handle(job: tenure.Job) -> str:
+        def work(step: object) -> None:
+            waits.append(threads.submit(context.run, job.wait, "approval", LONG))
+            until(lambda: job._steps._waiting)
+            raise tenure.Reject("declined")
+
+        context = contextvars.copy_context()
+        with contextlib.suppress(tenure.FailedError):
+            job.step("charge", work, ttl=LONG)
+        return "declined"
+
+    with ThreadPoolExecutor(1) as threads:
+        assert outcome(client, name, handle) == "declined"
+    assert isinstance(waits[0].exception(), tenure.AttemptEnded)
+
+
+def test_a_wait_that_is_still_awaited_after_a_failure_suspends_the_job(
+    client: tenure.Client, name: str
+) -> None:
+    async def handle(job: tenure.Job) -> Any:
+        async def charge() -> None:
+            with contextlib.suppress(tenure.FailedError):
+                await decline(job)
+
+        return await asyncio.gather(charge(), job.wait("approval", LONG))
+
+    job = client.enqueue(name, "", max_attempts=1)
+    with working(name, handle, True):
+        await_state(client, job.id, "waiting")
+        job.send("approval")
+        assert job.result(wait=SOON) == [None, True]
+
+
+def test_a_wait_that_begins_after_a_failure_cannot_be_dropped(
+    client: tenure.Client, name: str
+) -> None:
+    async def handle(job: tenure.Job) -> None:
+        with contextlib.suppress(tenure.FailedError):
+            await decline(job)
+        wait = asyncio.ensure_future(job.wait("paid", LONG))
+        await job.step("mail", lambda step: until_held(job), ttl=LONG)
+        wait.cancel()
+
+    with working(name, handle, True):
+        await_state(client, client.enqueue(name, "", max_attempts=1).id, "waiting")
+
+
+def test_a_suspension_leaves_the_lock_of_a_running_branch_to_its_block(
+    client: tenure.Client, name: str
+) -> None:
+    may_leave = threading.Event()
+
+    async def handle(job: tenure.Job) -> None:
+        has_lock = asyncio.Event()
+
+        async def rebuild() -> None:
+            async with tenure.AsyncClient() as other, other.lock(name, ttl=LONG):
+                has_lock.set()
+                await asyncio.to_thread(may_leave.wait, SOON)
+
+        async def approval() -> None:
+            await has_lock.wait()
+            await job.wait("approval", LONG)
+
+        await asyncio.gather(rebuild(), approval())
+
+    with working(name, handle, True):
+        await_state(client, client.enqueue(name, "").id, "waiting")
+        holder = client.get_leader(name)
+        may_leave.set()
+        until(lambda: client.get_leader(name) is None, "the end of the block")
+    assert holder is not None
+
+
+def test_a_suspension_waits_for_the_lock_block_around_a_wait(
+    client: tenure.Client, name: str, network: Network, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tenure._running_job.BLOCK_END_MAX", LONG, raising=False)
+
+    async def handle(job: tenure.Job) -> None:
+        has_lock = asyncio.Event()
+
+        async def locked() -> None:
+            async with tenure.AsyncClient() as other, other.lock(name, ttl=LONG):
+                has_lock.set()
+                try:
+                    await job.wait("a", LONG)
+                finally:
+                    await asyncio.to_thread(until, lambda: job._scope.has_ended)
+                    await other.get_leader(name)
+
+        async def unlocked() -> None:
+            await has_lock.wait()
+            await job.wait("b", LONG)
+
+        await asyncio.gather(locked(), unlocked())
+
+    with working(name, handle, True):
+        await_state(client, client.enqueue(name, "").id, "waiting")
+        assert client.get_leader(name) is None
+    assert network.calls("txn:run", "queues:release")[-2:] == ["txn:run", "queues:release"]
+
+
+@pytest.mark.parametrize("confirms", [True, False])
+def test_a_hold_counts_only_if_it_outlasts_the_step_beside_the_wait(
+    client: tenure.Client, name: str, confirms: bool
+) -> None:
+    holds = []
+
+    async def handle(job: tenure.Job) -> None:
+        has_hold = asyncio.Event()
+
+        async def seat(step: object) -> None:
+            holds.append(await other.reserve(name, ttl=LONG))
+            has_hold.set()
+            await asyncio.to_thread(until, lambda: job._steps._waiting or job._steps.errors)
+            if confirms:
+                await holds[0].confirm()
+
+        async def approval() -> None:
+            await has_hold.wait()
+            await job.wait("approval", LONG)
+
+        async with tenure.AsyncClient() as other:
+            await asyncio.gather(job.step("seat", seat, ttl=LONG), approval())
+
+    client.pool(name).create(1)
+    job = client.enqueue(name, "")
+    with working(name, handle, True):
+        until(lambda: job.status().state in ("waiting", "dead"))
+    assert job.status().state == ("waiting" if confirms else "dead")
 
 
 def test_sleeps_that_end_together_have_a_fixed_order(

@@ -32,7 +32,7 @@ _QUICK = {
     f"/v1/{call}"
     for call in (
         *("kv:put", "kv:get", "kv:delete", "txn:run", "counters:add", "sequences:next"),
-        *("locks:acquire", "locks:release", "locks:get", "queues:enqueue"),
+        *("locks:acquire", "locks:release", "locks:get", "queues:enqueue", "jobs:get"),
         *("sessions:create", "sessions:end"),
         *("idempotency:begin", "idempotency:complete", "idempotency:fail"),
     )

@@ -184,6 +184,8 @@ class Core:
         self.change_ids = IdAllocator(CHANGES_SPAN)
         self.wait_ids = IdAllocator(WAITS_SPAN)
         self.background = Background(self)
+        self.open_result_reads: Set[object] = set()
+        """A token for each read that waits for a job's result, on a connection of its own."""
         self.member = random.randrange(len(self.members))
         self._http = Batcher(Http(self._headers, self._tls))
         self._loops: weakref.WeakKeyDictionary[AbstractEventLoop, AsyncBatcher]

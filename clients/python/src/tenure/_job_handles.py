@@ -1,7 +1,8 @@
 """A job as other programs see it: they read it, wait for its result, steer it and send it values.
 
 The server holds a read open until the job ends, so waiting for a result does not poll. Such a read
-has its own connection, and never joins a batch.
+has its own connection, and never joins a batch. So a client keeps only a limited number open, and
+any further callers poll, in batches.
 """
 
 from __future__ import annotations
@@ -29,6 +30,10 @@ from ._retries import PAUSE_MAX, PAUSE_MIN
 RESULT_BYTES_MAX = 16 << 10
 # How long one call waits for a result. This bounds the delay that a frozen member can cause.
 RESULT_WAIT_MAX = 20.0
+# How many reads of one client may wait at a time. Processes often have only 1,024 file descriptors.
+OPEN_READS_MAX = 100
+# How often the callers beyond that limit read their jobs.
+RESULT_POLL_PAUSE = 1.0
 
 _GET = "/v1/jobs:get"
 _FINISHED = ("done", "dead", "cancelled")
@@ -114,8 +119,12 @@ def result(handle: JobHandleBase, wait: float = 0) -> Flow[Any]:
     deadline = now() + wait
     pause = PAUSE_MIN
     while (remaining := deadline - now()) > 0:
+        must_poll = len(handle._core.open_result_reads) >= OPEN_READS_MAX
         try:
-            job = yield from _read(handle, min(remaining, RESULT_WAIT_MAX))
+            if must_poll:
+                job = yield from _poll(handle)
+            else:
+                job = yield from _read_when_finished(handle, min(remaining, RESULT_WAIT_MAX))
         except TenureError as error:
             if not is_temporary(error):
                 raise
@@ -125,6 +134,10 @@ def result(handle: JobHandleBase, wait: float = 0) -> Flow[Any]:
 
         if job["state"] in _FINISHED or now() >= deadline:
             return _result_of(job)
+        if must_poll:
+            # All callers wake at the same moment, so that their reads share batches.
+            until_poll = RESULT_POLL_PAUSE - now() % RESULT_POLL_PAUSE
+            yield Pause(min(until_poll, max(deadline - now(), 0)))
 
     job = yield from _read(handle)
     return _result_of(job)
@@ -238,15 +251,30 @@ def encode_result(value: object) -> Json:
     return {"result": body.decode()}
 
 
-def _read(handle: JobHandleBase, wait: float = 0) -> Flow[Json]:
-    core = handle._core
-    if wait:
-        # A retry needs a shorter wait, so it is left to the caller.
-        body = {**handle._name, "wait_ms": milliseconds(wait, "wait")}
-        call = core.try_once(_GET, body, wait + core.timeout / 3)
-    else:
-        call = core.read(_GET, handle._name)
+def _read(handle: JobHandleBase) -> Flow[Json]:
+    return _job_of(handle, handle._core.read(_GET, handle._name))
 
+
+def _poll(handle: JobHandleBase) -> Flow[Json]:
+    """Leaves retries to the caller, which has a deadline."""
+    core = handle._core
+    return _job_of(handle, core.try_once(_GET, handle._name, core.timeout / 3))
+
+
+def _read_when_finished(handle: JobHandleBase, wait: float) -> Flow[Json]:
+    """A retry needs a shorter wait, so it is left to the caller."""
+    core = handle._core
+    body = {**handle._name, "wait_ms": milliseconds(wait, "wait")}
+
+    open_reads, token = core.open_result_reads, object()
+    open_reads.add(token)
+    try:
+        return (yield from _job_of(handle, core.try_once(_GET, body, wait + core.timeout / 3)))
+    finally:
+        open_reads.discard(token)
+
+
+def _job_of(handle: JobHandleBase, call: Flow[Json]) -> Flow[Json]:
     response = yield from _explain_absence(handle, call)
     job: Json = response["job"]
     return job

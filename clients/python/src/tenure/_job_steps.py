@@ -11,6 +11,10 @@ this, each for the handlers that get past the previous one:
 A wait or a sleep is a step without work, whose outcome the server decides. If it has none yet, it
 ends the attempt in the same way, and the worker suspends the job instead of reporting an error.
 Either way, it lets the steps beside it finish first, so a race has one winner in all attempts.
+
+If one of those steps has a stored failure, the handler gets that first, and may then *drop* the
+wait: it cancels the wait, or ends without it. The attempt continues, because every attempt meets
+the same failure.
 """
 
 from __future__ import annotations
@@ -79,6 +83,9 @@ POLL_PAUSE = 0.01
 HOLD_FAILURE_MAX = 30.0
 # How many turns of the event loop a wait may need to start. Each task around it takes one.
 START_TURNS_MAX = 10
+# How many idle polls, about a second, a handler has to act on a stored failure before the pending
+# wait beside it suspends the job. We cannot see whether the handler still awaits that wait.
+FAILURE_POLLS = 100
 
 # Called between the work of a step and its report. `tenure.testing` sets it during a test.
 after_work: Optional[Callable[[StepWork], None]] = None
@@ -119,6 +126,8 @@ class JobSteps:
 
         self._holds: List[Lease] = []
         self._failures: List[FailedError] = []
+        self._handler_failure_count = 0
+        """How many failures have reached the handler. A replay may skip those of nested steps."""
         self._acted_on: Set[FailedError] = set()
         """The failures after which the handler has called another step."""
         self._missing_values: List[Exception] = []
@@ -133,6 +142,7 @@ class JobSteps:
         """Returns the step's value, or a coroutine in an async worker."""
         core = self._job._core
         step.scope = WorkScope(self._calling_scope())
+        step.earlier_failure_count = self._handler_failure_count
         flow = self._run_wait(step) if isinstance(step, Wait) else self._run(step)
         if not self._job._is_async:
             return core.run(flow, step.kind)
@@ -169,6 +179,8 @@ class JobSteps:
 
         if isinstance(outcome, FailedError):
             self._failures.append(outcome)
+            if self._calling_scope() is self._job._scope.work:
+                self._handler_failure_count += 1
             raise outcome
         if outcome._missing is not None:
             return Placeholder(step.name, lambda: self._miss_value(step))
@@ -249,10 +261,13 @@ class JobSteps:
     def _run_wait(self, wait: Wait) -> Flow[Any]:
         """Returns the stored outcome of a wait, or else ends the attempt."""
         self._unstarted.pop(wait, None)
+        self._job._note_lock_blocks()
         try:
             self._calling_scope().check_step()
             self._refuse_if_nested(wait)
-            self._refuse_if_holding(wait)
+            # A hold may belong to other work, and end with it. `_suspend` checks again.
+            if not self._is_busy():
+                self._refuse_if_holding(wait)
             self._admit(wait)
 
             used_count = len(self._used)
@@ -265,7 +280,7 @@ class JobSteps:
                 wait.end_order = int(outcome["end_order"])
                 yield from self._wait_for_turn(wait)
         except BaseException as error:
-            if not self._is_harmless_cancellation(wait, error):
+            if not (wait.is_left_behind or self._is_harmless_cancellation(wait, error)):
                 yield from self._end_with(wait, error)
             raise
         finally:
@@ -277,11 +292,17 @@ class JobSteps:
     def _is_alone(self, wait: Wait) -> bool:
         return not (self._other_work(wait) or self._waiting)
 
+    def _may_drop(self, step: StepWork) -> bool:
+        """Whether this is a wait, and a stored failure has reached the handler since it began."""
+        return isinstance(step, Wait) and self._handler_failure_count > step.earlier_failure_count
+
     def _is_harmless_cancellation(self, wait: Wait, error: BaseException) -> bool:
-        """Whether the program has dropped an ended wait because of another stored outcome, as a
-        task group does after a failure. Every attempt will do the same."""
+        """Whether the program has cancelled a wait because of another stored outcome, as a task
+        group does after a failure. Every attempt will do the same."""
         if not isinstance(error, asyncio.CancelledError) or self._job._scope.saw_cancellation:
             return False
+        if self._may_drop(wait):
+            return True
         return wait.end_order < math.inf and (bool(self._failures) or not self._is_busy())
 
     def _require_started_waits(self, step: StepWork) -> Flow[None]:
@@ -348,7 +369,7 @@ class JobSteps:
             yield from self._wait_for_turn(wait)
         except asyncio.CancelledError:
             # The program has cancelled the wait, but must not continue without its outcome.
-            if not self._job._scope.saw_cancellation:
+            if not (self._job._scope.saw_cancellation or self._may_drop(wait)):
                 wait.end_attempt(suspension)
             raise
 
@@ -364,7 +385,8 @@ class JobSteps:
             self._waiting[wait] = self._running[wait]
             del self._running[wait]
 
-        while True:
+        idle_polls = 0
+        while idle_polls < self._idle_polls_needed(wait):
             was_busy = self._is_busy() or self._has_earlier_wait(wait)
             # The other work may be waiting for the caller. The job's time limit ends that deadlock.
             if was_busy and not self._job._is_wanted():
@@ -372,8 +394,22 @@ class JobSteps:
 
             used_count = len(self._used)
             yield Pause(POLL_PAUSE)
-            if not (was_busy or self._is_busy()) and len(self._used) == used_count:
-                return
+            self._drop_if_left_behind(wait)
+
+            is_idle = not (was_busy or self._is_busy()) and len(self._used) == used_count
+            idle_polls = idle_polls + 1 if is_idle else 0
+
+    def _idle_polls_needed(self, wait: Wait) -> int:
+        is_pending = wait.end_order == math.inf
+        return FAILURE_POLLS if is_pending and self._may_drop(wait) and not self.errors else 1
+
+    def _drop_if_left_behind(self, wait: Wait) -> None:
+        """Ends the branch of the wait, but not the attempt. `CancelledError` would not do: a task
+        group ignores it, and its branch would continue as if the wait had ended."""
+        if self._has_handler_ended and self._may_drop(wait):
+            wait.is_left_behind = True
+            _silence_current_task()
+            raise AttemptEnded(f"{wait} is dropped: its handler has ended")
 
     def _has_earlier_wait(self, wait: Wait) -> bool:
         """Names decide between waits that ended at the same moment."""
@@ -487,7 +523,8 @@ class JobSteps:
 
         # A step that is cancelled before its first line never notices.
         for step, coroutine in self._unstarted.copy().items():
-            if inspect.getcoroutinestate(coroutine) == inspect.CORO_CLOSED:
+            is_closed = inspect.getcoroutinestate(coroutine) == inspect.CORO_CLOSED
+            if is_closed and not self._may_drop(step):
                 step.end_attempt(asyncio.CancelledError())
 
     def _interpret_refusal(self, step: StepWork, error: RefusedError) -> Exception:
@@ -544,7 +581,7 @@ class JobSteps:
                 "acted on a guess: wait for every step, and put timeouts inside its work"
             )
 
-        unstarted = next(iter(self._unstarted.copy()), None)
+        unstarted = next((one for one in self._unstarted.copy() if not self._may_drop(one)), None)
         if isinstance(unstarted, Wait) and not is_excused:
             self.refuse_unawaited(unstarted)
         if unstarted is not None:
@@ -696,6 +733,8 @@ class StepWork(Work):
         """False if its caller has lost the handler's context."""
         self.holds_failure = False
         """Its failure is stored, and it only waits for other steps."""
+        self.earlier_failure_count = 0
+        """How many stored failures had reached the handler before this call."""
 
     def __str__(self) -> str:
         return f"the {self.kind} `{self.name}`"
@@ -752,6 +791,8 @@ class Wait(StepWork):
         self.request = {**request, "name": name, "sleep": kind == "sleep"}
         self.end_order = math.inf
         """Its position among the job's ended waits. A pending wait comes last."""
+        self.is_left_behind = False
+        """The handler has ended without it, after a stored failure."""
 
 
 class WaitCoroutine(Coroutine[Any, Any, Any]):

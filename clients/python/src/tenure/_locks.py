@@ -60,6 +60,8 @@ class GrantBase(HasCore):
         self._scope = current_scope()
         self._claim: Optional[LockClaim] = None
         """Set until the program releases the lock, or tries to."""
+        self._is_in_block = False
+        """True until the `with` block that has taken the lock has ended, and has released it."""
 
         self.name = lock.name
         self.token = int(response["token"])
@@ -246,14 +248,14 @@ class LockBase(Redirectable):
 
     def _enter(self, kind: Type[H], block: Optional[Block]) -> Flow[H]:
         """Acquires the lock, and leaves the grant where the matching exit will find it."""
-        held = yield from acquire(self, kind, LockClaim())
+        held = yield from acquire(self, kind, LockClaim(), for_block=True)
         if block is not None:
             block.held = held
             return held
 
         first_grant = self._entered.setdefault(os.getpid(), held)
         if first_grant is not held:
-            yield from leave(held, failed=True)
+            yield from self._exit(held, failed=True)
             raise InvalidError(
                 f"two callers have entered one object for `{self.name}` without `with`, so they "
                 "could release each other's grant. Use `with`, or a new lock object for each caller"
@@ -264,10 +266,13 @@ class LockBase(Redirectable):
         held = held or self._entered.pop(os.getpid(), None)
         if held is None:
             raise InvalidError(f"`{self.name}` is not held by this block")
-        return leave(held, failed)
+        try:
+            yield from leave(held, failed)
+        finally:
+            held._is_in_block = False
 
 
-def acquire(lock: LockBase, kind: Type[H], claim: LockClaim) -> Flow[H]:
+def acquire(lock: LockBase, kind: Type[H], claim: LockClaim, for_block: bool = False) -> Flow[H]:
     current_work().check()
     current_scope().check()
     if not lock._allow_transaction:
@@ -277,7 +282,11 @@ def acquire(lock: LockBase, kind: Type[H], claim: LockClaim) -> Flow[H]:
         span.set("tenure.token", held.token)
 
     claim.attach(held)
-    if job := current_work().running_job():
+
+    # A block may outlive the handler, in a branch of `asyncio.gather`, so the worker must not
+    # release its lock.
+    held._is_in_block = for_block
+    if not for_block and (job := current_work().running_job()):
         job._add_lock(held)
     return held
 

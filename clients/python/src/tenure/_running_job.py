@@ -29,12 +29,13 @@ from . import _databases, _traces
 from ._core import Core, Json, milliseconds, read_payload
 from ._errors import InvalidError, JobTimeoutError, LostError, Reject, RetryableError
 from ._failures import FailsWith
-from ._flows import Do, Flow
+from ._flows import Do, Flow, Pause
+from ._held_locks import current_locks
 from ._job_handles import tick_of
 from ._job_progress import Progress
 from ._job_steps import Handover, JobSteps, StepWork, Suspension, Wait, ends_attempt_if_misused
 from ._lease import WorkLease, now
-from ._local_end import WorkInProgress
+from ._local_end import POLL_PAUSE, WorkInProgress
 from ._locks import GrantBase, leave
 from ._once import Attempt, begin_body
 from ._outages import BegunWork
@@ -52,6 +53,8 @@ GRACE = 30.0
 # How long a handler may take to end after its attempt has timed out, or its task was cancelled
 # at the end of the grace period.
 ABANDON_AFTER = 5.0
+# How long a suspension waits for the end of the lock blocks around its waits.
+BLOCK_END_MAX = 30.0
 
 _HEARTBEAT = "/v1/queues:heartbeat"
 
@@ -115,6 +118,8 @@ class Job:
         self._in_progress = WorkInProgress()
         self._progress = Progress(self)
         self._locks: List[weakref.ref[GrantBase]] = []
+        """The locks that the handler has acquired without a block."""
+        self._locks_around_waits: List[GrantBase] = []
         self._mutex = mutex()
         self._result: Json = {}
         self._exits = False
@@ -297,7 +302,20 @@ class Job:
         grants = [reference() for reference in self._locks]
         return [grant for grant in grants if grant is not None and not grant._released]
 
+    def _note_lock_blocks(self) -> None:
+        """Remembers the `with` blocks around the calling wait, except those around the worker."""
+        own = [held for held in current_locks() if held._scope is self._scope]
+        self._locks_around_waits.extend(held for held in own if held._is_in_block)
+
     def _release_locks(self) -> Flow[None]:
+        """Prepares a suspension. Releases only the locks that have no block."""
+        # A block around a wait may still be unwinding, in a branch that has outlived the handler.
+        deadline = now() + BLOCK_END_MAX
+        while any(held._is_in_block for held in self._locks_around_waits):
+            if now() >= deadline or not self._is_wanted():
+                break
+            yield Pause(POLL_PAUSE)
+
         for held in self._held_locks():
             # The lock may belong to another client, with another login.
             run = held._core.run_async if self._is_async else held._core.run
