@@ -102,8 +102,8 @@ export class Reject extends Error {
  * A wait or a sleep throws it without a `cause` to suspend the job, which is not a failure.
  */
 export class AttemptEndedError extends TenureError {
-  /** @internal */
-  isSuspension = false;
+  /** @internal Set for a suspension or a dropped wait, which are not logged. */
+  isExpected = false;
 
   constructor(message: string, options?: ErrorOptions) {
     super("ATTEMPT_ENDED", message, options);

@@ -212,12 +212,16 @@ export class Job {
    * of a step, and the same rules apply to the name.
    *
    * Until then, the job is suspended: this throws an `AttemptEndedError` once no step is running,
-   * and the worker releases the job and the handler's locks. That uses no attempt. **When the job
-   * wakes, its handler runs again from the start**, and repeats the code outside of steps.
+   * and the worker releases the job, and any lock that no block will release. That uses no attempt.
+   * **When the job wakes, its handler runs again from the start**, and repeats the code outside of
+   * steps.
    *
    * Waits that overlap return only when all of them have ended, in the order in which they did, and
    * after the steps beside them. The job is dead if it waits inside a step or `once`, or with an
    * unconfirmed reservation, or if it calls a step before it has awaited the wait.
+   *
+   * The stored failure of a step beside the wait reaches the handler first. If the handler then
+   * ends without the wait, the wait is dropped, and the handler's result or error counts.
    */
   // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
   wait<T = any>(name: string, timeout: Duration | 0): Promise<T | undefined> {

@@ -107,15 +107,23 @@ export class Steps {
   readonly #waits = new WaitGroup({
     waitUntilIdle: (label) => this.#waitUntilIdle(label),
     suspend: (label) => this.#suspend(label),
+    dropIfHandlerEnded: (label) => this.#dropIfHandlerEnded(label),
   });
+  /** The waits that the handler must await. */
   readonly #waitCalls: WaitCall[] = [];
+  /** The lock blocks around the waits that have thrown. Each resolves after its release. */
+  readonly #interruptedBlocks: Promise<void>[] = [];
   /** The errors that the handler got for the endings. */
   readonly #thrown = new Set<unknown>();
   /** One function for each stored failure that waits for the other steps. */
   readonly #waitingFailures = new Set<() => void>();
   #hasStoredOutcome = false;
   #hasThrownFailure = false;
+  /** Unlike `#hasHandlerEnded`, this is set while the branches that it has left may continue. */
+  #hasHandlerReturned = false;
   #hasHandlerEnded = false;
+  /** The error of dropped waits. It stops their branches, but does not end the attempt. */
+  #dropError: AttemptEndedError | undefined;
   #isReported = false;
 
   constructor(calls: Calls, job: Job, recordScope: string, stop: AbortSignal) {
@@ -130,6 +138,7 @@ export class Steps {
     let result: unknown;
     try {
       result = await this.#handlerScope.run(async () => handler());
+      this.#hasHandlerReturned = true;
 
       // After a failure, `Promise.all` no longer waits for its other branches. Let them finish.
       if (this.#hasThrownFailure) await this.#waitForRunning();
@@ -139,12 +148,16 @@ export class Steps {
       if (this.#isReported) this.#handlerScope.close();
       await this.#waitForRunning();
 
+      // `Promise.all` throws for its first wait, while another may still be leaving a lock's block.
+      if (this.isSuspended || this.#dropError) await Promise.all(this.#interruptedBlocks);
+
       // The report would abort a `once` that the end of the lease has spared.
       const { cancellation, work } = this.#job;
       if (cancellation.hasNoticedLoss) await cancellation.waitForProtectedWork(work);
     }
 
-    if (this.#handlerScope.endedBy) throw this.#handlerScope.endedBy;
+    const { endedBy } = this.#handlerScope;
+    if (endedBy && endedBy !== this.#dropError) throw endedBy;
     this.#refuseUnawaited(this.#waitCalls);
 
     // A stored failure that the handler has never awaited counts as uncaught.
@@ -178,10 +191,14 @@ export class Steps {
     const promise = new StepPromise((resolve) => {
       this.#refuseIfEnded(label);
       this.#refuseWaitInsideWork(label);
-      this.#refuseWaitWithHold(label);
+      // A hold may belong to running work, and end with it. The suspension checks again.
+      if (!this.#isBusy) this.#refuseWaitWithHold(label);
 
       const call = this.#handlerScope.run(() => this.#job.work.run(() => this.#callWait(kind, name, duration)));
-      resolve(this.#waits.add(label, call));
+      const outcome = this.#waits.add(label, call);
+      const blocks = this.#job.scope.enclosingLockBlocks();
+      outcome.catch(() => this.#interruptedBlocks.push(...blocks));
+      resolve(outcome);
     });
 
     this.#waitCalls.push({ label, promise });
@@ -214,6 +231,12 @@ export class Steps {
     if ("failure" in outcome) {
       call.begunBeforeFailure = this.#begun.size;
       this.#hasThrownFailure = true;
+
+      // The handler may now leave the waits that have begun, even before it has awaited them.
+      if (scope === this.#handlerScope) {
+        this.#waits.noteFailure();
+        this.#waitCalls.length = 0;
+      }
       throw outcome.failure;
     }
 
@@ -303,17 +326,24 @@ export class Steps {
     }
   }
 
+  /** Whether a step or `once` is in progress. */
+  get #isBusy(): boolean {
+    return this.#running.size > 0 || this.#job.cancellation.effectsInProgress > 0;
+  }
+
   async #waitUntilIdle(label: string): Promise<void> {
-    const { cancellation } = this.#job;
-    const isBusy = () => this.#running.size > 0 || cancellation.effectsInProgress > 0;
+    const { cancellation, scope } = this.#job;
+    // A failure that leaves a lock's block reaches the handler's `catch` only after the release.
+    const mayDelayFailure = () => this.#hasThrownFailure && scope.lockReleases.size > 0;
     do {
       await cancellation.waitForEffects();
+      if (mayDelayFailure()) await Promise.allSettled(scope.lockReleases);
       // Let a branch whose step has just ended call its next one.
       await nextTurn();
-    } while (isBusy() && !this.#stop.aborted);
+    } while ((this.#isBusy || mayDelayFailure()) && !this.#stop.aborted);
 
     // A step may itself be awaiting this wait. Only a stop, as at the time limit, ends that.
-    if (isBusy()) throw this.#end(label, { error: this.#stop.reason, isPermanent: false });
+    if (this.#isBusy) throw this.#end(label, { error: this.#stop.reason, isPermanent: false });
   }
 
   #suspend(label: string): never {
@@ -321,10 +351,20 @@ export class Steps {
     this.#refuseWaitWithHold(label);
 
     const error = new AttemptEndedError(`${label} has suspended the job, whose handler will run again`);
-    error.isSuspension = true;
+    error.isExpected = true;
     this.isSuspended = true;
     this.#handlerScope.end(error);
     throw error;
+  }
+
+  /** A dropped wait throws, so that its branch releases what it holds, and sees no timeout. */
+  #dropIfHandlerEnded(label: string): void {
+    if (!this.#hasHandlerReturned && !this.#hasHandlerEnded) return;
+
+    this.#dropError = new AttemptEndedError(`${label} was dropped, because its handler has ended without it`);
+    this.#dropError.isExpected = true;
+    this.#handlerScope.end(this.#dropError);
+    throw this.#dropError;
   }
 
   #refuseUnawaited(waits: WaitCall[]): void {

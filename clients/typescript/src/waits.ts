@@ -4,6 +4,10 @@
 // overlap form a group, which stays open until no step is running. If one of them is pending, the
 // job is then suspended. Otherwise they return in the order in which they ended. So `Promise.race`
 // has the same winner in every attempt: a step, or else the wait that ended first.
+//
+// A stored failure splits the group. `Promise.all` gives up the waits that began before it, but
+// cannot cancel them. So they come last: they hold up no later wait, and they are dropped if the
+// handler ends first. If it neither ends nor begins other work, it is taken to be awaiting them.
 
 import type { Body } from "./calls.js";
 import { type Duration, millis } from "./duration.js";
@@ -22,6 +26,8 @@ interface OpenWait {
   /** Names the wait in errors. */
   label: string;
   call: Promise<WaitResponse>;
+  /** How many stored failures had reached the handler when the wait began. */
+  failuresBefore: number;
   resolve(value: unknown): void;
   reject(error: unknown): void;
 }
@@ -31,6 +37,8 @@ interface WaitHooks {
   waitUntilIdle(label: string): Promise<void>;
   /** Ends the attempt for a pending wait, and throws the error for the handler. */
   suspend(label: string): never;
+  /** If the handler has ended, throws the error for the branch that it has left behind. */
+  dropIfHandlerEnded(label: string): void;
 }
 
 export class WaitGroup {
@@ -38,6 +46,8 @@ export class WaitGroup {
   settled = Promise.resolve();
   readonly #open: OpenWait[] = [];
   readonly #hooks: WaitHooks;
+  #failures = 0;
+  #isSettling = false;
 
   constructor(hooks: WaitHooks) {
     this.#hooks = hooks;
@@ -48,25 +58,41 @@ export class WaitGroup {
     return this.#open[0]?.label;
   }
 
+  /** Records that a stored failure reaches the handler, which may then give up the open waits. */
+  noteFailure(): void {
+    this.#failures += 1;
+  }
+
   /** Returns the value of a wait, once all waits of the group have ended. */
   add(label: string, call: Promise<WaitResponse>): Promise<unknown> {
     // The call may fail before the group looks at it.
     call.catch(() => {});
 
     return new Promise((resolve, reject) => {
-      this.#open.push({ label, call, resolve, reject });
-      if (this.#open.length === 1) this.settled = this.#settle();
+      this.#open.push({ label, call, failuresBefore: this.#failures, resolve, reject });
+      if (!this.#isSettling) this.settled = this.#settle();
     });
   }
 
   async #settle(): Promise<void> {
-    const waits: (OpenWait & WaitResponse)[] = [];
+    this.#isSettling = true;
+    while (this.#open.length > 0) await this.#settleLatest();
+    this.#isSettling = false;
+  }
+
+  /** Settles the latest waits that no stored failure separates. An error reaches all open waits. */
+  async #settleLatest(): Promise<void> {
+    let waits: (OpenWait & WaitResponse)[] = [];
     try {
       // This loop also reaches the waits that are added meanwhile.
       for (const wait of this.#open) {
         waits.push({ ...wait, ...(await wait.call) });
         if (wait === this.#open.at(-1)) await this.#hooks.waitUntilIdle(wait.label);
       }
+
+      const latest = this.#open.at(-1) as OpenWait;
+      waits = waits.filter(({ failuresBefore }) => failuresBefore === latest.failuresBefore);
+      if (latest.failuresBefore < this.#failures) this.#hooks.dropIfHandlerEnded(latest.label);
 
       const pending = waits.find(({ state }) => state === "pending");
       if (pending) this.#hooks.suspend(pending.label);
@@ -75,7 +101,7 @@ export class WaitGroup {
       return;
     }
 
-    this.#open.length = 0;
+    this.#open.length -= waits.length;
     waits.sort((a, b) => Number(a.end_order) - Number(b.end_order));
     for (const { state, value, resolve } of waits) {
       resolve(state === "received" ? jsonOrText(value) : undefined);

@@ -123,7 +123,7 @@ function isAllowed(path: string, body: Body): boolean {
  */
 function onUnhandledRejection(reason: unknown): void {
   if (isInstance(reason, AttemptEndedError)) {
-    if (!reason.isSuspension) log(`a call that nothing awaits has failed: ${reason.message}`);
+    if (!reason.isExpected) log(`a call that nothing awaits has failed: ${reason.message}`);
   } else if (process.listenerCount("unhandledRejection") === 1) {
     process.off("unhandledRejection", rejections.listener);
     void Promise.reject(reason);

@@ -409,7 +409,7 @@ class Worker {
 
       // A suspension, a handover or a snooze does not use an attempt.
       if (job.steps.isSuspended && !ending && !isHandlerRunning) {
-        await job.scope.releaseLocks();
+        await job.scope.releaseBareLocks();
         return { release: { suspend: true } };
       }
       if (ending && findCause(error, Handover)) return { release: { stopping: true } };

@@ -3,7 +3,17 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 
-import { Client, type EnqueuedJob, type Handler, InvalidError, type Job, type WorkerOptions } from "tenure-client";
+import {
+  Client,
+  type EnqueuedJob,
+  type Handler,
+  InvalidError,
+  type Job,
+  Reject,
+  type Reservation,
+  Snooze,
+  type WorkerOptions,
+} from "tenure-client";
 
 import { logOf } from "./logs.js";
 import { LONG } from "./patience.js";
@@ -17,7 +27,9 @@ let queues = 0;
 const newJob = () => client.enqueue(`waits-${queues++}`, "");
 const read = async ({ id }: { id: string }) => (await client.read<any>("jobs:get", { id })).job;
 const stepStates = async (job: EnqueuedJob) => (await read(job)).steps.map(({ state }: any) => state);
-const waitHasBegun = (job: Job) => until("the wait begins", async () => (await read(job)).waits.length > 0);
+const waitsHaveBegun = (job: Job, count: number) =>
+  until("the waits begin", async () => (await read(job)).waits.length >= count);
+const waitHasBegun = (job: Job) => waitsHaveBegun(job, 1);
 
 /** Delivers a job once, and returns its status afterwards. */
 async function deliver(handle: EnqueuedJob, handler: Handler, options?: WorkerOptions) {
@@ -85,6 +97,119 @@ describe("a suspension", { concurrency: true }, () => {
     });
 
     assert.equal(await client.getLeader("account"), undefined);
+  });
+});
+
+describe("a lock in a block", { concurrency: true }, () => {
+  const forms = {
+    callback: (name: string, work: () => Promise<unknown>) => client.lock(name, { ttl: LONG }, work),
+    using: async (name: string, work: () => Promise<unknown>) => {
+      await using _held = await client.lock(name, { ttl: LONG });
+      await work();
+    },
+  };
+
+  for (const [form, withLock] of Object.entries(forms)) {
+    test(`stays with a branch that outlives the suspension (${form})`, async () => {
+      const name = `beside-${form}`;
+      let isSuspended = false;
+      let branch: Promise<unknown> | undefined;
+      const { state } = await deliver(await newJob(), (job) => {
+        branch = withLock(name, () => until("the job is suspended", () => isSuspended));
+        const isHeld = until("the lock is held", () => client.getLeader(name));
+        return Promise.all([branch, isHeld.then(() => job.wait("paid", "1d"))]);
+      });
+
+      const holder = await client.getLeader(name);
+      isSuspended = true;
+      await branch;
+      assert.deepEqual([state, holder !== undefined, await client.getLeader(name)], ["waiting", true, undefined]);
+    });
+  }
+
+  test("around a wait is released by its block, before the job is", async () => {
+    const seen: unknown[] = [];
+    await deliver(await newJob(), (job) => {
+      const cleanUp = async () => {
+        for (let round = 0; round < 5; round++) await read(job);
+        seen.push((await read(job)).state, (await client.getLeader("around")) !== undefined);
+      };
+      const inside = forms.callback("around", () => job.wait("inside", "1d").finally(cleanUp));
+      return Promise.all([inside, job.wait("outside", "1d"), job.step("ask", () => waitsHaveBegun(job, 2))]);
+    });
+
+    assert.deepEqual([seen, await client.getLeader("around")], [["leased", true], undefined]);
+  });
+});
+
+describe("a stored failure beside a wait", { concurrency: true }, () => {
+  const charge = (job: Job) => job.step("charge", () => Promise.reject(new Reject("declined")));
+  const join = (job: Job) => Promise.all([charge(job), job.wait("approval", "1d")]);
+  const restock = (job: Job) => job.step("restock", () => "declined");
+  const joins: Record<string, (job: Job) => Promise<unknown>> = {
+    "the step starts first": join,
+    "the wait starts first": (job) => Promise.all([job.wait("approval", "1d"), charge(job)]),
+    "a lock encloses both": (job) => client.lock(job.queue, { ttl: LONG }, () => join(job)),
+    "they are awaited in turn": async (job) => {
+      const [charged, approved] = [charge(job), job.wait("approval", "1d")];
+      return [await charged, await approved];
+    },
+  };
+
+  for (const [order, both] of Object.entries(joins)) {
+    for (const isReplay of [false, true]) {
+      test(`lets the handler finish if ${order}${isReplay ? ", in a replay" : ""}`, async () => {
+        const handle = await newJob();
+        if (isReplay) await deliver(handle, (job) => charge(job).catch(() => Promise.reject(new Snooze("1ms"))));
+        const { state, queue } = await deliver(handle, (job) => both(job).catch(() => restock(job)));
+
+        assert.deepEqual([state, logOf(queue)], ["done", []]);
+        assert.equal(await handle.result(), "declined");
+      });
+    }
+  }
+
+  test("makes the job dead if it is not caught", async () => {
+    const { state, lastError } = await deliver(await newJob(), join);
+    assert.equal(state, "dead");
+    assert.match(`${lastError}`, /declined/);
+  });
+
+  test("suspends the job if it is caught inside its own branch", async () => {
+    const handler = (job: Job) => Promise.all([charge(job).catch(() => restock(job)), job.wait("approval", "1d")]);
+    const { state, attempt } = await deliver(await newJob(), handler);
+    assert.deepEqual([state, attempt], ["waiting", 0]);
+  });
+
+  test("keeps that wait from holding up a later one", async () => {
+    const handle = await newJob();
+    const handler = (job: Job) => join(job).catch(() => job.wait("card", "1d"));
+    assert.equal((await deliver(handle, handler)).state, "waiting");
+
+    await handle.send("card", "visa");
+    assert.equal((await deliver(handle, handler)).state, "done");
+  });
+
+  test("unwinds the branch of the dropped wait, without a timeout, a log or a crash", async () => {
+    const handle = await client.enqueue("dropped", "");
+    const source = `
+      import { Client, Reject } from "tenure-client";
+      const stop = new AbortController();
+      const client = new Client();
+      await client.worker("dropped", { signal: stop.signal }, async (job) => {
+        stop.abort();
+        await new Promise((begun) => {
+          void client.lock("dropped", { ttl: "1h" }, async () => {
+            begun();
+            console.log(await job.wait("approval", "1d"));
+          });
+        });
+        await job.step("charge", () => Promise.reject(new Reject("declined"))).catch(() => {});
+      });`;
+    const program = new Program(["--input-type=module", "-e", source], "survives", { TENURE_ENDPOINTS: address });
+
+    assert.deepEqual([await program.ended, program.out, (await handle.status()).state], [0, "", "done"]);
+    assert.equal(await client.getLeader("dropped"), undefined);
   });
 });
 
@@ -173,6 +298,25 @@ describe("a wait", { concurrency: true }, () => {
     assert.equal(state, "dead");
     assert.match(`${lastError}`, /unconfirmed reservation/);
   });
+
+  for (const confirms of [true, false]) {
+    test(`beside a step that ${confirms ? "confirms its hold suspends" : "leaves a hold kills"} the job`, async () => {
+      const pool = `seats-${confirms}`;
+      await client.pool(pool).create(1);
+      let hold: Reservation | undefined;
+      const { state } = await deliver(await newJob(), (job) => {
+        const seat = job.step("seat", async () => {
+          hold = await client.reserve(pool, { renew: false, ttl: LONG });
+          await waitHasBegun(job);
+          if (confirms) await hold.confirm();
+        });
+        return Promise.all([seat, until("the hold is open", () => hold).then(() => job.wait("paid", "1d"))]);
+      });
+
+      await hold?.cancel();
+      assert.equal(state, confirms ? "waiting" : "dead");
+    });
+  }
 
   test("that a step awaits ends at the time limit", async () => {
     const handler = (job: Job) => {
