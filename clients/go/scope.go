@@ -10,6 +10,7 @@ package tenure
 // work has returned or, for a handler, until the attempt has been reported too.
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -49,7 +50,9 @@ type stepTracker struct {
 	changed    chan struct{}       // closed and replaced when running or works changes
 	idle       chan struct{}       // closed when the handler has returned, and no step is running
 
-	hasFailureBesideWait bool // a step has returned its stored failure while a wait was running
+	hasFailureInHandler     bool // a step that is not nested has returned its stored failure
+	hasFailureBesideWait    bool // a step has returned its stored failure while a wait was running
+	hasCancelledPendingWait bool // the program has cancelled a wait that can wake the job
 }
 
 type runningStep struct {
@@ -59,6 +62,9 @@ type runningStep struct {
 	isWait    bool   // it is a wait or a sleep
 	isAlone   bool   // no other step, wait or Once has run beside it
 	turn      uint64 // of a wait: 0 during its call, and then its end order or pendingTurn
+
+	isBesideFailure bool // a stored failure has reached the handler, which may drop this wait
+	isDropped       bool // the attempt continues without this wait
 }
 
 // hasOutcome reports whether the step or wait has ended, and only waits for others.
@@ -112,6 +118,9 @@ func (t *stepTracker) begin(name string, step runningStep) error {
 		return invalid("the step %q is used twice in this attempt: in a loop, add the item's id to the name", name)
 	}
 
+	// A replayed failure can cancel a branch before that has reached its wait.
+	step.isBesideFailure = step.isWait && t.hasFailureInHandler && t.isCancelledByProgram(step.ctx)
+
 	t.names[name] = true
 	t.running[name] = &step
 	t.hasOverlap = t.hasOverlap || len(t.running) > 1
@@ -127,6 +136,14 @@ func (t *stepTracker) finish(name string) {
 	if t.running[name].hasFailed {
 		t.failures[name] = len(t.names)
 		t.hasFailureBesideWait = t.hasFailureBesideWait || t.hasRunningWait()
+	}
+
+	// A nested failure does not count, because a replay may skip the work around it.
+	if step := t.running[name]; step.hasFailed && step.caller == t.root {
+		t.hasFailureInHandler = true
+		for _, other := range t.running {
+			other.isBesideFailure = other.isWait
+		}
 	}
 
 	// Other held failures need not start their gap again, but a wait must see every end.
@@ -218,7 +235,16 @@ func (t *stepTracker) handlerReturned() (running []string, isExcused bool) {
 		close(t.idle)
 	}
 
-	isExcused = t.root.err != nil || len(t.failures) > 0 && !t.hasRunningWait()
+	needsWait := false
+	for name, step := range t.running {
+		if step.isWait {
+			t.endIfCancelled(name, step)
+			needsWait = needsWait || !t.tryDrop(step)
+		}
+	}
+	t.announceChange() // wakes the dropped waits
+
+	isExcused = t.root.err != nil || len(t.failures) > 0 && !needsWait
 	return slices.Sorted(maps.Keys(t.running)), isExcused
 }
 
@@ -237,10 +263,24 @@ func (t *stepTracker) outcome(returned error) error {
 	}
 
 	t.mu.Lock()
-	yieldsToFailure := rankOf(ended) == rankCancelled || ended == errSuspended && t.hasFailureBesideWait
-	t.mu.Unlock()
+	defer t.mu.Unlock()
+
+	yieldsToFailure := rankOf(ended) <= rankCancelled || ended == errSuspended && t.hasFailureBesideWait
 	if yieldsToFailure && uncaughtFailure(returned) != nil {
 		return returned
+	}
+
+	if name, isWait := ended.(cancelledWaitError); isWait {
+		// An errgroup cancels a wait after any error, which a suspension would hide for days.
+		isFromWait := errors.Is(returned, ErrAttemptEnded) || errors.Is(returned, context.Canceled)
+		if returned != nil && !isFromWait {
+			return returned
+		}
+
+		// Without a pending wait, the job would wake at once, again and again.
+		if t.hasCancelledPendingWait {
+			return cmp.Or[error](t.checkNoHold(string(name)), errSuspended)
+		}
 	}
 	return ended
 }
@@ -317,7 +357,8 @@ func (s *workScope) endLocked(err error) {
 // The ranks of the errors of steps. A cancellation is usually the result of another step's error,
 // as in an errgroup. A job that keeps failing must use its attempts, even if another step snoozes.
 const (
-	rankCancelled = iota
+	rankCancelledWait = iota
+	rankCancelled
 	rankSuspended
 	rankHandover
 	rankWaits
@@ -325,7 +366,10 @@ const (
 )
 
 func rankOf(err error) int {
-	if _, isCancelled := err.(cancelledStepError); isCancelled {
+	switch err.(type) {
+	case cancelledWaitError:
+		return rankCancelledWait
+	case cancelledStepError:
 		return rankCancelled
 	}
 	if err == errSuspended {
@@ -356,12 +400,26 @@ func (s *workScope) endedBy() error {
 	// A program that cancels a step in another goroutine may continue before that has returned.
 	s = s.active()
 	for name, step := range s.steps.running {
-		if step.caller == s && !step.hasOutcome() && s.steps.isCancelledByProgram(step.ctx) {
-			err := fmt.Errorf("the step %q was cancelled while it ran: %w", name, step.ctx.Err())
-			s.endLocked(cancelledStepError{err})
+		if step.caller == s {
+			s.steps.endIfCancelled(name, step)
 		}
 	}
 	return s.err
+}
+
+// endIfCancelled ends the scope of a caller that has cancelled a step or wait without an outcome.
+// The mutex must be held.
+func (t *stepTracker) endIfCancelled(name string, step *runningStep) {
+	if step.hasOutcome() || !t.isCancelledByProgram(step.ctx) || t.tryDrop(step) {
+		return
+	}
+	if step.isWait {
+		step.caller.endLocked(cancelledWaitError(name))
+		return
+	}
+
+	err := fmt.Errorf("the step %q was cancelled while it ran: %w", name, step.ctx.Err())
+	step.caller.endLocked(cancelledStepError{err})
 }
 
 // check returns ErrAttemptEnded if this scope has ended. It does not wrap the step's error, which

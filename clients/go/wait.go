@@ -9,6 +9,9 @@ package tenure
 // an errgroup would cancel that work. So work must never contain a wait: each would wait for the
 // other. A wait with an outcome lets that work finish too, or it would win a select in the replay
 // that it had lost while it was pending.
+//
+// A stored failure is such work too, so it reaches the handler first. Every attempt gets the same
+// failure, so the handler may act on it and drop the waits beside it, without their outcomes.
 
 import (
 	"context"
@@ -41,6 +44,11 @@ const pendingTurn = math.MaxUint64
 //
 // An outcome is also returned only after the work beside it, and after waits that ended earlier. If
 // the program cancels ctx meanwhile, WaitFor returns context.Canceled, and the attempt continues.
+//
+// After a step beside it has returned a stored failure, a pending wait is dropped if the program
+// cancels ctx, as an errgroup does, or if the handler returns. It too returns context.Canceled, and
+// the handler's result counts. Cancelling a pending wait for another reason suspends the job,
+// unless the handler returns an error of its own.
 //
 // Every other error ends the attempt too, as in [Step]. The job becomes a dead letter if the value
 // is not a T, if the handler has an unconfirmed Reservation, or if WaitFor is called inside a step,
@@ -90,7 +98,7 @@ func (j *Job) wait(ctx context.Context, name string, details Fields, decode func
 	}
 	defer j.steps.finish(name)
 
-	reply, err := j.sendWait(ctx, name, details)
+	reply, err := j.sendWait(name, details)
 	switch {
 	case err != nil:
 		err = j.handleBeginError(name, err)
@@ -98,6 +106,9 @@ func (j *Job) wait(ctx context.Context, name string, details Fields, decode func
 		err = j.steps.suspendWhenIdle(ctx, name)
 	default:
 		err = j.steps.holdOutcome(name, reply.EndOrder)
+	}
+	if j.steps.isDropped(name) {
+		return context.Canceled
 	}
 	if err != nil {
 		return endAttempt(err)
@@ -121,9 +132,10 @@ type waitResponse struct {
 	EndOrder     uint64 `json:"end_order,string"`
 }
 
-// sendWait makes the call as a supervised task, so that an outage does not stop the handler.
-func (j *Job) sendWait(ctx context.Context, name string, details Fields) (reply waitResponse, err error) {
-	ctx = j.withHandlerWork(unobserved(ctx))
+// sendWait makes the call as a supervised task, so that an outage does not stop the handler. The
+// program cannot cancel the call, because only a wait that the server knows can wake the job.
+func (j *Job) sendWait(name string, details Fields) (reply waitResponse, err error) {
+	ctx := j.steps.ctx
 	task, err := j.handler.supervisor.enter(ctx, options{})
 	if err != nil {
 		return reply, err
@@ -203,7 +215,16 @@ func (t *stepTracker) suspendWhenIdle(ctx context.Context, name string) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	if err := t.awaitTurn(unobserved(ctx), name, pendingTurn); err != nil {
+	err := t.awaitTurn(unobserved(ctx), name, pendingTurn)
+	switch {
+	case t.tryDrop(t.running[name]):
+		return context.Canceled
+	case t.isCancelledByProgram(ctx):
+		// Other work may still be running, so outcome decides later whether the job is suspended.
+		t.hasCancelledPendingWait = true
+		t.root.endLocked(cancelledWaitError(name))
+		return fmt.Errorf("tenure: %w: %w", ErrAttemptEnded, cancelledWaitError(name))
+	case err != nil:
 		return cancelledStepError{err}
 	}
 
@@ -219,13 +240,44 @@ func (t *stepTracker) suspendWhenIdle(ctx context.Context, name string) error {
 	return fmt.Errorf("tenure: %w: the job is suspended for %q", ErrAttemptEnded, name)
 }
 
-// awaitTurn returns nil when it has been the wait's turn for stepGap, or the cause if ctx or the
-// handler's context ends first. The caller holds the mutex.
+// cancelledWaitError has the name of a wait that the program has cancelled, but may not drop.
+type cancelledWaitError string
+
+func (e cancelledWaitError) Error() string {
+	return fmt.Sprintf("the wait %q was cancelled before it had an outcome", string(e))
+}
+
+func (t *stepTracker) isDropped(name string) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.tryDrop(t.running[name])
+}
+
+// tryDrop drops a wait that the handler has given up after a stored failure, and reports whether
+// the wait is dropped. That is final. The caller holds the mutex.
+func (t *stepTracker) tryDrop(wait *runningStep) bool {
+	if wait.isDropped || !wait.isWait || t.root.err != nil {
+		return wait.isDropped
+	}
+
+	// A deadline does not count, because it may not pass in another attempt.
+	isCancelled := t.isCancelledByProgram(wait.ctx) && wait.ctx.Err() == context.Canceled
+	if wait.isBesideFailure {
+		wait.isDropped = isCancelled || t.root.hasReturned
+	} else if isCancelled {
+		// The wait may have begun just after the failure, which an errgroup gives as the cause.
+		wait.isDropped = uncaughtFailure(readable(context.Cause(wait.ctx))) != nil
+	}
+	return wait.isDropped
+}
+
+// awaitTurn returns nil when it has been the wait's turn for stepGap, or the wait is dropped. If
+// ctx or the handler's context ends first, it returns the cause. The caller holds the mutex.
 func (t *stepTracker) awaitTurn(ctx context.Context, name string, turn uint64) error {
 	t.running[name].turn = turn
 	t.announceChange()
 
-	for t.root.err != errSuspended {
+	for t.root.err != errSuspended && !t.tryDrop(t.running[name]) {
 		var quiet <-chan time.Time
 		if t.isTurn(name) {
 			quiet = time.After(t.stepGap)

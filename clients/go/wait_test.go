@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 )
@@ -202,6 +203,153 @@ func TestAHandlerCanActOnAFailureThatCancelsAnEndedWait(t *testing.T) {
 		return err
 	})
 	awaitState(t, added.client, added.ID, "done")
+}
+
+// sleepBeside starts a sleep of an hour in a goroutine, and returns when it is pending.
+func sleepBeside(ctx context.Context, t *testing.T, job *Job) <-chan error {
+	slept := make(chan error, 1)
+	go func() { slept <- Sleep(ctx, job, "pause", time.Hour) }()
+	awaitResponse(t, job, "pause")
+	return slept
+}
+
+// withoutGaps returns stored failures at once, and keeps pending waits from suspending the job.
+func withoutGaps(job *Job) { job.steps.failureWait, job.steps.stepGap = 0, time.Hour }
+
+func TestAFailureDropsTheWaitThatItCancels(t *testing.T) {
+	t.Parallel()
+	for _, order := range []string{"wait first", "wait before the cancellation", "wait last"} {
+		t.Run(order, func(t *testing.T) {
+			var runs atomic.Int32
+			added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+				withoutGaps(job)
+				group, cancel := context.WithCancelCause(ctx)
+				defer cancel(nil)
+
+				var slept <-chan error
+				if order == "wait first" {
+					slept = sleepBeside(group, t, job)
+				}
+				_, declined := Step(group, job, "charge", failing(Reject(errDeclined)))
+				if order == "wait before the cancellation" {
+					slept = sleepBeside(group, t, job)
+					cancel(declined)
+				}
+				cancel(nil)
+
+				// The handler may continue before the cancelled wait has returned.
+				if _, err := Step(ctx, job, "restock", returning("")); err != nil {
+					return err
+				}
+				if slept == nil {
+					wants(t, Sleep(group, job, "pause", time.Hour), context.Canceled)
+				} else {
+					wants(t, <-slept, context.Canceled)
+				}
+
+				if runs.Add(1) == 1 {
+					return Snooze(0) // the next run replays the failure
+				}
+				return nil
+			})
+			check(t, added.Result(t.Context(), nil, Wait(time.Minute)))
+			wantsSteps(t, added, "[{failed} {completed}]")
+		})
+	}
+}
+
+func TestAHandlerMayEndWithoutTheWaitBesideAFailure(t *testing.T) {
+	t.Parallel()
+	client, dropped := connect(t), make(chan (<-chan error), 2)
+	declining := func(isCaught bool) EnqueuedJob {
+		return workingWithAttempts(t, client, 5, func(ctx context.Context, job *Job) error {
+			withoutGaps(job)
+			dropped <- sleepBeside(ctx, t, job)
+			_, err := Step(ctx, job, "charge", failing(Reject(errDeclined)))
+			if isCaught {
+				_, err = Step(ctx, job, "restock", returning(""))
+			}
+			return err
+		})
+	}
+
+	check(t, declining(true).Result(t.Context(), nil, Wait(time.Minute)))
+	wants(t, <-<-dropped, context.Canceled)
+	wantsDead(t, declining(false), "under a new effect key")
+}
+
+func TestAWaitThatIsAwaitedAfterAFailureSuspendsTheJob(t *testing.T) {
+	t.Parallel()
+	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+		var slept <-chan error
+		Step(ctx, job, "charge", func(context.Context, Attempt) (string, error) {
+			slept = sleepBeside(ctx, t, job)
+			return "", Reject(errDeclined)
+		})
+		return <-slept
+	})
+	awaitState(t, added.client, added.ID, "sleeping")
+}
+
+func TestCancellingAPendingWaitSuspendsTheJob(t *testing.T) {
+	t.Parallel()
+	for _, how := range []string{"before it begins", "and await it", "and continue", "and return"} {
+		t.Run(how, func(t *testing.T) {
+			added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+				withoutGaps(job)
+				limited, cancel := context.WithCancel(ctx)
+				if how == "before it begins" {
+					cancel()
+					return Sleep(limited, job, "pause", time.Hour)
+				}
+
+				Step(ctx, job, "charge", failing(Reject(errDeclined))) // it is not beside the wait
+				slept := sleepBeside(limited, t, job)
+				cancel()
+				switch how {
+				case "and await it":
+					return <-slept
+				case "and continue":
+					_, err := Step(ctx, job, "restock", returning(""))
+					wants(t, err, ErrAttemptEnded)
+				}
+				return nil
+			})
+			awaitState(t, added.client, added.ID, "sleeping")
+		})
+	}
+}
+
+func TestACancelledWaitDoesNotHideTheHandlersError(t *testing.T) {
+	t.Parallel()
+	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+		withoutGaps(job)
+		group, cancel := context.WithCancel(ctx)
+		slept := sleepBeside(group, t, job)
+		cancel()
+		<-slept
+		return errors.New("the database is down")
+	})
+	wantsDead(t, added, "the database is down")
+}
+
+func TestAWaitIgnoresAHoldThatTheStepBesideItConfirms(t *testing.T) {
+	t.Parallel()
+	client, pool := connect(t), unique()
+	check(t, client.Pool(pool).Create(t.Context(), 1))
+
+	added := working(t, client, func(ctx context.Context, job *Job) error {
+		var slept <-chan error
+		Step(ctx, job, "seat", func(work context.Context, _ Attempt) (string, error) {
+			hold, err := client.Reserve(work, pool, 1)
+			check(t, err)
+			slept = sleepBeside(ctx, t, job)
+			return "", hold.Confirm(work)
+		})
+		return <-slept
+	})
+	awaitState(t, client, added.ID, "sleeping")
+	wantsSteps(t, added, "[{completed}]")
 }
 
 func TestASuspensionReleasesAForgottenLock(t *testing.T) {
