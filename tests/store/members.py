@@ -1,5 +1,6 @@
 """Members with a record store, and the calls that the tests make."""
 
+import base64
 import json
 import re
 import subprocess
@@ -33,6 +34,8 @@ def tenure(*words, check=True, **variables):
 
 class Member(launch.Member):
     variables = ()
+    login = None
+    """The `user:password` that calls send."""
 
     def command(self):
         return ["env", *self.variables, *super().command()]
@@ -65,6 +68,8 @@ class Member(launch.Member):
         else:
             url += "?" + urllib.parse.urlencode(fields)
         request = urllib.request.Request(url, body, {"content-type": "application/json"})
+        if self.login:
+            request.add_header("authorization", "Basic " + base64.b64encode(self.login.encode()).decode())
         try:
             return urllib.request.urlopen(request, timeout=WAIT)
         except urllib.error.HTTPError as error:

@@ -278,6 +278,32 @@ def test_a_job_is_found_by_its_stored_key(member):
     assert member.call("jobs:get", queue="mails", key="welcome")["job"]["result"] == "sent"
 
 
+def test_the_stored_key_of_a_job_gives_no_way_into_the_queue_to_which_it_was_moved(member, tmp_path):
+    def reject(queue):
+        (job,) = member.call("queues:receive", queues=[queue], visibility_ms=HOUR)["jobs"]
+        member.call("queues:nack", id=job["id"], token=job["token"], dead=True)
+
+    member.call("queues:enqueue", queue="public", jobs=[{"key": "order"}])
+    reject("public")
+    member.call("queues:redrive", queue="public", to="secret")
+    reject("secret")
+    member.evict()
+
+    password = tmp_path / "password"
+    password.write_text("password-123456")
+    member.run("role", "add", "producer")
+    member.run("role", "grant", "producer", "read,write", "queues", "--name", "public")
+    member.run("user", "add", "eve", "--role", "producer", "--password-file", password)
+    member.run("user", "add", "root", "--password-file", password)
+    member.run("access", "enable")
+
+    approval = {"queue": "public", "key": "order", "name": "approval", "value": "true"}
+    member.login = "eve:password-123456"
+    assert member.decide("jobs:send", **approval).get("code") == "NOT_FOUND"
+    member.login = "root:password-123456"
+    assert member.call("jobs:send", **approval)["outcome"] == "stored"
+
+
 def test_the_stored_key_of_a_reservation_takes_and_returns_its_units_once(member, store):
     def available():
         return int(member.call("pools:get", name="seats")["pool"]["available"])

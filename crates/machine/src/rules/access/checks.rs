@@ -15,6 +15,7 @@ use crate::entry::command::{
 use crate::entry::consul::{self, AgentOp};
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
+use crate::entry::store::StoreLookup;
 use crate::entry::store::StoreOp;
 use crate::rules::access::permissions::end_of_prefix;
 use crate::rules::pages::page;
@@ -58,6 +59,8 @@ pub(crate) struct Caller<'a> {
     /// request.
     observes: bool,
     is_counted: Cell<bool>,
+    /// What the record store has returned for the keys of the caller's transaction.
+    lookups: &'a [StoreLookup],
 }
 
 enum AccessLevel<'a> {
@@ -101,6 +104,7 @@ impl Machine {
             allowed,
             observes: access.mode == AccessMode::Observe,
             is_counted: Cell::new(false),
+            lookups: &[],
         }
     }
 
@@ -132,6 +136,8 @@ impl Machine {
         if matches!(caller.allowed, AccessLevel::Everything) {
             return Ok(());
         }
+
+        let caller = Caller { lookups: &txn.lookups, ..caller };
         let denied = caller.txn(txn).err();
         // As in etcd, validation errors take precedence over a denial.
         denied.map_or(Ok(()), |refusal| {
@@ -943,7 +949,9 @@ impl<'a> Caller<'a> {
     /// read its result. A change also needs the queue to which a redrive has moved it.
     pub(crate) fn job_with_key(&self, verb: Verb, queue: &str, key: &str) -> Result<(), RuleError> {
         self.may(Kind::Queues, verb, NameSet::One(queue.as_bytes()))?;
-        match self.machine.job_with_key(self.namespace, queue, key, &[]) {
+
+        // The rule has the same lookups, so if the job is not found here, the call fails too.
+        match self.machine.job_with_key(self.namespace, queue, key, self.lookups) {
             Ok((id, _)) if !matches!(verb, Verb::Read) => self.job(verb, id),
             _ => Ok(()),
         }
