@@ -68,7 +68,12 @@ impl Delivery {
         let mut records = self.client.idempotent(&self.message().step_scope);
         records.request.job_id = self.id().to_owned();
         records.request.job_token = self.token();
-        JobStep { job: self, name: name.into(), records }
+        JobStep { job: self, name: name.into(), kind: StepKind::Work, records }
+    }
+
+    /// A step without work, which only tracks a wait or a sleep.
+    pub(crate) fn wait_step(&self, name: &str) -> JobStep<'_> {
+        JobStep { kind: StepKind::Wait, ..self.step(name) }
     }
 
     /// Runs a handler, waits for the steps that it has left running in other tasks, and returns
@@ -84,7 +89,7 @@ impl Delivery {
             self.steps.scope.check().is_err() || self.has_seen_stop.load(Ordering::Relaxed);
         let has_guessed =
             outcome.is_ok() && !had_to_stop && self.steps.progress.borrow().has_unawaited_step();
-        self.steps.wait_until_idle().await;
+        self.steps.wait_until(|progress| progress.running == 0).await;
 
         // A retry would get the step's value, although the handler may have compensated for it.
         if has_guessed {
@@ -166,7 +171,14 @@ impl Delivery {
 pub struct JobStep<'a> {
     job: &'a Delivery,
     name: String,
+    kind: StepKind,
     records: Idempotent,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum StepKind {
+    Work,
+    Wait,
 }
 
 impl JobStep<'_> {
@@ -293,7 +305,7 @@ impl JobStep<'_> {
         scope.check().map_err(|ended| RunError::AttemptEnded(Arc::new(ended.into())))?;
 
         // Claim the step's name, and run the step unless the handover can happen now.
-        let mut running = RunningStep::new(steps, &scope, &self.name);
+        let mut running = RunningStep::new(steps, &scope, &self.name, self.kind);
         let outcome = match steps.claim(&self.name) {
             Ok(()) if steps.scope.runs_in_progress() == 0 && self.is_handover_due() => {
                 Err(RunError::Work(Handover.into()))
@@ -312,9 +324,11 @@ impl JobStep<'_> {
                 // Let the other steps finish first. A handler's `try_join!` would drop them on this
                 // error, in every attempt, so the job could never get past it. A nested step cannot
                 // wait, because the step around it is one of them.
+                let _held = HeldFailure::new(steps);
                 drop(running);
                 if is_top_level {
-                    let _ = tokio::time::timeout(FAILURE_WAIT, steps.wait_until_idle()).await;
+                    let others_ended = steps.wait_until(StepProgress::has_only_waits);
+                    let _ = tokio::time::timeout(FAILURE_WAIT, others_ended).await;
                 }
 
                 // Note how many steps had begun by now, for the hint to the operator.
@@ -386,6 +400,10 @@ struct StepProgress {
     failed: BTreeMap<String, usize>,
     used_names: BTreeSet<String>,
     running: usize,
+    /// How many of the running steps are waits or sleeps.
+    running_waits: usize,
+    /// The number of stored failures that have not reached the handler yet.
+    held_failures: usize,
     /// The error that has ended the attempt.
     failure: Option<JobFailure>,
     /// The name of a step that was dropped while it ran.
@@ -396,6 +414,10 @@ impl StepProgress {
     /// After a stored failure, a handler may rightly return before the steps beside it have ended.
     fn has_unawaited_step(&self) -> bool {
         self.running > 0 && self.failed.is_empty()
+    }
+
+    fn has_only_waits(&self) -> bool {
+        self.running == self.running_waits
     }
 }
 
@@ -424,9 +446,21 @@ impl Steps {
         });
     }
 
-    async fn wait_until_idle(&self) {
+    async fn wait_until(&self, condition: impl Fn(&StepProgress) -> bool) {
         // `self` has the sender, so this cannot fail.
-        let _ = self.progress.subscribe().wait_for(|progress| progress.running == 0).await;
+        let _ = self.progress.subscribe().wait_for(condition).await;
+    }
+
+    /// Completes when a wait may return: no step or `once` runs, and every stored failure has
+    /// reached the handler, which may then drop the wait.
+    pub(crate) async fn wait_for_turn(&self) {
+        loop {
+            self.scope.wait_until_idle().await;
+            self.wait_until(|steps| steps.has_only_waits() && steps.held_failures == 0).await;
+            if self.scope.runs_in_progress() == 0 {
+                return;
+            }
+        }
     }
 
     /// Refuses a name that this attempt has used, because a loop would otherwise skip its work.
@@ -445,13 +479,27 @@ struct RunningStep<'a> {
     steps: &'a Steps,
     caller: &'a Scope,
     name: &'a str,
+    kind: StepKind,
+    /// How many stored failures the handler had received when this step began.
+    earlier_failures: usize,
     has_returned: bool,
 }
 
 impl<'a> RunningStep<'a> {
-    fn new(steps: &'a Steps, caller: &'a Scope, name: &'a str) -> Self {
-        steps.progress.send_modify(|progress| progress.running += 1);
-        Self { steps, caller, name, has_returned: false }
+    fn new(steps: &'a Steps, caller: &'a Scope, name: &'a str, kind: StepKind) -> Self {
+        steps.progress.send_modify(|progress| {
+            progress.running += 1;
+            progress.running_waits += usize::from(kind == StepKind::Wait);
+        });
+        let earlier_failures = steps.progress.borrow().failed.len();
+        Self { steps, caller, name, kind, earlier_failures, has_returned: false }
+    }
+
+    /// `try_join!` drops a wait when a step beside it fails. Every attempt will do the same, so
+    /// the handler may continue, and undo its earlier steps.
+    fn may_be_dropped(&self) -> bool {
+        let has_new_failure = self.steps.progress.borrow().failed.len() > self.earlier_failures;
+        self.kind == StepKind::Wait && has_new_failure
     }
 
     fn end_scopes(&self) {
@@ -463,13 +511,33 @@ impl<'a> RunningStep<'a> {
 
 impl Drop for RunningStep<'_> {
     fn drop(&mut self) {
-        if !self.has_returned {
+        if !self.has_returned && !self.may_be_dropped() {
             self.end_scopes();
             self.steps
                 .progress
                 .send_modify(|progress| progress.dropped = Some(self.name.to_owned()));
         }
-        self.steps.progress.send_modify(|progress| progress.running -= 1);
+
+        self.steps.progress.send_modify(|progress| {
+            progress.running -= 1;
+            progress.running_waits -= usize::from(self.kind == StepKind::Wait);
+        });
+    }
+}
+
+/// Counts a stored failure until it reaches the handler.
+struct HeldFailure<'a>(&'a Steps);
+
+impl<'a> HeldFailure<'a> {
+    fn new(steps: &'a Steps) -> Self {
+        steps.progress.send_modify(|progress| progress.held_failures += 1);
+        Self(steps)
+    }
+}
+
+impl Drop for HeldFailure<'_> {
+    fn drop(&mut self) {
+        self.0.progress.send_modify(|progress| progress.held_failures -= 1);
     }
 }
 

@@ -85,14 +85,15 @@ impl Delivery {
         decode: impl FnOnce(String) -> Result<T, RunError>,
     ) -> Result<Option<T>, RunError> {
         let name = request.name.clone();
-        self.check_may_suspend(&name)?;
+        self.check_not_nested(&name)?;
 
         let waiting = Box::pin(async {
             let reply = self.client.change(request).await?;
 
             // The steps beside this wait finish first. Otherwise `try_join!` would drop them at a
             // suspension, and a race with one of them would have another winner after the wake.
-            self.steps.scope.wait_until_idle().await;
+            self.steps.wait_for_turn().await;
+            self.check_no_open_hold(&name)?;
 
             match &*reply.state {
                 "received" => decode(reply.value).map(Some),
@@ -100,17 +101,22 @@ impl Delivery {
                 _ => Err(RunError::Work(Suspension(name.clone()).into())),
             }
         });
-        self.step(&name).track(waiting).await
+        self.wait_step(&name).track(waiting).await
     }
 
     /// This is checked even if the value has arrived, so that a handler's first test shows it.
-    fn check_may_suspend(&self, name: &str) -> Result<(), RunError> {
+    fn check_not_nested(&self, name: &str) -> Result<(), RunError> {
         if Scope::current().is_some_and(|scope| scope.is_work()) {
             return Err(self.reject(format!(
                 "`{name}` waits inside a step or a `once`, whose work cannot be suspended: move the \
                  wait out of it"
             )));
         }
+        Ok(())
+    }
+
+    /// A step beside the wait may still confirm its hold, so call this after that step has ended.
+    fn check_no_open_hold(&self, name: &str) -> Result<(), RunError> {
         if self.steps.scope.has_open_hold() {
             return Err(self.reject(format!(
                 "`{name}` waits during an unconfirmed reservation, which would be cancelled: take \

@@ -404,6 +404,53 @@ async fn a_suspended_job_continues_by_the_test_kit_and_by_its_hints() {
 }
 
 #[tokio::test]
+async fn a_stored_failure_is_undone_at_once_although_a_wait_beside_it_is_pending() {
+    let server = start_with_job(3).await;
+    let receive = async || server.client().queue("q").receive().await.unwrap().remove(0);
+
+    // The second attempt replays the failure.
+    for _ in 0..2 {
+        let job = receive().await;
+        let decline = async |_| {
+            until("the wait has begun", async || !read_job(&server).await.waits.is_empty()).await;
+            Err::<(), _>(CardError.into())
+        };
+        let charge = job.step("charge").fails_with(|_: &CardError| Some(String::new()));
+
+        let joined = tokio::try_join!(job.wait("approval", THREE_DAYS), charge.run_json(decline));
+        assert!(matches!(joined, Err(RunError::Failed(_))), "{joined:?}");
+        job.step("restock").run_json(async |_| Ok(())).await.unwrap();
+        job.nack(tenure_client::Snooze(Duration::ZERO)).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn only_a_hold_that_outlasts_the_steps_beside_a_wait_makes_the_job_dead() {
+    for (confirms, state) in [(true, "done"), (false, "dead")] {
+        let server = start_with_job(1).await;
+        run_command(&server, "tenure pool create seats 1").await;
+        let client = server.client().clone();
+        let handle = client.queue("q").job("k");
+        let _ = handle.send("paid", "1").await.unwrap();
+
+        let handler = move |job: Arc<Delivery>| {
+            let client = client.clone();
+            async move {
+                let mut hold = Some(client.reserve("seats", 1).await?);
+                let book = job.step("seat").run_json(async |_| {
+                    if let Some(mut hold) = hold.take_if(|_| confirms) {
+                        hold.confirm().await?;
+                    }
+                    Ok(())
+                });
+                tokio::try_join!(job.wait("paid", THREE_DAYS), book).map(drop)
+            }
+        };
+        assert_eq!(run_job(&server, handler).await.state, state);
+    }
+}
+
+#[tokio::test]
 async fn a_pending_wait_lets_a_chain_of_steps_beside_it_finish() {
     let server = start_with_job(1).await;
     let handle = server.client().queue("q").job("k");
