@@ -36,7 +36,7 @@ use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
 use crate::tables::schema::{
     BACKOFF, DEAD, JOB_STATES, Job, JobState, LEASED, ObjectKey, RunOutcome, Schedule, TickFailure,
-    WorkKey,
+    WAITING, WorkKey,
 };
 use crate::types::*;
 
@@ -311,9 +311,15 @@ impl Commit<'_> {
             return;
         }
 
-        // A slow job must not overwrite the outcome of a later one.
+        // A slow job must not overwrite the outcome of a later one. But a suspension must not hide
+        // another job's death, or a schedule whose jobs all die after a long wait would look fine.
+        let replaces = |known: RunOutcome| match (usize::from(known.state), state) {
+            (WAITING, DEAD) => true,
+            (DEAD, WAITING) => known.job == id,
+            _ => known.job <= id,
+        };
         let outcome = Some(RunOutcome { job: id, state: state as u8 });
-        if schedule.outcome != outcome && schedule.outcome.is_none_or(|known| known.job <= id) {
+        if schedule.outcome != outcome && schedule.outcome.is_none_or(replaces) {
             let schedule = Schedule { outcome, open_runs: 0, ..schedule.clone() };
             self.put_object(&key, schedule);
         }
