@@ -113,7 +113,8 @@ pub(crate) enum QueueCommand {
     Resume { queue: String },
     /// Delete the jobs that wait to be delivered, and keep the queue
     ///
-    /// Sleeping and waiting jobs are halfway through their work, so only --state deletes them.
+    /// A job that has begun a wait or a sleep is halfway through its work, even after it has woken.
+    /// Only --state deletes such jobs.
     Purge {
         queue: String,
         /// Delete the jobs in this state instead; repeatable
@@ -338,18 +339,11 @@ pub(crate) async fn run(common: &CommonArgs, command: QueueCommand) -> CommandRe
         QueueCommand::Pause { queue } => set_paused(&client, &queue, true).await,
         QueueCommand::Resume { queue } => set_paused(&client, &queue, false).await,
         QueueCommand::Purge { queue, state } => {
-            if state.is_empty()
-                && let Ok(counts) = read(&client, &queue).await
-                && counts.sleeping + counts.waiting > 0
-            {
-                err!(
-                    "note: {} sleeping and {} waiting jobs are kept, unless --state names them",
-                    counts.sleeping,
-                    counts.waiting
-                );
-            }
-
+            let keeps_begun_waits = state.is_empty();
             let purged = purge(&client, &queue, state, AfterPurge::KeepQueue).await?;
+            if keeps_begun_waits {
+                note_kept_jobs(&client, &queue).await;
+            }
             show::<v1::SweepReply>(queue, || out!("purged {}", purged.count))
         }
         QueueCommand::Delete { queue, force } => delete(&client, &queue, force).await,
@@ -471,6 +465,19 @@ async fn purge(
             replace_response(&all);
             return Ok(all);
         }
+    }
+}
+
+/// Explains why a purge has left jobs that wait to be delivered.
+async fn note_kept_jobs(client: &Client, name: &str) {
+    let Ok(queue) = read(client, name).await else { return };
+    let paused = queue.backoff + queue.snoozed + queue.needs_decision;
+    let kept = queue.sleeping + queue.waiting + queue.held + queue.ready + paused;
+    if kept > 0 {
+        err!(
+            "note: the queue still has {kept} of its jobs. Only --state deletes a job that has \
+             begun a wait or a sleep"
+        );
     }
 }
 

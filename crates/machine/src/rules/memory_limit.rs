@@ -25,7 +25,7 @@
 //!
 //! A job that waits frees its worker, but keeps its steps. So a whole backlog could begin, and
 //! leave no room for any job to finish. While memory is short, a queue therefore limits how many of
-//! its jobs are suspended. Those that wake are always delivered first.
+//! its jobs are suspended or have woken. At that limit, it delivers only jobs that have begun.
 //!
 //! # Request ids
 //!
@@ -275,8 +275,8 @@ impl Machine {
         !self.has_capacity(namespace, Tier::Traffic, 0)
     }
 
-    /// How many suspended jobs a queue may have while memory is short: as many as the reserve has
-    /// allowances for. So a few jobs that wait for days do not stop their queue.
+    /// How many suspended and woken jobs a queue may have while memory is short: as many as the
+    /// reserve has allowances for. So a few jobs that wait for days do not stop their queue.
     pub(crate) fn suspended_jobs_max(&self, namespace: NamespaceId) -> u64 {
         let memory = self.limit(Limit::MemoryBytes);
         let limit = match self.quota(namespace).bytes {

@@ -85,8 +85,10 @@ pub(crate) struct QueueJobs {
     failed_often: u64,
     /// Whether the queue's recent attempts have all failed.
     is_all_failing: bool,
-    /// All jobs, by the position of their state in `JOB_STATES`.
+    /// All jobs, by their [`section`].
     by_state: Set<(u8, JobId)>,
+    /// The number of ready jobs that are halfway through their work.
+    pub(crate) ready_halfway: u64,
     /// Done jobs by the time when they ended. That order can differ from id order, because a slow
     /// job may end after thousands of later ones.
     ended: Set<(LogTime, JobId)>,
@@ -151,6 +153,16 @@ impl Group {
 
 /// A job that has failed this often keeps failing, even if the other jobs of its queue succeed.
 const MANY_FAILURES: u32 = 5;
+
+/// A part of `QueueJobs::by_state`. Each state has two, so that a backlog and the jobs that are
+/// halfway through their work can each be found without a walk over the other.
+fn section(state: usize, is_halfway: bool) -> u8 {
+    2 * state as u8 + u8::from(is_halfway)
+}
+
+fn section_of(job: &Job) -> u8 {
+    section(job.state.index(), job.is_halfway())
+}
 
 /// The sequence number of a ready job.
 fn sequence(job: &Job) -> Option<u64> {
@@ -425,7 +437,7 @@ fn same_slot(a: &Job, b: Option<&Job>) -> bool {
     b.is_some_and(|b| {
         a.queue == b.queue
             && a.rank == b.rank
-            && a.state.index() == b.state.index()
+            && section_of(a) == section_of(b)
             && sequence(a) == sequence(b)
     })
 }
@@ -499,9 +511,22 @@ impl QueueJobs {
         state: usize,
         after: Option<JobId>,
     ) -> impl Iterator<Item = JobId> {
-        let range = self
-            .by_state
-            .range((state as u8, after.unwrap_or(FIRST_ID))..(state as u8 + 1, FIRST_ID));
+        self.of_states(state..state + 1, after)
+    }
+
+    /// The jobs of one state that are not halfway through their work, by id.
+    pub(crate) fn backlog(&self, state: usize) -> impl Iterator<Item = JobId> {
+        self.of_section(section(state, false), None)
+    }
+
+    /// The oldest ready job that is halfway through its work.
+    pub(crate) fn oldest_ready_halfway(&self) -> Option<JobId> {
+        self.of_section(section(READY, true), None).next()
+    }
+
+    fn of_section(&self, section: u8, after: Option<JobId>) -> impl Iterator<Item = JobId> {
+        let start = (section, after.unwrap_or(FIRST_ID));
+        let range = self.by_state.range(start..(section + 1, FIRST_ID));
         range.map(|(_, id)| *id).filter(move |id| Some(*id) != after)
     }
 
@@ -512,7 +537,9 @@ impl QueueJobs {
         states: Range<usize>,
         after: Option<JobId>,
     ) -> impl Iterator<Item = JobId> {
-        let mut all: Vec<_> = states.map(|state| self.of_state(state, after).peekable()).collect();
+        let sections = section(states.start, false)..section(states.end, false);
+        let mut all: Vec<_> =
+            sections.map(|section| self.of_section(section, after).peekable()).collect();
         std::iter::from_fn(move || {
             let heads = all.iter_mut().filter_map(|list| Some((*list.peek()?, list)));
             let (_, lowest) = heads.min_by_key(|(id, _)| *id)?;
@@ -561,6 +588,7 @@ impl QueueJobs {
         }
         if let JobState::Ready { since, .. } = &old.state {
             self.ready_since.remove(since, 1);
+            subtract(&mut self.ready_halfway, old.is_halfway().into());
         }
         subtract(&mut self.failed_once, u64::from(failures(old) > 0));
         subtract(&mut self.failed_often, u64::from(failures(old) >= MANY_FAILURES));
@@ -568,7 +596,7 @@ impl QueueJobs {
         // A job keeps its place in the orders if `new` would get the same one.
         if !same_slot(old, new) {
             assert!(
-                self.by_state.remove(&(old.state.index() as u8, id)),
+                self.by_state.remove(&(section_of(old), id)),
                 "job {id} is in no order of its queue"
             );
             if let Some(sequence) = sequence(old) {
@@ -604,13 +632,14 @@ impl QueueJobs {
         self.ended.extend(ended(id, new));
         if let JobState::Ready { since, .. } = new.state {
             self.ready_since.add(since, 1);
+            self.ready_halfway += u64::from(new.is_halfway());
         }
         self.failed_once += u64::from(failures(new) > 0);
         self.failed_often += u64::from(failures(new) >= MANY_FAILURES);
 
         // `take` has left the job in the orders if `old` had the same place.
         if !same_slot(new, old) {
-            self.by_state.insert((new.state.index() as u8, id));
+            self.by_state.insert((section_of(new), id));
             if let Some(sequence) = sequence(new) {
                 self.put_ready(id, new, sequence);
             }

@@ -1782,6 +1782,11 @@ impl Job {
         self.options.as_ref().map_or(&[], |options| &options.waits)
     }
 
+    /// Whether the job has been delivered, and has a wait, a sleep or a value.
+    pub(crate) fn is_halfway(&self) -> bool {
+        self.token != Revision(0) && !self.waits().is_empty()
+    }
+
     pub(crate) fn waits_mut(&mut self) -> &mut [JobWait] {
         match &mut self.options {
             Some(options) if !options.waits.is_empty() => &mut Arc::make_mut(options).waits,

@@ -290,6 +290,56 @@ fn a_purge_deletes_a_waiting_job_only_on_request() {
 }
 
 #[test]
+fn a_purge_keeps_a_job_that_has_woken_and_deletes_the_backlog_around_it() {
+    let mut log = waiting();
+    send(&mut log, "paid", "1");
+    log.run(m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob), m!(NewJob)]));
+    log.run(m!(PurgeRequest, queue: "q", confirm: "q"));
+
+    let delivered = receive(&mut log, "q");
+    let [job] = &delivered[..] else { panic!("{delivered:?}") };
+    assert_eq!(wait(&mut log, job, "paid"), "1");
+
+    log.run(m!(JobReleaseRequest, id: &job.id, token: job.token, delay_ms: DAY_MS));
+    log.run(m!(PurgeRequest, queue: "q", confirm: "q"));
+    assert_eq!(state(&log), "snoozed");
+
+    log.run(m!(PurgeRequest, queue: "q", confirm: "q", states: ["snoozed".to_owned()]));
+    assert!(read(&log).is_err());
+}
+
+#[test]
+fn run_now_ends_a_sleep_but_not_the_wait_beside_it() {
+    let (mut log, job) = started(1);
+    wait(&mut log, &job, "paid");
+    let long_sleep =
+        v1::JobWaitRequest { sleep: true, timeout_ms: 2 * DAY_MS, ..for_a_day(&job, "pause") };
+    try_wait(&mut log, long_sleep).unwrap();
+    suspend(&mut log, &job);
+
+    log.run(m!(JobRunNowRequest, id: &job.id));
+    let job = next(&mut log);
+    assert_eq!(sleep(&mut log, &job, "pause"), "elapsed");
+    assert_eq!(wait(&mut log, &job, "paid"), "pending");
+}
+
+#[test]
+fn a_batch_of_woken_jobs_does_not_hold_up_other_tenants() {
+    let mut log = Log::default();
+    log.run(m!(EnqueueRequest, queue: "q", jobs: vec![m!(NewJob, tenant: "batch"); 50]));
+    for job in receive(&mut log, "q") {
+        sleep(&mut log, &job, "pause");
+        suspend(&mut log, &job);
+    }
+    log.apply(DAY_MS, vec![]);
+
+    log.run(m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, tenant: "other", key: "k")]));
+    let delivered = receive(&mut log, "q");
+    assert_eq!(delivered.len(), 51);
+    assert_eq!(delivered.iter().position(|job| job.key() == "k"), Some(1));
+}
+
+#[test]
 fn a_few_failures_among_waiting_jobs_trip_no_breaker_and_raise_no_alarm() {
     let mut log = Log::default();
     let settings = m!(QueueSettings, breaker: m!(QueueBreaker, percent: 50u32));
@@ -343,4 +393,70 @@ fn a_backlog_of_jobs_that_wait_drains_although_it_has_filled_the_memory() {
         log.apply(1_000, vec![]);
     }
     assert_eq!(unfinished, 0);
+}
+
+#[test]
+fn a_job_that_is_held_back_for_memory_does_not_block_the_woken_ones() {
+    for priority in [-1, 1] {
+        let mut log = Log::default();
+        let limit = Op::SetLimit { limit: Limit::MemoryBytes, value: 1 << 20 };
+        log.submit(Txn::of_member(limit)).unwrap();
+        log.run(m!(EnqueueRequest, queue: "q", jobs: vec![m!(NewJob); 30]));
+        let suspended = receive(&mut log, "q");
+        for job in &suspended {
+            wait(&mut log, job, "paid");
+            suspend(&mut log, job);
+        }
+
+        // Values may use a part of the reserve, so they bring the memory above the limit for jobs.
+        log.run(m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, key: "k", priority: priority)]));
+        while call(&mut log, m!(EnqueueRequest, queue: "filler", jobs: [m!(NewJob)])).is_ok() {}
+        let woken = &suspended[..25];
+        for job in woken {
+            log.run(m!(JobSendRequest, id: &job.id, name: "paid", value: "1".repeat(200)));
+        }
+
+        let delivered = receive(&mut log, "q");
+        assert_eq!(delivered.len(), woken.len());
+        assert_eq!(state(&log), "ready");
+    }
+}
+
+#[test]
+fn the_death_of_a_scheduled_job_shows_although_later_jobs_wait() {
+    let mut log = Log::default();
+    log.run(m!(SchedulePutRequest, name: "s", queue: "q", calendar: "@daily"));
+    let changed = log.machine.revision();
+
+    let tick_and_wait = |log: &mut Log, at: u64| {
+        let tick =
+            ScheduleTick { name: "s".into(), changed, seen: at - 1, at, run: true, next: at + 1 };
+        log.submit(Txn::of(Op::Tick(Box::new(tick)))).unwrap();
+        let job = next(log);
+        wait(log, &job, "paid");
+        suspend(log, &job);
+        job.id
+    };
+    let wake = |log: &mut Log, id: &str| {
+        log.run(m!(JobSendRequest, id: id, name: "paid", value: "1"));
+        next(log)
+    };
+    let failed_job = |log: &Log| {
+        let query = Query::ScheduleGet(m!(ScheduleGetRequest, name: "s"));
+        match query.run(&QueryContext::new(&log.machine, NamespaceId::DEFAULT)) {
+            Ok(QueryReply::ScheduleGet(reply)) => reply.schedule.unwrap().failed_job_id,
+            other => panic!("{other:?}"),
+        }
+    };
+
+    let first = tick_and_wait(&mut log, 1);
+    let second = tick_and_wait(&mut log, 2);
+    let job = wake(&mut log, &first);
+    log.run(m!(NackRequest, id: &job.id, token: job.token, dead: true));
+    tick_and_wait(&mut log, 3);
+    assert_eq!(failed_job(&log), first);
+
+    let job = wake(&mut log, &second);
+    ack(&mut log, &job);
+    assert_eq!(failed_job(&log), "");
 }

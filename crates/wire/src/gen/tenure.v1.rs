@@ -2118,8 +2118,9 @@ pub struct PurgeRequest {
     /// Required. The queue to delete jobs from. One call deletes at most 1,000.
     #[prost(string, tag = "1")]
     pub queue: ::prost::alloc::string::String,
-    /// The states of the jobs to delete. Default: all jobs that wait to be delivered, except
-    /// `sleeping` and `waiting` ones. With `ids`: all that are not being worked on.
+    /// The states of the jobs to delete. Default: all jobs that wait to be delivered, except those
+    /// that have begun, and have a wait, a sleep or a value. With `ids`: all that are not being worked
+    /// on.
     #[prost(string, repeated, tag = "2")]
     pub states: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Required. The queue's name again, as a safeguard against mistakes.

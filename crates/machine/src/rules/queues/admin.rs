@@ -20,8 +20,8 @@ use crate::state::Machine;
 use crate::tables::keys::Cost;
 use crate::tables::queue_settings::KEY_MAX;
 use crate::tables::schema::{
-    BACKOFF, CANCELLED, DEAD, DueTime, JOB_STATES, Job, JobLease, JobState, LEASED, ObjectKey,
-    PauseCause, Queue, READY, SCHEDULED, SLEEPING, SNOOZED, WAITING,
+    BACKOFF, CANCELLED, DEAD, DueTime, Job, JobLease, JobState, LEASED, ObjectKey, PauseCause,
+    Queue, READY, SCHEDULED, SNOOZED,
 };
 use crate::types::*;
 
@@ -82,9 +82,10 @@ impl Rule for v1::JobRunNowRequest {
 
         // A handler acts on the timeout of a wait, so only a test that names the wait may cause
         // one.
+        let is_postponed = matches!(job.state.index(), SCHEDULED | BACKOFF | SNOOZED);
         let woken = match skipped_wait {
             Some(name) => job.is_suspended_for(name),
-            None => matches!(job.state.index(), SCHEDULED | BACKOFF | SNOOZED | SLEEPING),
+            None => is_postponed || job.is_suspended_for_sleep(),
         };
         if woken && job.state.is_suspended() {
             job.fire_timer(skipped_wait, commit.m.age());
@@ -286,15 +287,25 @@ impl Commit<'_> {
         states: &[usize],
         ids: &[String],
     ) -> Result<Vec<JobId>, RuleError> {
+        let Some(queued) = self.jobs_of_queue(number) else { return Ok(Vec::new()) };
+
+        if ids.is_empty() && states.is_empty() {
+            // A job that is halfway is no backlog: it may wait for a payment, or have to book one.
+            let backlog = (0..=READY).flat_map(|state| queued.backlog(state));
+            return Ok(backlog.take(SWEPT_MAX + 1).collect());
+        }
         if ids.is_empty() {
-            let Some(queued) = self.jobs_of_queue(number) else { return Ok(Vec::new()) };
             let all = states.iter().flat_map(|state| queued.of_state(*state, None));
             return Ok(all.take(SWEPT_MAX + 1).collect());
         }
 
+        let is_wanted = |state| match states {
+            [] => state != LEASED,
+            _ => states.contains(&state),
+        };
         let is_selected = |id: &JobId| {
             let job = self.object::<Job>(&id.key(self.txn.namespace));
-            job.is_some_and(|job| job.queue == number && states.contains(&job.state.index()))
+            job.is_some_and(|job| job.queue == number && is_wanted(job.state.index()))
         };
         let named: BTreeSet<JobId> =
             ids.iter().map(|id| job_id("ids", id)).collect::<Result<_, _>>()?;
@@ -387,16 +398,8 @@ impl Rule for v1::PurgeRequest {
     /// Deletes a batch of jobs, and with `remove` also the queue once it is empty.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::SweepReply, Rejection> {
         let (key, number) = commit.existing_queue(&self.queue)?;
-        let mut states: Vec<usize> =
+        let states: Vec<usize> =
             self.states.iter().map(|name| state_index("states", name)).collect::<Result<_, _>>()?;
-        if states.is_empty() {
-            // A suspended job is no backlog: it is halfway through, and may wait for a payment.
-            states = if self.ids.is_empty() {
-                (0..=READY).filter(|state| !matches!(*state, SLEEPING | WAITING)).collect()
-            } else {
-                (0..JOB_STATES.len()).filter(|state| *state != LEASED).collect()
-            };
-        }
         if commit.jobs_of_queue(number).is_none() {
             return Ok(v1::SweepReply::default());
         }

@@ -841,7 +841,11 @@ impl Commit<'_> {
         // A job that has failed or waited returns to the head of the queue, so that begun work ends
         // before a backlog begins. A snoozed job goes to the back: nothing limits how often it
         // returns, so it could starve the others for ever.
-        let goes_first = job.state.index() == BACKOFF || job.state.is_suspended();
+        //
+        // The woken job of a tenant waits for its turn too, because a whole batch of sleeps may end
+        // at once, and would hold up all other tenants.
+        let wakes_at_head = job.state.is_suspended() && job.tenant().is_none();
+        let goes_first = job.state.index() == BACKOFF || wakes_at_head;
         let placement = if goes_first { Placement::Head } else { Placement::Back };
         job.state = self.open_job_state(key, id, &job, placement);
         self.put_object(&id.key(key.namespace()), job);

@@ -12,6 +12,7 @@ use crate::rules::queues::job::{group_wait_key, max_attempts};
 use crate::tables::jobs::QueueJobs;
 use crate::tables::schema::{Job, JobState, LEASED, ObjectKey, PauseCause, Queue, READY};
 use crate::tables::waits::WaiterNumber;
+use crate::types::Revision;
 
 /// The spacing between a tenant's consecutive round-robin sequence numbers, at weight 1.
 const STEP: u64 = 1_000;
@@ -50,17 +51,28 @@ impl Commit<'_> {
     /// The next job to be delivered. If groups are given, only jobs of these groups are considered.
     pub(super) fn next_job(&self, key: &ObjectKey, groups: &[String]) -> Option<JobId> {
         let (queue, queued) = self.open_queue(key)?;
-        if groups.is_empty() {
-            let lower = (queue.lower_priority_skips >= PRIORITY_SKIPS_MAX)
-                .then(|| queued.oldest_lower_priority());
-            return lower.flatten().or_else(|| queued.next());
-        }
-        groups.iter().filter_map(|name| queued.group(name)?.first()).map(|(_, id)| id).find(|id| {
-            let job = self.object::<Job>(&id.key(key.namespace()));
-            job.is_some_and(|job| {
-                matches!(job.state, JobState::Ready { .. }) && !queued.is_capped(job.tenant())
+        let holds_back_new_jobs = self.holds_back_new_jobs(key);
+        let may_deliver = |id: &JobId| {
+            self.object::<Job>(&id.key(key.namespace())).is_some_and(|job| {
+                let is_held_back = holds_back_new_jobs && job.token == Revision(0);
+                job.state.index() == READY && !queued.is_capped(job.tenant()) && !is_held_back
             })
-        })
+        };
+
+        if !groups.is_empty() {
+            let heads = groups.iter().filter_map(|name| queued.group(name)?.first());
+            return heads.map(|(_, id)| id).find(may_deliver);
+        }
+
+        let lower = (queue.lower_priority_skips >= PRIORITY_SKIPS_MAX)
+            .then(|| queued.oldest_lower_priority());
+        let next = lower.flatten().or_else(|| queued.next());
+        if !holds_back_new_jobs {
+            return next;
+        }
+
+        // A job that is held back must not block the jobs that would free the memory for it.
+        [next, queued.oldest_ready_halfway()].into_iter().flatten().find(may_deliver)
     }
 
     /// Counts a delivery that skips jobs of lower priorities, or resets the count if it skips none.

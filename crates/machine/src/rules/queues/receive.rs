@@ -354,7 +354,6 @@ impl Commit<'_> {
                 && bytes < REPLY_BYTES_MAX
                 && let Some(id) = self.next_job(&key, &receive.groups)
                 && self.has_capacity_for_delivery(namespace, receive)
-                && self.may_begin_or_continue(&key, id)
                 && let Some(job) = self.deliver_job(&key, name, id, receive, call)
             {
                 bytes += job.payload.len() + job.payload_bytes.len();
@@ -378,22 +377,18 @@ impl Commit<'_> {
         ) || self.m.objects.indexes.jobs.leased_in(namespace) == 0
     }
 
-    fn may_begin_or_continue(&self, key: &ObjectKey, id: JobId) -> bool {
-        let has_begun = |job: &Job| job.token != Revision(0);
-        !self.holds_back_new_jobs(key)
-            || self.object(&id.key(key.namespace())).is_some_and(has_begun)
-    }
-
-    /// Whether the suspended jobs of a queue need the memory that is left: see `memory_limit.rs`.
-    fn holds_back_new_jobs(&self, key: &ObjectKey) -> bool {
+    /// Whether the queue's suspended and woken jobs need the memory that is left: see
+    /// `memory_limit.rs`.
+    pub(super) fn holds_back_new_jobs(&self, key: &ObjectKey) -> bool {
         let namespace = key.namespace();
         if !self.m.is_short_of_memory(namespace) {
             return false;
         }
 
         let queued = self.object::<Queue>(key).and_then(|queue| self.jobs_of_queue(queue.number));
-        let suspended = queued.map_or(0, |queued| queued.counts[SLEEPING] + queued.counts[WAITING]);
-        suspended >= self.m.suspended_jobs_max(namespace)
+        let Some(queued) = queued else { return false };
+        let suspended = queued.counts[SLEEPING] + queued.counts[WAITING];
+        suspended + queued.ready_halfway >= self.m.suspended_jobs_max(namespace)
     }
 
     /// Leases a ready job to a worker, with this commit's revision as the delivery's token.

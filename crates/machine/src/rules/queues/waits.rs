@@ -203,6 +203,10 @@ impl Job {
         self.state.is_suspended() && self.awaited().any(|(wait, _)| *wait.name == *name)
     }
 
+    pub(super) fn is_suspended_for_sleep(&self) -> bool {
+        self.state.is_suspended() && self.awaited().any(|(_, timer)| timer.is_sleep)
+    }
+
     /// The pause until the first awaited wait ends. `None` if the delivery has met no pending wait.
     pub(super) fn suspension(&self, now: Age) -> Option<Suspension> {
         let delays = self.awaited().map(|(wait, timer)| {
@@ -216,12 +220,14 @@ impl Job {
         Some(Suspension { cause, delay_ms })
     }
 
-    /// Lets the time of an awaited wait run out now: the one with this name, or else the earliest.
+    /// Lets the time of an awaited wait run out now: the one with this name, or else the earliest
+    /// sleep.
     pub(super) fn fire_timer(&mut self, name: Option<&str>, now: Age) {
         let token = self.token;
         let is_named = |wait: &&mut JobWait| name.is_none_or(|name| *wait.name == *name);
         let timers = self.waits_mut().iter_mut().filter(is_named).flat_map(|wait| &mut wait.timer);
         let awaited = timers.filter(|timer| timer.pending_for == token);
+        let awaited = awaited.filter(|timer| name.is_some() || timer.is_sleep);
 
         if let Some(timer) = awaited.min_by_key(|timer| timer.deadline) {
             timer.deadline = timer.deadline.min(now);
