@@ -15,6 +15,8 @@ const TRIES_MAX: u32 = 6;
 const OPEN_CALLS_MAX: usize = 3;
 /// How long the reply to a request with a standalone request id is kept for deduplication.
 const REPLY_RETENTION_US: u64 = 600 * SECOND;
+/// How often an idle leader logs its time.
+const IDLE_STAMP_US: u64 = 300 * SECOND;
 /// A member abandons a request to a reachable but unresponsive leader after this many election
 /// timeouts.
 const SLOW_LEADER_TIMEOUTS: u64 = 5;
@@ -103,10 +105,11 @@ impl World {
         call: &Call,
         reply: &Reply,
     ) -> Result<(), String> {
+        let latest_expiry_us = REPLY_RETENTION_US + self.lost_log_time_max_us();
         let Some(again) = self.repeated.get_mut(&id) else { return Ok(()) };
         match again.completed {
             Some((at, revision)) if revision == reply.revision => {
-                if call.sent_us > at + REPLY_RETENTION_US + 40 * SECOND {
+                if call.sent_us > at + latest_expiry_us {
                     return Err(format!(
                         "request {id:?} got its reply at {at} us, and still gets it after the \
                          retention"
@@ -124,6 +127,14 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// How far log time may have fallen behind. It stops while there is no leader, and a new leader
+    /// continues from the newest entry, which after the idle period can be minutes old.
+    fn lost_log_time_max_us(&self) -> u64 {
+        let rest_start = self.rest_until.saturating_sub(self.params.rest_us);
+        let idle_before_election = self.leader_since_us.saturating_sub(rest_start);
+        40 * SECOND + idle_before_election.min(IDLE_STAMP_US)
     }
 
     /// Drops the client's session and locks once the client's own clock says that the session is

@@ -158,6 +158,8 @@ impl World {
         }
         if is_new_leader {
             self.record_event(Subject::Member(node), EventKind::Leads { term: status.term });
+            self.leader_since_us = self.now;
+
             // Immediately send reads to members that still believe they lead, because the window
             // for observing a stale reply is short.
             for other in (0..self.nodes.len()).filter(|&other| other != node) {

@@ -258,6 +258,8 @@ struct World {
     /// The end of the idle period. No client sends a request before this time.
     rest_until: u64,
     repeated: BTreeMap<RequestId, RepeatedRequest>,
+    /// When the newest leader took office.
+    leader_since_us: u64,
     probes: BTreeMap<usize, Probe>,
     timeline: Timeline,
     /// Members that stay down until everything is repaired.

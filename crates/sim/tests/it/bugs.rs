@@ -908,6 +908,12 @@ fn a_different_reply_to_a_retry_at_a_single_member() {
 
 #[test]
 #[ignore = "needs time"]
+fn a_reply_may_be_kept_longer_if_the_leader_dies_after_an_idle_period() {
+    run(297_365_416_066_299, Options::default()).unwrap();
+}
+
+#[test]
+#[ignore = "needs time"]
 fn honest_runs_pass_and_are_the_same_twice() {
     for (seed, alone) in (0..10).flat_map(|seed| [(seed, false), (seed, true)]) {
         let options = Options { alone, ..Options::default() };
