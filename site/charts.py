@@ -137,7 +137,7 @@ def charts():
             ("Throughput, 8 customers", per_second, dbos("8 customers", "checkouts per second")),
             ("One customer: median latency", TIME, dbos("1 customer", "median ms to the result")),
             ("8 customers: median latency", TIME, dbos("8 customers", "median ms to the result")),
-            ("Application killed, to the order's mail", seconds, dbos("application killed", "seconds to the mail")),
+            ("Application restarted, to the order's mail", seconds, dbos("application killed", "seconds to the mail")),
             ("Server killed, to the order's mail", seconds, dbos("server killed", "seconds to the mail")),
         ],
     )
