@@ -32,16 +32,22 @@ test("the programs of the README run", async () => {
   assert.match(program.out, /^charging with key \w+\nreceipt\n/);
 });
 
-test("the example of the project's README charges once in two runs", async () => {
+test("the example of the project's README charges once, although the payment times out", async () => {
   const readme = readFileSync(join(import.meta.dirname, "../../../../README.md"), "utf8");
   const example = /```ts\n(.*?)```/s.exec(readme)?.[1] ?? "";
   const env = { TENURE_ENDPOINTS: (await serve()).address };
 
-  for (const expected of ["charging\nreceipt\n", "receipt\n"]) {
-    const program = new Program(["--input-type=module", "-e", example], "survives", env);
-    assert.equal(await program.ended, 0, program.out);
-    assert.equal(program.out, expected);
+  async function run(text: string, status: number): Promise<string> {
+    const program = new Program(["--input-type=module", "-e", text], "survives", env);
+    assert.equal(await program.ended, status, program.out);
+    return program.out;
   }
+
+  const timedOut = await run(example.replace('return "receipt"', 'throw new Error("timeout")'), 1);
+  const effectKey = /^charging (\w+)$/m.exec(timedOut)?.[1];
+
+  assert.equal(await run(example, 0), `charging ${effectKey}\nreceipt\n`);
+  assert.equal(await run(example, 0), "receipt\n");
 });
 
 test("every public name, method and option has a comment", () => {
