@@ -45,6 +45,7 @@ interface Granted {
   attempt_no: number;
   attempt_ttl_ms: string;
   effect_key: string;
+  after_unknown: boolean;
   may_have_run: boolean;
   since_restore_ms: string;
 }
@@ -213,6 +214,8 @@ export class Attempt {
   readonly token: number;
   /** 1 for the first attempt. */
   readonly number: number;
+  /** @internal Whether an earlier attempt has an unknown outcome that nobody has decided. */
+  readonly isAfterUnknown: boolean;
   /** @internal Called when the work is over, before its outcome is reported. */
   onReport: (() => void) | undefined;
   /** @internal A handler must not continue with an outcome that is not stored. */
@@ -228,6 +231,7 @@ export class Attempt {
     this.effectKey = granted.effect_key;
     this.token = Number(granted.attempt);
     this.number = granted.attempt_no;
+    this.isAfterUnknown = granted.after_unknown;
     this.#calls = calls;
     this.#label = recordLabel(name);
     this.#name = { attempt: granted.attempt, ...name };

@@ -22,7 +22,7 @@ import { idle, isStopping, link, sleep } from "./signals.js";
 import { clearTimeout, requireRealTicks, setTimeout } from "./timers.js";
 import { type ApiResponse, type Exchange, type Lane, Server, NoResponseError, type TlsOptions } from "./transport.js";
 import { PAUSE_MAX_MS, type Plan, RETRY_MAX_MS, Tries, WrongClusterError } from "./tries.js";
-import { refuseChangeIfEnded } from "./work-scope.js";
+import { admitCall } from "./work-scope.js";
 
 /** The endpoints and credentials of a client. Missing options are read from the environment. */
 export interface ClientOptions {
@@ -434,7 +434,7 @@ export class Calls {
   async #run<T>(path: string, body: Body, plan: Plan): Promise<T> {
     requireRealTicks();
     // The backlog is shared, and runs in the context of the caller that happened to start it.
-    if (!plan.isBackground) refuseChangeIfEnded(path, body);
+    if (!plan.isBackground) admitCall(path, body);
 
     const tries = new Tries(path.slice("/v1/".length), plan, this.#servers.length);
     while (!this.closed.aborted) {

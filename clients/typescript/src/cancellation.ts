@@ -1,8 +1,11 @@
 // When a job's handler is cancelled, and which parts of it.
 //
-// A stop cancels everything: the server has refused the lease, an operator has cancelled the job,
-// or a time limit has passed. But a lease may also end only on this worker's clock, as in an
-// outage. Such a local end cancels as little as is safe:
+// A stop cancels everything: the server has refused the lease, or a time limit has passed. A
+// request to cancel the job becomes a stop only when no step or `once` is running, because an
+// interruption would leave its outcome unknown. Until then, it only keeps new ones from beginning.
+//
+// A lease may also end only on this worker's clock, as in an outage. Such a local end cancels as
+// little as is safe:
 //
 // - Protected work continues. That is a step or `once` that no other worker can begin, so
 //   interrupting it would only leave its outcome to a person.
@@ -39,6 +42,8 @@ export class Cancellation {
   /** Wakes the callers of `waitForProtectedWork` and `waitForEffects`. */
   readonly #waiters: (() => void)[] = [];
   #noticedLoss: LostError | undefined;
+  /** The reason for the stop that a request to cancel the job will cause. */
+  #request: LostError | undefined;
   #isStopped = false;
   #isSignalTaken = false;
 
@@ -58,7 +63,11 @@ export class Cancellation {
 
   /** Why the handler is cancelled, if it is. Does not read the clock. */
   get reason(): Error | undefined {
-    return this.signal.reason ?? this.#noticedLoss;
+    return this.signal.reason ?? this.#noticedLoss ?? this.#request;
+  }
+
+  get isRequested(): boolean {
+    return this.#request !== undefined;
   }
 
   get isStopped(): boolean {
@@ -76,6 +85,12 @@ export class Cancellation {
 
   get effectsInProgress(): number {
     return this.#effects.size;
+  }
+
+  /** Stops the handler as soon as no effect is in progress. */
+  request(): void {
+    this.#request ??= new LostError(this.#label, "it was cancelled");
+    if (this.#effects.size === 0) this.stop(this.#request);
   }
 
   stop(reason: Error): void {
@@ -112,7 +127,10 @@ export class Cancellation {
 
   /** Why the calling code must not begin an effect, whatever a heartbeat would show. */
   get refusal(): Error | undefined {
-    return this.#isCallerProtected() ? this.signal.reason : this.reason;
+    if (this.#isCallerProtected()) return this.signal.reason;
+
+    // Running work may need a nested `once` to finish, even after a request to cancel the job.
+    return this.#currentEffect() ? (this.signal.reason ?? this.#noticedLoss) : this.reason;
   }
 
   add(effect: Effect): void {
@@ -137,6 +155,7 @@ export class Cancellation {
 
   remove(effect: Effect): void {
     this.#effects.delete(effect.work);
+    if (this.isRequested) this.request();
     this.#applyLocalEnd();
     this.#wakeWaiters();
   }

@@ -85,7 +85,8 @@ function delayMillis(delay: Duration | undefined): number | undefined {
 /**
  * Thrown by a handler if no attempt can succeed: the job becomes a dead letter. In the work of a
  * step, it is a declared failure, as with `failsWith`. Pass the provider's error as the `cause`,
- * so that the client can check that it proves the outcome.
+ * so that the client can check that it proves the outcome. After an unknown outcome, it counts only
+ * if that cause has the HTTP status 402, or has no status and matches `failsWith`.
  */
 export class Reject extends Error {
   constructor(reason: string | Error, options?: ErrorOptions) {
@@ -102,7 +103,7 @@ export class Reject extends Error {
  * A wait or a sleep throws it without a `cause` to suspend the job, which is not a failure.
  */
 export class AttemptEndedError extends TenureError {
-  /** @internal Set for a suspension or a dropped wait, which are not logged. */
+  /** @internal Set if it needs no log entry, even in a branch that nothing awaits. */
   isExpected = false;
 
   constructor(message: string, options?: ErrorOptions) {

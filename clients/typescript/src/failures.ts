@@ -4,11 +4,15 @@
 // failure would call a paid order "declined". So an error never matches if anything inside it casts
 // doubt on the outcome. Keep those lists long: a wrong entry causes a retry or a question, but a
 // missing one stores a wrong outcome.
+//
+// After an unknown outcome, an error must also rule out the earlier attempt's success. A 409, a
+// 401 or a duplicate row may be about the repeat alone, and may even be caused by that success.
 
 import { types } from "node:util";
 
+import { shared } from "./copies.js";
 import { FailedError, InvalidError, Reject, TenureError } from "./errors.js";
-import { ERRORS_MAX, errorType, hasEscaped, isError, messageOf, orElse, statusOf } from "./outcome.js";
+import { ERRORS_MAX, errorType, hasEscaped, isError, messageOf, orElse, statusOf, withCauses } from "./outcome.js";
 import { bodyOf, headerOf, type StoredResult } from "./results.js";
 
 type ErrorClass = abstract new (...args: never[]) => unknown;
@@ -17,6 +21,10 @@ type Predicate = (error: any) => unknown;
 
 /** The errors that prove that work has failed for good: their classes, or a predicate. */
 export type FailsWith = ErrorClass | readonly ErrorClass[] | Predicate;
+
+/** Follows the description of an error that `markUnproven` has marked. */
+export const UNPROVEN =
+  "; an earlier attempt may have succeeded, so this error proves nothing: a `settle` function can look the outcome up";
 
 const LABEL_BYTES_MAX = 100;
 const MESSAGE_BYTES_MAX = 500;
@@ -45,10 +53,23 @@ const DOUBTFUL_MESSAGES =
   /^(fetch failed$|terminated$|invalid json response|(network|Response) timeout|Connection terminated|Query read timeout)/;
 /** CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, INTERNAL, UNAVAILABLE, DATA_LOSS. */
 const DOUBTFUL_GRPC_CODES = [1, 2, 4, 8, 13, 14, 15];
-/** PERMISSION_DENIED, UNAUTHENTICATED. */
-const DENIED_GRPC_CODES = [7, 16];
+/** ALREADY_EXISTS, PERMISSION_DENIED, ABORTED, UNAUTHENTICATED. */
+const REPEAT_GRPC_CODES = [6, 7, 10, 16];
+/** Those of Sequelize, MikroORM, Objection and Slonik. Other ORMs keep the driver's error. */
+const CONSTRAINT_TYPES = [/Constraint(Violation)?(Error|Exception)$/];
+const CONSTRAINT_CODES = [
+  // The SQLSTATE class 23, which PostgreSQL's drivers have in `code`, and MySQL's in `sqlState`.
+  /^23[0-9A-Z]{3}$/,
+  /^(SQLITE_CONSTRAINT|ER_DUP_|ER_CHECK_CONSTRAINT_VIOLATED$)/,
+  // Those of MongoDB, Prisma and Oracle.
+  /^(11000|P20(02|03|04|11|14)|ORA-0(0001|229[012]))$/,
+];
+/** Those of `node:sqlite`, SQL Server and Prisma's raw queries, whose codes are too general. */
+const CONSTRAINT_MESSAGES = [/constraint failed|duplicate (key|entry)|conflicted with the .* constraint/i];
 /** Fields that may hold a wrapped error even as a plain object, or behind a getter. */
 const WRAPPING_FIELDS = ["cause", "errors", "error", "raw", "detail"];
+
+const unproven = shared("unprovenErrors", new WeakSet<object>());
 
 /** Validates the option `failsWith`, and returns a check that never throws. */
 export function declaredErrors(failsWith: FailsWith | undefined): (error: unknown) => boolean {
@@ -65,21 +86,37 @@ export function declaredErrors(failsWith: FailsWith | undefined): (error: unknow
 }
 
 /** Why an error does not prove the outcome of the run that it has ended, if it does not. */
-export function doubtAbout(thrown: unknown, run: number, isRepeat: boolean): string | undefined {
+export function doubtAbout(thrown: unknown, run: number): string | undefined {
   return orElse("an error that cannot be examined", () => {
-    const errors = new Set([thrown]);
-    for (const error of errors) {
-      if (typeof error !== "object" || error === null) continue;
-      if (errors.size > ERRORS_MAX) return "too many errors to examine";
-      if (hasEscaped(error, run)) return "the error of a nested call";
-
-      const doubt = doubtAboutOne(error);
-      if (doubt) return doubt;
-      if (isRepeat && isAccessDenied(error)) return "denied access, which says nothing about earlier attempts";
-      for (const inner of wrappedBy(error)) errors.add(inner);
-    }
-    return undefined;
+    const errors = unwrap(thrown);
+    if (errors.some((error) => hasEscaped(error, run))) return "the error of a nested call";
+    return errors.map(doubtAboutOne).find(Boolean);
   });
+}
+
+/**
+ * Whether a declared error also shows that earlier attempts have failed. A provider repeats its
+ * decline with the status 402. Without a status, only a type that `failsWith` names is believed.
+ */
+export function coversEarlierAttempts(thrown: unknown, isDeclared: (error: unknown) => boolean): boolean {
+  return orElse(false, () => {
+    const errors = unwrap(thrown);
+    if (errors.some(mayBeAboutRepeat)) return false;
+
+    const statuses = errors.flatMap((error) => statusOf(error) ?? []);
+    if (statuses.length > 0) return statuses.every((status) => status === 402);
+    return [thrown, ...errors].some(isDeclared);
+  });
+}
+
+/** Records that a declared error was not believed, because of an earlier unknown outcome. */
+export function markUnproven(error: unknown): void {
+  if (typeof error === "object" && error !== null) unproven.add(error);
+}
+
+/** Whether an error or one of its causes has that mark. */
+export function isUnproven(thrown: unknown): boolean {
+  return [thrown, ...withCauses(thrown)].some((error) => unproven.has(error as object));
 }
 
 /** The stored form of an error or a message. Never throws. */
@@ -157,12 +194,30 @@ function doubtAboutOne(error: any): string | undefined {
   return isDoubtful ? `the HTTP status ${status}` : undefined;
 }
 
-/** A provider checks access before it looks up the idempotency key. */
-function isAccessDenied(error: object): boolean {
-  if ("metadata" in error && DENIED_GRPC_CODES.includes(Reflect.get(error, "code"))) return true;
+/** A provider checks access before the key, and an earlier success can violate a constraint. */
+// biome-ignore lint/suspicious/noExplicitAny: each library has its own fields
+function mayBeAboutRepeat(error: any): boolean {
+  const { name, code, sqlState, message } = error;
+  if ("metadata" in error && REPEAT_GRPC_CODES.includes(code)) return true;
 
-  const status = statusOf(error);
-  return status === 401 || status === 403;
+  const typeNames = [name, ...classNames(Object.getPrototypeOf(error))];
+  if (typeNames.some((type) => matchesAny(CONSTRAINT_TYPES, type))) return true;
+  return (
+    [labelOf(code), sqlState].some((it) => matchesAny(CONSTRAINT_CODES, it)) || matchesAny(CONSTRAINT_MESSAGES, message)
+  );
+}
+
+/** An error and everything that it wraps. Throws if they cannot all be examined. */
+function unwrap(thrown: unknown): object[] {
+  const errors = new Set<object>();
+  const add = (error: unknown) => typeof error === "object" && error !== null && errors.add(error);
+
+  add(thrown);
+  for (const error of errors) {
+    if (errors.size > ERRORS_MAX) throw new RangeError("too many errors");
+    wrappedBy(error).forEach(add);
+  }
+  return [...errors];
 }
 
 function wrappedBy(error: object): unknown[] {

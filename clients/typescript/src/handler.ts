@@ -10,19 +10,10 @@ import { AsyncLocalStorage } from "node:async_hooks";
 
 import { shared } from "./copies.js";
 import { LostError } from "./errors.js";
-import { nextTurn } from "./timers.js";
 
 export const ABANDONED = "its handler was abandoned";
 
 const storage = shared("handlers", new AsyncLocalStorage<HandlerScope>());
-
-/** The callback of a lock, with the release that follows it. */
-interface LockBlock {
-  scope: HandlerScope;
-  ended: Promise<void>;
-}
-
-const lockBlocks = shared("lockBlocks", new AsyncLocalStorage<LockBlock[]>());
 
 export class HandlerScope {
   isAbandoned = false;
@@ -34,10 +25,8 @@ export class HandlerScope {
   readonly onAbandon = new Set<() => void>();
   /** Its reservations that are neither confirmed nor cancelled. */
   readonly openHolds = new Set<object>();
-  /** The locks that it holds, and that no block will release. */
-  readonly bareLocks = new Set<{ release(): Promise<void> }>();
-  /** The releases of its locks that are in progress. */
-  readonly lockReleases = new Set<Promise<unknown>>();
+  /** The locks that it has acquired and not released, even if they are lost. */
+  readonly locks = new Set<{ session: { wasEnded: boolean } }>();
   hasEnded = false;
 
   constructor(readonly label: string) {}
@@ -57,35 +46,9 @@ export class HandlerScope {
     }
   }
 
-  /** Runs the block of a lock, so that a wait inside can find it. */
-  runLockBlock<T>(block: () => Promise<T>): Promise<T> {
-    let end = () => {};
-    const ended = new Promise<void>((resolve) => {
-      end = resolve;
-    });
-    const enclosing = lockBlocks.getStore() ?? [];
-    return lockBlocks.run([...enclosing, { scope: this, ended }], block).finally(end);
-  }
-
-  /** The ends of this handler's lock blocks around the calling code. */
-  enclosingLockBlocks(): Promise<void>[] {
-    const blocks = lockBlocks.getStore() ?? [];
-    return blocks.filter(({ scope }) => scope === this).map(({ ended }) => ended);
-  }
-
-  /**
-   * Leaves a lock in a block alone, because a branch of `Promise.all` may still be using it.
-   * Never throws: a lock that cannot be released is lost, or expires.
-   */
-  async releaseBareLocks(): Promise<void> {
-    // The end of one `using` block may start the release of the next.
-    await nextTurn();
-    while (this.lockReleases.size > 0) {
-      await Promise.allSettled(this.lockReleases);
-      await nextTurn();
-    }
-
-    await Promise.allSettled([...this.bareLocks].map((lock) => lock.release()));
+  /** Ending a session releases its locks too. */
+  get holdsLock(): boolean {
+    return [...this.locks].some(({ session }) => !session.wasEnded);
   }
 
   abandon(): void {

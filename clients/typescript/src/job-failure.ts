@@ -9,13 +9,14 @@ import type { Body } from "./calls.js";
 import {
   FailedError,
   InFlightError,
+  InvalidError,
   LimitError,
   NeedsReconcileError,
   RefusedError,
   Reject,
   RetryableError,
 } from "./errors.js";
-import { truncate } from "./failures.js";
+import { isUnproven, truncate, UNPROVEN } from "./failures.js";
 import { type Job, Snooze } from "./job.js";
 import { errorType, findCause, hasEscaped, isInstance, messageOf, orElse, withCauses } from "./outcome.js";
 import { isUndecided } from "./settle.js";
@@ -43,8 +44,8 @@ export function releaseForStep(error: unknown): Body | undefined {
  * has aborted comes last, because the usual reason for that is the error of another step.
  */
 export function decisiveEnding(job: Job, thrown: unknown): Ending | undefined {
-  const { misuse, endings } = job.steps;
-  if (misuse) return misuse;
+  const { mistake, endings } = job.steps;
+  if (mistake) return mistake;
 
   const withoutAborts = endings.filter(({ error }) => !withCauses(error).some(isAbortError));
   if (withoutAborts.length === 0) return uncaughtFailure(thrown) ? undefined : endings[0];
@@ -67,7 +68,7 @@ export function isDecision(job: Job, error: unknown): boolean {
 function isPermanent(job: Job, error: unknown): boolean {
   const ending = decisiveEnding(job, error);
   if (ending) return ending.isPermanent && ending.error === error;
-  return isInstance(error, Reject) || uncaughtFailure(error) !== undefined;
+  return (isInstance(error, Reject) && !isUnproven(error)) || uncaughtFailure(error) !== undefined;
 }
 
 /** A failure that has escaped from other work does not count: that work's outcome is unknown. */
@@ -78,7 +79,8 @@ function uncaughtFailure(error: unknown): FailedError | undefined {
 
 /** The fields of the nack for an attempt that has failed with `error`. */
 export function failureNack(job: Job, error: unknown): Body {
-  const reason = job.isCancelRequested ? "cancelled" : reasonOf(error, rerunHint(job, error));
+  const hint = isUnproven(error) ? UNPROVEN : rerunHint(job, error);
+  const reason = job.cancellation.isRequested ? "cancelled" : reasonOf(error, hint);
   if (isPermanent(job, error)) return { reason, dead: true };
   return { reason, delay_ms: findCause(error, RetryableError)?.delayMs };
 }
@@ -100,7 +102,7 @@ function reasonOf(error: unknown, hint?: string): string {
   const text = isInstance(error, FailedError) ? describeFailure(error) : messageOf(error);
 
   // An unexpected error gets its source location, unless there is a hint.
-  const deliberateKinds = [Reject, RetryableError, RefusedError, FailedError];
+  const deliberateKinds = [Reject, RetryableError, RefusedError, FailedError, InvalidError];
   const isDeliberate = deliberateKinds.some((kind) => isInstance<Error>(error, kind));
   const origin = () => (isDeliberate ? "" : orElse("", () => originOf(error)));
   const suffix = truncate(hint ?? origin(), REASON_MAX);

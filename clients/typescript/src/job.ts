@@ -92,8 +92,6 @@ export class Job {
   readonly trace: TraceFields;
   /** @internal */
   readonly scope: HandlerScope;
-  /** @internal Whether an operator has cancelled the job. */
-  isCancelRequested = false;
   /** @internal The fields of the ack that store the handler's result. */
   resultFields: Body = {};
   /** @internal */
@@ -135,8 +133,7 @@ export class Job {
     // Heartbeats extend the job's visibility, and their responses report a cancellation.
     type Beat = { remaining_ms: string; cancel_requested: boolean };
     this.#lease.keepUntilRefused<Beat>(calls, HEARTBEAT, this.receipt, (beat) => {
-      this.isCancelRequested ||= beat.cancel_requested;
-      if (beat.cancel_requested) this.stop("it was cancelled");
+      if (beat.cancel_requested) this.cancellation.request();
       return beat.remaining_ms;
     });
   }
@@ -157,19 +154,20 @@ export class Job {
    * the worker stops. To end early, throw. If a handler has taken this signal and returns after the
    * abort, it may or may not have finished, so the job becomes a dead letter.
    *
-   * An outage does not abort it during a step that no other worker can begin. Read it inside each
-   * step, which then gets its own signal.
+   * Cancelling the job aborts it only once no step or `once` is running. An outage does not abort
+   * it during a step that no other worker can begin. Read it inside each step, which then gets its
+   * own signal.
    */
   get signal(): AbortSignal {
     return this.cancellation.takeSignal();
   }
 
   /**
-   * Whether the work should end, as for `signal`. Reads the clock. Once this has been true,
-   * returning does not complete the job.
+   * Whether the work should end, as for `signal`. It also shows a running step that the job was
+   * cancelled. Reads the clock. Once this has been true, returning does not complete the job.
    */
   get isCancelled(): boolean {
-    return this.#reveal(this.isLost || this.cancellation.signal.aborted);
+    return this.#reveal(this.isLost || this.cancellation.signal.aborted || this.cancellation.isRequested);
   }
 
   /** Like `isCancelled`, but only true if another worker may have received the job. */
@@ -188,12 +186,13 @@ export class Job {
    *
    * Steps are found by name, so a deployment may add or reorder them. A name has 1 to 128 bytes,
    * without commas or control characters, and a job has at most 100. An attempt can use each name
-   * only once. Await every step: if the handler returns while one is running, the job is dead.
+   * only once. Await every step. The job is dead if its handler breaks one of these rules, or
+   * returns while a step is running.
    *
    * A result that would not come back from JSON with its type, such as a `Response` or a `Date`, is
    * replaced by a placeholder. Reading from that ends the attempt, and makes the job a dead letter.
    *
-   * A step throws one of two errors:
+   * A step throws one of two errors, once the steps beside it have ended, or after 30 s:
    * - A `FailedError` is a stored failure: see `failsWith`. If the handler does not catch it, the
    *   job becomes a dead letter.
    * - An `AttemptEndedError` wraps any other error. A `catch` still runs, but the client refuses
@@ -211,17 +210,14 @@ export class Job {
    * arrived within `timeout`: at most 366 days, or 0 to only look. The outcome is stored like that
    * of a step, and the same rules apply to the name.
    *
-   * Until then, the job is suspended: this throws an `AttemptEndedError` once no step is running,
-   * and the worker releases the job, and any lock that no block will release. That uses no attempt.
-   * **When the job wakes, its handler runs again from the start**, and repeats the code outside of
-   * steps.
+   * Until then, the job is suspended: this throws an `AttemptEndedError`, and the worker releases
+   * the job. That uses no attempt. **When the job wakes, its handler runs again from the start**,
+   * and repeats the code outside of steps.
    *
-   * Waits that overlap return only when all of them have ended, in the order in which they did, and
-   * after the steps beside them. The job is dead if it waits inside a step or `once`, or with an
-   * unconfirmed reservation, or if it calls a step before it has awaited the wait.
-   *
-   * The stored failure of a step beside the wait reaches the handler first. If the handler then
-   * ends without the wait, the wait is dropped, and the handler's result or error counts.
+   * A wait must stand alone. Even if the value is already there, the job is dead if the wait:
+   * - is not awaited, or runs inside or beside a step, a `once` or another wait
+   * - begins while the handler holds a lock or an unconfirmed reservation
+   * - follows a `once`, or an `enqueue`, `take` or `reserve` with a key, outside of a step
    */
   // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
   wait<T = any>(name: string, timeout: Duration | 0): Promise<T | undefined> {
@@ -252,8 +248,7 @@ export class Job {
     if (["QUOTA", "RATE_LIMITED"].includes(error.code) || isUndecided(error)) {
       Object.assign(error, { facts: { ...error.facts, step: name } });
     } else if (error.code === "CANCELLED") {
-      this.isCancelRequested = true;
-      this.stop("it was cancelled");
+      this.cancellation.request();
       if (this.isCancelled) throw this.stopReason;
     } else if (error instanceof FencedError) {
       this.#lease.end(error.message);

@@ -112,7 +112,7 @@ export class LockGuard implements AsyncDisposable {
     };
     session.holders.add(this.#checkOwned);
     this.#scope?.onAbandon.add(this.#abandon);
-    this.#scope?.bareLocks.add(this);
+    this.#scope?.locks.add(this);
     this.#work?.ownLocks.add(this);
   }
 
@@ -166,31 +166,21 @@ export class LockGuard implements AsyncDisposable {
     const lost = this.#ended === ABANDONED ? this.session.lostReason : this.#lostReason();
     this.#end(lost ?? "it was released");
     this.#wasReleasedInTime = lost === undefined;
-    this.#scope?.bareLocks.delete(this);
+    this.#scope?.locks.delete(this);
     this.#work?.ownLocks.delete(this);
 
     // An outage does not make a release fail, so there is no need to wait it out.
     const options = { endsSession: this.#isOwnSession, isStopped: this.#stop?.aborted === true };
     const send = () => release(this.#calls, this.#release, this.session, options);
-    const sending = BegunWork.outside(send);
-    this.#scope?.lockReleases.add(sending);
-    const refusal = await sending.finally(() => this.#scope?.lockReleases.delete(sending));
+    const refusal = await BegunWork.outside(send);
 
     const reason = lost ?? refusal;
     if (reason !== undefined) throw new LostError(`\`${this.name}\``, reason);
   }
 
   /** Lets `await using` release the lock at the end of its block. */
-  get [Symbol.asyncDispose](): () => Promise<void> {
-    // `using` reads this property when its block begins, which is the only sign of that block.
-    this.#scope?.bareLocks.delete(this);
-    return () => this.release();
-  }
-
-  /** @internal Runs a block that releases this lock. A worker then never releases it. */
-  runBlock<T>(block: () => Promise<T>): Promise<T> {
-    this.#scope?.bareLocks.delete(this);
-    return this.#scope ? this.#scope.runLockBlock(block) : block();
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.release();
   }
 
   #lostReason(): string | undefined {
@@ -263,11 +253,7 @@ async function acquireLock(calls: Calls, name: string, options: LockOptions): Pr
 }
 
 /** Runs `work` while a lock is held, and releases it however the work ends. */
-export function withLock<T>(held: LockGuard, work: (held: LockGuard) => T | Promise<T>): Promise<T> {
-  return held.runBlock(() => workAndRelease(held, work));
-}
-
-async function workAndRelease<T>(held: LockGuard, work: (held: LockGuard) => T | Promise<T>): Promise<T> {
+export async function withLock<T>(held: LockGuard, work: (held: LockGuard) => T | Promise<T>): Promise<T> {
   let result: T;
   try {
     result = await alive(() => work(held));

@@ -7,11 +7,22 @@
 import { types } from "node:util";
 
 import { Attempt, ATTEMPT_TTL_MS, begin, type Failure, type RecordName, type Replay } from "./attempt.js";
+import { BegunWork } from "./begun-work.js";
 import type { Body, Calls } from "./calls.js";
 import { type Duration, millisOr, retentionMillis, type Wait, waitMillis } from "./duration.js";
 import { type FailedError, InvalidError, log, named, NotRetainedError, Reject, warn } from "./errors.js";
 import { Execution } from "./execution.js";
-import { declaredErrors, doubtAbout, encodeFailure, failedError, type FailsWith } from "./failures.js";
+import {
+  coversEarlierAttempts,
+  declaredErrors,
+  doubtAbout,
+  encodeFailure,
+  failedError,
+  type FailsWith,
+  markUnproven,
+  truncate,
+  UNPROVEN,
+} from "./failures.js";
 import { describeError, errorType, isInstance, markEscaped, nextRun, orElse, showsNothingDone } from "./outcome.js";
 import { decode, encode, fingerprintOf, headerOf, refuseConversion } from "./results.js";
 import { PROCESS } from "./session.js";
@@ -19,6 +30,9 @@ import { type SettleHook, type Settlement, type UnknownAttempt, unknownPolicy } 
 import { alive } from "./signals.js";
 import { Span } from "./tracing.js";
 import { refuseIfEnded, WorkScope } from "./work-scope.js";
+
+/** Servers keep only this much of the reason for an unknown outcome. */
+const REASON_BYTES_MAX = 256;
 
 /** The options of `once`, for work that returns a `T`. */
 // biome-ignore lint/suspicious/noExplicitAny: untyped options must fit work of any type
@@ -46,6 +60,9 @@ export interface OnceOptions<T = any> {
    * The errors that prove that the work has failed for good, such as a declined card. Such a
    * failure is stored, and every caller gets a `FailedError`, including the first. An error never
    * matches if it is or wraps a timeout, a broken connection, a 5xx or an error of Tenure.
+   *
+   * After an unknown outcome, it counts only with the HTTP status 402, or with no status at all.
+   * A database's constraint error never counts then: the earlier attempt may have caused it.
    */
   failsWith?: FailsWith | undefined;
   /**
@@ -98,7 +115,9 @@ export async function once<T>(
   options: OnceOptions<T>,
   work: Work<T>,
 ): Promise<Once<T>> {
-  const outcome = await runOnce(calls, name, options, work);
+  const run = () => runOnce(calls, name, options, work);
+  const job = BegunWork.current()?.job;
+  const outcome = await (job ? job.steps.trackOnce(name.key, run) : run());
   if ("failure" in outcome) throw outcome.failure;
   if ("missing" in outcome) return withoutResult(outcome.missing);
 
@@ -187,8 +206,11 @@ async function runOrReplay<T>(
     const verdict = isAbortReason(error, signal) ? "unknown" : judge(target, attempt, error, run, isDeclared);
     if (verdict === "failed") return storeFailure(target, attempt, error);
 
-    const failure: Failure =
-      verdict === "not-done" ? { retryable: true } : { unknown: true, reason: describeError(error) };
+    if (verdict === "unproven") markUnproven(error);
+
+    const hint = verdict === "unproven" ? UNPROVEN : "";
+    const reason = truncate(describeError(error), REASON_BYTES_MAX - hint.length) + hint;
+    const failure: Failure = verdict === "not-done" ? { retryable: true } : { unknown: true, reason };
     // Wait while the lease lasts, because the error may end the process, and the backlog with it.
     await attempt.fail(failure, () => !attempt.isLost).catch(() => {});
     markEscaped(error);
@@ -231,20 +253,27 @@ function judge(
   error: unknown,
   run: number,
   isDeclared: (error: unknown) => boolean,
-): "not-done" | "failed" | "unknown" {
+): "not-done" | "failed" | "unknown" | "unproven" {
   if (showsNothingDone(error, run)) return "not-done";
-
-  const matches = (step && isInstance(error, Reject)) || isDeclared(error);
-  const doubt = doubtAbout(error, run, attempt.number > 1);
-  if (matches && !doubt) return "failed";
 
   const subject = step ? `the step \`${step.name}\`` : `\`${key}\``;
   const unknown = `the outcome of ${subject} is unknown after its ${errorType(error) ?? "error"}`;
-  if (matches) {
-    log(`${unknown}. That error is declared, but proves nothing, because it involves ${doubt}`);
-  } else if (step && !doubt) {
-    log(`${unknown}. If that error proves a failure, such as a declined card, declare it with the option failsWith`);
+  const doubt = doubtAbout(error, run);
+
+  const matches = (step && isInstance(error, Reject)) || isDeclared(error);
+  if (!matches) {
+    const hint = "throw an error type of your own for that case, and declare it with `failsWith`";
+    if (step && !doubt) log(`${unknown}. If this error proves that the work has failed, ${hint}`);
+    return "unknown";
   }
+
+  if (attempt.isAfterUnknown && (doubt || !coversEarlierAttempts(error, isDeclared))) {
+    log(unknown + UNPROVEN);
+    return "unproven";
+  }
+
+  if (!doubt) return "failed";
+  log(`${unknown}. That error is declared, but proves nothing, because it involves ${doubt}`);
   return "unknown";
 }
 

@@ -26,6 +26,8 @@ export interface QueueSettings {
   retention?: Duration | undefined;
   /** How many done jobs and their results are kept: at most 1,000,000. Default: 10,000. */
   doneMax?: number | undefined;
+  /** A dead job holds up its group until it is retried, cancelled or purged. Default: false. */
+  deadBlocksGroup?: boolean | undefined;
   /** Stops or resumes the deliveries. Default: false. */
   paused?: boolean | undefined;
 }

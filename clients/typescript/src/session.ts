@@ -65,6 +65,8 @@ export class Session implements AsyncDisposable {
   readonly #calls: Calls;
   readonly #token: string;
   readonly #lease: Lease;
+  /** @internal Whether this process has ended it. */
+  wasEnded = false;
   #yields: readonly string[] = [];
   /** @internal Callbacks that get everything that the session owns, after each renewal. */
   readonly holders = new Set<(owned: readonly Owned[]) => void>();
@@ -175,6 +177,7 @@ export class Session implements AsyncDisposable {
 
   /** @internal Stops the renewals, because the session is about to end. */
   close(): void {
+    this.wasEnded = true;
     this.#lease.end("this process has ended it");
   }
 

@@ -5,12 +5,14 @@
 // `work-scope.ts` refuses the handler's further changes.
 //
 // A stopping worker ends the attempt in the same way, to hand the job over between two steps.
-// So does a wait or a sleep that is not over, to suspend the job.
+// So does a wait or a sleep that is not over, to suspend the job. A mistake that no retry can cure
+// ends the attempt too, and makes the job dead.
 
 import { required, type Rest, split } from "./arguments.js";
 import type { Attempt } from "./attempt.js";
 import { BegunWork } from "./begun-work.js";
-import type { Calls } from "./calls.js";
+import type { Body, Calls } from "./calls.js";
+import { bootTime } from "./clock.js";
 import { shared } from "./copies.js";
 import type { Duration } from "./duration.js";
 import { AttemptEndedError, type FailedError, InvalidError, log, refused, RefusedError } from "./errors.js";
@@ -19,14 +21,12 @@ import type { Job } from "./job.js";
 import { type OnceOptions, runOnce, type StoredOutcome } from "./once.js";
 import { describeError, isInstance } from "./outcome.js";
 import { placeholder } from "./placeholder.js";
+import { jsonOrText } from "./results.js";
+import { RunningCalls } from "./running-calls.js";
 import type { Settlement, UnknownAttempt } from "./settle.js";
-import { onAbort } from "./signals.js";
-import { clearTimeout, nextTurn, setImmediate, setTimeout } from "./timers.js";
-import { waitFields, WaitGroup, type WaitKind, type WaitResponse } from "./waits.js";
+import { nextTurn } from "./timers.js";
+import { overlapMistake, suspensionMistake, waitFields, type WaitKind, type WaitResponse } from "./waits.js";
 import { WorkScope } from "./work-scope.js";
-
-/** How long a stored failure waits for other steps, which may themselves be waiting for it. */
-const FAILURE_WAIT_MS = 30_000;
 
 /** The options of `job.step`, for work that returns a `T`. */
 // biome-ignore lint/suspicious/noExplicitAny: untyped options must fit work of any type
@@ -72,8 +72,11 @@ class StepPromise<T> extends Promise<T> {
   }
 }
 
-interface StepCall {
+/** A step, a wait, or a `once` outside of steps. */
+interface Call {
+  kind: "step" | "once" | WaitKind;
   name: string;
+  /** Not set for a `once`, which may outlive the handler. */
   promise?: StepPromise<unknown>;
   /** Whether it is waiting for a handover, and has not begun. */
   isPostponed?: boolean;
@@ -82,48 +85,31 @@ interface StepCall {
   begunBeforeFailure?: number;
 }
 
-interface WaitCall {
-  label: string;
-  promise: StepPromise<unknown>;
-}
-
 /** @internal */
 export class Steps {
   /** In the order in which they happened. */
   readonly endings: Ending[] = [];
-  /** Set if the handler has returned early, or has misplaced a wait. It overrides all `endings`. */
-  misuse: Ending | undefined;
-  /** Set if a pending wait has ended the attempt. Any of the `endings` overrides it. */
-  isSuspended = false;
-  /** Set when half of the worker's grace period has passed. */
-  isHandoverDue = false;
+  /** The handler's first mistake. It overrides all `endings`. */
+  mistake: Ending | undefined;
+  /** The pending wait that has ended the attempt. Any of the `endings` overrides it. */
+  suspendedFor: string | undefined;
+  /** When the worker's grace period ends. Set once half of it has passed, and a handover is due. */
+  handoverDeadline: number | undefined;
+  /** Gets the error for each step or wait that another branch calls after the suspension. */
+  onLateCall: ((error: Error) => void) | undefined;
   readonly #calls: Calls;
   readonly #job: Job;
   readonly #recordScope: string;
   readonly #stop: AbortSignal;
   readonly #handlerScope = new WorkScope();
-  readonly #begun = new Map<string, StepCall>();
-  readonly #running = new Set<StepCall>();
-  readonly #waits = new WaitGroup({
-    waitUntilIdle: (label) => this.#waitUntilIdle(label),
-    suspend: (label) => this.#suspend(label),
-    dropIfHandlerEnded: (label) => this.#dropIfHandlerEnded(label),
-  });
-  /** The waits that the handler must await. */
-  readonly #waitCalls: WaitCall[] = [];
-  /** The lock blocks around the waits that have thrown. Each resolves after its release. */
-  readonly #interruptedBlocks: Promise<void>[] = [];
+  /** The steps and waits, by name. */
+  readonly #begun = new Map<string, Call>();
+  readonly #running: RunningCalls<Call>;
   /** The errors that the handler got for the endings. */
   readonly #thrown = new Set<unknown>();
-  /** One function for each stored failure that waits for the other steps. */
-  readonly #waitingFailures = new Set<() => void>();
+  #longestStepMs = 0;
   #hasStoredOutcome = false;
-  #hasThrownFailure = false;
-  /** Unlike `#hasHandlerEnded`, this is set while the branches that it has left may continue. */
-  #hasHandlerReturned = false;
   #hasHandlerEnded = false;
-  /** The error of dropped waits. It stops their branches, but does not end the attempt. */
-  #dropError: AttemptEndedError | undefined;
   #isReported = false;
 
   constructor(calls: Calls, job: Job, recordScope: string, stop: AbortSignal) {
@@ -131,6 +117,7 @@ export class Steps {
     this.#job = job;
     this.#recordScope = recordScope;
     this.#stop = stop;
+    this.#running = new RunningCalls(stop);
   }
 
   /** Calls the handler, and waits for its steps. Throws if the attempt has ended. */
@@ -138,27 +125,21 @@ export class Steps {
     let result: unknown;
     try {
       result = await this.#handlerScope.run(async () => handler());
-      this.#hasHandlerReturned = true;
-
-      // After a failure, `Promise.all` no longer waits for its other branches. Let them finish.
-      if (this.#hasThrownFailure) await this.#waitForRunning();
-      else this.#requireAwaited();
+      this.#requireNoneRunning();
     } finally {
       this.#hasHandlerEnded = true;
       if (this.#isReported) this.#handlerScope.close();
       await this.#waitForRunning();
 
-      // `Promise.all` throws for its first wait, while another may still be leaving a lock's block.
-      if (this.isSuspended || this.#dropError) await Promise.all(this.#interruptedBlocks);
-
-      // The report would abort a `once` that the end of the lease has spared.
+      // The report would abort a `once` that the end of the lease, or a cancellation, has spared.
       const { cancellation, work } = this.#job;
       if (cancellation.hasNoticedLoss) await cancellation.waitForProtectedWork(work);
+      if (cancellation.isRequested) await cancellation.waitForEffects();
     }
 
     const { endedBy } = this.#handlerScope;
-    if (endedBy && endedBy !== this.#dropError) throw endedBy;
-    this.#refuseUnawaited(this.#waitCalls);
+    if (endedBy) throw endedBy;
+    this.#requireWaitsAwaited();
 
     // A stored failure that the handler has never awaited counts as uncaught.
     for (const { failure, promise } of this.#begun.values()) {
@@ -180,83 +161,77 @@ export class Steps {
   }
 
   start<T>(name: string, rest: Rest<StepOptions<T>, Attempt, T>): Promise<T> {
-    const call: StepCall = { name };
-    const promise = new StepPromise<T>((resolve) => resolve(this.#run(call, rest)));
+    const call: Call = { kind: "step", name };
+    const promise = new StepPromise<T>((resolve) => resolve(this.#step(call, rest)));
     call.promise = promise;
     return promise;
   }
 
   startWait(kind: WaitKind, name: string, duration: Duration | 0): Promise<unknown> {
-    const label = labelOf(kind, name);
-    const promise = new StepPromise((resolve) => {
-      this.#refuseIfEnded(label);
-      this.#refuseWaitInsideWork(label);
-      // A hold may belong to running work, and end with it. The suspension checks again.
-      if (!this.#isBusy) this.#refuseWaitWithHold(label);
+    const call: Call = { kind, name };
+    call.promise = new StepPromise((resolve) => resolve(this.#wait(call, () => waitFields(kind, name, duration))));
+    return call.promise;
+  }
 
-      const call = this.#handlerScope.run(() => this.#job.work.run(() => this.#callWait(kind, name, duration)));
-      const outcome = this.#waits.add(label, call);
-      const blocks = this.#job.scope.enclosingLockBlocks();
-      outcome.catch(() => this.#interruptedBlocks.push(...blocks));
-      resolve(outcome);
-    });
+  /** Runs a `once` of the handler. Inside other work, it only counts as a part of that work. */
+  async trackOnce<T>(key: string, run: () => Promise<T>): Promise<T> {
+    // A shared limiter may run another job's call in the context of a step that has ended.
+    if (WorkScope.current() !== this.#handlerScope) return run();
 
-    this.#waitCalls.push({ label, promise });
-    return promise;
+    const call: Call = { kind: "once", name: key };
+    this.#refuseBesideWait(call);
+    this.#handlerScope.keyedCall ??= "once";
+
+    this.#running.add(call);
+    try {
+      return await run();
+    } finally {
+      this.#running.delete(call);
+    }
+  }
+
+  /** Runs a step or a wait. Outside of other work, its error waits for the calls beside it. */
+  async #track<T>(call: Call, run: () => Promise<T>): Promise<T> {
+    const isTopLevel = this.#currentScope() === this.#handlerScope;
+    this.#running.add(call);
+    try {
+      this.#refuseIfEnded(call);
+      return await run().catch((error: unknown) => {
+        throw call.failure ?? this.#end(call, { error, isPermanent: false });
+      });
+    } catch (error) {
+      if (isTopLevel) await this.#running.holdError(call);
+      if (call.failure) call.begunBeforeFailure = this.#begun.size;
+      throw error;
+    } finally {
+      this.#running.delete(call);
+    }
   }
 
   /** Returns a step's stored value, or throws its stored failure. Other errors end the attempt. */
-  async #run<T>(call: StepCall, rest: Rest<StepOptions<T>, Attempt, T>): Promise<T> {
-    const scope = this.#currentScope();
-    const label = labelOf("step", call.name);
-    this.#refuseIfEnded(label);
+  async #step<T>(call: Call, rest: Rest<StepOptions<T>, Attempt, T>): Promise<T> {
+    const outcome = await this.#track(call, async () => {
+      this.#refuseBesideWait(call);
+      if (this.#currentScope() === this.#handlerScope) this.#requireWaitsAwaited();
 
-    // Get the stored outcome. The step counts as running while its failure is held back.
-    let outcome: StoredOutcome<T>;
-    this.#running.add(call);
-    try {
-      outcome = await scope.run(() => this.#currentWork().run(() => this.#runOrReplay(call, rest)));
+      const stored = await this.#currentScope().run(() => this.#currentWork().run(() => this.#runOrReplay(call, rest)));
       this.#hasStoredOutcome = true;
-      if ("failure" in outcome) {
-        call.failure = outcome.failure;
-        if (scope === this.#handlerScope) await this.#waitForOtherSteps();
-      }
-    } catch (error) {
-      throw this.#end(label, { error, isPermanent: false });
-    } finally {
-      this.#running.delete(call);
-      this.#releaseFailuresIfIdle();
-    }
+      if (!("failure" in stored)) return stored;
 
-    if ("failure" in outcome) {
-      call.begunBeforeFailure = this.#begun.size;
-      this.#hasThrownFailure = true;
-
-      // The handler may now leave the waits that have begun, even before it has awaited them.
-      if (scope === this.#handlerScope) {
-        this.#waits.noteFailure();
-        this.#waitCalls.length = 0;
-      }
-      throw outcome.failure;
-    }
+      call.failure = stored.failure;
+      throw stored.failure;
+    });
 
     // A value that was not stored is withheld even from this attempt, so that all attempts agree.
-    if ("missing" in outcome) return this.#placeholder(call.name) as T;
-    return (outcome.isStored ? outcome.result : this.#placeholder(call.name, outcome.reason)) as T;
+    if ("missing" in outcome) return this.#placeholder(call) as T;
+    return (outcome.isStored ? outcome.result : this.#placeholder(call, outcome.reason)) as T;
   }
 
   /** Runs a step as a `once` of the job, unless the job must stop or be handed over. */
-  async #runOrReplay<T>(call: StepCall, rest: Rest<StepOptions<T>, Attempt, T>): Promise<StoredOutcome<T>> {
+  async #runOrReplay<T>(call: Call, rest: Rest<StepOptions<T>, Attempt, T>): Promise<StoredOutcome<T>> {
     const { name } = call;
     const [{ onUnknown, failsWith, settle, ttl }, work] = split(rest);
-    this.#claimName("step", call);
-
-    // `Promise.all` attaches to an earlier wait only after this step has been called.
-    const unawaited = this.#waitCalls.filter(({ promise }) => !promise.isAwaited);
-    if (unawaited.length > 0 && this.#currentScope() === this.#handlerScope) {
-      await nextTurn();
-      this.#refuseUnawaited(unawaited);
-    }
+    this.#claimName(call);
 
     // A job is handed over only between steps, and never inside other work.
     const job = this.#job;
@@ -265,11 +240,12 @@ export class Steps {
     if (this.#shouldHandOver && isTopLevel) await this.#handOverWhenIdle(call);
 
     const key = this.#keyOf(name);
+    const start = bootTime();
     let hasRun = false;
     const beforeWork = () => {
       // The handover may have become due during the begin call.
       const isOnlyEffect = job.cancellation.effectsInProgress === 1;
-      if (this.#shouldHandOver && isOnlyEffect) throw new Handover();
+      if (this.#shouldHandOver && isOnlyEffect) throw this.#handOver(call);
     };
     const afterWork = async () => {
       hasRun = true;
@@ -282,168 +258,154 @@ export class Steps {
       return await runOnce(this.#calls, { scope: this.#recordScope, key, step }, options, required(work));
     } catch (error) {
       // The work's own errors say nothing about the job.
-      if (!hasRun && isInstance(error, RefusedError)) job.noteRefusedStep(name, error);
+      if (!hasRun) this.#noteRefusal(call, error);
+      throw error;
+    } finally {
+      this.#longestStepMs = Math.max(this.#longestStepMs, bootTime() - start);
+    }
+  }
+
+  /** Returns the stored outcome of a wait, or suspends the job. */
+  async #wait(call: Call, fields: () => Body): Promise<unknown> {
+    const { state, value } = await this.#track(call, async () => {
+      this.#requireAlone(call);
+      this.#claimName(call);
+      return this.#handlerScope.run(() => this.#job.work.run(() => this.#requestWait(call, fields)));
+    });
+
+    // Another branch may have ended the attempt during the request, or have taken a lock.
+    if (this.#hasHandlerEnded) this.#endScope(`${labelOf(call)} has outlived its handler: await it`);
+    if (this.#handlerScope.endedBy) throw this.#handlerScope.endedBy;
+    this.#requireSuspendable(call);
+
+    if (state === "pending") throw this.#suspend(call);
+    return state === "received" ? jsonOrText(value) : undefined;
+  }
+
+  async #requestWait(call: Call, fields: () => Body): Promise<WaitResponse> {
+    try {
+      const body = { ...this.#job.receipt, ...fields() };
+
+      // As an execution, the request outlasts an outage like the begin of a step.
+      const execution = new Execution(this.#calls, {});
+      return await execution.run(() => this.#calls.repeat<WaitResponse>("/v1/jobs:wait", body));
+    } catch (error) {
+      this.#noteRefusal(call, error);
       throw error;
     }
   }
 
-  #refuseIfEnded(label: string): void {
+  #suspend(call: Call): Error {
+    const error = this.#endScope(`${labelOf(call)} has suspended the job, whose handler will run again`);
+    error.isExpected = true;
+    this.suspendedFor = call.name;
+    return error;
+  }
+
+  #refuseIfEnded(call: Call): void {
     const scope = this.#currentScope();
-    if (this.#hasHandlerEnded && scope === this.#handlerScope) {
-      scope.end(new AttemptEndedError(`${label} was called after its handler had ended: await it`));
+    const isLate = this.#hasHandlerEnded && scope === this.#handlerScope;
+
+    // A `catch` around the wait runs before the handler ends, so a late call is another branch's.
+    if (isLate && this.suspendedFor !== undefined) {
+      const error = this.#endScope(
+        `${labelOf(call)} was called after its job was suspended for \`${this.suspendedFor}\`, and has not run: ` +
+          "a wait must stand alone, so finish the steps first, and then wait",
+      );
+      error.isExpected = true;
+      this.onLateCall?.(error);
+      throw error;
     }
+
+    if (isLate) this.#endScope(`${labelOf(call)} was called after its handler had ended: await it`);
     if (scope.endedBy) throw scope.endedBy;
   }
 
-  #claimName(kind: "step" | WaitKind, call: StepCall): void {
-    const { name } = call;
-    if (typeof name !== "string") throw new InvalidError(`${kind}: give its name first, such as "charge"`);
+  #claimName(call: Call): void {
+    const { kind, name } = call;
+    if (typeof name !== "string") throw this.#endForMistake(call, `${kind}: give its name first, such as "charge"`);
     if (this.#begun.has(name)) {
-      throw new InvalidError(
-        `${kind}: \`${name}\` is used twice in this attempt. In a loop, add the item's id to the name`,
-      );
+      const hint = "In a loop, add the item's id to the name";
+      throw this.#endForMistake(call, `${kind}: \`${name}\` is used twice in this attempt. ${hint}`);
     }
     this.#begun.set(name, call);
   }
 
-  /** Begins a wait, or reads its stored outcome. An error ends the attempt. */
-  async #callWait(kind: WaitKind, name: string, duration: Duration | 0): Promise<WaitResponse> {
-    const job = this.#job;
-    const noteRefusal = (error: unknown) => {
-      if (error instanceof RefusedError) job.noteRefusedStep(name, error);
-      throw error;
-    };
+  /** Learns from the error of a call that could not begin. Throws if the job must end. */
+  #noteRefusal(call: Call, error: unknown): void {
+    const isMalformed = isInstance(error, RefusedError) && ["INVALID", "TOO_LARGE"].includes(error.code);
+    if (isMalformed || isInstance(error, InvalidError)) throw this.#endForMistake(call, error);
+    if (isInstance(error, RefusedError)) this.#job.noteRefusedStep(call.name, error);
+  }
 
-    try {
-      this.#claimName(kind, { name });
-      const body = { ...job.receipt, ...waitFields(kind, name, duration) };
-
-      // As an execution, the call outlasts an outage like the begin of a step.
-      const execution = new Execution(this.#calls, {});
-      return await execution.run(() => this.#calls.repeat<WaitResponse>("/v1/jobs:wait", body)).catch(noteRefusal);
-    } catch (error) {
-      throw this.#end(labelOf(kind, name), { error, isPermanent: false });
+  #requireAlone(wait: Call): void {
+    const label = labelOf(wait);
+    if (this.#currentScope() !== this.#handlerScope) {
+      const problem = "is inside a step or `once`, which cannot be suspended: move the wait out of it";
+      throw this.#endForMistake(wait, `${label} ${problem}`);
     }
+
+    const other = this.#running.all.find((call) => call !== wait);
+    if (other) throw this.#endForMistake(wait, overlapMistake(label, labelOf(other)));
+    this.#requireSuspendable(wait);
   }
 
-  /** Whether a step or `once` is in progress. */
-  get #isBusy(): boolean {
-    return this.#running.size > 0 || this.#job.cancellation.effectsInProgress > 0;
+  #requireSuspendable(wait: Call): void {
+    const mistake = suspensionMistake(labelOf(wait), this.#job.scope, this.#handlerScope.keyedCall);
+    if (mistake) throw this.#endForMistake(wait, mistake);
   }
 
-  async #waitUntilIdle(label: string): Promise<void> {
-    const { cancellation, scope } = this.#job;
-    // A failure that leaves a lock's block reaches the handler's `catch` only after the release.
-    const mayDelayFailure = () => this.#hasThrownFailure && scope.lockReleases.size > 0;
-    do {
-      await cancellation.waitForEffects();
-      if (mayDelayFailure()) await Promise.allSettled(scope.lockReleases);
-      // Let a branch whose step has just ended call its next one.
-      await nextTurn();
-    } while ((this.#isBusy || mayDelayFailure()) && !this.#stop.aborted);
+  #refuseBesideWait(call: Call): void {
+    // A wait that is running after the attempt has ended is only about to be refused.
+    if (this.#handlerScope.endedBy) return;
 
-    // A step may itself be awaiting this wait. Only a stop, as at the time limit, ends that.
-    if (this.#isBusy) throw this.#end(label, { error: this.#stop.reason, isPermanent: false });
+    const wait = this.#running.all.find(isWait);
+    if (wait) throw this.#endForMistake(call, overlapMistake(labelOf(wait), labelOf(call)));
   }
 
-  #suspend(label: string): never {
-    this.#refuseIfEnded(label);
-    this.#refuseWaitWithHold(label);
-
-    const error = new AttemptEndedError(`${label} has suspended the job, whose handler will run again`);
-    error.isExpected = true;
-    this.isSuspended = true;
-    this.#handlerScope.end(error);
-    throw error;
-  }
-
-  /** A dropped wait throws, so that its branch releases what it holds, and sees no timeout. */
-  #dropIfHandlerEnded(label: string): void {
-    if (!this.#hasHandlerReturned && !this.#hasHandlerEnded) return;
-
-    this.#dropError = new AttemptEndedError(`${label} was dropped, because its handler has ended without it`);
-    this.#dropError.isExpected = true;
-    this.#handlerScope.end(this.#dropError);
-    throw this.#dropError;
-  }
-
-  #refuseUnawaited(waits: WaitCall[]): void {
-    const forgotten = waits.find(({ promise }) => !promise.isAwaited);
+  #requireWaitsAwaited(): void {
+    const forgotten = [...this.#begun.values()].find((call) => isWait(call) && !call.promise?.isAwaited);
     if (!forgotten) return;
-    throw this.#endForMisuse(
-      forgotten.label,
-      "is not awaited: await it where its outcome is needed. A value that arrives earlier is kept",
-    );
-  }
 
-  #refuseWaitInsideWork(label: string): void {
-    if (this.#currentScope() === this.#handlerScope) return;
-    throw this.#endForMisuse(label, "is inside a step or `once`, which cannot be suspended: move the wait out of it");
-  }
-
-  #refuseWaitWithHold(label: string): void {
-    if (this.#job.scope.openHolds.size === 0) return;
-    throw this.#endForMisuse(
-      label,
-      "would cancel an unconfirmed reservation: move the wait out of it, or confirm first",
-    );
-  }
-
-  #endForMisuse(label: string, problem: string): Error {
-    const ending = { error: new InvalidError(`${label} ${problem}`), isPermanent: true };
-    this.misuse ??= ending;
-    return this.#end(label, ending);
+    const hint = "await it where its outcome is needed. A value that arrives earlier is kept";
+    throw this.#endForMistake(forgotten, `${labelOf(forgotten)} is not awaited: ${hint}`);
   }
 
   /**
    * A handover repeats the code outside of steps, which a job with one attempt does not allow. It
-   * would also cancel an open hold, whose units may have been paid for.
+   * would also cancel an open hold, whose units may have been paid for. It releases a lock only if
+   * the end of the grace period might otherwise interrupt the next step.
    */
   get #shouldHandOver(): boolean {
     const { maxAttempts, scope } = this.#job;
-    return this.isHandoverDue && this.#hasStoredOutcome && maxAttempts !== 1 && scope.openHolds.size === 0;
+    if (this.handoverDeadline === undefined || !this.#hasStoredOutcome) return false;
+    if (maxAttempts === 1 || scope.openHolds.size > 0) return false;
+
+    const hasTimeForStep = this.handoverDeadline - bootTime() > this.#longestStepMs;
+    return !(scope.holdsLock && hasTimeForStep);
   }
 
-  /** Parallel branches may never be idle by themselves. Returns if a hold was opened meanwhile. */
-  async #handOverWhenIdle(call: StepCall): Promise<void> {
+  /** Parallel branches may never be idle by themselves. Returns if it is no longer due by then. */
+  async #handOverWhenIdle(call: Call): Promise<void> {
     call.isPostponed = true;
     await this.#job.cancellation.waitForEffects();
 
     this.#job.refuseIfCancelled();
-    if (this.#shouldHandOver || this.#hasHandlerEnded) throw new Handover();
+    if (this.#shouldHandOver || this.#hasHandlerEnded) throw this.#handOver(call);
     call.isPostponed = false;
   }
 
-  /** Holds back a failure, so that a handler that reacts to it finds no running step to abort. */
-  async #waitForOtherSteps(): Promise<void> {
-    let release = () => {};
-    const released = new Promise<void>((resolve) => {
-      release = resolve;
-    });
-    const timer = setTimeout(release, FAILURE_WAIT_MS);
-    const forget = onAbort(this.#stop, release);
-    this.#waitingFailures.add(release);
-
-    this.#releaseFailuresIfIdle();
-    await released;
-
-    this.#waitingFailures.delete(release);
-    forget();
-    clearTimeout(timer);
-  }
-
-  #releaseFailuresIfIdle(): void {
-    if (this.#waitingFailures.size === 0) return;
-
-    // First let a branch whose step has just ended call its next one.
-    setImmediate(() => {
-      if (this.#running.size > this.#waitingFailures.size) return;
-      for (const release of this.#waitingFailures) release();
-    });
+  #handOver(call: Call): Error {
+    const { id, scope } = this.#job;
+    if (scope.holdsLock && !this.#handlerScope.endedBy) {
+      log(`job ${id} is handed over before ${labelOf(call)}, so its lock is released between two steps`);
+    }
+    return this.#end(call, { error: new Handover(), isPermanent: false });
   }
 
   /** Replaces a value that was not stored. Reading from it makes the job a dead letter. */
-  #placeholder(name: string, reason?: string): unknown {
+  #placeholder(call: Call, reason?: string): unknown {
+    const { name } = call;
     const detail =
       `the step \`${name}\` is done, but its value was not stored: make the step return plain data, supply the value with ` +
       `\`tenure job reconcile ${this.#job.id} --step ${shellWord(name)} complete --body VALUE\`, ` +
@@ -455,20 +417,33 @@ export class Steps {
         log(`the value of the step \`${name}\` cannot be stored: ${reason}. Return plain data, such as an id`);
       }
       const error = refused({ ...problem, code: "RESULT_NOT_RETAINED" });
-      return this.#end(labelOf("step", name), { error, isPermanent: true });
+      return this.#end(call, { error, isPermanent: true });
     });
   }
 
+  #endForMistake(call: Call, problem: string | Error): Error {
+    const ending = { error: typeof problem === "string" ? new InvalidError(problem) : problem, isPermanent: true };
+    this.mistake ??= ending;
+    return this.#end(call, ending);
+  }
+
   /** Ends the attempt, and returns the error for the handler. */
-  #end(label: string, ending: Ending): Error {
+  #end(call: Call, ending: Ending): Error {
     const cause = ending.error;
-    // A nested step has already ended it.
+    // This call, or a nested step, has already ended it.
     if (this.#thrown.has(cause)) return cause as Error;
 
-    const error = new AttemptEndedError(`${label} has ended this attempt: ${describeError(cause)}`, { cause });
+    const error = new AttemptEndedError(`${labelOf(call)} has ended this attempt: ${describeError(cause)}`, { cause });
     this.endings.push(ending);
     this.#thrown.add(error);
     this.#currentScope().end(error);
+    return error;
+  }
+
+  /** Refuses the handler's further changes, without an error for the worker to report. */
+  #endScope(message: string): AttemptEndedError {
+    const error = new AttemptEndedError(message);
+    this.#handlerScope.end(error);
     return error;
   }
 
@@ -484,26 +459,24 @@ export class Steps {
   }
 
   /** No result counts if the handler has stopped waiting for a step, as in `Promise.race`. */
-  #requireAwaited(): void {
-    const call = [...this.#running].find(({ isPostponed }) => !isPostponed);
-    const label = call ? labelOf("step", call.name) : this.#waits.openLabel;
-    if (!label) return;
+  #requireNoneRunning(): void {
+    const call = this.#running.all.find(({ kind, isPostponed }) => kind !== "once" && !isPostponed);
+    if (!call) return;
 
     const error = new InvalidError(
-      `the handler returned while ${label} was running, and may have acted on a guess: ` +
-        (call ? "wait for every step, and put timeouts inside its work" : "await every wait and sleep"),
+      `the handler returned while ${labelOf(call)} was running, and may have acted on a guess: ` +
+        (isWait(call) ? "await every wait and sleep" : "wait for every step, and put timeouts inside its work"),
     );
 
     // A retry would get the step's real outcome, and keep what the handler has done without it.
     const hadToReturn = this.#handlerScope.endedBy || this.#job.wasLeaseLost || this.#stop.aborted;
-    if (!hadToReturn) this.misuse = { error, isPermanent: true };
+    if (!hadToReturn) this.mistake = { error, isPermanent: true };
     throw error;
   }
 
   async #waitForRunning(): Promise<void> {
-    while (this.#running.size > 0 || this.#waits.openLabel) {
-      await Promise.all([...this.#running].map(({ promise }) => promise?.ended));
-      await this.#waits.settled;
+    while (this.#running.all.some(({ promise }) => promise)) {
+      await Promise.all(this.#running.all.map(({ promise }) => promise?.ended));
       // Let the code that has awaited these steps continue, because it may call another.
       await nextTurn();
     }
@@ -514,7 +487,12 @@ export class Steps {
   }
 }
 
-function labelOf(kind: "step" | WaitKind, name: unknown): string {
+function isWait({ kind }: Call): boolean {
+  return kind === "wait" || kind === "sleep";
+}
+
+function labelOf({ kind, name }: Call): string {
+  if (kind === "once") return `the \`once\` with the key \`${name}\``;
   return typeof name === "string" ? `the ${kind} \`${name}\`` : `a ${kind}`;
 }
 

@@ -1,114 +1,21 @@
-// The waits and sleeps of one attempt at a job.
+// Waits and sleeps: their request, and the mistakes that make a job dead.
 //
-// A wait is one call, which returns its stored outcome or says that it is pending. Waits that
-// overlap form a group, which stays open until no step is running. If one of them is pending, the
-// job is then suspended. Otherwise they return in the order in which they ended. So `Promise.race`
-// has the same winner in every attempt: a step, or else the wait that ended first.
+// A wait is one call, which returns its stored outcome or says that it is pending. A pending wait
+// suspends the job, whose handler later runs again from the start. So a wait must stand alone:
+// nothing may run beside it, and the handler may hold nothing that a suspension would end.
 //
-// A stored failure splits the group. `Promise.all` gives up the waits that began before it, but
-// cannot cancel them. So they come last: they hold up no later wait, and they are dropped if the
-// handler ends first. If it neither ends nor begins other work, it is taken to be awaiting them.
+// These rules apply even if the value is already there, so that the first test shows a mistake.
+// A branch that is busy with other IO is invisible, until it calls a step.
 
 import type { Body } from "./calls.js";
 import { type Duration, millis } from "./duration.js";
-import { jsonOrText } from "./results.js";
-import { nextTurn } from "./timers.js";
+import type { HandlerScope } from "./handler.js";
 
 export type WaitKind = "wait" | "sleep";
 
 export interface WaitResponse {
   state: "pending" | "received" | "timed-out" | "elapsed";
   value: string;
-  end_order: string;
-}
-
-interface OpenWait {
-  /** Names the wait in errors. */
-  label: string;
-  call: Promise<WaitResponse>;
-  /** How many stored failures had reached the handler when the wait began. */
-  failuresBefore: number;
-  resolve(value: unknown): void;
-  reject(error: unknown): void;
-}
-
-interface WaitHooks {
-  /** Resolves when no step or `once` is in progress. */
-  waitUntilIdle(label: string): Promise<void>;
-  /** Ends the attempt for a pending wait, and throws the error for the handler. */
-  suspend(label: string): never;
-  /** If the handler has ended, throws the error for the branch that it has left behind. */
-  dropIfHandlerEnded(label: string): void;
-}
-
-export class WaitGroup {
-  /** Resolves when the waits that have begun so far have returned or thrown. */
-  settled = Promise.resolve();
-  readonly #open: OpenWait[] = [];
-  readonly #hooks: WaitHooks;
-  #failures = 0;
-  #isSettling = false;
-
-  constructor(hooks: WaitHooks) {
-    this.#hooks = hooks;
-  }
-
-  /** The label of a wait that has no outcome yet, if there is one. */
-  get openLabel(): string | undefined {
-    return this.#open[0]?.label;
-  }
-
-  /** Records that a stored failure reaches the handler, which may then give up the open waits. */
-  noteFailure(): void {
-    this.#failures += 1;
-  }
-
-  /** Returns the value of a wait, once all waits of the group have ended. */
-  add(label: string, call: Promise<WaitResponse>): Promise<unknown> {
-    // The call may fail before the group looks at it.
-    call.catch(() => {});
-
-    return new Promise((resolve, reject) => {
-      this.#open.push({ label, call, failuresBefore: this.#failures, resolve, reject });
-      if (!this.#isSettling) this.settled = this.#settle();
-    });
-  }
-
-  async #settle(): Promise<void> {
-    this.#isSettling = true;
-    while (this.#open.length > 0) await this.#settleLatest();
-    this.#isSettling = false;
-  }
-
-  /** Settles the latest waits that no stored failure separates. An error reaches all open waits. */
-  async #settleLatest(): Promise<void> {
-    let waits: (OpenWait & WaitResponse)[] = [];
-    try {
-      // This loop also reaches the waits that are added meanwhile.
-      for (const wait of this.#open) {
-        waits.push({ ...wait, ...(await wait.call) });
-        if (wait === this.#open.at(-1)) await this.#hooks.waitUntilIdle(wait.label);
-      }
-
-      const latest = this.#open.at(-1) as OpenWait;
-      waits = waits.filter(({ failuresBefore }) => failuresBefore === latest.failuresBefore);
-      if (latest.failuresBefore < this.#failures) this.#hooks.dropIfHandlerEnded(latest.label);
-
-      const pending = waits.find(({ state }) => state === "pending");
-      if (pending) this.#hooks.suspend(pending.label);
-    } catch (error) {
-      for (const { reject } of this.#open.splice(0)) reject(error);
-      return;
-    }
-
-    this.#open.length -= waits.length;
-    waits.sort((a, b) => Number(a.end_order) - Number(b.end_order));
-    for (const { state, value, resolve } of waits) {
-      resolve(state === "received" ? jsonOrText(value) : undefined);
-      // The winner of a race must not depend on how many functions wrap each wait.
-      await nextTurn();
-    }
-  }
 }
 
 /** The fields of the call. A duration that is computed from a past deadline counts as 0. */
@@ -116,4 +23,48 @@ export function waitFields(kind: WaitKind, name: string, duration: Duration | 0)
   const isNegative = typeof duration === "object" && Object.values(duration).some((amount) => amount < 0);
   const timeout_ms = duration === 0 || isNegative ? 0 : millis(duration, kind === "wait" ? "timeout" : "sleep");
   return { name, timeout_ms, sleep: kind === "sleep" };
+}
+
+/** Describes the mistake of a wait that overlaps another call. The arguments are their labels. */
+export function overlapMistake(wait: string, other: string): string {
+  return (
+    `${wait} runs beside ${other}: a wait must stand alone, so finish the steps first, and then wait. ` +
+    "A value that arrives early is kept"
+  );
+}
+
+/** Describes what a suspension would break, if anything. */
+export function suspensionMistake(wait: string, scope: HandlerScope, keyedCall?: string): string | undefined {
+  if (scope.openHolds.size > 0) {
+    return `${wait} would cancel an unconfirmed reservation: move the wait out of it, or confirm first`;
+  }
+  if (scope.holdsLock) {
+    return (
+      `${wait} begins while the handler holds a lock, which a suspension would release: release the lock first. ` +
+      "To keep other jobs out, give them the same `group`"
+    );
+  }
+  if (keyedCall) {
+    return (
+      `${wait} follows \`${keyedCall}\` with a key outside of a step: the key can expire during the wait, ` +
+      "and the restarted handler would repeat the call. Move the call into a step"
+    );
+  }
+  return undefined;
+}
+
+/** Names the method behind a request, if only an expiring key keeps it from happening twice. */
+export function keyedCallOf(path: string, body: Body): string | undefined {
+  if (path === "/v1/queues:enqueue") return keyedChangeOf({ job_enqueue: body });
+  if (path === "/v1/reservations:reserve") return keyedChangeOf({ reserve: body });
+  return path === "/v1/txn:run" ? keyedChangeOf({ txn: body }) : undefined;
+}
+
+// biome-ignore lint/suspicious/noExplicitAny: only the server checks the shape of changes
+function keyedChangeOf(change: any): string | undefined {
+  const { job_enqueue, reserve, once, txn } = change ?? {};
+  if (once) return "once";
+  if (reserve?.key) return reserve.confirm ? "take" : "reserve";
+  if ([job_enqueue?.jobs].flat().some((job) => job?.key)) return "enqueue";
+  return txn && [txn.then, txn.otherwise].flat().map(keyedChangeOf).find(Boolean);
 }

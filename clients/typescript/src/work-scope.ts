@@ -17,6 +17,7 @@ import type { Body } from "./calls.js";
 import { shared } from "./copies.js";
 import { AttemptEndedError, log } from "./errors.js";
 import { isInstance } from "./outcome.js";
+import { keyedCallOf } from "./waits.js";
 
 /** Calls that read, renew or release a lease, or report work that has begun. */
 const ALLOWED_CALLS = [
@@ -34,6 +35,8 @@ const rejections = shared("rejections", { listener: onUnhandledRejection });
 export class WorkScope {
   /** The scope of the handler. */
   readonly root: WorkScope;
+  /** The first call with a key that this scope has made itself. No wait may follow it. */
+  keyedCall: string | undefined;
   readonly #parent: WorkScope | undefined;
   #endedBy: AttemptEndedError | undefined;
   #isClosed = false;
@@ -105,9 +108,13 @@ export function refuseIfEnded(): void {
   throw new AttemptEndedError(`the call is refused, because ${scope.endedBy?.message}. ${hint}`);
 }
 
-/** Throws if the current scope has ended, unless this call is still allowed. */
-export function refuseChangeIfEnded(path: string, body: Body): void {
-  if (WorkScope.current()?.refusesChanges && !isAllowed(path, body)) refuseIfEnded();
+/** Throws if the current scope has ended, unless this call is still allowed. Notes its key. */
+export function admitCall(path: string, body: Body): void {
+  const scope = WorkScope.current();
+  if (!scope) return;
+
+  if (scope.refusesChanges && !isAllowed(path, body)) refuseIfEnded();
+  scope.keyedCall ??= keyedCallOf(path, body);
 }
 
 function isAllowed(path: string, body: Body): boolean {

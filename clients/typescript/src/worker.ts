@@ -13,7 +13,7 @@ import { hostname } from "node:os";
 
 import { BegunWork } from "./begun-work.js";
 import type { Body, Calls } from "./calls.js";
-import { notAfterNow } from "./clock.js";
+import { bootTime, notAfterNow } from "./clock.js";
 import { type Duration, millis, millisOr } from "./duration.js";
 import { FencedError, InvalidError, isTemporary, log, named, RefusedError, UnavailableError, warn } from "./errors.js";
 import { Job, Snooze, type WireJob } from "./job.js";
@@ -53,7 +53,8 @@ export interface WorkerOptions {
    * How long handlers can continue after `signal`, before `job.signal` is aborted. Default: 30 s.
    *
    * In its second half, a job is handed over to another worker between two steps, without using an
-   * attempt. A handler that is interrupted at its end uses one.
+   * attempt. A handler that holds a lock continues while there is time for its longest step so far.
+   * A handler that is interrupted at the end of the period uses an attempt.
    */
   grace?: Duration | undefined;
   /** Gets each error of the handler, for an error tracker. The error is logged in any case. */
@@ -331,6 +332,11 @@ class Worker {
       return false;
     }
 
+    job.steps.onLateCall = (error) => {
+      log(`job ${job.id} of \`${job.queue}\` has a mistake in its handler:`, error);
+      void this.#callOnError(error, job);
+    };
+
     this.#running.add(job);
     const outcome = await this.#runInSpan(job);
     this.#running.delete(job);
@@ -360,7 +366,7 @@ class Worker {
 
     if (outcome.isTimeout) return { ...failureNack(job, this.#timeoutReason), abandoned };
 
-    const wasStoppedByWorker = this.#graceOver.signal.aborted && !job.isCancelRequested;
+    const wasStoppedByWorker = this.#graceOver.signal.aborted && !job.cancellation.isRequested;
     return wasStoppedByWorker ? interruption : failureNack(job, outcome.error);
   }
 
@@ -399,7 +405,7 @@ class Worker {
       return "done";
     } catch (thrown) {
       // A handler is abandoned either after its time limit, or after the grace period.
-      const isHandlerRunning = job.scope.isAbandoned && !job.steps.misuse;
+      const isHandlerRunning = job.scope.isAbandoned && !job.steps.mistake;
       if (isHandlerRunning && thrown !== timeout) return "interrupted";
 
       // A step's error overrides what the handler has thrown. But the report of an abandoned
@@ -408,10 +414,8 @@ class Worker {
       const error = ending ? ending.error : thrown;
 
       // A suspension, a handover or a snooze does not use an attempt.
-      if (job.steps.isSuspended && !ending && !isHandlerRunning) {
-        await job.scope.releaseBareLocks();
-        return { release: { suspend: true } };
-      }
+      const isSuspended = job.steps.suspendedFor !== undefined;
+      if (isSuspended && !ending && !isHandlerRunning) return { release: { suspend: true } };
       if (ending && findCause(error, Handover)) return { release: { stopping: true } };
       const snooze = findCause(error, Snooze);
       if (snooze) return { release: { delay_ms: snooze.delayMs } };
@@ -521,6 +525,10 @@ class Worker {
   /** Logs a handler's error, and passes it to `onError`. */
   async #publishError(error: unknown, job: Job): Promise<void> {
     log(`job ${job.id} of \`${job.queue}\` has failed in attempt ${job.attempt} of ${job.maxAttempts}:`, error);
+    await this.#callOnError(error, job);
+  }
+
+  async #callOnError(error: unknown, job: Job): Promise<void> {
     try {
       await alive(() => this.#onError?.(error, job));
     } catch (failure) {
@@ -530,9 +538,10 @@ class Worker {
 
   /** Ends handlers that take too long after the worker was stopped. */
   async #enforceGrace(graceMs: number): Promise<void> {
+    const deadline = bootTime() + graceMs;
     const graceOver = idle(graceMs);
     await idle(graceMs / 2);
-    for (const job of this.#running) job.steps.isHandoverDue = true;
+    for (const job of this.#running) job.steps.handoverDeadline = deadline;
 
     await graceOver;
     this.#graceOver.abort();

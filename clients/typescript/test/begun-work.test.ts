@@ -356,7 +356,7 @@ describe("a lease that ends on the worker's clock", () => {
 describe("in the second half of the grace period", () => {
   const nothing = () => {};
   const passHalfTime = (job: Job) => {
-    Reflect.get(job, "steps").isHandoverDue = true;
+    Reflect.get(job, "steps").handoverDeadline = internal("clock").bootTime() + LONG_MS / 2;
   };
 
   test("a job is handed over after a stored step, but never from inside one", async (t) => {
@@ -395,6 +395,21 @@ describe("in the second half of the grace period", () => {
       await job.step("mail", nothing);
     });
     assert.deepEqual([job.state, job.steps.length], ["ready", 2]);
+  });
+
+  test("a job with a lock is handed over only when its longest step no longer fits", async () => {
+    const { id, state, steps } = await attempt((job) =>
+      client.lock("handover", { ttl: LONG }, async () => {
+        await job.step("first", () => skip(2000));
+        passHalfTime(job);
+        await job.step("second", nothing);
+        Reflect.get(job, "steps").handoverDeadline = internal("clock").bootTime() + 1000;
+        await job.step("third", nothing);
+      }),
+    );
+
+    assert.deepEqual([state, steps.length], ["ready", 2]);
+    assert.match(logged.join(), new RegExp(`job ${id} is handed over before the step .third., so its lock`));
   });
 
   for (const [promise, maxAttempts, expected] of [

@@ -63,11 +63,12 @@ async function attempt(handler: Handler, queue = `steps-${queues++}`) {
   return { ...job, steps, errors, reason: job.attempts.at(-1)?.error };
 }
 
-/** Waits until the server has stored the failure of a step. */
-async function failureStored({ id }: Job): Promise<void> {
+/** Waits until the server has stored how a step has ended. */
+async function reported({ id }: Job, step: string): Promise<void> {
+  const ends = ["failed", "released", "needs-reconcile"];
   for (;;) {
     const { job } = await client.read<any>("jobs:get", { id });
-    if (job.steps.some(({ state }: any) => state === "failed")) return;
+    if (job.steps.some(({ name, state }: any) => name === step && ends.includes(state))) return;
   }
 }
 
@@ -129,7 +130,7 @@ describe("a declared failure", { concurrency: true }, () => {
     const { result } = await attempt(async (job) => {
       let isBooked = false;
       const book = async () => {
-        await job.step("hotel", () => failureStored(job));
+        await job.step("hotel", () => reported(job, "charge"));
         isBooked = await job.step("flight", () => true);
       };
 
@@ -139,25 +140,35 @@ describe("a declared failure", { concurrency: true }, () => {
     assert.equal(result, "true");
   });
 
-  test("can be caught around Promise.all, whose other branch then finishes", async () => {
-    const { state, steps } = await attempt(async (job) => {
-      const charge = job.step("charge", declared, decline);
-      const hotel = charge.catch(() => job.step("hotel", () => {}));
-      await caught(Promise.all([charge, hotel.then(() => job.step("flight", () => {}))]));
-    });
-    assert.deepEqual([state, steps], ["done", { charge: "failed", hotel: "completed", flight: "completed" }]);
-  });
-
-  test("can be denied access only in the first attempt", async () => {
+  test("counts after an unknown outcome only if it cannot be about the repeat alone", async () => {
+    class UniqueConstraintViolationException extends Error {}
     const options = { ...declared, onUnknown: "retry" } as const;
-    for (const fields of [{ status: 401 }, { cause: { statusCode: 403 } }, { code: 16, metadata: {} }]) {
-      const deny = () => Promise.reject(Object.assign(new CardError(), fields));
-      await assert.rejects(client.once(queues++, options, deny), FailedError);
+    for (const fields of [
+      { status: 402, cause: { statusCode: 409 } },
+      { code: 6, metadata: {} },
+      { driverError: Object.assign(new Error(), { code: "23505" }) },
+      { cause: { code: "ER_NO_REFERENCED_ROW_2", sqlState: "23000" } },
+      { cause: { code: "ERR_SQLITE_ERROR", message: "UNIQUE constraint failed: payments.id" } },
+      { code: 11000 },
+      { code: "P2002" },
+      { cause: new UniqueConstraintViolationException() },
+    ]) {
+      const refuse = () => Promise.reject(Object.assign(new CardError(), fields));
+      await assert.rejects(client.once(queues++, options, refuse), FailedError, inspect(fields));
 
       const key = queues++;
       await caught(client.once(key, options, lose));
-      await assert.rejects(client.once(key, options, deny), CardError);
+      await assert.rejects(client.once(key, options, refuse), CardError, inspect(fields));
     }
+  });
+
+  test("counts after an unknown outcome even inside a Reject", async () => {
+    const options = { ...declared, onUnknown: "retry" } as const;
+    const { queue } = await attempt((job) => job.step("charge", options, lose));
+
+    const reject = () => Promise.reject(new Reject(new CardError("no funds")));
+    const { steps } = await attempt((job) => job.step("charge", options, reject), queue);
+    assert.equal(steps.charge, "failed");
   });
 
   test("of a nested call neither fails the outer step nor ends the job", async () => {
@@ -256,7 +267,7 @@ describe("any other error of a step", { concurrency: true }, () => {
     const stock = client.pool("ended");
     await stock.create(1);
     const other = new Client({ endpoints: address });
-    const reported = new EventTarget();
+    const report = new EventTarget();
     const changes: Promise<unknown>[] = [];
     let read: unknown;
 
@@ -271,11 +282,11 @@ describe("any other error of a step", { concurrency: true }, () => {
         client.lock("another"),
         client.once("ended", () => {}),
         job.step("restock", () => {}),
-        once(reported, "end").then(() => job.step("late", () => {})),
+        once(report, "end").then(() => job.step("late", () => {})),
       ];
       changes.push(...calls.map(caught));
     });
-    reported.dispatchEvent(new Event("end"));
+    report.dispatchEvent(new Event("end"));
 
     for (const error of await Promise.all(changes)) assert(error instanceof AttemptEndedError, inspect(error));
     assert.deepEqual([read, await client.get("ended"), await client.getLeader("ended")], [1, undefined, undefined]);
@@ -334,7 +345,7 @@ describe("any other error of a step", { concurrency: true }, () => {
   test("leaves the enclosing step unknown, and lets a step beside it finish", async () => {
     const { steps, errors } = await attempt((job) => {
       const outer = job.step("outer", () => job.step("inner", lose).catch(() => "declined"));
-      const beside = job.step("beside", () => outer.catch(() => client.put("beside", "")));
+      const beside = job.step("beside", () => reported(job, "outer").then(() => client.put("beside", "")));
       return Promise.all([outer, beside]);
     });
     assert.deepEqual(
@@ -353,8 +364,7 @@ describe("any other error of a step", { concurrency: true }, () => {
     ] as const) {
       const job = await attempt((job) => {
         const step = job.step("first", declared, first);
-        const firstEnded = first === decline ? failureStored(job) : caught(step);
-        const beside = job.step("second", () => firstEnded.then<unknown>(second));
+        const beside = job.step("second", () => reported(job, "first").then<unknown>(second));
         return caught(beside).then(() => step);
       });
       assert.deepEqual([job.state, job.attempt], expected);
@@ -440,10 +450,12 @@ test("a handler that returns during a step makes its job dead, however the step 
 });
 
 test("a handler may return during a step if its attempt has already ended", async () => {
-  const { state, errors } = await attempt((job) => {
-    const charge = caught(job.step("charge", lose));
-    return Promise.race([charge, job.step("beside", () => charge.then(() => {}))]);
-  });
+  const { state, errors } = await attempt(
+    (job) =>
+      new Promise<void>((end) => {
+        void job.step("outer", () => job.step("charge", lose).catch(() => end()));
+      }),
+  );
   assert.deepEqual([state, errors], ["backoff", [lost]]);
 });
 
