@@ -87,18 +87,20 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     return { ...done, result: done.result };
   },
   "once.json": ({ key, result }) => client.once(key, () => result),
-  "once.charge": ({ key, url, timeout_ms, on_unknown, after, declined, settle, if_refused }) =>
-    client.once(key, { ttl: "600s", onUnknown: on_unknown, settle: settleAt(settle, String) }, async (attempt) => {
+  "once.charge": ({ key, url, timeout_ms, on_unknown, after, declined, settle, if_refused, declare }) => {
+    const options = { onUnknown: on_unknown, failsWith: DECLARATIONS[declare], settle: settleAt(settle, String) };
+    return client.once(key, { ttl: "600s", ...options }, async (attempt) => {
       if (declined) throw new tenure.RetryableError("nothing was done");
       const call = async () => {
         const { status, body } = await charge(url, AbortSignal.timeout(timeout_ms), attempt.effectKey);
-        if (status >= 300) throw Object.assign(new WorkError(`the provider responded with ${status}`), { status });
+        if (status >= 300) throw refusalError(status, declare);
         return body;
       };
       const body = await (if_refused ? tenure.retryableIfRefused(call) : call());
       if (after === "raise") throw new WorkError("the receipt is unreadable");
       return body;
-    }),
+    });
+  },
   idempotent: pay,
 
   enqueue: async ({ queue, body, traceparent, key, merge_key }) => {
@@ -128,17 +130,25 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
   "job.send": async (args) => ({ outcome: await handleOf(args).send(args.name, args.value) }),
   "queue.configure": ({ queue, rate_limit, rate_period_ms }) =>
     client.configureQueue(queue, { rateLimit: rate_limit, ratePeriod: ms(rate_period_ms) }),
-  work: async ({ queue, queues, visibility_ms, timeout_ms, job_timeout_ms, ...handler }) => {
+  work: async ({ queue, queues, visibility_ms, timeout_ms, job_timeout_ms, grace_ms, ...handler }) => {
     startTracing();
     const { work_ms, fail, ignores_cancel, gives_up, once, slow, url, settle, steps, returns, repeat } = handler;
     const [bodies, stop]: [string[], AbortController] = [[], new AbortController()];
     const trace_ids: string[] = [];
-    const options = { visibility: ms(visibility_ms), jobTimeout: ms(job_timeout_ms), signal: stop.signal };
+    const messages: string[] = [];
+    const options = {
+      visibility: ms(visibility_ms),
+      jobTimeout: ms(job_timeout_ms),
+      grace: ms(grace_ms),
+      signal: stop.signal,
+      onError: (error: any) => messages.push(error.message),
+    };
     const own = within(timeout_ms);
     const done = own.worker(queues ?? queue, options, async (job) => {
       for (const text of handler.progress ?? []) await job.progress(text);
-      const run = () => steps && runSteps(own, job, steps);
+      const run = () => steps && runHandler(own, job, steps);
       const values = await (handler.lock ? client.lock(handler.lock, { ttl: "600s" }, run) : run());
+      if (values === "declined") return values;
       trace_ids.push(trace.getActiveSpan()?.spanContext().traceId ?? "");
       if (gives_up) {
         while (!job.isCancelled) await sleep(20);
@@ -160,18 +170,19 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
       if (handler.returns_tick) return job.scheduledAt?.getTime() ?? 0;
       return typeof returns === "string" ? returns.repeat(repeat ?? 1) : (returns ?? values);
     });
-    return [{ bodies, trace_ids, stop, done }, {}];
+    return [{ bodies, trace_ids, messages, stop, done }, {}];
   },
   "work.generated": ({ queue, url, concurrency, visibility_ms, grace_ms }) => {
     const options = { concurrency, visibility: ms(visibility_ms), grace: ms(grace_ms), signal: tenure.stopSignal() };
     const done = client.worker(queue, options, async (job) => {
       const { effect, steps } = JSON.parse(job.text.replaceAll("$delivery", `${url}/${job.token}`));
       await doStep(client, effect, job.effectKey);
-      await runSteps(client, job, steps);
+      return runHandler(client, job, steps);
     });
     void done.then(() => process.exit());
   },
   "work.done": (_, { bodies }) => ({ bodies }),
+  "work.errors": (_, { messages }) => ({ messages }),
   "work.traces": (_, { trace_ids }) => ({ trace_ids }),
   "work.stop": async (_, { bodies, stop, done }) => {
     stop.abort();
@@ -222,10 +233,25 @@ async function put({ key, value }: Args, held: tenure.LockGuard): Promise<object
 
 class WorkError extends Error {}
 
-class ProviderError extends Error {}
+class ProviderError extends WorkError {}
+
+class Declined extends WorkError {}
+
+/** Leaves the handler after the steps of an `undo`. */
+class Undone extends Error {}
+
+const DECLARATIONS: Args = { true: ProviderError, all: Error, own: Declined };
 
 function statusError(status: number): ProviderError {
   return Object.assign(new ProviderError(`status ${status}`), { status, code: `http_${status}` });
+}
+
+/** What the work throws for a status other than 2xx. */
+function refusalError(status: number, declare: unknown): Error {
+  const isDecline = status >= 400 && status < 500 && status !== 429;
+  if (isDecline && declare === "own") return new Declined("declined");
+  if (isDecline && declare === "bare") return new tenure.Reject("declined");
+  return statusError(status);
 }
 
 class OddError extends Error {
@@ -234,11 +260,22 @@ class OddError extends Error {
   }
 }
 
+async function runHandler(client: tenure.Client, job: tenure.Job, steps: Args[]): Promise<unknown> {
+  try {
+    return await runSteps(client, job, steps);
+  } catch (error) {
+    if (error instanceof Undone) return "declined";
+    throw error;
+  }
+}
+
 async function runSteps(client: tenure.Client, job: tenure.Job, steps: Args[]): Promise<unknown[]> {
   const values: Promise<unknown>[] = [];
   for (const step of steps) {
     await new Promise<unknown>((next, fail) => {
-      const value = runStep(client, job, step, () => step.beside && next(undefined)).then((it) => reportSeen(step, it));
+      const value = runEntry(client, job, step, () => step.beside && next(undefined)).then((it) =>
+        reportSeen(step, it),
+      );
       values.push(value);
       value.then(next, step.beside ? next : fail);
     });
@@ -252,16 +289,52 @@ async function reportSeen({ seen }: Args, value: unknown): Promise<unknown> {
   return value;
 }
 
+async function runEntry(client: tenure.Client, job: tenure.Job, entry: Args, onBegin: () => void): Promise<unknown> {
+  const run = (steps: Args[]) => runSteps(client, job, steps);
+  if (entry.join) return Promise.all(entry.join.map(run));
+  if (entry.locked) return client.lock(entry.locked, { ttl: "600s" }, () => run(entry.steps));
+
+  if (entry.try) {
+    try {
+      return await run(entry.try);
+    } catch (error) {
+      if (!(error instanceof tenure.FailedError)) throw error;
+      await run(entry.undo ?? []);
+      throw new Undone();
+    }
+  }
+
+  if ("pause_ms" in entry) {
+    await sleep(entry.pause_ms);
+  } else if (entry.until_key) {
+    while (!(await client.get(entry.until_key))) await sleep(20);
+  } else if (entry.keyed) {
+    const call = () => callWithKey(client, entry);
+    await (entry.inside === "step" ? job.step(entry.name, { ttl: "600s", onUnknown: "retry" }, call) : call());
+  } else {
+    return runStep(client, job, entry, onBegin);
+  }
+  return null;
+}
+
+async function callWithKey(client: tenure.Client, { keyed, name: key }: Args): Promise<void> {
+  if (keyed === "once") await client.once(key, { ttl: "600s" }, () => {});
+  if (keyed === "enqueue") await client.enqueue("mails", key, { key });
+  if (keyed === "take") await client.pool("stock").take(key);
+  if (keyed === "reserve") await client.reserve("stock", { key, ttl: "600s" }, () => {});
+}
+
 async function runStep(client: tenure.Client, job: tenure.Job, step: Args, onBegin: () => void): Promise<unknown> {
-  const declarations: Args = { true: ProviderError, all: Error };
   const options = {
     ttl: ms(step.ttl_ms ?? 600_000),
     onUnknown: step.on_unknown,
-    failsWith: declarations[step.declare],
+    failsWith: DECLARATIONS[step.declare],
     settle: settleAt(step.settle, String),
   };
-  const work = (attempt: tenure.Attempt) => {
+  const work = async (attempt: tenure.Attempt) => {
     onBegin();
+    while (step.awaits_cancel && !job.isCancelled) await sleep(20);
+
     const signal = step.cancellable ? AbortSignal.any([job.signal, attempt.signal]) : undefined;
     return doStep(client, step, attempt.effectKey, signal).catch((error) => {
       throw step.declare === "reject" && error instanceof ProviderError ? new tenure.Reject(error) : error;
@@ -295,21 +368,32 @@ async function runWait(client: tenure.Client, job: tenure.Job, step: Args): Prom
 }
 
 async function doStep(client: tenure.Client, step: Args, effectKey: string, signal?: AbortSignal): Promise<unknown> {
-  const { url, gate, retry_ms, enqueue, odd, value } = step;
+  const { url, gate, timeout_ms, retry_ms, enqueue, odd, value } = step;
   if (gate) {
     while (!(await client.get(gate))) await sleep(20);
     await client.put(`${gate}/passed`, "yes");
   }
 
-  const { status, body } = await charge(url, signal, effectKey).catch((cause) => {
+  const signals = [signal ?? [], timeout_ms === undefined ? [] : AbortSignal.timeout(timeout_ms)].flat();
+  const { status, body } = await charge(url, anyOf(signals), effectKey).catch((cause) => {
     throw new ProviderError("no response", { cause });
   });
   if (status === 429 && retry_ms !== undefined) throw new tenure.RetryableError("status 429", { delay: ms(retry_ms) });
   if (status === 429) throw new tenure.Snooze("100ms");
-  if (status >= 300) throw statusError(status);
+  if (status >= 300) throw refusalError(status, step.declare);
   if (enqueue) await client.enqueue("mails", enqueue, { key: enqueue });
   if (odd) throw new OddError();
   return value === "unstorable" ? new Map() : body;
+}
+
+/** With `AbortSignal.any`, Node.js 20 may collect the signal of a timeout before it fires. */
+function anyOf(signals: AbortSignal[]): AbortSignal {
+  const any = new AbortController();
+  for (const signal of signals) {
+    if (signal.aborted) return signal;
+    signal.addEventListener("abort", () => any.abort(signal.reason));
+  }
+  return any.signal;
 }
 
 /** Calls the provider of a scenario. */
