@@ -5,12 +5,14 @@ from __future__ import annotations
 import errno
 import json
 import smtplib
+import sqlite3
 import urllib.request
 from typing import Any, Callable
 from unittest.mock import Mock
 
 import flask
 import httpx
+import psycopg
 import pytest
 import requests
 import stripe
@@ -88,19 +90,29 @@ def test_a_doubt_counts_wherever_it_is_wrapped(
     assert "because TimeoutError is a timeout" in caplog.text
 
 
-@pytest.mark.parametrize("code", [401, 403, "UNAUTHENTICATED", "PERMISSION_DENIED", 402])
-def test_a_denial_says_nothing_about_an_earlier_attempt(
-    client: tenure.Client, name: str, code: object
-) -> None:
+def test_few_errors_speak_for_an_earlier_attempt(client: tenure.Client, name: str) -> None:
     def fails(key: str, error: BaseException) -> bool:
         with pytest.raises(Exception) as raised:
             client.once(key, lambda _: throw(error), fails_with=nearly_anything, on_unknown="retry")
         return raised.type is tenure.FailedError
 
-    assert fails(f"{name}-first", with_fields(code=code))
+    codes = [401, 409, "ABORTED", "ALREADY_EXISTS", "PERMISSION_DENIED", "UNAUTHENTICATED"]
+    unproven = [
+        *(with_fields(code=code) for code in codes),
+        linked(ValueError(), __context__=with_fields(code=409)),
+        linked(with_fields(code=402), __cause__=with_fields(code=409)),
+        linked(ValueError(), __cause__=sqlite3.IntegrityError()),
+        psycopg.errors.UniqueViolation(),
+        with_fields(sqlstate="23505"),
+        tenure.Reject(),
+    ]
+    proofs = [with_fields(code=402), ValueError(), tenure.Reject(ValueError())]
 
-    assert not fails(name, TimeoutError())
-    assert fails(name, with_fields(code=code)) == (code == 402)
+    for number, error in enumerate(unproven + proofs):
+        key = f"{name}-{number}"
+        assert fails(f"{key}-first", error), number
+        assert not fails(key, TimeoutError())
+        assert fails(key, error) == (error in proofs), number
 
 
 def test_an_async_predicate_matches_nothing(client: tenure.Client, name: str) -> None:

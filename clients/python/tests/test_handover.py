@@ -27,14 +27,17 @@ from test_queue import read_job
         ("thread inside once", False),
         ("open hold", False),
         ("confirmed hold", True),
-        ("lock", True),
+        ("lock", False),
+        ("lock after a long step", True),
     ],
 )
 def test_when_a_job_is_handed_over(
     client: tenure.Client, name: str, network: Network, case: str, is_handed_over: bool
 ) -> None:
     def handle(job: tenure.Job) -> None:
-        if case != "first step":
+        if case == "lock after a long step":
+            job.step("charge", lambda step: skip(SOON), ttl=LONG)
+        elif case != "first step":
             job.step("charge", lambda step: None, ttl=LONG)
 
         worker.stop()
@@ -55,7 +58,7 @@ def test_when_a_job_is_handed_over(
                 if case == "confirmed hold":
                     hold.confirm()
                 job.step("mail", mail, ttl=LONG)
-        elif case == "lock":
+        elif case.startswith("lock"):
             with client.lock(name, ttl=LONG):
                 job.step("mail", mail, ttl=LONG)
         else:

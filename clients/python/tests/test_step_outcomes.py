@@ -24,7 +24,7 @@ from conftest import TENURE, Network, Server
 from patience import LONG, SOON, skip, until
 from test_causes import throw
 from test_queue import read_job, working
-from test_steps import both_workers, outcome
+from test_steps import both_workers, needs_task_group, outcome
 
 if TYPE_CHECKING:
     from typing_extensions import assert_type
@@ -208,17 +208,36 @@ def test_work_that_hides_a_nested_error_is_not_stored(client: tenure.Client, nam
         client.once(name, print)
 
 
-def test_misuse_ends_the_attempt_before_the_step_begins(client: tenure.Client, name: str) -> None:
+def test_misuse_makes_the_job_dead_before_the_step_begins(client: tenure.Client, name: str) -> None:
     declarations = [Exception, OSError, (CardError, TimeoutError), tenure.HeldError, "a", bool, id]
     mistakes: List[Any] = [{"work": print, "fails_with": one} for one in declarations]
     mistakes += [{"work": "receipt"}, {"work": lambda: None}, {"work": print, "retries": 3}]
 
     def handle(job: tenure.Job) -> None:
         with contextlib.suppress(Exception):
-            job.step("charge", **mistakes[job.attempt - 1])
+            job.step("charge", **mistakes[job.json()])
 
-    client.configure_queue(name, backoff_first=0.01, backoff_max=0.01)
-    assert death(client, name, handle, attempts=len(mistakes))["steps"] == []
+    with working(name, handle, False):
+        for number in range(len(mistakes)):
+            job = await_failure(client, client.enqueue(name, number).id)
+            assert (job["state"], job["attempt"], job["steps"]) == ("dead", 1, [])
+
+
+@needs_task_group
+def test_misuse_leaves_a_task_group_nothing_to_cancel(client: tenure.Client, name: str) -> None:
+    async def handle(job: tenure.Job) -> None:
+        began = asyncio.Event()
+
+        async def book(step: tenure.Attempt) -> None:
+            began.set()
+            await await_held_errors(job, 1)
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(job.step("book", book))
+            await began.wait()
+            await job.step("charge", AsyncMock(), fails_with=Exception)
+
+    assert states(death(client, name, handle, is_async=True)) == {"book": "completed"}
 
 
 def test_an_ended_handler_can_only_read_and_release(
@@ -300,7 +319,7 @@ def test_the_hook_and_the_log_get_the_original_error(
     client.enqueue(name, "", max_attempts=1)
     with working(name, lambda job: job.step("a", raises(CardError())), is_async, on_error=on_error):
         assert until(lambda: client.get(name)).text == "[CardError(), None]"
-    assert re.search("step `a` raised CardError.*fails_with=CardError", caplog.text)
+    assert re.search("step `a` raised CardError.*an error type of your own", caplog.text)
 
 
 def test_a_step_that_the_program_cancels_ends_the_attempt(client: tenure.Client, name: str) -> None:
@@ -341,7 +360,7 @@ def test_nothing_is_undone_right_after_a_cancellation(
 def test_the_steps_that_gather_leaves_behind_are_stored(
     client: tenure.Client, name: str, kind: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tenure._job_steps.HOLD_FAILURE_MAX", 0)
+    monkeypatch.setattr("tenure._job_steps.HOLD_ERROR_MAX", 0)
 
     async def handle(job: tenure.Job) -> None:
         left = asyncio.Event()
@@ -379,7 +398,7 @@ def test_a_failed_attempt_outranks_an_earlier_snooze(client: tenure.Client, name
 def test_a_task_group_reports_the_cause_of_its_cancellations(
     client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tenure._job_steps.HOLD_FAILURE_MAX", 0)
+    monkeypatch.setattr("tenure._job_steps.HOLD_ERROR_MAX", 0)
     errors = [tenure.Snooze(0), tenure.Reject("no funds")]
 
     async def handle(job: tenure.Job) -> None:
@@ -402,16 +421,15 @@ def test_a_task_group_reports_the_cause_of_its_cancellations(
     assert "no funds" in job["error"]
 
 
-async def await_held_failures(job: tenure.Job, count: int) -> None:
-    running = job._steps._running
-    await asyncio.to_thread(until, lambda: sum(it.holds_failure for it in running.copy()) == count)
+async def await_held_errors(job: tenure.Job, count: int) -> None:
+    await asyncio.to_thread(until, lambda: len(job._steps._waiting) == count)
 
 
 @pytest.mark.skipif(sys.version_info < (3, 11), reason="needs TaskGroup")
 def test_a_failure_leaves_a_task_group_nothing_to_cancel(client: tenure.Client, name: str) -> None:
     async def handle(job: tenure.Job) -> None:
         async def book() -> None:
-            await job.step("quote", lambda step: await_held_failures(job, 2))
+            await job.step("quote", lambda step: await_held_errors(job, 2))
             await job.step("book", lambda step: asyncio.sleep(0))
 
         with pytest.raises(Exception, match="TaskGroup"):
@@ -424,12 +442,36 @@ def test_a_failure_leaves_a_task_group_nothing_to_cancel(client: tenure.Client, 
     outcome(client, name, handle, is_async=True)
 
 
+@pytest.mark.parametrize("tries_again", [False, True])
+def test_a_handler_may_return_while_another_failure_is_held(
+    client: tenure.Client, name: str, tries_again: bool
+) -> None:
+    charge = Mock()
+    branches = []
+
+    async def pay(job: tenure.Job) -> None:
+        with contextlib.suppress(tenure.FailedError):
+            await job.step("visa", AsyncMock(side_effect=tenure.Reject))
+        if tries_again:
+            await job.step("amex", charge)
+
+    async def handle(job: tenure.Job) -> None:
+        branches.append(asyncio.ensure_future(pay(job)))
+        await job.step("stock", lambda step: await_held_errors(job, 1))
+
+    # The branch's next step must neither run nor go unnoticed.
+    refusal = pytest.raises(tenure.JobFailedError, match="`amex` cannot begin")
+    with refusal if tries_again else contextlib.nullcontext():
+        outcome(client, name, handle, is_async=True)
+    charge.assert_not_called()
+
+
 def test_a_cancellation_delivers_a_held_failure(client: tenure.Client, name: str) -> None:
     async def handle(job: tenure.Job) -> None:
         charge = asyncio.create_task(job.step("charge", AsyncMock(side_effect=tenure.Reject)))
 
         async def cancel(step: tenure.Attempt) -> None:
-            await await_held_failures(job, 1)
+            await await_held_errors(job, 1)
             charge.cancel()
             await asyncio.wait([charge])
 
@@ -439,7 +481,10 @@ def test_a_cancellation_delivers_a_held_failure(client: tenure.Client, name: str
     outcome(client, name, handle, is_async=True)
 
 
-def test_the_time_limit_ends_the_wait_for_other_steps(client: tenure.Client, name: str) -> None:
+def test_the_time_limit_ends_the_wait_for_other_steps(
+    client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tenure._job_steps.HOLD_ERROR_MAX", 0)
     hanging = []
 
     async def hang(step: tenure.Attempt) -> None:

@@ -151,6 +151,7 @@ class AsyncWorker(WorkerBase):
     async def _run(self, job: Job) -> None:
         """Calls the handler, and waits for its remaining steps unless the program is exiting."""
         job._is_async = True
+        job._steps.enter_handler()
         try:
             with job._scope:
                 try:

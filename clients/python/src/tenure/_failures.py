@@ -6,6 +6,9 @@ gets a `FailedError` that is built from the stored form.
 A declaration can be too wide: Stripe's base class also covers a lost response. So an error never
 matches if it, or anything that it wraps, leaves the outcome unknown. A needless doubt costs a
 retry or a decision. A missed one tells a customer who has paid that the card was declined.
+
+After an unknown outcome, the error must also speak for the earlier attempt. A provider replays a
+decline as 402, but its 409 or 401 may be about the repeat alone, as may the program's own check.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ import enum
 import errno
 import inspect
 import re
-from typing import Any, Callable, Optional, Sequence, Type, Union
+from typing import Any, Callable, List, Optional, Sequence, Type, Union
 
 from ._causes import (
     CAUSES_MAX,
@@ -24,9 +27,10 @@ from ._causes import (
     errors_among,
     field_of,
     http_statuses,
+    with_causes,
 )
 from ._core import Json, read_payload
-from ._errors import FailedError, InvalidError, Reject, TenureError, message_of
+from ._errors import FailedError, InvalidError, Reject, TenureError, describe, message_of
 from ._results import headers_of
 
 Predicate = Callable[[Any], object]
@@ -34,6 +38,8 @@ FailsWith = Union[Type[Exception], Sequence[Type[Exception]], Predicate, None]
 
 NAME_BYTES_MAX = 100
 MESSAGE_BYTES_MAX = 500
+# The server cuts the reason of an unknown outcome at this length.
+REASON_BYTES_MAX = 256
 
 _CATCH_ALL = ("BaseException", "Exception", "OSError", "BaseExceptionGroup", "ExceptionGroup")
 # Matched against `package.Class` for a class and its bases, so that no library has to be imported.
@@ -77,8 +83,21 @@ _DOUBTFUL_CODES = (
     "UNAVAILABLE",
     "UNKNOWN",
 )
-# A provider denies access before it looks up the effect key. HTTP statuses, and gRPC's codes.
-_DENIALS = {401, 403, "UNAUTHENTICATED", "PERMISSION_DENIED"}
+# gRPC's codes that may refuse only the repeat. Access is denied before the effect key is looked up.
+_REPEAT_CODES = ("ABORTED", "ALREADY_EXISTS", "PERMISSION_DENIED", "UNAUTHENTICATED")
+# The earlier attempt may have written the row that violates the constraint. Most drivers and ORMs
+# use the name from DB-API. The others are asyncpg, APSW, Pony, Prisma, PyMongo and MongoEngine.
+_CONSTRAINT_CLASSES = re.compile(
+    r".*\.(Integrity|IntegrityConstraintViolation|Constraint|TransactionIntegrity"
+    r"|UniqueViolation|ForeignKeyViolation|DuplicateKey|BulkWrite|NotUnique)Error"
+)
+
+UNPROVEN = (
+    "an earlier attempt may have succeeded, so this error proves nothing: "
+    "a `settle` function can look the outcome up"
+)
+# The attribute of a declared error that was not believed after an unknown outcome.
+_IS_UNPROVEN = "_tenure_is_unproven"
 
 
 def declaration(fails_with: FailsWith) -> Predicate:
@@ -105,16 +124,12 @@ def _check_class(kind: object) -> None:
             f"fails_with has {kind!r}: use an exception class, a tuple of them, or a function"
         )
 
-    doubt = "a catch-all class" if is_catch_all(kind) else _doubt_about_class(kind)
+    doubt = "a catch-all class" if kind.__name__ in _CATCH_ALL else _doubt_about_class(kind)
     if doubt:
         raise InvalidError(
             f"fails_with has {kind.__name__}, which is {doubt}: "
             "declare only errors that prove the outcome, such as a declined card"
         )
-
-
-def is_catch_all(kind: type) -> bool:
-    return kind.__name__ in _CATCH_ALL
 
 
 def accepts(predicate: Predicate, error: BaseException) -> bool:
@@ -128,32 +143,73 @@ def accepts(predicate: Predicate, error: BaseException) -> bool:
         return False
 
 
-def find_doubt(
-    error: BaseException, began: float, outer: Optional[BaseException], is_repeat: bool
-) -> Optional[str]:
+def find_doubt(error: BaseException, began: float, outer: Optional[BaseException]) -> Optional[str]:
     """Returns why an error cannot prove the outcome of its work, if there is a reason. `began` and
     `outer` are as in `releases_key`."""
-    pending = [error]
-    seen = {id(error), id(outer)}
     with contextlib.suppress(Exception):  # A property may raise anything.
-        while pending and len(seen) < CAUSES_MAX:
-            one = pending.pop()
+        for one in _linked_errors(error, outer):
             if doubt := _doubt_about_class(type(one)) or _doubt_about_fields(one):
                 return f"{type(one).__name__} is {doubt}"
-            if is_repeat and _DENIALS.intersection([*http_statuses(one), _code_of(one)]):
-                return f"{type(one).__name__} denies access, and an earlier attempt may have had it"
             if ended_other_work(one, began):
                 return f"{type(one).__name__} comes from the work of a nested call"
-
-            slots = [field_of(one, name) for name in getattr(type(one), "__slots__", ())]
-            links = [one.__cause__, one.__context__, *one.args, *vars(one).values(), *slots]
-            for linked in errors_among(links):
-                if id(linked) not in seen:
-                    seen.add(id(linked))
-                    pending.append(linked)
-        if not pending:
-            return None
+        return None
     return "its causes cannot be inspected"
+
+
+def covers_earlier_attempt(
+    error: BaseException, outer: Optional[BaseException], fails_with: Predicate
+) -> bool:
+    """Whether a declared error proves that an attempt with an unknown outcome has failed too."""
+    with contextlib.suppress(Exception):  # A property may raise anything.
+        linked = _linked_errors(error, outer)
+        if any(_code_of(one) in _REPEAT_CODES or _violates_constraint(one) for one in linked):
+            return False
+
+        statuses = {status for one in linked for status in http_statuses(one)}
+        if statuses:
+            return statuses == {402}
+        return any(type(one) is not Reject and accepts(fails_with, one) for one in linked)
+    return False
+
+
+def mark_unproven(error: BaseException) -> str:
+    """Marks the error for `unproven_hint`, and returns the reason to store in the record."""
+    vars(error)[_IS_UNPROVEN] = True
+    suffix = f"; {UNPROVEN}"
+    return _cut(describe(error), REASON_BYTES_MAX - len(suffix)) + suffix
+
+
+def unproven_hint(error: BaseException) -> str:
+    """What a job's last error adds if a declared error was not believed."""
+    with contextlib.suppress(Exception):  # A property may raise anything.
+        if any(_IS_UNPROVEN in vars(one) for one in with_causes(error, contexts=False)):
+            return f"; {UNPROVEN}"
+    return ""
+
+
+def _linked_errors(error: BaseException, outer: Optional[BaseException]) -> List[BaseException]:
+    """Returns the error, and all errors that it refers to in any way, except through `outer`."""
+    found = [error]
+    seen = {id(error), id(outer)}
+    for one in found:
+        if len(found) >= CAUSES_MAX:
+            raise RecursionError("the error has too many causes")
+
+        slots = [field_of(one, name) for name in getattr(type(one), "__slots__", ())]
+        links = [one.__cause__, one.__context__, *one.args, *vars(one).values(), *slots]
+        for linked in errors_among(links):
+            if id(linked) not in seen:
+                seen.add(id(linked))
+                found.append(linked)
+    return found
+
+
+def _violates_constraint(error: BaseException) -> bool:
+    if any(_CONSTRAINT_CLASSES.fullmatch(name) for name in class_names(type(error))):
+        return True
+
+    states = [field_of(error, name) for name in ("sqlstate", "pgcode")]
+    return any(isinstance(state, str) and state.startswith("23") for state in states)
 
 
 def _doubt_about_class(kind: type) -> Optional[str]:

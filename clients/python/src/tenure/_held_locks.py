@@ -45,9 +45,6 @@ def guarding_locks(path: str, body: Mapping[str, Any]) -> List[GrantBase]:
     """Returns the caller's locks if this change writes keys."""
     if path not in _KEY_WRITES or releases_lock(path, body):
         return []
-    return current_locks()
 
-
-def current_locks() -> List[GrantBase]:
     grants = [claim.grant() for claim in _current_claims()]
     return [grant for grant in grants if grant is not None and grant._claim is not None]

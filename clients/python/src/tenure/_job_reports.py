@@ -23,6 +23,7 @@ from ._errors import (
     Snooze,
     describe,
 )
+from ._failures import unproven_hint
 from ._job_steps import Handover, Suspension
 from ._running_job import EXPLICIT_ERRORS, Job, receipt
 
@@ -59,7 +60,7 @@ def nack_interrupted(job: Job) -> Json:
 def nack(error: Exception, job: Job) -> Json:
     """The nack for an attempt that has failed with `error`."""
     is_final = job._steps.is_final(error)
-    hint = job._steps.hint(error) if is_final else ""
+    hint = job._steps.hint(error) if is_final else unproven_hint(error)
     reason = "cancelled" if job._cancel_requested else _describe(error, hint)
     body = {**receipt(job), "reason": reason, "dead": is_final}
 

@@ -10,11 +10,11 @@ this, each for the handlers that get past the previous one:
 
 A wait or a sleep is a step without work, whose outcome the server decides. If it has none yet, it
 ends the attempt in the same way, and the worker suspends the job instead of reporting an error.
-Either way, it lets the steps beside it finish first, so a race has one winner in all attempts.
+A suspension restarts the whole handler, so a wait must stand alone: nothing may run beside it, and
+the handler may hold nothing that the restart would lose.
 
-If one of those steps has a stored failure, the handler gets that first, and may then *drop* the
-wait: it cancels the wait, or ends without it. The attempt continues, because every attempt meets
-the same failure.
+An error or a stored failure leaves its step only after the work beside it has ended, because a task
+group would cancel that work. A mistake that no retry can cure makes the job dead.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ import contextlib
 import functools
 import inspect
 import logging
-import math
 import shlex
+import threading
 import time
 import traceback
 from typing import (
@@ -38,7 +38,6 @@ from typing import (
     List,
     NoReturn,
     Optional,
-    Sequence,
     Set,
     TypeVar,
     cast,
@@ -61,12 +60,13 @@ from ._errors import (
     message_of,
     refused,
 )
-from ._failures import is_catch_all
 from ._flows import Flow, Pause
 from ._lease import Lease, now
 from ._once import Once, Work, count_cancellations, run_once
+from ._outages import outside_of_work
 from ._results import NO_VALUE, encode_exactly, json_or_text, lacks_value
 from ._scope import WorkScope, current_work
+from ._session import Holding
 from ._settle import Done
 from ._threads import mutex
 
@@ -79,13 +79,13 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 # How often a worker checks on steps that have outlived their handler.
 POLL_PAUSE = 0.01
-# How long a stored failure waits for other steps. They may be waiting for its caller.
-HOLD_FAILURE_MAX = 30.0
-# How many turns of the event loop a wait may need to start. Each task around it takes one.
-START_TURNS_MAX = 10
-# How many idle polls, about a second, a handler has to act on a stored failure before the pending
-# wait beside it suspends the job. We cannot see whether the handler still awaits that wait.
-FAILURE_POLLS = 100
+# How long an error or a stored failure waits for other work, which may be waiting for its caller.
+HOLD_ERROR_MAX = 30.0
+
+_FINISH_STEPS_FIRST = (
+    "a wait must stand alone, so finish the steps first, and then wait. "
+    "A value that arrives early is kept"
+)
 
 # Called between the work of a step and its report. `tenure.testing` sets it during a test.
 after_work: Optional[Callable[[StepWork], None]] = None
@@ -101,9 +101,6 @@ class Handover(Exception):
 class Suspension(Exception):
     """The job leaves its worker until a wait or a sleep has ended. This uses no attempt."""
 
-    has_reached_handler = False
-    """False if the handler had already ended, or has cancelled the wait."""
-
     def __str__(self) -> str:
         return f"the job is suspended until {self.args[0]} has ended"
 
@@ -116,33 +113,44 @@ class JobSteps:
         self.errors: List[Exception] = []
         """The errors that have ended the attempt, oldest first."""
         self.fatal_error: Optional[Exception] = None
-        """Set if the handler has left a step running, or has misplaced a wait. The job is dead."""
+        """The handler's first mistake that no retry can cure. The job is dead."""
+        self.keyed_call = ""
+        """The last call outside of steps that only an expiring key keeps from repeating."""
 
         self._unstarted: Dict[StepWork, Coroutine[Any, Any, Any]] = {}
         self._used: Set[str] = set()
-        self._running: Dict[StepWork, Optional[asyncio.Task[Any]]] = {}
-        self._waiting: Dict[StepWork, Optional[asyncio.Task[Any]]] = {}
-        """The calls that wait for a handover, or for their turn. They are not in progress."""
+        self._running: Dict[Work, Optional[asyncio.Task[Any]]] = {}
+        self._waiting: Dict[Work, Optional[asyncio.Task[Any]]] = {}
+        """The calls that wait for a handover, or hold back an error. They are not in progress."""
 
         self._holds: List[Lease] = []
+        self._locks: List[Holding] = []
         self._failures: List[FailedError] = []
-        self._handler_failure_count = 0
-        """How many failures have reached the handler. A replay may skip those of nested steps."""
         self._acted_on: Set[FailedError] = set()
         """The failures after which the handler has called another step."""
         self._missing_values: List[Exception] = []
         self._interruptions: List[Exception] = []
 
+        self._handler: object = None
+        """The handler's own task or thread."""
+        self._longest_step = 0.0
         self._has_stored_outcome = False
         self._has_handler_ended = False
         self._is_closed = False
         self._mutex = mutex()
 
+    def enter_handler(self) -> None:
+        """Called in the task or thread that is about to run the handler."""
+        self._handler = self._caller()
+
+    def _caller(self) -> object:
+        return _current_task() if self._job._is_async else threading.current_thread()
+
     def run(self, step: StepWork) -> Any:
         """Returns the step's value, or a coroutine in an async worker."""
         core = self._job._core
         step.scope = WorkScope(self._calling_scope())
-        step.earlier_failure_count = self._handler_failure_count
+        step.is_from_handler = self._caller() is self._handler
         flow = self._run_wait(step) if isinstance(step, Wait) else self._run(step)
         if not self._job._is_async:
             return core.run(flow, step.kind)
@@ -161,15 +169,16 @@ class JobSteps:
         try:
             yield from self._wait_for_handover(step)
             self._admit(step)
-            yield from self._require_started_waits(step)
 
+            began = now()
             # The caller may be a shared task, with the context of another job.
             with self._calling_scope().current():
                 outcome = yield from run_once(self._job._core, step, until=0)
+            self._longest_step = max(self._longest_step, now() - began)
 
             self._has_stored_outcome = True
             if isinstance(outcome, FailedError):
-                yield from self._hold_failure(step)
+                yield from self._hold_error(step)
         except BaseException as error:
             yield from self._end_with(step, error)
             raise
@@ -179,8 +188,6 @@ class JobSteps:
 
         if isinstance(outcome, FailedError):
             self._failures.append(outcome)
-            if self._calling_scope() is self._job._scope.work:
-                self._handler_failure_count += 1
             raise outcome
         if outcome._missing is not None:
             return Placeholder(step.name, lambda: self._miss_value(step))
@@ -189,40 +196,44 @@ class JobSteps:
     def _end_with(self, step: StepWork, error: BaseException) -> Flow[None]:
         """Ends the attempt, and raises `AttemptEnded` in place of an ordinary error."""
         step.end_attempt(error)
+        if issubclass(type(error), AttemptEnded):
+            yield from self._report_if_late(step)
         if issubclass(type(error), (Exception, AttemptEnded)):
-            yield from self.hold_error(error)
+            yield from self._hold_error(step)
         if issubclass(type(error), Exception):
             step.scope.check_step()
 
-    def hold_error(self, error: BaseException) -> Flow[None]:
-        """Keeps an error that follows from a lost lease away from protected work."""
-        job = self._job
-        causes = [cause for one in (error, *self.errors) for cause in with_causes(readable(one))]
-        is_lost = any(issubclass(type(cause), LostError) for cause in causes)
-        if job._is_wanted() and (is_lost or job._scope.saw_cancellation):
-            yield from job._in_progress.wait_for_protected(self._calling_scope())
+    def hold_error_of_once(self, work: Work, error: BaseException) -> Flow[None]:
+        """Holds back the error of a `once` if the attempt is ending. The handler may catch any
+        other error, and continue."""
+        is_lost = any(issubclass(type(cause), LostError) for cause in with_causes(error))
+        if is_lost or self.errors or self._job._scope.saw_cancellation:
+            yield from self._hold_error(work)
 
-    def _hold_failure(self, step: StepWork) -> Flow[None]:
-        """Waits for the other steps. A task group would cancel them when it gets the failure, and
-        so end every attempt before the handler could undo anything."""
+    def _hold_error(self, work: Work) -> Flow[None]:
+        """Waits for the other work. A task group would cancel it when it gets the error, and so
+        leave its outcome unknown."""
         job = self._job
-        if self._calling_scope() is not job._scope.work:
+        if self._may_be_nested(work):
             return
 
-        step.holds_failure = True
-        deadline = now() + HOLD_FAILURE_MAX
+        # Errors do not wait for each other.
+        with self._mutex:
+            self._waiting[work] = self._running.pop(work, None)
+
+        deadline = now() + HOLD_ERROR_MAX
         try:
-            while not all(other.holds_failure for other in self._running.copy()):
-                if job._lease.has_ended_locally():
-                    # The other steps cannot be stored during an outage.
-                    deadline = now() + HOLD_FAILURE_MAX
-                if now() >= deadline or not job._is_wanted():
-                    return
+            while self._other_work(work) and job._is_wanted() and now() < deadline:
                 yield Pause(POLL_PAUSE)
+                if job._lease.has_ended_locally():
+                    # The other work cannot be stored during an outage.
+                    deadline = now() + HOLD_ERROR_MAX
         except asyncio.CancelledError:
-            # The outcome is known, so the program's own cancellation only ends the wait.
+            # The work has ended, so the program's own cancellation only ends the wait.
             if job._scope.saw_cancellation:
                 raise
+        finally:
+            del self._waiting[work]
 
     def _calling_scope(self) -> WorkScope:
         """A thread that has lost the handler's context counts as the handler."""
@@ -231,29 +242,35 @@ class JobSteps:
         return current if handler in current.enclosing() else handler
 
     def _admit(self, step: StepWork) -> None:
-        """Registers the step as running, or raises if it may not begin."""
+        """Registers the step or wait as running, or raises if it may not begin."""
         job = self._job
         self._calling_scope().check_step()
 
         # The server checks the lease, which may have survived an outage.
-        if not job._is_wanted() or job._scope.saw_cancellation:
+        if not job._is_wanted() or job._scope.saw_cancellation or job.cancel_requested:
             with self._calling_scope().current():
-                job.check()
+                job._check_before_step()
 
         with self._mutex:
-            if self._is_closed:
-                raise LostError(f"{step} cannot begin: its handler has ended")
-            if step.name in self._used:
-                raise InvalidError(f"{step} is used twice: give each {step.kind} its own name")
             if not isinstance(step, Wait):
                 self._hand_over_if_due(step)
+            if self._is_closed:
+                raise LostError(f"{step} cannot begin: its handler has ended")
+
+            if isinstance(step, Wait):
+                self._refuse_if_misplaced(step)
+            else:
+                self.refuse_if_beside_wait(step)
+                self._refuse_if_after_unawaited_wait(step)
+            if step.name in self._used:
+                self._refuse(f"{step} is used twice: give each {step.kind} its own name")
 
             self._used.add(step.name)
             self._acted_on.update(self._failures)
             self._running[step] = asyncio.current_task() if job._is_async else None
 
     def check_start(self, step: StepWork) -> None:
-        self._job.check()
+        self._job._check_before_step()
         self._hand_over_if_due(step)
 
     # Waits and sleeps.
@@ -261,95 +278,23 @@ class JobSteps:
     def _run_wait(self, wait: Wait) -> Flow[Any]:
         """Returns the stored outcome of a wait, or else ends the attempt."""
         self._unstarted.pop(wait, None)
-        self._job._note_lock_blocks()
-        try:
-            self._calling_scope().check_step()
-            self._refuse_if_nested(wait)
-            # A hold may belong to other work, and end with it. `_suspend` checks again.
-            if not self._is_busy():
-                self._refuse_if_holding(wait)
-            self._admit(wait)
+        wait.has_context = self._calling_scope() is current_work()
 
-            used_count = len(self._used)
-            was_alone = self._is_alone(wait)
+        try:
+            self._admit(wait)
             outcome = yield from self._read_outcome(wait)
 
+            # Another branch may have made a mistake during the request.
+            self._calling_scope().check_step()
             if outcome["state"] == "pending":
-                yield from self._suspend(wait)
-            elif not (was_alone and self._is_alone(wait) and len(self._used) == used_count):
-                wait.end_order = int(outcome["end_order"])
-                yield from self._wait_for_turn(wait)
+                raise Suspension(str(wait))
         except BaseException as error:
-            if not (wait.is_left_behind or self._is_harmless_cancellation(wait, error)):
-                yield from self._end_with(wait, error)
+            yield from self._end_with(wait, error)
             raise
         finally:
             self._running.pop(wait, None)
-            self._waiting.pop(wait, None)
 
         return json_or_text(outcome["value"]) if outcome["state"] == "received" else None
-
-    def _is_alone(self, wait: Wait) -> bool:
-        return not (self._other_work(wait) or self._waiting)
-
-    def _may_drop(self, step: StepWork) -> bool:
-        """Whether this is a wait, and a stored failure has reached the handler since it began."""
-        return isinstance(step, Wait) and self._handler_failure_count > step.earlier_failure_count
-
-    def _is_harmless_cancellation(self, wait: Wait, error: BaseException) -> bool:
-        """Whether the program has cancelled a wait because of another stored outcome, as a task
-        group does after a failure. Every attempt will do the same."""
-        if not isinstance(error, asyncio.CancelledError) or self._job._scope.saw_cancellation:
-            return False
-        if self._may_drop(wait):
-            return True
-        return wait.end_order < math.inf and (bool(self._failures) or not self._is_busy())
-
-    def _require_started_waits(self, step: StepWork) -> Flow[None]:
-        """Keeps a step from running after a wait whose `await` was forgotten."""
-        for wait, coroutine in self._unstarted.copy().items():
-            if not isinstance(wait, Wait) or self._may_be_nested(step):
-                continue
-
-            for _ in range(START_TURNS_MAX):
-                if inspect.getcoroutinestate(coroutine) != inspect.CORO_CREATED:
-                    break
-                yield Pause(0)
-            else:
-                self.refuse_unawaited(wait)
-
-    def refuse_unawaited(self, wait: Wait) -> NoReturn:
-        self._refuse(
-            f"{wait} has not run: await it where its outcome is needed. "
-            "A value that arrives earlier is kept"
-        )
-
-    def _refuse_if_nested(self, wait: Wait) -> None:
-        """A suspension would interrupt the work around the wait."""
-        if self._calling_scope() is not current_work():
-            # Any running work may have started this thread, and must not act on the error.
-            self._refuse(
-                f"{wait} is in a thread without the handler's context, perhaps inside a step: "
-                "move it out to the handler, or start the thread with contextvars.copy_context()",
-                [work.scope for work in self._job._in_progress.all()],
-            )
-
-        if self._may_be_nested(wait):
-            self._refuse(f"{wait} is inside a step or a `once`: move it out to the handler")
-
-    def _refuse_if_holding(self, wait: Wait) -> None:
-        if not all(hold.has_ended() for hold in self._holds):
-            self._refuse(
-                f"{wait} would cancel an unconfirmed hold: "
-                "confirm the reservation first, or move the wait out of its block"
-            )
-
-    def _refuse(self, message: str, other_scopes: Sequence[WorkScope] = ()) -> NoReturn:
-        """Makes the job dead, even if its handler catches the error."""
-        self.fatal_error = InvalidError(message)
-        for scope in other_scopes:
-            scope.end(self.fatal_error)
-        self.end_attempt(self.fatal_error)
 
     def _read_outcome(self, wait: Wait) -> Flow[Json]:
         """Counts as work in progress, so that an outage does not cancel the handler."""
@@ -360,91 +305,124 @@ class JobSteps:
             yield from job._revive()
             return outcome
         finally:
-            job._in_progress.remove(wait)
+            job._end_work(wait)
 
-    def _suspend(self, wait: Wait) -> Flow[None]:
-        """Raises `Suspension` once the other work has ended, which a task group would cancel."""
-        suspension = Suspension(str(wait))
-        try:
-            yield from self._wait_for_turn(wait)
-        except asyncio.CancelledError:
-            # The program has cancelled the wait, but must not continue without its outcome.
-            if not (self._job._scope.saw_cancellation or self._may_drop(wait)):
-                wait.end_attempt(suspension)
-            raise
+    def _refuse_if_misplaced(self, wait: Wait) -> None:
+        """Applies even if the value has arrived, so that the handler's first test shows it."""
+        if self._may_be_nested(wait):
+            self._refuse_nested(wait)
 
-        if not self.errors:
-            self._refuse_if_holding(wait)
-        suspension.has_reached_handler = not self._has_handler_ended
-        raise suspension
+        if other := next(iter(self._other_work(wait)), None):
+            self._refuse(f"{wait} runs beside {other}: {_FINISH_STEPS_FIRST}")
 
-    def _wait_for_turn(self, wait: Wait) -> Flow[None]:
-        """Waits for a pause in which nothing runs or begins, so that a chain of steps continues.
-        Waits take their turns in the order in which they ended."""
-        with self._mutex:
-            self._waiting[wait] = self._running[wait]
-            del self._running[wait]
+        if self._caller() is not self._handler or not wait.has_context:
+            branch = "task" if self._job._is_async else "thread"
+            self._refuse(
+                f"{wait} is outside of the handler's own {branch}: a wait must stand alone, so "
+                "call it directly in the handler, after its steps. "
+                "For an independent timer, enqueue another job"
+            )
 
-        idle_polls = 0
-        while idle_polls < self._idle_polls_needed(wait):
-            was_busy = self._is_busy() or self._has_earlier_wait(wait)
-            # The other work may be waiting for the caller. The job's time limit ends that deadlock.
-            if was_busy and not self._job._is_wanted():
-                self._job.check()
+        if self._holds_lock():
+            self._refuse(
+                f"{wait} begins while the handler holds a lock, which a suspension would release: "
+                "release the lock first. To keep other jobs out, give them the same `group`"
+            )
 
-            used_count = len(self._used)
-            yield Pause(POLL_PAUSE)
-            self._drop_if_left_behind(wait)
+        if self._has_open_hold():
+            self._refuse(
+                f"{wait} would cancel an unconfirmed hold: "
+                "confirm the reservation first, or move the wait out of its block"
+            )
 
-            is_idle = not (was_busy or self._is_busy()) and len(self._used) == used_count
-            idle_polls = idle_polls + 1 if is_idle else 0
+        if self.keyed_call:
+            self._refuse(
+                f"{wait} follows {self.keyed_call} outside of a step: the key can expire during "
+                "the wait, and the restarted handler would repeat the call. "
+                "Move the call into a step"
+            )
 
-    def _idle_polls_needed(self, wait: Wait) -> int:
-        is_pending = wait.end_order == math.inf
-        return FAILURE_POLLS if is_pending and self._may_drop(wait) and not self.errors else 1
+    def _refuse_nested(self, wait: Wait) -> NoReturn:
+        """A suspension would interrupt the work around the wait."""
+        if wait.has_context:
+            self._refuse(f"{wait} is inside a step or a `once`: move it out to the handler")
 
-    def _drop_if_left_behind(self, wait: Wait) -> None:
-        """Ends the branch of the wait, but not the attempt. `CancelledError` would not do: a task
-        group ignores it, and its branch would continue as if the wait had ended."""
-        if self._has_handler_ended and self._may_drop(wait):
-            wait.is_left_behind = True
-            _silence_current_task()
-            raise AttemptEnded(f"{wait} is dropped: its handler has ended")
+        # Any running work may have started this thread, and must not act on the error.
+        mistake = InvalidError(
+            f"{wait} is outside of the handler's own thread, perhaps inside a step: "
+            "a wait must stand alone, so move it out to the handler"
+        )
+        for work in self._job._in_progress.all():
+            work.scope.end(mistake)
+        self._end_job(mistake)
 
-    def _has_earlier_wait(self, wait: Wait) -> bool:
-        """Names decide between waits that ended at the same moment."""
-        waits = [other for other in self._waiting.copy() if isinstance(other, Wait)]
-        ended = [other for other in waits if other.end_order < math.inf]
-        return any((other.end_order, other.name) < (wait.end_order, wait.name) for other in ended)
+    def refuse_if_beside_wait(self, work: Work) -> None:
+        for other in self._running.copy():
+            if isinstance(other, Wait):
+                self._refuse(f"{other} runs beside {work}: {_FINISH_STEPS_FIRST}")
 
-    def _is_busy(self) -> bool:
-        if self._running or self._job._in_progress.all():
-            return True
+    def _refuse_if_after_unawaited_wait(self, step: StepWork) -> None:
+        """The `await` was forgotten, or the wait is about to start in another task."""
+        for other in self._unstarted.copy():
+            if isinstance(other, Wait):
+                self._refuse(
+                    f"{other} has not run before {step}: a wait must stand alone, so await it "
+                    "where its outcome is needed. A value that arrives early is kept"
+                )
 
-        awaits_handover = any(not isinstance(step, Wait) for step in self._waiting.copy())
-        is_confirming = any(hold.is_reporting and not hold.has_ended() for hold in self._holds)
-        return awaits_handover or is_confirming
+    def refuse_unawaited(self, step: StepWork) -> NoReturn:
+        self._refuse(f"{step} has not run: await it where its outcome is needed")
 
-    def _suspension(self) -> Optional[Suspension]:
-        return next((error for error in self.errors if isinstance(error, Suspension)), None)
+    def _report_if_late(self, step: StepWork) -> Flow[None]:
+        """Reports a branch that a suspension has left behind. The handler's own `finally` blocks
+        may call steps too, which is not a mistake."""
+        cause = self._job._scope.work.error
+        is_in_handler = step.is_from_handler and not self._has_handler_ended
+        if is_in_handler or not isinstance(cause, Suspension):
+            return
 
-    # Handing the job over.
+        mistake = InvalidError(
+            f"{step} was called after its job was suspended for {cause.args[0]}, and has not run: "
+            f"{_FINISH_STEPS_FIRST}"
+        )
+        log.error("job %s of `%s`: %s", self._job.id, self._job.queue, mistake)
+        with outside_of_work():
+            yield from self._job._call_on_error(mistake, self._job)
+
+    # What the handler holds.
 
     def add_hold(self, hold: Lease) -> None:
         with self._mutex:
             still_open = [other for other in self._holds if not other.has_ended()]
             self._holds = [*still_open, hold]
 
+    def _has_open_hold(self) -> bool:
+        return not all(hold.has_ended() for hold in self._holds)
+
+    def add_lock(self, lock: Holding) -> None:
+        with self._mutex:
+            still_held = [other for other in self._locks if not other.is_released]
+            self._locks = [*still_held, lock]
+
+    def _holds_lock(self) -> bool:
+        """A lost lock counts too, so that a mistake does not depend on the timing."""
+        return not all(lock.is_released for lock in self._locks)
+
+    # Handing the job over.
+
     def _is_handover_due(self) -> bool:
         """A handover restarts the handler, which a job with a single attempt does not allow. It
-        would also cancel an unconfirmed hold, whose units may be paid for."""
+        would also cancel an unconfirmed hold, whose units may be paid for. A lock is kept for as
+        long as another step is likely to fit into the grace period."""
         job = self._job
         if not (job._is_handover_due() and self._has_stored_outcome) or job.max_attempts == 1:
             return False
-        return all(hold.has_ended() for hold in self._holds)
+        if self._holds_lock() and job._grace_left() > self._longest_step:
+            return False
+        return not self._has_open_hold()
 
-    def _other_work(self, step: StepWork) -> Set[Work]:
-        return self._job._in_progress.all().union(self._running.copy()) - {step}
+    def _other_work(self, work: Work) -> Set[Work]:
+        return self._job._in_progress.all().union(self._running.copy()) - {work}
 
     def _hand_over_if_due(self, step: StepWork) -> None:
         if self._is_handover_due() and not self._other_work(step):
@@ -473,16 +451,16 @@ class JobSteps:
         job = self._job
         return self._is_handover_due() and job._is_wanted() and not job._scope.saw_cancellation
 
-    def _may_be_nested(self, step: StepWork) -> bool:
-        """Whether the step may be inside other running work, which it must not wait for."""
-        if step.has_context:
-            *works, _handler = self._calling_scope().enclosing()
-            return not all(work.is_over for work in works)
+    def _may_be_nested(self, work: Work) -> bool:
+        """Whether the work may be inside other running work, which it must not wait for."""
+        if work.has_context:
+            *scopes, _handler = self._calling_scope().enclosing()
+            return not all(scope.is_over for scope in scopes)
 
         # Any running work may have started this thread. Only steps in other threads without the
         # context count as its siblings, as in `pool.map`.
         siblings = {other.scope for other in self._running.copy() if not other.has_context}
-        return any(siblings.isdisjoint(work.scope.enclosing()) for work in self._other_work(step))
+        return any(siblings.isdisjoint(other.scope.enclosing()) for other in self._other_work(work))
 
     # Ending the attempt.
 
@@ -494,13 +472,9 @@ class JobSteps:
         if isinstance(error, RefusedError) and not step.has_begun:
             error = self._interpret_refusal(step, error)
 
-        # A suspension refuses or cancels the calls beside it. They have not failed.
-        suspension = error if isinstance(error, Suspension) else self._suspension()
-        if suspension and not step.has_begun:
-            _silence_current_task()
-            if not isinstance(error, Exception):
-                step.scope.end(suspension)
-                return
+        if isinstance(error, Handover) and self._holds_lock():
+            message = "job %s of `%s` is handed over, so its lock is released between two steps: %s"
+            log.warning(message, self._job.id, self._job.queue, error)
 
         # The cause is already recorded, for example by a nested step.
         if isinstance(error, AttemptEnded) and self.errors:
@@ -523,8 +497,7 @@ class JobSteps:
 
         # A step that is cancelled before its first line never notices.
         for step, coroutine in self._unstarted.copy().items():
-            is_closed = inspect.getcoroutinestate(coroutine) == inspect.CORO_CLOSED
-            if is_closed and not self._may_drop(step):
+            if inspect.getcoroutinestate(coroutine) == inspect.CORO_CLOSED:
                 step.end_attempt(asyncio.CancelledError())
 
     def _interpret_refusal(self, step: StepWork, error: RefusedError) -> Exception:
@@ -533,9 +506,10 @@ class JobSteps:
         if error.code in ("QUOTA", "RATE_LIMITED") or "undecided" in error.facts:
             # With this fact, the worker releases the job instead of using an attempt.
             error.facts = {**error.facts, "step": step.name}
+        elif error.code in ("INVALID", "TOO_LARGE"):
+            self.fatal_error = self.fatal_error or error
         elif error.code == "CANCELLED":
-            job._cancel_requested = True
-            job._stop()
+            job._request_cancel()
             return LostError(f"job {job.id} is cancelled")
         elif isinstance(error, FencedError):
             job._lease.end(str(error))
@@ -567,25 +541,52 @@ class JobSteps:
         self._calling_scope().end(error)
         raise AttemptEnded(describe(error)) from error
 
+    def _refuse(self, message: str) -> NoReturn:
+        self._end_job(InvalidError(message))
+
+    def _end_job(self, mistake: Exception) -> NoReturn:
+        """Makes the job dead, even if its handler catches the error."""
+        self.fatal_error = self.fatal_error or mistake
+        self.end_attempt(mistake)
+
+    def refuse_arguments(self, mistake: Exception) -> Any:
+        """Like `run`, for a call whose arguments are wrong. The attempt ends at once, but the
+        caller gets the error only after the other work has ended."""
+        call = Work({"key": ""}, lambda attempt: None, None, None)
+        call.has_context = self._calling_scope() is current_work()
+
+        # After an earlier error, the arguments may only be wrong because of that error.
+        if not self.errors:
+            self.fatal_error = mistake
+        self.errors.append(mistake)
+        self._calling_scope().end(mistake)
+
+        def refuse() -> Flow[None]:
+            yield from self._hold_error(call)
+            raise AttemptEnded(describe(mistake)) from mistake
+
+        core = self._job._core
+        return core.run_async(refuse()) if self._job._is_async else core.run(refuse())
+
     # After the handler.
 
     def check_awaited(self) -> None:
         """Raises if the handler has returned without the outcome of a step."""
-        # `asyncio.gather` raises the first error without waiting for the other steps.
-        is_excused = self.errors or self._failures or self._job._scope.saw_cancellation
-        waits = [step for step in self._waiting.copy() if isinstance(step, Wait)]
-        running = next(iter([*self._running.copy(), *waits]), None)
-        if running is not None and not is_excused:
+        # The attempt has already ended, so the handler's result does not count.
+        if self.errors or self._job._scope.saw_cancellation:
+            return
+
+        with self._mutex:
+            running = next(iter(self._running), None)
+            self._is_closed = running is None
+        if running is not None:
             self._refuse(
                 f"the handler returned while {running} was running, and may have "
                 "acted on a guess: wait for every step, and put timeouts inside its work"
             )
 
-        unstarted = next((one for one in self._unstarted.copy() if not self._may_drop(one)), None)
-        if isinstance(unstarted, Wait) and not is_excused:
+        if unstarted := next(iter(self._unstarted.copy()), None):
             self.refuse_unawaited(unstarted)
-        if unstarted is not None:
-            raise InvalidError(f"{unstarted} has not run: await it")
 
     def wait(self) -> None:
         """Waits until the running steps are stored, or the worker gives up the job."""
@@ -608,8 +609,9 @@ class JobSteps:
         is_given_up = self._job._is_interrupted or self._job._scope.is_abandoned
         with self._mutex:
             self._has_handler_ended = True
-            self._is_closed = is_given_up or not (self._running or self._waiting)
-            return self._is_closed
+            is_finished = is_given_up or not (self._running or self._waiting)
+            self._is_closed |= is_finished
+            return is_finished
 
     def error_to_report(
         self, raised: Optional[Exception], only_waits: Callable[[Exception], object]
@@ -619,8 +621,7 @@ class JobSteps:
             return self.fatal_error
 
         # A failure outranks a wait, or it could repeat forever beside a step that snoozes.
-        errors = [error for error in self.errors if not isinstance(error, Suspension)]
-        step_errors = [error for error in errors if not _is_among(error, self._interruptions)]
+        step_errors = [error for error in self.errors if not _is_among(error, self._interruptions)]
         for error in step_errors:
             if not only_waits(error):
                 return error
@@ -630,20 +631,14 @@ class JobSteps:
         # Interruptions come next, because a task group cancels its steps when one of them fails.
         if raised is not None and self.uncaught_failure(raised):
             return raised
-        if errors:
-            return errors[0]
-
-        # A wait must not hide an error that the handler has raised without knowing of it.
-        suspension = self._suspension()
-        if suspension is None or raised is None:
-            return suspension or raised
-        is_cause = any(isinstance(cause, Suspension) for cause in with_causes(raised))
-        return suspension if suspension.has_reached_handler or is_cause else raised
+        return self.errors[0] if self.errors else raised
 
     def is_final(self, error: Exception) -> bool:
         """Whether no attempt can get past the error that this one reports."""
+        if error is self.fatal_error:
+            return True
         if _is_among(error, self.errors):
-            return error is self.fatal_error or _is_among(error, self._missing_values)
+            return _is_among(error, self._missing_values)
         return isinstance(error, Reject) or self.uncaught_failure(error) is not None
 
     def uncaught_failure(self, error: Exception) -> Optional[FailedError]:
@@ -682,20 +677,17 @@ class JobSteps:
         )
 
 
-def _is_being_cancelled(step: StepWork, task: Optional[asyncio.Task[Any]]) -> bool:
+def _is_being_cancelled(work: Work, task: Optional[asyncio.Task[Any]]) -> bool:
     """Whether a cancellation may be about to end the caller's scope. It may also be a timeout
     inside the work, which the work handles itself."""
-    _, *around = step.scope.enclosing()
+    _, *around = work.scope.enclosing()
     if current_work() not in around or task is asyncio.current_task():
         return False
     return count_cancellations(task) > 0
 
 
-def _silence_current_task() -> None:
-    """Keeps asyncio from logging the error of a task that its handler will no longer await."""
-    task = asyncio.current_task() if asyncio._get_running_loop() else None
-    if task is not None:
-        task.add_done_callback(lambda done: done.cancelled() or done.exception())
+def _current_task() -> Optional[asyncio.Task[Any]]:
+    return asyncio.current_task() if asyncio._get_running_loop() else None
 
 
 def _is_among(error: Exception, errors: List[Exception]) -> bool:
@@ -713,7 +705,7 @@ def ends_attempt_if_misused(step: F) -> F:
         except FailedError:
             raise
         except Exception as error:
-            job._steps.end_attempt(error)
+            return job._steps.refuse_arguments(error)
 
     return cast(F, checked)
 
@@ -729,12 +721,8 @@ class StepWork(Work):
         self.name = name
         self.unstorable: Optional[str] = None
         """Why the value could not be stored, if this attempt has tried."""
-        self.has_context = True
-        """False if its caller has lost the handler's context."""
-        self.holds_failure = False
-        """Its failure is stored, and it only waits for other steps."""
-        self.earlier_failure_count = 0
-        """How many stored failures had reached the handler before this call."""
+        self.is_from_handler = False
+        """The handler's own task or thread has made the call."""
 
     def __str__(self) -> str:
         return f"the {self.kind} `{self.name}`"
@@ -761,9 +749,11 @@ class StepWork(Work):
         if doubt:
             advice = f"fails_with cannot declare this error, because {doubt}"
         else:
-            option = "a function that recognises it" if is_catch_all(kind) else kind.__name__
-            advice = f"If it proves that the work has failed, declare it with fails_with={option}"
-        message = "the step `%s` raised %s, so its outcome is unknown and the attempt ends. %s"
+            advice = (
+                "if this error proves that the work has failed, raise an error type of your own "
+                "for that case, and declare it with `fails_with`"
+            )
+        message = "the step `%s` raised %s, so its outcome is unknown and the attempt ends; %s"
         log.warning(message, self.name, kind.__name__, advice)
 
     def encode(self, value: object) -> Json:
@@ -786,13 +776,12 @@ class Wait(StepWork):
     """A wait or a sleep. It is tracked like a step whose work never begins."""
 
     def __init__(self, steps: JobSteps, kind: str, name: str, request: Json) -> None:
+        if not isinstance(name, str):
+            raise InvalidError(f"the name of the {kind} is a {type(name).__name__}: use text")
+
         super().__init__(steps, name, {"key": name}, lambda attempt: None, None, None)
         self.kind = kind
         self.request = {**request, "name": name, "sleep": kind == "sleep"}
-        self.end_order = math.inf
-        """Its position among the job's ended waits. A pending wait comes last."""
-        self.is_left_behind = False
-        """The handler has ended without it, after a stored failure."""
 
 
 class WaitCoroutine(Coroutine[Any, Any, Any]):

@@ -11,11 +11,7 @@ work is protected too.
 
 from __future__ import annotations
 
-import asyncio
 from typing import TYPE_CHECKING, List, Set
-
-from ._flows import Flow, Pause
-from ._scope import WorkScope
 
 if TYPE_CHECKING:
     from ._once import Work
@@ -59,13 +55,6 @@ class WorkInProgress:
         outermost = [work for work in exposed if len(scopes & set(work.scope.enclosing())) == 1]
         cancelled = [work.cancel() for work in outermost]
         return any(cancelled)
-
-    def wait_for_protected(self, caller: WorkScope) -> Flow[None]:
-        """Delays an error, because a task group that gets it would cancel the protected work."""
-        if asyncio._get_running_loop() is None or caller.is_in_protected_work():
-            return
-        while self.protected():
-            yield Pause(POLL_PAUSE)
 
     def _unprotected(self) -> List[Work]:
         running = [work for work in self._works.copy() if work.has_begun and not work.scope.is_over]

@@ -60,8 +60,6 @@ class GrantBase(HasCore):
         self._scope = current_scope()
         self._claim: Optional[LockClaim] = None
         """Set until the program releases the lock, or tries to."""
-        self._is_in_block = False
-        """True until the `with` block that has taken the lock has ended, and has released it."""
 
         self.name = lock.name
         self.token = int(response["token"])
@@ -122,6 +120,7 @@ def release(held: GrantBase) -> Flow[None]:
     before this call. A second release has no effect, so a block may release its lock before its
     end."""
     held._claim = None
+    held._holding.is_released = True
     if held._released:
         return
 
@@ -248,7 +247,7 @@ class LockBase(Redirectable):
 
     def _enter(self, kind: Type[H], block: Optional[Block]) -> Flow[H]:
         """Acquires the lock, and leaves the grant where the matching exit will find it."""
-        held = yield from acquire(self, kind, LockClaim(), for_block=True)
+        held = yield from acquire(self, kind, LockClaim())
         if block is not None:
             block.held = held
             return held
@@ -266,13 +265,10 @@ class LockBase(Redirectable):
         held = held or self._entered.pop(os.getpid(), None)
         if held is None:
             raise InvalidError(f"`{self.name}` is not held by this block")
-        try:
-            yield from leave(held, failed)
-        finally:
-            held._is_in_block = False
+        yield from leave(held, failed)
 
 
-def acquire(lock: LockBase, kind: Type[H], claim: LockClaim, for_block: bool = False) -> Flow[H]:
+def acquire(lock: LockBase, kind: Type[H], claim: LockClaim) -> Flow[H]:
     current_work().check()
     current_scope().check()
     if not lock._allow_transaction:
@@ -282,12 +278,8 @@ def acquire(lock: LockBase, kind: Type[H], claim: LockClaim, for_block: bool = F
         span.set("tenure.token", held.token)
 
     claim.attach(held)
-
-    # A block may outlive the handler, in a branch of `asyncio.gather`, so the worker must not
-    # release its lock.
-    held._is_in_block = for_block
-    if not for_block and (job := current_work().running_job()):
-        job._add_lock(held)
+    if job := current_work().running_job():
+        job._steps.add_lock(held._holding)
     return held
 
 

@@ -41,7 +41,17 @@ from ._errors import (
     is_temporary,
     refused,
 )
-from ._failures import FailsWith, accepts, declaration, decode_failure, encode_failure, find_doubt
+from ._failures import (
+    UNPROVEN,
+    FailsWith,
+    accepts,
+    covers_earlier_attempt,
+    declaration,
+    decode_failure,
+    encode_failure,
+    find_doubt,
+    mark_unproven,
+)
 from ._flows import Do, Flow, HasCore, Pause, has_run
 from ._keys import Key, key_text
 from ._lease import WorkLease, is_late, now
@@ -115,6 +125,8 @@ class Attempt:
         self.token = int(granted["attempt"])
         """The fencing token, larger than that of every earlier attempt."""
 
+        self._is_after_unknown: bool = granted.get("after_unknown", False)
+        """An earlier attempt may have succeeded."""
         self._since_restore: Optional[float] = None
         """Seconds since a restore that may have lost an earlier attempt."""
         if granted.get("may_have_run"):
@@ -156,13 +168,18 @@ class Work:
         self.key: str = body["key"]
         self.function = function
         self.settle = settle
-        self._declaration = declaration(fails_with)
+        self.fails_with = declaration(fails_with)
         self.scope = WorkScope(current_work())
+        self.has_context = True
+        """False if its caller has lost the handler's context."""
         self.has_begun = False
         """This distinguishes the errors of the work from those of its record."""
         self._task: Optional[asyncio.Task[Any]] = None
         """The task that is awaiting the function."""
         self._is_cancelled = False
+
+    def __str__(self) -> str:
+        return f"the `once` with the key `{self.key}`"
 
     def call(self, attempt: Attempt) -> Flow[object]:
         """Calls the function. If `cancel` stops it, the calling task continues with `LostError`."""
@@ -195,7 +212,7 @@ class Work:
         """Called after the grant. Raises if the function must not start."""
 
     def declares(self, error: BaseException) -> bool:
-        return accepts(self._declaration, error)
+        return accepts(self.fails_with, error)
 
     def after_call(self) -> None:
         """Called when the function has returned or raised."""
@@ -457,7 +474,8 @@ def once(
     outcome is unknown. See also `retryable_if_refused`.
     fails_with: the errors that prove that the work has failed for good: a class, a tuple of them,
     or a function that gets the error. The failure is stored, and every caller gets `FailedError`.
-    A timeout, a broken connection or a 5xx response never matches, even if it is wrapped.
+    A timeout, a broken connection or a 5xx response never matches, even if it is wrapped. After an
+    unknown outcome, neither does an HTTP status other than 402, or a database's constraint error.
     fingerprint: the content of the work, such as the amount: text, bytes or a JSON value. A repeat
     with another fingerprint raises `MismatchError`. By default, only the key is compared.
     ttl: how soon others notice that this process has died: 1 s to an hour.
@@ -489,11 +507,15 @@ def once(
     if fingerprint is not None:
         body["fingerprint"] = fingerprint_of(fingerprint)
 
+    call = Work(body, work, settle, fails_with)
+    job = call.scope.running_job()
     try:
-        outcome = yield from run_once(core, Work(body, work, settle, fails_with), until)
+        if job is not None:
+            job._steps.refuse_if_beside_wait(call)
+        outcome = yield from run_once(core, call, until)
     except (Exception, AttemptEnded) as error:
-        if job := current_work().running_job():
-            yield from job._steps.hold_error(error)
+        if job is not None:
+            yield from job._steps.hold_error_of_once(call, error)
         raise
 
     if isinstance(outcome, FailedError):
@@ -533,7 +555,7 @@ def run_once(core: Core, work: Work, until: float) -> Flow[Union[Once, FailedErr
         yield from job._revive()
         return outcome
     finally:
-        job._in_progress.remove(work)
+        job._end_work(work)
 
 
 def _begin_and_run(core: Core, work: Work, until: float) -> Flow[Union[Once, FailedError]]:
@@ -628,10 +650,15 @@ def _run_work(work: Work, attempt: Attempt) -> Flow[Union[Once, FailedError]]:
         result = yield from _call_in_scope(work, attempt)
         stored = work.encode(has_run(result))
     except BaseException as error:
-        doubt = find_doubt(error, began, outer, is_repeat=attempt.number > 1)
+        doubt = find_doubt(error, began, outer)
         is_declared = work.declares(error)
+        reason = describe(error)
         if is_declared and not doubt:
-            return (yield from _store_failure(work, attempt, error))
+            is_only_attempt = not attempt._is_after_unknown
+            if is_only_attempt or covers_earlier_attempt(error, outer, work.fails_with):
+                return (yield from _store_failure(work, attempt, error))
+            doubt = UNPROVEN
+            reason = mark_unproven(error)
 
         # The key is free again if the work has certainly done nothing. Otherwise the outcome is
         # unknown.
@@ -643,7 +670,7 @@ def _run_work(work: Work, attempt: Attempt) -> Flow[Union[Once, FailedError]]:
         elif not did_nothing:
             work.log_undeclared(error, doubt)
 
-        outcome = {"retryable": True} if did_nothing else unknown(describe(error))
+        outcome = {"retryable": True} if did_nothing else unknown(reason)
         with contextlib.suppress(TenureError):
             yield from end(attempt, "fail", outcome)
         raise

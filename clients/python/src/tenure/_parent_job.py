@@ -2,13 +2,19 @@
 
 A full server refuses new work, but lets a running job use a little of its reserve. Otherwise a
 backlog that has filled the memory could never drain.
+
+These are also the calls that can have a key, so the job notes here which of them a wait would make
+its handler repeat.
 """
 
 from __future__ import annotations
 
-from typing import Any, Dict
+from typing import TYPE_CHECKING, Any, Dict
 
 from ._scope import current_work
+
+if TYPE_CHECKING:
+    from ._running_job import Job
 
 # The calls that may name a job, each with its name inside a transaction.
 _CALLS = {
@@ -27,26 +33,42 @@ def with_parent_job(path: str, body: Dict[str, Any]) -> Dict[str, Any]:
     if job is None:
         return body
     if path == "/v1/txn:run":
-        return dict(_in_transaction(body, job.id))
-    return _in_call(body, job.id) if path in _CALLS else body
+        return dict(_in_transaction(body, job))
+    return _in_call(_CALLS[path], body, job) if path in _CALLS else body
 
 
-def _in_call(body: Dict[str, Any], job_id: str) -> Dict[str, Any]:
+def _in_call(call: str, body: Dict[str, Any], job: Job) -> Dict[str, Any]:
     is_step = "job_id" in body
-    return body if is_step else {"parent_job": job_id, **body}
+    if is_step:
+        return body
+
+    is_outside_of_steps = current_work() is job._scope.work
+    if is_outside_of_steps and (keyed_call := _describe_if_keyed(call, body)):
+        job._steps.keyed_call = keyed_call
+    return {"parent_job": job.id, **body}
 
 
-def _in_transaction(part: Any, job_id: str) -> Any:
+def _describe_if_keyed(call: str, body: Dict[str, Any]) -> str:
+    if call == "job_enqueue":
+        has_key = any(job.get("key") for job in body.get("jobs", ()))
+        return "`enqueue` with a key" if has_key else ""
+    if call == "reserve":
+        method = "take" if body.get("confirm") else "reserve"
+        return f"`{method}` with a key" if body.get("key") else ""
+    return "`once`"
+
+
+def _in_transaction(part: Any, job: Job) -> Any:
     """Returns a copy, because the program may run its transaction again in another job."""
     if isinstance(part, list):
-        return [_in_transaction(operation, job_id) for operation in part]
+        return [_in_transaction(operation, job) for operation in part]
     if not isinstance(part, dict):
         return part
 
     copy = dict(part)
     for field, value in part.items():
         if field in _NESTING:
-            copy[field] = _in_transaction(value, job_id)
+            copy[field] = _in_transaction(value, job)
         elif field in _CALLS.values() and isinstance(value, dict):
-            copy[field] = _in_call(value, job_id)
+            copy[field] = _in_call(field, value, job)
     return copy

@@ -6,9 +6,7 @@ must stop: the lease is lost, the job is cancelled or has timed out, or its work
 
 from __future__ import annotations
 
-import functools
 import json
-import weakref
 from datetime import timedelta
 from typing import (
     TYPE_CHECKING,
@@ -17,7 +15,6 @@ from typing import (
     Callable,
     Coroutine,
     Dict,
-    List,
     Literal,
     Optional,
     TypedDict,
@@ -29,20 +26,17 @@ from . import _databases, _traces
 from ._core import Core, Json, milliseconds, read_payload
 from ._errors import InvalidError, JobTimeoutError, LostError, Reject, RetryableError
 from ._failures import FailsWith
-from ._flows import Do, Flow, Pause
-from ._held_locks import current_locks
+from ._flows import Flow
 from ._job_handles import tick_of
 from ._job_progress import Progress
 from ._job_steps import Handover, JobSteps, StepWork, Suspension, Wait, ends_attempt_if_misused
 from ._lease import WorkLease, now
-from ._local_end import POLL_PAUSE, WorkInProgress
-from ._locks import GrantBase, leave
-from ._once import Attempt, begin_body
+from ._local_end import WorkInProgress
+from ._once import Attempt, Work, begin_body
 from ._outages import BegunWork
 from ._scope import HandlerScope, current_work
 from ._session import TTL
 from ._settle import SettleResult, UnknownAttempt
-from ._threads import mutex
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -53,8 +47,6 @@ GRACE = 30.0
 # How long a handler may take to end after its attempt has timed out, or its task was cancelled
 # at the end of the grace period.
 ABANDON_AFTER = 5.0
-# How long a suspension waits for the end of the lock blocks around its waits.
-BLOCK_END_MAX = 30.0
 
 _HEARTBEAT = "/v1/queues:heartbeat"
 
@@ -99,6 +91,8 @@ class Job:
         self._lease = WorkLease(f"job {self.id}", int(job["visibility_ms"]) / 1000, began)
         self._cancel_requested = False
         """An operator or a program has cancelled the job."""
+        self._is_cancelled = False
+        """That request has taken effect, because no step or `once` was running."""
         self._is_interrupted = False
         """The worker has stopped, and no longer waits for the handler."""
 
@@ -107,6 +101,8 @@ class Job:
         """Cancels the task of an async handler."""
         self._is_handover_due: Callable[[], bool] = lambda: False
         self._grace = GRACE
+        self._grace_left: Callable[[], float]
+        self._call_on_error: Callable[[Exception, Job], Flow[None]]
         self._span: _traces.Span
         self._has_started = False
         self._is_async = False
@@ -117,10 +113,6 @@ class Job:
         self._steps = JobSteps(self)
         self._in_progress = WorkInProgress()
         self._progress = Progress(self)
-        self._locks: List[weakref.ref[GrantBase]] = []
-        """The locks that the handler has acquired without a block."""
-        self._locks_around_waits: List[GrantBase] = []
-        self._mutex = mutex()
         self._result: Json = {}
         self._exits = False
         """The handler has called `sys.exit`."""
@@ -204,8 +196,9 @@ class Job:
         work: gets an `Attempt`, and returns up to 256 KiB: bytes, or plain JSON types. A plain
         tuple comes back as a list, and an `OrderedDict` as a dict. For anything else, every attempt
         gets a placeholder, and using that makes the job dead.
-        fails_with: the errors that prove a failure, as in `once`. `Reject` always counts. Every
-        attempt then gets `FailedError`. If the handler does not catch it, the job is dead.
+        fails_with: the errors that prove a failure, as in `once`. `Reject` counts too. Every
+        attempt then gets `FailedError`. If the handler does not catch it, the job is dead. After an
+        unknown outcome, a `Reject` counts only if it wraps an error that `once` would believe.
         on_unknown: what the next attempt does after a crash, or an error other than these,
         `RetryableError` and `Snooze`. `ask`: the job waits for a decision. `retry`: the work runs
         again. `skip`: after a crash, the step returns `None`.
@@ -234,8 +227,9 @@ class Job:
         name: as for a step, and different from the names of all steps, waits and sleeps.
         timeout: seconds from the first call, up to 366 days. 0 only looks for the value.
 
-        The job is dead if it waits inside a step or `once`, with an unconfirmed reservation, or in
-        a thread without the handler's context.
+        A wait must stand alone, or the job is dead. Call it in the handler's own task or thread,
+        while no step or `once` is running, and no lock or unconfirmed reservation is held. Before
+        it, call `once`, and `enqueue`, `take` or `reserve` with a key, only inside steps.
         """
         request = {**receipt(self), "timeout_ms": _wait_ms(timeout, "timeout")}
         return self._steps.run(Wait(self._steps, "wait", name, request))
@@ -254,6 +248,12 @@ class Job:
         self._progress.report(text)
 
     @property
+    def cancel_requested(self) -> bool:
+        """Whether someone has cancelled the job. That interrupts no running step or `once`, so
+        long work can read this to end early."""
+        return self._cancel_requested
+
+    @property
     def cancelled(self) -> bool:
         """Whether `check()` would raise. Once this was read as true, returning from the handler
         no longer completes the job."""
@@ -269,13 +269,14 @@ class Job:
         Once it has raised, it keeps raising, and returning no longer completes the job.
 
         An outage does not make it raise inside a step or `once` that has neither `retry` nor
-        `settle`, because no other worker can begin that work."""
+        `settle`, because no other worker can begin that work. A cancellation makes it raise only
+        after the running steps and `once` calls have ended: see `cancel_requested`."""
         is_protected = self._is_caller_protected()
         try:
             if self._has_timed_out():
                 raise self._timeout_error()
             self._lease.check(ignore_local_end=is_protected)
-            if self._cancel_requested:
+            if self._is_cancelled:
                 raise LostError(f"job {self.id} is cancelled")
             if self._is_interrupted:
                 raise LostError(f"job {self.id} is lost: the worker has stopped")
@@ -285,6 +286,11 @@ class Job:
             self._scope.saw_cancellation = True
             raise
 
+    def _check_before_step(self) -> None:
+        self.check()
+        if self._cancel_requested:
+            raise LostError(f"job {self.id} is cancelled")
+
     def _is_caller_protected(self) -> bool:
         caller = current_work()
         if caller.running_job() is self:
@@ -293,33 +299,19 @@ class Job:
         # A thread without the handler's context may belong to any of its running work.
         return self._in_progress.is_all_protected()
 
-    def _add_lock(self, held: GrantBase) -> None:
-        """The references are weak, because a grant that the handler drops must release its lock."""
-        with self._mutex:
-            self._locks = [weakref.ref(grant) for grant in (*self._held_locks(), held)]
+    def _request_cancel(self) -> None:
+        self._cancel_requested = True
+        self._cancel_if_idle()
 
-    def _held_locks(self) -> List[GrantBase]:
-        grants = [reference() for reference in self._locks]
-        return [grant for grant in grants if grant is not None and not grant._released]
+    def _end_work(self, work: Work) -> None:
+        self._in_progress.remove(work)
+        self._cancel_if_idle()
 
-    def _note_lock_blocks(self) -> None:
-        """Remembers the `with` blocks around the calling wait, except those around the worker."""
-        own = [held for held in current_locks() if held._scope is self._scope]
-        self._locks_around_waits.extend(held for held in own if held._is_in_block)
-
-    def _release_locks(self) -> Flow[None]:
-        """Prepares a suspension. Releases only the locks that have no block."""
-        # A block around a wait may still be unwinding, in a branch that has outlived the handler.
-        deadline = now() + BLOCK_END_MAX
-        while any(held._is_in_block for held in self._locks_around_waits):
-            if now() >= deadline or not self._is_wanted():
-                break
-            yield Pause(POLL_PAUSE)
-
-        for held in self._held_locks():
-            # The lock may belong to another client, with another login.
-            run = held._core.run_async if self._is_async else held._core.run
-            yield Do(functools.partial(run, leave(held, failed=True)))
+    def _cancel_if_idle(self) -> None:
+        """Interrupting a step or `once` would leave its outcome unknown."""
+        if self._cancel_requested and not (self._is_cancelled or self._in_progress.all()):
+            self._is_cancelled = True
+            self._stop()
 
     def _revive(self) -> Flow[None]:
         """Renews the lease at once if it has only ended on this worker's clock."""
@@ -333,7 +325,7 @@ class Job:
 
     def _is_wanted(self) -> bool:
         """Whether the attempt may continue, at least once a server responds again."""
-        is_stopped = self._cancel_requested or self._is_interrupted
+        is_stopped = self._is_cancelled or self._is_interrupted
         return not (is_stopped or self._has_timed_out() or self._lease.has_ended())
 
     def _has_timed_out(self) -> bool:
@@ -366,9 +358,8 @@ class Job:
 
     def _on_heartbeat(self, heartbeat: Json) -> int:
         """Acts on the response to a heartbeat. Returns the lease's new ttl in milliseconds."""
-        if heartbeat["cancel_requested"] and not self._cancel_requested:
-            self._cancel_requested = True
-            self._stop()
+        if heartbeat["cancel_requested"]:
+            self._request_cancel()
         if self._is_overdue() and not self._scope.has_ended:
             # The worker cannot abandon a handler that blocks its event loop, so give up the job.
             self._abandon("it has timed out")

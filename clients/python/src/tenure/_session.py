@@ -46,6 +46,8 @@ class Holding:
     token: int
     is_taken: bool = False
     """The lock was taken away while the session is alive, for example by an operator."""
+    is_released: bool = False
+    """The program has released the lock or ended its session, or has tried to."""
 
 
 class SessionBase(HasCore):
@@ -252,6 +254,9 @@ def _check_holdings(core: Core, id: int, lease: Lease, holdings: Set[Holding]) -
 def end(session: SessionBase) -> Flow[None]:
     """Ends the session. Everything it holds is released at once, and granted to the next waiters.
     If no server responds, retries continue in the background."""
+    for holding in session._holdings.copy():
+        holding.is_released = True
+
     if not session.lost:
         session._lease.end("this process has ended it")
         with contextlib.suppress(SessionExpiredError):

@@ -38,6 +38,7 @@ class Worker(WorkerBase):
         """Calls the handler in this thread. Raises `Abandoned` if the worker has given up on the
         handler in the meantime."""
         self._threads[job] = threading.current_thread()
+        job._steps.enter_handler()
         is_done = False
         try:
             _databases.close_old()

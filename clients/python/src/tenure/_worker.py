@@ -181,6 +181,9 @@ class WorkerBase(HasCore):
     def _is_handover_due(self) -> bool:
         return now() >= self._stopped_at + self._grace / 2
 
+    def _grace_left(self) -> float:
+        return self._stopped_at + self._grace - now()
+
     def _cancel_wait(self, receiver: str) -> Flow[None]:
         """Cancels an open receive call. That call may not have reached the server yet, so the
         cancellation is repeated until the call has ended."""
@@ -391,6 +394,8 @@ class WorkerBase(HasCore):
 
         job._is_handover_due = self._is_handover_due
         job._grace = self._grace
+        job._grace_left = self._grace_left
+        job._call_on_error = self._call_on_error
         job._span = _traces.process_span(job.queue, job.id, job.attempt, job._trace_context)
         return (yield from self._attempt(job, self._handle))
 
@@ -445,9 +450,7 @@ class WorkerBase(HasCore):
         try:
             raised = yield from _error_of(job, call)
             error = job._steps.error_to_report(raised, lambda one: reports.release(one, job))
-            if isinstance(error, Suspension):
-                yield from job._release_locks()
-            elif error is not None:
+            if error is not None:
                 yield from self._publish_error(error, job)
             return error
         finally:
@@ -462,7 +465,7 @@ class WorkerBase(HasCore):
         is_lost = isinstance(error, LostError) and not isinstance(error, JobTimeoutError)
         if is_stop_requested and is_lost:
             return  # The handler stopped on request, which is not a failure.
-        if isinstance(error, Handover) or reports.find_snooze(error, job):
+        if isinstance(error, (Handover, Suspension)) or reports.find_snooze(error, job):
             return
         if reports.release(error, job):
             message = "job %s of `%s` will run again without using an attempt: %s"
@@ -470,6 +473,9 @@ class WorkerBase(HasCore):
             return
 
         log_failure(error, job)
+        yield from self._call_on_error(error, job)
+
+    def _call_on_error(self, error: Exception, job: Job) -> Flow[None]:
         hook = self._on_error
         if hook is not None:
             try:
