@@ -16,7 +16,7 @@ import threading
 import time
 import urllib.error
 import urllib.request
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, as_completed
 from dataclasses import asdict
 from datetime import datetime, timezone
 from queue import Queue
@@ -121,6 +121,14 @@ class ProviderError(WorkError):
         self.code = f"http_{status}" if status else None
 
 
+class Declined(WorkError):
+    """An application's own error for a decline, without a status."""
+
+
+class Undone(Exception):
+    """A `try` has run its `undo`, so the handler returns `declined`."""
+
+
 class OddError(Exception):
     def __str__(self) -> str:
         raise self
@@ -160,13 +168,15 @@ def once_charge(a: Args) -> Any:
         with tenure.retryable_if_refused() if a.get("if_refused") else contextlib.nullcontext():
             body, status = fetch(a, attempt.effect_key)
             if not 200 <= status < 300:
-                raise StatusError(status)
+                raise refusal(a, status) if "declare" in a else StatusError(status)
         if a.get("after") == "raise":
             raise WorkError("the receipt is unreadable")
         return body
 
     on_unknown, settle = a.get("on_unknown", "ask"), settle_at(a.get("settle"))
-    done = client.once(a["key"], work, ttl=600, on_unknown=on_unknown, settle=settle)
+    done = client.once(
+        a["key"], work, ttl=600, on_unknown=on_unknown, settle=settle, fails_with=declared(a)
+    )
     return {"result": done.result, "ran": done.ran}
 
 
@@ -203,10 +213,8 @@ class Step:
             value = self.run_and_report()
             return lambda: value
 
-        threads = ThreadPoolExecutor(1)
-        running = threads.submit(contextvars.copy_context().run, self.run_and_report)
+        running = start_thread(self.run_and_report)
         running.add_done_callback(lambda _: self.begun.set())
-        threads.shutdown(wait=False)
         self.begun.wait()
         return running.result
 
@@ -231,6 +239,24 @@ class Step:
         return wait_value(self.a, begin_wait(self.job, self.a))
 
     def run(self) -> Any:
+        a = self.a
+        if "join" in a:
+            return self.join()
+        if "try" in a:
+            return self.try_or_undo()
+        if "locked" in a:
+            with self.client.lock(a["locked"], ttl=600):
+                return self.run_list(a["steps"])
+
+        if "pause_ms" in a:
+            return time.sleep(a["pause_ms"] / 1000)
+        if "until_key" in a:
+            return self.await_key(a["until_key"])
+        if "keyed" in a and a.get("inside") == "step":
+            return self.job.step(a["name"], self.call_keyed, on_unknown="retry", ttl=600)
+        if "keyed" in a:
+            return self.call_keyed()
+
         if is_wait(self.a):
             self.begun.set()
             if self.a.get("inside") == "step":
@@ -243,13 +269,45 @@ class Step:
         bool(value)  # A placeholder raises here.
         return value
 
+    def run_list(self, steps: List[Args]) -> List[Any]:
+        return run_steps(self.job, steps, self.client)
+
+    def join(self) -> List[Any]:
+        branches = [start_thread(self.run_list, steps) for steps in self.a["join"]]
+        for branch in as_completed(branches):
+            branch.result()
+        return [branch.result() for branch in branches]
+
+    def try_or_undo(self) -> List[Any]:
+        try:
+            return self.run_list(self.a["try"])
+        except tenure.FailedError:
+            self.run_list(self.a["undo"])
+        raise Undone
+
+    def await_key(self, key: str) -> None:
+        while self.client.get(key) is None:
+            time.sleep(0.02)
+
+    def call_keyed(self, attempt: object = None) -> None:
+        call, key = self.a["keyed"], self.a["name"]
+        if call == "once":
+            self.client.once(key, lambda attempt: None, ttl=600)
+        elif call == "enqueue":
+            self.client.enqueue("mails", key, key=key)
+        elif call == "take":
+            self.client.pool("stock").take(key)
+        else:
+            self.client.reserve("stock", key=key, ttl=600).confirm()
+
     def work(self, attempt: tenure.Attempt) -> object:
         a = self.a
         self.begun.set()
         if "gate" in a:
-            while self.client.get(a["gate"]) is None:
-                time.sleep(0.02)
+            self.await_key(a["gate"])
             self.client.put(a["gate"] + "/passed", "yes")
+        while a.get("awaits_cancel") and not self.job.cancel_requested:
+            time.sleep(0.02)
 
         check(a, self.job, attempt)
         body = self.post(attempt.effect_key)
@@ -264,7 +322,7 @@ class Step:
 
 
 class AsyncStep:
-    """A `Step` of a generated handler in an asyncio worker."""
+    """A `Step` in an asyncio worker."""
 
     def __init__(self, job: tenure.Job, a: Args, client: tenure.AsyncClient) -> None:
         self.client = client
@@ -272,7 +330,13 @@ class AsyncStep:
         self.a = a
         self.begun = asyncio.Event()
 
-    async def start_beside(self) -> asyncio.Task[None]:
+    async def start(self) -> asyncio.Future[Any]:
+        """Returns the future of the step's value."""
+        if not self.a.get("beside"):
+            finished = asyncio.get_running_loop().create_future()
+            finished.set_result(await self.run_and_report())
+            return finished
+
         task = asyncio.ensure_future(self.run_and_report())
         task.add_done_callback(lambda _: self.begun.set())
         # If another step raises first, the handler never collects this one's error.
@@ -280,9 +344,11 @@ class AsyncStep:
         await self.begun.wait()
         return task
 
-    async def run_and_report(self) -> None:
+    async def run_and_report(self) -> Any:
         value = await (self.run_and_catch() if self.a.get("catch") else self.run())
-        await in_thread(report_seen, self.a, value)
+        if "seen" in self.a:
+            await in_thread(report_seen, self.a, value)
+        return value
 
     async def run_and_catch(self) -> Any:
         try:
@@ -298,6 +364,24 @@ class AsyncStep:
         return wait_value(self.a, await begin_wait(self.job, self.a))
 
     async def run(self) -> Any:
+        a = self.a
+        if "join" in a:
+            return await self.join()
+        if "try" in a:
+            return await self.try_or_undo()
+        if "locked" in a:
+            async with self.client.lock(a["locked"], ttl=600):
+                return await self.run_list(a["steps"])
+
+        if "pause_ms" in a:
+            return await asyncio.sleep(a["pause_ms"] / 1000)
+        if "until_key" in a:
+            return await self.await_key(a["until_key"])
+        if "keyed" in a and a.get("inside") == "step":
+            return await self.job.step(a["name"], self.call_keyed, on_unknown="retry", ttl=600)
+        if "keyed" in a:
+            return await self.call_keyed()
+
         if is_wait(self.a):
             self.begun.set()
             if self.a.get("inside") == "step":
@@ -314,18 +398,88 @@ class AsyncStep:
         bool(value)  # A placeholder raises here.
         return value
 
+    async def run_list(self, steps: List[Args]) -> List[Any]:
+        return await run_steps_async(self.job, steps, self.client)
+
+    async def join(self) -> List[Any]:
+        branches = [self.run_list(steps) for steps in self.a["join"]]
+        if self.a.get("cancels"):
+            return await join_in_group(branches)
+        return list(await asyncio.gather(*branches))
+
+    async def try_or_undo(self) -> List[Any]:
+        try:
+            return await self.run_list(self.a["try"])
+        except Exception as error:
+            if not is_or_groups(error, tenure.FailedError):
+                raise
+            await self.run_list(self.a["undo"])
+        raise Undone
+
+    async def await_key(self, key: str) -> None:
+        while await self.client.get(key) is None:
+            await asyncio.sleep(0.02)
+
+    async def call_keyed(self, attempt: object = None) -> None:
+        call, key = self.a["keyed"], self.a["name"]
+        if call == "once":
+            await self.client.once(key, lambda attempt: None, ttl=600)
+        elif call == "enqueue":
+            await self.client.enqueue("mails", key, key=key)
+        elif call == "take":
+            await self.client.pool("stock").take(key)
+        else:
+            hold = await self.client.reserve("stock", key=key, ttl=600)
+            await hold.confirm()
+
     async def work(self, attempt: tenure.Attempt) -> object:
+        a = self.a
         self.begun.set()
-        check(self.a, self.job, attempt)
+        if "gate" in a:
+            await self.await_key(a["gate"])
+            await self.client.put(a["gate"] + "/passed", "yes")
+        while a.get("awaits_cancel") and not self.job.cancel_requested:
+            await asyncio.sleep(0.02)
+
+        check(a, self.job, attempt)
         body = await self.post(attempt.effect_key)
-        check(self.a, self.job, attempt)
-        return step_value(self.a, body)
+        check(a, self.job, attempt)
+        return step_value(a, body)
 
     async def post(self, effect_key: str) -> str:
         body: str = await in_thread(call_provider, self.a, effect_key)
         if key := self.a.get("enqueue"):
             await self.client.enqueue("mails", key, key=key)
         return body
+
+
+async def join_in_group(branches: List[Any]) -> List[Any]:
+    """The first error cancels the other branches, and waits for them."""
+    if sys.version_info >= (3, 11):
+        async with asyncio.TaskGroup() as group:
+            members = [group.create_task(branch) for branch in branches]
+        return [member.result() for member in members]
+
+    tasks = [asyncio.ensure_future(branch) for branch in branches]
+    try:
+        return await asyncio.gather(*tasks)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def is_or_groups(error: BaseException, kind: type) -> bool:
+    members = getattr(error, "exceptions", ())
+    return isinstance(error, kind) or any(is_or_groups(member, kind) for member in members)
+
+
+def start_thread(function: Callable[..., Any], *args: object) -> Future[Any]:
+    """Runs a branch of a handler, with the handler's context."""
+    threads = ThreadPoolExecutor(1)
+    running = threads.submit(contextvars.copy_context().run, function, *args)
+    threads.shutdown(wait=False)
+    return running
 
 
 def in_thread(function: Callable[..., Any], *args: object) -> asyncio.Future[Any]:
@@ -362,10 +516,24 @@ def wait_value(a: Args, value: Any) -> Any:
 def step_options(a: Args) -> Args:
     return {
         "on_unknown": a.get("on_unknown", "ask"),
-        "fails_with": {True: ProviderError, "all": Exception}.get(a.get("declare")),
+        "fails_with": declared(a),
         "settle": settle_at(a.get("settle")),
         "ttl": a.get("ttl_ms", 600_000) / 1000,
     }
+
+
+def declared(a: Args) -> Any:
+    return {True: ProviderError, "own": Declined, "all": Exception}.get(a.get("declare"))
+
+
+def refusal(a: Args, status: int) -> Exception:
+    """The error that the work raises for a status other than 2xx."""
+    is_decline = 400 <= status < 500 and status != 429
+    if is_decline and a.get("declare") == "own":
+        return Declined("declined")
+    if is_decline and a.get("declare") == "bare":
+        return tenure.Reject("declined")
+    return ProviderError(status)
 
 
 def check(a: Args, job: tenure.Job, attempt: tenure.Attempt) -> None:
@@ -394,7 +562,7 @@ def post(a: Args, effect_key: str) -> str:
     if status == 429:
         raise tenure.Snooze(0.1)
     if not 200 <= status < 300:
-        raise ProviderError(status)
+        raise refusal(a, status)
     return body
 
 
@@ -419,36 +587,63 @@ def run_steps(job: tenure.Job, steps: List[Args], client: tenure.Client) -> List
     return [collect() for collect in started]
 
 
+async def run_steps_async(
+    job: tenure.Job, steps: List[Args], client: tenure.AsyncClient
+) -> List[Any]:
+    started = [await AsyncStep(job, step, client).start() for step in steps]
+    return [await value for value in started]
+
+
+def declining(handle: Callable[[tenure.Job], Any]) -> Callable[[tenure.Job], Any]:
+    """Makes a handler return `declined` after an `undo`."""
+
+    def handle_or_decline(job: tenure.Job) -> Any:
+        try:
+            return handle(job)
+        except Undone:
+            return "declined"
+
+    return handle_or_decline
+
+
+def declining_async(handle: Callable[[tenure.Job], Any]) -> Callable[[tenure.Job], Any]:
+    async def handle_or_decline(job: tenure.Job) -> Any:
+        try:
+            return await handle(job)
+        except Exception as error:
+            if not is_or_groups(error, Undone):
+                raise
+            return "declined"
+
+    return handle_or_decline
+
+
+def uses_asyncio(a: Args) -> bool:
+    return bool(a.get("async")) or os.environ.get("CONFORMANCE_ASYNC") == "1"
+
+
 def work_generated(a: Args) -> None:
     async_client = tenure.AsyncClient()
 
     def read_handler(job: tenure.Job) -> Any:
         return json.loads(job.text.replace("$delivery", f"{a['url']}/{job.token}"))
 
-    def handle(job: tenure.Job) -> None:
+    def handle(job: tenure.Job) -> Any:
         handler = read_handler(job)
         Step(job, handler["effect"], client).post(job.effect_key)
-        run_steps(job, handler["steps"], client)
+        return run_steps(job, handler["steps"], client)
 
-    async def handle_async(job: tenure.Job) -> None:
+    async def handle_async(job: tenure.Job) -> Any:
         handler = read_handler(job)
         await AsyncStep(job, handler["effect"], async_client).post(job.effect_key)
-
-        tasks = []
-        for entry in handler["steps"]:
-            step = AsyncStep(job, entry, async_client)
-            if entry.get("beside"):
-                tasks.append(await step.start_beside())
-            else:
-                await step.run_and_report()
-        await asyncio.gather(*tasks)
+        return await run_steps_async(job, handler["steps"], async_client)
 
     options = keywords(a, "queue", "url", "async")
-    if a.get("async") or os.environ.get("CONFORMANCE_ASYNC") == "1":
-        worker = async_client.worker(a["queue"], handle_async, **options)
+    if uses_asyncio(a):
+        worker = async_client.worker(a["queue"], declining_async(handle_async), **options)
         main_worker.put(lambda: asyncio.run(worker.run()))
     else:
-        main_worker.put(client.worker(a["queue"], handle, **options).run)
+        main_worker.put(client.worker(a["queue"], declining(handle), **options).run)
 
 
 class Work:
@@ -458,21 +653,50 @@ class Work:
         self.a = a
         self.bodies: List[str] = []
         self.trace_ids: List[str] = []
-        options: Args = {"visibility": a["visibility_ms"] / 1000}
-        if "job_timeout_ms" in a:
-            options["job_timeout"] = a["job_timeout_ms"] / 1000
-        self.client = tenure.Client(timeout=a["timeout_ms"] / 1000) if "timeout_ms" in a else client
-        self.worker = self.client.worker(a.get("queues") or a["queue"], self.handle, **options)
-        self.thread = threading.Thread(target=self.worker.run, daemon=True)
+        self.errors: List[str] = []
+        self.is_terminated = False
+
+        options: Args = {"on_error": lambda error, job: self.errors.append(str(error))}
+        for name in ("visibility", "job_timeout", "grace"):
+            if f"{name}_ms" in a:
+                options[name] = a[f"{name}_ms"] / 1000
+
+        self.worker = self.create_worker(a.get("queues") or a["queue"], options)
+        self.thread = threading.Thread(target=self.run, daemon=True)
         self.thread.start()
+
+    def create_worker(self, queues: Any, options: Args) -> Any:
+        self.client = tenure.Client(timeout=timeout(self.a)) if "timeout_ms" in self.a else client
+        return self.client.worker(queues, declining(self.handle), **options)
+
+    def run(self) -> None:
+        # Only the main thread gets SIGTERM, so raise its `SystemExit` where `run` waits.
+        supervise = self.worker._supervise
+
+        def supervise_or_exit(*args: object) -> None:
+            if self.is_terminated:
+                self.worker._supervise = supervise
+                raise SystemExit
+            supervise(*args)
+
+        self.worker._supervise = supervise_or_exit
+        self.worker.run()
 
     def handle(self, job: tenure.Job) -> Any:
         a = self.a
-        self.trace_ids.append(f"{trace.get_current_span().get_span_context().trace_id:032x}")
-        for text in a.get("progress", []):
-            job.report_progress(text)
+        self.begin(job)
         with client.lock(a["lock"], ttl=600) if "lock" in a else contextlib.nullcontext():
             values = run_steps(job, a.get("steps", []), self.client)
+        return self.finish(job, values)
+
+    def begin(self, job: tenure.Job) -> None:
+        self.trace_ids.append(f"{trace.get_current_span().get_span_context().trace_id:032x}")
+        for text in self.a.get("progress", []):
+            job.report_progress(text)
+
+    def finish(self, job: tenure.Job, values: List[Any]) -> Any:
+        """The part of the handler after its steps."""
+        a = self.a
         if a.get("gives_up"):
             while not job.cancelled:
                 time.sleep(0.02)
@@ -505,9 +729,43 @@ class Work:
         return "sent"
 
     def stop(self) -> List[str]:
+        self.is_terminated = "grace_ms" in self.a
         self.worker.stop()
         self.thread.join()
         return self.bodies
+
+
+class AsyncWork(Work):
+    """A `Work` with an asyncio worker."""
+
+    def create_worker(self, queues: Any, options: Args) -> Any:
+        self.async_client = tenure.AsyncClient(timeout=timeout(self.a))
+        return self.async_client.worker(queues, declining_async(self.handle_async), **options)
+
+    def run(self) -> None:
+        async def run_until_terminated() -> None:
+            running = asyncio.ensure_future(self.worker.run())
+            while not (running.done() or self.is_terminated):
+                await asyncio.wait([running], timeout=0.2)
+
+            # A cancellation begins the grace period, as SIGTERM does.
+            running.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await running
+
+        asyncio.run(run_until_terminated())
+
+    async def handle_async(self, job: tenure.Job) -> Any:
+        a = self.a
+        self.begin(job)
+        async with contextlib.AsyncExitStack() as blocks:
+            if "lock" in a:
+                await blocks.enter_async_context(self.async_client.lock(a["lock"], ttl=600))
+            values = await run_steps_async(job, a.get("steps", []), self.async_client)
+
+        if any(a.get(blocking) for blocking in ("work_ms", "gives_up", "once", "url")):
+            return await asyncio.to_thread(self.finish, job, values)
+        return self.finish(job, values)
 
 
 @functools.cache
@@ -611,7 +869,7 @@ CALLS: Dict[str, Callable[[Args], Any]] = {
     "once.json": once_json,
     "idempotent": idempotent,
     "enqueue": enqueue,
-    "work": Work,
+    "work": lambda a: AsyncWork(a) if uses_asyncio(a) else Work(a),
     "work.generated": work_generated,
     "settings": settings,
     "pool": lambda a: client.pool(a["name"]).create(a["size"]),
@@ -650,6 +908,7 @@ ON: Dict[str, Callable[[Any, Args], Any]] = {
     "leader.put": put_under,
     "work.done": lambda it, a: {"bodies": it.bodies},
     "work.traces": lambda it, a: {"trace_ids": it.trace_ids},
+    "work.errors": lambda it, a: {"messages": it.errors},
     "work.stop": lambda it, a: {"bodies": it.stop()},
     "settings.get": lambda it, a: {"value": it.value},
     "reserve.confirm": lambda it, a: it.confirm(),
