@@ -13,6 +13,9 @@ import (
 // resultMax is the size in bytes of the largest result that the server stores.
 const resultMax = 256 << 10
 
+// recordReasonMax is how many bytes the server keeps of the reason for an unknown outcome.
+const recordReasonMax = 256
+
 // Attempt is one execution of work that must happen only once.
 type Attempt struct {
 	// EffectKey is the same for every attempt at this work. If you send it to a provider that
@@ -50,6 +53,8 @@ type attempt struct {
 	retries bool   // when the lease has expired, another attempt may begin
 	budget  *waitBudget
 
+	isAfterUnknown bool // an earlier attempt may have done the work
+
 	users        atomic.Int32            // the work, and reports on their way: the lease is renewed for them
 	stopRenewals func()                  // nil until the work starts
 	cancelWork   context.CancelCauseFunc // likewise
@@ -86,6 +91,7 @@ type attemptGranted struct {
 	TTL     int64  `json:"attempt_ttl_ms,string"`
 	Key     string `json:"effect_key"`
 
+	AfterUnknown bool  `json:"after_unknown"`
 	MayHaveRun   bool  `json:"may_have_run"`
 	SinceRestore int64 `json:"since_restore_ms,string"`
 }
@@ -186,6 +192,8 @@ func (c *Client) newAttempt(
 		step:    o.step,
 		retries: o.onUnknown == Retry,
 		budget:  o.budget,
+
+		isAfterUnknown: granted.AfterUnknown,
 	}
 }
 

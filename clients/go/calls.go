@@ -74,7 +74,7 @@ func (r request) waits() bool { return r.tryTime > 0 }
 func (c *Client) do(ctx context.Context, r request, reply any) (err error) {
 	defer observeFailure(ctx, &err)
 	ctx = unobserved(ctx)
-	if err := checkCall(ctx, r.call); err != nil {
+	if err := checkCall(ctx, r.call, r.body); err != nil {
 		return err
 	}
 

@@ -5,6 +5,9 @@ package tenure
 // Such an error is stored like a result, and every caller gets a FailedError that is built from the
 // stored form. A declaration that is too wide would turn a lost response into "declined". So the
 // widest ones are refused, and an error with any sign of a lost response never matches.
+//
+// After an unknown outcome, an error must also prove that the earlier attempt has failed. Most do
+// not: a 409 or a duplicate key may be the result of that attempt's success.
 
 import (
 	"cmp"
@@ -66,9 +69,12 @@ func (f *FailedError) Error() string {
 // that, a function is also called with a plain error before the work begins.
 //
 // An error never matches if it is or wraps a timeout, a cancellation, a failed connection, an
-// unreadable response, the HTTP status 5xx, 408 or 429, or an error of Tenure. After the first
-// attempt, 401 and 403 do not match either. If errors are joined, all must match.
-// ErrRetryable and Snooze keep their meaning.
+// unreadable response, the HTTP status 5xx, 408 or 429, or an error of Tenure. If errors are
+// joined, all must match. ErrRetryable and Snooze keep their meaning.
+//
+// After an attempt with an unknown outcome, an error with an HTTP status matches only if that is
+// 402. A database's constraint error does not match then, nor do gRPC's AlreadyExists,
+// Unauthenticated and PermissionDenied. The outcome stays unknown, and [Settle] can decide it.
 func FailsWith(declarations ...any) WorkOption { return failsWith(declarations) }
 
 // ErrorType names a type of errors for [FailsWith].
@@ -134,10 +140,10 @@ func accepts(matches func(error) bool, err error) (isMatch bool) {
 	return isMatch
 }
 
-// isFinal reports whether an error of the work is stored as its failure. If not, it logs why.
-func (c *Client) isFinal(err error, key string, o options, isRepeat bool) bool {
+// isFinal reports whether an error proves that this attempt has failed. If not, it logs why.
+func (c *Client) isFinal(err error, key string, o options) bool {
 	if o.declares(err) {
-		doubt := o.veto(err, isRepeat)
+		doubt := o.veto(err)
 		if doubt != "" {
 			c.log.Warn("tenure: a declared error is not stored as a failure, because it does not prove the outcome",
 				"key", key, "type", typeOf(err), "because_of", doubt)
@@ -147,27 +153,26 @@ func (c *Client) isFinal(err error, key string, o options, isRepeat bool) bool {
 
 	if o.step != "" && doubtAbout(err) == "" {
 		c.log.Warn("tenure: the outcome of a step is unknown, so its attempt ends. "+
-			"If this error proves that the step has failed, declare it with tenure.FailsWith",
-			"step", o.step, "type", typeOf(err))
+			"If this error proves that the work has failed, return an error type of your own "+
+			"for that case, and declare it with tenure.FailsWith",
+			"step", o.step)
 	}
 	return false
 }
 
 // declares reports whether the program has declared an error, whatever else that error shows.
 func (o options) declares(err error) bool {
-	if o.step != "" && isRejection(err) {
-		return true
-	}
+	return o.step != "" && isRejection(err) || o.matchesFailsWith(err)
+}
+
+func (o options) matchesFailsWith(err error) bool {
 	return slices.ContainsFunc(o.failsWith, func(matches func(error) bool) bool { return accepts(matches, err) })
 }
 
 // veto returns why a declared error does not prove the outcome, or "" if it does.
-func (o options) veto(err error, isRepeat bool) string {
+func (o options) veto(err error) string {
 	if doubt := doubtAbout(err); doubt != "" {
 		return doubt
-	}
-	if isRepeat && accepts(isAccessDenied, err) {
-		return "denied access, which says nothing about earlier attempts"
 	}
 
 	isUndeclared := func(err error) bool { return !o.declares(err) }
@@ -191,7 +196,8 @@ var (
 	transportErrors = []error{new(url.Error), new(net.OpError), new(net.DNSError),
 		new(json.SyntaxError), new(json.UnmarshalTypeError), new(xml.SyntaxError), textproto.ProtocolError("")}
 	ownErrors = []error{Code(""), new(RefusedError), new(FailedError), new(JobFailedError), new(PanicError),
-		new(failure), new(snoozeError), releasedError{}, inconclusiveError{}, nestedRejection{}, undecodableError{}}
+		new(failure), new(snoozeError), releasedError{}, inconclusiveError{}, nestedRejection{},
+		unprovenError{}, undecodableError{}}
 )
 
 var ownSentinels = []error{ErrUnknown, ErrUnavailable, ErrLost, ErrRetryable, ErrAttemptEnded,
@@ -246,16 +252,51 @@ func signOfDoubt(err error) string {
 	return lostResponse.FindString(messageOf(err))
 }
 
-var accessDenied = regexp.MustCompile(`rpc error: code = (Unauthenticated|PermissionDenied)|"status":40[13]\b`)
+// refusedRepeat matches errors that a repeat can get although an earlier attempt has succeeded.
+var refusedRepeat = regexp.MustCompile(strings.Join([]string{
+	// gRPC, connect-go, and stripe-go after a %v.
+	`rpc error: code = (AlreadyExists|Unauthenticated|PermissionDenied)`,
+	`^(already_exists|aborted|unauthenticated|permission_denied)(:|$)`,
+	`"status":4(0[013-9]|[1-9]\d)\b`,
+	// SQLSTATE class 23, as pgx, bun, go-pg and MySQL's driver print it.
+	`(SQLSTATE[ =]|ERROR #|Error \d+ \()23\w{3}\b`,
+	// The messages of SQLite, MongoDB, SQL Server, Oracle, GORM and ent.
+	`(?i:duplicated? (key|entry)|unique constraint)`,
+	`violates [\w -]+ constraint|constraint (failed|fails)`,
+}, "|"))
 
-// isAccessDenied reports whether a provider has refused a call before it looked up the call's key.
-func isAccessDenied(err error) bool {
-	all, _ := flatten(err, possibleCausesOf)
-	return slices.ContainsFunc(all, func(cause error) bool {
-		status := cmp.Or(statusOf(cause), parseJSONError(cause).Status)
-		return status == http.StatusUnauthorized || status == http.StatusForbidden ||
-			accessDenied.MatchString(messageOf(cause))
-	})
+func isRefusedRepeat(err error) bool {
+	database, hasState := err.(interface{ SQLState() string })
+	violatesConstraint := hasState && strings.HasPrefix(database.SQLState(), "23")
+	return violatesConstraint || refusedRepeat.MatchString(messageOf(err))
+}
+
+// coversEarlierAttempts reports whether a declared error also proves that earlier attempts have
+// failed. A provider replays its decline as a 402, and a program can vouch for its own errors.
+func (o options) coversEarlierAttempts(err error) bool {
+	return accepts(func(err error) bool {
+		isDecline := false
+		all, _ := flatten(err, possibleCausesOf)
+		for _, cause := range all {
+			status := cmp.Or(statusOf(cause), parseJSONError(cause).Status)
+			isHTTP := status >= 100 && status < 600
+			if isHTTP && status != http.StatusPaymentRequired || isRefusedRepeat(cause) {
+				return false
+			}
+			isDecline = isDecline || isHTTP
+		}
+		return isDecline || o.matchesFailsWith(err)
+	}, err)
+}
+
+const unprovenHint = "; an earlier attempt may have succeeded, so this error proves nothing: " +
+	"a settle function can look the outcome up"
+
+// unprovenError is a declared error that says nothing about an earlier attempt.
+type unprovenError struct{ inconclusiveError }
+
+func (e unprovenError) Error() string {
+	return truncate(messageOf(e.error), failureMessageMax) + unprovenHint
 }
 
 // describeFailure returns what is stored about an error.

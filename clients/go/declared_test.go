@@ -98,18 +98,41 @@ func TestADeclaredErrorWithASignOfALostResponseIsNotStored(t *testing.T) {
 	}
 }
 
-func TestDeniedAccessIsAFailureOnlyInTheFirstAttempt(t *testing.T) {
+// sqlError has a SQLSTATE, like the errors of pgx and lib/pq.
+type sqlError string
+
+func (sqlError) Error() string      { return "refused" }
+func (e sqlError) SQLState() string { return string(e) }
+
+func TestAnErrorThatARepeatCanCauseIsAFailureOnlyInTheFirstAttempt(t *testing.T) {
 	t.Parallel()
 	client, declared := connect(t), FailsWith(ErrorType[*providerError]())
-	for _, cause := range []error{&stripeError{401}, &stripeError{403}, errors.New("rpc error: code = Unauthenticated")} {
-		deny := failing(&providerError{Inner: cause})
-		_, first := client.Once(t.Context(), unique(), deny, declared)
+	causes := []error{&stripeError{401}, &stripeError{409}, sqlError("23505")}
+	for _, text := range []string{
+		"rpc error: code = Unauthenticated",
+		"rpc error: code = AlreadyExists",
+		"already_exists: the order is paid",
+		`pay: {"status":400}`,
+		"ERROR: conflicting key value (SQLSTATE 23P01)",
+		"Error 1048 (23000): Column 'id' cannot be null",
+		"Error 1062: Duplicate entry '7' for key 'PRIMARY'",
+		"UNIQUE constraint failed: payments.id",
+		"E11000 duplicate key error collection: shop.payments",
+		"duplicated key not allowed",
+		"violates foreign key constraint",
+	} {
+		causes = append(causes, errors.New(text))
+	}
+
+	for _, cause := range causes {
+		refuse := failing(&providerError{Inner: cause})
+		_, first := client.Once(t.Context(), unique(), refuse, declared)
 
 		key := unique()
 		client.Once(t.Context(), key, failing(io.EOF), Retry)
-		_, repeat := client.Once(t.Context(), key, deny, Retry, declared)
+		_, repeat := client.Once(t.Context(), key, refuse, Retry, declared)
 
-		if !errors.As(first, new(*FailedError)) || !errors.As(repeat, new(*providerError)) {
+		if !errors.As(first, new(*FailedError)) || !errors.As(repeat, new(unprovenError)) {
 			t.Errorf("%v got %v, and in a repeat %v", cause, first, repeat)
 		}
 	}
@@ -175,6 +198,6 @@ func TestNoErrorBreaksTheWorker(t *testing.T) {
 			return Step(ctx, job, "charge", func(context.Context, Attempt) (string, error) { return "", end() }, Retry)
 		}))
 		wantsDead(t, added, "")
-		wantsSteps(t, added, "[{abandoned}]")
+		wantsSteps(t, added, "[{needs-reconcile}]")
 	}
 }

@@ -64,10 +64,12 @@ func (h *handlerRun) openHold() (closeHold func()) {
 	return sync.OnceFunc(func() { h.openHolds.Add(-1) })
 }
 
-func (h *handlerRun) releaseLocks(ctx context.Context) {
-	for lock := range h.locks.Range {
-		lock.(*Lock).Release(ctx)
+// holdsLock reports whether the handler has taken a lock and not released it, even if that is lost.
+func (h *handlerRun) holdsLock() bool {
+	for range h.locks.Range {
+		return true
 	}
+	return false
 }
 
 // lateOutcome returns the outcome of a handler that has returned nil after its context had ended.

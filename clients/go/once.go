@@ -69,23 +69,24 @@ func OnceJSON[T any](
 		return Done[T]{}, invalid("the work of %s is nil", name)
 	}
 
-	caller := workScopeOf(ctx)
-	if err := caller.checkChange("once"); err != nil {
+	scope, err := workScopeOf(ctx).begin(ctx, onceKind, name)
+	if err != nil {
 		return Done[T]{}, err
 	}
-	return tracedOnce(ctx, c, caller, name, o, work)
+	defer scope.finish()
+	return tracedOnce(ctx, c, scope, name, o, work)
 }
 
 // tracedOnce calls runOnce in its own span and work scope, and in a handler as a supervised task.
 func tracedOnce[T any](
-	ctx context.Context, c *Client, caller *workScope, name string, o options,
+	ctx context.Context, c *Client, scope *workScope, name string, o options,
 	work func(context.Context, Attempt) (T, error),
 ) (Done[T], error) {
 	// The deferred calls see errPanicked unless runOnce returns.
 	failure := errPanicked
 	defer observeFailure(ctx, &failure)
 
-	task, err := caller.supervisor().enter(ctx, o)
+	task, err := scope.supervisor().enter(ctx, o)
 	if err != nil {
 		return Done[T]{}, err
 	}
@@ -95,8 +96,8 @@ func tracedOnce[T any](
 	ran := false
 	traced, endSpan := c.tracer.StartOnce(unobserved(ctx), name)
 	defer func() { endSpan(ran, failure) }()
-	scoped, leave := caller.enter(context.WithValue(traced, taskKey{}, task))
-	defer leave()
+	scoped := context.WithValue(traced, taskKey{}, task)
+	scoped = context.WithValue(scoped, workScopeKey{}, scope)
 
 	done, failure := runOnce(scoped, c, name, o, func(working context.Context, a Attempt) (T, error) {
 		ran = true
@@ -187,7 +188,7 @@ func workName(key, step string) string {
 var errPanicked = errors.New("the work has panicked or ended its goroutine")
 
 // runOnce begins the key, and then either runs the work or returns an earlier attempt's outcome.
-// isWorkOnStack looks for its name.
+// workFrame has its name.
 func runOnce[T any](
 	ctx context.Context, c *Client, name string, o options,
 	work func(context.Context, Attempt) (T, error),
@@ -263,12 +264,15 @@ func runWork[T any](
 	case nothingWasDone(err):
 		didNothing = true
 		return Done[T]{}, releasedError{o.unstored(err)}
-	case a.client.isFinal(err, name, o, a.Number > 1):
-		isReported = true
-		return Done[T]{}, a.storeFailure(ctx, name, o.step, err)
-	default: // the outcome is unknown
+	case !a.client.isFinal(err, name, o): // the outcome is unknown
 		reason = reasonOf(err)
 		return Done[T]{}, o.unstored(err)
+	case a.isAfterUnknown && !o.coversEarlierAttempts(err):
+		reason = truncate(reasonOf(err), recordReasonMax-len(unprovenHint)) + unprovenHint
+		return Done[T]{}, unprovenError{inconclusiveError{err}}
+	default:
+		isReported = true
+		return Done[T]{}, a.storeFailure(ctx, name, o.step, err)
 	}
 }
 

@@ -6,15 +6,16 @@ package tenure
 // The handler and each running work are nested scopes, which calls find in their context. A step's
 // error ends the scopes that enclose the step. Work that runs beside it can finish.
 //
+// An errgroup would cancel that work at the first error, and leave its outcome unknown. So errors
+// are held back until the work has finished.
+//
 // A context may outlive its work, and then serve other jobs. So it refuses changes only until the
 // work has returned or, for a handler, until the attempt has been reported too.
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
 	"sync"
@@ -27,68 +28,65 @@ import (
 var ErrAttemptEnded = errors.New("the attempt has ended")
 
 const (
-	// failureWait is how long a stored failure waits for other steps, which may be waiting for it.
-	failureWait = 30 * time.Second
-	// stepGap is how long a stored failure or a wait allows for another goroutine to begin its
-	// next step.
+	// errorWait is how long an error waits for other steps, which may be waiting for it.
+	errorWait = 30 * time.Second
+	// stepGap is how long a stored failure allows for another goroutine to begin its next step.
 	stepGap = 50 * time.Millisecond
 )
 
 // stepTracker holds the steps and waits of one attempt of a job.
 type stepTracker struct {
-	ctx                  context.Context // the handler's
-	root                 *workScope
-	isReported           atomic.Bool
-	failureWait, stepGap time.Duration // equal to the constants, except in tests
+	ctx                context.Context // the handler's
+	root               *workScope
+	report             func(error) // logs an error, and passes it to OnError
+	isReported         atomic.Bool
+	errorWait, stepGap time.Duration // equal to the constants, except in tests
 
-	mu         sync.Mutex      // also guards the scopes
-	names      map[string]bool // every name that the attempt has used
-	running    map[string]*runningStep
-	works      map[*workScope]bool // the scope of each step and Once in progress
-	failures   map[string]int      // for each step that has returned a failure, how many had begun by then
-	hasOverlap bool                // two steps have run at the same time
-	changed    chan struct{}       // closed and replaced when running or works changes
-	idle       chan struct{}       // closed when the handler has returned, and no step is running
-
-	hasFailureInHandler     bool // a step that is not nested has returned its stored failure
-	hasFailureBesideWait    bool // a step has returned its stored failure while a wait was running
-	hasCancelledPendingWait bool // the program has cancelled a wait that can wake the job
+	mu           sync.Mutex      // also guards the scopes
+	names        map[string]bool // every name that the attempt has used
+	running      []*workScope    // each step, Once and wait in progress, the oldest first
+	failures     map[string]int  // for each step that has failed, how many had begun by then
+	hasOverlap   bool            // two calls have run at the same time
+	keyedCall    string          // a call outside of steps that has used a key
+	suspendedFor string          // the name of the pending wait
+	changed      chan struct{}   // closed and replaced when running changes
+	idle         chan struct{}   // closed when the handler has returned, and no step is running
 }
 
-type runningStep struct {
-	ctx       context.Context // the caller's
-	caller    *workScope
-	hasFailed bool   // its failure is stored, and waits for the other steps
-	isWait    bool   // it is a wait or a sleep
-	isAlone   bool   // no other step, wait or Once has run beside it
-	turn      uint64 // of a wait: 0 during its call, and then its end order or pendingTurn
+type scopeKind string
 
-	isBesideFailure bool // a stored failure has reached the handler, which may drop this wait
-	isDropped       bool // the attempt continues without this wait
-}
+const (
+	stepKind scopeKind = "step"
+	onceKind scopeKind = "Once"
+	waitKind scopeKind = "wait"
+)
 
-// hasOutcome reports whether the step or wait has ended, and only waits for others.
-func (s *runningStep) hasOutcome() bool { return s.hasFailed || s.turn != 0 && s.turn != pendingTurn }
-
-// workScope is a handler, or the work of a step or Once in it. It is nil outside a worker.
+// workScope is a handler, or a step, Once or wait in it. It is nil outside a worker.
 type workScope struct {
-	steps       *stepTracker
-	parent      *workScope
+	steps *stepTracker
+
+	// These are empty for the handler.
+	parent *workScope
+	kind   scopeKind
+	name   string
+	ctx    context.Context // the caller's
+
 	err         error // the step's error that has ended this scope
 	hasReturned bool
 }
 
-func newStepTracker(ctx context.Context) *stepTracker {
+func (s *workScope) String() string { return fmt.Sprintf("the %s `%s`", s.kind, s.name) }
+
+func newStepTracker(ctx context.Context, report func(error)) *stepTracker {
 	t := &stepTracker{
-		ctx:         ctx,
-		failureWait: failureWait,
-		stepGap:     stepGap,
-		names:       map[string]bool{},
-		running:     map[string]*runningStep{},
-		works:       map[*workScope]bool{},
-		failures:    map[string]int{},
-		changed:     make(chan struct{}),
-		idle:        make(chan struct{}),
+		ctx:       ctx,
+		report:    report,
+		errorWait: errorWait,
+		stepGap:   stepGap,
+		names:     map[string]bool{},
+		failures:  map[string]int{},
+		changed:   make(chan struct{}),
+		idle:      make(chan struct{}),
 	}
 	t.root = &workScope{steps: t}
 	return t
@@ -102,81 +100,155 @@ func (t *stepTracker) callerOf(ctx context.Context) *workScope {
 	return t.root
 }
 
-// begin counts a step as running until finish is called.
-func (t *stepTracker) begin(name string, step runningStep) error {
+// run runs a step or a wait. Every error except a stored failure ends the job's attempt.
+func (t *stepTracker) run(
+	ctx context.Context, kind scopeKind, name string, body func(*workScope) error,
+) error {
+	scope, err := t.callerOf(ctx).begin(ctx, kind, name)
+	if err != nil {
+		return err
+	}
+
+	err = recovering(func() error { return body(scope) })
+	_, isStored := err.(*FailedError)
+	if err != nil && !isStored {
+		err = scope.endAttempt(err)
+	}
+	scope.finish()
+
+	if err != nil {
+		scope.holdError()
+	}
+	if isStored {
+		t.noteFailure(name)
+	}
+	return err
+}
+
+// begin returns the scope of a new step, Once or wait, which counts as running until finish.
+func (s *workScope) begin(ctx context.Context, kind scopeKind, name string) (*workScope, error) {
+	if s == nil {
+		return nil, nil
+	}
+	t := s.steps
+	scope := &workScope{steps: t, parent: s, kind: kind, name: name, ctx: unobserved(ctx)}
+
+	err := t.admit(scope)
+	if err == nil {
+		return scope, nil
+	}
+
+	if errors.As(err, new(lateCallError)) {
+		t.report(err)
+	}
+	if isRejection(err) {
+		err = scope.attemptEndedBy(err)
+	}
+	s.holdError()
+	return nil, err
+}
+
+// admit adds a scope to the running ones, or returns why it must not begin.
+func (t *stepTracker) admit(scope *workScope) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	step.caller = step.caller.active()
-	if step.caller.err == errSuspended {
-		return fmt.Errorf("tenure: %w: the job was suspended before the step %q began", ErrAttemptEnded, name)
+	if err := t.refusal(scope); err != nil {
+		return err
 	}
-	if step.caller.hasReturned || t.isIdle() {
-		return fmt.Errorf("tenure: %w: its handler returned before the step %q began", ErrAttemptEnded, name)
-	}
-	if t.names[name] {
-		return invalid("the step %q is used twice in this attempt: in a loop, add the item's id to the name", name)
+	if err := t.mistakeIn(scope); err != nil {
+		mistake := Reject(err)
+		scope.endLocked(mistake)
+		return mistake
 	}
 
-	// A replayed failure can cancel a branch before that has reached its wait.
-	step.isBesideFailure = step.isWait && t.hasFailureInHandler && t.isCancelledByProgram(step.ctx)
-
-	t.names[name] = true
-	t.running[name] = &step
+	if scope.kind == onceKind {
+		scope.parent.noteKeyedCall("Once")
+	} else {
+		t.names[scope.name] = true
+	}
+	scope.parent = scope.parent.active()
+	t.running = append(t.running, scope)
 	t.hasOverlap = t.hasOverlap || len(t.running) > 1
 	t.announceChange()
-	step.isAlone = len(t.running) == 1 && len(t.works) == 0
 	return nil
 }
 
-func (t *stepTracker) finish(name string) {
+// refusal returns ErrAttemptEnded if it is too late for a call. The caller holds the mutex.
+func (t *stepTracker) refusal(call *workScope) error {
+	if call.kind == onceKind {
+		return call.parent.changeRefusal("once")
+	}
+
+	// The handler's own goroutine may still call a step in its error branch, or in a deferred call.
+	if t.root.err == errSuspended && !isOnStack(handlerFrame) {
+		return lateCallError{call.String(), t.suspendedFor}
+	}
+
+	caller := call.parent.active()
+	if err := caller.endedByLocked(); err != nil {
+		return refusedAfter(err, call.String())
+	}
+	if caller.hasReturned || t.isIdle() {
+		return fmt.Errorf("tenure: %w: its handler returned before %v began", ErrAttemptEnded, call)
+	}
+	return nil
+}
+
+// mistakeIn returns what is wrong with a call in every attempt. The caller holds the mutex.
+func (t *stepTracker) mistakeIn(call *workScope) error {
+	if call.kind != onceKind && t.names[call.name] {
+		return invalid("the name of %v is used twice in this attempt: "+
+			"in a loop, add the item's id to the name", call)
+	}
+	if call.kind == waitKind {
+		return t.checkMayWait(call)
+	}
+	if len(t.running) > 0 && t.running[0].kind == waitKind { // a wait is always the only one
+		return notAloneError(t.running[0], call)
+	}
+	return nil
+}
+
+func (s *workScope) finish() {
+	if s == nil {
+		return
+	}
+	t := s.steps
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	if t.running[name].hasFailed {
-		t.failures[name] = len(t.names)
-		t.hasFailureBesideWait = t.hasFailureBesideWait || t.hasRunningWait()
-	}
-
-	// A nested failure does not count, because a replay may skip the work around it.
-	if step := t.running[name]; step.hasFailed && step.caller == t.root {
-		t.hasFailureInHandler = true
-		for _, other := range t.running {
-			other.isBesideFailure = other.isWait
-		}
-	}
-
-	// Other held failures need not start their gap again, but a wait must see every end.
-	if !t.running[name].hasFailed || t.hasRunningWait() {
-		t.announceChange()
-	}
-
-	delete(t.running, name)
-	if t.isIdle() {
+	s.hasReturned = true
+	t.running = slices.DeleteFunc(t.running, func(other *workScope) bool { return other == s })
+	t.announceChange()
+	if s.kind == stepKind && t.isIdle() {
 		close(t.idle)
 	}
 }
 
 func (t *stepTracker) announceChange() {
-	for _, step := range t.running {
-		step.isAlone = false
-	}
-
 	close(t.changed)
 	t.changed = make(chan struct{})
 }
 
-// holdFailure delays a step's stored failure until no other step is running. Otherwise, an errgroup
-// would cancel those steps in every attempt, and the job could never finish.
-func (t *stepTracker) holdFailure(ctx context.Context, name string) {
-	if mustWait := t.markFailed(name); !mustWait {
+// holdError delays an error on its way to the handler until no step or Once is running. An error
+// inside other work must not wait, because that work is waiting for it.
+func (s *workScope) holdError() {
+	t := s.steps
+	if s.isNested() {
 		return
 	}
 
-	limit := time.After(t.failureWait)
+	limit := time.After(t.errorWait)
 	for {
+		isBusy, mayBegin, changed := t.activity()
+		if !isBusy && !mayBegin {
+			return
+		}
+
+		// A stored failure lets the attempt continue, so another goroutine may be between two
+		// steps. An errgroup would cancel the second in every attempt, and the job could never end.
 		var quiet <-chan time.Time
-		isBusy, changed := t.activity()
 		if !isBusy {
 			quiet = time.After(t.stepGap)
 		}
@@ -186,33 +258,24 @@ func (t *stepTracker) holdFailure(ctx context.Context, name string) {
 			continue
 		case <-quiet:
 		case <-limit:
-		case <-unobserved(ctx).Done():
 		case <-t.ctx.Done():
 		}
 		return
 	}
 }
 
-// markFailed notes a stored failure. A nested step must not wait, because other work waits for it.
-func (t *stepTracker) markFailed(name string) (mustWait bool) {
+// activity reports whether a call is running, and whether another goroutine may begin one. The
+// channel announces the next change.
+func (t *stepTracker) activity() (isBusy, mayBegin bool, changed <-chan struct{}) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-
-	step := t.running[name]
-	step.hasFailed = true
-	t.announceChange()
-	return t.hasOverlap && step.caller == t.root
+	return len(t.running) > 0, t.hasOverlap && t.root.err == nil, t.changed
 }
 
-// activity reports whether a step has no outcome yet, with a channel for the next change.
-func (t *stepTracker) activity() (isBusy bool, changed <-chan struct{}) {
+func (t *stepTracker) noteFailure(name string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-
-	for _, step := range t.running {
-		isBusy = isBusy || !step.hasFailed && step.turn == 0
-	}
-	return isBusy, t.changed
+	t.failures[name] = len(t.names)
 }
 
 // hasStepsAfterFailure reports whether any step has begun since this one returned its failure.
@@ -225,8 +288,8 @@ func (t *stepTracker) hasStepsAfterFailure(name string) bool {
 }
 
 // handlerReturned lets only running work begin further steps. It returns the names of the running
-// steps, and whether another step's failure or error has given the handler a reason not to wait.
-func (t *stepTracker) handlerReturned() (running []string, isExcused bool) {
+// steps, and whether the attempt had already ended.
+func (t *stepTracker) handlerReturned() (running []string, hadEnded bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
@@ -234,21 +297,19 @@ func (t *stepTracker) handlerReturned() (running []string, isExcused bool) {
 	if t.isIdle() {
 		close(t.idle)
 	}
-
-	needsWait := false
-	for name, step := range t.running {
-		if step.isWait {
-			t.endIfCancelled(name, step)
-			needsWait = needsWait || !t.tryDrop(step)
-		}
-	}
-	t.announceChange() // wakes the dropped waits
-
-	isExcused = t.root.err != nil || len(t.failures) > 0 && !needsWait
-	return slices.Sorted(maps.Keys(t.running)), isExcused
+	return t.runningSteps(), t.root.err != nil
 }
 
-func (t *stepTracker) isIdle() bool { return t.root.hasReturned && len(t.running) == 0 }
+func (t *stepTracker) runningSteps() (names []string) {
+	for _, scope := range t.running {
+		if scope.kind == stepKind {
+			names = append(names, scope.name)
+		}
+	}
+	return names
+}
+
+func (t *stepTracker) isIdle() bool { return t.root.hasReturned && len(t.runningSteps()) == 0 }
 
 // isCancelledByProgram reports whether a step's context has ended, but the handler's has not.
 func (t *stepTracker) isCancelledByProgram(ctx context.Context) bool {
@@ -262,25 +323,8 @@ func (t *stepTracker) outcome(returned error) error {
 		return returned
 	}
 
-	t.mu.Lock()
-	defer t.mu.Unlock()
-
-	yieldsToFailure := rankOf(ended) <= rankCancelled || ended == errSuspended && t.hasFailureBesideWait
-	if yieldsToFailure && uncaughtFailure(returned) != nil {
+	if rankOf(ended) == rankCancelled && uncaughtFailure(returned) != nil {
 		return returned
-	}
-
-	if name, isWait := ended.(cancelledWaitError); isWait {
-		// An errgroup cancels a wait after any error, which a suspension would hide for days.
-		isFromWait := errors.Is(returned, ErrAttemptEnded) || errors.Is(returned, context.Canceled)
-		if returned != nil && !isFromWait {
-			return returned
-		}
-
-		// Without a pending wait, the job would wake at once, again and again.
-		if t.hasCancelledPendingWait {
-			return cmp.Or[error](t.checkNoHold(string(name)), errSuspended)
-		}
 	}
 	return ended
 }
@@ -299,32 +343,6 @@ func unscoped(ctx context.Context) context.Context {
 	return context.WithValue(ctx, workScopeKey{}, nil)
 }
 
-// enter returns a context with a new scope inside this one.
-func (s *workScope) enter(ctx context.Context) (_ context.Context, leave func()) {
-	if s == nil {
-		return ctx, func() {}
-	}
-	t := s.steps
-	t.mu.Lock()
-	defer t.mu.Unlock()
-
-	inner := &workScope{steps: t, parent: s}
-	if t.root.err == errSuspended && !t.isReported.Load() {
-		inner.err = errSuspended // the job was suspended after the caller's check
-	}
-	t.works[inner] = true
-	t.announceChange()
-
-	return context.WithValue(ctx, workScopeKey{}, inner), func() {
-		t.mu.Lock()
-		defer t.mu.Unlock()
-
-		inner.hasReturned = true
-		delete(t.works, inner)
-		t.announceChange()
-	}
-}
-
 // active skips the scopes of work that has returned, whose context may still be in use.
 func (s *workScope) active() *workScope {
 	for s.hasReturned && s.parent != nil {
@@ -333,16 +351,35 @@ func (s *workScope) active() *workScope {
 	return s
 }
 
-// endAtStep ends this scope with the error of a step or a wait that was called with ctx.
-func (s *workScope) endAtStep(ctx context.Context, err error) {
-	// A program usually cancels a step because of another error, which should decide instead.
-	if s.steps.isCancelledByProgram(ctx) && rankOf(err) == rankFails && !isRejection(err) {
-		err = cancelledStepError{err}
-	}
-
+// isNested reports whether a call from this scope, in this goroutine, is inside a step or Once.
+func (s *workScope) isNested() bool {
 	s.steps.mu.Lock()
 	defer s.steps.mu.Unlock()
-	s.endLocked(err)
+	return s.active() != s.steps.root || isOnStack(workFrame)
+}
+
+// endAttempt ends the scopes around a step or a wait, and returns the error for its caller.
+func (s *workScope) endAttempt(err error) error {
+	t := s.steps
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	// A program usually cancels a step because of another error, which should decide instead.
+	if t.isCancelledByProgram(s.ctx) && rankOf(err) == rankFails {
+		s.endLocked(cancelledStepError{err})
+	} else {
+		s.endLocked(err)
+	}
+
+	if err == errSuspended {
+		t.suspendedFor = s.name
+		return fmt.Errorf("tenure: %w: the job is suspended for `%s`", ErrAttemptEnded, s.name)
+	}
+	return s.attemptEndedBy(err)
+}
+
+func (s *workScope) attemptEndedBy(err error) error {
+	return fmt.Errorf("tenure: %w at %v: %w", ErrAttemptEnded, s, err)
 }
 
 // endLocked ends this scope and all around it. The first error of the highest rank stays.
@@ -357,29 +394,27 @@ func (s *workScope) endLocked(err error) {
 // The ranks of the errors of steps. A cancellation is usually the result of another step's error,
 // as in an errgroup. A job that keeps failing must use its attempts, even if another step snoozes.
 const (
-	rankCancelledWait = iota
-	rankCancelled
+	rankCancelled = iota
 	rankSuspended
 	rankHandover
 	rankWaits
 	rankFails
+	rankMistake
 )
 
 func rankOf(err error) int {
-	switch err.(type) {
-	case cancelledWaitError:
-		return rankCancelledWait
-	case cancelledStepError:
+	_, isCancelled := err.(cancelledStepError)
+	switch {
+	case isCancelled:
 		return rankCancelled
-	}
-	if err == errSuspended {
+	case err == errSuspended:
 		return rankSuspended
-	}
-	if errors.Is(err, errHandover) {
+	case errors.Is(err, errHandover):
 		return rankHandover
-	}
-	if isSnooze(err) || waitForStep(err) != nil {
+	case isSnooze(err) || waitForStep(err) != nil:
 		return rankWaits
+	case isRejection(err):
+		return rankMistake
 	}
 	return rankFails
 }
@@ -396,58 +431,56 @@ func (s *workScope) endedBy() error {
 	}
 	s.steps.mu.Lock()
 	defer s.steps.mu.Unlock()
+	return s.active().endedByLocked()
+}
 
+func (s *workScope) endedByLocked() error {
 	// A program that cancels a step in another goroutine may continue before that has returned.
-	s = s.active()
-	for name, step := range s.steps.running {
-		if step.caller == s {
-			s.steps.endIfCancelled(name, step)
+	for _, call := range s.steps.running {
+		if call.kind == stepKind && call.parent == s && s.steps.isCancelledByProgram(call.ctx) {
+			err := fmt.Errorf("%v was cancelled while it ran: %w", call, call.ctx.Err())
+			s.endLocked(cancelledStepError{err})
 		}
 	}
 	return s.err
 }
 
-// endIfCancelled ends the scope of a caller that has cancelled a step or wait without an outcome.
-// The mutex must be held.
-func (t *stepTracker) endIfCancelled(name string, step *runningStep) {
-	if step.hasOutcome() || !t.isCancelledByProgram(step.ctx) || t.tryDrop(step) {
-		return
-	}
-	if step.isWait {
-		step.caller.endLocked(cancelledWaitError(name))
-		return
-	}
-
-	err := fmt.Errorf("the step %q was cancelled while it ran: %w", name, step.ctx.Err())
-	step.caller.endLocked(cancelledStepError{err})
+// refusedAfter returns ErrAttemptEnded. It does not wrap the error that has ended the attempt,
+// which the caller could mistake for the response to its own call.
+func refusedAfter(ended error, call string) error {
+	return fmt.Errorf("tenure: %s is refused, because %w: %s",
+		call, ErrAttemptEnded, shortReason(ended))
 }
 
-// check returns ErrAttemptEnded if this scope has ended. It does not wrap the step's error, which
-// the caller could mistake for the response to its own call.
-func (s *workScope) check(call string) error {
-	if err := s.endedBy(); err != nil {
-		return fmt.Errorf("tenure: %s is refused, because %w: %s", call, ErrAttemptEnded, shortReason(err))
+// changeRefusal returns ErrAttemptEnded if this scope has ended, but refuses nothing once its work
+// is over. The caller holds the mutex.
+func (s *workScope) changeRefusal(call string) error {
+	if isOver := s.hasReturned && (s.parent != nil || s.steps.isReported.Load()); isOver {
+		return nil
+	}
+	if ended := s.endedByLocked(); ended != nil {
+		return refusedAfter(ended, call)
 	}
 	return nil
 }
 
-// checkChange is like check, but refuses nothing once the scope's work is over.
-func (s *workScope) checkChange(call string) error {
-	if s == nil || s.isClosed() {
-		return nil
-	}
-	return s.check(call)
-}
-
-func (s *workScope) isClosed() bool {
+// admitChange notes the key of a change for later waits, or returns why the change is refused.
+func (s *workScope) admitChange(call string, body Fields) error {
 	s.steps.mu.Lock()
 	defer s.steps.mu.Unlock()
-	return s.hasReturned && (s.parent != nil || s.steps.isReported.Load())
+
+	s.noteKeyedCall(keyedCallIn(call, body))
+	return s.changeRefusal(call)
 }
 
 // checkCall refuses a call from a scope that has ended, unless it is a read, renews or releases a
 // lease, or reports on work that has begun.
-func checkCall(ctx context.Context, call string) error {
+func checkCall(ctx context.Context, call string, body Fields) error {
+	scope := workScopeOf(ctx)
+	if scope == nil {
+		return nil
+	}
+
 	switch _, verb, _ := strings.Cut(call, ":"); verb {
 	case "", "get", "range", "history", "watch", "poll", "heartbeat", "cancel-wait":
 		return nil
@@ -457,5 +490,10 @@ func checkCall(ctx context.Context, call string) error {
 		"services:drain", "services:deregister", "idempotency:complete", "idempotency:fail":
 		return nil
 	}
-	return workScopeOf(ctx).checkChange(call)
+
+	err := scope.admitChange(call, body)
+	if err != nil {
+		scope.holdError()
+	}
+	return err
 }

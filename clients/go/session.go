@@ -152,6 +152,7 @@ func (s *Session) End(ctx context.Context) error {
 	lost := s.check()
 	s.keeper.Stop()
 	s.end(errEnded)
+	s.unregisterLocks()
 	if lost != nil {
 		return lost
 	}
@@ -164,6 +165,17 @@ func (s *Session) End(ctx context.Context) error {
 		return fmt.Errorf("tenure: %w: the session had ended before", ErrLost)
 	}
 	return err
+}
+
+// unregisterLocks lets the handlers that have taken this session's locks wait again.
+func (s *Session) unregisterLocks() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, lock := range s.locks {
+		if lock.handler != nil {
+			lock.handler.locks.Delete(lock)
+		}
+	}
 }
 
 func (s *Session) end(cause error) {

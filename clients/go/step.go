@@ -16,8 +16,8 @@ import (
 // that has no value returns struct{}. Each step has its own effect key.
 //
 // Steps are found by name, so a deployment may add or reorder them. A name has 1 to 128 bytes,
-// without commas or control characters, and a job has at most 100. Using a name twice in one
-// attempt is ErrInvalid.
+// without commas or control characters, and a job has at most 100. An invalid name or option, or
+// a name that is used twice in one attempt, is ErrInvalid, and makes the job a dead letter.
 //
 // If the work returns Reject, or an error that [FailsWith] declares, that failure is stored, and
 // every attempt gets the same *FailedError. The handler may then continue. If it returns that
@@ -33,16 +33,17 @@ import (
 //   - With ErrResultNotRetained, the work is done, but its value was not stored, or an operator
 //     has given none. The job becomes a dead letter, as it does if the stored value is not a T.
 //   - A stopping worker may hand the job over instead of beginning the step. See [Grace].
-//   - With ErrCancelled, the job is cancelled, and the handler's context ends.
+//   - With ErrCancelled, the job is cancelled, and the handler's context ends once no
+//     step or Once is running.
 //   - With ErrLost, this worker no longer has the job, and the handler's context ends.
 //
 // If the job's lease ends during an outage, only work with Retry or Settle is cancelled, because
 // another worker could begin it. Other work continues, and so does its handler afterwards.
 //
 // Steps in other goroutines continue, and the worker waits for them. If the handler returns nil
-// while a step is running, the job becomes a dead letter, unless another step has returned an
-// error. A step that is not nested in other work returns its *FailedError only when no other step
-// is running, after 30 s, or when ctx ends.
+// while a step is running, the job becomes a dead letter, unless the attempt had already ended.
+// A step that is not nested in other work returns any error only when no other step or Once is
+// running, or after 30 s, so that an errgroup does not cancel them.
 func Step[T any](
 	ctx context.Context, job *Job, name string, work func(context.Context, Attempt) (T, error),
 	options ...StepOption,
@@ -50,48 +51,26 @@ func Step[T any](
 	if job.steps == nil {
 		return value, invalid("Step needs a job that a Worker has delivered")
 	}
-	caller := job.steps.callerOf(ctx)
-	if err := caller.check(fmt.Sprintf("the step %q", name)); err != nil {
-		return value, err
-	}
 
-	// Every error except a stored failure ends the job's attempt.
-	endAttempt := func(err error) error {
-		caller.endAtStep(ctx, err)
-		return fmt.Errorf("tenure: %w at the step %q: %w", ErrAttemptEnded, name, err)
-	}
-
-	step := runningStep{ctx: unobserved(ctx), caller: caller}
-	if err := job.steps.begin(name, step); errors.Is(err, ErrAttemptEnded) {
-		return value, err
-	} else if err != nil {
-		return value, endAttempt(err)
-	}
-	defer job.steps.finish(name)
-
-	err := recovering(func() (err error) {
-		value, err = runStep(ctx, job, name, work, options)
+	err := job.steps.run(ctx, stepKind, name, func(scope *workScope) (err error) {
+		value, err = runStep(ctx, job, scope, work, options)
 		return err
 	})
-	if _, isStored := err.(*FailedError); isStored {
-		job.steps.holdFailure(ctx, name)
-	} else if err != nil {
-		err = endAttempt(err)
-	}
 	return value, err
 }
 
-// runStep runs or replays a step as a Once that belongs to the job.
+// runStep runs or replays a step as a Once that belongs to the job. stepFrame has its name.
 func runStep[T any](
-	ctx context.Context, job *Job, name string, work func(context.Context, Attempt) (T, error),
+	ctx context.Context, job *Job, scope *workScope, work func(context.Context, Attempt) (T, error),
 	options []StepOption,
 ) (value T, _ error) {
+	name := scope.name
 	o, err := collect(options)
 	if err != nil {
-		return value, err
+		return value, Reject(err)
 	}
 	if work == nil {
-		return value, invalid("the work of the step %q is nil", name)
+		return value, Reject(invalid("the work of %v is nil", scope))
 	}
 
 	o.step = name
@@ -106,7 +85,7 @@ func runStep[T any](
 		defer catchPanic(&err)
 		return work(ctx, a)
 	}
-	done, err := tracedOnce(ctx, job.client, job.steps.callerOf(ctx), key, o, run)
+	done, err := tracedOnce(ctx, job.client, scope, key, o, run)
 
 	if err == errNoValue {
 		err = Reject(missingValueError(job, name))
@@ -139,6 +118,10 @@ func (j *Job) handleBeginError(step string, err error) error {
 		return Reject(fmt.Errorf("%w: change the step's type, and continue with `tenure job retry %s`", err, j.ID))
 	}
 
+	if isAny(err, ErrInvalid, ErrTooLarge) { // every retry would be refused too
+		return Reject(err)
+	}
+
 	// A refusal with the fact "step" makes the job wait without using an attempt: see waitForStep.
 	refused, _ := err.(*RefusedError)
 	switch {
@@ -150,8 +133,8 @@ func (j *Job) handleBeginError(step string, err error) error {
 		j.lease.end(fmt.Errorf("tenure: %w: %w", ErrLost, err))
 		return j.Check()
 	case refused.Code == ErrCancelled:
-		j.handler.failedCheck.Store(true)
-		j.handler.stop(err)
+		j.handler.supervisor.requestCancel()
+		return errJobCancelled
 	case isAny(err, ErrQuota, ErrRateLimited):
 		refused.setFact("step", step)
 	}

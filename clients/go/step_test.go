@@ -8,6 +8,7 @@ import (
 	"math"
 	"os/exec"
 	"regexp"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -68,13 +69,12 @@ func awaitReturn(t *testing.T, job *Job) {
 	})
 }
 
-// awaitFailure waits until a step holds back its stored failure.
-func awaitFailure(t *testing.T, job *Job, name string) {
-	eventually(t, "the step has failed", func() bool {
+// awaitEnd waits until a step has ended, although it may still hold back its error.
+func awaitEnd(t *testing.T, job *Job, name string) {
+	eventually(t, "the step has ended", func() bool {
 		job.steps.mu.Lock()
 		defer job.steps.mu.Unlock()
-		step := job.steps.running[name]
-		return step != nil && step.hasFailed
+		return job.steps.names[name] && !slices.Contains(job.steps.runningSteps(), name)
 	})
 }
 
@@ -115,7 +115,7 @@ func TestAfterAStepsErrorAHandlerCanOnlyReadAndRelease(t *testing.T) {
 
 func TestTheNameOfAFailedStepStaysUsed(t *testing.T) {
 	t.Parallel()
-	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+	added := workingWithAttempts(t, connect(t), 5, func(ctx context.Context, job *Job) error {
 		Step(ctx, job, "charge", failing(Reject(nil)))
 		Step(ctx, job, "charge", returning("paid"))
 		return nil
@@ -153,15 +153,15 @@ func TestANestedCallDecidesNothingAboutItsStep(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
 	for states, nested := range map[string]func(context.Context, *Job) (string, error){
-		"[{abandoned} {failed}]": func(ctx context.Context, job *Job) (string, error) {
+		"[{needs-reconcile} {failed}]": func(ctx context.Context, job *Job) (string, error) {
 			_, err := Step(ctx, job, "inner", failing(Reject(errDeclined)))
 			return "", Reject(err)
 		},
-		"[{abandoned} {abandoned}]": func(ctx context.Context, job *Job) (string, error) {
+		"[{needs-reconcile} {needs-reconcile}]": func(ctx context.Context, job *Job) (string, error) {
 			Step(ctx, job, "inner", failing(errDeclined), Retry)
 			return "ignored", nil
 		},
-		"[{abandoned}]": func(ctx context.Context, _ *Job) (string, error) {
+		"[{needs-reconcile}]": func(ctx context.Context, _ *Job) (string, error) {
 			_, err := client.Once(ctx, unique(), failing(Reject(errDeclined)))
 			return "", err
 		},
@@ -183,7 +183,7 @@ func TestAnErrorBesideASnoozeUsesAnAttempt(t *testing.T) {
 	t.Parallel()
 	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
 		stepBeside(ctx, job, func(context.Context) error {
-			awaitReturn(t, job)
+			awaitEnd(t, job, "charge")
 			panic("a bug")
 		})
 		_, err := Step(ctx, job, "charge", failing(Snooze(time.Hour)))
@@ -197,7 +197,7 @@ func TestACancelledStepDoesNotOverrideTheStepThatCausedIt(t *testing.T) {
 	client := connect(t)
 	groupWith := func(cause error) EnqueuedJob {
 		return working(t, client, func(ctx context.Context, job *Job) error {
-			job.steps.failureWait = 0
+			job.steps.errorWait = 0
 			ctx, cancel := context.WithCancel(ctx)
 			defer cancel()
 			stepBeside(ctx, job, func(ctx context.Context) error {
@@ -216,6 +216,7 @@ func TestACancelledStepDoesNotOverrideTheStepThatCausedIt(t *testing.T) {
 func TestAHandlerCannotUndoAStepThatItHasCancelled(t *testing.T) {
 	t.Parallel()
 	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+		job.steps.errorWait = 0
 		limited, cancel := context.WithCancel(ctx)
 		stepBeside(limited, job, func(context.Context) error {
 			awaitReturn(t, job)
@@ -248,41 +249,65 @@ func TestAHandlerThatReturnsDuringAStepMakesItsJobDead(t *testing.T) {
 
 func TestAFailureWaitsForABranchOfTwoSteps(t *testing.T) {
 	t.Parallel()
+	charged := make(chan error, 1)
 	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
-		job.steps.failureWait, job.steps.stepGap = time.Hour, time.Hour
-		group, cancel := context.WithCancel(ctx)
-		charged := make(chan error, 1)
+		job.steps.errorWait, job.steps.stepGap = time.Hour, time.Hour
 		charge := func() {
-			_, err := Step(group, job, "charge", failing(Reject(errDeclined)))
-			cancel()
+			_, err := Step(ctx, job, "charge", failing(Reject(errDeclined)))
 			charged <- err
 		}
 
-		Step(group, job, "hotel", func(context.Context, Attempt) (string, error) {
+		Step(ctx, job, "hotel", func(context.Context, Attempt) (string, error) {
 			go charge()
-			awaitFailure(t, job, "charge")
+			awaitEnd(t, job, "charge")
 			return "", nil
 		})
-		Step(group, job, "flight", returning(""))
-
-		// Cancelling a step whose failure is stored ends its wait, but not the attempt.
-		cancel()
-		_, err := Step(ctx, job, "restock", returning(""))
-		if failure := <-charged; !errors.As(failure, new(*FailedError)) {
-			return failure
+		Step(ctx, job, "flight", returning(""))
+		if len(charged) > 0 {
+			t.Error("the failure has not waited")
 		}
+		return nil
+	})
+	wantsDone(t, added)
+}
+
+func TestNoErrorCancelsTheStepBesideIt(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	added := working(t, client, func(ctx context.Context, job *Job) error {
+		group, cancel := context.WithCancel(ctx)
+		defer cancel()
+
+		payout := func(working context.Context, _ Attempt) (string, error) {
+			go func() {
+				defer cancel()
+				expired, expire := context.WithCancel(group)
+				expire()
+				Step(expired, job, "fee", returning(""))
+			}()
+			awaitEnd(t, job, "fee")
+
+			go func() {
+				defer cancel()
+				client.Put(group, unique(), "")
+			}()
+			_, err := client.Put(working, unique(), "")
+			return "", err
+		}
+		_, err := Step(group, job, "payout", payout)
 		return err
 	})
-	check(t, added.Result(t.Context(), nil, Wait(time.Minute)))
-	wantsSteps(t, added, "[{completed} {failed} {completed} {completed}]")
+
+	wantsDead(t, added, "")
+	wantsSteps(t, added, "[{completed}]")
 }
 
 func TestFailuresDoNotWaitForEachOther(t *testing.T) {
 	t.Parallel()
 	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
-		job.steps.failureWait = time.Hour
+		job.steps.errorWait = time.Hour
 		stepBeside(ctx, job, func(context.Context) error {
-			awaitFailure(t, job, "charge")
+			awaitEnd(t, job, "charge")
 			return Reject(errDeclined)
 		})
 		Step(ctx, job, "charge", failing(Reject(errDeclined)))

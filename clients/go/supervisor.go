@@ -1,6 +1,6 @@
 package tenure
 
-// When a handler is interrupted, if no server has asked for that.
+// When a handler is interrupted.
 //
 // A job's lease may end on this worker's clock alone, as in an outage. Another worker could then
 // have the job, so the handler must stop. But that would leave a running step to a person, although
@@ -13,6 +13,7 @@ package tenure
 // handler that has not noticed continues after the next successful heartbeat.
 //
 // A stopping worker does not interrupt steps either. It hands the job over between two of them.
+// Nor does a request to cancel the job, which stops the handler once no step or Once is running.
 
 import (
 	"cmp"
@@ -20,22 +21,37 @@ import (
 	"errors"
 	"sync"
 	"sync/atomic"
+	"time"
 )
 
 // errHandover releases a job, so that another worker runs its remaining steps.
 var errHandover = &snoozeError{Fields{"stopping": true}}
 
+// handover says whether a stopping worker wants to hand its jobs over.
+type handover struct {
+	graceEnd atomic.Pointer[time.Time] // nil until the handover is due
+}
+
+// makeDue starts the handovers, with this much of the grace period left.
+func (h *handover) makeDue(left time.Duration) {
+	end := time.Now().Add(left)
+	h.graceEnd.Store(&end)
+}
+
 // supervisor watches over one delivery of a job.
 type supervisor struct {
-	job           *Job
-	isHandoverDue *atomic.Bool
+	job               *Job
+	handover          *handover
+	isCancelRequested atomic.Bool
+	lockWarning       sync.Once
 
-	mu         sync.Mutex
-	tasks      map[*task]bool
-	changed    chan struct{}   // closed and replaced when a task or its work ends
-	postponed  map[string]bool // the steps that have waited for a handover instead of beginning
-	hasOutcome bool            // a step has returned a stored outcome
-	lost       error           // set when the handler is stopped because of its lease
+	mu          sync.Mutex
+	tasks       map[*task]bool
+	changed     chan struct{}   // closed and replaced when a task or its work ends
+	postponed   map[string]bool // the steps that have waited for a handover instead of beginning
+	hasOutcome  bool            // a step has returned a stored outcome
+	longestStep time.Duration
+	lost        error // set when the handler is stopped because of its lease
 }
 
 // task is a step or Once in a handler, from before its begin until it returns. Its methods accept
@@ -45,6 +61,7 @@ type task struct {
 	parent     *task
 	isStep     bool
 	mayRepeat  bool
+	began      time.Time
 
 	// The supervisor's mutex guards these.
 	lease       *workLease
@@ -54,13 +71,13 @@ type task struct {
 
 type taskKey struct{}
 
-func newSupervisor(job *Job, isHandoverDue *atomic.Bool) *supervisor {
+func newSupervisor(job *Job, handover *handover) *supervisor {
 	return &supervisor{
-		job:           job,
-		isHandoverDue: isHandoverDue,
-		tasks:         map[*task]bool{},
-		changed:       make(chan struct{}),
-		postponed:     map[string]bool{},
+		job:       job,
+		handover:  handover,
+		tasks:     map[*task]bool{},
+		changed:   make(chan struct{}),
+		postponed: map[string]bool{},
 	}
 }
 
@@ -129,6 +146,22 @@ func (s *supervisor) stopHandler(lost error) {
 	s.job.handler.stop(lost)
 }
 
+// requestCancel stops the handler as soon as no step or Once is running. The server refuses
+// further steps.
+func (s *supervisor) requestCancel() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	s.isCancelRequested.Store(true)
+	s.stopIfCancelled()
+}
+
+func (s *supervisor) stopIfCancelled() {
+	if s.isCancelRequested.Load() && len(s.tasks) == 0 {
+		s.job.handler.stop(errJobCancelled)
+	}
+}
+
 // hasProtectedWork reports whether protected work is running in this task, or for nil anywhere.
 func (s *supervisor) hasProtectedWork(within *task) bool {
 	for t := range s.tasks {
@@ -183,6 +216,7 @@ func (s *supervisor) enter(ctx context.Context, o options) (*task, error) {
 		}
 	}
 
+	t.began = time.Now()
 	s.tasks[t] = true
 	if err := t.refusal(); err != nil {
 		delete(s.tasks, t)
@@ -195,11 +229,30 @@ func (s *supervisor) enter(ctx context.Context, o options) (*task, error) {
 // which a job with a single attempt has ruled out. It would also cancel an open hold, whose units
 // may have been paid for.
 func (s *supervisor) shouldHandOver() bool {
-	return s.isHandoverDue.Load() && s.hasOutcome && s.job.MaxAttempts != 1 && s.job.handler.openHolds.Load() == 0
+	handler := s.job.handler
+	graceEnd := s.handover.graceEnd.Load()
+	if graceEnd == nil || !s.hasOutcome || s.job.MaxAttempts == 1 || handler.openHolds.Load() > 0 {
+		return false
+	}
+
+	// A lock should outlast its steps, but the end of the grace period must not interrupt one.
+	hasTimeForStep := time.Until(*graceEnd) > s.longestStep
+	return !(handler.holdsLock() && hasTimeForStep)
+}
+
+// handOver returns the error that hands the job over.
+func (s *supervisor) handOver() error {
+	if s.job.handler.holdsLock() {
+		s.lockWarning.Do(func() {
+			s.job.client.log.Warn("tenure: a job is handed over while its handler holds a lock, "+
+				"so the lock is released between two steps", "queue", s.job.Queue, "job", s.job.ID)
+		})
+	}
+	return errHandover
 }
 
 // handOverWhenIdle waits for all tasks, because parallel branches may never be idle by themselves.
-// It returns nil if a hold was opened meanwhile. The caller holds the mutex.
+// It returns nil if the handover is put off by then. The caller holds the mutex.
 func (s *supervisor) handOverWhenIdle(step string) error {
 	s.postponed[step] = true
 
@@ -218,7 +271,7 @@ func (s *supervisor) handOverWhenIdle(step string) error {
 		return context.Cause(handling)
 	}
 	if s.shouldHandOver() {
-		return errHandover
+		return s.handOver()
 	}
 	delete(s.postponed, step)
 	return nil
@@ -238,7 +291,7 @@ func (t *task) refusal() error {
 	}
 
 	if t.isStep && len(s.tasks) == 1 && s.shouldHandOver() {
-		return errHandover
+		return s.handOver()
 	}
 	return nil
 }
@@ -308,7 +361,9 @@ func (t *task) leave(ctx context.Context, err error) {
 	delete(s.tasks, t)
 	if t.isStep && isStored {
 		s.hasOutcome = true
+		s.longestStep = max(s.longestStep, time.Since(t.began))
 	}
+	s.stopIfCancelled()
 	s.announceChange()
 	s.mu.Unlock()
 

@@ -3,6 +3,8 @@ package tenure
 import (
 	"context"
 	"errors"
+	"log/slog"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -125,7 +127,7 @@ func TestALocalEndCancelsOnlyTheWorkThatMayRepeat(t *testing.T) {
 		return err
 	})
 	wantsDead(t, added, "")
-	wantsSteps(t, added, "[{abandoned} {completed}]")
+	wantsSteps(t, added, "[{needs-reconcile} {completed}]")
 }
 
 func TestARefusedHeartbeatCancelsProtectedWork(t *testing.T) {
@@ -171,7 +173,7 @@ func wantsReady(t *testing.T, added EnqueuedJob, usedAttempts int) {
 func TestAStoppingWorkerHandsOverBetweenSteps(t *testing.T) {
 	t.Parallel()
 	handle := func(ctx context.Context, job *Job) error {
-		job.handler.supervisor.isHandoverDue.Store(true)
+		job.handler.supervisor.handover.makeDue(time.Hour)
 		Step(ctx, job, "order", func(ctx context.Context, _ Attempt) (string, error) {
 			Step(ctx, job, "stock", returning(""))
 			return Step(ctx, job, "charge", returning(""))
@@ -192,7 +194,7 @@ func TestAHandoverWaitsForRunningWorkEvenIfTheHandlerReturns(t *testing.T) {
 	client := connect(t)
 	added := deliveredOnce(t, client, 2, time.Hour, func(ctx context.Context, job *Job) error {
 		s := job.handler.supervisor
-		s.isHandoverDue.Store(true)
+		s.handover.makeDue(time.Hour)
 		Step(ctx, job, "charge", returning(""))
 
 		nested := make(chan error)
@@ -216,7 +218,7 @@ func TestAJobWithAnOpenHoldIsNotHandedOver(t *testing.T) {
 
 	for _, end := range []func(*Reservation, context.Context) error{(*Reservation).Cancel, (*Reservation).Confirm} {
 		added := deliveredOnce(t, client, 2, time.Hour, func(ctx context.Context, job *Job) error {
-			job.handler.supervisor.isHandoverDue.Store(true)
+			job.handler.supervisor.handover.makeDue(time.Hour)
 			hold, err := client.Reserve(ctx, pool, 1)
 			check(t, err)
 
@@ -232,12 +234,37 @@ func TestAJobWithAnOpenHoldIsNotHandedOver(t *testing.T) {
 	}
 }
 
+func TestALockPutsOffAHandoverWhileAnotherStepFits(t *testing.T) {
+	t.Parallel()
+	client, log := connect(t), new(strings.Builder)
+	client.log = slog.New(slog.NewTextHandler(log, nil))
+
+	added := deliveredOnce(t, client, 2, time.Hour, func(ctx context.Context, job *Job) error {
+		lock, err := client.Lock(ctx, unique())
+		check(t, err)
+		defer lock.Release(ctx)
+
+		job.handler.supervisor.handover.makeDue(time.Hour)
+		Step(ctx, job, "balance", returning(""))
+		Step(ctx, job, "payout", returning(""))
+		job.handler.supervisor.handover.makeDue(time.Microsecond)
+		Step(ctx, job, "debit", returning(""))
+		return nil
+	})
+
+	wantsReady(t, added, 0)
+	wantsSteps(t, added, "[{completed} {completed}]")
+	if !strings.Contains(log.String(), "the lock is released between two steps") {
+		t.Error(log)
+	}
+}
+
 func TestAStepThatIsGrantedTooLateIsUndone(t *testing.T) {
 	t.Parallel()
 	var stopping atomic.Pointer[supervisor]
 	client := connect(t, intercepting(t, func(call, _ string) Code {
 		if s := stopping.Load(); s != nil && call == "idempotency:begin" {
-			s.isHandoverDue.Store(true)
+			s.handover.makeDue(time.Hour)
 		}
 		return ""
 	}))

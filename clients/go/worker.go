@@ -98,7 +98,8 @@ func (Visibility) forSchedule() {}
 // Grace of a Worker is how long running jobs may continue after the context of Run has ended, by
 // default 30 s. Then their own context ends, and a handler that does not succeed uses an attempt.
 // In the second half of that time, a job is handed over to another worker between two steps. That
-// uses no attempt, and never happens with MaxAttempts(1).
+// uses no attempt, and never happens with MaxAttempts(1). While the handler holds a lock, the
+// handover is put off as long as the remaining time exceeds the longest step of this attempt.
 //
 // Grace of a Schedule is how late a tick may be before it is skipped: at most a day. By default, it
 // runs however late it is.
@@ -149,6 +150,7 @@ type jobDeadlineKey struct{}
 
 // OnError calls report for each error of the handler and for each timeout, for example to send it
 // to an error tracker. After a panic, the error is a *PanicError. A panic of report is only logged.
+// It also gets the error of a step or wait that a goroutine calls after its job was suspended.
 func OnError(report func(err error, job *Job)) WorkerOption {
 	return workerOption(func(w *Worker) { w.onError = report })
 }
@@ -230,6 +232,7 @@ func isSnooze(err error) bool { return errors.As(err, new(*snoozeError)) }
 // Reject moves a job to the dead letters, because no later attempt can succeed.
 //
 // In the work of a Step, it declares err as the failure of that step instead, like [FailsWith].
+// After an attempt with an unknown outcome, err must have the HTTP status 402 or match FailsWith.
 func Reject(err error) error { return verdict{readable(err), Fields{"dead": true}} }
 
 func isRejection(err error) bool {
@@ -257,7 +260,7 @@ func (v verdict) Error() string {
 var errStopping = errors.New("the worker stopped before the handler had finished")
 
 // errJobCancelled cancels the context of a job that was cancelled.
-var errJobCancelled = errors.New("cancelled")
+var errJobCancelled = fmt.Errorf("the job was cancelled (%w)", ErrCancelled)
 
 // Run runs until ctx has ended and all handlers have returned or were abandoned. The context of a
 // handler does not end with ctx. Run returns an error only if no later call could succeed, for
@@ -273,9 +276,9 @@ func (w *Worker) Run(ctx context.Context) error {
 	graceCtx, endGrace := context.WithCancelCause(context.WithoutCancel(ctx))
 	defer endGrace(nil)
 
-	var isHandoverDue atomic.Bool
+	var handover handover
 	unregister := context.AfterFunc(ctx, func() {
-		time.AfterFunc(w.grace/2, func() { isHandoverDue.Store(true) })
+		time.AfterFunc(w.grace/2, func() { handover.makeDue(w.grace / 2) })
 		time.AfterFunc(w.grace, func() { endGrace(errStopping) })
 	})
 	defer unregister()
@@ -290,7 +293,7 @@ func (w *Worker) Run(ctx context.Context) error {
 		loops.Add(1)
 		go func() {
 			defer loops.Done()
-			if err := w.loop(ctx, graceCtx, &isHandoverDue); err != nil {
+			if err := w.loop(ctx, graceCtx, &handover); err != nil {
 				once.Do(func() { firstErr = err })
 				stop()
 			}
@@ -344,7 +347,7 @@ func (r *receiver) endTry(err error) {
 }
 
 // loop receives and processes one job at a time, until ctx ends or a receive is refused for good.
-func (w *Worker) loop(ctx, graceCtx context.Context, isHandoverDue *atomic.Bool) error {
+func (w *Worker) loop(ctx, graceCtx context.Context, handover *handover) error {
 	r := &receiver{name: fmt.Sprintf("%x", randomID())}
 	failures := 0     // how many receives in a row have failed
 	var finished *Job // the last successful job, until its ack is sent
@@ -388,7 +391,7 @@ func (w *Worker) loop(ctx, graceCtx context.Context, isHandoverDue *atomic.Bool)
 				w.sendOutcome(ctx, job, errHandover)
 				continue
 			}
-			if isDone := w.process(graceCtx, isHandoverDue, job); isDone {
+			if isDone := w.process(graceCtx, handover, job); isDone {
 				finished = job
 			}
 		}
@@ -547,14 +550,14 @@ func (w *Worker) nextReceive(r *receiver, finished *Job) Fields {
 
 // process runs an attempt, and reports whether the job is done and needs an ack. It sends any other
 // outcome itself. The heartbeats continue until the outcome is stored.
-func (w *Worker) process(graceCtx context.Context, isHandoverDue *atomic.Bool, job *Job) (isDone bool) {
+func (w *Worker) process(graceCtx context.Context, handover *handover, job *Job) (isDone bool) {
 	traced, endSpan := w.client.tracer.StartProcess(graceCtx, job)
 	working, stop := context.WithCancelCause(traced)
 	defer stop(nil)
 
 	// The supervisor decides whether a lease that may have ended stops the handler.
 	job.handler = &handlerRun{stop: stop}
-	job.handler.supervisor = newSupervisor(job, isHandoverDue)
+	job.handler.supervisor = newSupervisor(job, handover)
 	warn := func(error) { job.handler.supervisor.enforce(handlerUnaware) }
 	job.stopHeartbeat = job.lease.keep(context.Background(), job.heartbeat(context.Background()), warn)
 
@@ -602,9 +605,6 @@ func (w *Worker) process(graceCtx context.Context, isHandoverDue *atomic.Bool, j
 	case late != nil:
 		w.sendOutcome(graceCtx, job, verdict{err, Fields{"abandoned": true}})
 		go w.sendLateOutcome(graceCtx, job, late)
-	case err == errSuspended:
-		job.handler.releaseLocks(graceCtx)
-		w.sendOutcome(graceCtx, job, err)
 	case err != nil:
 		w.sendOutcome(graceCtx, job, err)
 	}
@@ -658,7 +658,7 @@ func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, lat
 	// Calls and steps find their job through the context.
 	ctx, endWork := beginWork(ctx, begunWork{client: w.client, jobID: job.ID})
 	defer endWork()
-	job.steps = newStepTracker(ctx)
+	job.steps = newStepTracker(ctx, func(err error) { w.report(err, job) })
 	ctx = context.WithValue(ctx, workScopeKey{}, job.steps.root)
 
 	returned := make(chan handlerResult, 1)
@@ -701,13 +701,9 @@ func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, lat
 // handleAndAwaitSteps calls the handler, and waits for the steps that it leaves running. A step's
 // error overrides what the handler returns.
 func (w *Worker) handleAndAwaitSteps(ctx context.Context, job *Job) error {
-	handle := w.handlers[job.Queue]
-	err := recovering(func() error {
-		err := handle(observedContext{ctx, &job.handler.contextUse}, job)
-		return rejectIfFailed(readable(err), job)
-	})
+	err := recovering(func() error { return callHandler(ctx, job, w.handlers[job.Queue]) })
 
-	running, isExcused := job.steps.handlerReturned()
+	running, hadEnded := job.steps.handlerReturned()
 	wasStopped := ctx.Err() != nil
 	if len(running) > 0 {
 		w.awaitSteps(ctx, job)
@@ -715,8 +711,9 @@ func (w *Worker) handleAndAwaitSteps(ctx context.Context, job *Job) error {
 
 	// Success does not count while a step was running, unless that only waited for a handover.
 	running = slices.DeleteFunc(running, job.handler.supervisor.isPostponed)
-	if err == nil && len(running) > 0 && !isExcused {
-		err = invalid("the handler returned while the step or wait `%s` was running, and may have acted on a guess: "+
+	if err == nil && len(running) > 0 && !hadEnded {
+		err = invalid("the handler returned while the step `%s` was running, "+
+			"and may have acted on a guess: "+
 			"wait for every step, and put timeouts inside its work", running[0])
 
 		// A retry would get the step's real outcome, and keep what the handler has done without it.
@@ -725,6 +722,12 @@ func (w *Worker) handleAndAwaitSteps(ctx context.Context, job *Job) error {
 		}
 	}
 	return job.steps.outcome(err)
+}
+
+// callHandler marks the handler's own goroutine. handlerFrame has its name.
+func callHandler(ctx context.Context, job *Job, handle func(context.Context, *Job) error) error {
+	err := handle(observedContext{ctx, &job.handler.contextUse}, job)
+	return rejectIfFailed(readable(err), job)
 }
 
 func (w *Worker) awaitSteps(ctx context.Context, job *Job) {
@@ -962,8 +965,14 @@ func (j *Job) Check() error {
 	return err
 }
 
-// heartbeat returns a function that extends the job's visibility once, and stops the handler if the
-// job was cancelled.
+// CancelRequested reports whether the worker has learned that the job was cancelled. That ends the
+// handler's context only once no step or Once is running, so long work can use this to end early.
+func (j *Job) CancelRequested() bool {
+	return j.handler != nil && j.handler.supervisor.isCancelRequested.Load()
+}
+
+// heartbeat returns a function that extends the job's visibility once, and passes on a request to
+// cancel the job.
 func (j *Job) heartbeat(ctx context.Context) func(timeout time.Duration) (time.Duration, error) {
 	return func(timeout time.Duration) (time.Duration, error) {
 		var reply struct {
@@ -978,7 +987,7 @@ func (j *Job) heartbeat(ctx context.Context) func(timeout time.Duration) (time.D
 		c := j.client
 		err := c.once(ctx, timeout, c.renewals, "queues:heartbeat", body, &reply)
 		if reply.CancelRequested {
-			j.handler.stop(errJobCancelled)
+			j.handler.supervisor.requestCancel()
 		}
 		return millis(reply.Remaining), err
 	}
