@@ -77,6 +77,7 @@ type line struct {
 		ID                                      string
 		Queues, Progress                        []string
 		Steps                                   []step
+		Declare                                 any
 		Returns                                 any
 		ReturnsTick                             bool `json:"returns_tick"`
 		RateLimit                               int  `json:"rate_limit"`
@@ -379,7 +380,7 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 			}
 			status, body, err := callProvider("POST", a.URL, a.Timeout, attempt.EffectKey)
 			if err == nil && status >= 300 {
-				err = statusError{status}
+				err = errorFor(status, a.Declare)
 			}
 			if a.IfRefused {
 				err = tenure.RetryableIfRefused(err)
@@ -392,7 +393,7 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 			}
 			return body, nil
 		}
-		options := []tenure.OnceOption{tenure.TTL(10 * time.Minute), settleAt(a.Settle)}
+		options := []tenure.OnceOption{longTTL, settleAt(a.Settle), declaring(a.Declare)}
 		if a.OnUnknown != "" {
 			options = append(options, tenure.OnUnknown(strings.ToUpper(a.OnUnknown)))
 		}
@@ -449,7 +450,12 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		w := &runningWorker{client: c, stopped: make(chan error, 1)}
 		var running context.Context
 		running, w.stop = context.WithCancel(context.Background())
-		options := []tenure.WorkerOption{tenure.Visibility(a.Visibility.duration())}
+		options := []tenure.WorkerOption{
+			tenure.Visibility(a.Visibility.duration()), tenure.OnError(w.noteError),
+		}
+		if a.Grace > 0 {
+			options = append(options, tenure.Grace(a.Grace.duration()))
+		}
 		if a.JobTimeout != nil {
 			options = append(options, tenure.JobTimeout(a.JobTimeout.duration()))
 		}
@@ -477,6 +483,14 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		return response{"bodies": append([]string{}, w.bodies...)}, err
+	case "work.errors":
+		w, err := on[*runningWorker](d, l.On)
+		if err != nil {
+			return nil, err
+		}
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		return response{"messages": append([]string{}, w.errors...)}, nil
 	case "work.traces":
 		w, err := on[*runningWorker](d, l.On)
 		if err != nil {
@@ -659,6 +673,13 @@ type runningWorker struct {
 	mu      sync.Mutex
 	bodies  []string
 	traces  []string // the trace id of each handler call
+	errors  []string // the text of each error that OnError has received
+}
+
+func (w *runningWorker) noteError(err error, _ *tenure.Job) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.errors = append(w.errors, err.Error())
 }
 
 // handle runs a job as the call `work` describes.
@@ -668,6 +689,9 @@ func (w *runningWorker) handle(ctx context.Context, job *tenure.Job, l line) (an
 	}
 
 	values, err := runSteps(ctx, w.client, job, l.Args.Steps, l.Args.Lock)
+	if err == errUndone {
+		return "declined", nil
+	}
 	if err != nil {
 		return nil, workError{err}
 	}
@@ -677,7 +701,7 @@ func (w *runningWorker) handle(ctx context.Context, job *tenure.Job, l line) (an
 		result = strings.Repeat(text, max(l.Args.Repeat, 1))
 	} else if l.Args.ReturnsTick {
 		result = max(job.ScheduledAt.UnixMilli(), 0)
-	} else if result == nil && values != nil {
+	} else if result == nil && len(values) > 0 {
 		result = values
 	}
 	return result, w.afterSteps(ctx, job, l)

@@ -18,9 +18,12 @@ import (
 	"tenure"
 )
 
-const longTTL = tenure.TTL(10 * time.Minute)
+const (
+	longTTL      = tenure.TTL(10 * time.Minute)
+	pollInterval = 20 * time.Millisecond
+)
 
-// step is a step of a job that calls the provider, or a wait or a sleep.
+// step is an entry in the list of a handler, such as a step that calls the provider, or a wait.
 type step struct {
 	Name, URL, Settle  string
 	OnUnknown          string `json:"on_unknown"`
@@ -34,6 +37,51 @@ type step struct {
 	Wait               *ms `json:"wait_ms"`
 	Sleep              *ms `json:"sleep_ms"`
 	Inside             string
+	Timeout            ms   `json:"timeout_ms"`
+	AwaitsCancel       bool `json:"awaits_cancel"`
+
+	Join             [][]step
+	Cancels          bool
+	Try, Undo, Steps []step
+	Pause            *ms    `json:"pause_ms"`
+	UntilKey         string `json:"until_key"`
+	Keyed, Locked    string
+}
+
+// errUndone ends a handler that has undone its steps. It then returns "declined".
+var errUndone = errors.New("the steps were undone")
+
+// cancellableKey marks the context of a branch that its join may cancel.
+type cancellableKey struct{}
+
+// Declined is the program's own error for a refused charge.
+type Declined struct{}
+
+func (Declined) Error() string { return "declined" }
+
+// declaring returns the option for the field `declare`.
+func declaring(declare any) tenure.WorkOption {
+	switch declare {
+	case true:
+		return tenure.FailsWith(tenure.ErrorType[*ProviderError]())
+	case "own":
+		return tenure.FailsWith(tenure.ErrorType[Declined]())
+	case "all":
+		return tenure.FailsWith(tenure.ErrorType[error]())
+	}
+	return tenure.FailsWith()
+}
+
+// errorFor returns the work's error for a status other than 2xx.
+func errorFor(status int, declare any) error {
+	isRefused := status/100 == 4 && status != http.StatusTooManyRequests
+	switch {
+	case isRefused && declare == "own":
+		return Declined{}
+	case isRefused && declare == "bare":
+		return tenure.Reject(errors.New("declined"))
+	}
+	return refusedWith(status)
 }
 
 // ProviderError is the one error type of a provider's library.
@@ -58,23 +106,26 @@ func (e oddError) Error() string { panic(e) }
 // process then exits.
 func workGenerated(c *tenure.Client, l line) {
 	a := l.Args
-	handle := func(ctx context.Context, job *tenure.Job) error {
+	handle := func(ctx context.Context, job *tenure.Job) (any, error) {
 		var handler struct {
 			Effect step
 			Steps  []step
 		}
 		payload := strings.ReplaceAll(string(job.Payload), "$delivery", fmt.Sprint(a.URL, "/", job.Token))
 		if err := json.Unmarshal([]byte(payload), &handler); err != nil {
-			return err
+			return nil, err
 		}
 
 		if _, err := handler.Effect.charge(ctx, c, job.EffectKey); err != nil {
-			return err
+			return nil, err
 		}
-		_, err := runSteps(ctx, c, job, handler.Steps, "")
-		return err
+		values, err := runSteps(ctx, c, job, handler.Steps, "")
+		if err == errUndone {
+			return "declined", nil
+		}
+		return values, err
 	}
-	worker := c.Worker(a.Queue, handle, tenure.Concurrency(a.Concurrency),
+	worker := c.Worker(a.Queue, tenure.Returning(handle), tenure.Concurrency(a.Concurrency),
 		tenure.Visibility(a.Visibility.duration()), tenure.Grace(a.Grace.duration()))
 
 	running, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
@@ -119,7 +170,7 @@ func runSteps(ctx context.Context, c *tenure.Client, job *tenure.Job, steps []st
 		}
 	}
 
-	var values []any
+	values := []any{}
 	for _, outcome := range outcomes {
 		value, err := outcome()
 		if err != nil {
@@ -131,11 +182,7 @@ func runSteps(ctx context.Context, c *tenure.Client, job *tenure.Job, steps []st
 }
 
 func (s step) run(ctx context.Context, c *tenure.Client, job *tenure.Job, begun func()) (any, error) {
-	run := s.runStep
-	if s.Wait != nil || s.Sleep != nil {
-		run = s.runWait
-	}
-	value, err := run(ctx, c, job, begun)
+	value, err := s.runUncaught(ctx, c, job, begun)
 	if err == nil || !s.Catch {
 		return value, err
 	}
@@ -148,19 +195,113 @@ func (s step) run(ctx context.Context, c *tenure.Client, job *tenure.Job, begun 
 	return "caught", nil
 }
 
+func (s step) runUncaught(
+	ctx context.Context, c *tenure.Client, job *tenure.Job, begun func(),
+) (any, error) {
+	switch {
+	case s.Wait != nil || s.Sleep != nil:
+		begun()
+		return s.runWait(ctx, c, job)
+	case s.Join != nil:
+		return s.runJoin(ctx, c, job)
+	case s.Try != nil:
+		return s.runTry(ctx, c, job)
+	case s.Locked != "":
+		return runSteps(ctx, c, job, s.Steps, s.Locked)
+	case s.Keyed != "":
+		return nil, s.runKeyed(ctx, c, job)
+	case s.UntilKey != "":
+		return nil, awaitKey(context.WithoutCancel(ctx), c, s.UntilKey)
+	case s.Pause != nil:
+		time.Sleep(s.Pause.duration())
+		return nil, nil
+	}
+	return s.runStep(ctx, c, job, begun)
+}
+
+// runJoin runs each branch in a goroutine. With `cancels`, it behaves like errgroup.WithContext.
+func (s step) runJoin(ctx context.Context, c *tenure.Client, job *tenure.Job) (any, error) {
+	cancel := func(error) {}
+	if s.Cancels {
+		ctx, cancel = context.WithCancelCause(context.WithValue(ctx, cancellableKey{}, true))
+		defer cancel(nil)
+	}
+
+	values := make([][]any, len(s.Join))
+	ended := make(chan error, len(s.Join))
+	for i, branch := range s.Join {
+		go func() {
+			var err error
+			values[i], err = runSteps(ctx, c, job, branch, "")
+			ended <- err
+		}()
+	}
+
+	var first error
+	for range s.Join {
+		err := <-ended
+		if err != nil && !s.Cancels {
+			return nil, err
+		}
+		if err != nil && first == nil {
+			first = err
+			cancel(err)
+		}
+	}
+	return values, first
+}
+
+func (s step) runTry(ctx context.Context, c *tenure.Client, job *tenure.Job) (any, error) {
+	values, err := runSteps(ctx, c, job, s.Try, "")
+	if !errors.As(err, new(*tenure.FailedError)) {
+		return values, err
+	}
+
+	_, err = runSteps(ctx, c, job, s.Undo, "")
+	return nil, cmp.Or(err, errUndone)
+}
+
+func (s step) runKeyed(ctx context.Context, c *tenure.Client, job *tenure.Job) error {
+	if s.Inside != "step" {
+		return s.callWithKey(ctx, c)
+	}
+
+	work := func(ctx context.Context, _ tenure.Attempt) (any, error) {
+		return nil, s.callWithKey(ctx, c)
+	}
+	_, err := tenure.Step(ctx, job, s.Name, work, tenure.Retry, longTTL)
+	return err
+}
+
+func (s step) callWithKey(ctx context.Context, c *tenure.Client) (err error) {
+	switch s.Keyed {
+	case "once":
+		work := func(context.Context, tenure.Attempt) (string, error) { return "done", nil }
+		_, err = c.Once(ctx, s.Name, work, longTTL)
+	case "enqueue":
+		_, err = c.Enqueue(ctx, "mails", []byte(s.Name), tenure.IdempotencyKey(s.Name))
+	case "take":
+		_, err = c.Pool("stock").Take(ctx, s.Name, 1)
+	case "reserve":
+		var hold *tenure.Reservation
+		if hold, err = c.Reserve(ctx, "stock", 1, tenure.IdempotencyKey(s.Name)); err == nil {
+			defer hold.Cancel(ctx)
+			err = hold.Confirm(ctx)
+		}
+	}
+	return err
+}
+
 func (s step) runStep(ctx context.Context, c *tenure.Client, job *tenure.Job, begun func()) (any, error) {
 	onUnknown := tenure.OnUnknown(strings.ToUpper(cmp.Or(s.OnUnknown, "ask")))
 	ttl := cmp.Or(tenure.TTL(s.TTL.duration()), longTTL)
-	options := []tenure.StepOption{onUnknown, settleAt(s.Settle), ttl}
-	switch s.Declare {
-	case true:
-		options = append(options, tenure.FailsWith(tenure.ErrorType[*ProviderError]()))
-	case "all":
-		options = append(options, tenure.FailsWith(tenure.ErrorType[error]()))
-	}
+	options := []tenure.StepOption{onUnknown, settleAt(s.Settle), ttl, declaring(s.Declare)}
 
 	work := func(ctx context.Context, attempt tenure.Attempt) (string, error) {
 		begun()
+		for s.AwaitsCancel && !job.CancelRequested() {
+			time.Sleep(pollInterval)
+		}
 		if err := s.passGate(ctx, c); err != nil {
 			return "", err
 		}
@@ -169,9 +310,7 @@ func (s step) runStep(ctx context.Context, c *tenure.Client, job *tenure.Job, be
 	return tenure.Step(ctx, job, s.Name, work, options...)
 }
 
-func (s step) runWait(ctx context.Context, c *tenure.Client, job *tenure.Job, begun func()) (any, error) {
-	begun()
-
+func (s step) runWait(ctx context.Context, c *tenure.Client, job *tenure.Job) (any, error) {
 	work := func(ctx context.Context, _ tenure.Attempt) (any, error) { return s.wait(ctx, job) }
 	switch s.Inside {
 	case "step":
@@ -211,25 +350,29 @@ func (s step) passGate(ctx context.Context, c *tenure.Client) error {
 	if s.Gate == "" {
 		return nil
 	}
+	if err := awaitKey(ctx, c, s.Gate); err != nil {
+		return err
+	}
+	_, err := c.Put(ctx, s.Gate+"/passed", "yes")
+	return err
+}
+
+func awaitKey(ctx context.Context, c *tenure.Client, key string) error {
 	for {
-		_, err := c.Get(ctx, s.Gate)
-		if err == nil {
-			_, err = c.Put(ctx, s.Gate+"/passed", "yes")
-		}
-		if !errors.Is(err, tenure.ErrNotFound) {
+		if _, err := c.Get(ctx, key); !errors.Is(err, tenure.ErrNotFound) {
 			return err
 		}
-		time.Sleep(20 * time.Millisecond)
+		time.Sleep(pollInterval)
 	}
 }
 
 func (s step) charge(ctx context.Context, c *tenure.Client, effectKey string) (string, error) {
 	requestCtx := ctx
-	if !s.Cancellable {
+	if !s.Cancellable && ctx.Value(cancellableKey{}) == nil {
 		requestCtx = context.Background()
 	}
 
-	status, body, err := callProviderContext(requestCtx, "POST", s.URL, 0, effectKey)
+	status, body, err := callProviderContext(requestCtx, "POST", s.URL, s.Timeout, effectKey)
 	switch {
 	case s.Odd:
 		return "", oddError{}
@@ -240,7 +383,7 @@ func (s step) charge(ctx context.Context, c *tenure.Client, effectKey string) (s
 	case status == http.StatusTooManyRequests:
 		return "", tenure.Snooze(100 * time.Millisecond)
 	case status >= 300:
-		err = refusedWith(status)
+		err = errorFor(status, s.Declare)
 	case s.Enqueue != "":
 		_, err = c.Enqueue(ctx, "mails", []byte(s.Enqueue), tenure.IdempotencyKey(s.Enqueue))
 	case s.Value == "unstorable":
