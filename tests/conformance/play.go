@@ -221,7 +221,8 @@ func (st *stage) talk(s *step) error {
 			delete(st.open, s.Await)
 			name = s.Await
 		} else {
-			for range max(s.Times, 1) {
+			for index := range max(s.Times, 1) {
+				st.results["index"] = index
 				one, err := st.begin(s)
 				if err != nil {
 					return err

@@ -6,19 +6,21 @@ import (
 	"net"
 	"net/http"
 	"strconv"
+	"strings"
 	"sync"
 )
 
 // provider is a payment provider that charges an order once for each effect key. README.md
 // describes its URLs.
 type provider struct {
-	mutex   sync.Mutex
-	orders  map[string]string // by effect key
-	charges map[string]int    // by order
+	mutex    sync.Mutex
+	orders   map[string]string // by effect key
+	charges  map[string]int    // by order
+	refusals map[string]int    // by order
 }
 
 func newProvider() *provider {
-	return &provider{orders: map[string]string{}, charges: map[string]int{}}
+	return &provider{orders: map[string]string{}, charges: map[string]int{}, refusals: map[string]int{}}
 }
 
 func (p *provider) charge(key, order string, ignoresKeys bool) {
@@ -28,6 +30,16 @@ func (p *provider) charge(key, order string, ignoresKeys bool) {
 		p.orders[key] = order
 		p.charges[order]++
 	}
+}
+
+// refuse returns the status for the next request of an order. The last status of the list repeats.
+func (p *provider) refuse(order, list string) (status int) {
+	p.mutex.Lock()
+	defer p.mutex.Unlock()
+	statuses := strings.Split(list, ",")
+	status, _ = strconv.Atoi(statuses[min(p.refusals[order], len(statuses)-1)])
+	p.refusals[order]++
+	return status
 }
 
 // receipt names the order that was charged with an effect key, and how often it has been charged.
@@ -47,8 +59,8 @@ func (p *provider) ledger() response {
 
 func (p *provider) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	key, query := r.Header.Get("Effect-Key"), r.URL.Query()
-	if status, err := strconv.Atoi(query.Get("refuse")); err == nil {
-		w.WriteHeader(status)
+	if query.Has("refuse") {
+		w.WriteHeader(p.refuse(r.URL.Path[1:], query.Get("refuse")))
 		return
 	}
 	if r.Method == http.MethodPost {

@@ -98,7 +98,7 @@ func (s *scenario) check() error {
 	if s.Guarded && s.Members > 1 {
 		return errors.New("only one member can be guarded: several would need a common secret")
 	}
-	known := map[string]bool{"directory": true, "provider": true, "large": true}
+	known := map[string]bool{"directory": true, "provider": true, "large": true, "index": true}
 	for i := range s.Steps {
 		step := &s.Steps[i]
 		if err := step.check(); err != nil {
