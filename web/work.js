@@ -779,8 +779,8 @@ function jobActions(jobs, selection, queue, selected) {
         description: "Each job starts again from its first attempt.",
         call: "queues:redrive",
         byIds: true,
-        message: (_, ids) => ({ queue: name, ids }),
-        shell: () => command("queue redrive", [], [name, ...ids]),
+        message: (_, ids) => ({ queue: name, ids, require_read: true }),
+        shell: () => command("queue redrive", ["--require-read"], [name, ...ids]),
         past: "retried",
         skipped: "no longer dead, or a newer job has the same key",
       }),
@@ -934,6 +934,7 @@ const retryButton = (job) =>
   button("Retry", {
     title: `Retry job ${job.id}?`,
     confirmLabel: "Retry",
+    description: job.unread.length > 0 && "It may then finish without its unread values.",
     call: "queues:redrive",
     message: () => ({ queue: job.queue, ids: [job.id] }),
     shell: command("queue redrive", [], [job.queue, job.id]),

@@ -328,6 +328,10 @@ fn next_action(job: &v1::Job) -> Option<String> {
             let hint = decision_hint(id, job.waiting_for.first()?);
             format!("{hint}: complete, fail, or release to run it again")
         }
+        "dead" if job.reason.contains("without reading a value") => format!(
+            "fix the handler, or act on the unread value yourself. After `{tenure} job retry {id}`, \
+             the job may finish without that value"
+        ),
         "dead" if !job.details_expired => format!("`{tenure} job retry {id}` tries it again"),
         _ => return None,
     })

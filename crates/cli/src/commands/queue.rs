@@ -103,6 +103,9 @@ pub(crate) enum QueueCommand {
         /// This many a second [default: all at once]
         #[arg(long, value_name = "N")]
         rate: Option<u64>,
+        /// Do not let the named jobs finish without a value that they have left unread
+        #[arg(long, requires = "jobs")]
+        require_read: bool,
     },
     /// Create a queue, or change its settings
     #[command(visible_alias = "create")]
@@ -113,7 +116,7 @@ pub(crate) enum QueueCommand {
     Resume { queue: String },
     /// Delete the jobs that wait to be delivered, and keep the queue
     ///
-    /// A job that has begun a wait or a sleep is halfway through its work, even after it has woken.
+    /// A job that has begun a step, a wait or a sleep is halfway through its work.
     /// Only --state deletes such jobs.
     Purge {
         queue: String,
@@ -178,7 +181,7 @@ struct JobArgs {
     /// How long a delivery lasts without a heartbeat [default: the setting of the queue]
     #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
     visibility: Option<u64>,
-    /// Dead if it is not delivered within this time
+    /// Begin no attempt after this time, unless the job has begun a step or a wait
     #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
     ttl: Option<u64>,
     /// More data for its worker; repeatable
@@ -242,6 +245,9 @@ pub(crate) struct ConfigureArgs {
     /// The period of --rate-limit, 1s at first
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     rate_period: Option<Duration>,
+    /// Whether a dead job holds up its group until it is retried, cancelled or deleted
+    #[arg(long, value_name = "BOOL")]
+    dead_blocks_group: Option<bool>,
     /// Deliver nothing
     #[arg(long, conflicts_with = "resume")]
     pause: bool,
@@ -339,15 +345,15 @@ pub(crate) async fn run(common: &CommonArgs, command: QueueCommand) -> CommandRe
         QueueCommand::Pause { queue } => set_paused(&client, &queue, true).await,
         QueueCommand::Resume { queue } => set_paused(&client, &queue, false).await,
         QueueCommand::Purge { queue, state } => {
-            let keeps_begun_waits = state.is_empty();
+            let keeps_begun_jobs = state.is_empty();
             let purged = purge(&client, &queue, state, AfterPurge::KeepQueue).await?;
-            if keeps_begun_waits {
+            if keeps_begun_jobs {
                 note_kept_jobs(&client, &queue).await;
             }
             show::<v1::SweepReply>(queue, || out!("purged {}", purged.count))
         }
         QueueCommand::Delete { queue, force } => delete(&client, &queue, force).await,
-        QueueCommand::Redrive { queue, jobs: ids, contains, group, to, rate } => {
+        QueueCommand::Redrive { queue, jobs: ids, contains, group, to, rate, require_read } => {
             let request = v1::RedriveRequest {
                 queue: queue.clone(),
                 ids,
@@ -355,6 +361,7 @@ pub(crate) async fn run(common: &CommonArgs, command: QueueCommand) -> CommandRe
                 group,
                 to,
                 rate,
+                require_read,
                 ..Default::default()
             };
             let total = redrive(&client, request).await?;
@@ -476,7 +483,7 @@ async fn note_kept_jobs(client: &Client, name: &str) {
     if kept > 0 {
         err!(
             "note: the queue still has {kept} of its jobs. Only --state deletes a job that has \
-             begun a wait or a sleep"
+             begun a step, a wait or a sleep"
         );
     }
 }
@@ -550,6 +557,7 @@ async fn configure(client: &Client, args: ConfigureArgs) -> CommandResult {
         in_flight: args.in_flight,
         rate_limit: args.rate_limit,
         rate_period_ms: args.rate_period.map(|period| period.as_millis() as u64),
+        dead_blocks_group: args.dead_blocks_group,
         paused: (args.pause || args.resume).then_some(args.pause),
         ..Default::default()
     };

@@ -39,7 +39,7 @@ frozen! {
     JOB_REJECTED = "rejected by its worker";
     ATTEMPTS_SPENT = "all attempts were spent";
     VISIBILITY_OVER = "its visibility was over";
-    JOB_EXPIRED = "it was not delivered in its time to live";
+    JOB_EXPIRED = "its time to live has ended";
     STALE_RECEIPT = "this receipt is stale: its delivery has ended";
     BEFORE_REASON = ": ";
     RESIZED_TO = " to ";
@@ -49,6 +49,7 @@ frozen! {
     JOB_UNCONFIRMED = "it may have finished: check before you retry it";
     ATTEMPT_RESTORED = "the cluster was restored from a backup";
     EARLIER_ATTEMPT_DIED = "an earlier attempt died or lost contact";
+    VALUE_UNREAD = "its handler returned without reading a value that it had waited for";
 }
 
 /// The stored size of a message, besides the values that it quotes.
@@ -146,7 +147,7 @@ mod tests {
         let digest = format!("{:x}", Sha256::digest(FROZEN.join("\n")));
         assert_eq!(
             &digest[..16],
-            "faf53f05f8d600c2",
+            "b90333b60b170246",
             "add a new text, and use it from a new cluster version"
         );
     }

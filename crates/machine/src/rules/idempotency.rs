@@ -27,6 +27,9 @@
 //! too. Until a new attempt or a result replaces the old attempt, it can still complete, or report
 //! that nothing ran.
 //!
+//! Each later grant says that it comes after an unknown outcome, until someone decides that
+//! outcome. An attempt that did nothing neither raises that doubt nor ends it.
+//!
 //! # Corrections
 //!
 //! A result may allow a different request under the same key, such as a corrected order. The first
@@ -697,8 +700,13 @@ impl Rule for v1::IdempotencyReconcileRequest {
             }
             (Some(Decision::Fail(result)), _) => (result, Outcome::Failed),
             (Some(Decision::Release(_)) | None, Some(open)) => {
-                let open =
-                    OpenRecord { lease_ms: 0, waiter: Box::default(), is_settled: true, ..open };
+                let open = OpenRecord {
+                    lease_ms: 0,
+                    waiter: Box::default(),
+                    is_settled: true,
+                    follows_unknown: false,
+                    ..open
+                };
                 commit.stop_attempt(&key, record, open, AttemptPhase::Released)?;
                 return Ok(v1::IdempotencyReconcileReply::default());
             }
@@ -924,6 +932,7 @@ impl IdempotencyRecord {
         let open = OpenRecord {
             given_up: replaced(&open.given_up),
             is_settled: false,
+            follows_unknown: true,
             before,
             ..(**open).clone()
         };
@@ -1106,6 +1115,12 @@ impl IdempotencyRecord {
     /// Whether the result allows another request under the same key.
     fn is_replaceable(&self) -> bool {
         matches!(&self.state, RecordState::Done(done) if done.stored_result().replaceable)
+    }
+
+    /// Whether any attempt so far may have done the work.
+    fn has_unknown_outcome(&self) -> bool {
+        let RecordState::Open(open) = &self.state else { return false };
+        open.phase != AttemptPhase::Released || open.follows_unknown
     }
 
     /// What the next attempt must remember of this one, to restore it if nothing runs.
@@ -1416,6 +1431,9 @@ impl Commit<'_> {
         let was_settled = before.as_ref().is_some_and(|before| before.was_settled);
         let since_restore_ms = self.m.since_restore_ms().filter(|_| !was_settled);
         let may_have_run = since_restore_ms.is_some();
+        let will_settle = may_have_run && begin.has_settle;
+        let follows_unknown =
+            previous.is_some_and(IdempotencyRecord::has_unknown_outcome) && !will_settle;
 
         let now = self.m.stamp;
         let lease_ms = begin.attempt_ttl_ms.unwrap_or(LEASE_DEFAULT_MS);
@@ -1431,7 +1449,8 @@ impl Commit<'_> {
             before,
             corrects,
             job: JobId::parse(&begin.job_id).map(|id| Box::new(self.step_owner(id))),
-            is_settled: was_settled || (may_have_run && begin.has_settle),
+            is_settled: was_settled || will_settle,
+            follows_unknown,
         };
         let record =
             IdempotencyRecord { generation, ..self.next_record(previous, begin, attempt, open) };
@@ -1450,6 +1469,7 @@ impl Commit<'_> {
             effect_key: record.effect_key(key, self.m),
             may_have_run,
             since_restore_ms: since_restore_ms.unwrap_or(0),
+            after_unknown: follows_unknown,
         };
         self.put_object(key, record);
         Ok(granted)
@@ -1637,6 +1657,10 @@ impl Commit<'_> {
         mut open: OpenRecord,
         phase: AttemptPhase,
     ) -> Result<(), Rejection> {
+        // No attempt will repeat the step of a dead job, unless someone retries that job.
+        let is_stranded = phase == AttemptPhase::Abandoned && self.is_step_of_dead_job(key, &open);
+        let phase = if is_stranded { AttemptPhase::NeedsReconcile } else { phase };
+
         let now = self.m.stamp;
         open.phase = phase;
         if phase == AttemptPhase::Released {

@@ -25,7 +25,8 @@
 //!
 //! A job that waits frees its worker, but keeps its steps. So a whole backlog could begin, and
 //! leave no room for any job to finish. While memory is short, a queue therefore limits how many of
-//! its jobs are suspended or have woken. At that limit, it delivers only jobs that have begun.
+//! its jobs are suspended, or are ready to continue. At that limit, it delivers only jobs that have
+//! begun.
 //!
 //! # Request ids
 //!

@@ -54,8 +54,8 @@ const BACKLOG_MS: u64 = 60_000;
 const OPEN_RUNS_MAX: u64 = 3;
 /// The maximum size of a job payload that is included in listings.
 const LISTED_PAYLOAD_MAX: usize = 1_024;
-/// The job header that names the schedule. `TICK_HEADER` holds the tick's Unix time in
-/// milliseconds.
+/// The job header that names the schedule. `TICK_HEADER` holds the Unix time in milliseconds of
+/// the tick, or of the request for a manual run.
 const SCHEDULE_HEADER: &str = "tenure-schedule";
 const TICK_HEADER: &str = "tenure-tick-ms";
 
@@ -83,7 +83,7 @@ fn check_job_template(put: &v1::SchedulePutRequest) -> Result<(), RuleError> {
     ensure(!has_reserved_header, "job.headers", reason)?;
 
     // The job must still be valid with the longest header that a tick can add.
-    check_job(&job_of(&plan_from_request(put), &put.name, Some(u64::MAX)))
+    check_job(&job_of(&plan_from_request(put), &put.name, u64::MAX))
 }
 
 impl Rule for v1::SchedulePutRequest {
@@ -202,11 +202,10 @@ impl Rule for v1::ScheduleRunRequest {
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ScheduleRunReply, Rejection> {
         let (key, schedule) = commit.schedule(&self.name)?;
-        let job = commit.enqueue_job(
-            &schedule.plan.queue,
-            &job_of(&schedule.plan, &self.name, None),
-            None,
-        )?;
+
+        // The job has a time like a tick, but no work key, so it never counts as that tick.
+        let job = job_of(&schedule.plan, &self.name, commit.m.wall.0);
+        let job = commit.enqueue_job(&schedule.plan.queue, &job, None)?;
         if !job.duplicate {
             commit.put_object(&key, schedule.with_job(&job, commit.m.wall));
         }
@@ -246,7 +245,7 @@ impl Commit<'_> {
 
         let mut advanced = Schedule { last: tick.at, next: Some(tick.next), ..schedule.clone() };
         if tick.run {
-            let job = job_of(&schedule.plan, &tick.name, Some(tick.at));
+            let job = job_of(&schedule.plan, &tick.name, tick.at);
             let work_key = WorkKey::of_tick(&tick.name, tick.at);
             match self.enqueue_job(&schedule.plan.queue, &job, work_key) {
                 // The tick was on time, but has merged into an existing job.
@@ -340,14 +339,14 @@ fn plan_from_request(it: &v1::SchedulePutRequest) -> v1::Schedule {
 }
 
 /// Builds the job to enqueue for a scheduled tick or a manual run.
-fn job_of(plan: &v1::Schedule, name: &str, tick: Option<u64>) -> v1::NewJob {
+fn job_of(plan: &v1::Schedule, name: &str, unix_ms: u64) -> v1::NewJob {
     let mut job = plan.job.clone().unwrap_or_default();
     if plan.no_overlap {
         job.merge_key = format!("schedule:{name}");
         job.merge_scope = v1::MergeScope::UntilDone.into();
     }
     job.headers.insert(SCHEDULE_HEADER.to_owned(), name.to_owned());
-    job.headers.extend(tick.map(|tick| (TICK_HEADER.to_owned(), tick.to_string())));
+    job.headers.insert(TICK_HEADER.to_owned(), unix_ms.to_string());
     job
 }
 
@@ -586,7 +585,7 @@ mod tests {
         let job =
             v1::NewJob { merge_scope: v1::MergeScope::UntilStarted.into(), ..Default::default() };
         let plan = v1::Schedule { job: Some(job), no_overlap: true, ..Default::default() };
-        let job = job_of(&plan, "s", None);
+        let job = job_of(&plan, "s", 0);
         assert_eq!((&*job.merge_key, job.merge_scope()), ("schedule:s", v1::MergeScope::UntilDone));
     }
 }

@@ -660,6 +660,8 @@ coded_struct! {
         pub(crate) corrects: Option<Arc<IdempotencyRecord>>,
         /// Whether a `settle` function or a person has let the work run since the newest restore.
         pub(crate) is_settled: bool,
+        /// Whether an attempt before this one has an unknown outcome that nobody has decided.
+        pub(crate) follows_unknown: bool,
         /// The job of which this work is a step.
         pub(crate) job: Option<Box<StepOwner>>,
     }
@@ -941,6 +943,7 @@ impl Tracked for IdempotencyRecord {
                 (self.attempt, open.until).write(&mut b);
                 b.push(open.phase as u8);
                 b.push(open.on_unknown as u8);
+                b.push(open.follows_unknown.into());
                 open.waiter.write(&mut b);
                 open.before.write(&mut b);
                 b.varint(open.corrects.as_ref().map_or(0, |first| first.attempt.0));
@@ -1438,8 +1441,11 @@ coded_struct! {
         /// Whether a rule has acted on the deadline, which then stays passed whatever the clock
         /// says.
         pub(crate) has_fired: bool,
-        /// The token of the last delivery that has found the wait pending.
+        /// The token of the last delivery that has found the wait pending. Zero if there was none,
+        /// or if an operator has allowed the job to leave the value unread.
         pub(crate) pending_for: Revision,
+        /// Whether the job has been suspended for this wait.
+        pub(crate) has_suspended: bool,
     }
 }
 
@@ -1782,9 +1788,13 @@ impl Job {
         self.options.as_ref().map_or(&[], |options| &options.waits)
     }
 
-    /// Whether the job has been delivered, and has a wait, a sleep or a value.
+    /// Whether the job has been delivered, and has a step, a wait, a sleep or a value.
     pub(crate) fn is_halfway(&self) -> bool {
-        self.token != Revision(0) && !self.waits().is_empty()
+        self.token != Revision(0) && (self.has_steps() || !self.waits().is_empty())
+    }
+
+    fn has_steps(&self) -> bool {
+        self.options.as_ref().is_some_and(|options| options.steps.is_some())
     }
 
     pub(crate) fn waits_mut(&mut self) -> &mut [JobWait] {
@@ -1818,11 +1828,17 @@ impl Job {
         }
     }
 
+    /// The time from which no attempt may begin. A job that has begun a step or a wait has none,
+    /// because it must be able to finish or undo its work.
+    pub(crate) fn end_of_life(&self) -> Option<Age> {
+        let ttl_ms = self.options.as_ref().map(|options| options.ttl_ms).filter(|ms| *ms > 0)?;
+        let has_begun = self.has_steps() || self.waits().iter().any(|wait| wait.timer.is_some());
+        (!has_begun).then(|| self.enqueued_age.plus(ttl_ms))
+    }
+
     /// When the job becomes a dead letter, unless it is delivered before.
     pub(crate) fn expires(&self) -> Option<Age> {
-        let ttl_ms = self.options.as_ref().map_or(0, |options| options.ttl_ms);
-        let waits = self.state.is_pending() && self.token.0 == 0;
-        (ttl_ms > 0 && waits).then(|| self.enqueued_age.plus(ttl_ms))
+        self.end_of_life().filter(|_| self.state.is_pending())
     }
 
     /// The job's position in its FIFO group: its id, unless it was redriven from the dead letters.

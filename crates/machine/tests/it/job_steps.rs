@@ -677,3 +677,66 @@ fn a_list_has_each_job_once_while_they_advance() {
     }
     assert_eq!(ids, (1..=30).map(|index| format!("{revision}-{index}")).collect::<Vec<_>>());
 }
+
+#[test]
+fn a_grant_follows_an_unknown_outcome_until_someone_decides_it() {
+    let begin = |log: &mut Log| {
+        let request = m!(IdempotencyBeginRequest, key: "order", on_unknown: OnUnknown::Retry);
+        let Ok(CallReply::IdempotencyBegin(reply)) = call(log, request) else { panic!() };
+        let Some(Begun::Granted(granted)) = reply.result else { panic!() };
+        granted
+    };
+    let mut log = Log::default();
+
+    for (after_unknown, how) in [
+        (false, How::Retryable(true)),
+        (false, How::Unknown(true)),
+        (true, How::Retryable(true)),
+        (true, How::NothingRan(true)),
+        (true, How::Unknown(true)),
+    ] {
+        let granted = begin(&mut log);
+        assert_eq!(granted.after_unknown, after_unknown, "attempt {}", granted.attempt_no);
+        log.run(m!(IdempotencyFailRequest, key: "order", attempt: granted.attempt, how: how));
+    }
+
+    log.run(m!(IdempotencyReconcileRequest, key: "order", decision: Decision::Release(true)));
+    assert!(!begin(&mut log).after_unknown);
+}
+
+#[test]
+fn the_interrupted_step_of_a_dead_job_is_reported_and_still_repeats_without_a_decision() {
+    let (mut timed_out, job) = started(1);
+    let mut still_running = timed_out.fork();
+    fail_charge(&mut timed_out, &job, How::Unknown(true));
+    begin_charge(&mut still_running, &job);
+
+    for (mut log, lease_left_ms) in [(timed_out, 0), (still_running, 60_000)] {
+        log.run(m!(NackRequest, id: &job.id, token: job.token));
+        log.apply(lease_left_ms, vec![]);
+        assert_eq!(read(&log).unwrap().steps[0].state, "needs-reconcile");
+        assert_eq!(log.machine.unknown_outcomes(), 1);
+
+        log.run(m!(RedriveRequest, queue: "q"));
+        let job = receive(&mut log, "q").remove(0);
+        let without_retry = begin(&mut log.fork(), &job, "charge");
+        assert!(without_retry.unwrap_err().contains("NeedsReconcile"));
+
+        fail_charge(&mut log, &job, How::Retryable(true));
+        assert_eq!(read(&log).unwrap().steps[0].state, "abandoned");
+        assert_eq!(log.machine.unknown_outcomes(), 0);
+    }
+}
+
+#[test]
+fn a_purge_deletes_a_job_that_has_begun_a_step_only_on_request() {
+    let (mut log, job) = started(3);
+    begin_charge(&mut log, &job);
+    log.run(m!(NackRequest, id: &job.id, token: job.token, delay_ms: DAY_MS));
+
+    log.run(m!(PurgeRequest, queue: "q", confirm: "q"));
+    assert_eq!(read(&log).unwrap().state, "backoff");
+
+    log.run(m!(PurgeRequest, queue: "q", confirm: "q", states: ["backoff".to_owned()]));
+    assert!(read(&log).is_err());
+}

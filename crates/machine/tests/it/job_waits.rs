@@ -457,6 +457,148 @@ fn the_death_of_a_scheduled_job_shows_although_later_jobs_wait() {
     assert_eq!(failed_job(&log), first);
 
     let job = wake(&mut log, &second);
+    wait(&mut log, &job, "paid");
     ack(&mut log, &job);
     assert_eq!(failed_job(&log), "");
+}
+
+/// A job whose value for `paid` has woken it, and its new delivery.
+fn woken() -> (Log, v1::DeliveredJob) {
+    let mut log = waiting();
+    send(&mut log, "paid", "1");
+    let job = next(&mut log);
+    (log, job)
+}
+
+#[test]
+fn a_job_that_ignores_the_value_of_a_pending_wait_is_dead() {
+    let (mut in_time, job) = woken();
+    let [mut expired, mut abandoned] = [(); 2].map(|()| in_time.fork());
+    expired.apply(DAY_MS, vec![]);
+    abandoned.run(m!(NackRequest, id: &job.id, token: job.token, abandoned: true));
+
+    for log in [&mut in_time, &mut expired, &mut abandoned] {
+        // The second call is the retry after a lost response.
+        ack(log, &job);
+        ack(log, &job);
+
+        let dead = read(log).unwrap();
+        assert_eq!((&*dead.state, &*dead.unread.concat()), ("dead", "paid"));
+        assert!(dead.reason.contains("without reading a value"), "{dead:?}");
+    }
+}
+
+#[test]
+fn a_value_counts_as_missed_even_if_it_arrives_before_the_suspension() {
+    let (mut log, job) = started(1);
+    wait(&mut log, &job, "paid");
+    send(&mut log, "paid", "1");
+
+    ack(&mut log, &job);
+
+    assert_eq!(state(&log), "dead");
+}
+
+#[test]
+fn a_transaction_cannot_acknowledge_a_job_that_has_missed_its_value() {
+    let (mut log, job) = woken();
+    let ack = m!(AckRequest, receipts: [m!(JobReceipt, id: &job.id, token: job.token)]);
+    let mail = m!(EnqueueRequest, queue: "mails", jobs: [m!(NewJob, payload: "receipt")]);
+
+    let refusal =
+        log.submit(Txn { then: vec![mail.into(), ack.clone().into()], ..Txn::of(ack.into()) });
+
+    assert!(format!("{refusal:?}").contains("before it has read the value `paid`"), "{refusal:?}");
+    assert_eq!(receive(&mut log, "mails"), []);
+}
+
+#[test]
+fn only_a_retry_that_names_the_job_lets_it_finish_without_its_value() {
+    let (mut dead, job) = woken();
+    let mut failed = dead.fork();
+    ack(&mut dead, &job);
+    failed.run(m!(NackRequest, id: &job.id, token: job.token));
+
+    let all = m!(RedriveRequest, queue: "q");
+    let named = m!(RedriveRequest, queue: "q", ids: [job.id.clone()]);
+    let in_bulk = v1::RedriveRequest { require_read: true, ..named.clone() };
+    for (mut log, redrive, end) in [
+        (dead.fork(), all, "dead"),
+        (dead.fork(), in_bulk, "dead"),
+        (dead.fork(), named.clone(), "done"),
+        // Its operator has only seen another error.
+        (failed, named, "dead"),
+    ] {
+        log.run(redrive);
+        let job = next(&mut log);
+        ack(&mut log, &job);
+
+        assert_eq!(state(&log), end);
+    }
+}
+
+#[test]
+fn only_the_first_suspension_for_a_wait_gives_the_attempts_back() {
+    let fail = |log: &mut Log, job: &v1::DeliveredJob| {
+        log.run(m!(NackRequest, id: &job.id, token: job.token, delay_ms: 0u64));
+        next(log)
+    };
+    let (mut log, job) = started(5);
+    let job = fail(&mut log, &job);
+    wait(&mut log, &job, "paid");
+    sleep(&mut log, &job, "pause");
+    suspend(&mut log, &job);
+
+    log.run(m!(JobRunNowRequest, queue: "q", key: "k"));
+    let job = next(&mut log);
+    assert_eq!(job.attempt, 1);
+
+    // Neither a wait that returns at once nor a second suspension for `paid` is progress.
+    let job = fail(&mut log, &job);
+    try_wait(&mut log, m!(JobWaitRequest, id: &job.id, token: job.token, name: "peek")).unwrap();
+    wait(&mut log, &job, "paid");
+    suspend(&mut log, &job);
+    send(&mut log, "paid", "1");
+    assert_eq!(next(&mut log).attempt, 2);
+}
+
+#[test]
+fn the_time_to_live_holds_for_every_attempt_until_a_step_or_a_wait_begins() {
+    let mut plain = Log::default();
+    plain.run(m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, key: "k", ttl_ms: 10_000u64)]));
+    let job = next(&mut plain);
+    let [mut with_step, mut with_wait, mut with_value] = [(); 3].map(|()| plain.fork());
+    granted(&mut with_step, &job, "charge");
+    wait(&mut with_wait, &job, "paid");
+    send(&mut with_value, "stray", "1");
+
+    for (mut log, end) in
+        [(plain, "dead"), (with_value, "dead"), (with_step, "ready"), (with_wait, "ready")]
+    {
+        let mut in_backoff = log.fork();
+        in_backoff.run(m!(NackRequest, id: &job.id, token: job.token, delay_ms: 15_000u64));
+        in_backoff.apply(20_000, vec![]);
+        assert_eq!(state(&in_backoff), end);
+
+        // A running attempt is not interrupted, but no other one follows it.
+        log.apply(20_000, vec![]);
+        assert_eq!(state(&log), "leased");
+        log.run(m!(NackRequest, id: &job.id, token: job.token, delay_ms: 0u64));
+        assert_eq!(state(&log), end);
+    }
+}
+
+#[test]
+fn a_manual_run_has_the_time_of_its_request_and_an_effect_key_of_its_own() {
+    let mut log = Log::default();
+    log.run(m!(SchedulePutRequest, name: "report", calendar: "@daily", queue: "q"));
+    log.apply(DAY_MS, vec![]);
+
+    let run = || Txn::of(m!(ScheduleRunRequest, name: "report").into());
+    log.apply(0, vec![run(), run()]);
+
+    let [first, second] = &receive(&mut log, "q")[..] else { panic!() };
+    assert_eq!(first.headers["tenure-tick-ms"], log.machine.wall().0.0.to_string());
+    assert_eq!(first.headers, second.headers);
+    assert_ne!(first.effect_key, second.effect_key);
 }

@@ -25,8 +25,13 @@ pub const SCHEDULE: &str = "cron";
 struct ScheduleHistory {
     /// The revision at which each tick fired.
     fired: BTreeMap<u64, u64>,
-    /// The job that each schedule tick created.
-    jobs: BTreeMap<u64, JobId>,
+    /// The time of each job: that of its tick, or of the request for a manual run.
+    job_times: BTreeMap<JobId, u64>,
+    manual_runs: BTreeSet<JobId>,
+    /// Whether a manual run has an unknown outcome, so that its job would look like a tick's.
+    perhaps_run: bool,
+    /// The job with each effect key. Two jobs of one tick would share theirs.
+    effect_keys: BTreeMap<String, JobId>,
     /// All jobs, with the newest token under which each was delivered.
     delivered: BTreeMap<JobId, u64>,
     pauses: BTreeSet<u64>,
@@ -64,6 +69,11 @@ impl LeaderTaskOracle {
             (Call::ScheduleResume(of), CallReply::ScheduleResume(resumed)) => {
                 self.schedule(&of.name).resumes.insert(resumed.revision);
             }
+            (Call::ScheduleRun(of), CallReply::ScheduleRun(run)) => {
+                let new_job = run.job.as_ref().filter(|job| !job.duplicate);
+                let id = new_job.and_then(|job| JobId::parse(&job.id));
+                self.schedule(&of.name).manual_runs.extend(id);
+            }
             (
                 Call::ScheduleDelete(of),
                 CallReply::ScheduleDelete(v1::ScheduleDeleteReply { deleted: true, .. }),
@@ -92,8 +102,10 @@ impl LeaderTaskOracle {
 
     /// Records a call with an unknown outcome, which may have taken effect or may still do so.
     pub fn outcome_unknown(&mut self, call: &Call) {
-        if let Call::ScheduleResume(of) = call {
-            self.schedule(&of.name).perhaps_resumed = true;
+        match call {
+            Call::ScheduleResume(of) => self.schedule(&of.name).perhaps_resumed = true,
+            Call::ScheduleRun(of) => self.schedule(&of.name).perhaps_run = true,
+            _ => {}
         }
     }
 
@@ -103,9 +115,11 @@ impl LeaderTaskOracle {
         let known = self.schedules.entry(name.as_str().into()).or_default();
         let newest = known.delivered.entry(id).or_default();
         *newest = job.token.max(*newest);
+
         let tick = job.headers.get("tenure-tick-ms").and_then(|tick| tick.parse().ok());
-        let Some(tick) = tick else { return Ok(()) };
-        match known.jobs.insert(tick, id) {
+        let tick = tick.ok_or_else(|| format!("job {id} of {name} has no time"))?;
+        known.job_times.insert(id, tick);
+        match known.effect_keys.insert(job.effect_key.clone(), id) {
             Some(other) if other != id => {
                 Err(format!("tick {tick} of {name} has the jobs {other} and {id}"))
             }
@@ -155,7 +169,7 @@ impl ScheduleHistory {
         self.check_active_at_ticks()?;
 
         // A tick creates its job in the same commit.
-        for (tick, job) in &self.jobs {
+        for (tick, job) in self.jobs_of_ticks() {
             if self.fired.get(tick).is_some_and(|at| *at != job.revision) {
                 return Err(format!("tick {tick} has job {job:?}"));
             }
@@ -168,9 +182,15 @@ impl ScheduleHistory {
         Ok(())
     }
 
+    /// The jobs that are known to belong to a tick, each after that tick.
+    fn jobs_of_ticks(&self) -> impl Iterator<Item = (&u64, &JobId)> {
+        let jobs = self.job_times.iter().map(|(job, tick)| (tick, job));
+        jobs.filter(|(_, job)| !self.perhaps_run && !self.manual_runs.contains(job))
+    }
+
     /// Checks that no tick fired while the schedule was paused, or after it was deleted.
     fn check_active_at_ticks(&self) -> Result<(), String> {
-        let of_jobs = self.jobs.iter().map(|(tick, job)| (tick, job.revision));
+        let of_jobs = self.jobs_of_ticks().map(|(tick, job)| (tick, job.revision));
         for (tick, at) in self.fired.iter().map(|(tick, at)| (tick, *at)).chain(of_jobs) {
             if self.deleted.is_some_and(|deleted| deleted < at) {
                 return Err(format!("tick {tick} was taken at {at}, after it was deleted"));

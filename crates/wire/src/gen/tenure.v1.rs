@@ -775,7 +775,8 @@ pub struct ConfigPublishRequest {
     #[prost(uint64, optional, tag = "7")]
     pub expect_version: ::core::option::Option<u64>,
     /// Publish as a candidate that only these instances get. INVALID if the key has no current
-    /// version. Default: all instances get the version at once.
+    /// version. This is a preview, and may still change. Default: all instances get the version at
+    /// once.
     #[prost(message, optional, tag = "8")]
     pub rollout: ::core::option::Option<ConfigRollout>,
     #[prost(string, tag = "14")]
@@ -1558,9 +1559,9 @@ pub struct NewJob {
     /// days). Default: the queue's setting, initially one day.
     #[prost(uint64, optional, tag = "14")]
     pub retention_ms: ::core::option::Option<u64>,
-    /// The job becomes dead if it is not delivered within this many milliseconds of the enqueue, even
-    /// if the service was down in between. At most 366 days, and longer than any delay. Default: no
-    /// limit.
+    /// No attempt begins later than this many milliseconds after the enqueue, even if the service was
+    /// down in between: the job becomes dead instead. The limit ends when the job begins a step or a
+    /// wait. At most 366 days, and longer than any delay. Default: no limit.
     #[prost(uint64, optional, tag = "15")]
     pub ttl_ms: ::core::option::Option<u64>,
     /// At most 64 headers, 8,192 bytes in total. Commands get each one as an environment
@@ -2017,9 +2018,6 @@ pub struct JobWaitReply {
     /// If the state is `received`: the value that was sent.
     #[prost(string, tag = "3")]
     pub value: ::prost::alloc::string::String,
-    /// Orders the waits of a job by when they have ended, the earliest first. 0 while it is pending.
-    #[prost(uint64, tag = "4")]
-    pub end_order: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JobSendRequest {
@@ -2062,7 +2060,8 @@ pub struct RedriveRequest {
     /// Required. The queue that has the dead jobs.
     #[prost(string, tag = "1")]
     pub queue: ::prost::alloc::string::String,
-    /// Only these jobs, at most 1,000. Default: all that match the other fields.
+    /// Only these jobs, at most 1,000. If one of them has died of an unread value, it may now finish
+    /// without that value. Default: all that match the other fields.
     #[prost(string, repeated, tag = "2")]
     pub ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Only jobs whose reason or last error contains this text.
@@ -2090,6 +2089,10 @@ pub struct RedriveRequest {
     /// count of attempts and their position. No other pause is ended. INVALID with `to`.
     #[prost(bool, tag = "10")]
     pub backoff: bool,
+    /// With `ids`: a job that has died of an unread value must still read it. Set this unless a person
+    /// has looked at each job.
+    #[prost(bool, tag = "11")]
+    pub require_read: bool,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -2119,8 +2122,8 @@ pub struct PurgeRequest {
     #[prost(string, tag = "1")]
     pub queue: ::prost::alloc::string::String,
     /// The states of the jobs to delete. Default: all jobs that wait to be delivered, except those
-    /// that have begun, and have a wait, a sleep or a value. With `ids`: all that are not being worked
-    /// on.
+    /// that have begun, and have a step, a wait, a sleep or a value. With `ids`: all that are not
+    /// being worked on.
     #[prost(string, repeated, tag = "2")]
     pub states: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Required. The queue's name again, as a safeguard against mistakes.
@@ -2416,7 +2419,8 @@ pub struct Job {
     /// Replaces `payload` for data that is not valid UTF-8.
     #[prost(bytes = "bytes", tag = "5")]
     pub payload_bytes: ::prost::bytes::Bytes,
-    /// How many attempts the job has used, including a running one. Redrive resets it to 0.
+    /// How many attempts the job has used, including a running one. Redrive resets it to 0, and so
+    /// does the first suspension for each wait or sleep.
     #[prost(uint32, tag = "6")]
     pub attempt: u32,
     /// The token of the newest delivery. 0 before the first one.
@@ -2931,6 +2935,11 @@ pub struct IdempotencyGranted {
     /// least this old.
     #[prost(uint64, tag = "8")]
     pub since_restore_ms: u64,
+    /// An earlier attempt has an unknown outcome, which Reconcile has not resolved. An error may then
+    /// be about the repeat alone, as a 409 is, so report it as `unknown` unless it proves that no
+    /// attempt has done the work.
+    #[prost(bool, tag = "9")]
+    pub after_unknown: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IdempotencyInFlight {

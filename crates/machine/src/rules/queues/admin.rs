@@ -161,7 +161,7 @@ impl Rule for v1::RedriveRequest {
         let mut tally = RedriveTally::default();
         for id in ids {
             let job_key = id.key(from.namespace());
-            let Some(job) = commit.object::<Job>(&job_key).cloned() else { continue };
+            let Some(mut job) = commit.object::<Job>(&job_key).cloned() else { continue };
 
             // With a rate, the jobs are spread out, behind those that earlier calls have moved.
             let position = self.before.saturating_add(tally.count);
@@ -174,6 +174,13 @@ impl Rule for v1::RedriveRequest {
                 commit.put_object(&job_key, Job { state, ..job });
                 tally.count += 1;
                 continue;
+            }
+
+            // Only a caller that names the job can have seen why it died.
+            let has_missed_value =
+                job.state.finished().is_some_and(|end| *end.reason == *texts::VALUE_UNREAD);
+            if has_missed_value && !self.ids.is_empty() && !self.require_read {
+                job.waive_missed_values();
             }
 
             let group = job.group().cloned();

@@ -395,7 +395,17 @@ impl Commit<'_> {
         };
         let key = self.queue_of(&job);
         let group = job.group().cloned();
-        self.complete_job(&key, receipt.id, job, result);
+        match job.missed_value() {
+            None => self.complete_job(&key, receipt.id, job, result),
+            Some(_) if self.alone => self.fail_for_missed_value(&key, receipt.id, job),
+            // The job would be dead, and a retry would repeat the transaction's other operations.
+            Some(name) => {
+                let id = receipt.id.to_string();
+                let reason =
+                    format!("job {id} cannot finish before it has read the value `{name}`");
+                return Err(RuleError::conflict(&id, reason));
+            }
+        }
         touched.push((key, group));
         Ok(false)
     }
@@ -445,6 +455,19 @@ impl Commit<'_> {
             Some(at) => self.retract_failure(key, at),
             None => self.count_for_breaker(key, AttemptOutcome::Success),
         }
+    }
+
+    /// Makes a job dead although its handler has succeeded. The history shows that success, so
+    /// that the worker can repeat its acknowledgement.
+    fn fail_for_missed_value(&mut self, key: &ObjectKey, id: JobId, mut job: Job) {
+        if let JobState::Leased(lease) = job.state.clone() {
+            let end = DeliveryEnd::new(DeliveryOutcome::Succeeded, "", None);
+            self.add_to_job_history(key, &mut job, &lease, &end);
+            self.count_attempt(key, AttemptOutcome::Failure);
+        } else {
+            correct_expiry(&mut job, self.m.stamp);
+        }
+        self.finish_job(key, id, job, JobOutcome::Dead(texts::VALUE_UNREAD));
     }
 
     /// Accepts a worker's report that arrives after its delivery has expired or was abandoned, so
@@ -499,6 +522,11 @@ impl Commit<'_> {
             self.finish_job(key, id, job, JobOutcome::Dead(texts::JOB_UNCONFIRMED));
             return DEAD;
         };
+        if job.missed_value().is_some() {
+            self.finish_job(key, id, job, JobOutcome::Dead(texts::VALUE_UNREAD));
+            return DEAD;
+        }
+
         self.count_attempt(key, AttemptOutcome::Success);
         self.finish_job(
             key,
@@ -531,7 +559,9 @@ impl Commit<'_> {
         job.state = self.final_state(&job_key, &job, outcome, remove_at);
 
         // Only a dead job can run again, and so needs its whole payload and its steps.
-        if !is_dead {
+        if is_dead {
+            self.strand_steps(&job_key, &job);
+        } else {
             if job.payload.len() > PAYLOAD_START_BYTES {
                 job.payload = job.payload[..PAYLOAD_START_BYTES].into();
             }
@@ -675,6 +705,12 @@ impl Commit<'_> {
             return move_reply(DEAD, 0, attempt);
         }
 
+        // The time to live does not interrupt an attempt, but allows no further one.
+        if job.end_of_life().is_some_and(|end| end <= self.m.age()) {
+            self.finish_job(key, id, job, JobOutcome::Dead(texts::JOB_EXPIRED));
+            return move_reply(DEAD, 0, attempt);
+        }
+
         self.requeue(key, id, job, &end)
     }
 
@@ -722,6 +758,11 @@ impl Commit<'_> {
             self.update_failure_streak(key, AttemptOutcome::Success);
             self.count_for_breaker(key, AttemptOutcome::Success);
             self.record_run(key, id, job, WAITING);
+
+            // The backoff follows from the attempts, so it starts again too.
+            if job.mark_suspended() {
+                job.attempt = 0;
+            }
         }
 
         job.attempt = job.attempt.saturating_sub(1);

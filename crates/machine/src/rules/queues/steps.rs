@@ -9,6 +9,9 @@
 //! then remains as an ordinary record. No attempt will repeat it, so it needs a decision even if
 //! its policy was `RETRY`.
 //!
+//! While a job is dead, its interrupted `RETRY` steps are *stranded*: they are reported as needing
+//! a decision, but keep their policy. If the job is retried, it repeats them without one.
+//!
 //! A worker that meets a running or unknown step releases the job. The step's end wakes it.
 
 use std::sync::Arc;
@@ -108,7 +111,8 @@ impl Job {
             return Ok(());
         }
         let reason = format!(
-            "job {id} already has {NAMES_MAX} steps and waits: enqueue further work as jobs"
+            "job {id} already has {NAMES_MAX} steps and waits: split a long loop into jobs, as \
+             docs/guides/steps.md#long-loops shows"
         );
         Err(RuleError::invalid(field, reason).fact("limit", NAMES_MAX))
     }
@@ -147,11 +151,10 @@ impl Machine {
 
     /// The names of the steps that need a decision, or will if their worker has died.
     pub(super) fn unknown_steps(&self, job_key: &ObjectKey, job: &Job) -> Vec<String> {
-        let is_unknown = |open: &OpenRecord| {
-            matches!(
-                (open.phase, open.on_unknown),
-                (AttemptPhase::NeedsReconcile, _) | (AttemptPhase::Running, OnUnknown::Ask)
-            )
+        let is_unknown = |open: &OpenRecord| match open.phase {
+            AttemptPhase::NeedsReconcile => !is_stranded(open),
+            AttemptPhase::Running => open.on_unknown == OnUnknown::Ask,
+            _ => false,
         };
         let records = self.step_records(job_key, job);
         let unknown = records.iter().filter(|(_, record)| open(record).is_some_and(is_unknown));
@@ -254,6 +257,11 @@ fn open(record: &IdempotencyRecord) -> Option<&OpenRecord> {
     if let RecordState::Open(open) = &record.state { Some(open) } else { None }
 }
 
+/// Whether a step only needs a decision because its job has died.
+fn is_stranded(step: &OpenRecord) -> bool {
+    step.phase == AttemptPhase::NeedsReconcile && step.on_unknown == OnUnknown::Retry
+}
+
 fn is_unresolved(record: &IdempotencyRecord) -> bool {
     open(record).is_some_and(|open| {
         matches!(
@@ -268,14 +276,19 @@ impl Commit<'_> {
     pub(in crate::rules) fn add_step(&mut self, begin: &Begin) -> Result<Begin, RuleError> {
         let (id, mut job) = self.job_for_step(begin)?;
         let name = step_name(&begin.key);
+        let record_name = RecordName::new(&begin.scope, &begin.key);
+        let record_key = self.object_key::<IdempotencyRecord>(&record_name.object_name());
 
-        if !job.has_step(name) {
+        if job.has_step(name) {
+            // The job runs again, so the step's policy applies again.
+            if self.object(&record_key).and_then(open).is_some_and(is_stranded) {
+                self.set_step_phase(&record_key, AttemptPhase::Abandoned);
+            }
+        } else {
             job.check_name_limit("key", id)?;
 
             // An earlier job with the same key may have left this step behind. It must end first,
             // but its result is not this job's.
-            let record_name = RecordName::new(&begin.scope, &begin.key);
-            let record_key = self.object_key::<IdempotencyRecord>(&record_name.object_name());
             if let Some(orphan) = self.orphaned_step(&record_key) {
                 if is_unresolved(orphan) {
                     return Ok(Begin { retention_ms: None, ..begin.clone() });
@@ -372,6 +385,30 @@ impl Commit<'_> {
             let due_now = JobState::Paused { cause: *cause, until: self.m.age() };
             self.put_object(&job_key, Job { state: due_now, ..job.clone() });
         }
+    }
+
+    /// Reports the steps that the next attempt of a job would have repeated, because it has died.
+    pub(super) fn strand_steps(&mut self, job_key: &ObjectKey, job: &Job) {
+        for (_, key) in self.m.step_keys(job_key, job) {
+            let step = self.object(&key).and_then(open);
+            if step.is_some_and(|step| step.phase == AttemptPhase::Abandoned) {
+                self.set_step_phase(&key, AttemptPhase::NeedsReconcile);
+            }
+        }
+    }
+
+    pub(in crate::rules) fn is_step_of_dead_job(&self, key: &ObjectKey, step: &OpenRecord) -> bool {
+        let Some(owner) = &step.job else { return false };
+        let job = self.object::<Job>(&owner.id.key(key.namespace()));
+        job.is_some_and(|job| matches!(job.state, JobState::Dead(_)))
+    }
+
+    fn set_step_phase(&mut self, key: &ObjectKey, phase: AttemptPhase) {
+        let Some(mut step) = self.object::<IdempotencyRecord>(key).cloned() else { return };
+        if let RecordState::Open(open) = &mut step.state {
+            open.phase = phase;
+        }
+        self.put_object(key, step);
     }
 
     /// Deletes the steps of a job that will never run again, except those without a known outcome.

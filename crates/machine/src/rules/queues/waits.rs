@@ -9,6 +9,10 @@
 //! ends. The release looks at the waits again, so a value that arrives just before it is not
 //! missed.
 //!
+//! The first suspension for each wait is progress, and gives the job all its attempts back. A job
+//! that has found a wait pending must read its value: if the handler returns without it, the job is
+//! dead, because its sender was promised that the value counts.
+//!
 //! Waits have no worker and no unknown outcome, so they are stored in the job, and not as
 //! idempotency records. When the job ends, a value that was read shrinks to its start and its
 //! digest, which still identifies a repeat. An unread value stays whole, for a person to see.
@@ -60,6 +64,7 @@ impl Rule for v1::JobWaitRequest {
             is_sleep: self.sleep,
             has_fired: false,
             pending_for: Revision(0),
+            has_suspended: false,
         });
 
         let mut reply = v1::JobWaitReply::default();
@@ -68,12 +73,10 @@ impl Rule for v1::JobWaitRequest {
                 value.is_read = true;
                 reply.state = "received".into();
                 reply.value = value.text.to_string();
-                reply.end_order = value.arrived_age.0;
             }
             _ if timer.is_over(now) => {
                 timer.has_fired = true;
                 reply.state = timer.final_state().into();
-                reply.end_order = timer.deadline.0;
             }
             _ => {
                 timer.pending_for = receipt.token;
@@ -220,6 +223,32 @@ impl Job {
         Some(Suspension { cause, delay_ms })
     }
 
+    /// Records that the job is suspended. Returns whether that is new for one of its waits.
+    pub(super) fn mark_suspended(&mut self) -> bool {
+        let token = self.token;
+        let timers = self.waits_mut().iter_mut().flat_map(|wait| &mut wait.timer);
+
+        let mut is_new = false;
+        for timer in timers.filter(|timer| timer.pending_for == token) {
+            is_new |= !timer.has_suspended;
+            timer.has_suspended = true;
+        }
+        is_new
+    }
+
+    /// The name of a wait that was pending, and whose value the handler has not read.
+    pub(super) fn missed_value(&self) -> Option<&str> {
+        self.waits().iter().find(|wait| wait.is_missed()).map(|wait| &*wait.name)
+    }
+
+    /// Allows the job to finish without the values that it has missed so far.
+    pub(super) fn waive_missed_values(&mut self) {
+        let missed = self.waits_mut().iter_mut().filter(|wait| wait.is_missed());
+        for timer in missed.flat_map(|wait| &mut wait.timer) {
+            timer.pending_for = Revision(0);
+        }
+    }
+
     /// Lets the time of an awaited wait run out now: the one with this name, or else the earliest
     /// sleep.
     pub(super) fn fire_timer(&mut self, name: Option<&str>, now: Age) {
@@ -245,6 +274,14 @@ impl Job {
                 value.text = value.shown_text().into();
             }
         }
+    }
+}
+
+impl JobWait {
+    /// A stray value, for which no handler has waited, does not count.
+    fn is_missed(&self) -> bool {
+        let (Some(timer), Some(value)) = (&self.timer, &self.value) else { return false };
+        timer.pending_for != Revision(0) && !timer.is_sleep && !value.is_read
     }
 }
 
