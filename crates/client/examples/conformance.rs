@@ -6,6 +6,7 @@
 
 use std::collections::HashMap;
 use std::env;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -13,6 +14,8 @@ use axum::body::{Body, to_bytes};
 use axum::http::{Request, StatusCode, request::Parts};
 use axum::routing::post;
 use axum::{Extension, Router};
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, try_join_all};
 use hyper_util::rt::TokioExecutor;
 use opentelemetry::propagation::TextMapPropagator as _;
 use opentelemetry::trace::{FutureExt as _, TraceContextExt as _};
@@ -53,6 +56,7 @@ enum Handle {
 struct Worker {
     bodies: Arc<Mutex<Vec<String>>>,
     traces: Arc<Mutex<Vec<String>>>,
+    errors: Arc<Mutex<Vec<String>>>,
     stop: oneshot::Sender<()>,
     running: JoinHandle<Result<(), Error>>,
 }
@@ -255,6 +259,11 @@ impl Driver {
                     .idempotent("")
                     .attempt_ttl(Duration::from_secs(600))
                     .on_unknown(on_unknown(args));
+                let records = match &args["declare"] {
+                    Value::Null => records,
+                    own if own == "own" => records.fails_with(Declined::code),
+                    _ => records.fails_with(ProviderError::code),
+                };
                 let records = with_settle(records, args);
                 let effect = async |attempt| {
                     if args["declined"] == true {
@@ -266,6 +275,9 @@ impl Driver {
                         tenure_client::Failure::of
                     };
                     let error = match charge(args, &attempt).await.map_err(classify)? {
+                        (status, _) if !status.is_success() && !args["declare"].is_null() => {
+                            return Err(classify(refusal(args, status)));
+                        }
                         // These are ureq's words.
                         (status, _) if !status.is_success() => {
                             format!("http status: {}", status.as_u16())
@@ -311,6 +323,12 @@ impl Driver {
             "work.traces" => match self.made.lock().expect("no panic").get(name(&call["on"])) {
                 Some(Handle::Work(worker)) => {
                     Ok(json!({"trace_ids": *worker.traces.lock().expect("no panic")}))
+                }
+                _ => Err("no worker has this name".into()),
+            },
+            "work.errors" => match self.made.lock().expect("no panic").get(name(&call["on"])) {
+                Some(Handle::Work(worker)) => {
+                    Ok(json!({"messages": *worker.errors.lock().expect("no panic")}))
                 }
                 _ => Err("no worker has this name".into()),
             },
@@ -597,7 +615,7 @@ fn job_of(args: &Value) -> Result<NewJob, Failure> {
 
 /// Runs a worker until it is stopped, and records the body of each job whose handler has finished.
 fn work(client: &Client, args: &Value) -> Worker {
-    let [bodies, traces] = [(); 2].map(|()| Arc::new(Mutex::new(Vec::new())));
+    let [bodies, traces, errors] = [(); 3].map(|()| Arc::new(Mutex::new(Vec::new())));
     let shared = (Arc::clone(&bodies), Arc::clone(&traces), args.clone(), client.clone());
     let mut queues = args["queues"].as_array().into_iter().flatten().map(name);
     let mut work = client.queue(queues.next().unwrap_or(name(&args["queue"]))).work(move |job| {
@@ -609,7 +627,18 @@ fn work(client: &Client, args: &Value) -> Worker {
             for text in args["progress"].as_array().into_iter().flatten() {
                 job.report_progress(name(text));
             }
-            let values = run_steps_under_lock(&client, &job, &args).await?;
+            let handler = Handler { client: client.clone(), job: job.clone() };
+            let steps = match args["lock"].as_str() {
+                Some(lock) => handler.run_locked(lock, &args["steps"]).await,
+                None => handler.run(&args["steps"]).await,
+            };
+            let values = match steps {
+                Err(error) if error.is::<Undone>() => {
+                    bodies.lock().expect("no panic").push(body.to_owned());
+                    return Ok(json!("declined"));
+                }
+                steps => steps?,
+            };
             let result = match (&args["returns"], args["repeat"].as_u64()) {
                 _ if args["returns_tick"] == true => {
                     let tick = job.scheduled_at().unwrap_or(std::time::UNIX_EPOCH);
@@ -665,10 +694,20 @@ fn work(client: &Client, args: &Value) -> Worker {
     if let Some(ms) = args["visibility_ms"].as_u64() {
         work = work.visibility(Duration::from_millis(ms));
     }
+    if let Some(ms) = args["grace_ms"].as_u64() {
+        work = work.grace(Duration::from_millis(ms));
+    }
+    let messages = Arc::clone(&errors);
+    work = work.on_error(move |error, _| {
+        // The error may be one that cannot be printed.
+        let message = catch_unwind(AssertUnwindSafe(|| error.to_string())).unwrap_or_default();
+        messages.lock().expect("no panic").push(message);
+    });
+
     let (stop, stopped) = oneshot::channel();
     let running =
         tokio::spawn(async move { work.run_until(async { drop(stopped.await) }).await.map(drop) });
-    Worker { bodies, traces, stop, running }
+    Worker { bodies, traces, errors, stop, running }
 }
 
 /// Starts a worker whose jobs describe their own handlers. After SIGTERM, it ends the process.
@@ -683,7 +722,10 @@ fn work_on_generated(client: &Client, args: &Value) -> Result<(), Failure> {
                 .replace("$delivery", &format!("{url}/{}", job.token()));
             let handler: Value = serde_json::from_str(&payload)?;
             step_work(&client, &handler["effect"], job.effect_key()).await?;
-            run_steps(&client, &job, &handler).await.map(drop)
+            match (Handler { client, job }).run(&handler["steps"]).await {
+                Err(error) if error.is::<Undone>() => Ok(json!("declined")),
+                values => values.map(Value::from),
+            }
         }
     });
 
@@ -701,44 +743,121 @@ fn work_on_generated(client: &Client, args: &Value) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn run_steps_under_lock(
-    client: &Client,
-    job: &Arc<Delivery>,
-    args: &Value,
-) -> Result<Vec<Value>, Failure> {
-    let Some(lock) = args["lock"].as_str() else { return run_steps(client, job, args).await };
-    let session = client.session().ttl(Duration::from_secs(600)).await?;
-    let guard = session.lock(lock).await?;
-    let values = run_steps(client, job, args).await;
-    guard.release().await?;
-    session.end().await?;
-    values
+/// Interprets the lists of steps that describe a job's handler.
+#[derive(Clone)]
+struct Handler {
+    client: Client,
+    job: Arc<Delivery>,
 }
 
-/// Runs a handler's steps, and returns their values.
-async fn run_steps(
-    client: &Client,
-    job: &Arc<Delivery>,
-    args: &Value,
-) -> Result<Vec<Value>, Failure> {
-    let mut values = Vec::new();
-    let mut background = Vec::new();
-    for step in args["steps"].as_array().into_iter().flatten() {
-        let (begun, has_begun) = oneshot::channel();
-        let running = run_and_report(client.clone(), job.clone(), step.clone(), begun);
-        if step["beside"] == true {
-            background.push((values.len(), tokio::spawn(running)));
-            values.push(Value::Null);
-            let _ = has_begun.await;
+/// Makes the handler return `declined`, after it has undone its steps.
+#[derive(Debug, thiserror::Error)]
+#[error("the steps are undone")]
+struct Undone;
+
+impl Handler {
+    /// Runs a list of steps, and returns their values. It is boxed, because lists can be nested.
+    fn run<'a>(&'a self, steps: &'a Value) -> BoxFuture<'a, Result<Vec<Value>, Failure>> {
+        Box::pin(async move {
+            let mut values = Vec::new();
+            let mut background = Vec::new();
+            for step in steps.as_array().into_iter().flatten() {
+                if step["beside"] != true {
+                    values.push(self.run_entry(step).await?);
+                    continue;
+                }
+
+                let (begun, has_begun) = oneshot::channel();
+                let Self { client, job } = self.clone();
+                let running = tokio::spawn(run_and_report(client, job, step.clone(), begun));
+                background.push((values.len(), running));
+                values.push(Value::Null);
+                let _ = has_begun.await;
+            }
+
+            for (index, running) in background {
+                values[index] = running.await??;
+            }
+            Ok(values)
+        })
+    }
+
+    async fn run_entry(&self, entry: &Value) -> Result<Value, Failure> {
+        if let Some(branches) = entry["join"].as_array() {
+            return Ok(self.join(branches, entry["cancels"] == true).await?.into());
+        }
+        if entry["try"].is_array() {
+            return Ok(self.run_or_undo(&entry["try"], &entry["undo"]).await?.into());
+        }
+        if let Some(lock) = entry["locked"].as_str() {
+            return Ok(self.run_locked(lock, &entry["steps"]).boxed().await?.into());
+        }
+
+        if let Some(ms) = entry["pause_ms"].as_u64() {
+            sleep(Duration::from_millis(ms)).await;
+        } else if let Some(key) = entry["until_key"].as_str() {
+            wait_for_key(&self.client, key).boxed().await?;
+        } else if entry["keyed"].is_string() {
+            self.run_keyed(entry).boxed().await?;
         } else {
-            values.push(running.await?);
+            let Self { client, job } = self.clone();
+            return run_and_report(client, job, entry.clone(), oneshot::channel().0).boxed().await;
+        }
+        Ok(Value::Null)
+    }
+
+    async fn join(&self, branches: &[Value], cancels: bool) -> Result<Vec<Vec<Value>>, Failure> {
+        if cancels {
+            return try_join_all(branches.iter().map(|steps| self.run(steps))).await;
+        }
+
+        let spawn = |steps: &Value| {
+            let handler = self.clone();
+            let steps = steps.clone();
+            let task = tokio::spawn(async move { handler.run(&steps).await });
+            async { task.await? }
+        };
+        try_join_all(branches.iter().map(spawn)).await
+    }
+
+    async fn run_or_undo(&self, steps: &Value, undo: &Value) -> Result<Vec<Value>, Failure> {
+        match self.run(steps).await {
+            Err(error) if matches!(error.downcast_ref(), Some(RunError::Failed(_))) => {
+                self.run(undo).await?;
+                Err(Undone.into())
+            }
+            values => values,
         }
     }
 
-    for (index, running) in background {
-        values[index] = running.await??;
+    async fn run_locked(&self, lock: &str, steps: &Value) -> Result<Vec<Value>, Failure> {
+        let session = self.client.session().ttl(Duration::from_secs(600)).await?;
+        let guard = session.lock(lock).await?;
+        let values = self.run(steps).await;
+        guard.release().await?;
+        session.end().await?;
+        values
     }
-    Ok(values)
+
+    async fn run_keyed(&self, entry: &Value) -> Result<(), Failure> {
+        let client = &self.client;
+        let key = name(&entry["name"]);
+        let call = async {
+            match name(&entry["keyed"]) {
+                "once" => _ = client.idempotent("").run_json(key, |_| async { Ok(()) }).await?,
+                "enqueue" => drop(client.queue("mails").enqueue(NewJob::new(key).key(key)).await?),
+                "take" => drop(client.pool("stock").take(key, 1).await?),
+                _ => client.reserve("stock", 1).key(key).await?.confirm().await?,
+            }
+            Ok::<(), RunError>(())
+        };
+
+        if entry["inside"] == "step" {
+            let step = self.job.step(key).on_unknown(OnUnknown::Retry);
+            return Ok(step.run_json(|_| async { Ok(call.await?) }).await?);
+        }
+        Ok(call.await?)
+    }
 }
 
 /// Runs a step, and tells the provider what the handler has got, if the scenario asks for that.
@@ -816,32 +935,40 @@ async fn run_step(
     }
     if args["declare"] == "all" {
         step = step.fails_with(|_: &std::io::Error| Some(String::new()));
-    } else if !args["declare"].is_null() {
-        step = step.fails_with(|error: &ProviderError| Some(format!("http_{}", error.status)));
+    } else if args["declare"] == "own" {
+        step = step.fails_with(Declined::code);
+    } else if args["declare"] == true || args["declare"] == "reject" {
+        step = step.fails_with(ProviderError::code);
     }
 
     let work = |attempt: Attempt| async move {
         let _ = begun.send(());
-        step_work(client, args, attempt.effect_key())
-            .await
-            .map(Some)
-            .map_err(tenure_client::Failure::of)
+        while args["awaits_cancel"] == true && !job.is_cancel_requested() {
+            sleep(Duration::from_millis(20)).await;
+        }
+
+        match step_work(client, args, attempt.effect_key()).await {
+            Ok(body) => Ok(Some(body)),
+            Err(error) if args["declare"] == "bare" && error.is::<Declined>() => {
+                Err(tenure_client::Failure::Final(StoredResult::failure("Reject", "declined", "")))
+            }
+            Err(error) => Err(tenure_client::Failure::of(error)),
+        }
     };
     step.run_json(work).await
 }
 
 async fn step_work(client: &Client, args: &Value, effect_key: &str) -> Result<String, Failure> {
     if let Some(gate) = args["gate"].as_str() {
-        while client.get(gate.to_owned()).await?.is_none() {
-            sleep(Duration::from_millis(20)).await;
-        }
+        wait_for_key(client, gate).await?;
         client.put(format!("{gate}/passed"), "yes").await?;
     }
 
     let request =
         Request::post(name(&args["url"])).header("effect-key", effect_key).body(Body::empty())?;
-    let (status, body) =
-        send(request).await.map_err(|source| ProviderError { status: 0, source })?;
+    let limit = args["timeout_ms"].as_u64().map_or(Duration::MAX, Duration::from_millis);
+    let response = timeout(limit, send(request)).await.unwrap_or_else(|late| Err(late.into()));
+    let (status, body) = response.map_err(|source| ProviderError { status: 0, source })?;
     if let Some(key) = args["enqueue"].as_str().filter(|_| status.is_success()) {
         client.queue("mails").enqueue(NewJob::new(key).key(key)).await?;
     }
@@ -856,10 +983,36 @@ async fn step_work(client: &Client, args: &Value, effect_key: &str) -> Result<St
             Ok("x".repeat(tenure_client::BODY_BYTES_MAX + 1))
         }
         (200..300, _) => Ok(body),
-        // The source is worded like ureq's error.
-        (status, _) => {
-            Err(ProviderError { status, source: format!("http status: {status}").into() }.into())
-        }
+        _ => Err(refusal(args, status)),
+    }
+}
+
+async fn wait_for_key(client: &Client, key: &str) -> Result<(), Error> {
+    while client.get(key.to_owned()).await?.is_none() {
+        sleep(Duration::from_millis(20)).await;
+    }
+    Ok(())
+}
+
+/// The error of work whose provider has responded with this status.
+fn refusal(args: &Value, status: StatusCode) -> Failure {
+    let has_own_error = args["declare"] == "own" || args["declare"] == "bare";
+    if has_own_error && status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS {
+        return Declined.into();
+    }
+
+    // The source is worded like ureq's error.
+    let status = status.as_u16();
+    ProviderError { status, source: format!("http status: {status}").into() }.into()
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("declined")]
+struct Declined;
+
+impl Declined {
+    fn code(&self) -> Option<String> {
+        Some(String::new())
     }
 }
 
@@ -868,6 +1021,12 @@ async fn step_work(client: &Client, args: &Value, effect_key: &str) -> Result<St
 struct ProviderError {
     status: u16,
     source: Failure,
+}
+
+impl ProviderError {
+    fn code(&self) -> Option<String> {
+        Some(format!("http_{}", self.status))
+    }
 }
 
 /// An error that cannot be printed, and is its own source.

@@ -1,9 +1,10 @@
 //! What an error and its sources show about the call that has failed.
 //!
-//! There are two lists. One has the errors that show that nothing was done: no connection was made,
-//! the response was 429, or a mail server refused the mail. It is short on purpose, because a wrong
-//! entry would run work twice. The other has the errors that can hide a success, which no program
-//! can declare as final. It is long, because a wrong entry only leaves an outcome unknown.
+//! There are three lists. One has the errors that show that nothing was done: no connection was
+//! made, the response was 429, or a mail server refused the mail. It is short on purpose, because a
+//! wrong entry would run work twice. The second has the errors that can hide a success, which no
+//! program can declare as final. The third has the errors that a repeat can get although the first
+//! request has succeeded. These two are long, because a wrong entry only leaves an outcome unknown.
 //!
 //! Errors are the application's code, so their methods may panic, and their sources may form a
 //! cycle.
@@ -26,14 +27,9 @@ const TOO_MANY_REQUESTS: [&str; 2] = ["HTTP status client error (429 ", "http st
 /// first one, and ignores the reply to QUIT.
 const MAIL_REFUSED: [&str; 2] = ["transient error (4", "permanent error (5"];
 /// Parts of messages, in lower case, with which libraries report that they got no final response.
-const NO_FINAL_RESPONSE: [&str; 12] = [
+const NO_FINAL_RESPONSE: [&str; 7] = [
     "timed out",
     "timeout",
-    "http status server error (5",
-    "http status client error (429",
-    "http status: 5",
-    "http status: 408",
-    "http status: 429",
     "error sending request",
     "error decoding response body",
     "network error",
@@ -41,6 +37,14 @@ const NO_FINAL_RESPONSE: [&str; 12] = [
     "idempotency_key_in_use",
     "idempotency_error",
 ];
+/// Parts of messages, in lower case, with which PostgreSQL, SQLite, MySQL and MongoDB report a
+/// violated constraint.
+const CONSTRAINT_VIOLATED: [&str; 3] = ["constraint", "duplicate entry", "duplicate key"];
+/// The status with which a provider replays a decline.
+pub(crate) const PAYMENT_REQUIRED: u32 = 402;
+/// How many characters may separate the word `status` from its number. reqwest has the most:
+/// `HTTP status client error (409 Conflict)`.
+const STATUS_GAP_MAX: usize = 16;
 
 pub(crate) fn chain<'a>(
     error: &'a (dyn StdError + 'static),
@@ -87,26 +91,44 @@ pub(crate) fn may_hide_outcome(error: &(dyn StdError + 'static)) -> bool {
 
     // Errors of other libraries can only be recognized by their messages.
     let message = message_of(error).to_lowercase();
+    let is_transient = |status: &u32| matches!(status, 408 | 429 | 500..);
     is_from_tenure
         || is_interrupted
         || is_http
         || is_io
+        || http_statuses(error).iter().any(is_transient)
         || NO_FINAL_RESPONSE.iter().any(|part| message.contains(part))
 }
 
-/// Whether the other system has refused the caller's credentials. It does so before it looks at
-/// the effect key, so this says nothing about an earlier attempt.
-pub(crate) fn is_access_denied(error: &(dyn StdError + 'static)) -> bool {
+/// Whether this error, apart from its sources, may be about a repeat alone. For example, a provider
+/// responds with 409 while the first request still runs, and checks credentials before it looks up
+/// the effect key.
+pub(crate) fn may_concern_only_repeat(error: &(dyn StdError + 'static)) -> bool {
     if let Some(status) = error.downcast_ref::<tonic::Status>() {
+        use tonic::Code::{Aborted, AlreadyExists, PermissionDenied, Unauthenticated};
         return matches!(
             status.code(),
-            tonic::Code::Unauthenticated | tonic::Code::PermissionDenied
+            Aborted | AlreadyExists | PermissionDenied | Unauthenticated
         );
     }
-    let message = message_of(error);
-    ["client error (401 ", "client error (403 ", "http status: 401", "http status: 403"]
-        .iter()
-        .any(|part| message.contains(part))
+
+    let message = message_of(error).to_lowercase();
+    CONSTRAINT_VIOLATED.iter().any(|part| message.contains(part))
+        || http_statuses(error).iter().any(|status| *status != PAYMENT_REQUIRED)
+}
+
+/// The numbers from 300 to 599 that follow the word `status` in an error's message or in its
+/// `Debug` form. That finds the errors of reqwest and ureq, and any struct with such a field.
+fn http_statuses(error: &(dyn StdError + 'static)) -> Vec<u32> {
+    let fields = unless_panic(|| format!("{error:?}")).unwrap_or_default();
+    let text = format!("{}\n{fields}", message_of(error)).to_lowercase();
+
+    let leading_status = |rest: &str| {
+        let start = rest.find(|c: char| c.is_ascii_digit()).filter(|at| *at <= STATUS_GAP_MAX)?;
+        let digits = rest[start..].split(|c: char| !c.is_ascii_digit()).next()?;
+        digits.parse().ok().filter(|status| (300..600).contains(status))
+    };
+    text.split("status").skip(1).filter_map(leading_status).collect()
 }
 
 /// Runs code of the application. Returns `None` if it panics.

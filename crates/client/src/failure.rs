@@ -3,6 +3,10 @@
 //! Such an error is stored like a result, in the same form in all languages: its message is the
 //! body, and its type and its code are headers. Every caller gets a [`StoredFailure`] that is made
 //! from this form, so the first attempt of a job takes the same branch as all later ones.
+//!
+//! After an unknown outcome, an error must prove that the *earlier* attempt has failed too. A
+//! provider replays its decline under the same effect key, but a 409 or a duplicate row may well
+//! mean that the first request has succeeded.
 
 use std::any::{TypeId, type_name};
 use std::error::Error as StdError;
@@ -11,9 +15,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::causes::{chain, is_access_denied, may_hide_outcome, message_of, unless_panic};
+use crate::causes::{
+    PAYMENT_REQUIRED, chain, may_concern_only_repeat, may_hide_outcome, message_of, unless_panic,
+};
 use crate::error::Error;
-use crate::idempotent::{RunError, StoredResult};
+use crate::idempotent::{BoxError, Failure, RunError, StoredResult};
 
 const TYPE_HEADER: &str = "Error-Type";
 const CODE_HEADER: &str = "Error-Code";
@@ -128,16 +134,10 @@ impl Declaration {
     }
 
     /// The failure to store, if this declaration covers `error` or one of its sources.
-    pub(crate) fn failure_of(
-        &self,
-        error: &(dyn StdError + 'static),
-        attempt_no: u32,
-    ) -> Option<StoredResult> {
+    fn failure_of(&self, error: &(dyn StdError + 'static)) -> Option<StoredResult> {
         let (declared, code) = chain(error)
             .find_map(|cause| Some((cause, unless_panic(|| (self.code_of)(cause))??)))?;
-        if let Some(cause) = chain(error)
-            .find(|cause| may_hide_outcome(*cause) || (attempt_no > 1 && is_access_denied(*cause)))
-        {
+        if let Some(cause) = chain(error).find(|cause| may_hide_outcome(*cause)) {
             let cause = message_of(cause);
             tracing::warn!(
                 declared = self.type_path,
@@ -153,20 +153,95 @@ impl Declaration {
     }
 }
 
+/// An error that would be final, if no earlier attempt had an unknown outcome. The advice comes
+/// first, because the server stores only the start of a reason.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "an earlier attempt may have succeeded, so this error proves nothing, and a `settle` function \
+     should look the outcome up: {0}"
+)]
+struct UnprovenFailure(#[source] BoxError);
+
+impl Failure {
+    /// Makes a declared error final, unless it leaves open what an attempt has done.
+    pub(crate) fn judged(self, declarations: &[Declaration], follows_unknown: bool) -> Self {
+        match self {
+            Self::Unknown(error) => {
+                let declared = declarations.iter().find_map(|one| one.failure_of(&*error));
+                match declared {
+                    None => Self::Unknown(error),
+                    Some(_) if follows_unknown && chain(&*error).any(may_concern_only_repeat) => {
+                        Self::Unknown(UnprovenFailure(error).into())
+                    }
+                    Some(result) => Self::Final(result),
+                }
+            }
+            Self::Final(result) if follows_unknown && result.status != PAYMENT_REQUIRED => {
+                let message = StoredFailure::from(result).message;
+                Self::Unknown(UnprovenFailure(message.into()).into())
+            }
+            other => other,
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::io::{self, ErrorKind};
 
     use super::*;
-    use crate::idempotent::BoxError;
 
     #[derive(Debug, thiserror::Error)]
     #[error("declined")]
     struct CardError(#[source] BoxError);
 
-    fn declared(cause: impl Into<BoxError>) -> Option<StoredResult> {
+    #[derive(Debug, thiserror::Error)]
+    #[error("the provider has refused")]
+    struct ApiError {
+        status_code: u16,
+    }
+
+    /// The failure that is stored for a declared error with this cause, inside another wrapper.
+    fn stored(cause: impl Into<BoxError>, follows_unknown: bool) -> Option<StoredResult> {
         let wrapped = io::Error::other(CardError(cause.into()));
-        Declaration::new(|_: &CardError| Some("no_funds".to_owned())).failure_of(&wrapped, 2)
+        let declaration = Declaration::new(|_: &CardError| Some("no_funds".to_owned()));
+        match Failure::from(wrapped).judged(&[declaration], follows_unknown) {
+            Failure::Final(result) => Some(result),
+            _ => None,
+        }
+    }
+
+    #[test]
+    fn an_error_that_may_be_about_a_repeat_is_final_only_in_a_first_attempt() {
+        let causes: [fn() -> BoxError; 9] = [
+            || "HTTP status client error (409 Conflict) for url (http://a/)".into(),
+            || "http status: 401".into(),
+            || "status 422".into(),
+            || ApiError { status_code: 409 }.into(),
+            || "duplicate key value violates unique constraint \"charges_pkey\"".into(),
+            || "UNIQUE constraint failed: charges.id".into(),
+            || "1062 (23000): Duplicate entry '7' for key 'PRIMARY'".into(),
+            || tonic::Status::already_exists("").into(),
+            || tonic::Status::aborted("").into(),
+        ];
+
+        for cause in causes {
+            assert!(stored(cause(), false).is_some(), "{}", cause());
+            assert_eq!(stored(cause(), true), None, "{}", cause());
+        }
+    }
+
+    #[test]
+    fn after_an_unknown_outcome_a_bare_final_failure_needs_the_status_402() {
+        let judged = |status| {
+            let result = StoredResult::failure("", "declined", "").status(status);
+            Failure::Final(result).judged(&[], true)
+        };
+
+        assert!(matches!(judged(402), Failure::Final(_)));
+        assert!(
+            matches!(judged(1), Failure::Unknown(error) if error.to_string().contains("settle"))
+        );
     }
 
     #[test]
@@ -175,7 +250,7 @@ mod tests {
             "HTTP status client error (402 Payment Required) for url (http://a/)",
             "permanent error (550)",
         ] {
-            let failure = StoredFailure::from(declared(cause).unwrap());
+            let failure = StoredFailure::from(stored(cause, true).unwrap());
             assert_eq!(
                 [failure.error_type, failure.message, failure.code],
                 ["CardError", "declined", "no_funds"]
@@ -190,7 +265,7 @@ mod tests {
             io::Error::from(ErrorKind::ConnectionReset).into(),
             "HTTP status server error (502 Bad Gateway) for url (http://a/)".into(),
             "http status: 429".into(),
-            "http status: 401".into(),
+            ApiError { status_code: 503 }.into(),
             "operation timed out".into(),
             tonic::Status::cancelled("").into(),
             Error::AttemptEnded.into(),
@@ -198,7 +273,7 @@ mod tests {
         ];
         for cause in causes {
             let text = cause.to_string();
-            assert_eq!(declared(cause), None, "{text}");
+            assert_eq!(stored(cause, false), None, "{text}");
         }
     }
 }

@@ -39,7 +39,7 @@ use crate::lease::{LeaseTiming, LostReason};
 use crate::once_key::check_once_key;
 use crate::queue::{RetryableError, Snooze};
 use crate::requests::{RequestId, random_name};
-use crate::scope::{RunGuard, Scope, parent_job};
+use crate::scope::{RunGuard, Scope, note_keyed_call, parent_job};
 use crate::trace::Span;
 use crate::worker::Abandonment;
 
@@ -58,8 +58,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(300);
 pub(crate) const UNDECIDED_DELAY: Duration = Duration::from_secs(5);
 /// The [reason](UnknownOutcome::reason) for work that may have run before a restore.
 const RESTORED: &str = "the cluster was restored from a backup";
-const DECLARE_HINT: &str =
-    "if this error proves that it has failed, declare its type with `fails_with`";
+const DECLARE_HINT: &str = "if this error proves that the work has failed, return an error type of \
+    your own for that case, and declare it with `fails_with`";
 
 /// Returns the key of one step of a larger operation. It is the same for each attempt, and
 /// different for each parent and step.
@@ -373,6 +373,9 @@ pub enum Failure {
     /// gets.
     Unknown(BoxError),
     /// The work failed permanently. This and all later callers get [`RunError::Failed`].
+    ///
+    /// If the attempt [follows an unknown outcome](Attempt::follows_unknown), this counts only with
+    /// the [status](StoredResult::status) 402. Otherwise the outcome stays unknown.
     Final(StoredResult),
 }
 
@@ -465,6 +468,13 @@ impl RunError {
         Self::Failed(Box::new(StoredFailure { status, ..StoredFailure::default() }))
     }
 
+    /// Whether the call itself is wrong, so that every retry would be refused too.
+    pub(crate) fn is_mistake(&self) -> bool {
+        let Self::Service(error) = self else { return false };
+        matches!(error, Error::Invalid(_))
+            || matches!(error.code(), Some(Code::Invalid | Code::TooLarge))
+    }
+
     fn failed(result: StoredResult) -> Self {
         Self::Failed(Box::new(result.into()))
     }
@@ -540,8 +550,14 @@ impl Idempotent {
     /// stored. Every caller, including the first, gets [`RunError::Failed`].
     ///
     /// An error is never final if its chain of sources shows a timeout, a broken connection, a 5xx
-    /// or 429 from reqwest or ureq, a cancellation, or an error of this client. `std::io::Error`
-    /// cannot be declared: the run is refused with [`Error::Invalid`].
+    /// or 429, a cancellation, or an error of this client. `std::io::Error` cannot be declared: the
+    /// run is refused with [`Error::Invalid`].
+    ///
+    /// If the attempt [follows an unknown outcome](Attempt::follows_unknown), the error must also
+    /// prove that the earlier attempt has failed. So it is not final if it has an HTTP status other
+    /// than 402, or comes from a database's constraint, or is gRPC's `ALREADY_EXISTS` or `ABORTED`.
+    /// The client looks for a number after the word `status`, in the message and in the `Debug`
+    /// form of each source.
     #[must_use]
     pub fn fails_with<E>(
         mut self,
@@ -723,6 +739,8 @@ impl Idempotent {
     /// [`Code::Invalid`].
     pub async fn begin(&self, key: &str) -> Result<BeginOutcome, Error> {
         Abandonment::current().check()?;
+        note_keyed_call("`once`");
+
         let mut settle = self.settle.as_ref();
         if settle.is_some() && self.request.on_unknown() != OnUnknown::Ask {
             return Err(Error::Invalid(
@@ -926,6 +944,7 @@ impl Idempotent {
         let inner = Arc::new(AttemptInner {
             number: granted.attempt_no,
             effect_key: granted.effect_key,
+            follows_unknown: granted.after_unknown,
             since_restore: granted
                 .may_have_run
                 .then(|| Duration::from_millis(granted.since_restore_ms)),
@@ -966,6 +985,7 @@ impl Idempotent {
             token,
             number: 0,
             effect_key: String::new(),
+            follows_unknown: false,
             since_restore: None,
             state: watch::Sender::default(),
             abandonment: Abandonment::current(),
@@ -1029,6 +1049,7 @@ impl Idempotent {
     {
         check_once_key(key)?;
         self.declarations.iter().try_for_each(Declaration::check)?;
+        run.check_not_cancelled()?;
 
         let attempt = match self.begin(key).await.map_err(RunError::of_begin)? {
             BeginOutcome::Granted(attempt) => attempt,
@@ -1098,7 +1119,8 @@ impl Idempotent {
         }
 
         // Store a final outcome, free the key for a retry, or mark the outcome as unknown.
-        match outcome.map_err(|failure| self.apply_declarations(failure, attempt.number())) {
+        let follows_unknown = attempt.follows_unknown();
+        match outcome.map_err(|failure| failure.judged(&self.declarations, follows_unknown)) {
             Ok(result) => self.store_outcome(attempt, result, ResultKind::Success).await,
             Err(Failure::Final(result)) => {
                 self.store_outcome(attempt, result, ResultKind::Failure).await
@@ -1120,15 +1142,6 @@ impl Idempotent {
 
     fn is_step(&self) -> bool {
         !self.request.job_id.is_empty()
-    }
-
-    fn apply_declarations(&self, failure: Failure, attempt_no: u32) -> Failure {
-        let Failure::Unknown(error) = &failure else { return failure };
-        let declared = self
-            .declarations
-            .iter()
-            .find_map(|declaration| declaration.failure_of(&**error, attempt_no));
-        declared.map_or(failure, Failure::Final)
     }
 
     /// Stores the result or the final failure of the work, and returns it to the first caller.
@@ -1207,6 +1220,8 @@ impl Idempotent {
     }
 
     pub(crate) fn once(&self, key: &str, result: StoredResult) -> v1::IdempotencyOnceRequest {
+        note_keyed_call("`once`");
+
         let v1::IdempotencyBeginRequest { scope, fingerprint, retention_ms, note, .. } =
             self.request.clone();
         v1::IdempotencyOnceRequest {
@@ -1314,6 +1329,7 @@ struct AttemptInner {
     token: u64,
     number: u32,
     effect_key: String,
+    follows_unknown: bool,
     since_restore: Option<Duration>,
     state: watch::Sender<AttemptState>,
     abandonment: Abandonment,
@@ -1349,6 +1365,13 @@ impl Attempt {
     #[must_use]
     pub fn effect_key(&self) -> &str {
         &self.inner.effect_key
+    }
+
+    /// Whether an earlier attempt has an unknown outcome, which neither `settle` nor a person has
+    /// decided. An error of this attempt may then be about the repeat alone.
+    #[must_use]
+    pub fn follows_unknown(&self) -> bool {
+        self.inner.follows_unknown
     }
 
     /// If the work may have run before a restore, the time from that restore to the grant.

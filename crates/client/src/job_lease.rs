@@ -39,6 +39,7 @@ struct JobLeaseState {
     renewed_at: BootTime,
     lost: Option<LostReason>,
     supervision: Supervision,
+    is_cancel_requested: bool,
 }
 
 impl JobLeaseState {
@@ -60,6 +61,7 @@ impl JobLease {
             renewed_at: began,
             lost: None,
             supervision: Supervision::Manual,
+            is_cancel_requested: false,
         };
         Self { job_id, state: watch::Sender::new(state) }
     }
@@ -86,6 +88,14 @@ impl JobLease {
 
     pub(crate) fn set_supervision(&self, supervision: Supervision) {
         self.state.send_modify(|state| state.supervision = supervision);
+    }
+
+    pub(crate) fn is_cancel_requested(&self) -> bool {
+        self.state.borrow().is_cancel_requested
+    }
+
+    pub(crate) fn request_cancel(&self) {
+        self.state.send_modify(|state| state.is_cancel_requested = true);
     }
 
     /// Records an accepted heartbeat.

@@ -14,8 +14,8 @@
 
 use std::collections::BTreeMap;
 use std::future::IntoFuture;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -32,11 +32,11 @@ use crate::idempotent::RunError;
 use crate::job_lease::JobLease;
 use crate::once_key::check_once_key;
 use crate::requests::random_name;
-use crate::scope::{RunGuard, Scope, parent_job};
+use crate::scope::{RunGuard, Scope, note_keyed_call, parent_job};
 use crate::step::{Handover, Steps};
 use crate::trace::{self, Span};
 use crate::wait::Suspension;
-use crate::worker::Abandonment;
+use crate::worker::{Abandonment, ErrorHook};
 
 /// The maximum time that one receive call waits for a job.
 const WAIT_MAX: Duration = Duration::from_secs(20);
@@ -102,7 +102,7 @@ impl Queue {
         &self,
         jobs: impl IntoIterator<Item = NewJob>,
     ) -> Result<Vec<v1::EnqueuedJob>, Error> {
-        let mut jobs: Vec<_> = jobs.into_iter().map(|job| job.0).collect();
+        let mut jobs: Vec<_> = jobs.into_iter().map(NewJob::into_wire).collect();
         for job in &jobs {
             if !job.key.is_empty() || job.key_retention_ms.is_some() {
                 check_once_key(&job.key)?;
@@ -218,8 +218,8 @@ setters! { impl NewJob;
     /// How long the finished job can be read: at most 30 days. Default: the queue's setting.
     fn retention(it, retention: Duration) { it.0.retention_ms = Some(millis(retention)) }
 
-    /// The job becomes dead if it is not delivered within this time: at most 366 days. By default,
-    /// it waits for ever.
+    /// No attempt begins later than this after the enqueue: the job becomes dead instead. The limit
+    /// ends with the job's first step or wait. At most 366 days. By default, there is no limit.
     fn expire_after(it, time: Duration) { it.0.ttl_ms = Some(millis(time)) }
 
     /// The number of attempts before the job becomes a dead letter, 1 to 1,000. Overrides the
@@ -233,6 +233,14 @@ impl NewJob {
     pub fn new(payload: impl Into<Vec<u8>>) -> Self {
         Self(v1::NewJob { payload_bytes: payload.into().into(), ..Default::default() })
             .merge_until(v1::MergeScope::UntilStarted)
+    }
+
+    /// The job as it is enqueued now.
+    pub(crate) fn into_wire(self) -> v1::NewJob {
+        if !self.0.key.is_empty() {
+            note_keyed_call("`enqueue` with a key");
+        }
+        self.0
     }
 }
 
@@ -357,7 +365,6 @@ pub struct Delivery {
     pub(crate) client: Client,
     job: v1::DeliveredJob,
     pub(crate) lease: Arc<JobLease>,
-    pub(crate) cancelled: AtomicBool,
     yielding: AtomicBool,
     pub(crate) stopping: AtomicBool,
     /// Whether the handler has learned that it should stop, so that `Ok` may mean half of the work.
@@ -366,7 +373,9 @@ pub struct Delivery {
     pub(crate) steps: Steps,
     pub(crate) progress: tokio::sync::watch::Sender<String>,
     /// What the worker's handler has returned.
-    pub(crate) result: std::sync::OnceLock<Bytes>,
+    pub(crate) result: OnceLock<Bytes>,
+    /// The hook of the worker that runs this job, if any.
+    pub(crate) on_error: OnceLock<ErrorHook>,
 }
 
 impl Delivery {
@@ -378,19 +387,19 @@ impl Delivery {
             began,
         ));
         let steps = Steps::new(Scope::handler(&client, lease.clone()));
-        let [cancelled, yielding, stopping, has_seen_stop] = [const { AtomicBool::new(false) }; 4];
+        let [yielding, stopping, has_seen_stop] = [const { AtomicBool::new(false) }; 3];
         Self {
             progress: Default::default(),
             client,
             job,
             lease,
-            cancelled,
             yielding,
             stopping,
             has_seen_stop,
             abandonment: Abandonment::default(),
             steps,
-            result: Default::default(),
+            result: OnceLock::new(),
+            on_error: OnceLock::new(),
         }
     }
 
@@ -443,7 +452,7 @@ impl Delivery {
         std::str::from_utf8(self.payload()).ok()
     }
 
-    /// The number of this attempt, from 1.
+    /// The number of this attempt, from 1. It starts again after each new wait or sleep.
     #[must_use]
     pub fn attempt(&self) -> u32 {
         self.job.attempt
@@ -473,8 +482,8 @@ impl Delivery {
         &self.job.headers
     }
 
-    /// The time of the schedule's tick that has enqueued the job, even if the job runs later.
-    /// `None` for any other job.
+    /// The time of the schedule's tick that has enqueued the job, even if the job runs later. For
+    /// a manual run, it is the time of the request. `None` for a job without a schedule.
     #[must_use]
     pub fn scheduled_at(&self) -> Option<SystemTime> {
         let unix_ms = self.job.headers.get("tenure-tick-ms")?.parse().ok()?;
@@ -552,10 +561,11 @@ impl Delivery {
         self.has_seen_stop.store(false, Ordering::Relaxed);
     }
 
-    /// Whether the job was cancelled, as of the last heartbeat.
+    /// Whether the job was cancelled, as of the last heartbeat. A worker lets running steps and
+    /// `once` calls finish, so a long one can use this to end early.
     #[must_use]
     pub fn is_cancel_requested(&self) -> bool {
-        self.note_stop(self.cancelled.load(Ordering::Relaxed))
+        self.note_stop(self.lease.is_cancel_requested())
     }
 
     /// Whether the handler must stop: the job was cancelled, the attempt has timed out, or the
@@ -588,7 +598,9 @@ impl Delivery {
         let beat =
             self.client.change_raw(self.client.plan::<v1::JobHeartbeatRequest>(), request).await?;
 
-        self.cancelled.fetch_or(beat.cancel_requested, Ordering::Relaxed);
+        if beat.cancel_requested {
+            self.lease.request_cancel();
+        }
         self.yielding.store(beat.should_yield, Ordering::Relaxed);
         self.lease.renewed(sent, Duration::from_millis(beat.remaining_ms));
         Ok(())
@@ -813,6 +825,7 @@ impl JobAction {
     fn of_step(error: &RunError) -> Option<Self> {
         match error {
             RunError::Decode(_) | RunError::Unconfirmed => Some(Self::Reject),
+            _ if error.is_mistake() => Some(Self::Reject),
             // The stored failure of a nested call says nothing about the step around it.
             RunError::Work(_) => Self::of_chain(error).filter(|action| *action != Self::Reject),
             _ => Self::of_chain(error),

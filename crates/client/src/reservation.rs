@@ -22,7 +22,7 @@ use crate::error::{Code, Error, Problem};
 use crate::lease::LostReason;
 use crate::once_key::check_once_key;
 use crate::queue::KEY_RETENTION_MS;
-use crate::scope::{Scope, parent_job};
+use crate::scope::{Scope, note_keyed_call, parent_job};
 use crate::session::Session;
 use crate::worker::Abandonment;
 
@@ -189,11 +189,20 @@ setters! { impl Reserve<'_>;
 
 impl<'a> Reserve<'a> {
     pub(crate) fn into_wire(self) -> v1::ReserveRequest {
+        self.note_key();
         self.request
+    }
+
+    fn note_key(&self) {
+        if !self.request.key.is_empty() {
+            let is_take = self.request.confirm;
+            note_keyed_call(if is_take { "`take` with a key" } else { "`reserve` with a key" });
+        }
     }
 
     async fn run(self) -> Result<Reservation, Error> {
         Abandonment::current().check()?;
+        self.note_key();
         if self.request.key_retention_ms.is_some() {
             check_once_key(&self.request.key)?;
         }

@@ -9,12 +9,15 @@
 //!   can begin is *protected*, and continues. Any other scope is cancelled, but only once no step
 //!   or `once` is in progress inside it, because dropping it would drop those too.
 //!
+//! A handler's scope also knows what would not survive a suspension: its locks, its holds, and its
+//! keyed calls outside of steps.
+//!
 //! A scope follows `.await`, but not `tokio::spawn`. So the client's background tasks have none. A
 //! task that the handler has spawned joins the handler's scope when it runs a step.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, Weak};
 use std::time::Duration;
 
 use tenure_wire::Method as _;
@@ -24,7 +27,7 @@ use tokio::task;
 use tokio::time::Instant;
 
 use crate::client::Client;
-use crate::error::Error;
+use crate::error::{Code, Error, Problem};
 use crate::job_lease::{JobLease, Supervision};
 use crate::lease::LostReason;
 use crate::session::Session;
@@ -55,6 +58,8 @@ const LEASE_CALLS: [&str; 14] = [
 
 tokio::task_local! {
     static CURRENT: Scope;
+    /// Set during a whole step, which includes its `settle` function.
+    static IN_STEP: ();
 }
 
 /// The scopes that spawned tasks have joined. An entry counts for as long as its delivery exists.
@@ -77,6 +82,8 @@ struct ScopeInner {
     open_holds: Arc<()>,
     /// The sessions of the locks that the work has not released.
     locks: Mutex<Vec<Weak<Session>>>,
+    /// Describes the first call with an idempotency key outside of a step.
+    keyed_call: OnceLock<&'static str>,
 }
 
 #[derive(Debug)]
@@ -104,6 +111,7 @@ impl Scope {
             runs: watch::Sender::new(0),
             open_holds: Arc::default(),
             locks: Mutex::default(),
+            keyed_call: OnceLock::new(),
         }))
     }
 
@@ -158,6 +166,14 @@ impl Scope {
     /// Runs `future` in this scope.
     pub(crate) fn around<F: Future>(&self, future: F) -> impl Future<Output = F::Output> + use<F> {
         CURRENT.scope(self.clone(), future)
+    }
+
+    /// Runs a step in this scope.
+    pub(crate) fn around_step<F: Future>(
+        &self,
+        step: F,
+    ) -> impl Future<Output = F::Output> + use<F> {
+        IN_STEP.scope((), self.around(step))
     }
 
     /// Makes this the scope of the current task, which has none of its own.
@@ -223,9 +239,21 @@ pub fn as_begun_work<F: Future>(
     Scope::new(ScopeKind::Command { job_id, is_stopping }, None, None).around(future)
 }
 
-// ---- Holds and locks ----
+// ---- Keyed calls, holds and locks ----
+
+/// Notes a call with an idempotency key. Outside of a step, a restarted handler would repeat it.
+pub(crate) fn note_keyed_call(description: &'static str) {
+    let is_in_step = IN_STEP.try_with(|()| ()).is_ok();
+    if let Some(scope) = Scope::of_call().filter(|_| !is_in_step) {
+        scope.root().keyed_call.get_or_init(|| description);
+    }
+}
 
 impl Scope {
+    pub(crate) fn keyed_call(&self) -> Option<&'static str> {
+        self.root().keyed_call.get().copied()
+    }
+
     /// Counts a hold as open for as long as the result lives.
     pub(crate) fn track_hold(&self) -> Arc<()> {
         self.root().open_holds.clone()
@@ -242,6 +270,11 @@ impl Scope {
         locks.retain(|lock| lock.strong_count() > 0);
         locks.push(Arc::downgrade(&tracked));
         tracked
+    }
+
+    pub(crate) fn holds_lock(&self) -> bool {
+        let locks = self.root().locks.lock().unwrap_or_else(PoisonError::into_inner);
+        locks.iter().any(|lock| lock.strong_count() > 0)
     }
 }
 
@@ -320,6 +353,10 @@ impl Scope {
         *self.0.runs.borrow()
     }
 
+    pub(crate) fn is_idle(&self) -> bool {
+        self.runs_in_progress() == 0
+    }
+
     pub(crate) async fn wait_until_idle(&self) {
         // `self` has the sender, so this cannot fail.
         let _ = self.0.runs.subscribe().wait_for(|runs| *runs == 0).await;
@@ -356,6 +393,19 @@ impl RunGuard {
             caller.0.runs.send_modify(|runs| *runs += 1);
         }
         Self { caller }
+    }
+
+    /// Refuses a new run of a cancelled job's handler. The worker lets running ones finish, so a
+    /// chain of them would never be stopped.
+    pub(crate) fn check_not_cancelled(&self) -> Result<(), Error> {
+        match self.caller.as_ref().map(|caller| &caller.0.kind) {
+            Some(ScopeKind::Handler(lease)) if lease.is_cancel_requested() => {
+                let message = format!("job {} is cancelled, and begins no work", lease.job_id());
+                let problem = Problem { code: Code::Cancelled, message, ..Problem::default() };
+                Err(Error::Refused(Box::new(problem)))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Checks the job's lease. After an outage, the run's own call may have got through before the

@@ -4,10 +4,14 @@
 //! else ends the attempt: the delivery remembers the step's error, the worker reports it in place
 //! of what the handler returns, and the client refuses the handler's further changes (`scope.rs`).
 //!
+//! Every error reaches the handler only after the steps beside it have ended. Otherwise `try_join!`
+//! would drop them, and leave their outcomes unknown.
+//!
 //! A stopping worker ends the attempt in the same way, between two steps. After this *handover*,
 //! another worker continues the job, so no step is interrupted at the end of the grace period.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -25,9 +29,10 @@ use crate::idempotent::{
 use crate::job_lease::Supervision;
 use crate::queue::{Delivery, JobAction, JobFailure};
 use crate::scope::Scope;
+use crate::wait::STAND_ALONE;
 
-/// How long a stored failure waits for the steps beside it. The handler may not be polling them.
-const FAILURE_WAIT: Duration = Duration::from_secs(30);
+/// How long an error waits for the steps beside it. The handler may not be polling them.
+const ERROR_WAIT: Duration = Duration::from_secs(30);
 
 /// The error that ends an attempt between two steps, without counting it.
 #[derive(Debug, thiserror::Error)]
@@ -44,8 +49,8 @@ impl Delivery {
     /// task, and from spawned tasks that have run a step. The handler's code still runs, so undo
     /// effects in steps, which are refused too.
     ///
-    /// Dropping a running step also ends the attempt. So run steps side by side with `join!`:
-    /// `try_join!` drops the others when one ends the attempt, and leaves their outcomes unknown.
+    /// Dropping a running step also ends the attempt, and leaves its outcome unknown. So either
+    /// error first waits for up to 30 s for the steps beside it, which `try_join!` would drop.
     ///
     /// ```no_run
     /// # #[derive(Debug, thiserror::Error)] #[error("declined")] struct CardError { code: String }
@@ -87,9 +92,9 @@ impl Delivery {
         // A handler that succeeds while a step is still running has guessed that step's outcome.
         let had_to_stop =
             self.steps.scope.check().is_err() || self.has_seen_stop.load(Ordering::Relaxed);
-        let has_guessed =
-            outcome.is_ok() && !had_to_stop && self.steps.progress.borrow().has_unawaited_step();
-        self.steps.wait_until(|progress| progress.running == 0).await;
+        let is_step_running = !self.steps.progress.borrow().running.is_empty();
+        let has_guessed = outcome.is_ok() && !had_to_stop && is_step_running;
+        self.steps.close().await;
 
         // A retry would get the step's value, although the handler may have compensated for it.
         if has_guessed {
@@ -127,12 +132,9 @@ impl Delivery {
         }
     }
 
-    /// Ends the attempt for a mistake in the handler that every retry would repeat.
-    pub(crate) fn reject(&self, reason: String) -> RunError {
-        self.scope_of_caller().end();
-        self.steps.scope.end();
-        self.steps.record_failure(JobFailure::reject(reason.clone()));
-        RunError::AttemptEnded(Arc::new(Error::Invalid(reason).into()))
+    /// Whether a worker runs the handler, and the caller is in another task.
+    pub(crate) fn is_in_spawned_task(&self) -> bool {
+        self.lease.supervision() != Supervision::Manual && Scope::current().is_none()
     }
 
     fn hint_for_failure(&self, step: &str, progress: &StepProgress) -> String {
@@ -181,6 +183,15 @@ enum StepKind {
     Wait,
 }
 
+impl StepKind {
+    fn title(self, name: &str) -> String {
+        match self {
+            Self::Work => format!("the step `{name}`"),
+            Self::Wait => format!("the wait `{name}`"),
+        }
+    }
+}
+
 impl JobStep<'_> {
     /// See [`Idempotent::on_unknown`].
     #[must_use]
@@ -222,7 +233,9 @@ impl JobStep<'_> {
     /// [`RunError::Failed`] for a stored failure. Otherwise [`RunError::AttemptEnded`], with one of
     /// these causes:
     ///
-    /// - The work has failed, or this attempt has already used the name. The job is retried.
+    /// - The work has failed. The job is retried.
+    /// - The call is wrong, for example because this attempt has used the name, or the job has 100
+    ///   steps. The job is dead.
     /// - The step still runs elsewhere, or needs a decision. The job waits, and uses no attempt.
     /// - The worker is [stopping](crate::Work::grace), and hands the job over. That uses no
     ///   attempt.
@@ -264,7 +277,7 @@ impl JobStep<'_> {
         let handler = &self.job.steps.scope;
         let is_outermost = Scope::current().is_some_and(|own| own.is_child_of(handler));
         if is_outermost && handler.runs_in_progress() == 1 && self.is_handover_due() {
-            return Err(Failure::retryable(Handover));
+            return Err(Failure::retryable(self.hand_over()));
         }
         if is_outermost && self.job.must_stop() {
             return Err(Failure::retryable("the handler must stop, and begins no step"));
@@ -276,12 +289,31 @@ impl JobStep<'_> {
     /// step, it would only repeat the code outside of steps. It would also cancel an open hold,
     /// whose units may be paid for.
     fn is_handover_due(&self) -> bool {
+        let scope = &self.job.steps.scope;
         let progress = self.job.steps.progress.borrow();
-        let is_late = progress.handover_from.is_some_and(|from| Instant::now() >= from);
-        is_late
+        let Some(period) = &progress.handover_period else { return false };
+
+        // Another job could take the lock between two steps, so keep it while they still fit.
+        let now = Instant::now();
+        let keeps_lock = scope.holds_lock() && period.end - now > progress.longest_step;
+
+        now >= period.start
             && progress.has_stored_step
             && self.job.max_attempts() > 1
-            && !self.job.steps.scope.has_open_hold()
+            && !scope.has_open_hold()
+            && !keeps_lock
+    }
+
+    fn hand_over(&self) -> Handover {
+        if self.job.steps.scope.holds_lock() {
+            tracing::warn!(
+                job = self.job.id(),
+                step = self.name,
+                "the grace period is too short for another step, so the job is handed over, and \
+                 its lock is released between two steps"
+            );
+        }
+        Handover
     }
 
     /// Runs this step, and records its progress in the job. A value or a declared failure is
@@ -295,59 +327,106 @@ impl JobStep<'_> {
     ) -> Result<T, RunError> {
         let steps = &self.job.steps;
         let scope = self.job.scope_of_caller();
+        let mut outcome = self.run_in(&scope, run).await;
+
+        // A nested step cannot wait for the others, because the step around it is one of them.
+        if outcome.is_err() && scope.is_same(&steps.scope) {
+            let _ = tokio::time::timeout(ERROR_WAIT, steps.wait_until_idle()).await;
+        }
+
+        // Note how many steps had begun by now, for the hint to the operator.
+        if let Err(RunError::Failed(failure)) = &mut outcome {
+            steps.progress.send_modify(|progress| {
+                progress.failed.insert(self.name.clone(), progress.used_names.len());
+            });
+            failure.step = Some(self.name.clone());
+        }
+        outcome
+    }
+
+    async fn run_in<T>(
+        &self,
+        scope: &Scope,
+        run: impl Future<Output = Result<T, RunError>> + Unpin,
+    ) -> Result<T, RunError> {
+        let steps = &self.job.steps;
         let is_top_level = scope.is_same(&steps.scope);
+        let may_hand_over = self.kind == StepKind::Work;
 
         // A stopping worker hands the job over to another one between two steps. Wait for the
         // running steps, because overlapping ones would never leave a moment for that.
-        if is_top_level && self.is_handover_due() {
+        if is_top_level && may_hand_over && self.is_handover_due() {
             scope.wait_until_idle().await;
         }
-        scope.check().map_err(|ended| RunError::AttemptEnded(Arc::new(ended.into())))?;
+        if scope.check().is_err() || steps.progress.borrow().is_closed {
+            self.report_if_stray();
+            return Err(RunError::AttemptEnded(Arc::new(Error::AttemptEnded.into())));
+        }
 
-        // Claim the step's name, and run the step unless the handover can happen now.
-        let mut running = RunningStep::new(steps, &scope, &self.name, self.kind);
-        let outcome = match steps.claim(&self.name) {
-            Ok(()) if steps.scope.runs_in_progress() == 0 && self.is_handover_due() => {
-                Err(RunError::Work(Handover.into()))
+        // Run the step, unless it is a mistake or the handover can happen now.
+        let began = Instant::now();
+        let outcome = match RunningStep::begin(self, scope, is_top_level) {
+            Ok(running) if may_hand_over && steps.scope.is_idle() && self.is_handover_due() => {
+                self.finish(running, Err(RunError::Work(self.hand_over().into())))
             }
-            Ok(()) => scope.around(run).await,
-            Err(error) => Err(error.into()),
+            Ok(running) => {
+                let outcome = scope.around_step(run).await;
+                self.finish(running, outcome)
+            }
+            Err(mistake) => Err(self.end_attempt(scope, mistake.into())),
         };
+
+        steps.progress.send_modify(|progress| {
+            progress.has_stored_step |= matches!(outcome, Ok(_) | Err(RunError::Failed(_)));
+            progress.longest_step = progress.longest_step.max(began.elapsed());
+        });
+        outcome
+    }
+
+    /// Ends the attempt if the step has no stored outcome. Only then does it stop counting as
+    /// running, so that the worker cannot miss its error.
+    fn finish<T>(
+        &self,
+        mut running: RunningStep<'_>,
+        outcome: Result<T, RunError>,
+    ) -> Result<T, RunError> {
         running.has_returned = true;
-        if matches!(outcome, Ok(_) | Err(RunError::Failed(_))) {
-            steps.progress.send_modify(|progress| progress.has_stored_step = true);
+        outcome.map_err(|error| match error {
+            RunError::Failed(_) => error,
+            _ => self.end_attempt(running.caller, error),
+        })
+    }
+
+    /// Reports a call from a branch that a suspension has left behind. Nobody else would notice
+    /// that it has not run. The error branch of the wait itself makes no such mistake.
+    fn report_if_stray(&self) {
+        let progress = self.job.steps.progress.borrow();
+        let is_suspended =
+            progress.failure.as_ref().is_some_and(|failure| failure.action == JobAction::Suspend);
+        let is_other_branch = progress.is_closed || self.job.is_in_spawned_task();
+        drop(progress);
+        if !is_suspended || !is_other_branch {
+            return;
         }
 
-        match outcome {
-            Ok(value) => Ok(value),
-            Err(RunError::Failed(mut failure)) => {
-                // Let the other steps finish first. A handler's `try_join!` would drop them on this
-                // error, in every attempt, so the job could never get past it. A nested step cannot
-                // wait, because the step around it is one of them.
-                let _held = HeldFailure::new(steps);
-                drop(running);
-                if is_top_level {
-                    let others_ended = steps.wait_until(StepProgress::has_only_waits);
-                    let _ = tokio::time::timeout(FAILURE_WAIT, others_ended).await;
-                }
+        let error = Error::Invalid(format!(
+            "{} was called after its job was suspended, and has not run: {STAND_ALONE}, so finish \
+             the steps first, and then wait",
+            self.title()
+        ));
+        tracing::error!(queue = self.job.queue(), job = self.job.id(), %error, "a call is refused");
+        self.job.call_error_hook(&error);
+    }
 
-                // Note how many steps had begun by now, for the hint to the operator.
-                steps.progress.send_modify(|progress| {
-                    progress.failed.insert(self.name.clone(), progress.used_names.len());
-                });
-                failure.step = Some(self.name.clone());
-                Err(RunError::Failed(failure))
-            }
-            Err(error) => {
-                running.end_scopes();
-                Err(self.record_error(error))
-            }
-        }
+    fn title(&self) -> String {
+        self.kind.title(&self.name)
     }
 
     /// Records this step's error as the reason why the job's attempt has ended, and returns the
     /// error for the handler.
-    fn record_error(&self, mut error: RunError) -> RunError {
+    fn end_attempt(&self, caller: &Scope, mut error: RunError) -> RunError {
+        self.job.steps.end_scopes(caller);
+
         if let RunError::Service(Error::Refused(problem)) = &mut error {
             problem.facts.insert("step".to_owned(), self.name.clone());
         }
@@ -368,7 +447,7 @@ impl JobStep<'_> {
                 "change the step's type, and continue with `tenure job retry {}`",
                 self.job.id()
             ));
-        } else if failure.action == JobAction::Reject {
+        } else if failure.action == JobAction::Reject && !error.is_mistake() {
             // The step has run, but its result is not available.
             failure = failure.with_hint(format!(
                 "supply it with `tenure job reconcile {id} --step {} complete --body VALUE`, \
@@ -394,30 +473,44 @@ pub(crate) struct Steps {
 #[derive(Debug, Default)]
 struct StepProgress {
     has_stored_step: bool,
-    /// The middle of a stopping worker's grace period.
-    handover_from: Option<Instant>,
+    longest_step: Duration,
+    /// The second half of a stopping worker's grace period.
+    handover_period: Option<Range<Instant>>,
     /// The steps with a stored failure, and how many names were used when the handler got it.
     failed: BTreeMap<String, usize>,
     used_names: BTreeSet<String>,
-    running: usize,
-    /// How many of the running steps are waits or sleeps.
-    running_waits: usize,
-    /// The number of stored failures that have not reached the handler yet.
-    held_failures: usize,
+    running: BTreeMap<String, StepKind>,
     /// The error that has ended the attempt.
     failure: Option<JobFailure>,
     /// The name of a step that was dropped while it ran.
     dropped: Option<String>,
+    /// Whether the handler and all its steps have ended.
+    is_closed: bool,
 }
 
 impl StepProgress {
-    /// After a stored failure, a handler may rightly return before the steps beside it have ended.
-    fn has_unawaited_step(&self) -> bool {
-        self.running > 0 && self.failed.is_empty()
-    }
+    /// Counts a step as running, unless calling it is a mistake.
+    fn admit(&mut self, step: &JobStep<'_>, is_top_level: bool) -> Result<(), Error> {
+        // A loop would otherwise skip its work.
+        if !self.used_names.insert(step.name.clone()) {
+            let mistake = "is used twice: in a loop, add the item to its name";
+            return Err(Error::Invalid(format!("{} {mistake}", step.title())));
+        }
 
-    fn has_only_waits(&self) -> bool {
-        self.running == self.running_waits
+        // A wait inside a step gets a better message from `wait.rs`.
+        let conflicts = |kind: StepKind| kind == StepKind::Wait || step.kind == StepKind::Wait;
+        let neighbour = self.running.iter().find(|(_, kind)| is_top_level && conflicts(**kind));
+        if let Some((name, kind)) = neighbour {
+            return Err(Error::Invalid(format!(
+                "{} runs beside {}: {STAND_ALONE}, so finish the steps first, and then wait. A \
+                 value that arrives early is kept",
+                step.title(),
+                kind.title(name)
+            )));
+        }
+
+        self.running.insert(step.name.clone(), step.kind);
+        Ok(())
     }
 }
 
@@ -426,51 +519,52 @@ impl Steps {
         Self { scope, progress: watch::Sender::default() }
     }
 
-    pub(crate) fn hand_over_from(&self, from: Option<Instant>) {
-        self.progress.send_modify(|progress| progress.handover_from = from);
+    pub(crate) fn hand_over_during(&self, period: Option<Range<Instant>>) {
+        self.progress.send_modify(|progress| progress.handover_period = period);
+    }
+
+    fn end_scopes(&self, caller: &Scope) {
+        caller.end();
+        // In a spawned task, the caller's scope may not be inside the handler's.
+        self.scope.end();
     }
 
     /// The first failure counts, unless it is only a release: a snooze must not let another step
-    /// fail for ever without using up the attempts. A suspension yields to everything, or a step
-    /// would be left alone until the wait has ended.
+    /// fail for ever without using up the attempts.
     fn record_failure(&self, failure: JobFailure) {
         self.progress.send_modify(|progress| {
-            let takes_precedence = match &progress.failure {
-                Some(first) if first.action == JobAction::Suspend => true,
-                Some(first) => first.is_release() && !failure.is_release(),
-                None => true,
-            };
-            if takes_precedence {
+            let takes_precedence = |first: &JobFailure| first.is_release() && !failure.is_release();
+            if progress.failure.as_ref().is_none_or(takes_precedence) {
                 progress.failure = Some(failure);
             }
         });
     }
 
-    async fn wait_until(&self, condition: impl Fn(&StepProgress) -> bool) {
+    async fn wait_for_steps(&self) {
         // `self` has the sender, so this cannot fail.
-        let _ = self.progress.subscribe().wait_for(condition).await;
+        let _ = self.progress.subscribe().wait_for(|progress| progress.running.is_empty()).await;
     }
 
-    /// Completes when a wait may return: no step or `once` runs, and every stored failure has
-    /// reached the handler, which may then drop the wait.
-    pub(crate) async fn wait_for_turn(&self) {
+    /// Completes when no step, wait or `once` is running.
+    pub(crate) async fn wait_until_idle(&self) {
         loop {
-            self.scope.wait_until_idle().await;
-            self.wait_until(|steps| steps.has_only_waits() && steps.held_failures == 0).await;
-            if self.scope.runs_in_progress() == 0 {
+            self.wait_for_steps().await;
+            if self.scope.is_idle() {
                 return;
             }
+            self.scope.wait_until_idle().await;
         }
     }
 
-    /// Refuses a name that this attempt has used, because a loop would otherwise skip its work.
-    fn claim(&self, name: &str) -> Result<(), Error> {
-        if self.progress.send_if_modified(|progress| progress.used_names.insert(name.to_owned())) {
-            return Ok(());
+    /// Waits for the running steps, and then refuses all further ones.
+    async fn close(&self) {
+        let close_if_idle = |progress: &mut StepProgress| {
+            progress.is_closed = progress.running.is_empty();
+            progress.is_closed
+        };
+        while !self.progress.send_if_modified(close_if_idle) {
+            self.wait_for_steps().await;
         }
-        Err(Error::Invalid(format!(
-            "the step `{name}` is used twice: in a loop, add the item to its name"
-        )))
     }
 }
 
@@ -479,65 +573,30 @@ struct RunningStep<'a> {
     steps: &'a Steps,
     caller: &'a Scope,
     name: &'a str,
-    kind: StepKind,
-    /// How many stored failures the handler had received when this step began.
-    earlier_failures: usize,
     has_returned: bool,
 }
 
 impl<'a> RunningStep<'a> {
-    fn new(steps: &'a Steps, caller: &'a Scope, name: &'a str, kind: StepKind) -> Self {
-        steps.progress.send_modify(|progress| {
-            progress.running += 1;
-            progress.running_waits += usize::from(kind == StepKind::Wait);
-        });
-        let earlier_failures = steps.progress.borrow().failed.len();
-        Self { steps, caller, name, kind, earlier_failures, has_returned: false }
-    }
-
-    /// `try_join!` drops a wait when a step beside it fails. Every attempt will do the same, so
-    /// the handler may continue, and undo its earlier steps.
-    fn may_be_dropped(&self) -> bool {
-        let has_new_failure = self.steps.progress.borrow().failed.len() > self.earlier_failures;
-        self.kind == StepKind::Wait && has_new_failure
-    }
-
-    fn end_scopes(&self) {
-        self.caller.end();
-        // In a spawned task, the caller's scope may not be inside the handler's.
-        self.steps.scope.end();
+    fn begin(step: &'a JobStep<'_>, caller: &'a Scope, is_top_level: bool) -> Result<Self, Error> {
+        let steps = &step.job.steps;
+        let mut admission = Ok(());
+        steps.progress.send_modify(|progress| admission = progress.admit(step, is_top_level));
+        admission.map(|()| Self { steps, caller, name: &step.name, has_returned: false })
     }
 }
 
 impl Drop for RunningStep<'_> {
     fn drop(&mut self) {
-        if !self.has_returned && !self.may_be_dropped() {
-            self.end_scopes();
-            self.steps
-                .progress
-                .send_modify(|progress| progress.dropped = Some(self.name.to_owned()));
+        if !self.has_returned {
+            self.steps.end_scopes(self.caller);
         }
 
         self.steps.progress.send_modify(|progress| {
-            progress.running -= 1;
-            progress.running_waits -= usize::from(self.kind == StepKind::Wait);
+            progress.running.remove(self.name);
+            if !self.has_returned {
+                progress.dropped = Some(self.name.to_owned());
+            }
         });
-    }
-}
-
-/// Counts a stored failure until it reaches the handler.
-struct HeldFailure<'a>(&'a Steps);
-
-impl<'a> HeldFailure<'a> {
-    fn new(steps: &'a Steps) -> Self {
-        steps.progress.send_modify(|progress| progress.held_failures += 1);
-        Self(steps)
-    }
-}
-
-impl Drop for HeldFailure<'_> {
-    fn drop(&mut self) {
-        self.0.progress.send_modify(|progress| progress.held_failures -= 1);
     }
 }
 

@@ -290,7 +290,7 @@ impl Step {
     /// Adds a job to a queue.
     #[must_use]
     pub fn enqueue(queue: impl Into<String>, job: impl Into<NewJob>) -> Self {
-        let mut jobs = vec![job.into().0];
+        let mut jobs = vec![job.into().into_wire()];
         crate::trace::propagate(&mut jobs[0]);
         let parent_job = crate::scope::parent_job();
         Op::JobEnqueue(v1::EnqueueRequest {

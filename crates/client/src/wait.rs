@@ -2,15 +2,22 @@
 //!
 //! The server stores their outcomes. If it has none yet, the wait ends the attempt as a step's
 //! error would (`step.rs`), and the worker *suspends* the job instead of reporting a failure.
+//!
+//! A wait stands alone, because the client cannot know whether another branch of the handler still
+//! has something to do. Any other use makes the job dead, even if the value has arrived, so that a
+//! handler's first test shows the mistake.
 
 use std::time::Duration;
 
 use tenure_wire::tenure::v1;
 
 use crate::clock::millis;
+use crate::error::Error;
 use crate::idempotent::RunError;
 use crate::queue::Delivery;
 use crate::scope::Scope;
+
+pub(crate) const STAND_ALONE: &str = "a wait must stand alone";
 
 /// The error that ends an attempt at a pending wait, without counting it.
 #[derive(Debug, thiserror::Error)]
@@ -25,6 +32,9 @@ impl Delivery {
     /// **The handler ends while the job waits, and then runs again from its start.** So put every
     /// effect into a [step](Delivery::step). Waits and steps share their names.
     ///
+    /// **Await it directly in the handler, and never in `join!` or `select!`.** The client notices
+    /// a step beside the wait, but not a branch that has yet to reach its step.
+    ///
     /// ```no_run
     /// # async fn invoice(job: tenure_client::Delivery) -> Result<(), tenure_client::RunError> {
     /// use std::time::Duration;
@@ -38,8 +48,11 @@ impl Delivery {
     ///
     /// # Errors
     /// [`RunError::AttemptEnded`], which the handler should return. It usually means that the job
-    /// now waits, which uses no attempt. The job is dead if it waits inside a step or a `once`, or
-    /// while it has an unconfirmed reservation.
+    /// now waits, which uses no attempt. The job is dead if it waits:
+    ///
+    /// - in a spawned task, or inside or beside a step, a `once` or another wait
+    /// - while the handler holds a lock or an unconfirmed reservation
+    /// - after a `once`, or an `enqueue`, `take` or `reserve` with a key, outside of a step
     pub async fn wait(&self, name: &str, timeout: Duration) -> Result<Option<String>, RunError> {
         self.run_wait(self.wait_request(name, timeout), Ok).await
     }
@@ -85,15 +98,20 @@ impl Delivery {
         decode: impl FnOnce(String) -> Result<T, RunError>,
     ) -> Result<Option<T>, RunError> {
         let name = request.name.clone();
-        self.check_not_nested(&name)?;
+        let misplacement = self.misplacement();
 
         let waiting = Box::pin(async {
-            let reply = self.client.change(request).await?;
+            let refuse = |mistake| Error::Invalid(format!("the wait `{name}` {mistake}"));
+            if let Some(mistake) = misplacement.or_else(|| self.unfinished_business()) {
+                return Err(refuse(mistake).into());
+            }
 
-            // The steps beside this wait finish first. Otherwise `try_join!` would drop them at a
-            // suspension, and a race with one of them would have another winner after the wake.
-            self.steps.wait_for_turn().await;
-            self.check_no_open_hold(&name)?;
+            // Another branch may act while the request is under way.
+            let reply = self.client.change(request).await?;
+            self.steps.scope.check()?;
+            if let Some(mistake) = self.unfinished_business() {
+                return Err(refuse(mistake).into());
+            }
 
             match &*reply.state {
                 "received" => decode(reply.value).map(Some),
@@ -104,25 +122,42 @@ impl Delivery {
         self.wait_step(&name).track(waiting).await
     }
 
-    /// This is checked even if the value has arrived, so that a handler's first test shows it.
-    fn check_not_nested(&self, name: &str) -> Result<(), RunError> {
+    /// Says why the calling code cannot be suspended, unless it is the handler itself.
+    fn misplacement(&self) -> Option<String> {
         if Scope::current().is_some_and(|scope| scope.is_work()) {
-            return Err(self.reject(format!(
-                "`{name}` waits inside a step or a `once`, whose work cannot be suspended: move the \
-                 wait out of it"
-            )));
+            let mistake = "is inside a step or a `once`, whose work cannot be suspended: move the \
+                wait out of it";
+            return Some(mistake.to_owned());
         }
-        Ok(())
+        self.is_in_spawned_task().then(|| {
+            format!(
+                "is outside of the handler's own task: {STAND_ALONE}, so call it directly in the \
+                 handler, after its steps. For an independent timer, enqueue another job"
+            )
+        })
     }
 
-    /// A step beside the wait may still confirm its hold, so call this after that step has ended.
-    fn check_no_open_hold(&self, name: &str) -> Result<(), RunError> {
-        if self.steps.scope.has_open_hold() {
-            return Err(self.reject(format!(
-                "`{name}` waits during an unconfirmed reservation, which would be cancelled: take \
-                 the units in a step, and give them back if necessary"
-            )));
+    /// Says what the handler has begun that would not survive a suspension, if anything.
+    fn unfinished_business(&self) -> Option<String> {
+        let scope = &self.steps.scope;
+        if !scope.is_idle() {
+            return Some(format!("runs beside a `once`: {STAND_ALONE}, so finish that call first"));
         }
-        Ok(())
+        if scope.holds_lock() {
+            let mistake = "begins while the handler holds a lock, which a suspension would \
+                release: release the lock first. To keep other jobs out, give them the same `group`";
+            return Some(mistake.to_owned());
+        }
+        if scope.has_open_hold() {
+            let mistake = "begins during an unconfirmed reservation, which would be cancelled: take \
+                the units in a step, and give them back if necessary";
+            return Some(mistake.to_owned());
+        }
+        scope.keyed_call().map(|call| {
+            format!(
+                "follows {call} outside of a step: the key can expire during the wait, and the \
+                 restarted handler would repeat the call. Move the call into a step"
+            )
+        })
     }
 }

@@ -1,7 +1,8 @@
 //! A worker receives jobs, runs a handler for each of them, and reports the outcome.
 //!
 //! - It extends the delivery while the handler runs, and drops the handler if the delivery is lost,
-//!   the job is cancelled or the attempt times out. `scope.rs` says what outlasts an outage.
+//!   the job is cancelled or the attempt times out. Running steps outlast a cancellation, and
+//!   `scope.rs` says what outlasts an outage.
 //! - It retries its report until a member responds, and extends the delivery meanwhile. It
 //!   acknowledges a job that succeeded late, unless the handler has learned that it should stop.
 //! - It logs errors and panics of the handler, and the start and end of an outage, with `tracing`.
@@ -61,7 +62,8 @@ impl Queue {
     /// `Ok` acknowledges the job with its [result](JobResult). `Err` decides what happens to it: an
     /// error or a panic means another attempt, and is logged with `tracing`. The delivery is
     /// extended while the handler runs. If the delivery is lost, the job is cancelled or
-    /// [`Work::job_timeout`] has passed, the handler is dropped at its next `.await`.
+    /// [`Work::job_timeout`] has passed, the handler is dropped at its next `.await`. A
+    /// cancellation first lets running steps and `once` calls finish.
     ///
     /// Calls in the handler wait out an outage, unless they are made in a spawned task. If the
     /// delivery's deadline passes meanwhile, the handler is dropped too, except during a step or a
@@ -104,7 +106,7 @@ impl Queue {
             queue: self.clone(),
             receive: self.receive().wait(RECEIVE_WAIT).worker(name),
             handler,
-            on_error: Arc::new(|_, _| {}),
+            on_error: ErrorHook(Arc::new(|_, _| {})),
             concurrency: 1,
             grace: GRACE,
             job_timeout: Some(Work::JOB_TIMEOUT),
@@ -115,7 +117,16 @@ impl Queue {
 
 type Handler =
     Arc<dyn Fn(Arc<Delivery>) -> BoxFuture<'static, Result<(), JobFailure>> + Send + Sync>;
-type ErrorHook = Arc<dyn Fn(&DynError, &Delivery) + Send + Sync>;
+type OnError = dyn Fn(&DynError, &Delivery) + Send + Sync;
+
+#[derive(Clone)]
+pub(crate) struct ErrorHook(Arc<OnError>);
+
+impl fmt::Debug for ErrorHook {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ErrorHook")
+    }
+}
 
 /// A worker before it runs; see [`Queue::work`].
 pub struct Work {
@@ -196,7 +207,8 @@ setters! { impl Work;
     ///
     /// In the second half, a job with a stored [step](Delivery::step) is handed over to another
     /// worker before its next step. That uses no attempt, and never happens if the job has only
-    /// one. A handler that is still running at the end is dropped, which uses an attempt.
+    /// one. While the handler holds a lock, it continues as long as its longest step so far would
+    /// still fit. A handler that is still running at the end is dropped, which uses an attempt.
     fn grace(it, grace: Duration) { it.grace = grace }
 
     /// How long a handler may continue after [`Delivery::must_stop`] becomes true, or after its
@@ -206,7 +218,7 @@ setters! { impl Work;
     /// Called with each error, panic or timeout of the handler after it was logged, for example for
     /// an error tracker. If the hook panics, that is logged, and the worker continues.
     fn on_error(it, hook: impl Fn(&DynError, &Delivery) + Send + Sync + 'static) {
-        it.on_error = Arc::new(hook)
+        it.on_error = ErrorHook(Arc::new(hook))
     }
 }
 
@@ -433,7 +445,7 @@ impl Work {
                 stats.failed += 1;
                 let failure =
                     JobFailure::interrupted("the worker stopped before the handler had finished");
-                report(&failure, job, &self.on_error);
+                report(&failure, job);
                 self.nack(job, &failure, stopped).await;
             }
         }
@@ -542,6 +554,8 @@ impl Work {
     async fn attempt(&self, job: &Arc<Delivery>, stopped: &mut StopSignal) -> JobOutcome {
         let span = Span::process(job.message());
         job.lease.set_supervision(Supervision::Running);
+        job.on_error.get_or_init(|| self.on_error.clone());
+
         let outcome = tokio::select! {
             never = plan_handover(job, stopped.clone()) => never,
             never = send_progress(job) => never,
@@ -551,7 +565,7 @@ impl Work {
 
         match &outcome {
             JobOutcome::TimedOut(failed) => {
-                report(failed, job, &self.on_error);
+                report(failed, job);
                 span.fail("timeout", &failed.reason());
             }
             JobOutcome::Failed(failed) if failed.error.is_some() => {
@@ -580,7 +594,7 @@ impl Work {
         stopped: &mut StopSignal,
     ) -> JobOutcome {
         let (give_up, given_up) = oneshot::channel();
-        let handling = handle(self.handler.clone(), self.on_error.clone(), job.clone(), given_up);
+        let handling = handle(self.handler.clone(), job.clone(), given_up);
         let handling = ABANDONMENT.scope(job.abandonment.clone(), handling);
         let mut running = AbortOnDropHandle::new(tokio::spawn(span.around(handling)));
 
@@ -677,7 +691,6 @@ impl Work {
 /// poll.
 async fn handle(
     handler: Handler,
-    on_error: ErrorHook,
     job: Arc<Delivery>,
     given_up: oneshot::Receiver<()>,
 ) -> Result<(), JobFailure> {
@@ -700,12 +713,12 @@ async fn handle(
         },
         _ = given_up => JobFailure::release(),
     };
-    report(&failed, &job, &on_error);
+    report(&failed, &job);
     Err(failed)
 }
 
 /// Logs the error of an attempt, and passes it to the hook.
-fn report(failed: &JobFailure, job: &Delivery, on_error: &ErrorHook) {
+fn report(failed: &JobFailure, job: &Delivery) {
     let Some(error) = failed.error.as_deref() else { return };
     let queue = job.queue();
     let id = job.id();
@@ -724,8 +737,20 @@ fn report(failed: &JobFailure, job: &Delivery, on_error: &ErrorHook) {
         "a job has failed"
     );
 
-    if let Err(panic) = catch_unwind(AssertUnwindSafe(|| on_error(error, job))) {
-        tracing::error!(queue, job = id, panic = message(&*panic), "the hook `on_error` panicked");
+    job.call_error_hook(error);
+}
+
+impl Delivery {
+    pub(crate) fn call_error_hook(&self, error: &DynError) {
+        let Some(ErrorHook(on_error)) = self.on_error.get() else { return };
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| on_error(error, self))) {
+            tracing::error!(
+                queue = self.queue(),
+                job = self.id(),
+                panic = message(&*panic),
+                "the hook `on_error` panicked"
+            );
+        }
     }
 }
 
@@ -778,12 +803,12 @@ async fn send_progress<T>(job: &Delivery) -> T {
     }
 }
 
-/// Tells the job's steps when the second half of the grace period begins.
+/// Passes the second half of the grace period on to the job's steps.
 async fn plan_handover<T>(job: &Delivery, mut stopped: StopSignal) -> T {
     loop {
         let now = Instant::now();
-        let middle = stopped.borrow_and_update().map(|end| now + (end - now) / 2);
-        job.steps.hand_over_from(middle);
+        let second_half = stopped.borrow_and_update().map(|end| now + (end - now) / 2..end);
+        job.steps.hand_over_during(second_half);
         if stopped.changed().await.is_err() {
             return std::future::pending().await;
         }
@@ -871,14 +896,20 @@ async fn keep_alive<T>(job: &Delivery) -> T {
     std::future::pending().await
 }
 
-/// Extends a delivery until the server refuses that, or reports that the job is cancelled.
+/// Extends a delivery until the server refuses that, or until the job is cancelled and none of its
+/// steps is running.
 async fn heartbeat_loop(job: &Delivery) -> JobOutcome {
-    while renew(job).await {
-        if job.cancelled.load(Ordering::Relaxed) {
-            return JobOutcome::Cancelled;
+    while !job.lease.is_cancel_requested() {
+        if !renew(job).await {
+            return JobOutcome::Fenced;
         }
     }
-    JobOutcome::Fenced
+
+    // An interrupted step would have an unknown outcome.
+    tokio::select! {
+        () = job.steps.wait_until_idle() => JobOutcome::Cancelled,
+        () = async { while renew(job).await {} } => JobOutcome::Fenced,
+    }
 }
 
 /// Sends the next heartbeat when it is due. Returns false if the server has refused it.

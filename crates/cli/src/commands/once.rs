@@ -968,8 +968,8 @@ async fn wait_for_undo(client: &Client, signals: &mut Signals, key: &str, scope:
 }
 
 /// Runs the command under a granted attempt, and reports one of three outcomes to the server: it
-/// never started, it was cut short, or it finished. If the server has already taken the attempt
-/// away, there is nothing to report, and this fails.
+/// never started, its outcome is unknown, or it finished. If the server has already taken the
+/// attempt away, there is nothing to report, and this fails.
 async fn run_attempt(
     common: &CommonArgs,
     args: &OnceArgs,
@@ -1004,8 +1004,7 @@ async fn run_attempt(
         return Err(replaced.into());
     }
 
-    // A command that was cut short may or may not have done its work.
-    if let Some(reason) = cut_short_reason(&ended, args) {
+    if let Some(reason) = unknown_outcome_reason(&ended, args, &attempt) {
         let abandon = async || attempt.abandon(&reason).await;
         supervise::report_with_retries(signals, &consequence, abandon).await?;
 
@@ -1059,8 +1058,12 @@ fn attempt_command(
         .finishing_leftovers()
 }
 
-/// Says why the command did not run to its end, or returns `None` if it did.
-fn cut_short_reason(ended: &supervise::CommandExit, args: &OnceArgs) -> Option<String> {
+/// Says why the command may or may not have done its work, or returns `None` if that is known.
+fn unknown_outcome_reason(
+    ended: &supervise::CommandExit,
+    args: &OnceArgs,
+    attempt: &tenure_client::Attempt,
+) -> Option<String> {
     if let Some(reason) = &ended.stopped {
         return Some(format!("the command was stopped: {reason}"));
     }
@@ -1068,9 +1071,15 @@ fn cut_short_reason(ended: &supervise::CommandExit, args: &OnceArgs) -> Option<S
     if args.retry_failures && ended.code() == TIMED_OUT {
         return Some(format!("the command timed out (exit code {TIMED_OUT})"));
     }
-    ended
-        .was_killed()
-        .then(|| format!("signal {} ended the command", ended.code().saturating_sub(128)))
+    if ended.was_killed() {
+        return Some(format!("signal {} ended the command", ended.code().saturating_sub(128)));
+    }
+
+    // A repeat may fail for the very reason that the first run has succeeded.
+    let is_final_failure = !ended.status.success() && !args.retry_failures;
+    (is_final_failure && attempt.follows_unknown()).then(|| {
+        format!("the command exited with {}, but an earlier run may have succeeded", ended.code())
+    })
 }
 
 #[cfg(test)]

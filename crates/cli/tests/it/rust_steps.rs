@@ -223,7 +223,7 @@ async fn a_step_stores_nothing_if_a_step_inside_it_has_no_outcome() {
     let job = run_job(&start_with_job(1).await, handler).await;
     assert_eq!(
         [&job.steps[0].state, &job.steps[1].state, &job.attempts[0].error],
-        ["abandoned", "abandoned", "timed out"]
+        ["needs-reconcile", "needs-reconcile", "timed out"]
     );
 }
 
@@ -404,74 +404,73 @@ async fn a_suspended_job_continues_by_the_test_kit_and_by_its_hints() {
 }
 
 #[tokio::test]
-async fn a_stored_failure_is_undone_at_once_although_a_wait_beside_it_is_pending() {
-    let server = start_with_job(3).await;
-    let receive = async || server.client().queue("q").receive().await.unwrap().remove(0);
-
-    // The second attempt replays the failure.
-    for _ in 0..2 {
-        let job = receive().await;
-        let decline = async |_| {
-            until("the wait has begun", async || !read_job(&server).await.waits.is_empty()).await;
-            Err::<(), _>(CardError.into())
-        };
-        let charge = job.step("charge").fails_with(|_: &CardError| Some(String::new()));
-
-        let joined = tokio::try_join!(job.wait("approval", THREE_DAYS), charge.run_json(decline));
-        assert!(matches!(joined, Err(RunError::Failed(_))), "{joined:?}");
-        job.step("restock").run_json(async |_| Ok(())).await.unwrap();
-        job.nack(tenure_client::Snooze(Duration::ZERO)).await.unwrap();
-    }
-}
-
-#[tokio::test]
-async fn only_a_hold_that_outlasts_the_steps_beside_a_wait_makes_the_job_dead() {
+async fn a_wait_during_an_unconfirmed_hold_makes_the_job_dead() {
     for (confirms, state) in [(true, "done"), (false, "dead")] {
-        let server = start_with_job(1).await;
+        let server = start_with_job(5).await;
         run_command(&server, "tenure pool create seats 1").await;
         let client = server.client().clone();
-        let handle = client.queue("q").job("k");
-        let _ = handle.send("paid", "1").await.unwrap();
+        let _ = client.queue("q").job("k").send("paid", "1").await.unwrap();
 
         let handler = move |job: Arc<Delivery>| {
             let client = client.clone();
             async move {
-                let mut hold = Some(client.reserve("seats", 1).await?);
-                let book = job.step("seat").run_json(async |_| {
-                    if let Some(mut hold) = hold.take_if(|_| confirms) {
-                        hold.confirm().await?;
-                    }
-                    Ok(())
-                });
-                tokio::try_join!(job.wait("paid", THREE_DAYS), book).map(drop)
+                let mut hold = client.reserve("seats", 1).await?;
+                if confirms {
+                    hold.confirm().await?;
+                }
+                job.wait("paid", THREE_DAYS).await.map(drop)
             }
         };
-        assert_eq!(run_job(&server, handler).await.state, state);
+        let job = run_job(&server, handler).await;
+
+        assert_eq!((&*job.state, job.attempt), (state, 1));
     }
 }
 
 #[tokio::test]
-async fn a_pending_wait_lets_a_chain_of_steps_beside_it_finish() {
+async fn a_step_that_a_suspension_has_left_behind_is_reported() {
     let server = start_with_job(1).await;
-    let handle = server.client().queue("q").job("k");
-    let handler = move |job: Arc<Delivery>| {
-        let handle = handle.clone();
-        async move {
-            let steps = async {
-                for name in ["first", "second"] {
-                    job.step(name).run_json(async |_| Ok(())).await?;
-                }
-                job.step("ask")
-                    .run_json(async |_| Ok(handle.send("paid", "1").await.map(drop)?))
-                    .await
-            };
-            tokio::try_join!(job.wait("paid", THREE_DAYS), steps).map(drop)
-        }
+    let handler = async |job: Arc<Delivery>| {
+        let (_is_running, has_returned) = tokio::sync::oneshot::channel::<()>();
+        let branch = job.clone();
+        tokio::spawn(async move {
+            has_returned.await.unwrap_err();
+            branch.step("ask").run_json(time_out).await
+        });
+
+        // The wait's own error branch may call a step, which is only refused.
+        let approval = job.wait("approval", THREE_DAYS).await;
+        job.step("clean up").run_json(time_out).await.unwrap_err();
+        approval.map(drop)
     };
 
-    let job = run_job(&server, handler).await;
-    assert_eq!(job.state, "done", "{job:?}");
-    assert!(job.steps.iter().all(|step| step.attempts == 1), "{job:?}");
+    let (errors, mut reported) = tokio::sync::mpsc::unbounded_channel();
+    let work = server.client().queue("q").work(handler);
+    let work = work.on_error(move |error, _| errors.send(error.to_string()).unwrap());
+    tokio::spawn(work.run_until(std::future::pending()));
+
+    let error = within_limit(reported.recv()).await.unwrap();
+    assert!(error.contains("the step `ask` was called after its job was suspended"), "{error}");
+}
+
+#[tokio::test]
+async fn a_job_that_has_left_its_value_unread_finishes_only_by_its_hint() {
+    let server = start_with_job(5).await;
+    let queue = server.client().queue("q");
+    let first = queue.receive().await.unwrap().remove(0);
+    first.nack(first.wait("paid", THREE_DAYS).await.unwrap_err()).await.unwrap();
+    let _ = queue.job("k").send("paid", "1").await.unwrap();
+    let return_early = async |_| Ok(());
+    let id = run_job(&server, return_early).await.id;
+
+    for retry_all in ["redrive q".to_owned(), format!("redrive --require-read q {id}")] {
+        run_command(&server, &format!("tenure queue {retry_all}")).await;
+        assert_eq!(run_job(&server, return_early).await.state, "dead");
+    }
+
+    let output = run_command(&server, "tenure job get --queue q --key k").await;
+    run_command(&server, suggested_command(&output)).await;
+    assert_eq!(run_job(&server, return_early).await.state, "done");
 }
 
 #[tokio::test]
@@ -500,24 +499,6 @@ async fn equal_errors_share_a_row_of_the_timeline() {
     let output = run_command(&server, "tenure job get --queue q --key k").await;
     assert_eq!(output.matches("no route").count(), 1, "{output}");
     assert!(output.contains("attempts 1 to 3") && output.contains("failed 3 times"), "{output}");
-}
-
-#[tokio::test]
-async fn a_step_wins_its_race_with_a_wait_even_if_the_value_has_arrived() {
-    let server = start_with_job(1).await;
-    let queue = server.client().queue("q");
-    let _ = queue.job("k").send("cancel", "true").await.unwrap();
-    let job = queue.receive().await.unwrap().remove(0);
-
-    let slow_step = job.step("slow").run_json(async |_| {
-        until("the value is read", async || read_job(&server).await.unread.is_empty()).await;
-        Ok(())
-    });
-    tokio::select! {
-        biased;
-        outcome = slow_step => outcome.unwrap(),
-        outcome = job.wait("cancel", THREE_DAYS) => panic!("the wait has won: {outcome:?}"),
-    }
 }
 
 /// A debug build copies futures on the stack, several times for each `.await` of a handler.
