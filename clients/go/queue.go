@@ -128,6 +128,10 @@ func Backoff(first, longest time.Duration) QueueOption {
 // DoneMax is how many done jobs and their results are kept: by default 10,000, at most 1,000,000.
 func DoneMax(jobs int) QueueOption { return Fields{"done_max": jobs} }
 
+// DeadBlocksGroup makes a dead job hold up its group until it is retried, cancelled or deleted. By
+// default, it does not.
+func DeadBlocksGroup(blocks bool) QueueOption { return Fields{"dead_blocks_group": blocks} }
+
 // Paused stops or resumes the deliveries of a queue.
 func Paused(isPaused bool) QueueOption { return Fields{"paused": isPaused} }
 

@@ -544,7 +544,8 @@ func TestAHandleFindsItsJobAfterACancellationHasFreedTheKey(t *testing.T) {
 	t.Parallel()
 	ctx, client, queue := t.Context(), connect(t), unique()
 	check(t, client.ConfigureQueue(ctx, queue,
-		Paused(true), InFlight(1), DoneMax(5), Backoff(time.Second, time.Minute), Retention(time.Hour)))
+		Paused(true), InFlight(1), DoneMax(5), DeadBlocksGroup(true),
+		Backoff(time.Second, time.Minute), Retention(time.Hour)))
 	added, err := client.Enqueue(ctx, queue, nil, IdempotencyKey(7))
 	check(t, err)
 	check(t, client.Change(ctx, "queues:cancel", Fields{"id": added.ID}, nil))

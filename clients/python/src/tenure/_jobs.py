@@ -117,6 +117,7 @@ def configure_queue(
     retention: Optional[float] = None,
     done_max: Optional[int] = None,
     dead_retention: Optional[float] = None,
+    dead_blocks_group: Optional[bool] = None,
     jobs_max: Optional[int] = None,
     paused: Optional[bool] = None,
 ) -> Flow[None]:
@@ -134,6 +135,8 @@ def configure_queue(
     retention, done_max: for how many seconds done jobs and their results are kept, and how many of
     them. Initially a day, and 10,000.
     dead_retention: for how many seconds dead jobs are kept, initially 14 days.
+    dead_blocks_group: whether a dead job holds up its group until it is retried, cancelled or
+    deleted. Initially false.
     jobs_max: how many unfinished jobs the queue accepts. Initially 0, which means no limit.
     paused: whether deliveries are suspended.
     """
@@ -142,6 +145,7 @@ def configure_queue(
         in_flight=in_flight,
         max_attempts=max_attempts,
         done_max=done_max,
+        dead_blocks_group=dead_blocks_group,
         jobs_max=jobs_max,
         paused=paused,
     )
