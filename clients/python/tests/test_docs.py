@@ -1,13 +1,14 @@
-"""The docstrings, and the Python in the README and guides, run as a reader would run it."""
+"""The docstrings, and the Python in the guides, run as a reader would run it."""
 
 from __future__ import annotations
 
+import contextlib
 import inspect
-import json
 import re
-import subprocess
+import sqlite3
 import sys
 import threading
+from pathlib import Path
 from typing import Any, Dict, Iterator, List, Tuple
 from unittest.mock import Mock
 
@@ -24,6 +25,22 @@ def blocks(page: str, language: str) -> List[str]:
     return re.findall(f"```{language}\n(.*?)```", (HERE.parents[2] / page).read_text(), re.S)
 
 
+def example_of_steps(containing: str) -> str:
+    [block] = [block for block in blocks("docs/guides/steps.md", "python") if containing in block]
+    return block
+
+
+@contextlib.contextmanager
+def running(worker: tenure.Worker) -> Iterator[None]:
+    thread = threading.Thread(target=worker.run)
+    thread.start()
+    try:
+        yield
+    finally:
+        worker.stop()
+        thread.join()
+
+
 @pytest.fixture(autouse=True)
 def files(programs: Programs) -> None:
     shop, _, nightly = blocks("README.md", "python")
@@ -33,23 +50,8 @@ def files(programs: Programs) -> None:
         (programs.directory / f"{name}.py").write_text(text)
 
 
-def test_both_payments_get_the_same_response(programs: Programs, reserved: str) -> None:
-    [script] = [block for block in blocks("README.md", "sh") if "curl" in block]
-    command = ["sh", "-c", script.replace("8000", reserved.split(":")[1]) + "wait"]
-    output = subprocess.check_output(command, cwd=programs.directory, env=programs.environment)
-    first, second = map(json.loads, output.splitlines())
-    assert first == second and first["amount"] == 30
-
-
-def test_the_report_is_written(programs: Programs) -> None:
-    with testing.serve() as server:
-        programs.environment["TENURE_ENDPOINTS"] = server.endpoint
-        assert programs.run("nightly.py") == ""
-        assert server.client.get("report")
-
-
 def test_the_checkout_sells_its_one_lamp(programs: Programs) -> None:
-    _, checkout, _ = blocks("README.md", "python")
+    checkout = example_of_steps("import stripe")
     orders = [("declined", "declined"), ("good", "paid"), ("good", "sold out")]
     with testing.serve() as server, serving(Stripe) as port:
         programs.environment.update(TENURE_ENDPOINTS=server.endpoint, no_proxy="*")
@@ -140,26 +142,62 @@ def test_every_public_function_and_parameter_is_described() -> None:
 
 def test_the_handlers_in_the_guide_to_waits_finish(monkeypatch: pytest.MonkeyPatch) -> None:
     done = Mock(return_value="done")
-    shop = Mock(start_payment=done, cancel_or_confirm=done, ship=done, send_survey=done)
+    paid = Mock(return_value="paid")
+    shop = Mock(start_payment=done, cancel_or_confirm=paid, ship=done, send_survey=done)
     monkeypatch.setitem(sys.modules, "shop", shop)
     page: Dict[str, Any] = {}
     exec("".join(blocks("docs/guides/waits.md", "python")), page)
     handlers = {"orders": page["fulfil"], "surveys": page["follow_up"], "trials": page["trial"]}
 
-    with testing.serve() as server:
-        worker = tenure.worker(handlers)
-        thread = threading.Thread(target=worker.run)
-        thread.start()
-        try:
-            order = tenure.enqueue("orders", "lamp", key="order-48")
-            page["on_webhook"]("order-48", "paid")
+    with testing.serve() as server, running(tenure.worker(handlers)):
+        # After a webhook that says "failed", the handler asks the provider.
+        for status, lookups in [("paid", 0), ("failed", 1)]:
+            order = tenure.enqueue("orders", "lamp", key=f"order-{status}")
+            page["on_webhook"](f"order-{status}", status)
             assert order.result(wait=SOON) == "shipped"
+            assert paid.call_count == lookups
 
-            survey = tenure.enqueue("surveys", "ada")
-            server.skip_wait("surveys", "pause")
-            assert survey.result(wait=SOON) is None
+        survey = tenure.enqueue("surveys", "ada")
+        server.skip_wait("surveys", "pause")
+        assert survey.result(wait=SOON) is None
 
-            page["test_a_trial_expires"](server)
-        finally:
-            worker.stop()
-            thread.join()
+        page["test_a_trial_expires"](server)
+
+
+def test_the_long_loop_mails_each_member_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    members = list(range(1, 121))
+    mailed: List[int] = []
+    has_mailed_last = threading.Event()
+
+    def send_news(member: int, news: str) -> None:
+        mailed.append(member)
+        if member == members[-1]:
+            has_mailed_last.set()
+
+    shop = Mock(send_news=send_news, members_after=lambda after, count: members[after:][:count])
+    monkeypatch.setitem(sys.modules, "shop", shop)
+    page: Dict[str, Any] = {}
+    exec(example_of_steps("def announce"), page)
+
+    with testing.serve(), running(tenure.worker("announcements", page["announce"])):
+        tenure.enqueue("announcements", {"news": "closed-on-monday", "after": 0})
+        assert has_mailed_last.wait(SOON)
+
+    assert mailed == members
+
+
+def test_the_booking_survives_a_crash_after_its_commit(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    database = sqlite3.connect("shop.db")
+    database.execute("CREATE TABLE bookings (id TEXT PRIMARY KEY, amount INTEGER)")
+    page: Dict[str, Any] = {}
+    exec(example_of_steps("import sqlite3"), page)
+
+    with testing.serve() as server, running(tenure.worker("bookings", page["book"])):
+        server.crash_step("book")
+        tenure.configure_queue("bookings", backoff_first=0, dead_blocks_group=True)
+        tenure.enqueue("bookings", {"amount": 30}).result(wait=SOON)
+
+    assert database.execute("SELECT amount FROM bookings").fetchall() == [(30,)]

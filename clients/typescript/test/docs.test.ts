@@ -32,9 +32,9 @@ test("the programs of the README run", async () => {
   assert.match(program.out, /^charging with key \w+\nreceipt\n/);
 });
 
-test("the example of the project's README charges once, although the payment times out", async () => {
-  const readme = readFileSync(join(import.meta.dirname, "../../../../README.md"), "utf8");
-  const example = /```ts\n(.*?)```/s.exec(readme)?.[1] ?? "";
+test("the example of the guide to once charges once, although the payment times out", async () => {
+  const guide = readFileSync(join(import.meta.dirname, "../../../../docs/guides/clients/once.md"), "utf8");
+  const example = /```ts\n(.*?)```/s.exec(guide)?.[1] ?? "";
   const env = { TENURE_ENDPOINTS: (await serve()).address };
 
   async function run(text: string, status: number): Promise<string> {
