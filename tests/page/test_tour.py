@@ -40,7 +40,7 @@ def runs_a_story(page, url, shot, name):
     requests = []
     page.on("request", lambda request: requests.append(request))
     page.goto(url)
-    expect(page.locator("h2").first).to_have_text("Never charge twice")
+    expect(page.locator("h2").first).to_have_text("Idempotency keys")
     assert is_sound(page), found_by_axe(page)
     shot(page, f"tour-{name}", full_page=True)
     page.get_by_role("link", name=STORY).click()

@@ -15,7 +15,7 @@ const STYLE: &str = "body{font:16px/1.55 system-ui,sans-serif;max-width:62rem;ma
 /// The default server address in the example commands that the reader can try.
 pub const DEFAULT_ADDRESS: &str = "127.0.0.1:2379";
 
-pub fn needs_member(command: &str) -> bool {
+fn needs_member(command: &str) -> bool {
     let alone = ["guard", "serve", "simulate", "tour", "restore"];
     command
         .strip_prefix("tenure ")

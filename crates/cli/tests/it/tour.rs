@@ -49,6 +49,15 @@ fn a_story_touches_no_other_cluster_and_its_commands_name_their_own() {
 }
 
 #[test]
+fn a_story_keeps_a_member_for_its_commands_on_request() {
+    let output = tenure_with_input("127.0.0.1:1", &["tour", "lost-reply", "--keep"], "\n");
+
+    assert_eq!(output.code, 0, "{}", output.err);
+    assert!(output.out.contains("until you press Enter"), "{}", output.out);
+    assert!(!output.out.contains("127.0.0.1:2379"), "{}", output.out);
+}
+
+#[test]
 fn stories_are_listed_and_a_wrong_name_is_refused() {
     let output = tenure("127.0.0.1:1", &["tour"]);
     assert!(output.out.contains("paused-worker") && output.code == 0, "{}", output.out);
@@ -90,7 +99,7 @@ fn runs_stories_for_its_own_page(address: &str, root: &str) {
         http(address, method, &format!("{root}{path}"), headers, b"").unwrap()
     };
     assert!(ask("GET", "", "").body.contains("./tour.js"));
-    assert!(ask("GET", "stories.json", "").body.contains("Never charge twice"));
+    assert!(ask("GET", "stories.json", "").body.contains("Idempotency keys"));
     assert_eq!(ask("GET", "check-first", "").status, 405);
     assert_eq!(ask("POST", "--all", "").status, 404);
     for foreign in [

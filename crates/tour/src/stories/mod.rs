@@ -38,10 +38,10 @@ mod wiki_page;
 
 use crate::Story;
 
-/// The stories, grouped by heading: first the five jobs of the tutorial, then the rest.
+/// The stories, grouped by the five subjects of the README.
 pub static GROUPS: &[(&str, &[&Story])] = &[
     (
-        "Never charge twice",
+        "Idempotency keys",
         &[
             &lost_reply::STORY,
             &who_makes_the_key::STORY,
@@ -49,22 +49,32 @@ pub static GROUPS: &[(&str, &[&Story])] = &[
             &how_long_to_remember::STORY,
         ],
     ),
-    ("A cron job on three machines that runs once", &[&dead_holder::STORY]),
     (
-        "A worker pool that sends mails",
-        &[&three_deliveries::STORY, &two_lost_messages::STORY, &welcome_mail::STORY],
-    ),
-    ("Settings with live reload", &[&live_settings::STORY]),
-    ("One leader", &[&dead_leader::STORY, &partition::STORY]),
-    (
-        "When the whole machine freezes",
+        "Leases and fencing tokens",
         &[
+            &dead_holder::STORY,
             &paused_worker::STORY,
             &check_at_the_worker::STORY,
             &restored_backup::STORY,
             &plain_database::STORY,
         ],
     ),
-    ("Shared data", &[&wiki_page::STORY, &lost_update::STORY, &last_seat::STORY, &deadlock::STORY]),
-    ("Several machines", &[&sick_instance::STORY, &how_many_members::STORY]),
+    (
+        "Exactly-once effects",
+        &[&three_deliveries::STORY, &two_lost_messages::STORY, &welcome_mail::STORY],
+    ),
+    (
+        "Optimistic and pessimistic locking",
+        &[&wiki_page::STORY, &lost_update::STORY, &last_seat::STORY, &deadlock::STORY],
+    ),
+    (
+        "Coordination",
+        &[
+            &dead_leader::STORY,
+            &partition::STORY,
+            &live_settings::STORY,
+            &sick_instance::STORY,
+            &how_many_members::STORY,
+        ],
+    ),
 ];

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use clap::Args;
 use serde_json::{Value, json};
-use tenure_tour::book::{self, DEFAULT_ADDRESS, needs_member, with_endpoint};
+use tenure_tour::book::{self, DEFAULT_ADDRESS, with_endpoint};
 use tenure_tour::quiz::QUESTIONS;
 use tenure_tour::stage::clean_up;
 use tenure_tour::terminal::{self, Colours};
@@ -41,6 +41,9 @@ pub(crate) struct TourArgs {
     /// The story to run [default: list them]
     #[arg(value_name = "NAME")]
     story: Option<String>,
+    /// After the story, keep a member running for its commands, until you press Enter
+    #[arg(long, requires = "story", conflicts_with_all = ["json", "html"])]
+    keep: bool,
     /// Run all stories
     #[arg(long, conflicts_with = "story")]
     all: bool,
@@ -115,7 +118,7 @@ async fn run_once(args: TourArgs) -> CommandResult {
     }
     let is_printed = !args.json && args.html.is_none() && args.chapters.is_none();
     if is_printed && args.story.is_some() {
-        return play_live(chosen[0]).await;
+        return play_live(chosen[0], args.keep).await;
     }
 
     let outcomes = play_all(chosen, is_printed).await?;
@@ -180,9 +183,9 @@ async fn play_all(
     Ok(all)
 }
 
-/// Runs a tour story, and prints each step as it happens. On a terminal, a member then keeps
-/// running so that the user can try the commands.
-async fn play_live(story: &'static Story) -> CommandResult {
+/// Runs a tour story, and prints each step as it happens. With `keeps_member`, a member then runs
+/// so that the user can try the commands.
+async fn play_live(story: &'static Story, keeps_member: bool) -> CommandResult {
     print(terminal::opening(story));
     let on_step = |scene: &Scene| {
         if let Some(step) = scene.steps.last() {
@@ -195,8 +198,7 @@ async fn play_live(story: &'static Story) -> CommandResult {
     });
     let outcome = outcome.await.map_err(failed)?;
 
-    let is_interactive = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
-    if !is_interactive || !story.commands.iter().any(|command| needs_member(command)) {
+    if !keeps_member {
         print_end(&outcome, DEFAULT_ADDRESS);
         return Ok(ExitCode::SUCCESS);
     }
