@@ -60,7 +60,7 @@ pub(crate) enum ConfigCommand {
         media_type: String,
         #[command(flatten)]
         note: ChangeNote,
-        /// Publish it as a candidate for this percentage of the instances first
+        /// Publish it as a candidate for this percentage of the instances first (preview)
         #[arg(long, value_name = "PERCENT", value_parser = parse_percentage, add = ZeroIsAValue)]
         candidate: Option<u32>,
         /// Only for instances with this label; repeatable
@@ -97,7 +97,7 @@ pub(crate) enum ConfigCommand {
         #[command(flatten)]
         note: ChangeNote,
     },
-    /// Change which instances get the candidate
+    /// Change which instances get the candidate (preview)
     Stage {
         #[command(flatten)]
         candidate: Candidate,
@@ -108,11 +108,11 @@ pub(crate) enum ConfigCommand {
         #[arg(long = "label", value_name = "NAME=VALUE", value_parser = parse_pair)]
         labels: Vec<(String, String)>,
     },
-    /// Give the candidate to all instances
+    /// Give the candidate to all instances (preview)
     Promote(Candidate),
-    /// Drop the candidate
+    /// Drop the candidate (preview)
     Abort(Candidate),
-    /// Set the JSON Schema that new versions must match; an empty one removes it
+    /// Set the JSON Schema that new versions must match; an empty one removes it (preview)
     SetSchema {
         key: String,
         #[command(flatten)]
