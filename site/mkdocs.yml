@@ -1,6 +1,6 @@
 # `cargo xtask site` builds the site. hooks.py adds the pages, in the order of docs/README.md.
 site_name: Tenure
-site_description: Locks, queues, settings and counters that stay right when machines fail
+site_description: Tenure is a coordination service that makes concurrent systems correct
 docs_dir: assets
 site_dir: ../target/site
 use_directory_urls: false

@@ -165,9 +165,10 @@ fn tests(t: &Runner, args: &[&str]) -> Result {
 
 /// Installs the programs for tests with these needs, and passes their paths in the environment.
 fn with_test_programs(t: &Runner, used: &[&needs::Need]) -> Runner {
-    let programs: [(_, _, Install); 4] = [
+    let programs: [(_, _, Install); 5] = [
         (&PYTHON, "OPENAPI_VALIDATOR", tools::openapi_validator),
         (&PYTHON, "GUNICORN", tools::gunicorn),
+        (&PYTHON, "README_WHEELS", tools::readme_wheels),
         (&PYTHON, "TENURE_JSON_SCHEMA_SUITE", tools::json_schema_suite),
         (&GO, "GATE_PROXY", tools::gate_proxy),
     ];

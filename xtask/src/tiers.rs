@@ -177,6 +177,7 @@ const FIRST_DOWNLOADS: &[Download] = &[
     (&PYTHON, "kazoo", tools::kazoo),
     (&PYTHON, "python-consul", tools::python_consul),
     (&PYTHON, "what our client's tests need", tools::own_python),
+    (&PYTHON, "what the README installs", tools::readme_wheels),
     (&PYTHON, "the test suite of JSON Schema", tools::json_schema_suite),
     (&NODE, "TypeScript, Biome", |t| node_modules(t, "clients/typescript")),
     (&NODE, "Stripe", |t| node_modules(t, "examples/billing")),

@@ -69,6 +69,17 @@ pub(crate) fn gunicorn(t: &Runner) -> Result<String> {
     Ok(python(t, "gate", "Django==5.2.20 gunicorn==27.0.1")? + "/bin/gunicorn")
 }
 
+/// A directory with the packages that the README installs, because its test has no network.
+pub(crate) fn readme_wheels(t: &Runner) -> Result<String> {
+    const CONSTRAINTS: &str = "clients/python/constraints.txt";
+    let packages = "flask gunicorn h11 hatchling==1.33.0";
+
+    installed("target/tools/readme-wheels", &(read(CONSTRAINTS)? + packages), |directory| {
+        let download = format!("download {packages} --constraint={CONSTRAINTS} --dest");
+        pip(t, &own_python(t)?, &download, &[directory])
+    })
+}
+
 /// The official test suite of JSON Schema. Its maintainer ships it with the source of `jsonschema`.
 pub(crate) fn json_schema_suite(t: &Runner) -> Result<String> {
     Ok(python_source(t, &own_python(t)?, "jsonschema", "4.23.0")? + "/json")

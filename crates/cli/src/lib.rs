@@ -38,7 +38,7 @@ use crate::error::{CommandResult, Failure};
 use crate::output::OutputArg;
 use crate::supervise::signals;
 
-/// Locks, queues, settings and counters that stay right when machines fail
+/// Tenure is a coordination service that makes concurrent systems correct
 #[derive(Parser)]
 #[command(name = "tenure", version, propagate_version = true, max_term_width = 80)]
 struct Cli {
@@ -83,7 +83,7 @@ enum CliCommand {
     Kv(kv::KvCommand),
     /// Print changes as they happen
     Watch(watch::WatchArgs),
-    /// Publish settings with a history, a schema and a roll-out
+    /// Publish settings with a history, a schema and a rollout
     #[command(subcommand, after_help = config::EXAMPLES)]
     Config(config::ConfigCommand),
     /// Add to counters, within limits
@@ -166,7 +166,7 @@ enum CliCommand {
     Log(log::LogCommand),
     /// Create the data directory of a new member from a backup
     Restore(snapshot::RestoreArgs),
-    /// Move from an etcd, a ZooKeeper or a Consul
+    /// Move from etcd, ZooKeeper or Consul
     #[command(subcommand)]
     Migrate(migrate::MigrateCommand),
     /// Show what goes wrong without locks and keys, and how they help

@@ -27,13 +27,82 @@ const COLUMNS: usize = 80;
 const PASTE_ON: &str = "\x1b[?2004h";
 const PASTE_OFF: &str = "\x1b[?2004l";
 
-/// The Python client's `tests/test_docs.py` runs the README's Python.
+/// The sandbox has no network, so pip finds its packages in a directory.
 #[test]
-#[ignore = "needs curl, script, user namespaces"]
-fn the_first_commands_of_the_readme_work() {
-    let (computer, start) = (Computer::new(), steps(section(&page("README.md"), "## Start")));
-    let _server = computer.serve(&start[0].commands, "http://127.0.0.1:2379");
-    computer.terminal().follow(&start[1..]);
+#[ignore = "needs curl, script, Python, user namespaces"]
+fn every_block_of_the_readme_runs_as_printed() {
+    let computer = Computer::new();
+    let steps = steps(&with_files_as_commands(&page("README.md")));
+    let wheels = std::env::var("README_WHEELS").expect("`cargo xtask rust` sets README_WHEELS");
+    let mut terminal = computer.terminal();
+    terminal.run(&format!("ln -s '{}/clients' .", root().display()));
+    terminal.run(&format!("export PIP_NO_INDEX=1 PIP_FIND_LINKS='{wheels}'"));
+
+    let _server = computer.serve(&steps[0].commands, "http://127.0.0.1:2379");
+    let screen = terminal.follow(&steps[1..]);
+
+    let responses: Vec<_> = screen.iter().filter(|line| line.starts_with("{\"amount\"")).collect();
+    assert_eq!(responses[0], responses[1]);
+    // Once from `charges.log`, and once from the checkout.
+    assert_eq!(screen.iter().filter(|line| *line == "charged").count(), 2);
+}
+
+/// Replaces each Python block by a command that saves it under the name that the page gives.
+fn with_files_as_commands(page: &str) -> String {
+    let mut parts = page.split("\n\n```python\n");
+    let mut text = parts.next().unwrap().to_owned();
+    for part in parts {
+        let (_, name) = text.rsplit_once("Save this as `").expect("a program needs a name");
+        let name = name.strip_suffix("`:").expect("a program must follow its name").to_owned();
+        let (program, rest) = part.split_once("```").unwrap();
+        text += &format!("\n\n```sh\ncat > {name} <<'EOF'\n{program}EOF\n```{rest}");
+    }
+    text
+}
+
+#[test]
+fn the_readme_the_site_and_the_tour_describe_tenure_in_the_same_words() {
+    let readme = page("README.md");
+    let description = tenure::command_line().get_about().unwrap().to_string();
+    assert!(readme.contains(&description));
+    assert!(page("docs/README.md").contains(&description));
+
+    let table = section(&readme, "## What Tenure is for");
+    let rows: Vec<_> = table.lines().filter(|line| line.starts_with("| **")).collect();
+    assert_eq!(rows.len(), tenure_tour::GROUPS.len());
+    for (row, (subject, stories)) in rows.iter().zip(tenure_tour::GROUPS) {
+        assert!(row.starts_with(&format!("| **{subject}** |")), "{row}");
+        assert!(stories.iter().any(|story| row.contains(&format!("[`{}`]", story.name))), "{row}");
+    }
+}
+
+#[test]
+fn the_readme_has_the_figures_of_the_payments_report() {
+    let readme = page("README.md");
+    let report = page("docs/internals/payments.md");
+
+    for (route, protection) in [("no protection", "none"), ("middleware", "Tenure")] {
+        let row = report.lines().find(|row| row.starts_with(&format!("| {route} | neither |")));
+        let cells: Vec<_> = row.unwrap().split(" | ").collect();
+        let [_, _, payments, doubled, _, _, undecided, ..] = cells[..] else { panic!("{cells:?}") };
+
+        let start = format!("| no keys or lookups | {protection} | {payments} | **{doubled}**");
+        let end = format!("| {undecided} |");
+        assert!(
+            readme.lines().any(|row| row.starts_with(&start) && row.ends_with(&end)),
+            "{start}"
+        );
+    }
+}
+
+#[test]
+fn the_page_about_a_postgresql_table_shows_the_code_that_was_tested() {
+    let text = page("docs/start/postgres-table.md");
+    let tested = page("tests/cluster/shop_control.go");
+
+    for (_, block) in blocks(section(&text, "## With a table")) {
+        assert!(tested.contains(block), "{block}");
+    }
 }
 
 #[test]
@@ -527,7 +596,9 @@ struct Terminal {
 
 impl Terminal {
     /// Pastes a page's command blocks into the shell, and compares their output with the page.
-    fn follow(&mut self, steps: &[Step]) {
+    /// Returns all lines that they have printed.
+    fn follow(&mut self, steps: &[Step]) -> Vec<String> {
+        let mut screen = Vec::new();
         for Step { commands, expected_output } in steps {
             let mut expected = expected_output.iter().peekable();
             for line in self.run(commands) {
@@ -536,11 +607,13 @@ impl Terminal {
                 let is_error = errors.iter().any(|start| line.starts_with(start))
                     || line.ends_with("not found");
                 assert!(is_expected || !is_error, "{commands}\nprinted an error: {line}");
+                screen.push(line);
             }
             assert_eq!(expected.next(), None, "{commands}\ndid not print this line");
         }
         // This loop never ends if the page leaves a job running.
         self.run("while jobs > ~/jobs; [ -s ~/jobs ]; do sleep 0.1; done");
+        screen
     }
 
     /// Pastes commands, waits for the next prompt, and returns the lines that they have printed.
