@@ -6,7 +6,9 @@ package main
 //   - trial.go runs them with a client,
 //   - recorder.go is the provider that the handlers call,
 //   - oracle.go checks the promises,
-//   - waits.go adds waits and sleeps to these, and
+//   - waits.go adds waits and sleeps to these,
+//   - ledger.go adds money,
+//   - deaths.go demands a reason for each dead job, and
 //   - this file reports the findings.
 
 import (
@@ -175,25 +177,47 @@ func (g findingGroup) String() string {
 // findings returns the violations, and then the unsure findings.
 func (r trialResult) findings() (groups []findingGroup) {
 	for _, h := range r.histories {
-		isCounted := map[string]bool{}
+		isCounted := map[int]bool{}
 		for _, f := range h.check() {
-			at := slices.IndexFunc(groups, func(g findingGroup) bool { return g.summary == f.summary })
+			isAlike := func(g findingGroup) bool { return g.summary == f.summary && g.blame == f.blame }
+			at := slices.IndexFunc(groups, isAlike)
 			if at < 0 {
+				at = len(groups)
 				groups = append(groups, findingGroup{f, []history{h}})
-			} else if !isCounted[f.summary] {
+			} else if !isCounted[at] {
 				groups[at].histories = append(groups[at].histories, h)
 			}
-			isCounted[f.summary] = true
+			isCounted[at] = true
 		}
 	}
-	if r.hasCompensated {
-		// A client refuses changes only until it has reported the attempt, and a thread can be late.
-		f := finding{4, unsure, "a handler made a change after a step without a stored outcome", noStep}
+	if blame := r.judgeCompensations(); blame != excused {
+		f := finding{4, blame, "a handler made a change after a step without a stored outcome", noStep}
 		groups = append(groups, findingGroup{finding: f})
 	}
 
 	slices.SortStableFunc(groups, func(a, b findingGroup) int { return cmp.Compare(b.blame, a.blame) })
 	return groups
+}
+
+// judgeCompensations compares two counts, because all handlers change the same key.
+func (r trialResult) judgeCompensations() blame {
+	if r.compensations == 0 {
+		return excused
+	}
+
+	lateCatches := 0
+	for _, h := range r.histories {
+		lateCatches += h.lateCatches()
+	}
+
+	// A worker that exits may make its change, and never report what it has caught.
+	hasExited := slices.ContainsFunc(r.histories[0].incidents, func(it incident) bool {
+		return it.kind == deploy || it.kind == kill
+	})
+	if r.compensations <= lateCatches || hasExited {
+		return unsure
+	}
+	return violated
 }
 
 // reduce keeps two handlers for each kind of finding. Handlers are independent, but a lighter load
@@ -217,8 +241,8 @@ func (r trialResult) summary() string {
 	for _, h := range r.histories {
 		states[h.job.State]++
 	}
-	waiting := len(r.histories) - states["done"] - states["dead"]
-	text := fmt.Sprintf("%d jobs done, %d dead, %d waiting", states["done"], states["dead"], waiting)
+	undecided := len(r.histories) - states["done"] - states["dead"]
+	text := fmt.Sprintf("%d jobs done, %d dead, %d undecided", states["done"], states["dead"], undecided)
 
 	var longestStall time.Duration
 	for _, it := range r.histories[0].incidents {

@@ -1,6 +1,6 @@
 package main
 
-// The oracle checks the history of a generated handler against the five promises in README.md. It
+// The oracle checks the history of a generated handler against the seven promises in README.md. It
 // is a function of what the provider has recorded, the faults, and the job's final state.
 //
 // Promise 2 excuses a frozen worker, and a busy machine can freeze one at any time. So a finding
@@ -24,6 +24,10 @@ type event struct {
 	step     int
 	response string
 	value    string // the outcome that the provider has given, or the handler has seen
+
+	key      string        // the effect key
+	isCharge bool          // the request has moved money, and is not a replay
+	ends     time.Duration // when the provider responds to a request that is not a replay
 }
 
 const (
@@ -66,9 +70,9 @@ const (
 
 // jobStatus is a job as the HTTP API shows it.
 type jobStatus struct {
-	State    string
-	Steps    []stepStatus
-	Attempts []pastDelivery
+	State, Reason, Result string
+	Steps                 []stepStatus
+	Attempts              []pastDelivery
 }
 
 type stepStatus struct{ Name, State string }
@@ -80,6 +84,10 @@ type pastDelivery struct {
 	How, Error string
 }
 
+func (p pastDelivery) keptLease() bool {
+	return p.How == "failed" || p.How == "released" || p.How == "suspended"
+}
+
 func (j jobStatus) stateOf(step int) string {
 	for _, s := range j.Steps {
 		if s.Name == strconv.Itoa(step) {
@@ -87,6 +95,16 @@ func (j jobStatus) stateOf(step int) string {
 		}
 	}
 	return ""
+}
+
+// delivery is empty if the server does not show this delivery.
+func (j jobStatus) delivery(token uint64) pastDelivery {
+	for _, past := range j.Attempts {
+		if past.Token == token {
+			return past
+		}
+	}
+	return pastDelivery{}
 }
 
 func (j jobStatus) hasStep(state string) bool {
@@ -116,7 +134,7 @@ const (
 	violated
 )
 
-// finding is a broken promise. Findings with the same summary are reported together.
+// finding is a broken promise. Findings with the same summary and blame are reported together.
 type finding struct {
 	promise int
 	blame   blame
@@ -135,6 +153,7 @@ func (h history) check() []finding {
 		}
 		findings = slices.Concat(findings, h.checkOutcomes(step), h.checkRepeats(step), h.checkUnknown(step))
 	}
+	findings = slices.Concat(findings, h.checkLedger(), h.checkDeath())
 	return slices.DeleteFunc(findings, func(f finding) bool { return f.blame == excused })
 }
 
@@ -194,7 +213,8 @@ func (h history) checkOutcomes(step int) (findings []finding) {
 
 // leavesUnknown reports whether the work has failed in a way that proves nothing.
 func (s handlerStep) leavesUnknown(response string) bool {
-	return response == broken || response == hangsUp || response == declined && !s.Declare
+	isUnclear := slices.Contains([]string{broken, hangsUp, slow, lostDecline, conflict}, response)
+	return isUnclear || response == declined && !s.Declare
 }
 
 func (s handlerStep) mayRepeat() bool { return s.Policy == "retry" || s.Policy == "settle" }
@@ -258,8 +278,11 @@ func (h history) checkUnknown(step int) []finding {
 }
 
 func (h history) hasReached(token uint64, step int) bool {
+	own := h.Steps[step]
 	for earlier, s := range h.Steps[:step] {
-		if _, isSeen := inDelivery(h.outcomes(earlier), token); !isSeen && !s.Beside {
+		isInOtherBranch := s.Branch > 0 && own.Branch > 0 && s.Branch != own.Branch
+		mustPrecede := !s.Beside && !isInOtherBranch && !own.Undoes
+		if _, isSeen := inDelivery(h.outcomes(earlier), token); mustPrecede && !isSeen {
 			return false
 		}
 	}
@@ -269,10 +292,32 @@ func (h history) hasReached(token uint64, step int) bool {
 // explain judges a delivery that has not reported how the work of a step ended.
 func (h history) explain(token uint64, step int) (_ blame, cause string) {
 	blame, cause := h.explainByFaults(token, step)
-	if slices.ContainsFunc(h.incidentsOf(token), h.isStallOfMachine) {
+	if slices.ContainsFunc(h.incidentsOf(token), h.isStallOfMachine) || h.mayHaveCancelledBranch(token) {
 		blame = min(blame, unsure)
 	}
 	return blame, cause
+}
+
+// mayHaveCancelledBranch reports whether a task group may have got a failure just as another branch
+// began. That needs a quick failure, such as a replay, and a thread that starts late.
+func (h history) mayHaveCancelledBranch(token uint64) bool {
+	for step, s := range h.Steps {
+		if !h.Cancels || s.Branch == 0 || s.Catch || h.job.stateOf(step) != "failed" {
+			continue
+		}
+		if run, _ := inDelivery(h.runs(step), token); run.ends-run.at < h.lease/6 {
+			return true
+		}
+	}
+	return false
+}
+
+func (h history) metIncident(token uint64) bool {
+	return slices.ContainsFunc(h.incidentsOf(token), func(it incident) bool { return it.kind != noFault })
+}
+
+func (h history) neededRenewal(past pastDelivery) bool {
+	return (past.BeganAgo - past.EndedAgo).duration() > h.lease/2
 }
 
 // isStallOfMachine reports whether an incident is a slow probe that no planned fault accounts for.
@@ -296,13 +341,8 @@ func (h history) explainByFaults(token uint64, step int) (_ blame, cause string)
 		}
 	}
 
-	var past pastDelivery
-	if at := slices.IndexFunc(h.job.Attempts, func(p pastDelivery) bool { return p.Token == token }); at >= 0 {
-		past = h.job.Attempts[at]
-	}
-	keptLease := past.How == "failed" || past.How == "released" || past.How == "suspended"
-	neededRenewal := (past.BeganAgo - past.EndedAgo).duration() > h.lease/2
-	mayHaveStalled := met[stall] || neededRenewal
+	past := h.job.delivery(token)
+	mayHaveStalled := met[stall] || h.neededRenewal(past)
 
 	switch {
 	case met[kill] || met[freeze] || met[cutOff]:
@@ -317,7 +357,7 @@ func (h history) explainByFaults(token uint64, step int) (_ blame, cause string)
 	case h.wasCancelledInOutage(token, step):
 		// No server can have asked for that, so it does not matter whether the lease expired later.
 		return violated, "after an outage of the server"
-	case !keptLease:
+	case !past.keptLease():
 		return unsure, "after its job's lease expired"
 	case met[storeOutage] && s.Enqueues && !(s.mayRepeat() && mayHaveStalled):
 		return violated, "after an outage of the store"
@@ -363,8 +403,8 @@ func (h history) incidentsOf(token uint64) (met []incident) {
 // missedHandover reports whether a stopping worker has begun a step in the second half of its grace
 // period, although it had stored one and was running none.
 func (h history) missedHandover(token uint64, step int, stop incident, past pastDelivery) bool {
-	hasParallelSteps := slices.ContainsFunc(h.Steps[:step], func(s handlerStep) bool { return s.Beside })
-	if step == 0 || h.MaxAttempts == 1 || hasParallelSteps {
+	hasParallelSteps := slices.ContainsFunc(h.Steps[:step], handlerStep.isParallel) || h.Steps[step].Branch > 0
+	if step == 0 || h.MaxAttempts == 1 || hasParallelSteps || h.Steps[step].Undoes {
 		return false
 	}
 
@@ -406,7 +446,8 @@ func (h history) checkEnd() []finding {
 	}
 
 	for step, s := range h.Steps {
-		if s.Wait == nil && !slices.Contains([]string{"completed", "failed", "skipped"}, h.job.stateOf(step)) {
+		isStored := slices.Contains([]string{"completed", "failed", "skipped"}, h.job.stateOf(step))
+		if s.Wait == nil && h.isNeededForResult(step) && !isStored {
 			return []finding{{4, violated, "a job is done, but a step has no stored outcome", step}}
 		}
 	}
@@ -416,13 +457,33 @@ func (h history) checkEnd() []finding {
 	return nil
 }
 
+// isNeededForResult reports whether a handler must see this step before it returns the job's result.
+func (h history) isNeededForResult(step int) bool {
+	return h.Steps[step].Undoes == (h.job.Result == declinedResult)
+}
+
 func (h history) hasFinished(start event) bool {
 	for step := range h.Steps {
-		if _, isSeen := inDelivery(h.outcomes(step), start.token); !isSeen {
+		if _, isSeen := inDelivery(h.outcomes(step), start.token); !isSeen && h.isNeededForResult(step) {
 			return false
 		}
 	}
 	return start.response == paid
+}
+
+// lateCatches counts the caught errors after which a change may have got through. A client refuses
+// changes only until it has reported the attempt, which can overtake another branch, or a handler
+// that is interrupted.
+func (h history) lateCatches() (count int) {
+	for _, e := range h.events {
+		if e.kind != seenEvent || e.value != caughtError {
+			continue
+		}
+		if h.Steps[e.step].isParallel() || h.metIncident(e.token) || !h.job.delivery(e.token).keptLease() {
+			count++
+		}
+	}
+	return count
 }
 
 // describe returns the lines that show what has happened to a step, or to the whole job.
@@ -446,6 +507,9 @@ func (h history) describe(step int) []string {
 	}
 	for _, past := range h.job.Attempts {
 		lines = append(lines, fmt.Sprintf("delivery %d %s: %.200q", past.Token, past.How, past.Error))
+	}
+	if end := cmp.Or(h.job.Result, h.job.Reason); end != "" {
+		lines = append(lines, fmt.Sprintf("it has ended with %.200s", end))
 	}
 	return lines
 }

@@ -55,12 +55,30 @@ func (h *history) end(state string, steps ...string) *history {
 	return h
 }
 
-// expect compares the findings with a list such as "1" and "2 unsure".
+// expect compares the findings of promises 1 to 5 with a list such as "1" and "2 unsure".
 func (h *history) expect(t *testing.T, wanted ...string) {
+	t.Helper()
+	h.expectOf(t, []int{1, 2, 3, 4, 5}, wanted)
+}
+
+// expectMoney and expectDeath look at one promise each, so that a history can leave out the rest.
+func (h *history) expectMoney(t *testing.T, wanted ...string) {
+	t.Helper()
+	h.expectOf(t, []int{6}, wanted)
+}
+
+func (h *history) expectDeath(t *testing.T, wanted ...string) {
+	t.Helper()
+	h.expectOf(t, []int{7}, wanted)
+}
+
+func (h *history) expectOf(t *testing.T, promises []int, wanted []string) {
 	t.Helper()
 	var got []string
 	for _, f := range h.check() {
-		got = append(got, strconv.Itoa(f.promise)+map[blame]string{unsure: " unsure"}[f.blame])
+		if slices.Contains(promises, f.promise) {
+			got = append(got, strconv.Itoa(f.promise)+map[blame]string{unsure: " unsure"}[f.blame])
+		}
 	}
 	if !slices.Equal(got, wanted) {
 		t.Errorf("wanted the findings %q, got %v", wanted, h.check())
@@ -237,6 +255,142 @@ func TestASleepLastsItsTime(t *testing.T) {
 func TestWaitingUsesNoAttempt(t *testing.T) {
 	suspended(plannedWait{}).endDelivery("failed", 0).expect(t, "5")
 	suspended(plannedWait{}).endDelivery("failed", 0).meet(freeze, 0, 10, 20).expect(t)
+}
+
+func TestAChangeAfterAnErrorIsUnsureOnlyIfItCanBeLate(t *testing.T) {
+	caught := func(s handlerStep) *history { return newHistory(s).see(11, 1, 0, caughtError) }
+	expect := func(h *history, changes int, wanted blame) {
+		t.Helper()
+		if got := (trialResult{[]history{*h}, changes}).judgeCompensations(); got != wanted {
+			t.Errorf("wanted the blame %d, got %d", wanted, got)
+		}
+	}
+
+	expect(caught(asks), 0, excused)
+	expect(caught(asks), 1, violated)
+	expect(caught(asks).meet(stall, 0, 10, 12), 1, unsure)
+	expect(caught(handlerStep{Branch: 1}), 1, unsure)
+	expect(caught(handlerStep{Branch: 1}), 2, violated)
+	expect(newHistory(asks).meet(kill, 0, 11, 11), 1, unsure)
+}
+
+func TestTheProviderReplaysAKeyAndChargesItOnce(t *testing.T) {
+	expect := func(policy string, planned []string, keys []string, wanted ...string) {
+		t.Helper()
+		step := handlerStep{work: work{Responses: planned}, Policy: policy}
+		r := newRecorder([]handler{{Steps: []handlerStep{step}}})
+
+		var got []string
+		for _, key := range keys {
+			e := event{kind: runEvent, key: key}
+			r.record(0, &e)
+			got = append(got, e.response+map[bool]string{true: " charge"}[e.isCharge])
+		}
+		if !slices.Equal(got, wanted) {
+			t.Errorf("wanted %q, got %q", wanted, got)
+		}
+	}
+
+	expect("retry", []string{slow}, []string{"a", "a", "a"}, "slow charge", conflict, paid)
+	expect("settle", []string{slow}, []string{"a", "a"}, "slow charge", paid)
+	expect("retry", []string{lostDecline}, []string{"a", "a"}, lostDecline, declined)
+	expect("retry", []string{broken}, []string{"a", "a", "a"}, broken, "paid charge", paid)
+	expect("retry", []string{hangsUp}, []string{"a", "b"}, "hangs-up charge", "paid charge")
+}
+
+func (h *history) charge(at, ends float64, token uint64, step int) *history {
+	e := event{kind: runEvent, token: token, step: step, response: paid, isCharge: true}
+	e.value = fmt.Sprint("receipt-", step)
+	e.ends = seconds(ends)
+	return h.add(at, e)
+}
+
+func (h *history) returns(result string, steps ...string) *history {
+	h.job.Result = result
+	return h.end("done", steps...)
+}
+
+func TestNoFaultExcusesASecondChargeOrANewKey(t *testing.T) {
+	newHistory(retries).charge(10, 11, 1, 0).charge(20, 21, 2, 0).meet(kill, 0, 11, 11).expectMoney(t, "6")
+	newHistory().add(20, event{kind: startEvent, token: 2, key: "new"}).expectMoney(t, "6")
+}
+
+func TestAChargedStepHasNotFailed(t *testing.T) {
+	newHistory(retries).charge(10, 11, 1, 0).run(20, 2, 0, conflict).end("dead", "failed").expectMoney(t, "6")
+	newHistory(retries).run(10, 1, 0, lostDecline).run(20, 2, 0, declined).end("dead", "failed").expectMoney(t)
+}
+
+func TestAResultListsTheCharges(t *testing.T) {
+	charged := func() *history { return newHistory(handlerStep{Branch: 1, Pause: 1}).charge(10, 11, 1, 0) }
+	charged().returns(`[[[null, "receipt-0"]]]`, "completed").expectMoney(t)
+	charged().returns(`[[[null, "receipt-7"]]]`, "completed").expectMoney(t, "6")
+	charged().returns(`[[[null, {"code": "http_402"}]]]`, "completed").expectMoney(t, "6")
+	charged().returns(`[[[null, null]]]`, "completed").expectMoney(t, "6")
+	charged().returns(`[[[null, null]]]`, "skipped").expectMoney(t)
+	charged().returns(`[]`, "completed").expectMoney(t, "6")
+}
+
+// undone describes an order whose first branch has failed, and whose refund runs from 12 to 14 s.
+func undone() *history {
+	h := newHistory(handlerStep{Branch: 1, Declare: true}, handlerStep{Branch: 2}, handlerStep{Undoes: true})
+	return h.run(10, 1, 0, declined).charge(12, 14, 1, 2).see(14, 1, 2, "receipt-2")
+}
+
+func TestADeclinedOrderIsRefunded(t *testing.T) {
+	isDeclined := func(h *history) *history { return h.returns(declinedResult, "failed", "completed", "completed") }
+	isDeclined(undone().charge(10, 11, 1, 1)).expectMoney(t)
+	isDeclined(undone().charge(13, 19, 1, 1)).expectMoney(t, "6")
+	isDeclined(undone().charge(13, 19, 1, 1).meet(stall, 0, 14, 19)).expectMoney(t, "6 unsure")
+	isDeclined(newHistory(asks, asks, handlerStep{Undoes: true})).expectMoney(t, "6")
+
+	// The handler may have returned after the charge, in this attempt or a later one.
+	isDeclined(undone().charge(13, 15, 1, 1)).expectMoney(t)
+	isDeclined(undone().charge(13, 19, 1, 1).see(21, 2, 2, "receipt-2")).expectMoney(t)
+
+	isDeclined(undone()).expect(t)
+}
+
+func TestADeadJobHasUsedItsAttempts(t *testing.T) {
+	failedTwice := func(second string) *history {
+		h := newHistory(retries).run(10, 1, 0, broken).start(20, 2, paid).run(20, 2, 0, second)
+		h.job.Attempts = append(h.job.Attempts, pastDelivery{Token: 2, How: "failed"})
+		return h
+	}
+	newHistory(retries).run(10, 1, 0, broken).expectDeath(t, "7")
+	failedTwice(conflict).expectDeath(t)
+	failedTwice(paid).expectDeath(t, "7")
+	failedTwice(busy).expectDeath(t, "7")
+	failedTwice(paid).meet(kill, 0, 21, 21).expectDeath(t)
+	failedTwice(paid).meet(stall, 0, 20, 22).expectDeath(t, "7 unsure")
+}
+
+func TestAnInterruptedHandlerMayLeaveItsJobUnconfirmed(t *testing.T) {
+	newHistory().endDelivery("unconfirmed", 9000).meet(freeze, 0, 10, 19).expectDeath(t)
+	newHistory().endDelivery("unconfirmed", 9000).expectDeath(t, "7 unsure")
+}
+
+func (h *history) dieOf(message string, steps ...string) *history {
+	h.job.Attempts[0].Error = message
+	return h.end("dead", steps...)
+}
+
+func TestOnlyAnUncaughtFailureIsFatal(t *testing.T) {
+	newHistory(asks).dieOf("status 402", "failed").expectDeath(t)
+	newHistory(handlerStep{Catch: true}).dieOf("status 402", "failed").expectDeath(t, "7")
+	undone().dieOf("status 402", "failed").expectDeath(t, "7")
+	undone().dieOf("the handler returned while a step was running", "failed").expectDeath(t)
+}
+
+func TestAMistakeKillsItsJobWithItsOwnError(t *testing.T) {
+	mistaken := func(mistake string) *history {
+		h := newHistory(retries)
+		h.Mistake = mistake
+		return h
+	}
+	mistaken(waitBesideStep).dieOf("a wait must stand alone").expectDeath(t)
+	mistaken(waitAfterKeyedCall).dieOf("a wait must stand alone").expectDeath(t, "7")
+	mistaken("").dieOf("a wait must stand alone").expectDeath(t, "7")
+	mistaken(waitBesideStep).end("done").expectDeath(t, "7")
 }
 
 func TestAPrintedScenarioIsThePlanOfItsSeed(t *testing.T) {

@@ -58,12 +58,22 @@ type handler struct {
 	MaxAttempts int           `json:"max_attempts"`
 	Effect      work          `json:"effect"`
 	Steps       []handlerStep `json:"steps,omitempty"`
+
+	Cancels bool   `json:"cancels,omitempty"` // its join is a task group
+	Mistake string `json:"mistake,omitempty"` // a part of the error with which the job must die
 }
+
+func (h handler) hasJoin() bool {
+	return slices.ContainsFunc(h.Steps, func(s handlerStep) bool { return s.Branch > 0 })
+}
+
+func (h handler) hasUndo() bool { return len(h.Steps) > 0 && h.Steps[len(h.Steps)-1].Undoes }
 
 // work is a call to the provider.
 type work struct {
 	Takes millis `json:"takes_ms,omitempty"`
-	// The responses to the first runs. All later runs succeed.
+	// The responses to the first runs. All later runs succeed. Once a step is paid or declined, its
+	// idempotency key decides instead.
 	Responses []string `json:"responses,omitempty"`
 	// After a success, the work enqueues a job with a key, which needs the record store.
 	Enqueues bool `json:"enqueues,omitempty"`
@@ -71,11 +81,15 @@ type work struct {
 
 // The responses of the provider.
 const (
-	paid     = "paid"
-	declined = "declined"
-	busy     = "busy"     // 429: nothing was done
-	broken   = "broken"   // 500: nothing was done, but the client cannot know that
-	hangsUp  = "hangs-up" // the effect has happened, but there is no response
+	paid        = "paid"
+	declined    = "declined"
+	busy        = "busy"         // 429: nothing was done
+	broken      = "broken"       // 500: nothing was done, but the client cannot know that
+	hangsUp     = "hangs-up"     // the effect has happened, but there is no response
+	slow        = "slow"         // 504: the effect has happened, and its request runs until a repeat has met it
+	lostDecline = "lost-decline" // declined, but there is no response
+
+	conflict = "conflict" // 409: the first request with this key still runs; never planned
 )
 
 // handlerStep has the options of a driver's step. Its name is its position.
@@ -88,8 +102,16 @@ type handlerStep struct {
 	Cancellable bool   `json:"cancellable,omitempty"`
 	Retry       millis `json:"retry_ms,omitempty"`
 
-	Wait *plannedWait `json:"wait,omitempty"` // if set, only Catch and Beside apply too
+	// Neighbouring steps with a branch form a join. The branches are in order, and count from 1.
+	Branch int    `json:"branch,omitempty"`
+	Pause  millis `json:"pause_ms,omitempty"` // before the step, outside of it
+	// Only for the last step: it runs if a failure leaves the others, and refunds their charges.
+	Undoes bool `json:"undoes,omitempty"`
+
+	Wait *plannedWait `json:"wait,omitempty"` // if set, only Catch and Branch apply too
 }
+
+func (s handlerStep) isParallel() bool { return s.Beside || s.Branch > 0 }
 
 // stepLease is long enough that a step cannot expire before its job. So the job's history shows
 // whether a worker has missed its renewals.
@@ -158,7 +180,7 @@ type generator struct {
 func generate(seed uint64, kinds []string) plan {
 	g := generator{rand.New(rand.NewPCG(seed, 0)), plan{Lease: 6000, Grace: 4000}}
 	for i := range handlersPerSeed {
-		g.Handlers = append(g.Handlers, g.handler(fmt.Sprint("job-", i)))
+		g.Handlers = append(g.Handlers, g.handler(i))
 	}
 
 	round := uint64(len(kinds))
@@ -199,60 +221,149 @@ func (g *generator) addFault(kind string) {
 	g.Faults = append(g.Faults, f)
 }
 
-func (g generator) handler(name string) handler {
-	h := handler{Name: name, Delay: g.between(0, 2500), MaxAttempts: pick(g, 1, 2, 5, 5)}
+// handler chooses the shape by the index, so that every seed has the rare ones.
+func (g generator) handler(index int) handler {
+	name := fmt.Sprint("job-", index)
+	h := handler{Name: name, Delay: g.between(0, 2500), MaxAttempts: 10}
 
 	// After a crash, last attempts run one at a time. Long jobs with two would take minutes.
 	long := handler{Name: name, MaxAttempts: pick(g, 1, 5, 5)}
 
-	switch shape := g.IntN(100); {
-	case shape < 25: // no steps
+	switch {
+	case index < 18: // no steps
 		h.MaxAttempts = pick(g, 1, 1, 2, 3)
-		h.Effect = g.work()
-	case shape < 40: // a job that outlasts the grace period, in steps that would each fit into it
+		h.Effect = g.work(busy, busy, declined, broken, hangsUp)
+	case index < 30: // a job that outlasts the grace period, in steps that would each fit into it
 		h = long
 		for range 16 {
 			h.Steps = append(h.Steps, handlerStep{work: work{Takes: g.between(g.Grace/6, g.Grace/3)}, Cancellable: true})
 		}
-	case shape < 45: // a step that is still running when a fault has used up its leases
+	case index < 35: // a step that is still running when a fault has used up its leases
 		h = long
 		h.Steps = []handlerStep{{work: work{Takes: 2 * g.Lease}, Cancellable: true}}
-	case shape < 50: // nothing but waits
+	case index < 39: // nothing but waits
 		h.Steps = []handlerStep{g.wait(), g.wait()}
+	case index < 41:
+		g.addMistake(&h)
+	case index < 44:
+		g.addRacingBranches(&h)
+	case index < 52: // any options with any responses, which often ends badly
+		h.MaxAttempts = pick(g, 1, 2, 5, 5)
+		g.addSteps(&h, g.carelessStep)
+	case index < 72: // an order that is undone after a failure
+		g.addOrder(&h)
 	default:
-		h.Effect.Enqueues = g.chance(10)
-		for range 1 + g.IntN(5) {
-			h.Steps = append(h.Steps, g.step())
-		}
-		for len(h.Steps) < 7 && g.chance(35) {
-			h.Steps = slices.Insert(h.Steps, g.IntN(len(h.Steps)+1), g.wait())
-		}
+		g.addSteps(&h, g.carefulStep)
 	}
 	return h
 }
 
-func (g generator) step() handlerStep {
+// addSteps adds steps that run in sequence, in the background or in a join, and waits between them.
+func (g generator) addSteps(h *handler, step func() handlerStep) {
+	for range 1 + g.IntN(5) {
+		h.Steps = append(h.Steps, step())
+	}
+
+	if g.chance(30) {
+		g.formJoin(h)
+	} else {
+		for i := range h.Steps {
+			h.Steps[i].Beside = g.chance(25)
+		}
+	}
+
+	// A keyed call outside of steps would be a mistake before a wait.
+	h.Effect.Enqueues = g.chance(10)
+	if !h.Effect.Enqueues {
+		g.insertWaits(h)
+	}
+}
+
+// formJoin makes branches of some neighbouring steps.
+func (g generator) formJoin(h *handler) {
+	if len(h.Steps) < 2 {
+		return
+	}
+	first := g.IntN(len(h.Steps) - 1)
+	count := 2 + g.IntN(len(h.Steps)-first-1)
+
+	// A task group may cancel a branch just as its second step begins, so those have only one.
+	h.Cancels = g.chance(50)
+	branch := 0
+	for i := range count {
+		if i < 2 || h.Cancels || g.chance(50) {
+			branch++
+		}
+		h.Steps[first+i].Branch = branch
+	}
+}
+
+// addOrder adds steps whose failures reach one `catch`, which refunds the order.
+func (g generator) addOrder(h *handler) {
+	for range 2 + g.IntN(2) {
+		s := g.carefulStep()
+		s.Catch = false
+		h.Steps = append(h.Steps, s)
+	}
+	if g.chance(60) {
+		g.formJoin(h)
+	}
+	g.insertWaits(h)
+
+	refund := handlerStep{work: g.work(busy, broken, hangsUp, slow), Policy: "retry", Undoes: true}
+	h.Steps = append(h.Steps, refund)
+}
+
+// addRacingBranches adds an order with a branch that fails, and another that pauses before its step.
+// That step usually begins during the refund. It outlasts the refund, because no client can notice
+// a late step that has ended before the handler returns.
+func (g generator) addRacingBranches(h *handler) {
+	failure := work{Takes: g.between(0, 500), Responses: []string{declined}}
+	h.Steps = []handlerStep{
+		{work: failure, Policy: "retry", Declare: true, Branch: 1},
+		{work: work{Takes: g.Lease}, Policy: "retry", Branch: 2, Pause: g.between(1000, 2500)},
+		{work: work{Takes: g.between(2000, 3000)}, Policy: "retry", Undoes: true},
+	}
+}
+
+// carefulStep has options that can deal with all responses that it gets.
+func (g generator) carefulStep() handlerStep {
+	s := g.carelessStep()
+	s.Policy = pick(g, "", "skip", "retry", "retry", "settle")
+	s.Declare = true
+
+	responses := []string{busy, declined}
+	if s.mayRepeat() {
+		responses = append(responses, broken, hangsUp, slow, slow, lostDecline)
+	}
+	s.work = g.work(responses...)
+
+	s.Catch = s.Catch || slices.Contains(s.Responses, declined) || slices.Contains(s.Responses, lostDecline)
+	return s
+}
+
+func (g generator) carelessStep() handlerStep {
 	return handlerStep{
-		work:        g.work(),
+		work:        g.work(busy, busy, declined, declined, broken, hangsUp, slow, lostDecline),
 		Policy:      pick(g, "", "", "retry", "skip", "settle"),
 		Declare:     g.chance(70),
 		Catch:       g.chance(50),
-		Beside:      g.chance(25),
 		Cancellable: g.chance(60),
 		Retry:       pick[millis](g, 0, 0, 100),
 	}
 }
 
-func (g generator) work() work {
+// work may get some of these responses before it succeeds.
+func (g generator) work(responses ...string) work {
 	w := work{Takes: pick(g, 0, g.between(0, 1500), g.between(0, 1500)), Enqueues: g.chance(35)}
-	if g.chance(4) {
+	if g.chance(3) {
 		// This work needs renewals.
 		w.Takes = g.stepLease() + g.between(500, 1500)
 		return w
 	}
 
-	for len(w.Responses) < 3 && g.chance(30) {
-		w.Responses = append(w.Responses, pick(g, busy, busy, declined, declined, broken, hangsUp))
+	for len(w.Responses) < 3 && g.chance(35) {
+		w.Responses = append(w.Responses, pick(g, responses...))
 	}
 	return w
 }

@@ -15,20 +15,27 @@ type recorder struct {
 	handlers []handler
 	began    time.Time
 
-	mu     sync.Mutex
-	events [][]event // by handler
+	mu       sync.Mutex
+	events   [][]event                // by handler
+	requests map[string]*firstRequest // by effect key
 }
 
 var statusOf = map[string]int{
-	paid:     http.StatusOK,
-	hangsUp:  http.StatusOK,
-	declined: http.StatusPaymentRequired,
-	busy:     http.StatusTooManyRequests,
-	broken:   http.StatusInternalServerError,
+	paid:        http.StatusOK,
+	hangsUp:     http.StatusOK,
+	declined:    http.StatusPaymentRequired,
+	busy:        http.StatusTooManyRequests,
+	broken:      http.StatusInternalServerError,
+	slow:        http.StatusGatewayTimeout,
+	lostDecline: http.StatusPaymentRequired,
+	conflict:    http.StatusConflict,
 }
 
 func newRecorder(handlers []handler) *recorder {
-	return &recorder{handlers: handlers, began: time.Now(), events: make([][]event, len(handlers))}
+	return &recorder{
+		handlers: handlers, began: time.Now(),
+		events: make([][]event, len(handlers)), requests: map[string]*firstRequest{},
+	}
 }
 
 func (r *recorder) now() time.Duration { return time.Since(r.began) }
@@ -63,7 +70,7 @@ func (p plan) payload(index int) string {
 	}
 
 	h := p.Handlers[index]
-	steps := []any{}
+	var entries []object
 	for i, s := range h.Steps {
 		var fields object
 		switch {
@@ -92,14 +99,47 @@ func (p plan) payload(index int) string {
 		} else if s.Policy != "" {
 			fields["on_unknown"] = s.Policy
 		}
-		steps = append(steps, fields)
+		entries = append(entries, fields)
 	}
-	return show(map[string]any{"effect": fieldsOf(h.Effect, 0, startEvent), "steps": steps})
+	return show(object{"effect": fieldsOf(h.Effect, 0, startEvent), "steps": h.arrange(entries)})
+}
+
+// arrange puts the entries of a handler's steps into their join and their `try`.
+func (h handler) arrange(entries []object) []object {
+	list := []object{}
+	var branches [][]object
+	for i, s := range h.Steps {
+		if s.Undoes {
+			return []object{{"try": list, "undo": entries[i:]}}
+		}
+
+		own := []object{entries[i]}
+		if s.Pause > 0 {
+			own = []object{{"pause_ms": s.Pause}, entries[i]}
+		}
+		if s.Branch == 0 {
+			list = append(list, own...)
+			continue
+		}
+
+		if s.Branch > len(branches) {
+			branches = append(branches, nil)
+		}
+		last := len(branches) - 1
+		branches[last] = append(branches[last], own...)
+
+		endsJoin := i+1 == len(h.Steps) || h.Steps[i+1].Branch == 0
+		if endsJoin {
+			list = append(list, object{"join": branches, "cancels": h.Cancels})
+			branches = nil
+		}
+	}
+	return list
 }
 
 func (r *recorder) ServeHTTP(w http.ResponseWriter, request *http.Request) {
 	var index int
-	e := event{value: request.URL.Query().Get("outcome")}
+	e := event{value: request.URL.Query().Get("outcome"), key: request.Header.Get("Effect-Key")}
 	_, err := fmt.Sscanf(request.URL.Path, "/%d/%d/%d/%d/%s", &e.worker, &e.token, &index, &e.step, &e.kind)
 	if err != nil {
 		http.Error(w, err.Error(), http.StatusBadRequest)
@@ -121,7 +161,7 @@ func (r *recorder) ServeHTTP(w http.ResponseWriter, request *http.Request) {
 	case e.kind == seenEvent:
 	case e.kind == settleEvent && e.response == "":
 		w.WriteHeader(http.StatusNotFound)
-	case e.kind != settleEvent && e.response == hangsUp:
+	case e.response == hangsUp || e.response == lostDecline:
 		panic(http.ErrAbortHandler)
 	default:
 		w.WriteHeader(statusOf[e.response])
@@ -134,37 +174,55 @@ func (r *recorder) record(index int, e *event) (takes millis) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
+	e.at = r.now()
 	h := r.handlers[index]
-	switch e.kind {
-	case startEvent, runEvent:
-		w := h.Effect
-		if e.kind == runEvent {
-			w = h.Steps[e.step].work
-		}
-		takes = w.Takes
+	first := r.requests[e.key]
 
-		earlier := len(selectEvents(r.events[index], e.kind, e.step))
-		e.response = paid
-		if earlier < len(w.Responses) {
-			e.response = w.Responses[earlier]
-		}
-
-		// Each run has its own value, so an outcome shows which run it came from.
-		switch e.response {
-		case paid, hangsUp:
-			e.value = fmt.Sprintf("receipt-%d-%d-%d", index, e.step, earlier)
-		case declined:
-			e.value = failedOutcome
-		}
-	case settleEvent:
-		for _, run := range selectEvents(r.events[index], runEvent, e.step) {
-			if run.value != "" {
-				e.response, e.value = run.response, run.value
-			}
-		}
+	switch {
+	case e.kind == startEvent:
+		takes = r.perform(index, h.Effect, e)
+	case e.kind == runEvent && first == nil:
+		takes = r.perform(index, h.Steps[e.step].work, e)
+		r.remember(e)
+	case e.kind == runEvent:
+		e.response, e.value = first.replay(h.Steps[e.step], e.at)
+	case e.kind == settleEvent && first != nil:
+		e.response, e.value = first.replay(h.Steps[e.step], e.at)
 	}
 
-	e.at = r.now()
 	r.events[index] = append(r.events[index], *e)
 	return takes
+}
+
+// perform gives a request the next response of the plan.
+func (r *recorder) perform(index int, w work, e *event) (takes millis) {
+	earlier := len(selectEvents(r.events[index], e.kind, e.step))
+	e.response = paid
+	if earlier < len(w.Responses) {
+		e.response = w.Responses[earlier]
+	}
+
+	// Each charge has its own value, so an outcome shows which run it came from.
+	switch e.response {
+	case paid, hangsUp, slow:
+		e.isCharge = true
+		e.value = fmt.Sprintf("receipt-%d-%d-%d", index, e.step, earlier)
+	case declined, lostDecline:
+		e.value = failedOutcome
+	}
+
+	e.ends = e.at + w.Takes.duration()
+	return w.Takes
+}
+
+// remember stores the outcome of a request under its key, unless it has done nothing.
+func (r *recorder) remember(e *event) {
+	if e.value == "" {
+		return
+	}
+	first := &firstRequest{e.value, e.ends}
+	if e.response == slow {
+		first.ends = never
+	}
+	r.requests[e.key] = first
 }

@@ -113,6 +113,25 @@ var generatedBugs = []struct {
 	{bug{description: "a pending wait looks like a timeout", file: "_job_steps.py",
 		from: `outcome["state"] == "pending"`, to: "False"},
 		"promise 5: a wait or a sleep ended before its time"},
+	{bug{description: "each attempt of a step has a new effect key", file: "_once.py",
+		from: `granted["effect_key"]`, to: `granted["effect_key"] + str(granted["attempt"])`},
+		"promise 6: a step was charged twice"},
+	{bug{description: "the conflict of a repeat is stored as a failure", file: "_once.py",
+		from: "not attempt._is_after_unknown", to: "True"},
+		"promise 6: a step was charged, but has failed"},
+	{bug{description: "after a stored failure, a handler may return while a step runs", file: "_job_steps.py",
+		from: "if self.errors or self._job._scope.saw_cancellation:\n            return",
+		to:   "if self.errors or self._failures or self._job._scope.saw_cancellation:\n            return"},
+		"promise 6: a job is declined, but was charged"},
+	{bug{description: "every failed attempt makes its job dead", file: "_job_steps.py",
+		from: "if error is self.fatal_error:", to: "if True:"},
+		"promise 7: a job is dead although it had attempts left"},
+	{bug{description: "a wait after a step makes its job dead", file: "_job_steps.py",
+		from: "if self.keyed_call:", to: "if self.keyed_call or self._has_stored_outcome:"},
+		"promise 7: a job is dead although it had attempts left"},
+	{bug{description: "a wait may stand anywhere", file: "_job_steps.py",
+		from: "self._refuse_if_misplaced(step)", to: "pass"},
+		"promise 7: a job is done in spite of its mistake"},
 }
 
 // selfcheckGenerated runs the same handlers without a bug, and then with each one.
@@ -122,12 +141,7 @@ func selfcheckGenerated(o options) (bool, error) {
 		return false, err
 	}
 
-	// Few generated handlers restart after they have caught a failure, so add one.
 	p := generate(0, []string{noFault})
-	p.Handlers = append(p.Handlers, handler{Name: "replayed-failure", MaxAttempts: 5, Steps: []handlerStep{
-		{work: work{Responses: []string{declined}}, Declare: true, Catch: true},
-		{work: work{Responses: []string{busy}}},
-	}})
 	if it := judgeTrial(o.binary, python, p); it.word == "FAIL" {
 		return false, fmt.Errorf("the handlers fail without a bug: %s", it.details)
 	}

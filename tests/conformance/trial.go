@@ -43,8 +43,8 @@ type worker struct {
 // trialResult has a history for each handler.
 type trialResult struct {
 	histories []history
-	// Whether a handler could make a change after it had caught an error that ends its attempt.
-	hasCompensated bool
+	// How many changes the handlers could make after they had caught an error that ends an attempt.
+	compensations int
 }
 
 const generatedQueue = "generated"
@@ -433,6 +433,12 @@ func (t *trial) collect(jobs []jobStatus) (result trialResult, _ error) {
 		}
 	}
 
+	// This comes before the events, which must account for each of these changes.
+	var err error
+	if result.compensations, err = t.countCompensations(); err != nil {
+		return result, err
+	}
+
 	t.mu.Lock()
 	incidents := slices.Clone(t.incidents)
 	t.mu.Unlock()
@@ -448,8 +454,20 @@ func (t *trial) collect(jobs []jobStatus) (result trialResult, _ error) {
 	if !hasStarted {
 		return result, fmt.Errorf("no handler has reached the provider:\n%s", t.workers[0].lastWords())
 	}
+	return result, nil
+}
 
+func (t *trial) countCompensations() (int, error) {
 	got, err := t.cluster.ask("GET", "/v1/kv/compensated", nil, "")
-	result.hasCompensated = got.status == http.StatusOK
-	return result, err
+	if err != nil || got.status != http.StatusOK {
+		return 0, err
+	}
+
+	var reply struct {
+		Record struct {
+			Version int `json:",string"`
+		}
+	}
+	err = json.Unmarshal(got.body, &reply)
+	return reply.Record.Version, err
 }

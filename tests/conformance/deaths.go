@@ -1,0 +1,132 @@
+package main
+
+// Promise 7 of generated handlers: a job is dead only for a reason, and a mistake makes it dead.
+
+import (
+	"slices"
+	"strings"
+)
+
+// Parts of the errors that all clients have in common.
+const (
+	waitBesideStep     = "stand alone"
+	waitAfterKeyedCall = "outside of a step"
+	returnedDuringStep = "returned while"
+)
+
+func (h history) checkDeath() []finding {
+	if h.Mistake != "" && h.job.State == "done" {
+		return []finding{{7, violated, "a job is done in spite of its mistake", noStep}}
+	}
+	if h.job.State != "dead" || h.hasFatalReason() {
+		return nil
+	}
+
+	// A handler that has returned after its interruption may have finished, and is not retried.
+	for _, past := range h.job.Attempts {
+		if past.How == "unconfirmed" {
+			blame := h.judgeUsedAttempt(past.Token)
+			return []finding{{7, blame, "a job is unconfirmed without a reason", noStep}}
+		}
+	}
+
+	// The attempts with the best reasons count.
+	blames := h.judgeDeliveries()
+	slices.Sort(blames)
+	if len(blames) < h.MaxAttempts {
+		return []finding{{7, violated, "a job is dead although it had attempts left", noStep}}
+	}
+	return []finding{{7, blames[h.MaxAttempts-1], "a job has used up its attempts without a reason", noStep}}
+}
+
+// hasFatalReason reports whether something has happened that no retry can cure.
+func (h history) hasFatalReason() bool {
+	switch {
+	case h.Mistake != "":
+		return h.job.diedOf(h.Mistake)
+	case h.hasUndo():
+		// Another branch may begin its step after the failure has left the join.
+		return h.hasUncaughtFailure() && h.hasJoin() && h.job.diedOf(returnedDuringStep)
+	}
+	return h.hasUncaughtFailure()
+}
+
+// hasUncaughtFailure reports whether a step without a `catch` of its own has stored a failure.
+func (h history) hasUncaughtFailure() bool {
+	for step, s := range h.Steps {
+		if !s.Catch && h.job.stateOf(step) == "failed" {
+			return true
+		}
+	}
+	return false
+}
+
+// diedOf looks at all deliveries, because a fatal report may arrive after a later one has begun.
+func (j jobStatus) diedOf(text string) bool {
+	hasText := func(past pastDelivery) bool { return strings.Contains(past.Error, text) }
+	return strings.Contains(j.Reason, text) || slices.ContainsFunc(j.Attempts, hasText)
+}
+
+// judgeDeliveries returns a blame for each delivery that may have used an attempt.
+func (h history) judgeDeliveries() (blames []blame) {
+	// The server shows only the newest deliveries, and the provider only those that have started.
+	tokens := map[uint64]bool{}
+	for _, start := range h.starts() {
+		tokens[start.token] = true
+	}
+	for _, past := range h.job.Attempts {
+		tokens[past.Token] = past.How != "released" && past.How != "suspended"
+	}
+
+	for token, mayCount := range tokens {
+		if mayCount {
+			blames = append(blames, h.judgeUsedAttempt(token))
+		}
+	}
+	return blames
+}
+
+func (h history) judgeUsedAttempt(token uint64) blame {
+	if h.hasFailedWork(token) {
+		return excused
+	}
+
+	// A delivery that has not started may have met any incident.
+	incidents := h.incidents
+	if _, hasStarted := inDelivery(h.starts(), token); hasStarted {
+		incidents = h.incidentsOf(token)
+	}
+
+	blame := violated
+	for _, it := range incidents {
+		hasInterrupted := it.kind == deploy && it.ended >= it.began+h.grace
+		if isHarmful(it.kind) || it.kind == serverOutage || hasInterrupted {
+			return excused
+		}
+		if it.kind != noFault {
+			blame = unsure
+		}
+	}
+
+	past := h.job.delivery(token)
+	if past.How != "failed" || h.neededRenewal(past) || h.mayHaveCancelledBranch(token) {
+		return unsure
+	}
+	return blame
+}
+
+// hasFailedWork reports whether the provider has given a delivery a response that uses an attempt.
+func (h history) hasFailedWork(token uint64) bool {
+	return slices.ContainsFunc(h.events, func(e event) bool {
+		switch {
+		case e.token != token:
+			return false
+		case e.kind == startEvent:
+			return e.response != paid && e.response != busy
+		case e.kind == runEvent:
+			s := h.Steps[e.step]
+			return s.leavesUnknown(e.response) || e.response == busy && s.Retry > 0
+		}
+		return false
+	})
+}
