@@ -22,6 +22,8 @@ import pytest
 import tenure
 from conftest import TENURE, Network, Server
 from patience import LONG, SOON, skip, until
+from tenure._flows import Pause
+from tenure._job_steps import STEP_GAP
 from test_causes import throw
 from test_queue import read_job, working
 from test_steps import both_workers, needs_task_group, outcome
@@ -440,6 +442,66 @@ def test_a_failure_leaves_a_task_group_nothing_to_cancel(client: tenure.Client, 
         await job.step("restock", lambda step: asyncio.sleep(0))
 
     outcome(client, name, handle, is_async=True)
+
+
+def on_step_gap(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object]) -> None:
+    """Runs the action whenever a failure allows for another branch's next step."""
+
+    def pause(seconds: float) -> Pause:
+        if seconds == STEP_GAP:
+            action()
+        return Pause(seconds)
+
+    monkeypatch.setattr("tenure._job_steps.Pause", pause)
+
+
+def test_a_failure_waits_for_a_branch_between_two_steps(
+    client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gaps = threading.Semaphore(0)
+    booked = threading.Semaphore(0)
+
+    def book_during_gap() -> None:
+        gaps.release()
+        assert booked.acquire(timeout=SOON)
+
+    def handle(job: tenure.Job) -> None:
+        began = threading.Event()
+
+        def quote(step: tenure.Attempt) -> None:
+            began.set()
+            until(lambda: job._steps._waiting)
+
+        def book() -> None:
+            job.step("quote", quote)
+            for part in ("hotel", "flight"):
+                assert gaps.acquire(timeout=SOON)
+                job.step(part, lambda step: None)
+                booked.release()
+            booked.release()
+
+        ThreadPoolExecutor().submit(book)
+        began.wait(SOON)
+        with pytest.raises(tenure.FailedError):
+            job.step("charge", raises(tenure.Reject()))
+        assert "flight" in states(read_job(client, job.id))
+
+    on_step_gap(monkeypatch, book_during_gap)
+    outcome(client, name, handle)
+
+
+def test_a_sequential_handler_gets_its_failure_at_once(
+    client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def handle(job: tenure.Job) -> None:
+        job.step("outer", lambda step: job.step("inner", lambda step: None))
+        with pytest.raises(tenure.FailedError):
+            job.step("charge", raises(tenure.Reject()))
+
+    gap = Mock()
+    on_step_gap(monkeypatch, gap)
+    outcome(client, name, handle)
+    gap.assert_not_called()
 
 
 @pytest.mark.parametrize("tries_again", [False, True])

@@ -81,6 +81,8 @@ F = TypeVar("F", bound=Callable[..., Any])
 POLL_PAUSE = 0.01
 # How long an error or a stored failure waits for other work, which may be waiting for its caller.
 HOLD_ERROR_MAX = 30.0
+# How long a stored failure allows for another branch to begin its next step.
+STEP_GAP = 0.05
 
 _FINISH_STEPS_FIRST = (
     "a wait must stand alone, so finish the steps first, and then wait. "
@@ -134,6 +136,9 @@ class JobSteps:
         self._handler: object = None
         """The handler's own task or thread."""
         self._longest_step = 0.0
+        self._calls_begun = 0
+        self._has_overlap = False
+        """Two steps or `once` calls have run side by side."""
         self._has_stored_outcome = False
         self._has_handler_ended = False
         self._is_closed = False
@@ -223,7 +228,9 @@ class JobSteps:
 
         deadline = now() + HOLD_ERROR_MAX
         try:
-            while self._other_work(work) and job._is_wanted() and now() < deadline:
+            while job._is_wanted() and now() < deadline:
+                if (yield from self._stays_idle(work)):
+                    break
                 yield Pause(POLL_PAUSE)
                 if job._lease.has_ended_locally():
                     # The other work cannot be stored during an outage.
@@ -234,6 +241,23 @@ class JobSteps:
                 raise
         finally:
             del self._waiting[work]
+
+    def _stays_idle(self, work: Work) -> Flow[bool]:
+        """Whether no other work is running, or about to begin. A stored failure lets the attempt
+        continue, so another branch may be between two steps."""
+        with self._mutex:
+            begun_before = self._calls_begun
+            if self._other_work(work):
+                return False
+
+        if self._has_overlap and not self.errors:
+            yield Pause(STEP_GAP)
+        return self._calls_begun == begun_before
+
+    def note_begin(self, work: Work) -> None:
+        self._calls_begun += 1
+        if self._other_work(work) and not self._may_be_nested(work):
+            self._has_overlap = True
 
     def _calling_scope(self) -> WorkScope:
         """A thread that has lost the handler's context counts as the handler."""
@@ -265,6 +289,7 @@ class JobSteps:
             if step.name in self._used:
                 self._refuse(f"{step} is used twice: give each {step.kind} its own name")
 
+            self.note_begin(step)
             self._used.add(step.name)
             self._acted_on.update(self._failures)
             self._running[step] = asyncio.current_task() if job._is_async else None

@@ -512,6 +512,7 @@ def once(
     try:
         if job is not None:
             job._steps.refuse_if_beside_wait(call)
+            job._steps.note_begin(call)
         outcome = yield from run_once(core, call, until)
     except (Exception, AttemptEnded) as error:
         if job is not None:
