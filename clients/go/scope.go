@@ -51,6 +51,9 @@ type stepTracker struct {
 	suspendedFor string          // the name of the pending wait
 	changed      chan struct{}   // closed and replaced when running changes
 	idle         chan struct{}   // closed when the handler has returned, and no step is running
+
+	failedStep         string // the last step with a stored failure, unless it is nested
+	hasReceivedFailure bool   // such a failure has reached the handler
 }
 
 type scopeKind string
@@ -114,13 +117,19 @@ func (t *stepTracker) run(
 	if err != nil && !isStored {
 		err = scope.endAttempt(err)
 	}
+
+	// Note the failure while its step still runs, so that the handler cannot return in between.
+	isForHandler := isStored && !scope.parent.isNested()
+	if isForHandler {
+		t.noteHeldFailure(name)
+	}
 	scope.finish()
 
 	if err != nil {
 		scope.holdError()
 	}
 	if isStored {
-		t.noteFailure(name)
+		t.noteFailure(name, isForHandler && !t.isCancelledBranch(ctx))
 	}
 	return err
 }
@@ -272,10 +281,36 @@ func (t *stepTracker) activity() (isBusy, mayBegin bool, changed <-chan struct{}
 	return len(t.running) > 0, t.hasOverlap && t.root.err == nil, t.changed
 }
 
-func (t *stepTracker) noteFailure(name string) {
+func (t *stepTracker) noteHeldFailure(name string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	t.failedStep = name
+}
+
+// noteFailure records that a step is about to return its stored failure.
+func (t *stepTracker) noteFailure(name string, reachesHandler bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
 	t.failures[name] = len(t.names)
+	t.hasReceivedFailure = t.hasReceivedFailure || reachesHandler
+}
+
+// isCancelledBranch reports whether the caller is a goroutine whose outcome is no longer wanted.
+func (t *stepTracker) isCancelledBranch(ctx context.Context) bool {
+	isTimeout := unobserved(ctx).Err() == context.DeadlineExceeded
+	return t.isCancelledByProgram(ctx) && !isTimeout && !isOnStack(handlerFrame)
+}
+
+// missedFailure returns the name of a failed step if the handler has received no failure, or "".
+func (t *stepTracker) missedFailure() string {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	if t.hasReceivedFailure {
+		return ""
+	}
+	return t.failedStep
 }
 
 // hasStepsAfterFailure reports whether any step has begun since this one returned its failure.

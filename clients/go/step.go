@@ -42,6 +42,7 @@ import (
 //
 // Steps in other goroutines continue, and the worker waits for them. If the handler returns nil
 // while a step is running, the job becomes a dead letter, unless the attempt had already ended.
+// So it does if a step has failed, and the handler has not received any step's failure.
 // A step that is not nested in other work returns any error only when no other step or Once is
 // running, or after 30 s, so that an errgroup does not cancel them.
 func Step[T any](

@@ -251,6 +251,9 @@ func TestAFailureWaitsForABranchOfTwoSteps(t *testing.T) {
 	t.Parallel()
 	charged := make(chan error, 1)
 	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+		// After one failure, the handler may return while another is held.
+		Step(ctx, job, "voucher", failing(Reject(errDeclined)))
+
 		job.steps.errorWait, job.steps.stepGap = time.Hour, time.Hour
 		charge := func() {
 			_, err := Step(ctx, job, "charge", failing(Reject(errDeclined)))
@@ -269,6 +272,40 @@ func TestAFailureWaitsForABranchOfTwoSteps(t *testing.T) {
 		return nil
 	})
 	wantsDone(t, added)
+}
+
+func TestAHandlerThatReturnsWithoutAHeldFailureMakesItsJobDead(t *testing.T) {
+	t.Parallel()
+	for _, cancels := range []bool{false, true} {
+		added := workingWithAttempts(t, connect(t), 2, func(ctx context.Context, job *Job) error {
+			branch, cancel := context.WithCancel(ctx)
+			defer cancel()
+			if !cancels {
+				job.steps.errorWait, job.steps.stepGap = time.Hour, time.Hour
+			}
+
+			charged := make(chan struct{})
+			charge := func() {
+				defer close(charged)
+				Step(branch, job, "charge", failing(Reject(errDeclined)))
+			}
+			Step(ctx, job, "hotel", func(ctx context.Context, _ Attempt) (string, error) {
+				go charge()
+				awaitEnd(t, job, "charge")
+				Step(ctx, job, "nested", failing(Reject(errDeclined)))
+				if cancels {
+					cancel()
+				}
+				return "", nil
+			})
+
+			if cancels {
+				<-charged
+			}
+			return nil
+		})
+		wantsDead(t, added, "without the failure of the step `charge`")
+	}
 }
 
 func TestNoErrorCancelsTheStepBesideIt(t *testing.T) {

@@ -704,6 +704,7 @@ func (w *Worker) handleAndAwaitSteps(ctx context.Context, job *Job) error {
 	err := recovering(func() error { return callHandler(ctx, job, w.handlers[job.Queue]) })
 
 	running, hadEnded := job.steps.handlerReturned()
+	missed := job.steps.missedFailure()
 	wasStopped := ctx.Err() != nil
 	if len(running) > 0 {
 		w.awaitSteps(ctx, job)
@@ -711,10 +712,16 @@ func (w *Worker) handleAndAwaitSteps(ctx context.Context, job *Job) error {
 
 	// Success does not count while a step was running, unless that only waited for a handover.
 	running = slices.DeleteFunc(running, job.handler.supervisor.isPostponed)
-	if err == nil && len(running) > 0 && !hadEnded {
-		err = invalid("the handler returned while the step `%s` was running, "+
-			"and may have acted on a guess: "+
-			"wait for every step, and put timeouts inside its work", running[0])
+	mistake := ""
+	if len(running) > 0 {
+		mistake = fmt.Sprintf("while the step `%s` was running", running[0])
+	} else if missed != "" {
+		mistake = fmt.Sprintf("without the failure of the step `%s`", missed)
+	}
+
+	if err == nil && mistake != "" && !hadEnded {
+		err = invalid("the handler returned %s, and may have acted on a guess: "+
+			"wait for every step, and put timeouts inside its work", mistake)
 
 		// A retry would get the step's real outcome, and keep what the handler has done without it.
 		if !wasStopped {

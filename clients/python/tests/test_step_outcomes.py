@@ -505,7 +505,7 @@ def test_a_sequential_handler_gets_its_failure_at_once(
 
 
 @pytest.mark.parametrize("tries_again", [False, True])
-def test_a_handler_may_return_while_another_failure_is_held(
+def test_a_handler_with_one_failure_may_return_while_another_is_held(
     client: tenure.Client, name: str, tries_again: bool
 ) -> None:
     charge = Mock()
@@ -518,6 +518,8 @@ def test_a_handler_may_return_while_another_failure_is_held(
             await job.step("amex", charge)
 
     async def handle(job: tenure.Job) -> None:
+        with contextlib.suppress(tenure.FailedError):
+            await job.step("voucher", AsyncMock(side_effect=tenure.Reject))
         branches.append(asyncio.ensure_future(pay(job)))
         await job.step("stock", lambda step: await_held_errors(job, 1))
 
@@ -528,17 +530,44 @@ def test_a_handler_may_return_while_another_failure_is_held(
     charge.assert_not_called()
 
 
-def test_a_cancellation_delivers_a_held_failure(client: tenure.Client, name: str) -> None:
+@pytest.mark.parametrize("cancels", [False, True])
+def test_returning_without_a_held_failure_makes_the_job_dead(
+    client: tenure.Client, name: str, cancels: bool
+) -> None:
     async def handle(job: tenure.Job) -> None:
         charge = asyncio.create_task(job.step("charge", AsyncMock(side_effect=tenure.Reject)))
+        charge.add_done_callback(asyncio.Task.exception)
+
+        async def book(step: tenure.Attempt) -> None:
+            await await_held_errors(job, 1)
+            with contextlib.suppress(tenure.FailedError):
+                await job.step("nested", AsyncMock(side_effect=tenure.Reject))
+            if cancels:
+                charge.cancel()
+                await asyncio.wait([charge])
+
+        await job.step("book", book)
+
+    job = death(client, name, handle, is_async=True, attempts=2)
+    assert job["attempt"] == 1
+    assert "without the failure of the step `charge`" in job["error"]
+
+
+def test_a_cancellation_delivers_a_held_failure(client: tenure.Client, name: str) -> None:
+    async def handle(job: tenure.Job) -> None:
+        handler: Any = asyncio.current_task()
+        received = asyncio.Event()
 
         async def cancel(step: tenure.Attempt) -> None:
             await await_held_errors(job, 1)
-            charge.cancel()
-            await asyncio.wait([charge])
+            handler.cancel()
+            await received.wait()
 
-        await job.step("cancel", cancel)
-        assert isinstance(charge.exception(), tenure.FailedError)
+        beside = asyncio.create_task(job.step("cancel", cancel))
+        with pytest.raises(tenure.FailedError):
+            await job.step("charge", AsyncMock(side_effect=tenure.Reject))
+        received.set()
+        await beside
 
     outcome(client, name, handle, is_async=True)
 

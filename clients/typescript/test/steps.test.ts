@@ -449,6 +449,14 @@ test("a handler that returns during a step makes its job dead, however the step 
   }
 });
 
+test("a handler that returns while a failure is held makes its job dead", async () => {
+  const { state, reason } = await attempt((job) =>
+    Promise.race([job.step("charge", declared, decline), job.step("book", () => reported(job, "charge"))]),
+  );
+  assert.equal(state, "dead");
+  assert.match(reason, /`charge` was running, and may have acted on a guess/);
+});
+
 test("a handler may return during a step if its attempt has already ended", async () => {
   const { state, errors } = await attempt(
     (job) =>

@@ -130,6 +130,9 @@ class JobSteps:
         self._failures: List[FailedError] = []
         self._acted_on: Set[FailedError] = set()
         """The failures after which the handler has called another step."""
+        self._failed_step: Optional[StepWork] = None
+        """The last step with a stored failure, unless that is for the work around it."""
+        self._has_received_failure = False
         self._missing_values: List[Exception] = []
         self._interruptions: List[Exception] = []
 
@@ -183,7 +186,7 @@ class JobSteps:
 
             self._has_stored_outcome = True
             if isinstance(outcome, FailedError):
-                yield from self._hold_error(step)
+                yield from self._hold_failure(step)
         except BaseException as error:
             yield from self._end_with(step, error)
             raise
@@ -215,12 +218,24 @@ class JobSteps:
         if is_lost or self.errors or self._job._scope.saw_cancellation:
             yield from self._hold_error(work)
 
-    def _hold_error(self, work: Work) -> Flow[None]:
+    def _hold_failure(self, step: StepWork) -> Flow[None]:
+        """Holds back a stored failure, and notes whether it then reaches the handler."""
+        if step.has_context and self._may_be_nested(step):
+            return
+
+        self._failed_step = step
+        was_cancelled = yield from self._hold_error(step)
+
+        # A handler that cancels a branch does not expect an outcome from it.
+        if self._caller() is self._handler or not was_cancelled:
+            self._has_received_failure = True
+
+    def _hold_error(self, work: Work) -> Flow[bool]:
         """Waits for the other work. A task group would cancel it when it gets the error, and so
-        leave its outcome unknown."""
+        leave its outcome unknown. Returns whether the program has cancelled the wait."""
         job = self._job
         if self._may_be_nested(work):
-            return
+            return False
 
         # Errors do not wait for each other.
         with self._mutex:
@@ -239,8 +254,10 @@ class JobSteps:
             # The work has ended, so the program's own cancellation only ends the wait.
             if job._scope.saw_cancellation:
                 raise
+            return True
         finally:
             del self._waiting[work]
+        return False
 
     def _stays_idle(self, work: Work) -> Flow[bool]:
         """Whether no other work is running, or about to begin. A stored failure lets the attempt
@@ -607,6 +624,12 @@ class JobSteps:
         if running is not None:
             self._refuse(
                 f"the handler returned while {running} was running, and may have "
+                "acted on a guess: wait for every step, and put timeouts inside its work"
+            )
+
+        if self._failed_step is not None and not self._has_received_failure:
+            self._refuse(
+                f"the handler returned without the failure of {self._failed_step}, and may have "
                 "acted on a guess: wait for every step, and put timeouts inside its work"
             )
 
