@@ -140,6 +140,41 @@ func fieldOf(object any, name string) any {
 	return field.Interface()
 }
 
+// fieldsIn returns the fields of a struct by their lowercase names, even the unexported ones.
+func fieldsIn(object reflect.Value) map[string]reflect.Value {
+	object = concrete(object)
+	if object.Kind() != reflect.Struct {
+		return nil
+	}
+
+	fields := map[string]reflect.Value{}
+	for _, declared := range reflect.VisibleFields(object.Type()) {
+		if field, err := object.FieldByIndexErr(declared.Index); err == nil {
+			fields[strings.ToLower(declared.Name)] = field
+		}
+	}
+	return fields
+}
+
+// integerIn returns the integer that a value holds or points to, or 0.
+func integerIn(value reflect.Value) int {
+	switch value = concrete(value); {
+	case value.CanInt():
+		return int(value.Int())
+	case value.CanUint():
+		return int(value.Uint())
+	}
+	return 0
+}
+
+// concrete looks through an interface, and then through a pointer.
+func concrete(value reflect.Value) reflect.Value {
+	if value.Kind() == reflect.Interface {
+		value = value.Elem()
+	}
+	return reflect.Indirect(value)
+}
+
 // jsonError is the useful part of an error whose text is a JSON object, like those of stripe-go.
 // The rest may contain secrets, such as the client_secret of a payment.
 type jsonError struct {

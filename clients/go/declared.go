@@ -278,12 +278,15 @@ func (o options) coversEarlierAttempts(err error) bool {
 		isDecline := false
 		all, _ := flatten(err, possibleCausesOf)
 		for _, cause := range all {
-			status := cmp.Or(statusOf(cause), parseJSONError(cause).Status)
-			isHTTP := status >= 100 && status < 600
-			if isHTTP && status != http.StatusPaymentRequired || isRefusedRepeat(cause) {
+			if isRefusedRepeat(cause) {
 				return false
 			}
-			isDecline = isDecline || isHTTP
+			for _, status := range possibleStatusesOf(cause) {
+				if status != http.StatusPaymentRequired {
+					return false
+				}
+				isDecline = true
+			}
 		}
 		return isDecline || o.matchesFailsWith(err)
 	}, err)

@@ -104,10 +104,38 @@ type sqlError string
 func (sqlError) Error() string      { return "refused" }
 func (e sqlError) SQLState() string { return string(e) }
 
+// gatewayError has a status only in fields with unusual names.
+type gatewayError struct {
+	error
+	replyStatus uint16
+	Response    any
+}
+
+func TestANumberThatIsNoStatusLeavesAFailureInARepeat(t *testing.T) {
+	t.Parallel()
+	client, declared := connect(t), FailsWith(ErrorType[*providerError]())
+	for _, cause := range []error{
+		&providerError{Code: 116, Header: http.Header{}},
+		&providerError{Code: 550},
+		&providerError{Inner: gatewayError{error: errProbe, replyStatus: 200}},
+	} {
+		key := unique()
+		client.Once(t.Context(), key, failing(io.EOF), Retry)
+		_, err := client.Once(t.Context(), key, failing(cause), Retry, declared)
+		if !errors.As(err, new(*FailedError)) {
+			t.Errorf("%#v got %v", cause, err)
+		}
+	}
+}
+
 func TestAnErrorThatARepeatCanCauseIsAFailureOnlyInTheFirstAttempt(t *testing.T) {
 	t.Parallel()
 	client, declared := connect(t), FailsWith(ErrorType[*providerError]())
-	causes := []error{&stripeError{401}, &stripeError{409}, sqlError("23505")}
+	causes := []error{
+		&stripeError{401}, &stripeError{409}, sqlError("23505"), &providerError{Code: 409},
+		gatewayError{error: errProbe, replyStatus: 503},
+		gatewayError{error: errProbe, Response: &struct{ HTTPStatus int }{303}},
+	}
 	for _, text := range []string{
 		"rpc error: code = Unauthenticated",
 		"rpc error: code = AlreadyExists",

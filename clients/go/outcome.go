@@ -1,6 +1,7 @@
 package tenure
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"net"
@@ -136,7 +137,9 @@ func statusOf(err error) int {
 	}
 	// Code is the status in Google's libraries, but not in net/smtp.
 	if _, isHTTP := fieldOf(err, "Header").(http.Header); isHTTP {
-		fields = append(fields, fieldOf(err, "Code"))
+		if code := integerIn(reflect.ValueOf(fieldOf(err, "Code"))); code >= 400 && code < 600 {
+			fields = append(fields, code)
+		}
 	}
 	for _, field := range fields {
 		if status := reflect.Indirect(reflect.ValueOf(field)); status.CanInt() && !status.IsZero() {
@@ -144,6 +147,27 @@ func statusOf(err error) int {
 		}
 	}
 	return 0
+}
+
+// possibleStatusesOf is like statusOf, but also guesses from the names of fields.
+func possibleStatusesOf(err error) []int {
+	var statuses []int
+	if status := cmp.Or(statusOf(err), parseJSONError(err).Status); status >= 100 && status < 600 {
+		statuses = append(statuses, status)
+	}
+
+	own := fieldsIn(reflect.ValueOf(err))
+	for _, fields := range []map[string]reflect.Value{own, fieldsIn(own["response"])} {
+		for name, field := range fields {
+			number := integerIn(field)
+			isStatus := strings.Contains(name, "status") && number >= 300 && number < 600
+			isCode := name == "code" && number >= 400 && number < 500
+			if isStatus || isCode {
+				statuses = append(statuses, number)
+			}
+		}
+	}
+	return statuses
 }
 
 // reasonOf describes an error by its type and its message.

@@ -99,6 +99,9 @@ def test_few_errors_speak_for_an_earlier_attempt(client: tenure.Client, name: st
     codes = [401, 409, "ABORTED", "ALREADY_EXISTS", "PERMISSION_DENIED", "UNAUTHENTICATED"]
     unproven = [
         *(with_fields(code=code) for code in codes),
+        with_fields(http_status_code=409),
+        with_fields(responseStatus=503),
+        with_fields(response={"StatusCode": 303}),
         linked(ValueError(), __context__=with_fields(code=409)),
         linked(with_fields(code=402), __cause__=with_fields(code=409)),
         linked(ValueError(), __cause__=sqlite3.IntegrityError()),
@@ -107,6 +110,7 @@ def test_few_errors_speak_for_an_earlier_attempt(client: tenure.Client, name: st
         tenure.Reject(),
     ]
     proofs = [with_fields(code=402), ValueError(), tenure.Reject(ValueError())]
+    proofs += [with_fields(code=116), with_fields(code=301), with_fields(exit_status=200)]
 
     for number, error in enumerate(unproven + proofs):
         key = f"{name}-{number}"

@@ -103,7 +103,7 @@ export function coversEarlierAttempts(thrown: unknown, isDeclared: (error: unkno
     const errors = unwrap(thrown);
     if (errors.some(mayBeAboutRepeat)) return false;
 
-    const statuses = errors.flatMap((error) => statusOf(error) ?? []);
+    const statuses = errors.flatMap(possibleStatuses);
     if (statuses.length > 0) return statuses.every((status) => status === 402);
     return [thrown, ...errors].some(isDeclared);
   });
@@ -192,6 +192,27 @@ function doubtAboutOne(error: any): string | undefined {
   const status = statusOf(error) ?? 0;
   const isDoubtful = status === 408 || status === 429 || (status >= 500 && status < 600);
   return isDoubtful ? `the HTTP status ${status}` : undefined;
+}
+
+/** Like `statusOf`, but also guesses from the names of fields. */
+function possibleStatuses(error: object): number[] {
+  const statuses = [statusOf(error) ?? []].flat();
+  for (const holder of [error, Object(Reflect.get(error, "response"))]) {
+    for (const name of fieldNames(holder)) {
+      if (/status/i.test(name) && isBetween(holder[name], 300, 599)) statuses.push(holder[name]);
+    }
+    if (isBetween(holder.code, 400, 499)) statuses.push(holder.code);
+  }
+  return statuses;
+}
+
+/** Includes the getters of its classes. */
+function fieldNames(holder: object | null): string[] {
+  return holder ? [...Object.getOwnPropertyNames(holder), ...fieldNames(Object.getPrototypeOf(holder))] : [];
+}
+
+function isBetween(value: unknown, lowest: number, highest: number): boolean {
+  return typeof value === "number" && value >= lowest && value <= highest;
 }
 
 /** A provider checks access before the key, and an earlier success can violate a constraint. */

@@ -145,6 +145,9 @@ describe("a declared failure", { concurrency: true }, () => {
     const options = { ...declared, onUnknown: "retry" } as const;
     for (const fields of [
       { status: 402, cause: { statusCode: 409 } },
+      { code: 409 },
+      { httpStatus: 503 },
+      { response: { STATUS_CODE: 303 } },
       { code: 6, metadata: {} },
       { driverError: Object.assign(new Error(), { code: "23505" }) },
       { cause: { code: "ER_NO_REFERENCED_ROW_2", sqlState: "23000" } },
@@ -162,11 +165,12 @@ describe("a declared failure", { concurrency: true }, () => {
     }
   });
 
-  test("counts after an unknown outcome even inside a Reject", async () => {
+  test("counts after an unknown outcome even inside a Reject, and with numbers that are no status", async () => {
     const options = { ...declared, onUnknown: "retry" } as const;
     const { queue } = await attempt((job) => job.step("charge", options, lose));
 
-    const reject = () => Promise.reject(new Reject(new CardError("no funds")));
+    const error = Object.assign(new CardError("no funds"), { code: 116, exitStatus: 200 });
+    const reject = () => Promise.reject(new Reject(error));
     const { steps } = await attempt((job) => job.step("charge", options, reject), queue);
     assert.equal(steps.charge, "failed");
   });

@@ -17,7 +17,7 @@ import re
 import socket
 import sys
 import traceback
-from typing import Any, Iterable, Iterator, List, Optional
+from typing import Any, Dict, Iterable, Iterator, List, Optional
 
 from ._errors import RetryableError, TenureError, describe
 from ._lease import now
@@ -255,11 +255,37 @@ def http_statuses(error: BaseException) -> List[int]:
         return []
 
     response = field_of(error, "response")
-    names = ("status_code", "http_status", "status", "code")
-    values = [field_of(holder, name) for holder in (response, error) for name in names]
+    values = []
+    for holder in (response, error):
+        values += [field_of(holder, name) for name in ("status_code", "http_status", "status")]
+        if _is_between(code := field_of(holder, "code"), 400, 599):
+            values.append(code)
     if isinstance(response, dict):  # botocore
         values.append(response.get("ResponseMetadata", {}).get("HTTPStatusCode"))
-    return [value for value in values if isinstance(value, int) and 100 <= value <= 599]
+    return [value for value in values if _is_between(value, 100, 599)]
+
+
+def possible_statuses(error: BaseException) -> List[int]:
+    """Like `http_statuses`, but also guesses from the names of fields."""
+    statuses = http_statuses(error)
+    for holder in (field_of(error, "response"), error):
+        fields = holder if isinstance(holder, dict) else _status_fields(holder)
+        for name, value in fields.items():
+            is_status = "status" in str(name).lower() and _is_between(value, 300, 599)
+            is_code = name == "code" and _is_between(value, 400, 499)
+            if is_status or is_code:
+                statuses.append(value)
+    return statuses
+
+
+def _status_fields(holder: object) -> Dict[str, Any]:
+    """Reads no other field, because a property of a response may download its body."""
+    names = [name for name in dir(holder) if "status" in name.lower() or name == "code"]
+    return {name: field_of(holder, name) for name in names}
+
+
+def _is_between(value: object, lowest: int, highest: int) -> bool:
+    return isinstance(value, int) and lowest <= value <= highest
 
 
 def field_of(holder: object, name: str) -> Any:

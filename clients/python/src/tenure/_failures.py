@@ -27,6 +27,7 @@ from ._causes import (
     errors_among,
     field_of,
     http_statuses,
+    possible_statuses,
     with_causes,
 )
 from ._core import Json, read_payload
@@ -165,7 +166,7 @@ def covers_earlier_attempt(
         if any(_code_of(one) in _REPEAT_CODES or _violates_constraint(one) for one in linked):
             return False
 
-        statuses = {status for one in linked for status in http_statuses(one)}
+        statuses = {status for one in linked for status in possible_statuses(one)}
         if statuses:
             return statuses == {402}
         return any(type(one) is not Reject and accepts(fails_with, one) for one in linked)
