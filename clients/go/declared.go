@@ -74,7 +74,8 @@ func (f *FailedError) Error() string {
 //
 // After an attempt with an unknown outcome, an error with an HTTP status matches only if that is
 // 402. A database's constraint error does not match then, nor do gRPC's AlreadyExists,
-// Unauthenticated and PermissionDenied. The outcome stays unknown, and [Settle] can decide it.
+// Unauthenticated and PermissionDenied. The outcome stays unknown: use [Settle] instead of [Retry]
+// to look it up.
 func FailsWith(declarations ...any) WorkOption { return failsWith(declarations) }
 
 // ErrorType names a type of errors for [FailsWith].
@@ -293,7 +294,7 @@ func (o options) coversEarlierAttempts(err error) bool {
 }
 
 const unprovenHint = "; an earlier attempt may have succeeded, so this error proves nothing: " +
-	"a settle function can look the outcome up"
+	"use a `settle` function instead of `retry` to look the outcome up"
 
 // unprovenError is a declared error that says nothing about an earlier attempt.
 type unprovenError struct{ inconclusiveError }

@@ -163,6 +163,9 @@ func TestAnErrorThatARepeatCanCauseIsAFailureOnlyInTheFirstAttempt(t *testing.T)
 		if !errors.As(first, new(*FailedError)) || !errors.As(repeat, new(unprovenError)) {
 			t.Errorf("%v got %v, and in a repeat %v", cause, first, repeat)
 		}
+		if !strings.Contains(fmt.Sprint(repeat), "instead of `retry`") {
+			t.Errorf("%v has no hint", repeat)
+		}
 	}
 }
 

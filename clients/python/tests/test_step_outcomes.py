@@ -101,6 +101,14 @@ def test_every_attempt_gets_the_same_failure(client: tenure.Client, name: str) -
     assert seen == [("charge", "CardError", "card_declined", "?" + "é" * 249, None)] * 2
 
 
+def test_an_unproven_error_suggests_settle_instead_of_retry(
+    client: tenure.Client, name: str
+) -> None:
+    work = Mock(side_effect=[TimeoutError(), tenure.Reject()])
+    job = death(client, name, lambda job: job.step("a", work, on_unknown="retry"), attempts=2)
+    assert "use a `settle` function instead of `retry`" in job["error"]
+
+
 def test_a_step_can_fail_while_a_failure_is_handled(client: tenure.Client, name: str) -> None:
     async def decline(step: tenure.Attempt) -> None:
         await asyncio.to_thread(throw, CardError())

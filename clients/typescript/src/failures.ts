@@ -24,7 +24,8 @@ export type FailsWith = ErrorClass | readonly ErrorClass[] | Predicate;
 
 /** Follows the description of an error that `markUnproven` has marked. */
 export const UNPROVEN =
-  "; an earlier attempt may have succeeded, so this error proves nothing: a `settle` function can look the outcome up";
+  "; an earlier attempt may have succeeded, so this error proves nothing: " +
+  "use a `settle` function instead of `retry` to look the outcome up";
 
 const LABEL_BYTES_MAX = 100;
 const MESSAGE_BYTES_MAX = 500;

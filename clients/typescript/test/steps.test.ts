@@ -163,6 +163,7 @@ describe("a declared failure", { concurrency: true }, () => {
       await caught(client.once(key, options, lose));
       await assert.rejects(client.once(key, options, refuse), CardError, inspect(fields));
     }
+    assert.match(logged.join(), /use a `settle` function instead of `retry`/);
   });
 
   test("counts after an unknown outcome even inside a Reject, and with numbers that are no status", async () => {

@@ -95,7 +95,7 @@ _CONSTRAINT_CLASSES = re.compile(
 
 UNPROVEN = (
     "an earlier attempt may have succeeded, so this error proves nothing: "
-    "a `settle` function can look the outcome up"
+    "use a `settle` function instead of `retry` to look the outcome up"
 )
 # The attribute of a declared error that was not believed after an unknown outcome.
 _IS_UNPROVEN = "_tenure_is_unproven"
