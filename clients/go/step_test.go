@@ -521,6 +521,22 @@ func TestAStepThatIsRefusedAsCancelledStopsItsHandler(t *testing.T) {
 	wants(t, <-causes, ErrCancelled)
 }
 
+func TestALastStepThatSeesACancellationCompletesItsJob(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	wantsDone(t, working(t, client, func(ctx context.Context, job *Job) error {
+		_, err := Step(ctx, job, "charge", func(ctx context.Context, _ Attempt) (string, error) {
+			client.Change(ctx, "queues:cancel", Fields{"id": job.ID}, nil)
+			job.heartbeat(ctx)(time.Minute)
+			if !job.CancelRequested() {
+				t.Error("the step cannot see the request")
+			}
+			return "paid", ctx.Err()
+		})
+		return err
+	}))
+}
+
 func TestAFencedStepStopsItsHandler(t *testing.T) {
 	t.Parallel()
 	client, errs := connect(t), make(chan error, 2)

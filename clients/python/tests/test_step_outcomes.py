@@ -580,6 +580,22 @@ def test_a_cancellation_delivers_a_held_failure(client: tenure.Client, name: str
     outcome(client, name, handle, is_async=True)
 
 
+@both_workers
+def test_a_last_step_that_sees_a_cancellation_completes_its_job(
+    client: tenure.Client, name: str, is_async: bool
+) -> None:
+    def handle(job: tenure.Job) -> Any:
+        def charge() -> bool:
+            client.job(job.id).cancel()
+            job.report_progress("this heartbeat brings the request")
+            until(lambda: job.cancel_requested)
+            return job.cancelled
+
+        return job.step("charge", lambda step: asyncio.to_thread(charge) if is_async else charge())
+
+    assert outcome(client, name, handle, is_async) is False
+
+
 def test_the_time_limit_ends_the_wait_for_other_steps(
     client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

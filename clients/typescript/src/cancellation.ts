@@ -83,6 +83,10 @@ export class Cancellation {
     return this.#isSignalTaken && this.signal.aborted;
   }
 
+  get isCallerInEffect(): boolean {
+    return this.#currentEffect() !== undefined;
+  }
+
   get effectsInProgress(): number {
     return this.#effects.size;
   }

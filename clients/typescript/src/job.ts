@@ -164,10 +164,15 @@ export class Job {
 
   /**
    * Whether the work should end, as for `signal`. It also shows a running step that the job was
-   * cancelled. Reads the clock. Once this has been true, returning does not complete the job.
+   * cancelled. Reads the clock. Once this has been true, returning does not complete the job,
+   * unless it has only shown that request to a step or `once`.
    */
   get isCancelled(): boolean {
-    return this.#reveal(this.isLost || this.cancellation.signal.aborted || this.cancellation.isRequested);
+    const { cancellation } = this;
+    if (this.#reveal(this.isLost || cancellation.signal.aborted)) return true;
+
+    // The work of an effect ends with an outcome of its own, so the handler has not given up.
+    return cancellation.isCallerInEffect ? cancellation.isRequested : this.#reveal(cancellation.isRequested);
   }
 
   /** Like `isCancelled`, but only true if another worker may have received the job. */

@@ -472,6 +472,21 @@ test("a handler may return during a step if its attempt has already ended", asyn
   assert.deepEqual([state, errors], ["backoff", [lost]]);
 });
 
+test("a request to cancel stops the job only if the handler sees it outside of its work", async () => {
+  const look = async (job: Job) => {
+    await client.job(job.id).cancel();
+    // The next heartbeat would do this.
+    (job as any).cancellation.request();
+    assert(job.isCancelled);
+  };
+  const handlers: [Handler, string][] = [
+    [(job) => job.step("charge", () => look(job)), "done"],
+    [(job) => client.once(job.id, () => look(job)), "done"],
+    [(job) => job.step("charge", () => look(job)).then(() => job.isCancelled), "cancelled"],
+  ];
+  for (const [handler, expected] of handlers) assert.equal((await attempt(handler)).state, expected);
+});
+
 test("settle can find a failure, empty text, or no value", async () => {
   for (const [found, expected] of [
     [{ outcome: "failed", error: new CardError("no funds") }, /FailedError: no funds.*card_declined.*CardError/s],
