@@ -47,7 +47,8 @@ export function suspensionMistake(wait: string, scope: HandlerScope, keyedCall?:
   if (keyedCall) {
     return (
       `${wait} follows \`${keyedCall}\` with a key outside of a step: the key can expire during the wait, ` +
-      "and the restarted handler would repeat the call. Move the call into a step"
+      "and the restarted handler would repeat the call. Move the call into a step. " +
+      "If jobs share a limiter, the call may be another job's: wrap the limiter's tasks in AsyncResource.bind"
     );
   }
   return undefined;

@@ -92,7 +92,7 @@ describe("a wait", { concurrency: true }, () => {
     ],
     "after a key in a nested transaction": [
       (job) => client.transaction({ then: [{ txn: { then: [{ enqueue: mail(job) }] } }] }).then(() => pause(job)),
-      /`enqueue` with a key outside of a step/,
+      /`enqueue` with a key outside of a step.*AsyncResource.bind/,
     ],
     "with a lock that a step has left": [
       (job) => job.step("lock", async () => void (await client.lock(job.id))).then(() => pause(job)),
