@@ -190,6 +190,11 @@ def test_a_wait_cannot_be_gathered_with_a_step(
         outcome(client, name, handle, is_async=True)
 
 
+def test_a_wait_in_another_task_is_refused_with_a_hint(client: tenure.Client, name: str) -> None:
+    with pytest.raises(tenure.JobFailedError, match=r"own task.*`asyncio.timeout` in place of"):
+        outcome(client, name, lambda job: asyncio.create_task(job.wait("paid", 0)), is_async=True)
+
+
 def test_a_timedelta_is_refused_with_a_hint(client: tenure.Client, name: str) -> None:
     with pytest.raises(tenure.JobFailedError, match="total_seconds"):
         outcome(client, name, lambda job: job.sleep("pause", timedelta(days=1)))

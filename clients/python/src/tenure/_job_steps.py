@@ -88,6 +88,8 @@ _FINISH_STEPS_FIRST = (
     "a wait must stand alone, so finish the steps first, and then wait. "
     "A value that arrives early is kept"
 )
+# Before Python 3.12, `wait_for` runs its argument in another task.
+_USE_ASYNCIO_TIMEOUT = ". For a time limit, use `asyncio.timeout` in place of `asyncio.wait_for`"
 
 # Called between the work of a step and its report. `tenure.testing` sets it during a test.
 after_work: Optional[Callable[[StepWork], None]] = None
@@ -359,10 +361,11 @@ class JobSteps:
 
         if self._caller() is not self._handler or not wait.has_context:
             branch = "task" if self._job._is_async else "thread"
+            hint = _USE_ASYNCIO_TIMEOUT if self._job._is_async else ""
             self._refuse(
                 f"{wait} is outside of the handler's own {branch}: a wait must stand alone, so "
                 "call it directly in the handler, after its steps. "
-                "For an independent timer, enqueue another job"
+                f"For an independent timer, enqueue another job{hint}"
             )
 
         if self._holds_lock():
