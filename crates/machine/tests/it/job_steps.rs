@@ -740,3 +740,24 @@ fn a_purge_deletes_a_job_that_has_begun_a_step_only_on_request() {
     log.run(m!(PurgeRequest, queue: "q", confirm: "q", states: ["backoff".to_owned()]));
     assert!(read(&log).is_err());
 }
+
+#[test]
+fn a_retried_job_runs_before_the_jobs_that_it_has_blocked() {
+    for (blocks, rate, expected) in
+        [(true, None, "first"), (true, Some(1), "first"), (false, None, "second")]
+    {
+        let mut log = Log::default();
+        let settings = m!(QueueSettings, dead_blocks_group: blocks);
+        log.run(m!(QueueConfigureRequest, queue: "q", settings: settings));
+        let jobs = ["first", "second"].map(|name| m!(NewJob, payload: name, group: "account"));
+        log.run(m!(EnqueueRequest, queue: "q", jobs: jobs));
+        let first = receive(&mut log, "q").remove(0);
+        log.run(m!(NackRequest, id: &first.id, token: first.token, dead: true));
+
+        log.run(v1::RedriveRequest { rate, before: 1, ..m!(RedriveRequest, queue: "q") });
+        log.apply(1_000, vec![]);
+
+        let [next] = &receive(&mut log, "q")[..] else { panic!() };
+        assert_eq!(next.payload, expected);
+    }
+}

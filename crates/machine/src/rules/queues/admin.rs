@@ -342,7 +342,7 @@ impl Commit<'_> {
         self.remove_object(job_key);
     }
 
-    /// Enqueues a dead job again, at the end of its group.
+    /// Enqueues a dead job again.
     fn redrive_job(
         &mut self,
         to: &ObjectKey,
@@ -359,6 +359,13 @@ impl Commit<'_> {
             return Err(RedriveError::DuplicateOf(other));
         }
 
+        // A job that has blocked its group may be halfway, and the others have waited for it to
+        // finish. Any other job has been overtaken, and moves to the end of its group.
+        let has_blocked_group = job.queue == number && self.queue(to).settings.dead_blocks_group();
+        if !has_blocked_group {
+            job.order = job.group().map(|_| Box::new(self.next_job_id()));
+        }
+
         self.revive_job_key(&id.key(to.namespace()));
         job.queue = number;
         job.attempt = 0;
@@ -368,9 +375,8 @@ impl Commit<'_> {
             Arc::make_mut(options).ttl_ms = 0;
         }
 
-        job.order = job.group().map(|_| Box::new(self.next_job_id()));
         job.state = match delay_ms {
-            // A redriven job of a group must wait behind the group's other jobs. `advance_group`
+            // A redriven job of a group must wait for its turn. `advance_group`
             // makes it ready later, once the group's index no longer counts it as dead.
             0 if job.group().is_some() => JobState::Held,
             0 => self.open_job_state(to, id, &job, Placement::Back),

@@ -938,7 +938,7 @@ impl Machine {
                 JobState::Dead(_) => {
                     !queue().is_some_and(|queue| queue.settings.dead_blocks_group())
                 }
-                // A redrive resets the attempts, and moves the job to the end of its group.
+                // A redrive resets the attempts, and may move the job to the end of its group.
                 _ => job.attempt == 0,
             }
     }
