@@ -12,6 +12,7 @@
 use std::error::Error as StdError;
 use std::fmt::Write as _;
 use std::io::{self, ErrorKind};
+use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use crate::error::Error;
@@ -112,23 +113,31 @@ pub(crate) fn may_concern_only_repeat(error: &(dyn StdError + 'static)) -> bool 
         );
     }
 
+    // Other protocols have codes too, so only those that look like a client error count.
+    let mut statuses = http_statuses(error);
+    statuses.extend(numbers_after("code", 400..500, error));
+
     let message = message_of(error).to_lowercase();
     CONSTRAINT_VIOLATED.iter().any(|part| message.contains(part))
-        || http_statuses(error).iter().any(|status| *status != PAYMENT_REQUIRED)
+        || statuses.iter().any(|status| *status != PAYMENT_REQUIRED)
 }
 
-/// The numbers from 300 to 599 that follow the word `status` in an error's message or in its
-/// `Debug` form. That finds the errors of reqwest and ureq, and any struct with such a field.
+/// Finds the status in the errors of reqwest and ureq, and in any struct with such a field.
 fn http_statuses(error: &(dyn StdError + 'static)) -> Vec<u32> {
+    numbers_after("status", 300..600, error)
+}
+
+/// The numbers in `range` that follow a word in an error's message or in its `Debug` form.
+fn numbers_after(word: &str, range: Range<u32>, error: &(dyn StdError + 'static)) -> Vec<u32> {
     let fields = unless_panic(|| format!("{error:?}")).unwrap_or_default();
     let text = format!("{}\n{fields}", message_of(error)).to_lowercase();
 
-    let leading_status = |rest: &str| {
+    let leading_number = |rest: &str| {
         let start = rest.find(|c: char| c.is_ascii_digit()).filter(|at| *at <= STATUS_GAP_MAX)?;
         let digits = rest[start..].split(|c: char| !c.is_ascii_digit()).next()?;
-        digits.parse().ok().filter(|status| (300..600).contains(status))
+        digits.parse().ok().filter(|number| range.contains(number))
     };
-    text.split("status").skip(1).filter_map(leading_status).collect()
+    text.split(word).skip(1).filter_map(leading_number).collect()
 }
 
 /// Runs code of the application. Returns `None` if it panics.

@@ -157,8 +157,8 @@ impl Declaration {
 /// first, because the server stores only the start of a reason.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "an earlier attempt may have succeeded, so this error proves nothing, and a `settle` function \
-     should look the outcome up: {0}"
+    "an earlier attempt may have succeeded, so this error proves nothing (use a `settle` function \
+     instead of `retry` to look the outcome up): {0}"
 )]
 struct UnprovenFailure(#[source] BoxError);
 
@@ -213,10 +213,11 @@ mod tests {
 
     #[test]
     fn an_error_that_may_be_about_a_repeat_is_final_only_in_a_first_attempt() {
-        let causes: [fn() -> BoxError; 9] = [
+        let causes: [fn() -> BoxError; 10] = [
             || "HTTP status client error (409 Conflict) for url (http://a/)".into(),
             || "http status: 401".into(),
             || "status 422".into(),
+            || "refused with code 409".into(),
             || ApiError { status_code: 409 }.into(),
             || "duplicate key value violates unique constraint \"charges_pkey\"".into(),
             || "UNIQUE constraint failed: charges.id".into(),
@@ -249,6 +250,7 @@ mod tests {
         for cause in [
             "HTTP status client error (402 Payment Required) for url (http://a/)",
             "permanent error (550)",
+            "declined with code 116",
         ] {
             let failure = StoredFailure::from(stored(cause, true).unwrap());
             assert_eq!(

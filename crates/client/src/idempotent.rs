@@ -556,8 +556,8 @@ impl Idempotent {
     /// If the attempt [follows an unknown outcome](Attempt::follows_unknown), the error must also
     /// prove that the earlier attempt has failed. So it is not final if it has an HTTP status other
     /// than 402, or comes from a database's constraint, or is gRPC's `ALREADY_EXISTS` or `ABORTED`.
-    /// The client looks for a number after the word `status`, in the message and in the `Debug`
-    /// form of each source.
+    /// The client looks for a number after the word `status` or `code`, in the message and in the
+    /// `Debug` form of each source.
     #[must_use]
     pub fn fails_with<E>(
         mut self,

@@ -565,7 +565,10 @@ impl Delivery {
     /// `once` calls finish, so a long one can use this to end early.
     #[must_use]
     pub fn is_cancel_requested(&self) -> bool {
-        self.note_stop(self.lease.is_cancel_requested())
+        // The work's result says whether it has ended early, so its handler may still finish.
+        let is_requested = self.lease.is_cancel_requested();
+        let is_in_work = Scope::current().is_some_and(|scope| scope.is_work());
+        if is_in_work { is_requested } else { self.note_stop(is_requested) }
     }
 
     /// Whether the handler must stop: the job was cancelled, the attempt has timed out, or the

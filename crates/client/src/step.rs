@@ -92,8 +92,8 @@ impl Delivery {
         // A handler that succeeds while a step is still running has guessed that step's outcome.
         let had_to_stop =
             self.steps.scope.check().is_err() || self.has_seen_stop.load(Ordering::Relaxed);
-        let is_step_running = !self.steps.progress.borrow().running.is_empty();
-        let has_guessed = outcome.is_ok() && !had_to_stop && is_step_running;
+        let has_guessed =
+            outcome.is_ok() && !had_to_stop && self.steps.progress.borrow().has_unawaited_step();
         self.steps.close().await;
 
         // A retry would get the step's value, although the handler may have compensated for it.
@@ -377,24 +377,29 @@ impl JobStep<'_> {
         };
 
         steps.progress.send_modify(|progress| {
-            progress.has_stored_step |= matches!(outcome, Ok(_) | Err(RunError::Failed(_)));
             progress.longest_step = progress.longest_step.max(began.elapsed());
         });
         outcome
     }
 
-    /// Ends the attempt if the step has no stored outcome. Only then does it stop counting as
-    /// running, so that the worker cannot miss its error.
+    /// Records the step's outcome, or ends the attempt if it has none. Only then does the step stop
+    /// counting as running, so that the worker cannot miss its error.
     fn finish<T>(
         &self,
         mut running: RunningStep<'_>,
         outcome: Result<T, RunError>,
     ) -> Result<T, RunError> {
         running.has_returned = true;
-        outcome.map_err(|error| match error {
-            RunError::Failed(_) => error,
-            _ => self.end_attempt(running.caller, error),
-        })
+        match outcome {
+            Ok(_) | Err(RunError::Failed(_)) => {
+                self.job.steps.progress.send_modify(|progress| {
+                    progress.has_stored_step = true;
+                    progress.has_stored_failure |= outcome.is_err();
+                });
+                outcome
+            }
+            Err(error) => Err(self.end_attempt(running.caller, error)),
+        }
     }
 
     /// Reports a call from a branch that a suspension has left behind. Nobody else would notice
@@ -473,6 +478,7 @@ pub(crate) struct Steps {
 #[derive(Debug, Default)]
 struct StepProgress {
     has_stored_step: bool,
+    has_stored_failure: bool,
     longest_step: Duration,
     /// The second half of a stopping worker's grace period.
     handover_period: Option<Range<Instant>>,
@@ -489,6 +495,12 @@ struct StepProgress {
 }
 
 impl StepProgress {
+    /// A failure that still waits for the steps beside it counts too, unless the handler has
+    /// received another one.
+    fn has_unawaited_step(&self) -> bool {
+        !self.running.is_empty() || (self.has_stored_failure && self.failed.is_empty())
+    }
+
     /// Counts a step as running, unless calling it is a mistake.
     fn admit(&mut self, step: &JobStep<'_>, is_top_level: bool) -> Result<(), Error> {
         // A loop would otherwise skip its work.

@@ -329,8 +329,9 @@ fn next_action(job: &v1::Job) -> Option<String> {
             format!("{hint}: complete, fail, or release to run it again")
         }
         "dead" if job.reason.contains("without reading a value") => format!(
-            "fix the handler, or act on the unread value yourself. After `{tenure} job retry {id}`, \
-             the job may finish without that value"
+            "fix the handler, and run `{tenure} queue redrive --require-read {} {id}`. Or act on \
+             the value yourself: `{tenure} job retry {id}` lets the job finish without it",
+            quoted(&job.queue)
         ),
         "dead" if !job.details_expired => format!("`{tenure} job retry {id}` tries it again"),
         _ => return None,

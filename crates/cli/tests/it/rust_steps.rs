@@ -213,6 +213,38 @@ async fn a_handler_that_stops_waiting_for_a_step_is_not_retried() {
 }
 
 #[tokio::test]
+async fn a_handler_that_races_two_steps_cannot_miss_the_failure_of_one() {
+    let server = start_with_job(5).await;
+    let client = server.client().clone();
+    let handler = move |job: Arc<Delivery>| {
+        let client = client.clone();
+        async move {
+            let charge = job.step("charge").fails_with(|_: &CardError| Some(String::new()));
+            let decline = async |_| Err::<(), _>(CardError.into());
+            let request = v1::JobGetRequest { id: job.id().to_owned(), ..Default::default() };
+            let has_failed = async || {
+                let steps = client.read(request.clone()).await.unwrap().job.unwrap().steps;
+                steps.iter().any(|step| step.state == "failed")
+            };
+            let pack = job.step("pack").run_json(async |_| {
+                while !has_failed().await {}
+                Ok(())
+            });
+
+            tokio::select! {
+                biased;
+                packed = pack => packed,
+                charged = charge.run_json(decline) => charged,
+            }
+        }
+    };
+
+    let job = run_job(&server, handler).await;
+
+    assert_eq!(job.state, "dead", "{job:?}");
+}
+
+#[tokio::test]
 async fn a_step_stores_nothing_if_a_step_inside_it_has_no_outcome() {
     async fn handler(job: Arc<Delivery>) -> Result<(), RunError> {
         let step = |name| job.step(name).on_unknown(OnUnknown::Retry);
@@ -463,14 +495,14 @@ async fn a_job_that_has_left_its_value_unread_finishes_only_by_its_hint() {
     let return_early = async |_| Ok(());
     let id = run_job(&server, return_early).await.id;
 
-    for retry_all in ["redrive q".to_owned(), format!("redrive --require-read q {id}")] {
-        run_command(&server, &format!("tenure queue {retry_all}")).await;
-        assert_eq!(run_job(&server, return_early).await.state, "dead");
-    }
+    let output = run_command(&server, &format!("tenure job get {id}")).await;
+    let hints: Vec<_> = output.split('`').filter(|part| part.starts_with("tenure ")).collect();
 
-    let output = run_command(&server, "tenure job get --queue q --key k").await;
-    run_command(&server, suggested_command(&output)).await;
-    assert_eq!(run_job(&server, return_early).await.state, "done");
+    for (retry, end) in [("tenure queue redrive q", "dead"), (hints[0], "dead"), (hints[1], "done")]
+    {
+        run_command(&server, retry).await;
+        assert_eq!(run_job(&server, return_early).await.state, end, "{retry}");
+    }
 }
 
 #[tokio::test]
