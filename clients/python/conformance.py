@@ -660,6 +660,8 @@ class Work:
         for name in ("visibility", "job_timeout", "grace"):
             if f"{name}_ms" in a:
                 options[name] = a[f"{name}_ms"] / 1000
+        if "concurrency" in a:
+            options["concurrency"] = a["concurrency"]
 
         self.worker = self.create_worker(a.get("queues") or a["queue"], options)
         self.thread = threading.Thread(target=self.run, daemon=True)

@@ -137,6 +137,7 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     const trace_ids: string[] = [];
     const messages: string[] = [];
     const options = {
+      concurrency: handler.concurrency,
       visibility: ms(visibility_ms),
       jobTimeout: ms(job_timeout_ms),
       grace: ms(grace_ms),

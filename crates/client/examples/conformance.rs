@@ -688,6 +688,9 @@ fn work(client: &Client, args: &Value) -> Worker {
         }
     });
     work = queues.fold(work, |work, queue| work.also(queue));
+    if let Some(slots) = args["concurrency"].as_u64() {
+        work = work.concurrency(slots.try_into().expect("a small number"));
+    }
     if let Some(ms) = args["job_timeout_ms"].as_u64() {
         work = work.job_timeout(Duration::from_millis(ms));
     }

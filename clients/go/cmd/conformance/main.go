@@ -453,6 +453,9 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		options := []tenure.WorkerOption{
 			tenure.Visibility(a.Visibility.duration()), tenure.OnError(w.noteError),
 		}
+		if a.Concurrency > 0 {
+			options = append(options, tenure.Concurrency(a.Concurrency))
+		}
 		if a.Grace > 0 {
 			options = append(options, tenure.Grace(a.Grace.duration()))
 		}
