@@ -68,6 +68,12 @@ export interface StoredJob {
   attempts?: { how: string; error: string }[];
 }
 
+/** The fields of an ack that store the handler's result. */
+export interface ResultFields {
+  result?: string | undefined;
+  result_dropped?: boolean;
+}
+
 /** The JSON text of a result. Throws if it cannot be stored. */
 export function encodeJobResult(value: unknown): string | undefined {
   const text: string | undefined = probing(() => JSON.stringify(value, refuseLoss));

@@ -18,7 +18,7 @@ import type { Duration } from "./duration.js";
 import { FencedError, LostError, type RefusedError, RetryableError } from "./errors.js";
 import { truncate } from "./failures.js";
 import { HandlerScope } from "./handler.js";
-import { tickOf } from "./job-result.js";
+import { type ResultFields, tickOf } from "./job-result.js";
 import { Lease } from "./lease.js";
 import { isUndecided } from "./settle.js";
 import { type StepOptions, Steps } from "./steps.js";
@@ -92,17 +92,18 @@ export class Job {
   readonly trace: TraceFields;
   /** @internal */
   readonly scope: HandlerScope;
-  /** @internal The fields of the ack that store the handler's result. */
-  resultFields: Body = {};
+  /** @internal */
+  resultFields: ResultFields = {};
   /** @internal */
   readonly steps: Steps;
   /** @internal */
   readonly cancellation: Cancellation;
   /** @internal */
   readonly work: BegunWork;
+  /** @internal */
+  readonly lease: Lease;
   readonly #calls: Calls;
   readonly #visibilityMs: number;
-  readonly #lease: Lease;
 
   /** @internal `sent` is the earliest time at which the job can have been delivered. */
   constructor(calls: Calls, job: WireJob, sent: number) {
@@ -122,8 +123,8 @@ export class Job {
     this.#calls = calls;
     this.#visibilityMs = Number(job.visibility_ms);
     this.scope = new HandlerScope(`job ${job.id}`);
-    this.#lease = new Lease(`job ${job.id}`, this.#visibilityMs, sent, this.scope);
-    this.cancellation = new Cancellation(`job ${job.id}`, this.#lease);
+    this.lease = new Lease(`job ${job.id}`, this.#visibilityMs, sent, this.scope);
+    this.cancellation = new Cancellation(`job ${job.id}`, this.lease);
     this.steps = new Steps(calls, this, job.step_scope, this.cancellation.signal);
 
     // If a call waited on after the abort, its handler would return, and leave a dead letter.
@@ -132,7 +133,7 @@ export class Job {
 
     // Heartbeats extend the job's visibility, and their responses report a cancellation.
     type Beat = { remaining_ms: string; cancel_requested: boolean };
-    this.#lease.keepUntilRefused<Beat>(calls, HEARTBEAT, this.receipt, (beat) => {
+    this.lease.keepUntilRefused<Beat>(calls, HEARTBEAT, this.receipt, (beat) => {
       if (beat.cancel_requested) this.cancellation.request();
       return beat.remaining_ms;
     });
@@ -245,7 +246,7 @@ export class Job {
 
   /** @internal Asks the server about an overdue lease, unless the handler is cancelled anyway. */
   async confirmLease(signal?: AbortSignal): Promise<void> {
-    if (!this.stopReason) await this.#lease.confirm(signal);
+    if (!this.stopReason) await this.lease.confirm(signal);
   }
 
   /** @internal Learns from a refused begin. Throws the reason of `signal` if the job must stop. */
@@ -256,7 +257,7 @@ export class Job {
       this.cancellation.request();
       if (this.isCancelled) throw this.stopReason;
     } else if (error instanceof FencedError) {
-      this.#lease.end(error.message);
+      this.lease.end(error.message);
       this.check();
     }
   }
@@ -266,7 +267,7 @@ export class Job {
     this.check();
     const sent = notAfterNow();
     await this.#calls.repeat(HEARTBEAT, { ...this.receipt, progress: truncate(text, PROGRESS_BYTES_MAX) });
-    this.#lease.renewed(this.#visibilityMs, sent);
+    this.lease.renewed(this.#visibilityMs, sent);
   }
 
   /** @internal */
@@ -274,14 +275,14 @@ export class Job {
     return { id: this.id, token: this.token };
   }
 
-  /** @internal The body of the call that completes the job. */
-  get ack(): Body {
-    return { receipts: [Object.assign(this.receipt, this.resultFields)] };
+  /** @internal The receipt that completes the job. */
+  get ackReceipt(): Body {
+    return Object.assign(this.receipt, this.resultFields);
   }
 
   /** @internal Unlike `isLost`, this does not count as a check by the handler. */
   get wasLeaseLost(): boolean {
-    return this.#lease.lostReason() !== undefined || this.cancellation.hasNoticedLoss;
+    return this.lease.lostReason() !== undefined || this.cancellation.hasNoticedLoss;
   }
 
   /** @internal Why the handler is cancelled, if it is. */
@@ -311,13 +312,13 @@ export class Job {
    * delivered again.
    */
   settled(): void {
-    this.#lease.end("it was settled");
+    this.lease.end("it was settled");
     this.steps.noteReported();
   }
 
   /** @internal Abandons what a stopped handler has left running, as with `Promise.race`. */
   abandonLeftovers(): void {
-    this.#lease.outliveHandler();
+    this.lease.outliveHandler();
     this.scope.abandon();
   }
 

@@ -14,8 +14,9 @@
 
 import type { Body, Calls } from "./calls.js";
 import { bootTime, notAfterNow } from "./clock.js";
-import { FencedError, LostError, NotFoundError } from "./errors.js";
+import { FencedError, isTemporary, LostError, NotFoundError } from "./errors.js";
 import { ABANDONED, type HandlerScope } from "./handler.js";
+import { sleep } from "./signals.js";
 import { clearTimeout, setTimeout } from "./timers.js";
 
 /** The clocks of client and server may differ by 1 %. */
@@ -102,6 +103,11 @@ export class Lease {
     return this.#lostReason !== undefined;
   }
 
+  /** Whether more than half of the lease may have passed. Reads the clock. */
+  get isStale(): boolean {
+    return bootTime() - this.#sent > this.#ttlMs / 2;
+  }
+
   /** Aborted with a `LostError` when the lease is lost. A timer aborts it, so this can be late. */
   get signal(): AbortSignal {
     if (this.#over === undefined) {
@@ -153,6 +159,24 @@ export class Lease {
     await renewIfLate(this.#sent, this.#ttlMs, async (sent) => {
       if (this.#isRenewing) await this.#renewNow?.(sent, signal);
     }).catch((error: unknown) => this.#endIfRefused(error));
+  }
+
+  /**
+   * Waits until a stale lease is renewed, or `signal` is aborted. Unlike `confirm`, this waits out
+   * an outage, and any refusal ends the lease.
+   */
+  async refresh(signal: AbortSignal): Promise<void> {
+    while (this.isStale && !this.#hasEnded && !signal.aborted) {
+      try {
+        await this.#renewNow?.(notAfterNow(), signal);
+        // On a slow network, even a new renewal may be stale. It must only be within its deadline.
+        if (this.lostReason() === undefined) return;
+      } catch (error) {
+        if (signal.aborted) return;
+        if (!isTemporary(error)) return this.end((error as Error).message);
+        await sleep(RETRY_PAUSE_MAX_MS, signal).catch(() => {});
+      }
+    }
   }
 
   /** Keeps renewing even if the handler is abandoned, because a result is on its way. */

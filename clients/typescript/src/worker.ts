@@ -1,4 +1,4 @@
-// A worker receives jobs, runs a handler for each, and reports the result.
+// A worker runs a handler for each job that `receive-loop.ts` gets, and reports the result.
 //
 // Results are sent until a server responds. A worker that stops takes no new jobs, returns jobs
 // that arrive in the meantime, and waits for its handlers. Failed handlers and outages are logged
@@ -8,23 +8,20 @@
 // connection. A handler cannot be stopped from outside, so it has to watch `job.signal`. If it
 // ignores its time limit, the worker abandons it and takes the next job.
 
-import { randomUUID } from "node:crypto";
-import { hostname } from "node:os";
-
 import { BegunWork } from "./begun-work.js";
 import type { Body, Calls } from "./calls.js";
-import { bootTime, notAfterNow } from "./clock.js";
+import { bootTime } from "./clock.js";
 import { type Duration, millis, millisOr } from "./duration.js";
 import { FencedError, InvalidError, isTemporary, log, named, RefusedError, UnavailableError, warn } from "./errors.js";
-import { Job, Snooze, type WireJob } from "./job.js";
+import { type Job, Snooze } from "./job.js";
 import { decisiveEnding, failureNack, isDecision, releaseForStep } from "./job-failure.js";
-import { encodeJobResult } from "./job-result.js";
+import { encodeJobResult, type ResultFields } from "./job-result.js";
 import { describeError, findCause, withCauses } from "./outcome.js";
+import { type JobRunner, ReceiveLoop } from "./receive-loop.js";
 import { alive, idle, link, onAbort, sleep } from "./signals.js";
 import { Handover } from "./steps.js";
 import { clearTimeout, setTimeout, type Timer } from "./timers.js";
 import { messagingSpan } from "./tracing.js";
-import { NoResponseError } from "./transport.js";
 import { WorkScope } from "./work-scope.js";
 
 /** The options of `worker`. */
@@ -67,26 +64,17 @@ export interface WorkStats {
   done: number;
   /** Attempts that failed, timed out, or were interrupted at the end of the grace period. */
   failed: number;
-  /** Jobs that another worker got before their handler had ended. */
+  /** Jobs that another worker may have got before their handler had begun or ended. */
   lost: number;
   /** Jobs that returned to the queue without losing an attempt, as for a wait or a `Snooze`. */
   released: number;
 }
 
-/** How long one receive call waits for a job. */
-const RECEIVE_WAIT_MS = 5000;
-/** When a receive is given up, and so the most that a frozen member can cost. */
-const RECEIVE_TIMEOUT_MS = 8000;
-/** After two timeouts in a row, a receive gets this time plus the client's timeout. */
-const SLOW_RECEIVE_MS = 15_000;
-/** The pause after a failed receive doubles from the minimum to the maximum. */
-const PAUSE_MIN_MS = 100;
-const PAUSE_MAX_MS = 1000;
+/** The pause between two tries to report an outcome. */
+const REPORT_PAUSE_MS = 1000;
 const DEFAULT_GRACE_MS = 30_000;
 /** The pause between two connection checks during an outage. */
 const PROBE_EVERY_MS = 500;
-/** The pause between the tries of a stopping worker to end its wait for jobs. */
-const LEAVE_AGAIN_MS = 300;
 /** How long a worker waits for a handler after its grace period or its time limit. */
 const STOP_MS = 5000;
 /** A timer with a longer delay fires at once. */
@@ -95,8 +83,6 @@ const TIMER_MAX_MS = 2 ** 31 - 1;
 const LATE_MAX = 1000;
 const UNCONFIRMED = "the handler returned after its signal was aborted, so it may not have finished";
 const INTERRUPTED = "the worker stopped before the handler had finished";
-/** The codes of permanent refusals, which a retry would get again. */
-const FINAL = ["INVALID", "DENIED", "UNAUTHENTICATED", "NOT_FOUND", "TOO_LARGE"];
 
 /** Does a job, and returns its result. */
 export type Handler = (job: Job) => unknown;
@@ -118,27 +104,21 @@ export async function work(calls: Calls, handlers: Map<string, Handler>, options
     throw new InvalidError("concurrency: give a whole number from 1 to 1000");
   }
 
+  const visibilityMs = millisOr(options.visibility, "visibility");
   const worker = new Worker(calls, handlers, options);
+  const loop = new ReceiveLoop(calls, worker, { queues: [...handlers.keys()], concurrency, visibilityMs });
   const unlink = link(worker.stopping, options.signal, calls.closed);
   try {
-    // The loops must not inherit the context of any work that has started this worker.
-    const startLoop = () => WorkScope.outside(() => worker.loop());
-    const loops = BegunWork.outside(() => Array.from({ length: concurrency }, startLoop));
-
-    // Let all loops finish their jobs before rethrowing the error of one of them.
-    const results = await Promise.allSettled(loops);
-    for (const result of results) {
-      if (result.status === "rejected") throw result.reason;
-    }
+    // The loop must not inherit the context of any work that has started this worker.
+    await BegunWork.outside(() => WorkScope.outside(() => loop.run()));
     return worker.count;
   } finally {
     unlink();
   }
 }
 
-class Worker {
+class Worker implements JobRunner {
   readonly count: WorkStats = { done: 0, failed: 0, lost: 0, released: 0 };
-  /** Aborted when no new jobs must be taken. */
   readonly stopping = new AbortController();
   readonly #graceOver = new AbortController();
   /** Aborted when the worker no longer waits for its handlers. */
@@ -146,14 +126,12 @@ class Worker {
   readonly #running = new Set<Job>();
   /**
    * Jobs that have succeeded here after their lease had ended. If the handler blocked the process,
-   * another loop of this worker may have received the job again, and must not repeat it. The
-   * keys include the effect key, because a restored cluster may use an id again. The values are
-   * the results.
+   * this worker may have received the job again, and must not repeat it. The keys include the
+   * effect key, because a restored cluster may use an id again. The values are the results.
    */
-  readonly #late = new Map<string, Body>();
+  readonly #late = new Map<string, ResultFields>();
   readonly #calls: Calls;
   readonly #queues: string[];
-  readonly #receive: Body;
   readonly #handlers: Map<string, Handler>;
   readonly #onError: WorkerOptions["onError"];
   readonly #timeoutMs: number;
@@ -173,80 +151,7 @@ class Worker {
     this.#timeoutReason = `the attempt timed out after ${limit}`;
 
     const graceMs = millisOr(options.grace, "grace", DEFAULT_GRACE_MS);
-    const visibility_ms = millisOr(options.visibility, "visibility");
-    const worker = `${hostname()}/${process.pid}`;
-    this.#receive = { wait_ms: RECEIVE_WAIT_MS, visibility_ms, worker };
-
     onAbort(this.stopping.signal, () => void this.#enforceGrace(graceMs));
-  }
-
-  /** Receives and processes one job at a time, until the worker stops. */
-  async loop(): Promise<void> {
-    // From the numbers of the tries, the server learns which responses were lost, and returns their
-    // jobs to the queue without counting an attempt.
-    const tries = { receiver: randomUUID(), sequence: 0, last_received: 0 };
-    let pauseMs = PAUSE_MIN_MS;
-    let timeoutsInARow = 0;
-    // The last successful job. Its ack is sent together with the next receive call. Its heartbeats
-    // continue, because that call is equally silent whether or not the ack has arrived.
-    let finished: Job | undefined;
-
-    void this.#checkConnection();
-    while (!this.stopping.signal.aborted) {
-      try {
-        tries.sequence += 1;
-        const timeoutMs = timeoutsInARow < 2 ? RECEIVE_TIMEOUT_MS : SLOW_RECEIVE_MS + this.#calls.timeoutMs;
-        const request = { queues: this.#rotatedQueues(tries.sequence), ...this.#receive, ...tries };
-        const [job] = await this.#ackAndReceive(request, finished, timeoutMs);
-        tries.last_received = tries.sequence;
-        this.#noteAcked(finished);
-
-        const needsAck = job !== undefined && (await this.#process(job));
-        finished = needsAck ? job : undefined;
-
-        pauseMs = PAUSE_MIN_MS;
-        timeoutsInARow = 0;
-      } catch (error) {
-        if (!(error instanceof RefusedError)) void this.#checkConnection();
-
-        // The job is done even if the next receive failed, so its ack is sent alone.
-        if (finished) await this.#ack(finished);
-        finished = undefined;
-
-        if (stopsWorker(error, { isFirstFailure: pauseMs === PAUSE_MIN_MS })) {
-          // Stop the whole worker: its other receive loops would get the same permanent refusal.
-          this.stopping.abort();
-          throw error;
-        }
-
-        // Back off, unless the call has already waited until its timeout.
-        if (error instanceof NoResponseError && error.isTimeout) {
-          timeoutsInARow += 1;
-        } else {
-          timeoutsInARow = 0;
-          // Unlike `idle`, `sleep` keeps the process alive while no server can be reached.
-          await sleep(pauseMs, this.stopping.signal).catch(() => {});
-          pauseMs = Math.min(pauseMs * 2, PAUSE_MAX_MS);
-        }
-      }
-    }
-
-    if (finished) await this.#ack(finished);
-
-    const hasLostResponse = tries.last_received < tries.sequence;
-    if (hasLostResponse) {
-      // No further receive will return the job of a lost response. The worker may already have
-      // waited for its stop limit once, and must still stop within a second.
-      tries.sequence += 1;
-      const limit = { timeoutMs: 0.75 * this.#calls.workerStopMs, retry: false };
-      await this.#calls.change("/v1/queues:cancel-wait", tries, limit).catch(() => {});
-    }
-  }
-
-  /** The server searches the queues in order, so a busy one must not always be first. */
-  #rotatedQueues(sequence: number): string[] {
-    const first = (sequence - 1) % this.#queues.length;
-    return [...this.#queues.slice(first), ...this.#queues.slice(0, first)];
   }
 
   /**
@@ -256,7 +161,7 @@ class Worker {
    * it has no job. The call may also fail because of a single server, or a proxy that ends long
    * calls.
    */
-  async #checkConnection(): Promise<void> {
+  async checkConnection(): Promise<void> {
     if (this.#isCheckingConnection) return;
     this.#isCheckingConnection = true;
 
@@ -281,43 +186,8 @@ class Worker {
     return outcome instanceof UnavailableError && !signal.aborted ? outcome.message : undefined;
   }
 
-  /**
-   * Receives jobs, and acks `finished` in the same call. When the worker stops, the wait ends, but
-   * a job that was delivered still arrives.
-   */
-  async #ackAndReceive(receive: Body, finished: Job | undefined, timeoutMs: number): Promise<Job[]> {
-    const path = finished ? "/v1/queues:ack" : "/v1/queues:receive";
-    const body = finished ? { receive, ...finished.ack } : receive;
-
-    // To stop, ask the server to end the wait. Closing the connection could lose a delivery.
-    const connection = new AbortController();
-    let isOpen = true;
-    const cancelWait = async () => {
-      const limit = { timeoutMs: this.#calls.workerStopMs };
-      // Repeat the cancellation: it uses another connection, so it can arrive before the wait has
-      // started.
-      while (isOpen) {
-        await this.#calls.change("/v1/queues:cancel-wait", { receiver: receive.receiver }, limit);
-        await idle(LEAVE_AGAIN_MS);
-      }
-    };
-    // If no server can be reached, the wait ends with its connection.
-    const stop = () => void cancelWait().catch((error: unknown) => connection.abort(error));
-    const forget = onAbort(this.stopping.signal, stop);
-
-    const sent = notAfterNow();
-    try {
-      type Received = { jobs: WireJob[]; waited_ms: string };
-      const reply = await this.#calls.once<Received>("waits", path, body, timeoutMs, connection.signal);
-      return reply.jobs.map((job) => new Job(this.#calls, job, sent + Number(reply.waited_ms)));
-    } finally {
-      isOpen = false;
-      forget();
-    }
-  }
-
   /** Runs the handler. Returns whether the job is done and needs an ack. */
-  async #process(job: Job): Promise<boolean> {
+  async process(job: Job): Promise<boolean> {
     // This worker may already have done the job, after an earlier lease on it had ended.
     const lateResult = this.#late.get(lateKey(job));
     if (lateResult) {
@@ -325,8 +195,12 @@ class Worker {
       return true;
     }
 
-    // The lease counts from the start of the receive, which may have waited for DNS.
-    await job.confirmLease(this.stopping.signal);
+    if (job.lease.hasEnded) {
+      job.settled();
+      this.count.lost += 1;
+      return false;
+    }
+
     if (this.stopping.signal.aborted) {
       await this.#returnJob(job, "release", { stopping: true }, this.stopping.signal);
       return false;
@@ -487,7 +361,7 @@ class Worker {
   }
 
   /** The fields of the ack for a result. The job is done even if its result cannot be stored. */
-  #encodeResult(job: Job, result: unknown): Body {
+  #encodeResult(job: Job, result: unknown): ResultFields {
     try {
       return { result: encodeJobResult(result) };
     } catch (error) {
@@ -501,7 +375,7 @@ class Worker {
   async #reportLate(job: Job): Promise<void> {
     if (job.completion === "done") {
       this.#rememberLate(job);
-      await this.#report("/v1/queues:ack", job.ack);
+      await this.#report("/v1/queues:ack", { receipts: [job.ackReceipt] });
     } else if (job.completion === "unconfirmed") {
       void this.#publishUnconfirmed(job);
       await this.#report("/v1/queues:nack", { ...job.receipt, ...unconfirmedNack(job) });
@@ -551,21 +425,20 @@ class Worker {
     this.#leaving.abort();
   }
 
-  #noteAcked(job: Job | undefined): void {
-    if (job === undefined) return;
+  noteAcked(job: Job): void {
     job.settled();
     this.count.done += 1;
   }
 
-  async #ack(job: Job): Promise<void> {
+  async ack(job: Job): Promise<void> {
     try {
-      await this.#report("/v1/queues:ack", job.ack);
-      this.#noteAcked(job);
+      await this.#report("/v1/queues:ack", { receipts: [job.ackReceipt] });
+      this.noteAcked(job);
     } catch (error) {
       // The state "gone" means that an earlier try succeeded, and that the queue does not keep
       // finished jobs.
       const isGone = error instanceof FencedError && error.facts.state === "gone" && !this.#late.has(lateKey(job));
-      if (isGone) return this.#noteAcked(job);
+      if (isGone) return this.noteAcked(job);
 
       job.settled();
       this.count.lost += 1;
@@ -581,7 +454,7 @@ class Worker {
       // The first call does not retry, so that an outage is logged at once.
       await this.#calls.repeat(path, report, { signal, retry: false }).catch(async (error: unknown) => {
         if (error instanceof RefusedError) throw error;
-        void this.#checkConnection();
+        void this.checkConnection();
         await this.#report(path, report, signal);
       });
       this.count[verb === "nack" ? "failed" : "released"] += 1;
@@ -601,20 +474,11 @@ class Worker {
         const mayRetry = isTemporary(error) || error === signal.reason;
         if (!mayRetry || this.#calls.closed.aborted) throw error;
       }
-      await sleep(PAUSE_MAX_MS, signal).catch(() => {});
+      await sleep(REPORT_PAUSE_MS, signal).catch(() => {});
     }
 
     await this.#calls.repeat(path, body, { timeoutMs: this.#calls.lastReportMs });
   }
-}
-
-/** Whether a failed receive is a permanent refusal. */
-function stopsWorker(error: unknown, { isFirstFailure }: { isFirstFailure: boolean }): boolean {
-  if (!(error instanceof RefusedError)) return false;
-
-  // Enabling access control ends an open receive, even if it has a valid login.
-  if (error.code === "UNAUTHENTICATED" && isFirstFailure) return false;
-  return FINAL.includes(error.code);
 }
 
 function lateKey(job: Job): string {

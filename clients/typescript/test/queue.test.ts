@@ -397,14 +397,15 @@ test("a job that blocks the process past its visibility runs once", async () => 
     const [queue, stop] = [`blocking-${concurrency}`, new AbortController()];
     await client.change("queues:configure", { queue, settings: { backoff_first_ms: 10 } });
     let runs = 0;
-    const working = client.worker(queue, { visibility: "1s", concurrency, signal: stop.signal }, (job) => {
+    const working = client.worker(queue, { visibility: "1s", concurrency, signal: stop.signal }, async (job) => {
       runs += 1;
+      await until("it waits again", async () => (await receivers()) === String(concurrency - 1));
       const poll = `while (!/${awaited}/.test(await (await fetch("http://${address}/v1/jobs/${job.id}")).text()))
         await new Promise((next) => setTimeout(next, 50))`;
       execFileSync(process.execPath, ["--input-type=module", "-e", poll], { timeout: SOON_MS });
     });
     const receivers = async () => (await client.read<any>("queues:get", { name: queue })).queue.receivers;
-    await until("it waits", async () => (await receivers()) === String(concurrency));
+    await until("it waits", async () => (await receivers()) === "1");
     const { id } = await client.enqueue(queue, "");
     await until("it is done", async () => (await jobOf(id)).state === "done").finally(() => stop.abort());
     await working;
