@@ -51,7 +51,7 @@ export class Cancellation {
     this.#label = label;
     this.#lease = lease;
     lease.onLoss = (reason) => {
-      if (lease.hasEnded) this.stop(new LostError(label, reason));
+      if (lease.hasEnded) this.stop(withoutStack(() => new LostError(label, reason)));
       else this.#applyLocalEnd();
     };
   }
@@ -228,4 +228,14 @@ export class Cancellation {
   #wakeWaiters(): void {
     for (const wake of this.#waiters.splice(0)) wake();
   }
+}
+
+/** Every job ends its lease. The stack of that error is expensive, and shows only this package. */
+function withoutStack(create: () => Error): Error {
+  const { stackTraceLimit } = Error;
+  // Unlike an assignment, this does not throw if `Error` is frozen.
+  Reflect.set(Error, "stackTraceLimit", 0);
+  const error = create();
+  Reflect.set(Error, "stackTraceLimit", stackTraceLimit);
+  return error;
 }
