@@ -12,16 +12,11 @@ import (
 	"runtime/debug"
 	"slices"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"time"
 )
 
 const (
-	// receiveWait is how long one call waits for a job.
-	receiveWait = 5 * time.Second
-	// receiveTimeout is when a receive is given up, and so the most that a frozen member can cost.
-	receiveTimeout = 8 * time.Second
 	// reasonMax is the number of bytes of an error message that the server stores. A message may
 	// contain another service's response, which could make the whole call too large.
 	reasonMax = 1024
@@ -35,8 +30,9 @@ const (
 //
 //   - While the handler runs, no other worker gets the job. JobTimeout limits that time.
 //   - When its context ends, Run takes no new jobs, and finishes the running ones.
-//   - The outcome of a job is sent repeatedly until a server responds. An ack is first sent
-//     together with the call that receives the next job.
+//   - One call at a time asks for as many jobs as the worker can start. Nothing is prefetched.
+//   - The outcome of a job is sent repeatedly until a server responds. Acks travel with the call
+//     that receives the next jobs, unless they would have to wait for a long poll.
 //   - Errors and panics of the handler are logged with the Logger of the client. So is an outage.
 //
 // If a worker dies, its job is delivered again, so a handler may run twice for one job. For effects
@@ -53,7 +49,6 @@ type Worker struct {
 
 	abandonAfter     time.Duration // equal to the constant abandonAfter, except in tests
 	receiveTimeout   time.Duration // likewise
-	isDisconnected   atomic.Bool   // no server is reachable, and the outage has been logged
 	hasDroppedResult atomic.Bool
 }
 
@@ -283,24 +278,12 @@ func (w *Worker) Run(ctx context.Context) error {
 	})
 	defer unregister()
 
-	// Each loop runs one job at a time. The first loop that fails stops the others.
-	var (
-		loops    sync.WaitGroup
-		once     sync.Once
-		firstErr error
-	)
-	for range w.concurrency {
-		loops.Add(1)
-		go func() {
-			defer loops.Done()
-			if err := w.loop(ctx, graceCtx, &handover); err != nil {
-				once.Do(func() { firstErr = err })
-				stop()
-			}
-		}()
-	}
-	loops.Wait()
-	return firstErr
+	loop := newReceiveLoop(w, graceCtx, &handover)
+	err := loop.run(ctx)
+
+	stop() // begins the grace period if the loop has failed
+	loop.slots.awaitIdle()
+	return err
 }
 
 func (w *Worker) validate() error {
@@ -318,239 +301,16 @@ func (w *Worker) validate() error {
 	return nil
 }
 
-// receiver numbers the tries of one loop. From these numbers, the server learns which responses
-// were lost, and returns their jobs to the queue without counting an attempt.
-type receiver struct {
-	name         string
-	sequence     uint64 // the number of the last try
-	lastReceived uint64 // the number of the last successful try
-	timeouts     int    // how many tries in a row have timed out
-	wasCancelled bool   // the last try was still open at the worker's stop limit
-}
-
-// beginTry returns the fields of the next try.
-func (r *receiver) beginTry() Fields {
-	r.sequence++
-	return Fields{"receiver": r.name, "sequence": r.sequence, "last_received": r.lastReceived}
-}
-
-func (r *receiver) endTry(err error) {
-	if err == nil {
-		r.lastReceived = r.sequence
-	}
-	if errors.Is(err, context.DeadlineExceeded) {
-		r.timeouts++
-	} else {
-		r.timeouts = 0
-	}
-	r.wasCancelled = errors.Is(err, context.Canceled)
-}
-
-// loop receives and processes one job at a time, until ctx ends or a receive is refused for good.
-func (w *Worker) loop(ctx, graceCtx context.Context, handover *handover) error {
-	r := &receiver{name: fmt.Sprintf("%x", randomID())}
-	failures := 0     // how many receives in a row have failed
-	var finished *Job // the last successful job, until its ack is sent
-
-	for ctx.Err() == nil {
-		jobs, err := w.receive(ctx, r, finished)
-
-		if acked := finished; acked != nil {
-			finished = nil
-			if err != nil {
-				// The job is done even if the call has failed. If the receive was the cause, the
-				// next one fails too.
-				w.sendOutcome(graceCtx, acked, nil)
-				continue
-			}
-			acked.stopHeartbeat()
-		}
-
-		// Enabling access control ends an open receive, even if it has a valid login.
-		mayLogIn := failures == 0 && errors.Is(err, ErrUnauthenticated)
-		if isPermanent(err) && !mayLogIn {
-			return err
-		}
-
-		if err == nil {
-			failures = 0
-			if w.isDisconnected.CompareAndSwap(true, false) {
-				w.client.log.Info("tenure: the worker can receive jobs again", "queue", strings.Join(w.queues, ","))
-			}
-		} else {
-			failures++
-			// A single failure may only be a closed connection.
-			haveAllEndpointsFailed := failures > 1 && failures%len(w.client.endpoints) == 0
-			if haveAllEndpointsFailed && ctx.Err() == nil {
-				w.pauseInOutage(ctx, r, err)
-			}
-		}
-
-		for _, job := range jobs { // at most one
-			if ctx.Err() != nil {
-				w.sendOutcome(ctx, job, errHandover)
-				continue
-			}
-			if isDone := w.process(graceCtx, handover, job); isDone {
-				finished = job
-			}
-		}
-	}
-
-	// No further receive will carry the last ack, or reveal a lost response.
-	if finished != nil {
-		w.sendOutcome(graceCtx, finished, nil)
-	}
-	if r.lastReceived < r.sequence {
-		w.releaseUnreceived(ctx, r)
-	}
-	return nil
-}
-
-// pauseInOutage logs the start of an outage, and pauses unless the last try has timed out anyway.
-func (w *Worker) pauseInOutage(ctx context.Context, r *receiver, err error) {
-	if w.isDisconnected.CompareAndSwap(false, true) {
-		w.client.log.Warn("tenure: the worker cannot receive jobs from any server, and keeps trying",
-			"queue", strings.Join(w.queues, ","), "error", err)
-	}
-
-	if r.timeouts == 0 {
-		select {
-		case <-ctx.Done():
-		case <-time.After(pauseMax):
-		}
-	}
-}
-
-// releaseUnreceived tries to return the jobs of lost responses when no further receive will.
-func (w *Worker) releaseUnreceived(ctx context.Context, r *receiver) {
-	limit := w.stopLimit()
-	if r.wasCancelled {
-		limit /= 3 // the worker has already waited once, and must still stop within a second
-	}
-	w.client.once(context.WithoutCancel(ctx), limit, w.client.calls, "queues:cancel-wait", r.beginTry(), nil)
-}
-
-func isPermanent(err error) bool {
-	for _, code := range []Code{ErrInvalid, ErrDenied, ErrUnauthenticated, ErrNotFound, ErrTooLarge} {
-		if errors.Is(err, code) {
-			return true
-		}
-	}
-	return false
-}
-
 // stopLimit limits the calls of a worker that is stopping. A job that the worker cannot return
 // stays leased until its visibility timeout, so a longer client timeout extends the limit.
 func (w *Worker) stopLimit() time.Duration {
 	return max(w.client.releaseTimeout, w.client.timeout/10)
 }
 
-// receive acknowledges the finished job, if there is one, and waits for the next. When ctx ends, it
-// ends the wait, but still returns a job that was being delivered: no other worker would get it
-// before its visibility ends.
-func (w *Worker) receive(ctx context.Context, r *receiver, finished *Job) ([]*Job, error) {
-	type received struct {
-		jobs []*Job
-		err  error
-	}
-
-	// The call does not end with ctx, because its response may contain a job.
-	waiting, cancel := context.WithCancel(context.WithoutCancel(ctx))
-	defer cancel()
-	results := make(chan received, 1)
-	go func() {
-		jobs, err := w.receiveOnce(waiting, r, finished)
-		results <- received{jobs, err}
-	}()
-	select {
-	case result := <-results:
-		return result.jobs, result.err
-	case <-ctx.Done():
-	}
-
-	// The worker is stopping, so ask the server to end the wait.
-	stopping, done := w.client.releaseContextAfter(ctx, w.stopLimit())
-	defer done()
-	for stopping.Err() == nil {
-		w.client.Change(stopping, "queues:cancel-wait", Fields{"receiver": r.name}, nil)
-		select {
-		case result := <-results:
-			return result.jobs, result.err
-		case <-stopping.Done():
-		case <-time.After(pauseMax): // repeat: the wait may have started after this cancellation
-		}
-	}
-
-	// That has not worked in time. Closing the connection ends the wait too.
-	cancel()
-	result := <-results
-	return result.jobs, result.err
-}
-
-// receiveOnce makes one call to receive jobs. The call has no request id, so the wait ends with its
-// connection, and a killed process gets no job.
-func (w *Worker) receiveOnce(ctx context.Context, r *receiver, finished *Job) ([]*Job, error) {
-	call := "queues:receive"
-	body := w.nextReceive(r, finished)
-	if finished != nil {
-		call = "queues:ack"
-		body = Fields{"receipts": w.ackReceipts(finished), "receive": body}
-	}
-
-	timeout := w.receiveTimeout
-	if r.timeouts >= 2 { // the cluster or the network may just be slow
-		timeout = 2*receiveWait + w.client.timeout
-	}
-
-	var reply struct {
-		Jobs   []*Job
-		Waited int64 `json:"waited_ms,string"`
-	}
-	sent := bootTime()
-	err := w.client.once(ctx, timeout, w.client.waits, call, body, &reply)
-	r.endTry(err)
-	if err != nil {
-		return nil, err
-	}
-
-	// A lease counts from the earliest time at which its job can have been delivered.
-	for _, job := range reply.Jobs {
-		job.client = w.client
-		job.lease.sent = sent + millis(reply.Waited)
-	}
-	return reply.Jobs, nil
-}
-
-// nextReceive begins a try of the receiver, and returns its request.
-func (w *Worker) nextReceive(r *receiver, finished *Job) Fields {
-	wait := receiveWait
-	if finished != nil {
-		// End before that job's next heartbeat, which the server would count as a stale token.
-		sent, visibility := finished.lease.period()
-		wait = min(wait, max(sent+visibility/4-bootTime(), 0))
-	}
-
-	body := r.beginTry()
-	body["worker"] = hostname() + "/" + pid
-	if w.visibility > 0 {
-		body["visibility_ms"] = w.visibility.Milliseconds()
-	}
-
-	// The server searches the queues in order, so a busy one must not always be first.
-	first := (r.sequence - 1) % uint64(len(w.queues))
-	body["queues"] = slices.Concat(w.queues[first:], w.queues[:first])
-
-	// During an outage, do not wait for a job, so that the reply shows the recovery at once.
-	if !w.isDisconnected.Load() {
-		body["wait_ms"] = wait.Milliseconds()
-	}
-	return body
-}
-
 // process runs an attempt, and reports whether the job is done and needs an ack. It sends any other
-// outcome itself. The heartbeats continue until the outcome is stored.
-func (w *Worker) process(graceCtx context.Context, handover *handover, job *Job) (isDone bool) {
+// outcome itself. The heartbeats continue until the outcome is stored. ctx ends when the worker
+// begins to stop.
+func (w *Worker) process(ctx, graceCtx context.Context, handover *handover, job *Job) (isDone bool) {
 	traced, endSpan := w.client.tracer.StartProcess(graceCtx, job)
 	working, stop := context.WithCancelCause(traced)
 	defer stop(nil)
@@ -558,6 +318,18 @@ func (w *Worker) process(graceCtx context.Context, handover *handover, job *Job)
 	// The supervisor decides whether a lease that may have ended stops the handler.
 	job.handler = &handlerRun{stop: stop}
 	job.handler.supervisor = newSupervisor(job, handover)
+
+	if err := job.renewIfStale(ctx); err == errHandover {
+		endSpan(nil)
+		w.sendOutcome(ctx, job, err)
+		return false
+	} else if err != nil {
+		endSpan(err)
+		w.client.log.Warn("tenure: a job was lost before its handler started",
+			"queue", job.Queue, "job", job.ID, "error", err)
+		return false
+	}
+
 	warn := func(error) { job.handler.supervisor.enforce(handlerUnaware) }
 	job.stopHeartbeat = job.lease.keep(context.Background(), job.heartbeat(context.Background()), warn)
 
@@ -848,7 +620,7 @@ func (w *Worker) outcomeCall(job *Job, err error) (call string, body Fields) {
 	var snooze *snoozeError
 	switch {
 	case err == nil:
-		return "queues:ack", Fields{"receipts": w.ackReceipts(job)}
+		return "queues:ack", Fields{"receipts": []Fields{w.ackReceipt(job)}}
 	case err == errStopping:
 		return "queues:nack", job.receipt().with(Fields{"reason": err.Error(), "delay_ms": 0})
 	case errors.As(err, &snooze):
@@ -866,8 +638,8 @@ func (w *Worker) outcomeCall(job *Job, err error) (call string, body Fields) {
 
 func shortReason(err error) string { return truncate(messageOf(err), reasonMax) }
 
-// ackReceipts returns the receipts of an ack, with the job's result.
-func (w *Worker) ackReceipts(job *Job) []Fields {
+// ackReceipt returns the receipt for an ack, with the job's result.
+func (w *Worker) ackReceipt(job *Job) Fields {
 	receipt := job.receipt()
 	if job.resultErr != nil {
 		receipt["result_dropped"] = true
@@ -878,7 +650,7 @@ func (w *Worker) ackReceipts(job *Job) []Fields {
 	} else if job.result != nil {
 		receipt.set("result", job.result)
 	}
-	return []Fields{receipt}
+	return receipt
 }
 
 // Job is a job that was delivered to this process.
@@ -889,7 +661,7 @@ type Job struct {
 	// send it to a provider that supports idempotency keys, the effect happens once even if the job
 	// runs again. A later job that reuses the Key has the same EffectKey.
 	EffectKey   string
-	Token       uint64            // fencing token, larger than that of every earlier delivery
+	Token       uint64            // fencing token: it grows with each delivery of this job
 	Queue       string            // the queue that has delivered the job
 	Payload     []byte            // at most 256 KiB
 	Attempt     int               // 1 for the first attempt
@@ -976,6 +748,26 @@ func (j *Job) Check() error {
 // handler's context only once no step or Once is running, so long work can use this to end early.
 func (j *Job) CancelRequested() bool {
 	return j.handler != nil && j.handler.supervisor.isCancelRequested.Load()
+}
+
+// renewIfStale waits for a successful heartbeat if more than half of the lease is used, for example
+// because the response was late. Another worker may have the job by then. It returns the server's
+// refusal, or errHandover if ctx ends first.
+func (j *Job) renewIfStale(ctx context.Context) error {
+	sent, ttl := j.lease.period()
+	if bootTime()-sent <= ttl/2 {
+		return nil
+	}
+
+	for {
+		err := j.lease.renew(j.heartbeat(ctx), tryMax)
+		if err == nil || errors.Is(err, ErrFenced) || isPermanent(err) {
+			return err
+		}
+		if !sleep(ctx, pauseMax) {
+			return errHandover
+		}
+	}
 }
 
 // heartbeat returns a function that extends the job's visibility once, and passes on a request to

@@ -334,19 +334,19 @@ func TestAJobThatSucceedsAfterItsVisibilityIsDone(t *testing.T) {
 	check(t, err)
 	expired, expire := context.WithTimeout(t.Context(), member.Timeout)
 	defer expire()
-	running := make(chan bool, 1)
+	running := make(chan int, 1)
 	started(t, client.Worker("late", func(_ context.Context, job *Job) error {
 		job.lease.mu.Lock() // the heartbeats stop, as in a frozen process
 		defer job.lease.mu.Unlock()
-		running <- true
+		running <- job.Attempt
 		<-expired.Done()
 		return nil
 	}, Visibility(time.Second)))
-	<-running
+	first := <-running // on a stalled machine, an earlier lease may have ended before its handler began
 	eventually(t, "the visibility ends", func() bool { state, _ := job(t, client, added.ID); return state != "leased" })
 	expire()
 	eventually(t, "it is done", func() bool { state, _ := job(t, client, added.ID); return state == "done" })
-	if _, attempt := job(t, client, added.ID); attempt != 1 {
+	if _, attempt := job(t, client, added.ID); attempt != first {
 		t.Fatal(attempt, "attempts")
 	}
 }
