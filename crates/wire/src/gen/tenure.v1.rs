@@ -1625,7 +1625,7 @@ pub struct EnqueuedJob {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReceiveRequest {
-    /// Required. The queues to take jobs from: 1 to 64, searched in this order.
+    /// Required. The queues to take jobs from: 1 to 64, searched in this order. See `round_robin`.
     #[prost(string, repeated, tag = "1")]
     pub queues: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The largest number of jobs: 1 to 100. Default: 1. Do not ask for more than you can work on at
@@ -1660,6 +1660,9 @@ pub struct ReceiveRequest {
     /// calls between that one and this one: their jobs are released, unless they have expired.
     #[prost(uint64, tag = "9")]
     pub last_received: u64,
+    /// Take one job from each queue in turn. By default, a queue gives all its jobs before the next.
+    #[prost(bool, tag = "10")]
+    pub round_robin: bool,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     /// With an id, a retry gets the same jobs again, if they fit into 16 KiB.

@@ -45,7 +45,11 @@ impl Commit<'_> {
     }
 
     pub(super) fn has_ready_job(&self, key: &ObjectKey) -> bool {
-        self.open_queue(key).is_some_and(|(_, queued)| queued.counts[READY] > 0)
+        self.ready_jobs(key) > 0
+    }
+
+    pub(super) fn ready_jobs(&self, key: &ObjectKey) -> u64 {
+        self.open_queue(key).map_or(0, |(_, queued)| queued.counts[READY])
     }
 
     /// The next job to be delivered. If groups are given, only jobs of these groups are considered.

@@ -1,5 +1,6 @@
 //! Receiving: delivers ready jobs to workers, and lets workers wait for jobs.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use prost::Message;
@@ -178,7 +179,7 @@ impl Commit<'_> {
             self.reclaim_for(Tier::Traffic, 0);
         }
 
-        let jobs = self.fill_receive(namespace, receive, call);
+        let jobs = self.fill_receive(namespace, receive, call, JOBS_PER_CALL);
         let reply = v1::ReceiveReply { jobs, settled, ..Default::default() };
         if !reply.jobs.is_empty() || receive.wait_ms == 0 {
             return Ok(reply);
@@ -252,7 +253,9 @@ impl Commit<'_> {
             && self.has_ready_job(queue)
             && let Some((waiting, waited_ms)) = self.waiting(number)
         {
-            let jobs = self.fill_receive(queue.namespace(), &waiting.receive, waiting.call);
+            // The first worker could often take a whole burst, while the others stay idle.
+            let share = self.ready_jobs(queue).div_ceil(self.m.waits.len(wait_key)) as usize;
+            let jobs = self.fill_receive(queue.namespace(), &waiting.receive, waiting.call, share);
             if jobs.is_empty() {
                 return;
             }
@@ -335,29 +338,40 @@ impl Commit<'_> {
         left
     }
 
-    /// Delivers as many ready jobs as the receiver can get.
+    /// Delivers as many ready jobs as the receiver can get, but at most `share`.
     fn fill_receive(
         &mut self,
         namespace: NamespaceId,
         receive: &v1::ReceiveRequest,
         call: Option<ReceiveCall>,
+        share: usize,
     ) -> Vec<v1::DeliveredJob> {
         if self.m.holds_work() {
             return Vec::new();
         }
 
+        let wanted = share.min(receive.max.unwrap_or(1) as usize);
+        let mut queues: VecDeque<&String> = receive.queues.iter().collect();
         let mut jobs = Vec::new();
         let mut bytes = 0;
-        for name in &receive.queues {
+
+        // A queue keeps its place in the line for as long as it has jobs to give.
+        while jobs.len() < wanted
+            && bytes < REPLY_BYTES_MAX
+            && let Some(name) = queues.pop_front()
+        {
             let key = ObjectKey::of::<Queue>(namespace, name.as_bytes());
-            while jobs.len() < receive.max.unwrap_or(1) as usize
-                && bytes < REPLY_BYTES_MAX
-                && let Some(id) = self.next_job(&key, &receive.groups)
+            if let Some(id) = self.next_job(&key, &receive.groups)
                 && self.has_capacity_for_delivery(namespace, receive)
                 && let Some(job) = self.deliver_job(&key, name, id, receive, call)
             {
                 bytes += job.payload.len() + job.payload_bytes.len();
                 jobs.push(job);
+                if receive.round_robin {
+                    queues.push_back(name);
+                } else {
+                    queues.push_front(name);
+                }
             }
         }
         jobs

@@ -164,6 +164,7 @@ fn receive(line: &ScriptLine<'_>, queues: &str) -> v1::ReceiveRequest {
         receiver: line.option("receiver").unwrap_or_default().to_owned(),
         sequence: line.number("call"),
         last_received: line.number("received"),
+        round_robin: line.has("round-robin"),
         ..Default::default()
     }
 }
