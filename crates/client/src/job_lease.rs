@@ -148,6 +148,16 @@ impl JobLease {
         }
     }
 
+    /// Waits until at least half of the lease is left. If it is lost, that never happens.
+    pub(crate) async fn wait_until_safe(&self) {
+        let is_safe = |state: &JobLeaseState| {
+            let used = BootTime::now().since(state.renewed_at);
+            state.lost.is_none() && used < state.timing.at_risk_after()
+        };
+        // `self` has the sender, so this cannot fail.
+        let _ = self.state.subscribe().wait_for(is_safe).await;
+    }
+
     /// If the deadline has passed, waits until the worker's heartbeats show whether the lease
     /// still holds.
     pub(crate) async fn resolve_doubt(&self) {

@@ -83,6 +83,7 @@ mod once_key;
 mod outage;
 mod pipeline;
 mod queue;
+mod receive_loop;
 mod record;
 mod registry;
 mod remote;

@@ -300,7 +300,9 @@ impl Receive {
 
         // The server started the deliveries no earlier than the send time plus the wait.
         let began = sent.plus(Duration::from_millis(reply.waited_ms));
-        Ok(reply.jobs.into_iter().map(|job| Delivery::new(client.clone(), job, began)).collect())
+        let was_awaited = reply.waited_ms > 0;
+        let deliver = |job| Delivery::new(client.clone(), job, began, was_awaited);
+        Ok(reply.jobs.into_iter().map(deliver).collect())
     }
 }
 
@@ -365,6 +367,8 @@ pub struct Delivery {
     pub(crate) client: Client,
     job: v1::DeliveredJob,
     pub(crate) lease: Arc<JobLease>,
+    /// Whether the call that received the job had to wait for it.
+    pub(crate) was_awaited: bool,
     yielding: AtomicBool,
     pub(crate) stopping: AtomicBool,
     /// Whether the handler has learned that it should stop, so that `Ok` may mean half of the work.
@@ -380,7 +384,7 @@ pub struct Delivery {
 
 impl Delivery {
     /// Creates a delivery. `began` is when the receive call was sent, plus the time that it waited.
-    fn new(client: Client, job: v1::DeliveredJob, began: BootTime) -> Self {
+    fn new(client: Client, job: v1::DeliveredJob, began: BootTime, was_awaited: bool) -> Self {
         let lease = Arc::new(JobLease::new(
             job.id.clone(),
             Duration::from_millis(job.visibility_ms),
@@ -393,6 +397,7 @@ impl Delivery {
             client,
             job,
             lease,
+            was_awaited,
             yielding,
             stopping,
             has_seen_stop,
@@ -410,7 +415,7 @@ impl Delivery {
     }
 
     /// The token of this delivery. It is larger than those of earlier deliveries, so other systems
-    /// can refuse a worker that was replaced.
+    /// can refuse a worker that was replaced. Jobs that arrive together have the same token.
     #[must_use]
     pub fn token(&self) -> u64 {
         self.job.token
@@ -616,6 +621,11 @@ impl Delivery {
         let mut text = text.into();
         text.truncate(text.floor_char_boundary(PROGRESS_BYTES_MAX));
         self.progress.send_replace(text);
+    }
+
+    /// The bytes that the handler's result adds to an ack. A result that is too large is dropped.
+    pub(crate) fn stored_result_len(&self) -> usize {
+        self.result.get().map(Bytes::len).filter(|len| *len <= RESULT_BYTES_MAX).unwrap_or(0)
     }
 
     fn receipt(&self) -> v1::JobReceipt {

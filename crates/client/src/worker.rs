@@ -1,5 +1,6 @@
-//! A worker receives jobs, runs a handler for each of them, and reports the outcome.
+//! A worker runs a handler for each job that `receive_loop.rs` gives it, and reports the outcome.
 //!
+//! - It starts a handler only while half of the delivery's lease is left.
 //! - It extends the delivery while the handler runs, and drops the handler if the delivery is lost,
 //!   the job is cancelled or the attempt times out. Running steps outlast a cancellation, and
 //!   `scope.rs` says what outlasts an outage.
@@ -11,15 +12,15 @@
 
 use std::any::Any;
 use std::fmt;
-use std::future::{Future, IntoFuture as _};
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::future::Future;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::{BoxFuture, OptionFuture};
+use futures_util::future::BoxFuture;
 use tenure_wire::tenure::v1;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -33,21 +34,11 @@ use crate::error::{Code, Error, Problem};
 use crate::job_handle::JobResult;
 use crate::job_lease::Supervision;
 use crate::lease::LostReason;
-use crate::queue::{Delivery, DynError, JobAction, JobFailure, Queue, Receive, cancel_wait};
-use crate::requests::{jitter, random_name};
+use crate::queue::{Delivery, DynError, JobAction, JobFailure, Queue, Receive};
+use crate::receive_loop::ReceiveLoop;
+use crate::requests::jitter;
 use crate::trace::Span;
 
-/// A worker's initial pause when its server cannot be reached. It doubles up to [`PAUSE_MAX`].
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// How long one call waits for a job, and how much later its response may be. A frozen member is as
-/// silent as an empty queue, so their sum is how long the worker takes to leave it.
-const RECEIVE_WAIT: Duration = Duration::from_secs(5);
-const RECEIVE_SLACK: Duration = Duration::from_secs(3);
-/// How long a stopping worker tries to cancel its wait for jobs, or a tenth of the client's timeout
-/// if that is longer. A job that is delivered later stays leased until its visibility timeout
-/// expires.
-const CANCEL_WAIT_TIMEOUT: Duration = Duration::from_millis(800);
 /// The shortest time between two reports of a job's progress, each of which is a write.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// How long running jobs may continue after the worker was stopped.
@@ -104,7 +95,7 @@ impl Queue {
         let name = format!("{}/{}", uname.nodename().to_string_lossy(), std::process::id());
         Work {
             queue: self.clone(),
-            receive: self.receive().wait(RECEIVE_WAIT).worker(name),
+            receive: self.receive().worker(name),
             handler,
             on_error: ErrorHook(Arc::new(|_, _| {})),
             concurrency: 1,
@@ -130,11 +121,11 @@ impl fmt::Debug for ErrorHook {
 
 /// A worker before it runs; see [`Queue::work`].
 pub struct Work {
-    queue: Queue,
-    receive: Receive,
+    pub(crate) queue: Queue,
+    pub(crate) receive: Receive,
     handler: Handler,
     on_error: ErrorHook,
-    concurrency: usize,
+    pub(crate) concurrency: usize,
     grace: Duration,
     job_timeout: Option<Duration>,
     stop_time: Duration,
@@ -163,11 +154,14 @@ pub struct WorkStats {
     pub released: u64,
 }
 
-impl WorkStats {
-    fn finished(&mut self, acked: bool) {
-        self.acked += u64::from(acked);
-        self.lost += u64::from(!acked);
-    }
+/// How a job has left its slot. Except for the first, each counts in a field of [`WorkStats`].
+pub(crate) enum SlotOutcome {
+    /// The handler has succeeded, and the server does not know that yet.
+    NeedsAck(Arc<Delivery>),
+    Acked,
+    Failed,
+    Lost,
+    Released,
 }
 
 setters! { impl Work;
@@ -256,251 +250,70 @@ impl Work {
     ) -> Result<WorkStats, Error> {
         let _outages = AbortOnDropHandle::new(tokio::spawn(log_outages(self.queue.clone())));
 
-        // Each loop receives and runs one job at a time.
-        let work = Arc::new(self);
-        let mut loops = tokio::task::JoinSet::new();
-        for _ in 0..work.concurrency {
-            let work = work.clone();
-            let stopped = stopped.clone();
-            loops.spawn(async move { work.run_loop(stopped).await });
-        }
-
-        let mut total = WorkStats::default();
-        let mut refusal = None;
-        while let Some(outcome) = loops.join_next().await {
-            match outcome {
-                Ok(Ok(stats)) => {
-                    total.acked += stats.acked;
-                    total.failed += stats.failed;
-                    total.lost += stats.lost;
-                    total.released += stats.released;
-                }
-                Ok(Err(error)) => refusal = Some(error),
-                Err(error) => {
-                    let queue = &work.queue.name;
-                    tracing::error!(queue, %error, "a task of a worker has ended early");
-                }
-            }
-        }
-        refusal.map_or(Ok(total), Err)
+        // In a task, the loop shares a thread with its jobs, even if the caller is `main`.
+        let receiving = tokio::spawn(ReceiveLoop::new(self, stopped)?.run());
+        let ended = AbortOnDropHandle::new(receiving).await;
+        ended.unwrap_or_else(|error| match error.try_into_panic() {
+            Ok(panic) => resume_unwind(panic),
+            Err(error) => Err(Error::Unavailable { reason: error.to_string() }),
+        })
     }
 
-    /// Receives and runs one job after another, until the worker is stopped or refused for good.
-    async fn run_loop(&self, mut stopped: StopSignal) -> Result<WorkStats, Error> {
-        let mut stats = WorkStats::default();
-        let mut pause = PAUSE_MIN;
-        let mut timeouts = 0;
-        let mut receive = self.receive.clone();
-        // Use one receiver name, so that a new call replaces a call whose response was lost.
-        receive.request.receiver = random_name()?;
-        // A finished job, whose ack is piggybacked on the next receive call.
-        let mut finished: Option<Arc<Delivery>> = None;
-
-        // Also stop if the sender was dropped, because nothing could stop the worker any more.
-        while stopped.borrow().is_none() && stopped.has_changed().is_ok() {
-            receive.request.sequence += 1;
-            // The server prefers the first queue, so the queues take turns.
-            receive.request.queues.rotate_left(1);
-
-            // The response may be `slack` later than the end of the server's wait. After two
-            // timeouts, allow more: the cluster or the network may just be slow.
-            let slack = if timeouts < 2 {
-                RECEIVE_SLACK
-            } else {
-                RECEIVE_SLACK + self.queue.client.timeout()
-            };
-            receive.single_try = Some(RECEIVE_WAIT + slack);
-
-            let due = Instant::now() + RECEIVE_WAIT;
-            let call = match &finished {
-                Some(job) => receive.clone().ack(job),
-                None => receive.clone(),
-            };
-            let received = tokio::select! {
-                biased;
-                received = self.next(call, &receive.request.receiver, &mut stopped) => received,
-                // Keep the finished job's lease, because the call with its ack may hang.
-                Some(never) = OptionFuture::from(finished.as_deref().map(keep_alive)) => never,
-            };
-
-            let jobs = match received {
-                Ok(jobs) => jobs,
-                Err(error) => {
-                    let queue = &self.queue.name;
-                    tracing::debug!(queue, %error, "a call of a worker has failed");
-                    if due.elapsed() >= slack {
-                        // The call has timed out, so its connection may be dead.
-                        timeouts += 1;
-                        self.queue.client.suspect(due);
-                    }
-
-                    if let Some(job) = finished.take() {
-                        // Only the ack was refused, so receive again at once.
-                        if error.code() == Some(Code::Fenced) {
-                            stats.finished(was_acked(&error, &job));
-                            continue;
-                        }
-                        // The receive call that carried the ack failed, but the job is done:
-                        // acknowledge it separately.
-                        let is_acked = self.ack(&job, &mut stopped).await;
-                        stats.finished(is_acked);
-                    }
-
-                    if is_permanent(&error) {
-                        tracing::error!(queue, %error, "a worker cannot receive jobs, and stops");
-                        return Err(error);
-                    }
-                    let _ = timeout(pause, stopped.changed()).await;
-                    pause = (pause * 2).min(PAUSE_MAX);
-                    continue;
-                }
-            };
-
-            // The call has succeeded, and so has the ack that it carried.
-            pause = PAUSE_MIN;
-            timeouts = 0;
-            receive.request.last_received = receive.request.sequence;
-            stats.acked += u64::from(finished.is_some());
-            finished = None;
-
-            for job in jobs {
-                let job = Arc::new(job);
-                let needs_ack = self.process(&job, &mut stats, &mut stopped).await;
-                if needs_ack {
-                    finished = Some(job);
-                }
-            }
-        }
-
-        // No further receive call will carry the last ack.
-        if let Some(job) = finished {
-            let is_acked = self.ack(&job, &mut stopped).await;
-            stats.finished(is_acked);
-        }
-
-        self.cancel_unanswered(receive.request).await;
-        Ok(stats)
-    }
-
-    /// Cancels a loop's last receive call if it got no response, because it may have been given a
-    /// job.
-    async fn cancel_unanswered(&self, last_request: v1::ReceiveRequest) {
-        let v1::ReceiveRequest { receiver, sequence, last_received, .. } = last_request;
-        if last_received < sequence {
-            let cancel = v1::QueueCancelWaitRequest {
-                receiver,
-                sequence: sequence + 1,
-                last_received,
-                ..Default::default()
-            };
-            let _ = timeout(self.cancel_limit(), self.queue.client.change(cancel)).await;
-        }
-    }
-
-    /// Runs a job, or puts it back if the worker is stopping. Returns `true` if the job is done,
-    /// and the caller must acknowledge it. Every other outcome is reported and counted here.
-    async fn process(
+    /// Runs a job, or puts it back if the worker is stopping. Reports every outcome but a success.
+    pub(crate) async fn process(
         &self,
-        job: &Arc<Delivery>,
-        stats: &mut WorkStats,
+        job: Arc<Delivery>,
         stopped: &mut StopSignal,
-    ) -> bool {
-        let put_back = JobFailure::put_back();
-        if stopped.borrow().is_some() {
-            let is_released = self.nack(job, &put_back, stopped).await;
-            stats.released += u64::from(is_released);
-            return false;
-        }
+    ) -> SlotOutcome {
+        let is_stopping = stopped.borrow().is_some();
+        let outcome =
+            if is_stopping { JobOutcome::NotStarted } else { self.attempt(&job, stopped).await };
 
-        match self.attempt(job, stopped).await {
-            JobOutcome::Done => return true,
+        match outcome {
+            JobOutcome::Done => SlotOutcome::NeedsAck(job),
+            JobOutcome::NotStarted => {
+                let is_released = self.nack(&job, &JobFailure::put_back(), stopped).await;
+                if is_released { SlotOutcome::Released } else { SlotOutcome::Lost }
+            }
             JobOutcome::Failed(failure) => {
-                if failure.is_release() {
-                    stats.released += 1;
-                } else {
-                    stats.failed += 1;
-                }
                 let should_put_back =
                     failure.action == JobAction::Release && stopped.borrow().is_some();
-                let failure = if should_put_back { &put_back } else { &failure };
-                self.nack(job, failure, stopped).await;
+                let failure = if should_put_back { JobFailure::put_back() } else { failure };
+                self.nack(&job, &failure, stopped).await;
+                if failure.is_release() { SlotOutcome::Released } else { SlotOutcome::Failed }
             }
             JobOutcome::TimedOut(failure) => {
-                stats.failed += 1;
                 job.lease.end(LostReason::TimedOut);
-                self.nack(job, &failure, stopped).await;
+                self.nack(&job, &failure, stopped).await;
+                SlotOutcome::Failed
             }
             JobOutcome::Cancelled => {
-                stats.lost += 1;
-                self.nack(job, &JobFailure::retry("cancelled"), stopped).await;
+                self.nack(&job, &JobFailure::retry("cancelled"), stopped).await;
+                SlotOutcome::Lost
             }
             // Another delivery has replaced this one, so the server would refuse a report.
-            JobOutcome::Fenced => stats.lost += 1,
+            JobOutcome::Fenced => SlotOutcome::Lost,
             JobOutcome::Lost => {
-                stats.lost += 1;
                 let failure = JobFailure::interrupted("the worker could not renew the job in time");
-                self.nack(job, &failure, stopped).await;
+                self.nack(&job, &failure, stopped).await;
+                SlotOutcome::Lost
             }
             JobOutcome::OutOfGrace => {
-                stats.failed += 1;
                 let failure =
                     JobFailure::interrupted("the worker stopped before the handler had finished");
-                report(&failure, job);
-                self.nack(job, &failure, stopped).await;
-            }
-        }
-        false
-    }
-
-    fn cancel_limit(&self) -> Duration {
-        CANCEL_WAIT_TIMEOUT.max(self.queue.client.timeout() / 10)
-    }
-
-    /// Receives jobs. If the worker is stopped, cancels the wait, but still returns jobs that were
-    /// already delivered.
-    async fn next(
-        &self,
-        receive: Receive,
-        receiver: &str,
-        stopped: &mut StopSignal,
-    ) -> Result<Vec<Delivery>, Error> {
-        let mut call = pin!(receive.into_future());
-        tokio::select! {
-            jobs = &mut call => return jobs,
-            () = async { drop(stopped.wait_for(Option::is_some).await) } => {}
-        }
-
-        // The worker is stopping. Cancel the wait instead of dropping the call, whose response may
-        // already carry a job.
-        let timeout_error = || Error::Unavailable {
-            reason: "no member has cancelled the wait for jobs".to_owned(),
-        };
-        let limit = self.cancel_limit();
-        let sent = Instant::now();
-        match timeout(limit, cancel_wait(&self.queue.client, receiver))
-            .await
-            .unwrap_or_else(|_| Err(timeout_error()))
-        {
-            Ok(_) => call.await,
-            // The service did not cancel the wait, so continue to wait while there is time.
-            Err(error @ Error::Refused(_)) => tokio::select! {
-                jobs = call => jobs,
-                () = out_of_time(stopped) => Err(error),
-            },
-            // The server ends the wait when the connection closes. Further calls need another
-            // member.
-            Err(error) => {
-                self.queue.client.suspect(sent);
-                Err(error)
+                report(&failure, &job);
+                self.nack(&job, &failure, stopped).await;
+                SlotOutcome::Failed
             }
         }
     }
 
-    /// Acknowledges a job. Returns whether that succeeded.
-    async fn ack(&self, job: &Delivery, stopped: &mut StopSignal) -> bool {
+    /// Acknowledges a job with a call of its own.
+    pub(crate) async fn ack(&self, job: &Delivery, stopped: &mut StopSignal) -> SlotOutcome {
         match self.until_reported(job, stopped, || job.ack()).await {
-            Some(Err(error)) => was_acked(&error, job),
-            outcome => outcome.is_some(),
+            Some(Ok(())) => SlotOutcome::Acked,
+            Some(Err(error)) if was_acked(&error, job) => SlotOutcome::Acked,
+            _ => SlotOutcome::Lost,
         }
     }
 
@@ -594,7 +407,8 @@ impl Work {
         stopped: &mut StopSignal,
     ) -> JobOutcome {
         let (give_up, given_up) = oneshot::channel();
-        let handling = handle(self.handler.clone(), job.clone(), given_up);
+        let start = StartPermit::default();
+        let handling = handle(self.handler.clone(), job.clone(), start.clone(), given_up);
         let handling = ABANDONMENT.scope(job.abandonment.clone(), handling);
         let mut running = AbortOnDropHandle::new(tokio::spawn(span.around(handling)));
 
@@ -608,6 +422,12 @@ impl Work {
             outcome = &mut time_limit => outcome,
             () = out_of_time(stopped) => JobOutcome::OutOfGrace,
         };
+
+        // A handler that has not begun by now never will.
+        if start.take() {
+            let is_fenced = matches!(outcome, JobOutcome::Fenced);
+            return if is_fenced { JobOutcome::Fenced } else { JobOutcome::NotStarted };
+        }
 
         // If the delivery's deadline has already passed, a handler still gets its `stop_time` to
         // wind down, and may succeed in it. Check that before a refusal ends the lease.
@@ -686,14 +506,32 @@ impl Work {
     }
 }
 
+/// The right to start a handler. Its task takes it to begin, or the worker to prevent that.
+#[derive(Clone, Default)]
+struct StartPermit(Arc<AtomicBool>);
+
+impl StartPermit {
+    /// Returns true only for the first caller.
+    fn take(&self) -> bool {
+        !self.0.swap(true, Ordering::Relaxed)
+    }
+}
+
 /// Runs the handler, and reports its failure. When `given_up` fires, the handler is polled one last
 /// time, so a handler that only has to return still succeeds. Aborting the task would skip that
 /// poll.
 async fn handle(
     handler: Handler,
     job: Arc<Delivery>,
+    start: StartPermit,
     given_up: oneshot::Receiver<()>,
 ) -> Result<(), JobFailure> {
+    // Other handlers may have blocked this thread since the delivery, so check only now.
+    job.lease.wait_until_safe().await;
+    if !start.take() {
+        return Err(JobFailure::put_back());
+    }
+
     // A panic is a failed attempt, and does not end the worker. It may even happen before the
     // handler returns a future.
     let running = AssertUnwindSafe(async { handler(job.clone()).await }).catch_unwind();
@@ -786,7 +624,7 @@ async fn log_outages(queue: Queue) {
 
 /// `None` while the worker may run. After it was stopped, the time until which its jobs may
 /// continue.
-type StopSignal = watch::Receiver<Option<Instant>>;
+pub(crate) type StopSignal = watch::Receiver<Option<Instant>>;
 
 /// Sends the handler's newest report of its progress.
 async fn send_progress<T>(job: &Delivery) -> T {
@@ -816,7 +654,7 @@ async fn plan_handover<T>(job: &Delivery, mut stopped: StopSignal) -> T {
 }
 
 /// Waits until the worker has been stopped and its grace period is over.
-async fn out_of_time(stopped: &mut StopSignal) {
+pub(crate) async fn out_of_time(stopped: &mut StopSignal) {
     loop {
         let end = *stopped.borrow_and_update();
         let later = match end {
@@ -832,17 +670,6 @@ async fn out_of_time(stopped: &mut StopSignal) {
     }
 }
 
-/// Whether retries would be refused, too.
-fn is_permanent(error: &Error) -> bool {
-    let is_final = |code| {
-        matches!(
-            code,
-            Code::Invalid | Code::Denied | Code::Unauthenticated | Code::NotFound | Code::TooLarge
-        )
-    };
-    matches!(error, Error::Invalid(_)) || error.code().is_some_and(is_final)
-}
-
 /// Whether an ack was refused only because an earlier attempt to ack succeeded and the job's record
 /// was deleted. No other worker can have finished the job while this delivery is valid.
 fn was_acked(error: &Error, job: &Delivery) -> bool {
@@ -855,6 +682,8 @@ fn was_acked(error: &Error, job: &Delivery) -> bool {
 
 enum JobOutcome {
     Done,
+    /// The handler was never called, so the job is put back without using an attempt.
+    NotStarted,
     Failed(JobFailure),
     TimedOut(JobFailure),
     Cancelled,
@@ -891,7 +720,7 @@ impl JobOutcome {
 
 /// Extends a delivery until the server refuses that. It continues after the local deadline, because
 /// the server's leases stand still during an outage.
-async fn keep_alive<T>(job: &Delivery) -> T {
+pub(crate) async fn keep_alive<T>(job: &Delivery) -> T {
     while renew(job).await {}
     std::future::pending().await
 }

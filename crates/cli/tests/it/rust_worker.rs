@@ -1,5 +1,6 @@
 //! What a worker of the Rust client reports: failures of its handler, outages, and late successes.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -7,11 +8,12 @@ use anyhow::Context as _;
 use opentelemetry::trace::{SpanContext, SpanKind, Status, TraceContextExt as _, TraceFlags};
 use opentelemetry_sdk::trace::{Sampler, SdkTracerProvider, SpanData, SpanExporter};
 use tenure_client::testing::TestServer;
-use tenure_client::{Client, ClientOptions, JobFailure, NewJob, Step, StoredResult, v1};
-use tokio::sync::mpsc;
+use tenure_client::{Client, ClientOptions, JobFailure, NewJob, Step, StoredResult, WorkStats, v1};
+use tenure_runtime::config::Config;
+use tokio::sync::{Semaphore, mpsc};
 
-use crate::common::{LIMIT, Server};
-use crate::rust_client::{until, within_limit};
+use crate::common::{LIMIT, Server, wait_for};
+use crate::rust_client::{HOUR, until, within_limit};
 
 /// The log of this thread, on which `#[tokio::test]` runs all tasks.
 struct Log {
@@ -138,6 +140,64 @@ async fn a_handler_that_succeeds_after_its_deadline_is_acknowledged() {
         until("the job is done", async || job(&client, &id).await.state == "done").await;
     };
     assert_eq!(work.visibility(Duration::from_secs(1)).run_until(outage).await.unwrap().acked, 1);
+}
+
+#[tokio::test]
+async fn a_backlog_is_worked_off_with_few_calls() {
+    let directory = tempfile::tempdir().unwrap();
+    let server = tenure_server::Server::start(Config::local(directory.path())).await.unwrap();
+    let member = server.in_process();
+    let acks = Arc::new(AtomicUsize::new(0));
+    let counted = acks.clone();
+    let options = ClientOptions::default().timeout(LIMIT).in_process(move |path, body| {
+        counted.fetch_add(usize::from(path == "/tenure.v1.Queues/Ack"), Ordering::Relaxed);
+        member(path, body)
+    });
+    let queue = Client::with_options([server.address().to_string()], options).unwrap().queue("q");
+    for _ in 0..10 {
+        queue.enqueue_all(vec![NewJob::new(""); 100]).await.unwrap();
+    }
+
+    let runs = Arc::new(Semaphore::new(0));
+    let counted = runs.clone();
+    let work = queue.work(move |_| {
+        counted.add_permits(1);
+        async { Ok::<(), JobFailure>(()) }
+    });
+    let all_ran = async { drop(within_limit(runs.acquire_many(1_000)).await) };
+    let stats = work.concurrency(50).visibility(HOUR).run_until(all_ran).await.unwrap();
+
+    assert_eq!(stats, WorkStats { acked: 1_000, ..WorkStats::default() });
+    assert!(acks.load(Ordering::Relaxed) <= 1_000 / 3, "{acks:?}");
+    server.stop().await;
+}
+
+/// This runtime has one thread, so the first handler keeps the second from starting.
+#[tokio::test]
+async fn a_handler_does_not_start_after_its_job_has_gone_to_another_worker() {
+    let server = Arc::new(Server::start(&[]));
+    let queue = crate::rust_client::connect(&server).queue("q");
+    let no_backoff = v1::QueueSettings { backoff_first_ms: Some(0), ..Default::default() };
+    queue.configure(no_backoff).await.unwrap();
+    queue.enqueue_all(["a", "b"].map(NewJob::new)).await.unwrap();
+
+    let (starting, mut started) = mpsc::unbounded_channel();
+    let member = server.clone();
+    let work = queue.work(move |job| {
+        starting.send(job.id().to_owned()).unwrap();
+        let mut taken = 0;
+        wait_for("another worker to take both jobs", || {
+            let receive = r#"{"queues": ["q"], "visibility_ms": 3600000}"#;
+            taken += member.post("/v1/queues:receive", receive).body.matches("\"token\"").count();
+            taken == 2
+        });
+        async { Ok::<(), JobFailure>(()) }
+    });
+    let one_has_run = async { drop(within_limit(started.recv()).await) };
+    let work = work.concurrency(2).visibility(Duration::from_secs(1));
+    work.run_until(one_has_run).await.unwrap();
+
+    assert!(started.is_empty());
 }
 
 #[tokio::test]
