@@ -126,10 +126,9 @@ def test_the_outcome_of_a_handler_is_reported_until_the_grace_period_ends(
     client: tenure.Client, has_run: bool
 ) -> None:
     worker = client.worker("unused", Mock(), grace=LONG)
-    job = Mock(_has_started=False, _is_interrupted=False)
-    job._steps.error_to_report.return_value = None
+    job = Mock(_has_started=False, _is_interrupted=False, _timeout=LONG)
     if has_run:
-        client._core.run(worker._call(job, Mock()))
+        tenure.Job._start(job)
     worker._unreported[job] = ("/v1/queues:release", {})
     worker.stop()
 

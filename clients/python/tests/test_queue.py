@@ -392,7 +392,7 @@ def test_each_outage_is_logged_once_with_its_end(
         await_messages(2)
         with tenure.Client(own_server.address) as client:
             client.change("queues:configure", {"queue": "mails", "settings": {}})
-            until(lambda: receivers(client, "mails") == 3, "the waits of the worker")
+            until(lambda: receivers(client, "mails") == 1, "the wait of the worker")
         own_server.stop()
         await_messages(3)
     down = "the worker of `mails` cannot reach a server, and keeps trying"
@@ -575,9 +575,17 @@ def test_a_receive_gets_more_time_after_two_timeouts_in_a_row(
 ) -> None:
     limits.setattr(_worker, "RECEIVE_TIMEOUT", 8)
     worker: Any = client.worker(name, print)
-    worker._check_connection = worker._end_receiver = lambda *_: iter(())
-    with contextlib.closing(worker._loop()) as loop:
-        tries = [next(loop)]
+    worker._check_connection = lambda: iter(())
+
+    def receive_loop() -> Flow[None]:
+        stages = worker._next_round(worker._new_receiver())
+        while True:
+            [stage] = stages
+            stages = yield from stage
+
+    worker._end_receiver = Mock()
+    with contextlib.closing(receive_loop()) as loop:
+        tries: List[Any] = [next(loop)]
         for _ in range(2):
             skip(8)
             tries.append(loop.send(NoResponse("timed out", sent=True)))

@@ -1,6 +1,6 @@
-"""The worker of `AsyncClient`, which runs each loop of `_worker.py` in a task.
+"""The worker of `AsyncClient`, which runs the stages of `_worker.py` in tasks.
 
-Each handler gets its own task, so that its loop can cancel or abandon it, and still report.
+Each handler gets its own task, so that its stage can cancel or abandon it, and still report.
 """
 
 from __future__ import annotations
@@ -10,19 +10,33 @@ import contextlib
 import inspect
 import math
 import sys
-from typing import List, Optional, Sequence, Set
+from typing import Callable, List, Optional, Set
 
 from . import _databases, _running_job, _sigterm
+from ._core import Core
 from ._errors import LostError
 from ._flows import has_run
+from ._job_steps import Handover
 from ._lease import now
 from ._local_end import POLL_PAUSE
 from ._outages import outside_of_work
 from ._running_job import Job
-from ._worker import EXITS, RUNNING_POLL, STOPPING_POLL, WorkerBase, abandon_overdue, log_failure
+from ._worker import (
+    EXITS,
+    RUNNING_POLL,
+    STOPPING_POLL,
+    Stage,
+    WorkerBase,
+    abandon_overdue,
+    log_failure,
+)
 
 # The longest time between two checks of a job's lease and time limit.
 CHECK_EVERY = 1.0
+# When handlers have kept the next one from starting for this long, it lets the event loop work for
+# `START_PAUSE` first. Sending an ack takes several iterations of the loop.
+START_DELAY_MAX = 0.05
+START_PAUSE = 0.002
 
 # The tasks of abandoned handlers. An event loop keeps only weak references to its tasks.
 _disowned: Set[asyncio.Task[None]] = set()
@@ -38,6 +52,66 @@ def _disown(task: asyncio.Task[None]) -> None:
     asyncio.tasks._unregister_task(task)
 
 
+class _TaskPool:
+    """Runs each stage in a task."""
+
+    def __init__(self, core: Core, fail: Callable[[BaseException], None]) -> None:
+        self.drained: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        """Done when the last stage has ended."""
+        self._core = core
+        self._fail = fail
+        self._tasks: Set[asyncio.Task[None]] = set()
+        self._is_cancelled = False
+
+    def start(self, stages: List[Stage]) -> None:
+        for stage in stages:
+            task = asyncio.ensure_future(self._run(stage))
+            self._tasks.add(task)
+            task.add_done_callback(self._on_done)
+
+    def cancel(self) -> None:
+        """Cancels the running stages, and drops their successors."""
+        self._is_cancelled = True
+        for task in self._tasks:
+            task.cancel()
+
+    async def _run(self, stage: Stage) -> None:
+        while True:
+            successors = await self._core.run_async(stage)
+            if self._is_cancelled:
+                return
+
+            # In a new task, a round begins after the other jobs that have just finished, and takes
+            # their acks along. Without other stages, that would gain nothing.
+            if len(successors) != 1 or len(self._tasks) > 1:
+                return self.start(successors)
+            [stage] = successors
+
+    def _on_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.remove(task)
+        if not self._tasks:
+            self.drained.set_result(None)
+
+        error = asyncio.CancelledError() if task.cancelled() else task.exception()
+        if error is not None and not self._is_cancelled:
+            self._fail(error)
+
+
+class _StartGate:
+    """Keeps handlers that block the event loop from running back to back, which would delay the
+    acks of the first ones until the last one has returned."""
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+        self._paused_at = 0.0
+
+    async def wait(self, ready_at: float) -> None:
+        async with self._lock:
+            if now() - max(ready_at, self._paused_at) > START_DELAY_MAX:
+                await asyncio.sleep(START_PAUSE)
+                self._paused_at = now()
+
+
 class _Supervisor:
     """Waits for the task of a handler, and cancels it when its job must stop."""
 
@@ -45,12 +119,18 @@ class _Supervisor:
         self._job = job
         self._task = task
         self._has_cancelled = False
-        self._abandon_at = job._deadline + _running_job.ABANDON_AFTER
+        self._abandon_at = math.inf
         job._stop = self._cancel_from_any_thread
 
     async def wait(self) -> None:
         """Returns when the task is done, or must be abandoned."""
-        await self._wait_until(self._job._deadline)
+        job = self._job
+        # Until the handler starts, its task watches the lease, and the time limit does not count.
+        while not (job._has_started or self._task.done()):
+            await self._wait_briefly(POLL_PAUSE)
+
+        self._abandon_at = min(self._abandon_at, job._deadline + _running_job.ABANDON_AFTER)
+        await self._wait_until(job._deadline)
         self._cancel()
 
         # Give a cancelled handler time to end.
@@ -118,6 +198,7 @@ class AsyncWorker(WorkerBase):
     """
 
     _database_check: Optional[asyncio.Future[None]] = None
+    _start_gate: _StartGate
 
     async def _handle(self, job: Job) -> None:
         """Calls the handler in its own task, which is cancelled when the job is lost or cancelled,
@@ -128,7 +209,7 @@ class AsyncWorker(WorkerBase):
         if _databases.uses_django() and (check is None or check.done()):
             self._database_check = asyncio.ensure_future(_databases.close_broken_async())
 
-        task = asyncio.ensure_future(self._run(job))
+        task = asyncio.ensure_future(self._run(job, ready_at=now()))
         await _Supervisor(job, task).wait()
 
         if not task.done():
@@ -145,11 +226,16 @@ class AsyncWorker(WorkerBase):
         try:
             await task
         except asyncio.CancelledError as error:
+            if job._is_interrupted and not job._has_started:
+                raise Handover() from None
             job.check()
             raise RuntimeError("the handler has awaited something that was cancelled") from error
 
-    async def _run(self, job: Job) -> None:
+    async def _run(self, job: Job, ready_at: float) -> None:
         """Calls the handler, and waits for its remaining steps unless the program is exiting."""
+        await self._start_gate.wait(ready_at)
+        await self._core.run_async(self._admit(job))
+
         job._is_async = True
         job._steps.enter_handler()
         try:
@@ -179,42 +265,38 @@ class AsyncWorker(WorkerBase):
         Then they are cancelled, which uses an attempt."""
         self._core = self._client_core.active
         with _sigterm.delaying_exit(self._mark_stopping):
-            await self._run_loops()
+            await self._run_stages()
         await _sigterm.wait_for_exit()
 
-    async def _run_loops(self) -> None:
-        """Runs the loops until the worker is stopped or one of them fails, and then shuts down."""
+    async def _run_stages(self) -> None:
+        """Runs the stages until the worker is stopped or one of them fails, and then shuts down."""
+        self._start_gate = _StartGate()
+        pool = _TaskPool(self._core, self._fail)
         with outside_of_work():
-            loops = [
-                asyncio.ensure_future(self._core.run_async(self._loop()))
-                for _ in range(self._concurrency)
-            ]
+            pool.start(self._next_round(self._new_receiver()))
 
-        pending = set(loops)
         try:
-            while pending and self._has_time(math.inf) and not _sigterm.is_pending:
-                pause = STOPPING_POLL if self._stopping else RUNNING_POLL
-                ended, pending = await asyncio.wait(pending, timeout=pause)
-                if any(loop.exception() for loop in ended):
+            while not pool.drained.done() and self._has_time(math.inf):
+                if self._failures or _sigterm.is_pending:
                     break
+                pause = STOPPING_POLL if self._stopping else RUNNING_POLL
+                await asyncio.wait([pool.drained], timeout=pause)
         finally:
-            results = await self._shut_down(loops)
+            await self._shut_down(pool)
 
-        for result in results:
-            if isinstance(result, Exception):
-                raise result
+        for failure in self._failures:
+            if isinstance(failure, Exception):
+                raise failure
 
-    async def _shut_down(self, loops: List[asyncio.Task[None]]) -> Sequence[object]:
-        """Waits for the grace period, or for another cancellation. Returns how the loops ended."""
+    async def _shut_down(self, pool: _TaskPool) -> None:
+        """Waits for the grace period, or for another cancellation."""
         self.stop()
-        pending = set(loops)
         try:
-            while pending and self._has_time(self._grace):
-                _, pending = await asyncio.wait(pending, timeout=STOPPING_POLL)
+            while not pool.drained.done() and self._has_time(self._grace):
+                await asyncio.wait([pool.drained], timeout=STOPPING_POLL)
         finally:
             self._report_later()
             for job in self._running:
                 job._is_interrupted = True
-            for loop in loops:
-                loop.cancel()
-        return await asyncio.gather(*loops, return_exceptions=True)
+            pool.cancel()
+        await asyncio.wait([pool.drained])

@@ -34,8 +34,8 @@ NACK = "/v1/queues:nack"
 RELEASE = "/v1/queues:release"
 
 
-def ack(job: Job) -> Tuple[str, Json]:
-    return ACK, {"receipts": [{**receipt(job), **job._result}]}
+def ack(*jobs: Job) -> Tuple[str, Json]:
+    return ACK, {"receipts": [{**receipt(job), **job._result} for job in jobs]}
 
 
 def put_back(job: Job) -> Tuple[str, Json]:

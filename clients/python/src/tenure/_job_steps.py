@@ -99,7 +99,8 @@ class Handover(Exception):
     """A stopping worker leaves the remaining steps to another one. This uses no attempt."""
 
     def __str__(self) -> str:
-        return f"the worker is stopping, so another one runs the step `{self.args[0]}`"
+        remaining = f"the step `{self.args[0]}`" if self.args else "the job"
+        return f"the worker is stopping, so another one runs {remaining}"
 
 
 class Suspension(Exception):

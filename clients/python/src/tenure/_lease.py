@@ -106,6 +106,10 @@ class Lease:
         """Whether only this process's clock has ended the lease, so a renewal may revive it."""
         return self.lost() is not None and not self.has_ended()
 
+    def is_stale(self) -> bool:
+        """Whether the lease must be renewed before new work relies on it."""
+        return is_late(self._sent, self._ttl)
+
     def needs_renewal(self) -> bool:
         is_forgotten = self.ends_with_handler and self.scope.has_ended
         is_in_use = self.is_reporting or not (self.scope.is_abandoned or is_forgotten)

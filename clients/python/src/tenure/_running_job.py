@@ -88,6 +88,7 @@ class Job:
         # What can end the attempt early.
         self._timeout = timeout
         self._deadline = now() + timeout
+        """Until the handler starts, this limits how long a blocked worker keeps the job."""
         self._lease = WorkLease(f"job {self.id}", int(job["visibility_ms"]) / 1000, began)
         self._cancel_requested = False
         """An operator or a program has cancelled the job."""
@@ -285,6 +286,11 @@ class Job:
         except LostError:
             self._scope.saw_cancellation = True
             raise
+
+    def _start(self) -> None:
+        """Starts the time limit of the handler."""
+        self._has_started = True
+        self._deadline = now() + self._timeout
 
     def _check_before_step(self) -> None:
         self.check()

@@ -1,22 +1,30 @@
-"""The worker of `Client`, which runs each loop of `_worker.py` in a thread.
+"""The worker of `Client`, which runs the stages of `_worker.py` in a pool of threads.
 
-A handler runs in the thread of its loop. If it ignores its time limit, the caller of `run` starts
-another thread, which reports the timeout and takes the next job.
+A handler runs in the thread of its stage. If it ignores its time limit, the caller of `run` gives
+its slot to another thread, which reports the timeout.
 """
 
 from __future__ import annotations
 
 import math
 import threading
-from typing import Any, Dict, List, Optional, Tuple
+from typing import Any, Dict, List
 
 from . import _databases
 from . import _job_reports as reports
 from ._errors import LostError, TenureError
 from ._flows import has_run
-from ._lease import now
 from ._running_job import Job
-from ._worker import RUNNING_POLL, STOPPING_POLL, Abandoned, WorkerBase, abandon_overdue
+from ._thread_pool import ThreadPool
+from ._worker import (
+    RUNNING_POLL,
+    STOPPING_POLL,
+    Abandoned,
+    Receiver,
+    Stage,
+    WorkerBase,
+    abandon_overdue,
+)
 
 # With this many abandoned threads, a worker stops, because only a restart frees what they hold.
 ABANDONED_MAX = 100
@@ -43,6 +51,7 @@ class Worker(WorkerBase):
         try:
             _databases.close_old()
             _databases.close_broken()
+            self._core.run(self._admit(job))
             with job._scope:
                 try:
                     result = has_run(self._handlers[job.queue](job))
@@ -64,9 +73,8 @@ class Worker(WorkerBase):
                     self._core.deliver_later(*reports.ack(job))
                 raise Abandoned
 
-    def _claim_overdue(self) -> List[Tuple[Job, str]]:
-        """Takes the jobs away from handlers that have ignored their timeout. Returns each job with
-        the name of its thread."""
+    def _claim_overdue(self) -> List[Job]:
+        """Takes the jobs away from handlers that have ignored their timeout."""
         claimed = []
         for job in self._threads.copy():
             if not job._is_overdue():
@@ -74,7 +82,7 @@ class Worker(WorkerBase):
             thread = self._threads.pop(job, None)
             if thread:
                 self._abandoned = [one for one in (*self._abandoned, thread) if one.is_alive()]
-                claimed.append((job, thread.name))
+                claimed.append(job)
         return claimed
 
     def _give_up(self, jobs: List[Job]) -> None:
@@ -92,57 +100,43 @@ class Worker(WorkerBase):
         Raises `TenureError` if 100 abandoned handlers are still running. Restart the process
         then."""
         self._core = self._client_core.active
-        slots = _Slots(self._concurrency)
+        receiver = self._new_receiver()
+        pool = ThreadPool(self._core, self._concurrency, self._fail)
         try:
-            for number in range(self._concurrency):
-                self._start_thread(slots, f"tenure-worker-{number}")
-            while slots.active and self._has_time(math.inf):
-                self._supervise(slots, STOPPING_POLL if self._stopping else RUNNING_POLL)
+            pool.start(self._next_round(receiver))
+            while not pool.drained.is_set() and self._has_time(math.inf):
+                self._supervise(receiver, pool)
         except BaseException:  # Ctrl-C or a signal.
             self.stop()
-            while slots.active and self._has_time(self._grace):
-                self._supervise(slots, STOPPING_POLL)
-            self._interrupt_handlers(slots)
+            while not pool.drained.is_set() and self._has_time(self._grace):
+                self._supervise(receiver, pool)
+            self._interrupt_handlers(pool)
             raise
         finally:
             self._report_later()
+            pool.close()
 
-        if slots.failures:
-            raise slots.failures[0]
+        if self._failures:
+            raise self._failures[0]
 
-    def _start_thread(self, slots: _Slots, name: str, overdue: Optional[Job] = None) -> None:
-        """Starts the thread of a slot. If it replaces the thread of an `overdue` job, it first
-        reports that job's timeout."""
-
-        def run_slot() -> None:
-            try:
-                if overdue is not None:
-                    self._core.run(self._attempt(overdue, abandon_overdue))
-                self._core.run(self._loop())
-            except Abandoned:
-                return  # The slot continues in another thread.
-            except BaseException as error:
-                slots.failures.append(error)
-                self.stop()
-            slots.signal_end()
-
-        threading.Thread(target=run_slot, name=name, daemon=True).start()
-
-    def _supervise(self, slots: _Slots, timeout: float) -> None:
-        """Replaces the threads of overdue handlers, and waits for a slot to end."""
-        for job, thread_name in self._claim_overdue():
+    def _supervise(self, receiver: Receiver, pool: ThreadPool) -> None:
+        """Replaces the threads of overdue handlers, and waits briefly for the worker's end."""
+        for job in self._claim_overdue():
             if len(self._abandoned) >= ABANDONED_MAX and not self._stopping:
                 message = (
                     f"the worker of `{self._name}` has stopped, because {ABANDONED_MAX} "
                     "handlers are still running after their timeout: restart this process"
                 )
-                slots.failures.append(TenureError(message))
-                self.stop()
-            self._start_thread(slots, thread_name, overdue=job)
+                self._fail(TenureError(message))
+            pool.take_over(self._report_overdue(receiver, job))
 
-        slots.wait_for_end(timeout)
+        pool.drained.wait(STOPPING_POLL if self._stopping else RUNNING_POLL)
 
-    def _interrupt_handlers(self, slots: _Slots) -> None:
+    def _report_overdue(self, receiver: Receiver, job: Job) -> Stage:
+        yield from self._attempt(job, abandon_overdue)
+        return self._free_slot(receiver)
+
+    def _interrupt_handlers(self, pool: ThreadPool) -> None:
         """Ends the attempts that have outlasted the grace period. Threads cannot be stopped from
         outside. But `check` raises in them, and they have a moment to report."""
         running = list(self._running)
@@ -150,25 +144,6 @@ class Worker(WorkerBase):
             job._is_interrupted = True
             job._abandon("the worker has stopped")
 
-        deadline = now() + REPORT_TIMEOUT
-        while running and slots.active and now() < deadline:
-            slots.wait_for_end(STOPPING_POLL)
+        if running:
+            pool.drained.wait(REPORT_TIMEOUT)
         self._give_up(running)
-
-
-class _Slots:
-    """Tracks the slots of one `run`. Each slot runs one job at a time."""
-
-    def __init__(self, count: int) -> None:
-        self.active = count
-        self.failures: List[BaseException] = []
-        """The errors that have stopped the worker."""
-        self._ended = threading.Semaphore(0)
-
-    def signal_end(self) -> None:
-        self._ended.release()
-
-    def wait_for_end(self, timeout: float) -> None:
-        has_ended = self._ended.acquire(timeout=timeout)
-        if has_ended:
-            self.active -= 1

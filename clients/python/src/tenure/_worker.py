@@ -1,14 +1,21 @@
 """Workers, which run the jobs of a queue.
 
 A worker receives jobs, extends the visibility of each job while its handler runs, and reports the
-outcome until a server has received it. An ack is sent together with the next receive call, and
-alone if that call fails. Failed handlers and outages are logged to the logger `tenure`.
+outcome until a server has received it. Failed handlers and outages are logged to the logger
+`tenure`.
+
+A worker has one receive loop. Each round of it makes one call, which acknowledges the finished jobs
+and asks for a job for each free slot: see `_slots.py`. If that call fails, each ack is sent alone.
+
+The loop has no thread or task of its own. A round, a job and a lone ack are *stages*: flows that
+return the stages that follow them. A round returns its jobs, and a job that frees a slot returns
+the next round, unless one is running. The worker has ended when no stage is left.
 
 A worker that is stopped takes no new jobs. After half its grace period, it hands jobs over between
 two steps, so that the end of that period does not interrupt one. An interrupted handler uses an
 attempt, because it may have done anything.
 
-Each loop numbers its receive calls, and names the last one that had a response. The server takes
+The loop numbers its receive calls, and names the last one that had a response. The server takes
 back the jobs that it gave to the calls in between, so a lost response costs no attempt.
 
 Each attempt has a time limit. When it passes, the handler is cancelled, and the heartbeats continue
@@ -20,8 +27,9 @@ A job can run twice: a worker may die after the work, or be frozen while another
 Put each effect into a step, which is a `once` that belongs to the job: see `_job_steps.py`. A job
 whose step runs elsewhere or needs a decision is released, and wakes when that step ends.
 
-This module has the loop that both workers share. `_thread_worker.py` and `_async_worker.py` call
-the handlers, `_running_job.py` has the job, and `_job_reports.py` turns outcomes into requests.
+This module has the stages, which both workers share. `_thread_worker.py` and `_async_worker.py` run
+them and call the handlers, `_running_job.py` has the job, and `_job_reports.py` turns outcomes into
+requests.
 """
 
 from __future__ import annotations
@@ -33,7 +41,7 @@ import logging
 import math
 import secrets
 import threading
-from typing import Callable, Dict, Mapping, NoReturn, Optional, Sequence, Set, Tuple, Union
+from typing import Callable, Dict, List, Mapping, NoReturn, Optional, Sequence, Set, Tuple, Union
 
 from . import _job_reports as reports
 from . import _traces
@@ -60,9 +68,11 @@ from ._http import retire_connections
 from ._job_handles import encode_result
 from ._job_steps import Handover, Suspension
 from ._lease import now
+from ._local_end import POLL_PAUSE
 from ._retries import PAUSE_MIN
 from ._running_job import EXPLICIT_ERRORS, GRACE, Job, receipt
 from ._session import process
+from ._slots import Call, Slots
 
 log = logging.getLogger("tenure")
 
@@ -76,10 +86,10 @@ SLOW_RECEIVE_TIMEOUT = 10.0
 PAUSE_MAX = 1.0
 RETRY_PAUSE = 0.3
 JOB_TIMEOUT = 1800.0
-# How long a worker that is stopped waits for its open receive calls, or a tenth of the client's
+# How long a worker that is stopped waits for its open receive call, or a tenth of the client's
 # timeout if that is longer.
 STOP_TIMEOUT = 0.5
-# How often `run` checks on its loops, before and after `stop`.
+# How often `run` checks on its stages, before and after `stop`.
 RUNNING_POLL = 0.2
 STOPPING_POLL = 0.02
 
@@ -96,12 +106,14 @@ class Abandoned(BaseException):
 
 Handler = Callable[[Job], object]
 ErrorHook = Callable[[Exception, Job], object]
+Stage = Flow[List["Stage"]]
 
 
 class Receiver:
-    """The receive calls of one loop of a worker."""
+    """The state of a worker's receive loop."""
 
-    def __init__(self) -> None:
+    def __init__(self, concurrency: int) -> None:
+        self.slots = Slots(concurrency)
         self.id = secrets.token_hex(8)
         self.worker = process()
         self.sequence = self.last_received = 0
@@ -109,6 +121,9 @@ class Receiver:
         """The member that got the last call."""
         self.timeouts = 0
         """How many calls in a row have timed out."""
+        self.pause = PAUSE_MIN
+        """How long the loop pauses after its next failure."""
+        self.was_login_refused = False
 
     def next_call(self) -> Json:
         self.sequence += 1
@@ -156,8 +171,11 @@ class WorkerBase(HasCore):
         self._running: Set[Job] = set()
         """Jobs whose handler is running."""
         self._unreported: Dict[Job, Tuple[str, Json]] = {}
-        """The outcomes that no server has received yet."""
+        """The outcomes that no server has received yet. A job that waits for a thread or task is
+        here too, to be put back if it never gets one."""
         self._has_dropped_result = False
+        self._failures: List[BaseException] = []
+        """The errors that have stopped the worker."""
 
         self._stopping = False
         self._stopped_at = math.inf
@@ -172,6 +190,11 @@ class WorkerBase(HasCore):
         self._mark_stopping()
         for receiver in list(self._waiting):
             self._core.background.spawn(self._cancel_wait(receiver))
+
+    def _fail(self, error: BaseException) -> None:
+        """Stops the worker, and makes `run` raise the error."""
+        self._failures.append(error)
+        self.stop()
 
     def _mark_stopping(self) -> None:
         if not self._stopping:
@@ -192,41 +215,92 @@ class WorkerBase(HasCore):
                 yield from self._core.read(_CANCEL_WAIT, {"receiver": receiver})
             yield Pause(RETRY_PAUSE)
 
-    def _loop(self) -> Flow[None]:
-        """Receives and runs one job after another, until the worker stops."""
-        receiver = Receiver()
-        self._core.background.spawn(self._check_connection())
+    def _new_receiver(self) -> Receiver:
+        receiver = Receiver(self._concurrency)
         self._receivers[receiver.id] = receiver
+        self._core.background.spawn(self._check_connection())
+        return receiver
 
-        finished: Optional[Job] = None  # Its ack goes with the next receive call.
-        pause = PAUSE_MIN
-        was_login_refused = False
-        try:
-            while finished or not self._stopping:
-                try:
-                    job = yield from self._next(receiver, finished)
-                except (UnavailableError, UnknownError, LimitError, StoreUnavailableError):
-                    self._core.background.spawn(self._check_connection())
-                    # A call that has timed out has already waited long enough.
-                    if not receiver.timeouts:
-                        yield Pause(pause)
-                        pause = min(pause * 2, PAUSE_MAX)
-                    continue
-                except RefusedError as error:
-                    # Enabling access control ends an open receive, even if it has a valid login.
-                    if error.code != "UNAUTHENTICATED" or was_login_refused:
-                        raise
-                    was_login_refused = True
-                    continue
+    def _next_round(self, receiver: Receiver) -> List[Stage]:
+        """Continues the loop, unless it is running or has no free slot."""
+        return [self._round(receiver)] if receiver.slots.begin_round() else []
 
-                pause = PAUSE_MIN
-                was_login_refused = False
-                is_done = False
-                if job:
-                    is_done = yield from self._process(job)
-                finished = job if is_done else None
-        finally:
+    def _round(self, receiver: Receiver) -> Stage:
+        """Makes one receive call, or ends the loop if the worker is stopping."""
+        slots = receiver.slots
+        if self._stopping:
             self._end_receiver(receiver.id)
+            return self._lone_acks(receiver, slots.stop_collecting())
+
+        call = slots.plan_call()
+        try:
+            received = yield from self._receive(receiver, call)
+        except TenureError as error:
+            if not call.finished:
+                acks = self._lone_acks(receiver, slots.stop_collecting())
+                return [*acks, self._recover(receiver, error)]
+            # One ack may be the cause. If the receive is, the next call without acks fails too.
+            received = None
+        except BaseException:  # This task is cancelled, but other jobs may run for a long time.
+            self._end_receiver(receiver.id)
+            raise
+
+        if received is None:
+            slots.end_round(taken=len(call.finished))
+            return self._lone_acks(receiver, call.finished) + self._next_round(receiver)
+
+        # The heartbeats have continued until now, because the call might not have arrived.
+        for job in call.finished:
+            del self._unreported[job]
+            job._lease.end("this worker is done with it")
+
+        jobs, has_waited = received
+        for job in jobs:
+            self._unreported[job] = reports.put_back(job)
+        slots.end_round(taken=len(jobs), has_backlog=len(jobs) == call.wanted and not has_waited)
+        return [self._run_job(receiver, job) for job in jobs] + self._next_round(receiver)
+
+    def _recover(self, receiver: Receiver, error: TenureError) -> Stage:
+        """Ends a round whose call has failed, although it had no acks."""
+        is_login_refused = isinstance(error, RefusedError) and error.code == "UNAUTHENTICATED"
+
+        if isinstance(error, (UnavailableError, UnknownError, LimitError, StoreUnavailableError)):
+            self._core.background.spawn(self._check_connection())
+            # A call that has timed out has already waited long enough.
+            if not receiver.timeouts:
+                yield Pause(receiver.pause)
+                receiver.pause = min(receiver.pause * 2, PAUSE_MAX)
+        elif is_login_refused and not receiver.was_login_refused:
+            # Enabling access control ends an open receive, even if it has a valid login.
+            receiver.was_login_refused = True
+        else:
+            self._fail(error)
+
+        receiver.slots.end_round()
+        return self._next_round(receiver)
+
+    def _run_job(self, receiver: Receiver, job: Job) -> Stage:
+        is_done = yield from self._process(job)
+        if not is_done:
+            return self._free_slot(receiver)
+
+        if not self._stopping and receiver.slots.collect_ack(job):
+            return self._next_round(receiver)
+        return (yield from self._lone_ack(receiver, job))
+
+    def _lone_acks(self, receiver: Receiver, jobs: List[Job]) -> List[Stage]:
+        return [self._lone_ack(receiver, job) for job in jobs]
+
+    def _lone_ack(self, receiver: Receiver, job: Job) -> Stage:
+        try:
+            yield from self._report(job, *reports.ack(job))
+        finally:
+            job._lease.end("this worker is done with it")
+        return self._free_slot(receiver)
+
+    def _free_slot(self, receiver: Receiver) -> List[Stage]:
+        receiver.slots.free()
+        return self._next_round(receiver)
 
     def _end_receiver(self, id: str) -> None:
         """Asks the server to take back any job whose response a stopped loop has not received."""
@@ -246,25 +320,6 @@ class WorkerBase(HasCore):
             yield from core.read(_CANCEL_WAIT, body, retry=False)
 
         core.background.finish(_CANCEL_WAIT, cancel, self._quiet_since)
-
-    def _next(self, receiver: Receiver, finished: Optional[Job]) -> Flow[Optional[Job]]:
-        """Acknowledges the `finished` job, and receives the next one in the same call. The
-        heartbeats continue until the response, because the call may not have arrived."""
-        if finished is None:
-            return (yield from self._receive(receiver))
-
-        try:
-            with contextlib.suppress(TenureError):
-                job = yield from self._receive(receiver, finished)
-                if job:
-                    return job
-
-            # The combined call has failed or was never made, so send the ack alone.
-            if finished in self._unreported:
-                yield from self._report(finished, *reports.ack(finished))
-            return None
-        finally:
-            finished._lease.end("this worker is done with it")
 
     def _check_connection(self) -> Flow[None]:
         """Logs the beginning and the end of an outage, if there is one. No job waits for this.
@@ -302,9 +357,9 @@ class WorkerBase(HasCore):
             return None if self._stopping else error
         return None
 
-    def _receive(self, receiver: Receiver, finished: Optional[Job] = None) -> Flow[Optional[Job]]:
-        """Makes one receive call, which also acknowledges `finished`. Returns `None` if no job
-        arrives in time, or if the worker is stopping."""
+    def _receive(self, receiver: Receiver, call: Call) -> Flow[Optional[Tuple[List[Job], bool]]]:
+        """Returns the new jobs, and whether the call has waited. Returns `None` instead of making
+        the call if the worker is stopping."""
         # The job's lease counts from `sent`, so a slow lookup must come before that.
         yield from wait_for_any(self._core.hosts, LOOKUP_WAIT_MAX)
 
@@ -313,9 +368,9 @@ class WorkerBase(HasCore):
         may_be_slow = receiver.timeouts >= 2
         timeout = SLOW_RECEIVE_TIMEOUT + core.timeout if may_be_slow else RECEIVE_TIMEOUT
 
-        receive = self._receive_request(receiver, finished)
-        if finished:
-            path, body = reports.ack(finished)
+        receive = self._receive_request(receiver, call)
+        if call.finished:
+            path, body = reports.ack(*call.finished)
             body["receive"] = receive
         else:
             path = "/v1/queues:receive"
@@ -331,8 +386,6 @@ class WorkerBase(HasCore):
             receiver.member = core.member
             # Without a request id, the wait ends with its connection, so a dead client gets no job.
             response = yield from core.try_once(path, body, timeout)
-            receiver.last_received = receive["sequence"]
-            receiver.timeouts = 0
         except TenureError:
             # The timers of an event loop can be slightly early.
             has_timed_out = now() - sent > 0.99 * timeout
@@ -341,33 +394,50 @@ class WorkerBase(HasCore):
         finally:
             self._waiting.discard(receiver.id)
 
-        if finished:
-            del self._unreported[finished]
+        receiver.last_received = receive["sequence"]
+        receiver.timeouts = 0
+        receiver.pause = PAUSE_MIN
+        receiver.was_login_refused = False
 
-        began = sent + int(response["waited_ms"]) / 1000
-        jobs = response["jobs"]
-        return Job(core, jobs[0], began, self._job_timeout) if jobs else None
+        waited = int(response["waited_ms"]) / 1000
+        jobs = [Job(core, job, sent + waited, self._job_timeout) for job in response["jobs"]]
+        return jobs, waited > 0
 
-    def _receive_request(self, receiver: Receiver, finished: Optional[Job]) -> Json:
-        wait = RECEIVE_WAIT
-        if finished:
-            # End before its next heartbeat, which the server would count as a stale token.
-            until_heartbeat = finished._lease.pause()
-            margin = finished._lease.ttl / 10
-            wait = min(wait, max(until_heartbeat - margin, 0))
+    def _receive_request(self, receiver: Receiver, call: Call) -> Json:
+        wait = 0.0
+        if call.may_wait:
+            wait = min([RECEIVE_WAIT, *map(_time_before_heartbeat, call.finished)])
 
-        # The server searches the queues in order, so rotate them, or the last one could starve.
+        # The server begins with the first queue, so rotate them, or the last one could starve.
         first = next(self._turns) % len(self._queues)
-        return {
+        request = {
             **self._receive_options,
             "worker": receiver.worker,
+            "max": call.wanted,
             "wait_ms": int(wait * 1000),
             "queues": self._queues[first:] + self._queues[:first],
         }
+        if len(self._queues) > 1:
+            request["round_robin"] = True
+        return request
 
     def _handle(self, job: Job) -> object:
-        """Calls the handler."""
+        """Calls the handler, right after `_admit`."""
         raise NotImplementedError
+
+    def _admit(self, job: Job) -> Flow[None]:
+        """Returns when the handler may start, and raises if it must not. The job may have waited
+        behind a blocking handler or in a frozen process, and belong to another worker by now."""
+        lease = job._lease
+        # The heartbeat of a stale lease is overdue, so the background thread is sending it.
+        while lease.is_stale() and not (lease.has_ended() or self._stopping):
+            yield Pause(POLL_PAUSE)
+
+        if lease.has_ended() or job._is_cancelled:
+            job.check()
+        if self._stopping:
+            raise Handover()
+        job._start()
 
     def _set_result(self, job: Job, value: object) -> None:
         """Encodes the handler's value for the ack. The work is done, so a value that cannot be
@@ -386,6 +456,7 @@ class WorkerBase(HasCore):
 
     def _process(self, job: Job) -> Flow[bool]:
         """Runs the handler. Returns whether the job is done and needs an ack."""
+        del self._unreported[job]
         if self._stopping:
             self._quiet_since = now()
             yield from self._report(job, *reports.put_back(job))
@@ -445,7 +516,6 @@ class WorkerBase(HasCore):
 
     def _call(self, job: Job, call: Handler) -> Flow[Optional[Exception]]:
         """Calls `call`. Publishes and returns the error that ends the attempt, if any."""
-        job._has_started = True
         self._running.add(job)
         try:
             raised = yield from _error_of(job, call)
@@ -500,7 +570,7 @@ class WorkerBase(HasCore):
         self._unreported.pop(job, None)
 
     def _has_time(self, grace: float) -> bool:
-        """Whether `run` should keep waiting for its loops. The grace period applies only while
+        """Whether `run` should keep waiting for its stages. The grace period applies only while
         handlers run or their outcomes are unreported. Everything else ends soon after `stop`."""
         if not self._stopping:
             return True
@@ -513,12 +583,12 @@ class WorkerBase(HasCore):
         return now() < busy_until + max(STOP_TIMEOUT, self._core.timeout / 10)
 
     def _report_later(self) -> None:
-        """Gives up the open receive calls, and passes the outcomes that no server has received to
+        """Gives up the open receive call, and passes the outcomes that no server has received to
         the background thread."""
         for id in list(self._receivers):
             self._end_receiver(id)
-        for path, body in list(self._unreported.values()):
-            self._core.deliver_later(path, body, self._quiet_since)
+        for job, (path, body) in self._unreported.copy().items():
+            self._core.deliver_later(path, body, self._quiet_since, ends=job._lease)
 
 
 def _handlers(
@@ -531,6 +601,13 @@ def _handlers(
     raise InvalidError(
         "a worker needs queues and a handler, or a dict with a handler for each queue"
     )
+
+
+def _time_before_heartbeat(job: Job) -> float:
+    """How long the call with a job's ack may wait. The server would count a heartbeat after the ack
+    as a stale token."""
+    margin = job._lease.ttl / 10
+    return max(job._lease.pause() - margin, 0)
 
 
 def _error_of(job: Job, call: Handler) -> Flow[Optional[Exception]]:
