@@ -252,6 +252,9 @@ func TestLargeResultsAreSpreadOverSeveralCalls(t *testing.T) {
 	}
 
 	calls := c.loopCalls()
+	if len(calls) < 4 {
+		t.Fatal("the worker has made only", len(calls), "calls")
+	}
 	if full, rest := calls[2], calls[3]; len(full.Receipts) != 16 || full.Wait != 0 || len(rest.Receipts) != 4 {
 		t.Errorf("%d receipts with a wait of %d ms, then %d", len(full.Receipts), full.Wait, len(rest.Receipts))
 	}
