@@ -6,6 +6,7 @@
 // undone: its work never began. That report, like any other, stays in the backlog until a server
 // has confirmed it.
 
+import { BegunWork } from "./begun-work.js";
 import type { Body, Calls } from "./calls.js";
 import { bootTime, notAfterNow } from "./clock.js";
 import {
@@ -22,6 +23,7 @@ import { HandlerScope, refuseIfAbandoned } from "./handler.js";
 import { Lease, renewIfLate } from "./lease.js";
 import { withParentJob } from "./parent-job.js";
 import { recordLabel } from "./record-label.js";
+import { renewalThread } from "./renewal-thread.js";
 import { markUndecided, settle, type SettleHook, settleRestored } from "./settle.js";
 import { sleep } from "./signals.js";
 import { clearTimeout, setTimeout } from "./timers.js";
@@ -238,8 +240,12 @@ export class Attempt {
 
     const ttlMs = Number(granted.attempt_ttl_ms);
     this.#lease = new Lease(this.#label, ttlMs, sent, this.#scope);
-    type Beat = { attempt_ttl_ms: string };
-    this.#lease.keepUntilRefused<Beat>(calls, "/v1/idempotency:heartbeat", this.#name, (beat) => beat.attempt_ttl_ms);
+
+    // Only inside a job does the attempt survive a blocked event loop.
+    const keepUntil = BegunWork.current()?.job?.keepUntil;
+    const grantedMs = (beat: { attempt_ttl_ms: string }) => beat.attempt_ttl_ms;
+    this.#lease.keepUntilRefused(calls, "/v1/idempotency:heartbeat", this.#name, grantedMs, keepUntil);
+    renewalThread.flush();
   }
 
   /** @internal */

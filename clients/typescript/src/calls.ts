@@ -20,7 +20,15 @@ import { withParentJob } from "./parent-job.js";
 import { IdAllocator, type RequestId } from "./requests.js";
 import { idle, isStopping, link, sleep } from "./signals.js";
 import { clearTimeout, requireRealTicks, setTimeout } from "./timers.js";
-import { type ApiResponse, type Exchange, type Lane, Server, NoResponseError, type TlsOptions } from "./transport.js";
+import {
+  type ApiResponse,
+  type Exchange,
+  type Lane,
+  Server,
+  NoResponseError,
+  type Target,
+  type TlsOptions,
+} from "./transport.js";
 import { PAUSE_MAX_MS, type Plan, RETRY_MAX_MS, Tries, WrongClusterError } from "./tries.js";
 import { admitCall } from "./work-scope.js";
 
@@ -107,6 +115,14 @@ export interface CallOptions {
 
 /** The JSON body of a call. */
 export type Body = Record<string, unknown>;
+
+/** What another thread needs to make the calls of a client. */
+export interface Route {
+  /** In the order in which to try them. */
+  targets: Target[];
+  namespace: string | undefined;
+  cluster: string | undefined;
+}
 
 /**
  * Handles the response to a renewal that was sent at `sent`, or its error. Returns whether it
@@ -204,6 +220,14 @@ export class Calls {
   /** Aborted by `close`. */
   get closed(): AbortSignal {
     return this.#closed.signal;
+  }
+
+  /** Begins with the server that responded last. Names come last, in case a server has moved. */
+  get route(): Route {
+    const servers = [...this.#servers.slice(this.#current), ...this.#servers.slice(0, this.#current)];
+    const byAddress = servers.map((server) => server.target(server.host?.preferredAddress));
+    const byName = servers.filter(({ host }) => host).map((server) => server.target());
+    return { targets: [...byAddress, ...byName], namespace: this.#namespace || undefined, cluster: this.#cluster };
   }
 
   /** Makes a call that only reads. */

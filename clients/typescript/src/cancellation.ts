@@ -105,6 +105,8 @@ export class Cancellation {
 
   /** The job's signal for the calling code. The work of each effect has its own. */
   takeSignal(): AbortSignal {
+    this.#lease.catchUp();
+
     const effect = this.#currentEffect();
     if (!effect) {
       this.#isSignalTaken = true;
@@ -119,6 +121,7 @@ export class Cancellation {
 
   /** Checks the lease for the calling code. If it is lost, the handler stays cancelled. */
   noticeLoss(): LostError | undefined {
+    this.#lease.catchUp();
     if (this.#isCallerProtected() && !this.#lease.hasEnded) return undefined;
 
     const reason = this.#lease.lostReason();

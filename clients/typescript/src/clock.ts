@@ -9,8 +9,11 @@
 
 import os from "node:os";
 
-/** Fake timers replace `performance.now()` and `process.hrtime()`, but not this monotonic clock. */
-const awakeTime = () => process.uptime() * 1000;
+/**
+ * A monotonic clock that all threads share, and that may stop during a suspension. Fake timers
+ * replace `performance.now()` and `process.hrtime()`, but not this.
+ */
+export const awakeTime = () => process.uptime() * 1000;
 
 /** The largest known difference between the time since boot and `process.uptime()`. */
 let ahead = 0;
@@ -29,6 +32,11 @@ export function bootTime(): number {
  */
 export function notAfterNow(): number {
   return awakeTime() + ahead;
+}
+
+/** What `notAfterNow()` adds to `awakeTime()`. It never decreases. */
+export function clockOffset(): number {
+  return ahead;
 }
 
 bootTime();

@@ -66,6 +66,11 @@ export class Host {
     return [...this.#addresses];
   }
 
+  /** The address that a new connection tries first, if one is known. */
+  get preferredAddress(): string | undefined {
+    return this.#addresses[0]?.address;
+  }
+
   has(address: string | undefined): boolean {
     return this.#addresses.some((entry) => entry.address === address);
   }
@@ -87,7 +92,7 @@ export class Host {
   async #lookUp(): Promise<void> {
     try {
       const found = await lookUp(this.name);
-      const preferred = this.#addresses[0]?.address;
+      const preferred = this.preferredAddress;
       this.#addresses = found;
       this.tryFirst(preferred);
       this.#failure = undefined;

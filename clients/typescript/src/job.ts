@@ -1,8 +1,8 @@
 // A job as its handler sees it: the payload, the steps, and whether the work should end.
 //
-// A job's visibility is extended while its handler runs. `job.check()` reads a clock that also runs
-// while the machine is suspended, so a handler that was frozen or busy for too long detects this at
-// its next call.
+// A job's visibility is extended while its handler runs, even if that blocks the event loop.
+// `job.check()` reads a clock that also runs while the machine is suspended, so a handler that was
+// frozen for too long detects this at its next call.
 //
 // Work that has run to its end is not repeated: a late return completes the job, unless the handler
 // may have given up. `Job.completion` decides that.
@@ -12,7 +12,7 @@ import type { Attempt } from "./attempt.js";
 import { BegunWork } from "./begun-work.js";
 import type { Body, Calls } from "./calls.js";
 import { Cancellation } from "./cancellation.js";
-import { notAfterNow } from "./clock.js";
+import { awakeTime, notAfterNow } from "./clock.js";
 import { brand } from "./copies.js";
 import type { Duration } from "./duration.js";
 import { FencedError, LostError, type RefusedError, RetryableError } from "./errors.js";
@@ -102,11 +102,21 @@ export class Job {
   readonly work: BegunWork;
   /** @internal */
   readonly lease: Lease;
+  /** @internal When the handler began, as an `awakeTime`. Set only while it runs. */
+  runningSince: number | undefined;
+  /**
+   * @internal When the job's leases must no longer be renewed, if the event loop is blocked from now
+   * on. A job whose handler is not running outlasts a neighbour that blocks for a whole time limit.
+   */
+  readonly keepUntil: () => number;
   readonly #calls: Calls;
   readonly #visibilityMs: number;
 
-  /** @internal `sent` is the earliest time at which the job can have been delivered. */
-  constructor(calls: Calls, job: WireJob, sent: number) {
+  /**
+   * @internal `sent` is the earliest time at which the job can have been delivered. Its handler is
+   * abandoned after `abandonAfterMs`.
+   */
+  constructor(calls: Calls, job: WireJob, sent: number, abandonAfterMs: number) {
     this.id = job.id;
     this.token = Number(job.token);
     this.effectKey = job.effect_key;
@@ -132,11 +142,12 @@ export class Job {
     this.work = new BegunWork(calls, { remainingMs }, { job: this });
 
     // Heartbeats extend the job's visibility, and their responses report a cancellation.
-    type Beat = { remaining_ms: string; cancel_requested: boolean };
-    this.lease.keepUntilRefused<Beat>(calls, HEARTBEAT, this.receipt, (beat) => {
+    const onHeartbeat = (beat: { remaining_ms: string; cancel_requested: boolean }) => {
       if (beat.cancel_requested) this.cancellation.request();
       return beat.remaining_ms;
-    });
+    };
+    this.keepUntil = () => (this.runningSince ?? awakeTime()) + abandonAfterMs;
+    this.lease.keepUntilRefused(calls, HEARTBEAT, this.receipt, onHeartbeat, this.keepUntil);
   }
 
   /** The payload as text. */

@@ -8,14 +8,17 @@
 // refuses, and no other process repeats their work. After a renewal their checks succeed again, but
 // their signals stay aborted. A session ends at its deadline, even if a late response arrives.
 //
+// The leases of a job are also renewed while the event loop is blocked: see `renewal-thread.ts`.
+//
 // Every check reads the clock, so a process that was frozen detects the loss at its next check. But
 // any time can pass between a check and the effect that follows it. Only a check of the token where
 // the effect happens closes that gap.
 
 import type { Body, Calls } from "./calls.js";
 import { bootTime, notAfterNow } from "./clock.js";
-import { FencedError, isTemporary, LostError, NotFoundError } from "./errors.js";
+import { FencedError, isTemporary, LostError, NotFoundError, refused } from "./errors.js";
 import { ABANDONED, type HandlerScope } from "./handler.js";
+import { BackupRenewal } from "./renewal-thread.js";
 import { sleep } from "./signals.js";
 import { clearTimeout, setTimeout } from "./timers.js";
 
@@ -73,6 +76,8 @@ export class Lease {
   #renewNow: ((sent: number, signal?: AbortSignal) => Promise<unknown>) | undefined;
   /** Ends the open tries of a renewal. Most work ends before the first one. */
   #tries: AbortController | undefined;
+  #backup: BackupRenewal | undefined;
+  #onResponse: ((response: never) => unknown) | undefined;
   readonly #scope: HandlerScope | undefined;
   readonly #abandon = () => this.end(ABANDONED);
 
@@ -105,11 +110,13 @@ export class Lease {
 
   /** Whether more than half of the lease may have passed. Reads the clock. */
   get isStale(): boolean {
+    this.catchUp();
     return bootTime() - this.#sent > this.#ttlMs / 2;
   }
 
   /** Aborted with a `LostError` when the lease is lost. A timer aborts it, so this can be late. */
   get signal(): AbortSignal {
+    this.catchUp();
     if (this.#over === undefined) {
       const reason = this.lostReason();
       this.#over = new AbortController();
@@ -120,15 +127,31 @@ export class Lease {
 
   /** Returns why the lease is lost, or `undefined` if it is not. Reads the clock. */
   lostReason(): string | undefined {
+    this.catchUp();
     if (this.#lostReason !== undefined) return this.#lostReason;
 
     const now = bootTime();
     if (now >= this.deadline && !this.isProtected?.()) {
       const seconds = ((now - this.#sent) / 1000).toFixed(1);
       if (!this.#renewsAfterDeadline) this.stopRenewing();
+      this.#backup?.noteExpiry();
       this.interrupt(`it was not renewed for ${seconds} s, and its deadline has passed`);
     }
     return this.#lostReason;
+  }
+
+  /** Applies what the renewal thread has learned while the event loop was blocked. */
+  catchUp(): void {
+    const report = this.#backup?.takeReport();
+    if (!report) return;
+
+    if ("refusal" in report) {
+      this.#endIfRefused(refused(report.refusal));
+    } else {
+      // Extend first: a cancellation runs the user's listeners, which may check the lease.
+      this.#extend(report.ttlMs, report.sent);
+      this.#onResponse?.(report.response as never);
+    }
   }
 
   check(): void {
@@ -156,6 +179,7 @@ export class Lease {
 
   /** Renews the lease now if its heartbeats are overdue. Never throws, so check it afterwards. */
   async confirm(signal?: AbortSignal): Promise<void> {
+    this.catchUp();
     await renewIfLate(this.#sent, this.#ttlMs, async (sent) => {
       if (this.#isRenewing) await this.#renewNow?.(sent, signal);
     }).catch((error: unknown) => this.#endIfRefused(error));
@@ -190,17 +214,23 @@ export class Lease {
     this.#scope?.onAbandon.delete(this.#abandon);
     this.#wake?.();
     this.#tries?.abort();
+    this.#backup?.end();
+    this.#backup = undefined;
   }
 
   /** Records a renewal that was sent at `sent`. */
   renewed(ttlMs: number, sent: number): void {
     // Detect a deadline that has passed before moving it.
     this.lostReason();
+    this.#extend(ttlMs, sent);
+  }
 
+  #extend(ttlMs: number, sent: number): void {
     if (sent < this.#sent) return;
     this.#ttlMs = ttlMs;
     this.#sent = sent;
     if (this.#isRenewing) this.#lostReason = undefined;
+    this.#backup?.noteRenewal(ttlMs, sent);
   }
 
   /**
@@ -216,6 +246,7 @@ export class Lease {
       // Detect a deadline that has passed.
       this.lostReason();
       if (!this.#isRenewing) return;
+      this.#backup?.noteTurn();
 
       const now = bootTime();
       if (now < due) {
@@ -245,8 +276,21 @@ export class Lease {
   /**
    * Renews the lease with a call of the API, even after its deadline. `onResponse` returns the
    * milliseconds that the server has granted.
+   *
+   * With `keepUntil`, the renewal thread takes over if the event loop is blocked, until the time
+   * that this function returns. Flush that thread before the lease is used.
    */
-  keepUntilRefused<T>(calls: Calls, path: string, body: Body, onResponse: (response: T) => string): void {
+  keepUntilRefused<T>(
+    calls: Calls,
+    path: string,
+    body: Body,
+    onResponse: (response: T) => string,
+    keepUntil?: () => number,
+  ): void {
+    this.#onResponse = onResponse;
+    this.#backup = keepUntil && new BackupRenewal(calls, path, body, keepUntil);
+    this.#backup?.noteRenewal(this.#ttlMs, this.#sent);
+
     this.#renewsAfterDeadline = true;
     this.#renewNow = async (sent, signal) => {
       const response = await calls.read<T>(path, body, { signal });

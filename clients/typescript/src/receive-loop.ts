@@ -17,6 +17,7 @@ import type { Body, Calls } from "./calls.js";
 import { notAfterNow } from "./clock.js";
 import { log, RefusedError } from "./errors.js";
 import { Job, type WireJob } from "./job.js";
+import { renewalThread } from "./renewal-thread.js";
 import { idle, onAbort, sleep } from "./signals.js";
 import { nextTick, nextTurn } from "./timers.js";
 import { NoResponseError } from "./transport.js";
@@ -45,6 +46,8 @@ const FINAL = ["INVALID", "DENIED", "UNAUTHENTICATED", "NOT_FOUND", "TOO_LARGE"]
 export interface JobRunner {
   /** Aborted when no new jobs must be taken. */
   readonly stopping: AbortController;
+  /** How long a handler can run before it is abandoned. */
+  readonly abandonAfterMs: number;
   /** Starts the handler before it returns. Resolves to whether the job is done and needs an ack. */
   process(job: Job): Promise<boolean>;
   /** Sends an ack alone, until a server responds. Never rejects. */
@@ -182,7 +185,7 @@ export class ReceiveLoop {
       const reply = await this.#calls.once<Received>("waits", path, body, timeoutMs, connection.signal);
       const waitedMs = Number(reply.waited_ms);
       this.#hasBacklog = reply.jobs.length === max && waitedMs === 0;
-      return reply.jobs.map((job) => new Job(this.#calls, job, sent + waitedMs));
+      return reply.jobs.map((job) => new Job(this.#calls, job, sent + waitedMs, this.#runner.abandonAfterMs));
     } finally {
       isOpen = false;
       forget();
@@ -236,6 +239,8 @@ export class ReceiveLoop {
   }
 
   async #startHandlers(jobs: Job[]): Promise<void> {
+    renewalThread.flush();
+
     let turnBegan = notAfterNow();
     for (const job of jobs) {
       // An earlier handler, or the receive's wait for DNS, may have used up the lease.

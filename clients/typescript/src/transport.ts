@@ -61,6 +61,15 @@ export interface TlsOptions {
   key?: string | undefined;
 }
 
+/** How to reach a server without this module: the options of an HTTP request. */
+export interface Target {
+  host: string;
+  port: number;
+  servername: string | undefined;
+  headers: Record<string, string>;
+  tls: TlsOptions | undefined;
+}
+
 /** A try got no usable response. */
 export class NoResponseError extends Error {
   constructor(
@@ -199,6 +208,11 @@ export class Server {
       results: pool("results"),
       renewals: pool("renewals"),
     };
+  }
+
+  /** `address` replaces the server's name, so that a connection does not wait for DNS. */
+  target(address = this.#hostname): Target {
+    return { host: address, port: this.#port, servername: this.host?.name, headers: this.#headers, tls: this.#tls };
   }
 
   /** Sends a call and reads its response. Throws `NoResponseError`, or the reason of the signal. */

@@ -10,7 +10,7 @@
 
 import { BegunWork } from "./begun-work.js";
 import type { Body, Calls } from "./calls.js";
-import { bootTime } from "./clock.js";
+import { awakeTime, bootTime } from "./clock.js";
 import { type Duration, millis, millisOr } from "./duration.js";
 import { FencedError, InvalidError, isTemporary, log, named, RefusedError, UnavailableError, warn } from "./errors.js";
 import { type Job, Snooze } from "./job.js";
@@ -41,7 +41,8 @@ export interface WorkerOptions {
    *
    * When it passes, `job.signal` is aborted with a `TimeoutError`, and the handler has 5 s to end.
    * A handler that is still running then is abandoned, and may overlap the next attempt. If it
-   * returns without having used `job.signal` or seen its cancellation, the job is still done.
+   * returns without having used `job.signal` or seen its cancellation, the job is still done. A
+   * handler that blocks the event loop cannot be interrupted, but its job is no longer renewed.
    *
    * A timeout does not prove that nothing was done. Use `job.effectKey` or `job.token`.
    */
@@ -152,6 +153,10 @@ class Worker implements JobRunner {
 
     const graceMs = millisOr(options.grace, "grace", DEFAULT_GRACE_MS);
     onAbort(this.stopping.signal, () => void this.#enforceGrace(graceMs));
+  }
+
+  get abandonAfterMs(): number {
+    return this.#timeoutMs + STOP_MS;
   }
 
   /**
@@ -345,6 +350,7 @@ class Worker implements JobRunner {
       }, this.#timeoutMs);
     });
 
+    job.runningSince = awakeTime();
     const running = job.scope.run(async () => {
       const handler = this.#handlers.get(job.queue) as Handler;
       const result = await job.work.runToEnd(() => job.steps.runHandler(() => handler(job)));
@@ -355,6 +361,7 @@ class Worker implements JobRunner {
     try {
       return await Promise.race([running, abandoned]);
     } finally {
+      job.runningSince = undefined;
       forget();
       clearTimeout(timer);
     }

@@ -10,11 +10,12 @@ import { beforeEach, describe, mock, test } from "node:test";
 import { type Attempt, Client, type Handler, type Job, type WorkerOptions } from "tenure-client";
 
 import { logged } from "./logs.js";
-import { internal, LONG, LONG_MS, skip, SOON_MS } from "./patience.js";
+import { internal, LONG, LONG_MS, skip, SOON_MS, withoutRenewalThread } from "./patience.js";
 import { serve, soon, until } from "./server.js";
 
 const { client, address } = await serve();
 const { Server, NoResponseError } = internal("transport");
+withoutRenewalThread();
 
 /** Returns a response to a try instead of the server, or nothing. */
 type Fault = (body: any) => unknown;

@@ -38,3 +38,13 @@ export function skip(ms: number): void {
   skippedMs += ms;
   internal("clock").bootTime();
 }
+
+/**
+ * Keeps the renewal thread from learning of any lease, as if it were not available. Its heartbeats
+ * would bypass the faults that a test injects in this thread. Returns a function that ends this.
+ */
+export function withoutRenewalThread(): () => void {
+  const { renewalThread } = internal("renewal-thread");
+  renewalThread.update = () => {};
+  return () => delete renewalThread.update;
+}

@@ -21,7 +21,7 @@ import {
 } from "tenure-client";
 
 import { logOf } from "./logs.js";
-import { internal, LONG, LONG_MS, RENEWAL_MS, skip, SOON_MS } from "./patience.js";
+import { internal, LONG, LONG_MS, RENEWAL_MS, skip, SOON_MS, withoutRenewalThread } from "./patience.js";
 import { block, Program, serve, soon, until, TestProxy } from "./server.js";
 
 const { client, address } = await serve();
@@ -374,7 +374,8 @@ describe("the time limit", { concurrency: true }, () => {
   });
 });
 
-test("a handler that computes past its deadline detects this at its next call", async () => {
+test("without the renewal thread, a handler that computes past its deadline detects this", async (t) => {
+  t.after(withoutRenewalThread());
   await client.enqueue("computing", "");
   const stop = new AbortController();
   let thrown: unknown;
@@ -388,7 +389,8 @@ test("a handler that computes past its deadline detects this at its next call", 
   assert(thrown instanceof LostError);
 });
 
-test("a job that blocks the process past its visibility runs once", async () => {
+test("without the renewal thread, a job that blocks past its visibility runs once", async (t) => {
+  t.after(withoutRenewalThread());
   // With a concurrency of 2, the server delivers the job again to the same worker.
   for (const [concurrency, awaited] of [
     [1, '"state":"(ready|backoff)"'],

@@ -6,11 +6,12 @@ import { beforeEach, test, type TestContext } from "node:test";
 import type { Handler, WorkerOptions, WorkStats } from "tenure-client";
 
 import "./logs.js";
-import { internal, LONG, LONG_MS, skip } from "./patience.js";
+import { internal, LONG, LONG_MS, skip, withoutRenewalThread } from "./patience.js";
 import { block, serve, soon, until } from "./server.js";
 
 const { client } = await serve();
 const { Server, NoResponseError } = internal("transport");
+withoutRenewalThread();
 
 /** A call of a worker. `receive` is set if it asks for jobs. */
 interface Call {

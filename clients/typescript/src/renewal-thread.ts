@@ -1,0 +1,317 @@
+// A thread that renews the leases of jobs while the event loop is blocked.
+//
+// The main thread renews every lease as usual. For a job, and for the steps and `once` calls inside
+// it, it also leaves an order with this thread: what to send, when the lease was last renewed, and
+// when the job's time limit ends. The thread acts only if a renewal is overdue, and reports each
+// response. A lease reads these reports before every check, so it needs no turn of the event loop.
+//
+// A process has one such thread. It starts with the first job, and never keeps the process alive.
+// A process that is frozen or dead stops the thread too, and loses its jobs.
+//
+// Locks, leaders, sessions and reservations get no orders: a process that cannot react should lose
+// them. The thread also knows nothing of a lease whose grant the main thread has not read yet.
+
+import threads from "node:worker_threads";
+
+import type { Body, Calls, Route } from "./calls.js";
+import { awakeTime, clockOffset } from "./clock.js";
+import { shared } from "./copies.js";
+import { type Problem, warn } from "./errors.js";
+import { onAbort } from "./signals.js";
+import { nextTick } from "./timers.js";
+
+/** What the thread needs to renew one lease. */
+interface Order {
+  route: Route;
+  path: string;
+  body: Body;
+  ttlMs: number;
+  /** When the last successful renewal was sent, as an `awakeTime`. */
+  sent: number;
+  /** When to stop renewing, as an `awakeTime`. */
+  until: number;
+  /** Converts the times of the thread for its reports. */
+  clockOffset: number;
+}
+
+/** The response to a renewal by the thread. `sent` is on the clock of the lease. */
+export type Report = { response: unknown; ttlMs: number; sent: number } | { refusal: Problem };
+
+/** The main thread's side of one order. */
+export class BackupRenewal {
+  /** The newest report that the lease has not taken. */
+  report: Report | undefined;
+  readonly id = renewalThread.nextId();
+  readonly calls: Calls;
+  readonly #path: string;
+  readonly #body: Body;
+  readonly #keepUntil: () => number;
+  #ttlMs = 0;
+  #sent = 0;
+  #clockOffset = 0;
+  #until = 0;
+  /** When the event loop was last known to run. */
+  #lastTurn = 0;
+
+  /** `keepUntil` returns when the renewals must end, if the event loop is blocked from now on. */
+  constructor(calls: Calls, path: string, body: Body, keepUntil: () => number) {
+    this.calls = calls;
+    this.#path = path;
+    this.#body = body;
+    this.#keepUntil = keepUntil;
+  }
+
+  noteRenewal(ttlMs: number, sent: number): void {
+    this.#ttlMs = ttlMs;
+    this.#clockOffset = clockOffset();
+    this.#sent = sent - this.#clockOffset;
+    this.#until = this.#keepUntil();
+    this.#lastTurn = awakeTime();
+    renewalThread.update(this);
+  }
+
+  /** Call this about once a second, because the time limit moves until the handler starts. */
+  noteTurn(): void {
+    this.#lastTurn = awakeTime();
+
+    const until = this.#keepUntil();
+    if (until === this.#until) return;
+    this.#until = until;
+    renewalThread.update(this);
+  }
+
+  /** Records that the deadline of the lease has passed. */
+  noteExpiry(): void {
+    const wasBlocked = awakeTime() - this.#lastTurn > this.#ttlMs / 2;
+    if (wasBlocked) renewalThread.warnIfUnavailable();
+  }
+
+  takeReport(): Report | undefined {
+    renewalThread.readReports();
+
+    const { report } = this;
+    this.report = undefined;
+    return report;
+  }
+
+  end(): void {
+    renewalThread.remove(this);
+  }
+
+  order(route: Route): Order {
+    const times = { ttlMs: this.#ttlMs, sent: this.#sent, until: this.#until, clockOffset: this.#clockOffset };
+    return { route, path: this.#path, body: this.#body, ...times };
+  }
+}
+
+class RenewalThread {
+  readonly #renewals = new Map<number, BackupRenewal>();
+  /** The ids of the orders that are new, changed or removed since the last message. */
+  readonly #changed = new Set<number>();
+  readonly #clients = new WeakSet<Calls>();
+  /** It has no listener, which would keep the process alive. */
+  #port: threads.MessagePort | undefined;
+  /** Why there is no thread. */
+  #problem: string | undefined;
+  #hasWarned = false;
+  #lastId = 0;
+
+  nextId(): number {
+    this.#lastId += 1;
+    return this.#lastId;
+  }
+
+  update(renewal: BackupRenewal): void {
+    const { id, calls } = renewal;
+    if (calls.closed.aborted) return;
+
+    this.#endWhenClosed(calls);
+    this.#renewals.set(id, renewal);
+    this.#noteChange(id);
+  }
+
+  remove({ id }: BackupRenewal): void {
+    if (this.#renewals.delete(id)) this.#noteChange(id);
+  }
+
+  /** Sends all changes in one message. Call this before a function of the user, which may block. */
+  flush(): void {
+    if (this.#changed.size === 0) return;
+
+    const routes = new Map<Calls, Route>();
+    const changes: [number, Order | undefined][] = [];
+    for (const id of this.#changed) {
+      const renewal = this.#renewals.get(id);
+      if (renewal && !routes.has(renewal.calls)) routes.set(renewal.calls, renewal.calls.route);
+      changes.push([id, renewal?.order(routes.get(renewal.calls) as Route)]);
+    }
+    this.#changed.clear();
+
+    this.#port ??= this.#start();
+    if (this.#problem === undefined) this.#port.postMessage(changes);
+  }
+
+  /** Only stores the reports, so that the check of one job cannot abort the signal of another. */
+  readReports(): void {
+    for (;;) {
+      const received = this.#port && threads.receiveMessageOnPort(this.#port);
+      if (!received) return;
+
+      const [id, report] = received.message as [number, Report];
+      const renewal = this.#renewals.get(id);
+      if (renewal) renewal.report = report;
+    }
+  }
+
+  warnIfUnavailable(): void {
+    if (this.#problem === undefined || this.#hasWarned) return;
+    this.#hasWarned = true;
+
+    warn(
+      `a job's lease has expired while the event loop was blocked, and no thread can renew it (${this.#problem}). ` +
+        "The job may run twice: make `visibility`, and the `ttl` of its steps, longer than the handler blocks",
+    );
+  }
+
+  #noteChange(id: number): void {
+    if (this.#changed.size === 0) nextTick(() => this.flush());
+    this.#changed.add(id);
+  }
+
+  #endWhenClosed(calls: Calls): void {
+    if (this.#clients.has(calls)) return;
+    this.#clients.add(calls);
+
+    onAbort(calls.closed, () => {
+      for (const renewal of this.#renewals.values()) {
+        if (renewal.calls === calls) this.remove(renewal);
+      }
+      this.flush();
+    });
+  }
+
+  #start(): threads.MessagePort {
+    const { port1, port2 } = new threads.MessageChannel();
+    const fail = (error: Error) => {
+      this.#problem = error.message;
+    };
+
+    try {
+      // Some bundlers look for a file wherever they find `new Worker`.
+      const Thread = threads.Worker;
+      // The thread must not load what the application preloads, such as a tracer.
+      const isolation = { execArgv: [], env: { ...process.env, NODE_OPTIONS: "" } };
+      const thread = new Thread(THREAD_SOURCE, { eval: true, workerData: port2, transferList: [port2], ...isolation });
+      thread.on("error", fail).unref();
+    } catch (error) {
+      fail(error as Error);
+    }
+    return port1;
+  }
+}
+
+export const renewalThread = shared("renewalThread", new RenewalThread());
+
+/**
+ * The program of the thread. It is text, because a bundler would not copy a separate file, and may
+ * make a function depend on helpers outside of it.
+ */
+const THREAD_SOURCE = `
+const { readFileSync } = require("node:fs");
+const http = require("node:http");
+const https = require("node:https");
+const { json } = require("node:stream/consumers");
+const { setTimeout: sleep } = require("node:timers/promises");
+const { receiveMessageOnPort, workerData: port } = require("node:worker_threads");
+
+// A little later than the main thread renews. Even a long lease needs frequent renewals: they report
+// a cancellation, and keep the token of a login from expiring.
+const overdueAfterMs = (ttlMs) => Math.min(0.4 * ttlMs, 12_000);
+const CHECK_EVERY_MS = 100;
+const RETRY_PAUSE_MAX_MS = 1000;
+const POOL = { keepAlive: true, maxSockets: 16 };
+
+const agents = { http: new http.Agent(POOL), https: new https.Agent(POOL) };
+const awakeTime = () => process.uptime() * 1000;
+const leases = new Map();
+const neverNotified = new Int32Array(new SharedArrayBuffer(4));
+let openRequests = 0;
+
+async function run() {
+  for (;;) {
+    readOrders();
+    renewOverdue();
+
+    // In its event loop, the thread would wake for every message, and make each job more expensive.
+    if (openRequests > 0) await sleep(CHECK_EVERY_MS);
+    else Atomics.wait(neverNotified, 0, 0, CHECK_EVERY_MS);
+  }
+}
+
+function readOrders() {
+  for (let received; (received = receiveMessageOnPort(port)); ) {
+    for (const [id, order] of received.message) {
+      if (order) leases.set(id, Object.assign(leases.get(id) ?? { id, nextTarget: 0, nextTry: 0 }, order));
+      else leases.delete(id);
+    }
+  }
+}
+
+function renewOverdue() {
+  const now = awakeTime();
+  for (const lease of leases.values()) {
+    const isOverdue = now > lease.sent + overdueAfterMs(lease.ttlMs);
+    if (isOverdue && now >= lease.nextTry && now < lease.until) void renew(lease);
+  }
+}
+
+// Unless this try succeeds soon, the next one goes to another server. A late response still counts.
+async function renew(lease) {
+  const { id, route, ttlMs, clockOffset, nextTarget } = lease;
+  const sent = awakeTime();
+  lease.nextTry = sent + ttlMs / 6;
+  lease.nextTarget += 1;
+
+  const target = route.targets[nextTarget % route.targets.length];
+  const body = { ...lease.body, namespace: route.namespace };
+  openRequests += 1;
+  const response = await post(target, lease.path, body, (ttlMs * 2) / 3).catch(() => undefined);
+  openRequests -= 1;
+  if (!leases.has(id)) return;
+
+  // A server of another cluster knows nothing about this lease.
+  const cluster = response?.header?.cluster_id ?? response?.cluster_id ?? "0";
+  const isOurs = cluster === "0" || cluster === (route.cluster ?? cluster);
+  const grantedMs = Number(response?.remaining_ms ?? response?.attempt_ttl_ms);
+
+  if (isOurs && response?.facts && ["FENCED", "NOT_FOUND"].includes(response.code)) {
+    leases.delete(id);
+    port.postMessage([id, { refusal: response }]);
+  } else if (isOurs && grantedMs >= 0 && sent > lease.sent) {
+    Object.assign(lease, { sent, ttlMs: grantedMs, nextTarget });
+    port.postMessage([id, { response, ttlMs: grantedMs, sent: sent + clockOffset }]);
+  } else {
+    const pauseMs = Math.min(ttlMs / 30, RETRY_PAUSE_MAX_MS);
+    lease.nextTry = Math.min(lease.nextTry, awakeTime() + pauseMs);
+  }
+}
+
+function post({ tls, ...target }, path, body, timeoutMs) {
+  return new Promise((resolve, reject) => {
+    const options = { ...target, method: "POST", path, signal: AbortSignal.timeout(Math.ceil(timeoutMs)) };
+    const request = tls
+      ? https.request({ ...options, ...certificates(tls), agent: agents.https })
+      : http.request({ ...options, agent: agents.http });
+    request.on("error", reject).on("response", (response) => resolve(json(response)));
+    request.end(JSON.stringify(body));
+  });
+}
+
+// As in the main thread, the files may be replaced at any time.
+function certificates({ ca, cert, key }) {
+  const read = (text) => (text === undefined || text.includes("-----BEGIN") ? text : readFileSync(text, "utf8"));
+  return { ca: read(ca), cert: read(cert), key: read(key ?? cert) };
+}
+
+void run();
+`;

@@ -1,0 +1,288 @@
+// A worker keeps its jobs while its event loop is blocked. Each worker is a program of its own.
+
+import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
+import { mkdtempSync, rmSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { after, describe, test } from "node:test";
+import { promisify } from "node:util";
+
+import { build } from "esbuild";
+import { Client } from "tenure-client";
+
+import { nowhere, Program, serve, TestProxy, until } from "./server.js";
+
+const { client, address } = await serve();
+const directory = mkdtempSync(join(tmpdir(), "tenure-blocked-"));
+after(() => rmSync(directory, { recursive: true }));
+
+/** Long enough for a busy machine to renew it, and short enough for a test to outlast it. */
+const TTL = "10s";
+/** Blocks in its first statement, and checks its job before and after the timers have run. */
+const BLOCKS = "async (job) => { block(); job.check(); await sleep(1); job.signal.throwIfAborted(); }";
+
+interface Setup {
+  /** The handler, as text. Its `block()` returns when the test resumes the program. */
+  handler?: string;
+  /** How many jobs the worker handles before it stops. */
+  jobs?: number;
+  clientOptions?: object;
+  workerOptions?: object;
+  before?: string;
+}
+
+function source(queue: string, { handler = BLOCKS, jobs = 1, clientOptions, workerOptions, before }: Setup): string {
+  return `
+    const { readSync, writeSync } = require("node:fs");
+    const { setTimeout: sleep } = require("node:timers/promises");
+    const block = () => { writeSync(1, "blocked\\n"); readSync(0, Buffer.alloc(1)); };
+    const client = new (require("tenure-client").Client)(${JSON.stringify({ endpoints: address, ...clientOptions })});
+    const options = ${JSON.stringify({ visibility: TTL, grace: "10m", concurrency: jobs, ...workerOptions })};
+    const stop = new AbortController();
+    let begun = 0;
+    ${before ?? ""}
+    client.worker("${queue}", { ...options, signal: stop.signal }, (job) => {
+      if (++begun === ${jobs}) stop.abort();
+      return (${handler})(job);
+    }).then((stats) => console.log(JSON.stringify(stats)));`;
+}
+
+async function untilBlocked(...words: string[]): Promise<Program> {
+  const program = new Program(words, "impatient", {}, import.meta.dirname);
+  await program.says("blocked");
+  return program;
+}
+
+/** Adds a job, and starts a worker that blocks on it. */
+async function blockOnJob(queue: string, setup: Setup = {}, admin = client) {
+  const { id } = await admin.enqueue(queue, "");
+  return { id, program: await untilBlocked("-e", source(queue, setup)) };
+}
+
+const jobOf = async (id: string, admin = client) => (await admin.read<any>("jobs:get", { id })).job;
+const untilExpired = (id: string, admin = client) =>
+  until("the lease expires", async () => (await jobOf(id, admin)).state !== "leased");
+
+/** Waits for three renewals, which take longer than the TTL. */
+async function outlastLease(id: string, admin = client): Promise<void> {
+  let [renewals, previousMs] = [0, Infinity];
+  await until("three renewals", async () => {
+    const { state, remaining_ms } = await jobOf(id, admin);
+    assert.equal(state, "leased");
+
+    if (Number(remaining_ms) > previousMs) renewals += 1;
+    previousMs = Number(remaining_ms);
+    await new Promise((next) => setTimeout(next, 300));
+    return renewals === 3;
+  });
+}
+
+/** Resumes the program, which must then exit by itself. */
+async function assertDone(program: Program, done = 1): Promise<void> {
+  program.resume();
+  assert.equal(await program.ended, 0, program.out);
+  assert(program.out.includes(`{"done":${done},"failed":0,"lost":0,"released":0}`), program.out);
+}
+
+/** Starts a server with access control, and returns a client of its root user. */
+async function serveGuarded(...flags: string[]) {
+  const server = await serve("--auto-tls", ...flags);
+  const certs = (...words: string[]) =>
+    promisify(execFile)(process.env.TENURE as string, ["certs", ...words, "--data-dir", server.directory]);
+  const { stdout: ca } = await certs("ca");
+
+  const login = { user: "root", password: "a long secret" };
+  await server.client.change("namespaces:create", { name: "team" });
+  await server.client.change("users:add", { name: login.user, password: login.password, roles: ["root"] });
+  await server.client.change("access:enable", {});
+
+  const options = { endpoints: server.address, namespace: "team", tls: { ca } };
+  return { options, login, certs, root: new Client({ ...options, ...login }) };
+}
+
+describe("while the event loop is blocked", { concurrency: true }, () => {
+  test("a job is kept, and its handler notices nothing", async () => {
+    const { id, program } = await blockOnJob("kept");
+
+    await outlastLease(id);
+
+    await assertDone(program);
+  });
+
+  test("steps and `once` calls inside the job are kept, but other leases are lost", async () => {
+    const before = `let outside;
+      const begunOutside = new Promise((begun) => {
+        void client.once("outside", { ttl: "${TTL}" }, (attempt) => new Promise(() => begun((outside = attempt))));
+      });`;
+    const handler = `async (job) => {
+      await begunOutside;
+      const held = await client.lock("beside", { ttl: "${TTL}" });
+      const options = { onUnknown: "retry", ttl: "${TTL}" };
+      await job.step("dump", options, (step) => client.once("inside", options, (attempt) => {
+        block();
+        for (const lease of [job, step, attempt]) lease.check();
+        console.log("lost:", held.isLost, outside.isLost);
+      }));
+    }`;
+    const { id, program } = await blockOnJob("steps", { before, handler });
+
+    await outlastLease(id);
+    await client.lock("beside", { wait: "1m" }, () => {});
+    await assert.rejects(
+      client.once("outside", { wait: "1m" }, () => {}),
+      { name: "NeedsReconcileError" },
+    );
+    await assert.rejects(
+      client.once("inside", { onUnknown: "retry" }, () => {}),
+      { name: "InFlightError" },
+    );
+
+    program.resume();
+    await program.says('lost: true true\n{"done":1,');
+    program.kill("SIGKILL");
+  });
+
+  test("a finished job, and a job that has not started, are kept too", async () => {
+    const { id: finished } = await client.enqueue("neighbours", "");
+    const { id: blocking } = await client.enqueue("neighbours", "blocks");
+    const { id: waiting } = await client.enqueue("neighbours", "");
+    const handler = "(job) => { if (job.text) block(); job.check(); }";
+    const program = await untilBlocked("-e", source("neighbours", { handler, jobs: 3 }));
+
+    await outlastLease(blocking);
+
+    // On a slow machine, the ack may have been sent before the second handler began.
+    assert.match((await jobOf(finished)).state, /leased|done/);
+    assert.equal((await jobOf(waiting)).state, "leased");
+    await assertDone(program, 3);
+  });
+
+  test("a job is lost after its time limit", async () => {
+    const { id, program } = await blockOnJob("limited", { workerOptions: { jobTimeout: "1s", visibility: "3s" } });
+
+    await untilExpired(id);
+
+    program.resume();
+    await program.says("LostError");
+  });
+
+  test("a frozen process loses its job", async () => {
+    const { id, program } = await blockOnJob("frozen", { workerOptions: { visibility: "3s" } });
+
+    program.kill("SIGSTOP");
+    await untilExpired(id);
+
+    program.resume();
+    await program.says("LostError");
+  });
+
+  test("a closed client loses its job", async () => {
+    const handler = "() => { client.close(); block(); }";
+    const { id, program } = await blockOnJob("closed", { handler, workerOptions: { visibility: "3s" } });
+
+    await untilExpired(id);
+
+    program.kill("SIGKILL");
+  });
+
+  for (const [event, force, check] of [
+    ["a cancellation", false, "job.isCancelled"],
+    ["a refusal", true, "job.isLost"],
+  ] as const) {
+    test(`a step that polls its job learns of ${event}`, async () => {
+      const handler = `(job) => job.step("poll", () => {
+        block();
+        while (!${check}) Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 50);
+        console.log("noticed");
+      })`;
+      const { id, program } = await blockOnJob(`polls-${force}`, { handler, workerOptions: { visibility: "10m" } });
+
+      await client.change("queues:cancel", { id, force });
+      program.resume();
+
+      await program.says("noticed");
+    });
+  }
+
+  test("the renewals move past servers that are silent, down or of another cluster", async () => {
+    const [silent, foreign] = [await TestProxy.to(address), await serve()];
+    const endpoints = [silent.address, nowhere, foreign.address, address, address];
+    const setup = { clientOptions: { endpoints }, workerOptions: { visibility: "20s" } };
+    const { id, program } = await blockOnJob("failover", setup);
+
+    silent.isFrozen = true;
+    await outlastLease(id);
+
+    silent.close();
+    await assertDone(program);
+  });
+
+  test("the renewals use TLS, a host name, a client certificate and a namespace", async () => {
+    const { options, certs, root } = await serveGuarded();
+    await certs("client", "root", "--out", directory);
+    const tls = { ...options.tls, cert: join(directory, "root.crt"), key: join(directory, "root.key") };
+    const endpoints = options.endpoints.replace("127.0.0.1", "localhost");
+    const clientOptions = { ...options, endpoints, tls };
+    const { id, program } = await blockOnJob("certified", { clientOptions }, root);
+
+    await outlastLease(id, root);
+
+    await assertDone(program);
+  });
+
+  test("the renewals use a password", async () => {
+    const { options, login, root } = await serveGuarded();
+    const { id, program } = await blockOnJob("known", { clientOptions: { ...options, ...login } }, root);
+
+    await outlastLease(id, root);
+
+    await assertDone(program);
+  });
+
+  test("the renewals use a token, and end with its login", async () => {
+    const { options, root } = await serveGuarded();
+    const { token } = await root.read<{ token: string }>("access:login");
+    const { id, program } = await blockOnJob("logged-in", { clientOptions: { ...options, token } }, root);
+
+    await outlastLease(id, root);
+    await new Client({ ...options, token }).read("access:logout");
+    await untilExpired(id, root);
+
+    program.resume();
+    await program.says("LostError");
+  });
+
+  for (const [format, extension, banner] of [
+    ["cjs", "cjs", ""],
+    ["esm", "mjs", 'import { createRequire } from "node:module"; const require = createRequire(import.meta.url);'],
+  ] as const) {
+    test(`a minified ${format} bundle keeps its job`, async () => {
+      const stdin = { contents: source(format, {}), resolveDir: import.meta.dirname };
+      const outfile = join(directory, `worker.${extension}`);
+      const transforms = { minify: true, keepNames: true, supported: { "async-await": false } };
+      await build({ stdin, outfile, format, banner: { js: banner }, bundle: true, platform: "node", ...transforms });
+      const { id } = await client.enqueue(format, "");
+      const program = await untilBlocked(outfile);
+
+      await outlastLease(id);
+
+      await assertDone(program);
+    });
+  }
+
+  test("without a thread, jobs are lost with one warning", async () => {
+    const before =
+      'require("node:worker_threads").Worker = class { constructor() { throw new Error("no threads"); } };';
+    await client.enqueue("threadless", "");
+    const handler = "async () => { if (begun === 2) block(); while (begun < 2) await sleep(10); }";
+    const setup = { before, handler, jobs: 2, workerOptions: { visibility: "3s" } };
+    const { id, program } = await blockOnJob("threadless", setup);
+
+    await untilExpired(id);
+
+    program.resume();
+    assert.equal(await program.ended, 0, program.out);
+    assert.equal(program.out.match(/event loop was blocked.*no threads/g)?.length, 1, program.out);
+  });
+});
