@@ -78,9 +78,12 @@ export class ReceiveLoop {
    * because that call is equally silent whether or not the acks have arrived.
    */
   readonly #finished: Job[] = [];
+  /** Breaks the open call of a stopping worker. */
+  readonly #connection = new AbortController();
   /** The slots that are held by a handler, or by a report that is sent alone. */
   #busySlots = 0;
   #sendsAcksAlone = false;
+  #isCallOpen = false;
   /** Whether the last call got all the jobs that it asked for, without waiting. */
   #hasBacklog = false;
   #pauseMs = PAUSE_MIN_MS;
@@ -92,7 +95,11 @@ export class ReceiveLoop {
     this.#runner = runner;
     this.#settings = settings;
     this.#stopping = runner.stopping.signal;
-    onAbort(this.#stopping, () => this.#wake());
+
+    onAbort(this.#stopping, () => {
+      void this.#cancelWait();
+      this.#wake();
+    });
   }
 
   /** Works until the worker stops, and all of its jobs have ended. */
@@ -163,32 +170,34 @@ export class ReceiveLoop {
     const body = receipts.length > 0 ? { receive, receipts } : receive;
     const timeoutMs = this.#timeoutsInARow < 2 ? RECEIVE_TIMEOUT_MS : SLOW_RECEIVE_MS + this.#calls.timeoutMs;
 
-    // To stop, ask the server to end the wait. Closing the connection could lose a delivery.
-    const connection = new AbortController();
-    let isOpen = true;
-    const cancelWait = async () => {
-      const limit = { timeoutMs: this.#calls.workerStopMs };
-      // Repeat the cancellation: it uses another connection, so it can arrive before the wait has
-      // started.
-      while (isOpen) {
-        await this.#calls.change("/v1/queues:cancel-wait", { receiver: receive.receiver }, limit);
-        await idle(LEAVE_AGAIN_MS);
-      }
-    };
-    // If no server can be reached, the wait ends with its connection.
-    const stop = () => void cancelWait().catch((error: unknown) => connection.abort(error));
-    const forget = onAbort(this.#stopping, stop);
-
     const sent = notAfterNow();
+    this.#isCallOpen = true;
     try {
       type Received = { jobs: WireJob[]; waited_ms: string };
-      const reply = await this.#calls.once<Received>("waits", path, body, timeoutMs, connection.signal);
+      const reply = await this.#calls.once<Received>("waits", path, body, timeoutMs, this.#connection.signal);
       const waitedMs = Number(reply.waited_ms);
       this.#hasBacklog = reply.jobs.length === max && waitedMs === 0;
       return reply.jobs.map((job) => new Job(this.#calls, job, sent + waitedMs, this.#runner.abandonAfterMs));
     } finally {
-      isOpen = false;
-      forget();
+      this.#isCallOpen = false;
+    }
+  }
+
+  /** Asks the server to end the open call. Closing the connection could lose a delivery. */
+  async #cancelWait(): Promise<void> {
+    const { receiver } = this.#tries;
+    const limit = { timeoutMs: this.#calls.workerStopMs };
+
+    try {
+      // Repeat the cancellation: it uses another connection, so it can arrive before the wait has
+      // started.
+      while (this.#isCallOpen) {
+        await this.#calls.change("/v1/queues:cancel-wait", { receiver }, limit);
+        await idle(LEAVE_AGAIN_MS);
+      }
+    } catch (error) {
+      // If no server can be reached, the wait ends with its connection.
+      this.#connection.abort(error);
     }
   }
 

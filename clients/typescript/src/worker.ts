@@ -122,8 +122,8 @@ class Worker implements JobRunner {
   readonly count: WorkStats = { done: 0, failed: 0, lost: 0, released: 0 };
   readonly stopping = new AbortController();
   readonly #graceOver = new AbortController();
-  /** Aborted when the worker no longer waits for its handlers. */
-  readonly #leaving = new AbortController();
+  /** For each running handler, the function that abandons it after the grace period. */
+  readonly #onLeave = new Map<Job, () => void>();
   readonly #running = new Set<Job>();
   /**
    * Jobs that have succeeded here after their lease had ended. If the handler blocked the process,
@@ -330,7 +330,6 @@ class Worker implements JobRunner {
   async #callWithinLimit(job: Job, timedOut: () => Error): Promise<unknown> {
     // `abandoned` rejects when the worker no longer waits for the handler.
     let timer: Timer | undefined;
-    let forget = () => {};
     const abandoned = new Promise((_, reject) => {
       const abandon = (limit: string, error: unknown) => {
         job.scope.abandon();
@@ -340,7 +339,7 @@ class Worker implements JobRunner {
         reject(error);
       };
 
-      forget = onAbort(this.#leaving.signal, () => abandon("the grace period", job.stopReason));
+      this.#onLeave.set(job, () => abandon("the grace period", job.stopReason));
 
       // At the time limit, ask the handler to stop, and abandon it a little later.
       if (this.#timeoutMs > TIMER_MAX_MS) return;
@@ -362,7 +361,7 @@ class Worker implements JobRunner {
       return await Promise.race([running, abandoned]);
     } finally {
       job.runningSince = undefined;
-      forget();
+      this.#onLeave.delete(job);
       clearTimeout(timer);
     }
   }
@@ -429,7 +428,7 @@ class Worker implements JobRunner {
     for (const job of this.#running) job.stop("its worker stops");
 
     await idle(STOP_MS);
-    this.#leaving.abort();
+    for (const abandon of this.#onLeave.values()) abandon();
   }
 
   noteAcked(job: Job): void {
