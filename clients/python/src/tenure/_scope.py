@@ -136,14 +136,16 @@ class HandlerScope:
         self.before_async_call: Optional[Callable[[], Awaitable[None]]] = None
 
     def __enter__(self) -> None:
-        self._bindings = contextlib.ExitStack()
-        self._bindings.enter_context(Binding(_current, self))
-        self._bindings.enter_context(self.work.current())
+        self._tokens = _current.set(self), _current_work.set(self.work)
 
     def __exit__(self, *error: object) -> None:
         self.has_ended = True
         self.work.begun = None
-        self._bindings.close()
+
+        scope_token, work_token = self._tokens
+        with contextlib.suppress(ValueError):  # As in `Binding`.
+            _current_work.reset(work_token)
+            _current.reset(scope_token)
 
     def check(self) -> None:
         if self.is_abandoned:

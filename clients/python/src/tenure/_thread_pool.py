@@ -32,7 +32,8 @@ class ThreadPool:
         self._context = contextvars.copy_context()
         self._numbers = itertools.count()
 
-        self._condition = threading.Condition()
+        self._lock = threading.Lock()
+        self._wakeup = threading.Condition(self._lock)
         self._queued: Deque[Stage] = deque()
         self._unfinished = 0
         """How many stages are queued or running."""
@@ -43,32 +44,32 @@ class ThreadPool:
         self._is_closed = False
 
     def start(self, stages: List[Stage]) -> None:
-        with self._condition:
+        with self._lock:
             self._queued += stages
             self._unfinished += len(stages)
         self._call_thread()
 
     def take_over(self, stage: Stage) -> None:
         """Continues with `stage` in place of a thread whose own stage will raise `Abandoned`."""
-        with self._condition:
+        with self._lock:
             self._queued.append(stage)
             self._threads -= 1
         self._call_thread()
 
     def close(self) -> None:
         """Lets each thread end as soon as it has nothing to do."""
-        with self._condition:
+        with self._lock:
             self._is_closed = True
-            self._condition.notify_all()
+            self._wakeup.notify_all()
 
     def _call_thread(self) -> None:
         """Wakes or starts a thread, if a queued stage needs one."""
-        with self._condition:
+        with self._lock:
             if self._is_thread_coming or not self._queued:
                 return
             if self._idle_threads:
                 self._is_thread_coming = True
-                self._condition.notify()
+                self._wakeup.notify()
                 return
             # Each stage needs a slot, so one of the threads is about to finish its stage.
             if self._threads == self._size:
@@ -82,13 +83,13 @@ class ThreadPool:
             # Where threads inherit a context, it must be that of `run`, and not that of a handler.
             self._context.copy().run(thread.start)
         except RuntimeError as error:  # The process has reached its limit of threads.
-            with self._condition:
+            with self._lock:
                 self._is_thread_coming = False
                 self._threads -= 1
             self._fail(error)
 
     def _serve(self) -> None:
-        with self._condition:
+        with self._lock:
             self._is_thread_coming = False
             stage = self._take()
 
@@ -104,7 +105,7 @@ class ThreadPool:
                 successors = []
                 self._fail(error)
 
-            with self._condition:
+            with self._lock:
                 self._queued += successors
                 self._unfinished += len(successors) - 1
                 if not self._unfinished:
@@ -119,7 +120,7 @@ class ThreadPool:
                 return None
 
             self._idle_threads += 1
-            self._condition.wait()
+            self._wakeup.wait()
             self._idle_threads -= 1
             self._is_thread_coming = False
         return self._queued.popleft()
