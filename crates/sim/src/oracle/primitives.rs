@@ -159,7 +159,13 @@ impl PrimitiveOracle {
             }
             // An accepted heartbeat implies that its receipt was the job's current one.
             (Call::JobHeartbeat(beat), _) => self.check_job(job_id(&beat.id)),
-            (Call::SchedulePause(_) | Call::ScheduleResume(_) | Call::ScheduleDelete(_), _) => {
+            (
+                Call::SchedulePause(_)
+                | Call::ScheduleResume(_)
+                | Call::ScheduleRun(_)
+                | Call::ScheduleDelete(_),
+                _,
+            ) => {
                 self.leader_tasks.completed(call, reply, at);
                 Ok(())
             }
@@ -189,7 +195,9 @@ impl PrimitiveOracle {
                 self.pool_history(&amount.name).unknown_returned += amount.quantity
             }
 
-            Call::ScheduleResume(_) => self.leader_tasks.outcome_unknown(call),
+            Call::ScheduleResume(_) | Call::ScheduleRun(_) => {
+                self.leader_tasks.outcome_unknown(call)
+            }
             Call::IdempotencyBegin(v1::IdempotencyBeginRequest { key, .. })
             | Call::IdempotencyHeartbeat(v1::IdempotencyHeartbeatRequest { key, .. })
             | Call::IdempotencyComplete(v1::IdempotencyCompleteRequest { key, .. })
