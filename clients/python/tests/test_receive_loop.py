@@ -323,6 +323,50 @@ def test_blocking_handlers_in_a_row_do_not_hold_back_an_ack(
     assert started == ids
 
 
+def test_finished_jobs_are_acknowledged_once_while_a_handler_blocks_the_event_loop(
+    client: tenure.Client,
+    name: str,
+    network: Network,
+    limits: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    limits.setattr(_async_worker, "START_DELAY_MAX", LONG)  # Start all handlers back to back.
+    *quick, blocking = enqueue_all(client, name, ["quick"] * 5 + ["blocking"])
+    jobs: List[tenure.Job] = []
+    on_error = Mock()
+
+    async def work(job: tenure.Job) -> str:
+        if job.id == blocking:
+            until(lambda: all(one._is_acknowledged for one in jobs), "the acks")
+        jobs.append(job)
+        return job.text
+
+    with working(name, work, is_async=True, concurrency=8, visibility=LONG, on_error=on_error):
+        await_state(client, blocking, "done")
+
+    acknowledged = [id for request in network.requests for id in receipts_in(request)]
+    assert [acknowledged.count(id) for id in quick] == [1] * 5
+    assert all(read_job(client, id)["state"] == "done" for id in quick)
+    assert not (on_error.called or caplog.records)
+
+
+def test_a_job_that_has_failed_is_not_acknowledged_while_the_event_loop_is_blocked(
+    client: tenure.Client, name: str
+) -> None:
+    failing, quick, blocking = enqueue_all(client, name, [""] * 3)
+
+    async def work(job: tenure.Job) -> None:
+        if job.id == failing:
+            raise tenure.Reject("no such customer")
+        if job.id == blocking:
+            await_state(client, quick, "done")
+
+    with working(name, work, is_async=True, concurrency=3, visibility=LONG):
+        await_state(client, blocking, "done")
+
+    assert read_job(client, failing)["state"] == "dead"
+
+
 def test_the_time_limit_does_not_count_while_a_job_waits_for_blocking_handlers(
     client: tenure.Client, name: str
 ) -> None:

@@ -1,6 +1,9 @@
 """The worker of `AsyncClient`, which runs the stages of `_worker.py` in tasks.
 
 Each handler gets its own task, so that its stage can cancel or abandon it, and still report.
+
+A handler may block the event loop before the acks of its neighbours have left. The background
+thread watches for that, and sends those acks itself.
 """
 
 from __future__ import annotations
@@ -13,9 +16,10 @@ import sys
 from typing import Callable, List, Optional, Set
 
 from . import _databases, _running_job, _sigterm
+from . import _job_reports as reports
 from ._core import Core
 from ._errors import LostError
-from ._flows import has_run
+from ._flows import Flow, Pause, has_run
 from ._job_steps import Handover
 from ._lease import now
 from ._local_end import POLL_PAUSE
@@ -37,6 +41,8 @@ CHECK_EVERY = 1.0
 # `START_PAUSE` first. Sending an ack takes several iterations of the loop.
 START_DELAY_MAX = 0.05
 START_PAUSE = 0.002
+# When the event loop is blocked for this long, the background thread acknowledges finished jobs.
+BLOCKED_AFTER = 0.1
 
 # The tasks of abandoned handlers. An event loop keeps only weak references to its tasks.
 _disowned: Set[asyncio.Task[None]] = set()
@@ -259,6 +265,31 @@ class AsyncWorker(WorkerBase):
             log_failure(error, job)
             raise
 
+        # The next handler may block the event loop before the stage of this job continues.
+        has_step_failed = job._steps.errors or job._steps.fatal_error is not None
+        job._needs_ack = not (has_step_failed or job._scope.saw_cancellation)
+
+    def _watch_event_loop(self, drained: asyncio.Future[None]) -> Flow[None]:
+        """Runs in the background thread, and acknowledges finished jobs while the event loop is
+        blocked. A job's age would not show that, because its ack may be part of a long poll."""
+        loop = drained.get_loop()
+        while not (drained.done() or loop.is_closed()):
+            jobs = {*self._running.copy(), *self._unreported.copy()}
+            stuck = [job for job in jobs if job._needs_ack]
+            if stuck:
+                with contextlib.suppress(RuntimeError):  # The program has ended its event loop.
+                    loop.call_soon_threadsafe(stuck.clear)
+            yield Pause(BLOCKED_AFTER)
+
+            for job in stuck.copy():
+                job._needs_ack = False
+                self._core.background.spawn(self._ack_in_background(job))
+
+    def _ack_in_background(self, job: Job) -> Flow[None]:
+        yield from self._core.retry_until_response(*reports.ack(job))
+        job._is_acknowledged = True
+        job._lease.end("this worker is done with it")
+
     async def run(self) -> None:
         """Runs jobs until `stop()`. If this is cancelled, or after SIGTERM if the program has
         called `tenure.exit_on_sigterm()`, running jobs may continue for the `grace` of the worker.
@@ -274,6 +305,7 @@ class AsyncWorker(WorkerBase):
         pool = _TaskPool(self._core, self._fail)
         with outside_of_work():
             pool.start(self._next_round(self._new_receiver()))
+        self._core.background.spawn(self._watch_event_loop(pool.drained))
 
         try:
             while not pool.drained.done() and self._has_time(math.inf):

@@ -117,6 +117,10 @@ class Job:
         self._result: Json = {}
         self._exits = False
         """The handler has called `sys.exit`."""
+        self._needs_ack = False
+        """An async handler has succeeded, and the background thread has not taken over its ack."""
+        self._is_acknowledged = False
+        """The background thread has delivered the ack."""
 
         core.background.renew(self._lease, self._send_heartbeats())
 

@@ -284,7 +284,8 @@ class WorkerBase(HasCore):
         if not is_done:
             return self._free_slot(receiver)
 
-        if not self._stopping and receiver.slots.collect_ack(job):
+        may_join_call = not (self._stopping or job._is_acknowledged)
+        if may_join_call and receiver.slots.collect_ack(job):
             return self._next_round(receiver)
         return (yield from self._lone_ack(receiver, job))
 
@@ -293,7 +294,11 @@ class WorkerBase(HasCore):
 
     def _lone_ack(self, receiver: Receiver, job: Job) -> Stage:
         try:
-            yield from self._report(job, *reports.ack(job))
+            # A queue that keeps no finished jobs would refuse a second ack.
+            if job._is_acknowledged:
+                del self._unreported[job]
+            else:
+                yield from self._report(job, *reports.ack(job))
         finally:
             job._lease.end("this worker is done with it")
         return self._free_slot(receiver)
