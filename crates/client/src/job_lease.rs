@@ -148,11 +148,12 @@ impl JobLease {
         }
     }
 
-    /// Waits until at least half of the lease is left. If it is lost, that never happens.
+    /// Waits until at least half of the lease is left. For a lost or cancelled job, that is never.
     pub(crate) async fn wait_until_safe(&self) {
         let is_safe = |state: &JobLeaseState| {
             let used = BootTime::now().since(state.renewed_at);
-            state.lost.is_none() && used < state.timing.at_risk_after()
+            let has_ended = state.lost.is_some() || state.is_cancel_requested;
+            !has_ended && used < state.timing.at_risk_after()
         };
         // `self` has the sender, so this cannot fail.
         let _ = self.state.subscribe().wait_for(is_safe).await;
