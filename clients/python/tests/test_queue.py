@@ -581,7 +581,7 @@ def test_a_receive_gets_more_time_after_two_timeouts_in_a_row(
         stages = worker._next_round(worker._new_receiver())
         while True:
             [stage] = stages
-            stages = yield from stage
+            stages = yield from stage.flow
 
     worker._end_receiver = Mock()
     with contextlib.closing(receive_loop()) as loop:

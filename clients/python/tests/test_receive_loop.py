@@ -14,8 +14,10 @@ import tenure
 from conftest import Network
 from patience import LONG, SOON, skip, until
 from tenure import _async_worker, _worker
-from tenure._flows import ApiRequest, NoResponse
+from tenure._flows import ApiRequest, Do, Flow, NoResponse
 from tenure._slots import Slots
+from tenure._thread_pool import ThreadPool
+from tenure._worker import Stage
 from test_queue import Running, await_state, both_workers, read_job, receive_in, receivers, working
 
 DROPPED = NoResponse("the test has dropped it", sent=False)
@@ -228,6 +230,44 @@ def test_a_worker_has_no_more_threads_than_slots_and_ends_them(
 
     assert len(threads) <= concurrency
     until(lambda: not any(thread.is_alive() for thread in threads), "the end of the threads")
+
+
+def stage(work: Callable[[], object], *successors: Stage, runs_job: bool = False) -> Stage:
+    def flow() -> Flow[List[Stage]]:
+        yield Do(work)
+        return list(successors)
+
+    return Stage(flow(), runs_job)
+
+
+def run_in_threads(client: tenure.Client, size: int, stages: List[Stage]) -> None:
+    failures: List[BaseException] = []
+    pool = ThreadPool(client._core, size, failures.append)
+    pool.start(stages)
+    pool.drained.wait()
+    pool.close()
+    assert not failures
+
+
+def test_an_ack_overtakes_the_jobs_that_wait_behind_a_slow_handler(client: tenure.Client) -> None:
+    is_sent = threading.Event()
+    slow_jobs = [stage(lambda: until(is_sent.is_set, "the ack"), runs_job=True) for _ in range(5)]
+
+    # As after a round, the first thread continues with a job. Only one more thread is left.
+    run_in_threads(client, 2, [stage(lambda: None, *slow_jobs, stage(is_sent.set))])
+
+    assert is_sent.is_set()
+
+
+def test_a_thread_runs_its_quick_jobs_before_it_sends_their_acks(client: tenure.Client) -> None:
+    order: List[str] = []
+    ack = stage(lambda: order.append("ack"))
+    first = stage(lambda: order.append("first"), ack, runs_job=True)
+    second = stage(lambda: order.append("second"), runs_job=True)
+
+    run_in_threads(client, 1, [first, second])
+
+    assert order == ["first", "second", "ack"]
 
 
 class StaleDelivery:

@@ -83,7 +83,7 @@ class _TaskPool:
 
     async def _run(self, stage: Stage) -> None:
         while True:
-            successors = await self._core.run_async(stage)
+            successors = await self._core.run_async(stage.flow)
             if self._is_cancelled:
                 return
 

@@ -13,7 +13,7 @@ from typing import Any, Dict, List
 from . import _databases
 from . import _job_reports as reports
 from ._errors import LostError, TenureError
-from ._flows import has_run
+from ._flows import Flow, has_run
 from ._running_job import Job
 from ._thread_pool import ThreadPool
 from ._worker import (
@@ -128,11 +128,11 @@ class Worker(WorkerBase):
                     "handlers are still running after their timeout: restart this process"
                 )
                 self._fail(TenureError(message))
-            pool.take_over(self._report_overdue(receiver, job))
+            pool.take_over(Stage(self._report_overdue(receiver, job)))
 
         pool.drained.wait(STOPPING_POLL if self._stopping else RUNNING_POLL)
 
-    def _report_overdue(self, receiver: Receiver, job: Job) -> Stage:
+    def _report_overdue(self, receiver: Receiver, job: Job) -> Flow[List[Stage]]:
         yield from self._attempt(job, abandon_overdue)
         return self._free_slot(receiver)
 

@@ -41,7 +41,19 @@ import logging
 import math
 import secrets
 import threading
-from typing import Callable, Dict, List, Mapping, NoReturn, Optional, Sequence, Set, Tuple, Union
+from typing import (
+    Callable,
+    Dict,
+    List,
+    Mapping,
+    NamedTuple,
+    NoReturn,
+    Optional,
+    Sequence,
+    Set,
+    Tuple,
+    Union,
+)
 
 from . import _job_reports as reports
 from . import _traces
@@ -106,7 +118,12 @@ class Abandoned(BaseException):
 
 Handler = Callable[[Job], object]
 ErrorHook = Callable[[Exception, Job], object]
-Stage = Flow[List["Stage"]]
+
+
+class Stage(NamedTuple):
+    flow: Flow[List[Stage]]
+    runs_job: bool = False
+    """False for the stages that only call the server, such as a round."""
 
 
 class Receiver:
@@ -223,9 +240,9 @@ class WorkerBase(HasCore):
 
     def _next_round(self, receiver: Receiver) -> List[Stage]:
         """Continues the loop, unless it is running or has no free slot."""
-        return [self._round(receiver)] if receiver.slots.begin_round() else []
+        return [Stage(self._round(receiver))] if receiver.slots.begin_round() else []
 
-    def _round(self, receiver: Receiver) -> Stage:
+    def _round(self, receiver: Receiver) -> Flow[List[Stage]]:
         """Makes one receive call, or ends the loop if the worker is stopping."""
         slots = receiver.slots
         if self._stopping:
@@ -238,7 +255,7 @@ class WorkerBase(HasCore):
         except TenureError as error:
             if not call.finished:
                 acks = self._lone_acks(receiver, slots.stop_collecting())
-                return [*acks, self._recover(receiver, error)]
+                return [*acks, Stage(self._recover(receiver, error))]
             # One ack may be the cause. If the receive is, the next call without acks fails too.
             received = None
         except BaseException:  # This task is cancelled, but other jobs may run for a long time.
@@ -258,9 +275,10 @@ class WorkerBase(HasCore):
         for job in jobs:
             self._unreported[job] = reports.put_back(job)
         slots.end_round(taken=len(jobs), has_backlog=len(jobs) == call.wanted and not has_waited)
-        return [self._run_job(receiver, job) for job in jobs] + self._next_round(receiver)
+        stages = [Stage(self._run_job(receiver, job), runs_job=True) for job in jobs]
+        return stages + self._next_round(receiver)
 
-    def _recover(self, receiver: Receiver, error: TenureError) -> Stage:
+    def _recover(self, receiver: Receiver, error: TenureError) -> Flow[List[Stage]]:
         """Ends a round whose call has failed, although it had no acks."""
         is_login_refused = isinstance(error, RefusedError) and error.code == "UNAUTHENTICATED"
 
@@ -279,7 +297,7 @@ class WorkerBase(HasCore):
         receiver.slots.end_round()
         return self._next_round(receiver)
 
-    def _run_job(self, receiver: Receiver, job: Job) -> Stage:
+    def _run_job(self, receiver: Receiver, job: Job) -> Flow[List[Stage]]:
         is_done = yield from self._process(job)
         if not is_done:
             return self._free_slot(receiver)
@@ -290,9 +308,9 @@ class WorkerBase(HasCore):
         return (yield from self._lone_ack(receiver, job))
 
     def _lone_acks(self, receiver: Receiver, jobs: List[Job]) -> List[Stage]:
-        return [self._lone_ack(receiver, job) for job in jobs]
+        return [Stage(self._lone_ack(receiver, job)) for job in jobs]
 
-    def _lone_ack(self, receiver: Receiver, job: Job) -> Stage:
+    def _lone_ack(self, receiver: Receiver, job: Job) -> Flow[List[Stage]]:
         try:
             # A queue that keeps no finished jobs would refuse a second ack.
             if job._is_acknowledged:
