@@ -1,0 +1,289 @@
+"""Compares Tenure's workers with other job queues, and prints a table for the performance page.
+
+A run takes about eight minutes, and needs an idle machine. It fails unless every job runs exactly
+once. A slow result is printed, but is not a failure. README.md explains the rows and the settings.
+"""
+
+import argparse
+import collections
+import contextlib
+import functools
+import json
+import os
+import pathlib
+import re
+import select
+import signal
+import statistics
+import subprocess
+import sys
+import time
+
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[1]))
+
+import servers
+
+from launch import environment
+
+HERE = pathlib.Path(__file__).resolve().parent
+# The limit for one command, in seconds. It only ends a run that has lost a job, or hangs.
+COMMAND_TIMEOUT = 300
+
+# `library` is the client program's name for the system, and `server` creates its server.
+System = collections.namedtuple("System", "language name library server")
+SYSTEMS = [
+    System("Go", "Tenure", "tenure", servers.Tenure),
+    System("Go", "River", "river", servers.for_river),
+    System("Node", "Tenure", "tenure", servers.Tenure),
+    System("Node", "BullMQ", "bullmq", servers.for_bullmq),
+    System("Node", "BullMQ without fsync", "bullmq", functools.partial(servers.for_bullmq, fsync=False)),
+    System("Node", "Graphile Worker", "graphile", servers.for_graphile),
+    System("Python", "Tenure", "tenure", servers.Tenure),
+    System("Python", "Dramatiq", "dramatiq", servers.for_dramatiq),
+]
+# Faster languages get more jobs, so that their phases last long enough.
+JOB_FACTORS = {"Go": 3, "Node": 2, "Python": 1}
+THREE_MEMBERS = "100 slots on three members"
+
+
+class Client:
+    """A client program. It prints "ready", and then answers each line of JSON with another.
+
+    - `enqueue` and `bulk` add `count` jobs, with IDs from `first_id`.
+    - `work` starts a worker with `slots`, whose handler sleeps for `handler_ms`. It responds when
+      `count` jobs have run, and leaves the worker running.
+    - `trickle` is like `enqueue`, but pauses before each job, and waits until that worker runs it.
+      It returns the milliseconds from each enqueue to its handler.
+    - `stop` stops the worker, and returns the job's ID for each run of the handler.
+    """
+
+    def __init__(self, system, address):
+        if system.language == "Go":
+            program = [os.environ["GO_JOBS"]]
+        elif system.language == "Node":
+            program = ["node", HERE / "client.mjs"]
+        else:
+            program = [sys.executable, HERE / "client.py"]
+
+        self.process = subprocess.Popen(
+            [*program, system.library, address],
+            env=environment(),
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+
+    def call(self, name, **arguments):
+        print(json.dumps({"name": name, **arguments}), file=self.process.stdin, flush=True)
+        return self.read_response(name)
+
+    def read_response(self, command):
+        readable, _, _ = select.select([self.process.stdout], [], [], COMMAND_TIMEOUT)
+        assert readable, f"`{command}` did not finish within {COMMAND_TIMEOUT} s"
+
+        line = self.process.stdout.readline()
+        assert line, f"the client exited during `{command}`"
+        return json.loads(line)
+
+    def close(self):
+        self.process.kill()
+        self.process.wait()
+
+
+class Benchmark:
+    """The phases, on one server and one client process. Each returns its metrics."""
+
+    def __init__(self, server, client):
+        self.server, self.client = server, client
+        self.next_id = 0
+        # The jobs that the current or the next worker must run.
+        self.expected_ids = []
+
+    def enqueue(self, command, count):
+        start = self.clocks()
+        self.add_jobs(command, count)
+        return self.metrics(count, start)
+
+    def work(self, slots, handler_ms=0):
+        """Runs the backlog. The time ends with the last handler, and the CPU time after the stop,
+        because some workers acknowledge in the background."""
+        count = len(self.expected_ids)
+        self.server.prepare_backlog()
+
+        start = self.clocks()
+        self.client.call("work", count=count, slots=slots, handler_ms=handler_ms)
+        seconds = time.monotonic() - start["wall"]
+        ran_ids = self.client.call("stop")
+        metrics = self.metrics(count, start)
+
+        self.verify(ran_ids)
+        return {**metrics, "per_second": count / seconds}
+
+    def enqueue_and_work(self, count, slots, handler_ms=0):
+        self.add_jobs("bulk", count)
+        return self.work(slots, handler_ms)
+
+    def trickle(self, count, slots):
+        # A first backlog makes the worker open its connections.
+        self.add_jobs("bulk", slots)
+        self.server.prepare_backlog()
+        self.client.call("work", count=slots, slots=slots, handler_ms=0)
+
+        start = self.clocks()
+        delays_ms = self.add_jobs("trickle", count)
+        metrics = self.metrics(count, start)
+
+        self.verify(self.client.call("stop"))
+        # The pauses decide the rate, so it says nothing about the system.
+        del metrics["per_second"]
+        return {**metrics, "delay_ms": statistics.median(delays_ms)}
+
+    def add_jobs(self, command, count):
+        first_id = self.next_id
+        self.next_id += count
+        self.expected_ids += range(first_id, self.next_id)
+        return self.client.call(command, first_id=first_id, count=count)
+
+    def verify(self, ran_ids):
+        expected, ran = collections.Counter(self.expected_ids), collections.Counter(ran_ids)
+        missing, repeated = sorted(expected - ran), sorted(ran - expected)
+        assert not repeated, f"{len(repeated)} jobs ran again, such as {repeated[:5]}"
+        assert not missing, f"{len(missing)} jobs did not run, such as {missing[:5]}"
+
+        # A job without a stored acknowledgement would run again after its lease.
+        unfinished = self.server.unfinished_jobs()
+        assert not unfinished, f"the server still has {unfinished} unfinished jobs"
+        self.expected_ids = []
+
+    def clocks(self):
+        return {
+            "client": servers.cpu_seconds(self.client.process),
+            "server": sum(map(servers.cpu_seconds, self.server.processes)),
+            "wall": time.monotonic(),
+        }
+
+    def metrics(self, count, start):
+        seconds = {clock: now - start[clock] for clock, now in self.clocks().items()}
+        return {
+            "per_second": count / seconds["wall"],
+            "client_us": 1e6 * seconds["client"] / count,
+            "server_us": 1e6 * seconds["server"] / count,
+            "per_cpu_second": count / (seconds["client"] + seconds["server"]),
+        }
+
+
+@contextlib.contextmanager
+def deployed(system, server):
+    with server, contextlib.closing(Client(system, server.address)) as client:
+        client.read_response("start")
+        yield Benchmark(server, client)
+
+
+def measure(system, scale):
+    """Runs all phases once. Returns the metrics of each work, in the order of the table."""
+
+    def jobs(count, factor=JOB_FACTORS[system.language]):
+        return max(1, round(count * factor * scale))
+
+    with deployed(system, system.server()) as benchmark:
+        # This warms up connections, statement caches and Node's compiler.
+        benchmark.enqueue("enqueue", jobs(500))
+        benchmark.enqueue_and_work(jobs(1500), slots=10)
+
+        single = benchmark.enqueue("enqueue", jobs(800))
+        one_slot = benchmark.work(slots=1)
+        ten_slots = benchmark.enqueue_and_work(jobs(2500), slots=10)
+        bulk = benchmark.enqueue("bulk", jobs(5000))
+        hundred_slots = benchmark.work(slots=100)
+        slow_handlers = benchmark.enqueue_and_work(jobs(5000, factor=1), slots=100, handler_ms=20)
+        trickle = benchmark.trickle(jobs(150, factor=1), slots=10)
+
+    # The peers are not replicated, so this row repeats their result on one server.
+    three_members = hundred_slots
+    if system.name == "Tenure":
+        with deployed(system, servers.Tenure(size=3)) as benchmark:
+            benchmark.enqueue_and_work(jobs(4000), slots=100)
+            three_members = benchmark.enqueue_and_work(jobs(5000), slots=100)
+
+    return {
+        "single enqueues": single,
+        "bulk enqueues": bulk,
+        "1 slot": one_slot,
+        "10 slots": ten_slots,
+        "100 slots": hundred_slots,
+        "time to start": trickle,
+        "100 slots, 20 ms handlers": slow_handlers,
+        THREE_MEMBERS: three_members,
+    }
+
+
+def print_row(*cells):
+    print("|", " | ".join(cells), "|")
+
+
+def median_cell(rounds, metric):
+    if metric not in rounds[0]:
+        return ""
+    digits = 2 if metric == "delay_ms" else 0
+    return f"{statistics.median(it[metric] for it in rounds):.{digits}f}"
+
+
+def ratio_cells(ours, theirs):
+    """Tenure's advantage in speed and in CPU time, round by round. Above 1, Tenure is better."""
+    pairs = list(zip(ours, theirs))
+    if "delay_ms" in ours[0]:
+        speed = [their["delay_ms"] / our["delay_ms"] for our, their in pairs]
+    else:
+        speed = [our["per_second"] / their["per_second"] for our, their in pairs]
+    cpu = [our["per_cpu_second"] / their["per_cpu_second"] for our, their in pairs]
+
+    return [f"{statistics.median(it):.2f} ({min(it):.2f} to {max(it):.2f})" for it in (speed, cpu)]
+
+
+def print_table(results):
+    """`results[work][language, name]` has the metrics of each round."""
+    columns = {
+        "per_second": "jobs per second",
+        "client_us": "client CPU µs each",
+        "server_us": "server CPU µs each",
+        "per_cpu_second": "jobs per CPU second",
+        "delay_ms": "median ms to the start",
+    }
+    headings = ["work", "language", "system", *columns.values(), "Tenure's ratio in speed", "Tenure's ratio in CPU"]
+    print_row(*headings)
+    print_row(*["---"] * len(headings))
+
+    for work, systems in results.items():
+        for (language, name), rounds in systems.items():
+            is_peer = name != "Tenure"
+            ours = systems.get((language, "Tenure"))
+            label = f"{name}, not replicated" if is_peer and work == THREE_MEMBERS else name
+            ratios = ratio_cells(ours, rounds) if is_peer and ours else ["", ""]
+            print_row(work, language, label, *(median_cell(rounds, metric) for metric in columns), *ratios)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--only", default="", metavar="REGEX", help="select by language and system: 'node (ten|bull)'")
+    parser.add_argument("--rounds", type=int, default=3, help="set the number of rounds (default: 3)")
+    parser.add_argument("--scale", type=float, default=1, help="multiply the number of jobs in each phase")
+    options = parser.parse_args()
+
+    systems = [it for it in SYSTEMS if re.search(options.only, f"{it.language} {it.name}", re.IGNORECASE)]
+    if not systems:
+        parser.error("--only matches none of: " + ", ".join(f"{it.language} {it.name}" for it in SYSTEMS))
+    # An exception stops the servers and removes their data.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+
+    results = collections.defaultdict(lambda: collections.defaultdict(list))
+    for number in range(1, options.rounds + 1):
+        # The order alternates, so that a machine that slows down favours no system.
+        for system in systems if number % 2 else reversed(systems):
+            print(f"round {number}: {system.language} {system.name}, load {os.getloadavg()[0]:.1f}", file=sys.stderr)
+            for work, metrics in measure(system, options.scale).items():
+                results[work][system.language, system.name].append(metrics)
+    print_table(results)
+
+
+if __name__ == "__main__":
+    main()

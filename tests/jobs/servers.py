@@ -1,0 +1,167 @@
+"""The servers of the benchmark, each with empty data in a temporary directory.
+
+A server has an `address` and `processes`. It also counts its unfinished jobs, so that a worker
+cannot look fast by dropping acknowledgements.
+"""
+
+import contextlib
+import json
+import os
+import pathlib
+import shutil
+import signal
+import subprocess
+import tempfile
+import time
+
+import redis
+
+from launch import Cluster, Running, reserve_port, until
+
+
+def cpu_seconds(process):
+    """The CPU time of a process and of its children, whether they are running or have ended."""
+    listing = pathlib.Path(f"/proc/{process.pid}/task/{process.pid}/children")
+    stat = pathlib.Path(f"/proc/{process.pid}/stat")
+
+    while True:
+        children = listing.read_text()
+        # These are `cutime` and `cstime` in proc(5).
+        ended_ticks = sum(map(int, stat.read_text().rpartition(")")[2].split()[13:15]))
+        with contextlib.suppress(OSError):
+            running = sum(time.clock_gettime(cpu_clock(int(pid))) for pid in [process.pid, *children.split()])
+            # A child that has ended meanwhile would be missed, or counted twice.
+            if listing.read_text() == children:
+                return running + ended_ticks / os.sysconf("SC_CLK_TCK")
+
+
+def cpu_clock(pid):
+    """Linux's clock_getcpuclockid(3). This clock counts nanoseconds, and /proc only 10 ms ticks."""
+    return ~pid << 3 | 2
+
+
+class Tenure(Cluster):
+    def __init__(self, size=1):
+        super().__init__(size, durable=True)
+
+    def start(self):
+        super().start()
+        self.address = self.leader().endpoint
+        self.processes = [member.process for member in self]
+        return self
+
+    def prepare_backlog(self):
+        pass
+
+    def unfinished_jobs(self):
+        queue = json.loads(self.leader().read("v1/queues/bench"))["queue"]
+        return sum(int(queue[state]) for state in ("ready", "leased", "backoff", "dead"))
+
+
+class PeerServer(Running):
+    """A subclass provides `command`, `is_ready` and `unfinished_jobs`."""
+
+    ACCOUNT = {}
+    STOP_SIGNAL = signal.SIGKILL
+
+    def __init__(self):
+        self.port = reserve_port()
+        self.address = f"127.0.0.1:{self.port}"
+        self.directory = pathlib.Path(tempfile.mkdtemp(prefix="tenure-test-"))
+        self.processes = []
+
+    def start(self):
+        log_file = self.directory / "log"
+        with log_file.open("wb") as log:
+            process = subprocess.Popen(self.command(), cwd=self.directory, stdout=log, stderr=log, **self.ACCOUNT)
+        self.processes.append(process)
+
+        def has_started():
+            assert process.poll() is None, log_file.read_text()
+            return self.is_ready()
+
+        until(has_started, "the server")
+        return self
+
+    def prepare_backlog(self):
+        """Runs between the enqueues and the start of a worker, and is not measured."""
+
+    def close(self):
+        for process in self.processes:
+            process.send_signal(self.STOP_SIGNAL)
+            process.wait()
+        shutil.rmtree(self.directory, ignore_errors=True)
+
+
+class Postgres(PeerServer):
+    # PostgreSQL refuses to run as root.
+    ACCOUNT = {"user": "postgres"} if os.getuid() == 0 else {}
+    # This also ends its child processes, and frees its shared memory.
+    STOP_SIGNAL = signal.SIGQUIT
+
+    def __init__(self, unfinished_rows):
+        self.programs = max(pathlib.Path("/usr/lib/postgresql").glob("*/bin/initdb")).parent
+        self.unfinished_rows = unfinished_rows
+        super().__init__()
+
+    def start(self):
+        if self.ACCOUNT:
+            shutil.chown(self.directory, **self.ACCOUNT)
+        initdb = [self.programs / "initdb", "-Upostgres", "-Atrust", "-EUTF8", "--no-locale", "--no-sync", "data"]
+        subprocess.run(initdb, check=True, cwd=self.directory, stdout=subprocess.DEVNULL, **self.ACCOUNT)
+        # Otherwise the kernel would write the new files during a measurement.
+        os.sync()
+        return super().start()
+
+    def command(self):
+        return [self.programs / "postgres", "-Ddata", "-k", "", "-h127.0.0.1", f"-p{self.port}"]
+
+    def client_command(self, program):
+        return [self.programs / program, "-h127.0.0.1", f"-p{self.port}", "-Upostgres"]
+
+    def is_ready(self):
+        return subprocess.call([*self.client_command("pg_isready"), "--quiet"]) == 0
+
+    def sql(self, statement):
+        return subprocess.check_output([*self.client_command("psql"), "--no-psqlrc", "-Atc", statement])
+
+    def prepare_backlog(self):
+        # A run ends before autovacuum would give the planner its statistics.
+        self.sql("VACUUM ANALYZE")
+
+    def unfinished_jobs(self):
+        return int(self.sql(f"SELECT count(*) FROM {self.unfinished_rows}"))
+
+
+class Redis(PeerServer):
+    def __init__(self, count_unfinished, fsync=True):
+        super().__init__()
+        self.count_unfinished, self.fsync = count_unfinished, fsync
+        self.client = redis.Redis("127.0.0.1", self.port, retry=None)
+
+    def command(self):
+        persistence = ["--appendonly", "yes", "--appendfsync", "always", "--save", ""] if self.fsync else []
+        return ["redis-server", "--bind", "127.0.0.1", "--port", str(self.port), *persistence]
+
+    def is_ready(self):
+        with contextlib.suppress(redis.ConnectionError):
+            return self.client.ping()
+
+    def unfinished_jobs(self):
+        return self.count_unfinished(self.client)
+
+
+def for_river():
+    return Postgres("river_job WHERE state <> 'completed'")
+
+
+def for_graphile():
+    return Postgres("graphile_worker.jobs")
+
+
+def for_bullmq(fsync=True):
+    return Redis(lambda client: int(client.get("bull:bench:id")) - client.zcard("bull:bench:completed"), fsync)
+
+
+def for_dramatiq():
+    return Redis(lambda client: client.hlen("dramatiq:bench.msgs"))
