@@ -237,21 +237,9 @@ func (l *receiveLoop) nextReceive(call receiveCall) Fields {
 
 	// During an outage, do not wait for a job, so that the reply shows the recovery at once.
 	if call.mayWait && !l.isDisconnected {
-		body["wait_ms"] = longestWait(call.finished).Milliseconds()
+		body["wait_ms"] = receiveWait.Milliseconds()
 	}
 	return body
-}
-
-// longestWait ends a wait before the next heartbeat of a job that the same call acknowledges. The
-// server would count that heartbeat as a stale token.
-func longestWait(finished []*Job) time.Duration {
-	now := bootTime()
-	wait := receiveWait
-	for _, job := range finished {
-		sent, visibility := job.lease.period()
-		wait = min(wait, sent+visibility/4-now)
-	}
-	return max(wait, 0)
 }
 
 // releaseUnreceived tries to return the jobs of lost responses when no further receive will.

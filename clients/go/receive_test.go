@@ -360,3 +360,15 @@ func TestAStoppingWorkerReturnsAJobWhoseLeaseItCannotRenew(t *testing.T) {
 		t.Fatal(hasRun, state)
 	}
 }
+
+func TestAHeartbeatThatIsDueDoesNotShortenThePollOfAnAck(t *testing.T) {
+	worker := connect(t).Worker("due", func(context.Context, *Job) error { return nil })
+	loop := newReceiveLoop(worker, t.Context(), new(handover))
+	hasNoLeaseLeft := new(Job)
+
+	body := loop.nextReceive(receiveCall{finished: []*Job{hasNoLeaseLeft}, max: 1, mayWait: true})
+
+	if body["wait_ms"] != receiveWait.Milliseconds() {
+		t.Errorf("the call waits for %v ms", body["wait_ms"])
+	}
+}

@@ -458,14 +458,22 @@ def test_a_worker_continues_after_a_refused_ack(
     assert read_job(client, stale)["state"] == "dead"
 
 
-def test_the_wait_of_an_ack_ends_before_the_next_heartbeat(
-    client: tenure.Client, name: str, network: Network
+def test_a_refused_heartbeat_during_the_wait_of_an_ack_is_not_an_error(
+    client: tenure.Client, name: str, network: Network, caplog: pytest.LogCaptureFixture
 ) -> None:
+    jobs: List[tenure.Job] = []
+    on_error = Mock()
     id = client.enqueue(name, "").id
-    with working(name, lambda job: None, False, visibility=15):
-        until(lambda: read_job(client, id)["state"] == "done", "the ack")
+
+    with working(name, jobs.append, False, visibility=15, on_error=on_error):
+        await_state(client, id, "done")
+        skip(6)
+        until(jobs[0]._lease.has_ended, "the refusal")
+        await_state(client, client.enqueue(name, "").id, "done")
+
     ack = next(one for one in network.requests if one.url.endswith("queues:ack"))
-    assert json.loads(ack.body)["receive"]["wait_ms"] < 15_000 / 4
+    assert receive_in(ack)["wait_ms"] == _worker.RECEIVE_WAIT * 1000
+    assert not (on_error.called or caplog.records)
 
 
 def test_a_refused_worker_raises_the_error(client: tenure.Client) -> None:

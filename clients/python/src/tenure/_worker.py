@@ -427,9 +427,7 @@ class WorkerBase(HasCore):
         return jobs, waited > 0
 
     def _receive_request(self, receiver: Receiver, call: Call) -> Json:
-        wait = 0.0
-        if call.may_wait:
-            wait = min([RECEIVE_WAIT, *map(_time_before_heartbeat, call.finished)])
+        wait = RECEIVE_WAIT if call.may_wait else 0
 
         # The server begins with the first queue, so rotate them, or the last one could starve.
         first = next(self._turns) % len(self._queues)
@@ -624,13 +622,6 @@ def _handlers(
     raise InvalidError(
         "a worker needs queues and a handler, or a dict with a handler for each queue"
     )
-
-
-def _time_before_heartbeat(job: Job) -> float:
-    """How long the call with a job's ack may wait. The server would count a heartbeat after the ack
-    as a stale token."""
-    margin = job._lease.ttl / 10
-    return max(job._lease.pause() - margin, 0)
 
 
 def _error_of(job: Job, call: Handler) -> Flow[Optional[Exception]]:
