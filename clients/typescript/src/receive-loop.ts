@@ -17,6 +17,7 @@ import type { Body, Calls } from "./calls.js";
 import { notAfterNow } from "./clock.js";
 import { log, RefusedError } from "./errors.js";
 import { Job, type WireJob } from "./job.js";
+import { OpenReceive } from "./open-receive.js";
 import { renewalThread } from "./renewal-thread.js";
 import { idle, onAbort, sleep } from "./signals.js";
 import { nextTick, nextTurn } from "./timers.js";
@@ -73,6 +74,7 @@ export class ReceiveLoop {
    * jobs to the queue without counting an attempt.
    */
   readonly #tries = { receiver: randomUUID(), sequence: 0, last_received: 0 };
+  readonly #openReceive: OpenReceive;
   /**
    * Successful jobs whose acks join the next call. Their heartbeats continue until its response,
    * because that call is equally silent whether or not the acks have arrived.
@@ -95,6 +97,7 @@ export class ReceiveLoop {
     this.#runner = runner;
     this.#settings = settings;
     this.#stopping = runner.stopping.signal;
+    this.#openReceive = new OpenReceive(settings.visibilityMs);
 
     onAbort(this.#stopping, () => {
       void this.#cancelWait();
@@ -105,6 +108,7 @@ export class ReceiveLoop {
   /** Works until the worker stops, and all of its jobs have ended. */
   async run(): Promise<void> {
     void this.#runner.checkConnection();
+    void this.#openReceive.watch(this.#calls, this.#tries.receiver);
     try {
       while (!this.#stopping.aborted) {
         if (this.#busySlots < this.#settings.concurrency) await this.#fillSlots();
@@ -118,6 +122,7 @@ export class ReceiveLoop {
       this.#sendAcksAlone();
       await this.#giveUpLostResponse();
     } finally {
+      this.#openReceive.end();
       while (this.#busySlots > 0) await this.#slotFreedOrStopped();
     }
   }
@@ -132,12 +137,13 @@ export class ReceiveLoop {
     const expectsAcks = this.#finished.length > 0 || (this.#hasBacklog && this.#busySlots > 0);
     this.#sendsAcksAlone = !expectsAcks;
 
-    let jobs: Job[];
+    let jobs: Job[] | undefined;
     try {
       jobs = await this.#ackAndReceive(finished, max, expectsAcks ? 0 : RECEIVE_WAIT_MS);
     } catch (error) {
       return this.#recover(error, finished);
     }
+    if (jobs === undefined) return this.#repeatAcks(finished);
 
     this.#tries.last_received = this.#tries.sequence;
     this.#pauseMs = PAUSE_MIN_MS;
@@ -161,9 +167,9 @@ export class ReceiveLoop {
 
   /**
    * Receives jobs, and acks `finished` in the same call. When the worker stops, the wait ends, but
-   * jobs that were delivered still arrive.
+   * jobs that were delivered still arrive. Returns nothing if the renewal thread has given the try up.
    */
-  async #ackAndReceive(finished: Job[], max: number, waitMs: number): Promise<Job[]> {
+  async #ackAndReceive(finished: Job[], max: number, waitMs: number): Promise<Job[] | undefined> {
     const receive = this.#nextRequest(max, waitMs);
     const receipts = finished.map((job) => job.ackReceipt);
     const path = receipts.length > 0 ? "/v1/queues:ack" : "/v1/queues:receive";
@@ -171,16 +177,24 @@ export class ReceiveLoop {
     const timeoutMs = this.#timeoutsInARow < 2 ? RECEIVE_TIMEOUT_MS : SLOW_RECEIVE_MS + this.#calls.timeoutMs;
 
     const sent = notAfterNow();
+    let reply: { jobs: WireJob[]; waited_ms: string };
+    let isUsed: boolean;
     this.#isCallOpen = true;
+    this.#openReceive.open(this.#tries.sequence, this.#tries.last_received);
     try {
-      type Received = { jobs: WireJob[]; waited_ms: string };
-      const reply = await this.#calls.once<Received>("waits", path, body, timeoutMs, this.#connection.signal);
-      const waitedMs = Number(reply.waited_ms);
-      this.#hasBacklog = reply.jobs.length === max && waitedMs === 0;
-      return reply.jobs.map((job) => new Job(this.#calls, job, sent + waitedMs, this.#runner.abandonAfterMs));
+      reply = await this.#calls.once<typeof reply>("waits", path, body, timeoutMs, this.#connection.signal);
     } finally {
       this.#isCallOpen = false;
+      isUsed = this.#openReceive.claim(this.#tries.sequence);
+      if (!isUsed) this.#tries.sequence += 1;
     }
+
+    if (isUsed || reply.jobs.length > 0) this.#openReceive.noteDelivery({ isUsed });
+    if (!isUsed) return undefined;
+
+    const waitedMs = Number(reply.waited_ms);
+    this.#hasBacklog = reply.jobs.length === max && waitedMs === 0;
+    return reply.jobs.map((job) => new Job(this.#calls, job, sent + waitedMs, this.#runner.abandonAfterMs));
   }
 
   /** Asks the server to end the open call. Closing the connection could lose a delivery. */
@@ -224,9 +238,7 @@ export class ReceiveLoop {
     const isRefused = error instanceof RefusedError;
     if (!isRefused) void this.#runner.checkConnection();
 
-    // The jobs are done even if the call has failed.
-    this.#finished.unshift(...finished);
-    this.#sendAcksAlone();
+    this.#repeatAcks(finished);
 
     // One receipt may have caused the refusal. If the receive has, the next call shows that.
     if (isRefused && finished.length > 0) return;
@@ -245,6 +257,12 @@ export class ReceiveLoop {
       await sleep(this.#pauseMs, this.#stopping).catch(() => {});
       this.#pauseMs = Math.min(this.#pauseMs * 2, PAUSE_MAX_MS);
     }
+  }
+
+  /** The jobs are done even if the call with their acks has failed, or was given up. */
+  #repeatAcks(finished: Job[]): void {
+    this.#finished.unshift(...finished);
+    this.#sendAcksAlone();
   }
 
   async #startHandlers(jobs: Job[]): Promise<void> {

@@ -9,7 +9,8 @@
 // A process that is frozen or dead stops the thread too, and loses its jobs.
 //
 // Locks, leaders, sessions and reservations get no orders: a process that cannot react should lose
-// them. The thread also knows nothing of a lease whose grant the main thread has not read yet.
+// them. The thread also knows nothing of a lease whose grant the main thread has not read yet, so it
+// gives up the open receives of a blocked process: see `open-receive.ts`.
 
 import threads from "node:worker_threads";
 
@@ -17,6 +18,7 @@ import type { Body, Calls, Route } from "./calls.js";
 import { awakeTime, clockOffset } from "./clock.js";
 import { shared } from "./copies.js";
 import { type Problem, warn } from "./errors.js";
+import type { ReceiveOrder } from "./open-receive.js";
 import { onAbort } from "./signals.js";
 import { nextTick } from "./timers.js";
 
@@ -108,6 +110,8 @@ class RenewalThread {
   readonly #renewals = new Map<number, BackupRenewal>();
   /** The ids of the orders that are new, changed or removed since the last message. */
   readonly #changed = new Set<number>();
+  /** The same for receives. They wait here until the first job starts the thread. */
+  readonly #changedReceives = new Map<number, ReceiveOrder | undefined>();
   readonly #clients = new WeakSet<Calls>();
   /** It has no listener, which would keep the process alive. */
   #port: threads.MessagePort | undefined;
@@ -134,6 +138,13 @@ class RenewalThread {
     if (this.#renewals.delete(id)) this.#noteChange(id);
   }
 
+  updateReceive(id: number, order: ReceiveOrder | undefined): void {
+    if (order || this.#port) this.#changedReceives.set(id, order);
+    else this.#changedReceives.delete(id);
+
+    if (this.#port) this.#flushReceives(this.#port);
+  }
+
   /** Sends all changes in one message. Call this before a function of the user, which may block. */
   flush(): void {
     if (this.#changed.size === 0) return;
@@ -149,6 +160,7 @@ class RenewalThread {
 
     this.#port ??= this.#start();
     if (this.#problem === undefined) this.#port.postMessage(changes);
+    this.#flushReceives(this.#port);
   }
 
   /** Only stores the reports, so that the check of one job cannot abort the signal of another. */
@@ -171,6 +183,13 @@ class RenewalThread {
       `a job's lease has expired while the event loop was blocked, and no thread can renew it (${this.#problem}). ` +
         "The job may run twice: make `visibility`, and the `ttl` of its steps, longer than the handler blocks",
     );
+  }
+
+  #flushReceives(port: threads.MessagePort): void {
+    if (this.#changedReceives.size === 0) return;
+
+    if (this.#problem === undefined) port.postMessage([...this.#changedReceives]);
+    this.#changedReceives.clear();
   }
 
   #noteChange(id: number): void {
@@ -229,11 +248,15 @@ const { receiveMessageOnPort, workerData: port } = require("node:worker_threads"
 const overdueAfterMs = (ttlMs) => Math.min(0.4 * ttlMs, 12_000);
 const CHECK_EVERY_MS = 100;
 const RETRY_PAUSE_MAX_MS = 1000;
+const GIVE_UP_AGAIN_MS = 500;
+const GIVE_UP_TIMEOUT_MS = 3000;
+const [TRY, LAST_RECEIVED, TURNS, PATIENCE_MS] = [0, 1, 2, 3];
 const POOL = { keepAlive: true, maxSockets: 16 };
 
 const agents = { http: new http.Agent(POOL), https: new https.Agent(POOL) };
 const awakeTime = () => process.uptime() * 1000;
 const leases = new Map();
+const receives = new Map();
 const neverNotified = new Int32Array(new SharedArrayBuffer(4));
 let openRequests = 0;
 
@@ -241,6 +264,7 @@ async function run() {
   for (;;) {
     readOrders();
     renewOverdue();
+    giveUpBlocked();
 
     // In its event loop, the thread would wake for every message, and make each job more expensive.
     if (openRequests > 0) await sleep(CHECK_EVERY_MS);
@@ -251,8 +275,9 @@ async function run() {
 function readOrders() {
   for (let received; (received = receiveMessageOnPort(port)); ) {
     for (const [id, order] of received.message) {
-      if (order) leases.set(id, Object.assign(leases.get(id) ?? { id, nextTarget: 0, nextTry: 0 }, order));
-      else leases.delete(id);
+      const orders = order?.receiver || receives.has(id) ? receives : leases;
+      if (order) orders.set(id, Object.assign(orders.get(id) ?? { id, nextTarget: 0, nextTry: 0 }, order));
+      else orders.delete(id);
     }
   }
 }
@@ -294,6 +319,38 @@ async function renew(lease) {
     const pauseMs = Math.min(ttlMs / 30, RETRY_PAUSE_MAX_MS);
     lease.nextTry = Math.min(lease.nextTry, awakeTime() + pauseMs);
   }
+}
+
+function giveUpBlocked() {
+  for (const receive of receives.values()) {
+    // Counting checks leaves out the time in which the whole process stood still.
+    const turns = Atomics.load(receive.cells, TURNS);
+    receive.blockedMs = turns === receive.turns ? receive.blockedMs + CHECK_EVERY_MS : 0;
+    receive.turns = turns;
+
+    const isBlocked = receive.blockedMs >= Atomics.load(receive.cells, PATIENCE_MS);
+    if (isBlocked && awakeTime() >= receive.nextTry) void giveUp(receive);
+  }
+}
+
+// This is repeated during the block, with each server in turn: it may fail, or overtake the receive.
+async function giveUp(receive) {
+  const { route, receiver, cells } = receive;
+  const open = Atomics.load(cells, TRY);
+  if (open > 0n) Atomics.compareExchange(cells, TRY, open, -open);
+
+  const givenUp = -Number(Atomics.load(cells, TRY));
+  if (givenUp <= 0) return;
+
+  const target = route.targets[receive.nextTarget % route.targets.length];
+  receive.nextTarget += 1;
+  receive.nextTry = awakeTime() + GIVE_UP_AGAIN_MS;
+
+  const tries = { receiver, sequence: givenUp + 1, last_received: Number(Atomics.load(cells, LAST_RECEIVED)) };
+  const body = { ...tries, namespace: route.namespace };
+  openRequests += 1;
+  await post(target, "/v1/queues:cancel-wait", body, GIVE_UP_TIMEOUT_MS).catch(() => {});
+  openRequests -= 1;
 }
 
 function post({ tls, ...target }, path, body, timeoutMs) {

@@ -158,6 +158,18 @@ describe("while the event loop is blocked", { concurrency: true }, () => {
     await assertDone(program, 3);
   });
 
+  test("a job that arrives for a free slot runs once, and loses no attempt", async () => {
+    // The pause lets the worker open its next receive.
+    const handler = "async () => { if (begun === 1) { await sleep(500); block(); } }";
+    const { id, program } = await blockOnJob("arrives", { handler, jobs: 2 });
+    const { id: late } = await client.enqueue("arrives", "", { maxAttempts: 1 });
+
+    await outlastLease(id);
+
+    assert.equal((await jobOf(late)).state, "ready");
+    await assertDone(program, 2);
+  });
+
   test("a job is lost after its time limit", async () => {
     const { id, program } = await blockOnJob("limited", { workerOptions: { jobTimeout: "1s", visibility: "3s" } });
 
