@@ -1,9 +1,9 @@
 // A worker's open receive, in memory that it shares with the renewal thread.
 //
 // While the event loop is blocked, nothing reads the jobs that the server delivers to this receive,
-// and their leases would expire. So the thread gives the try up, which ends its wait and returns its
-// jobs without counting an attempt. One compare-and-exchange decides which side owns a try, so a
-// wrong guess of the thread only costs a call.
+// and their leases would expire. So the thread gives the try up, which ends its wait and returns
+// its jobs without counting an attempt. One compare-and-exchange decides which side owns a try, so
+// a wrong guess of the thread only costs a call.
 
 import type { Calls, Route } from "./calls.js";
 import { renewalThread } from "./renewal-thread.js";

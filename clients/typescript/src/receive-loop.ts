@@ -167,7 +167,7 @@ export class ReceiveLoop {
 
   /**
    * Receives jobs, and acks `finished` in the same call. When the worker stops, the wait ends, but
-   * jobs that were delivered still arrive. Returns nothing if the renewal thread has given the try up.
+   * jobs that were delivered still arrive. Returns nothing if the try was given up.
    */
   async #ackAndReceive(finished: Job[], max: number, waitMs: number): Promise<Job[] | undefined> {
     const receive = this.#nextRequest(max, waitMs);
@@ -298,7 +298,7 @@ export class ReceiveLoop {
       const needsAck = await this.#runner.process(job);
       if (needsAck) this.#finished.push(job);
     } catch (error) {
-      // Nothing awaits this function, so an error would end the process in the middle of other jobs.
+      // Nothing awaits this function, so an error would end the process during other jobs.
       job.settled();
       log(`the outcome of job ${job.id} of \`${job.queue}\` cannot be reported:`, error);
     }

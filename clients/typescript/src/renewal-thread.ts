@@ -9,8 +9,8 @@
 // A process that is frozen or dead stops the thread too, and loses its jobs.
 //
 // Locks, leaders, sessions and reservations get no orders: a process that cannot react should lose
-// them. The thread also knows nothing of a lease whose grant the main thread has not read yet, so it
-// gives up the open receives of a blocked process: see `open-receive.ts`.
+// them. The thread also knows nothing of a lease whose grant the main thread has not read yet, so
+// it gives up the open receives of a blocked process: see `open-receive.ts`.
 
 import threads from "node:worker_threads";
 
@@ -243,8 +243,8 @@ const { json } = require("node:stream/consumers");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { receiveMessageOnPort, workerData: port } = require("node:worker_threads");
 
-// A little later than the main thread renews. Even a long lease needs frequent renewals: they report
-// a cancellation, and keep the token of a login from expiring.
+// A little later than the main thread renews. Even a long lease needs frequent renewals: they
+// report a cancellation, and keep the token of a login from expiring.
 const overdueAfterMs = (ttlMs) => Math.min(0.4 * ttlMs, 12_000);
 const CHECK_EVERY_MS = 100;
 const RETRY_PAUSE_MAX_MS = 1000;
@@ -333,7 +333,7 @@ function giveUpBlocked() {
   }
 }
 
-// This is repeated during the block, with each server in turn: it may fail, or overtake the receive.
+// This is repeated during the block with each server in turn: it may fail, or overtake the receive.
 async function giveUp(receive) {
   const { route, receiver, cells } = receive;
   const open = Atomics.load(cells, TRY);
