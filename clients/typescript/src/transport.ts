@@ -126,7 +126,9 @@ class Call {
     readonly reject: (error: unknown) => void,
   ) {
     const { timeoutMs, signal } = exchange;
-    if (timeoutMs !== Infinity) this.#timer = setTimeout(() => this.fail(TIMED_OUT), timeoutMs);
+    // Timers run before I/O, so after a blocked event loop the response may be waiting to be read.
+    const failAfterIo = () => setImmediate(() => this.fail(TIMED_OUT));
+    if (timeoutMs !== Infinity) this.#timer = setTimeout(failAfterIo, timeoutMs);
     if (exchange.isBackground) this.#timer?.unref();
     if (signal) this.#forget = onAbort(signal, () => this.fail("it was aborted"));
   }

@@ -7,6 +7,7 @@ import http from "node:http";
 import net from "node:net";
 import { type TestContext, test } from "node:test";
 
+import { nextTurn } from "../src/timers.js";
 import { type Exchange, Server } from "../src/transport.js";
 import { SOON_MS } from "./patience.js";
 import { Program, soon, until } from "./server.js";
@@ -109,6 +110,25 @@ for (const [name, spoil] of Object.entries({
     assert.deepEqual(await call(), HELLO);
   });
 }
+
+test("a response that arrives while the event loop is blocked outlasts the timeout", async (t) => {
+  let requests = 0;
+  const { call, sockets } = await rawServer(t, (socket) => ++requests === 1 && socket.write(OK + BODY));
+  await call();
+
+  // From here, the event loop runs its timers before it reads a socket.
+  await nextTurn();
+  const overdue = call({ timeoutMs: 1 });
+  sockets[0]?.write(OK + BODY);
+  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 50);
+  assert.deepEqual(await overdue, HELLO);
+
+  // The expired timer must not affect the next call on that connection.
+  const next = call();
+  await nextTurn();
+  sockets[0]?.write(OK + BODY);
+  assert.deepEqual([await next, sockets.length], [HELLO, 1]);
+});
 
 test("a stream arrives before its end, and an abort closes its connection", async (t) => {
   const { call, sockets } = await rawServer(t, (socket) => socket.write(`${CHUNKED}5\r\nfirst\r\n`));
