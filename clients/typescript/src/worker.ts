@@ -206,6 +206,12 @@ class Worker implements JobRunner {
       return false;
     }
 
+    // A heartbeat may have reported a cancellation while the job waited for other handlers.
+    if (job.cancellation.isRequested) {
+      await this.#returnJob(job, "nack", failureNack(job, job.stopReason));
+      return false;
+    }
+
     if (this.stopping.signal.aborted) {
       await this.#returnJob(job, "release", { stopping: true }, this.stopping.signal);
       return false;

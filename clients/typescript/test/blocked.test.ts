@@ -158,6 +158,23 @@ describe("while the event loop is blocked", { concurrency: true }, () => {
     await assertDone(program, 3);
   });
 
+  test("a job that is cancelled while it waits for its turn never starts", async () => {
+    await client.enqueue("withdrawn", "blocks");
+    const { id } = await client.enqueue("withdrawn", "cancelled");
+    await client.enqueue("withdrawn", "last");
+    const handler = '(job) => { console.log("began:", job.text); if (begun === 1) block(); }';
+    const setup = { handler, jobs: 2, workerOptions: { concurrency: 3 } };
+    const program = await untilBlocked("-e", source("withdrawn", setup));
+
+    await client.change("queues:cancel", { id });
+    await outlastLease(id);
+    program.resume();
+
+    assert.equal(await program.ended, 0, program.out);
+    assert.doesNotMatch(program.out, /began: cancelled/);
+    assert.equal((await jobOf(id)).state, "cancelled");
+  });
+
   test("a job that arrives for a free slot runs once, and loses no attempt", async () => {
     // The pause lets the worker open its next receive.
     const handler = "async () => { if (begun === 1) { await sleep(500); block(); } }";
