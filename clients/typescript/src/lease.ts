@@ -98,6 +98,11 @@ export class Lease {
     return this.#sent;
   }
 
+  /** The order that the renewal thread has for this lease, if any. */
+  get backup(): BackupRenewal | undefined {
+    return this.#backup;
+  }
+
   /** Whether the lease is lost for good, so that no renewal can revive it. */
   get hasEnded(): boolean {
     return this.#hasEnded;

@@ -122,8 +122,8 @@ export class ReceiveLoop {
       this.#sendAcksAlone();
       await this.#giveUpLostResponse();
     } finally {
-      this.#openReceive.end();
       while (this.#busySlots > 0) await this.#slotFreedOrStopped();
+      this.#openReceive.end();
     }
   }
 
@@ -296,7 +296,10 @@ export class ReceiveLoop {
     this.#busySlots += 1;
     try {
       const needsAck = await this.#runner.process(job);
-      if (needsAck) this.#finished.push(job);
+      if (needsAck) {
+        job.lease.backup?.ackIfBlocked(job.resultFields);
+        this.#finished.push(job);
+      }
     } catch (error) {
       // Nothing awaits this function, so an error would end the process during other jobs.
       job.settled();

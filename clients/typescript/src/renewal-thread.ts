@@ -5,6 +5,9 @@
 // when the job's time limit ends. The thread acts only if a renewal is overdue, and reports each
 // response. A lease reads these reports before every check, so it needs no turn of the event loop.
 //
+// A job that has succeeded is acknowledged instead, as soon as the event loop is found blocked. The
+// main thread still sends its own ack, which the server treats as a repetition.
+//
 // A process has one such thread. It starts with the first job, and never keeps the process alive.
 // A process that is frozen or dead stops the thread too, and loses its jobs.
 //
@@ -18,9 +21,13 @@ import type { Body, Calls, Route } from "./calls.js";
 import { awakeTime, clockOffset } from "./clock.js";
 import { shared } from "./copies.js";
 import { type Problem, warn } from "./errors.js";
+import type { ResultFields } from "./job-result.js";
 import type { ReceiveOrder } from "./open-receive.js";
 import { onAbort } from "./signals.js";
 import { nextTick } from "./timers.js";
+
+/** Orders share these cells by their id. If a mark is overwritten, its job is only renewed. */
+const FINISHED_CELLS = 16_384;
 
 /** What the thread needs to renew one lease. */
 interface Order {
@@ -88,6 +95,11 @@ export class BackupRenewal {
     if (wasBlocked) renewalThread.warnIfUnavailable();
   }
 
+  /** Call this when the job of this lease has succeeded. */
+  ackIfBlocked(result: ResultFields): void {
+    renewalThread.noteFinished(this, result);
+  }
+
   takeReport(): Report | undefined {
     renewalThread.readReports();
 
@@ -113,6 +125,8 @@ class RenewalThread {
   /** The same for receives. They wait here until the first job starts the thread. */
   readonly #changedReceives = new Map<number, ReceiveOrder | undefined>();
   readonly #clients = new WeakSet<Calls>();
+  /** The ids of the orders whose jobs have succeeded without a result. */
+  readonly #finished = new BigInt64Array(new SharedArrayBuffer(FINISHED_CELLS * BigInt64Array.BYTES_PER_ELEMENT));
   /** It has no listener, which would keep the process alive. */
   #port: threads.MessagePort | undefined;
   /** Why there is no thread. */
@@ -136,6 +150,13 @@ class RenewalThread {
 
   remove({ id }: BackupRenewal): void {
     if (this.#renewals.delete(id)) this.#noteChange(id);
+  }
+
+  /** Most jobs have no result, and a mark in shared memory costs much less than a message. */
+  noteFinished({ id }: BackupRenewal, result: ResultFields): void {
+    const hasResult = result.result !== undefined || result.result_dropped;
+    if (!hasResult) Atomics.store(this.#finished, id % FINISHED_CELLS, BigInt(id));
+    else if (this.#problem === undefined) this.#port?.postMessage([[id, { result }]]);
   }
 
   updateReceive(id: number, order: ReceiveOrder | undefined): void {
@@ -220,7 +241,8 @@ class RenewalThread {
       const Thread = threads.Worker;
       // The thread must not load what the application preloads, such as a tracer.
       const isolation = { execArgv: [], env: { ...process.env, NODE_OPTIONS: "" } };
-      const thread = new Thread(THREAD_SOURCE, { eval: true, workerData: port2, transferList: [port2], ...isolation });
+      const workerData = { port: port2, finished: this.#finished };
+      const thread = new Thread(THREAD_SOURCE, { eval: true, workerData, transferList: [port2], ...isolation });
       thread.on("error", fail).unref();
     } catch (error) {
       fail(error as Error);
@@ -241,16 +263,20 @@ const http = require("node:http");
 const https = require("node:https");
 const { json } = require("node:stream/consumers");
 const { setTimeout: sleep } = require("node:timers/promises");
-const { receiveMessageOnPort, workerData: port } = require("node:worker_threads");
+const { receiveMessageOnPort, workerData } = require("node:worker_threads");
+
+const { port, finished } = workerData;
 
 // A little later than the main thread renews. Even a long lease needs frequent renewals: they
 // report a cancellation, and keep the token of a login from expiring.
 const overdueAfterMs = (ttlMs) => Math.min(0.4 * ttlMs, 12_000);
 const CHECK_EVERY_MS = 100;
+const ACK_AFTER_BLOCKED_MS = 500;
 const RETRY_PAUSE_MAX_MS = 1000;
 const GIVE_UP_AGAIN_MS = 500;
 const GIVE_UP_TIMEOUT_MS = 3000;
 const [TRY, LAST_RECEIVED, TURNS, PATIENCE_MS] = [0, 1, 2, 3];
+const ACK = "/v1/queues:ack";
 const POOL = { keepAlive: true, maxSockets: 16 };
 
 const agents = { http: new http.Agent(POOL), https: new https.Agent(POOL) };
@@ -263,8 +289,8 @@ let openRequests = 0;
 async function run() {
   for (;;) {
     readOrders();
-    renewOverdue();
     giveUpBlocked();
+    ackOrRenew();
 
     // In its event loop, the thread would wake for every message, and make each job more expensive.
     if (openRequests > 0) await sleep(CHECK_EVERY_MS);
@@ -275,6 +301,8 @@ async function run() {
 function readOrders() {
   for (let received; (received = receiveMessageOnPort(port)); ) {
     for (const [id, order] of received.message) {
+      if (order?.result && !leases.has(id)) continue;
+
       const orders = order?.receiver || receives.has(id) ? receives : leases;
       if (order) orders.set(id, Object.assign(orders.get(id) ?? { id, nextTarget: 0, nextTry: 0 }, order));
       else orders.delete(id);
@@ -282,25 +310,35 @@ function readOrders() {
   }
 }
 
-function renewOverdue() {
+function ackOrRenew() {
   const now = awakeTime();
+  // The age of a finished job does not show a block, because its ack may be part of a long poll.
+  const isBlocked = [...receives.values()].some(({ blockedMs }) => blockedMs >= ACK_AFTER_BLOCKED_MS);
+
   for (const lease of leases.values()) {
+    if (now < lease.nextTry) continue;
+
     const isOverdue = now > lease.sent + overdueAfterMs(lease.ttlMs);
-    if (isOverdue && now >= lease.nextTry && now < lease.until) void renew(lease);
+    if (isBlocked && isFinished(lease)) void send(lease, ACK, { receipts: [{ ...lease.body, ...lease.result }] });
+    else if (isOverdue && now < lease.until) void send(lease, lease.path, lease.body);
   }
 }
 
+function isFinished({ id, result }) {
+  return result !== undefined || Atomics.load(finished, id % finished.length) === BigInt(id);
+}
+
 // Unless this try succeeds soon, the next one goes to another server. A late response still counts.
-async function renew(lease) {
+async function send(lease, path, fields) {
   const { id, route, ttlMs, clockOffset, nextTarget } = lease;
   const sent = awakeTime();
   lease.nextTry = sent + ttlMs / 6;
   lease.nextTarget += 1;
 
   const target = route.targets[nextTarget % route.targets.length];
-  const body = { ...lease.body, namespace: route.namespace };
+  const body = { ...fields, namespace: route.namespace };
   openRequests += 1;
-  const response = await post(target, lease.path, body, (ttlMs * 2) / 3).catch(() => undefined);
+  const response = await post(target, path, body, (ttlMs * 2) / 3).catch(() => undefined);
   openRequests -= 1;
   if (!leases.has(id)) return;
 
@@ -312,8 +350,10 @@ async function renew(lease) {
   if (isOurs && response?.facts && ["FENCED", "NOT_FOUND"].includes(response.code)) {
     leases.delete(id);
     port.postMessage([id, { refusal: response }]);
+  } else if (isOurs && path === ACK && response?.header) {
+    leases.delete(id);
   } else if (isOurs && grantedMs >= 0 && sent > lease.sent) {
-    Object.assign(lease, { sent, ttlMs: grantedMs, nextTarget });
+    Object.assign(lease, { sent, ttlMs: grantedMs, nextTarget, nextTry: 0 });
     port.postMessage([id, { response, ttlMs: grantedMs, sent: sent + clockOffset }]);
   } else {
     const pauseMs = Math.min(ttlMs / 30, RETRY_PAUSE_MAX_MS);

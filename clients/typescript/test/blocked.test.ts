@@ -175,6 +175,43 @@ describe("while the event loop is blocked", { concurrency: true }, () => {
     assert.equal((await jobOf(id)).state, "cancelled");
   });
 
+  test("finished jobs are acknowledged with their results, and count once", async () => {
+    const texts = ["", "", "", "first", "", "second"];
+    const jobs = [];
+    for (const text of texts) jobs.push(await client.enqueue("finished", text));
+    await client.enqueue("finished", "blocks");
+    const handler = '(job) => (job.text === "blocks" ? block() : job.text || undefined)';
+    const setup = { handler, jobs: 7, workerOptions: { visibility: "10m" } };
+    const program = await untilBlocked("-e", source("finished", setup));
+
+    for (const { id } of jobs) await until("the ack", async () => (await jobOf(id)).state === "done");
+
+    const results = await Promise.all(jobs.map(async ({ id }) => JSON.parse((await jobOf(id)).result || '""')));
+    assert.deepEqual(results, texts);
+    await assertDone(program, 7);
+    assert.doesNotMatch(program.out, /tenure:/);
+  });
+
+  test("a failed job is not acknowledged, and one that its queue does not keep is not lost", async () => {
+    await client.change("queues:configure", { queue: "forgetful", settings: { retention_ms: 0 } });
+    const { id: failing } = await client.enqueue("forgetful", "fails");
+    const { id: finished } = await client.enqueue("forgetful", "");
+    await client.enqueue("forgetful", "blocks");
+    const handler = '(job) => { if (job.text === "fails") throw new Error("no"); if (job.text) block(); }';
+    const program = await untilBlocked("-e", source("forgetful", { handler, jobs: 3 }));
+
+    await until("the job is gone", () =>
+      jobOf(finished).then(
+        () => false,
+        (error) => error.code === "NOT_FOUND",
+      ),
+    );
+
+    assert.notEqual((await jobOf(failing)).state, "done");
+    program.resume();
+    await program.says('{"done":2,"failed":1,"lost":0,"released":0}');
+  });
+
   test("a job that arrives for a free slot runs once, and loses no attempt", async () => {
     // The pause lets the worker open its next receive.
     const handler = "async () => { if (begun === 1) { await sleep(500); block(); } }";
