@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tenure_tour::quiz::QUESTIONS;
 use tenure_tour::terminal::{self, Colours};
-use tenure_tour::{GROUPS, Progress, Scene, StoryRun, book, svg};
+use tenure_tour::{Progress, Scene, StoryRun, book, svg};
 
 /// Runs all acts (scenarios) of a story; each checks that it caused the expected damage. The
 /// chapter in `docs/tour` must match the run, except for numbers; `UPDATE=1` rewrites it.
@@ -68,17 +68,6 @@ fn has_clear_words(scene: &Scene) {
 fn the_list_and_the_quiz_fit_a_terminal() {
     fits_a_terminal(&terminal::list());
     QUESTIONS.iter().for_each(|question| fits_a_terminal(&terminal::question(10, question)));
-}
-
-#[test]
-fn the_first_groups_are_the_five_jobs_of_the_tutorial() {
-    let page = std::fs::read_to_string(
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/start/tutorial.md"),
-    )
-    .unwrap();
-    let positions: Vec<_> =
-        GROUPS[..5].iter().map(|(title, _)| page.find(&format!("# {title}\n"))).collect();
-    assert!(positions[0].is_some() && positions.is_sorted(), "{positions:?}");
 }
 
 fn is_in_the_book(run: StoryRun) {

@@ -95,12 +95,14 @@ async fn ticks_come_once_and_not_during_a_pause() {
     assert_eq!(ticks(&mut queues, "s").await, [] as [u64; 0]);
     let paused = get(&mut schedules, "s").await;
     assert!(paused.paused && paused.next_unix_ms.is_empty() && paused.late_ms == 0, "{paused:?}");
-    // A manual run is not a tick.
+    // A manual run has a time, but is not a tick.
     let run =
         v1::ScheduleRunRequest { name: name.clone(), namespace: namespace.clone(), request: None };
     let job = schedules.call(run).await.unwrap().into_inner().job.unwrap();
-    assert_eq!(get(&mut schedules, "s").await.job_id, job.id);
-    assert_eq!(ticks(&mut queues, "s").await, [] as [u64; 0]);
+    let after_run = get(&mut schedules, "s").await;
+    assert_eq!((after_run.job_id, after_run.last_unix_ms), (job.id, paused.last_unix_ms));
+    let times = ticks(&mut queues, "s").await;
+    assert!(times.len() == 1 && times[0] > paused.last_unix_ms, "{times:?}");
     let resumed = unix_ms();
     schedules
         .call(v1::ScheduleResumeRequest { name: name.clone(), namespace, request: None })
