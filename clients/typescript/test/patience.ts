@@ -46,5 +46,9 @@ export function skip(ms: number): void {
 export function withoutRenewalThread(): () => void {
   const { renewalThread } = internal("renewal-thread");
   renewalThread.update = () => {};
-  return () => delete renewalThread.update;
+  renewalThread.updateReceive = () => {};
+  return () => {
+    delete renewalThread.update;
+    delete renewalThread.updateReceive;
+  };
 }

@@ -391,15 +391,16 @@ test("without the renewal thread, a handler that computes past its deadline dete
 
 test("without the renewal thread, a job that blocks past its visibility runs once", async (t) => {
   t.after(withoutRenewalThread());
-  // With a concurrency of 2, the server delivers the job again to the same worker.
+  // With a concurrency of 2, the server delivers the job again to the same worker, unless a stall
+  // has let its poll end first.
   for (const [concurrency, awaited] of [
     [1, '"state":"(ready|backoff)"'],
-    [2, '"attempt":2'],
+    [2, '"attempt":2|"state":"ready"'],
   ] as const) {
     const [queue, stop] = [`blocking-${concurrency}`, new AbortController()];
     await client.change("queues:configure", { queue, settings: { backoff_first_ms: 10 } });
     let runs = 0;
-    const working = client.worker(queue, { visibility: "1s", concurrency, signal: stop.signal }, async (job) => {
+    const working = client.worker(queue, { visibility: "3s", concurrency, signal: stop.signal }, async (job) => {
       runs += 1;
       await until("it waits again", async () => (await receivers()) === String(concurrency - 1));
       const poll = `while (!/${awaited}/.test(await (await fetch("http://${address}/v1/jobs/${job.id}")).text()))
