@@ -963,10 +963,15 @@ def run(call: Args) -> Any:
     return {"ok": reported_fields(result)}
 
 
+STDOUT_LOCK = threading.Lock()
+
+
 def respond(call: Args) -> None:
     line = json.dumps({"id": call["id"], **run(call)})
-    sys.stdout.write(line + "\n")
-    sys.stdout.flush()
+    # A pipe takes a long line in several writes, between which another thread could write its own.
+    with STDOUT_LOCK:
+        sys.stdout.write(line + "\n")
+        sys.stdout.flush()
 
 
 def read_calls() -> None:
