@@ -21,12 +21,28 @@ pub(crate) const PROOFS: &[Suite] = &[
             args,
         )
     }),
+    suite("jobs", &[PYTHON_3_11, NODE, GO, POSTGRESQL, REDIS], "", jobs),
     suite("speed/peers", &[POSTGRESQL, REDIS], "", |t, args| measure(t, "peers", args)),
     suite("speed/gate", &[NGINX], "", |t, args| measure(t, "gate", args)),
     suite("speed/clients", &[PYTHON, NODE, GO, REDIS], "--duration 3", clients),
     BENCH.named("speed/member").with_args("--only empty,put,get"),
     BENCH.named("speed/cluster").with_args("--members 3 --cells put64,put256,get64"),
 ];
+
+/// Compares our workers with other job queues.
+fn jobs(t: &Runner, args: &[&str]) -> Result {
+    let (server, args) = match args {
+        ["--tenure", server, rest @ ..] => ((*server).to_owned(), rest),
+        _ => (crate::dist::server(t)?, args),
+    };
+
+    crate::clients::build_typescript(t)?;
+    tools::node_modules(t, "tests/jobs")?;
+    let go_program = tools::build_go(t, "tests/jobs", ".", "go-jobs")?;
+
+    let t = t.with("TENURE", &server).with("GO_JOBS", &go_program);
+    t.run(&tools::dramatiq(&t)?, "tests/jobs/proof.py", args)
+}
 
 /// Compares our clients with the Redis clients.
 fn clients(t: &Runner, args: &[&str]) -> Result {

@@ -9,6 +9,7 @@ use crate::needs::{
     ARM64_COMPILER, GIT, GO, IP, NODE, OPENSSL, PGBOUNCER, POSTGRESQL, PROMTOOL, PYTHON,
     PYTHON_3_11, QEMU, ROOT, SHELLCHECK, SYSTEMD, XZ,
 };
+use crate::pgo;
 use crate::run::{Result, Runner, path, search_path};
 use crate::suite::{Suite, suite};
 use crate::tools::{self, ours};
@@ -25,6 +26,7 @@ const RELAY: &str = "--package tenure-guard --features relay --bin tenure-relay"
 
 pub(crate) const TASKS: &[Suite] = &[
     suite("dist", &[PYTHON_3_11, NODE, GIT, XZ], "x86_64 aarch64", make).wanting(&[ARM64_COMPILER]),
+    suite("pgo", &[], "", server_alone),
     suite("stamp", &[PYTHON_3_11, GIT, GO], "", |t, args| {
         t.run(&path("packaging/stamp"), "", args)
     }),
@@ -45,7 +47,13 @@ pub(crate) const PROOFS: &[Suite] = &[
     suite("arm64", &[ARM64_COMPILER, QEMU], "", |t, args| {
         let binary = match args {
             [binary] => (*binary).to_owned(),
-            _ => compile(t, "aarch64", "dev", &[SERVER])?,
+            _ => Build {
+                architecture: "aarch64",
+                profile: "dev",
+                directory: "target",
+                pgo_flag: None,
+            }
+            .compile(t, &[SERVER])?,
         };
         t.run(&path("packaging/smoke"), "--qemu", &[&binary])
     }),
@@ -120,7 +128,7 @@ pub(crate) const SITE: Suite =
 /// `target/packages`, because cargo uses `target/dist` for the profile of that name.
 fn make(t: &Runner, args: &[&str]) -> Result {
     let binary = |arg: &&str| match *arg {
-        "x86_64" | "aarch64" => compile(t, arg, "dist", &[SERVER, RELAY]),
+        "x86_64" | "aarch64" => Build::packaged(arg).compile(t, &[SERVER, RELAY]),
         file if file.contains('/') => Ok(file.to_owned()),
         _ => Err(format!("expected x86_64, aarch64 or the path of a binary, found `{arg}`")),
     };
@@ -135,32 +143,92 @@ fn make(t: &Runner, args: &[&str]) -> Result {
 
 /// The server of the packages for this machine.
 pub(crate) fn server(t: &Runner) -> Result<String> {
-    compile(t, std::env::consts::ARCH, "dist", &[SERVER])
+    Build::packaged(std::env::consts::ARCH).compile(t, &[SERVER])
 }
 
-/// Compiles static programs, and returns the path of `tenure`. Each has its own build, so that the
-/// relay adds no features to the server's dependencies.
-fn compile(t: &Runner, architecture: &str, profile: &str, programs: &[&str]) -> Result<String> {
-    // Without an explicit target, the flags would apply to procedural macros, which cannot be
-    // static.
-    let target = format!("{architecture}-unknown-linux-gnu");
-    // The text of a panic names its source file, but should not name the machine that built it.
-    let home = std::env::var("CARGO_HOME")
-        .unwrap_or(std::env::var("HOME").unwrap_or_default() + "/.cargo");
-    let flags = format!("{FLAGS} --remap-path-prefix={home}=cargo");
-    let t = if architecture == "x86_64" {
-        t.with("RUSTFLAGS", &format!("{flags} -C link-arg=-Wl,-z,pack-relative-relocs"))
-    } else {
-        t.run("rustup", "target add", &[&target])?;
-        t.with("RUSTFLAGS", &format!("{flags} -C linker={architecture}-linux-gnu-gcc"))
-    };
-    for program in programs {
-        t.cargo(&format!("build --locked --profile {profile} {program} --target"), &[&target])?;
+/// Builds that server with a profile, and copies it to a path that is the same on all machines.
+fn server_alone(t: &Runner, _: &[&str]) -> Result {
+    if !cfg!(target_os = "linux") {
+        return Err("this needs Linux: use `cargo build --release --bin tenure`".to_owned());
     }
-    Ok(path(&format!(
-        "target/{target}/{}/tenure",
-        if profile == "dev" { "debug" } else { profile }
-    )))
+    let server = compile_with_profile(t, std::env::consts::ARCH, &[SERVER])?;
+
+    // Removing the old file first also works while it is running.
+    let installed = path("target/pgo/bin/tenure");
+    let _ = std::fs::remove_file(&installed);
+    std::fs::create_dir_all(path("target/pgo/bin"))
+        .and_then(|()| std::fs::copy(server, &installed))
+        .map_err(|error| format!("cannot write {installed}: {error}"))?;
+    t.print(&format!("The server is {installed}"));
+    Ok(())
+}
+
+/// Compiles the programs of the packages, with a profile if this machine can make one.
+fn compile_with_profile(t: &Runner, architecture: &str, programs: &[&str]) -> Result<String> {
+    let build = Build::packaged(architecture);
+    let counting = Build { directory: pgo::DIRECTORY, pgo_flag: Some("profile-generate"), ..build };
+
+    let profile = pgo::profile(t, architecture, || counting.compile(t, &[SERVER]))?;
+    let use_profile = profile.map(|file| format!("profile-use={file}"));
+    Build { pgo_flag: use_profile.as_deref(), ..build }.compile(t, programs)
+}
+
+/// A build of static programs.
+#[derive(Clone, Copy)]
+struct Build<'a> {
+    architecture: &'a str,
+    /// The name of cargo's profile.
+    profile: &'a str,
+    directory: &'a str,
+    /// The compiler option that makes or uses a profile for PGO.
+    pgo_flag: Option<&'a str>,
+}
+
+impl<'a> Build<'a> {
+    fn packaged(architecture: &'a str) -> Self {
+        Self { architecture, profile: "dist", directory: "target", pgo_flag: None }
+    }
+
+    /// Returns the path of `tenure`. Each program has its own build, so that the relay adds no
+    /// features to the server's dependencies.
+    fn compile(&self, t: &Runner, programs: &[&str]) -> Result<String> {
+        let Self { architecture, profile, directory, .. } = *self;
+
+        // Without an explicit target, the flags would apply to procedural macros, which cannot be
+        // static.
+        let target = format!("{architecture}-unknown-linux-gnu");
+        if architecture != std::env::consts::ARCH {
+            t.run("rustup", "target add", &[&target])?;
+        }
+
+        // Unlike in `RUSTFLAGS`, a path may contain spaces here.
+        let t = t.with("CARGO_ENCODED_RUSTFLAGS", &self.flags().join("\x1f"));
+        for program in programs {
+            let words = format!("build --locked --profile {profile} {program} --target {target}");
+            t.cargo(&words, &["--target-dir", &path(directory)])?;
+        }
+
+        let output = if profile == "dev" { "debug" } else { profile };
+        Ok(path(&format!("{directory}/{target}/{output}/tenure")))
+    }
+
+    fn flags(&self) -> Vec<String> {
+        let mut flags: Vec<String> = FLAGS.split_whitespace().map(str::to_owned).collect();
+
+        // The text of a panic names its source file, but should not name the machine that built it.
+        let home = std::env::var("CARGO_HOME")
+            .unwrap_or(std::env::var("HOME").unwrap_or_default() + "/.cargo");
+        flags.push(format!("--remap-path-prefix={home}=cargo"));
+
+        let linker = match self.architecture {
+            "x86_64" => "link-arg=-Wl,-z,pack-relative-relocs".to_owned(),
+            other => format!("linker={other}-linux-gnu-gcc"),
+        };
+        for option in self.pgo_flag.into_iter().chain([linker.as_str()]) {
+            flags.extend(["-C".to_owned(), option.to_owned()]);
+        }
+        flags
+    }
 }
 
 fn test_clients(t: &Runner, binary: &str, names: &[&str]) -> Result {

@@ -14,6 +14,7 @@ mod frozen;
 mod fuzz;
 mod layers;
 mod needs;
+mod pgo;
 mod results;
 mod run;
 mod rust;
@@ -66,6 +67,7 @@ Other tasks:
   tools             downloads the tools of the suites in advance
   codegen           generates crates/wire from proto/
   dist              builds all packages in target/packages; `x86_64` leaves out arm64, and paths of binaries are used as they are
+  pgo               builds a static server with profile-guided optimisation, in target/pgo/bin
   stamp             writes the version and the addresses of packaging/release.toml into all files; `--check TAG`
   smoke             the few tests that also run on macOS; with the path of a binary, takes a lock with it
   workflows         checks .github/workflows with actionlint
@@ -73,7 +75,8 @@ Other tasks:
   bench             compares everything that etcd can do too with the real etcd
 
 Proofs:
-  jobs              the jobs of the tutorial and the recipes, each killed in the middle, and every way to end a supervisor
+  jobs              the workers for Go, Node and Python beside River, BullMQ, Graphile Worker and Dramatiq: `--only node`
+  recipes           the jobs of the tutorial and the recipes, each killed in the middle, and every way to end a supervisor
   gate              500 clients repeat one request while connections are cut and the gate is killed, twenty times
   objects           guarded objects and continuous backups in a real S3 server
   page              the page with 10,000 locks and 100,000 jobs, and 3,000 changes a second for a minute

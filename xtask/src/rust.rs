@@ -50,11 +50,13 @@ pub(crate) const TOOL_TESTS: Suite = suite("tool-tests", &[], "", |t, args| {
         t.cargo(&format!("test {program} --"), args)?;
         t.deny_warnings(&format!("test {program} --no-run"))?;
     }
-    Ok(())
+
+    // Otherwise only a release would notice that the training no longer fits the API.
+    t.run(&crate::pgo::trainer(t)?, "train --duration 100ms --tenure", &[&ours(t, "tenure")?])
 });
 
 pub(crate) const PROOFS: &[Suite] = &[
-    TESTS.named("jobs").with_args("--nocapture recipes:: supervise::"),
+    TESTS.named("recipes").with_args("--nocapture recipes:: supervise::"),
     TESTS
         .named("gate")
         .with_args("--nocapture gate::chaos gate::once:: gate::retries::one_command")

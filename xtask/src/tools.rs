@@ -132,6 +132,12 @@ pub(crate) fn dbos(t: &Runner) -> Result<String> {
     Ok(python(t, "dbos", packages)? + "/bin/python")
 }
 
+/// A Python interpreter with Dramatiq and our own client.
+pub(crate) fn dramatiq(t: &Runner) -> Result<String> {
+    let packages = "--editable clients/python[fast] dramatiq[redis] hiredis --constraint=tests/jobs/constraints.txt";
+    Ok(python(t, "dramatiq", packages)? + "/bin/python")
+}
+
 /// Like `own_python`, with the other supported major version of each web framework. `FastAPI` has
 /// no other major version, so this uses its last release that cleans up dependencies before the
 /// response is sent.

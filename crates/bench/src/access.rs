@@ -88,6 +88,17 @@ pub(crate) async fn run(args: AccessArgs) -> Result<()> {
     Ok(())
 }
 
+/// Runs puts with TLS and a login, without measuring them.
+pub(crate) async fn train(program: &Path, duration: Duration) -> Result<()> {
+    let [.., with_both] = SETUPS;
+    let server = serve(program, with_both).await?;
+    for clients in [1, 4] {
+        // Each client first logs in, which is slow on purpose.
+        puts(&server, with_both, clients, 4 * duration).await?;
+    }
+    server.stop().await
+}
+
 /// Starts a server with the setup's TLS and users, and waits until it accepts writes.
 async fn serve(program: &Path, setup: Setup) -> Result<Server> {
     let directory = Directory::new("access")?;

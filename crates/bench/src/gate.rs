@@ -13,9 +13,10 @@ use crate::peers::servers::{Server, find};
 use crate::{TenureArg, duration};
 use anyhow::{Context as _, Result};
 use std::fmt::Write as _;
-use std::path::PathBuf;
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
+use tokio::net::{TcpListener, TcpStream};
 
 #[derive(clap::Args)]
 pub(crate) struct GateArgs {
@@ -86,6 +87,34 @@ pub(crate) async fn run(args: GateArgs) -> Result<()> {
     Ok(())
 }
 
+/// Runs each workload through the gate, without measuring it. It needs no nginx.
+pub(crate) async fn train(tenure: &Path, duration: Duration) -> Result<()> {
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let port = listener.local_addr()?.port();
+    let application = tokio::spawn(async move {
+        while let Ok((connection, _)) = listener.accept().await {
+            tokio::spawn(respond_at_once(connection));
+        }
+    });
+
+    // Each workload begins with the same keys, so it needs a new gate.
+    for (work, clients, _) in CELLS {
+        let server = gate(tenure, port).await?;
+        measure(&server, work, clients, 2 * duration).await?;
+        server.stop().await?;
+    }
+    application.abort();
+    Ok(())
+}
+
+async fn respond_at_once(connection: TcpStream) -> Result<()> {
+    let mut stream = HttpStream::new(connection)?;
+    loop {
+        stream.read().await?;
+        stream.send("HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\ndone\n").await?;
+    }
+}
+
 /// Whether nginx keeps its upstream connections open between requests.
 #[derive(Clone, Copy, PartialEq)]
 enum Connections {
@@ -134,7 +163,7 @@ async fn nginx(
     Server::launch(name, command, directory, port).await
 }
 
-async fn gate(program: &PathBuf, upstream: u16) -> Result<Server> {
+async fn gate(program: &Path, upstream: u16) -> Result<Server> {
     let directory = Directory::new("gate")?;
     let port = free_port()?;
 

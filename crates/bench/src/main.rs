@@ -11,7 +11,7 @@
 //! Two modules generate load: `load` uses the etcd API, `native` the Rust client. The other modules
 //! produce the tables: `one` and `three` compare with etcd, for one and three members; `peers` with
 //! the other servers; `gate` with nginx; `access` measures TLS and authentication; `languages`
-//! measures the clients for other languages.
+//! measures the clients for other languages. `train` reuses their loads for the compiler's profile.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -31,6 +31,7 @@ mod rpc;
 mod store;
 mod table;
 mod three;
+mod train;
 mod waits;
 
 use anyhow::{Result, ensure};
@@ -67,6 +68,8 @@ enum Command {
     Waits(waits::WaitsArgs),
     /// Measure a member whose old records move to PostgreSQL, and print a Markdown table
     Store(store::StoreArgs),
+    /// Run all protocols briefly, for profile-guided optimisation
+    Train(train::TrainArgs),
     /// Run the least that a durable server must do; `peers` starts this
     #[command(hide = true)]
     Floor(peers::floor::FloorArgs),
@@ -177,6 +180,7 @@ async fn main() -> Result<()> {
         Command::Store(args) => store::run(args).await,
         Command::Records(args) => records::run(args).await,
         Command::Waits(args) => waits::run(args).await,
+        Command::Train(args) => train::run(args).await,
         // It has its own runtime, with one thread.
         Command::Floor(args) => tokio::task::spawn_blocking(|| peers::floor::run(args)).await?,
     }

@@ -123,6 +123,10 @@ impl Member {
         format!("127.0.0.1:{}", self.address.port)
     }
 
+    pub(crate) fn port(&self) -> u16 {
+        self.address.port
+    }
+
     pub(crate) fn pid(&self) -> u32 {
         self.child.id()
     }
@@ -142,10 +146,15 @@ impl Member {
     /// Stops the member with SIGTERM, restarts it on the same directory with `flags` added, and
     /// waits until it accepts a write.
     pub(crate) async fn restart(&mut self, flags: &[&str]) -> Result<()> {
-        self.signal(Signal::TERM)?;
-        self.wait_for_end().await?;
+        self.stop().await?;
         self.spawn_again(flags)?;
         self.wait_for_write().await
+    }
+
+    /// Lets the member exit normally.
+    pub(crate) async fn stop(&mut self) -> Result<()> {
+        self.signal(Signal::TERM)?;
+        self.wait_for_end().await
     }
 
     pub(crate) fn signal(&self, signal: Signal) -> Result<()> {

@@ -138,6 +138,29 @@ pub(crate) async fn run(args: PeersArgs) -> Result<()> {
     Ok(())
 }
 
+/// Runs each workload on the members with these ports, without measuring it.
+pub(crate) async fn train(ports: &[u16], duration: Duration) -> Result<()> {
+    // A caller's number determines its keys and request ids, so no number is used twice.
+    let mut callers = ports.iter().cycle().enumerate();
+    for (_, work, count) in WORKLOADS {
+        let mut clients = Vec::new();
+        for (number, port) in callers.by_ref().take(count) {
+            clients.push(tenure::TenureCaller::open(*port, Caller::new(work, number)).await?);
+        }
+
+        let target = Target {
+            endpoints: Vec::new(),
+            pids: Vec::new(),
+            clients: count,
+            duration,
+            value_bytes: 0,
+            keys: 0,
+        };
+        closed_loop(&target, clients).await?;
+    }
+    Ok(())
+}
+
 async fn measure(
     engine: Engine,
     program: &Path,
@@ -150,7 +173,7 @@ async fn measure(
 
     match engine {
         Engine::Tenure | Engine::Floor => {
-            let connections = callers.map(|caller| tenure::TenureCaller::open(server, caller));
+            let connections = callers.map(|caller| tenure::TenureCaller::open(server.port, caller));
             measure_all(server, duration, connections).await
         }
         Engine::Redis => {

@@ -50,6 +50,11 @@ pub(crate) struct Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
+        // The id of a process that has been reaped may belong to another one by now.
+        if let Ok(Some(_)) = self.child.try_wait() {
+            return;
+        }
+
         // Kill the children too, because nginx workers outlive their parent.
         for pid in self.pids().unwrap_or_default() {
             if let Some(pid) = rustix::process::Pid::from_raw(pid as i32) {
@@ -122,6 +127,19 @@ impl Server {
                 bail!("{} ended at once: {status}", self.name);
             }
             ensure!(began.elapsed() < Duration::from_secs(20), "{} does not listen", self.name);
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        Ok(())
+    }
+
+    /// Lets the server exit normally.
+    pub(crate) async fn stop(mut self) -> Result<()> {
+        let pid = rustix::process::Pid::from_child(&self.child);
+        rustix::process::kill_process(pid, rustix::process::Signal::TERM)?;
+
+        let began = Instant::now();
+        while self.child.try_wait()?.is_none() {
+            ensure!(began.elapsed() < Duration::from_secs(60), "{} does not stop", self.name);
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         Ok(())

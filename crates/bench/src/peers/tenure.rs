@@ -1,6 +1,5 @@
 //! The workloads on Tenure, with the JSON that its clients for Python, Node and Go send.
 
-use super::servers::Server;
 use super::{Caller, LEASE_MS, PAYLOAD_BYTES, Work};
 use crate::http1::HttpStream;
 use crate::load::{Load, Rng, in_parallel};
@@ -47,8 +46,8 @@ struct Grant {
 }
 
 impl TenureCaller {
-    pub(super) async fn open(server: &Server, mut caller: Caller) -> Result<Self> {
-        let stream = HttpStream::connect(server.port).await?;
+    pub(super) async fn open(port: u16, mut caller: Caller) -> Result<Self> {
+        let stream = HttpStream::connect(port).await?;
         let series = caller.numbers.next();
         Ok(Self { stream, caller, series, seq: 0, received: None })
     }
