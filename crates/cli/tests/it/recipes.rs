@@ -18,7 +18,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::common::{COMMAND_TIMEOUT, LIMIT, TENURE, isolated};
 
@@ -26,6 +26,10 @@ const COLUMNS: usize = 80;
 /// A shell turns bracketed paste on when it shows its prompt, and off when it runs the commands.
 const PASTE_ON: &str = "\x1b[?2004h";
 const PASTE_OFF: &str = "\x1b[?2004l";
+
+/// The timeout of a block that installs Python packages. That takes about 15 s of CPU time, so with
+/// [`LIMIT`] the test would fail whenever it got less than a quarter of a core.
+const INSTALL_LIMIT: Duration = Duration::from_secs(600);
 
 /// The sandbox has no network, so pip finds its packages in a directory.
 #[test]
@@ -558,7 +562,7 @@ impl Computer {
             let _ = process.wait();
         });
         let mut terminal = Terminal { keyboard, output, unread: Vec::new() };
-        terminal.read_until(PASTE_ON);
+        terminal.read_until(PASTE_ON, LIMIT);
         terminal
     }
 
@@ -566,7 +570,7 @@ impl Computer {
     fn serve(&self, commands: &str, url: &str) -> Terminal {
         let mut terminal = self.terminal();
         terminal.paste(commands);
-        terminal.read_until("serving on");
+        terminal.read_until("serving on", LIMIT);
         // A restored member is not ready before the operator has added the others.
         let is_waiting = format!("curl -sk {url}/health | grep 'waits for more members'");
         self.terminal()
@@ -618,9 +622,11 @@ impl Terminal {
 
     /// Pastes commands, waits for the next prompt, and returns the lines that they have printed.
     fn run(&mut self, commands: &str) -> Vec<String> {
+        let limit = if commands.contains("pip install") { INSTALL_LIMIT } else { LIMIT };
         let began = Instant::now();
+
         self.paste(commands);
-        let screen: Vec<_> = self.read_until(PASTE_ON).lines().map(visible).collect();
+        let screen: Vec<_> = self.read_until(PASTE_ON, limit).lines().map(visible).collect();
         println!("{}\n({:.1?})\n", screen.join("\n"), began.elapsed());
         screen
     }
@@ -628,12 +634,12 @@ impl Terminal {
     fn paste(&mut self, commands: &str) {
         println!("$ {commands}");
         write!(self.keyboard, "\x1b[200~{commands}\x1b[201~\r").unwrap();
-        self.read_until(PASTE_OFF);
+        self.read_until(PASTE_OFF, LIMIT);
     }
 
     /// Returns the output before `mark`.
-    fn read_until(&mut self, mark: &str) -> String {
-        let deadline = Instant::now() + LIMIT;
+    fn read_until(&mut self, mark: &str, limit: Duration) -> String {
+        let deadline = Instant::now() + limit;
         loop {
             if let Some(at) =
                 self.unread.windows(mark.len()).position(|bytes| bytes == mark.as_bytes())
