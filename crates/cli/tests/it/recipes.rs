@@ -515,9 +515,27 @@ impl Computer {
         Self { init, home }
     }
 
+    /// The options with which `nsenter` runs a program in this sandbox.
+    fn namespaces(&self) -> Vec<String> {
+        let init = self.init.id();
+        let options = format!(
+            "--user --preserve-credentials --net --mount --target {init} \
+             --pid=/proc/{init}/ns/pid_for_children"
+        );
+        options.split(' ').map(String::from).collect()
+    }
+
+    /// Shows whether a silent command was computing, waiting for the disk, or stuck.
+    fn print_processes(&self) {
+        let ps = ["ps", "-ewwo", "pid,ppid,stat,etime,time,wchan:20,args"];
+        if let Ok(output) = Command::new("nsenter").args(self.namespaces()).args(ps).output() {
+            println!("{}", String::from_utf8_lossy(&output.stdout));
+        }
+    }
+
     fn terminal(&self) -> Terminal {
         let shell = std::env::var("RECIPES_SHELL").unwrap_or_else(|_| "bash --norc".to_owned());
-        let (init, home) = (self.init.id(), self.home.path());
+        let home = self.home.path();
         // Signals work as in a terminal, even if the tests run under `nohup`.
         let mut command = Command::new("env");
         command.arg("--default-signal");
@@ -525,16 +543,7 @@ impl Computer {
         if rustix::process::geteuid().is_root() {
             command.args(["nice", "--adjustment=-5"]);
         }
-        command.args([
-            "nsenter",
-            "--user",
-            "--preserve-credentials",
-            "--net",
-            "--mount",
-            "--target",
-            &init.to_string(),
-        ]);
-        command.arg(format!("--pid=/proc/{init}/ns/pid_for_children"));
+        command.arg("nsenter").args(self.namespaces());
         command.args([
             "script",
             "-qc",
@@ -581,6 +590,10 @@ impl Computer {
 
 impl Drop for Computer {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.print_processes();
+        }
+
         // Waiting closes the input of the namespace's first process. When that exits, the kernel
         // kills all other processes.
         let _ = self.init.wait();
