@@ -14,6 +14,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"tenure.dev/tests/launch"
@@ -126,11 +127,21 @@ func (p *Proxy) Listen() error {
 func (p *Proxy) Close() {
 	p.mu.Lock()
 	if p.listener != nil {
-		p.listener.Close()
+		stopListening(p.listener.(*net.TCPListener))
 		p.listener = nil
 	}
 	p.mu.Unlock()
 	p.ResetConnections()
+}
+
+// stopListening makes the port refuse connections at once. Closing the listener is not enough: a
+// child process that is being started has a copy of the descriptor until its exec, and Linux accepts
+// connections for as long as any copy is open.
+func stopListening(listener *net.TCPListener) {
+	if socket, err := listener.SyscallConn(); err == nil {
+		_ = socket.Control(func(fd uintptr) { _ = syscall.Shutdown(int(fd), syscall.SHUT_RDWR) })
+	}
+	listener.Close()
 }
 
 // Set replaces the faults of both directions. They also apply to bytes that are not yet delivered.

@@ -128,7 +128,7 @@ fn page(t: &Runner, args: &[&str]) -> Result {
 
 fn conformance(t: &Runner, args: &[&str]) -> Result {
     let program = build_go(t, "tests", "./conformance", "conformance")?;
-    t.plain().in_directory("tests").run("go", "test -vet=off ./conformance", &[])?;
+    t.plain().in_directory("tests").run("go", "test -vet=off ./conformance ./proxy", &[])?;
     build_go(t, "clients/go/cmd/conformance", ".", "go-conformance")?;
     tools::own_python(t)?;
     build_typescript(t)?;
