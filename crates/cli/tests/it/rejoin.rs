@@ -303,7 +303,12 @@ fn a_wiped_founder_without_the_secret_does_not_start_while_it_is_dialled() {
     cluster.wipe(0);
     // The peers dial only once a second, and may be descheduled. So repeat one of their calls.
     let (peer, mut call) = (cluster.members[0].peer.clone(), [0; 4096]);
-    let bytes = TcpListener::bind(&peer).unwrap().accept().unwrap().0.read(&mut call).unwrap();
+    let listener = TcpListener::bind(&peer).unwrap();
+    let bytes = listener.accept().unwrap().0.read(&mut call).unwrap();
+    // Closing is not enough to free the port: a child process that another test is spawning may
+    // have inherited the descriptor.
+    rustix::net::shutdown(&listener, rustix::net::Shutdown::Both).unwrap();
+
     cluster.members[0].begin_again(&[]);
     wait_for("it exits", || {
         let _ = TcpStream::connect(&peer).and_then(|mut stream| stream.write_all(&call[..bytes]));
