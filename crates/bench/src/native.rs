@@ -6,15 +6,17 @@ use crate::measure::RunStats;
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use std::time::Duration;
-use tenure_client::{Client, Session};
+use tenure_client::{Client, ClientOptions, Session};
+
+/// This client connects in its first call, which retries. `Client::connect` would give up after a
+/// second, and a server that counts its branches can take longer on a busy machine.
+fn client(endpoint: &str) -> Result<Client> {
+    Ok(Client::with_options([endpoint], ClientOptions::default())?)
+}
 
 /// One client for each endpoint; the callers are spread over them.
-async fn connect(target: &Target) -> Result<Vec<Client>> {
-    let mut clients = Vec::new();
-    for endpoint in &target.endpoints {
-        clients.push(Client::connect([endpoint]).await?);
-    }
-    Ok(clients)
+fn clients(target: &Target) -> Result<Vec<Client>> {
+    target.endpoints.iter().map(|endpoint| client(endpoint)).collect()
 }
 
 struct PutCaller {
@@ -33,7 +35,7 @@ impl Load for PutCaller {
 
 /// Measures native puts, each with a client-generated request id.
 pub(crate) async fn put(target: &Target) -> Result<RunStats> {
-    let clients = connect(target).await?;
+    let clients = clients(target)?;
     let callers = (0..target.clients)
         .map(|i| {
             let mut rng = Rng::new(i as u64 + 1);
@@ -59,7 +61,7 @@ impl Load for GetCaller {
 
 /// Measures native linearizable gets.
 pub(crate) async fn get(target: &Target) -> Result<RunStats> {
-    let clients = connect(target).await?;
+    let clients = clients(target)?;
     let callers = (0..target.clients)
         .map(|i| GetCaller {
             client: clients[i % clients.len()].clone(),
@@ -88,7 +90,7 @@ impl Load for LockCaller {
 pub(crate) async fn lock(target: &Target, locks: Locks) -> Result<RunStats> {
     let mut callers = Vec::new();
     for i in 0..target.clients {
-        let client = Client::connect([target.endpoint(i)]).await?;
+        let client = client(target.endpoint(i))?;
         let session = client.session().ttl(Duration::from_secs(60)).await?;
         let name =
             if locks == Locks::Shared { "bench/hot".to_owned() } else { format!("bench/own{i}") };
