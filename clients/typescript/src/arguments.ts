@@ -7,7 +7,11 @@ export type Rest<O, A, T> = [options?: O | Work<A, T>, work?: Work<A, T>];
 
 /** Separates the work from the options, which may be left out. */
 export function split<O extends object, A, T>([first, second]: Rest<O, A, T>): [O, Work<A, T> | undefined] {
-  return typeof first === "function" ? [{} as O, first as Work<A, T>] : [(first ?? {}) as O, second];
+  if (typeof first !== "function") return [(first ?? {}) as O, second];
+
+  // Plain JavaScript has no type check, and ignoring an option could run work twice.
+  if (second !== undefined) throw new InvalidError("give the options before the function that does the work");
+  return [{} as O, first as Work<A, T>];
 }
 
 export function required<W>(work: W | undefined): W {

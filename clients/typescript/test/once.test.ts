@@ -26,6 +26,13 @@ test("results keep their type", async () => {
   }
 });
 
+test("options after the work are refused instead of ignored", async () => {
+  // @ts-expect-error: only plain JavaScript can make this mistake.
+  const call = client.once("misplaced", twice, { onUnknown: "retry" });
+
+  await assert.rejects(call, { name: "InvalidError", message: /options before the function/ });
+});
+
 test("the first caller gets what later ones get", async () => {
   const stored = { at: "1970-01-01T00:00:00.000Z" };
   assert.deepEqual((await client.once("date", () => ({ at: new Date(0), by: undefined }))).result, stored);
