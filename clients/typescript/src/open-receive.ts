@@ -6,6 +6,7 @@
 // a wrong guess of the thread only costs a call.
 
 import type { Calls, Route } from "./calls.js";
+import type { WireJob } from "./job.js";
 import { renewalThread } from "./renewal-thread.js";
 import { idle } from "./signals.js";
 
@@ -18,9 +19,7 @@ const TURNS = 2;
 const PATIENCE_MS = 3;
 
 const TURN_EVERY_MS = 200;
-/** How long the event loop may be blocked before a try is given up. */
 const PATIENCE_MIN_MS = 500;
-const DEFAULT_VISIBILITY_MS = 30_000;
 
 /** What the thread needs to give up the tries of one worker. */
 export interface ReceiveOrder {
@@ -30,15 +29,11 @@ export interface ReceiveOrder {
 }
 
 export class OpenReceive {
+  /** How long the event loop may be blocked before the next try is given up. */
+  patienceMs = PATIENCE_MIN_MS;
   readonly #id = renewalThread.nextId();
   readonly #cells = new BigInt64Array(new SharedArrayBuffer(4 * BigInt64Array.BYTES_PER_ELEMENT));
-  readonly #patienceMaxMs: number;
-  #patienceMs = PATIENCE_MIN_MS;
   #isWatched = true;
-
-  constructor(visibilityMs = DEFAULT_VISIBILITY_MS) {
-    this.#patienceMaxMs = Math.max(Math.floor(visibilityMs / 3), PATIENCE_MIN_MS);
-  }
 
   /** Until `end`, shows the thread that the event loop runs, and keeps its route up to date. */
   async watch(calls: Calls, receiver: string): Promise<void> {
@@ -63,7 +58,7 @@ export class OpenReceive {
   open(sequence: number, lastReceived: number): void {
     // A block that has just ended must not count against this try.
     Atomics.add(this.#cells, TURNS, 1n);
-    Atomics.store(this.#cells, PATIENCE_MS, BigInt(this.#patienceMs));
+    Atomics.store(this.#cells, PATIENCE_MS, BigInt(this.patienceMs));
     Atomics.store(this.#cells, LAST_RECEIVED, BigInt(lastReceived));
     Atomics.store(this.#cells, TRY, BigInt(sequence));
   }
@@ -74,8 +69,19 @@ export class OpenReceive {
     return Atomics.compareExchange(this.#cells, TRY, open, 0n) === open;
   }
 
-  /** A worker that is blocked again and again would never get a job, so it waits longer each time. */
-  noteDelivery({ isUsed }: { isUsed: boolean }): void {
-    this.#patienceMs = isUsed ? PATIENCE_MIN_MS : Math.min(2 * this.#patienceMs, this.#patienceMaxMs);
+  noteUsedReply(): void {
+    this.patienceMs = PATIENCE_MIN_MS;
+  }
+
+  /**
+   * A worker that is blocked again and again would never get a job, so it waits longer each time.
+   * But a job must return to its queue well before its lease ends.
+   */
+  noteDiscardedReply(jobs: WireJob[]): void {
+    if (jobs.length === 0) return;
+
+    const shortestLeaseMs = Math.min(...jobs.map((job) => Number(job.visibility_ms)));
+    const limitMs = Math.max(Math.floor(shortestLeaseMs / 3), PATIENCE_MIN_MS);
+    this.patienceMs = Math.min(2 * this.patienceMs, limitMs);
   }
 }

@@ -74,7 +74,7 @@ export class ReceiveLoop {
    * jobs to the queue without counting an attempt.
    */
   readonly #tries = { receiver: randomUUID(), sequence: 0, last_received: 0 };
-  readonly #openReceive: OpenReceive;
+  readonly #openReceive = new OpenReceive();
   /**
    * Successful jobs whose acks join the next call. Their heartbeats continue until its response,
    * because that call is equally silent whether or not the acks have arrived.
@@ -97,7 +97,6 @@ export class ReceiveLoop {
     this.#runner = runner;
     this.#settings = settings;
     this.#stopping = runner.stopping.signal;
-    this.#openReceive = new OpenReceive(settings.visibilityMs);
 
     onAbort(this.#stopping, () => {
       void this.#cancelWait();
@@ -189,8 +188,11 @@ export class ReceiveLoop {
       if (!isUsed) this.#tries.sequence += 1;
     }
 
-    if (isUsed || reply.jobs.length > 0) this.#openReceive.noteDelivery({ isUsed });
-    if (!isUsed) return undefined;
+    if (!isUsed) {
+      this.#openReceive.noteDiscardedReply(reply.jobs);
+      return undefined;
+    }
+    this.#openReceive.noteUsedReply();
 
     const waitedMs = Number(reply.waited_ms);
     this.#hasBacklog = reply.jobs.length === max && waitedMs === 0;

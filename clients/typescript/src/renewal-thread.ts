@@ -8,8 +8,8 @@
 // A job that has succeeded is acknowledged instead, as soon as the event loop is found blocked. The
 // main thread still sends its own ack, which the server treats as a repetition.
 //
-// A process has one such thread. It starts with the first job, and never keeps the process alive.
-// A process that is frozen or dead stops the thread too, and loses its jobs.
+// A process has one such thread. It starts with the first worker, and never keeps the process
+// alive. A process that is frozen or dead stops the thread too, and loses its jobs.
 //
 // Locks, leaders, sessions and reservations get no orders: a process that cannot react should lose
 // them. The thread also knows nothing of a lease whose grant the main thread has not read yet, so
@@ -122,8 +122,6 @@ class RenewalThread {
   readonly #renewals = new Map<number, BackupRenewal>();
   /** The ids of the orders that are new, changed or removed since the last message. */
   readonly #changed = new Set<number>();
-  /** The same for receives. They wait here until the first job starts the thread. */
-  readonly #changedReceives = new Map<number, ReceiveOrder | undefined>();
   readonly #clients = new WeakSet<Calls>();
   /** The ids of the orders whose jobs have succeeded without a result. */
   readonly #finished = new BigInt64Array(new SharedArrayBuffer(FINISHED_CELLS * BigInt64Array.BYTES_PER_ELEMENT));
@@ -156,14 +154,11 @@ class RenewalThread {
   noteFinished({ id }: BackupRenewal, result: ResultFields): void {
     const hasResult = result.result !== undefined || result.result_dropped;
     if (!hasResult) Atomics.store(this.#finished, id % FINISHED_CELLS, BigInt(id));
-    else if (this.#problem === undefined) this.#port?.postMessage([[id, { result }]]);
+    else this.#send([[id, { result }]]);
   }
 
   updateReceive(id: number, order: ReceiveOrder | undefined): void {
-    if (order || this.#port) this.#changedReceives.set(id, order);
-    else this.#changedReceives.delete(id);
-
-    if (this.#port) this.#flushReceives(this.#port);
+    this.#send([[id, order]]);
   }
 
   /** Sends all changes in one message. Call this before a function of the user, which may block. */
@@ -178,10 +173,7 @@ class RenewalThread {
       changes.push([id, renewal?.order(routes.get(renewal.calls) as Route)]);
     }
     this.#changed.clear();
-
-    this.#port ??= this.#start();
-    if (this.#problem === undefined) this.#port.postMessage(changes);
-    this.#flushReceives(this.#port);
+    this.#send(changes);
   }
 
   /** Only stores the reports, so that the check of one job cannot abort the signal of another. */
@@ -206,11 +198,9 @@ class RenewalThread {
     );
   }
 
-  #flushReceives(port: threads.MessagePort): void {
-    if (this.#changedReceives.size === 0) return;
-
-    if (this.#problem === undefined) port.postMessage([...this.#changedReceives]);
-    this.#changedReceives.clear();
+  #send(changes: [id: number, change: object | undefined][]): void {
+    this.#port ??= this.#start();
+    if (this.#problem === undefined) this.#port.postMessage(changes);
   }
 
   #noteChange(id: number): void {
@@ -274,6 +264,7 @@ const CHECK_EVERY_MS = 100;
 const ACK_AFTER_BLOCKED_MS = 500;
 const RETRY_PAUSE_MAX_MS = 1000;
 const GIVE_UP_AGAIN_MS = 500;
+const GIVE_UP_AFTER_SUCCESS_MS = 5000;
 const GIVE_UP_TIMEOUT_MS = 3000;
 const [TRY, LAST_RECEIVED, TURNS, PATIENCE_MS] = [0, 1, 2, 3];
 const ACK = "/v1/queues:ack";
@@ -318,9 +309,10 @@ function ackOrRenew() {
   for (const lease of leases.values()) {
     if (now < lease.nextTry) continue;
 
+    // The renewal comes first, so that a job is kept even if its ack fails again and again.
     const isOverdue = now > lease.sent + overdueAfterMs(lease.ttlMs);
-    if (isBlocked && isFinished(lease)) void send(lease, ACK, { receipts: [{ ...lease.body, ...lease.result }] });
-    else if (isOverdue && now < lease.until) void send(lease, lease.path, lease.body);
+    if (isOverdue && now < lease.until) void send(lease, lease.path, lease.body);
+    else if (isBlocked && isFinished(lease)) void send(lease, ACK, { receipts: [{ ...lease.body, ...lease.result }] });
   }
 }
 
@@ -342,15 +334,13 @@ async function send(lease, path, fields) {
   openRequests -= 1;
   if (!leases.has(id)) return;
 
-  // A server of another cluster knows nothing about this lease.
-  const cluster = response?.header?.cluster_id ?? response?.cluster_id ?? "0";
-  const isOurs = cluster === "0" || cluster === (route.cluster ?? cluster);
+  const isOurs = isOurCluster(response, route);
   const grantedMs = Number(response?.remaining_ms ?? response?.attempt_ttl_ms);
 
   if (isOurs && response?.facts && ["FENCED", "NOT_FOUND"].includes(response.code)) {
     leases.delete(id);
     port.postMessage([id, { refusal: response }]);
-  } else if (isOurs && path === ACK && response?.header) {
+  } else if (isOurs && path === ACK && isSuccess(response)) {
     leases.delete(id);
   } else if (isOurs && grantedMs >= 0 && sent > lease.sent) {
     Object.assign(lease, { sent, ttlMs: grantedMs, nextTarget, nextTry: 0 });
@@ -359,6 +349,17 @@ async function send(lease, path, fields) {
     const pauseMs = Math.min(ttlMs / 30, RETRY_PAUSE_MAX_MS);
     lease.nextTry = Math.min(lease.nextTry, awakeTime() + pauseMs);
   }
+}
+
+// A server of another cluster knows nothing about our leases and receives.
+function isOurCluster(response, route) {
+  const cluster = response?.header?.cluster_id ?? response?.cluster_id ?? "0";
+  return cluster === "0" || cluster === (route.cluster ?? cluster);
+}
+
+// The body of an error has a header too.
+function isSuccess(response) {
+  return response?.header !== undefined && response.code === undefined;
 }
 
 function giveUpBlocked() {
@@ -380,7 +381,8 @@ async function giveUp(receive) {
   if (open > 0n) Atomics.compareExchange(cells, TRY, open, -open);
 
   const givenUp = -Number(Atomics.load(cells, TRY));
-  if (givenUp <= 0) return;
+  const isConfirmed = givenUp === receive.confirmedTry && awakeTime() < receive.confirmedUntil;
+  if (givenUp <= 0 || isConfirmed) return;
 
   const target = route.targets[receive.nextTarget % route.targets.length];
   receive.nextTarget += 1;
@@ -389,8 +391,13 @@ async function giveUp(receive) {
   const tries = { receiver, sequence: givenUp + 1, last_received: Number(Atomics.load(cells, LAST_RECEIVED)) };
   const body = { ...tries, namespace: route.namespace };
   openRequests += 1;
-  await post(target, "/v1/queues:cancel-wait", body, GIVE_UP_TIMEOUT_MS).catch(() => {});
+  const response = await post(target, "/v1/queues:cancel-wait", body, GIVE_UP_TIMEOUT_MS).catch(() => undefined);
   openRequests -= 1;
+
+  if (isSuccess(response) && isOurCluster(response, route)) {
+    receive.confirmedTry = givenUp;
+    receive.confirmedUntil = awakeTime() + GIVE_UP_AFTER_SUCCESS_MS;
+  }
 }
 
 function post({ tls, ...target }, path, body, timeoutMs) {

@@ -3,14 +3,18 @@
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
 import { mkdtempSync, rmSync } from "node:fs";
+import { createServer } from "node:http";
+import type { AddressInfo } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
+import { text } from "node:stream/consumers";
 import { after, describe, test } from "node:test";
 import { promisify } from "node:util";
 
 import { build } from "esbuild";
 import { Client } from "tenure-client";
 
+import { internal } from "./patience.js";
 import { nowhere, Program, serve, TestProxy, until } from "./server.js";
 
 const { client, address } = await serve();
@@ -85,6 +89,26 @@ async function assertDone(program: Program, done = 1): Promise<void> {
   assert(program.out.includes(`{"done":${done},"failed":0,"lost":0,"released":0}`), program.out);
 }
 
+/** Forwards all calls to the server, but answers acks as a member without a leader does. */
+async function serveWithoutAcks() {
+  const proxy = { address: "", refusesAcks: true };
+  const server = createServer(async (request, response) => {
+    const body = await text(request);
+    if (proxy.refusesAcks && body.includes('"receipts"')) {
+      const problem = { code: "UNAVAILABLE", outcome: "none", retryable: true, header: {} };
+      return void response.writeHead(503).end(JSON.stringify(problem));
+    }
+
+    const forwarded = await fetch(`http://${address}${request.url}`, { method: "POST", body }).catch(() => undefined);
+    response.writeHead(forwarded?.status ?? 502).end(await forwarded?.text());
+  });
+
+  await new Promise<void>((listening) => server.listen(0, "127.0.0.1", listening));
+  server.unref();
+  proxy.address = `127.0.0.1:${(server.address() as AddressInfo).port}`;
+  return proxy;
+}
+
 /** Starts a server with access control, and returns a client of its root user. */
 async function serveGuarded(...flags: string[]) {
   const server = await serve("--auto-tls", ...flags);
@@ -100,6 +124,17 @@ async function serveGuarded(...flags: string[]) {
   const options = { endpoints: server.address, namespace: "team", tls: { ca } };
   return { options, login, certs, root: new Client({ ...options, ...login }) };
 }
+
+test("a worker that is blocked again and again waits for at most a third of a job's lease", () => {
+  const receive = new (internal("open-receive").OpenReceive)();
+
+  const patience = Array.from({ length: 4 }, () => {
+    receive.noteDiscardedReply([{ visibility_ms: "60000" }, { visibility_ms: "9000" }]);
+    return receive.patienceMs;
+  });
+
+  assert.deepEqual(patience, [1000, 2000, 3000, 3000]);
+});
 
 describe("while the event loop is blocked", { concurrency: true }, () => {
   test("a job is kept, and its handler notices nothing", async () => {
@@ -178,7 +213,7 @@ describe("while the event loop is blocked", { concurrency: true }, () => {
   test("finished jobs are acknowledged with their results, and count once", async () => {
     const texts = ["", "", "", "first", "", "second"];
     const jobs = [];
-    for (const text of texts) jobs.push(await client.enqueue("finished", text));
+    for (const payload of texts) jobs.push(await client.enqueue("finished", payload));
     await client.enqueue("finished", "blocks");
     const handler = '(job) => (job.text === "blocks" ? block() : job.text || undefined)';
     const setup = { handler, jobs: 7, workerOptions: { visibility: "10m" } };
@@ -190,6 +225,21 @@ describe("while the event loop is blocked", { concurrency: true }, () => {
     assert.deepEqual(results, texts);
     await assertDone(program, 7);
     assert.doesNotMatch(program.out, /tenure:/);
+  });
+
+  test("a finished job is kept while its ack fails, and is acknowledged afterwards", async () => {
+    const proxy = await serveWithoutAcks();
+    const { id } = await client.enqueue("unacknowledged", "");
+    await client.enqueue("unacknowledged", "blocks");
+    const handler = "(job) => { if (job.text) block(); }";
+    const setup = { handler, jobs: 2, clientOptions: { endpoints: proxy.address } };
+    const program = await untilBlocked("-e", source("unacknowledged", setup));
+
+    await outlastLease(id);
+    proxy.refusesAcks = false;
+
+    await until("the ack", async () => (await jobOf(id)).state === "done");
+    await assertDone(program, 2);
   });
 
   test("a failed job is not acknowledged, and one that its queue does not keep is not lost", async () => {
@@ -222,6 +272,21 @@ describe("while the event loop is blocked", { concurrency: true }, () => {
 
     assert.equal((await jobOf(late)).state, "ready");
     await assertDone(program, 2);
+  });
+
+  test("a worker that has never had a job gives up its receive too", async () => {
+    await client.change("queues:configure", { queue: "first", settings: { retention_ms: 600_000 } });
+    const before = `void (async () => {
+      const receivers = async () => (await client.read("queues:get", { name: "first" })).queue.receivers;
+      while (!Number(await receivers())) await sleep(20);
+      block();
+    })();`;
+    const program = await untilBlocked("-e", source("first", { before, handler: "() => {}" }));
+
+    const { id } = await client.enqueue("first", "", { maxAttempts: 1 });
+
+    await until("the job is free", async () => (await jobOf(id)).state === "ready");
+    await assertDone(program);
   });
 
   test("a job is lost after its time limit", async () => {
