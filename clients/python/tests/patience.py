@@ -30,6 +30,7 @@ LIMITS: List[Tuple[Dict[str, Any], str, float]] = [
     (vars(_core), "STOP_TIMEOUT", SOON),
     (vars(_http), "CONNECT_TIMEOUT", SOON),
     (vars(_running_job), "ABANDON_AFTER", SOON),
+    (vars(_worker), "PATIENCE", SOON),
     (vars(_worker), "RECEIVE_TIMEOUT", SOON),
     (vars(_thread_worker), "REPORT_TIMEOUT", SOON),
     (vars(_worker), "STOP_TIMEOUT", SOON),

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 import tenure
 from conftest import Network
-from patience import LONG, SOON, skip, until
+from patience import LONG, SOON, renew, skip, until
 from tenure import _async_worker, _worker
 from tenure._flows import ApiRequest, Do, Flow, NoResponse
 from tenure._slots import Slots
@@ -421,3 +421,62 @@ def test_the_time_limit_does_not_count_while_a_job_waits_for_blocking_handlers(
         until(lambda: len(cancelled) == 5, "the jobs")
 
     assert not any(cancelled)
+
+
+def test_a_job_is_kept_while_the_handlers_before_it_take_several_time_limits(
+    client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    jobs: List[tenure.Job] = []
+
+    def deliver(*arguments: Any) -> tenure.Job:
+        jobs.append(tenure.Job(*arguments))
+        return jobs[-1]
+
+    async def work(job: tenure.Job) -> None:
+        renew(jobs[-1]._lease)
+
+    monkeypatch.setattr(_worker, "Job", deliver)
+    enqueue_all(client, name, [""] * 4)
+
+    # Each handler takes 0.4 of the visibility.
+    with working(name, work, is_async=True, concurrency=4, visibility=LONG, job_timeout=LONG / 2):
+        until(lambda: count(client, name, "done") == 4, "the jobs")
+
+    assert len(jobs) == 4
+
+
+def test_a_job_that_arrives_while_the_event_loop_is_blocked_loses_no_attempt(
+    client: tenure.Client, name: str, limits: pytest.MonkeyPatch
+) -> None:
+    limits.setattr(_worker, "PATIENCE", 0.5)
+    started: List[str] = []
+
+    async def work(job: tenure.Job) -> None:
+        started.append(job.text)
+        if job.text == "late":
+            return
+
+        while not receivers(client, name):
+            await asyncio.sleep(0.02)
+        late = client.enqueue(name, "late", max_attempts=1).id
+        await_state(client, late, "ready")
+
+    client.enqueue(name, "blocks", max_attempts=1)
+    with working(name, work, is_async=True, concurrency=2, visibility=LONG):
+        until(lambda: count(client, name, "done") == 2, "the jobs")
+
+    assert started == ["blocks", "late"]
+
+
+def test_a_worker_that_is_blocked_again_and_again_waits_longer_but_not_for_a_whole_lease(
+    limits: pytest.MonkeyPatch,
+) -> None:
+    limits.setattr(_worker, "PATIENCE", 0.5)
+    receiver = _worker.Receiver(concurrency=2)
+    patience = []
+
+    for _ in range(4):
+        receiver.note_discarded([{"visibility_ms": "60000"}, {"visibility_ms": "18000"}])
+        patience.append(receiver.patience)
+
+    assert patience == [1, 2, 3, 3]

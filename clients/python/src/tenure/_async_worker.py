@@ -3,7 +3,9 @@
 Each handler gets its own task, so that its stage can cancel or abandon it, and still report.
 
 A handler may block the event loop before the acks of its neighbours have left. The background
-thread watches for that, and sends those acks itself.
+thread watches for that, and sends those acks itself. It also gives up the open receive call, whose
+jobs would expire unread. That returns them to their queue without using an attempt, so a wrong
+guess only costs a call.
 """
 
 from __future__ import annotations
@@ -17,8 +19,8 @@ from typing import Callable, List, Optional, Set
 
 from . import _databases, _running_job, _sigterm
 from . import _job_reports as reports
-from ._core import Core
-from ._errors import LostError
+from ._core import Core, Json
+from ._errors import LostError, TenureError
 from ._flows import Flow, Pause, has_run
 from ._job_steps import Handover
 from ._lease import now
@@ -26,9 +28,13 @@ from ._local_end import POLL_PAUSE
 from ._outages import outside_of_work
 from ._running_job import Job
 from ._worker import (
+    CANCEL_WAIT,
     EXITS,
+    RECEIVE_WAIT,
+    RETRY_PAUSE,
     RUNNING_POLL,
     STOPPING_POLL,
+    Receiver,
     Stage,
     WorkerBase,
     abandon_overdue,
@@ -290,6 +296,31 @@ class AsyncWorker(WorkerBase):
         job._is_acknowledged = True
         job._lease.end("this worker is done with it")
 
+    def _watch_receive(self, receiver: Receiver, drained: asyncio.Future[None]) -> Flow[None]:
+        """Runs in the background thread, and gives up the open call of a blocked event loop."""
+        loop = drained.get_loop()
+        while not (drained.done() or loop.is_closed()):
+            turns: List[None] = []
+            with contextlib.suppress(RuntimeError):  # The program has ended its event loop.
+                loop.call_soon_threadsafe(turns.append, None)
+            yield Pause(receiver.patience)
+
+            if not turns and (call := receiver.claim_call()):
+                self._core.background.spawn(self._give_up(receiver, call, loop))
+
+    def _give_up(
+        self, receiver: Receiver, call: Json, loop: asyncio.AbstractEventLoop
+    ) -> Flow[None]:
+        """Repeats the request until the call has ended: it may fail, or overtake the call."""
+        request = {**call, "sequence": call["sequence"] + 1}
+        while receiver.sequence == call["sequence"] and not loop.is_closed():
+            try:
+                yield from self._core.read(CANCEL_WAIT, request)
+            except TenureError:
+                yield Pause(RETRY_PAUSE)
+            else:
+                yield Pause(RECEIVE_WAIT)
+
     async def run(self) -> None:
         """Runs jobs until `stop()`. If this is cancelled, or after SIGTERM if the program has
         called `tenure.exit_on_sigterm()`, running jobs may continue for the `grace` of the worker.
@@ -304,8 +335,10 @@ class AsyncWorker(WorkerBase):
         self._start_gate = _StartGate()
         pool = _TaskPool(self._core, self._fail)
         with outside_of_work():
-            pool.start(self._next_round(self._new_receiver()))
+            receiver = self._new_receiver()
+            pool.start(self._next_round(receiver))
         self._core.background.spawn(self._watch_event_loop(pool.drained))
+        self._core.background.spawn(self._watch_receive(receiver, pool.drained))
 
         try:
             while not pool.drained.done() and self._has_time(math.inf):

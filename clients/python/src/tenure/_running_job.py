@@ -89,6 +89,8 @@ class Job:
         self._timeout = timeout
         self._deadline = now() + timeout
         """Until the handler starts, this limits how long a blocked worker keeps the job."""
+        self._latest_start: Callable[[], float] = lambda: began
+        """Returns when the worker last started any handler."""
         self._lease = WorkLease(f"job {self.id}", int(job["visibility_ms"]) / 1000, began)
         self._cancel_requested = False
         """An operator or a program has cancelled the job."""
@@ -293,8 +295,9 @@ class Job:
 
     def _start(self) -> None:
         """Starts the time limit of the handler."""
-        self._has_started = True
+        # The background thread may read both fields between these statements.
         self._deadline = now() + self._timeout
+        self._has_started = True
 
     def _check_before_step(self) -> None:
         self.check()
@@ -343,6 +346,10 @@ class Job:
 
     def _is_overdue(self) -> bool:
         """Whether it is time to abandon the handler."""
+        # Each of the handlers before this one may block the worker for a whole time limit.
+        is_waiting = not self._has_started
+        if is_waiting and now() < self._latest_start() + self._timeout + ABANDON_AFTER:
+            return False
         return now() >= self._deadline + ABANDON_AFTER
 
     def _timeout_error(self) -> JobTimeoutError:

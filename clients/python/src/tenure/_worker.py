@@ -97,6 +97,8 @@ RECEIVE_TIMEOUT = 8.0
 SLOW_RECEIVE_TIMEOUT = 10.0
 PAUSE_MAX = 1.0
 RETRY_PAUSE = 0.3
+# How long an event loop may be blocked before its open receive call is given up.
+PATIENCE = 0.5
 JOB_TIMEOUT = 1800.0
 # How long a worker that is stopped waits for its open receive call, or a tenth of the client's
 # timeout if that is longer.
@@ -105,7 +107,7 @@ STOP_TIMEOUT = 0.5
 RUNNING_POLL = 0.2
 STOPPING_POLL = 0.02
 
-_CANCEL_WAIT = "/v1/queues:cancel-wait"
+CANCEL_WAIT = "/v1/queues:cancel-wait"
 
 
 # The errors that end the program instead of an attempt.
@@ -141,10 +143,33 @@ class Receiver:
         self.pause = PAUSE_MIN
         """How long the loop pauses after its next failure."""
         self.was_login_refused = False
+        self.patience = PATIENCE
+        self._unclaimed: List[Json] = []
+        """The numbers of the open call, until a thread claims it."""
 
     def next_call(self) -> Json:
         self.sequence += 1
         return {"receiver": self.id, "sequence": self.sequence, "last_received": self.last_received}
+
+    def open_call(self) -> Json:
+        numbers = self.next_call()
+        self._unclaimed.append(numbers)
+        return numbers
+
+    def claim_call(self) -> Optional[Json]:
+        """Returns the numbers of the open call, but only to the first thread that asks: the loop
+        uses the response, or the background thread gives the call up."""
+        try:
+            return self._unclaimed.pop()
+        except IndexError:
+            return None
+
+    def note_discarded(self, jobs: List[Json]) -> None:
+        """A worker that is blocked again and again would never get a job, so it waits longer each
+        time. It may take twice the patience to find a block, and that is a third of a lease."""
+        if jobs:
+            shortest_lease = min(int(job["visibility_ms"]) for job in jobs) / 1000
+            self.patience = min(2 * self.patience, max(shortest_lease / 6, PATIENCE))
 
 
 class WorkerBase(HasCore):
@@ -190,6 +215,8 @@ class WorkerBase(HasCore):
         self._unreported: Dict[Job, Tuple[str, Json]] = {}
         """The outcomes that no server has received yet. A job that waits for a thread or task is
         here too, to be put back if it never gets one."""
+        self._latest_start = -math.inf
+        """When the newest handler has started."""
         self._has_dropped_result = False
         self._failures: List[BaseException] = []
         """The errors that have stopped the worker."""
@@ -221,6 +248,9 @@ class WorkerBase(HasCore):
     def _is_handover_due(self) -> bool:
         return now() >= self._stopped_at + self._grace / 2
 
+    def _get_latest_start(self) -> float:
+        return self._latest_start
+
     def _grace_left(self) -> float:
         return self._stopped_at + self._grace - now()
 
@@ -229,7 +259,7 @@ class WorkerBase(HasCore):
         cancellation is repeated until the call has ended."""
         while receiver in self._waiting:
             with contextlib.suppress(TenureError):
-                yield from self._core.read(_CANCEL_WAIT, {"receiver": receiver})
+                yield from self._core.read(CANCEL_WAIT, {"receiver": receiver})
             yield Pause(RETRY_PAUSE)
 
     def _new_receiver(self) -> Receiver:
@@ -274,6 +304,7 @@ class WorkerBase(HasCore):
         jobs, has_waited = received
         for job in jobs:
             self._unreported[job] = reports.put_back(job)
+            job._latest_start = self._get_latest_start
         slots.end_round(taken=len(jobs), has_backlog=len(jobs) == call.wanted and not has_waited)
         stages = [Stage(self._run_job(receiver, job), runs_job=True) for job in jobs]
         return stages + self._next_round(receiver)
@@ -340,9 +371,9 @@ class WorkerBase(HasCore):
         body = receiver.next_call()
 
         def cancel() -> Flow[None]:
-            yield from core.read(_CANCEL_WAIT, body, retry=False)
+            yield from core.read(CANCEL_WAIT, body, retry=False)
 
-        core.background.finish(_CANCEL_WAIT, cancel, self._quiet_since)
+        core.background.finish(CANCEL_WAIT, cancel, self._quiet_since)
 
     def _check_connection(self) -> Flow[None]:
         """Logs the beginning and the end of an outage, if there is one. No job waits for this.
@@ -381,8 +412,8 @@ class WorkerBase(HasCore):
         return None
 
     def _receive(self, receiver: Receiver, call: Call) -> Flow[Optional[Tuple[List[Job], bool]]]:
-        """Returns the new jobs, and whether the call has waited. Returns `None` instead of making
-        the call if the worker is stopping."""
+        """Returns the new jobs, and whether the call has waited. Returns `None` if the worker is
+        stopping and makes no call, or if the call was given up."""
         # The job's lease counts from `sent`, so a slow lookup must come before that.
         yield from wait_for_any(self._core.hosts, LOOKUP_WAIT_MAX)
 
@@ -402,11 +433,13 @@ class WorkerBase(HasCore):
         # Register before reading `_stopping`, because `stop` sets `_stopping` before it reads
         # `_waiting`.
         self._waiting.add(receiver.id)
+        if self._stopping:
+            self._waiting.discard(receiver.id)
+            return None
+
+        receive.update(receiver.open_call())
+        receiver.member = core.member
         try:
-            if self._stopping:
-                return None
-            receive.update(receiver.next_call())
-            receiver.member = core.member
             # Without a request id, the wait ends with its connection, so a dead client gets no job.
             response = yield from core.try_once(path, body, timeout)
         except TenureError:
@@ -416,7 +449,15 @@ class WorkerBase(HasCore):
             raise
         finally:
             self._waiting.discard(receiver.id)
+            is_given_up = receiver.claim_call() is None
+            if is_given_up:
+                receiver.sequence += 1  # The background thread has used this number.
 
+        if is_given_up:
+            receiver.note_discarded(response["jobs"])
+            return None
+
+        receiver.patience = PATIENCE
         receiver.last_received = receive["sequence"]
         receiver.timeouts = 0
         receiver.pause = PAUSE_MIN
@@ -458,6 +499,7 @@ class WorkerBase(HasCore):
             job.check()
         if self._stopping:
             raise Handover()
+        self._latest_start = now()
         job._start()
 
     def _set_result(self, job: Job, value: object) -> None:
