@@ -264,7 +264,6 @@ const CHECK_EVERY_MS = 100;
 const ACK_AFTER_BLOCKED_MS = 500;
 const RETRY_PAUSE_MAX_MS = 1000;
 const GIVE_UP_AGAIN_MS = 500;
-const GIVE_UP_AFTER_SUCCESS_MS = 5000;
 const GIVE_UP_TIMEOUT_MS = 3000;
 const [TRY, LAST_RECEIVED, TURNS, PATIENCE_MS] = [0, 1, 2, 3];
 const ACK = "/v1/queues:ack";
@@ -334,7 +333,9 @@ async function send(lease, path, fields) {
   openRequests -= 1;
   if (!leases.has(id)) return;
 
-  const isOurs = isOurCluster(response, route);
+  // A server of another cluster knows nothing about this lease.
+  const cluster = response?.header?.cluster_id ?? response?.cluster_id ?? "0";
+  const isOurs = cluster === "0" || cluster === (route.cluster ?? cluster);
   const grantedMs = Number(response?.remaining_ms ?? response?.attempt_ttl_ms);
 
   if (isOurs && response?.facts && ["FENCED", "NOT_FOUND"].includes(response.code)) {
@@ -349,12 +350,6 @@ async function send(lease, path, fields) {
     const pauseMs = Math.min(ttlMs / 30, RETRY_PAUSE_MAX_MS);
     lease.nextTry = Math.min(lease.nextTry, awakeTime() + pauseMs);
   }
-}
-
-// A server of another cluster knows nothing about our leases and receives.
-function isOurCluster(response, route) {
-  const cluster = response?.header?.cluster_id ?? response?.cluster_id ?? "0";
-  return cluster === "0" || cluster === (route.cluster ?? cluster);
 }
 
 // The body of an error has a header too.
@@ -381,8 +376,7 @@ async function giveUp(receive) {
   if (open > 0n) Atomics.compareExchange(cells, TRY, open, -open);
 
   const givenUp = -Number(Atomics.load(cells, TRY));
-  const isConfirmed = givenUp === receive.confirmedTry && awakeTime() < receive.confirmedUntil;
-  if (givenUp <= 0 || isConfirmed) return;
+  if (givenUp <= 0) return;
 
   const target = route.targets[receive.nextTarget % route.targets.length];
   receive.nextTarget += 1;
@@ -391,13 +385,8 @@ async function giveUp(receive) {
   const tries = { receiver, sequence: givenUp + 1, last_received: Number(Atomics.load(cells, LAST_RECEIVED)) };
   const body = { ...tries, namespace: route.namespace };
   openRequests += 1;
-  const response = await post(target, "/v1/queues:cancel-wait", body, GIVE_UP_TIMEOUT_MS).catch(() => undefined);
+  await post(target, "/v1/queues:cancel-wait", body, GIVE_UP_TIMEOUT_MS).catch(() => {});
   openRequests -= 1;
-
-  if (isSuccess(response) && isOurCluster(response, route)) {
-    receive.confirmedTry = givenUp;
-    receive.confirmedUntil = awakeTime() + GIVE_UP_AFTER_SUCCESS_MS;
-  }
 }
 
 function post({ tls, ...target }, path, body, timeoutMs) {

@@ -30,8 +30,6 @@ from ._running_job import Job
 from ._worker import (
     CANCEL_WAIT,
     EXITS,
-    RECEIVE_WAIT,
-    RETRY_PAUSE,
     RUNNING_POLL,
     STOPPING_POLL,
     Receiver,
@@ -297,29 +295,24 @@ class AsyncWorker(WorkerBase):
         job._lease.end("this worker is done with it")
 
     def _watch_receive(self, receiver: Receiver, drained: asyncio.Future[None]) -> Flow[None]:
-        """Runs in the background thread, and gives up the open call of a blocked event loop."""
+        """Runs in the background thread, and gives up the open call of a blocked event loop. That
+        is repeated during the block, because the request may fail, or overtake the call."""
         loop = drained.get_loop()
+        given_up: Optional[Json] = None
+
         while not (drained.done() or loop.is_closed()):
             turns: List[None] = []
             with contextlib.suppress(RuntimeError):  # The program has ended its event loop.
                 loop.call_soon_threadsafe(turns.append, None)
             yield Pause(receiver.patience)
+            if turns:
+                continue
 
-            if not turns and (call := receiver.claim_call()):
-                self._core.background.spawn(self._give_up(receiver, call, loop))
-
-    def _give_up(
-        self, receiver: Receiver, call: Json, loop: asyncio.AbstractEventLoop
-    ) -> Flow[None]:
-        """Repeats the request until the call has ended: it may fail, or overtake the call."""
-        request = {**call, "sequence": call["sequence"] + 1}
-        while receiver.sequence == call["sequence"] and not loop.is_closed():
-            try:
-                yield from self._core.read(CANCEL_WAIT, request)
-            except TenureError:
-                yield Pause(RETRY_PAUSE)
-            else:
-                yield Pause(RECEIVE_WAIT)
+            given_up = receiver.claim_call() or given_up
+            if given_up and given_up["sequence"] == receiver.sequence:
+                request = {**given_up, "sequence": given_up["sequence"] + 1}
+                with contextlib.suppress(TenureError):
+                    yield from self._core.read(CANCEL_WAIT, request)
 
     async def run(self) -> None:
         """Runs jobs until `stop()`. If this is cancelled, or after SIGTERM if the program has
