@@ -128,7 +128,7 @@ pub(crate) const SITE: Suite =
 /// `target/packages`, because cargo uses `target/dist` for the profile of that name.
 fn make(t: &Runner, args: &[&str]) -> Result {
     let binary = |arg: &&str| match *arg {
-        "x86_64" | "aarch64" => Build::packaged(arg).compile(t, &[SERVER, RELAY]),
+        "x86_64" | "aarch64" => compile_with_profile(t, arg, &[SERVER, RELAY]),
         file if file.contains('/') => Ok(file.to_owned()),
         _ => Err(format!("expected x86_64, aarch64 or the path of a binary, found `{arg}`")),
     };
@@ -143,15 +143,15 @@ fn make(t: &Runner, args: &[&str]) -> Result {
 
 /// The server of the packages for this machine.
 pub(crate) fn server(t: &Runner) -> Result<String> {
-    Build::packaged(std::env::consts::ARCH).compile(t, &[SERVER])
+    compile_with_profile(t, std::env::consts::ARCH, &[SERVER])
 }
 
-/// Builds that server with a profile, and copies it to a path that is the same on all machines.
+/// Builds that server, and copies it to a path that is the same on all machines.
 fn server_alone(t: &Runner, _: &[&str]) -> Result {
     if !cfg!(target_os = "linux") {
         return Err("this needs Linux: use `cargo build --release --bin tenure`".to_owned());
     }
-    let server = compile_with_profile(t, std::env::consts::ARCH, &[SERVER])?;
+    let server = server(t)?;
 
     // Removing the old file first also works while it is running.
     let installed = path("target/pgo/bin/tenure");
@@ -165,7 +165,7 @@ fn server_alone(t: &Runner, _: &[&str]) -> Result {
 
 /// Compiles the programs of the packages, with a profile if this machine can make one.
 fn compile_with_profile(t: &Runner, architecture: &str, programs: &[&str]) -> Result<String> {
-    let build = Build::packaged(architecture);
+    let build = Build { architecture, profile: "dist", directory: "target", pgo_flag: None };
     let counting = Build { directory: pgo::DIRECTORY, pgo_flag: Some("profile-generate"), ..build };
 
     let profile = pgo::profile(t, architecture, || counting.compile(t, &[SERVER]))?;
@@ -184,11 +184,7 @@ struct Build<'a> {
     pgo_flag: Option<&'a str>,
 }
 
-impl<'a> Build<'a> {
-    fn packaged(architecture: &'a str) -> Self {
-        Self { architecture, profile: "dist", directory: "target", pgo_flag: None }
-    }
-
+impl Build<'_> {
     /// Returns the path of `tenure`. Each program has its own build, so that the relay adds no
     /// features to the server's dependencies.
     fn compile(&self, t: &Runner, programs: &[&str]) -> Result<String> {

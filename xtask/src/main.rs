@@ -67,7 +67,7 @@ Other tasks:
   tools             downloads the tools of the suites in advance
   codegen           generates crates/wire from proto/
   dist              builds all packages in target/packages; `x86_64` leaves out arm64, and paths of binaries are used as they are
-  pgo               builds a static server with profile-guided optimisation, in target/pgo/bin
+  pgo               builds only the packages' server, with profile-guided optimisation, in target/pgo/bin
   stamp             writes the version and the addresses of packaging/release.toml into all files; `--check TAG`
   smoke             the few tests that also run on macOS; with the path of a binary, takes a lock with it
   workflows         checks .github/workflows with actionlint
