@@ -1,7 +1,7 @@
 """Draws the charts of docs/operating/performance.md from the benchmark output in docs/operating/performance.
 
 A chart is a list of comparisons: a title, a unit, and each server's result. The same numbers become
-the chart's alternative text in the page.
+the chart's alternative text in the page. The table of jobs and the README's chart come from here too.
 """
 
 import html
@@ -17,6 +17,18 @@ STYLE = (
 RATE, PER_CPU = "per second; more is better", "per second of server CPU time; more is better"
 CPU, TIME, MEMORY = "µs of server CPU time; less is better", "ms; less is better", "MiB; less is better"
 FAILOVER = "Three members: leader killed, to the next write"
+QUEUES = {"Go": ["River"], "Node": ["BullMQ", "BullMQ without fsync", "Graphile Worker"], "Python": ["Dramatiq"]}
+THREE_MEMBERS = "100 slots on three members"
+JOB_WORKS = [
+    "single enqueues",
+    "bulk enqueues",
+    "1 slot",
+    "10 slots",
+    "100 slots",
+    "100 slots, 20 ms handlers",
+    THREE_MEMBERS,
+    "time to start",
+]
 
 
 def row(file, *labels):
@@ -73,7 +85,35 @@ def gate(work, column):
     return [bar(name, row("speed", "[speed/gate]", work, it)[column]) for name, it in proxies.items()]
 
 
+def workers(language, column):
+    """A chart only has the peers that keep each confirmed job, as Tenure does."""
+    systems = ["Tenure", *(it for it in QUEUES[language] if "without fsync" not in it)]
+    return [bar(it.split()[0], row("jobs", "100 slots", language, it)[column]) for it in systems]
+
+
+def jobs_cell(work, language, peer):
+    """Tenure's advantage in speed and in CPU time. A loss is bold."""
+    label = f"{peer}, not replicated" if work == THREE_MEMBERS else peer
+    ratios = [f"{it:.2f}" if it < 10 else f"{it:.0f}" for it in row("jobs", work, language, label)[5:]]
+    return " / ".join(f"**{it}**" if float(it) < 1 else it for it in ratios)
+
+
+def jobs_table():
+    columns = [(language, peer) for language, peers in QUEUES.items() for peer in peers]
+    rows = [["Speed / CPU", *(f"{peer} ({language})" for language, peer in columns)], ["---"] * (len(columns) + 1)]
+    rows += [[work, *(jobs_cell(work, *it) for it in columns)] for work in JOB_WORKS]
+    return "".join(f"| {' | '.join(cells)} |\n" for cells in rows)
+
+
 def charts():
+    jobs_per_cpu = "jobs per CPU second of worker and server; more is better"
+    yield (
+        "jobs",
+        [
+            *((f"{it}: a worker with 100 slots", "jobs per second; more is better", workers(it, 0)) for it in QUEUES),
+            *((f"{it}: the same, by CPU time", jobs_per_cpu, workers(it, 3)) for it in QUEUES),
+        ],
+    )
     yield (
         "etcd",
         [
@@ -203,15 +243,32 @@ def description(title, unit, bars):
     return f"{title} ({unit}): " + ", ".join(f"{server} {label}" for server, _, label in bars) + "."
 
 
+def replace_once(pattern, replacement, page):
+    page, count = re.subn(pattern, replacement, page)
+    assert count == 1, f"expected one match of {pattern}, found {count}"
+    return page
+
+
+def with_description(page, file, comparisons):
+    text = "\n".join(description(*it) for it in comparisons)
+    return replace_once(rf"!\[[^]]*\]\({file}\)", f"![{text}]({file})", page)
+
+
 def files():
+    """Yields the path of each file, relative to `docs`, and its text."""
     page = (DOCS / "performance.md").read_text()
+    page = replace_once(r"\| Speed / CPU .*\n(\|.*\n)*", jobs_table(), page)
+    readme = (DOCS / "../../README.md").read_text()
+
     for name, comparisons in charts():
         # Two pictures fit side by side on a wide screen, and wrap on a phone.
         middle = (len(comparisons) + 1) // 2
         for at, half in enumerate([comparisons[:middle], comparisons[middle:]], 1):
             file = f"performance/{name}-{at}.svg"
-            text = "\n".join(description(*it) for it in half)
-            page, count = re.subn(rf"!\[[^]]*\]\({file}\)", f"![{text}]({file})", page)
-            assert count == 1, f"docs/operating/performance.md must show {file}"
+            page = with_description(page, file, half)
+            if file == "performance/jobs-1.svg":
+                readme = with_description(readme, f"docs/operating/{file}", half)
             yield f"operating/{file}", svg(half)
+
     yield "operating/performance.md", page
+    yield "../README.md", readme
