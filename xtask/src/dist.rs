@@ -13,6 +13,7 @@ use crate::pgo;
 use crate::run::{Result, Runner, path, search_path};
 use crate::suite::{Suite, suite};
 use crate::tools::{self, ours};
+use std::process::Command;
 
 /// Compiler flags for the static binary. They link in `libc.a` from `libc6-dev`. A static program
 /// cannot look up symbols at run time, so random numbers come directly from the system call. The
@@ -217,14 +218,31 @@ impl Build<'_> {
         flags.push(format!("--remap-path-prefix={home}=cargo"));
 
         let linker = match self.architecture {
-            "x86_64" => "link-arg=-Wl,-z,pack-relative-relocs".to_owned(),
-            other => format!("linker={other}-linux-gnu-gcc"),
+            "x86_64" if applies_packed_relocations(&glibc_version()) => {
+                Some("link-arg=-Wl,-z,pack-relative-relocs".to_owned())
+            }
+            "x86_64" => None,
+            other => Some(format!("linker={other}-linux-gnu-gcc")),
         };
-        for option in self.pgo_flag.into_iter().chain([linker.as_str()]) {
+        for option in self.pgo_flag.into_iter().chain(linker.as_deref()) {
             flags.extend(["-C".to_owned(), option.to_owned()]);
         }
         flags
     }
+}
+
+/// Returns a text such as `glibc 2.36`, or an empty one.
+fn glibc_version() -> String {
+    let output = Command::new("getconf").arg("GNU_LIBC_VERSION").output();
+    output.map(|it| String::from_utf8_lossy(&it.stdout).into_owned()).unwrap_or_default()
+}
+
+/// Packed relocations shrink the binary. But a static program relocates itself, and before glibc
+/// 2.36 it would skip them and crash.
+fn applies_packed_relocations(glibc_version: &str) -> bool {
+    let numbers = glibc_version.trim().trim_start_matches("glibc ").split('.');
+    let version: Vec<u32> = numbers.map_while(|number| number.parse().ok()).collect();
+    version >= vec![2, 36]
 }
 
 fn test_clients(t: &Runner, binary: &str, names: &[&str]) -> Result {
@@ -246,4 +264,19 @@ fn smoke(t: &Runner, args: &[&str]) -> Result {
     t.cargo("build --bin tenure", &[])?;
     t.run(&path("packaging/smoke"), "target/debug/tenure", &[])?;
     t.cargo("test --no-fail-fast --lib -p tenure-client -p tenure-machine -p tenure-replica", &[])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn relocations_are_packed_only_for_a_glibc_that_applies_them() {
+        for version in ["glibc 2.36\n", "glibc 2.41.9000\n"] {
+            assert!(applies_packed_relocations(version), "{version}");
+        }
+        for version in ["glibc 2.35\n", "glibc 2.4\n", ""] {
+            assert!(!applies_packed_relocations(version), "{version}");
+        }
+    }
 }
