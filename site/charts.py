@@ -95,7 +95,7 @@ def jobs_cell(work, language, peer):
     """Tenure's advantage in speed and in CPU time. A loss is bold."""
     label = f"{peer}, not replicated" if work == THREE_MEMBERS else peer
     ratios = [f"{it:.2f}" if it < 10 else f"{it:.0f}" for it in row("jobs", work, language, label)[5:]]
-    return " / ".join(f"**{it}**" if float(it) < 1 else it for it in ratios)
+    return "&nbsp;/&nbsp;".join(f"**{it}**" if float(it) < 1 else it for it in ratios)
 
 
 def jobs_table():
