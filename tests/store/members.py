@@ -198,3 +198,10 @@ class Member(launch.Member):
 
 class Cluster(launch.Cluster):
     MEMBER = Member
+
+
+class Backup(Member):
+    """`tenure backup run`, which stores into `data`."""
+
+    def command(self):
+        return [TENURE, "backup", "run", self.data, *self.flags]

@@ -10,15 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from database import PASSWORD, PASSWORD_WORD, PgBouncer, Replica
-from launch import TENURE, WAIT, reserve_port, until
-from members import STALLED, UNAVAILABLE, Member, store_flags, tenure
-
-
-class Backup(Member):
-    """`tenure backup run`, which stores into `data`."""
-
-    def command(self):
-        return [TENURE, "backup", "run", self.data, *self.flags]
+from launch import WAIT, reserve_port, until
+from members import STALLED, UNAVAILABLE, Backup, Member, store_flags, tenure
 
 
 def with_ports(url, *ports):
@@ -54,16 +47,34 @@ def test_members_find_the_primary_among_several_hosts(postgres, store, productio
         production.evict()
 
 
-def test_a_standby_that_returns_as_the_first_host_is_skipped(postgres, store, production):
-    with Replica(postgres) as standby:
-        standby.stop()
-        production.restart(with_ports(store.url, standby.port, postgres.port)).assert_paid("old")
-
-        # Members try the first host again once a minute.
-        standby.flags.append("--log_connections=on")
-        standby.start()
-        until(lambda: "authorized: user=tenure" in standby.log_file.read_text(), "the member's visit", 2 * WAIT)
+def test_a_member_stays_with_the_new_primary_when_the_old_one_boots_again(postgres, store, production):
+    with Replica(postgres) as replica:
+        replica.stop()
+        replica.flags.append("--log_connections=on")
+        replica.start()
+        url = with_ports(store.url, postgres.port, replica.port)
+        production.restart(url).assert_paid("old")
+        replica.fall_behind()
+        postgres.kill()
+        replica.promote()
+        production.pay("after the failover")
         production.evict()
+
+        def visits(server):
+            return server.log_file.read_text().count("authorized: user=tenure")
+
+        # Members check their server with a new connection, once a minute.
+        postgres.flags.append("--log_connections=on")
+        postgres.start()
+        before = visits(replica)
+        until(lambda: visits(replica) > before or visits(postgres), "the member's check", 2 * WAIT)
+        assert not visits(postgres)
+
+        # Neither a restart of the member nor an outage of the new primary leads back.
+        production.restart(url).assert_paid("after the failover")
+        replica.stop()
+        production.await_problem(UNAVAILABLE, "primary before a failover: .* restart the members")
+        production.restart(url).await_problem(UNAVAILABLE, "lacks records")
 
 
 def test_a_silent_host_is_skipped_after_the_connect_timeout(postgres, store, production):

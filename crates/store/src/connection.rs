@@ -83,11 +83,40 @@ pub(crate) struct Connection {
     _task: JoinSet<Result<(), tokio_postgres::Error>>,
     /// When the server was started, which tells it apart from others behind the same name.
     pub(crate) server: String,
+    /// Only known for a primary, and only if the URL has several hosts.
+    pub(crate) timeline: Option<Timeline>,
+}
+
+/// PostgreSQL begins a new timeline each time that it promotes a standby.
+#[derive(Clone, Copy)]
+pub(crate) struct Timeline {
+    /// The id that a primary shares with its standbys.
+    system: i64,
+    number: u32,
+}
+
+impl Timeline {
+    /// Returns `None` for a standby, and for a hosted database that lacks these functions.
+    async fn read(client: &Client) -> Option<Self> {
+        // The name of a WAL file begins with its timeline. The control file learns it much later.
+        let query = "SELECT system_identifier, left(pg_walfile_name(pg_current_wal_lsn()), 8) \
+            FROM pg_control_system()";
+        let row = client.query_typed_one(query, &[]).await.ok()?;
+        let number = u32::from_str_radix(row.try_get(1).ok()?, 16).ok()?;
+        Some(Self { system: row.try_get(0).ok()?, number })
+    }
+
+    /// Whether a failover is known to have replaced the server of `old` by that of `new`.
+    pub(crate) fn supersedes(new: Option<Self>, old: Option<Self>) -> bool {
+        new.zip(old).is_some_and(|(new, old)| new.system == old.system && new.number > old.number)
+    }
 }
 
 impl Connection {
     /// Connects to the host with this index. It has no time limit.
     pub(crate) async fn open(settings: Arc<Settings>, host: usize) -> Result<Self, Error> {
+        let has_several_hosts = settings.hosts.len() > 1;
+
         // The password file and the certificates are read for each connection, which may block.
         let read_files = move || {
             let config = settings.config_for(&settings.hosts[host])?;
@@ -118,7 +147,8 @@ impl Connection {
             .query_typed_one("SELECT pg_postmaster_start_time()::text", &[])
             .await?
             .try_get(0)?;
-        Ok(Self { client, statements: HashMap::new(), _task: task, server })
+        let timeline = if has_several_hosts { Timeline::read(&client).await } else { None };
+        Ok(Self { client, statements: HashMap::new(), _task: task, server, timeline })
     }
 
     pub(crate) fn is_closed(&self) -> bool {

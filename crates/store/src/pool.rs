@@ -1,9 +1,11 @@
-//! The connections of one member. General pools lack the three rules that matter here.
+//! The connections of one member. General pools lack the four rules that matter here.
 //!
 //! - A connection that works is kept. So no call fails while a password is being rotated, and the
 //!   file and the database disagree.
 //! - If a connection breaks, hangs or has become read-only, all idle ones are closed too. The same
 //!   happens when a new connection reaches another server.
+//! - Of several hosts, the current one is only left when it fails, and never for an older
+//!   timeline. That is an old primary that has booted again, and will be discarded.
 //! - Connecting continues after its caller has given up. A lookup only waits for a second, so a
 //!   slow handshake would otherwise never finish.
 
@@ -11,10 +13,11 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use crate::connection::{Connection, Error};
+use crate::connection::{Connection, Error, Timeline};
 use crate::settings::Settings;
 
 /// Lookups, results, probes and copies need one connection each, and queries three. One more is
@@ -24,6 +27,8 @@ const CONNECTIONS_MAX: usize = 7;
 const SERVER_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// If no new connection can be opened, how long a call waits for one that is in use.
 const RETURN_WAIT: Duration = Duration::from_millis(500);
+/// How long the first connection waits for other hosts, which may have a newer timeline.
+const RIVAL_WAIT: Duration = Duration::from_secs(2);
 
 pub(crate) struct Pool {
     settings: Arc<Settings>,
@@ -38,6 +43,7 @@ struct PoolState {
     /// The index of the host, and the server, that the newest connection has reached.
     host: usize,
     server: String,
+    timeline: Option<Timeline>,
     checked_at: Instant,
 }
 
@@ -47,6 +53,7 @@ impl Pool {
             idle: VecDeque::new(),
             host: 0,
             server: String::new(),
+            timeline: None,
             checked_at: Instant::now(),
         };
         let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
@@ -81,14 +88,7 @@ impl Pool {
         }
 
         let connecting = tokio::spawn(async move {
-            let last_host = checkout.pool.state().host;
-            let connection = match checkout.pool.connect(last_host).await {
-                Ok(connection) => connection,
-                Err(error) => {
-                    timeout(RETURN_WAIT, checkout.pool.next_idle()).await.map_err(|_| error)?
-                }
-            };
-            checkout.connection = Some(connection);
+            checkout.connection = Some(checkout.pool.connect_or_reuse().await?);
             Ok(checkout)
         });
         connecting.await.map_err(|stopped| Error::Unusable(stopped.to_string()))?
@@ -109,14 +109,15 @@ impl Pool {
         idle.pop_front()
     }
 
-    /// Finds out in the background which server the URL leads to now. A failure changes nothing.
+    /// Finds out in the background which server the current host is now. A failure changes nothing.
     fn check_server_if_due(self: &Arc<Self>) {
         let mut state = self.state();
         if state.checked_at.elapsed() >= SERVER_CHECK_INTERVAL {
             state.checked_at = Instant::now();
+            let host = state.host;
             let pool = self.clone();
             tokio::spawn(async move {
-                if let Ok(connection) = pool.connect(0).await {
+                if let Ok(connection) = pool.connect(host).await {
                     // It replaces an idle one, so that the pool does not grow.
                     let mut state = pool.state();
                     if let Some(oldest) = state.idle.front_mut() {
@@ -127,36 +128,76 @@ impl Pool {
         }
     }
 
-    /// Tries each host once, beginning with the index `first`.
-    async fn connect(&self, first: usize) -> Result<Connection, Error> {
-        let Settings { hosts, connect_timeout, .. } = &*self.settings;
-        let mut failures = Vec::new();
+    /// Tries the current host, then the connections that are in use, and then each other host.
+    async fn connect_or_reuse(&self) -> Result<Connection, Error> {
+        let current = self.state().host;
+        let mut failures = match self.connect(current).await {
+            Ok(connection) => return Ok(connection),
+            Err(failure) => vec![failure],
+        };
 
-        for host in (first..hosts.len()).chain(0..first) {
-            let failure = match timeout(
-                *connect_timeout,
-                Connection::open(self.settings.clone(), host),
-            )
-            .await
-            {
-                Ok(Ok(connection)) => {
-                    let mut state = self.state();
-                    state.host = host;
-                    state.server.clone_from(&connection.server);
-                    return Ok(connection);
-                }
-                Ok(Err(error)) => error.to_string(),
-                Err(_) => {
-                    format!("it accepts no connection within {} s", connect_timeout.as_secs())
-                }
-            };
-            failures.push(if hosts.len() == 1 {
-                failure
-            } else {
-                format!("{failure} (at {})", hosts[host])
-            });
+        // The server may work, and only refuse new connections.
+        let has_other_calls = self.slots.available_permits() + 1 < CONNECTIONS_MAX;
+        let patience = if has_other_calls { RETURN_WAIT } else { Duration::ZERO };
+        if let Ok(connection) = timeout(patience, self.next_idle()).await {
+            return Ok(connection);
+        }
+
+        for host in (current + 1..self.settings.hosts.len()).chain(0..current) {
+            match self.connect(host).await {
+                Ok(connection) => return Ok(connection),
+                Err(failure) => failures.push(failure),
+            }
         }
         Err(Error::Unusable(failures.join("; ")))
+    }
+
+    /// Connects to the host with this index, and makes it the current one.
+    async fn connect(&self, host: usize) -> Result<Connection, String> {
+        let Settings { hosts, connect_timeout, .. } = &*self.settings;
+        let locate = |failure| match hosts.len() {
+            1 => failure,
+            _ => format!("{failure} (at {})", hosts[host]),
+        };
+
+        let connection = self.open(host, *connect_timeout).await.map_err(locate)?;
+        let is_first = self.state().server.is_empty();
+        let (host, connection) =
+            if is_first { self.newest_primary(host, connection).await } else { (host, connection) };
+
+        let mut state = self.state();
+        if host != state.host && Timeline::supersedes(state.timeline, connection.timeline) {
+            let failure = "it was the primary before a failover: to go back to it, stop the newer \
+                primary, and restart the members";
+            return Err(locate(failure.to_owned()));
+        }
+        state.host = host;
+        state.server.clone_from(&connection.server);
+        state.timeline = connection.timeline;
+        Ok(connection)
+    }
+
+    /// Chooses between a connection and the hosts that follow its own.
+    async fn newest_primary(&self, host: usize, connection: Connection) -> (usize, Connection) {
+        let others = host + 1..self.settings.hosts.len();
+        let opened = join_all(others.clone().map(|other| self.open(other, RIVAL_WAIT))).await;
+
+        let mut newest = (host, connection);
+        for (other, opened) in others.zip(opened) {
+            if let Ok(rival) = opened
+                && Timeline::supersedes(rival.timeline, newest.1.timeline)
+            {
+                newest = (other, rival);
+            }
+        }
+        newest
+    }
+
+    async fn open(&self, host: usize, limit: Duration) -> Result<Connection, String> {
+        match timeout(limit, Connection::open(self.settings.clone(), host)).await {
+            Ok(opened) => opened.map_err(|error| error.to_string()),
+            Err(_) => Err(format!("it accepts no connection within {} s", limit.as_secs())),
+        }
     }
 }
 
