@@ -3,11 +3,11 @@
 
 use prost::Message as _;
 use tenure_machine::{AccessMode, Call, Op, RequestId, Txn, v1};
-use tenure_runtime::Context;
 use tenure_runtime::auth::AuthError;
-use tenure_runtime::driver::handle::Request;
+use tenure_runtime::driver::handle::{Request, View};
+use tenure_runtime::{Consistency, Context};
 
-use crate::sessions::native_unary;
+use crate::sessions::{native_unary, query};
 use crate::{ApiError, Plan, ResponseEncoder, Routes, errors, invalid_field};
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
@@ -22,6 +22,11 @@ fn auth_error(error: AuthError) -> ApiError {
 /// Issues a token in exchange for a user's password. Without a user name, issues a new token for
 /// the caller's current login.
 async fn login(context: Context, request: v1::LoginRequest) -> Result<v1::LoginReply, ApiError> {
+    // A member that joins may not have the users yet, and must not say that no login is needed.
+    let is_joining = |view: &View<'_>| view.machine.cluster() == 0 || !view.member.has_vote();
+    if query(&context, Consistency::Stale, is_joining).await? {
+        query(&context, Consistency::Linearizable, |_| ()).await?;
+    }
     if context.access.borrow().mode == AccessMode::Off {
         return Err(Box::new(errors::no_users()));
     }

@@ -241,7 +241,9 @@ impl CredentialsInner {
                 match last_error.code() {
                     // Access control is off.
                     Some(Code::Conflict) => return Ok(None),
-                    Some(Code::RateLimited | Code::NoQuorum) => {
+                    // An election usually ends much sooner than the error suggests.
+                    Some(Code::NoQuorum) => pause = pause.or(Some(PAUSE)),
+                    Some(Code::RateLimited) => {
                         let retry_after =
                             last_error.problem().and_then(|problem| problem.retry_after);
                         pause = Some(retry_after.unwrap_or(PAUSE));

@@ -65,7 +65,7 @@ pub(crate) struct Passwords {
     took: AtomicU64,
     /// The cache of verified passwords: a digest of name and password, and the revision that set
     /// the password.
-    verified: Mutex<HashMap<Vec<u8>, u64>>,
+    verified: Arc<Mutex<HashMap<Vec<u8>, u64>>>,
     key: hmac::Key,
 }
 
@@ -79,7 +79,7 @@ impl Passwords {
             thread: OnceLock::new(),
             waiting: Arc::default(),
             took: AtomicU64::new(0),
-            verified: Mutex::default(),
+            verified: Arc::default(),
             key: hmac::Key::new(hmac::HMAC_SHA256, &key),
         }
     }
@@ -116,7 +116,13 @@ impl Passwords {
         let password = password.to_owned();
         let cost = self.cost;
         let digest = self.digest(name, &password);
+        let verified = self.verified.clone();
         let check = self.run(attempt, move || {
+            // After a start, many clients of one user log in at once. Only the first needs bcrypt.
+            if hash.is_some() && lock(&verified).get(&digest) == Some(&since) {
+                return (true, None);
+            }
+
             let started = Instant::now();
             let is_right = match hash {
                 Some(hash) => bcrypt::verify(&password, &hash).unwrap_or(false),
@@ -126,7 +132,16 @@ impl Passwords {
                     false
                 }
             };
-            (is_right, started.elapsed())
+
+            // Cache the digest, so that the next call with this password skips bcrypt.
+            if is_right {
+                let mut verified = lock(&verified);
+                if verified.len() >= VERIFIED_MAX {
+                    verified.clear();
+                }
+                verified.insert(digest, since);
+            }
+            (is_right, Some(started.elapsed()))
         });
 
         let (is_right, duration) = match check.await {
@@ -139,18 +154,13 @@ impl Passwords {
             }
             result => result?,
         };
-        self.took.store(duration.as_micros() as u64, Ordering::Relaxed);
+        if let Some(duration) = duration {
+            self.took.store(duration.as_micros() as u64, Ordering::Relaxed);
+        }
         if !is_right {
             lock(&self.waiting).record_failure(attempt);
             return Err(AuthError::Password);
         }
-
-        // Cache the digest, so that the next call with this password skips bcrypt.
-        let mut verified = lock(&self.verified);
-        if verified.len() >= VERIFIED_MAX {
-            verified.clear();
-        }
-        verified.insert(digest, since);
         Ok(since)
     }
 
