@@ -177,6 +177,8 @@ pub struct RejoinRequest {
     pub loss: DataLoss,
     /// The id of the cluster that the data directory has belonged to. Zero if it is unknown.
     pub cluster: u64,
+    /// Asks for [`RejoinResponse::Vacant`] instead of a change.
+    pub is_dry_run: bool,
 }
 
 /// What has happened to the data directory of a process that wants to rejoin.
@@ -207,6 +209,8 @@ pub enum RejoinResponse {
     Redirect(String, String),
     /// The member with that name is connected, or its connections have not timed out yet.
     Connected,
+    /// The leader would grant the request, if it were not a dry run.
+    Vacant,
     /// A person is needed.
     Refused(String),
     /// Like `Refused`, but a request with `DataLoss::Removed` may be granted.
@@ -259,6 +263,7 @@ impl RejoinResponse {
             }
             Self::Wait(reason) => put_text(2, reason),
             Self::Connected => out.push(3),
+            Self::Vacant => out.push(9),
             Self::Refused(reason) => put_text(4, reason),
             Self::Removed(reason) => put_text(8, reason),
             Self::NeverStarted => out.push(5),
@@ -282,6 +287,7 @@ impl RejoinResponse {
             6 => Some(Self::Unknown),
             7 => Some(Self::Redirect(Field::take(from)?, Field::take(from)?)),
             8 => Field::take(from).map(Self::Removed),
+            9 => Some(Self::Vacant),
             _ => None,
         }
     }
@@ -503,7 +509,9 @@ fields! {
         applied_wall_ms, is_waiting_copy, has_majority, backup_wall_ms, late_founders,
         previous_restore
     }
-    RejoinRequest { cluster_token, name, peer, id, cluster_version, release, loss, cluster }
+    RejoinRequest {
+        cluster_token, name, peer, id, cluster_version, release, loss, cluster, is_dry_run
+    }
     Join { cluster, secret, peers }
     PeerStats {
         applied, last_index, disk_free, disk_full, log_bytes, memory, alarms, members, synced,
@@ -734,8 +742,9 @@ mod tests {
             release,
             loss: DataLoss::Damaged,
             cluster: 9,
+            is_dry_run: true,
         };
-        assert_eq!(request.encode(), b"\x01t\x01n\x03h:1\x07\x02\x011\x02\x09");
+        assert_eq!(request.encode(), b"\x01t\x01n\x03h:1\x07\x02\x011\x02\x09\x01");
         assert_eq!(RejoinRequest::decode(&request.encode()).as_ref(), Some(&request));
         assert_eq!(
             RejoinRequest::decode(&RejoinRequest { id: MemberId(0), ..request }.encode()),
@@ -751,6 +760,7 @@ mod tests {
             (RejoinResponse::Wait("w".to_owned()), b"\x02\x01w"),
             (RejoinResponse::Redirect("n".to_owned(), "h".to_owned()), b"\x07\x01n\x01h"),
             (RejoinResponse::Connected, b"\x03"),
+            (RejoinResponse::Vacant, b"\x09"),
             (RejoinResponse::Refused("r".to_owned()), b"\x04\x01r"),
             (RejoinResponse::Removed("r".to_owned()), b"\x08\x01r"),
             (RejoinResponse::NeverStarted, b"\x05"),

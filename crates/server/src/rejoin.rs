@@ -8,6 +8,9 @@
 //!
 //! A server of `consul agent` also comes back in this way after it was removed.
 //!
+//! Cloud tools boot a replacement before they end the old machine. So a process also waits while
+//! its *namesake* runs, and then gives that time to restart.
+//!
 //! While it waits, it tries its own directory again every few seconds.
 //!
 //! After a crash at any point, the directory has no entries or no identity, so the next start asks
@@ -45,9 +48,10 @@ const DIAL_WAIT: Duration = Duration::from_secs(2);
 const ROUND: Duration = Duration::from_secs(3);
 /// How many rounds a member asks if its directory needs another release. They outlast an election.
 const RELEASE_ROUNDS: usize = 3;
-/// How long the old member may keep sending messages. A dead or frozen one falls silent sooner. A
-/// second process with the same name must not wait for the first one to restart.
-const CONNECTED_TIMEOUT: Duration = Duration::from_secs(15);
+/// A member that stays connected for this long may be alive. One that has exited is missed sooner.
+const NAMESAKE_AFTER: Duration = Duration::from_millis(1_500);
+/// How long the seat of a live namesake must be vacant. A quick restart takes less.
+const VACANCY: Duration = Duration::from_secs(10);
 const FIRST_WARNING_AFTER: Duration = Duration::from_secs(2);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 /// A member does not set its files aside again within this many seconds, nor more often than
@@ -107,8 +111,32 @@ pub(crate) struct Rejoin {
     lan: Option<Arc<ConsulLan>>,
     /// When the wait is logged next. `None` before the first request.
     warn_at: Option<Instant>,
-    /// Since when the members have responded that the old member is connected.
+    namesake: Namesake,
+}
+
+/// What the members' responses show about another process with this member's name.
+#[derive(Default)]
+struct Namesake {
     connected_since: Option<Instant>,
+    /// Whether it has been seen running, and so may come back.
+    was_alive: bool,
+    /// Since when a leader has missed it. Without a leader, it could not have come back.
+    vacant_since: Option<Instant>,
+}
+
+impl Namesake {
+    fn observe(&mut self, verdict: &Verdict, now: Instant) {
+        let is_connected = matches!(verdict, Verdict::Connected);
+        self.connected_since = is_connected.then(|| self.connected_since.unwrap_or(now));
+        self.was_alive |= self.connected_since.is_some_and(|since| now >= since + NAMESAKE_AFTER);
+
+        let is_vacant = matches!(verdict, Verdict::Vacant);
+        self.vacant_since = is_vacant.then(|| self.vacant_since.unwrap_or(now));
+    }
+
+    fn may_be_restarting(&self, now: Instant) -> bool {
+        self.was_alive && self.vacant_since.is_none_or(|since| now < since + VACANCY)
+    }
 }
 
 /// The result of a round of requests.
@@ -126,6 +154,7 @@ enum Verdict {
     Removed(String),
     NeverStarted,
     Connected,
+    Vacant,
     /// `is_known` means that a member knows the name. `reasons` has a line for each address.
     Open {
         is_known: bool,
@@ -198,6 +227,7 @@ impl Rejoin {
             release: tenure_runtime::build::release_and_build(),
             loss: DataLoss::Empty,
             cluster: cluster.unwrap_or(0),
+            is_dry_run: false,
         };
         let credentials = PeerCredentials::of(config)?;
         if !credentials.is_secure() {
@@ -210,7 +240,7 @@ impl Rejoin {
             had_peers: !stored.is_empty(),
             lan: config.consul_lan().filter(|_| config.returns_after_removal()).cloned(),
             warn_at: None,
-            connected_since: None,
+            namesake: Namesake::default(),
         }))
     }
 
@@ -415,7 +445,12 @@ impl Rejoin {
         self.warn_at.get_or_insert(Instant::now() + FIRST_WARNING_AFTER);
 
         while Instant::now() < end {
-            let reasons = match self.request_all().await {
+            self.request.is_dry_run = self.namesake.may_be_restarting(Instant::now());
+            let verdict = self.request_all().await;
+            self.namesake.observe(&verdict, Instant::now());
+            let may_be_new = history == History::MayBeNew && !self.namesake.was_alive;
+
+            let reasons = match verdict {
                 Verdict::Granted(join, restrictions) => {
                     return Ok(Outcome::Granted(join, restrictions));
                 }
@@ -429,29 +464,23 @@ impl Rejoin {
                 Verdict::Refused(reason) | Verdict::Removed(reason) => return refused(reason),
                 Verdict::NeverStarted => return Ok(Outcome::NeverStarted),
                 // No member knows this one, so this is taken as its first start.
-                Verdict::Open { is_known: false, .. } if history == History::MayBeNew => {
+                Verdict::Open { is_known: false, .. } if may_be_new => {
                     return Ok(Outcome::NeverStarted);
                 }
                 Verdict::Open { reasons, .. } => {
-                    self.connected_since = None;
                     format!(
                         "it needs a majority of the voters. {}. If that majority is gone for good, \
                          see `tenure restore --help`",
                         reasons.join("; ")
                     )
                 }
-                // The connection may be a stale one of this member, so give it time to end.
-                Verdict::Connected => {
-                    let reason =
-                        format!("another process is connected as member `{}`", self.request.name);
-                    let connected_since = self.connected_since.get_or_insert_with(Instant::now);
-                    if connected_since.elapsed() >= CONNECTED_TIMEOUT {
-                        // A supervisor does not restart a process whose settings are wrong.
-                        return Err(StartError::Setting(format!(
-                            "{reason}: give each member its own --name"
-                        )));
-                    }
-                    reason
+                Verdict::Connected => format!(
+                    "another process is connected as member `{}`, and this one takes its place \
+                     when it has gone. If both should run, give each member its own --name",
+                    self.request.name
+                ),
+                Verdict::Vacant => {
+                    format!("the other process named `{}` may be restarting", self.request.name)
                 }
             };
 
@@ -509,6 +538,7 @@ impl Rejoin {
                 Ok((RejoinResponse::Connected, _)) => {
                     verdict = verdict.or(Some(Verdict::Connected))
                 }
+                Ok((RejoinResponse::Vacant, _)) => return Verdict::Vacant,
                 Ok((RejoinResponse::Unknown, _)) => {
                     explain("it does not know this member, or belongs to another cluster")
                 }
@@ -706,6 +736,32 @@ mod tests {
         assert!(!is_repeated(&[], 10_000) && !is_repeated(&[1, 6_400], 10_000));
         assert!(is_repeated(&[6_401], 10_000) && is_repeated(&[1, 2, 3], 10_000));
         assert!(!is_repeated(&[1, 2, 3], 2 * WEEK_S));
+    }
+
+    /// Whether the process would take the seat after these verdicts, each at its second.
+    fn takes_seat(verdicts: &[(u64, &Verdict)]) -> bool {
+        let start = Instant::now();
+        let mut now = start;
+        let mut namesake = Namesake::default();
+        for (second, verdict) in verdicts {
+            now = start + Duration::from_secs(*second);
+            namesake.observe(verdict, now);
+        }
+        !namesake.may_be_restarting(now)
+    }
+
+    #[test]
+    fn only_a_live_namesake_gets_time_to_restart() {
+        let (connected, vacant) = (&Verdict::Connected, &Verdict::Vacant);
+        let no_leader = &Verdict::Open { is_known: true, reasons: Vec::new() };
+        let after_a_minute =
+            |later: &[_]| takes_seat(&[&[(0, connected), (60, connected)], later].concat());
+
+        assert!(takes_seat(&[(0, connected), (1, connected)]), "that was a stale connection");
+        assert!(after_a_minute(&[(61, vacant), (71, vacant)]));
+        assert!(!after_a_minute(&[(61, vacant), (70, vacant)]));
+        assert!(!after_a_minute(&[(61, vacant), (65, connected), (66, vacant), (75, vacant)]));
+        assert!(!after_a_minute(&[(61, vacant), (62, no_leader), (600, vacant)]));
     }
 
     #[test]

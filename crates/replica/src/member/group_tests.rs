@@ -2369,6 +2369,7 @@ fn rejoin_request(old: u64, new: u64) -> RejoinRequest {
         release,
         loss: DataLoss::Damaged,
         cluster: 0,
+        is_dry_run: false,
     }
 }
 

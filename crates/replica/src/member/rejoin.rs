@@ -28,6 +28,7 @@ impl<D: Disk> Member<D> {
     /// afterwards. A request is granted only after that change is committed.
     pub fn handle_rejoin(&mut self, request: &RejoinRequest) -> RejoinResponse {
         let changes = match self.plan_rejoin(request) {
+            Ok(_) if request.is_dry_run => return RejoinResponse::Vacant,
             Ok(changes) => changes,
             Err(response) => {
                 // Instead of making the process wait here, send it to the leader if there is one.

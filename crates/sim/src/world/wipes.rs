@@ -166,6 +166,7 @@ impl World {
             release: env!("CARGO_PKG_VERSION").to_owned(),
             loss,
             cluster: 0,
+            is_dry_run: false,
         }
     }
 
