@@ -42,7 +42,7 @@ function drawBackups(backups) {
       rows: backups,
       key: (backup) => backup.name,
       columns: [
-        ["Backup", (backup) => h("strong", {}, backup.name)],
+        ["Backup", (backup) => [h("strong", {}, backup.name), backup.awaited ? " (new work waits for it)" : ""]],
         [
           "Stored up to",
           (backup) => [time(backup.stored_unix_ms), " ", backup.error ? state("wrong", backup.error) : ""],

@@ -174,7 +174,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} has lost writes that its backup has, so new attempts and deliveries wait."
+          summary: "{{ $labels.job }} has lost writes that its backup has, so new work waits."
           runbook_url: docs/operating/restore.md#if-the-disks-went-back
       - alert: TenureBackupForked
         expr: max without (instance, pod) (tenure_health_problems{kind="BACKUP_FORKED"}) > 0

@@ -79,7 +79,7 @@ class Member(launch.Member):
         file.write_text(text)
         return file
 
-    def call(self, name, **fields):
+    def call(self, name, /, **fields):
         status, text = request(f"http://{self.endpoint}/v1/{name}", fields)
         return json.loads(text) if status == 200 else {}
 
@@ -300,6 +300,13 @@ class Cluster(launch.Cluster):
         """Another machine, with the same secret and new addresses."""
         self.spares.append(Member(self, name))
         return self.spares[-1]
+
+    def spare_backup(self, location=None):
+        """Another backup process, by default with its own location. It is not started yet."""
+        backup = Backup(name="second backup", stable=True, durable=True)
+        backup.data = location or backup.data
+        self.spares.append(backup)
+        return backup
 
     def lose_all_machines(self):
         """Also ends the backup, whose last upload would make a restore think that the cluster runs."""

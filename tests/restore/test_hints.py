@@ -5,6 +5,8 @@ test_rollback.py, `RESULTS_MISSING` in test_damage.py, `FIRST_START` and `PEER` 
 and `OLD_CLUSTER` and retired members in test_old_cluster.py. tests/store has `tenure store claim`.
 """
 
+import json
+import os
 import pathlib
 import shutil
 
@@ -12,6 +14,7 @@ import pytest
 from tenure import Client, InFlightError, Undecided
 
 from clusters import Cluster, Etcd, Joined, Listed, ZooKeeper, find, hinted, refusal, run, tenure
+from images import await_guard, take_images
 from launch import until
 
 
@@ -92,9 +95,74 @@ def test_the_status_of_the_last_member_leads_to_a_new_cluster(cluster, tmp_path,
 
     tenure(*hinted(status, "backup save"))
     last.kill()
-    start_as_printed(last, tenure(*hinted(status, "restore")))
+    start_as_printed(last, tenure(*hinted(status, "restore last")))
     last.tenure(*hinted(last.await_alarm("AWAITING_MEMBERS"), "member expect", N=1))
     assert last.has_paid("old")
+
+
+def test_the_status_of_an_old_disk_leads_to_the_newer_backup(cluster, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    last = cluster[0]
+    await_guard(last)
+    cluster.backup.await_stored(last)
+    take_images(cluster)
+    cluster.pay("later")
+    cluster.lose_all_machines()
+    os.rename(f"{last.data}.image", last.data)
+
+    last.start(wait=False).until(last.status, "its port")
+    hint = run("--endpoints", last.endpoint, "status").stderr
+    (chain,) = json.loads(tenure(*hinted(hint, "backup list"), "-o", "json"))
+    assert chain["until"] > find(r"ends before (\S+Z)", hint)
+
+    last.kill()
+    start_as_printed(last, tenure(*hinted(hint, "restore")))
+    last.tenure(*hinted(last.await_alarm("AWAITING_MEMBERS"), "member expect", N=1))
+    assert last.has_paid("later")
+
+
+def test_the_restore_of_an_older_file_leads_to_the_newer_backup(lone, backup):
+    await_guard(lone)
+    file = lone.save()
+    lone.pay("later")
+    lone.cluster.lose_all_machines()
+
+    warning = run(*lone.restore_command(source=file)).stderr
+    (chain,) = json.loads(tenure(*hinted(warning, "backup list"), "-o", "json"))
+    assert chain["until"] > find(r"ends after (\S+Z)", warning)
+
+    # The operator overlooks that warning.
+    backup.follow(lone.start())
+    alarm = lone.await_alarm("BACKUP_FORKED")
+    lone.cluster.lose_all_machines()
+    restore = hinted(alarm, "restore", DIR=lone.data, NAME=lone.name)
+    tenure(*restore, find("--accept-loss", refusal(*restore)))
+    assert lone.start().has_paid("later")
+
+
+def test_a_forked_member_with_an_old_disk_leads_to_the_newer_backup(cluster):
+    first, second, newer = cluster
+    take_images([first, second])
+    cluster.pay("before its image")
+    cluster.backup.await_stored(newer)
+    newer.kill()
+    first.pay("later")
+    cluster.backup.await_stored(first)
+    cluster.backup.kill()
+
+    for member in first, second:
+        member.destroy()
+        os.rename(f"{member.data}.image", member.data)
+    second.start(wait=False)
+    first.start().until(lambda: first.call("kv:put", key="tick", value=""), "a write")
+    newer.start(wait=False)
+    alarm = first.await_alarm("FORKED", "If a continuous backup has later writes")
+
+    (chain,) = json.loads(tenure(*hinted(alarm, "backup list"), cluster.backup.data, "-o", "json"))
+    for member in cluster:
+        member.destroy()
+    first.restore("--chain", chain["chain"])
+    cluster.start_members().assert_paid("later")
 
 
 @pytest.mark.parametrize("has_old_secret", [True, False])

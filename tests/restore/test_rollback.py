@@ -1,74 +1,29 @@
 """All disks return from old images. Only the backup knows that the cluster has forgotten work."""
 
+import json
 import os
 import shutil
+import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from clusters import Cluster, Listed, find, hinted, refusal, request, run, tenure
-from launch import until
+from clusters import Cluster, Listed, find, hinted, refusal, run, tenure
+from images import (
+    HOUR_MS,
+    assert_holds_work,
+    assert_serves,
+    drop_log,
+    enqueue,
+    has_waiting_worker,
+    lose_a_payment,
+    receive,
+    roll_back,
+    take_images,
+)
+from launch import WAIT, until
 
 DENIED = 77
-HOUR_MS = 3_600_000
-
-
-def take_images(cluster):
-    """Copies the disks of the running members, as a volume snapshot does."""
-    for member in cluster:
-        member.freeze()
-    for member in cluster:
-        shutil.copytree(member.data, f"{member.data}.image")
-    for member in cluster:
-        member.thaw()
-
-
-def roll_back(cluster):
-    for member in cluster:
-        member.destroy()
-        os.rename(f"{member.data}.image", member.data)
-    cluster.start_members()
-
-
-def lose_a_payment(cluster):
-    """Returns the chain that has the payment `lost`. The backup is left stopped."""
-    take_images(cluster)
-    cluster.pay("lost")
-    chain = cluster.backup.await_stored(cluster[0])
-    cluster.backup.kill()
-    roll_back(cluster)
-    return chain
-
-
-def drop_log(member):
-    """Each saved file makes the member drop its log up to the previous snapshot."""
-    for _ in range(3):
-        assert member.call("kv:put", key="tick", value="")
-        member.save()
-
-
-def receive(member, wait_ms=0):
-    return member.call("queues:receive", queues=["mails"], visibility_ms=HOUR_MS, wait_ms=wait_ms).get("jobs", [])
-
-
-def has_waiting_worker(member):
-    return int(member.status().get("waiters", 0)) > 0
-
-
-def enqueue(member):
-    assert member.call("queues:enqueue", queue="mails", jobs=[{"payload": "to=ada"}])
-
-
-def assert_holds_work(member):
-    member.await_alarm("ROLLED_BACK")
-    for call in "begin", "once":
-        _, text = request(f"http://{member.endpoint}/v1/idempotency:{call}", {"key": "lost"})
-        assert "STORE_UNAVAILABLE" in text
-
-
-def assert_serves(member):
-    assert not {"ROLLED_BACK", "BACKUP_FORKED"} & set(member.alarms())
-    assert not member.has_paid("new")
 
 
 def test_a_running_backup_holds_work_back_until_the_hinted_restore(cluster):
@@ -108,11 +63,58 @@ def test_after_a_second_try_of_the_images_the_alarm_still_names_the_lost_chain(l
     assert lost in lone.await_alarm("ROLLED_BACK")
 
 
+def test_a_lagging_writer_neither_hides_a_rollback_nor_damages_the_lost_chain(lone, backup):
+    backup.await_log("is verified")
+    second = lone.cluster.spare_backup(backup.data)
+    second.follow(lone)
+    second.await_log("continuing chain")
+    backup.freeze()
+    lone.kill()
+    lone.start()
+    take_images(lone.cluster)
+    lone.pay("lost")
+    lost = second.await_stored(lone)
+    second.kill()
+
+    roll_back(lone.cluster)
+    backup.thaw()
+
+    assert_holds_work(lone)
+    backup.kill()
+    lone.restore("--clone", "--chain", lost)
+    assert lone.start().has_paid("lost")
+
+
+@pytest.mark.parametrize("follows_hint", [True, False])
+def test_the_alarm_of_a_lagging_backup_leads_to_the_one_that_has_more(lone, backup, follows_hint):
+    lagging = lone.cluster.spare_backup()
+    lagging.follow(lone)
+    lagging.await_log("is verified")
+    take_images(lone.cluster)
+    lone.pay("early")
+    lagging.await_stored(lone)
+    lagging.kill()
+    lone.pay("late")
+    lost = backup.await_stored(lone)
+    backup.kill()
+
+    roll_back(lone.cluster)
+    lagging.follow(lone)
+    alarm = lone.await_alarm("ROLLED_BACK", f"First start the backup to {backup.data}")
+    if not follows_hint:
+        lagging.kill()
+        lone.restore(*find(r"--chain \S+", alarm).split(), "--accept-loss", source=lagging.data)
+
+    backup.follow(lone.start())
+    lone.await_alarm("ROLLED_BACK" if follows_hint else "BACKUP_FORKED", f"--chain {lost}")
+
+
 def test_begun_work_continues_while_deliveries_wait(lone, backup):
     attempt = {"key": "begun"}
     attempt["attempt"] = lone.call("idempotency:begin", **attempt, attempt_ttl_ms=HOUR_MS)["granted"]["attempt"]
     enqueue(lone)
     (job,) = receive(lone)
+    enqueue(lone)
     lose_a_payment(lone.cluster)
     backup.follow(lone)
     alarm = lone.await_alarm("ROLLED_BACK")
@@ -122,12 +124,11 @@ def test_begun_work_continues_while_deliveries_wait(lone, backup):
     assert lone.call("idempotency:heartbeat", **attempt)
     assert lone.call("idempotency:complete", **attempt, result={"body": "paid"})
     assert lone.has_paid("old") and lone.has_paid("begun")
-    lone.tenure("lock", "report", "true")
+    assert lone.call("kv:put", key="setting", value="") and lone.call("sessions:create", ttl_ms=HOUR_MS)
 
     with ThreadPoolExecutor() as pool:
         waiting = pool.submit(receive, lone, wait_ms=20_000)
         until(lambda: has_waiting_worker(lone), "the waiting worker")
-        enqueue(lone)
         assert not receive(lone) and has_waiting_worker(lone)
 
         lone.tenure(*hinted(alarm, "backup accept-loss"))
@@ -157,6 +158,38 @@ def test_only_accepting_the_loss_ends_the_hold(lone, backup):
     assert_serves(lone)
     lone.destroy()
     assert "--chain" in refusal(*lone.restore_command())
+
+
+def test_accepting_the_loss_issues_no_token_or_number_again(cluster):
+    first = cluster[0]
+
+    def take():
+        token = first.call("locks:acquire", name="report", ttl_ms=HOUR_MS)["token"]
+        return int(token), int(first.call("sequences:next", name="invoice")["first"])
+
+    take_images(cluster)
+    lost_token, lost_number = take()
+    cluster.backup.await_stored(first)
+    roll_back(cluster)
+    first.tenure(*hinted(first.await_alarm("ROLLED_BACK"), "backup accept-loss"))
+
+    token, number = take()
+    assert token > lost_token and number > lost_number
+    for member in cluster:
+        member.until(lambda member=member: int(member.status()["revision"]) >= token, "the same revision")
+
+
+def test_accepting_the_loss_makes_watchers_start_again(lone, backup):
+    lose_a_payment(lone.cluster)
+    backup.follow(lone)
+    alarm = lone.await_alarm("ROLLED_BACK")
+
+    create = json.dumps({"create_request": {"key": "a2V5"}}).encode()
+    with urllib.request.urlopen(f"http://{lone.endpoint}/v3/watch", create, timeout=WAIT) as watch:
+        assert json.loads(watch.readline())["result"]["created"]
+        lone.tenure(*hinted(alarm, "backup accept-loss"))
+
+        assert "compact_revision" in json.loads(watch.readline())["result"]
 
 
 @pytest.mark.parametrize("kept", ["lost", "later"])
@@ -251,7 +284,9 @@ def test_the_chain_of_a_copy_only_warns_production(lone, backup, origin):
     backup.follow(lone.start())
     alarm = lone.await_alarm("BACKUP_FORKED")
     assert not lone.has_paid("drill")
+    revision = lone.status()["revision"]
     lone.tenure(*hinted(alarm, "backup accept-loss"))
+    assert lone.status()["revision"] == revision
     assert_serves(lone)
 
 

@@ -1,5 +1,6 @@
 """Restores and copies of the cluster and of the database, and who owns the store afterwards."""
 
+import contextlib
 import os
 import pathlib
 import shutil
@@ -8,7 +9,7 @@ import pytest
 
 from database import Store
 from launch import until
-from members import STALLED, UNAVAILABLE, Member, store_flags, tenure
+from members import STALLED, UNAVAILABLE, Backup, Member, store_flags, tenure
 
 
 @pytest.fixture
@@ -225,6 +226,28 @@ def test_an_old_disk_image_is_refused_until_it_claims_the_store(production, stor
         assert_owns_store(image)
         image.assert_paid("after the image")
         production.assert_refuses("old", "new")
+
+
+def test_after_a_rollback_the_store_is_claimed_only_once_the_backup_has_been_followed(production, store):
+    image = disk_image(production, store)
+    production.start().pay("after the image")
+    production.evict()
+
+    with contextlib.closing(Backup("--endpoints", production.endpoint, durable=True)) as backup, image:
+        backup.start(wait=False).until(lambda: "is verified" in backup.log(), "a base")
+        backup.kill()
+        production.kill()
+
+        image.await_problem(UNAVAILABLE, "start their continuous backup")
+        backup.flags = ["--endpoints", image.endpoint]
+        backup.start(wait=False)
+        assert "store claim" not in image.await_problem(UNAVAILABLE, "Leave the store as it is")
+        assert image.store("claim", "--accept-loss", check=False).returncode
+
+        image.run("backup", "accept-loss")
+        image.follow(image.await_problem(UNAVAILABLE, "store claim"), "store claim")
+        assert_owns_store(image)
+        image.assert_paid("after the image")
 
 
 @pytest.mark.parametrize("kind", ["disk image", "backup"])

@@ -81,7 +81,7 @@ pub(crate) async fn wait(
         let known = view.machine.service(namespace, &service);
         // A restore may have removed a service that the caller knows, so a missing service counts
         // as changed by the last restore. A caller without `after` knows no service yet.
-        let absent_since = if after.0 == 0 { 0 } else { view.machine.restored_at().0 };
+        let absent_since = if after.0 == 0 { 0 } else { view.machine.lost_period_end().0 };
         Ok((known.map_or(absent_since, |service| service.index), view.machine.revision()))
     });
     let (changed_at, newest) =

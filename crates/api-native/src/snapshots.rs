@@ -63,14 +63,17 @@ async fn follow(
     outgoing: Outgoing,
 ) -> Result<(), Status> {
     let Some(message) = incoming.next().await else { return Ok(()) };
-    let mut next = v1::SnapshotFollowRequest::decode(message?)
-        .map_err(|error| Status::undecodable(&error))?
-        .index;
+    let request =
+        v1::SnapshotFollowRequest::decode(message?).map_err(|error| Status::undecodable(&error))?;
+    let backup = Arc::<str>::from(request.backup);
+    let mut next = request.index;
 
     // After a linearizable read, this member has applied every committed entry. So a higher index
     // cannot come from this cluster's log.
-    let read = |view: &View<'_>| (view.member.status(), view.machine.is_waiting_copy());
-    let (newest, is_waiting_copy) =
+    let read = |view: &View<'_>| {
+        (view.member.status(), view.machine.is_waiting_copy(), view.member.has_registered_start())
+    };
+    let (newest, is_waiting_copy, has_registered_start) =
         query(&context, Consistency::Linearizable, read).await.map_err(into_status)?;
     // A copy of a cluster that still waits for its members may yet be discarded, and its backup
     // chain would compete with that of the real cluster.
@@ -78,6 +81,10 @@ async fn follow(
         return Err(Status::unavailable(
             tenure_replica::AdmissionError::AwaitingMembers.to_string(),
         ));
+    }
+    // Until its restart is in the state, a clone of the disks looks exactly like the original.
+    if !has_registered_start {
+        return Err(Status::unavailable("this member is still starting"));
     }
     if next > newest.applied {
         return Err(missing_entry(next));
@@ -90,8 +97,9 @@ async fn follow(
     loop {
         // A stale read would make a member that lags look as if it had everything.
         let read_at = Instant::now();
-        let read =
-            context.expensive_query(Consistency::Linearizable, move |view| read_log(view, next));
+        let backup = backup.clone();
+        let read = context
+            .expensive_query(Consistency::Linearizable, move |view| read_log(view, next, &backup));
         let reply = read.await.map_err(failed)??;
         let is_behind = read_at.elapsed() > LAG_MAX;
         next += reply.entries.len() as u64;
@@ -114,12 +122,13 @@ async fn follow(
     }
 }
 
-fn read_log(view: &View<'_>, index: u64) -> Result<v1::SnapshotFollowReply, Status> {
+fn read_log(view: &View<'_>, index: u64, backup: &str) -> Result<v1::SnapshotFollowReply, Status> {
     let View { machine, member, principal, .. } = view;
     let permitted =
         machine.may_read(*principal, NamespaceId::DEFAULT, Kind::Backups, NameSet::Prefix(b""));
     permitted.map_err(|denial| into_status(to_error(denial)))?;
     let entries = member.applied_entries(index).ok_or_else(|| missing_entry(index))?;
+    let backup = machine.backups().iter().find(|listed| listed.name == backup);
     Ok(v1::SnapshotFollowReply {
         entries,
         cluster_id: machine.cluster(),
@@ -128,6 +137,9 @@ fn read_log(view: &View<'_>, index: u64) -> Result<v1::SnapshotFollowReply, Stat
         restored_at: machine.restored_at().0,
         restarts: machine.restarts().to_vec(),
         has_open_fork: machine.open_forks().next().is_some(),
+        is_rolled_back: machine.is_rolled_back(),
+        backup: backup.cloned(),
+        restored_from: machine.restored_from(),
     })
 }
 

@@ -184,6 +184,7 @@ async fn get(context: Context, consistency: Consistency) -> Result<v1::StatusGet
             revision: machine.revision().0,
             compact_revision: machine.compacted().0,
             version: tenure_machine::release().to_owned(),
+            applied_unix_ms: machine.wall().0.0,
             restored_at: machine.restored_at().0,
             settle_remaining_ms: machine.settle_remaining_ms(),
             stored_records: (may_see_stats && machine.has_store())

@@ -299,7 +299,7 @@ impl ReadBatch {
         out: &mut Vec<u8>,
     ) {
         // A restore may have taken back what the client saw, so any znode may differ.
-        let predates_restore = seen < view.machine.restored_at().0;
+        let predates_restore = seen < view.machine.lost_period_end().0;
 
         for (path, watch) in watches {
             // As in ZooKeeper, skip the ACL check: a client may authenticate after this request.

@@ -2,7 +2,8 @@
 //!
 //! A *chain* is an unbroken piece of one history. It has the log, and *bases*, which are ordinary
 //! backups in parts. A new chain begins whenever the log cannot be continued: after a long outage,
-//! a restore or a rollback. All numbers in names are hexadecimal, and times are in ms since 1970:
+//! a restore or a rollback, and when the writer has restarted together with the cluster. All
+//! numbers in names are hexadecimal, and times are in ms since 1970:
 //!
 //! ```text
 //! CLUSTER/CREATED-WRITER/log/LAST-FIRST-TIME-BYTES-WRITER                   entries FIRST to LAST
@@ -170,6 +171,11 @@ pub(crate) struct Segment {
 }
 
 impl Segment {
+    fn parse(object: Listed<'_>) -> Option<Self> {
+        let [last, first, time_ms, bytes, writer] = split(object.name)?;
+        Some(Self { first, last, time_ms, writer, bytes, is_cut: bytes != object.bytes })
+    }
+
     pub(crate) fn name(&self, chain: &str) -> String {
         format!(
             "{chain}/log/{}",
@@ -213,6 +219,8 @@ pub struct Chain {
     /// The size of the log after the newest base.
     pub(crate) log_bytes: u64,
     pub(crate) last_segment: Option<Segment>,
+    /// The newest two segments with an entry in common. They usually have different writers.
+    pub(crate) last_overlap: Option<[Segment; 2]>,
     /// The index and the time up to which the log continues the newest base without a hole.
     pub(crate) unbroken: (u64, u64),
 }
@@ -234,17 +242,22 @@ impl Chain {
     /// The chains that have objects, oldest first. `name` is that of their cluster, or of any of
     /// them.
     pub(crate) async fn of_cluster(store: &Store, name: &str) -> Result<Vec<Self>, Error> {
-        let cluster = cluster_of(name);
-        let directories = store.directories(cluster).await?;
-
         let mut chains = Vec::new();
-        for directory in directories.iter().filter(|name| split::<2>(name).is_some()) {
-            let chain = Self::read(store, &format!("{cluster}/{directory}")).await?;
+        for name in Self::names(store, name).await? {
+            let chain = Self::read(store, &name).await?;
             if chain.last_index > 0 {
                 chains.push(chain);
             }
         }
         Ok(chains)
+    }
+
+    /// Like `of_cluster`, but with a single request. A chain may have no objects.
+    pub(crate) async fn names(store: &Store, name: &str) -> Result<Vec<String>, Error> {
+        let cluster = cluster_of(name);
+        let directories = store.directories(cluster).await?;
+        let chains = directories.iter().filter(|name| split::<2>(name).is_some());
+        Ok(chains.map(|directory| format!("{cluster}/{directory}")).collect())
     }
 
     /// Identifies the chain's history: the revision of the last restore before it.
@@ -326,6 +339,7 @@ impl Chain {
             last_time_ms: last_segment.map_or(0, |segment| segment.time_ms).max(newest.time_ms),
             log_bytes: after_base.map(|segment| segment.bytes).sum(),
             last_segment,
+            last_overlap: last_overlap(&segments),
             unbroken: unbroken_from(&newest, &segments),
         })
     }
@@ -346,19 +360,34 @@ pub(crate) fn unbroken_from(base: &Base, segments: &[Segment]) -> (u64, u64) {
 
 /// The segments of a chain that have the entry `from` or later ones, by their first entry.
 pub(crate) async fn segments(store: &Store, chain: &str, from: u64) -> Result<Vec<Segment>, Error> {
-    let parse = |Listed { name, bytes: listed, .. }: Listed<'_>| {
-        split(name).map(|[last, first, time_ms, bytes, writer]| Segment {
-            first,
-            last,
-            time_ms,
-            writer,
-            bytes,
-            is_cut: bytes != listed,
-        })
-    };
-    let mut segments = store.list(&format!("{chain}/log"), &join([from]), parse).await?;
+    let mut segments = store.list(&format!("{chain}/log"), &join([from]), Segment::parse).await?;
     segments.sort();
     Ok(segments)
+}
+
+/// One of [`segments`], without listing the others.
+pub(crate) async fn any_segment(
+    store: &Store,
+    chain: &str,
+    from: u64,
+) -> Result<Option<Segment>, Error> {
+    let directory = format!("{chain}/log");
+    Ok(store.list_at_most(1, &directory, &join([from]), Segment::parse).await?.pop())
+}
+
+/// The newest two of these sorted segments that have an entry in common.
+fn last_overlap(segments: &[Segment]) -> Option<[Segment; 2]> {
+    let mut furthest = *segments.first()?;
+    let mut overlap = None;
+    for &segment in &segments[1..] {
+        if segment.first <= furthest.last {
+            overlap = Some([furthest, segment]);
+        }
+        if segment.last > furthest.last {
+            furthest = segment;
+        }
+    }
+    overlap
 }
 
 /// Chooses the chain to restore. `prefix` narrows the choice to a cluster or to one chain.

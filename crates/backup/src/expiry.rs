@@ -4,7 +4,12 @@
 //! older than the retention. Nothing from the last verified base onwards ever expires. A part is
 //! deleted when no base uses it, and deleted results leave the backup with it.
 //!
-//! While a fork waits for an operator, the other chains stay: only they have the lost writes.
+//! # Other histories
+//!
+//! This writer may belong to a clone, and the other history to production. So while a fork waits
+//! for an operator, all other chains stay. Once it is given up, its chains still stay whole until
+//! they have been silent for a week. To a clone, the chain of an idle original looks like its own
+//! past, so chains from before a restart keep at least a week too.
 //!
 //! # Two writers
 //!
@@ -30,6 +35,15 @@ pub(crate) struct Verified {
     pub(crate) base: Base,
 }
 
+/// How the cluster's chains relate to its history.
+#[derive(Default)]
+pub(crate) struct Histories {
+    /// The chains with entries that the cluster lacks.
+    pub(crate) forked: BTreeSet<String>,
+    /// The chains of its own history that end before its newest restart.
+    pub(crate) earlier: BTreeSet<String>,
+}
+
 /// In a plan, the index of the first entry to keep if a whole chain expires.
 const KEEP_NOTHING: u64 = u64::MAX;
 
@@ -44,6 +58,7 @@ fn plan<'a>(
     clocks: Clocks,
     keep_ms: u64,
     is_full: bool,
+    histories: &Histories,
 ) -> Vec<(&'a Chain, u64)> {
     // A chain that continues after the verified base has another writer, and is left alone.
     let ended_ms = verified.base.time_ms.min(clocks.earliest());
@@ -57,7 +72,11 @@ fn plan<'a>(
     for chain in candidates() {
         // The chains from the other side of a restore stay longer: that may have been a drill.
         let is_foreign = chain.restored_at().is_some_and(|at| at != verified.base.restored_at);
-        let keep_ms = if is_foreign && !is_full { keep_ms.max(OTHER_HISTORY_MS) } else { keep_ms };
+        let is_other = chain.name != verified.chain;
+        let may_be_shared = is_other && histories.earlier.contains(&chain.name);
+        let is_forked = is_other && histories.forked.contains(&chain.name);
+        let stays_longer = is_forked || ((is_foreign || may_be_shared) && !is_full);
+        let keep_ms = if stays_longer { keep_ms.max(OTHER_HISTORY_MS) } else { keep_ms };
         let cutoff_ms = clocks.earliest().saturating_sub(keep_ms);
 
         // A chain is needed until another has a later base from before the cutoff. If both have the
@@ -73,7 +92,8 @@ fn plan<'a>(
 
         if chain.name != verified.chain && candidates().any(is_replaced_by) {
             plan.push((chain, KEEP_NOTHING));
-        } else if let Some(base) = oldest_needed_base(chain, verified, clocks, cutoff_ms)
+        } else if !is_forked
+            && let Some(base) = oldest_needed_base(chain, verified, clocks, cutoff_ms)
             && base.index > chain.bases[0].index
         {
             plan.push((chain, base.index));
@@ -104,14 +124,15 @@ fn oldest_needed_base(
 /// refused a base. `orphans` carries the parts that no base uses from one call to the next.
 ///
 /// A base is a full backup, stored in parts. `verified` is this writer's newest base that has
-/// proved restorable, and nothing is deleted unless it is still whole.
+/// proved restorable, and nothing is deleted unless it is still whole. Without `histories`, only
+/// its own chain expires.
 pub(crate) async fn expire(
     store: &Store,
     verified: &Verified,
     clocks: Clocks,
     keep_ms: u64,
     is_full: bool,
-    has_open_fork: bool,
+    histories: Option<&Histories>,
     orphans: &mut BTreeSet<String>,
 ) -> Result<(), Error> {
     let chains = Chain::of_cluster(store, &verified.chain).await?;
@@ -124,11 +145,9 @@ pub(crate) async fn expire(
     };
     verified.base.check_parts(store, &own.name).await?;
 
-    let mut plan = plan(&chains, verified, clocks, keep_ms, is_full);
-    if has_open_fork {
-        // The cluster has lost writes that only other chains have. They stay for an operator.
-        plan.retain(|(chain, _)| chain.name == own.name);
-    }
+    let candidates = if histories.is_some() { &chains } else { std::slice::from_ref(own) };
+    let unknown = Histories::default();
+    let plan = plan(candidates, verified, clocks, keep_ms, is_full, histories.unwrap_or(&unknown));
 
     // Bases share parts, so note which parts the remaining bases use, and which the expiring ones.
     let mut used = BTreeSet::from_iter(verified.base.parts(store, &own.name).await?);
@@ -229,8 +248,14 @@ mod tests {
         let (chain, base) =
             all().find(|(_, base)| base.time_ms == verified * DAY_MS).expect("a base of that day");
         let clocks = Clocks { own_ms: own_day * DAY_MS, log_ms: log_day * DAY_MS };
-        let plan =
-            plan(&chains, &Verified { chain: chain.name.clone(), base }, clocks, 7 * DAY_MS, false);
+        let plan = plan(
+            &chains,
+            &Verified { chain: chain.name.clone(), base },
+            clocks,
+            7 * DAY_MS,
+            false,
+            &Histories::default(),
+        );
         let stays = all().filter(|(chain, base)| {
             !plan.iter().any(|(of, index)| of == chain && base.index < *index)
         });
@@ -266,6 +291,23 @@ mod tests {
     }
 
     #[test]
+    fn another_history_stays_whole_until_it_has_been_silent_for_a_week() {
+        let base = |day| Base { index: day, time_ms: day * DAY_MS, ..Base::default() };
+        let chain = |name: &str, bases| Chain { name: name.into(), bases, ..Chain::default() };
+        let chains = [chain("1", vec![base(1), base(2), base(20)]), chain("2", vec![base(21)])];
+        let verified = Verified { chain: "2".to_owned(), base: base(21) };
+
+        let expired_in_full_store = |day| {
+            let clocks = Clocks { own_ms: day * DAY_MS, log_ms: day * DAY_MS };
+            let histories = Histories { forked: ["1".to_owned()].into(), ..Histories::default() };
+            plan(&chains, &verified, clocks, 1, true, &histories)
+        };
+
+        assert_eq!(expired_in_full_store(27), []);
+        assert_eq!(expired_in_full_store(29), [(&chains[0], KEEP_NOTHING)]);
+    }
+
+    #[test]
     fn a_restored_copy_with_a_short_retention_keeps_the_original_for_a_week() {
         let chains = [1, 2].map(|n| {
             let bases = vec![Base { index: n, time_ms: n, restored_at: n, ..Base::default() }];
@@ -279,6 +321,7 @@ mod tests {
                 Clocks { own_ms: day * DAY_MS, log_ms: day * DAY_MS },
                 1,
                 false,
+                &Histories::default(),
             )
             .len()
         };

@@ -9,8 +9,8 @@ use tenure_machine::RESTARTS_MAX;
 use tenure_wire::tenure::v1::{ClusterRestart, LogEntry, SnapshotFollowReply};
 
 use crate::Error;
-use crate::chain::{Chain, segments};
-use crate::replay::decode_segment;
+use crate::chain::{Chain, Segment, segments};
+use crate::replay::{decode_segment, digest_of};
 use crate::store::Store;
 
 /// The end of a chain, and the restarts that have led there.
@@ -18,7 +18,9 @@ use crate::store::Store;
 pub struct Lineage<'a> {
     pub chain: &'a Chain,
     pub(crate) restored_at: u64,
-    restarts: Vec<ClusterRestart>,
+    pub(crate) restarts: Vec<ClusterRestart>,
+    /// Whether the cluster had itself lost writes, and was waiting for a decision.
+    pub(crate) is_rolled_back: bool,
     /// The newest entry with content. An empty one may precede a restart that is not listed yet.
     pub(crate) last: LogEntry,
     /// The cluster's revision at about that entry.
@@ -34,7 +36,27 @@ pub struct Fork {
     pub index: u64,
     pub revision: u64,
     /// Whether this history has started from disk there. If not, the other one is that of a copy.
-    pub(crate) has_restarted: bool,
+    has_restarted: bool,
+    /// Whether both have started from disk there, and this one earlier, by their leaders' clocks.
+    has_started_first: bool,
+    /// Whether a list of restarts is full, so that the histories may have parted earlier.
+    may_be_older: bool,
+}
+
+impl Fork {
+    /// Whether a running cluster has lost the other history.
+    ///
+    /// Of two starts from the same disks, the first is the original. But a machine from an old
+    /// image may boot with an old clock, so that does not count while the start is still in doubt.
+    pub(crate) fn is_rollback_of(&self, cluster: &SnapshotFollowReply) -> bool {
+        let backup = cluster.backup.as_ref();
+        let was_compared = backup.is_some_and(|backup| self.index <= backup.compared_index);
+        let is_in_doubt = !was_compared && backup.is_some_and(|backup| backup.awaited);
+
+        let is_original = self.has_started_first && !is_in_doubt;
+        let was_judged_before = self.may_be_older && was_compared;
+        self.has_restarted && !is_original && !was_judged_before
+    }
 }
 
 impl<'a> Lineage<'a> {
@@ -51,23 +73,37 @@ impl<'a> Lineage<'a> {
     }
 
     async fn read(store: &Store, chain: &'a Chain) -> Result<Option<Self>, Error> {
+        // The last segment nearly always does, which saves listing the log again.
+        if let Some(last) = &chain.last_segment
+            && let Some(lineage) = Self::at(store, chain, last).await?
+        {
+            return Ok(Some(lineage));
+        }
+
         let newest_base = chain.bases.last().map_or(0, |base| base.index);
         let mut segments = segments(store, &chain.name, newest_base).await?;
         segments.sort_by_key(|segment| segment.last);
-
         for segment in segments.iter().rev() {
-            let name = segment.name(&chain.name);
-            let decoded =
-                match store.get(&name).await.and_then(|content| decode_segment(&name, content)) {
-                    Err(Error::Damaged(_)) => continue,
-                    decoded => decoded?,
-                };
-            let SnapshotFollowReply { entries, restored_at, restarts, revision, .. } = decoded;
-            if let Some(last) = entries.into_iter().rfind(|entry| !entry.data.is_empty()) {
-                return Ok(Some(Self { chain, restored_at, restarts, last, revision }));
+            if let Some(lineage) = Self::at(store, chain, segment).await? {
+                return Ok(Some(lineage));
             }
         }
         Ok(None)
+    }
+
+    /// The chain as if it ended with `segment`. `None` if that is damaged, or has no content.
+    pub(crate) async fn at(
+        store: &Store,
+        chain: &'a Chain,
+        segment: &Segment,
+    ) -> Result<Option<Self>, Error> {
+        let Some(stored) = read_intact(store, chain, segment).await? else { return Ok(None) };
+        let SnapshotFollowReply {
+            entries, restored_at, restarts, revision, is_rolled_back, ..
+        } = stored;
+
+        let last = entries.into_iter().rfind(|entry| !entry.data.is_empty());
+        Ok(last.map(|last| Self { chain, restored_at, restarts, is_rolled_back, last, revision }))
     }
 
     /// Where this chain parts from another chain of the same cluster and restore.
@@ -82,6 +118,29 @@ impl<'a> Lineage<'a> {
     pub(crate) fn fork_of_cluster(&self, cluster: &SnapshotFollowReply) -> Option<Fork> {
         find_fork(&cluster.restarts, &self.restarts, self.last.index)
     }
+}
+
+async fn read_intact(
+    store: &Store,
+    chain: &Chain,
+    segment: &Segment,
+) -> Result<Option<SnapshotFollowReply>, Error> {
+    let name = segment.name(&chain.name);
+    match store.get(&name).await.and_then(|content| decode_segment(&name, content)) {
+        Err(Error::Damaged(_)) => Ok(None),
+        decoded => decoded.map(Some),
+    }
+}
+
+/// Whether two writers have stored different entries under one index of the chain. That takes a
+/// copy of the cluster that has not started from disk, such as a machine cloned with its memory.
+pub(crate) async fn has_two_histories(store: &Store, chain: &Chain) -> Result<bool, Error> {
+    let Some([earlier, later]) = &chain.last_overlap else { return Ok(false) };
+    let Some(one) = read_intact(store, chain, earlier).await? else { return Ok(false) };
+    let Some(other) = read_intact(store, chain, later).await? else { return Ok(false) };
+
+    let shared = one.entries.iter().skip_while(|entry| entry.index < later.first);
+    Ok(shared.zip(&other.entries).any(|(one, other)| digest_of(one) != digest_of(other)))
 }
 
 /// The chains in which the histories since the newest restore end. Without a fork, there is one.
@@ -101,7 +160,11 @@ pub fn heads<'a>(lineages: &[Lineage<'a>]) -> Vec<&'a Chain> {
 }
 
 /// Compares two histories, given by their restarts, up to the entry `last_index`.
-fn find_fork(own: &[ClusterRestart], other: &[ClusterRestart], last_index: u64) -> Option<Fork> {
+pub(crate) fn find_fork(
+    own: &[ClusterRestart],
+    other: &[ClusterRestart],
+    last_index: u64,
+) -> Option<Fork> {
     let own_restart = first_unshared(own, other);
     let other_restart = first_unshared(other, own);
     let first = own_restart.into_iter().chain(other_restart).min_by_key(|restart| restart.index)?;
@@ -110,13 +173,17 @@ fn find_fork(own: &[ClusterRestart], other: &[ClusterRestart], last_index: u64) 
     }
 
     // Two starts from the same disks may keep different numbers of uncommitted entries.
-    let restart_here = own_restart.filter(|restart| restart.committed_index < first.index);
+    let is_here = |restart: &ClusterRestart| restart.committed_index < first.index;
+    let restart_here = own_restart.filter(|restart| is_here(restart));
+    let both_here = restart_here.zip(other_restart.filter(|restart| is_here(restart)));
     let id = restart_here.unwrap_or(first).id;
     Some(Fork {
         id,
         index: first.index,
         revision: first.revision,
         has_restarted: restart_here.is_some(),
+        has_started_first: both_here.is_some_and(|(own, other)| own.unix_ms < other.unix_ms),
+        may_be_older: own.len().max(other.len()) >= RESTARTS_MAX,
     })
 }
 
@@ -131,10 +198,12 @@ fn first_unshared<'a>(
 
 #[cfg(test)]
 mod tests {
+    use tenure_wire::tenure::v1::BackupStatus;
+
     use super::*;
 
     fn restart(id: u64, index: u64) -> ClusterRestart {
-        ClusterRestart { id, index, revision: index, committed_index: index - 1 }
+        ClusterRestart { id, index, revision: index, committed_index: index - 1, unix_ms: id }
     }
 
     /// Whether the cluster has restarted at the fork, if there is one in a log of 50 entries.
@@ -166,6 +235,39 @@ mod tests {
     }
 
     #[test]
+    fn of_two_starts_from_the_same_disks_the_first_is_the_original() {
+        let is_rollback = |stored: &[ClusterRestart], awaited| {
+            let backup = Some(BackupStatus { awaited, ..Default::default() });
+            let cluster = SnapshotFollowReply { backup, ..Default::default() };
+            find_fork(&[restart(2, 10)], stored, 50).is_some_and(|it| it.is_rollback_of(&cluster))
+        };
+
+        assert!(is_rollback(&[restart(1, 10)], false));
+        assert!(!is_rollback(&[restart(3, 10)], false));
+        assert!(is_rollback(&[restart(3, 10)], true), "the clock may have gone back too");
+        assert!(is_rollback(&[], false), "a history that has kept running is never the copy");
+    }
+
+    #[tokio::test]
+    async fn two_writers_of_one_chain_conflict_only_if_their_entries_differ() -> Result<(), Error> {
+        for second_data in ["production", "clone"] {
+            let directory = tempfile::tempdir().expect("a temporary directory");
+            let store = Store::open(&directory.path().to_string_lossy(), None, false)?;
+            for (first, last, data) in [(1, 5, "production"), (4, 9, second_data)] {
+                let entry = |index| LogEntry { index, data: data.into(), ..LogEntry::default() };
+                let entries = (first..=last).map(entry).collect();
+                let content = SnapshotFollowReply { entries, ..Default::default() };
+                let name = Segment { first, last, ..Segment::default() }.name("c/1");
+                store.put(&name, &prost::Message::encode_to_vec(&content)).await?;
+            }
+
+            let chain = Chain::read(&store, "c/1").await?;
+            assert_eq!(has_two_histories(&store, &chain).await?, second_data == "clone");
+        }
+        Ok(())
+    }
+
+    #[test]
     fn forgotten_restarts_are_no_fork() {
         let all: Vec<_> = (1..200).map(|n| restart(n, n)).collect();
         for end in 50..all.len() {
@@ -182,7 +284,14 @@ mod tests {
             .map(|name| Chain { name: name.into(), ..Chain::default() });
         let lineage = |number: usize, restarts, index| {
             let last = LogEntry { index, ..LogEntry::default() };
-            Lineage { chain: &chains[number], restored_at: 0, restarts, last, revision: index }
+            Lineage {
+                chain: &chains[number],
+                restored_at: 0,
+                restarts,
+                is_rolled_back: false,
+                last,
+                revision: index,
+            }
         };
 
         for new_end in [20, 90] {

@@ -253,6 +253,17 @@ impl Store {
         after: &str,
         parse: impl Fn(Listed<'_>) -> Option<T>,
     ) -> Result<Vec<T>, Error> {
+        self.list_at_most(usize::MAX, directory, after, parse).await
+    }
+
+    /// Like `list`, but stops after `count` objects. S3 needs a request for each thousand.
+    pub(crate) async fn list_at_most<T>(
+        &self,
+        count: usize,
+        directory: &str,
+        after: &str,
+        parse: impl Fn(Listed<'_>) -> Option<T>,
+    ) -> Result<Vec<T>, Error> {
         let prefix = Path::from(directory);
         let offset = Path::from(format!("{directory}/{after}"));
 
@@ -281,8 +292,9 @@ impl Store {
                     store: "listing",
                     source: Box::new(error),
                 };
-                while let Some(item) =
-                    tokio::time::timeout(limit, found.try_next()).await.map_err(stalled)??
+                while items.len() < count
+                    && let Some(item) =
+                        tokio::time::timeout(limit, found.try_next()).await.map_err(stalled)??
                 {
                     items.push(item);
                 }

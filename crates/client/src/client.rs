@@ -621,6 +621,11 @@ impl Client {
                         return Err(tries.refused(problem));
                     }
 
+                    // A wait with a known end, as after a start, is no reason to fail fast.
+                    if problem.number("remaining_ms").is_some() {
+                        self.record_response();
+                    }
+
                     // Another member may reach the store or the leader, so try all before pausing.
                     if problem.code == Code::StoreUnavailable {
                         if let Some(response) =

@@ -168,6 +168,7 @@ impl Machine {
         }
         self.end_receives_of_old_term(out);
         self.end_due_waits(out);
+        self.watching_hold(out, |machine, _| machine.end_due_backup_wait());
         self.run_due(out);
         self.requests.drop_old(self.stamp, batch.txns.len());
 
@@ -189,7 +190,7 @@ impl Machine {
             self.check_system(txn)?;
 
             let ticket = Ticket { member: batch.origin.member, boot: batch.origin.boot, number };
-            let reply = self.apply_txn(txn, ticket, out);
+            let reply = self.watching_hold(out, |machine, out| machine.apply_txn(txn, ticket, out));
             if let Some(reply) = reply
                 && out.is_awaited(ticket)
             {
@@ -361,7 +362,7 @@ impl Machine {
     }
 
     /// Runs a commit that does not belong to a transaction.
-    fn system_commit(
+    pub(crate) fn system_commit(
         &mut self,
         out: &mut ApplyOutput,
         run: impl FnOnce(&mut Commit<'_>) -> Result<(), Rejection>,

@@ -55,6 +55,7 @@ pub use release::{
 };
 pub use rules::access::checks::{NameSet, PrincipalRef};
 pub use rules::archive::{FILE_RECORDS_MAX, FinishedRecord, RecordRef};
+pub use rules::backups::BACKUP_WAIT_MS;
 pub use rules::configs::{ROLLOUT_ALL, check_config_key, check_instance};
 pub use rules::consul::reads::{NodeEntry, ServiceEntry};
 pub use rules::counters::SEQUENCE_MAX;

@@ -549,8 +549,12 @@ impl Machine {
     /// The earliest deadline that counts in log time, and so is postponed if a leader fails long
     /// after its last entry. Delays and the waits of jobs count that time too.
     pub fn next_log_deadline(&self) -> Option<LogTime> {
-        let deadlines =
-            [self.waits.next_deadline(), self.objects.next_deadline(), self.locks.next_deadline()];
+        let deadlines = [
+            self.waits.next_deadline(),
+            self.objects.next_deadline(),
+            self.locks.next_deadline(),
+            self.rollbacks.awaits_until,
+        ];
         deadlines.into_iter().flatten().min()
     }
 

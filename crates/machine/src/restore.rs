@@ -32,6 +32,11 @@
 //! The versions of existing znodes skip the bounded gap too, because they are the only condition
 //! that a ZooKeeper client can put on a write.
 //!
+//! # An accepted rollback
+//!
+//! A cluster that continues from old disks has the same lost period, so it takes the same steps
+//! while it runs. It keeps its members, its logins and its log indexes.
+//!
 //! # Limits
 //!
 //! A client that has not reached the new cluster yet still believes in its lock, which another
@@ -53,6 +58,8 @@ const REVISION_END: u64 = 1 << 53;
 
 /// The smallest gap in issued numbers. It applies if an operator chooses a very low revision.
 const GAP_MIN: u64 = 1_000;
+/// How many revisions an accepted rollback skips if the clock gives no higher one.
+const REVISIONS_SKIPPED: u64 = 1 << 32;
 /// The usual minimum of sequential names that each znode skips.
 const NAMES_SKIPPED: u64 = 10_000_000;
 
@@ -81,16 +88,17 @@ impl Machine {
 
         self.snapshot_abort();
         self.begin_recovery();
-        self.rollbacks = Rollbacks::default();
+        self.rollbacks = Rollbacks { restored_from: self.restored_from(), ..Rollbacks::default() };
+        self.backups.iter_mut().for_each(|backup| backup.awaited = false);
         self.release_store(revision);
 
         // Members go first: Consul's catalog keeps the node of a member whose session ends.
         self.members.clear();
-        self.end_sessions_at(revision);
+        self.end_sessions_at(revision, &mut ApplyOutput::default());
         self.objects.indexes.recipe_locks.settle(None);
 
         // The old cluster may have issued more numbers since the backup.
-        self.advance_numbers(revision.0.saturating_sub(self.gap).max(GAP_MIN));
+        self.advance_numbers();
 
         if let Some((cluster, issuer)) = identity {
             self.cluster = cluster;
@@ -112,6 +120,23 @@ impl Machine {
         Ok(self.position)
     }
 
+    /// Moves a running cluster beyond every token and number that a rollback has made it forget.
+    pub(crate) fn skip_lost_period(&mut self, out: &mut ApplyOutput) {
+        let by_clock = revision_at(self.wall.0);
+        let is_clock_usable = self.revision < by_clock && by_clock.0 < REVISION_END;
+        let revision =
+            if is_clock_usable { by_clock } else { Revision(self.revision.0 + REVISIONS_SKIPPED) };
+
+        self.record_lost_period(revision);
+        self.end_sessions_at(revision, out);
+        self.advance_numbers();
+        self.drop_history_before(revision);
+
+        self.rollbacks.accepted_at = revision;
+        self.sums.event([sum_event::RESTORED, revision.0, self.cluster]);
+        out.breaks_history = true;
+    }
+
     /// Compacts all history, so that an old watch or read fails instead of missing changes.
     fn drop_history_before(&mut self, revision: Revision) {
         self.compact_floor = revision.0 as i64;
@@ -122,21 +147,26 @@ impl Machine {
     }
 
     /// The revision at which this state began after its newest restore, or zero if it was never
-    /// restored. A client that has only seen lower revisions may have seen changes that are lost.
+    /// restored.
     pub fn restored_at(&self) -> Revision {
         self.restored_at
     }
 
+    /// The first revision after the newest restore or accepted rollback, or zero. A client that has
+    /// only seen lower revisions may have seen changes that are lost.
+    pub fn lost_period_end(&self) -> Revision {
+        self.restored_at.max(self.rollbacks.accepted_at)
+    }
+
     /// Ends all waits and sessions in one commit, which takes `revision`. No lower revision is
     /// safe, because the old cluster may have used it for other changes.
-    fn end_sessions_at(&mut self, revision: Revision) {
+    fn end_sessions_at(&mut self, revision: Revision, out: &mut ApplyOutput) {
         let waits: Vec<_> = self.waits.table.iter().map(|(number, _)| *number).collect();
         let sessions: Vec<_> = self.sessions.table.iter().map(|(id, _)| *id).collect();
 
         self.revision = Revision(revision.0 - 1);
         let system = Txn::default();
-        let mut out = ApplyOutput::default();
-        let mut commit = Commit::new(self, &system, Ticket::default(), &mut out, true);
+        let mut commit = Commit::new(self, &system, Ticket::default(), out, true);
 
         // Waits end first, or callers that are gone would be granted locks, attempts and jobs.
         for number in waits {
@@ -153,10 +183,11 @@ impl Machine {
         self.revision = revision;
     }
 
-    /// Advances every counter that issues unique numbers by `gap`, and every index that clients
+    /// Advances every counter that issues unique numbers by a gap, and every index that clients
     /// poll to the current revision. Unfinished attempts lose their decisions.
-    fn advance_numbers(&mut self, gap: u64) {
+    fn advance_numbers(&mut self) {
         let now = self.revision;
+        let gap = now.0.saturating_sub(self.gap).max(GAP_MIN);
         self.gap = self.gap.saturating_add(gap);
         self.first_znode_sequence = skip_names(self.first_znode_sequence, gap);
 

@@ -5,8 +5,8 @@ use crate::job::Job;
 use crate::peer::PeerStats;
 use std::fmt;
 use tenure_machine::{
-    Change, FinishedRecord, MemberId, MemberRecord, MemoryLevel, Overload, Rejection, Reply,
-    SessionId, SessionToken, Ticket, format_size as size,
+    BackupForkState, Change, FinishedRecord, MemberId, MemberRecord, MemoryLevel, Overload,
+    Rejection, Reply, SessionId, SessionToken, Ticket, format_size as size,
 };
 
 /// The results of one poll. The driver must deliver the changes to watchers before it sends the
@@ -211,7 +211,14 @@ pub enum Alarm {
     /// A `settle` function has recently kept new work from beginning, in the settle period.
     Settling,
     /// A chain of a continuous backup has entries that the cluster lacks.
-    BackupForked { location: String, chain: String, cluster_token: String, holds_work: bool },
+    BackupForked {
+        location: String,
+        chain: String,
+        cluster_token: String,
+        state: BackupForkState,
+        /// The location of another backup, which has not compared its history yet.
+        uncompared: Option<String>,
+    },
     /// A peer cannot use its data directory, and cannot rejoin without a person.
     RejoinRefused { member: String, reason: String },
     /// A peer has applied entries that this member's cluster lacks.
@@ -229,6 +236,10 @@ pub enum Alarm {
     /// This member cannot read or write the record store. `cause` refers to the store as "it".
     RecordStore { cause: String, refuses_calls: bool },
 }
+
+/// Follows each hint that would restore one member's state, which may itself be an old copy.
+pub(crate) const PREFER_BACKUP: &str =
+    "If a continuous backup has later writes (`tenure backup list`), restore that instead";
 
 impl fmt::Display for Alarm {
     /// Describes the problem to an operator, and says what to do about it.
@@ -427,24 +438,35 @@ impl fmt::Display for Alarm {
                  the loss can still reach your provider. Only if you have made sure that no lost \
                  work is retried, run `tenure backup settle-period 0s`"
             ),
-            Self::BackupForked { location, chain, cluster_token, holds_work } => {
-                f.write_str(if *holds_work {
-                    "the members have started from old copies of their disks, and lack writes \
-                         that the backup has. Finished work would run again, so new attempts and \
-                         deliveries wait."
-                } else {
-                    "the backup has writes that this cluster lacks. If a copy of the cluster \
-                         has made them, give that copy its own location. Otherwise finished work \
-                         can run again: the log of the backup says why it is not held back."
+            Self::BackupForked { location, chain, cluster_token, state, uncompared } => {
+                f.write_str(match state {
+                    BackupForkState::HoldsWork => {
+                        "the backup has writes that the members lack, so finished work could run \
+                         again, and new work waits. Either they have started from old copies of \
+                         their disks, or a clone of their disks has started first. Either remedy \
+                         ends all sessions, with their locks."
+                    }
+                    BackupForkState::RolledBack => {
+                        "the backup has writes that this cluster lacks, and reports a start from \
+                         old disks. Finished work can run again, because a hold needs `write \
+                         backups`. Either remedy ends all sessions."
+                    }
+                    _ => {
+                        "the backup has writes that this cluster lacks, and its log says why. \
+                         Unless a clone or a drill has made them, finished work can run again."
+                    }
                 })?;
+                if let Some(other) = uncompared {
+                    write!(f, " First start the backup to {other}, which may have even more.")?;
+                }
 
                 write!(
                     f,
                     " To get those writes back, stop all members, move their directories away, run \
                      `tenure restore {} --chain {} --data-dir DIR --name NAME --cluster-token {} \
                      --replace`, and start the members. That command says if it would forget newer \
-                     writes. To give the lost writes up, although work and fencing tokens may then \
-                     repeat, run `tenure backup accept-loss`",
+                     writes. If a clone has made them, stop its backup instead. Then, or to give \
+                     lost writes up although their work may repeat, run `tenure backup accept-loss`",
                     shell_word(location),
                     shell_word(chain),
                     shell_word(cluster_token)
@@ -479,16 +501,16 @@ impl fmt::Display for Alarm {
                  because they were started from old copies of their disks. Finished work may run \
                  again, and fencing tokens may repeat. To go back to its state, save it with \
                  `tenure backup save --stale FILE` at `{member}`, stop all members, and `tenure \
-                 restore` it into an empty directory. To give up its writes, run `tenure log \
-                 accept-loss --data-dir DIR` on its machine"
+                 restore` it into an empty directory. {PREFER_BACKUP}. To give up the member's \
+                 writes, run `tenure log accept-loss --data-dir DIR` on its machine"
             ),
             Self::OwnFork { others, data_dir } => write!(
                 f,
                 "this member has applied writes that {} lack, and they have applied others, so it \
                  keeps its files until you choose. To go back to its state, save it with `tenure \
                  backup save --stale FILE`, stop all members, and `tenure restore` it into an \
-                 empty directory. To give up its writes, run this on its machine: `tenure log \
-                 accept-loss --data-dir {}`",
+                 empty directory. {PREFER_BACKUP}. To give up the member's writes, run this on its \
+                 machine: `tenure log accept-loss --data-dir {}`",
                 others.join(" and "),
                 shell_word(data_dir)
             ),

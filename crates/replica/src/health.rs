@@ -10,7 +10,7 @@
 //! problem that all members share, such as an expiring certificate, would remove all of them.
 
 use crate::effects::Alarm;
-use tenure_machine::{MemberId, MemoryLevel};
+use tenure_machine::{BackupForkState, MemberId, MemoryLevel};
 
 /// How well a cluster works, from best to worst. The numbers are the values of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -156,8 +156,8 @@ impl Alarm {
             Self::Fork { .. } | Self::OwnFork { .. } => ProblemKind::Forked,
             Self::Duplicate { .. } => ProblemKind::Duplicate,
             Self::SecondCluster { .. } => ProblemKind::SecondCluster,
-            Self::BackupForked { holds_work: true, .. } => ProblemKind::RolledBack,
-            Self::BackupForked { holds_work: false, .. } => ProblemKind::BackupForked,
+            Self::BackupForked { state: BackupForkState::HoldsWork, .. } => ProblemKind::RolledBack,
+            Self::BackupForked { .. } => ProblemKind::BackupForked,
             Self::OldCluster { .. } => ProblemKind::OldCluster,
             Self::Settling => ProblemKind::Settling,
             Self::BackupStale { .. } => ProblemKind::BackupStale,

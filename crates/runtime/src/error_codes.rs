@@ -58,7 +58,9 @@ pub fn code_of_rule_error(code: RuleErrorCode) -> &'static str {
         RuleErrorCode::Invalid => "INVALID",
         RuleErrorCode::Duplicate => "DUPLICATE",
         // To a client, both mean that the record of a key is out of reach for now.
-        RuleErrorCode::StoreUnavailable | RuleErrorCode::RolledBack => "STORE_UNAVAILABLE",
+        RuleErrorCode::StoreUnavailable
+        | RuleErrorCode::RolledBack
+        | RuleErrorCode::AwaitingBackups => "STORE_UNAVAILABLE",
         RuleErrorCode::Denied => "DENIED",
         RuleErrorCode::Unauthenticated => "UNAUTHENTICATED",
     }

@@ -100,7 +100,10 @@ pub(crate) enum Admission {
 }
 
 fn needs_claim(problem: StoreProblem) -> bool {
-    matches!(problem, StoreProblem::OtherHistory | StoreProblem::NotClaimed)
+    matches!(
+        problem,
+        StoreProblem::OtherHistory | StoreProblem::NotClaimed | StoreProblem::RolledBack
+    )
 }
 
 impl Default for StoreClient {
@@ -422,6 +425,11 @@ enum CopyAction {
 impl CopyDecision {
     /// Returns `None` if the store cannot be used.
     fn new(machine: &Machine, marks: &Marks, writer: u64, window: u64) -> Option<Self> {
+        // A restore may soon replace this state.
+        if machine.holds_work() {
+            return None;
+        }
+
         let mut action = match machine.plan_copy(marks).ok()? {
             Some(plan) => CopyAction::Copy(plan),
             None => CopyAction::Propose(StoreOp::begin_writer(writer, marks)),

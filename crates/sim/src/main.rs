@@ -81,12 +81,14 @@ enum Case {
     Wipes,
     /// A cluster whose majority returns from old copies of its disks
     Rollback,
+    /// A cluster that loses its power, while its backup keeps running, comes late, or is gone
+    PowerCut,
     /// A state whose records move to a record store that lags, fails, and loses writes
     Store,
 }
 
 /// For each test case: the number of fixed seeds, and the number of seeds that vary with the code.
-const SEEDS: [(Case, u64, u64); 16] = [
+const SEEDS: [(Case, u64, u64); 17] = [
     (Case::Member, 200, 50),
     (Case::Crash, 250, 0),
     (Case::List, 150, 0),
@@ -102,6 +104,7 @@ const SEEDS: [(Case, u64, u64); 16] = [
     (Case::Disks, 50, 10),
     (Case::Wipes, 50, 10),
     (Case::Rollback, 40, 10),
+    (Case::PowerCut, 48, 0),
     (Case::Store, 80, 20),
 ];
 
@@ -136,6 +139,7 @@ impl Case {
             }
             Self::Wipes => simulate(seed, Options { wipes: true, ..cluster }),
             Self::Rollback => world::run_rollback(seed, verbose, None).map(|report| report.counts),
+            Self::PowerCut => world::run_power_cut(seed, verbose).map(|report| report.counts),
             // As for `Crash`, the seed selects a scenario and a disk call.
             Self::RecordsCrash => simulate(
                 seed / 1_000,

@@ -158,7 +158,7 @@ pub mod tenure {
         include!("gen/tenure.v1.rs");
         plain!(
             BackupStatus ClusterRestart ConfigAt ConfigRollout EnqueuedJob Header NamespaceQuota
-            NewJob QueueSettings RegisteredInstance Schedule ScheduleAt ServiceInstance
+            NewJob QueueSettings RegisteredInstance RestorePoint Schedule ScheduleAt ServiceInstance
         );
     }
 }

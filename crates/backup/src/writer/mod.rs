@@ -8,7 +8,7 @@
 //!
 //! The process keeps nothing on disk. After a start or a lost connection, it asks for the last
 //! entry again. If the member has the same one, the chain continues. Otherwise a new one begins.
-//! Before that, it reports each chain with entries that the cluster lacks: see `forks.rs`.
+//! Before that, it reports each chain with entries that the cluster lacks: see `comparison.rs`.
 //!
 //! A location belongs to the cluster whose base it has. Any other cluster only gets an alarm: it is
 //! usually an empty one that was founded after the loss of all disks.
@@ -18,25 +18,30 @@
 //! While the store is down, the log waits in the buffer, and then at the members. If they drop it,
 //! the next chain begins after a gap.
 
+mod comparison;
+
 use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use futures_util::future::select_all;
 use prost::Message as _;
 use tenure_client::{AuthToken, grpc};
-use tenure_machine::{Batch, SnapshotItem};
+use tenure_machine::{BACKUP_WAIT_MS, Batch, SnapshotItem};
 use tenure_runtime::backup::ReadOnlyDisk;
 use tenure_runtime::clock::unix_ms;
 use tenure_wire::tenure::v1::{self, LogEntry, SnapshotFollowReply, SnapshotFollowRequest};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
+use self::comparison::{Sample, forked_at, newest_restart};
 use crate::Error;
 use crate::chain::{self, Base, Chain, Clocks, Segment};
 use crate::expiry::{self, Verified};
-use crate::forks::{Lineage, heads};
+use crate::forks::has_two_histories;
 use crate::replay::{decode_segment, digest_of};
 use crate::store::Store;
 
@@ -57,6 +62,10 @@ const LOG_BYTES_MIN: u64 = 256 << 20;
 const SILENCE: Duration = Duration::from_secs(3);
 /// How long a message of a member may be on its way.
 const POLL_MARGIN: Duration = Duration::from_millis(100);
+/// The pause between two tries at a member. A cluster that has started waits for this process.
+const RECONNECT_PAUSE: Duration = Duration::from_millis(150);
+/// How often a setting must be refused at the start. Access control may just have been turned on.
+const SETTING_TRIES: usize = 3;
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// A member writes its snapshot before it sends the first chunk, and the disk may be slow.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(600);
@@ -118,6 +127,11 @@ struct Progress {
     time_ms: u64,
     /// When that entry arrived.
     timed_at: Option<Instant>,
+    /// The newest entry that a cluster must not lack. Unlike `changed`, it is never an empty entry,
+    /// which may precede a restart that is not listed yet.
+    last_write: u64,
+    /// The index of the newest restart beyond which the store is known to have no lost history.
+    checked_restart: u64,
     /// Whether a member has confirmed that this is its history.
     is_confirmed: bool,
     /// Whether the last listing had a whole base, and all of the log after it.
@@ -148,6 +162,9 @@ struct Report {
     /// When the next verification must have finished.
     overdue_at: Option<Instant>,
     is_urgent: bool,
+    /// The id of the restart after which the histories were last compared, and when that was.
+    compared_restart: Option<u64>,
+    compared_at: Option<Instant>,
 }
 
 /// What `maintain` remembers between its steps.
@@ -188,30 +205,6 @@ enum Alarm {
     Overdue,
 }
 
-/// Why a chain has entries that the cluster lacks.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum ForkCause {
-    Rollback,
-    DiskClone,
-    LaterRestore,
-    Unknown,
-}
-
-impl ForkCause {
-    fn explanation(self) -> &'static str {
-        match self {
-            Self::Rollback => "the members have started from old disks, so new work waits",
-            Self::DiskClone => {
-                "members with copies of its disks seem to have made them, so it keeps serving"
-            }
-            Self::LaterRestore => {
-                "they belong to a later restore, which may have been a drill, so it keeps serving"
-            }
-            Self::Unknown => "no restart explains that, so it keeps serving",
-        }
-    }
-}
-
 /// Keeps the backup in `store` up to date.
 pub struct Writer<E> {
     store: Store,
@@ -221,6 +214,10 @@ pub struct Writer<E> {
     member: Mutex<usize>,
     progress: Mutex<Progress>,
     report: Mutex<Report>,
+    /// Wakes `send_reports`.
+    has_compared: Notify,
+    /// Wakes `upload` at the end of a chain.
+    has_ended: Notify,
     /// When the time of day was last trusted, and what it was, in ms since 1970.
     clock_reading: Mutex<(Instant, u64)>,
 }
@@ -277,6 +274,8 @@ impl<E: Environment> Writer<E> {
             member,
             progress,
             report,
+            has_compared: Notify::new(),
+            has_ended: Notify::new(),
             clock_reading: Mutex::new((Instant::now(), unix_ms())),
         }
     }
@@ -308,41 +307,52 @@ impl<E: Environment> Writer<E> {
     /// Returns only if a setting is wrong before the first chain.
     async fn write_chains(&self) -> Error {
         let mut broken = None;
+        let mut refusals = 0;
         loop {
             let (cluster, chain) = match self.find_chain(broken.as_deref()).await {
                 Ok(found) => found,
-                Err(error @ Error::Setting(_)) if broken.is_none() => return error,
                 Err(error) => {
+                    refusals = if matches!(error, Error::Setting(_)) { refusals + 1 } else { 0 };
+                    if refusals >= SETTING_TRIES && broken.is_none() {
+                        return error;
+                    }
+
                     self.record(Task::Follow, Err(&error));
-                    // Each try lists the whole location, so slow down if it belongs to another
-                    // cluster.
-                    let is_taken =
-                        lock(&self.report).alarms[Alarm::OtherCluster as usize].is_some();
-                    let pause = if is_taken {
-                        self.options.report_interval / 4
-                    } else {
-                        self.options.interval
-                    };
-                    sleep(pause).await;
+                    self.use_next_member();
+                    sleep(self.pause_before_listing()).await;
                     continue;
                 }
             };
 
             // The loops run until no member can continue the log, and the buffer has been stored.
             let log = async {
-                let reason = self.follow(cluster).await;
+                let reason = tokio::select! {
+                    reason = self.follow(cluster, &chain) => reason,
+                    reason = self.watch_store(cluster, &chain) => reason,
+                };
                 tracing::warn!("{reason}, so chain {chain} ends");
+                // The cluster may be waiting, and the next regular upload may be a minute away.
+                self.has_ended.notify_one();
                 while self.has_unstored() {
-                    sleep(self.options.interval).await;
+                    sleep(POLL_MARGIN).await;
                 }
             };
             tokio::select! {
                 () = log => {}
-                never = self.upload(&chain) => match never {},
-                never = self.watch_store(&chain) => match never {},
+                reason = self.upload(&chain) => tracing::warn!("{reason}, so chain {chain} ends"),
                 never = self.maintain(cluster, &chain) => match never {},
             }
             broken = Some(chain);
+        }
+    }
+
+    /// Each try lists the whole location, so they slow down if it belongs to another cluster.
+    fn pause_before_listing(&self) -> Duration {
+        let is_taken = lock(&self.report).alarms[Alarm::OtherCluster as usize].is_some();
+        if is_taken {
+            self.options.report_interval / 4
+        } else {
+            self.options.interval.min(Duration::from_secs(1))
         }
     }
 
@@ -373,16 +383,39 @@ impl<E: Environment> Writer<E> {
     /// Chooses the chain to write: the cluster's newest, or a new one if that is unusable or is
     /// `broken`, the chain that has just ended. Returns the cluster's id and the chain's name.
     async fn find_chain(&self, broken: Option<&str>) -> Result<(u64, String), Error> {
-        let opened = self.open_log(0).await.inspect_err(|_| self.use_next_member());
-        let cluster = opened.map(|(_, reply)| reply.cluster_id)?;
+        let found = self.find_member().await?;
+        let cluster = found.cluster_id;
         *lock(&self.progress) = Progress::default();
-        let chains = self.own_chains(cluster).await?;
-        let forked = self.report_forks(cluster, &chains).await?;
 
-        // Continue the newest chain after its last entry, if that entry can be read.
+        // The full comparison finds whatever the sample finds, including its errors, only later.
+        let sample = async {
+            let _ = self.compare_sample(&found).await;
+            std::future::pending::<Infallible>().await
+        };
+        let compare = async {
+            let chains = self.own_chains(cluster).await?;
+            self.compare_chains(cluster, &chains).await.map(|comparison| (chains, comparison))
+        };
+        let (chains, comparison) = tokio::select! {
+            never = sample => match never {},
+            compared = compare => compared?,
+        };
+        self.record(Task::Follow, Ok(()));
+        self.report_comparison(&comparison.cluster);
+
+        let restart_index = newest_restart(&comparison.cluster).index;
+        let progress = Progress {
+            last_write: comparison.shared_index.max(restart_index),
+            checked_restart: restart_index,
+            cluster: comparison.cluster,
+            ..Progress::default()
+        };
+
+        // Continue the newest chain after its last entry, if that entry can be read. But if the
+        // cluster has restarted since, this machine may be a clone, and the chain the original's.
         if let Some(Chain { name, last_segment: Some(segment), .. }) = chains.last().cloned()
             && Some(&*name) != broken
-            && !forked.contains(&name)
+            && comparison.current.contains(&name)
         {
             let object = segment.name(&name);
             match self.store.get(&object).await.and_then(|content| decode_segment(&object, content))
@@ -394,7 +427,7 @@ impl<E: Environment> Writer<E> {
                         stored_time_ms: segment.time_ms,
                         changed: segment.last,
                         time_ms: segment.time_ms,
-                        ..Progress::default()
+                        ..progress
                     };
                     tracing::info!("continuing chain {name} after entry {}", segment.last);
                     return Ok((cluster, name));
@@ -407,131 +440,9 @@ impl<E: Environment> Writer<E> {
         // A new chain must sort last, even if this machine's clock was ahead before.
         let newest_ms = chains.last().map_or(0, Chain::created_ms);
         let name = Chain::new_name(cluster, unix_ms().max(newest_ms.saturating_add(1)), random());
+        *lock(&self.progress) = progress;
         tracing::info!("beginning chain {name} in {}", self.store.location());
         Ok((cluster, name))
-    }
-
-    // Forks.
-
-    /// Finds the forks: chains of the backup with entries that the cluster lacks, as after a start
-    /// from old disks. Reports them to the cluster, which raises an alarm, and returns their names.
-    ///
-    /// `restored_at` grows with each restore. Chains from before the cluster's own restore are
-    /// ignored.
-    async fn report_forks(
-        &self,
-        cluster_id: u64,
-        chains: &[Chain],
-    ) -> Result<BTreeSet<String>, Error> {
-        // Another writer may be adding entries, so the cluster is asked after the store. Its leader
-        // confirms each response.
-        let lineages = Lineage::read_all(&self.store, chains).await?;
-        let (_, cluster) = self.open_log(0).await?;
-        if cluster.cluster_id != cluster_id {
-            return Err(Error::Unavailable("the member belongs to another cluster".to_owned()));
-        }
-
-        // An alarm should name the chain in which a history ends. `heads` has those of the
-        // cluster's own restore, and `later_chain` is the longest of any later restore.
-        let same_restore =
-            lineages.iter().filter(|lineage| lineage.restored_at == cluster.restored_at);
-        let of_later_restore =
-            lineages.iter().filter(|lineage| lineage.restored_at > cluster.restored_at);
-        let later_chain =
-            of_later_restore.map(|lineage| lineage.chain).max_by_key(|chain| chain.last_index);
-        let heads = heads(&same_restore.cloned().collect::<Vec<_>>());
-
-        let mut forked = BTreeSet::new();
-        // The newest entry that the cluster shares with the chains so far.
-        let mut shared_index = 0;
-        for lineage in lineages.iter().filter(|lineage| lineage.restored_at >= cluster.restored_at)
-        {
-            // Find out whether this chain has left the cluster's history, and why. `id` identifies
-            // the fork in the report.
-            let chain = &lineage.chain.name;
-            let (id, cause) = if lineage.restored_at > cluster.restored_at {
-                (lineage.restored_at, ForkCause::LaterRestore)
-            } else if let Some(fork) = lineage.fork_of_cluster(&cluster) {
-                // If an older chain shares the cluster's log beyond the fork, the cluster was not
-                // rolled back. Then members with copies of its disks wrote this chain.
-                let is_rollback = fork.has_restarted && shared_index < fork.index;
-                (fork.id, if is_rollback { ForkCause::Rollback } else { ForkCause::DiskClone })
-            } else if self.lacks_entry(&cluster, &lineage.last).await? {
-                (crc32c::crc32c(chain.as_bytes()).into(), ForkCause::Unknown)
-            } else {
-                shared_index = shared_index.max(lineage.last.index);
-                continue;
-            };
-
-            // The alarm names the first chain that is reported, which must have the whole lost
-            // history. So after a rollback only its last chain is reported, and a later restore
-            // that has run for longer takes a chain's place.
-            if cause != ForkCause::Rollback || heads.contains(&lineage.chain) {
-                let continued =
-                    later_chain.filter(|later| later.last_time_ms > lineage.chain.last_time_ms);
-                let reported_chain = continued.unwrap_or(lineage.chain);
-                self.report_fork(cluster_id, id, &reported_chain.name, cause).await?;
-            }
-            forked.insert(chain.clone());
-        }
-        Ok(forked)
-    }
-
-    /// Whether the cluster is known to lack an entry. A member that has dropped it proves nothing.
-    async fn lacks_entry(
-        &self,
-        cluster: &SnapshotFollowReply,
-        entry: &LogEntry,
-    ) -> Result<bool, Error> {
-        if entry.index > cluster.applied_index {
-            return Ok(true);
-        }
-        match self.open_log(entry.index).await {
-            Ok((_, reply)) => Ok(reply
-                .entries
-                .first()
-                .is_some_and(|theirs| digest_of(theirs) != digest_of(entry))),
-            Err(Error::Damaged(_)) => Ok(false),
-            Err(error) => Err(error),
-        }
-    }
-
-    async fn report_fork(
-        &self,
-        cluster_id: u64,
-        id: u64,
-        chain: &str,
-        cause: ForkCause,
-    ) -> Result<(), Error> {
-        let (channel, token) = self.connect().await?;
-        let send = |holds_work| {
-            let location = brief(self.store.location());
-            let request = v1::BackupReportForkRequest {
-                cluster_id,
-                id,
-                location,
-                chain: chain.to_owned(),
-                holds_work,
-                request: None,
-            };
-            response(SILENCE, grpc::call(channel.clone(), &token, request))
-        };
-
-        let (reply, explanation) = match send(cause == ForkCause::Rollback).await {
-            Err(Error::Setting(_)) => {
-                let explanation = "the members have started from old disks, but holding new work \
-                    back needs the permission `write backups`. Grant it, and restart this process";
-                (send(false).await?, explanation)
-            }
-            reply => (reply?, cause.explanation()),
-        };
-        if !reply.accepted {
-            tracing::error!(
-                "chain {chain} has writes that the cluster lacks: {explanation}. See `tenure \
-                 status`"
-            );
-        }
-        Ok(())
     }
 
     // Following the log.
@@ -550,20 +461,50 @@ impl<E: Environment> Writer<E> {
         &self,
         index: u64,
     ) -> Result<(Streaming<SnapshotFollowReply>, SnapshotFollowReply), Error> {
-        let (channel, token) = self.connect().await?;
-        let mut replies =
-            response(SILENCE, grpc::stream(channel, &token, SnapshotFollowRequest { index }))
-                .await?;
+        let member = *lock(&self.member);
+        self.open_log_at(member, index).await
+    }
+
+    async fn open_log_at(
+        &self,
+        member: usize,
+        index: u64,
+    ) -> Result<(Streaming<SnapshotFollowReply>, SnapshotFollowReply), Error> {
+        let (channel, token) = self.environment.connect(member).await?;
+        let request = SnapshotFollowRequest { index, backup: self.options.name.clone() };
+        let mut replies = response(SILENCE, grpc::stream(channel, &token, request)).await?;
         next_reply(&mut replies).await.map(|first| (replies, first))
     }
 
+    /// Waits until any member responds, makes it the current one, and returns its response. The
+    /// current member gets a head start, but a machine that is down delays no other.
+    async fn find_member(&self) -> Result<SnapshotFollowReply, Error> {
+        let count = self.environment.member_count();
+        let current = *lock(&self.member);
+        let keep_trying = |position: usize| async move {
+            let member = (current + position) % count;
+            sleep(RECONNECT_PAUSE * position as u32).await;
+            loop {
+                match self.open_log_at(member, 0).await {
+                    Err(error @ Error::Unavailable(_)) => self.record(Task::Follow, Err(&error)),
+                    opened => return (member, opened),
+                }
+                sleep(RECONNECT_PAUSE).await;
+            }
+        };
+
+        let ((member, opened), ..) = select_all((0..count).map(keep_trying).map(Box::pin)).await;
+        *lock(&self.member) = member;
+        opened.map(|(_, reply)| reply)
+    }
+
     /// Fills the buffer. Returns the reason when no member can continue the log.
-    async fn follow(&self, cluster: u64) -> String {
+    async fn follow(&self, cluster: u64, chain: &str) -> String {
         let mut refusals = 0;
         let mut failures = 0;
         loop {
             let before = lock(&self.progress).caught_up_at;
-            let Err(error) = self.follow_member(cluster).await;
+            let Err(error) = self.follow_member(cluster, chain).await;
             if lock(&self.progress).caught_up_at != before {
                 refusals = 0;
                 failures = 0;
@@ -579,14 +520,25 @@ impl<E: Environment> Writer<E> {
             self.use_next_member();
             failures += 1;
             if failures % self.environment.member_count() == 0 {
-                sleep(self.options.interval / 4).await;
+                sleep(RECONNECT_PAUSE).await;
+            }
+
+            // The cluster may have restarted. Any other error returns with the next try.
+            if matches!(error, Error::Unavailable(_))
+                && let Ok(reply) = self.find_member().await
+            {
+                self.record(Task::Follow, Ok(()));
+                if let Err(Error::Damaged(reason)) = self.compare_after_restart(&reply, chain).await
+                {
+                    return reason;
+                }
             }
         }
     }
 
     /// Reads the log from the current member into the buffer, until that fails. `Damaged` means
     /// that this member cannot continue the chain.
-    async fn follow_member(&self, cluster: u64) -> Result<Infallible, Error> {
+    async fn follow_member(&self, cluster: u64, chain: &str) -> Result<Infallible, Error> {
         let last = lock(&self.progress).received.clone();
         let (mut replies, mut reply) =
             self.open_log(last.as_ref().map_or(0, |entry| entry.index)).await?;
@@ -618,6 +570,7 @@ impl<E: Environment> Writer<E> {
 
         self.record(Task::Follow, Ok(()));
         loop {
+            self.compare_after_restart(&reply, chain).await?;
             lock(&self.progress).receive(reply);
             while lock(&self.progress).buffer_bytes >= BUFFER_BYTES {
                 sleep(self.options.interval / 10).await;
@@ -634,7 +587,8 @@ impl<E: Environment> Writer<E> {
     }
 
     /// Stores the buffered log once an interval, and notes how far the backup can be restored.
-    async fn upload(&self, chain: &str) -> Infallible {
+    /// Returns the reason if the rest of the buffer does not belong into this chain.
+    async fn upload(&self, chain: &str) -> String {
         let writer = random();
         loop {
             let began = Instant::now();
@@ -646,6 +600,9 @@ impl<E: Environment> Writer<E> {
             let mut result = Ok(());
             while result.is_ok() && self.has_unstored() && lock(&self.progress).stored < needed {
                 result = self.put_segment(chain, writer).await;
+            }
+            if let Err(Error::Damaged(reason)) = result {
+                return reason;
             }
 
             // At `caught_up_at`, this writer had received the whole log. So all writes from before
@@ -663,7 +620,7 @@ impl<E: Environment> Writer<E> {
             }
 
             self.record(Task::Upload, result.as_ref().copied());
-            tokio::time::sleep_until(began + self.options.interval).await;
+            let _ = timeout_at(began + self.options.interval, self.has_ended.notified()).await;
         }
     }
 
@@ -676,6 +633,15 @@ impl<E: Environment> Writer<E> {
         let Some(first) = entries.first() else { return Ok(()) };
         let last = entries.last().unwrap_or(first);
 
+        // A second writer may have stored a history that the cluster has lost at a new restart.
+        // Adding to that chain would make it unrestorable.
+        let cluster = lock(&self.progress).cluster.clone();
+        let checked_restart = lock(&self.progress).checked_restart;
+        if let Sample::Rollback(fork, _) = self.sample(&cluster, checked_restart).await? {
+            return Err(forked_at(fork));
+        }
+        lock(&self.progress).checked_restart = newest_restart(&cluster).index;
+
         // A segment has the time of its last entry with a time, or else that of the previous
         // segment.
         let newest_time = entries.iter().rev().find_map(|entry| Batch::time_of(&entry.data));
@@ -685,8 +651,8 @@ impl<E: Environment> Writer<E> {
         let count = entries.len();
         let size: usize = entries.iter().map(size_of_entry).sum();
 
-        let content =
-            SnapshotFollowReply { entries, ..lock(&self.progress).cluster.clone() }.encode_to_vec();
+        let content = SnapshotFollowReply { entries, backup: None, restored_from: None, ..cluster }
+            .encode_to_vec();
         segment.bytes = self.store.stored_len(&content);
         self.store.put(&segment.name(chain), &content).await?;
 
@@ -702,8 +668,10 @@ impl<E: Environment> Writer<E> {
 
     // Watching the store.
 
-    /// This has its own loop, because a base or a verification can take hours.
-    async fn watch_store(&self, chain: &str) -> Infallible {
+    /// Returns the reason if the chain cannot be continued. This has its own loop, because a base
+    /// or a verification can take hours.
+    async fn watch_store(&self, cluster: u64, chain: &str) -> String {
+        let mut compared = Vec::new();
         loop {
             // This leaves time for a repair within one period.
             sleep(self.options.report_interval * 3 / 4).await;
@@ -714,6 +682,22 @@ impl<E: Environment> Writer<E> {
             let listed = self.list_chain(chain).await;
             lock(&self.progress).is_restorable &= listed.is_ok();
             self.record(Task::Watch, listed.as_ref().map(drop));
+
+            if let Ok((listed, _)) = listed
+                && has_two_histories(&self.store, &listed).await == Ok(true)
+            {
+                let reason = "a copy of the cluster has stored other entries in its chain";
+                self.set_alarm(Alarm::Missing, Some(reason.to_owned()));
+                return reason.to_owned();
+            }
+
+            // A new chain may be that of a clone. After an error, the next round tries again.
+            if let Ok(names) = Chain::names(&self.store, chain).await
+                && names != compared
+                && self.compare_other_chains(cluster, chain).await.is_ok()
+            {
+                compared = names;
+            }
         }
     }
 
@@ -837,7 +821,7 @@ impl<E: Environment> Writer<E> {
         }
 
         // A store that refuses deletions must still get new bases, so this error is returned last.
-        let expired = self.expire(name, is_restorable, state).await;
+        let expired = self.expire(cluster, name, is_restorable, state).await;
         if is_restorable && !self.is_base_due(&chain, state) {
             return expired.map(|()| Some(chain));
         }
@@ -934,6 +918,7 @@ impl<E: Environment> Writer<E> {
 
     async fn expire(
         &self,
+        cluster: u64,
         name: &str,
         is_restorable: bool,
         state: &mut Maintenance,
@@ -953,14 +938,20 @@ impl<E: Environment> Writer<E> {
         }
 
         let Some(verified) = &state.verified else { return Ok(()) };
-        let has_open_fork = lock(&self.progress).cluster.has_open_fork;
+        // In a full store, the verified base may be that of another chain.
+        let histories = self.settled_histories(cluster, name).await;
+        let is_own = histories.as_ref().is_some_and(|it| !it.forked.contains(&verified.chain));
+        if verified.chain != name && !is_own {
+            return Ok(());
+        }
+
         expiry::expire(
             &self.store,
             verified,
             self.clocks(),
             self.keep_ms(),
             state.is_full,
-            has_open_fork,
+            histories.as_ref(),
             &mut state.orphans,
         )
         .await
@@ -1176,7 +1167,15 @@ impl<E: Environment> Writer<E> {
             if is_urgent || Instant::now() >= due_at {
                 // News that could not be sent stays for the next report.
                 let has_news = std::mem::take(&mut lock(&self.report).has_news);
-                let result = self.send_report(has_news).await;
+                let result = tokio::select! {
+                    result = self.send_report(has_news) => result,
+                    // This report may hang at a member that is gone.
+                    () = self.has_compared.notified() => {
+                        lock(&self.report).has_news |= has_news;
+                        due_at = Instant::now();
+                        continue;
+                    }
+                };
                 lock(&self.report).has_news |= has_news && result.is_err();
 
                 // The worst lag covers a whole interval, however many urgent reports it has.
@@ -1185,8 +1184,12 @@ impl<E: Environment> Writer<E> {
                     lock(&self.report).worst_lag = Duration::ZERO;
                 }
 
+                let wait = Duration::from_millis(BACKUP_WAIT_MS);
+                let may_be_awaited =
+                    lock(&self.report).compared_at.is_some_and(|at| at.elapsed() < wait);
                 let pause = match result {
                     Ok(()) => self.options.report_interval,
+                    Err(Error::Unavailable(_)) if may_be_awaited => RECONNECT_PAUSE,
                     Err(error) => {
                         tracing::warn!("cannot report to the cluster: {error}");
                         5 * self.options.interval
@@ -1194,7 +1197,9 @@ impl<E: Environment> Writer<E> {
                 };
                 due_at = Instant::now() + pause;
             }
-            sleep(self.options.interval).await;
+
+            let next_round = due_at.min(Instant::now() + self.options.interval);
+            let _ = timeout_at(next_round, self.has_compared.notified()).await;
         }
     }
 
@@ -1205,6 +1210,8 @@ impl<E: Environment> Writer<E> {
             let alarm = report.alarms.iter().flatten().next().map(|alarm| brief(alarm));
             v1::BackupReportRequest {
                 name: self.options.name.clone(),
+                location: brief(self.store.location()),
+                compared_restart: report.compared_restart,
                 lag_ms: report.stored_at.map(|at| at.elapsed().as_millis() as u64),
                 worst_lag_ms: report.worst_lag.as_millis() as u64,
                 error: report
@@ -1237,6 +1244,9 @@ impl Progress {
             let previous = self.received.as_ref().and_then(|entry| entry.checksum);
             if entry.checksum.is_none() || entry.checksum != previous {
                 self.changed = entry.index;
+            }
+            if self.changed == entry.index && !entry.data.is_empty() {
+                self.last_write = self.last_write.max(entry.index);
             }
             if self.changed == entry.index || self.buffer_bytes >= SEGMENT_BYTES {
                 self.need(entry.index);

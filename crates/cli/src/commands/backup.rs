@@ -1,7 +1,7 @@
 //! `tenure backup`: runs, lists and verifies continuous backups, and reads one for `tenure
 //! restore`. `snapshot.rs` has the commands for single files.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::path::{Path, PathBuf};
 use std::process::{ExitCode, Stdio};
 use std::time::{Duration, Instant};
@@ -14,9 +14,9 @@ use tenure_backup::forks::{Lineage, heads};
 use tenure_backup::replay::{Event, LaterWork, Replayed, Replayer};
 use tenure_backup::store::{Key, Store};
 use tenure_backup::writer::{Environment, Options, Writer};
-use tenure_client::AuthToken;
 use tenure_client::units::duration;
-use tenure_machine::format_size;
+use tenure_client::{AuthToken, grpc};
+use tenure_machine::{Machine, format_size};
 use tenure_platform::PLATFORM;
 use tenure_wire::tenure::v1;
 use tonic::transport::Channel;
@@ -82,8 +82,8 @@ pub(crate) enum BackupCommand {
     /// Give up the writes that a backup has and the cluster lacks, and let new work begin again
     ///
     /// This ends the alarms ROLLED_BACK and BACKUP_FORKED. Work that was finished in those writes
-    /// can run again, and their fencing tokens can be issued again. `tenure restore` brings the
-    /// writes back instead.
+    /// can run again. After a rollback, fencing tokens and sequences jump ahead, and all sessions
+    /// and watches end. `tenure restore` brings the writes back instead.
     AcceptLoss,
     /// Show or set how much longer a restored cluster has `settle` asked before new work
     ///
@@ -174,7 +174,7 @@ impl From<Error> for Failure {
 }
 
 /// A time with its milliseconds, so that `--until` means the same.
-fn exact_time(unix_ms: u64) -> String {
+pub(crate) fn exact_time(unix_ms: u64) -> String {
     Timestamp::from_millisecond(unix_ms as i64)
         .map_or_else(|_| "?".to_owned(), |time| format!("{time:.3}"))
 }
@@ -216,22 +216,26 @@ pub(crate) async fn run(common: &CommonArgs, command: BackupCommand) -> CommandR
             }
             show::<v1::BackupForgetReply>(&name, || out!("forgot backup {name}"))
         }
-        BackupCommand::AcceptLoss => {
-            let forks =
-                common.client()?.change(v1::BackupAcceptLossRequest::default()).await?.forks;
-            show::<v1::BackupAcceptLossReply>(forks, || match forks {
-                0 => out!(
-                    "there is nothing to accept: no backup reports writes that the cluster lacks"
-                ),
-                _ => out!(
-                    "the writes that only the backup has are given up, and will expire with its \
-                     retention"
-                ),
-            })
-        }
+        BackupCommand::AcceptLoss => accept_loss(common).await,
         BackupCommand::SettlePeriod { remaining } => run_settle_period(common, remaining).await,
         BackupCommand::File(command) => snapshot::run(common, command).await,
     }
+}
+
+async fn accept_loss(common: &CommonArgs) -> CommandResult {
+    let reply = common.client()?.change(v1::BackupAcceptLossRequest::default()).await?;
+
+    show::<v1::BackupAcceptLossReply>(reply.forks, || {
+        if reply.forks == 0 {
+            out!("there is nothing to accept: no backup reports writes that the cluster lacks");
+            return;
+        }
+        out!("the writes that only the backup has are given up, and expire after a week or more");
+        if reply.was_rollback {
+            out!("tokens and sequences have jumped ahead, and all sessions and watches have ended");
+            out!("if the cluster has a record store, now run `tenure store claim`");
+        }
+    })
 }
 
 /// Shows what is left of the settle period, after setting it to `remaining` if that is given.
@@ -267,6 +271,21 @@ struct Process<'a> {
     args: &'a RunArgs,
     /// The key as it was at the start.
     key: Option<Key>,
+    token: RefCell<AuthToken>,
+}
+
+impl Process<'_> {
+    /// Exchanges the last token for a new one. After a start, the cluster waits for this process,
+    /// and a password would queue behind those of all its clients.
+    async fn renew_token(&self, channel: Channel) -> AuthToken {
+        let old = Some(self.token.borrow().clone()?);
+        let renewal = grpc::call(channel, &old, v1::LoginRequest::default());
+        let reply = tokio::time::timeout(CONNECT_TIMEOUT, renewal).await.ok()?.ok()?;
+
+        let token = format!("Bearer {}", reply.token).parse().ok();
+        self.token.borrow_mut().clone_from(&token);
+        token
+    }
 }
 
 impl Environment for Process<'_> {
@@ -290,12 +309,18 @@ impl Environment for Process<'_> {
         let (_, channel) =
             dialled.map_err(|reason| Error::Unavailable(format!("{endpoint}: {reason}")))?;
 
+        if let Some(token) = self.renew_token(channel.clone()).await {
+            return Ok((channel, Some(token)));
+        }
+
         // An ordinary client logs in, and the writer only takes its token.
         let client = self.common.quiet_client(std::slice::from_ref(endpoint)).map_err(failed)?;
         let token = tokio::time::timeout(self.common.command_timeout, client.auth_token()).await;
         let token = token
             .map_err(|_| Error::Unavailable(format!("{endpoint}: no response to the login")))?;
-        Ok((channel, token.map_err(|error| failed(error.into()))?))
+        let token = token.map_err(|error| failed(error.into()))?;
+        self.token.borrow_mut().clone_from(&token);
+        Ok((channel, token))
     }
 
     fn check_key(&self) -> Result<(), Error> {
@@ -384,7 +409,8 @@ async fn keep_up_to_date(common: &CommonArgs, args: &RunArgs) -> CommandResult {
     let name = args.name.clone().unwrap_or_else(|| store.location().to_owned());
     let options =
         Options { name, interval, base_interval, retention, report_interval: REPORT_INTERVAL };
-    let writer = Writer::new(store, Process { common, args, key }, options);
+    let writer =
+        Writer::new(store, Process { common, args, key, token: RefCell::default() }, options);
 
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     crate::supervise::signals::mark_handled(&[rustix::process::Signal::TERM]);
@@ -528,7 +554,7 @@ pub(crate) async fn read(
     // The data directory may not exist yet.
     let temp_dir = temp_dir.ancestors().find(|path| path.is_dir()).unwrap_or(&temp_dir);
     let replayer = Replayer { store: &store, temp_dir, on_event: &print_events() };
-    let state = replay(&replayer, chain, &intent).await?;
+    let mut state = replay(&replayer, chain, &intent).await?;
 
     // The chain has ended before the requested revision. The number may have been meant as a time.
     if let Until::Revision(wanted) = intent.until
@@ -560,10 +586,23 @@ pub(crate) async fn read(
         check_forgotten_writes(&replayer, &related, chain, &state, &intent).await?;
     }
 
+    // The operator has not seen what backups in other locations have, so those still report it.
+    let given_up = if intent.accepts_loss { &related[..] } else { &[] };
+    state.machine.set_restored_from(Some(restore_point(&state.machine, given_up)));
+
     // The restored cluster must begin above the revisions of every chain, or tokens could repeat.
     let newest_revision =
         related.iter().flat_map(|chain| &chain.bases).map(|base| base.revision).max().unwrap_or(0);
     Ok(Restorable { state, newest_ms, newest_revision })
+}
+
+/// Where a state ends that is about to be restored.
+pub(crate) fn restore_point(machine: &Machine, given_up: &[Chain]) -> v1::RestorePoint {
+    v1::RestorePoint {
+        index: machine.position().index.0,
+        revision: machine.revision().0,
+        given_up_chains: given_up.iter().map(|chain| chain.name.clone()).collect(),
+    }
 }
 
 fn of_same_cluster(chains: &[Chain], chain: &Chain) -> Vec<Chain> {
@@ -601,8 +640,9 @@ async fn check_one_history(
     let choices: String = heads.iter().map(choice).collect();
     let reason =
         "the backup has different histories, because members have started from old or copied disks";
-    Err(Failure::usage(reason)
-        .hint(format!("choose one. After a rollback, the first has the lost writes:{choices}")))
+    Err(Failure::usage(reason).hint(format!(
+        "choose one, usually the one that ends when production lost its disks:{choices}"
+    )))
 }
 
 /// Rebuilds the state. If only files of results are damaged, the operator may do without them.

@@ -620,7 +620,13 @@ async fn read_source(
         return Err(Failure::usage("--until needs a continuous backup: a file has only one state"));
     }
     let Some(machine) = read_of_etcd(&args.file)? else {
-        return read(&args.file).map(|open| (open.backup.machine, Some(open.records)));
+        let mut open = read(&args.file)?;
+        let point = continuous::restore_point(&open.backup.machine, &[]);
+        open.backup.machine.set_restored_from((!args.accept_loss).then_some(point));
+        if args.replace {
+            warn_of_continuous_backups(&open.backup.machine);
+        }
+        return Ok((open.backup.machine, Some(open.records)));
     };
     err!(
         "warning: a snapshot in etcd's format has only etcd's keys, leases and users, and the \
@@ -689,6 +695,18 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
         args.member.print_restored_steps(config.voters, &old_voters);
         print_secret_steps(&args);
     })
+}
+
+fn warn_of_continuous_backups(machine: &Machine) {
+    let (time, _) = machine.wall();
+    for backup in machine.backups() {
+        err!(
+            "warning: this cluster has a continuous backup. If `tenure backup list {}` ends after \
+             {}, restore that instead",
+            quoted(&backup.location),
+            continuous::exact_time(time.0)
+        );
+    }
 }
 
 /// Warns of Consul services at members other than `name`, the only member after the restore.

@@ -354,6 +354,13 @@ fn print_backups(view: &StatusGetReply) {
             ms => format!("verified {} ago", ago(ms)),
         };
         out!("backup {}: {progress}; {verified}", backup.name);
+
+        if backup.awaited {
+            let limit = tenure_machine::BACKUP_WAIT_MS / 1_000;
+            out!("  new work waits up to {limit} s, until this backup has compared its history");
+        } else if !backup.checks_starts {
+            out!("  no start waits for it: it has missed one, or lacks `write backups`");
+        }
     }
 
     if let Some(records) = view.stored_records {
@@ -556,15 +563,40 @@ fn recovery_hint(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> 
     Some(format!("{start}. {}", lost_directory_hint(view, first)))
 }
 
+/// How to restore the newest state that is left. This member's own may be from an old disk.
+fn lost_majority_hint(view: &StatusGetReply) -> String {
+    let restore =
+        |source: &str| format!("tenure restore {source} --data-dir restored --name r0 --replace");
+    let from_member =
+        format!("{} backup save last --stale\n  {}", command_prefix(), restore("last"));
+
+    // The caller may lack the permission to see the backups, or the state may be older than they.
+    let newest = view.backups.iter().max_by_key(|it| (it.checks_starts, it.stored_unix_ms));
+    let Some(newest) = newest else {
+        return format!(
+            "Only if a majority is gone for good, and no backup has later writes, save what is \
+             left, stop this member and restore:\n  {from_member}"
+        );
+    };
+
+    let list =
+        |backup: &v1::BackupStatus| format!("tenure backup list {}", quoted(&backup.location));
+    let lists: Vec<String> = view.backups.iter().map(list).collect();
+    format!(
+        "Only if a majority is gone for good, stop this member, and restore the continuous backup \
+         that ends last:\n  {}\n  {}\nBut if it ends before {}, this member has more. Then save \
+         that before you stop it:\n  {from_member}",
+        lists.join("\n  "),
+        restore(&quoted(&newest.location)),
+        super::backup::exact_time(view.applied_unix_ms)
+    )
+}
+
 /// What to do if `member` cannot simply be started again.
 fn lost_directory_hint(view: &StatusGetReply, member: &v1::Member) -> String {
     let tenure = command_prefix();
     if !view.has_majority {
-        return format!(
-            "Only if a majority is gone for good, save what is left, stop this member and \
-             restore:\n  {tenure} backup save last --stale\n  tenure restore last --data-dir \
-             restored --name r0 --replace"
-        );
+        return lost_majority_hint(view);
     }
 
     if member.encrypted {

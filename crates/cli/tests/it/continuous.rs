@@ -262,7 +262,7 @@ async fn store_history(server: &Server, location: &Location) -> Vec<v1::LogEntry
     };
     with_writer(&server.address, location.store(), FOREVER, work).await;
     let chain = location.chains().await.remove(0);
-    let request = v1::SnapshotFollowRequest { index: chain.bases[0].index };
+    let request = v1::SnapshotFollowRequest { index: chain.bases[0].index, ..Default::default() };
     let mut replies =
         grpc::stream(channel(&server.address).await.unwrap(), &None, request).await.unwrap();
     let mut entries: Vec<v1::LogEntry> = Vec::new();
@@ -446,11 +446,11 @@ async fn another_history_or_a_lost_log_begins_a_new_chain() {
     for _ in 0..300 {
         put(&server).await;
     }
-    assert_eq!(back_up(&server).await, 2);
+    assert_eq!(back_up(&server).await, 3, "the restart may have been that of a clone");
     server.stop();
     server.data = image;
     server.start_again(&[NO_FSYNC]);
-    assert_eq!(back_up(&server).await, 3);
+    assert_eq!(back_up(&server).await, 4);
     let begin = || server.post("/v1/idempotency:begin", r#"{"key": "paid"}"#).status;
     assert_eq!(begin(), 503);
     ok(&server.address, &["backup", "accept-loss"]);
@@ -463,7 +463,7 @@ async fn another_history_or_a_lost_log_begins_a_new_chain() {
         ok(&emptied.address, &["status"]).contains("has failed (the location belongs to cluster")
     });
     with_writer(&emptied.address, location.store(), TICK, alarm).await;
-    assert_eq!(location.chains().await.len(), 3);
+    assert_eq!(location.chains().await.len(), 4);
 }
 
 fn is_healthy(server: &Server) -> bool {
@@ -667,12 +667,15 @@ async fn a_verification_that_hangs_raises_an_alarm_and_hides_no_damage() {
 #[cfg(debug_assertions)]
 async fn a_wrong_checksum_ends_the_chain() {
     let (mut server, location) = (Server::start(&[NO_FSYNC]), Location::new());
-    for (next_release, chains) in [(Some("ungated-rule"), 1), (None, 2)] {
-        server.stop();
-        fs::remove_file(server.data.join("checksum")).unwrap();
-        server.next_release = next_release;
-        server.start_again(&[NO_FSYNC]);
-        let work = async {
+    let address = server.address.clone();
+    // One writer sees both starts. A new one would begin a new chain in any case.
+    let work = async {
+        for (next_release, chains) in [(Some("ungated-rule"), 1), (None, 2)] {
+            server.stop();
+            fs::remove_file(server.data.join("checksum")).unwrap();
+            server.next_release = next_release;
+            server.start_again(&[NO_FSYNC]);
+
             until(async || {
                 location.chains().await.iter().filter(|it| !it.bases.is_empty()).count() == chains
             })
@@ -690,10 +693,45 @@ async fn a_wrong_checksum_ends_the_chain() {
                 put(&server).await > 0 && location.chains().await.last().unwrap().last_index > index
             })
             .await;
-        };
-        with_writer(&server.address, location.store(), FOREVER, work).await;
-    }
+        }
+    };
+    with_writer(&address, location.store(), FOREVER, work).await;
+
     assert_eq!(location.restore(Until::End).await.unwrap().machine.record_count(), 2);
+}
+
+/// Restarts the server, and waits until its backup has confirmed that start.
+async fn restart_until_confirmed(server: &mut Server) {
+    let confirmed = |server: &Server| {
+        json(&server.address, &["status"])[0]["backups"][0]["compared_index"].clone()
+    };
+    let before = confirmed(server);
+
+    server.stop();
+    server.start_again(&[NO_FSYNC]);
+    until(async || confirmed(server) != before).await;
+}
+
+/// In S3, the full comparison can take longer than the cluster waits.
+#[tokio::test]
+async fn an_ordinary_start_is_confirmed_without_the_full_comparison() {
+    let (mut server, location) = (Server::start(&[NO_FSYNC]), Location::new());
+    let address = server.address.clone();
+
+    // A running writer does not need its store at all.
+    let is_down = Arc::new(AtomicBool::new(false));
+    let fails = is_down.clone();
+    let store = location.store().with_faults(Arc::new(move |_| fails.load(Ordering::Relaxed)));
+    let work = async {
+        until(async || ok(&address, &["status"]).contains("; verified")).await;
+        is_down.store(true, Ordering::Relaxed);
+        restart_until_confirmed(&mut server).await;
+    };
+    with_writer(&address, store, FOREVER, work).await;
+
+    // A new writer reads no object.
+    let store = location.store().with_faults(Arc::new(|verb| verb == "read"));
+    with_writer(&address, store, FOREVER, restart_until_confirmed(&mut server)).await;
 }
 
 /// `tenure backup run`, which ends with the test.

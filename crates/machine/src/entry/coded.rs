@@ -182,7 +182,7 @@ macro_rules! coded_messages {
 }
 
 coded_messages!(
-    BackupStatus ClusterRestart
+    BackupStatus ClusterRestart RestorePoint
     ConfigAt ConfigRollout EnqueuedJob NamespaceQuota NewJob QueueSettings ReceiveRequest
     RegisteredInstance
     Schedule ScheduleAt ServiceInstance

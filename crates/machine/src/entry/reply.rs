@@ -7,7 +7,7 @@ use crate::entry::coded::{Coded, coded_enum, coded_struct, decode_all};
 use crate::entry::command::{ForkState, MemberRole, Remover, Ticket};
 use crate::entry::consul;
 use crate::entry::record::Record;
-use crate::entry::rule_error::{RuleError, text};
+use crate::entry::rule_error::{RuleError, RuleErrorCode, text};
 use crate::entry::tree::TreeReply;
 use crate::types::*;
 use std::fmt;
@@ -597,6 +597,29 @@ pub struct ApplyOutput {
     pub changed_files: Vec<u64>,
     /// The work of the entry in logical bytes, including work that was rolled back.
     pub work: u64,
+    /// The revision has jumped over a lost period, so `changes` do not continue what watchers have
+    /// seen.
+    pub breaks_history: bool,
+}
+
+impl Rejection {
+    /// Whether the transaction may succeed once the cluster no longer holds new work back.
+    pub(crate) fn is_held_back(&self) -> bool {
+        self.awaits_backups() || self.has_code(RuleErrorCode::RolledBack)
+    }
+
+    /// Whether the transaction has only come too soon after a start, and can be proposed again.
+    pub fn awaits_backups(&self) -> bool {
+        self.has_code(RuleErrorCode::AwaitingBackups)
+    }
+
+    fn has_code(&self, code: RuleErrorCode) -> bool {
+        match self {
+            Self::At { reason, .. } => reason.has_code(code),
+            Self::Refused(error) => error.code == code,
+            _ => false,
+        }
+    }
 }
 
 impl ApplyOutput {
@@ -608,6 +631,7 @@ impl ApplyOutput {
         self.archived.clear();
         self.changed_files.clear();
         self.work = 0;
+        self.breaks_history = false;
     }
 
     /// Whether a caller at this member waits for the reply.

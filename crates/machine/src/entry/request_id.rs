@@ -36,7 +36,7 @@ impl RequestId {
     }
 
     /// Whether the server generated this id. No client retries with such an id.
-    pub(crate) fn is_generated(&self) -> bool {
+    pub fn is_generated(&self) -> bool {
         matches!(self, Self::Uuid(id) if id.starts_with(&GENERATED_PREFIX))
     }
 }

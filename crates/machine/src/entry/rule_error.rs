@@ -34,6 +34,8 @@ coded_enum! {
         StoreUnavailable = 21,
         /// The cluster has lost writes that its backup has, so no key is known to be new.
         RolledBack = 22,
+        /// The cluster has just started, and only its backups can show that it has lost nothing.
+        AwaitingBackups = 23,
     }
 }
 

@@ -99,6 +99,8 @@ impl Rule for v1::SequenceNextRequest {
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::SequenceNextReply, Rejection> {
+        commit.m.check_new_work()?;
+
         let key = commit.object_key::<Sequence>(self.name.as_bytes());
         let next =
             commit.object::<Sequence>(&key).map_or(commit.m.gap + 1, |sequence| sequence.next);

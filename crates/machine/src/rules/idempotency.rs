@@ -1366,9 +1366,7 @@ impl Commit<'_> {
         first: Arc<IdempotencyRecord>,
     ) -> Result<v1::IdempotencyGranted, Rejection> {
         // A refused begin may keep its changes, and must not erase the first result.
-        if self.m.holds_work() {
-            return Err(RuleError::rolled_back().into());
-        }
+        self.m.check_new_work()?;
         self.remove_object(key);
         self.start_attempt(key, begin, Some(first))
     }
@@ -1406,9 +1404,7 @@ impl Commit<'_> {
         begin: &Begin,
         corrects: Option<Arc<IdempotencyRecord>>,
     ) -> Result<v1::IdempotencyGranted, Rejection> {
-        if self.m.holds_work() {
-            return Err(RuleError::rolled_back().into());
-        }
+        self.m.check_new_work()?;
 
         let attempt = self.issue_token(key)?;
         let previous = self.object::<IdempotencyRecord>(key);
@@ -1780,10 +1776,10 @@ impl Commit<'_> {
             self.replay_to_waiters(&repeats, &first, done);
         }
 
-        // The first other waiter starts a correction, unless new work must wait for an operator.
+        // The first other waiter starts a correction, unless new work is held back.
         let Some((number, begin)) = corrections.into_iter().next() else { return Ok(()) };
-        if self.m.holds_work() {
-            self.cancel_held_begins(key);
+        if let Err(refusal) = self.m.check_new_work() {
+            self.refuse_held_begins(key, &refusal);
             return Ok(());
         }
         let granted = self.grant_correction(key, &begin, first)?;
@@ -1894,8 +1890,8 @@ impl Commit<'_> {
         let Some((number, begin)) = first else { return Ok(false) };
         let begin = begin.clone();
 
-        if self.m.holds_work() {
-            self.cancel_held_begins(key);
+        if let Err(refusal) = self.m.check_new_work() {
+            self.refuse_held_begins(key, &refusal);
             return Ok(false);
         }
 
@@ -1912,10 +1908,9 @@ impl Commit<'_> {
         Ok(true)
     }
 
-    /// Ends the waits for a key that has become free while the cluster holds work back. The end of
-    /// a wait is stored under its request id, so it must not be an error that clients retry.
-    fn cancel_held_begins(&mut self, key: &ObjectKey) {
-        let refusal = RuleError { code: RuleErrorCode::Cancelled, ..RuleError::rolled_back() };
+    /// Ends the waits for a key that has become free while the cluster holds work back. This reply
+    /// is not stored under their request ids, so the calls can be repeated.
+    fn refuse_held_begins(&mut self, key: &ObjectKey, refusal: &RuleError) {
         for (number, begin) in self.waiting_begins(key) {
             self.end_begin(number, &begin, Err(refusal.clone().into()));
         }

@@ -287,6 +287,8 @@ impl Rule for v1::ReserveRequest {
 
     /// Takes units from the pool if they are available, and otherwise waits or refuses.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ReserveReply, Rejection> {
+        commit.m.check_new_work()?;
+
         let (key, mut pool) = commit.pool(&self.pool)?;
         let work_key = WorkKey::of_reservation(self);
         if let Some(work_key) = &work_key
@@ -580,6 +582,7 @@ impl Commit<'_> {
     fn serve_pool(&mut self, key: &ObjectKey, mut pool: Pool) -> Pool {
         while let Some(number) = self.m.waits.head(key)
             && !self.meter.is_exceeded()
+            && !self.m.holds_work()
             && let Some(waiter) = self.m.waits.get(number)
             && let Some(reserve) = reserve_request(waiter)
                 .filter(|reserve| reserve.quantity <= pool.available())

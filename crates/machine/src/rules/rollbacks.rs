@@ -5,19 +5,31 @@
 //! stores that list with the log. It compares the lists whenever it connects, and reports a *fork*
 //! if it has entries that the cluster lacks.
 //!
-//! Every fork raises an alarm until an operator restores the backup or accepts the loss. If the
-//! fork is at one of this cluster's own restarts, the cluster also grants no attempt and delivers
-//! no job. Any other fork was made by a copy of the disks, which must not stop the original.
+//! Every fork raises an alarm until an operator restores the backup or accepts the loss. Only a
+//! fork at one of this cluster's own restarts can be a rollback. Any other was made by a copy of
+//! the disks, which must not stop the original.
+//!
+//! # The hold
+//!
+//! The cluster holds new work back after a rollback. Workers are faster than a backup, so it also
+//! does that after each restart, until the backups have compared their histories: see `backups.rs`.
+//!
+//! *New work* is whatever could run twice, repeat a number, or be confirmed to a customer and then
+//! be discarded by a restore: attempts, deliveries, enqueues, values for jobs, reservations,
+//! sequences and grants of native locks. Callers that already wait keep their places, and no clock
+//! stops.
 //!
 //! # Limits
 //!
-//! The cluster serves until the backup has connected. Locks and keys are never held back, so
-//! fencing tokens of the lost period can be issued again.
+//! Keys, sessions and the other protocols are never held back, so their revisions can repeat until
+//! an operator has decided.
+
+use std::collections::BTreeSet;
 
 use tenure_wire::tenure::v1;
 
 use crate::commit::{Commit, sum_event};
-use crate::entry::reply::Rejection;
+use crate::entry::reply::{ApplyOutput, Rejection};
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure};
 use crate::rules::access::checks::{Caller, CheckPermissions, NameSet};
 use crate::rules::backups::check_text;
@@ -25,12 +37,15 @@ use crate::rules::calls::Rule;
 use crate::state::Machine;
 use crate::tables::permissions::Verb;
 use crate::tables::schema::{BackupFork, BackupForkState, Kind, Rollbacks};
-use crate::types::{Index, NamespaceId};
+use crate::tables::waits::WaitTarget;
+use crate::types::{Index, NamespaceId, SessionId};
 
 /// How many restarts the state remembers. A list of this length may lack older ones.
 pub const RESTARTS_MAX: usize = 64;
 /// How many forks the state remembers, besides those at its own restarts.
 const FORKS_MAX: usize = 16;
+/// How soon a client should repeat a call that has come before the backups.
+const RETRY_MS: u64 = 100;
 
 impl Machine {
     /// The newest starts of a majority since the last restore, oldest first.
@@ -43,9 +58,50 @@ impl Machine {
         self.rollbacks.forks.iter().filter(|fork| fork.state != BackupForkState::Accepted)
     }
 
-    /// Whether new attempts and deliveries wait for an operator.
-    pub(crate) fn holds_work(&self) -> bool {
+    /// Whether the cluster is known to have lost writes, and no operator has accepted that.
+    pub fn is_rolled_back(&self) -> bool {
+        self.rollbacks.forks.iter().any(|fork| fork.state >= BackupForkState::RolledBack)
+    }
+
+    /// Whether new work waits, for the backups or for an operator.
+    pub fn holds_work(&self) -> bool {
+        self.awaits_backups() || self.awaits_operator()
+    }
+
+    fn awaits_operator(&self) -> bool {
         self.rollbacks.forks.iter().any(|fork| fork.state == BackupForkState::HoldsWork)
+    }
+
+    /// Refuses new work during a hold.
+    pub(crate) fn check_new_work(&self) -> Result<(), RuleError> {
+        if self.awaits_operator() {
+            let reason = "new work waits for an operator, because the cluster has lost writes that \
+                its backup has: see `tenure status`";
+            return Err(RuleError::new(RuleErrorCode::RolledBack, reason));
+        }
+        self.check_backups_compared()
+    }
+
+    /// Refuses a call while the cluster waits for its backups.
+    pub(super) fn check_backups_compared(&self) -> Result<(), RuleError> {
+        let Some(until) = self.rollbacks.awaits_until else { return Ok(()) };
+        let remaining_ms = until.0.saturating_sub(self.stamp.0);
+
+        let reason = "the cluster has just started, and new work waits up to 15 s until its backup \
+            confirms that no write is lost";
+        let refusal = RuleError::new(RuleErrorCode::AwaitingBackups, reason);
+        Err(refusal.fact("remaining_ms", remaining_ms).retry_after(RETRY_MS))
+    }
+
+    /// The end of the backup from which this state was restored, unless the operator has given up
+    /// all later writes. A continuous backup that has such writes reports them as a fork.
+    pub fn restored_from(&self) -> Option<v1::RestorePoint> {
+        self.rollbacks.restored_from.clone()
+    }
+
+    /// Sets [`Self::restored_from`], in a state that is about to be restored.
+    pub fn set_restored_from(&mut self, point: Option<v1::RestorePoint>) {
+        self.rollbacks.restored_from = point;
     }
 
     pub(crate) fn record_restart(&mut self, id: u64, committed: Index) {
@@ -60,8 +116,70 @@ impl Machine {
             index,
             revision: self.revision.0,
             committed_index: committed.0,
+            unix_ms: self.wall.0,
         });
         self.sums.event([sum_event::RESTORED, id, index]);
+        self.await_backups();
+    }
+
+    /// Runs `change`, and then whatever follows if it has ended a rollback or a hold. That takes
+    /// commits of its own, so no rule can do it.
+    pub(crate) fn watching_hold<T>(
+        &mut self,
+        out: &mut ApplyOutput,
+        change: impl FnOnce(&mut Self, &mut ApplyOutput) -> T,
+    ) -> T {
+        let was_rolled_back = self.is_rolled_back();
+        let held_work = self.holds_work();
+        let result = change(self, out);
+
+        if was_rolled_back && !self.is_rolled_back() {
+            self.end_waits_of_lost_history(out);
+            self.skip_lost_period(out);
+        } else if held_work && !self.holds_work() {
+            self.serve_held_waiters(out);
+        }
+        result
+    }
+
+    /// Ends all waits. A client whose wait has no session simply asks again.
+    fn end_waits_of_lost_history(&mut self, out: &mut ApplyOutput) {
+        self.system_commit(out, |commit| {
+            commit.end_all_receives();
+
+            let waits = commit.m.waits.table.iter();
+            let waits: Vec<_> = waits.map(|(number, waiter)| (*number, waiter.session)).collect();
+            for (number, session) in waits {
+                let rejection = if session == SessionId(0) {
+                    let reason =
+                        "the wait has ended, because the cluster has lost writes: ask again";
+                    RuleError::new(RuleErrorCode::RolledBack, reason).into()
+                } else {
+                    Rejection::SessionExpired { session }
+                };
+                commit.end_wait(number, Err(rejection));
+            }
+            Ok(())
+        });
+    }
+
+    /// Grants the jobs, locks and units that have become available during a hold.
+    fn serve_held_waiters(&mut self, out: &mut ApplyOutput) {
+        let mut wait_queues = BTreeSet::new();
+        for (_, waiter) in self.waits.table.iter() {
+            let wants_jobs = matches!(waiter.target, WaitTarget::Receive(_));
+            wait_queues.extend(waiter.on.iter().map(|key| (key.clone(), wants_jobs)));
+        }
+
+        for (key, wants_jobs) in wait_queues {
+            self.system_commit(out, |commit| {
+                if wants_jobs {
+                    commit.serve_wait_queue(&key);
+                    return Ok(());
+                }
+                commit.waiter_removed(&key)
+            });
+        }
     }
 }
 
@@ -73,7 +191,10 @@ impl Rollbacks {
     /// Adds a fork, and returns its state. A repeated report undoes neither a hold nor a decision.
     fn add_fork(&mut self, new: BackupFork) -> BackupForkState {
         if let Some(known) = self.forks.iter_mut().find(|fork| fork.id == new.id) {
-            if known.state != BackupForkState::Accepted && new.state > known.state {
+            // A backup may correct its own report. Another backup must have more of the history.
+            let is_better = new.location == known.location || new.last_index > known.last_index;
+            let replaces = new.state > known.state || (new.state == known.state && is_better);
+            if known.state != BackupForkState::Accepted && replaces {
                 *known = new;
             }
             return known.state;
@@ -84,7 +205,7 @@ impl Rollbacks {
 
         // No flood of reports may displace a hold, or the decision about a rollback.
         let is_minor = |fork: &BackupFork| {
-            fork.state != BackupForkState::HoldsWork && !self.has_restart(fork.id)
+            fork.state < BackupForkState::RolledBack && !self.has_restart(fork.id)
         };
         if self.forks.iter().filter(|fork| is_minor(fork)).count() > FORKS_MAX
             && let Some(oldest) = self.forks.iter().position(is_minor)
@@ -92,26 +213,6 @@ impl Rollbacks {
             self.forks.remove(oldest);
         }
         state
-    }
-}
-
-impl RuleError {
-    /// The error of a call that would begin an attempt while the cluster holds work back.
-    pub(super) fn rolled_back() -> Self {
-        let reason = "new work waits for an operator, because the cluster has lost writes that its \
-            backup has: see `tenure status`";
-        Self::new(RuleErrorCode::RolledBack, reason)
-    }
-}
-
-impl Rejection {
-    /// Whether the transaction has changed nothing, and may succeed once an operator has decided.
-    pub(crate) fn is_held_back(&self) -> bool {
-        match self {
-            Self::At { reason, .. } => reason.is_held_back(),
-            Self::Refused(error) => error.code == RuleErrorCode::RolledBack,
-            _ => false,
-        }
     }
 }
 
@@ -138,12 +239,20 @@ impl Rule for v1::BackupReportForkRequest {
         let machine = &mut *commit.m;
         ensure(self.cluster_id == machine.cluster, "cluster_id", "this is another cluster")?;
 
-        let holds_work = self.holds_work && machine.rollbacks.has_restart(self.id);
+        let is_own_restart = machine.rollbacks.has_restart(self.id);
+        let state = if is_own_restart && self.holds_work {
+            BackupForkState::HoldsWork
+        } else if is_own_restart && self.is_rollback {
+            BackupForkState::RolledBack
+        } else {
+            BackupForkState::Reported
+        };
         let state = machine.rollbacks.add_fork(BackupFork {
             id: self.id,
             location: self.location.as_str().into(),
             chain: self.chain.as_str().into(),
-            state: if holds_work { BackupForkState::HoldsWork } else { BackupForkState::Reported },
+            last_index: self.last_index,
+            state,
         });
 
         machine.sums.event([sum_event::RESTORED, self.id, state as u64]);
@@ -164,21 +273,16 @@ impl Rule for v1::BackupAcceptLossRequest {
         ensure(commit.alone, "request", "this call must be the only one of its transaction")?;
         let machine = &mut *commit.m;
         let forks = machine.open_forks().count() as u32;
-        let held_work = machine.holds_work();
+        let was_rollback = machine.is_rolled_back();
 
-        // As after a restore, keys of the lost period look new.
-        if held_work || machine.open_forks().any(|fork| machine.rollbacks.has_restart(fork.id)) {
+        // As after a restore, keys of the lost period look new. `watching_hold` does the rest.
+        if was_rollback {
             machine.begin_settle_period();
         }
         for fork in &mut machine.rollbacks.forks {
             fork.state = BackupForkState::Accepted;
         }
         machine.sums.event([sum_event::RESTORED, forks.into(), machine.recovery.settle_until.0]);
-
-        // Jobs may have become ready meanwhile, and nothing else would wake their workers.
-        if held_work {
-            commit.end_all_receives();
-        }
-        Ok(v1::BackupAcceptLossReply { forks, header: None })
+        Ok(v1::BackupAcceptLossReply { forks, was_rollback, header: None })
     }
 }

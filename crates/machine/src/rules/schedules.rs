@@ -243,6 +243,11 @@ impl Commit<'_> {
             return TickOutcome::Stale;
         }
 
+        // The tick stays due, as in an outage.
+        if self.m.holds_work() {
+            return TickOutcome::Stale;
+        }
+
         let mut advanced = Schedule { last: tick.at, next: Some(tick.next), ..schedule.clone() };
         if tick.run {
             let job = job_of(&schedule.plan, &tick.name, tick.at);

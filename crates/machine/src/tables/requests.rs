@@ -624,6 +624,9 @@ impl Requests {
                 Err(Rejection::Refused(error)) if error.code == RuleErrorCode::Unauthenticated => {
                     self.replace(principal, request, None);
                 }
+                Err(rejection) if rejection.is_held_back() => {
+                    self.replace(principal, request, None);
+                }
                 _ => self.remember_reply(principal, request, known, reply, now),
             }
         }

@@ -706,6 +706,11 @@ coded_struct! {
         /// Oldest first.
         pub(crate) restarts: Vec<v1::ClusterRestart>,
         pub(crate) forks: Vec<BackupFork>,
+        /// Until when new work waits for the backups that are `awaited`. `None` if none is.
+        pub(crate) awaits_until: Option<LogTime>,
+        /// The first revision after the newest rollback that an operator has accepted, or zero.
+        pub(crate) accepted_at: Revision,
+        pub(crate) restored_from: Option<v1::RestorePoint>,
     }
 }
 
@@ -715,6 +720,7 @@ coded_struct! {
         pub id: u64,
         pub location: Box<str>,
         pub chain: Box<str>,
+        pub last_index: u64,
         pub state: BackupForkState,
     }
 }
@@ -727,8 +733,10 @@ coded_enum! {
         Accepted = 0,
         /// The cluster raises an alarm.
         Reported = 1,
-        /// It also begins no new work.
-        HoldsWork = 2,
+        /// The cluster has lost the entries, but the backup lacks the permission to stop it.
+        RolledBack = 2,
+        /// The cluster has lost the entries, and begins no new work.
+        HoldsWork = 3,
     }
 }
 

@@ -13,6 +13,7 @@ mod frozen;
 mod frozen_logs;
 mod golden;
 mod growth;
+mod holds;
 mod job_steps;
 mod job_waits;
 mod limits;

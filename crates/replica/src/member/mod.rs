@@ -1587,6 +1587,11 @@ impl<D: Disk> Member<D> {
 
         // A member that catches up applies in one poll what took the leader minutes. Beyond a limit
         // it drops the changes, and `restored` makes the watchers catch up from the state.
+        // A break in the history has the same effect, and the watchers then find it compacted.
+        if applied.breaks_history {
+            self.work_in_poll = self.config.poll_work_max;
+            out.restored = true;
+        }
         if self.work_in_poll < self.config.poll_work_max {
             out.changes.append(&mut applied.changes);
         } else {

@@ -11,7 +11,7 @@
 use super::{Member, READ_NUMBERS, removed};
 use crate::config::{Join, has_bug};
 use crate::disk::Disk;
-use crate::effects::Alarm;
+use crate::effects::{Alarm, PREFER_BACKUP};
 use crate::fault::Fault;
 use crate::peer::{DataLoss, RejoinRequest, RejoinResponse};
 use tenure_machine::{MemberId, MemberRecord, MemberRole, Op, Origin, Remover, Txn, without_build};
@@ -277,12 +277,11 @@ impl<D: Disk> Member<D> {
         }
 
         if voters.len() <= 2 && voters.contains(&old.id.0) {
-            return Some(
-                "the other voters are not a majority without it: restore the cluster from \
-                the state of one of them (`tenure backup save --stale`, `tenure \
-                restore`)"
-                    .to_owned(),
-            );
+            return Some(format!(
+                "the other voters are not a majority without it: restore the cluster from the \
+                 state of one of them (`tenure backup save --stale`, `tenure restore`). \
+                 {PREFER_BACKUP}"
+            ));
         }
 
         let has_files = matches!(

@@ -13,6 +13,7 @@ use super::Member;
 use super::requests::Requester;
 use super::timers::Timer;
 use crate::disk::{Disk, read_if_exists, remove_if_exists};
+use crate::effects::PREFER_BACKUP;
 use crate::fault::OpenError;
 use crate::identity::{OLD_CLUSTER_FILE, write_atomically};
 use crate::peer::{Hello, MEMBERS_MAX, PeerRefusal, RefusalKind};
@@ -119,8 +120,8 @@ pub(super) fn keep_one(restored: &str, old: &str) -> String {
     format!(
         "`{restored}` was restored, but `{old}` has run, and may have newer writes. To keep them, \
          start `{restored}` with an empty directory, or, if no majority is left, restore from \
-         `tenure backup save --stale FILE` at `{old}`. To give them up, start `{old}` with an \
-         empty directory"
+         `tenure backup save --stale FILE` at `{old}`. {PREFER_BACKUP}. To give them up, start \
+         `{old}` with an empty directory"
     )
 }
 

@@ -15,8 +15,7 @@ use raft::StateRole;
 use raft::eraftpb::{Entry, EntryType};
 use std::collections::{BTreeMap, BTreeSet};
 use tenure_machine::{
-    BackupForkState, Index, Machine, MemberId, MemberRecord, MemoryLevel, SessionId, WallTime, v1,
-    without_build,
+    Index, Machine, MemberId, MemberRecord, MemoryLevel, SessionId, WallTime, v1, without_build,
 };
 
 /// How long after a start a torn log is an alarm. Nothing needs repair, so the alarm must end by
@@ -108,6 +107,23 @@ impl<D: Disk> Member<D> {
         let conf = self.raft.conf();
         let is_promoted = conf.voters_outgoing.is_empty() || conf.voters_outgoing.contains(&own);
         conf.voters.contains(&own) && is_promoted && self.torn_log.is_none()
+    }
+
+    /// Whether the state has this start of the member. If a majority has started with it, the state
+    /// then has that restart too, because a leader logs it first.
+    pub fn has_registered_start(&self) -> bool {
+        let record = self.machine.member(self.config.member);
+        record.is_some_and(|record| record.boots == self.registration.boots())
+    }
+
+    /// Whether a transaction that is submitted now may find the cluster waiting for its backups.
+    pub fn may_await_backups(&self) -> bool {
+        if self.machine.backups().is_empty() {
+            return false;
+        }
+        let is_current =
+            self.raft.leader().is_some() && self.machine.position().term.0 == self.raft.term();
+        self.machine.awaits_backups() || !is_current || !self.has_registered_start()
     }
 
     /// The current leader, if known, and the current term.
@@ -221,11 +237,15 @@ impl<D: Disk> Member<D> {
     /// The alarm about the most serious fork. One decision ends them all.
     fn fork_alarm(&self) -> Option<Alarm> {
         let fork = self.machine.open_forks().max_by_key(|fork| fork.state)?;
+        let mut others = self.machine.backups().iter().filter(|it| *it.location != *fork.location);
+        let uncompared = others.find(|backup| backup.awaited || !backup.checks_starts);
+
         Some(Alarm::BackupForked {
             location: fork.location.to_string(),
             chain: fork.chain.to_string(),
             cluster_token: self.config.cluster_token.clone(),
-            holds_work: fork.state == BackupForkState::HoldsWork,
+            state: fork.state,
+            uncompared: uncompared.map(|backup| backup.location.clone()),
         })
     }
 

@@ -36,6 +36,7 @@ use tenure_replica::{
 use tokio::sync::oneshot;
 
 use crate::clock::{WallClock, now, unix_ms};
+use crate::driver::backup_wait::BackupWait;
 use crate::driver::disk_fs::FsDisk;
 use crate::driver::executor::{
     self, EventLoop, EventQueue, IterationResult, LoopSender, NextIteration,
@@ -475,6 +476,7 @@ pub struct DriverLoop {
     /// What to do if a proposed transaction lacks a valid lookup: repeat it after this many tries,
     /// or report why its lookup has failed.
     retries: TicketMap<Result<(Txn, u8), RuleError>>,
+    backup_wait: BackupWait,
     handle: Handle,
     jobs: JobQueues,
     batch_sender: tokio::sync::mpsc::UnboundedSender<ResponseBatch>,
@@ -544,6 +546,7 @@ impl DriverLoop {
             lookups: StoreQueue::of_lookups(),
             results: StoreQueue::of_results(),
             retries: TicketMap::default(),
+            backup_wait: BackupWait::default(),
             handle: handle.clone(),
             jobs,
             batch_sender,
@@ -628,6 +631,7 @@ impl DriverLoop {
             tracing::warn!("{notice}");
         }
         self.log_leader();
+        self.backup_wait.log_changes(self.member.machine());
         for job in effects.jobs.drain(..) {
             let worker = if job.is_urgent() { &self.jobs.urgent } else { &self.jobs.ordered };
             // The send cannot fail, because the worker thread outlives the driver.
@@ -638,13 +642,14 @@ impl DriverLoop {
 
         // Advance the long reads, and then deliver all responses of this iteration together.
         let has_more_slices = self.slices(time);
+        let has_resumed_writes = self.resume_held_writes(time);
         let has_failed_store_reads = self.start_store_reads();
         self.flush_responses();
 
         // Do not sleep while work remains. That includes a new leader's readiness check (a
         // linearizable read), which should run at once.
         let may_be_ready = self.ready.is_some() && self.member.is_leader();
-        if has_more_slices || has_failed_store_reads || may_be_ready {
+        if has_more_slices || has_resumed_writes || has_failed_store_reads || may_be_ready {
             return Ok(Duration::ZERO);
         }
 
@@ -1020,6 +1025,21 @@ impl DriverLoop {
         }
     }
 
+    /// Proposes the writes that have waited for the backups, or refuses those that cannot wait any
+    /// longer. Returns whether there were any.
+    fn resume_held_writes(&mut self, time: Millis) -> bool {
+        let due = self.backup_wait.take_due(self.member.machine(), time);
+        let has_any = !due.is_empty();
+        for write in due {
+            if write.is_over(time) {
+                self.complete_write(write.caller, Completion::Done(write.refusal));
+            } else {
+                self.write(write.txn, write.caller, 0);
+            }
+        }
+        has_any
+    }
+
     /// Returns whether calls have failed at once, which leaves work for another iteration.
     fn start_store_reads(&mut self) -> bool {
         let failures = [self.lookups.start(&self.handle), self.results.start(&self.handle)];
@@ -1108,8 +1128,14 @@ impl DriverLoop {
             self.dispatcher.report_progress(self.published, &mut self.responses);
         }
         let retry = tries.map(|tries| error.map_or_else(|| Ok((txn.clone(), tries + 1)), Err));
+        let copy = self.member.may_await_backups().then(|| txn.clone());
+        self.backup_wait.note_cancellation(&txn);
+
         match self.member.submit(txn) {
             Ok(ticket) => {
+                if let Some(txn) = copy {
+                    self.backup_wait.record_proposed(ticket.number, txn);
+                }
                 self.add_waiter(ticket, TicketWaiter::Write(caller));
                 self.retries.extend(retry.map(|retry| (ticket.number, retry)));
                 Some(ticket)
@@ -1247,6 +1273,7 @@ impl DriverLoop {
     fn handle_completion(&mut self, ticket: Ticket, completion: Completion) {
         self.expensive.completed(ticket.number);
         let retry = self.retries.remove(&ticket.number);
+        let copy = self.backup_wait.take_proposed(ticket.number);
 
         // A write has no waiter after `fail_pending_writes`.
         let Some(waiter) = self.waiters.remove(&ticket.number) else { return };
@@ -1257,14 +1284,19 @@ impl DriverLoop {
         );
 
         match waiter {
-            TicketWaiter::Write(caller) => match (completion, retry) {
+            TicketWaiter::Write(caller) => match (completion, retry, copy) {
                 // The write was rejected only because it needs another lookup in the record store.
-                (Completion::Done(reply), Some(retry))
+                (Completion::Done(reply), Some(retry), _)
                     if reply.result.as_ref().is_err_and(Rejection::needs_lookup) =>
                 {
                     self.repeat_write(caller, reply, retry);
                 }
-                (completion, _) => self.complete_write(caller, completion),
+                (Completion::Done(reply), _, Some(txn))
+                    if reply.result.as_ref().is_err_and(Rejection::awaits_backups) =>
+                {
+                    self.backup_wait.hold(txn, caller, reply, now());
+                }
+                (completion, ..) => self.complete_write(caller, completion),
             },
             TicketWaiter::Renew { batch, index } => self.complete_renewal(batch, index, completion),
             TicketWaiter::Barrier(waiting) => match completion {
@@ -1454,6 +1486,9 @@ impl DriverLoop {
         self.fail(waiting, &RequestError::Stopping);
         self.reads.end(&mut self.responses);
         for write in self.expensive.take_all().chain(self.lookups.take_all()) {
+            self.responses.reply(write.caller, Err(RequestError::Stopping));
+        }
+        for write in self.backup_wait.take_all() {
             self.responses.reply(write.caller, Err(RequestError::Stopping));
         }
 

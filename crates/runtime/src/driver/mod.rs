@@ -4,6 +4,7 @@
 //! An API sends requests through a `handle::Handle`, and receives replies and watch events in a
 //! `response_queue::ResponseQueue`.
 
+mod backup_wait;
 pub mod crash_loop;
 pub mod disk_fs;
 pub mod event_loop;

@@ -75,7 +75,7 @@ impl ScheduleRunner {
                 let now = view.member.wall().0;
                 let ahead =
                     if checks_ahead { machine.schedules_ahead(now, PAGE) } else { Vec::new() };
-                if !view.member.is_leader() {
+                if !view.member.is_leader() || machine.holds_work() {
                     return None;
                 }
                 let page = machine.due_schedules(now, after.as_ref(), PAGE);

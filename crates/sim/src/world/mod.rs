@@ -28,6 +28,7 @@
 //! - `disks.rs`: files that rot under running members, damaged last writes, and slow disks.
 //! - `wipes.rs`: members that lose their data, and rejoin.
 //! - `rollback.rs`: a majority that returns from old copies of its disks.
+//! - `power_cut.rs`: all members start again, and new work waits for their backup.
 //! - `divergence.rs`: members whose state is changed behind their backs.
 //! - `checks.rs`, `guarantees.rs`: the checks of each member after each step. Other checks are in
 //!   `crate::oracle`.
@@ -56,6 +57,7 @@ mod leader_tasks;
 mod members;
 mod native;
 mod network;
+mod power_cut;
 mod process;
 mod records;
 mod replies;
@@ -67,6 +69,7 @@ mod wipes;
 pub use bugs::{ApiRequest, Bug};
 pub use cluster::{Cluster, Fault, RunReport, play};
 pub use divergence::run_divergence;
+pub use power_cut::run_power_cut;
 pub use rollback::run_rollback;
 pub use timeline::{CallOutcome, CallStats, EventKind, Subject, TimelineEvent};
 

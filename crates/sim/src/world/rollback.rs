@@ -177,7 +177,7 @@ impl World {
         self.poll_soon(leader);
     }
 
-    fn serving_leader(&self) -> Option<usize> {
+    pub(super) fn serving_leader(&self) -> Option<usize> {
         self.nodes.iter().position(|n| n.member.as_ref().is_some_and(|member| member.is_leader()))
     }
 

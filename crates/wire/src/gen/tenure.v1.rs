@@ -6731,11 +6731,14 @@ pub struct SnapshotSaveReply {
     #[prost(bytes = "bytes", tag = "3")]
     pub bytes: ::prost::bytes::Bytes,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotFollowRequest {
     /// The index of the first entry. Default: the newest entry.
     #[prost(uint64, tag = "1")]
     pub index: u64,
+    /// The name of the caller's backup, whose status the responses then have. Default: none.
+    #[prost(string, tag = "2")]
+    pub backup: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SnapshotFollowReply {
@@ -6760,6 +6763,29 @@ pub struct SnapshotFollowReply {
     /// A reported fork waits for an operator's decision.
     #[prost(bool, tag = "7")]
     pub has_open_fork: bool,
+    /// That fork is a rollback of this cluster.
+    #[prost(bool, tag = "8")]
+    pub is_rolled_back: bool,
+    /// The status of the caller's backup, if the cluster knows it.
+    #[prost(message, optional, tag = "9")]
+    pub backup: ::core::option::Option<BackupStatus>,
+    /// The state from which the cluster was last restored. Absent if it was never restored, or if the
+    /// operator has given up all later writes.
+    #[prost(message, optional, tag = "10")]
+    pub restored_from: ::core::option::Option<RestorePoint>,
+}
+/// The end of the backup from which a cluster was restored.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestorePoint {
+    /// The index of its last entry.
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    /// The revision after that entry.
+    #[prost(uint64, tag = "2")]
+    pub revision: u64,
+    /// The chains whose later writes the operator has given up.
+    #[prost(string, repeated, tag = "3")]
+    pub given_up_chains: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A point in the log at which a majority of the voters started from their disks. If those were old
 /// copies, the cluster's history forks here.
@@ -6778,6 +6804,9 @@ pub struct ClusterRestart {
     /// start from the same disks can discard.
     #[prost(uint64, tag = "4")]
     pub committed_index: u64,
+    /// The leader's clock at the start, in milliseconds since 1970.
+    #[prost(uint64, tag = "5")]
+    pub unix_ms: u64,
 }
 /// An entry of the Raft log.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6822,6 +6851,19 @@ pub struct BackupStatus {
     /// all is well.
     #[prost(string, tag = "6")]
     pub verification_error: ::prost::alloc::string::String,
+    /// The directory or URL to restore from.
+    #[prost(string, tag = "7")]
+    pub location: ::prost::alloc::string::String,
+    /// After the next start of a majority, new work will wait for this backup. False if it lacks the
+    /// permission `write backups`, or has not connected since it missed a start.
+    #[prost(bool, tag = "8")]
+    pub checks_starts: bool,
+    /// New work is waiting until this backup has compared its history with the cluster's.
+    #[prost(bool, tag = "9")]
+    pub awaited: bool,
+    /// The index of the newest restart after which this backup has compared its history, or 0.
+    #[prost(uint64, tag = "10")]
+    pub compared_index: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BackupReportRequest {
@@ -6841,6 +6883,14 @@ pub struct BackupReportRequest {
     /// The largest lag since the previous regular report, in milliseconds. Default: `lag_ms`.
     #[prost(uint64, tag = "5")]
     pub worst_lag_ms: u64,
+    /// The directory or URL to restore from, up to 512 bytes. Default: `name`.
+    #[prost(string, tag = "6")]
+    pub location: ::prost::alloc::string::String,
+    /// The backup has compared its history after the restart with this id, and has reported any
+    /// rollback. 0 stands for a cluster without restarts. This only counts for the newest restart, and
+    /// with the permission `write backups`. Default: no comparison.
+    #[prost(fixed64, optional, tag = "7")]
+    pub compared_restart: ::core::option::Option<u64>,
     #[prost(message, optional, tag = "15")]
     pub request: ::core::option::Option<RequestMeta>,
 }
@@ -6861,13 +6911,20 @@ pub struct BackupReportForkRequest {
     /// Where the backup is, up to 512 bytes.
     #[prost(string, tag = "3")]
     pub location: ::prost::alloc::string::String,
-    /// The chain with the entries that the cluster lacks, up to 512 bytes.
+    /// The chain with the entries that the cluster lacks, up to 512 bytes. Only the cluster's id if
+    /// several histories have such entries.
     #[prost(string, tag = "4")]
     pub chain: ::prost::alloc::string::String,
-    /// Hold new attempts and deliveries back until an operator decides. This has no effect unless `id`
-    /// is one of the cluster's own restarts.
+    /// Hold new work back until an operator decides. This has no effect unless `id` is one of the
+    /// cluster's own restarts.
     #[prost(bool, tag = "5")]
     pub holds_work: bool,
+    /// The cluster has lost those entries: no copy of it has made them. `holds_work` implies this.
+    #[prost(bool, tag = "6")]
+    pub is_rollback: bool,
+    /// The index of the chain's last entry. Of several backups, the alarm names the longest.
+    #[prost(uint64, tag = "7")]
+    pub last_index: u64,
     #[prost(message, optional, tag = "15")]
     pub request: ::core::option::Option<RequestMeta>,
 }
@@ -6891,6 +6948,9 @@ pub struct BackupAcceptLossReply {
     /// How many forks were waiting for a decision.
     #[prost(uint32, tag = "2")]
     pub forks: u32,
+    /// One of them was a rollback, so tokens have jumped ahead, and all sessions have ended.
+    #[prost(bool, tag = "3")]
+    pub was_rollback: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BackupForgetRequest {
@@ -7150,6 +7210,9 @@ pub struct StatusGetReply {
     /// `cluster_id`, and differ in this.
     #[prost(uint64, tag = "51")]
     pub restored_at: u64,
+    /// The time of the newest entry that this member has applied, in milliseconds since 1970.
+    #[prost(uint64, tag = "52")]
+    pub applied_unix_ms: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ClusterHealth {

@@ -1103,8 +1103,9 @@ fn fixed_start_hint(error: &StartError) -> Option<&'static str> {
             "never replace the directory by an older copy, and do not start with an empty one.\n  \
              If other members have the data, replace this one there:\n  tenure member replace NAME \
              NEW-NAME --peer HOST:PORT\n  If it was the only member, make a new directory from the \
-             last backup. Each file snapshot-* in the damaged directory is also a backup, and may \
-             be newer:\n  tenure restore BACKUP --data-dir NEW-DIR --name NAME --replace",
+             newest backup, which is usually the continuous one. Each file snapshot-* in the \
+             damaged directory is also a backup:\n  tenure restore BACKUP --data-dir NEW-DIR \
+             --name NAME --replace",
         ),
         _ => None,
     }

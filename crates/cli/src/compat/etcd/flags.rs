@@ -76,7 +76,7 @@ const GROUPS: &[(&str, FlagSupport)] = &[
             "false",
             "the directory of one member may lack what the others acknowledged. Save what it has \
              with `tenure backup save FILE --stale`, and make a new cluster of that with `tenure \
-             restore`",
+             restore`. If a continuous backup has later writes, restore that instead",
         ),
     ),
     (

@@ -477,6 +477,7 @@ impl Commit<'_> {
         if let Some(grant) = self.handle_repeated_acquire(&want)? {
             return Ok((want, Some(grant)));
         }
+        self.m.check_new_work()?;
 
         // Each further round follows the end of another wait, which has broken one deadlock.
         for _ in 0..=VICTIMS_MAX {
@@ -1053,7 +1054,7 @@ impl Commit<'_> {
             while let Some(number) = self.m.waits.head(&key)
                 && let Some(want) = self.m.waits.get(number).and_then(Waiter::acquire)
             {
-                if !self.is_next(number, &want) {
+                if self.m.holds_work() || !self.is_next(number, &want) {
                     break;
                 }
                 self.check_budget()?;
@@ -1111,6 +1112,11 @@ impl Commit<'_> {
         {
             let reason = format!("session {to} does not wait for lock `{}`", text(name));
             return Err(refuse(RuleErrorCode::NotFound, &key, reason).into());
+        }
+
+        // A handover grants the lock, and could not be made up for after a hold.
+        if next.is_some() {
+            self.m.check_new_work()?;
         }
 
         match found {

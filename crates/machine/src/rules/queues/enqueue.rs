@@ -100,6 +100,8 @@ impl Commit<'_> {
         new: &v1::NewJob,
         work_key: Option<WorkKey>,
     ) -> Result<v1::EnqueuedJob, RuleError> {
+        self.m.check_new_work()?;
+
         // An idempotency key belongs to its job while that is open, and to a record afterwards.
         if let Some(work_key) = &work_key {
             if let Some(first) = self.m.open_work(key.namespace(), work_key)? {

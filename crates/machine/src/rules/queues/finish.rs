@@ -954,7 +954,7 @@ pub(super) fn fenced(receipt: &Receipt, job: Option<&Job>, machine: &Machine) ->
     let refusal = match job {
         // A job that a restore may have lost must not be called "gone": clients take that as proof
         // that an earlier try of their ack has succeeded.
-        None if presented < machine.restored_at => {
+        None if presented < machine.lost_period_end() => {
             let reason = format!(
                 "{start}: the cluster was restored from a backup, and does not have the job"
             );

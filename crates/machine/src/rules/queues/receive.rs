@@ -66,6 +66,10 @@ impl Rule for v1::ReceiveRequest {
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ReceiveReply, Rejection> {
+        // A caller that does not wait would conclude that the queue is empty.
+        if self.wait_ms == 0 {
+            commit.m.check_backups_compared()?;
+        }
         commit.receive_jobs(self, Vec::new(), CallReply::JobReceive)
     }
 }
@@ -262,6 +266,12 @@ impl Commit<'_> {
             self.meter.charge(jobs.iter().map(prost::Message::encoded_len).sum());
             self.end_wait(number, Ok(waiting.reply_with(jobs, waited_ms)));
         }
+    }
+
+    /// Like `serve_receivers`, for the waiting list of any queue or group.
+    pub(crate) fn serve_wait_queue(&mut self, wait_key: &ObjectKey) {
+        let name = wait_key.name().split(|byte| *byte == 0).next().unwrap_or_default();
+        self.serve_receivers(&ObjectKey::of::<Queue>(wait_key.namespace(), name), wait_key);
     }
 
     fn waiting(&self, number: WaiterNumber) -> Option<(Arc<WaitingReceive>, u64)> {

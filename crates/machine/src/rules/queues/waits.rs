@@ -109,6 +109,9 @@ impl Rule for v1::JobSendRequest {
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::JobSendReply, Rejection> {
+        // This comes first, because a job that seems unknown may return with a restore.
+        commit.m.check_new_work()?;
+
         let (id, mut job) = commit.selected_job(self.try_into()?)?;
         let reply = |outcome: &str, state: &str| v1::JobSendReply {
             outcome: outcome.into(),

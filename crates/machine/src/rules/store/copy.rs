@@ -104,6 +104,9 @@ pub enum StoreProblem {
     Overwritten,
     /// The marks have forgotten the writers that this state knows, if they ever had them.
     Unverifiable,
+    /// It does not match the state, which has gone back to old disks, or may have. A claim would
+    /// let that state overwrite records which a restore needs.
+    RolledBack,
     Detached,
     Empty,
     Behind,
@@ -129,8 +132,15 @@ impl fmt::Display for StoreProblem {
             Self::OtherHistory => write!(
                 f,
                 "another copy of this cluster has written to it, such as a restore or members with \
-                 other disk images, or a failover has lost this cluster's claim. If this cluster \
-                 should have it, stop any other copy, and run `tenure store claim`"
+                 other disk images, or a failover has lost this cluster's claim. If these members \
+                 have started from old disks, start their continuous backup, and follow its alarm \
+                 first. Otherwise, if this cluster should have the store, stop any other copy, and \
+                 run `tenure store claim`"
+            ),
+            Self::RolledBack => write!(
+                f,
+                "the members may have started from old copies of their disks. Leave the store as \
+                 it is, and first follow what `tenure status` says about the backup"
             ),
             Self::Overwritten => write!(
                 f,
@@ -327,8 +337,17 @@ impl Machine {
             return Ok(());
         }
 
-        self.check_claim(marks)?;
-        Err(if is_claimed { StoreProblem::OtherHistory } else { StoreProblem::NotClaimed })
+        use StoreProblem::{NotClaimed, OtherHistory, Overwritten, RolledBack, Unverifiable};
+        Err(match self.check_claim(marks) {
+            Ok(()) | Err(Overwritten | Unverifiable) if self.may_be_rolled_back() => RolledBack,
+            Ok(()) if is_claimed => OtherHistory,
+            Ok(()) => NotClaimed,
+            Err(problem) => problem,
+        })
+    }
+
+    fn may_be_rolled_back(&self) -> bool {
+        self.awaits_backups() || self.is_rolled_back()
     }
 
     /// Whether the store has, or once had, everything that has left this state.
@@ -402,6 +421,9 @@ impl Machine {
         epoch: u64,
         accept_loss: bool,
     ) -> Result<(StoreBatch, StoreOp), StoreProblem> {
+        if self.may_be_rolled_back() {
+            return Err(StoreProblem::RolledBack);
+        }
         match self.check_claim(marks) {
             Err(problem) if accept_loss && problem != StoreProblem::OtherCluster => {}
             checked => checked?,

@@ -185,6 +185,13 @@ impl Machine {
     pub(crate) fn release_store(&mut self, revision: Revision) {
         let Some(mut store) = self.store().cloned() else { return };
         store.end_epoch(self.revision);
+        self.objects.set(&ObjectKey::global::<StoreState>(""), Some(store.into_object()));
+        self.record_lost_period(revision);
+    }
+
+    /// Notes that the store may have rows from lost revisions, between this state's and `revision`.
+    pub(crate) fn record_lost_period(&mut self, revision: Revision) {
+        let Some(mut store) = self.store().cloned() else { return };
         store.lost_periods.insert(0, (self.revision, revision));
         store.lost_periods.truncate(LOST_PERIODS_MAX);
         self.objects.set(&ObjectKey::global::<StoreState>(""), Some(store.into_object()));

@@ -1,0 +1,269 @@
+//! New work is held back after a start and after a rollback: see `src/rules/rollbacks.rs`.
+
+use tenure_machine::*;
+
+use crate::job_steps::{DAY_MS, call, receive};
+use crate::work::{Log, m, put, session};
+
+const RESTART: u64 = 7;
+
+/// A cluster with these backups, the sessions 1 and 2, and the pool `p` with one unit.
+fn with_backups(names: &[&str]) -> Log {
+    let mut log = Log::default();
+    for name in names {
+        log.run(m!(BackupReportRequest, name: *name));
+    }
+    log.run(session(SessionId(1)));
+    log.run(session(SessionId(2)));
+    log.run(m!(PoolCreateRequest, name: "p", capacity: 1u64));
+    log
+}
+
+fn restart(log: &mut Log, id: u64) {
+    log.run(Op::MajorityRestarted { id, committed: Index(0) });
+}
+
+fn compare(log: &mut Log, name: &str, restart_id: u64) {
+    log.run(m!(BackupReportRequest, name: name, compared_restart: restart_id));
+}
+
+fn roll_back(log: &mut Log) {
+    restart(log, RESTART);
+    log.run(m!(BackupReportForkRequest, id: RESTART, holds_work: true));
+    compare(log, "b", RESTART);
+}
+
+fn acquire(name: &str, session: u64) -> v1::LockAcquireRequest {
+    m!(LockAcquireRequest, name: name, session: session, wait: v1::lock_acquire_request::Wait::WaitMs(DAY_MS))
+}
+
+/// Applies a call that grants something, and returns the token.
+fn token_of(log: &mut Log, op: impl Into<Op>) -> u64 {
+    log.run(op);
+    log.machine.revision().0
+}
+
+fn next_number(log: &mut Log) -> u64 {
+    match call(log, m!(SequenceNextRequest, name: "s")) {
+        Ok(CallReply::SequenceNext(reply)) => reply.first,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn new_work() -> Vec<Op> {
+    vec![
+        m!(IdempotencyBeginRequest, key: "new").into(),
+        m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, key: "new")]).into(),
+        m!(JobSendRequest, queue: "q", key: "new", name: "paid", value: "true").into(),
+        m!(ReserveRequest, pool: "p", quantity: 1u64).into(),
+        m!(SequenceNextRequest, name: "s").into(),
+        acquire("new", 1).into(),
+        m!(LockAcquireManyRequest, session: 1u64, locks: [m!(LockItem, name: "many")]).into(),
+    ]
+}
+
+#[track_caller]
+fn assert_refuses_new_work(log: &mut Log, code: &str) {
+    for op in new_work() {
+        let error = call(log, op).unwrap_err();
+        assert!(error.contains(code), "{error}");
+    }
+}
+
+#[test]
+fn new_work_waits_until_each_backup_has_compared_the_newest_start() {
+    let mut log = with_backups(&["a", "b"]);
+    restart(&mut log, 1);
+    compare(&mut log, "b", 1);
+    restart(&mut log, 2);
+
+    compare(&mut log, "a", 2);
+    compare(&mut log, "b", 1);
+    log = log.fork();
+    assert_refuses_new_work(&mut log, "AwaitingBackups");
+
+    compare(&mut log, "b", 2);
+    for op in new_work() {
+        log.run(op);
+    }
+}
+
+#[test]
+fn a_backup_that_misses_a_start_is_left_out_until_it_returns() {
+    let mut log = with_backups(&["b"]);
+    restart(&mut log, 1);
+    assert_eq!(log.machine.next_deadline(0), Some(LogTime(BACKUP_WAIT_MS)));
+
+    log.apply(BACKUP_WAIT_MS - 1, Vec::new());
+    assert!(log.machine.holds_work());
+    log.apply(1, Vec::new());
+    restart(&mut log, 2);
+    assert!(!log.machine.holds_work());
+
+    compare(&mut log, "b", 2);
+    restart(&mut log, 3);
+    assert!(log.machine.holds_work());
+}
+
+#[test]
+fn no_work_waits_without_a_backup_or_after_a_restore() {
+    let mut log = with_backups(&["b"]);
+    restart(&mut log, 1);
+
+    let mut restored = log.fork();
+    restored.machine.restore(Revision(1_000), None).unwrap();
+    log.run(m!(BackupForgetRequest, name: "b"));
+    restart(&mut log, 2);
+
+    assert!(!restored.machine.holds_work() && !log.machine.holds_work());
+}
+
+#[test]
+fn a_rollback_refuses_new_work_while_begun_work_continues() {
+    let mut log = with_backups(&["b"]);
+    let attempt = token_of(&mut log, m!(IdempotencyBeginRequest, key: "begun"));
+    let token = token_of(&mut log, acquire("l", 1));
+    log.run(m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob)]));
+
+    roll_back(&mut log);
+
+    assert_refuses_new_work(&mut log, "RolledBack");
+    assert_eq!(receive(&mut log, "q"), []);
+    log.run(m!(IdempotencyCompleteRequest, key: "begun", attempt: attempt));
+    log.run(m!(LockAcquireRequest, name: "l", session: 1u64, reentrant: true));
+    log.run(m!(LockReleaseRequest, name: "l", session: 1u64, token: token));
+    log.run(session(SessionId(3)));
+    log.run(Op::Put(put("key", 1)));
+}
+
+#[test]
+fn waiters_keep_their_places_and_are_served_when_the_wait_ends() {
+    for times_out in [false, true] {
+        let mut log = with_backups(&["b"]);
+        log.run(acquire("l", 1));
+        log.run(acquire("l", 2));
+        log.run(m!(ReserveRequest, pool: "p", quantity: 1u64, session: 1u64));
+        let wait = v1::reserve_request::Wait::WaitMs(DAY_MS);
+        log.run(m!(ReserveRequest, pool: "p", quantity: 1u64, wait: wait));
+        log.run(m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, group: "g")]));
+
+        restart(&mut log, RESTART);
+        log.run(Op::SessionEnd { session: SessionId(1), token: None });
+        log.run(m!(ReceiveRequest, queues: ["q".into()], groups: ["g".into()], wait_ms: 20_000u64));
+        log = log.fork();
+        assert_eq!(log.machine.counts().waiters, 3);
+
+        if times_out {
+            log.apply(BACKUP_WAIT_MS, Vec::new());
+        } else {
+            compare(&mut log, "b", RESTART);
+        }
+        assert_eq!(log.machine.counts().waiters, 0);
+        assert!(log.out.replies.iter().all(|(_, reply)| reply.result.is_ok()));
+        assert_eq!(receive(&mut log, "q"), [], "the waiting worker has the job");
+    }
+}
+
+#[test]
+fn a_wait_for_a_key_that_becomes_free_can_be_repeated_under_its_request_id() {
+    let mut log = with_backups(&["b"]);
+    let first = m!(IdempotencyBeginRequest, key: "k", waiter: "first");
+    let second = m!(IdempotencyBeginRequest, key: "k", wait_ms: 20_000u64);
+    let second = Txn { request: Some(RequestId::Uuid([1; 16])), ..Txn::of(second.into()) };
+    log.run(first);
+    log.submit(second.clone()).unwrap();
+
+    restart(&mut log, RESTART);
+    log.run(m!(IdempotencyCancelWaitRequest, key: "k", waiter: "first"));
+    let (_, reply) = &log.out.replies[0];
+    assert!(reply.result.as_ref().is_err_and(Rejection::awaits_backups));
+
+    compare(&mut log, "b", RESTART);
+    assert!(format!("{:?}", log.submit(second)).contains("Granted"));
+}
+
+#[test]
+fn an_accepted_rollback_issues_no_token_or_number_again() {
+    let mut lost = with_backups(&["b"]);
+    lost.run(acquire("l", 1));
+    lost.run(acquire("l", 2));
+    let mut log = lost.fork();
+    let lost_number = (0..100).map(|_| next_number(&mut lost)).max().unwrap();
+
+    roll_back(&mut log);
+    log.run(m!(BackupAcceptLossRequest));
+    assert!(log.out.breaks_history);
+    log = log.fork();
+
+    assert_eq!(log.machine.counts().sessions + log.machine.counts().waiters, 0);
+    assert!(log.machine.compacted() > lost.machine.revision());
+    assert!(next_number(&mut log) > lost_number);
+    log.run(session(SessionId(3)));
+    assert!(token_of(&mut log, acquire("l", 3)) > lost.machine.revision().0);
+}
+
+#[test]
+fn only_a_warning_about_a_rollback_changes_the_revision_when_it_is_dismissed() {
+    for is_rollback in [false, true] {
+        let mut log = with_backups(&[]);
+        restart(&mut log, RESTART);
+        log.run(m!(BackupReportForkRequest, id: RESTART, is_rollback: is_rollback));
+        let before = log.machine.revision();
+
+        log.run(m!(BackupAcceptLossRequest));
+
+        assert_eq!(log.machine.revision() > before, is_rollback);
+    }
+}
+
+#[test]
+fn the_alarm_names_the_backup_with_the_most_of_the_lost_history() {
+    let mut log = with_backups(&[]);
+    restart(&mut log, RESTART);
+
+    for (location, last_index) in [("lagging", 20u64), ("current", 90), ("lagging", 20)] {
+        let fork = m!(BackupReportForkRequest, id: RESTART, holds_work: true, location: location);
+        log.run(v1::BackupReportForkRequest { last_index, ..fork });
+    }
+
+    assert_eq!(&*log.machine.open_forks().next().unwrap().location, "current");
+}
+
+#[test]
+fn a_tick_stays_due_during_a_hold() {
+    let mut log = with_backups(&["b"]);
+    log.run(m!(SchedulePutRequest, name: "s", calendar: "@every 1h", queue: "q"));
+    let changed = log.machine.revision();
+    let tick = ScheduleTick { name: "s".into(), changed, seen: 0, at: 1, run: true, next: 2 };
+
+    restart(&mut log, RESTART);
+    log.run(Op::Tick(Box::new(tick.clone())));
+    assert_eq!(log.machine.revision(), changed);
+
+    compare(&mut log, "b", RESTART);
+    log.run(Op::Tick(Box::new(tick)));
+    assert_eq!(receive(&mut log, "q").len(), 1);
+}
+
+#[test]
+fn a_user_who_may_only_read_backups_can_neither_cause_nor_end_a_wait() {
+    let mut log = with_backups(&["b"]);
+    log.run(m!(RoleAddRequest, name: "reader"));
+    let permission = m!(Permission, kind: "backups", read: true);
+    log.run(m!(RoleGrantRequest, name: "reader", permission: permission));
+    for name in ["root", "reader"] {
+        log.run(m!(UserAddRequest, name: name, no_password: true, roles: [name.into()]));
+    }
+    log.run(m!(AccessEnableRequest));
+    let report = |name: &str| {
+        let report = m!(BackupReportRequest, name: name, location: "x", compared_restart: RESTART);
+        Txn { principal: "reader".into(), ..Txn::of(report.into()) }
+    };
+
+    log.submit(report("own")).unwrap();
+    log.submit(Txn::of_member(Op::MajorityRestarted { id: RESTART, committed: Index(0) })).unwrap();
+    log.submit(report("b")).unwrap();
+
+    let awaited = log.machine.backups().iter().filter(|backup| backup.awaited);
+    assert_eq!(awaited.map(|backup| &backup.location).collect::<Vec<_>>(), ["b"]);
+}
