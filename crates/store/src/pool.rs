@@ -28,7 +28,7 @@ const SERVER_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// If no new connection can be opened, how long a call waits for one that is in use.
 const RETURN_WAIT: Duration = Duration::from_millis(500);
 /// How long the first connection waits for other hosts, which may have a newer timeline.
-const RIVAL_WAIT: Duration = Duration::from_secs(2);
+const RIVAL_WAIT: Duration = Duration::from_millis(500);
 
 pub(crate) struct Pool {
     settings: Arc<Settings>,
@@ -45,6 +45,14 @@ struct PoolState {
     server: String,
     timeline: Option<Timeline>,
     checked_at: Instant,
+}
+
+impl PoolState {
+    fn move_to(&mut self, host: usize, connection: &Connection) {
+        self.host = host;
+        self.server.clone_from(&connection.server);
+        self.timeline = connection.timeline;
+    }
 }
 
 impl Pool {
@@ -129,7 +137,7 @@ impl Pool {
     }
 
     /// Tries the current host, then the connections that are in use, and then each other host.
-    async fn connect_or_reuse(&self) -> Result<Connection, Error> {
+    async fn connect_or_reuse(self: &Arc<Self>) -> Result<Connection, Error> {
         let current = self.state().host;
         let mut failures = match self.connect(current).await {
             Ok(connection) => return Ok(connection),
@@ -153,17 +161,18 @@ impl Pool {
     }
 
     /// Connects to the host with this index, and makes it the current one.
-    async fn connect(&self, host: usize) -> Result<Connection, String> {
-        let Settings { hosts, connect_timeout, .. } = &*self.settings;
+    async fn connect(self: &Arc<Self>, host: usize) -> Result<Connection, String> {
+        let hosts = &self.settings.hosts;
         let locate = |failure| match hosts.len() {
             1 => failure,
             _ => format!("{failure} (at {})", hosts[host]),
         };
 
-        let connection = self.open(host, *connect_timeout).await.map_err(locate)?;
+        let connection = self.open(host).await.map_err(locate)?;
         let is_first = self.state().server.is_empty();
-        let (host, connection) =
-            if is_first { self.newest_primary(host, connection).await } else { (host, connection) };
+        if is_first {
+            self.look_for_newer_primary(host, connection.timeline).await;
+        }
 
         let mut state = self.state();
         if host != state.host && Timeline::supersedes(state.timeline, connection.timeline) {
@@ -171,29 +180,30 @@ impl Pool {
                 primary, and restart the members";
             return Err(locate(failure.to_owned()));
         }
-        state.host = host;
-        state.server.clone_from(&connection.server);
-        state.timeline = connection.timeline;
+        state.move_to(host, &connection);
         Ok(connection)
     }
 
-    /// Chooses between a connection and the hosts that follow its own.
-    async fn newest_primary(&self, host: usize, connection: Connection) -> (usize, Connection) {
-        let others = host + 1..self.settings.hosts.len();
-        let opened = join_all(others.clone().map(|other| self.open(other, RIVAL_WAIT))).await;
+    /// Moves to any host after `host` that supersedes `timeline`. A host that is slow to respond is
+    /// checked in the background.
+    async fn look_for_newer_primary(self: &Arc<Self>, host: usize, timeline: Option<Timeline>) {
+        let check = |other| {
+            let pool = self.clone();
+            tokio::spawn(async move {
+                let Ok(rival) = pool.open(other).await else { return };
+                let mut state = pool.state();
+                if Timeline::supersedes(rival.timeline, state.timeline.or(timeline)) {
+                    state.move_to(other, &rival);
+                }
+            })
+        };
 
-        let mut newest = (host, connection);
-        for (other, opened) in others.zip(opened) {
-            if let Ok(rival) = opened
-                && Timeline::supersedes(rival.timeline, newest.1.timeline)
-            {
-                newest = (other, rival);
-            }
-        }
-        newest
+        let checks = (host + 1..self.settings.hosts.len()).map(check);
+        let _ = timeout(RIVAL_WAIT, join_all(checks)).await;
     }
 
-    async fn open(&self, host: usize, limit: Duration) -> Result<Connection, String> {
+    async fn open(&self, host: usize) -> Result<Connection, String> {
+        let limit = self.settings.connect_timeout;
         match timeout(limit, Connection::open(self.settings.clone(), host)).await {
             Ok(opened) => opened.map_err(|error| error.to_string()),
             Err(_) => Err(format!("it accepts no connection within {} s", limit.as_secs())),
