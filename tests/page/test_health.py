@@ -67,6 +67,19 @@ def test_the_members_view_shows_backups_and_an_unfinished_upgrade(browser, monke
         expect(row).to_have_count(0)
 
 
+def test_the_members_view_names_the_backup_that_a_start_waits_for(browser, shot):
+    browser.expects("ERR_")
+    with Member(stable=True) as member:
+        member.call("backups:report", name="offsite", lag_ms=0)
+        page = browser.open(member.url, "cluster")
+
+        member.kill()
+        member.start()
+
+        expect(page.locator("#backups tbody tr")).to_contain_text("new work waits for it")
+        shot(page, "awaited-backup")
+
+
 def test_an_unreachable_record_store_is_a_problem(browser):
     with Member("--record-store", f"postgres://tenure@127.0.0.1:{launch.reserve_port()}/tenure") as member:
         page = browser.open(member.url)

@@ -179,6 +179,21 @@ def test_accepting_the_loss_issues_no_token_or_number_again(cluster):
         member.until(lambda member=member: int(member.status()["revision"]) >= token, "the same revision")
 
 
+def test_after_an_accepted_loss_the_restore_of_an_old_file_leads_to_the_newest_history(lone, backup):
+    file = lone.save()
+    lost = lose_a_payment(lone.cluster)
+    backup.follow(lone)
+    lone.tenure(*hinted(lone.await_alarm("ROLLED_BACK"), "backup accept-loss"))
+    lone.pay("later")
+    newest = backup.await_stored(lone, other_than=[lost])
+    backup.kill()
+
+    lone.restore("--accept-loss", source=file)
+    backup.follow(lone.start())
+
+    assert f"--chain {newest} " in lone.await_alarm("BACKUP_FORKED")
+
+
 def test_accepting_the_loss_makes_watchers_start_again(lone, backup):
     lose_a_payment(lone.cluster)
     backup.follow(lone)

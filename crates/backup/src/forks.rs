@@ -5,7 +5,7 @@
 //! majority leaves a random id in the state, and each stored segment has the list of those ids. So
 //! two logs can be compared long after the members have dropped their entries.
 
-use tenure_machine::RESTARTS_MAX;
+use tenure_machine::{BACKUP_WAIT_MS, RESTARTS_MAX};
 use tenure_wire::tenure::v1::{ClusterRestart, LogEntry, SnapshotFollowReply};
 
 use crate::Error;
@@ -20,7 +20,7 @@ pub struct Lineage<'a> {
     pub(crate) restored_at: u64,
     pub(crate) restarts: Vec<ClusterRestart>,
     /// Whether the cluster had itself lost writes, and was waiting for a decision.
-    pub(crate) is_rolled_back: bool,
+    pub is_rolled_back: bool,
     /// The newest entry with content. An empty one may precede a restart that is not listed yet.
     pub(crate) last: LogEntry,
     /// The cluster's revision at about that entry.
@@ -37,9 +37,10 @@ pub struct Fork {
     pub revision: u64,
     /// Whether this history has started from disk there. If not, the other one is that of a copy.
     has_restarted: bool,
-    /// Whether both have started from disk there, and this one earlier, by their leaders' clocks.
-    has_started_first: bool,
-    /// Whether a list of restarts is full, so that the histories may have parted earlier.
+    /// If both have started from disk there, and this one first: by how many ms, on their leaders'
+    /// clocks.
+    lead_ms: Option<u64>,
+    /// Whether all shared restarts are forgotten, so that the histories may have parted earlier.
     may_be_older: bool,
 }
 
@@ -47,13 +48,14 @@ impl Fork {
     /// Whether a running cluster has lost the other history.
     ///
     /// Of two starts from the same disks, the first is the original. But a machine from an old
-    /// image may boot with an old clock, so that does not count while the start is still in doubt.
+    /// image may boot with an old clock. That shows as a lead which is longer than it has been
+    /// running.
     pub(crate) fn is_rollback_of(&self, cluster: &SnapshotFollowReply) -> bool {
         let backup = cluster.backup.as_ref();
         let was_compared = backup.is_some_and(|backup| self.index <= backup.compared_index);
-        let is_in_doubt = !was_compared && backup.is_some_and(|backup| backup.awaited);
+        let has_just_started = !was_compared && backup.is_some_and(|backup| backup.awaited);
 
-        let is_original = self.has_started_first && !is_in_doubt;
+        let is_original = self.lead_ms.is_some_and(|ms| !has_just_started || ms < BACKUP_WAIT_MS);
         let was_judged_before = self.may_be_older && was_compared;
         self.has_restarted && !is_original && !was_judged_before
     }
@@ -176,14 +178,15 @@ pub(crate) fn find_fork(
     let is_here = |restart: &ClusterRestart| restart.committed_index < first.index;
     let restart_here = own_restart.filter(|restart| is_here(restart));
     let both_here = restart_here.zip(other_restart.filter(|restart| is_here(restart)));
+    let has_forgotten = own.len().max(other.len()) >= RESTARTS_MAX;
     let id = restart_here.unwrap_or(first).id;
     Some(Fork {
         id,
         index: first.index,
         revision: first.revision,
         has_restarted: restart_here.is_some(),
-        has_started_first: both_here.is_some_and(|(own, other)| own.unix_ms < other.unix_ms),
-        may_be_older: own.len().max(other.len()) >= RESTARTS_MAX,
+        lead_ms: both_here.and_then(|(own, other)| other.unix_ms.checked_sub(own.unix_ms)),
+        may_be_older: has_forgotten && !own.iter().any(|restart| other.contains(restart)),
     })
 }
 
@@ -243,8 +246,9 @@ mod tests {
         };
 
         assert!(is_rollback(&[restart(1, 10)], false));
-        assert!(!is_rollback(&[restart(3, 10)], false));
-        assert!(is_rollback(&[restart(3, 10)], true), "the clock may have gone back too");
+        assert!(!is_rollback(&[restart(3, 10)], true));
+        assert!(!is_rollback(&[restart(60_000, 10)], false));
+        assert!(is_rollback(&[restart(60_000, 10)], true), "the clock has gone back too");
         assert!(is_rollback(&[], false), "a history that has kept running is never the copy");
     }
 
@@ -265,6 +269,17 @@ mod tests {
             assert_eq!(has_two_histories(&store, &chain).await?, second_data == "clone");
         }
         Ok(())
+    }
+
+    #[test]
+    fn a_comparison_with_an_unmounted_location_hides_no_rollback_after_many_restarts() {
+        let all: Vec<_> = (1..=RESTARTS_MAX as u64 + 1).map(|n| restart(n, n)).collect();
+        let backup = Some(BackupStatus { compared_index: 99, ..Default::default() });
+        let cluster = SnapshotFollowReply { backup, ..Default::default() };
+
+        let fork = find_fork(&all[1..], &all[..RESTARTS_MAX], 99);
+
+        assert!(fork.is_some_and(|fork| fork.is_rollback_of(&cluster)));
     }
 
     #[test]

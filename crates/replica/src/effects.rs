@@ -465,8 +465,9 @@ impl fmt::Display for Alarm {
                     " To get those writes back, stop all members, move their directories away, run \
                      `tenure restore {} --chain {} --data-dir DIR --name NAME --cluster-token {} \
                      --replace`, and start the members. That command says if it would forget newer \
-                     writes. If a clone has made them, stop its backup instead. Then, or to give \
-                     lost writes up although their work may repeat, run `tenure backup accept-loss`",
+                     writes. To give the writes up, although their work may repeat, run `tenure \
+                     backup accept-loss`. If a clone has made them, stop its backup, and give them \
+                     up",
                     shell_word(location),
                     shell_word(chain),
                     shell_word(cluster_token)

@@ -211,7 +211,9 @@ impl<E: Environment> Writer<E> {
         let later_chain =
             of_later_restore.map(|lineage| lineage.chain).max_by_key(|chain| chain.last_index);
         for ((cause, id), lineages) in forks {
-            let own = chain_to_restore(lineages);
+            // A restore only lists the histories since the newest restore.
+            let can_offer_choice = cause != ForkCause::OlderRestore && later_chain.is_none();
+            let own = chain_to_restore(lineages, can_offer_choice);
             let continued = later_chain.filter(|later| later.last_time_ms > own.last_time_ms);
             let chain = continued.unwrap_or(&own);
 
@@ -364,7 +366,7 @@ pub(super) fn forked_at(fork: Fork) -> Error {
 /// The chain that the alarm about a fork names: the one in which its history ends. If there are
 /// several histories, one may be a clone's. The name is then only that of the cluster, for which a
 /// restore lists the choices.
-fn chain_to_restore(mut lineages: Vec<Lineage<'_>>) -> Chain {
+fn chain_to_restore(mut lineages: Vec<Lineage<'_>>, can_offer_choice: bool) -> Chain {
     // A history that ended in a hold is that of a clone, or of an earlier try of the same disks.
     let is_usable = |it: &Lineage<'_>| !it.is_rolled_back && !it.chain.bases.is_empty();
     if lineages.iter().any(is_usable) {
@@ -372,7 +374,7 @@ fn chain_to_restore(mut lineages: Vec<Lineage<'_>>) -> Chain {
     }
 
     let heads = heads(&lineages);
-    let longest = *heads.iter().max_by_key(|chain| chain.last_index).expect("a fork has a chain");
-    let name = if heads.len() == 1 { &longest.name } else { longest.cluster() };
-    Chain { name: name.to_owned(), ..longest.clone() }
+    let newest = *heads.iter().max_by_key(|chain| chain.last_time_ms).expect("a fork has a chain");
+    let name = if heads.len() > 1 && can_offer_choice { newest.cluster() } else { &newest.name };
+    Chain { name: name.to_owned(), ..newest.clone() }
 }

@@ -16,7 +16,7 @@ use tenure_backup::store::{Key, Store};
 use tenure_backup::writer::{Environment, Options, Writer};
 use tenure_client::units::duration;
 use tenure_client::{AuthToken, grpc};
-use tenure_machine::{Machine, format_size};
+use tenure_machine::format_size;
 use tenure_platform::PLATFORM;
 use tenure_wire::tenure::v1;
 use tonic::transport::Channel;
@@ -588,21 +588,12 @@ pub(crate) async fn read(
 
     // The operator has not seen what backups in other locations have, so those still report it.
     let given_up = if intent.accepts_loss { &related[..] } else { &[] };
-    state.machine.set_restored_from(Some(restore_point(&state.machine, given_up)));
+    state.machine.mark_restore_point(given_up.iter().map(|chain| chain.name.clone()).collect());
 
     // The restored cluster must begin above the revisions of every chain, or tokens could repeat.
     let newest_revision =
         related.iter().flat_map(|chain| &chain.bases).map(|base| base.revision).max().unwrap_or(0);
     Ok(Restorable { state, newest_ms, newest_revision })
-}
-
-/// Where a state ends that is about to be restored.
-pub(crate) fn restore_point(machine: &Machine, given_up: &[Chain]) -> v1::RestorePoint {
-    v1::RestorePoint {
-        index: machine.position().index.0,
-        revision: machine.revision().0,
-        given_up_chains: given_up.iter().map(|chain| chain.name.clone()).collect(),
-    }
 }
 
 fn of_same_cluster(chains: &[Chain], chain: &Chain) -> Vec<Chain> {
@@ -629,13 +620,16 @@ async fn check_one_history(
         return Ok(());
     }
 
-    let heads = heads(&Lineage::read_all(store, &candidates).await?);
+    let lineages = Lineage::read_all(store, &candidates).await?;
+    let heads = heads(&lineages);
     if heads.len() < 2 {
         return Ok(());
     }
 
     let choice = |chain: &&Chain| {
-        format!("\n  --chain {}  (until {})", chain.name, exact_time(chain.last_time_ms))
+        let is_held = lineages.iter().any(|it| it.chain == *chain && it.is_rolled_back);
+        let remark = if is_held { "; it lacks writes of another" } else { "" };
+        format!("\n  --chain {}  (until {}{remark})", chain.name, exact_time(chain.last_time_ms))
     };
     let choices: String = heads.iter().map(choice).collect();
     let reason =

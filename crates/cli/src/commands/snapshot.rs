@@ -621,8 +621,7 @@ async fn read_source(
     }
     let Some(machine) = read_of_etcd(&args.file)? else {
         let mut open = read(&args.file)?;
-        let point = continuous::restore_point(&open.backup.machine, &[]);
-        open.backup.machine.set_restored_from((!args.accept_loss).then_some(point));
+        open.backup.machine.mark_restore_point(Vec::new());
         if args.replace {
             warn_of_continuous_backups(&open.backup.machine);
         }

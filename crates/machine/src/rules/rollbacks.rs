@@ -93,15 +93,19 @@ impl Machine {
         Err(refusal.fact("remaining_ms", remaining_ms).retry_after(RETRY_MS))
     }
 
-    /// The end of the backup from which this state was restored, unless the operator has given up
-    /// all later writes. A continuous backup that has such writes reports them as a fork.
+    /// The end of the backup from which this state was restored. A continuous backup that has later
+    /// writes reports them as a fork.
     pub fn restored_from(&self) -> Option<v1::RestorePoint> {
         self.rollbacks.restored_from.clone()
     }
 
     /// Sets [`Self::restored_from`], in a state that is about to be restored.
-    pub fn set_restored_from(&mut self, point: Option<v1::RestorePoint>) {
-        self.rollbacks.restored_from = point;
+    pub fn mark_restore_point(&mut self, given_up_chains: Vec<String>) {
+        self.rollbacks.restored_from = Some(v1::RestorePoint {
+            index: self.position.index.0,
+            revision: self.revision.0,
+            given_up_chains,
+        });
     }
 
     pub(crate) fn record_restart(&mut self, id: u64, committed: Index) {

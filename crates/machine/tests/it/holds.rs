@@ -34,7 +34,8 @@ fn roll_back(log: &mut Log) {
 }
 
 fn acquire(name: &str, session: u64) -> v1::LockAcquireRequest {
-    m!(LockAcquireRequest, name: name, session: session, wait: v1::lock_acquire_request::Wait::WaitMs(DAY_MS))
+    let wait = v1::lock_acquire_request::Wait::WaitMs(DAY_MS);
+    m!(LockAcquireRequest, name: name, session: session, wait: wait)
 }
 
 /// Applies a call that grants something, and returns the token.

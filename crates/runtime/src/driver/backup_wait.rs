@@ -118,7 +118,7 @@ impl BackupWait {
                     tracing::info!("backup {name} has compared its history");
                 }
                 (true, false) => tracing::warn!(
-                    "backup {name} has not compared its history, and new work no longer waits for it"
+                    "backup {name} has not compared its history in time, so new work begins"
                 ),
                 _ => {}
             }

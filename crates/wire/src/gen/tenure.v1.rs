@@ -6769,8 +6769,7 @@ pub struct SnapshotFollowReply {
     /// The status of the caller's backup, if the cluster knows it.
     #[prost(message, optional, tag = "9")]
     pub backup: ::core::option::Option<BackupStatus>,
-    /// The state from which the cluster was last restored. Absent if it was never restored, or if the
-    /// operator has given up all later writes.
+    /// The state from which the cluster was last restored. Absent if it was never restored.
     #[prost(message, optional, tag = "10")]
     pub restored_from: ::core::option::Option<RestorePoint>,
 }
