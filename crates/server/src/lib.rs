@@ -13,9 +13,7 @@
 
 mod as_etcd;
 mod audit;
-pub mod consul_agent;
-mod consul_discovery;
-mod consul_lan;
+pub mod consul;
 mod founding;
 mod health;
 mod ports;

@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::DriverExit;
-use crate::consul_lan::{ClientApi, LAN_FLAG, LanApi};
+use crate::consul::lan::{ClientApi, LAN_FLAG, LanApi};
 
 /// The bound ports, in the order of the settings.
 pub(crate) struct Ports(Vec<BoundPort>);

@@ -499,7 +499,7 @@ impl Rejoin {
         if let Some(lan) = &self.lan
             && self.had_peers
         {
-            let members = crate::consul_discovery::find_members(lan, self.request.cluster).await;
+            let members = crate::consul::discovery::find_members(lan, self.request.cluster).await;
             // The machine may have been given to another cluster, with its old directory.
             if members.is_empty() && self.request.loss == DataLoss::Removed {
                 let reason = "It was removed, and no member with its `encrypt` key and \

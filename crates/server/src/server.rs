@@ -39,7 +39,7 @@ use crate::health::{MemberHealth, watch_files};
 use crate::ports::{self, Ports};
 use crate::rejoin::{PeerList, Rejoin, file_names, had_copy, set_copy_aside, store_peers};
 use crate::startup::{check, max_client_connections, member_config, peer_listen_address};
-use crate::{as_etcd, consul_lan, founding};
+use crate::{as_etcd, consul, founding};
 
 /// The delay before retrying a failed proposal of the transaction limits.
 const PROPOSE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -86,13 +86,13 @@ impl Server {
         mut config: Config,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
-            consul_lan::keep_name(&mut config)?;
+            consul::lan::keep_name(&mut config)?;
             let lan = config.consul_lan().cloned();
             if let Some(lan) = &lan {
-                lan.servers.send_replace(crate::consul_discovery::load(&config)?);
+                lan.servers.send_replace(consul::discovery::load(&config)?);
             }
             if let Some(lan) = lan.filter(|_| config.cluster.is_empty() && config.join.is_none()) {
-                consul_lan::find_cluster(&mut config, lan).await?;
+                consul::lan::find_cluster(&mut config, lan).await?;
             } else if matches!(TrustSource::of(&config)?, TrustSource::Nothing) {
                 crate::rejoin::check_not_dialled(&config).await?;
             }

@@ -1,4 +1,4 @@
-//! The flags and signals of `tenure agent`. The agent itself is `tenure_server::consul_agent`.
+//! The flags and signals of `tenure agent`. The agent itself is `tenure_server::consul::agent`.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use tenure_certs::lan::LanTls;
 use tenure_client::units::{bytes, duration};
 use tenure_runtime::advertise::{resolve, source_for};
 use tenure_runtime::config::ConsulFiles;
-use tenure_server::consul_agent::{Agent, AgentConfig, AgentLan, Credentials};
+use tenure_server::consul::agent::{Agent, AgentConfig, AgentLan, Credentials};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::templates::{default_address, is_private};

@@ -24,7 +24,7 @@ use tenure_runtime::config::{
 };
 use tenure_runtime::tasks::probes::CheckTls;
 use tenure_server::Config;
-use tenure_server::consul_agent::{AgentLan, write_private};
+use tenure_server::consul::agent::{AgentLan, write_private};
 
 use super::agent::{self, AgentArgs};
 use super::hcl::{self, into_list};

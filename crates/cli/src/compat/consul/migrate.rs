@@ -16,7 +16,7 @@ use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use tenure_client::grpc;
-use tenure_server::consul_agent::{Credentials, MemberPool, percent_encode};
+use tenure_server::consul::agent::{Credentials, MemberPool, percent_encode};
 use tenure_wire::etcd::etcdserverpb as pb;
 use tokio::net::TcpStream;
 

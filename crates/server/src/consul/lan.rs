@@ -676,7 +676,7 @@ impl HttpApi for ClientApi {
 pub(crate) struct LanApi {
     pub(crate) lan: Arc<ConsulLan>,
     pub(crate) config: Config,
-    /// Servers to greet in the next round: see `consul_discovery.rs`.
+    /// Servers to greet in the next round: see `consul/discovery.rs`.
     pub(crate) mentioned: Mutex<BTreeSet<SocketAddr>>,
     pub(crate) consul: Arc<ConsulApi>,
     pub(crate) services: HttpServer,

@@ -22,7 +22,7 @@ use tonic::body::Body;
 use tonic::client::GrpcService as _;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::consul_lan::handshake;
+use crate::consul::lan::handshake;
 
 /// The interval of HTTP/2 pings. An unresponsive member is abandoned after twice this time, so a
 /// lock holder learns that its machine is cut off long before its session ends.

@@ -53,7 +53,7 @@ use tokio::time::{Instant, sleep, timeout};
 use self::cache::Cache;
 use self::local_state::LocalState;
 pub use self::members::{Credentials, MemberPool, percent_encode};
-use crate::consul_lan::{HELLO, HELLO_TIMEOUT, call_with_key, resolve_all};
+use crate::consul::lan::{HELLO, HELLO_TIMEOUT, call_with_key, resolve_all};
 
 /// How often the agent renews the node's session, which lasts 20 s.
 const RENEW_EVERY: Duration = Duration::from_secs(2);

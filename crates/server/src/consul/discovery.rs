@@ -33,7 +33,7 @@ use tenure_runtime::{Config, Consistency, StartError, lock, strip_scheme};
 use tokio::time::{sleep, timeout};
 
 use crate::DriverExit;
-use crate::consul_lan::{
+use crate::consul::lan::{
     GREETING_INTERVAL, HELLO, HELLO_TIMEOUT, KNOWN_MAX, LanApi, call, resolve_seeds, trust,
 };
 use crate::rejoin::Rejoin;
