@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tenure_replica::revision_at;
 
 use crate::Error;
-use crate::store::{Listed, Store};
+use crate::object_storage::{Listed, Store};
 
 /// How far two clocks may differ before one of them is taken to be wrong.
 const SKEW_MAX_MS: u64 = 600_000;

@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 
 use crate::Error;
 use crate::chain::{Base, Chain, Clocks, list_parts, part_name, segments};
-use crate::store::Store;
+use crate::object_storage::Store;
 
 const ORPHAN_MS: u64 = 86_400_000;
 /// The shortest retention for the chains of another history, unless the store is full. This writer

@@ -10,8 +10,8 @@ use tenure_wire::tenure::v1::{ClusterRestart, LogEntry, SnapshotFollowReply};
 
 use crate::Error;
 use crate::chain::{Chain, Segment, segments};
+use crate::object_storage::Store;
 use crate::replay::{decode_segment, digest_of};
-use crate::store::Store;
 
 /// The end of a chain, and the restarts that have led there.
 #[derive(Clone, Debug)]

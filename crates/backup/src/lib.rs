@@ -3,7 +3,7 @@
 //! The state is a function of the log. So a backup is restored by replaying it, and it proves
 //! itself: each entry carries the cluster's own checksum, which the replay must reach.
 //!
-//! - [`store`] reads and writes objects, which never change, and encrypts them.
+//! - [`object_storage`] reads and writes objects, which never change, and encrypts them.
 //! - [`chain`] gives them names, and decides which to restore.
 //! - [`forks`] tells the histories of one cluster apart.
 //! - `expiry` deletes old ones.
@@ -15,9 +15,9 @@
 pub mod chain;
 mod expiry;
 pub mod forks;
+pub mod object_storage;
 pub mod replay;
 mod s3;
-pub mod store;
 pub mod writer;
 
 /// Why a backup could not be read or written.

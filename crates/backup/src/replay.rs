@@ -22,7 +22,7 @@ use tenure_wire::tenure::v1::{LogEntry, SnapshotFollowReply};
 
 use crate::Error;
 use crate::chain::{Base, Chain, Clocks, Segment, Until, part_name, segments};
-use crate::store::Store;
+use crate::object_storage::Store;
 
 /// How many objects are read at a time.
 const PREFETCH: usize = 8;

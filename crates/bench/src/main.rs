@@ -26,9 +26,9 @@ mod member;
 mod native;
 mod one;
 mod peers;
+mod record_store;
 mod records;
 mod rpc;
-mod store;
 mod table;
 mod three;
 mod train;
@@ -67,7 +67,7 @@ enum Command {
     /// Measure the memory of waiting jobs, and print a Markdown table
     Waits(waits::WaitsArgs),
     /// Measure a member whose old records move to PostgreSQL, and print a Markdown table
-    Store(store::StoreArgs),
+    Store(record_store::StoreArgs),
     /// Run all protocols briefly, for profile-guided optimisation
     Train(train::TrainArgs),
     /// Run the least that a durable server must do; `peers` starts this
@@ -177,7 +177,7 @@ async fn main() -> Result<()> {
         Command::Gate(args) => gate::run(args).await,
         Command::Access(args) => access::run(args).await,
         Command::Languages(args) => languages::run(args).await,
-        Command::Store(args) => store::run(args).await,
+        Command::Store(args) => record_store::run(args).await,
         Command::Records(args) => records::run(args).await,
         Command::Waits(args) => waits::run(args).await,
         Command::Train(args) => train::run(args).await,

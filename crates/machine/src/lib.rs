@@ -39,12 +39,12 @@ pub use entry::codec::{DecodeError, MAX_DEPTH};
 pub use entry::command::*;
 pub use entry::consul;
 pub use entry::record::{Meta, Record};
+pub use entry::record_store::{StoreLookup, StoreOp};
 pub use entry::reply::*;
 pub use entry::request_id::{RequestId, derive_id, request_id, session_id, uuid};
 pub use entry::rule_error::{
     RuleError, RuleErrorCode, check_name, check_token, text_or_bytes_field,
 };
-pub use entry::store::{StoreLookup, StoreOp};
 pub use entry::tree::*;
 pub use entry::wait::{CanWait, Wait};
 pub use import::Import;

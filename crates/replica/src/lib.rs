@@ -41,13 +41,13 @@ mod job;
 mod log;
 mod member;
 mod peer;
+mod raft_storage;
 mod record;
 pub mod record_file;
 mod scrub;
 mod sessions;
 mod skipped_entries;
 mod snapshot;
-mod store;
 
 pub use address::{is_loopback, is_unspecified};
 pub use backup::{

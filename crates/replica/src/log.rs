@@ -1759,7 +1759,7 @@ mod tests {
             let (log, recovered) = Log::open(&mut disk, &identity(), SIZES, (2, 1)).unwrap();
             assert!(recovered.entries.iter().map(|e| e.data.len()).eq([0, 0, 300_000, 300_000]));
             assert!(log.read(&mut disk, 1, 5, usize::MAX, |_| Some(1)).unwrap() == entries);
-            assert!(crate::store::Store::new(recovered, None).after(0).eq(&entries[2..]));
+            assert!(crate::raft_storage::Store::new(recovered, None).after(0).eq(&entries[2..]));
         }
     }
 

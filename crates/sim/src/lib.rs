@@ -27,6 +27,6 @@ pub mod malicious_peer;
 pub mod model;
 pub mod oracle;
 pub mod random;
-pub mod store;
+pub mod record_store;
 pub mod trace;
 pub mod world;

@@ -9,7 +9,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 use tenure_sim::trace::Counts;
 use tenure_sim::world::{self, Options};
-use tenure_sim::{fuzz, lists, malicious_peer, store};
+use tenure_sim::{fuzz, lists, malicious_peer, record_store};
 
 /// Simulates Tenure with faults, and checks that it keeps its promises
 #[derive(clap::Parser)]
@@ -121,7 +121,7 @@ impl Case {
             // The seed selects one of four scenarios, and the disk call at which the power fails.
             Self::Crash => simulate(seed % 4, Options { die_at: Some(seed / 4), ..alone }),
             Self::List => lists::run(seed, verbose),
-            Self::Store => store::run(seed, verbose, None),
+            Self::Store => record_store::run(seed, verbose, None),
             Self::Fuzz => fuzz::run(seed, verbose),
             Self::MaliciousPeer => malicious_peer::run(seed, verbose),
             Self::Cluster => simulate(seed, cluster),

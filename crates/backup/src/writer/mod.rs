@@ -42,8 +42,8 @@ use crate::Error;
 use crate::chain::{self, Base, Chain, Clocks, Segment};
 use crate::expiry::{self, Verified};
 use crate::forks::has_two_histories;
+use crate::object_storage::Store;
 use crate::replay::{decode_segment, digest_of};
-use crate::store::Store;
 
 /// How much of the log may wait in memory, and how much goes into one segment.
 const BUFFER_BYTES: usize = 64 << 20;

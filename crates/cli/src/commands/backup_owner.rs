@@ -14,7 +14,7 @@ use http_body_util::{BodyExt as _, Empty, Full, Limited};
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use tenure_backup::chain::Chain;
-use tenure_backup::store::Store;
+use tenure_backup::object_storage::Store;
 use tenure_server::{BackupLocation, Config};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Mutex, Semaphore};

@@ -13,8 +13,8 @@ use tenure_wire::tenure::v1;
 
 use crate::commit::Commit;
 use crate::entry::command::{JobId, Txn};
+use crate::entry::record_store::StoreLookup;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure};
-use crate::entry::store::StoreLookup;
 use crate::rules::idempotency::RETENTION_MS;
 use crate::state::Machine;
 use crate::tables::indexes::open_key;

@@ -17,7 +17,7 @@
 use super::{MESSAGE_BYTES, mix};
 use crate::config::Config;
 use crate::fault::{Fault, OpenError};
-use crate::store::{Store, all_members};
+use crate::raft_storage::{Store, all_members};
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChange, ConfChangeV2, ConfState, Entry, EntryType, Message};
 use raft::{

@@ -27,11 +27,11 @@ use crate::log::{
     self, LOSS_ACCEPTED_FILE, Log, RecoveredLog, SegmentSizes, TORN_LOG_FILE, log_bytes,
 };
 use crate::peer::RejoinRequest;
+use crate::raft_storage::SnapshotOffer;
 use crate::record::Configuration;
 use crate::record_file;
 use crate::skipped_entries::{self, ApplyObserver, SkippedEntries};
 use crate::snapshot::{self, INCOMING, LoadError, fetched_file, fetched_index};
-use crate::store::SnapshotOffer;
 use raft::eraftpb::{ConfState, EntryType};
 use std::collections::BTreeMap;
 use tenure_machine::{ApplyOutput, Index, Machine, MemberId, Position, Term};

@@ -34,7 +34,7 @@ use crate::disk::Disk;
 use crate::effects::AdmissionError;
 use crate::fault::Fault;
 use crate::peer::{ANY_MEMBER, Lane, PeerMessage};
-use crate::store::all_members;
+use crate::raft_storage::all_members;
 use raft::ProgressState;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
 use raft_proto::new_conf_change_single;

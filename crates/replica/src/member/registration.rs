@@ -31,7 +31,7 @@ use super::cluster_view::ClusterView;
 use crate::disk::{Disk, read_if_exists, remove_if_exists};
 use crate::fault::{Fault, OpenError};
 use crate::identity;
-use crate::store::all_members;
+use crate::raft_storage::all_members;
 use std::collections::{BTreeMap, BTreeSet};
 use tenure_machine::{MemberId, Rejection, TxnReply};
 

@@ -17,9 +17,9 @@
 
 use crate::history::History;
 use crate::job::Job;
+use crate::raft_storage::SnapshotOffer;
 use crate::record::Configuration;
 use crate::snapshot;
-use crate::store::SnapshotOffer;
 use raft::eraftpb::ConfState;
 use tenure_machine::{Machine, Revision};
 

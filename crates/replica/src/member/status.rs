@@ -10,7 +10,7 @@ use crate::effects::{Alarm, PeerStatus, Role, Status};
 use crate::free_space::SpaceLevel;
 use crate::health::{Health, MemberView, ProblemKind, assess};
 use crate::peer::{ALARMS_MAX, Lane, MEMBERS_MAX, PeerMessage, PeerStats, TEXT_MAX};
-use crate::store::all_members;
+use crate::raft_storage::all_members;
 use raft::StateRole;
 use raft::eraftpb::{Entry, EntryType};
 use std::collections::{BTreeMap, BTreeSet};

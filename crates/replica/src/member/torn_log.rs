@@ -20,7 +20,7 @@ use crate::effects::Alarm;
 use crate::fault::{DiskError, IoContext};
 use crate::log::{LOSS_ACCEPTED_FILE, TORN_LOG_FILE};
 use crate::peer::{Lane, LogReport, MEMBERS_MAX, PeerMessage};
-use crate::store::Store;
+use crate::raft_storage::Store;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeType, ConfChangeV2, EntryType, Message, MessageType};
 use std::collections::BTreeSet;

@@ -13,10 +13,10 @@ use crate::entry::command::{
     Compare, CompareTarget, Condition, JobId, Limit, LoginProof, Op, SYSTEM, SessionApi, Txn,
 };
 use crate::entry::consul::{self, AgentOp};
+use crate::entry::record_store::StoreLookup;
+use crate::entry::record_store::StoreOp;
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
-use crate::entry::store::StoreLookup;
-use crate::entry::store::StoreOp;
 use crate::rules::access::permissions::end_of_prefix;
 use crate::rules::pages::page;
 use crate::state::Machine;

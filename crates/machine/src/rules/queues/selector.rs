@@ -4,8 +4,8 @@ use tenure_wire::tenure::v1;
 
 use crate::commit::Commit;
 use crate::entry::command::JobId;
+use crate::entry::record_store::StoreLookup;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure};
-use crate::entry::store::StoreLookup;
 use crate::rules::access::checks::{Caller, CheckPermissions};
 use crate::rules::queues::job::{check_queue_name, job_id};
 use crate::rules::reads::QueryContext;

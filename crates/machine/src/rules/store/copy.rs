@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::entry::coded::{coded_struct, decode_all};
 use crate::entry::command::Limit;
-use crate::entry::store::StoreOp;
+use crate::entry::record_store::StoreOp;
 use crate::rules::archive::FinishedRecord;
 use crate::rules::store::reads::scope_hash;
 use crate::rules::store::{FORMAT, encode};

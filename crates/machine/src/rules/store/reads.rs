@@ -6,8 +6,8 @@ use std::ops::RangeInclusive;
 
 use crate::entry::calls::Query;
 use crate::entry::command::RecordName;
+use crate::entry::record_store::StoreLookup;
 use crate::entry::rule_error::RuleError;
-use crate::entry::store::StoreLookup;
 use crate::rules::archive::FinishedRecord;
 use crate::rules::reads::QueryContext;
 use crate::rules::store::copy::{Marks, bucket_of};
