@@ -15,7 +15,7 @@ use crate::entry::record::{Meta, Record};
 use crate::entry::reply::Rejection;
 use crate::entry::tree::Znode;
 use crate::release::supported_version;
-use crate::rules::tree::{builtin_znodes, expiry_of, parent_of};
+use crate::rules::zookeeper::{builtin_znodes, expiry_of, parent_of};
 use crate::snapshot::attach_keys;
 use crate::state::{Machine, Position};
 use crate::tables::all_keys::AllKeys;

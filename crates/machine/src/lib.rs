@@ -73,7 +73,7 @@ pub use rules::store::copy::{
     bucket_of,
 };
 pub use rules::store::reads::{StoreQuery, StoreRows, StoredRow};
-pub use rules::tree::{SUPER_SCHEME, acl_allows};
+pub use rules::zookeeper::{SUPER_SCHEME, acl_allows};
 pub use snapshot::SnapshotLoader;
 pub use snapshot_items::SnapshotItem;
 pub use state::{LockCounts, Machine, Memory, MemoryLevel, MemoryLimits, Position};

@@ -31,6 +31,6 @@ pub(crate) mod schedules;
 mod search;
 pub(crate) mod sessions;
 pub(crate) mod store;
-pub(crate) mod tree;
 pub(crate) mod work_keys;
-pub(crate) mod znodes;
+pub(crate) mod znode_admin;
+pub(crate) mod zookeeper;

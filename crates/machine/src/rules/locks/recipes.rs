@@ -13,7 +13,7 @@ use crate::rules::access::checks::NameSet;
 use crate::rules::locks::reads::{LISTED_HOLDS_MAX, session_description};
 use crate::rules::pages::start_after;
 use crate::rules::reads::QueryContext;
-use crate::rules::znodes::{AncestorCheck, acl_lets_read};
+use crate::rules::znode_admin::{AncestorCheck, acl_lets_read};
 use crate::tables::permissions::Verb;
 use crate::tables::recipe_locks::{Contender, RecipeLock};
 use crate::tables::schema::Kind;

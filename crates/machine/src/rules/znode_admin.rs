@@ -1,5 +1,5 @@
-//! The native API's calls for the znode tree of `tree.rs`: operators read znodes, and delete them
-//! in batches.
+//! The native API's calls for the znode tree of `zookeeper.rs`: operators read znodes, and delete
+//! them in batches.
 //!
 //! A caller needs Tenure's permissions on `nodes`. It has no ZooKeeper identity, so a znode's ACL
 //! treats it as `world:anyone`. Only the `manage` permission overrides an ACL. For reads, that
@@ -18,7 +18,7 @@ use crate::rules::access::checks::{Caller, CheckPermissions, NameSet};
 use crate::rules::calls::Rule;
 use crate::rules::pages::{matches_search, page, page_limit};
 use crate::rules::reads::{QueryContext, Read};
-use crate::rules::tree::{BUILTIN_ZNODES, acl_allows, check_path, parent_of};
+use crate::rules::zookeeper::{BUILTIN_ZNODES, acl_allows, check_path, parent_of};
 use crate::state::Machine;
 use crate::tables::keys::Cost;
 use crate::tables::permissions::Verb;
