@@ -29,7 +29,7 @@ const PLANTS: [Plant; 9] = [
     ),
     (
         "size",
-        "crates/machine/src/tables/schema.rs",
+        "crates/machine/src/tables/schema/mod.rs",
         &[("const ZNODE_BYTES: u64 = ", "const ZNODE_BYTES: u64 = 8 + ")],
         MACHINE,
     ),

@@ -1,7 +1,7 @@
 //! Changes of objects that no request asks for: a deadline has passed, a session has ended, a
 //! waiter was removed, or memory is short.
 //!
-//! `tables/schema.rs` declares each object's deadlines and session.
+//! `tables/schema/` declares each object's deadlines and session.
 
 use crate::commit::{Commit, Deferred};
 use crate::entry::consul::{CatalogCheck, CatalogNode, ConsulKey, ConsulSession, LockDelay};

@@ -11,7 +11,7 @@
 //! # Work that was granted
 //!
 //! A completion or an acknowledgement is never refused, or the work would run again. So a running
-//! attempt and a delivered job count as larger than they are (see `schema.rs`), which reserves the
+//! attempt and a delivered job count as larger than they are (see `schema/`), which reserves the
 //! memory for their end. Anything that a worker sends beyond that is only stored if it fits.
 //!
 //! Expiry is never refused either. So an object also reserves what its deadline or the end of its

@@ -1,5 +1,5 @@
 //! The object table, which stores the state of all primitives except sessions and locks, by kind,
-//! namespace and name. The kinds are declared in `schema.rs`.
+//! namespace and name. The kinds are declared in `schema/`.
 //!
 //! All indexes are derived from the table. `set` returns the old object, so that a refused
 //! transaction can put it back.

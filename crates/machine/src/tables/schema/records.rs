@@ -1,0 +1,352 @@
+//! Idempotency records, in memory and in record files.
+
+use std::sync::Arc;
+
+use prost::Message;
+use tenure_wire::tenure::v1;
+use tenure_wire::tenure::v1::OnUnknown;
+
+use super::{DropRank, INDEXED_BYTES, OBJECT_BYTES, ObjectKey, RECORD_BYTES, Tracked};
+use crate::entry::codec;
+use crate::entry::codec::Write as _;
+use crate::entry::codec::{DecodeError, Reader};
+use crate::entry::coded::{Coded, coded_enum, coded_struct};
+use crate::entry::command::JobId;
+use crate::types::*;
+
+/// The memory that is reserved for the end of an attempt or a delivery, besides its result: for the
+/// request id of the call that ends it.
+pub(super) const END_RESERVED_BYTES: usize = 448;
+/// The size of an encoded result for which a running attempt has memory reserved.
+pub(crate) const RESULT_RESERVED_BYTES: usize = 1_344;
+/// The accounted sizes of an unfinished and a finished idempotency record, without their contents.
+const OPEN_BYTES: usize = 224;
+const DONE_BYTES: usize = 48;
+
+coded_struct! {
+    /// The record of one idempotency key in a scope. The first attempt creates it. It is removed
+    /// when its retention is over.
+    pub struct IdempotencyRecord as "an idempotency record" {
+        /// The token of the newest attempt.
+        pub attempt: Revision,
+        /// The number of the newest attempt, counting from 1.
+        pub number: u32,
+        /// When the first attempt began.
+        pub first: LogTime,
+        /// The generation of the key's tombstone when the first attempt began, or zero.
+        pub(crate) generation: Revision,
+        /// Whether the first attempt had a fingerprint. A later one must not change the effect key.
+        pub(crate) began_with_fingerprint: bool,
+        pub retention_ms: u64,
+        /// How long the idempotency key is remembered. If this exceeds `retention_ms`, the record
+        /// outlives its result.
+        pub(crate) key_retention_ms: u64,
+        /// A human-readable description.
+        pub(crate) note: Box<str>,
+        /// The bytes of a `v1::Fingerprint`, or none.
+        pub(crate) fingerprint: Box<[u8]>,
+        /// The user who last reconciled an attempt whose lease expired. Empty without access
+        /// control.
+        pub(crate) decided_by: Option<Box<str>>,
+        pub state: RecordState,
+    }
+}
+
+coded_enum! {
+    pub enum RecordState as "the state of a record" {
+        Open(Box<OpenRecord>) = 1,
+        Done(DoneRecord) = 2,
+    }
+}
+
+coded_struct! {
+    /// The state of an idempotency record that has no result yet.
+    pub struct OpenRecord as "an open record" {
+        pub(crate) phase: AttemptPhase,
+        /// When this attempt began.
+        pub(crate) began: LogTime,
+        /// The same moment as a time of day, which operators compare with a provider's outage.
+        pub(crate) began_wall: WallTime,
+        /// The lease duration. Zero after a reconciliation has allowed the work to run again.
+        pub(crate) lease_ms: u64,
+        /// While the attempt is running, the end of its lease. Afterwards, when the record expires.
+        pub(crate) until: LogTime,
+        /// The policy that applies if this attempt's lease expires without a result.
+        pub(crate) on_unknown: OnUnknown,
+        /// The worker's reason, if it has abandoned this attempt by reporting an unknown outcome.
+        /// The attempt can then only report a result.
+        pub(crate) given_up: Option<Box<str>>,
+        /// The `waiter` name of the caller that was granted this attempt but may not have received
+        /// the reply yet. Empty if the reply has arrived, or if the caller gave no name.
+        pub(crate) waiter: Box<str>,
+        /// The record's state before this attempt. `None` if there was no record.
+        pub(crate) before: Option<PreviousAttempt>,
+        /// The finished record of a different request, which this attempt corrects.
+        pub(crate) corrects: Option<Arc<IdempotencyRecord>>,
+        /// Whether a `settle` function or a person has let the work run since the newest restore.
+        pub(crate) is_settled: bool,
+        /// Whether an attempt before this one has an unknown outcome that nobody has decided.
+        pub(crate) follows_unknown: bool,
+        /// The job of which this work is a step.
+        pub(crate) job: Option<Box<StepOwner>>,
+    }
+}
+
+coded_struct! {
+    /// The job of a step.
+    pub(crate) struct StepOwner as "the job of a step" {
+        pub(crate) id: JobId,
+        /// The job's idempotency key, or empty. A step with an unknown outcome outlives its job,
+        /// and a person then needs the key to decide it.
+        pub(crate) key: Box<str>,
+    }
+}
+
+coded_struct! {
+    /// The state to restore if the newest attempt reports that no work was done.
+    pub(crate) struct PreviousAttempt as "an earlier state of a record" {
+        pub(crate) attempt: Revision,
+        pub(crate) phase: AttemptPhase,
+        pub(crate) had_fingerprint: bool,
+        pub(crate) was_settled: bool,
+        pub(crate) given_up: Option<Box<str>>,
+    }
+}
+
+coded_enum! {
+    #[derive(Copy, Eq)]
+    pub(crate) enum AttemptPhase as "a phase" {
+        Running = 1,
+        /// The attempt's lease has expired, and the work may be repeated.
+        Abandoned = 2,
+        /// The attempt's lease has expired, and a reconciliation must decide whether the work may
+        /// be repeated.
+        NeedsReconcile = 3,
+        /// The attempt failed, and the work may be tried again.
+        Released = 4,
+        /// The lease has expired, and the work counts as done.
+        Skipped = 5,
+    }
+}
+
+coded_struct! {
+    pub struct DoneRecord as "a finished record" {
+        pub at: LogTime,
+        /// Whether the work failed permanently.
+        pub failed: bool,
+        /// The bytes of a `v1::IdempotencyResult`.
+        pub(crate) result: Arc<[u8]>,
+        /// Set in the stub of an archived record, whose `result` has no headers and no body.
+        pub(crate) archived: Option<Box<ArchivedResult>>,
+    }
+}
+
+impl DoneRecord {
+    pub(crate) fn stored_result(&self) -> v1::IdempotencyResult {
+        v1::IdempotencyResult::decode(&*self.result)
+            .expect("it was encoded by `finish_attempt` or `reconcile`")
+    }
+}
+
+/// The hash of a record's namespace, scope and key.
+pub type NameHash = [u8; 16];
+
+coded_struct! {
+    /// Where an archived record is, and what its slot says about its result.
+    pub(crate) struct ArchivedResult as "an archived result" {
+        pub(crate) file: u64,
+        pub(crate) name: NameHash,
+        pub(crate) digest: u32,
+        pub(crate) bytes: u64,
+    }
+}
+
+coded_struct! {
+    /// The index of a file of finished records: see `rules/archive.rs`. Its name is the file's id.
+    pub struct RecordFile as "a record file" {
+        /// Sorted by name, and never empty.
+        pub(crate) slots: Box<[RecordSlot]>,
+        /// The algorithms of the fingerprints. An empty name stands for no fingerprint.
+        pub(crate) algorithms: Vec<Box<str>>,
+        /// When expired slots are removed next.
+        pub(crate) sweep_at: LogTime,
+    }
+}
+
+coded_struct! {
+    /// All that memory has of an archived record: 80 bytes.
+    #[derive(Copy)]
+    pub(crate) struct RecordSlot as "a slot of a record file" {
+        pub(crate) name: NameHash,
+        /// The hash of the fingerprint's digest.
+        pub(crate) fingerprint: [u8; 12],
+        /// The hash of the key without its scope, for searches.
+        pub(crate) key_hash: u32,
+        pub(crate) attempt: Revision,
+        /// When the work finished.
+        pub(crate) at: LogTime,
+        pub(crate) retention_ms: u64,
+        pub(crate) key_retention_ms: u64,
+        pub(crate) number: u32,
+        pub(crate) status: u32,
+        pub(crate) result_digest: u32,
+        /// The size of the record in the file, in units of `SIZE_UNIT`.
+        pub(crate) size: u16,
+        /// A position in `RecordFile::algorithms`.
+        pub(crate) algorithm: u8,
+        pub(crate) flags: u8,
+    }
+}
+
+impl RecordSlot {
+    pub(crate) const SIZE_UNIT: u64 = 16;
+    /// The accounted size of a slot and its entry in the index of names.
+    pub(crate) const BYTES: usize = 80 + 26;
+
+    pub(crate) fn disk_bytes(&self) -> u64 {
+        u64::from(self.size) * Self::SIZE_UNIT
+    }
+}
+
+impl Coded for Box<[RecordSlot]> {
+    fn write(&self, b: &mut Vec<u8>) {
+        b.list(self, |b, slot| slot.write(b));
+    }
+
+    fn read(r: &mut Reader<'_>, subject: &'static str) -> Result<Self, DecodeError> {
+        // Copy them, because the allocator may keep the spare capacity of a shrunk vector.
+        Ok(Vec::<RecordSlot>::read(r, subject)?.as_slice().into())
+    }
+}
+
+impl RecordFile {
+    pub(crate) fn slot(&self, name: &NameHash) -> Option<&RecordSlot> {
+        self.slots.binary_search_by_key(name, |slot| slot.name).ok().map(|at| &self.slots[at])
+    }
+}
+
+impl Tracked for RecordFile {
+    fn bytes(&self) -> u64 {
+        let algorithms: usize = self.algorithms.iter().map(|name| 32 + name.len()).sum();
+        (RecordSlot::BYTES * self.slots.len() + algorithms) as u64
+    }
+
+    fn deadline(&self) -> Option<LogTime> {
+        Some(self.sweep_at)
+    }
+}
+
+coded_struct! {
+    /// The idempotency key of a job or a hold: see `rules/work_keys.rs`.
+    pub(crate) struct WorkKey as "an idempotency key" {
+        /// The name of its record.
+        pub(crate) name: Arc<str>,
+        /// The hash of the content that a repeat must have too.
+        pub(crate) fingerprint: NameHash,
+        /// How long the key stays used after the work. Zero for a schedule's tick, whose key only
+        /// decides the effect key.
+        pub(crate) retention_ms: u64,
+    }
+}
+
+impl WorkKey {
+    pub(crate) fn record_key(&self, namespace: NamespaceId) -> ObjectKey {
+        ObjectKey::of::<IdempotencyRecord>(namespace, self.name.as_bytes())
+    }
+
+    /// Open work also reserves the memory of the record, because its end is never refused.
+    pub(super) fn bytes(&self, is_open: bool) -> u64 {
+        let own = 64 + self.name.len() as u64;
+        own + if is_open { OBJECT_BYTES + INDEXED_BYTES + DONE_BYTES as u64 + own } else { 0 }
+    }
+}
+
+impl IdempotencyRecord {
+    /// The size of the result that needs no more memory than the record has now.
+    pub(crate) fn reserved_result_bytes(&self) -> usize {
+        match &self.state {
+            RecordState::Open(open) if open.phase == AttemptPhase::Running => RESULT_RESERVED_BYTES,
+            RecordState::Open(_) => OPEN_BYTES - DONE_BYTES,
+            RecordState::Done(_) => 0,
+        }
+    }
+}
+
+impl Tracked for IdempotencyRecord {
+    fn bytes(&self) -> u64 {
+        let held = match &self.state {
+            RecordState::Open(open) => {
+                let corrected = open
+                    .corrects
+                    .as_ref()
+                    .map_or(0, |first| (RECORD_BYTES + first.bytes()) as usize);
+                let reasons = open
+                    .given_up
+                    .iter()
+                    .chain(open.before.iter().flat_map(|before| &before.given_up));
+                let rest = match open.phase {
+                    AttemptPhase::Running => RESULT_RESERVED_BYTES + END_RESERVED_BYTES,
+                    _ => reasons.map(|reason| reason.len()).sum(),
+                };
+                let job_key = open.job.as_ref().map_or(0, |job| job.key.len());
+                OPEN_BYTES + open.waiter.len() + job_key + corrected + rest
+            }
+            RecordState::Done(done) => DONE_BYTES + done.result.len(),
+        };
+
+        let decided_by = self.decided_by.as_deref().map_or(0, str::len);
+        (held + self.fingerprint.len() + self.note.len() + decided_by) as u64
+    }
+
+    fn deadline(&self) -> Option<LogTime> {
+        match &self.state {
+            RecordState::Open(open) if open.phase == AttemptPhase::NeedsReconcile => None,
+            RecordState::Open(open) => Some(open.until),
+            RecordState::Done(done) => Some(done.at.plus(self.retention_ms)),
+        }
+    }
+
+    fn digest(&self) -> Option<u64> {
+        Some(match &self.state {
+            RecordState::Open(open) => {
+                let mut b = Vec::with_capacity(64);
+                (self.attempt, open.until).write(&mut b);
+                b.push(open.phase as u8);
+                b.push(open.on_unknown as u8);
+                b.push(open.follows_unknown.into());
+                open.waiter.write(&mut b);
+                open.before.write(&mut b);
+                b.varint(open.corrects.as_ref().map_or(0, |first| first.attempt.0));
+                codec::fold(self.retention_ms, &b)
+            }
+            RecordState::Done(done) => {
+                let kept =
+                    self.retention_ms.rotate_left(17) ^ self.key_retention_ms.rotate_left(40);
+                let seed = self.attempt.0 ^ done.at.0.rotate_left(32) ^ kept;
+                codec::fold(seed ^ u64::from(done.failed), &done.result)
+            }
+        })
+    }
+}
+
+coded_struct! {
+    /// Replaces a deleted idempotency record, so that the next run gets a new effect key.
+    pub struct RecordTombstone as "the tombstone of a record" {
+        /// The token of the deleted record's newest attempt.
+        pub(crate) generation: Revision,
+        pub(crate) until: LogTime,
+        /// When the record was deleted. `None` once an attempt has received the new effect key.
+        pub(crate) unused_since: Option<LogTime>,
+    }
+}
+
+impl Tracked for RecordTombstone {
+    fn deadline(&self) -> Option<LogTime> {
+        Some(self.until)
+    }
+
+    /// Deleting records must free memory, but an effect key that is in use must not change.
+    fn droppable(&self) -> Option<(DropRank, LogTime)> {
+        Some((DropRank::Reply, self.unused_since?))
+    }
+}

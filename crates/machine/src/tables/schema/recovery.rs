@@ -1,0 +1,69 @@
+//! What the state remembers about restores and rollbacks.
+
+use tenure_wire::tenure::v1;
+
+use crate::entry::coded::{coded_enum, coded_struct};
+use crate::types::*;
+
+coded_struct! {
+    /// The precautions after the newest restore: see `rules/recovery.rs`.
+    #[derive(Default)]
+    pub(crate) struct Recovery as "the state after a restore" {
+        pub(crate) began: LogTime,
+        /// The end of the settle period.
+        pub(crate) settle_until: LogTime,
+        /// How many voters must start before the cluster accepts writes. Zero once they have.
+        pub(crate) awaited_voters: u32,
+        /// The time of the backup's last entry.
+        pub(crate) backup_wall: WallTime,
+        /// The first revision after the restore before this one, or zero.
+        pub(crate) previous_restore: Revision,
+        /// Whether the old cluster has served while this one waited.
+        pub(crate) has_old_cluster_served: bool,
+        /// Whether an operator has given up the old cluster's newer writes.
+        pub(crate) is_loss_accepted: bool,
+        /// When a `settle` function last kept new work from beginning.
+        pub(crate) undecided_at: Option<WallTime>,
+    }
+}
+
+coded_struct! {
+    /// What shows that the cluster has gone back to old disks: see `rules/rollbacks.rs`.
+    #[derive(Default)]
+    pub(crate) struct Rollbacks as "the rollbacks" {
+        /// Oldest first.
+        pub(crate) restarts: Vec<v1::ClusterRestart>,
+        pub(crate) forks: Vec<BackupFork>,
+        /// Until when new work waits for the backups that are `awaited`. `None` if none is.
+        pub(crate) awaits_until: Option<LogTime>,
+        /// The first revision after the newest rollback that an operator has accepted, or zero.
+        pub(crate) accepted_at: Revision,
+        pub(crate) restored_from: Option<v1::RestorePoint>,
+    }
+}
+
+coded_struct! {
+    /// Entries that a backup has, and the cluster lacks.
+    pub struct BackupFork as "a fork in a backup" {
+        pub id: u64,
+        pub location: Box<str>,
+        pub chain: Box<str>,
+        pub last_index: u64,
+        pub state: BackupForkState,
+    }
+}
+
+coded_enum! {
+    /// What the cluster does about a fork. The numbers are stored and never change.
+    #[derive(Copy, Eq, PartialOrd, Ord)]
+    pub enum BackupForkState as "the state of a fork in a backup" {
+        /// An operator has given up the entries.
+        Accepted = 0,
+        /// The cluster raises an alarm.
+        Reported = 1,
+        /// The cluster has lost the entries, but the backup lacks the permission to stop it.
+        RolledBack = 2,
+        /// The cluster has lost the entries, and begins no new work.
+        HoldsWork = 3,
+    }
+}
