@@ -20,6 +20,9 @@ def test_a_replacement_that_boots_early_waits_until_its_namesake_is_gone(cluster
     assert new.start().has_paid("old")
     until(lambda: new.status()["member_id"] in first.voters(), "its vote")
 
+    # The old machine must not wait for the seat in its turn.
+    assert "another process is connected" in old.start(wait=False).await_failure()
+
 
 def test_an_empty_member_does_not_tell_the_backup_that_it_needs_no_login(cluster):
     empty = cluster[0]

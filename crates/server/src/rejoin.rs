@@ -8,7 +8,7 @@
 //!
 //! A server of `consul agent` also comes back in this way after it was removed.
 //!
-//! Cloud tools boot a replacement before they end the old machine. So a process also waits while
+//! Cloud tools boot a replacement before they end the old machine. So an empty process waits while
 //! its *namesake* runs, and then gives that time to restart.
 //!
 //! While it waits, it tries its own directory again every few seconds.
@@ -52,6 +52,9 @@ const RELEASE_ROUNDS: usize = 3;
 const NAMESAKE_AFTER: Duration = Duration::from_millis(1_500);
 /// How long the seat of a live namesake must be vacant. A quick restart takes less.
 const VACANCY: Duration = Duration::from_secs(10);
+/// How long a process with old files waits for its namesake. It is the predecessor of that member,
+/// not its replacement, and must not take the seat back at the next reboot.
+const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(15);
 const FIRST_WARNING_AFTER: Duration = Duration::from_secs(2);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 /// A member does not set its files aside again within this many seconds, nor more often than
@@ -473,6 +476,18 @@ impl Rejoin {
                          see `tenure restore --help`",
                         reasons.join("; ")
                     )
+                }
+                Verdict::Connected if self.request.loss != DataLoss::Empty => {
+                    let reason =
+                        format!("another process is connected as member `{}`", self.request.name);
+                    let connected_for = self.namesake.connected_since.map(|since| since.elapsed());
+                    if connected_for >= Some(PREDECESSOR_TIMEOUT) {
+                        // A supervisor does not restart a process whose settings are wrong.
+                        return Err(StartError::Setting(format!(
+                            "{reason}: give each member its own --name"
+                        )));
+                    }
+                    reason
                 }
                 Verdict::Connected => format!(
                     "another process is connected as member `{}`, and this one takes its place \
