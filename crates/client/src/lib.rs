@@ -52,110 +52,77 @@
 #![warn(missing_docs)]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-mod abandoned;
-mod causes;
-mod client;
-mod clock;
-mod config;
-mod counter;
-mod credentials;
-mod declare;
-mod dns;
-mod error;
-mod executor;
-mod failure;
-#[doc(hidden)]
-pub mod file;
-#[doc(hidden)]
-pub mod grpc;
-mod hints;
-#[cfg(feature = "http")]
-pub mod http;
-mod idempotent;
-mod job_handle;
-mod job_lease;
-#[cfg(feature = "json")]
-mod json_result;
-mod kv;
-pub mod lease;
-mod lock;
-mod once_key;
-mod outage;
-mod pipeline;
-mod queue;
-mod receive_loop;
-mod record;
-mod registry;
-mod remote;
-mod requests;
-mod reservation;
-mod schedule;
-mod scope;
-mod session;
-mod step;
-mod stream;
+mod jobs;
+mod leases;
+mod once;
+mod primitives;
 #[cfg(feature = "testing")]
 pub mod testing;
-#[cfg(feature = "tower")]
-pub mod tower;
-mod trace;
-mod txn;
+mod transport;
 #[doc(hidden)]
 pub mod units;
-mod wait;
-mod watch;
-mod worker;
+mod web;
 
-#[doc(hidden)]
-pub use abandoned::finish_if_dropped;
-#[doc(hidden)]
-pub use client::retry_until_response;
-pub use client::{Client, ClientOptions, RETRY_MAX};
-pub use clock::BootTime;
-pub use config::{Config, ConfigEvent, ConfigVersion, ConfigWatch, FollowConfig, WatchConfig};
-pub use counter::{Counter, CounterAdd, Sequence};
-#[doc(hidden)]
-pub use dns::HostName;
-pub use error::{Code, Error, Holder, Outcome, Problem};
-pub use failure::StoredFailure;
-#[doc(hidden)]
-pub use grpc::AuthToken;
-pub use idempotent::{
+pub use jobs::handle::{JobHandle, JobResult, JobResultError, ReadJobResult, SendOutcome};
+pub use jobs::queue::{Delivery, JobFailure, NewJob, Queue, Receive, RetryableError, Snooze};
+pub use jobs::schedule::{PutSchedule, Schedule};
+pub use jobs::step::JobStep;
+pub use jobs::worker::{Work, WorkStats};
+pub use leases::lease;
+pub use leases::lease::{LeaseState, LeaseTiming, LostReason};
+pub use leases::lock::{Acquire, LockGuard};
+pub use leases::session::{CreateSession, Session};
+pub use once::failure::StoredFailure;
+pub use once::idempotent::{
     Attempt, BODY_BYTES_MAX, BeginOutcome, BodySink, Decision, FOREVER, Failure, Fingerprint,
     Idempotent, InFlight, Replay, ResultKind, RunError, RunOutcome, Settlement, StoredResult,
     UnknownOutcome, derive,
 };
-pub use job_handle::{JobHandle, JobResult, JobResultError, ReadJobResult, SendOutcome};
-pub use kv::{Delete, DeleteReply, Get, LockProof, Put, PutReply, Range, RangeReply};
-pub use lease::{LeaseState, LeaseTiming, LostReason};
-pub use lock::{Acquire, LockGuard};
-pub use once_key::check_once_key;
-pub use queue::{Delivery, JobFailure, NewJob, Queue, Receive, RetryableError, Snooze};
-pub use record::Record;
-pub use registry::{
+pub use once::key::check_once_key;
+#[doc(hidden)]
+pub use once::scope::as_begun_work;
+pub use primitives::config::{
+    Config, ConfigEvent, ConfigVersion, ConfigWatch, FollowConfig, WatchConfig,
+};
+pub use primitives::counter::{Counter, CounterAdd, Sequence};
+#[doc(hidden)]
+pub use primitives::file;
+pub use primitives::kv::{Delete, DeleteReply, Get, LockProof, Put, PutReply, Range, RangeReply};
+pub use primitives::registry::{
     FindInstances, FollowInstances, RegisterInstance, Registration, Registry, ServiceCache,
     ServiceCheck, ServiceInstance, ServiceInstances,
 };
-pub use remote::TlsOptions;
-#[doc(hidden)]
-pub use remote::{ConnectError, Remote};
-pub use reservation::{Pool, Reservation, Reserve};
-pub use schedule::{PutSchedule, Schedule};
-#[doc(hidden)]
-pub use scope::as_begun_work;
-pub use session::{CreateSession, Session};
-pub use step::JobStep;
+pub use primitives::reservation::{Pool, Reservation, Reserve};
+pub use primitives::txn::{Check, Step, Transaction};
+pub use primitives::watch::{EventKind, Watch, WatchEvent, WatchKeys};
 /// The messages of the API, for [`Client::change`] and [`Client::read`].
 pub use tenure_wire::tenure::v1;
 #[doc(inline)]
 pub use tenure_wire::tenure::v1::{
     Health, MergeScope, OnDeadlock, OnDuplicate, OnExpire, OnUnknown,
 };
-pub use txn::{Check, Step, Transaction};
-pub use watch::{
-    EventKind, Object, ObjectEvent, ObjectWatch, Watch, WatchEvent, WatchKeys, WatchObjects,
-};
-pub use worker::{Work, WorkStats};
+#[doc(hidden)]
+pub use transport::abandoned::finish_if_dropped;
+#[doc(hidden)]
+pub use transport::client::retry_until_response;
+pub use transport::client::{Client, ClientOptions, RETRY_MAX};
+pub use transport::clock::BootTime;
+#[doc(hidden)]
+pub use transport::dns::HostName;
+pub use transport::error::{Code, Error, Holder, Outcome, Problem};
+#[doc(hidden)]
+pub use transport::grpc;
+#[doc(hidden)]
+pub use transport::grpc::AuthToken;
+pub use transport::object_watch::{Object, ObjectEvent, ObjectWatch, WatchObjects};
+pub use transport::record::Record;
+pub use transport::remote::TlsOptions;
+#[doc(hidden)]
+pub use transport::remote::{ConnectError, Remote};
+#[cfg(feature = "http")]
+pub use web::http;
+#[cfg(feature = "tower")]
+pub use web::tower;
 
 /// Compiles the README's example.
 #[cfg(doctest)]

@@ -25,9 +25,9 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
-use crate::client::{Client, ClientOptions};
-use crate::idempotent::{Attempt, RunError};
-use crate::queue::RetryableError;
+use crate::jobs::queue::RetryableError;
+use crate::once::idempotent::{Attempt, RunError};
+use crate::transport::client::{Client, ClientOptions};
 
 /// The timeout for server startup and for each call. It is generous, because CI machines stall.
 const TIMEOUT: Duration = Duration::from_secs(60);

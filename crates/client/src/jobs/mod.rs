@@ -1,0 +1,11 @@
+//! Jobs: queues, schedules, steps, waits and workers.
+//!
+//! `receive_loop.rs` fetches jobs, and `worker.rs` runs the handler of each one.
+
+pub(crate) mod handle;
+pub(crate) mod queue;
+pub(crate) mod receive_loop;
+pub(crate) mod schedule;
+pub(crate) mod step;
+pub(crate) mod wait;
+pub(crate) mod worker;

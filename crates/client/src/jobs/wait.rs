@@ -1,0 +1,163 @@
+//! Waits and sleeps: steps of a job that are completed from outside.
+//!
+//! The server stores their outcomes. If it has none yet, the wait ends the attempt as a step's
+//! error would (`step.rs`), and the worker *suspends* the job instead of reporting a failure.
+//!
+//! A wait stands alone, because the client cannot know whether another branch of the handler still
+//! has something to do. Any other use makes the job dead, even if the value has arrived, so that a
+//! handler's first test shows the mistake.
+
+use std::time::Duration;
+
+use tenure_wire::tenure::v1;
+
+use crate::jobs::queue::Delivery;
+use crate::once::idempotent::RunError;
+use crate::once::scope::Scope;
+use crate::transport::clock::millis;
+use crate::transport::error::Error;
+
+pub(crate) const STAND_ALONE: &str = "a wait must stand alone";
+
+/// The error that ends an attempt at a pending wait, without counting it.
+#[derive(Debug, thiserror::Error)]
+#[error("the job is suspended until `{0}` has ended")]
+pub(crate) struct Suspension(String);
+
+impl Delivery {
+    /// Returns the value that is [sent](crate::JobHandle::send) to this job under `name`, or `None`
+    /// if `timeout` has passed first. The timeout counts from the first attempt that gets here, and
+    /// can be up to 366 days. With zero, it only takes a value that has already arrived.
+    ///
+    /// **The handler ends while the job waits, and then runs again from its start.** So put every
+    /// effect into a [step](Delivery::step). Waits and steps share their names.
+    ///
+    /// **Await it directly in the handler, and never in `join!` or `select!`.** The client notices
+    /// a step beside the wait, but not a branch that has yet to reach its step.
+    ///
+    /// ```no_run
+    /// # async fn invoice(job: tenure_client::Delivery) -> Result<(), tenure_client::RunError> {
+    /// use std::time::Duration;
+    ///
+    /// match job.wait("approval", Duration::from_secs(3 * 86_400)).await? {
+    ///     Some(approver) => println!("approved by {approver}"),
+    ///     None => println!("not approved in time"),
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// [`RunError::AttemptEnded`], which the handler should return. It usually means that the job
+    /// now waits, which uses no attempt. The job is dead if it waits:
+    ///
+    /// - in a spawned task, or inside or beside a step, a `once` or another wait
+    /// - while the handler holds a lock or an unconfirmed reservation
+    /// - after a `once`, or an `enqueue`, `take` or `reserve` with a key, outside of a step
+    pub async fn wait(&self, name: &str, timeout: Duration) -> Result<Option<String>, RunError> {
+        self.run_wait(self.wait_request(name, timeout), Ok).await
+    }
+
+    /// Like [`Delivery::wait`], for a JSON value (feature `json`). Other text counts as a string.
+    ///
+    /// # Errors
+    /// The errors of [`Delivery::wait`]. The job is also dead if the value has another type.
+    #[cfg(feature = "json")]
+    pub async fn wait_json<T>(&self, name: &str, timeout: Duration) -> Result<Option<T>, RunError>
+    where
+        T: serde::de::DeserializeOwned,
+    {
+        let decode = |text: String| {
+            let value = serde_json::from_str(&text).unwrap_or(serde_json::Value::String(text));
+            serde_json::from_value(value).map_err(|error| RunError::Decode(error.into()))
+        };
+        self.run_wait(self.wait_request(name, timeout), decode).await
+    }
+
+    /// Like [`Delivery::wait`], but only waits for `duration`.
+    ///
+    /// # Errors
+    /// The errors of [`Delivery::wait`].
+    pub async fn sleep(&self, name: &str, duration: Duration) -> Result<(), RunError> {
+        let request = v1::JobWaitRequest { sleep: true, ..self.wait_request(name, duration) };
+        self.run_wait(request, Ok).await.map(drop)
+    }
+
+    fn wait_request(&self, name: &str, timeout: Duration) -> v1::JobWaitRequest {
+        v1::JobWaitRequest {
+            id: self.id().to_owned(),
+            token: self.token(),
+            name: name.to_owned(),
+            timeout_ms: millis(timeout),
+            ..Default::default()
+        }
+    }
+
+    async fn run_wait<T>(
+        &self,
+        request: v1::JobWaitRequest,
+        decode: impl FnOnce(String) -> Result<T, RunError>,
+    ) -> Result<Option<T>, RunError> {
+        let name = request.name.clone();
+        let misplacement = self.misplacement();
+
+        let waiting = Box::pin(async {
+            let refuse = |mistake| Error::Invalid(format!("the wait `{name}` {mistake}"));
+            if let Some(mistake) = misplacement.or_else(|| self.unfinished_business()) {
+                return Err(refuse(mistake).into());
+            }
+
+            // Another branch may act while the request is under way.
+            let reply = self.client.change(request).await?;
+            self.steps.scope.check()?;
+            if let Some(mistake) = self.unfinished_business() {
+                return Err(refuse(mistake).into());
+            }
+
+            match &*reply.state {
+                "received" => decode(reply.value).map(Some),
+                "timed-out" | "elapsed" => Ok(None),
+                _ => Err(RunError::Work(Suspension(name.clone()).into())),
+            }
+        });
+        self.wait_step(&name).track(waiting).await
+    }
+
+    /// Says why the calling code cannot be suspended, unless it is the handler itself.
+    fn misplacement(&self) -> Option<String> {
+        if Scope::current().is_some_and(|scope| scope.is_work()) {
+            let mistake = "is inside a step or a `once`, whose work cannot be suspended: move the \
+                wait out of it";
+            return Some(mistake.to_owned());
+        }
+        self.is_in_spawned_task().then(|| {
+            format!(
+                "is outside of the handler's own task: {STAND_ALONE}, so call it directly in the \
+                 handler, after its steps. For an independent timer, enqueue another job"
+            )
+        })
+    }
+
+    /// Says what the handler has begun that would not survive a suspension, if anything.
+    fn unfinished_business(&self) -> Option<String> {
+        let scope = &self.steps.scope;
+        if !scope.is_idle() {
+            return Some(format!("runs beside a `once`: {STAND_ALONE}, so finish that call first"));
+        }
+        if scope.holds_lock() {
+            let mistake = "begins while the handler holds a lock, which a suspension would \
+                release: release the lock first. To keep other jobs out, give them the same `group`";
+            return Some(mistake.to_owned());
+        }
+        if scope.has_open_hold() {
+            let mistake = "begins during an unconfirmed reservation, which would be cancelled: take \
+                the units in a step, and give them back if necessary";
+            return Some(mistake.to_owned());
+        }
+        scope.keyed_call().map(|call| {
+            format!(
+                "follows {call} outside of a step: the key can expire during the wait, and the \
+                 restarted handler would repeat the call. Move the call into a step"
+            )
+        })
+    }
+}

@@ -1,0 +1,668 @@
+//! Locks: exclusive, shared or with permits, one or several at once. Each grant has a fencing
+//! token.
+//!
+//! A [`LockGuard`] exists only for a grant that the service has confirmed. If a caller stops
+//! waiting, because its future is dropped or its time is up, it leaves the queue. If the grant came
+//! first, the lock is released.
+//!
+//! A guard does not prove that the lock is still held: call [`LockGuard::check`], and let the
+//! resource check the token.
+
+use std::fmt;
+use std::future::Future;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use tenure_wire::tenure::v1;
+use tenure_wire::tenure::v1::lock_acquire_request::Wait;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::leases::hints::Hints;
+use crate::leases::lease::{LeaseState, LostReason};
+use crate::leases::session::{Session, SessionCore};
+use crate::once::scope::Scope;
+use crate::transport::abandoned::undo_if_lost;
+use crate::transport::client::{Client, retry_until_response};
+use crate::transport::clock::{BootTime, millis};
+use crate::transport::declare::{awaitable, setters};
+use crate::transport::error::{Code, Error, Outcome};
+use crate::transport::requests::{RequestId, random_name};
+use crate::transport::trace::Span;
+
+/// Pause between attempts to release a lock, or to cancel a wait that was not found.
+const RETRY_DELAY: Duration = Duration::from_millis(300);
+
+impl Session {
+    /// Acquires a lock. Without [`Acquire::wait`], a lock that is held is refused at once, and the
+    /// error names its holder.
+    ///
+    /// ```no_run
+    /// # async fn example(session: tenure_client::Session) -> Result<(), tenure_client::Error> {
+    /// use std::time::Duration;
+    /// let guard = session.lock("orders/sync").wait(Duration::from_secs(30)).await?;
+    /// for batch in 0..10 {
+    ///     guard.check()?; // fails if this process was frozen past its deadline
+    ///     println!("batch {batch} under token {}", guard.token());
+    /// }
+    /// guard.release().await
+    /// # }
+    /// ```
+    #[must_use = "the lock is acquired by .await"]
+    pub fn lock(&self, name: impl Into<String>) -> Acquire<'_> {
+        Acquire {
+            session: self,
+            names: vec![name.into()],
+            many: false,
+            request: v1::LockAcquireRequest::default(),
+        }
+    }
+
+    /// Acquires several locks together, or none of them. While it waits, it holds none, so the
+    /// order of the names cannot cause a deadlock.
+    ///
+    /// ```no_run
+    /// # async fn example(session: tenure_client::Session) -> Result<(), tenure_client::Error> {
+    /// use std::time::Duration;
+    /// let accounts = ["accounts/1", "accounts/2"];
+    /// let both = session.acquire_many(accounts).wait(Duration::from_secs(10)).await?;
+    /// println!("both are held under token {}", both.token());
+    /// both.release().await
+    /// # }
+    /// ```
+    #[must_use = "the locks are acquired by .await"]
+    pub fn acquire_many<N: Into<String>>(&self, names: impl IntoIterator<Item = N>) -> Acquire<'_> {
+        let names = names.into_iter().map(Into::into).collect();
+        Acquire { session: self, names, many: true, request: v1::LockAcquireRequest::default() }
+    }
+}
+
+/// A call that acquires locks; see [`Session::lock`].
+#[derive(Clone, Debug)]
+pub struct Acquire<'a> {
+    session: &'a Session,
+    names: Vec<String>,
+    many: bool,
+    /// The full request. The builder methods set the common fields.
+    pub request: v1::LockAcquireRequest,
+}
+
+setters! { impl Acquire<'_>;
+    /// Waits in the lock's queue for at most `wait`.
+    fn wait(it, wait: Duration) { it.request.wait = Some(Wait::WaitMs(millis(wait))) }
+
+    /// Waits in the queue until the session ends.
+    fn wait_for_ever(it) { it.request.wait = Some(Wait::Forever(true)) }
+
+    /// The owner's name, for display and for deadlock detection. By default, each guard is its own
+    /// owner, so that two tasks under one session exclude each other.
+    fn owner(it, owner: impl Into<String>) { it.request.owner_id = owner.into() }
+
+    /// Shares the lock with other readers. New readers wait if a writer is waiting.
+    ///
+    /// A resource must not remember the token of a reader as the newest one, because other readers
+    /// have older tokens.
+    fn shared(it) { it.request.mode = v1::LockMode::Shared.into() }
+
+    /// Takes `count` of the `of` permits of the lock. The first caller sets `of`, and other numbers
+    /// are refused with [`Code::Mismatch`]. [`LockGuard::slots`] returns which permits it got.
+    ///
+    /// ```no_run
+    /// # async fn example(session: tenure_client::Session) -> Result<(), tenure_client::Error> {
+    /// let permit = session.lock("gpu").permits(1, 4).wait_for_ever().await?;
+    /// println!("using card {} under token {}", permit.slots()[0], permit.token());
+    /// permit.release().await
+    /// # }
+    /// ```
+    fn permits(it, count: u32, of: u32) {
+        it.request.mode = v1::LockMode::Permits.into();
+        it.request.permits = count;
+        it.request.of = of;
+    }
+
+    /// Callers with a higher priority get the lock first. Default: 0.
+    fn priority(it, priority: i32) { it.request.priority = priority }
+
+    /// If the lock is lost instead of released, only the same owner can get it again during this
+    /// time, at most a minute. For resources that do not check tokens.
+    fn lock_delay(it, delay: Duration) { it.request.lock_delay_ms = millis(delay) }
+
+    /// Keeps the lock unavailable to others for this long after the grant, even if it is released
+    /// sooner.
+    fn min_hold(it, least: Duration) { it.request.min_hold_ms = millis(least) }
+
+    /// Which wait fails if this one would cause a deadlock.
+    fn on_deadlock(it, policy: v1::OnDeadlock) { it.request.on_deadlock = policy.into() }
+
+    /// Publishes a value while the lock is held, such as the address of a leader. At most 64 KiB.
+    /// Others read it with [`Client::lock_info`] or watch it.
+    fn value(it, value: impl Into<Bytes>) { it.request.value_bytes = value.into() }
+}
+
+impl<'a> Acquire<'a> {
+    /// Runs `work` as the only leader: acquires the lock, runs the work, and releases the lock. The
+    /// next leader starts only after the work has ended.
+    ///
+    /// If the lock is lost, the work is dropped at its next `.await`, so it needs to reach one
+    /// often, or call [`LockGuard::check`]. Work that is paused does not notice the loss: pass
+    /// [`LockGuard::token`] to the systems that it writes to.
+    ///
+    /// ```no_run
+    /// # async fn example(session: tenure_client::Session) -> Result<(), tenure_client::Error> {
+    /// let campaign = session.lock("scheduler").value("10.0.0.3:8080").wait_for_ever();
+    /// campaign
+    ///     .lead(|leader| async move {
+    ///         println!("leading under token {}", leader.token());
+    ///         leader.should_yield().await; // returns when a waiter has a higher priority
+    ///     })
+    ///     .await
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// The errors of acquiring the lock, and [`Error::Lost`] if it was lost before the work ended.
+    pub async fn lead<T, F, W>(self, work: F) -> Result<T, Error>
+    where
+        F: FnOnce(Arc<LockGuard>) -> W,
+        W: Future<Output = T>,
+    {
+        let guard = Arc::new(self.await?);
+        let done = {
+            let work = work(Arc::clone(&guard));
+            tokio::select! {
+                biased;
+                reason = guard.lost() => return Err(Error::Lost(reason)),
+                done = work => done,
+            }
+        };
+        // If a task that `work` spawned still holds the guard, the lock is released when that task
+        // ends.
+        if let Some(guard) = Arc::into_inner(guard) {
+            match guard.release().await {
+                Err(error) if error.retryable() => {
+                    tracing::debug!(%error, "the lock is released in the background")
+                }
+                released => released?,
+            }
+        }
+        Ok(done)
+    }
+
+    async fn run(self) -> Result<LockGuard, Error> {
+        let span = Span::internal("lock", "tenure.lock.name", &self.names.join(", "));
+        let guard =
+            self.wait_for_grant().await.inspect_err(|error| span.fail(error.kind_name(), error))?;
+        span.set("tenure.token", guard.token().cast_signed());
+        Ok(guard)
+    }
+
+    /// Requests the locks, and waits until they are granted or the session is lost.
+    async fn wait_for_grant(self) -> Result<LockGuard, Error> {
+        let Self { session, names, many, mut request } = self;
+        session.check()?;
+
+        let client = session.client();
+        let id = if request.wait.is_some() { client.wait_id()? } else { client.request_id()? };
+        if request.owner_id.is_empty() {
+            // Generate a unique owner name. Lock events show it for days after the session has
+            // ended, so include the host and the process id.
+            let uname = rustix::system::uname();
+            let host = uname.nodename().to_string_lossy();
+            request.owner_id = format!("{host}/{}/{}", std::process::id(), random_name()?);
+        }
+        request.name = names.first().cloned().unwrap_or_default();
+        request.session = session.id();
+        request.request = Some(id.meta());
+
+        // If the caller never gets the response, leave the queue, or release what was granted.
+        let waiter = Arc::new(Waiter { core: Arc::clone(session.core()), names, request, _id: id });
+        let waiting = Arc::clone(&waiter);
+        let acquiring = async move {
+            tokio::select! {
+                acquired = acquire(&waiting, many) => acquired,
+                reason = waiting.core.lost() => Err(Error::Lost(reason)),
+            }
+        };
+        let grant = undo_if_lost(client, acquiring, |acquiring| {
+            cancel_or_release(waiter.clone(), acquiring)
+        })
+        .await?;
+
+        let guard = LockGuard::new(session, &waiter, grant);
+        // Check the new guard, because this process may have been frozen for longer than the lease.
+        guard.check()?;
+        Ok(guard)
+    }
+}
+
+awaitable!(Acquire<'a> => Result<LockGuard, Error>);
+
+/// A caller that waits for locks.
+struct Waiter {
+    core: Arc<SessionCore>,
+    names: Vec<String>,
+    /// The request for the first lock. The remaining locks use the same settings.
+    request: v1::LockAcquireRequest,
+    /// The request id, held until the last retry so that the server keeps remembering its response.
+    _id: RequestId,
+}
+
+/// Acquires one lock, or all of them together.
+async fn acquire(waiter: &Waiter, many: bool) -> Result<v1::LockAcquireReply, Error> {
+    use v1::lock_acquire_many_request::Wait as WaitForAll;
+    let client = &waiter.core.client;
+    let one = waiter.request.clone();
+    let plan = match one.wait {
+        // The service ends the wait. The client adds its usual timeout for the response.
+        Some(Wait::WaitMs(ms)) => {
+            client.waiting_plan::<v1::LockAcquireRequest>(Duration::from_millis(ms))
+        }
+        Some(Wait::Forever(_)) => client.waiting_plan::<v1::LockAcquireRequest>(Duration::MAX),
+        None => client.plan::<v1::LockAcquireRequest>(),
+    };
+    if !many {
+        return client.change_raw(plan, one).await;
+    }
+
+    // Several locks have their own call, so convert the request, and then the reply.
+    let v1::LockAcquireRequest { mode, permits, of, .. } = one;
+    let request = v1::LockAcquireManyRequest {
+        locks: waiter
+            .names
+            .iter()
+            .map(|name| v1::LockItem { name: name.clone(), mode, permits, of })
+            .collect(),
+        session: one.session,
+        owner_id: one.owner_id,
+        wait: one.wait.map(|wait| match wait {
+            Wait::WaitMs(ms) => WaitForAll::WaitMs(ms),
+            Wait::Forever(forever) => WaitForAll::Forever(forever),
+        }),
+        priority: one.priority,
+        lock_delay_ms: one.lock_delay_ms,
+        min_hold_ms: one.min_hold_ms,
+        on_deadlock: one.on_deadlock,
+        request: one.request,
+        ..Default::default()
+    };
+
+    let reply = client.change_raw(plan, request).await?;
+    Ok(v1::LockAcquireReply {
+        token: reply.token,
+        session: reply.session,
+        waited_ms: reply.waited_ms,
+        slots: reply.locks.into_iter().flat_map(|lock| lock.slots).collect(),
+        depth: 1,
+        ..Default::default()
+    })
+}
+
+/// Cancels a wait. If the grant came first, releases the locks.
+async fn cancel_or_release(
+    waiter: Arc<Waiter>,
+    acquiring: BoxFuture<'static, Result<v1::LockAcquireReply, Error>>,
+) {
+    let mut cancelled = pin!(cancel(&waiter));
+    let granted = tokio::select! {
+        granted = &mut cancelled => granted,
+        acquired = acquiring => match acquired {
+            Ok(grant) => Some(grant.token),
+            Err(error) if error.outcome() == Outcome::NotApplied => None,
+            Err(_) => cancelled.await,
+        },
+    };
+    if let Some(token) = granted {
+        PendingRelease::of(&waiter, token).finish(&waiter.core).await;
+    }
+}
+
+/// Cancels a wait, with retries until the session ends. Returns the token if the grant came first.
+async fn cancel(waiter: &Waiter) -> Option<u64> {
+    let cancelling = async {
+        match retry_until_response(|| cancel_once(waiter)).await {
+            // The cancellation may have overtaken the acquire request, so try once more.
+            Err(error) if error.code() == Some(Code::NotFound) => {
+                sleep(RETRY_DELAY).await;
+                retry_until_response(|| cancel_once(waiter)).await
+            }
+            cancelled => cancelled,
+        }
+    };
+    tokio::select! {
+        cancelled = cancelling => cancelled.ok().flatten(),
+        _ = waiter.core.lost() => None,
+    }
+}
+
+async fn cancel_once(waiter: &Waiter) -> Result<Option<u64>, Error> {
+    let acquire = &waiter.request;
+    let request = v1::LockCancelWaitRequest {
+        name: acquire.name.clone(),
+        session: acquire.session,
+        acquire: acquire.request.clone(),
+        owner_id: acquire.owner_id.clone(),
+        ..Default::default()
+    };
+    Ok(match waiter.core.client.change(request).await?.result {
+        Some(v1::lock_cancel_wait_reply::Result::Granted(grant)) => Some(grant.token),
+        _ => None,
+    })
+}
+
+/// A release of one or several locks, which may be partly done.
+#[derive(Default)]
+struct PendingRelease {
+    /// The owner name, which distinguishes grants that one commit made to the same session. Empty
+    /// for an exclusive lock, which the token alone identifies.
+    owner: String,
+    token: u64,
+    /// The locks that are not released yet. Each keeps one request id across retries: an owner may
+    /// hold a lock several times under one token, so a release must not count twice if its response
+    /// is lost.
+    remaining: Vec<(String, Option<RequestId>)>,
+}
+
+impl PendingRelease {
+    fn of(waiter: &Waiter, token: u64) -> Self {
+        let is_exclusive = waiter.request.mode() == v1::LockMode::Exclusive;
+        let owner = if is_exclusive { String::new() } else { waiter.request.owner_id.clone() };
+        Self {
+            owner,
+            token,
+            remaining: waiter.names.iter().map(|name| (name.clone(), None)).collect(),
+        }
+    }
+
+    /// Tries to release each name once, and returns the first error.
+    async fn try_release(&mut self, core: &SessionCore) -> Result<(), Error> {
+        let mut result = Ok(());
+        let mut at = 0;
+        while let Some((name, id)) = self.remaining.get_mut(at) {
+            let releasing = async {
+                let id = match id {
+                    Some(id) => id,
+                    None => id.insert(core.client.request_id()?),
+                };
+                let request = v1::LockReleaseRequest {
+                    name: name.clone(),
+                    session: core.id,
+                    token: self.token,
+                    owner_id: self.owner.clone(),
+                    ..Default::default()
+                };
+                core.client
+                    .change_as(id, core.client.plan::<v1::LockReleaseRequest>(), request)
+                    .await
+                    .map(drop)
+            };
+            let outcome = releasing.await;
+
+            // A name stays in the list if its release is worth retrying.
+            match &outcome {
+                Err(error) if error.retryable() => {
+                    // A refusal means that no attempt took effect. Retrying with the same request
+                    // id would only get the same refusal.
+                    let is_refusal = matches!(
+                        error,
+                        Error::Refused(problem) if problem.outcome == Outcome::NotApplied
+                    );
+                    if is_refusal {
+                        *id = None;
+                    }
+                    at += 1;
+                }
+                // The lock is released, or was no longer held.
+                _ => drop(self.remaining.remove(at)),
+            }
+            result = result.and(outcome);
+        }
+        result
+    }
+
+    /// Retries until all names are released, or the session has ended.
+    async fn finish(mut self, core: &SessionCore) {
+        loop {
+            if let Err(error) = self.try_release(core).await {
+                let name = self.remaining.first().map_or("", |(name, _)| name);
+                tracing::debug!(
+                    lock = name,
+                    token = self.token,
+                    %error,
+                    "could not release a lock yet"
+                );
+            }
+            if self.remaining.is_empty() {
+                return;
+            }
+            tokio::select! {
+                () = sleep(RETRY_DELAY) => {}
+                _ = core.lost() => return,
+            }
+        }
+    }
+}
+
+/// A granted lock.
+///
+/// If a guard is dropped, the lock is released in the background, with retries. If no server can be
+/// reached, the lock stays held until the session ends. Use [`LockGuard::release`] to be certain.
+pub struct LockGuard {
+    session: Session,
+    names: Vec<String>,
+    grant: v1::LockAcquireReply,
+    release: PendingRelease,
+    /// Becomes true when an operator has released one of the locks by force.
+    is_revoked: watch::Receiver<bool>,
+    /// The tasks that watch each lock until the guard is dropped.
+    _watchers: JoinSet<()>,
+    _held_in_scope: Option<Arc<Session>>,
+}
+
+impl fmt::Debug for LockGuard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LockGuard")
+            .field("name", &self.name())
+            .field("token", &self.token())
+            .field("session", &self.session)
+            .finish()
+    }
+}
+
+impl LockGuard {
+    fn new(session: &Session, waiter: &Waiter, grant: v1::LockAcquireReply) -> Self {
+        let (revoked, is_revoked) = watch::channel(false);
+        let mut watchers = JoinSet::new();
+        for name in waiter.names.clone() {
+            // Do not clone the session into the task: the session must end when its last owner is
+            // dropped.
+            let client = session.client().clone();
+            let session = session.id();
+            let token = grant.token;
+            let revoked = revoked.clone();
+
+            watchers.spawn(async move {
+                let mut hints = Hints::of(&client, "lock", &*name);
+                loop {
+                    hints.next().await;
+                    if !is_held(&client, &name, token, session).await {
+                        revoked.send_replace(true);
+                    }
+                }
+            });
+        }
+
+        Self {
+            session: session.clone(),
+            names: waiter.names.clone(),
+            release: PendingRelease::of(waiter, grant.token),
+            grant,
+            is_revoked,
+            _watchers: watchers,
+            _held_in_scope: Scope::of_call().map(|scope| scope.track_lock(session)),
+        }
+    }
+
+    /// The name of the lock.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        self.names.first().map_or("", String::as_str)
+    }
+
+    /// All names, if several locks were acquired together.
+    #[must_use]
+    pub fn names(&self) -> &[String] {
+        &self.names
+    }
+
+    /// The numbers of the held permits, starting at 0. For fencing, each permit is a separate
+    /// resource: `name/slot`.
+    #[must_use]
+    pub fn slots(&self) -> &[u32] {
+        &self.grant.slots
+    }
+
+    /// The reentrancy depth: how many guards the owner had when this one was created, including
+    /// this one.
+    #[must_use]
+    pub fn depth(&self) -> u32 {
+        self.grant.depth
+    }
+
+    /// The fencing token. It is larger than the token of every earlier grant of this lock. Pass it
+    /// to the resource with each write.
+    #[must_use]
+    pub fn token(&self) -> u64 {
+        self.grant.token
+    }
+
+    /// The session that holds the lock.
+    #[must_use]
+    pub fn session(&self) -> &Session {
+        &self.session
+    }
+
+    /// How long the caller waited, as measured by the service.
+    #[must_use]
+    pub fn waited(&self) -> Duration {
+        Duration::from_millis(self.grant.waited_ms)
+    }
+
+    /// The time by which this process must stop using the lock. Each session renewal extends it.
+    #[must_use]
+    pub fn deadline(&self) -> BootTime {
+        self.session.deadline()
+    }
+
+    /// Checks that this process still holds the lock. Reads the clock, so call it before each
+    /// important step.
+    ///
+    /// # Errors
+    /// [`Error::Lost`] if the session is lost or the lock was taken away by force.
+    pub fn check(&self) -> Result<(), Error> {
+        self.session.check()?;
+        if *self.is_revoked.borrow() { Err(Error::Lost(LostReason::TakenAway)) } else { Ok(()) }
+    }
+
+    /// Returns the state of the lock. Reads the clock.
+    #[must_use]
+    pub fn state(&self) -> LeaseState {
+        if *self.is_revoked.borrow() { LeaseState::Lost } else { self.session.state() }
+    }
+
+    /// Waits until the session is lost or the lock is taken away by force, and returns the reason.
+    pub async fn lost(&self) -> LostReason {
+        let mut is_revoked = self.is_revoked.clone();
+        tokio::select! {
+            biased;
+            reason = self.session.lost() => reason,
+            Ok(_) = is_revoked.wait_for(|is_revoked| *is_revoked) => LostReason::TakenAway,
+        }
+    }
+
+    /// Replaces the published value. Returns whether a waiter has a higher priority.
+    ///
+    /// # Errors
+    /// [`Error::Lost`] if the session is lost, [`Code::Fenced`] if the lock has a new holder.
+    pub async fn publish(&self, value: impl Into<Bytes>) -> Result<bool, Error> {
+        self.check()?;
+        let request = v1::LockPublishRequest {
+            name: self.name().to_owned(),
+            session: self.session.id(),
+            token: self.token(),
+            value_bytes: value.into(),
+            ..Default::default()
+        };
+        Ok(self.session.client().change(request).await?.should_yield)
+    }
+
+    /// Waits until a waiter has a higher priority than this holder. Session renewals report whether
+    /// there is one.
+    pub async fn should_yield(&self) {
+        self.session.core().should_yield(self.name()).await;
+    }
+
+    /// Releases the lock. The next waiter gets it in the same commit. If this call fails or is
+    /// dropped, retries continue in the background.
+    ///
+    /// # Errors
+    /// [`Error::Lost`] if the session is lost, [`Code::Fenced`] if the lock has a new holder. In
+    /// both cases, there may have been another owner before this call.
+    pub async fn release(mut self) -> Result<(), Error> {
+        self.check()?;
+        self.release.try_release(self.session.core()).await
+    }
+}
+
+impl Drop for LockGuard {
+    fn drop(&mut self) {
+        if self.release.remaining.is_empty() || self.state() == LeaseState::Lost {
+            return;
+        }
+
+        let release = std::mem::take(&mut self.release);
+        // The clone keeps the session alive until the lock is released.
+        let session = self.session.clone();
+        self.session.client().spawn(async move { release.finish(session.core()).await });
+    }
+}
+
+/// Whether the grant still holds the lock. True if the service does not respond.
+async fn is_held(client: &Client, name: &str, token: u64, session: u64) -> bool {
+    let is_ours = |holder: &v1::LockHolder| {
+        (holder.token, holder.session) == (token, session) && holder.depth > 0
+    };
+    match client.lock_info(name).await {
+        // If there are very many holders, the reply contains only the first ones.
+        Ok(info) => {
+            info.holders.iter().any(is_ours) || info.holder_count > info.holders.len() as u64
+        }
+        Err(Error::Refused(problem)) => problem.code != Code::NotFound,
+        Err(_) => true,
+    }
+}
+
+impl Client {
+    /// Returns a lock's holders, with the values that they publish, and its waiters. A holder with
+    /// `delay_remaining_ms` has lost the lock, which stays blocked only by that holder's lock
+    /// delay.
+    ///
+    /// ```no_run
+    /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
+    /// match client.lock_info("scheduler").await?.holders.first() {
+    ///     Some(leader) => println!("{} leads, as session {}", leader.value, leader.session),
+    ///     None => println!("no leader yet"),
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// If no member responds.
+    pub async fn lock_info(&self, name: impl Into<String>) -> Result<v1::Lock, Error> {
+        let request = v1::LockGetRequest { name: name.into(), ..Default::default() };
+        Ok(self.read(request).await?.lock.unwrap_or_default())
+    }
+}

@@ -1,0 +1,9 @@
+//! Leases and locks: what this process may rely on, and for how long.
+//!
+//! `lease.rs` computes the deadline, `session.rs` renews it, and `lock.rs` builds on sessions.
+
+pub(crate) mod hints;
+pub(crate) mod job_lease;
+pub mod lease;
+pub(crate) mod lock;
+pub(crate) mod session;

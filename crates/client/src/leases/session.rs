@@ -1,0 +1,423 @@
+//! Sessions, which prove that this process is alive. A task renews them.
+//!
+//! [`crate::lease`] computes the deadline of a session. [`Session::check`] reads the clock, so a
+//! process that was frozen past its deadline notices it at its first check, before any timer runs.
+//! [`Session::lost`] completes even if no server can be reached. A lost session is never renewed
+//! again. If another process ends the session, this one notices it within a second (`hints.rs`).
+//!
+//! A session that is dropped is ended in the background, so that waiters continue sooner. If that
+//! message is lost, the session ends with its TTL.
+
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tenure_wire::tenure::v1;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::leases::hints::Hints;
+use crate::leases::lease::{Lease, LeaseState, LeaseTiming, LostReason};
+use crate::once::scope::Scope;
+use crate::transport::client::{Client, wrong_response_type};
+use crate::transport::clock::{BootTime, millis};
+use crate::transport::declare::{awaitable, setters};
+use crate::transport::error::{Code, Error};
+use crate::transport::requests::jitter;
+
+/// The longest sleep between checks of the deadline. Timers stop while the machine is suspended, so
+/// this limits how late the session notices an expiry after resuming.
+const SLEEP_MAX: Duration = Duration::from_secs(1);
+
+/// A call that creates a session; see [`Client::session`].
+#[derive(Clone, Debug)]
+pub struct CreateSession<'a> {
+    client: &'a Client,
+    /// The full request. The builder methods set the common fields.
+    pub request: v1::SessionCreateRequest,
+    margin: Option<Duration>,
+}
+
+impl Client {
+    /// Creates a session and keeps it alive until its last clone, and the last guard under it, is
+    /// dropped.
+    ///
+    /// ```no_run
+    /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
+    /// let ttl = std::time::Duration::from_secs(10);
+    /// let session = client.session().ttl(ttl).name("worker 7").await?;
+    /// // This key is deleted when the session ends.
+    /// client.put("workers/7", "10.0.0.7:80").session(session.id()).await?;
+    /// # Ok(()) }
+    /// ```
+    #[must_use = "no session is created before .await"]
+    pub fn session(&self) -> CreateSession<'_> {
+        CreateSession { client: self, request: v1::SessionCreateRequest::default(), margin: None }
+    }
+}
+
+setters! { impl CreateSession<'_>;
+    /// How long after the last renewal the service ends the session: 15 s by default. The service
+    /// may grant a longer TTL.
+    fn ttl(it, ttl: Duration) { it.request.ttl_ms = Some(millis(ttl)) }
+
+    /// How long before its TTL expires the session counts as lost: by default a tenth of the TTL,
+    /// but at least 200 ms. At most half of the TTL.
+    fn margin(it, margin: Duration) { it.margin = Some(margin) }
+
+    /// A display name, such as the host or the process.
+    fn name(it, name: impl Into<String>) { it.request.name = name.into() }
+
+    /// Metadata that is shown with the locks of the session, such as a host, a process or a trace
+    /// id.
+    fn metadata(it, key: impl Into<String>, value: impl Into<String>) {
+        it.request.metadata.insert(key.into(), value.into());
+    }
+}
+
+impl CreateSession<'_> {
+    async fn run(self) -> Result<Session, Error> {
+        let Self { client, request, margin } = self;
+        client.await_dns().await;
+
+        // Read the clock before the first attempt. A retry may get the remembered response, and the
+        // TTL has been running since the first attempt.
+        let mut first_sent = BootTime::now();
+        let mut reply = client.change(request.clone()).await?;
+
+        // If the call has waited out an outage, the session may look expired already. It holds
+        // nothing yet, so a new one can replace it.
+        if Scope::of_call().is_some()
+            && millis(BootTime::now().since(first_sent)) > reply.ttl_ms / 2
+        {
+            first_sent = BootTime::now();
+            reply = client.change(request).await?;
+        }
+
+        let timing = LeaseTiming::of(Duration::from_millis(reply.ttl_ms));
+        let timing = margin.map_or(timing, |margin| timing.with_margin(margin));
+        Session::start(client.clone(), reply.id, reply.token, Lease::granted(timing, first_sent))
+    }
+}
+
+awaitable!(CreateSession<'a> => Result<Session, Error>);
+
+/// A session of this process. All clones are the same session. When the last clone and the last
+/// guard under it are dropped, the session is ended in the background, so that waiters need not
+/// wait for the TTL.
+#[derive(Clone)]
+pub struct Session {
+    owner: Arc<SessionOwner>,
+}
+
+/// Shared only by the clones of a [`Session`], so it is dropped when the session is no longer used.
+struct SessionOwner {
+    core: Arc<SessionCore>,
+    _keep_alive_task: AbortOnDropHandle<()>,
+    end_on_drop: AtomicBool,
+}
+
+/// The state that the clones and the background task share.
+pub(crate) struct SessionCore {
+    pub(crate) client: Client,
+    pub(crate) id: u64,
+    token: u64,
+    lease: Mutex<Lease>,
+    state: watch::Sender<LeaseState>,
+    /// Notified when the server reports a change to the session. Triggers an immediate renewal, to
+    /// check that the session is still alive.
+    renew_now: Notify,
+    /// The locks for which a waiter has a higher priority than this session, as of the last
+    /// renewal.
+    yields: watch::Sender<Vec<String>>,
+}
+
+impl fmt::Debug for Session {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Session")
+            .field("id", &self.id())
+            .field("token", &self.token())
+            .field("state", &self.state())
+            .finish()
+    }
+}
+
+impl Session {
+    fn start(client: Client, id: u64, token: u64, lease: Lease) -> Result<Self, Error> {
+        let core = Arc::new(SessionCore {
+            client,
+            id,
+            token,
+            lease: Mutex::new(lease),
+            state: watch::Sender::new(LeaseState::Safe),
+            renew_now: Notify::new(),
+            yields: watch::Sender::default(),
+        });
+        let _keep_alive_task = AbortOnDropHandle::new(tokio::spawn(keep_alive(Arc::clone(&core))));
+        let session = Self {
+            owner: Arc::new(SessionOwner {
+                core,
+                _keep_alive_task,
+                end_on_drop: AtomicBool::new(true),
+            }),
+        };
+        // If the response took longer than the TTL, the session is already over.
+        session.check().map(|()| session.clone())
+    }
+
+    /// The session's id.
+    #[must_use]
+    pub fn id(&self) -> u64 {
+        self.core().id
+    }
+
+    /// The session's token, which distinguishes it from other sessions that have had the same id.
+    #[must_use]
+    pub fn token(&self) -> u64 {
+        self.core().token
+    }
+
+    /// The client that created the session.
+    #[must_use]
+    pub fn client(&self) -> &Client {
+        &self.core().client
+    }
+
+    /// The TTL that the service has granted.
+    #[must_use]
+    pub fn ttl(&self) -> Duration {
+        self.core().lease().timing().ttl()
+    }
+
+    /// The time by which this process must stop everything that relies on the session. Each renewal
+    /// extends it.
+    #[must_use]
+    pub fn deadline(&self) -> BootTime {
+        self.core().lease().deadline()
+    }
+
+    /// Checks that the session is still valid. Reads the clock.
+    ///
+    /// # Errors
+    /// [`Error::Lost`] if the session is lost. It stays lost.
+    pub fn check(&self) -> Result<(), Error> {
+        match self.state() {
+            LeaseState::Lost => Err(Error::Lost(self.core().reason())),
+            LeaseState::Safe | LeaseState::AtRisk => Ok(()),
+        }
+    }
+
+    /// Returns the state of the session. Reads the clock.
+    #[must_use]
+    pub fn state(&self) -> LeaseState {
+        self.core().update_state(BootTime::now())
+    }
+
+    /// Reports each change of the state. The last one is [`LeaseState::Lost`].
+    #[must_use]
+    pub fn states(&self) -> watch::Receiver<LeaseState> {
+        self.core().state.subscribe()
+    }
+
+    /// Waits until the session is lost, and returns why. Use it in `tokio::select!`, next to the
+    /// work that must stop then.
+    pub async fn lost(&self) -> LostReason {
+        self.core().lost().await
+    }
+
+    /// Ends the session. Its locks are granted to the next waiters at once. Succeeds even if the
+    /// session has already ended.
+    ///
+    /// # Errors
+    /// If the outcome is unknown. The session then ends with its TTL.
+    pub async fn end(self) -> Result<(), Error> {
+        let core = Arc::clone(self.core());
+        self.owner.end_on_drop.store(false, Ordering::Relaxed);
+        core.end(LostReason::Closed);
+        match core.end_at_service().await {
+            Err(error) if error.code() == Some(Code::SessionExpired) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// When the last clone is dropped, stops the renewals, but lets the session live until its TTL
+    /// ends.
+    pub fn leave_on_drop(&self) {
+        self.owner.end_on_drop.store(false, Ordering::Relaxed);
+    }
+
+    pub(crate) fn core(&self) -> &Arc<SessionCore> {
+        &self.owner.core
+    }
+}
+
+impl Drop for SessionOwner {
+    fn drop(&mut self) {
+        let core = Arc::clone(&self.core);
+        core.end(LostReason::Closed);
+        if !self.end_on_drop.load(Ordering::Relaxed) {
+            return;
+        }
+        // If the process ends first, the session ends with its TTL.
+        self.core.client.spawn(async move {
+            if let Err(error) = core.end_at_service().await {
+                tracing::debug!(
+                    session = core.id,
+                    %error,
+                    "could not end a dropped session: its TTL will end it"
+                );
+            }
+        });
+    }
+}
+
+impl SessionCore {
+    // The mutex is safe to use after a panic, because no change is left half-done.
+    fn lease(&self) -> MutexGuard<'_, Lease> {
+        self.lease.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Computes the state at `now`, and publishes it.
+    fn update_state(&self, now: BootTime) -> LeaseState {
+        let mut lease = self.lease();
+        let state = lease.state(now);
+        // Publish the state under the mutex, so that two threads cannot publish their states in the
+        // wrong order.
+        if self.state.send_if_modified(|known| std::mem::replace(known, state) != state) {
+            tracing::debug!(
+                session = self.id,
+                %state,
+                lost = ?lease.lost(),
+                "the state of a session has changed"
+            );
+        }
+        state
+    }
+
+    async fn end_at_service(&self) -> Result<(), Error> {
+        let request =
+            v1::SessionEndRequest { id: self.id, token: Some(self.token), ..Default::default() };
+        self.client.change(request).await.map(drop)
+    }
+
+    pub(crate) fn end(&self, reason: LostReason) {
+        self.lease().end(reason);
+        self.update_state(BootTime::now());
+    }
+
+    fn renewed(&self, first_sent: BootTime, renewal: v1::SessionRenewal) {
+        let now = BootTime::now();
+        self.lease().renewed(first_sent, Duration::from_millis(renewal.ttl_ms), now);
+        self.yields.send_replace(renewal.should_yield);
+        self.update_state(now);
+    }
+
+    fn reason(&self) -> LostReason {
+        self.lease().lost().cloned().unwrap_or(LostReason::Closed)
+    }
+
+    /// Waits until a renewal reports that a waiter for this lock has a higher priority.
+    pub(crate) async fn should_yield(&self, lock: &str) {
+        let mut yields = self.yields.subscribe();
+        // The sender is a field of self, so the channel cannot close here.
+        let _ = yields.wait_for(|yields| yields.iter().any(|name| name == lock)).await;
+    }
+
+    pub(crate) async fn lost(&self) -> LostReason {
+        let mut states = self.state.subscribe();
+        // The sender is a field of self, so the channel cannot close here.
+        let _ = states.wait_for(|state| *state == LeaseState::Lost).await;
+        self.reason()
+    }
+}
+
+/// Keeps a session alive until it is lost.
+async fn keep_alive(core: Arc<SessionCore>) {
+    tokio::select! {
+        () = watch_time(&core) => {}
+        () = renew_forever(&core) => {}
+        () = listen(&core) => {}
+    }
+}
+
+/// Renews the session whenever the service reports that it has changed.
+async fn listen(core: &SessionCore) {
+    let mut hints = Hints::of(&core.client, "session", core.id.to_string());
+    loop {
+        hints.next().await;
+        core.renew_now.notify_one();
+    }
+}
+
+/// Publishes the state changes that the passage of time causes. Ends when the session is lost.
+async fn watch_time(core: &SessionCore) {
+    loop {
+        let now = BootTime::now();
+        if core.update_state(now) == LeaseState::Lost {
+            return;
+        }
+        let next = core.lease().next_change(now).map_or(Duration::ZERO, |next| next.since(now));
+        sleep(next.min(SLEEP_MAX)).await;
+    }
+}
+
+/// Renews the session whenever that is due, until the server reports that it has ended.
+async fn renew_forever(core: &SessionCore) {
+    const RETRY_PAUSE_MIN: Duration = Duration::from_millis(20);
+    const RETRY_PAUSE_MAX: Duration = Duration::from_millis(500);
+
+    let mut spread = jitter();
+    loop {
+        // Wait until a renewal is due or requested. Sleep in short stretches, because timers do not
+        // count the time that the machine is suspended.
+        let (renewed_at, timing) = {
+            let lease = core.lease();
+            (lease.renewed_at(), lease.timing())
+        };
+        let due = renewed_at.plus(timing.renew_every(spread)).since(BootTime::now());
+        if !due.is_zero() {
+            tokio::select! {
+                () = sleep(due.min(SLEEP_MAX)) => continue,
+                () = core.renew_now.notified() => {}
+            }
+        }
+
+        let sent = BootTime::now();
+        let sent_at = Instant::now();
+        match timeout(timing.try_timeout(), renew_once(core)).await {
+            Ok(Ok(renewal)) => {
+                core.renewed(sent, renewal);
+                spread = jitter();
+            }
+            Ok(Err(error))
+                if matches!(error.code(), Some(Code::SessionExpired | Code::NotFound)) =>
+            {
+                return core.end(LostReason::EndedByServer);
+            }
+            // Retry even if the login was refused: it may work again before the session expires.
+            Ok(Err(error)) => {
+                tracing::debug!(session = core.id, %error, "renewal failed");
+                sleep((timing.ttl() / 30).clamp(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX)).await;
+            }
+            Err(_) => {
+                tracing::debug!(session = core.id, "a renewal got no response");
+                core.client.suspect(sent_at);
+            }
+        }
+    }
+}
+
+async fn renew_once(core: &SessionCore) -> Result<v1::SessionRenewal, Error> {
+    let sessions = vec![v1::SessionRef { id: core.id, token: Some(core.token) }];
+    let reply =
+        core.client.send_once(v1::SessionRenewRequest { sessions, ..Default::default() }).await?;
+    match reply.renewals.into_iter().next() {
+        Some(v1::SessionRenewal { error: Some(error), .. }) => {
+            Err(Error::Refused(Box::new(error.into())))
+        }
+        Some(renewal) if renewal.ttl_ms > 0 => Ok(renewal),
+        _ => Err(wrong_response_type("renew session")),
+    }
+}

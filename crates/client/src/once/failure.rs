@@ -1,0 +1,281 @@
+//! Declared failures: errors that prove the outcome of the work, such as a declined card.
+//!
+//! Such an error is stored like a result, in the same form in all languages: its message is the
+//! body, and its type and its code are headers. Every caller gets a [`StoredFailure`] that is made
+//! from this form, so the first attempt of a job takes the same branch as all later ones.
+//!
+//! After an unknown outcome, an error must prove that the *earlier* attempt has failed too. A
+//! provider replays its decline under the same effect key, but a 409 or a duplicate row may well
+//! mean that the first request has succeeded.
+
+use std::any::{TypeId, type_name};
+use std::error::Error as StdError;
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::once::foreign_errors::{
+    PAYMENT_REQUIRED, chain, may_concern_only_repeat, may_hide_outcome, message_of, unless_panic,
+};
+use crate::once::idempotent::{BoxError, Failure, RunError, StoredResult};
+use crate::transport::error::Error;
+
+const TYPE_HEADER: &str = "Error-Type";
+const CODE_HEADER: &str = "Error-Code";
+/// With these limits, a failure fits into the memory that the server reserves for each attempt.
+const HEADER_BYTES_MAX: usize = 100;
+const MESSAGE_BYTES_MAX: usize = 500;
+
+/// The stored failure of work that will not run again.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StoredFailure {
+    /// The name of the original error's type, without its module. Empty if none is stored.
+    pub error_type: String,
+    /// The original error's message, or the start of a command's output.
+    pub message: String,
+    /// The original error's code. Empty if none is stored.
+    pub code: String,
+    /// The status of the stored result: 1 for a declared error, or a command's exit code.
+    pub status: u32,
+    /// The body of the stored result. `None` if it was not retained.
+    pub output: Option<Bytes>,
+    /// The name of the step that has failed. `None` for other work.
+    pub step: Option<String>,
+}
+
+impl From<StoredResult> for StoredFailure {
+    fn from(result: StoredResult) -> Self {
+        Self {
+            error_type: result.header(TYPE_HEADER).unwrap_or_default().to_owned(),
+            message: truncated(&String::from_utf8_lossy(&result.body), MESSAGE_BYTES_MAX),
+            code: result.header(CODE_HEADER).unwrap_or_default().to_owned(),
+            status: result.status,
+            output: result.not_retained.is_none().then_some(result.body),
+            step: None,
+        }
+    }
+}
+
+impl fmt::Display for StoredFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.step {
+            Some(step) => write!(f, "the step `{step}` has failed")?,
+            None => write!(f, "the work has failed permanently with status {}", self.status)?,
+        }
+        [&self.error_type, &self.message]
+            .iter()
+            .filter(|part| !part.is_empty())
+            .try_for_each(|part| write!(f, ": {part}"))
+    }
+}
+
+impl StoredResult {
+    /// The stored form of a failure, for [`Decision::Fail`](crate::Decision::Fail) and
+    /// [`Failure::Final`](crate::Failure::Final). The message is cut after 500 bytes. The type and
+    /// the code are cut after 100 bytes, and may be empty.
+    #[must_use]
+    pub fn failure(error_type: &str, message: &str, code: &str) -> Self {
+        let mut result = Self::new(truncated(message, MESSAGE_BYTES_MAX)).status(1);
+        for (name, value) in [(TYPE_HEADER, error_type), (CODE_HEADER, code)] {
+            if !value.is_empty() {
+                result.headers.push((name.to_owned(), truncated(value, HEADER_BYTES_MAX)));
+            }
+        }
+        result
+    }
+}
+
+fn truncated(text: &str, bytes_max: usize) -> String {
+    text[..text.floor_char_boundary(bytes_max)].to_owned()
+}
+
+/// Returns the code of an error if it is final.
+type CodeOfError = dyn Fn(&(dyn StdError + 'static)) -> Option<String> + Send + Sync;
+
+/// One call of [`Idempotent::fails_with`](crate::Idempotent::fails_with).
+#[derive(Clone)]
+pub(crate) struct Declaration {
+    type_id: TypeId,
+    type_path: &'static str,
+    code_of: Arc<CodeOfError>,
+}
+
+impl fmt::Debug for Declaration {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.type_path)
+    }
+}
+
+impl Declaration {
+    pub(crate) fn new<E: StdError + 'static>(
+        code_of: impl Fn(&E) -> Option<String> + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            type_id: TypeId::of::<E>(),
+            type_path: type_name::<E>(),
+            code_of: Arc::new(move |error| code_of(error.downcast_ref()?)),
+        }
+    }
+
+    /// Refuses a type that can stand for any error. The compiler already refuses `Box<dyn Error>`
+    /// and `anyhow::Error`.
+    pub(crate) fn check(&self) -> Result<(), Error> {
+        let catch_alls =
+            [TypeId::of::<std::io::Error>(), TypeId::of::<Error>(), TypeId::of::<RunError>()];
+        if !catch_alls.contains(&self.type_id) {
+            return Ok(());
+        }
+        Err(Error::Invalid(format!(
+            "`fails_with` cannot declare `{}`, which also stands for a lost response: declare the \
+             provider's own error",
+            self.type_path
+        )))
+    }
+
+    /// The failure to store, if this declaration covers `error` or one of its sources.
+    fn failure_of(&self, error: &(dyn StdError + 'static)) -> Option<StoredResult> {
+        let (declared, code) = chain(error)
+            .find_map(|cause| Some((cause, unless_panic(|| (self.code_of)(cause))??)))?;
+        if let Some(cause) = chain(error).find(|cause| may_hide_outcome(*cause)) {
+            let cause = message_of(cause);
+            tracing::warn!(
+                declared = self.type_path,
+                cause,
+                "an error is not final, because the work may have been done"
+            );
+            return None;
+        }
+
+        let without_parameters = self.type_path.split('<').next()?;
+        let short_name = without_parameters.rsplit("::").next()?;
+        Some(StoredResult::failure(short_name, &message_of(declared), &code))
+    }
+}
+
+/// An error that would be final, if no earlier attempt had an unknown outcome. The advice comes
+/// first, because the server stores only the start of a reason.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "an earlier attempt may have succeeded, so this error proves nothing (use a `settle` function \
+     instead of `retry` to look the outcome up): {0}"
+)]
+struct UnprovenFailure(#[source] BoxError);
+
+impl Failure {
+    /// Makes a declared error final, unless it leaves open what an attempt has done.
+    pub(crate) fn judged(self, declarations: &[Declaration], follows_unknown: bool) -> Self {
+        match self {
+            Self::Unknown(error) => {
+                let declared = declarations.iter().find_map(|one| one.failure_of(&*error));
+                match declared {
+                    None => Self::Unknown(error),
+                    Some(_) if follows_unknown && chain(&*error).any(may_concern_only_repeat) => {
+                        Self::Unknown(UnprovenFailure(error).into())
+                    }
+                    Some(result) => Self::Final(result),
+                }
+            }
+            Self::Final(result) if follows_unknown && result.status != PAYMENT_REQUIRED => {
+                let message = StoredFailure::from(result).message;
+                Self::Unknown(UnprovenFailure(message.into()).into())
+            }
+            other => other,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{self, ErrorKind};
+
+    use super::*;
+
+    #[derive(Debug, thiserror::Error)]
+    #[error("declined")]
+    struct CardError(#[source] BoxError);
+
+    #[derive(Debug, thiserror::Error)]
+    #[error("the provider has refused")]
+    struct ApiError {
+        status_code: u16,
+    }
+
+    /// The failure that is stored for a declared error with this cause, inside another wrapper.
+    fn stored(cause: impl Into<BoxError>, follows_unknown: bool) -> Option<StoredResult> {
+        let wrapped = io::Error::other(CardError(cause.into()));
+        let declaration = Declaration::new(|_: &CardError| Some("no_funds".to_owned()));
+        match Failure::from(wrapped).judged(&[declaration], follows_unknown) {
+            Failure::Final(result) => Some(result),
+            _ => None,
+        }
+    }
+
+    #[test]
+    fn an_error_that_may_be_about_a_repeat_is_final_only_in_a_first_attempt() {
+        let causes: [fn() -> BoxError; 10] = [
+            || "HTTP status client error (409 Conflict) for url (http://a/)".into(),
+            || "http status: 401".into(),
+            || "status 422".into(),
+            || "refused with code 409".into(),
+            || ApiError { status_code: 409 }.into(),
+            || "duplicate key value violates unique constraint \"charges_pkey\"".into(),
+            || "UNIQUE constraint failed: charges.id".into(),
+            || "1062 (23000): Duplicate entry '7' for key 'PRIMARY'".into(),
+            || tonic::Status::already_exists("").into(),
+            || tonic::Status::aborted("").into(),
+        ];
+
+        for cause in causes {
+            assert!(stored(cause(), false).is_some(), "{}", cause());
+            assert_eq!(stored(cause(), true), None, "{}", cause());
+        }
+    }
+
+    #[test]
+    fn after_an_unknown_outcome_a_bare_final_failure_needs_the_status_402() {
+        let judged = |status| {
+            let result = StoredResult::failure("", "declined", "").status(status);
+            Failure::Final(result).judged(&[], true)
+        };
+
+        assert!(matches!(judged(402), Failure::Final(_)));
+        assert!(
+            matches!(judged(1), Failure::Unknown(error) if error.to_string().contains("settle"))
+        );
+    }
+
+    #[test]
+    fn a_declared_error_keeps_its_type_message_and_code() {
+        for cause in [
+            "HTTP status client error (402 Payment Required) for url (http://a/)",
+            "permanent error (550)",
+            "declined with code 116",
+        ] {
+            let failure = StoredFailure::from(stored(cause, true).unwrap());
+            assert_eq!(
+                [failure.error_type, failure.message, failure.code],
+                ["CardError", "declined", "no_funds"]
+            );
+        }
+    }
+
+    #[test]
+    fn a_declaration_never_covers_a_lost_response() {
+        let causes: [BoxError; 9] = [
+            io::Error::from(ErrorKind::TimedOut).into(),
+            io::Error::from(ErrorKind::ConnectionReset).into(),
+            "HTTP status server error (502 Bad Gateway) for url (http://a/)".into(),
+            "http status: 429".into(),
+            ApiError { status_code: 503 }.into(),
+            "operation timed out".into(),
+            tonic::Status::cancelled("").into(),
+            Error::AttemptEnded.into(),
+            RunError::Failed(Box::default()).into(),
+        ];
+        for cause in causes {
+            let text = cause.to_string();
+            assert_eq!(stored(cause, false), None, "{text}");
+        }
+    }
+}

@@ -1,0 +1,12 @@
+//! Work that runs once for each key.
+//!
+//! `idempotent.rs` begins a record, runs the work, and stores its outcome. Steps and web requests
+//! are built on it.
+
+pub(crate) mod failure;
+pub(crate) mod foreign_errors;
+pub(crate) mod idempotent;
+#[cfg(feature = "json")]
+pub(crate) mod json_result;
+pub(crate) mod key;
+pub(crate) mod scope;

@@ -1,0 +1,454 @@
+//! The begun work that a call belongs to: a job's handler, a protected web request, or the work of
+//! a step or a `once`. These form nested scopes, which decide three things.
+//!
+//! - **Whether a call waits out an outage.** Inside a scope it does, because its error would repeat
+//!   the work or leave its outcome unknown.
+//! - **Whether a change is still allowed.** A step without a stored outcome ends all scopes around
+//!   it, because their code would continue on a guess. Work beside that step can finish.
+//! - **What stops if a job's lease runs out on this machine's clock.** Work that no other worker
+//!   can begin is *protected*, and continues. Any other scope is cancelled, but only once no step
+//!   or `once` is in progress inside it, because dropping it would drop those too.
+//!
+//! A handler's scope also knows what would not survive a suspension: its locks, its holds, and its
+//! keyed calls outside of steps.
+//!
+//! A scope follows `.await`, but not `tokio::spawn`. So the client's background tasks have none. A
+//! task that the handler has spawned joins the handler's scope when it runs a step.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, Weak};
+use std::time::Duration;
+
+use tenure_wire::Method as _;
+use tenure_wire::tenure::v1;
+use tokio::sync::watch;
+use tokio::task;
+use tokio::time::Instant;
+
+use crate::leases::job_lease::{JobLease, Supervision};
+use crate::leases::lease::LostReason;
+use crate::leases::session::Session;
+use crate::transport::client::Client;
+use crate::transport::error::{Code, Error, Problem};
+
+/// How long one call waits out an outage, unless a worker limits its time.
+const OUTAGE_WAIT: Duration = Duration::from_secs(30 * 60);
+/// How long all calls of a web request wait together. Web servers and proxies often end a request
+/// after 30 s.
+const REQUEST_OUTAGE_WAIT: Duration = Duration::from_secs(20);
+
+/// The changes that an ended scope may still make. They keep or give up what it already has.
+const LEASE_CALLS: [&str; 14] = [
+    "Idempotency/CancelWait",
+    "Idempotency/Complete",
+    "Idempotency/Fail",
+    "Idempotency/Heartbeat",
+    "Locks/CancelWait",
+    "Locks/Release",
+    "Queues/CancelWait",
+    "Queues/Heartbeat",
+    "Reservations/Cancel",
+    "Reservations/CancelWait",
+    "Reservations/Extend",
+    "Services/Deregister",
+    "Services/Heartbeat",
+    "Sessions/End",
+];
+
+tokio::task_local! {
+    static CURRENT: Scope;
+    /// Set during a whole step, which includes its `settle` function.
+    static IN_STEP: ();
+}
+
+/// The scopes that spawned tasks have joined. An entry counts for as long as its delivery exists.
+static SPAWNED: RwLock<BTreeMap<task::Id, Weak<ScopeInner>>> = RwLock::new(BTreeMap::new());
+
+/// A piece of begun work. All clones are the same scope.
+#[derive(Clone, Debug)]
+pub(crate) struct Scope(Arc<ScopeInner>);
+
+#[derive(Debug)]
+struct ScopeInner {
+    kind: ScopeKind,
+    parent: Option<Scope>,
+    /// The client that has begun the work, unless another process has.
+    client: Option<Client>,
+    has_ended: AtomicBool,
+    /// The number of steps and `once` calls in progress directly inside this scope.
+    runs: watch::Sender<usize>,
+    /// Each unconfirmed hold has a clone. Like `locks`, it is only used in the outermost scope.
+    open_holds: Arc<()>,
+    /// The sessions of the locks that the work has not released.
+    locks: Mutex<Vec<Weak<Session>>>,
+    /// Describes the first call with an idempotency key outside of a step.
+    keyed_call: OnceLock<&'static str>,
+}
+
+#[derive(Debug)]
+enum ScopeKind {
+    Handler(Arc<JobLease>),
+    /// The work of a step or a `once`, which another worker could begin again.
+    RepeatableWork,
+    ProtectedWork,
+    #[cfg_attr(not(feature = "tower"), allow(dead_code))]
+    Request(Mutex<WaitBudget>),
+    /// A process that runs as part of another process's work.
+    Command {
+        job_id: String,
+        is_stopping: &'static AtomicBool,
+    },
+}
+
+impl Scope {
+    fn new(kind: ScopeKind, parent: Option<Self>, client: Option<&Client>) -> Self {
+        Self(Arc::new(ScopeInner {
+            kind,
+            parent,
+            client: client.cloned(),
+            has_ended: AtomicBool::new(false),
+            runs: watch::Sender::new(0),
+            open_holds: Arc::default(),
+            locks: Mutex::default(),
+            keyed_call: OnceLock::new(),
+        }))
+    }
+
+    pub(crate) fn handler(client: &Client, lease: Arc<JobLease>) -> Self {
+        Self::new(ScopeKind::Handler(lease), None, Some(client))
+    }
+
+    pub(crate) fn repeatable_work(client: &Client) -> Self {
+        Self::new(ScopeKind::RepeatableWork, Self::current(), Some(client))
+    }
+
+    pub(crate) fn protected_work(client: &Client) -> Self {
+        Self::new(ScopeKind::ProtectedWork, Self::current(), Some(client))
+    }
+
+    #[cfg(feature = "tower")]
+    pub(crate) fn request(client: &Client) -> Self {
+        let budget = WaitBudget { spent: Duration::ZERO, counted_until: Instant::now() };
+        Self::new(ScopeKind::Request(Mutex::new(budget)), None, Some(client))
+    }
+
+    pub(crate) fn current() -> Option<Self> {
+        CURRENT.try_with(Self::clone).ok()
+    }
+
+    /// The current scope, or else the scope that this task has joined.
+    pub(crate) fn of_call() -> Option<Self> {
+        Self::current().or_else(Self::of_adopted_task)
+    }
+
+    /// This scope, and then the scopes around it.
+    fn enclosing(&self) -> impl Iterator<Item = &Self> {
+        std::iter::successors(Some(self), |scope| scope.0.parent.as_ref())
+    }
+
+    fn root(&self) -> &ScopeInner {
+        &self.enclosing().last().unwrap_or(self).0
+    }
+
+    fn root_kind(&self) -> &ScopeKind {
+        &self.root().kind
+    }
+
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
+    pub(crate) fn is_child_of(&self, other: &Self) -> bool {
+        self.0.parent.as_ref().is_some_and(|parent| parent.is_same(other))
+    }
+
+    /// Runs `future` in this scope.
+    pub(crate) fn around<F: Future>(&self, future: F) -> impl Future<Output = F::Output> + use<F> {
+        CURRENT.scope(self.clone(), future)
+    }
+
+    /// Runs a step in this scope.
+    pub(crate) fn around_step<F: Future>(
+        &self,
+        step: F,
+    ) -> impl Future<Output = F::Output> + use<F> {
+        IN_STEP.scope((), self.around(step))
+    }
+
+    /// Makes this the scope of the current task, which has none of its own.
+    pub(crate) fn adopt_task(&self) {
+        let Some(task) = task::try_id() else { return };
+        let mut spawned = SPAWNED.write().unwrap_or_else(PoisonError::into_inner);
+        spawned.retain(|_, scope| scope.strong_count() > 0);
+        spawned.insert(task, Arc::downgrade(&self.0));
+    }
+
+    fn of_adopted_task() -> Option<Self> {
+        let spawned = SPAWNED.read().unwrap_or_else(PoisonError::into_inner);
+        spawned.get(&task::try_id()?)?.upgrade().map(Self)
+    }
+
+    /// Whether a step's error ends this scope. A request that receives a job must still report it.
+    pub(crate) fn can_end(&self) -> bool {
+        !matches!(self.0.kind, ScopeKind::Request(_) | ScopeKind::Command { .. })
+    }
+
+    /// Whether this is the work of a step or a `once`.
+    pub(crate) fn is_work(&self) -> bool {
+        matches!(self.0.kind, ScopeKind::RepeatableWork | ScopeKind::ProtectedWork)
+    }
+
+    /// Ends this scope, and all scopes around it.
+    pub(crate) fn end(&self) {
+        for scope in self.enclosing().filter(|scope| scope.can_end()) {
+            scope.0.has_ended.store(true, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn check(&self) -> Result<(), Error> {
+        if self.0.has_ended.load(Ordering::Relaxed) { Err(Error::AttemptEnded) } else { Ok(()) }
+    }
+}
+
+/// Refuses the change with this method path if the current scope has ended.
+pub(crate) fn check_change(path: &str) -> Result<(), Error> {
+    let Some(scope) = Scope::of_call() else { return Ok(()) };
+    match scope.check() {
+        Err(ended) if !LEASE_CALLS.contains(&path.trim_start_matches("/tenure.v1.")) => Err(ended),
+        _ => Ok(()),
+    }
+}
+
+/// The id of the job that the caller works for, or else an empty string.
+pub(crate) fn parent_job() -> String {
+    match Scope::of_call().as_ref().map(Scope::root_kind) {
+        Some(ScopeKind::Handler(lease)) => lease.job_id().to_owned(),
+        Some(ScopeKind::Command { job_id, .. }) => job_id.clone(),
+        _ => String::new(),
+    }
+}
+
+/// Runs `future` as part of work that another process has begun. `job_id` is empty outside of a
+/// job. Once `is_stopping` is set, calls no longer wait out an outage.
+pub fn as_begun_work<F: Future>(
+    job_id: String,
+    is_stopping: &'static AtomicBool,
+    future: F,
+) -> impl Future<Output = F::Output> {
+    Scope::new(ScopeKind::Command { job_id, is_stopping }, None, None).around(future)
+}
+
+// ---- Keyed calls, holds and locks ----
+
+/// Notes a call with an idempotency key. Outside of a step, a restarted handler would repeat it.
+pub(crate) fn note_keyed_call(description: &'static str) {
+    let is_in_step = IN_STEP.try_with(|()| ()).is_ok();
+    if let Some(scope) = Scope::of_call().filter(|_| !is_in_step) {
+        scope.root().keyed_call.get_or_init(|| description);
+    }
+}
+
+impl Scope {
+    pub(crate) fn keyed_call(&self) -> Option<&'static str> {
+        self.root().keyed_call.get().copied()
+    }
+
+    /// Counts a hold as open for as long as the result lives.
+    pub(crate) fn track_hold(&self) -> Arc<()> {
+        self.root().open_holds.clone()
+    }
+
+    pub(crate) fn has_open_hold(&self) -> bool {
+        Arc::strong_count(&self.root().open_holds) > 1
+    }
+
+    /// Counts a lock under this session as held for as long as the result lives.
+    pub(crate) fn track_lock(&self, session: &Session) -> Arc<Session> {
+        let tracked = Arc::new(session.clone());
+        let mut locks = self.root().locks.lock().unwrap_or_else(PoisonError::into_inner);
+        locks.retain(|lock| lock.strong_count() > 0);
+        locks.push(Arc::downgrade(&tracked));
+        tracked
+    }
+
+    pub(crate) fn holds_lock(&self) -> bool {
+        let locks = self.root().locks.lock().unwrap_or_else(PoisonError::into_inner);
+        locks.iter().any(|lock| lock.strong_count() > 0)
+    }
+}
+
+/// Whether the change with this path writes keys, in work that has lost one of its locks. If it
+/// kept waiting, it could overwrite what the lock's next holder has written.
+pub(crate) fn is_write_after_lost_lock(path: &str) -> bool {
+    let writes_keys =
+        [v1::PutRequest::PATH, v1::DeleteRequest::PATH, v1::TxnRunRequest::PATH].contains(&path);
+    let Some(scope) = Scope::of_call().filter(|_| writes_keys) else { return false };
+
+    let locks = scope.root().locks.lock().unwrap_or_else(PoisonError::into_inner);
+    locks.iter().filter_map(Weak::upgrade).any(|session| session.check().is_err())
+}
+
+// ---- Outages ----
+
+/// How much longer a call may wait for the end of an outage, if it has been failing since
+/// `failing_since`. Returns `None` if only the client's timeout applies.
+pub(crate) fn outage_wait_left(client: &Client, failing_since: Instant) -> Option<Duration> {
+    let scope = Scope::of_call()?;
+
+    // A separate client with its own timeout is a way to limit a call.
+    let has_begun_work = scope
+        .enclosing()
+        .any(|scope| scope.0.client.as_ref().is_none_or(|own| own.is_same(client)));
+    if client.has_explicit_timeout() && !has_begun_work {
+        return None;
+    }
+
+    match scope.root_kind() {
+        // The worker drops the handler at its time limit.
+        ScopeKind::Handler(lease) if lease.supervision() == Supervision::Running => {
+            Some(Duration::MAX)
+        }
+        ScopeKind::Handler(lease) if lease.supervision() == Supervision::Over => None,
+        ScopeKind::Command { is_stopping, .. } if is_stopping.load(Ordering::Relaxed) => None,
+        ScopeKind::Request(budget) => {
+            let mut budget = budget.lock().unwrap_or_else(PoisonError::into_inner);
+            Some(budget.charge(failing_since, Instant::now()))
+        }
+        _ => Some(OUTAGE_WAIT.saturating_sub(failing_since.elapsed())),
+    }
+}
+
+/// The time that a web request has spent in failing calls.
+#[derive(Debug)]
+struct WaitBudget {
+    spent: Duration,
+    /// Keeps calls that wait side by side from counting twice.
+    counted_until: Instant,
+}
+
+impl WaitBudget {
+    /// Counts a period of waiting, and returns the time that is left.
+    fn charge(&mut self, from: Instant, to: Instant) -> Duration {
+        self.spent += to - from.max(self.counted_until);
+        self.counted_until = to;
+        REQUEST_OUTAGE_WAIT.saturating_sub(self.spent)
+    }
+}
+
+// ---- The end of a job's lease ----
+
+impl Scope {
+    /// Whether this is protected work of the job with this lease.
+    pub(crate) fn is_protected_from(&self, lease: &Arc<JobLease>) -> bool {
+        self.is_protected()
+            && matches!(self.root_kind(), ScopeKind::Handler(own) if Arc::ptr_eq(own, lease))
+    }
+
+    fn is_protected(&self) -> bool {
+        self.enclosing().any(|scope| matches!(scope.0.kind, ScopeKind::ProtectedWork))
+    }
+
+    pub(crate) fn runs_in_progress(&self) -> usize {
+        *self.0.runs.borrow()
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.runs_in_progress() == 0
+    }
+
+    pub(crate) async fn wait_until_idle(&self) {
+        // `self` has the sender, so this cannot fail.
+        let _ = self.0.runs.subscribe().wait_for(|runs| *runs == 0).await;
+    }
+
+    /// The lease whose deadline cancels this scope.
+    fn limiting_lease(&self) -> Option<&JobLease> {
+        let ScopeKind::Handler(lease) = self.root_kind() else { return None };
+        (lease.supervision() != Supervision::Manual && !self.is_protected()).then_some(lease)
+    }
+
+    /// Completes when the code in this scope must be dropped, because its job's lease has run out.
+    pub(crate) async fn cancelled(&self) -> LostReason {
+        let Some(lease) = self.limiting_lease() else { return std::future::pending().await };
+        loop {
+            lease.expired().await;
+            self.wait_until_idle().await;
+            if let Err(reason) = lease.check() {
+                return reason;
+            }
+        }
+    }
+}
+
+/// Counts a step or a `once` as in progress, from before its begin until its outcome is stored.
+pub(crate) struct RunGuard {
+    caller: Option<Scope>,
+}
+
+impl RunGuard {
+    pub(crate) fn new() -> Self {
+        let caller = Scope::current();
+        if let Some(caller) = &caller {
+            caller.0.runs.send_modify(|runs| *runs += 1);
+        }
+        Self { caller }
+    }
+
+    /// Refuses a new run of a cancelled job's handler. The worker lets running ones finish, so a
+    /// chain of them would never be stopped.
+    pub(crate) fn check_not_cancelled(&self) -> Result<(), Error> {
+        match self.caller.as_ref().map(|caller| &caller.0.kind) {
+            Some(ScopeKind::Handler(lease)) if lease.is_cancel_requested() => {
+                let message = format!("job {} is cancelled, and begins no work", lease.job_id());
+                let problem = Problem { code: Code::Cancelled, message, ..Problem::default() };
+                Err(Error::Refused(Box::new(problem)))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks the job's lease. After an outage, the run's own call may have got through before the
+    /// worker's next heartbeat, so this waits for that.
+    pub(crate) async fn confirm_lease(&self) -> Result<(), Error> {
+        let Some(lease) = self.caller.as_ref().and_then(Scope::limiting_lease) else {
+            return Ok(());
+        };
+        lease.resolve_doubt().await;
+        lease.check().map_err(Error::Lost)
+    }
+
+    /// Ends this run, and waits for the runs beside it.
+    pub(crate) async fn end_and_await_others(&mut self) {
+        if let Some(caller) = self.end() {
+            caller.wait_until_idle().await;
+        }
+    }
+
+    fn end(&mut self) -> Option<Scope> {
+        self.caller.take().inspect(|caller| caller.0.runs.send_modify(|runs| *runs -= 1))
+    }
+}
+
+impl Drop for RunGuard {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_pays_once_for_each_second_in_which_its_calls_fail() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut budget = WaitBudget { spent: Duration::ZERO, counted_until: start };
+
+        assert_eq!(budget.charge(at(0), at(4)).as_secs(), 16);
+        assert_eq!(budget.charge(at(1), at(5)).as_secs(), 15);
+        assert_eq!(budget.charge(at(60), at(61)).as_secs(), 14);
+        assert_eq!(budget.charge(at(60), at(90)).as_secs(), 0);
+    }
+}

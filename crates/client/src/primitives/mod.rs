@@ -1,0 +1,10 @@
+//! The other primitives: keys, watches, counters, settings, services, pools and transactions.
+
+pub(crate) mod config;
+pub(crate) mod counter;
+pub mod file;
+pub(crate) mod kv;
+pub(crate) mod registry;
+pub(crate) mod reservation;
+pub(crate) mod txn;
+pub(crate) mod watch;

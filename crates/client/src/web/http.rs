@@ -1,0 +1,1224 @@
+//! Idempotency keys over HTTP (feature `http`): the rules that the layer for services
+//! ([`crate::tower`]) and the proxy `tenure gate` share.
+//!
+//! This module reads the key of a request, computes the fingerprint of its content, decides whether
+//! a response is stored, and builds the responses to refused requests. It follows the IETF draft
+//! `draft-ietf-httpapi-idempotency-key-header-09`, but also accepts keys without quotes, because
+//! most clients send them like this.
+//!
+//! # Who owns a key
+//!
+//! A key belongs to a service, a caller, a method and a path ([`scope`]). So two services that use
+//! the same Tenure never get each other's responses, and a service can pass the key of its caller
+//! on to the next service.
+//!
+//! # Which requests are equal
+//!
+//! A retry may not consist of the same bytes, so requests are compared by their content
+//! ([`fingerprint`]):
+//!
+//! - JSON by its canonical form (RFC 8785): white space, the order of names and the spelling of
+//!   numbers make no difference. One rule is stricter: a number of 2^53 or more keeps all of its
+//!   digits, because services can read such ids without loss.
+//! - Forms by their fields and files. CSRF tokens are ignored, because they change each time a page
+//!   is loaded.
+//! - Everything else byte by byte. This includes JSON without a canonical form, for example if a
+//!   name appears twice.
+//!
+//! All clients of this repository follow these rules, and are tested with the examples in
+//! `tests/conformance/idempotency.json`.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::header::{AGE, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, LOCATION, RETRY_AFTER};
+use http::{Response, StatusCode, request::Parts};
+use memchr::memmem::find;
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode, percent_encode};
+use sha2::{Digest, Sha256};
+
+use crate::once::idempotent::{Fingerprint, InFlight, Replay};
+use crate::transport::error::{Code, Error};
+use crate::transport::pipeline::SPLIT_BRAIN;
+
+/// The header with the key.
+pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+/// Set to `true` in a replayed response.
+pub const IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
+/// A response header with which the service overrides the status policy: `final` stores the
+/// response whatever its status, and `retryable` frees the key. The client does not receive this
+/// header.
+pub const IDEMPOTENCY_OUTCOME: HeaderName = HeaderName::from_static("idempotency-outcome");
+/// A header of replayed responses: how many seconds ago the first request with the key arrived.
+pub const IDEMPOTENCY_FIRST_SEEN: HeaderName = HeaderName::from_static("idempotency-first-seen");
+/// A header of refusals that advises the client what to do; see [`Retry`].
+pub const IDEMPOTENCY_RETRY: HeaderName = HeaderName::from_static("idempotency-retry");
+/// The prefix of the `type` field in problem+json errors. A short name such as `mismatch` follows
+/// it.
+pub const PROBLEM_TYPES: &str = "urn:tenure:idempotency:";
+
+/// Headers that are not stored with a response, because they belong to one login, time, connection
+/// or trace. All others are stored: without its `content-encoding`, for example, a response cannot
+/// be read.
+pub const NOT_STORED_HEADERS: [&str; 16] = [
+    "set-cookie",
+    "date",
+    "content-length",
+    "connection",
+    "keep-alive",
+    "proxy-authenticate",
+    "proxy-authorization",
+    "proxy-connection",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+    "traceparent",
+    "tracestate",
+    "x-request-id",
+    "x-correlation-id",
+];
+
+/// The name prefix that marks a trailer among the headers of a stored response.
+pub const TRAILER: &str = "trailer:";
+
+/// The default size limit of a request with a key, in bytes.
+pub const MAX_BODY: usize = 16 << 20;
+/// How long a retry waits for the response to the first request by default.
+pub const WAIT: Duration = Duration::from_secs(10);
+/// How long a response is stored by default.
+pub const RETENTION: Duration = Duration::from_secs(24 * 3_600);
+/// How long a key is remembered by default.
+pub const KEY_RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
+
+/// A path is treated as a login endpoint if its last segment is one of these words.
+const LOGINS: [&str; 9] = [
+    "login",
+    "log_in",
+    "log-in",
+    "logon",
+    "wp-login",
+    "signin",
+    "sign_in",
+    "sign-in",
+    "authenticate",
+];
+/// Words in the URLs of login pages. `auth` is not among them, because banks use it in the URLs
+/// that continue a card payment.
+const LOGIN_WORDS: [&str; 10] = [
+    "login",
+    "log_in",
+    "log-in",
+    "wp-login",
+    "signin",
+    "sign_in",
+    "sign-in",
+    "oauth",
+    "oauth2",
+    "openid-connect",
+];
+
+/// The printable characters that [`escape`] encodes.
+const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
+
+/// The name of the fingerprint algorithm, which is the same in all client languages. Fingerprints
+/// from different algorithms cannot be compared, so any change to it needs a new name.
+pub const ALGORITHM: &str = "sha256-http-1";
+/// Form fields with CSRF tokens in Django, Rails, Laravel, ASP.NET, Express and Flask. They change
+/// each time a page is loaded.
+const FORGERY_TOKENS: [&str; 6] = [
+    "csrfmiddlewaretoken",
+    "authenticity_token",
+    "_token",
+    "__RequestVerificationToken",
+    "_csrf",
+    "csrf_token",
+];
+/// 2^53: above this value, a 64-bit float cannot represent every integer.
+const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
+/// The maximum length of an idempotency record's scope, in bytes.
+const SCOPE_BYTES_MAX: usize = 1_024;
+/// The minimum length of an anonymous caller's idempotency key.
+pub const GUEST_KEY_MIN: usize = 16;
+/// Faulty programs send these words if a value is missing.
+const MISSING_VALUES: [&str; 3] = ["undefined", "null", "nan"];
+/// An idempotency key that consists only of these words is treated as a placeholder.
+const EMPTY_WORDS: [&str; 9] =
+    ["none", "nil", "true", "false", "string", "object", "promise", "uuid", "guid"];
+/// Names that services commonly give to unauthenticated callers.
+const GUESTS: [&str; 5] = ["guest", "anonymous", "anonymoususer", "nobody", "visitor"];
+/// How deep arrays and objects may be nested. Deeper documents are compared byte by byte.
+const DEPTH_MAX: usize = 100;
+
+/// What a response means for its idempotency key: store the response, free the key, or record an
+/// unknown outcome.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// The response is stored and replayed.
+    Store,
+    /// Nothing was done: the key is free, even for a different request.
+    Release,
+    /// It is unknown whether the request took effect.
+    Ambiguous,
+}
+
+/// Maps the status of a response to a verdict. Not used if the response has the header
+/// [`IDEMPOTENCY_OUTCOME`].
+pub type StatusPolicy = fn(StatusCode) -> Verdict;
+
+/// The default status policy: 2xx, 3xx and 4xx are stored. Some statuses free the key instead,
+/// because nothing was done and a retry may succeed: 401, 403, 407, 409, 412, 419 (Laravel: the
+/// CSRF token has expired), 421, 423, 425, 428, 429, and also 307 and 308, after which the client
+/// sends the same request to another path. After 408 and 5xx, the outcome is unknown.
+#[must_use]
+pub fn standard(status: StatusCode) -> Verdict {
+    match status.as_u16() {
+        307 | 308 | 401 | 403 | 407 | 409 | 412 | 419 | 421 | 423 | 425 | 428 | 429 => {
+            Verdict::Release
+        }
+        408 | 500.. => Verdict::Ambiguous,
+        _ => Verdict::Store,
+    }
+}
+
+/// Like [`standard`], but 500 is stored, too.
+#[must_use]
+pub fn keep_errors(status: StatusCode) -> Verdict {
+    if status == StatusCode::INTERNAL_SERVER_ERROR { Verdict::Store } else { standard(status) }
+}
+
+/// A status policy that stores only 2xx. After 408 and 5xx, the outcome is unknown. All other
+/// statuses free the key.
+#[must_use]
+pub fn success_only(status: StatusCode) -> Verdict {
+    match status.as_u16() {
+        200..=299 => Verdict::Store,
+        408 | 500.. => Verdict::Ambiguous,
+        _ => Verdict::Release,
+    }
+}
+
+/// Returns the verdict for a response without the header [`IDEMPOTENCY_OUTCOME`].
+#[must_use]
+pub fn verdict(policy: StatusPolicy, status: StatusCode, has_forgery_token: bool) -> Verdict {
+    // If the CSRF token is too old, Rails responds with 422 and ASP.NET with 400. The page then
+    // sends the same request with a new token.
+    if has_forgery_token && [400, 422].contains(&status.as_u16()) {
+        Verdict::Release
+    } else {
+        policy(status)
+    }
+}
+
+/// The HTTP status that corresponds to a gRPC status. gRPC itself always responds with 200.
+#[must_use]
+pub fn call_status(headers: &HeaderMap) -> Option<StatusCode> {
+    let status = match headers.get("grpc-status")?.as_bytes() {
+        b"0" => StatusCode::OK,
+        // INVALID_ARGUMENT, OUT_OF_RANGE.
+        b"3" | b"11" => StatusCode::BAD_REQUEST,
+        b"5" => StatusCode::NOT_FOUND,
+        // ALREADY_EXISTS: the same call would get the same response again.
+        b"6" => StatusCode::UNPROCESSABLE_ENTITY,
+        b"7" => StatusCode::FORBIDDEN,
+        b"8" => StatusCode::TOO_MANY_REQUESTS,
+        // FAILED_PRECONDITION, ABORTED.
+        b"9" | b"10" => StatusCode::CONFLICT,
+        // UNIMPLEMENTED.
+        b"12" => StatusCode::NOT_FOUND,
+        b"16" => StatusCode::UNAUTHORIZED,
+        // CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE, DATA_LOSS.
+        _ => StatusCode::INTERNAL_SERVER_ERROR,
+    };
+    Some(status)
+}
+
+/// True if requests to this path are logins.
+#[must_use]
+pub fn is_login(path: &str) -> bool {
+    let path = path.trim_end_matches('/').to_ascii_lowercase();
+    let (before, last) = path.rsplit_once('/').unwrap_or_default();
+    let name = last.split('.').next().unwrap_or_default();
+    let gives_tokens =
+        ["oauth", "oauth2", "openid-connect"].iter().any(|word| before.ends_with(word));
+    LOGINS.contains(&name) || (name == "token" && gives_tokens)
+}
+
+/// True if a response redirects to a login page, which means that nothing was done.
+#[must_use]
+pub fn leads_to_login(response: &http::response::Parts) -> bool {
+    let target = response.headers.get(LOCATION).filter(|_| response.status.is_redirection());
+    let target =
+        target.and_then(|target| target.to_str().ok()).unwrap_or_default().to_ascii_lowercase();
+    let path = target.split('?').next().unwrap_or_default();
+    path.split(|c: char| !c.is_ascii_alphanumeric() && !"-_".contains(c))
+        .any(|word| LOGIN_WORDS.contains(&word))
+}
+
+/// Removes the header [`IDEMPOTENCY_OUTCOME`] from a response, and returns its verdict.
+pub fn take_outcome_header(headers: &mut HeaderMap) -> Option<Verdict> {
+    match headers.remove(IDEMPOTENCY_OUTCOME)?.as_bytes() {
+        b"final" => Some(Verdict::Store),
+        b"retryable" => Some(Verdict::Release),
+        _ => None,
+    }
+}
+
+/// What is wrong with an idempotency key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum KeyError {
+    /// The header appears more than once.
+    #[error("a request must have only one idempotency key")]
+    Repeated,
+    /// The header is not text.
+    #[error("the key has characters that are not printable ASCII")]
+    NotAscii,
+    /// The key begins with a quote, but is not a valid quoted string.
+    #[error("the key has wrong quotes")]
+    Quotes,
+    /// The key is empty, too long or not printable.
+    #[error("a key must have 1 to 255 printable ASCII characters")]
+    Malformed,
+    /// See [`is_placeholder`].
+    #[error(
+        "the key looks like a missing value, so other clients may send the same: \
+         use a random one, such as a UUID"
+    )]
+    Placeholder,
+    /// See [`check_guest_key`].
+    #[error("without a login, a key needs at least 16 random characters: use a UUID")]
+    Guessable,
+}
+
+/// Lets the error be the reason of a [`Rejection`].
+impl From<KeyError> for String {
+    fn from(error: KeyError) -> Self {
+        error.to_string()
+    }
+}
+
+/// Returns the key from a header, with or without quotes, or `None` if the header is missing.
+///
+/// # Errors
+/// The header is repeated or malformed, or the key fails [`check_key`].
+pub fn key_in(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>, KeyError> {
+    let mut values = headers.get_all(name).iter();
+    let Some(value) = values.next() else { return Ok(None) };
+    if values.next().is_some() {
+        return Err(KeyError::Repeated);
+    }
+
+    let text = value.to_str().map_err(|_| KeyError::NotAscii)?.trim();
+    let key = if text.starts_with('"') {
+        unquoted(text).ok_or(KeyError::Quotes)?
+    } else {
+        text.to_owned()
+    };
+    check_key(&key)?;
+    Ok(Some(key))
+}
+
+/// Checks that an idempotency key is well-formed.
+///
+/// # Errors
+/// The key is empty, too long or not printable, or looks like a missing value ([`is_placeholder`]).
+pub fn check_key(key: &str) -> Result<(), KeyError> {
+    if !(1..=255).contains(&key.len()) || !key.bytes().all(|b| (b' '..=b'~').contains(&b)) {
+        return Err(KeyError::Malformed);
+    }
+    if is_placeholder(key) {
+        return Err(KeyError::Placeholder);
+    }
+    Ok(())
+}
+
+/// Checks the key of an anonymous caller. All anonymous callers share one scope, so their keys must
+/// be random.
+///
+/// # Errors
+/// The key is too short, or has fewer than four different letters and digits.
+pub fn check_guest_key(key: &str) -> Result<(), KeyError> {
+    let kinds: BTreeSet<u8> = key.bytes().filter(u8::is_ascii_alphanumeric).collect();
+    if key.len() < GUEST_KEY_MIN || kinds.len() < 4 {
+        return Err(KeyError::Guessable);
+    }
+    Ok(())
+}
+
+/// Whether a key or a caller looks like a missing value, as faulty programs send it: `undefined`,
+/// `order-null`, `[object Object]`, `$KEY`, `{{uuid}}`, a UUID of zeros.
+#[must_use]
+pub fn is_placeholder(text: &str) -> bool {
+    let lower = text.to_ascii_lowercase();
+    let words: Vec<&str> = lower
+        .split(|c: char| c.is_ascii() && !c.is_ascii_alphanumeric())
+        .filter(|word| !word.is_empty())
+        .collect();
+    let letters = words.concat();
+
+    let is_missing_value = words.iter().any(|word| MISSING_VALUES.contains(word))
+        || words.iter().all(|word| EMPTY_WORDS.contains(word));
+    let repeats_one_character =
+        letters.len() >= GUEST_KEY_MIN && letters.bytes().all(|b| b == letters.as_bytes()[0]);
+    is_missing_value || lower.contains("[object ") || is_unexpanded(text) || repeats_one_character
+}
+
+/// Whether `text` has a variable that a shell or a template should have replaced.
+fn is_unexpanded(text: &str) -> bool {
+    let name = text.strip_prefix('$').unwrap_or_default();
+    let is_variable =
+        !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
+
+    let contains_pair = |(open, close): (&str, &str)| {
+        text.split_once(open).is_some_and(|(_, rest)| rest.contains(close))
+    };
+    let is_enclosed = |(open, close): (char, char)| {
+        text.len() > 2 && text.starts_with(open) && text.ends_with(close)
+    };
+    is_variable
+        || [("${", "}"), ("$(", ")"), ("{{", "}}")].into_iter().any(contains_pair)
+        || [('{', '}'), ('<', '>'), ('%', '%')].into_iter().any(is_enclosed)
+}
+
+/// Whether this is a name that services commonly give to all anonymous callers.
+#[must_use]
+pub fn is_guest(caller: &str) -> bool {
+    GUESTS.contains(&caller.to_ascii_lowercase().as_str())
+}
+
+/// The scope of a key: the service, the caller, the method and the path, separated by spaces. The
+/// path may be percent-encoded in any way. If the scope is too long, its digest is used.
+#[must_use]
+pub fn scope(service: &str, caller: &str, method: &str, path: &str) -> String {
+    let path: Vec<u8> = percent_decode(path.as_bytes()).collect();
+    let words = [service.as_bytes(), caller.as_bytes(), method.as_bytes(), &path];
+    let scope = words.map(escape).join(" ");
+    if scope.len() <= SCOPE_BYTES_MAX {
+        scope
+    } else {
+        format!("sha256:{:x}", Sha256::digest(scope))
+    }
+}
+
+/// Percent-encodes bytes as printable text without spaces. Different inputs give different outputs.
+fn escape(bytes: &[u8]) -> String {
+    percent_encode(bytes, ESCAPED).to_string()
+}
+
+/// The service that a `Host` header names. `localhost` and IP addresses are ignored, because they
+/// can differ between the processes of a service.
+#[must_use]
+pub fn service_of_host(host: &str) -> Option<String> {
+    let host = host.trim();
+    let name = match host.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) => name,
+        _ => host,
+    };
+    let name = name.trim_end_matches('.').to_ascii_lowercase();
+    let is_address = name.is_empty()
+        || name == "localhost"
+        || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+    (!is_address).then_some(name)
+}
+
+/// Parses an RFC 9651 quoted string. Parameters after it are not part of the key.
+fn unquoted(text: &str) -> Option<String> {
+    let mut key = String::new();
+    let mut rest = text.strip_prefix('"')?.chars();
+    loop {
+        match rest.next()? {
+            '"' => break,
+            '\\' => match rest.next()? {
+                escaped @ ('"' | '\\') => key.push(escaped),
+                _ => return None,
+            },
+            plain => key.push(plain),
+        }
+    }
+    let after = rest.as_str().trim_start();
+    (after.is_empty() || after.starts_with(';')).then_some(key)
+}
+
+/// The headers that are stored with a response: all except `excluded`.
+#[must_use]
+pub fn stored_headers(headers: &HeaderMap, excluded: &[HeaderName]) -> Vec<(String, String)> {
+    let kept = headers.iter().filter(|(name, _)| !excluded.contains(name));
+    kept.filter_map(|(name, value)| {
+        Some((name.to_string(), std::str::from_utf8(value.as_bytes()).ok()?.to_owned()))
+    })
+    .collect()
+}
+
+/// The trailers of a response, in the form in which they are stored among its headers.
+#[must_use]
+pub fn stored_trailers(trailers: &HeaderMap) -> Vec<(String, String)> {
+    let text = |value: &HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
+    trailers.iter().map(|(name, value)| (format!("{TRAILER}{name}"), text(value))).collect()
+}
+
+/// The trailers of a stored response.
+#[must_use]
+pub fn replayed_trailers(replay: &Replay) -> HeaderMap {
+    let trailer = |(name, value): &(String, String)| {
+        Some((
+            HeaderName::try_from(name.strip_prefix(TRAILER)?).ok()?,
+            HeaderValue::from_str(value).ok()?,
+        ))
+    };
+    replay.result.headers.iter().filter_map(trailer).collect()
+}
+
+/// A stored response, marked as a replay.
+#[must_use]
+pub fn replayed<B>(replay: &Replay, body: B) -> Response<B> {
+    let mut response = Response::new(body);
+
+    // An operator may have stored the result, with any status or none.
+    let status = u16::try_from(replay.result.status).ok().filter(|code| (200..600).contains(code));
+    let status = status.and_then(|code| StatusCode::from_u16(code).ok());
+    let default = if replay.failed { StatusCode::INTERNAL_SERVER_ERROR } else { StatusCode::OK };
+    *response.status_mut() = status.unwrap_or(default);
+
+    let headers = response.headers_mut();
+    for (name, value) in &replay.result.headers {
+        if let (Ok(name), Ok(value)) =
+            (HeaderName::try_from(name), HeaderValue::from_bytes(value.as_bytes()))
+        {
+            headers.append(name, value);
+        }
+    }
+
+    // The body alone determines these, and an operator's value could contradict it.
+    headers.remove(http::header::CONTENT_LENGTH);
+    headers.remove(http::header::TRANSFER_ENCODING);
+
+    headers.insert(IDEMPOTENT_REPLAYED, HeaderValue::from_static("true"));
+    headers.insert(AGE, HeaderValue::from(replay.finished.as_secs()));
+    headers.insert(IDEMPOTENCY_FIRST_SEEN, HeaderValue::from(replay.first_seen.as_secs()));
+    response
+}
+
+/// What the client of a refused request should do. Sent in the header `idempotency-retry`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Retry {
+    /// Retry with the same key, after `Retry-After`.
+    SameKey,
+    /// Nothing was done: correct the request, and use a new key.
+    NewKey,
+    /// Do not retry automatically: a person has to find out what happened.
+    Ask,
+}
+
+impl Retry {
+    /// The value of the header.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::SameKey => "same-key",
+            Self::NewKey => "new-key",
+            Self::Ask => "ask",
+        }
+    }
+}
+
+/// An error response that is sent instead of the service's, as problem+json (RFC 9457).
+#[derive(Clone, Debug)]
+pub struct Rejection {
+    /// The status of the response.
+    pub status: StatusCode,
+    /// The type of the problem, after [`PROBLEM_TYPES`]. A kind that contains a colon, such as
+    /// `guard:fenced`, comes after `urn:tenure:` instead.
+    pub kind: &'static str,
+    /// An explanation for developers.
+    pub reason: String,
+    /// What the client should do.
+    pub retry: Retry,
+    /// When to retry.
+    pub retry_after: Option<Duration>,
+    /// Additional fields of the problem+json body.
+    pub facts: Vec<(&'static str, serde_json::Value)>,
+}
+
+impl Rejection {
+    /// Creates an error response without additional fields.
+    #[must_use]
+    pub fn new(
+        status: StatusCode,
+        kind: &'static str,
+        retry: Retry,
+        reason: impl Into<String>,
+    ) -> Self {
+        Self { status, kind, reason: reason.into(), retry, retry_after: None, facts: Vec::new() }
+    }
+
+    /// Sets when to retry.
+    #[must_use]
+    pub fn retry_after(self, after: Duration) -> Self {
+        Self { retry_after: Some(after), ..self }
+    }
+
+    /// Advises the same key after a while, because the next retry asks a `settle` function again.
+    #[must_use]
+    pub fn until_settled(self) -> Self {
+        Self { retry: Retry::SameKey, ..self }.retry_after(Duration::from_secs(30))
+    }
+
+    /// Adds a field to the problem+json body.
+    #[must_use]
+    pub fn fact(mut self, name: &'static str, value: impl Into<serde_json::Value>) -> Self {
+        self.facts.push((name, value.into()));
+        self
+    }
+
+    /// The key is malformed.
+    #[must_use]
+    pub fn malformed(reason: impl Into<String>) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, "key-malformed", Retry::NewKey, reason)
+    }
+
+    /// The route requires a key, and the request has none. `name` is the header or the field to
+    /// set.
+    #[must_use]
+    pub fn missing(name: &str) -> Self {
+        let reason = format!(
+            "this request needs an idempotency key in `{name}`: a new random one, and the same for \
+             each retry"
+        );
+        Self::new(StatusCode::BAD_REQUEST, "key-missing", Retry::NewKey, reason)
+    }
+
+    /// The first request with the key is still running.
+    #[must_use]
+    pub fn in_flight(flight: &InFlight) -> Self {
+        let reason = "a request with this key is still running: retry later";
+        Self::new(StatusCode::CONFLICT, "in-flight", Retry::SameKey, reason)
+            .retry_after(flight.retry_after)
+    }
+
+    /// The error for a request whose attempt was replaced by another attempt while it was running.
+    #[must_use]
+    pub fn superseded() -> Self {
+        let reason =
+            "another attempt took over while this one was running: retry to get its response";
+        Self::new(StatusCode::CONFLICT, "superseded", Retry::SameKey, reason)
+            .retry_after(Duration::from_secs(1))
+    }
+
+    /// The 503 error for a request that was not run, and may succeed if it is retried.
+    #[must_use]
+    pub fn unavailable(reason: impl Into<String>) -> Self {
+        let refusal =
+            Self::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", Retry::SameKey, reason);
+        refusal.retry_after(Duration::from_secs(1))
+    }
+
+    /// The refusal for an error of [`Idempotent::begin`](crate::Idempotent::begin).
+    #[must_use]
+    pub fn of(error: &Error) -> Self {
+        let refuse = |status, kind, retry, reason: &str| Self::new(status, kind, retry, reason);
+        match error.code() {
+            Some(Code::Mismatch) => {
+                let reason = "the key was first used for another request. Use a new key for a new \
+                    request. If this is a retry, something in it has changed: with a new key, the \
+                    work may be done twice";
+                refuse(StatusCode::UNPROCESSABLE_ENTITY, "mismatch", Retry::Ask, reason)
+            }
+            Some(Code::InFlight) => {
+                let reason = "an earlier request with this key may still be under way: retry later";
+                let refusal = refuse(StatusCode::CONFLICT, "in-flight", Retry::SameKey, reason);
+                refusal.retry_after(crate::once::idempotent::UNDECIDED_DELAY)
+            }
+            Some(Code::NeedsReconcile) => {
+                let reason = "an earlier request with this key may have done its work: \
+                           someone has to check this, and decide";
+                refuse(StatusCode::CONFLICT, "needs-reconcile", Retry::Ask, reason)
+            }
+            Some(Code::ResultNotRetained) => {
+                let reason = "the request has run, but its response is no longer stored: read what \
+                    it has changed";
+                let status = error.problem().and_then(|problem| problem.number("status"));
+                refuse(StatusCode::CONFLICT, "result-not-retained", Retry::Ask, reason)
+                    .fact("original_status", status)
+            }
+            Some(Code::Invalid) => Self::malformed(error.to_string()),
+            code => {
+                // Only log the details: the HTTP client must not see internal addresses and host
+                // names.
+                tracing::warn!(%error, "a request is refused because its key cannot be checked");
+
+                // The error messages only claim that this attempt did not run, because an earlier
+                // attempt may have done the work.
+                Self::unavailable(match code {
+                    _ if error.reason().contains(SPLIT_BRAIN) => {
+                        "the stored keys were deleted or replaced, so earlier requests could run \
+                         again: restore a backup, or else restart the gate, or this service, to \
+                         continue without them"
+                    }
+                    Some(Code::Quota) => {
+                        "the service that stores the keys has no capacity for another one, so this \
+                         try did nothing"
+                    }
+                    _ => "the service that stores the keys is unavailable, so this try did nothing",
+                })
+            }
+        }
+    }
+
+    /// Builds the problem+json response.
+    #[must_use]
+    pub fn into_response<B: From<Bytes>>(self) -> Response<B> {
+        // A kind such as `guard:fenced` names its own family of problem types.
+        let family = if self.kind.contains(':') { "urn:tenure:" } else { PROBLEM_TYPES };
+        let mut problem = serde_json::json!({
+            "type": format!("{family}{}", self.kind),
+            "title": self.status.canonical_reason().unwrap_or_default(),
+            "status": self.status.as_u16(),
+            "detail": self.reason,
+        });
+        for (name, value) in self.facts {
+            problem[name] = value;
+        }
+
+        let mut response = Response::new(B::from(problem.to_string().into()));
+        *response.status_mut() = self.status;
+        let headers = response.headers_mut();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
+        headers.insert(IDEMPOTENCY_RETRY, HeaderValue::from_static(self.retry.name()));
+
+        if let Some(after) = self.retry_after {
+            let seconds = after.as_millis().div_ceil(1_000).max(1);
+            headers.insert(RETRY_AFTER, HeaderValue::from(u64::try_from(seconds).unwrap_or(1)));
+        }
+        response
+    }
+}
+
+/// The fingerprint of a request: its method, path, query and media type, the given headers, and the
+/// content of the body. `without` lists fields of a JSON document or a form to ignore, as JSON
+/// pointers (RFC 6901) such as `/sent_at`.
+///
+/// It is the SHA-256 of these parts in this order, each after its length in bytes (8 bytes, big
+/// endian).
+#[must_use]
+pub fn fingerprint(
+    parts: &Parts,
+    headers: &[HeaderName],
+    body: &Bytes,
+    without: &[String],
+) -> Fingerprint {
+    let mut all = Vec::new();
+    add(&mut all, parts.method.as_str());
+    add(&mut all, escape(&Vec::from_iter(percent_decode(parts.uri.path().as_bytes()))));
+    add(&mut all, parts.uri.query().unwrap_or_default());
+    for name in headers {
+        add(&mut all, name);
+        let values = parts.headers.get_all(name);
+        add(&mut all, values.iter().map(HeaderValue::as_bytes).collect::<Vec<_>>().join(&b'\n'));
+    }
+
+    let media =
+        parts.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let kind = media.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+    add(&mut all, &kind);
+    let content = canonical_body(media, &kind, body, without).or_else(|| without_gzip_time(body));
+    add(&mut all, content.as_deref().unwrap_or(body));
+
+    Fingerprint { algorithm: ALGORITHM.to_owned(), digest: Sha256::digest(all).to_vec() }
+}
+
+/// The canonical form of a JSON document or a form, or `None` for any other body. `media` is the
+/// whole content type, and `kind` is the part before its parameters.
+fn canonical_body(media: &str, kind: &str, body: &Bytes, without: &[String]) -> Option<Vec<u8>> {
+    // Compare multipart forms by their fields, because each retry has a different boundary.
+    if kind.starts_with("multipart/") {
+        let fields = parts_of(media, body)?.into_iter().map(|(head, value)| FormField {
+            name: parameter(head, "name").unwrap_or_else(|| head.to_vec()),
+            file: parameter(head, "filename").unwrap_or_default(),
+            digest: Sha256::digest(value).to_vec(),
+        });
+        return Some(form(fields, without));
+    }
+
+    // Many clients send JSON with the wrong content type: `curl -d` always declares a form.
+    let is_json =
+        kind.contains("json") || matches!(body.trim_ascii_start().first(), Some(b'{' | b'['));
+    if is_json && let Some(canonical) = json(body, without) {
+        return Some(canonical.into_bytes());
+    }
+
+    if kind == "application/x-www-form-urlencoded" {
+        let fields = body.split(|byte| *byte == b'&').filter(|field| !field.is_empty());
+        return Some(form(fields.map(FormField::read), without));
+    }
+    None
+}
+
+/// Clears the time that some compressors write into the header of a gzip body.
+fn without_gzip_time(body: &[u8]) -> Option<Vec<u8>> {
+    let [0x1f, 0x8b, 8, flags, _, _, _, _, rest @ ..] = body else { return None };
+    Some([&[0x1f, 0x8b, 8, *flags, 0, 0, 0, 0][..], rest].concat())
+}
+
+/// Appends one fingerprint input, prefixed with its length.
+fn add(all: &mut Vec<u8>, part: impl AsRef<[u8]>) {
+    all.extend_from_slice(&(part.as_ref().len() as u64).to_be_bytes());
+    all.extend_from_slice(part.as_ref());
+}
+
+/// A field of a form.
+struct FormField {
+    name: Vec<u8>,
+    /// The name of the file. Empty for other fields.
+    file: Vec<u8>,
+    /// The SHA-256 of the field's value.
+    digest: Vec<u8>,
+}
+
+impl FormField {
+    /// Parses a field of a URL-encoded form.
+    fn read(text: &[u8]) -> Self {
+        let end = text.iter().position(|byte| *byte == b'=').unwrap_or(text.len());
+        let value = form_decoded(text.get(end + 1..).unwrap_or_default());
+        Self {
+            name: form_decoded(&text[..end]),
+            file: Vec::new(),
+            digest: Sha256::digest(value).to_vec(),
+        }
+    }
+}
+
+/// The fields of a form, sorted by name. Fields with the same name keep their order.
+fn form(fields: impl Iterator<Item = FormField>, without: &[String]) -> Vec<u8> {
+    let counts = |field: &FormField| {
+        std::str::from_utf8(&field.name).map_or(true, |name| !is_ignored(name, without))
+    };
+    let mut fields: Vec<FormField> = fields.filter(counts).collect();
+    fields.sort_by(|a, b| a.name.cmp(&b.name));
+    let mut content = Vec::new();
+    for FormField { name, file, digest } in fields {
+        [name, file, digest].iter().for_each(|part| add(&mut content, part));
+    }
+    content
+}
+
+/// Whether to ignore a field of a form.
+fn is_ignored(name: &str, without: &[String]) -> bool {
+    FORGERY_TOKENS.contains(&name)
+        || without.iter().any(|pointer| pointer.strip_prefix('/') == Some(name))
+}
+
+/// Whether a request has a CSRF token, in its form or in a header.
+#[must_use]
+pub fn has_forgery_token(headers: &HeaderMap, body: &[u8]) -> bool {
+    let words = ["csrf", "xsrf", "requestverificationtoken"];
+    let media = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let may_be_form = !media.starts_with("application/json");
+    headers.keys().any(|name| words.iter().any(|word| name.as_str().contains(word)))
+        || (may_be_form
+            && FORGERY_TOKENS.iter().any(|name| form_field(media, body, name).is_some()))
+}
+
+/// Decodes a name or a value of a URL-encoded form.
+fn form_decoded(text: &[u8]) -> Vec<u8> {
+    let text: Vec<u8> = text.iter().map(|byte| if *byte == b'+' { b' ' } else { *byte }).collect();
+    percent_decode(&text).collect()
+}
+
+/// Decodes `%XX`. If the result is not UTF-8, returns the text unchanged.
+#[must_use]
+pub fn percent_decoded(text: &str) -> Cow<'_, str> {
+    percent_decode(text.as_bytes()).decode_utf8().unwrap_or(Cow::Borrowed(text))
+}
+
+/// Returns the decoded value of a field of a form. The form may contain files.
+#[must_use]
+pub fn form_field(media: &str, body: &[u8], name: &str) -> Option<String> {
+    let value = match parts_of(media, body) {
+        Some(parts) => parts
+            .into_iter()
+            .find(|(head, _)| parameter(head, "name").as_deref() == Some(name.as_bytes()))?
+            .1
+            .to_vec(),
+        None => body.split(|byte| *byte == b'&').find_map(|field| {
+            let end = field.iter().position(|byte| *byte == b'=')?;
+            let is_meant = percent_decoded(std::str::from_utf8(&field[..end]).ok()?) == name;
+            is_meant.then(|| form_decoded(&field[end + 1..]))
+        })?,
+    };
+    String::from_utf8(value).ok()
+}
+
+/// Returns a parameter, such as `name`, from the headers of one part of a multipart form.
+fn parameter(head: &[u8], name: &str) -> Option<Vec<u8>> {
+    let start = format!("; {name}=\"");
+    let value = &head[find(head, start.as_bytes())? + start.len()..];
+    Some(value[..find(value, b"\"")?].to_vec())
+}
+
+/// Returns the headers and the content of each part of a form, or `None` if the body is not a valid
+/// multipart form.
+fn parts_of<'a>(media: &str, body: &'a [u8]) -> Option<Vec<(&'a [u8], &'a [u8])>> {
+    let boundary = media.split(';').skip(1).find_map(|parameter| {
+        let (name, value) = parameter.split_once('=')?;
+        name.trim().eq_ignore_ascii_case("boundary").then(|| value.trim().trim_matches('"'))
+    })?;
+    let boundary = format!("--{boundary}");
+
+    // A boundary is followed by a line break and a part, or by `--` at the end of the form.
+    let mut rest = body.strip_prefix(boundary.as_bytes())?;
+    let delimiter = format!("\r\n{boundary}");
+    let mut parts = Vec::new();
+    while let Some(part) = rest.strip_prefix(b"\r\n") {
+        let end = find(part, delimiter.as_bytes())?;
+        let head_end = find(&part[..end], b"\r\n\r\n")?;
+        rest = &part[end + delimiter.len()..];
+        parts.push((&part[..head_end], &part[head_end + 4..end]));
+    }
+    rest.starts_with(b"--").then_some(parts)
+}
+
+/// The canonical form of a JSON document (RFC 8785, with the exception in the module header), if it
+/// has one.
+fn json(body: &[u8], without: &[String]) -> Option<String> {
+    let text = std::str::from_utf8(body).ok()?;
+    serde_json::from_str::<serde::de::IgnoredAny>(text).ok()?;
+    let mut reader = JsonCanonicalizer { text, at: 0, without };
+    reader.value(&mut String::new(), 0)
+}
+
+/// Converts an already validated JSON document to its canonical form.
+struct JsonCanonicalizer<'a> {
+    text: &'a str,
+    at: usize,
+    without: &'a [String],
+}
+
+impl JsonCanonicalizer<'_> {
+    /// The next byte that is not white space.
+    fn peek(&mut self) -> Option<u8> {
+        let rest = &self.text.as_bytes()[self.at..];
+        self.at += rest.iter().position(|b| !b.is_ascii_whitespace())?;
+        self.text.as_bytes().get(self.at).copied()
+    }
+
+    fn take(&mut self, wanted: u8) -> bool {
+        let is_next = self.peek() == Some(wanted);
+        self.at += usize::from(is_next);
+        is_next
+    }
+
+    /// The next JSON string, number or literal, without decoding it.
+    fn plain(&mut self) -> &str {
+        let rest = &self.text[self.at..];
+        let len = match rest.strip_prefix('"') {
+            Some(inside) => {
+                let mut escaped = false;
+                let end = inside.bytes().position(|b| {
+                    let is_end = b == b'"' && !escaped;
+                    escaped = b == b'\\' && !escaped;
+                    is_end
+                });
+                end.map_or(rest.len(), |end| end + 2)
+            }
+            None => rest
+                .find(|c: char| ",]}".contains(c) || c.is_ascii_whitespace())
+                .unwrap_or(rest.len()),
+        };
+        self.at += len;
+        &rest[..len]
+    }
+
+    /// Decodes the next string.
+    fn string(&mut self) -> Option<String> {
+        serde_json::from_str(self.plain()).ok()
+    }
+
+    fn value(&mut self, pointer: &mut String, depth: usize) -> Option<String> {
+        if depth > DEPTH_MAX {
+            return None;
+        }
+        match self.peek()? {
+            b'{' => self.object(pointer, depth),
+            b'[' => {
+                self.at += 1;
+                let mut items = Vec::new();
+                while !self.take(b']') {
+                    let len = pointer.len();
+                    pointer.push_str(&format!("/{}", items.len()));
+                    items.push(self.value(pointer, depth + 1)?);
+                    pointer.truncate(len);
+                    self.take(b',');
+                }
+                Some(format!("[{}]", items.join(",")))
+            }
+            b'"' => self.string().map(|text| serde_json::Value::String(text).to_string()),
+            b'-' | b'0'..=b'9' => number(self.plain()),
+            _ => Some(self.plain().to_owned()),
+        }
+    }
+
+    /// Reads an object, and returns it with its fields sorted and the ignored ones left out.
+    /// `pointer` is the object's position in the document.
+    fn object(&mut self, pointer: &mut String, depth: usize) -> Option<String> {
+        self.at += 1;
+        let mut fields = Vec::new();
+        while !self.take(b'}') {
+            self.peek()?;
+            let name = self.string()?;
+            self.take(b':');
+
+            let parent_len = pointer.len();
+            pointer.push('/');
+            pointer.push_str(&name.replace('~', "~0").replace('/', "~1"));
+            let value = self.value(pointer, depth + 1)?;
+            if !self.without.contains(pointer) {
+                fields.push((name, value));
+            }
+            pointer.truncate(parent_len);
+            self.take(b',');
+        }
+
+        // RFC 8785 sorts names by their UTF-16 code units.
+        fields.sort_by(|(a, _), (b, _)| a.encode_utf16().cmp(b.encode_utf16()));
+        // Services disagree on which value of a duplicate name to use, so there is no canonical
+        // form.
+        if fields.windows(2).any(|pair| pair[0].0 == pair[1].0) {
+            return None;
+        }
+
+        let fields: Vec<String> = fields
+            .into_iter()
+            .map(|(name, value)| format!("{}:{value}", serde_json::Value::String(name)))
+            .collect();
+        Some(format!("{{{}}}", fields.join(",")))
+    }
+}
+
+/// Formats a number as JavaScript does, except that a number of 2^53 or more keeps all of its
+/// digits.
+fn number(text: &str) -> Option<String> {
+    let value: f64 = text.parse().ok().filter(|value: &f64| value.is_finite())?;
+    let decimal =
+        if value.abs() < EXACT_MAX { format!("{value:e}") } else { text.to_ascii_lowercase() };
+
+    // Reduce the number to its sign, its significant digits and its exponent.
+    let (sign, magnitude) = decimal.strip_prefix('-').map_or(("", &*decimal), |rest| ("-", rest));
+    let (mantissa, exponent) = magnitude.split_once('e').unwrap_or((magnitude, "0"));
+    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let all = format!("{whole}{fraction}");
+    let significant = all.trim_start_matches('0');
+    let digits = significant.trim_end_matches('0');
+    if digits.is_empty() {
+        return Some("0".to_owned());
+    }
+
+    // The position of the decimal point, counted from the first digit.
+    let point =
+        exponent.parse::<i64>().ok()? + (whole.len() + significant.len()) as i64 - all.len() as i64;
+
+    // JavaScript writes an exponent only below 1e-6, and from 1e21 on.
+    let count = digits.len() as i64;
+    let zeros = |count: i64| "0".repeat(usize::try_from(count).unwrap_or(0));
+    Some(match point {
+        1..=21 if count <= point => format!("{sign}{digits}{}", zeros(point - count)),
+        1..=21 => format!("{sign}{}.{}", &digits[..point as usize], &digits[point as usize..]),
+        -5..=0 => format!("{sign}0.{}{digits}", zeros(-point)),
+        _ => {
+            let dot = if count > 1 { "." } else { "" };
+            format!("{sign}{}{dot}{}e{:+}", &digits[..1], &digits[1..], point - 1)
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::transport::error::Problem;
+
+    #[test]
+    fn keys_are_quoted_or_bare() {
+        assert_eq!(unquoted(r#""8e03978e-40d5""#).as_deref(), Some("8e03978e-40d5"));
+        assert_eq!(unquoted(r#""a\"b\\c" ; v=1"#).as_deref(), Some(r#"a"b\c"#));
+        for wrong in [r#""open"#, r#""a" b"#, r#""a\n""#] {
+            assert_eq!(unquoted(wrong), None, "{wrong}");
+        }
+    }
+
+    /// The examples with which the clients of all languages are tested.
+    fn shared() -> serde_json::Value {
+        serde_json::from_str(include_str!("../../../../tests/conformance/idempotency.json"))
+            .unwrap()
+    }
+
+    fn list(value: &serde_json::Value) -> &[serde_json::Value] {
+        value.as_array().unwrap()
+    }
+
+    #[test]
+    fn requests_have_the_fingerprints_of_all_languages() {
+        let mut digests = BTreeSet::new();
+        for group in list(&shared()["fingerprints"]) {
+            for request in list(&group["requests"]) {
+                let text =
+                    |name: &str, other: &str| request[name].as_str().unwrap_or(other).to_owned();
+                let (method, uri) = (text("method", "POST"), text("target", "/orders"));
+                let head = http::Request::builder().method(&*method).uri(uri);
+                let head =
+                    head.header(CONTENT_TYPE, text("type", "application/json")).body(()).unwrap();
+                // Each character of `bytes` is one byte.
+                let body = match request["bytes"].as_str() {
+                    Some(bytes) => {
+                        bytes.chars().map(|byte| u8::try_from(u32::from(byte)).unwrap()).collect()
+                    }
+                    None => text("body", "").into_bytes(),
+                };
+                let print = fingerprint(&head.into_parts().0, &[], &body.into(), &[]);
+                let digest: String =
+                    print.digest.iter().map(|byte| format!("{byte:02x}")).collect();
+                assert_eq!(digest, group["digest"].as_str().unwrap(), "{}", group["description"]);
+            }
+            assert!(
+                digests.insert(group["digest"].to_string()),
+                "two groups are equal: {}",
+                group["description"]
+            );
+        }
+    }
+
+    #[test]
+    fn keys_and_scopes_follow_the_rules_of_all_languages() {
+        let shared = shared();
+        for example in list(&shared["keys"]) {
+            let value =
+                HeaderValue::from_bytes(example["header"].as_str().unwrap().as_bytes()).unwrap();
+            let key = key_in(&[(IDEMPOTENCY_KEY, value)].into_iter().collect(), &IDEMPOTENCY_KEY)
+                .ok()
+                .flatten();
+            assert_eq!(key.as_deref(), example["key"].as_str(), "{example}");
+            let of_guest = key.filter(|key| check_guest_key(key).is_ok());
+            assert_eq!(of_guest.is_some(), example["guest"] == true, "{example}");
+        }
+        for example in list(&shared["scopes"]) {
+            let [service, caller, method, path, is] =
+                ["service", "caller", "method", "path", "scope"]
+                    .map(|name| example[name].as_str().unwrap());
+            assert_eq!(scope(service, caller, method, path), is);
+        }
+        for example in list(&shared["hosts"]) {
+            assert_eq!(
+                service_of_host(example["host"].as_str().unwrap()).as_deref(),
+                example["service"].as_str()
+            );
+        }
+        for example in list(&shared["callers"]) {
+            let caller = example["caller"].as_str().unwrap();
+            let is = if is_placeholder(caller) {
+                "unknown"
+            } else if is_guest(caller) {
+                "guest"
+            } else {
+                "known"
+            };
+            assert_eq!(is, example["is"], "{caller}");
+        }
+    }
+
+    #[test]
+    fn statuses_logins_and_defaults_are_those_of_all_languages() {
+        let shared = shared();
+        for example in list(&shared["statuses"]) {
+            let outcome = example["outcome"]
+                .as_str()
+                .map(|outcome| (IDEMPOTENCY_OUTCOME, outcome.parse().unwrap()));
+            let status = example["status"].to_string().parse().unwrap();
+            let is = match take_outcome_header(&mut outcome.into_iter().collect())
+                .unwrap_or(standard(status))
+            {
+                Verdict::Store => "store",
+                Verdict::Release => "release",
+                Verdict::Ambiguous => "unknown",
+            };
+            assert_eq!(is, example["is"], "{example}");
+        }
+        for example in list(&shared["logins"]) {
+            assert_eq!(is_login(example["path"].as_str().unwrap()), example["login"], "{example}");
+        }
+        let defaults = serde_json::json!({
+            "max_body_bytes": MAX_BODY,
+            "wait_ms": WAIT.as_millis(),
+            "retention_ms": RETENTION.as_millis(),
+            "key_retention_ms": KEY_RETENTION.as_millis(),
+        });
+        assert_eq!(defaults, shared["defaults"]);
+    }
+
+    #[test]
+    fn ignored_fields_do_not_affect_the_fingerprint() {
+        let canonical =
+            |text: &str| json(text.as_bytes(), &["/at".into(), "/a/b~1c".into()]).unwrap();
+        let first =
+            canonical(r#"{"x": 1, "a": {"y": [2, {"z": "\u0041\/"}], "b/c": 3}, "at": "now"}"#);
+        assert_eq!(first, r#"{"a":{"y":[2,{"z":"A/"}]},"x":1}"#);
+        let print = |body: &'static str| {
+            let request =
+                http::Request::post("/a").header(CONTENT_TYPE, "application/x-www-form-urlencoded");
+            fingerprint(
+                &request.body(()).unwrap().into_parts().0,
+                &[],
+                &body.into(),
+                &["/sent at".into()],
+            )
+        };
+        assert_eq!(print("a=1&sent+at=2"), print("sent%20at=3&a=1"));
+        assert_ne!(print("a=1&sent+at=2"), print("a=2"));
+    }
+
+    #[test]
+    fn names_are_decoded() {
+        for (text, plain) in [
+            ("a%5Bb%5d", "a[b]"),
+            ("b%C3%BCro", "büro"),
+            ("%", "%"),
+            ("%+5%zz", "%+5%zz"),
+            ("%E9", "%E9"),
+        ] {
+            assert_eq!(percent_decoded(text), plain);
+        }
+        assert_eq!(form_field("", b"x&a%5Bb%5D=1%2B&a=2", "a[b]").as_deref(), Some("1+"));
+    }
+
+    #[test]
+    fn the_status_decides_whether_a_response_is_stored() {
+        let verdict_for = |code| standard(StatusCode::from_u16(code).unwrap());
+        for code in [200, 201, 302, 400, 404, 422] {
+            assert_eq!(verdict_for(code), Verdict::Store, "{code}");
+        }
+        for code in [307, 308, 401, 403, 407, 409, 412, 419, 421, 423, 425, 428, 429] {
+            assert_eq!(verdict_for(code), Verdict::Release, "{code}");
+        }
+        for code in [408, 500, 502, 503, 504] {
+            assert_eq!(verdict_for(code), Verdict::Ambiguous, "{code}");
+        }
+        assert_eq!(keep_errors(StatusCode::INTERNAL_SERVER_ERROR), Verdict::Store);
+        assert_eq!(success_only(StatusCode::NOT_FOUND), Verdict::Release);
+    }
+
+    /// The request may come from an untrusted client.
+    #[test]
+    fn a_refusal_does_not_leak_network_addresses() {
+        let reason = "10.0.0.7:2379: connection refused";
+        let full = Problem { code: Code::Quota, message: reason.to_owned(), ..Problem::default() };
+        for error in
+            [Error::Unavailable { reason: reason.to_owned() }, Error::Refused(Box::new(full))]
+        {
+            let response = Rejection::of(&error).into_response::<Bytes>();
+            assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
+            let body = String::from_utf8_lossy(response.body());
+            assert!(!body.contains("10.0.0.7"), "{body}");
+        }
+    }
+}

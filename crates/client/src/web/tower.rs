@@ -1,0 +1,582 @@
+//! Idempotency keys for HTTP services: a layer for axum and for every other tower service (feature
+//! `tower`).
+//!
+//! A request with an `Idempotency-Key` runs once, in all processes that use the same Tenure.
+//! Retries get the stored response with `Idempotent-Replayed: true`. The service runs to its end
+//! even if the client disconnects. Streams reach the client as they are produced, and logins always
+//! run. The rules and the defaults are those of `tenure gate`.
+//!
+//! The layer refuses some requests with problem+json and a stable `type`:
+//!
+//! - 400: a POST or PATCH has no key.
+//! - 409 with `Retry-After`: the first request with the key is still running after the wait.
+//! - 409 without it: the process died during the first request, or responded with 5xx, so the work
+//!   may be done. A person has to decide (`tenure once reconcile`). With [`OnUnknown::Retry`], the
+//!   request runs again instead. The extension [`Attempt`] has an [effect
+//!   key](Attempt::effect_key), with which other systems can detect the repeat.
+//! - 413: the body is too large.
+//! - 422: the key was first used for another request.
+//! - 503: Tenure is unavailable, and nothing ran.
+//!
+//! A key belongs to a service, a caller, a method and a path ([`crate::http::scope`]). A nested
+//! router of axum removes the beginning of the path, so add the layer to the outer router. [Name
+//! the service](IdempotencyLayer::service) if several services use the same Tenure.
+//!
+//! ```no_run
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! # async fn charge(_: &str) -> String { String::new() }
+//! use axum::{Extension, Router, routing::post};
+//! use tenure_client::{Attempt, Client, tower::IdempotencyLayer};
+//! use tokio::signal::unix::{SignalKind, signal};
+//!
+//! async fn create_order(Extension(attempt): Extension<Attempt>) -> String {
+//!     // With this as its idempotency key, the payment provider detects a second attempt.
+//!     charge(attempt.effect_key()).await
+//! }
+//!
+//! let client = Client::connect(["127.0.0.1:2379"]).await?;
+//! let keys = IdempotencyLayer::new(&client, |request| {
+//!     request.headers.get("x-user")?.to_str().ok().map(str::to_owned)
+//! });
+//! let app = Router::new().route("/orders", post(create_order)).layer(keys);
+//!
+//! // On SIGTERM, finish the running requests.
+//! let mut sigterm = signal(SignalKind::terminate())?;
+//! let server = axum::serve(tokio::net::TcpListener::bind("127.0.0.1:8000").await?, app);
+//! server.with_graceful_shutdown(async move { _ = sigterm.recv().await }).await?;
+//! # Ok(()) }
+//! ```
+//!
+//! # The order of layers
+//!
+//! From the outside in: CORS and compression, authentication, this layer, and then **every layer
+//! that commits a transaction**. In axum, the last `.layer` is the outermost:
+//!
+//! ```text
+//! router.layer(transactions).layer(keys).layer(authentication).layer(compression).layer(cors)
+//! ```
+//!
+//! In this order, a commit that fails is never stored as a success. If the transaction is outside,
+//! this layer only notices that a success was dropped unread and replaced, and then records the
+//! outcome as unknown. It cannot see a rollback that happens because the client disconnected, nor a
+//! failed commit in a layer that keeps the body or that wraps the compression or the whole router.
+//! A retry would then get a success for work that does not exist. If an outer layer replaces
+//! successful responses on purpose, set `Idempotency-Outcome: final` in them.
+//!
+//! Compression inside this layer is switched off for requests with a key, because a retry may not
+//! accept the encoding. With CORS inside, replays and refusals get the headers that this process
+//! has last seen for their origin and path, usually in the preflight request. For pages to read
+//! `Idempotency-Retry` and `Retry-After`, list them in the exposed headers of the CORS layer.
+
+mod cors;
+mod response;
+
+use std::panic::{AssertUnwindSafe, resume_unwind};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use http::header::{ACCEPT_ENCODING, HOST, HeaderName};
+use http::{Method, Request, Response, StatusCode, request::Parts};
+use http_body::Body;
+use http_body_util::{BodyExt as _, Full};
+use tenure_wire::tenure::v1::OnUnknown;
+use tokio::sync::oneshot;
+use tower_layer::Layer;
+use tower_service::Service;
+use tracing::Instrument as _;
+
+use self::cors::{CorsCache, CorsEntry};
+pub use self::response::ResponseBody;
+use self::response::{BoxBody, Recorder, boxed};
+use crate::once::idempotent::{
+    Attempt, BeginOutcome, BoxError, Idempotent, Replay, Settlement, UnknownOutcome,
+};
+use crate::once::scope::Scope;
+use crate::transport::client::Client;
+use crate::transport::declare::setters;
+use crate::transport::error::Code;
+pub use crate::web::http::{
+    IDEMPOTENCY_FIRST_SEEN, IDEMPOTENCY_KEY, IDEMPOTENCY_OUTCOME, IDEMPOTENT_REPLAYED,
+    PROBLEM_TYPES, StatusPolicy, Verdict, keep_errors, standard, success_only,
+};
+use crate::web::http::{
+    KEY_RETENTION, MAX_BODY, NOT_STORED_HEADERS, RETENTION, Rejection, Retry, WAIT,
+    check_guest_key, check_key, fingerprint, has_forgery_token, is_guest, is_login, is_placeholder,
+    key_in, replayed, replayed_trailers, scope, service_of_host,
+};
+
+/// How long to keep reading and discarding the body of a refused request.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+
+type Principal = Arc<dyn Fn(&Parts) -> Option<String> + Send + Sync>;
+type Settle =
+    Arc<dyn Fn(UnknownOutcome, Request<Bytes>) -> BoxFuture<'static, Settlement> + Send + Sync>;
+type EventId = Arc<dyn Fn(&Parts, &Bytes) -> Option<String> + Send + Sync>;
+
+/// Adds idempotency keys to a service.
+#[derive(Clone)]
+pub struct IdempotencyLayer {
+    records: Idempotent,
+    wait: Duration,
+    required: bool,
+    protects_logins: bool,
+    service: Option<String>,
+    principal: Principal,
+    /// Finds the key of a webhook's event. `None` for other routes.
+    event_id: Option<EventId>,
+    settle: Option<Settle>,
+    status_policy: StatusPolicy,
+    request_bytes_max: usize,
+    ignored_fields: Vec<String>,
+    headers: Vec<HeaderName>,
+    not_stored_headers: Vec<HeaderName>,
+    /// A cache of the service's CORS headers. All routes share it, because a preflight request
+    /// takes a different route than its POST.
+    cors: Arc<CorsCache>,
+}
+
+impl std::fmt::Debug for IdempotencyLayer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("IdempotencyLayer").field("records", &self.records).finish_non_exhaustive()
+    }
+}
+
+impl IdempotencyLayer {
+    /// Creates a layer with default settings.
+    ///
+    /// `principal` returns the authenticated caller, as a value that never changes, such as the id
+    /// of a user. `None` refuses a request that has a key (401). For callers without a login return
+    /// `guest`: their keys need 16 random characters.
+    #[must_use]
+    pub fn new(
+        client: &Client,
+        principal: impl Fn(&Parts) -> Option<String> + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            records: client.idempotent("").retention(RETENTION).key_retention(KEY_RETENTION),
+            wait: WAIT,
+            required: true,
+            protects_logins: false,
+            service: std::env::var("TENURE_SERVICE").ok().filter(|name| !name.is_empty()),
+            principal: Arc::new(principal),
+            event_id: None,
+            settle: None,
+            status_policy: standard,
+            request_bytes_max: MAX_BODY,
+            ignored_fields: Vec::new(),
+            headers: Vec::new(),
+            not_stored_headers: NOT_STORED_HEADERS.map(HeaderName::from_static).to_vec(),
+            cors: Arc::default(),
+        }
+    }
+
+    /// Creates a layer for webhooks, like the gate's profile `webhook`.
+    ///
+    /// `event_id` finds the id of the event in the request's headers or body. Only that id, the
+    /// path and the query identify an event. After a 2xx it does not run again; after any other
+    /// response, or none, the next delivery runs. Anyone who sends the id gets the stored response,
+    /// so that should contain no secrets.
+    ///
+    /// ```no_run
+    /// # fn example(client: tenure_client::Client) {
+    /// let events = tenure_client::tower::IdempotencyLayer::webhook(&client, |_, body| {
+    ///     Some(serde_json::from_slice::<serde_json::Value>(body).ok()?["id"].as_str()?.to_owned())
+    /// });
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn webhook(
+        client: &Client,
+        event_id: impl Fn(&Parts, &Bytes) -> Option<String> + Send + Sync + 'static,
+    ) -> Self {
+        let layer = Self {
+            event_id: Some(Arc::new(event_id)),
+            ..Self::new(client, |_| Some("webhook".to_owned()))
+        };
+        layer.status_policy(success_only).on_unknown(OnUnknown::Retry).protect_logins(true)
+    }
+
+    /// Sets a function that decides an unknown outcome when a retry arrives, like
+    /// [`Idempotent::settle`]. It also gets the retry. Its result becomes the stored response.
+    #[must_use]
+    pub fn settle<Fut>(
+        self,
+        settle: impl Fn(UnknownOutcome, Request<Bytes>) -> Fut + Send + Sync + 'static,
+    ) -> Self
+    where
+        Fut: Future<Output = Settlement> + Send + 'static,
+    {
+        Self {
+            settle: Some(Arc::new(move |unknown, request| settle(unknown, request).boxed())),
+            ..self
+        }
+    }
+}
+
+setters! { impl IdempotencyLayer;
+    /// Whether POST and PATCH require a key. If not, requests without a key bypass the layer.
+    /// Default: true.
+    fn required(it, required: bool) { it.required = required }
+
+    /// Whether paths such as `/login` or `/oauth/token` are treated like all others. By default
+    /// they always run, because a retry needs a new cookie, and the response is secret. Set this if
+    /// you add the layer to such a route on purpose.
+    fn protect_logins(it, protect: bool) { it.protects_logins = protect }
+
+    /// The name of the service to which the keys belong. It must be the same in all processes of
+    /// the service. Default: `TENURE_SERVICE`, then the host name of the request, and for IP
+    /// addresses the name of this program.
+    fn service(it, name: impl Into<String>) { it.service = Some(name.into()) }
+
+    /// Sets the function that decides which responses are stored: [`standard`] by default.
+    fn status_policy(it, status_policy: StatusPolicy) { it.status_policy = status_policy }
+
+    /// How long a response is stored: 1 minute to 100 years, 24 hours by default.
+    fn retention(it, retention: Duration) { it.records = it.records.retention(retention) }
+
+    /// How long a key is remembered, 7 days by default. If its response is no longer stored, a
+    /// retry gets 409 and does not run.
+    fn key_retention(it, retention: Duration) { it.records = it.records.key_retention(retention) }
+
+    /// The lease of a running request: 1 s to 1 h, 15 s by default. It is extended automatically.
+    /// If the process dies, other processes notice after this time.
+    fn attempt_ttl(it, ttl: Duration) { it.records = it.records.attempt_ttl(ttl) }
+
+    /// How long a retry waits while the first request is running, before it gets 409: 10 s by
+    /// default.
+    fn wait(it, wait: Duration) { it.wait = wait }
+
+    /// What a retry gets if the first request may have done its work. By default 409, until a
+    /// person has decided ([`Idempotent::reconcile`]). With [`OnUnknown::Retry`] it runs, perhaps
+    /// for the second time.
+    fn on_unknown(it, on_unknown: OnUnknown) { it.records = it.records.on_unknown(on_unknown) }
+
+    /// The maximum request body size in bytes, 16 MiB by default. Larger bodies get 413. axum's
+    /// extractors have their own limit, `DefaultBodyLimit`.
+    fn request_bytes_max(it, max: usize) { it.request_bytes_max = max }
+
+    /// Fields of the body that may be different in a retry, as JSON pointers (RFC 6901) such as
+    /// `/sent_at`.
+    fn ignore_fields(it, pointers: impl IntoIterator<Item = String>) {
+        it.ignored_fields = pointers.into_iter().collect();
+    }
+
+    /// Headers that must be the same in a retry, in addition to the media type.
+    fn fingerprint_headers(it, headers: impl IntoIterator<Item = HeaderName>) {
+        it.headers = headers.into_iter().collect();
+    }
+
+    /// Does not store this header with a response. `set-cookie`, `date` and the headers of a
+    /// connection or a trace are never stored.
+    fn exclude_header(it, header: HeaderName) { it.not_stored_headers.push(header) }
+}
+
+impl<S> Layer<S> for IdempotencyLayer {
+    type Service = IdempotencyService<S>;
+
+    fn layer(&self, inner: S) -> Self::Service {
+        IdempotencyService { inner, settings: Arc::new(self.clone()) }
+    }
+}
+
+/// A service with idempotency keys, created by [`IdempotencyLayer`].
+#[derive(Clone)]
+pub struct IdempotencyService<S> {
+    inner: S,
+    settings: Arc<IdempotencyLayer>,
+}
+
+impl<S> std::fmt::Debug for IdempotencyService<S> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("IdempotencyService").finish_non_exhaustive()
+    }
+}
+
+impl<S, B, R> Service<Request<B>> for IdempotencyService<S>
+where
+    S: Service<Request<B>, Response = Response<R>> + Clone + Send + 'static,
+    S::Future: Send,
+    S::Error: Send,
+    B: Body<Data = Bytes> + From<Bytes> + Send + 'static,
+    B::Error: Into<BoxError> + Send,
+    R: Body<Data = Bytes> + Send + 'static,
+    R::Error: Into<BoxError>,
+{
+    type Response = Response<ResponseBody>;
+    type Error = S::Error;
+    type Future = BoxFuture<'static, Result<Self::Response, S::Error>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.inner.poll_ready(context)
+    }
+
+    /// Serves one request. With an idempotency key, the service runs once, and retries get its
+    /// stored response.
+    fn call(&mut self, request: Request<B>) -> Self::Future {
+        // Call the service instance that `poll_ready` was called on, and leave the clone in its
+        // place.
+        let spare = self.inner.clone();
+        let mut inner = std::mem::replace(&mut self.inner, spare);
+
+        let settings = self.settings.clone();
+        let (mut parts, body) = request.into_parts();
+        let cors = settings.cors.entry(&parts);
+
+        // A request that needs no idempotency passes straight through.
+        let Some(key) = key_of(&settings, &parts).transpose() else {
+            return Box::pin(inner.call(Request::from_parts(parts, body)).map(move |response| {
+                let response = response?;
+                cors.learn(response.headers());
+                Ok(response.map(|body| ResponseBody::new(boxed(body), None)))
+            }));
+        };
+
+        let body = boxed(body);
+        Box::pin(async move {
+            // A replay or a refusal is sent without calling the service.
+            let (attempt, body) = match begin(&settings, &parts, body, key).await {
+                Ok(granted) => granted,
+                Err(mut response) => {
+                    cors.apply(response.headers_mut());
+                    return Ok(response.map(|body| ResponseBody::new(body, None)));
+                }
+            };
+
+            // The stored response must not be compressed, because a retry may not accept that.
+            parts.headers.remove(ACCEPT_ENCODING);
+            parts.extensions.insert(attempt.clone());
+            let recorder = Recorder {
+                has_forgery_token: has_forgery_token(&parts.headers, &body),
+                attempt,
+                status_policy: settings.status_policy,
+                not_stored_headers: settings.not_stored_headers.clone(),
+            };
+
+            let scope = Scope::request(&settings.records.client);
+            let call = async move { inner.call(Request::from_parts(parts, B::from(body))).await };
+            let work = call_and_record(call, scope, recorder, cors);
+
+            // The work continues if the client disconnects. Its logs still belong to the request.
+            let (response, on_discard) = match tokio::spawn(work.in_current_span()).await {
+                Ok(recorded) => recorded?,
+                Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
+                Err(_) => (refuse(Rejection::unavailable("the service is stopping")), None),
+            };
+            Ok(response.map(|body| ResponseBody::new(body, on_discard)))
+        })
+    }
+}
+
+/// Awaits the service's `call`, and records its response, unless another attempt replaces this one.
+/// After an error or a panic, the outcome is unknown. Returns what [`Recorder::record`] does.
+async fn call_and_record<R, E>(
+    call: impl Future<Output = Result<Response<R>, E>>,
+    scope: Scope,
+    recorder: Recorder,
+    cors: CorsEntry,
+) -> Result<(Response<BoxBody>, Option<oneshot::Sender<()>>), E>
+where
+    R: Body<Data = Bytes> + Send + 'static,
+    R::Error: Into<BoxError>,
+{
+    let call = AssertUnwindSafe(scope.around(call));
+    let outcome = tokio::select! {
+        _ = recorder.attempt.superseded() => {
+            let mut response = refuse(Rejection::superseded());
+            cors.apply(response.headers_mut());
+            return Ok((response, None));
+        }
+        outcome = call.catch_unwind() => {
+            outcome.map(|result| result.map(|response| response.map(boxed)))
+        }
+    };
+
+    match outcome {
+        Ok(Ok(response)) => {
+            cors.learn(response.headers());
+            Ok(recorder.record(response).await)
+        }
+        Ok(Err(error)) => {
+            recorder.unknown("the service returned an error").await;
+            Err(error)
+        }
+        Err(panic) => {
+            recorder.unknown("the service panicked").await;
+            resume_unwind(panic)
+        }
+    }
+}
+
+/// Reads the whole request, and begins an attempt for its idempotency key. If the request must not
+/// run, returns the response to send instead.
+async fn begin(
+    settings: &IdempotencyLayer,
+    parts: &Parts,
+    mut body: BoxBody,
+    key: Result<KeySource, Rejection>,
+) -> Result<(Attempt, Bytes), Response<BoxBody>> {
+    let reading = async {
+        match key? {
+            KeySource::Header(key) => {
+                let scope = scope_of(settings, parts, &key)?;
+                let content = read(&mut body, settings.request_bytes_max).await?;
+                Ok((scope, key, content))
+            }
+            KeySource::Event(event_id) => {
+                let content = read(&mut body, settings.request_bytes_max).await?;
+                let key = event_id(parts, &content)
+                    .ok_or_else(|| Rejection::malformed("the event has no id"))?;
+                check_key(&key).map_err(Rejection::malformed)?;
+                Ok((scope_of(settings, parts, &key)?, key, content))
+            }
+        }
+    };
+    let (scope, key, content) = reading.await.map_err(|refusal| {
+        // Drain the body. Otherwise the connection would be reset while the client is still
+        // sending, and the client would not get the refusal.
+        tokio::spawn(tokio::time::timeout(DRAIN_TIMEOUT, async move {
+            while let Some(Ok(_)) = body.frame().await {}
+        }));
+        refuse(refusal)
+    })?;
+
+    let mut records = settings.records.clone().scope(scope);
+    // A provider may change everything except the id between two deliveries of an event.
+    if settings.event_id.is_none() {
+        let fingerprint = fingerprint(parts, &settings.headers, &content, &settings.ignored_fields);
+        records = records.fingerprint(fingerprint);
+    }
+    if let Some(settle) = settings.settle.clone() {
+        let request = Request::from_parts(parts.clone(), content.clone());
+        records = records.settle(move |unknown| settle(unknown, request.clone()));
+    }
+
+    let outcome = match records.begin(&key).await {
+        // Wait only after the key is known to be in flight. If the first call waited, an outage
+        // would delay the error by the whole wait.
+        Ok(BeginOutcome::InFlight(_)) if !settings.wait.is_zero() => {
+            records.wait(settings.wait).begin(&key).await
+        }
+        outcome => outcome,
+    };
+
+    match outcome {
+        Ok(BeginOutcome::Granted(attempt)) => Ok((attempt, content)),
+        Ok(BeginOutcome::Replay(stored)) => Err(replay(&stored)),
+        Ok(BeginOutcome::InFlight(flight)) => Err(refuse(Rejection::in_flight(&flight))),
+        Err(error) if settings.settle.is_some() && error.code() == Some(Code::NeedsReconcile) => {
+            Err(refuse(Rejection::of(&error).until_settled()))
+        }
+        Err(error) => Err(refuse(Rejection::of(&error))),
+    }
+}
+
+async fn read(body: &mut BoxBody, max: usize) -> Result<Bytes, Rejection> {
+    let mut content = Vec::new();
+    while let Some(frame) = body.frame().await {
+        let Ok(frame) = frame else {
+            let reason = "the request is incomplete: nothing was done";
+            return Err(Rejection::new(
+                StatusCode::BAD_REQUEST,
+                "request-unreadable",
+                Retry::SameKey,
+                reason,
+            ));
+        };
+        let data = frame.into_data().unwrap_or_default();
+        if content.len() + data.len() > max {
+            let reason = format!(
+                "a request with a key can have at most {max} bytes here: `request_bytes_max` sets \
+                 this"
+            );
+            return Err(Rejection::new(
+                StatusCode::PAYLOAD_TOO_LARGE,
+                "request-too-large",
+                Retry::NewKey,
+                reason,
+            ));
+        }
+        content.extend_from_slice(&data);
+    }
+    Ok(content.into())
+}
+
+fn replay(stored: &Replay) -> Response<BoxBody> {
+    let body = Full::new(stored.result.body.clone());
+    let trailers = replayed_trailers(stored);
+    if trailers.is_empty() {
+        return replayed(stored, boxed(body));
+    }
+    replayed(stored, boxed(body.with_trailers(std::future::ready(Some(Ok(trailers))))))
+}
+
+fn refuse(refusal: Rejection) -> Response<BoxBody> {
+    refusal.into_response::<Full<Bytes>>().map(boxed)
+}
+
+enum KeySource {
+    Header(String),
+    /// The key is known only after the body has been read.
+    Event(EventId),
+}
+
+/// Returns the key, or `None` if the request has none and does not need one.
+fn key_of(settings: &IdempotencyLayer, parts: &Parts) -> Result<Option<KeySource>, Rejection> {
+    // An outer idempotency layer may already have begun an attempt for the key. This layer would
+    // then wait for its own request.
+    let is_begun = parts.extensions.get::<Attempt>().is_some();
+    if parts.method.is_safe()
+        || is_begun
+        || (!settings.protects_logins && is_login(parts.uri.path()))
+    {
+        return Ok(None);
+    }
+    if let Some(event_id) = &settings.event_id {
+        return Ok(Some(KeySource::Event(event_id.clone())));
+    }
+    match key_in(&parts.headers, &IDEMPOTENCY_KEY) {
+        Ok(None) if settings.required && [Method::POST, Method::PATCH].contains(&parts.method) => {
+            Err(Rejection::missing("Idempotency-Key"))
+        }
+        key => Ok(key.map_err(Rejection::malformed)?.map(KeySource::Header)),
+    }
+}
+
+/// The scope of an idempotency key, which identifies the key's owner.
+fn scope_of(settings: &IdempotencyLayer, parts: &Parts, key: &str) -> Result<String, Rejection> {
+    let Some(caller) = (settings.principal)(parts).filter(|name| !is_placeholder(name)) else {
+        let reason = "a request with a key needs a known caller";
+        return Err(Rejection::new(
+            StatusCode::UNAUTHORIZED,
+            "caller-missing",
+            Retry::SameKey,
+            reason,
+        ));
+    };
+    if is_guest(&caller) {
+        check_guest_key(key).map_err(Rejection::malformed)?;
+    }
+
+    // A service without a configured name is named after its host, or else after this program.
+    let service = settings.service.clone().or_else(|| {
+        let host = parts.uri.host().or_else(|| parts.headers.get(HOST)?.to_str().ok());
+        service_of_host(host?)
+    });
+    let service = service.unwrap_or_else(|| {
+        let program = std::env::current_exe().ok();
+        program
+            .and_then(|path| Some(path.file_name()?.to_string_lossy().into_owned()))
+            .unwrap_or_default()
+    });
+
+    // A provider sends an event to each registered URL, and URLs may differ only in their query.
+    let path = match parts.uri.path_and_query() {
+        Some(with_query) if settings.event_id.is_some() => with_query.as_str(),
+        _ => parts.uri.path(),
+    };
+    Ok(scope(&service, &caller, parts.method.as_str(), path))
+}
