@@ -1,6 +1,6 @@
-//! Checks that the files of `machine` import only from their own layer or a lower one. Re-exports
-//! from `lib.rs` are not followed. Between crates, the compiler enforces the layers; this only adds
-//! that no API crate may depend on another.
+//! Checks that the files of `machine` and `client` import only from their own layer or a lower one.
+//! Re-exports from `lib.rs` are not followed. Between crates, the compiler enforces the layers;
+//! this only adds that no API crate may depend on another.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -8,10 +8,16 @@ use std::path::Path;
 /// The files and directories of each layer, the lowest first.
 const MACHINE: &str = "types release entry < tables < state metrics commit < rules < \
     apply query snapshot restore import snapshot_items watched";
+const CLIENT: &str = "transport < leases < once < jobs < web < primitives < testing";
 
 /// Returns a message for each violation. `files` are all files of the repository.
 pub(crate) fn check(root: &Path, files: &[&str]) -> Vec<String> {
-    [dependencies_between_apis(root, files), upward_imports(root, files)].concat()
+    [
+        dependencies_between_apis(root, files),
+        upward_imports(root, files, "crates/machine/src/", MACHINE),
+        upward_imports(root, files, "crates/client/src/", CLIENT),
+    ]
+    .concat()
 }
 
 fn dependencies_between_apis(root: &Path, files: &[&str]) -> Vec<String> {
@@ -30,9 +36,8 @@ fn dependencies_between_apis(root: &Path, files: &[&str]) -> Vec<String> {
     problems
 }
 
-/// A message for each import in `machine` that comes from a higher layer.
-fn upward_imports(root: &Path, files: &[&str]) -> Vec<String> {
-    let source = "crates/machine/src/";
+/// A message for each import in the directory `source` that comes from a higher layer.
+fn upward_imports(root: &Path, files: &[&str], source: &str, layers: &str) -> Vec<String> {
     let files = files.iter().filter_map(|file| file.strip_prefix(source)?.strip_suffix(".rs"));
     let files: BTreeSet<&str> =
         files.filter(|file| *file != "lib" && !file.ends_with("tests")).collect();
@@ -40,7 +45,7 @@ fn upward_imports(root: &Path, files: &[&str]) -> Vec<String> {
     // A file that is assigned to no layer may not import from any layer.
     let is_in =
         |layer: &str, file: &str| layer.split(' ').any(|name| file.split('/').next() == Some(name));
-    let layer_of = |file: &str| MACHINE.split(" < ").position(|layer| is_in(layer, file));
+    let layer_of = |file: &str| layers.split(" < ").position(|layer| is_in(layer, file));
 
     let mut problems = Vec::new();
     for file in &files {

@@ -64,7 +64,7 @@ pub mod units;
 mod web;
 
 pub use jobs::handle::{JobHandle, JobResult, JobResultError, ReadJobResult, SendOutcome};
-pub use jobs::queue::{Delivery, JobFailure, NewJob, Queue, Receive, RetryableError, Snooze};
+pub use jobs::queue::{Delivery, JobFailure, NewJob, Queue, Receive};
 pub use jobs::schedule::{PutSchedule, Schedule};
 pub use jobs::step::JobStep;
 pub use jobs::worker::{Work, WorkStats};
@@ -72,7 +72,7 @@ pub use leases::lease;
 pub use leases::lease::{LeaseState, LeaseTiming, LostReason};
 pub use leases::lock::{Acquire, LockGuard};
 pub use leases::session::{CreateSession, Session};
-pub use once::failure::StoredFailure;
+pub use once::failure::{RetryableError, Snooze, StoredFailure};
 pub use once::idempotent::{
     Attempt, BODY_BYTES_MAX, BeginOutcome, BodySink, Decision, FOREVER, Failure, Fingerprint,
     Idempotent, InFlight, Replay, ResultKind, RunError, RunOutcome, Settlement, StoredResult,

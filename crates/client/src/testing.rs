@@ -17,32 +17,16 @@
 use std::env;
 use std::path::PathBuf;
 use std::process::Stdio;
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use tenure_wire::tenure::v1;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
-use crate::jobs::queue::RetryableError;
-use crate::once::idempotent::{Attempt, RunError};
+use crate::once::planned_crash::{
+    POLL_EVERY, TIMEOUT, expire_lease, plan_crash, step_name, take_unused_crashes,
+};
 use crate::transport::client::{Client, ClientOptions};
-
-/// The timeout for server startup and for each call. It is generous, because CI machines stall.
-const TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_EVERY: Duration = Duration::from_millis(20);
-const SHORTEST_LEASE: Duration = Duration::from_secs(1);
-
-/// The steps that [`TestServer::crash_step`] has named, and that have not run since.
-static PLANNED_CRASHES: Mutex<Vec<PlannedCrash>> = Mutex::new(Vec::new());
-
-#[derive(PartialEq)]
-struct PlannedCrash {
-    /// Identifies the server, because tests run in parallel.
-    issuer: String,
-    step: String,
-}
 
 /// A server that runs until this is dropped. Its methods panic instead of returning errors.
 #[derive(Debug)]
@@ -167,7 +151,7 @@ impl TestServer {
     /// # Panics
     /// When the server is dropped, if no such step has run.
     pub fn crash_step(&self, name: &str) {
-        planned_crashes().push(PlannedCrash { issuer: self.issuer.clone(), step: name.to_owned() });
+        plan_crash(&self.issuer, name);
     }
 
     /// Waits until a job of the queue has failed, and ends the backoff of all that have.
@@ -255,55 +239,12 @@ impl TestServer {
 
 impl Drop for TestServer {
     fn drop(&mut self) {
-        let unused: Vec<_> = planned_crashes()
-            .extract_if(.., |crash| crash.issuer == self.issuer)
-            .map(|crash| crash.step)
-            .collect();
+        let unused = take_unused_crashes(&self.issuer);
         assert!(
             unused.is_empty() || std::thread::panicking(),
             "`crash_step` has named steps that never ran: {unused:?}"
         );
     }
-}
-
-/// Lets the attempt of a step expire, if a test has asked for that.
-pub(crate) async fn crash_if_planned(client: &Client, attempt: &Attempt) -> Result<(), RunError> {
-    let crash = PlannedCrash {
-        issuer: client.issuer_of_tokens(),
-        step: step_name(attempt.key()).to_owned(),
-    };
-    if planned_crashes().extract_if(.., |planned| *planned == crash).next().is_none() {
-        return Ok(());
-    }
-
-    expire_lease(client, attempt).await;
-    Err(RunError::Work(
-        RetryableError::new("a test has crashed the step").delay(Duration::ZERO).into(),
-    ))
-}
-
-async fn expire_lease(client: &Client, attempt: &Attempt) {
-    attempt.stop_heartbeats();
-    attempt.heartbeat(Some(SHORTEST_LEASE), None).await.expect("the attempt is still running");
-
-    let records = client.idempotent(attempt.scope());
-    let is_running = |record: v1::IdempotencyRecord| {
-        record.state == "running" && record.attempt == attempt.token()
-    };
-    let expiry = async {
-        while records.get(attempt.key()).await.is_ok_and(is_running) {
-            sleep(POLL_EVERY).await;
-        }
-    };
-    timeout(TIMEOUT, expiry).await.expect("the attempt has not expired");
-}
-
-fn planned_crashes() -> MutexGuard<'static, Vec<PlannedCrash>> {
-    PLANNED_CRASHES.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn step_name(key: &str) -> &str {
-    key.rsplit_once('@').map_or(key, |(name, _)| name)
 }
 
 fn program() -> PathBuf {

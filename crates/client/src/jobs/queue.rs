@@ -24,12 +24,13 @@ use tenure_wire::tenure::v1;
 
 use crate::jobs::step::{Handover, Steps};
 use crate::jobs::wait::Suspension;
-use crate::jobs::worker::{Abandonment, ErrorHook};
+use crate::jobs::worker::ErrorHook;
 use crate::leases::job_lease::JobLease;
+use crate::once::failure::{RetryableError, Snooze};
 use crate::once::foreign_errors::{chain, describe};
 use crate::once::idempotent::RunError;
 use crate::once::key::check_once_key;
-use crate::once::scope::{RunGuard, Scope, note_keyed_call, parent_job};
+use crate::once::scope::{Abandonment, RunGuard, Scope, note_keyed_call, parent_job};
 use crate::transport::abandoned::finish_if_dropped;
 use crate::transport::client::{Client, wrong_response_type};
 use crate::transport::clock::{BootTime, millis};
@@ -40,7 +41,6 @@ use crate::transport::trace::{self, Span};
 
 /// The maximum time that one receive call waits for a job.
 const WAIT_MAX: Duration = Duration::from_secs(20);
-const DELAY_MAX: Duration = Duration::from_secs(366 * 86_400);
 /// How much of a job's error the server stores.
 const REASON_BYTES_MAX: usize = 1_024;
 const PROGRESS_BYTES_MAX: usize = 16 << 10;
@@ -742,35 +742,6 @@ pub struct JobFailure {
     pub(crate) action: JobAction,
     /// What an operator can do about the error.
     hint: Option<String>,
-}
-
-/// An error that postpones a job by this time, at most 366 days, without using an attempt. In the
-/// work of a step, it also declares that this work has done nothing.
-#[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error("snoozed for {0:?}")]
-pub struct Snooze(pub Duration);
-
-/// An error that retries a job, and uses an attempt. In the work of a step or a `once`, it also
-/// declares that this work has done nothing.
-#[derive(Debug, thiserror::Error)]
-#[error("{cause}")]
-pub struct RetryableError {
-    #[source]
-    cause: Box<DynError>,
-    delay: Option<Duration>,
-}
-
-impl RetryableError {
-    /// Retries the job after the queue's backoff.
-    pub fn new(cause: impl Into<Box<DynError>>) -> Self {
-        Self { cause: cause.into(), delay: None }
-    }
-
-    /// Retries the job after `delay` instead, which is cut to 366 days.
-    #[must_use]
-    pub fn delay(self, delay: Duration) -> Self {
-        Self { delay: Some(delay.min(DELAY_MAX)), ..self }
-    }
 }
 
 pub(crate) type DynError = dyn std::error::Error + Send + Sync;

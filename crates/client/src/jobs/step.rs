@@ -152,8 +152,8 @@ impl Delivery {
         )
     }
 
-    fn scope_of_caller(&self) -> Scope {
-        if let Some(scope) = Scope::current().filter(Scope::can_end) {
+    fn scope_of_caller(&self) -> Arc<Scope> {
+        if let Some(scope) = Scope::current().filter(|scope| scope.can_end()) {
             return scope;
         }
         // Without a worker, the caller's task must still report this job, and receive the next.
@@ -346,7 +346,7 @@ impl JobStep<'_> {
 
     async fn run_in<T>(
         &self,
-        scope: &Scope,
+        scope: &Arc<Scope>,
         run: impl Future<Output = Result<T, RunError>> + Unpin,
     ) -> Result<T, RunError> {
         let steps = &self.job.steps;
@@ -471,7 +471,7 @@ impl JobStep<'_> {
 #[derive(Debug)]
 pub(crate) struct Steps {
     /// The scope of the handler.
-    pub(crate) scope: Scope,
+    pub(crate) scope: Arc<Scope>,
     progress: watch::Sender<StepProgress>,
 }
 
@@ -527,7 +527,7 @@ impl StepProgress {
 }
 
 impl Steps {
-    pub(crate) fn new(scope: Scope) -> Self {
+    pub(crate) fn new(scope: Arc<Scope>) -> Self {
         Self { scope, progress: watch::Sender::default() }
     }
 

@@ -409,7 +409,7 @@ impl Work {
         let (give_up, given_up) = oneshot::channel();
         let start = StartPermit::default();
         let handling = handle(self.handler.clone(), job.clone(), start.clone(), given_up);
-        let handling = ABANDONMENT.scope(job.abandonment.clone(), handling);
+        let handling = job.abandonment.around(handling);
         let mut running = AbortOnDropHandle::new(tokio::spawn(span.around(handling)));
 
         // Wait until the handler returns, or until there is a reason to end it.
@@ -757,26 +757,6 @@ async fn renew(job: &Delivery) -> bool {
     true
 }
 
-tokio::task_local! {
-    static ABANDONMENT: Abandonment;
-}
-
-/// Whether a worker has abandoned a handler. The attempts and holds that the handler has begun are
-/// then left to expire: it may still be running, so they must not be released.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Abandonment(Arc<AtomicBool>);
-
-impl Abandonment {
-    /// That of the handler which runs in this task. Outside of a handler, it never happens.
-    pub(crate) fn current() -> Self {
-        ABANDONMENT.try_with(Self::clone).unwrap_or_default()
-    }
-
-    pub(crate) fn check(&self) -> Result<(), Error> {
-        if self.0.load(Ordering::Relaxed) { Err(Error::Lost(LostReason::TimedOut)) } else { Ok(()) }
-    }
-}
-
 /// Stops waiting for a handler that blocks its thread. If it succeeds after all, the job is done.
 fn abandon(job: &Arc<Delivery>, running: AbortOnDropHandle<Result<(), JobFailure>>) {
     tracing::warn!(
@@ -784,7 +764,7 @@ fn abandon(job: &Arc<Delivery>, running: AbortOnDropHandle<Result<(), JobFailure
         job = job.id(),
         "a handler that had to stop is still running"
     );
-    job.abandonment.0.store(true, Ordering::Relaxed);
+    job.abandonment.abandon();
     job.lease.end(LostReason::TimedOut);
     let job = job.clone();
     tokio::spawn(async move {

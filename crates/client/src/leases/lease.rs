@@ -10,9 +10,11 @@
 //! Between a check of the state and the effect that follows, any amount of time may pass. Only a
 //! check of the token at the resource closes that gap.
 
-use crate::transport::clock::BootTime;
 use std::fmt;
 use std::time::Duration;
+
+use crate::transport::clock::BootTime;
+pub use crate::transport::error::LostReason;
 
 /// Whether the holder may continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,43 +35,6 @@ impl fmt::Display for LeaseState {
             Self::AtRisk => "at risk",
             Self::Lost => "lost",
         })
-    }
-}
-
-/// Why a lease was lost.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum LostReason {
-    /// The deadline passed without a renewal.
-    DeadlinePassed {
-        /// The time between the last successful renewal and the detection of the loss. If it is
-        /// much longer than the TTL, the process was frozen.
-        after: Duration,
-    },
-    /// The server has ended the session.
-    EndedByServer,
-    /// An operator has taken the lock away by force. Its session is still alive.
-    TakenAway,
-    /// This process has ended the session.
-    Closed,
-    /// The attempt of a job has exceeded its time limit.
-    TimedOut,
-}
-
-impl fmt::Display for LostReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::DeadlinePassed { after } => {
-                write!(
-                    f,
-                    "the lease was not renewed for {:.1} s, and its deadline has passed",
-                    after.as_secs_f64()
-                )
-            }
-            Self::EndedByServer => f.write_str("the server has ended the session"),
-            Self::TakenAway => f.write_str("an operator has taken the lock away from its holder"),
-            Self::Closed => f.write_str("this process has ended the session"),
-            Self::TimedOut => f.write_str("the attempt has exceeded its time limit"),
-        }
     }
 }
 

@@ -25,10 +25,10 @@ use tokio::time::sleep;
 use crate::leases::hints::Hints;
 use crate::leases::lease::{LeaseState, LostReason};
 use crate::leases::session::{Session, SessionCore};
-use crate::once::scope::Scope;
 use crate::transport::abandoned::undo_if_lost;
 use crate::transport::client::{Client, retry_until_response};
 use crate::transport::clock::{BootTime, millis};
+use crate::transport::context::{self, HeldLock};
 use crate::transport::declare::{awaitable, setters};
 use crate::transport::error::{Code, Error, Outcome};
 use crate::transport::requests::{RequestId, random_name};
@@ -459,7 +459,7 @@ pub struct LockGuard {
     is_revoked: watch::Receiver<bool>,
     /// The tasks that watch each lock until the guard is dropped.
     _watchers: JoinSet<()>,
-    _held_in_scope: Option<Arc<Session>>,
+    _held_in_context: Option<Arc<Session>>,
 }
 
 impl fmt::Debug for LockGuard {
@@ -502,7 +502,7 @@ impl LockGuard {
             grant,
             is_revoked,
             _watchers: watchers,
-            _held_in_scope: Scope::of_call().map(|scope| scope.track_lock(session)),
+            _held_in_context: track_in_context(session),
         }
     }
 
@@ -664,5 +664,19 @@ impl Client {
     pub async fn lock_info(&self, name: impl Into<String>) -> Result<v1::Lock, Error> {
         let request = v1::LockGetRequest { name: name.into(), ..Default::default() };
         Ok(self.read(request).await?.lock.unwrap_or_default())
+    }
+}
+
+/// Counts a lock under this session as held by the caller's work, for as long as the result lives.
+fn track_in_context(session: &Session) -> Option<Arc<Session>> {
+    let context = context::of_call()?;
+    let held = Arc::new(session.clone());
+    context.track_lock(Arc::<Session>::downgrade(&held));
+    Some(held)
+}
+
+impl HeldLock for Session {
+    fn is_lost(&self) -> bool {
+        self.check().is_err()
     }
 }

@@ -20,9 +20,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::leases::hints::Hints;
 use crate::leases::lease::{Lease, LeaseState, LeaseTiming, LostReason};
-use crate::once::scope::Scope;
 use crate::transport::client::{Client, wrong_response_type};
 use crate::transport::clock::{BootTime, millis};
+use crate::transport::context;
 use crate::transport::declare::{awaitable, setters};
 use crate::transport::error::{Code, Error};
 use crate::transport::requests::jitter;
@@ -89,7 +89,7 @@ impl CreateSession<'_> {
 
         // If the call has waited out an outage, the session may look expired already. It holds
         // nothing yet, so a new one can replace it.
-        if Scope::of_call().is_some()
+        if context::of_call().is_some()
             && millis(BootTime::now().since(first_sent)) > reply.ttl_ms / 2
         {
             first_sent = BootTime::now();

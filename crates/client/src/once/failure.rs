@@ -1,6 +1,7 @@
-//! Declared failures: errors that prove the outcome of the work, such as a declined card.
+//! Errors that prove the outcome of the work. [`Snooze`] and [`RetryableError`] prove that nothing
+//! was done. A *declared failure*, such as a declined card, proves that the work has failed.
 //!
-//! Such an error is stored like a result, in the same form in all languages: its message is the
+//! Such a failure is stored like a result, in the same form in all languages: its message is the
 //! body, and its type and its code are headers. Every caller gets a [`StoredFailure`] that is made
 //! from this form, so the first attempt of a job takes the same branch as all later ones.
 //!
@@ -12,6 +13,7 @@ use std::any::{TypeId, type_name};
 use std::error::Error as StdError;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -26,6 +28,36 @@ const CODE_HEADER: &str = "Error-Code";
 /// With these limits, a failure fits into the memory that the server reserves for each attempt.
 const HEADER_BYTES_MAX: usize = 100;
 const MESSAGE_BYTES_MAX: usize = 500;
+const DELAY_MAX: Duration = Duration::from_secs(366 * 86_400);
+
+/// An error that postpones a job by this time, at most 366 days, without using an attempt. In the
+/// work of a step, it also declares that this work has done nothing.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("snoozed for {0:?}")]
+pub struct Snooze(pub Duration);
+
+/// An error that retries a job, and uses an attempt. In the work of a step or a `once`, it also
+/// declares that this work has done nothing.
+#[derive(Debug, thiserror::Error)]
+#[error("{cause}")]
+pub struct RetryableError {
+    #[source]
+    cause: BoxError,
+    pub(crate) delay: Option<Duration>,
+}
+
+impl RetryableError {
+    /// Retries the job after the queue's backoff.
+    pub fn new(cause: impl Into<BoxError>) -> Self {
+        Self { cause: cause.into(), delay: None }
+    }
+
+    /// Retries the job after `delay` instead, which is cut to 366 days.
+    #[must_use]
+    pub fn delay(self, delay: Duration) -> Self {
+        Self { delay: Some(delay.min(DELAY_MAX)), ..self }
+    }
+}
 
 /// The stored failure of work that will not run again.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

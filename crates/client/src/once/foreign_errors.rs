@@ -15,7 +15,7 @@ use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use crate::jobs::queue::{RetryableError, Snooze};
+use crate::once::failure::{RetryableError, Snooze};
 use crate::once::idempotent::RunError;
 use crate::transport::error::Error;
 

@@ -28,13 +28,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::jobs::queue::{RetryableError, Snooze};
-use crate::jobs::worker::Abandonment;
 use crate::leases::lease::{LeaseTiming, LostReason};
-use crate::once::failure::{Declaration, StoredFailure};
+use crate::once::failure::{Declaration, RetryableError, Snooze, StoredFailure};
 use crate::once::foreign_errors::{chain, describe, did_nothing};
 use crate::once::key::check_once_key;
-use crate::once::scope::{RunGuard, Scope, note_keyed_call, parent_job};
+use crate::once::scope::{Abandonment, RunGuard, Scope, note_keyed_call, parent_job};
 use crate::transport::abandoned::{finish_if_dropped, undo, undo_if_lost, undo_persistently};
 use crate::transport::client::{CallPlan, Client, retry_until_response, wrong_response_type};
 use crate::transport::clock::{BootTime, millis};
@@ -1115,7 +1113,7 @@ impl Idempotent {
         }
         #[cfg(feature = "testing")]
         if self.is_step() {
-            crate::testing::crash_if_planned(&self.client, &attempt).boxed().await?;
+            super::planned_crash::crash_if_planned(&self.client, &attempt).boxed().await?;
         }
 
         // Store a final outcome, free the key for a retry, or mark the outcome as unknown.

@@ -9,4 +9,6 @@ pub(crate) mod idempotent;
 #[cfg(feature = "json")]
 pub(crate) mod json_result;
 pub(crate) mod key;
+#[cfg(feature = "testing")]
+pub(crate) mod planned_crash;
 pub(crate) mod scope;

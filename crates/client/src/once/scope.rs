@@ -12,24 +12,23 @@
 //! A handler's scope also knows what would not survive a suspension: its locks, its holds, and its
 //! keyed calls outside of steps.
 //!
-//! A scope follows `.await`, but not `tokio::spawn`. So the client's background tasks have none. A
-//! task that the handler has spawned joins the handler's scope when it runs a step.
+//! A scope is the context of its calls (`transport/context.rs`). A task that the handler has
+//! spawned joins the handler's scope when it runs a step.
 
-use std::collections::BTreeMap;
+use std::any::Any;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use tenure_wire::Method as _;
 use tenure_wire::tenure::v1;
 use tokio::sync::watch;
-use tokio::task;
 use tokio::time::Instant;
 
 use crate::leases::job_lease::{JobLease, Supervision};
 use crate::leases::lease::LostReason;
-use crate::leases::session::Session;
 use crate::transport::client::Client;
+use crate::transport::context::{self, CallContext, HeldLock};
 use crate::transport::error::{Code, Error, Problem};
 
 /// How long one call waits out an outage, unless a worker limits its time.
@@ -57,22 +56,16 @@ const LEASE_CALLS: [&str; 14] = [
 ];
 
 tokio::task_local! {
-    static CURRENT: Scope;
+    static ABANDONMENT: Abandonment;
     /// Set during a whole step, which includes its `settle` function.
     static IN_STEP: ();
 }
 
-/// The scopes that spawned tasks have joined. An entry counts for as long as its delivery exists.
-static SPAWNED: RwLock<BTreeMap<task::Id, Weak<ScopeInner>>> = RwLock::new(BTreeMap::new());
-
-/// A piece of begun work. All clones are the same scope.
-#[derive(Clone, Debug)]
-pub(crate) struct Scope(Arc<ScopeInner>);
-
+/// A piece of begun work.
 #[derive(Debug)]
-struct ScopeInner {
+pub(crate) struct Scope {
     kind: ScopeKind,
-    parent: Option<Scope>,
+    parent: Option<Arc<Scope>>,
     /// The client that has begun the work, unless another process has.
     client: Option<Client>,
     has_ended: AtomicBool,
@@ -80,8 +73,8 @@ struct ScopeInner {
     runs: watch::Sender<usize>,
     /// Each unconfirmed hold has a clone. Like `locks`, it is only used in the outermost scope.
     open_holds: Arc<()>,
-    /// The sessions of the locks that the work has not released.
-    locks: Mutex<Vec<Weak<Session>>>,
+    /// The locks that the work has not released.
+    locks: Mutex<Vec<Weak<dyn HeldLock>>>,
     /// Describes the first call with an idempotency key outside of a step.
     keyed_call: OnceLock<&'static str>,
 }
@@ -102,8 +95,8 @@ enum ScopeKind {
 }
 
 impl Scope {
-    fn new(kind: ScopeKind, parent: Option<Self>, client: Option<&Client>) -> Self {
-        Self(Arc::new(ScopeInner {
+    fn new(kind: ScopeKind, parent: Option<Arc<Self>>, client: Option<&Client>) -> Arc<Self> {
+        Arc::new(Self {
             kind,
             parent,
             client: client.cloned(),
@@ -112,43 +105,47 @@ impl Scope {
             open_holds: Arc::default(),
             locks: Mutex::default(),
             keyed_call: OnceLock::new(),
-        }))
+        })
     }
 
-    pub(crate) fn handler(client: &Client, lease: Arc<JobLease>) -> Self {
+    pub(crate) fn handler(client: &Client, lease: Arc<JobLease>) -> Arc<Self> {
         Self::new(ScopeKind::Handler(lease), None, Some(client))
     }
 
-    pub(crate) fn repeatable_work(client: &Client) -> Self {
+    pub(crate) fn repeatable_work(client: &Client) -> Arc<Self> {
         Self::new(ScopeKind::RepeatableWork, Self::current(), Some(client))
     }
 
-    pub(crate) fn protected_work(client: &Client) -> Self {
+    pub(crate) fn protected_work(client: &Client) -> Arc<Self> {
         Self::new(ScopeKind::ProtectedWork, Self::current(), Some(client))
     }
 
     #[cfg(feature = "tower")]
-    pub(crate) fn request(client: &Client) -> Self {
+    pub(crate) fn request(client: &Client) -> Arc<Self> {
         let budget = WaitBudget { spent: Duration::ZERO, counted_until: Instant::now() };
         Self::new(ScopeKind::Request(Mutex::new(budget)), None, Some(client))
     }
 
-    pub(crate) fn current() -> Option<Self> {
-        CURRENT.try_with(Self::clone).ok()
+    pub(crate) fn current() -> Option<Arc<Self>> {
+        context::current().and_then(Self::from_context)
     }
 
     /// The current scope, or else the scope that this task has joined.
-    pub(crate) fn of_call() -> Option<Self> {
-        Self::current().or_else(Self::of_adopted_task)
+    pub(crate) fn of_call() -> Option<Arc<Self>> {
+        context::of_call().and_then(Self::from_context)
+    }
+
+    fn from_context(context: Arc<dyn CallContext>) -> Option<Arc<Self>> {
+        (context as Arc<dyn Any + Send + Sync>).downcast().ok()
     }
 
     /// This scope, and then the scopes around it.
     fn enclosing(&self) -> impl Iterator<Item = &Self> {
-        std::iter::successors(Some(self), |scope| scope.0.parent.as_ref())
+        std::iter::successors(Some(self), |scope| scope.parent.as_deref())
     }
 
-    fn root(&self) -> &ScopeInner {
-        &self.enclosing().last().unwrap_or(self).0
+    fn root(&self) -> &Self {
+        self.enclosing().last().unwrap_or(self)
     }
 
     fn root_kind(&self) -> &ScopeKind {
@@ -156,73 +153,59 @@ impl Scope {
     }
 
     pub(crate) fn is_same(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0)
+        std::ptr::eq(self, other)
     }
 
     pub(crate) fn is_child_of(&self, other: &Self) -> bool {
-        self.0.parent.as_ref().is_some_and(|parent| parent.is_same(other))
+        self.parent.as_ref().is_some_and(|parent| parent.is_same(other))
     }
 
     /// Runs `future` in this scope.
-    pub(crate) fn around<F: Future>(&self, future: F) -> impl Future<Output = F::Output> + use<F> {
-        CURRENT.scope(self.clone(), future)
+    pub(crate) fn around<F: Future>(
+        self: &Arc<Self>,
+        future: F,
+    ) -> impl Future<Output = F::Output> + use<F> {
+        context::around(self.clone(), future)
     }
 
     /// Runs a step in this scope.
     pub(crate) fn around_step<F: Future>(
-        &self,
+        self: &Arc<Self>,
         step: F,
     ) -> impl Future<Output = F::Output> + use<F> {
         IN_STEP.scope((), self.around(step))
     }
 
     /// Makes this the scope of the current task, which has none of its own.
-    pub(crate) fn adopt_task(&self) {
-        let Some(task) = task::try_id() else { return };
-        let mut spawned = SPAWNED.write().unwrap_or_else(PoisonError::into_inner);
-        spawned.retain(|_, scope| scope.strong_count() > 0);
-        spawned.insert(task, Arc::downgrade(&self.0));
-    }
-
-    fn of_adopted_task() -> Option<Self> {
-        let spawned = SPAWNED.read().unwrap_or_else(PoisonError::into_inner);
-        spawned.get(&task::try_id()?)?.upgrade().map(Self)
+    pub(crate) fn adopt_task(self: &Arc<Self>) {
+        context::adopt_task(Arc::<Self>::downgrade(self));
     }
 
     /// Whether a step's error ends this scope. A request that receives a job must still report it.
     pub(crate) fn can_end(&self) -> bool {
-        !matches!(self.0.kind, ScopeKind::Request(_) | ScopeKind::Command { .. })
+        !matches!(self.kind, ScopeKind::Request(_) | ScopeKind::Command { .. })
     }
 
     /// Whether this is the work of a step or a `once`.
     pub(crate) fn is_work(&self) -> bool {
-        matches!(self.0.kind, ScopeKind::RepeatableWork | ScopeKind::ProtectedWork)
+        matches!(self.kind, ScopeKind::RepeatableWork | ScopeKind::ProtectedWork)
     }
 
     /// Ends this scope, and all scopes around it.
     pub(crate) fn end(&self) {
         for scope in self.enclosing().filter(|scope| scope.can_end()) {
-            scope.0.has_ended.store(true, Ordering::Relaxed);
+            scope.has_ended.store(true, Ordering::Relaxed);
         }
     }
 
     pub(crate) fn check(&self) -> Result<(), Error> {
-        if self.0.has_ended.load(Ordering::Relaxed) { Err(Error::AttemptEnded) } else { Ok(()) }
-    }
-}
-
-/// Refuses the change with this method path if the current scope has ended.
-pub(crate) fn check_change(path: &str) -> Result<(), Error> {
-    let Some(scope) = Scope::of_call() else { return Ok(()) };
-    match scope.check() {
-        Err(ended) if !LEASE_CALLS.contains(&path.trim_start_matches("/tenure.v1.")) => Err(ended),
-        _ => Ok(()),
+        if self.has_ended.load(Ordering::Relaxed) { Err(Error::AttemptEnded) } else { Ok(()) }
     }
 }
 
 /// The id of the job that the caller works for, or else an empty string.
 pub(crate) fn parent_job() -> String {
-    match Scope::of_call().as_ref().map(Scope::root_kind) {
+    match Scope::of_call().as_deref().map(Scope::root_kind) {
         Some(ScopeKind::Handler(lease)) => lease.job_id().to_owned(),
         Some(ScopeKind::Command { job_id, .. }) => job_id.clone(),
         _ => String::new(),
@@ -263,59 +246,62 @@ impl Scope {
         Arc::strong_count(&self.root().open_holds) > 1
     }
 
-    /// Counts a lock under this session as held for as long as the result lives.
-    pub(crate) fn track_lock(&self, session: &Session) -> Arc<Session> {
-        let tracked = Arc::new(session.clone());
-        let mut locks = self.root().locks.lock().unwrap_or_else(PoisonError::into_inner);
-        locks.retain(|lock| lock.strong_count() > 0);
-        locks.push(Arc::downgrade(&tracked));
-        tracked
-    }
-
     pub(crate) fn holds_lock(&self) -> bool {
         let locks = self.root().locks.lock().unwrap_or_else(PoisonError::into_inner);
         locks.iter().any(|lock| lock.strong_count() > 0)
     }
 }
 
-/// Whether the change with this path writes keys, in work that has lost one of its locks. If it
-/// kept waiting, it could overwrite what the lock's next holder has written.
-pub(crate) fn is_write_after_lost_lock(path: &str) -> bool {
-    let writes_keys =
-        [v1::PutRequest::PATH, v1::DeleteRequest::PATH, v1::TxnRunRequest::PATH].contains(&path);
-    let Some(scope) = Scope::of_call().filter(|_| writes_keys) else { return false };
+// ---- The calls of the work ----
 
-    let locks = scope.root().locks.lock().unwrap_or_else(PoisonError::into_inner);
-    locks.iter().filter_map(Weak::upgrade).any(|session| session.check().is_err())
-}
-
-// ---- Outages ----
-
-/// How much longer a call may wait for the end of an outage, if it has been failing since
-/// `failing_since`. Returns `None` if only the client's timeout applies.
-pub(crate) fn outage_wait_left(client: &Client, failing_since: Instant) -> Option<Duration> {
-    let scope = Scope::of_call()?;
-
-    // A separate client with its own timeout is a way to limit a call.
-    let has_begun_work = scope
-        .enclosing()
-        .any(|scope| scope.0.client.as_ref().is_none_or(|own| own.is_same(client)));
-    if client.has_explicit_timeout() && !has_begun_work {
-        return None;
+impl CallContext for Scope {
+    fn check_change(&self, path: &str) -> Result<(), Error> {
+        let is_lease_call = || LEASE_CALLS.contains(&path.trim_start_matches("/tenure.v1."));
+        match self.check() {
+            Err(ended) if !is_lease_call() => Err(ended),
+            _ => Ok(()),
+        }
     }
 
-    match scope.root_kind() {
-        // The worker drops the handler at its time limit.
-        ScopeKind::Handler(lease) if lease.supervision() == Supervision::Running => {
-            Some(Duration::MAX)
+    /// Work that has lost a lock must not overwrite what the lock's next holder has written.
+    fn may_resend(&self, path: &str) -> bool {
+        let key_writes = [v1::PutRequest::PATH, v1::DeleteRequest::PATH, v1::TxnRunRequest::PATH];
+        if !key_writes.contains(&path) {
+            return true;
         }
-        ScopeKind::Handler(lease) if lease.supervision() == Supervision::Over => None,
-        ScopeKind::Command { is_stopping, .. } if is_stopping.load(Ordering::Relaxed) => None,
-        ScopeKind::Request(budget) => {
-            let mut budget = budget.lock().unwrap_or_else(PoisonError::into_inner);
-            Some(budget.charge(failing_since, Instant::now()))
+
+        let locks = self.root().locks.lock().unwrap_or_else(PoisonError::into_inner);
+        !locks.iter().filter_map(Weak::upgrade).any(|lock| lock.is_lost())
+    }
+
+    fn outage_wait_left(&self, client: &Client, failing_since: Instant) -> Option<Duration> {
+        // A separate client with its own timeout is a way to limit a call.
+        let has_begun_work = self
+            .enclosing()
+            .any(|scope| scope.client.as_ref().is_none_or(|own| own.is_same(client)));
+        if client.has_explicit_timeout() && !has_begun_work {
+            return None;
         }
-        _ => Some(OUTAGE_WAIT.saturating_sub(failing_since.elapsed())),
+
+        match self.root_kind() {
+            // The worker drops the handler at its time limit.
+            ScopeKind::Handler(lease) if lease.supervision() == Supervision::Running => {
+                Some(Duration::MAX)
+            }
+            ScopeKind::Handler(lease) if lease.supervision() == Supervision::Over => None,
+            ScopeKind::Command { is_stopping, .. } if is_stopping.load(Ordering::Relaxed) => None,
+            ScopeKind::Request(budget) => {
+                let mut budget = budget.lock().unwrap_or_else(PoisonError::into_inner);
+                Some(budget.charge(failing_since, Instant::now()))
+            }
+            _ => Some(OUTAGE_WAIT.saturating_sub(failing_since.elapsed())),
+        }
+    }
+
+    fn track_lock(&self, lock: Weak<dyn HeldLock>) {
+        let mut locks = self.root().locks.lock().unwrap_or_else(PoisonError::into_inner);
+        locks.retain(|lock| lock.strong_count() > 0);
+        locks.push(lock);
     }
 }
 
@@ -346,11 +332,11 @@ impl Scope {
     }
 
     fn is_protected(&self) -> bool {
-        self.enclosing().any(|scope| matches!(scope.0.kind, ScopeKind::ProtectedWork))
+        self.enclosing().any(|scope| matches!(scope.kind, ScopeKind::ProtectedWork))
     }
 
     pub(crate) fn runs_in_progress(&self) -> usize {
-        *self.0.runs.borrow()
+        *self.runs.borrow()
     }
 
     pub(crate) fn is_idle(&self) -> bool {
@@ -359,7 +345,7 @@ impl Scope {
 
     pub(crate) async fn wait_until_idle(&self) {
         // `self` has the sender, so this cannot fail.
-        let _ = self.0.runs.subscribe().wait_for(|runs| *runs == 0).await;
+        let _ = self.runs.subscribe().wait_for(|runs| *runs == 0).await;
     }
 
     /// The lease whose deadline cancels this scope.
@@ -383,14 +369,14 @@ impl Scope {
 
 /// Counts a step or a `once` as in progress, from before its begin until its outcome is stored.
 pub(crate) struct RunGuard {
-    caller: Option<Scope>,
+    caller: Option<Arc<Scope>>,
 }
 
 impl RunGuard {
     pub(crate) fn new() -> Self {
         let caller = Scope::current();
         if let Some(caller) = &caller {
-            caller.0.runs.send_modify(|runs| *runs += 1);
+            caller.runs.send_modify(|runs| *runs += 1);
         }
         Self { caller }
     }
@@ -398,7 +384,7 @@ impl RunGuard {
     /// Refuses a new run of a cancelled job's handler. The worker lets running ones finish, so a
     /// chain of them would never be stopped.
     pub(crate) fn check_not_cancelled(&self) -> Result<(), Error> {
-        match self.caller.as_ref().map(|caller| &caller.0.kind) {
+        match self.caller.as_ref().map(|caller| &caller.kind) {
             Some(ScopeKind::Handler(lease)) if lease.is_cancel_requested() => {
                 let message = format!("job {} is cancelled, and begins no work", lease.job_id());
                 let problem = Problem { code: Code::Cancelled, message, ..Problem::default() };
@@ -411,7 +397,7 @@ impl RunGuard {
     /// Checks the job's lease. After an outage, the run's own call may have got through before the
     /// worker's next heartbeat, so this waits for that.
     pub(crate) async fn confirm_lease(&self) -> Result<(), Error> {
-        let Some(lease) = self.caller.as_ref().and_then(Scope::limiting_lease) else {
+        let Some(lease) = self.caller.as_deref().and_then(Scope::limiting_lease) else {
             return Ok(());
         };
         lease.resolve_doubt().await;
@@ -425,14 +411,39 @@ impl RunGuard {
         }
     }
 
-    fn end(&mut self) -> Option<Scope> {
-        self.caller.take().inspect(|caller| caller.0.runs.send_modify(|runs| *runs -= 1))
+    fn end(&mut self) -> Option<Arc<Scope>> {
+        self.caller.take().inspect(|caller| caller.runs.send_modify(|runs| *runs -= 1))
     }
 }
 
 impl Drop for RunGuard {
     fn drop(&mut self) {
         self.end();
+    }
+}
+
+/// Whether a worker has abandoned a handler. The attempts and holds that the handler has begun are
+/// then left to expire: it may still be running, so they must not be released.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Abandonment(Arc<AtomicBool>);
+
+impl Abandonment {
+    /// That of the handler which runs in this task. Outside of a handler, it never happens.
+    pub(crate) fn current() -> Self {
+        ABANDONMENT.try_with(Self::clone).unwrap_or_default()
+    }
+
+    /// Applies to the attempts and holds that `handler` begins.
+    pub(crate) fn around<F: Future>(&self, handler: F) -> impl Future<Output = F::Output> + use<F> {
+        ABANDONMENT.scope(self.clone(), handler)
+    }
+
+    pub(crate) fn abandon(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn check(&self) -> Result<(), Error> {
+        if self.0.load(Ordering::Relaxed) { Err(Error::Lost(LostReason::TimedOut)) } else { Ok(()) }
     }
 }
 

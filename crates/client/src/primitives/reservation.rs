@@ -15,11 +15,10 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::jobs::queue::KEY_RETENTION_MS;
-use crate::jobs::worker::Abandonment;
 use crate::leases::lease::LostReason;
 use crate::leases::session::Session;
 use crate::once::key::check_once_key;
-use crate::once::scope::{Scope, note_keyed_call, parent_job};
+use crate::once::scope::{Abandonment, Scope, note_keyed_call, parent_job};
 use crate::transport::abandoned::{finish_if_dropped, undo, undo_if_lost};
 use crate::transport::client::{Client, retry_until_response};
 use crate::transport::clock::{BootTime, millis};

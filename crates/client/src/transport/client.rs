@@ -30,8 +30,8 @@ use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::transport::Channel;
 
-use crate::once::scope::{check_change, is_write_after_lost_lock, outage_wait_left};
 use crate::transport::clock::BootTime;
+use crate::transport::context;
 use crate::transport::credentials::{Credentials, LoginOptions, Password};
 use crate::transport::declare::setters;
 use crate::transport::dns::HostName;
@@ -570,7 +570,7 @@ impl Client {
             // Work that has begun waits out an outage, so each failure moves its deadline. Other
             // calls may give up early (`fail_fast`), unless the member is merely slow.
             let was_refused = error.code().is_some();
-            let give_up_at = if let Some(remaining) = outage_wait_left(self, began) {
+            let give_up_at = if let Some(remaining) = self.outage_wait_left(began) {
                 until = Instant::now() + remaining.min(pause + self.timeout());
                 until
             } else if !was_refused && self.is_slow(sent_at) {
@@ -591,8 +591,10 @@ impl Client {
     /// response or its time is up. Every try has the same request id, so a change is applied once.
     /// `tries` remembers whether one may have arrived, which decides the kind of error.
     async fn call(&self, plan: CallPlan, path: &'static str, body: Bytes) -> Result<Bytes, Error> {
-        if plan.changes {
-            check_change(path)?;
+        if plan.changes
+            && let Some(context) = context::of_call()
+        {
+            context.check_change(path)?;
         }
 
         let call = Call { path, body, waits: plan.try_timeout.is_none() };
@@ -678,16 +680,21 @@ impl Client {
             sleep(tries.next_pause()).await;
             // The process may have been frozen during the pause, until the server forgot the
             // request id or the caller lost its lock.
-            if !tries.may_resend(BootTime::now()) || is_write_after_lost_lock(path) {
+            let is_still_allowed = context::of_call().is_none_or(|work| work.may_resend(path));
+            if !tries.may_resend(BootTime::now()) || !is_still_allowed {
                 return Err(tries.failed());
             }
         }
     }
 
+    fn outage_wait_left(&self, failing_since: Instant) -> Option<Duration> {
+        context::of_call()?.outage_wait_left(self, failing_since)
+    }
+
     /// Whether another try fits after the next pause. Inside begun work, this moves the deadline.
     fn has_time_to_retry(&self, tries: &mut RetryState, is_slow: bool) -> bool {
         let failing_since = *tries.failing_since.get_or_insert_with(Instant::now);
-        let outage_wait = outage_wait_left(self, failing_since);
+        let outage_wait = self.outage_wait_left(failing_since);
         if let Some(left) = outage_wait {
             tries.extend(left);
         }

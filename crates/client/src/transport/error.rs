@@ -12,7 +12,6 @@ use std::time::Duration;
 use prost::Message;
 use tenure_wire::tenure::v1;
 
-use crate::leases::lease::LostReason;
 use crate::transport::record::Record;
 
 /// The error of a call.
@@ -391,6 +390,43 @@ impl Code {
 impl fmt::Display for Code {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
+    }
+}
+
+/// Why a lease was lost.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LostReason {
+    /// The deadline passed without a renewal.
+    DeadlinePassed {
+        /// The time between the last successful renewal and the detection of the loss. If it is
+        /// much longer than the TTL, the process was frozen.
+        after: Duration,
+    },
+    /// The server has ended the session.
+    EndedByServer,
+    /// An operator has taken the lock away by force. Its session is still alive.
+    TakenAway,
+    /// This process has ended the session.
+    Closed,
+    /// The attempt of a job has exceeded its time limit.
+    TimedOut,
+}
+
+impl fmt::Display for LostReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::DeadlinePassed { after } => {
+                write!(
+                    f,
+                    "the lease was not renewed for {:.1} s, and its deadline has passed",
+                    after.as_secs_f64()
+                )
+            }
+            Self::EndedByServer => f.write_str("the server has ended the session"),
+            Self::TakenAway => f.write_str("an operator has taken the lock away from its holder"),
+            Self::Closed => f.write_str("this process has ended the session"),
+            Self::TimedOut => f.write_str("the attempt has exceeded its time limit"),
+        }
     }
 }
 

@@ -375,7 +375,7 @@ where
 /// After an error or a panic, the outcome is unknown. Returns what [`Recorder::record`] does.
 async fn call_and_record<R, E>(
     call: impl Future<Output = Result<Response<R>, E>>,
-    scope: Scope,
+    scope: Arc<Scope>,
     recorder: Recorder,
     cors: CorsEntry,
 ) -> Result<(Response<BoxBody>, Option<oneshot::Sender<()>>), E>

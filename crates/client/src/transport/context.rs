@@ -1,0 +1,75 @@
+//! The context of a call: the one way in which running work influences the calls that it makes.
+//!
+//! A call inside a job's handler waits out an outage, for example, and is refused once the attempt
+//! has ended. The transport only asks the questions of [`CallContext`]. `once/scope.rs` decides.
+//!
+//! A context follows `.await`, but not `tokio::spawn`. So the client's background tasks have none.
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::time::Duration;
+
+use tokio::task;
+use tokio::time::Instant;
+
+use crate::transport::client::Client;
+use crate::transport::error::Error;
+
+/// The begun work that a call belongs to. `path` is the path of the call's method.
+pub(crate) trait CallContext: Any + Send + Sync {
+    /// Refuses a change that the work may no longer make.
+    fn check_change(&self, path: &str) -> Result<(), Error>;
+
+    /// Whether a call that has failed may be sent again.
+    fn may_resend(&self, path: &str) -> bool;
+
+    /// How much longer a call may wait for the end of an outage. `None` if only the client's
+    /// timeout applies.
+    fn outage_wait_left(&self, client: &Client, failing_since: Instant) -> Option<Duration>;
+
+    /// Counts a lock as held by the work, for as long as it lives.
+    fn track_lock(&self, lock: Weak<dyn HeldLock>);
+}
+
+/// A lock that begun work has acquired.
+pub(crate) trait HeldLock: Send + Sync {
+    fn is_lost(&self) -> bool;
+}
+
+tokio::task_local! {
+    static CURRENT: Arc<dyn CallContext>;
+}
+
+/// The contexts that spawned tasks have joined. An entry counts for as long as its context lives.
+static SPAWNED: RwLock<BTreeMap<task::Id, Weak<dyn CallContext>>> = RwLock::new(BTreeMap::new());
+
+/// Runs `future` in this context.
+pub(crate) fn around<F: Future>(
+    context: Arc<dyn CallContext>,
+    future: F,
+) -> impl Future<Output = F::Output> {
+    CURRENT.scope(context, future)
+}
+
+/// Gives a context to the rest of the current task, which has none of its own.
+pub(crate) fn adopt_task(context: Weak<dyn CallContext>) {
+    let Some(task) = task::try_id() else { return };
+
+    let mut spawned = SPAWNED.write().unwrap_or_else(PoisonError::into_inner);
+    spawned.retain(|_, context| context.strong_count() > 0);
+    spawned.insert(task, context);
+}
+
+/// The innermost context that the caller runs in.
+pub(crate) fn current() -> Option<Arc<dyn CallContext>> {
+    CURRENT.try_with(Arc::clone).ok()
+}
+
+/// The current context, or else the context that has adopted this task.
+pub(crate) fn of_call() -> Option<Arc<dyn CallContext>> {
+    current().or_else(|| {
+        let spawned = SPAWNED.read().unwrap_or_else(PoisonError::into_inner);
+        spawned.get(&task::try_id()?)?.upgrade()
+    })
+}
