@@ -63,8 +63,10 @@ mod transport;
 pub mod units;
 mod web;
 
+pub use jobs::delivery::Delivery;
 pub use jobs::handle::{JobHandle, JobResult, JobResultError, ReadJobResult, SendOutcome};
-pub use jobs::queue::{Delivery, JobFailure, NewJob, Queue, Receive};
+pub use jobs::job_failure::JobFailure;
+pub use jobs::queue::{NewJob, Queue, Receive};
 pub use jobs::schedule::{PutSchedule, Schedule};
 pub use jobs::step::JobStep;
 pub use jobs::worker::{Work, WorkStats};

@@ -2,7 +2,9 @@
 //!
 //! `receive_loop.rs` fetches jobs, and `worker.rs` runs the handler of each one.
 
+pub(crate) mod delivery;
 pub(crate) mod handle;
+pub(crate) mod job_failure;
 pub(crate) mod queue;
 pub(crate) mod receive_loop;
 pub(crate) mod schedule;

@@ -19,7 +19,8 @@ use tenure_wire::tenure::v1;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, timeout};
 
-use crate::jobs::queue::{Delivery, Receive, cancel_wait};
+use crate::jobs::delivery::Delivery;
+use crate::jobs::queue::{Receive, cancel_wait};
 use crate::jobs::worker::{SlotOutcome, StopSignal, Work, WorkStats, keep_alive, out_of_time};
 use crate::transport::client::Client;
 use crate::transport::clock::millis;

@@ -21,7 +21,8 @@ use tenure_wire::tenure::v1::OnUnknown;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::jobs::queue::{Delivery, JobAction, JobFailure};
+use crate::jobs::delivery::Delivery;
+use crate::jobs::job_failure::{JobAction, JobFailure};
 use crate::jobs::wait::STAND_ALONE;
 use crate::leases::job_lease::Supervision;
 use crate::once::foreign_errors::chain;

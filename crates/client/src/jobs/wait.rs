@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tenure_wire::tenure::v1;
 
-use crate::jobs::queue::Delivery;
+use crate::jobs::delivery::Delivery;
 use crate::once::idempotent::RunError;
 use crate::once::scope::Scope;
 use crate::transport::clock::millis;

@@ -26,8 +26,10 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::jobs::delivery::Delivery;
 use crate::jobs::handle::JobResult;
-use crate::jobs::queue::{Delivery, DynError, JobAction, JobFailure, Queue, Receive};
+use crate::jobs::job_failure::{DynError, JobAction, JobFailure};
+use crate::jobs::queue::{Queue, Receive};
 use crate::jobs::receive_loop::ReceiveLoop;
 use crate::leases::job_lease::Supervision;
 use crate::leases::lease::LostReason;

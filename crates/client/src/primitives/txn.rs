@@ -18,7 +18,8 @@ use tenure_wire::tenure::v1;
 use tenure_wire::tenure::v1::check::Fact;
 use tenure_wire::tenure::v1::txn_op::Op;
 
-use crate::jobs::queue::{Delivery, NewJob};
+use crate::jobs::delivery::Delivery;
+use crate::jobs::queue::NewJob;
 use crate::once::idempotent::{Attempt, Idempotent, StoredResult};
 use crate::once::key::check_once_key;
 use crate::primitives::kv::LockProof;
