@@ -16,8 +16,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use tenure_wire::tenure::v1;
 
+use crate::jobs::attempt::JobAttempt;
 use crate::jobs::job_failure::{JobAction, JobFailure};
-use crate::jobs::step::Steps;
 use crate::jobs::worker::ErrorHook;
 use crate::leases::job_lease::JobLease;
 use crate::once::scope::{Abandonment, RunGuard, Scope};
@@ -37,11 +37,8 @@ pub struct Delivery {
     /// Whether the call that received the job had to wait for it.
     pub(crate) was_awaited: bool,
     yielding: AtomicBool,
-    pub(crate) stopping: AtomicBool,
-    /// Whether the handler has learned that it should stop, so that `Ok` may mean half of the work.
-    pub(crate) has_seen_stop: AtomicBool,
     pub(crate) abandonment: Abandonment,
-    pub(crate) steps: Steps,
+    pub(crate) attempt: JobAttempt,
     pub(crate) progress: tokio::sync::watch::Sender<String>,
     /// What the worker's handler has returned.
     pub(crate) result: OnceLock<Bytes>,
@@ -62,19 +59,16 @@ impl Delivery {
             Duration::from_millis(job.visibility_ms),
             began,
         ));
-        let steps = Steps::new(Scope::handler(&client, lease.clone()));
-        let [yielding, stopping, has_seen_stop] = [const { AtomicBool::new(false) }; 3];
+        let attempt = JobAttempt::new(Scope::handler(&client, lease.clone()));
         Self {
             progress: Default::default(),
             client,
             job,
             lease,
             was_awaited,
-            yielding,
-            stopping,
-            has_seen_stop,
+            yielding: AtomicBool::new(false),
             abandonment: Abandonment::default(),
-            steps,
+            attempt,
             result: OnceLock::new(),
             on_error: OnceLock::new(),
         }
@@ -197,7 +191,7 @@ impl Delivery {
             Scope::current().is_some_and(|scope| scope.is_protected_from(&self.lease));
         let checked =
             if is_protected { self.lease.check_ignoring_deadline() } else { self.lease.check() };
-        self.note_stop(checked.is_err());
+        self.attempt.reveal_stop(checked.is_err());
         checked.map_err(Error::Lost)
     }
 
@@ -216,26 +210,21 @@ impl Delivery {
                 self.lease.resolve_doubt().await;
             }
         };
-        self.steps.scope.around(protecting).await;
+        self.attempt.scope().around(protecting).await;
     }
 
     /// Whether [`Delivery::protect_during`] is in progress.
     #[doc(hidden)]
     #[must_use]
     pub fn is_protected(&self) -> bool {
-        self.steps.scope.runs_in_progress() > 0
-    }
-
-    fn note_stop(&self, should_stop: bool) -> bool {
-        self.has_seen_stop.fetch_or(should_stop, Ordering::Relaxed);
-        should_stop
+        self.attempt.scope().runs_in_progress() > 0
     }
 
     /// Declares that the work has run to its end. Without this, a worker does not acknowledge the
     /// job of a handler that has learned from [`Delivery::check`], [`Delivery::must_stop`] or
     /// [`Delivery::is_cancel_requested`] that it should stop. Call it last.
     pub fn mark_finished(&self) {
-        self.has_seen_stop.store(false, Ordering::Relaxed);
+        self.attempt.mark_finished();
     }
 
     /// Whether the job was cancelled, as of the last heartbeat. A worker lets running steps and
@@ -245,7 +234,7 @@ impl Delivery {
         // The work's result says whether it has ended early, so its handler may still finish.
         let is_requested = self.lease.is_cancel_requested();
         let is_in_work = Scope::current().is_some_and(|scope| scope.is_work());
-        if is_in_work { is_requested } else { self.note_stop(is_requested) }
+        if is_in_work { is_requested } else { self.attempt.reveal_stop(is_requested) }
     }
 
     /// Whether the handler must stop: the job was cancelled, the attempt has timed out, or the
@@ -253,7 +242,7 @@ impl Delivery {
     /// [`Work::stop_time`](crate::Work::stop_time), the handler is dropped.
     #[must_use]
     pub fn must_stop(&self) -> bool {
-        self.note_stop(self.stopping.load(Ordering::Relaxed))
+        self.attempt.reveal_stop(self.attempt.is_stop_requested())
     }
 
     /// Whether the queue was paused or has a more urgent job, as of the last heartbeat. If so, the
@@ -338,7 +327,7 @@ impl Delivery {
     /// # Errors
     /// The errors of [`Delivery::ack`].
     pub async fn ack_with(&self, result: &[u8]) -> Result<(), Error> {
-        self.steps.scope.check()?;
+        self.attempt.scope().check()?;
         let request = self.acknowledgement(result.to_vec().into());
         // An ack needs no request id, because repeating it succeeds.
         self.client.change_raw(self.client.plan::<v1::AckRequest>(), request).await.map(drop)

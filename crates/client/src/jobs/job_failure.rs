@@ -163,6 +163,15 @@ impl JobFailure {
         }
     }
 
+    /// The name of the step whose stored failure makes the job dead.
+    pub(crate) fn failed_step(&self) -> Option<&str> {
+        let error = self.error.as_deref().filter(|_| self.action == JobAction::Reject)?;
+        chain(error).find_map(|cause| match cause.downcast_ref()? {
+            RunError::Failed(stored) => stored.step.as_deref(),
+            _ => None,
+        })
+    }
+
     /// Whether the job waits without using an attempt.
     pub(crate) fn is_release(&self) -> bool {
         matches!(

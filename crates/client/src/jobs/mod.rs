@@ -1,7 +1,9 @@
 //! Jobs: queues, schedules, steps, waits and workers.
 //!
-//! `receive_loop.rs` fetches jobs, and `worker.rs` runs the handler of each one.
+//! `receive_loop.rs` fetches jobs, and `worker.rs` runs the handler of each one. `attempt.rs` has
+//! the rules of that run.
 
+pub(crate) mod attempt;
 pub(crate) mod delivery;
 pub(crate) mod handle;
 pub(crate) mod job_failure;

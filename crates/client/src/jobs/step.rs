@@ -1,31 +1,21 @@
 //! The steps of a job: each runs once, and a later attempt of the job gets its stored outcome.
 //!
-//! A handler goes on only with a stored outcome, which is a value or a declared failure. Anything
-//! else ends the attempt: the delivery remembers the step's error, the worker reports it in place
-//! of what the handler returns, and the client refuses the handler's further changes (`scope.rs`).
+//! A step is an idempotency record (`once/idempotent.rs`) that belongs to its job. This file runs
+//! it, and reports its begin and its end to the handler's attempt (`attempt.rs`).
 //!
 //! Every error reaches the handler only after the steps beside it have ended. Otherwise `try_join!`
 //! would drop them, and leave their outcomes unknown.
-//!
-//! A stopping worker ends the attempt in the same way, between two steps. After this *handover*,
-//! another worker continues the job, so no step is interrupted at the end of the grace period.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::TryFutureExt as _;
 use tenure_wire::tenure::v1::OnUnknown;
-use tokio::sync::watch;
-use tokio::time::Instant;
 
+use crate::jobs::attempt::{STAND_ALONE, StepEnd, StepKind};
 use crate::jobs::delivery::Delivery;
 use crate::jobs::job_failure::{JobAction, JobFailure};
-use crate::jobs::wait::STAND_ALONE;
 use crate::leases::job_lease::Supervision;
-use crate::once::foreign_errors::chain;
 use crate::once::idempotent::{
     Attempt, Failure, Idempotent, RunError, Settlement, StoredResult, UnknownOutcome,
 };
@@ -88,48 +78,12 @@ impl Delivery {
         &self,
         handler: impl Future<Output = Result<(), JobFailure>>,
     ) -> Result<(), JobFailure> {
-        let outcome = self.steps.scope.around(handler).await;
+        let returned = self.attempt.scope().around(handler).await;
+        let Err(failure) = self.attempt.close(returned).await else { return Ok(()) };
 
-        // A handler that succeeds while a step is still running has guessed that step's outcome.
-        let had_to_stop =
-            self.steps.scope.check().is_err() || self.has_seen_stop.load(Ordering::Relaxed);
-        let has_guessed =
-            outcome.is_ok() && !had_to_stop && self.steps.progress.borrow().has_unawaited_step();
-        self.steps.close().await;
-
-        // A retry would get the step's value, although the handler may have compensated for it.
-        if has_guessed {
-            return Err(JobFailure::reject(
-                "the handler returned while a step was running, and may have acted on a guess: \
-                 wait for every step, and put timeouts inside its work",
-            ));
-        }
-
-        // A step without a stored outcome has ended the attempt, whatever the handler returned.
-        let progress = self.steps.progress.borrow();
-        if let Some(failure) = &progress.failure {
-            return Err(failure.clone());
-        }
-
-        // A handler that fails drops its running steps, so its own error comes before theirs. If a
-        // step's stored failure ends the job, add a hint on how to continue.
-        if let Err(failure) = &outcome {
-            if let Some(step) = failed_step(failure)
-                && failure.action == JobAction::Reject
-            {
-                return Err(failure.clone().with_hint(self.hint_for_failure(step, &progress)));
-            }
-            if !failure.is_explicit() {
-                return outcome;
-            }
-        }
-
-        // A step that was dropped halfway overrides a success, or an explicit choice like a snooze.
-        match &progress.dropped {
-            Some(step) => {
-                Err(JobFailure::retry(format!("the step `{step}` was cancelled while it ran")))
-            }
-            None => outcome,
+        match failure.failed_step().map(|step| self.hint_for_failure(step)) {
+            Some(hint) => Err(failure.with_hint(hint)),
+            None => Err(failure),
         }
     }
 
@@ -138,9 +92,9 @@ impl Delivery {
         self.lease.supervision() != Supervision::Manual && Scope::current().is_none()
     }
 
-    fn hint_for_failure(&self, step: &str, progress: &StepProgress) -> String {
-        if progress.failed.get(step).is_some_and(|used_then| *used_then < progress.used_names.len())
-        {
+    /// How an operator can continue a job that the stored failure of this step has ended.
+    fn hint_for_failure(&self, step: &str) -> String {
+        if self.attempt.has_acted_on_failure(step) {
             return "later steps have acted on this failure, so enqueue a new job instead of \
                 retrying this one"
                 .into();
@@ -159,9 +113,9 @@ impl Delivery {
         }
         // Without a worker, the caller's task must still report this job, and receive the next.
         if self.lease.supervision() != Supervision::Manual {
-            self.steps.scope.adopt_task();
+            self.attempt.scope().adopt_task();
         }
-        self.steps.scope.clone()
+        self.attempt.scope().clone()
     }
 
     fn step_key(&self, name: &str) -> String {
@@ -176,21 +130,6 @@ pub struct JobStep<'a> {
     name: String,
     kind: StepKind,
     records: Idempotent,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum StepKind {
-    Work,
-    Wait,
-}
-
-impl StepKind {
-    fn title(self, name: &str) -> String {
-        match self {
-            Self::Work => format!("the step `{name}`"),
-            Self::Wait => format!("the wait `{name}`"),
-        }
-    }
 }
 
 impl JobStep<'_> {
@@ -275,7 +214,7 @@ impl JobStep<'_> {
     where
         Fut: Future<Output = Result<T, Failure>>,
     {
-        let handler = &self.job.steps.scope;
+        let handler = self.job.attempt.scope();
         let is_outermost = Scope::current().is_some_and(|own| own.is_child_of(handler));
         if is_outermost && handler.runs_in_progress() == 1 && self.is_handover_due() {
             return Err(Failure::retryable(self.hand_over()));
@@ -286,27 +225,12 @@ impl JobStep<'_> {
         work().await
     }
 
-    /// A handover restarts the handler, which `max_attempts = 1` forbids. Before the first stored
-    /// step, it would only repeat the code outside of steps. It would also cancel an open hold,
-    /// whose units may be paid for.
     fn is_handover_due(&self) -> bool {
-        let scope = &self.job.steps.scope;
-        let progress = self.job.steps.progress.borrow();
-        let Some(period) = &progress.handover_period else { return false };
-
-        // Another job could take the lock between two steps, so keep it while they still fit.
-        let now = Instant::now();
-        let keeps_lock = scope.holds_lock() && period.end - now > progress.longest_step;
-
-        now >= period.start
-            && progress.has_stored_step
-            && self.job.max_attempts() > 1
-            && !scope.has_open_hold()
-            && !keeps_lock
+        self.kind == StepKind::Work && self.job.attempt.is_handover_due(self.job.max_attempts())
     }
 
     fn hand_over(&self) -> Handover {
-        if self.job.steps.scope.holds_lock() {
+        if self.job.attempt.scope().holds_lock() {
             tracing::warn!(
                 job = self.job.id(),
                 step = self.name,
@@ -326,20 +250,17 @@ impl JobStep<'_> {
         &self,
         run: impl Future<Output = Result<T, RunError>> + Unpin,
     ) -> Result<T, RunError> {
-        let steps = &self.job.steps;
-        let scope = self.job.scope_of_caller();
-        let mut outcome = self.run_in(&scope, run).await;
+        let attempt = &self.job.attempt;
+        let caller = self.job.scope_of_caller();
+        let mut outcome = self.run_in(&caller, run).await;
 
         // A nested step cannot wait for the others, because the step around it is one of them.
-        if outcome.is_err() && scope.is_same(&steps.scope) {
-            let _ = tokio::time::timeout(ERROR_WAIT, steps.wait_until_idle()).await;
+        if outcome.is_err() && caller.is_same(attempt.scope()) {
+            let _ = tokio::time::timeout(ERROR_WAIT, attempt.wait_until_idle()).await;
         }
 
-        // Note how many steps had begun by now, for the hint to the operator.
         if let Err(RunError::Failed(failure)) = &mut outcome {
-            steps.progress.send_modify(|progress| {
-                progress.failed.insert(self.name.clone(), progress.used_names.len());
-            });
+            attempt.note_received_failure(&self.name);
             failure.step = Some(self.name.clone());
         }
         outcome
@@ -347,108 +268,84 @@ impl JobStep<'_> {
 
     async fn run_in<T>(
         &self,
-        scope: &Arc<Scope>,
+        caller: &Arc<Scope>,
         run: impl Future<Output = Result<T, RunError>> + Unpin,
     ) -> Result<T, RunError> {
-        let steps = &self.job.steps;
-        let is_top_level = scope.is_same(&steps.scope);
-        let may_hand_over = self.kind == StepKind::Work;
+        let attempt = &self.job.attempt;
 
         // A stopping worker hands the job over to another one between two steps. Wait for the
         // running steps, because overlapping ones would never leave a moment for that.
-        if is_top_level && may_hand_over && self.is_handover_due() {
-            scope.wait_until_idle().await;
+        if caller.is_same(attempt.scope()) && self.is_handover_due() {
+            caller.wait_until_idle().await;
         }
-        if scope.check().is_err() || steps.progress.borrow().is_closed {
+
+        if !attempt.is_open_to(caller) {
             self.report_if_stray();
             return Err(RunError::AttemptEnded(Arc::new(Error::AttemptEnded.into())));
         }
-
-        // Run the step, unless it is a mistake or the handover can happen now.
-        let began = Instant::now();
-        let outcome = match RunningStep::begin(self, scope, is_top_level) {
-            Ok(running) if may_hand_over && steps.scope.is_idle() && self.is_handover_due() => {
-                self.finish(running, Err(RunError::Work(self.hand_over().into())))
+        let running = match attempt.begin_step(caller, self.kind, &self.name) {
+            Ok(running) => running,
+            Err(mistake) => {
+                let mistake = Arc::new(mistake.into());
+                attempt.end(caller, self.job_failure(&mistake));
+                return Err(RunError::AttemptEnded(mistake));
             }
-            Ok(running) => {
-                let outcome = scope.around_step(run).await;
-                self.finish(running, outcome)
-            }
-            Err(mistake) => Err(self.end_attempt(scope, mistake.into())),
         };
 
-        steps.progress.send_modify(|progress| {
-            progress.longest_step = progress.longest_step.max(began.elapsed());
-        });
+        let outcome = if attempt.scope().is_idle() && self.is_handover_due() {
+            Err(RunError::Work(self.hand_over().into()))
+        } else {
+            caller.around_step(run).await
+        };
+
+        let (end, outcome) = self.classify(outcome);
+        running.finish(end);
         outcome
     }
 
-    /// Records the step's outcome, or ends the attempt if it has none. Only then does the step stop
-    /// counting as running, so that the worker cannot miss its error.
-    fn finish<T>(
-        &self,
-        mut running: RunningStep<'_>,
-        outcome: Result<T, RunError>,
-    ) -> Result<T, RunError> {
-        running.has_returned = true;
-        match outcome {
-            Ok(_) | Err(RunError::Failed(_)) => {
-                self.job.steps.progress.send_modify(|progress| {
-                    progress.has_stored_step = true;
-                    progress.has_stored_failure |= outcome.is_err();
-                });
-                outcome
-            }
-            Err(error) => Err(self.end_attempt(running.caller, error)),
+    /// What the outcome of this step means for the attempt, and what the handler receives.
+    fn classify<T>(&self, outcome: Result<T, RunError>) -> (StepEnd, Result<T, RunError>) {
+        let mut error = match outcome {
+            Ok(_) => return (StepEnd::StoredValue, outcome),
+            Err(RunError::Failed(_)) => return (StepEnd::StoredFailure, outcome),
+            Err(error) => error,
+        };
+        if let RunError::Service(Error::Refused(problem)) = &mut error {
+            problem.facts.insert("step".to_owned(), self.name.clone());
         }
+
+        let error = Arc::new(error);
+        let end = match *error {
+            RunError::Service(Error::AttemptEnded) => StepEnd::NotSent,
+            _ => StepEnd::NoOutcome(self.job_failure(&error)),
+        };
+        (end, Err(RunError::AttemptEnded(error)))
     }
 
     /// Reports a call from a branch that a suspension has left behind. Nobody else would notice
     /// that it has not run. The error branch of the wait itself makes no such mistake.
     fn report_if_stray(&self) {
-        let progress = self.job.steps.progress.borrow();
-        let is_suspended =
-            progress.failure.as_ref().is_some_and(|failure| failure.action == JobAction::Suspend);
-        let is_other_branch = progress.is_closed || self.job.is_in_spawned_task();
-        drop(progress);
-        if !is_suspended || !is_other_branch {
+        let attempt = &self.job.attempt;
+        let is_other_branch = attempt.is_closed() || self.job.is_in_spawned_task();
+        if !attempt.is_suspended() || !is_other_branch {
             return;
         }
 
         let error = Error::Invalid(format!(
             "{} was called after its job was suspended, and has not run: {STAND_ALONE}, so finish \
              the steps first, and then wait",
-            self.title()
+            self.kind.title(&self.name)
         ));
         tracing::error!(queue = self.job.queue(), job = self.job.id(), %error, "a call is refused");
         self.job.call_error_hook(&error);
     }
 
-    fn title(&self) -> String {
-        self.kind.title(&self.name)
-    }
-
-    /// Records this step's error as the reason why the job's attempt has ended, and returns the
-    /// error for the handler.
-    fn end_attempt(&self, caller: &Scope, mut error: RunError) -> RunError {
-        self.job.steps.end_scopes(caller);
-
-        if let RunError::Service(Error::Refused(problem)) = &mut error {
-            problem.facts.insert("step".to_owned(), self.name.clone());
-        }
-        let error = Arc::new(error);
-
-        // This step was not even sent, because another step had already ended the attempt. That one
-        // has recorded the cause.
-        let was_not_sent = matches!(*error, RunError::Service(Error::AttemptEnded));
-        if was_not_sent {
-            return RunError::AttemptEnded(error);
-        }
-
+    /// What happens to the job after this step has ended its attempt with `error`.
+    fn job_failure(&self, error: &Arc<RunError>) -> JobFailure {
         // Most errors retry the job. `classified` picks out those after which the job only has to
         // wait, and those that no retry can get past. For these, tell the operator how to continue.
         let mut failure = JobFailure::retry(RunError::AttemptEnded(error.clone())).classified();
-        if matches!(*error, RunError::Decode(_)) {
+        if matches!(**error, RunError::Decode(_)) {
             failure = failure.with_hint(format!(
                 "change the step's type, and continue with `tenure job retry {}`",
                 self.job.id()
@@ -462,163 +359,8 @@ impl JobStep<'_> {
                 id = self.job.id()
             ));
         }
-
-        self.job.steps.record_failure(failure);
-        RunError::AttemptEnded(error)
+        failure
     }
-}
-
-/// The steps of one delivery.
-#[derive(Debug)]
-pub(crate) struct Steps {
-    /// The scope of the handler.
-    pub(crate) scope: Arc<Scope>,
-    progress: watch::Sender<StepProgress>,
-}
-
-#[derive(Debug, Default)]
-struct StepProgress {
-    has_stored_step: bool,
-    has_stored_failure: bool,
-    longest_step: Duration,
-    /// The second half of a stopping worker's grace period.
-    handover_period: Option<Range<Instant>>,
-    /// The steps with a stored failure, and how many names were used when the handler got it.
-    failed: BTreeMap<String, usize>,
-    used_names: BTreeSet<String>,
-    running: BTreeMap<String, StepKind>,
-    /// The error that has ended the attempt.
-    failure: Option<JobFailure>,
-    /// The name of a step that was dropped while it ran.
-    dropped: Option<String>,
-    /// Whether the handler and all its steps have ended.
-    is_closed: bool,
-}
-
-impl StepProgress {
-    /// A failure that still waits for the steps beside it counts too, unless the handler has
-    /// received another one.
-    fn has_unawaited_step(&self) -> bool {
-        !self.running.is_empty() || (self.has_stored_failure && self.failed.is_empty())
-    }
-
-    /// Counts a step as running, unless calling it is a mistake.
-    fn admit(&mut self, step: &JobStep<'_>, is_top_level: bool) -> Result<(), Error> {
-        // A loop would otherwise skip its work.
-        if !self.used_names.insert(step.name.clone()) {
-            let mistake = "is used twice: in a loop, add the item to its name";
-            return Err(Error::Invalid(format!("{} {mistake}", step.title())));
-        }
-
-        // A wait inside a step gets a better message from `wait.rs`.
-        let conflicts = |kind: StepKind| kind == StepKind::Wait || step.kind == StepKind::Wait;
-        let neighbour = self.running.iter().find(|(_, kind)| is_top_level && conflicts(**kind));
-        if let Some((name, kind)) = neighbour {
-            return Err(Error::Invalid(format!(
-                "{} runs beside {}: {STAND_ALONE}, so finish the steps first, and then wait. A \
-                 value that arrives early is kept",
-                step.title(),
-                kind.title(name)
-            )));
-        }
-
-        self.running.insert(step.name.clone(), step.kind);
-        Ok(())
-    }
-}
-
-impl Steps {
-    pub(crate) fn new(scope: Arc<Scope>) -> Self {
-        Self { scope, progress: watch::Sender::default() }
-    }
-
-    pub(crate) fn hand_over_during(&self, period: Option<Range<Instant>>) {
-        self.progress.send_modify(|progress| progress.handover_period = period);
-    }
-
-    fn end_scopes(&self, caller: &Scope) {
-        caller.end();
-        // In a spawned task, the caller's scope may not be inside the handler's.
-        self.scope.end();
-    }
-
-    /// The first failure counts, unless it is only a release: a snooze must not let another step
-    /// fail for ever without using up the attempts.
-    fn record_failure(&self, failure: JobFailure) {
-        self.progress.send_modify(|progress| {
-            let takes_precedence = |first: &JobFailure| first.is_release() && !failure.is_release();
-            if progress.failure.as_ref().is_none_or(takes_precedence) {
-                progress.failure = Some(failure);
-            }
-        });
-    }
-
-    async fn wait_for_steps(&self) {
-        // `self` has the sender, so this cannot fail.
-        let _ = self.progress.subscribe().wait_for(|progress| progress.running.is_empty()).await;
-    }
-
-    /// Completes when no step, wait or `once` is running.
-    pub(crate) async fn wait_until_idle(&self) {
-        loop {
-            self.wait_for_steps().await;
-            if self.scope.is_idle() {
-                return;
-            }
-            self.scope.wait_until_idle().await;
-        }
-    }
-
-    /// Waits for the running steps, and then refuses all further ones.
-    async fn close(&self) {
-        let close_if_idle = |progress: &mut StepProgress| {
-            progress.is_closed = progress.running.is_empty();
-            progress.is_closed
-        };
-        while !self.progress.send_if_modified(close_if_idle) {
-            self.wait_for_steps().await;
-        }
-    }
-}
-
-/// Counts a step as running, and notices if it is dropped halfway, as by a `timeout` or a panic.
-struct RunningStep<'a> {
-    steps: &'a Steps,
-    caller: &'a Scope,
-    name: &'a str,
-    has_returned: bool,
-}
-
-impl<'a> RunningStep<'a> {
-    fn begin(step: &'a JobStep<'_>, caller: &'a Scope, is_top_level: bool) -> Result<Self, Error> {
-        let steps = &step.job.steps;
-        let mut admission = Ok(());
-        steps.progress.send_modify(|progress| admission = progress.admit(step, is_top_level));
-        admission.map(|()| Self { steps, caller, name: &step.name, has_returned: false })
-    }
-}
-
-impl Drop for RunningStep<'_> {
-    fn drop(&mut self) {
-        if !self.has_returned {
-            self.steps.end_scopes(self.caller);
-        }
-
-        self.steps.progress.send_modify(|progress| {
-            progress.running.remove(self.name);
-            if !self.has_returned {
-                progress.dropped = Some(self.name.to_owned());
-            }
-        });
-    }
-}
-
-/// The name of the step whose stored failure a handler has returned.
-fn failed_step(failure: &JobFailure) -> Option<&str> {
-    chain(failure.error.as_deref()?).find_map(|cause| match cause.downcast_ref()? {
-        RunError::Failed(stored) => stored.step.as_deref(),
-        _ => None,
-    })
 }
 
 fn shell_word(text: &str) -> String {

@@ -1,7 +1,7 @@
 //! Waits and sleeps: steps of a job that are completed from outside.
 //!
 //! The server stores their outcomes. If it has none yet, the wait ends the attempt as a step's
-//! error would (`step.rs`), and the worker *suspends* the job instead of reporting a failure.
+//! error would (`attempt.rs`), and the worker *suspends* the job instead of reporting a failure.
 //!
 //! A wait stands alone, because the client cannot know whether another branch of the handler still
 //! has something to do. Any other use makes the job dead, even if the value has arrived, so that a
@@ -11,13 +11,12 @@ use std::time::Duration;
 
 use tenure_wire::tenure::v1;
 
+use crate::jobs::attempt::STAND_ALONE;
 use crate::jobs::delivery::Delivery;
 use crate::once::idempotent::RunError;
 use crate::once::scope::Scope;
 use crate::transport::clock::millis;
 use crate::transport::error::Error;
-
-pub(crate) const STAND_ALONE: &str = "a wait must stand alone";
 
 /// The error that ends an attempt at a pending wait, without counting it.
 #[derive(Debug, thiserror::Error)]
@@ -102,14 +101,14 @@ impl Delivery {
 
         let waiting = Box::pin(async {
             let refuse = |mistake| Error::Invalid(format!("the wait `{name}` {mistake}"));
-            if let Some(mistake) = misplacement.or_else(|| self.unfinished_business()) {
+            if let Some(mistake) = misplacement.or_else(|| self.attempt.unfinished_business()) {
                 return Err(refuse(mistake).into());
             }
 
             // Another branch may act while the request is under way.
             let reply = self.client.change(request).await?;
-            self.steps.scope.check()?;
-            if let Some(mistake) = self.unfinished_business() {
+            self.attempt.scope().check()?;
+            if let Some(mistake) = self.attempt.unfinished_business() {
                 return Err(refuse(mistake).into());
             }
 
@@ -133,30 +132,6 @@ impl Delivery {
             format!(
                 "is outside of the handler's own task: {STAND_ALONE}, so call it directly in the \
                  handler, after its steps. For an independent timer, enqueue another job"
-            )
-        })
-    }
-
-    /// Says what the handler has begun that would not survive a suspension, if anything.
-    fn unfinished_business(&self) -> Option<String> {
-        let scope = &self.steps.scope;
-        if !scope.is_idle() {
-            return Some(format!("runs beside a `once`: {STAND_ALONE}, so finish that call first"));
-        }
-        if scope.holds_lock() {
-            let mistake = "begins while the handler holds a lock, which a suspension would \
-                release: release the lock first. To keep other jobs out, give them the same `group`";
-            return Some(mistake.to_owned());
-        }
-        if scope.has_open_hold() {
-            let mistake = "begins during an unconfirmed reservation, which would be cancelled: take \
-                the units in a step, and give them back if necessary";
-            return Some(mistake.to_owned());
-        }
-        scope.keyed_call().map(|call| {
-            format!(
-                "follows {call} outside of a step: the key can expire during the wait, and the \
-                 restarted handler would repeat the call. Move the call into a step"
             )
         })
     }

@@ -420,7 +420,7 @@ impl Work {
             biased;
             ended = &mut running => return JobOutcome::of(ended),
             outcome = heartbeat_loop(job) => outcome,
-            _ = job.steps.scope.cancelled() => JobOutcome::Lost,
+            _ = job.attempt.scope().cancelled() => JobOutcome::Lost,
             outcome = &mut time_limit => outcome,
             () = out_of_time(stopped) => JobOutcome::OutOfGrace,
         };
@@ -479,7 +479,7 @@ impl Work {
     ) -> JobOutcome {
         // Ask the handler to stop, and give it `stop_time` to do so.
         let is_timeout = matches!(outcome, JobOutcome::TimedOut(_));
-        job.stopping.store(true, Ordering::Relaxed);
+        job.attempt.request_stop();
         let stopping = tokio::select! {
             ended = timeout(self.stop_time, &mut running) => ended,
             never = keep_alive(job) => never,
@@ -545,7 +545,7 @@ async fn handle(
     let failed = tokio::select! {
         biased;
         outcome = job.run_handler(running) => match outcome {
-            Ok(()) if job.has_seen_stop.load(Ordering::Relaxed) => {
+            Ok(()) if job.attempt.has_seen_stop() => {
                 return Err(JobFailure::retry("the handler returned after it was asked to stop"));
             }
             Ok(()) => return Ok(()),
@@ -648,7 +648,7 @@ async fn plan_handover<T>(job: &Delivery, mut stopped: StopSignal) -> T {
     loop {
         let now = Instant::now();
         let second_half = stopped.borrow_and_update().map(|end| now + (end - now) / 2..end);
-        job.steps.hand_over_during(second_half);
+        job.attempt.hand_over_during(second_half);
         if stopped.changed().await.is_err() {
             return std::future::pending().await;
         }
@@ -738,7 +738,7 @@ async fn heartbeat_loop(job: &Delivery) -> JobOutcome {
 
     // An interrupted step would have an unknown outcome.
     tokio::select! {
-        () = job.steps.wait_until_idle() => JobOutcome::Cancelled,
+        () = job.attempt.wait_until_idle() => JobOutcome::Cancelled,
         () = async { while renew(job).await {} } => JobOutcome::Fenced,
     }
 }

@@ -1,4 +1,4 @@
-//! What an error and its sources show about the call that has failed.
+//! Recognises the errors of other libraries: what do they show about the call that has failed?
 //!
 //! There are three lists. One has the errors that show that nothing was done: no connection was
 //! made, the response was 429, or a mail server refused the mail. It is short on purpose, because a
@@ -226,6 +226,20 @@ mod tests {
                 let failure = Failure::retryable_if_refused(wrap(error));
                 assert_eq!(matches!(failure, Failure::Retryable(_)), expected, "{failure:?}");
             }
+        }
+    }
+
+    #[test]
+    fn a_refusal_that_its_library_has_reworded_is_an_unknown_outcome() {
+        for reworded in [
+            "client error 429 for url (http://a/)",
+            "status code 429",
+            "smtp: permanent failure (550)",
+            "connection refused",
+        ] {
+            let failure = Failure::retryable_if_refused(reworded);
+
+            assert!(matches!(failure, Failure::Unknown(_)), "{reworded}");
         }
     }
 

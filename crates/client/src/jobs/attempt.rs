@@ -1,0 +1,481 @@
+//! The rules of one attempt of a handler: which steps may begin, and what the worker reports.
+//!
+//! ```text
+//! Running ──(a step without a stored outcome, a pending wait, a handover)──▶ Ended
+//!    │                                                                         │
+//!    └────────────▶ Closed ◀────(the handler and all its steps have returned)──┘
+//! ```
+//!
+//! A handler goes on only with a stored outcome, which is a value or a declared failure. Anything
+//! else *ends* the attempt. Steps that are running can finish, but new steps and changes are
+//! refused, and the worker reports the cause in place of what the handler returns.
+//!
+//! A stopping worker ends the attempt in the same way, between two steps. After this *handover*,
+//! another worker continues the job, so no step is interrupted at the end of the grace period.
+//!
+//! Steps, waits and the worker report their events here. Nothing in this file calls the server.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::jobs::job_failure::{JobAction, JobFailure};
+use crate::once::scope::Scope;
+use crate::transport::error::Error;
+
+pub(crate) const STAND_ALONE: &str = "a wait must stand alone";
+
+/// One attempt of a handler, shared by all its tasks.
+#[derive(Debug)]
+pub(crate) struct JobAttempt {
+    /// The context of the handler's calls. It refuses their changes once the attempt has ended.
+    scope: Arc<Scope>,
+    state: watch::Sender<JobAttemptState>,
+}
+
+#[derive(Debug, Default)]
+struct JobAttemptState {
+    phase: Phase,
+    stop: Stop,
+    steps: StepLog,
+}
+
+#[derive(Debug, Default)]
+enum Phase {
+    #[default]
+    Running,
+    Ended(EndCause),
+    /// It keeps the cause of an attempt that had ended before.
+    Closed(Option<EndCause>),
+}
+
+#[derive(Clone, Debug)]
+enum EndCause {
+    /// A step or a wait has returned without a stored outcome.
+    Failure(JobFailure),
+    /// The step with this name was dropped while it ran, as by a `timeout` or a panic.
+    DroppedStep(String),
+}
+
+/// How far the worker has got in stopping the handler. This is independent of the phase.
+#[derive(Debug, Default)]
+struct Stop {
+    /// The second half of a stopping worker's grace period.
+    handover_period: Option<Range<Instant>>,
+    is_requested: bool,
+    /// Whether the handler has learned that it should stop, so that `Ok` may mean half of the work.
+    /// A lost lease or a cancellation can show that before the worker's request does.
+    is_seen: bool,
+}
+
+/// The steps and waits that this attempt has called.
+#[derive(Debug, Default)]
+struct StepLog {
+    used_names: BTreeSet<String>,
+    running: BTreeMap<String, StepKind>,
+    stored_values: usize,
+    stored_failures: usize,
+    /// The stored failures that the handler has received, and how many names were used by then.
+    received_failures: BTreeMap<String, usize>,
+    longest: Duration,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum StepKind {
+    Work,
+    Wait,
+}
+
+impl StepKind {
+    pub(crate) fn title(self, name: &str) -> String {
+        match self {
+            Self::Work => format!("the step `{name}`"),
+            Self::Wait => format!("the wait `{name}`"),
+        }
+    }
+}
+
+/// How a step or a wait has returned.
+pub(crate) enum StepEnd {
+    StoredValue,
+    StoredFailure,
+    /// It has no stored outcome, and this is what should happen to the job.
+    NoOutcome(JobFailure),
+    /// It was not even sent, because another step had ended the attempt, and recorded the cause.
+    NotSent,
+    Dropped,
+}
+
+// ---- Phases ----
+
+impl Phase {
+    fn cause(&self) -> Option<&EndCause> {
+        match self {
+            Self::Running => None,
+            Self::Ended(cause) => Some(cause),
+            Self::Closed(cause) => cause.as_ref(),
+        }
+    }
+
+    fn end(&mut self, cause: EndCause) {
+        let counts = match (&*self, &cause) {
+            (Self::Running | Self::Ended(EndCause::DroppedStep(_)), _) => true,
+            // The first failure counts, unless it is only a release: a snooze must not let another
+            // step fail for ever without using up the attempts.
+            (Self::Ended(EndCause::Failure(first)), EndCause::Failure(next)) => {
+                first.is_release() && !next.is_release()
+            }
+            _ => false,
+        };
+        if counts {
+            *self = Self::Ended(cause);
+        }
+    }
+
+    fn close(&mut self) {
+        *self = Self::Closed(self.cause().cloned());
+    }
+}
+
+impl JobAttempt {
+    pub(crate) fn new(scope: Arc<Scope>) -> Self {
+        Self { scope, state: watch::Sender::default() }
+    }
+
+    pub(crate) fn scope(&self) -> &Arc<Scope> {
+        &self.scope
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        matches!(self.state.borrow().phase, Phase::Closed(_))
+    }
+
+    /// Whether a pending wait has ended the attempt.
+    pub(crate) fn is_suspended(&self) -> bool {
+        match self.state.borrow().phase.cause() {
+            Some(EndCause::Failure(failure)) => failure.action == JobAction::Suspend,
+            _ => false,
+        }
+    }
+
+    /// Ends the attempt because of a step that was called in the scope `caller`.
+    pub(crate) fn end(&self, caller: &Scope, failure: JobFailure) {
+        self.refuse_changes(caller);
+        self.state.send_modify(|state| state.phase.end(EndCause::Failure(failure)));
+    }
+
+    fn refuse_changes(&self, caller: &Scope) {
+        caller.end();
+        // In a spawned task, the caller's scope may not be inside the handler's.
+        self.scope.end();
+    }
+
+    /// Closes the attempt of a handler that has `returned`, once the steps in its other tasks have
+    /// ended too. Returns the outcome to report.
+    pub(crate) async fn close(&self, returned: Result<(), JobFailure>) -> Result<(), JobFailure> {
+        // A handler that succeeds while a step is still running has guessed that step's outcome.
+        let had_to_stop = self.scope.check().is_err() || self.has_seen_stop();
+        let has_guessed =
+            returned.is_ok() && !had_to_stop && self.state.borrow().steps.has_unawaited_step();
+
+        let close_if_idle = |state: &mut JobAttemptState| {
+            let is_idle = state.steps.running.is_empty();
+            if is_idle {
+                state.phase.close();
+            }
+            is_idle
+        };
+        while !self.state.send_if_modified(close_if_idle) {
+            self.wait_for_steps().await;
+        }
+
+        // A retry would get the step's value, although the handler may have compensated for it.
+        if has_guessed {
+            return Err(JobFailure::reject(
+                "the handler returned while a step was running, and may have acted on a guess: \
+                 wait for every step, and put timeouts inside its work",
+            ));
+        }
+
+        // A handler that fails drops its running steps, so its own error comes before theirs. But a
+        // dropped step overrides a success, or an explicit choice like a snooze.
+        let has_own_error = returned
+            .as_ref()
+            .is_err_and(|failure| !failure.is_explicit() || failure.failed_step().is_some());
+        match self.state.borrow().phase.cause() {
+            Some(EndCause::Failure(failure)) => Err(failure.clone()),
+            Some(EndCause::DroppedStep(step)) if !has_own_error => {
+                Err(JobFailure::retry(format!("the step `{step}` was cancelled while it ran")))
+            }
+            _ => returned,
+        }
+    }
+}
+
+// ---- Steps and waits ----
+
+impl JobAttempt {
+    /// Whether code in the scope `caller` may still call steps.
+    pub(crate) fn is_open_to(&self, caller: &Scope) -> bool {
+        caller.check().is_ok() && !self.is_closed()
+    }
+
+    /// Counts a step as running, unless calling it is a mistake.
+    pub(crate) fn begin_step<'a>(
+        &'a self,
+        caller: &'a Scope,
+        kind: StepKind,
+        name: &'a str,
+    ) -> Result<RunningStep<'a>, Error> {
+        let is_top_level = caller.is_same(&self.scope);
+        let mut admission = Ok(());
+        self.state.send_modify(|state| admission = state.steps.admit(kind, name, is_top_level));
+        admission?;
+
+        Ok(RunningStep {
+            attempt: self,
+            caller,
+            name,
+            began: Instant::now(),
+            end: StepEnd::Dropped,
+        })
+    }
+
+    /// The step stops counting as running in the same moment in which its end is recorded, so that
+    /// the worker cannot miss its error.
+    fn end_step(&self, step: &RunningStep<'_>) {
+        if !matches!(step.end, StepEnd::StoredValue | StepEnd::StoredFailure) {
+            self.refuse_changes(step.caller);
+        }
+
+        self.state.send_modify(|JobAttemptState { phase, steps, .. }| {
+            steps.running.remove(step.name);
+            steps.longest = steps.longest.max(step.began.elapsed());
+
+            match &step.end {
+                StepEnd::StoredValue => steps.stored_values += 1,
+                StepEnd::StoredFailure => steps.stored_failures += 1,
+                StepEnd::NoOutcome(failure) => phase.end(EndCause::Failure(failure.clone())),
+                StepEnd::Dropped => phase.end(EndCause::DroppedStep(step.name.to_owned())),
+                StepEnd::NotSent => {}
+            }
+        });
+    }
+
+    /// Notes that the handler now receives the stored failure of this step.
+    pub(crate) fn note_received_failure(&self, step: &str) {
+        self.state.send_modify(|JobAttemptState { steps, .. }| {
+            steps.received_failures.insert(step.to_owned(), steps.used_names.len());
+        });
+    }
+
+    /// Whether the handler has called further steps since it received the failure of this one.
+    pub(crate) fn has_acted_on_failure(&self, step: &str) -> bool {
+        let steps = &self.state.borrow().steps;
+        steps.received_failures.get(step).is_some_and(|used| *used < steps.used_names.len())
+    }
+
+    /// Says what the handler has begun that would not survive a suspension, if anything.
+    pub(crate) fn unfinished_business(&self) -> Option<String> {
+        let scope = &self.scope;
+        if !scope.is_idle() {
+            return Some(format!("runs beside a `once`: {STAND_ALONE}, so finish that call first"));
+        }
+        if scope.holds_lock() {
+            let mistake = "begins while the handler holds a lock, which a suspension would \
+                release: release the lock first. To keep other jobs out, give them the same `group`";
+            return Some(mistake.to_owned());
+        }
+        if scope.has_open_hold() {
+            let mistake = "begins during an unconfirmed reservation, which would be cancelled: take \
+                the units in a step, and give them back if necessary";
+            return Some(mistake.to_owned());
+        }
+        scope.keyed_call().map(|call| {
+            format!(
+                "follows {call} outside of a step: the key can expire during the wait, and the \
+                 restarted handler would repeat the call. Move the call into a step"
+            )
+        })
+    }
+
+    /// Completes when no step, wait or `once` is running.
+    pub(crate) async fn wait_until_idle(&self) {
+        loop {
+            self.wait_for_steps().await;
+            if self.scope.is_idle() {
+                return;
+            }
+            self.scope.wait_until_idle().await;
+        }
+    }
+
+    async fn wait_for_steps(&self) {
+        // `self` has the sender, so this cannot fail.
+        let _ = self.state.subscribe().wait_for(|state| state.steps.running.is_empty()).await;
+    }
+}
+
+impl StepLog {
+    fn admit(&mut self, kind: StepKind, name: &str, is_top_level: bool) -> Result<(), Error> {
+        // A loop would otherwise skip its work.
+        if !self.used_names.insert(name.to_owned()) {
+            let mistake = "is used twice: in a loop, add the item to its name";
+            return Err(Error::Invalid(format!("{} {mistake}", kind.title(name))));
+        }
+
+        // A wait inside a step gets a better message from `wait.rs`.
+        let conflicts = |other: StepKind| other == StepKind::Wait || kind == StepKind::Wait;
+        let neighbour = self.running.iter().find(|(_, other)| is_top_level && conflicts(**other));
+        if let Some((other_name, other_kind)) = neighbour {
+            return Err(Error::Invalid(format!(
+                "{} runs beside {}: {STAND_ALONE}, so finish the steps first, and then wait. A \
+                 value that arrives early is kept",
+                kind.title(name),
+                other_kind.title(other_name)
+            )));
+        }
+
+        self.running.insert(name.to_owned(), kind);
+        Ok(())
+    }
+
+    /// A failure that still waits for the steps beside it counts too, unless the handler has
+    /// received another one.
+    fn has_unawaited_step(&self) -> bool {
+        !self.running.is_empty() || (self.stored_failures > 0 && self.received_failures.is_empty())
+    }
+}
+
+/// Counts a step as running, and ends the attempt if it is dropped before [`RunningStep::finish`].
+pub(crate) struct RunningStep<'a> {
+    attempt: &'a JobAttempt,
+    caller: &'a Scope,
+    name: &'a str,
+    began: Instant,
+    end: StepEnd,
+}
+
+impl RunningStep<'_> {
+    pub(crate) fn finish(mut self, end: StepEnd) {
+        self.end = end;
+    }
+}
+
+impl Drop for RunningStep<'_> {
+    fn drop(&mut self) {
+        self.attempt.end_step(self);
+    }
+}
+
+// ---- Stopping ----
+
+impl JobAttempt {
+    pub(crate) fn hand_over_during(&self, period: Option<Range<Instant>>) {
+        self.state.send_modify(|state| state.stop.handover_period = period);
+    }
+
+    /// A handover restarts the handler, which `max_attempts = 1` forbids. Before the first stored
+    /// step, it would only repeat the code outside of steps. It would also cancel an open hold,
+    /// whose units may be paid for.
+    pub(crate) fn is_handover_due(&self, max_attempts: u32) -> bool {
+        let JobAttemptState { stop, steps, .. } = &*self.state.borrow();
+        let Some(period) = &stop.handover_period else { return false };
+
+        // Another job could take the lock between two steps, so keep it while they still fit.
+        let now = Instant::now();
+        let keeps_lock = self.scope.holds_lock() && period.end - now > steps.longest;
+
+        now >= period.start
+            && steps.stored_values + steps.stored_failures > 0
+            && max_attempts > 1
+            && !self.scope.has_open_hold()
+            && !keeps_lock
+    }
+
+    pub(crate) fn request_stop(&self) {
+        self.state.send_modify(|state| state.stop.is_requested = true);
+    }
+
+    pub(crate) fn is_stop_requested(&self) -> bool {
+        self.state.borrow().stop.is_requested
+    }
+
+    /// Notes the response to a handler that asks whether it should stop, and returns it.
+    pub(crate) fn reveal_stop(&self, should_stop: bool) -> bool {
+        if should_stop {
+            self.state.send_modify(|state| state.stop.is_seen = true);
+        }
+        should_stop
+    }
+
+    /// The handler declares that it has done all its work, although it was asked to stop.
+    pub(crate) fn mark_finished(&self) {
+        self.state.send_modify(|state| state.stop.is_seen = false);
+    }
+
+    pub(crate) fn has_seen_stop(&self) -> bool {
+        self.state.borrow().stop.is_seen
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+    use crate::transport::client::{Client, ClientOptions};
+
+    fn running_attempt() -> JobAttempt {
+        let unconnected = Client::with_options(["127.0.0.1:1"], ClientOptions::default()).unwrap();
+        JobAttempt::new(Scope::repeatable_work(&unconnected))
+    }
+
+    fn begin<'a>(attempt: &'a JobAttempt, name: &'a str) -> RunningStep<'a> {
+        attempt.begin_step(attempt.scope(), StepKind::Work, name).unwrap()
+    }
+
+    #[tokio::test]
+    async fn only_a_step_without_an_outcome_ends_the_attempt() {
+        let attempt = running_attempt();
+
+        begin(&attempt, "reserve").finish(StepEnd::StoredValue);
+        begin(&attempt, "charge").finish(StepEnd::StoredFailure);
+        assert!(attempt.is_open_to(attempt.scope()));
+
+        begin(&attempt, "mail").finish(StepEnd::NoOutcome(JobFailure::retry("timed out")));
+        assert!(!attempt.is_open_to(attempt.scope()));
+        assert_eq!(attempt.close(Ok(())).await.unwrap_err().reason(), "timed out");
+    }
+
+    #[tokio::test]
+    async fn the_first_real_failure_outranks_releases_and_dropped_steps() {
+        let attempt = running_attempt();
+        let [a, b, c, d, e] = ["a", "b", "c", "d", "e"].map(|name| begin(&attempt, name));
+
+        drop(a);
+        b.finish(StepEnd::NoOutcome(JobFailure::release()));
+        c.finish(StepEnd::NoOutcome(JobFailure::retry("first")));
+        d.finish(StepEnd::NoOutcome(JobFailure::retry("second")));
+        drop(e);
+
+        assert_eq!(attempt.close(Ok(())).await.unwrap_err().reason(), "first");
+    }
+
+    #[tokio::test]
+    async fn an_attempt_closes_after_its_last_step_and_rejects_a_guess() {
+        let attempt = running_attempt();
+        let charge = begin(&attempt, "charge");
+
+        let mut closing = Box::pin(attempt.close(Ok(())));
+        assert!((&mut closing).now_or_never().is_none());
+        charge.finish(StepEnd::StoredValue);
+
+        assert_eq!(closing.await.unwrap_err().action, JobAction::Reject);
+        assert!(!attempt.is_open_to(attempt.scope()));
+    }
+}
