@@ -33,12 +33,10 @@ struct Site {
     /// The build id: a digest of all files.
     build: String,
     index: String,
-    /// The contents of the files without comments, in the order of `FILES`.
-    texts: Vec<Bytes>,
     policy: HeaderValue,
 }
 
-/// The files as they are served, and their content security policy. Prepared on first use.
+/// The start page as it is served, and its content security policy. Prepared on first use.
 fn site() -> &'static Site {
     static SITE: OnceLock<Site> = OnceLock::new();
     SITE.get_or_init(|| {
@@ -65,47 +63,8 @@ fn site() -> &'static Site {
         let policy =
             HeaderValue::try_from(policy).unwrap_or(HeaderValue::from_static("default-src 'none'"));
 
-        let texts = FILES.iter().map(|(_, text)| without_comments(text).into()).collect();
-        Site { build, index, texts, policy }
+        Site { build, index, policy }
     })
-}
-
-/// Strips comments and needless white space, which are a quarter of the page. It works line by
-/// line, so strings must not span lines, and trailing comments are kept.
-fn without_comments(text: &str) -> String {
-    let mut is_in_block = false;
-    let is_code = |line: &&str| {
-        let is_comment = is_in_block || line.starts_with("/*");
-        is_in_block = is_comment && !line.contains("*/");
-        !(is_comment || line.is_empty() || line.starts_with("//"))
-    };
-    let end = |line: &str| {
-        if line.ends_with([',', ';', '{', '(', '[']) && !line.contains("//") { "" } else { "\n" }
-    };
-    text.lines()
-        .map(str::trim_start)
-        .filter(is_code)
-        .map(|line| without_spaces(line) + end(line))
-        .collect()
-}
-
-/// Drops the spaces around punctuation, except in double quotes. It stops at the first character
-/// that may begin another kind of string, a regular expression, a comment or an escape.
-fn without_spaces(line: &str) -> String {
-    const PADDED: [&str; 14] = [
-        " = ", " => ", " === ", " !== ", " && ", " || ", " ?? ", " ? ", " : ", ": ", ", ", "; ",
-        "{ ", " }",
-    ];
-    let (head, tail) = line.split_at(line.find(['`', '\'', '/', '\\']).unwrap_or(line.len()));
-
-    // Every second part is inside a string.
-    let mut parts: Vec<String> = head.split('"').map(String::from).collect();
-    for code in parts.iter_mut().step_by(2) {
-        for padded in PADDED {
-            *code = code.replace(padded, padded.trim());
-        }
-    }
-    parts.join("\"") + tail
 }
 
 /// Serves a file under `/ui/`, or the page itself at `/`.
@@ -119,10 +78,8 @@ pub(crate) fn serve(path: &str) -> Response<Body> {
         );
     };
     let file = path.strip_prefix(site.build.as_str()).and_then(|rest| rest.strip_prefix('/'));
-    match FILES.iter().zip(&site.texts).find(|((name, _), _)| Some(*name) == file) {
-        Some(((name, _), text)) => {
-            file_response(kind_of(name), text.clone(), "max-age=31536000, immutable")
-        }
+    match FILES.iter().find(|(name, _)| Some(*name) == file) {
+        Some((name, text)) => file_response(kind_of(name), *text, "max-age=31536000, immutable"),
         None => {
             plain(StatusCode::NOT_FOUND, "this member has another build of the page: reload it\n")
         }
@@ -179,35 +136,14 @@ mod tests {
     }
 
     #[test]
-    fn the_page_is_below_66_kb_when_it_is_compressed() {
+    fn the_page_is_below_100_kb_when_it_is_compressed() {
         let mut all = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
-        let texts = site().texts.iter().map(|text| &text[..]).chain([site().index.as_bytes()]);
-        texts.for_each(|text| std::io::Write::write_all(&mut all, text).unwrap());
-        let bytes = all.finish().unwrap().len();
-        assert!(bytes < 66_000, "{bytes} bytes");
-    }
-
-    #[test]
-    fn dropping_comments_drops_no_code() {
-        assert_eq!(
-            without_comments("// a\n/**\n * b\n */\n  c();\n\n/* d */\n* { e }"),
-            "c();* {e}\n"
-        );
-        for line in FILES.iter().flat_map(|(_, text)| text.lines()).map(str::trim) {
-            let is_comment = ["//", "/*", "*"].iter().any(|start| line.starts_with(start));
-            assert!(
-                !is_comment || line.split_once("*/").is_none_or(|(_, rest)| rest.is_empty()),
-                "{line}"
-            );
-            let quotes = line.matches('`').count() - line.matches("\\`").count();
-            assert!(is_comment || quotes.is_multiple_of(2), "a string spans lines: {line}");
+        for (_, text) in FILES.iter().chain([&("index.html", INDEX)]) {
+            std::io::Write::write_all(&mut all, text.as_bytes()).unwrap();
         }
-    }
 
-    #[test]
-    fn dropping_spaces_changes_no_string() {
-        assert_eq!(without_spaces(r#"a = f("b, c", `d, e`)"#), r#"a=f("b, c",`d, e`)"#);
-        assert_eq!(without_spaces("f(a, /b, c/)"), "f(a,/b, c/)");
+        let bytes = all.finish().unwrap().len();
+        assert!(bytes < 100_000, "{bytes} bytes");
     }
 
     #[test]
