@@ -1,16 +1,16 @@
 // The client, with one method for each feature of Tenure. Most methods are implemented in a module
 // of the same name.
 
-import { required, type Rest, split } from "./arguments.js";
-import type { Attempt } from "./attempt.js";
-import { type Body, type CallOptions, Calls, type ClientOptions } from "./calls.js";
-import { brand } from "./copies.js";
-import { enqueue, type EnqueueOptions } from "./enqueue.js";
-import { ConflictError, InvalidError, named, NotFoundError } from "./errors.js";
-import { refuseIfAbandoned } from "./handler.js";
-import type { Job } from "./job.js";
-import { type EnqueuedJob, JobHandle } from "./job-handle.js";
-import { type LockGuard, lock, type LockOptions, withLock } from "./lock.js";
+import { required, type Rest, split } from "./transport/arguments.js";
+import type { Attempt } from "./once/record.js";
+import { type Body, type CallOptions, Calls, type ClientOptions } from "./transport/calls.js";
+import { brand } from "./transport/copies.js";
+import { enqueue, type EnqueueOptions } from "./jobs/enqueue.js";
+import { ConflictError, InvalidError, named, NotFoundError } from "./transport/errors.js";
+import { refuseIfAbandoned } from "./jobs/handler.js";
+import type { Job } from "./jobs/job.js";
+import { type EnqueuedJob, JobHandle } from "./jobs/job-handle.js";
+import { type LockGuard, lock, type LockOptions, withLock } from "./leases/lock.js";
 import {
   content,
   type Entry,
@@ -20,22 +20,22 @@ import {
   type Requirements,
   requirements,
   type WireRecord,
-} from "./keys.js";
-import { idempotent, type IdempotentOptions, type Middleware } from "./middleware.js";
-import { Counter, Pool } from "./numbers.js";
-import { once, type Once, type OnceOptions } from "./once.js";
-import { type Id, type IdempotencyKey, idText, keyText } from "./once-keys.js";
-import { type QueueSettings, wireSettings } from "./queue-settings.js";
-import { Registry } from "./registry.js";
-import { type Reservation, reserve, type ReserveOptions } from "./reservation.js";
-import { isPlainObject } from "./results.js";
-import { Schedule } from "./schedule.js";
-import { Session, type SessionOptions } from "./session.js";
-import { Settings, type SettingsOptions } from "./settings.js";
-import { sleep } from "./signals.js";
-import { type Transaction, type TransactionResult, wire } from "./transaction.js";
-import { type Watch, watch, type WatchOptions } from "./watch.js";
-import { type Handler, work, type WorkerOptions, type WorkStats } from "./worker.js";
+} from "./primitives/key-values.js";
+import { idempotent, type IdempotentOptions, type Middleware } from "./web/middleware.js";
+import { Counter, Pool } from "./primitives/counters-and-pools.js";
+import { once, type Once, type OnceOptions } from "./once/once.js";
+import { type Id, type IdempotencyKey, idText, keyText } from "./once/keys.js";
+import { type QueueSettings, wireSettings } from "./jobs/queue-settings.js";
+import { Registry } from "./primitives/registry.js";
+import { type Reservation, reserve, type ReserveOptions } from "./primitives/reservation.js";
+import { isPlainObject } from "./once/results.js";
+import { Schedule } from "./jobs/schedule.js";
+import { Session, type SessionOptions } from "./leases/session.js";
+import { Settings, type SettingsOptions } from "./primitives/settings.js";
+import { sleep } from "./transport/signals.js";
+import { type Transaction, type TransactionResult, wire } from "./primitives/transaction.js";
+import { type Watch, watch, type WatchOptions } from "./primitives/watch.js";
+import { type Handler, work, type WorkerOptions, type WorkStats } from "./jobs/worker.js";
 
 /** How many times `update` tries. A key with more contention needs a lock. */
 const UPDATE_TRIES = 100;

@@ -1,8 +1,8 @@
-export type { Attempt } from "./attempt.js";
-export type { CallOptions, ClientOptions } from "./calls.js";
+export type { Attempt } from "./once/record.js";
+export type { CallOptions, ClientOptions } from "./transport/calls.js";
 export { Client } from "./client.js";
-export type { Duration, Wait } from "./duration.js";
-export type { EnqueueOptions, JobOptions } from "./enqueue.js";
+export type { Duration, Wait } from "./transport/duration.js";
+export type { EnqueueOptions, JobOptions } from "./jobs/enqueue.js";
 export {
   AttemptEndedError,
   CompactedError,
@@ -30,28 +30,34 @@ export {
   TenureError,
   UnavailableError,
   UnknownError,
-} from "./errors.js";
-export type { FailsWith } from "./failures.js";
-export { Job, Snooze } from "./job.js";
-export type { EnqueuedJob, JobHandle, ResultOptions, SendOutcome } from "./job-handle.js";
-export type { JobState, JobStatus } from "./job-result.js";
-export { LockGuard, type LockOptions } from "./lock.js";
-export type { Entry, PutOptions, Requirements } from "./keys.js";
-export { effectKey, type IdempotentOptions, type Middleware, type SettledResponse, storeAfter } from "./middleware.js";
-export { Counter, Pool } from "./numbers.js";
-export type { Once, OnceOptions } from "./once.js";
-export type { IdempotencyKey } from "./once-keys.js";
-export { retryableIfRefused } from "./outcome.js";
-export type { QueueSettings } from "./queue-settings.js";
-export type { RegisterOptions, Registration, Registry, ServiceInstance } from "./registry.js";
-export { Reservation, type ReserveOptions } from "./reservation.js";
-export type { Schedule, ScheduleInfo, ScheduleOptions } from "./schedule.js";
-export { Session, type SessionOptions } from "./session.js";
-export { Settings, type SettingsOptions } from "./settings.js";
-export type { Settlement, UnknownAttempt } from "./settle.js";
-export { stopSignal } from "./signals.js";
-export type { StepOptions } from "./steps.js";
-export type { Change, Condition, Transaction, TransactionResult } from "./transaction.js";
-export type { TlsOptions } from "./transport.js";
-export type { Watch, WatchEvent, WatchOptions } from "./watch.js";
-export type { Handler, WorkerOptions, WorkStats } from "./worker.js";
+} from "./transport/errors.js";
+export type { FailsWith } from "./once/failures.js";
+export { Job, Snooze } from "./jobs/job.js";
+export type { EnqueuedJob, JobHandle, ResultOptions, SendOutcome } from "./jobs/job-handle.js";
+export type { JobState, JobStatus } from "./jobs/job-result.js";
+export { LockGuard, type LockOptions } from "./leases/lock.js";
+export type { Entry, PutOptions, Requirements } from "./primitives/key-values.js";
+export {
+  effectKey,
+  type IdempotentOptions,
+  type Middleware,
+  type SettledResponse,
+  storeAfter,
+} from "./web/middleware.js";
+export { Counter, Pool } from "./primitives/counters-and-pools.js";
+export type { Once, OnceOptions } from "./once/once.js";
+export type { IdempotencyKey } from "./once/keys.js";
+export { retryableIfRefused } from "./once/outcome.js";
+export type { QueueSettings } from "./jobs/queue-settings.js";
+export type { RegisterOptions, Registration, Registry, ServiceInstance } from "./primitives/registry.js";
+export { Reservation, type ReserveOptions } from "./primitives/reservation.js";
+export type { Schedule, ScheduleInfo, ScheduleOptions } from "./jobs/schedule.js";
+export { Session, type SessionOptions } from "./leases/session.js";
+export { Settings, type SettingsOptions } from "./primitives/settings.js";
+export type { Settlement, UnknownAttempt } from "./once/settle.js";
+export { stopSignal } from "./transport/signals.js";
+export type { StepOptions } from "./jobs/steps.js";
+export type { Change, Condition, Transaction, TransactionResult } from "./primitives/transaction.js";
+export type { TlsOptions } from "./transport/connections.js";
+export type { Watch, WatchEvent, WatchOptions } from "./primitives/watch.js";
+export type { Handler, WorkerOptions, WorkStats } from "./jobs/worker.js";

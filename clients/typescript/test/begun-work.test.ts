@@ -14,7 +14,7 @@ import { internal, LONG, LONG_MS, skip, SOON_MS, withoutRenewalThread } from "./
 import { serve, soon, until } from "./server.js";
 
 const { client, address } = await serve();
-const { Server, NoResponseError } = internal("transport");
+const { Server, NoResponseError } = internal("transport/connections");
 withoutRenewalThread();
 
 /** Returns a response to a try instead of the server, or nothing. */
@@ -357,11 +357,11 @@ describe("a lease that ends on the worker's clock", () => {
 describe("in the second half of the grace period", () => {
   const nothing = () => {};
   const passHalfTime = (job: Job) => {
-    Reflect.get(job, "steps").handoverDeadline = internal("clock").bootTime() + LONG_MS / 2;
+    Reflect.get(job, "steps").handoverDeadline = internal("transport/clock").bootTime() + LONG_MS / 2;
   };
 
   test("a job is handed over after a stored step, but never from inside one", async (t) => {
-    const signals = internal("signals");
+    const signals = internal("transport/signals");
     const { idle } = signals;
     t.mock.method(signals, "idle", (ms: number, signal: AbortSignal) =>
       ms === LONG_MS / 2 ? undefined : idle(ms, signal),
@@ -404,7 +404,7 @@ describe("in the second half of the grace period", () => {
         await job.step("first", () => skip(2000));
         passHalfTime(job);
         await job.step("second", nothing);
-        Reflect.get(job, "steps").handoverDeadline = internal("clock").bootTime() + 1000;
+        Reflect.get(job, "steps").handoverDeadline = internal("transport/clock").bootTime() + 1000;
         await job.step("third", nothing);
       }),
     );
@@ -460,7 +460,7 @@ test("a step whose record is gone ends the attempt instead of returning its valu
 
 describe("a stopping worker", () => {
   test("reports its jobs after an outage", async (t) => {
-    t.mock.method(internal("signals"), "isStopping", () => true);
+    t.mock.method(internal("transport/signals"), "isStopping", () => true);
     failTries("queues:ack", SOON_MS, noConnection);
     failTries("queues:nack", SOON_MS, noConnection, noConnection);
 

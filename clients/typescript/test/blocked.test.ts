@@ -126,7 +126,7 @@ async function serveGuarded(...flags: string[]) {
 }
 
 test("a worker that is blocked again and again waits for at most a third of a job's lease", () => {
-  const receive = new (internal("open-receive").OpenReceive)();
+  const receive = new (internal("jobs/open-receive").OpenReceive)();
 
   const patience = Array.from({ length: 4 }, () => {
     receive.noteDiscardedReply([{ visibility_ms: "60000" }, { visibility_ms: "9000" }]);

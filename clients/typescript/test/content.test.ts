@@ -15,7 +15,7 @@ import {
   scopeOf,
   serviceOfHost,
   verdictOf,
-} from "../src/content.js";
+} from "../src/web/rules.js";
 
 const text = readFileSync("../../tests/conformance/idempotency.json", "utf8");
 const shared = JSON.parse(text);

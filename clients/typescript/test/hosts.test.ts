@@ -83,7 +83,9 @@ test("the first lookup extends the default timeout", async () => {
 });
 
 test("all names are looked up at the start, and a dead one is skipped", async () => {
-  const calls = new (internal("calls").Calls)({ endpoints: `dead.test:${port},${address},spare.test:${port}` });
+  const calls = new (internal("transport/calls").Calls)({
+    endpoints: `dead.test:${port},${address},spare.test:${port}`,
+  });
   const sending = calls.once("renewals", "/v1/locks:get", { name: "a" }, Infinity);
   const skipped = assert.rejects(soon("the try", sending), /DNS lookup of dead.test/);
 

@@ -126,7 +126,7 @@ test("the backlog does not keep a process alive", async () => {
 
 test("the backlog is bounded, and a failing report does not hold up the others", async () => {
   const closed = new AbortController();
-  const backlog = new (internal("backlog").Backlog)(closed.signal);
+  const backlog = new (internal("transport/backlog").Backlog)(closed.signal);
   const stuck = backlog.add("stuck", () => Promise.reject());
   const others = Array.from({ length: 9999 }, () => backlog.add("other", async () => {}));
   const [[warning]] = await Promise.all([once(process, "warning"), backlog.add("dropped", never)]);
@@ -176,7 +176,7 @@ test("a retry does not use another dead connection", async () => {
 
 test("a late renewal is not repeated on another dead connection", async (t) => {
   const proxy = await TestProxy.to(address);
-  const calls = new (internal("calls").Calls)({ endpoints: proxy.address });
+  const calls = new (internal("transport/calls").Calls)({ endpoints: proxy.address });
   t.after(() => calls.close());
   const renew = (tryMs: number) => calls.renew("/v1/locks:get", { name: "a" }, tryMs, calls.closed, Boolean);
   await Promise.all([1, 2, 3].map(() => renew(LONG_MS)));

@@ -16,11 +16,11 @@ export const internal = (name: string) => createRequire(import.meta.url)(`../pac
 
 // The client gives up on calls after a time that a busy machine would exceed by chance: 5 s by
 // default, and less than a second while it stops.
-const duration = internal("duration");
+const duration = internal("transport/duration");
 const { millisOr } = duration;
 duration.millisOr = (given: unknown, name: string, otherwise: unknown) =>
   millisOr(given, name, name === "timeout" ? SOON_MS : otherwise);
-const calls = internal("calls").Calls.prototype;
+const calls = internal("transport/calls").Calls.prototype;
 const { repeat } = calls;
 calls.repeat = function (path: string, body: unknown, options: object) {
   return repeat.call(this, path, body, { ...options, timeoutMs: undefined });
@@ -36,7 +36,7 @@ os.uptime = () => uptime() + skippedMs / 1000;
  */
 export function skip(ms: number): void {
   skippedMs += ms;
-  internal("clock").bootTime();
+  internal("transport/clock").bootTime();
 }
 
 /**
@@ -44,7 +44,7 @@ export function skip(ms: number): void {
  * would bypass the faults that a test injects in this thread. Returns a function that ends this.
  */
 export function withoutRenewalThread(): () => void {
-  const { renewalThread } = internal("renewal-thread");
+  const { renewalThread } = internal("leases/renewal-thread");
   renewalThread.update = () => {};
   renewalThread.updateReceive = () => {};
   return () => {

@@ -16,7 +16,7 @@ import { internal, LONG_MS, skip } from "./patience.js";
 
 const role = process.env.TEST_ROLE ?? "survives";
 
-const duration = internal("duration");
+const duration = internal("transport/duration");
 const { millisOr } = duration;
 const leaseMs = role === "dies" ? 5000 : LONG_MS;
 duration.millisOr = (given: unknown, name: string, otherwise: unknown) =>

@@ -550,8 +550,8 @@ test("if the response that grants an attempt is lost, the next caller can begin"
 
 test("each try of a receive has its own number, and a longer limit after two timeouts", async (t) => {
   const [tries, stop]: [number[][], AbortController] = [[], new AbortController()];
-  const timeout = new (internal("transport").NoResponseError)("no response in time", true);
-  const { prototype } = internal("calls").Calls;
+  const timeout = new (internal("transport/connections").NoResponseError)("no response in time", true);
+  const { prototype } = internal("transport/calls").Calls;
   const { once } = prototype;
   t.mock.method(prototype, "once", async function (this: unknown, ...args: any[]) {
     const [, , { queues, sequence, last_received }, timeoutMs] = args;

@@ -10,7 +10,7 @@ import { internal, LONG, LONG_MS, skip, withoutRenewalThread } from "./patience.
 import { block, serve, soon, until } from "./server.js";
 
 const { client } = await serve();
-const { Server, NoResponseError } = internal("transport");
+const { Server, NoResponseError } = internal("transport/connections");
 withoutRenewalThread();
 
 /** A call of a worker. `receive` is set if it asks for jobs. */

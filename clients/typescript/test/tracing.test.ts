@@ -153,7 +153,7 @@ test("once is a span, which is current while the work runs", async () => {
 });
 
 test("the span of a lock ends with the wait, and is not the parent of the work or of renewals", async (t) => {
-  const calls = internal("calls").Calls.prototype;
+  const calls = internal("transport/calls").Calls.prototype;
   const [{ renew }, parents] = [calls, [] as unknown[]];
   t.mock.method(calls, "renew", function (this: unknown, ...args: unknown[]) {
     if (args[0] === "/v1/sessions:renew") parents.push(currentId());

@@ -7,8 +7,8 @@ import http from "node:http";
 import net from "node:net";
 import { type TestContext, test } from "node:test";
 
-import { nextTurn } from "../src/timers.js";
-import { type Exchange, Server } from "../src/transport.js";
+import { nextTurn } from "../src/transport/timers.js";
+import { type Exchange, Server } from "../src/transport/connections.js";
 import { SOON_MS } from "./patience.js";
 import { Program, soon, until } from "./server.js";
 
@@ -141,7 +141,7 @@ test("a background call on a reused connection does not keep the process alive",
   let requests = 0;
   const { url, sockets } = await rawServer(t, (socket) => ++requests === 1 && socket.write(OK + BODY));
   const code = `
-    const server = new (require("./build/package/transport.js").Server)(new URL("${url}"));
+    const server = new (require("./build/package/transport/connections.js").Server)(new URL("${url}"));
     const call = { lane: "calls", path: "/", timeoutMs: 600_000 };
     server.exchange(call).then(() => server.exchange({ ...call, isBackground: true }));`;
   const program = new Program(["-e", code], "impatient", {});

@@ -1,0 +1,244 @@
+// When a job's handler is cancelled, and which parts of it.
+//
+// A stop cancels everything: the server has refused the lease, or a time limit has passed. A
+// request to cancel the job becomes a stop only when no step or `once` is running, because an
+// interruption would leave its outcome unknown. Until then, it only keeps new ones from beginning.
+//
+// A lease may also end only on this worker's clock, as in an outage. Such a local end cancels as
+// little as is safe:
+//
+// - Protected work continues. That is a step or `once` that no other worker can begin, so
+//   interrupting it would only leave its outcome to a person.
+// - The work of any other step is cancelled, unless it encloses protected work or is inside it.
+// - The handler is cancelled once no protected work is running. A step that is only waiting for
+//   Tenure also defers that, unless another step's work needs the cancellation.
+//
+// A handler that has noticed a local end stays cancelled. Otherwise, the next heartbeat revives
+// its lease.
+
+import type { Attempt } from "../once/record.js";
+import { BegunWork } from "../transport/context.js";
+import { LostError } from "../transport/errors.js";
+import type { Lease } from "../leases/lease.js";
+import { link } from "../transport/signals.js";
+
+/** A step or `once` of the handler, from its begin until it returns. */
+export interface Effect {
+  readonly work: BegunWork;
+  readonly isProtected: boolean;
+  /** Set while the work is running. */
+  attempt?: Attempt | undefined;
+  /** Behind `job.signal` inside the work, if the work has taken that. */
+  controller?: AbortController;
+  /** Whether the work has ended with a lost lease. */
+  wasInterrupted?: boolean;
+}
+
+export class Cancellation {
+  readonly #label: string;
+  readonly #lease: Lease;
+  readonly #handler = new AbortController();
+  readonly #effects = new Map<BegunWork, Effect>();
+  /** Wakes the callers of `waitForProtectedWork` and `waitForEffects`. */
+  readonly #waiters: (() => void)[] = [];
+  #noticedLoss: LostError | undefined;
+  /** The reason for the stop that a request to cancel the job will cause. */
+  #request: LostError | undefined;
+  #isStopped = false;
+  #isSignalTaken = false;
+
+  constructor(label: string, lease: Lease) {
+    this.#label = label;
+    this.#lease = lease;
+    lease.onLoss = (reason) => {
+      if (lease.hasEnded) this.stop(withoutStack(() => new LostError(label, reason)));
+      else this.#applyLocalEnd();
+    };
+  }
+
+  /** The handler's signal, for the client's own use. */
+  get signal(): AbortSignal {
+    return this.#handler.signal;
+  }
+
+  /** Why the handler is cancelled, if it is. Does not read the clock. */
+  get reason(): Error | undefined {
+    return this.signal.reason ?? this.#noticedLoss ?? this.#request;
+  }
+
+  get isRequested(): boolean {
+    return this.#request !== undefined;
+  }
+
+  get isStopped(): boolean {
+    return this.#isStopped;
+  }
+
+  get hasNoticedLoss(): boolean {
+    return this.#noticedLoss !== undefined;
+  }
+
+  /** Whether a signal was aborted that the handler may have been using. */
+  get mayHaveInterrupted(): boolean {
+    return this.#isSignalTaken && this.signal.aborted;
+  }
+
+  get isCallerInEffect(): boolean {
+    return this.#currentEffect() !== undefined;
+  }
+
+  get effectsInProgress(): number {
+    return this.#effects.size;
+  }
+
+  /** Stops the handler as soon as no effect is in progress. */
+  request(): void {
+    this.#request ??= new LostError(this.#label, "it was cancelled");
+    if (this.#effects.size === 0) this.stop(this.#request);
+  }
+
+  stop(reason: Error): void {
+    this.#isStopped = true;
+    this.#handler.abort(reason);
+    this.#wakeWaiters();
+  }
+
+  /** The job's signal for the calling code. The work of each effect has its own. */
+  takeSignal(): AbortSignal {
+    this.#lease.catchUp();
+
+    const effect = this.#currentEffect();
+    if (!effect) {
+      this.#isSignalTaken = true;
+    } else if (!effect.controller) {
+      effect.controller = new AbortController();
+      link(effect.controller, this.signal);
+    }
+
+    if (this.#lease.wasFoundLost) this.#applyLocalEnd();
+    return effect?.controller?.signal ?? this.signal;
+  }
+
+  /** Checks the lease for the calling code. If it is lost, the handler stays cancelled. */
+  noticeLoss(): LostError | undefined {
+    this.#lease.catchUp();
+    if (this.#isCallerProtected() && !this.#lease.hasEnded) return undefined;
+
+    const reason = this.#lease.lostReason();
+    if (reason === undefined) return this.#noticedLoss;
+
+    this.#noticedLoss ??= new LostError(this.#label, reason);
+    this.#applyLocalEnd();
+    return this.#noticedLoss;
+  }
+
+  /** Why the calling code must not begin an effect, whatever a heartbeat would show. */
+  get refusal(): Error | undefined {
+    if (this.#isCallerProtected()) return this.signal.reason;
+
+    // Running work may need a nested `once` to finish, even after a request to cancel the job.
+    return this.#currentEffect() ? (this.signal.reason ?? this.#noticedLoss) : this.reason;
+  }
+
+  add(effect: Effect): void {
+    this.#effects.set(effect.work, effect);
+  }
+
+  async runWork<T>(effect: Effect, attempt: Attempt, work: () => Promise<T>): Promise<T> {
+    effect.attempt = attempt;
+    attempt.lease.isProtected = () => this.#containsProtectedWork(effect);
+
+    try {
+      return await work();
+    } finally {
+      effect.wasInterrupted = attempt.lease.wasFoundLost || effect.controller?.signal.aborted;
+      effect.attempt = undefined;
+      if (effect.controller?.signal.aborted) this.#isSignalTaken = true;
+
+      this.#applyLocalEnd();
+      this.#wakeWaiters();
+    }
+  }
+
+  remove(effect: Effect): void {
+    this.#effects.delete(effect.work);
+    if (this.isRequested) this.request();
+    this.#applyLocalEnd();
+    this.#wakeWaiters();
+  }
+
+  /** Waits until the handler is cancelled, or no effect is in progress. */
+  async waitForEffects(): Promise<void> {
+    while (!this.signal.aborted && this.#effects.size > 0) {
+      await new Promise<void>((wake) => this.#waiters.push(wake));
+    }
+  }
+
+  /** Waits until the job is stopped, or no protected work is running beside `caller`. */
+  async waitForProtectedWork(caller: BegunWork): Promise<void> {
+    const isBeside = ({ isProtected, work }: Effect) => isProtected && !caller.isWithin(work);
+    while (!this.#isStopped && this.#running().some(isBeside)) {
+      await new Promise<void>((wake) => this.#waiters.push(wake));
+    }
+  }
+
+  /** Cancels whatever a local end of the lease must cancel at this moment. */
+  #applyLocalEnd(): void {
+    if (this.#isStopped || !(this.#lease.wasFoundLost || this.#noticedLoss)) return;
+    const loss = this.#noticedLoss ?? new LostError(this.#label, `${this.#lease.lostReason()}`);
+
+    // Interrupt the work that another worker could begin.
+    const running = this.#running();
+    for (const effect of running) {
+      if (this.#containsProtectedWork(effect) || this.#isInsideProtectedWork(effect.work)) continue;
+      effect.attempt?.lease.interrupt(loss.message);
+      effect.controller?.abort(loss);
+    }
+
+    // Spare the handler while protected work runs, or while its effects only wait for Tenure.
+    const isOnlyCallingTenure = this.#effects.size > 0 && running.length === 0;
+    if (isOnlyCallingTenure || running.some((effect) => effect.isProtected)) return;
+
+    // A handler that cannot have noticed the loss may continue after the next renewal.
+    const isWatching = this.#isSignalTaken || running.some((effect) => effect.controller);
+    if (isWatching) this.#noticedLoss = loss;
+    if (this.#noticedLoss) this.#handler.abort(loss);
+    this.#wakeWaiters();
+  }
+
+  #running(): Effect[] {
+    return [...this.#effects.values()].filter((effect) => effect.attempt);
+  }
+
+  #currentEffect(): Effect | undefined {
+    const work = BegunWork.current();
+    return work && this.#effects.get(work);
+  }
+
+  #isCallerProtected(): boolean {
+    const work = BegunWork.current();
+    return work !== undefined && this.#isInsideProtectedWork(work);
+  }
+
+  #isInsideProtectedWork(work: BegunWork): boolean {
+    return this.#running().some((effect) => effect.isProtected && work.isWithin(effect.work));
+  }
+
+  #containsProtectedWork({ work }: Effect): boolean {
+    return this.#running().some((effect) => effect.isProtected && effect.work.isWithin(work));
+  }
+
+  #wakeWaiters(): void {
+    for (const wake of this.#waiters.splice(0)) wake();
+  }
+}
+
+/** Every job ends its lease. The stack of that error is expensive, and shows only this package. */
+function withoutStack(create: () => Error): Error {
+  const { stackTraceLimit } = Error;
+  // Unlike an assignment, this does not throw if `Error` is frozen.
+  Reflect.set(Error, "stackTraceLimit", 0);
+  const error = create();
+  Reflect.set(Error, "stackTraceLimit", stackTraceLimit);
+  return error;
+}

@@ -1,0 +1,343 @@
+// A job as its handler sees it: the payload, the steps, and whether the work should end.
+//
+// A job's visibility is extended while its handler runs, even if that blocks the event loop.
+// `job.check()` reads a clock that also runs while the machine is suspended, so a handler that was
+// frozen for too long detects this at its next call.
+//
+// Work that has run to its end is not repeated: a late return completes the job, unless the handler
+// may have given up. `Job.completion` decides that.
+
+import type { Rest } from "../transport/arguments.js";
+import type { Attempt } from "../once/record.js";
+import { BegunWork } from "../transport/context.js";
+import type { Body, Calls } from "../transport/calls.js";
+import { Cancellation } from "./cancellation.js";
+import { awakeTime, notAfterNow } from "../transport/clock.js";
+import { brand } from "../transport/copies.js";
+import type { Duration } from "../transport/duration.js";
+import { FencedError, LostError, type RefusedError, RetryableError } from "../transport/errors.js";
+import { truncate } from "../once/failures.js";
+import { HandlerScope } from "./handler.js";
+import { type ResultFields, tickOf } from "./job-result.js";
+import { Lease } from "../leases/lease.js";
+import { isUndecided } from "../once/settle.js";
+import { type StepOptions, Steps } from "./steps.js";
+import type { TraceFields } from "../transport/tracing.js";
+
+const HEARTBEAT = "/v1/queues:heartbeat";
+const PROGRESS_BYTES_MAX = 16 << 10;
+
+/**
+ * Thrown by a handler to return its job to the queue without losing an attempt. In the work of a
+ * step or of `once`, it also states that this work did nothing.
+ */
+export class Snooze extends RetryableError {
+  /**
+   * `delay` is at most 366 days. By default, the pause is 1 s, and doubles each time in a row, up
+   * to a minute.
+   */
+  constructor(delay?: Duration) {
+    super("the job is snoozed", { delay });
+  }
+}
+
+/** A delivery in the JSON of the API. */
+export interface WireJob {
+  id: string;
+  token: string;
+  queue: string;
+  payload?: string;
+  payload_bytes?: string;
+  attempt: number;
+  max_attempts: number;
+  visibility_ms: string;
+  headers: Record<string, string>;
+  last_error: string;
+  key?: string;
+  effect_key: string;
+  step_scope: string;
+  traceparent: string;
+  tracestate: string;
+}
+
+/** A job that this process has received. */
+export class Job {
+  /** Identifies the job, as in the result of `enqueue`. */
+  readonly id: string;
+  /** The fencing token of this delivery, larger than that of every earlier one. */
+  readonly token: number;
+  /**
+   * Send this key to other systems, so that they can detect a second attempt. It is the same for
+   * every attempt at this job, even after a redrive or a restore. A later job that reuses
+   * this job's `key` has it too.
+   */
+  readonly effectKey: string;
+  /** The idempotency key that the job was enqueued with. */
+  readonly key: string | undefined;
+  /** The queue that has delivered the job. */
+  readonly queue: string;
+  /** 1 for the first delivery. */
+  readonly attempt: number;
+  /** The number of attempts before the job becomes a dead letter. */
+  readonly maxAttempts: number;
+  /** The headers that the job was enqueued with. */
+  readonly headers: Readonly<Record<string, string>>;
+  /** The time of the tick, if a schedule's calendar has enqueued the job, however late it runs. */
+  readonly scheduledAt: Date | undefined;
+  /** Why the last attempt failed. */
+  readonly lastError: string | undefined;
+  /** The payload. */
+  readonly bytes: Uint8Array;
+  /** @internal The trace context of the job's producer. */
+  readonly trace: TraceFields;
+  /** @internal */
+  readonly scope: HandlerScope;
+  /** @internal */
+  resultFields: ResultFields = {};
+  /** @internal */
+  readonly steps: Steps;
+  /** @internal */
+  readonly cancellation: Cancellation;
+  /** @internal */
+  readonly work: BegunWork;
+  /** @internal */
+  readonly lease: Lease;
+  /** @internal When the handler began, as an `awakeTime`. Set only while it runs. */
+  runningSince: number | undefined;
+  /**
+   * @internal When the job's leases must no longer be renewed, if the event loop is blocked from now
+   * on. A job whose handler is not running outlasts a neighbour that blocks for a whole time limit.
+   */
+  readonly keepUntil: () => number;
+  readonly #calls: Calls;
+  readonly #visibilityMs: number;
+
+  /**
+   * @internal `sent` is the earliest time at which the job can have been delivered. Its handler is
+   * abandoned after `abandonAfterMs`.
+   */
+  constructor(calls: Calls, job: WireJob, sent: number, abandonAfterMs: number) {
+    this.id = job.id;
+    this.token = Number(job.token);
+    this.effectKey = job.effect_key;
+    this.key = job.key || undefined;
+    this.queue = job.queue;
+    this.attempt = job.attempt;
+    this.maxAttempts = job.max_attempts;
+    this.headers = job.headers;
+    this.scheduledAt = tickOf(job.headers);
+    this.lastError = job.last_error || undefined;
+    this.bytes = Buffer.from(job.payload ?? job.payload_bytes ?? "", job.payload === undefined ? "base64" : "utf8");
+    this.trace = { traceparent: job.traceparent, tracestate: job.tracestate };
+
+    this.#calls = calls;
+    this.#visibilityMs = Number(job.visibility_ms);
+    this.scope = new HandlerScope(`job ${job.id}`);
+    this.lease = new Lease(`job ${job.id}`, this.#visibilityMs, sent, this.scope);
+    this.cancellation = new Cancellation(`job ${job.id}`, this.lease);
+    this.steps = new Steps(calls, this, job.step_scope, this.cancellation.signal);
+
+    // If a call waited on after the abort, its handler would return, and leave a dead letter.
+    const remainingMs = () => (this.cancellation.signal.aborted ? 0 : Infinity);
+    this.work = new BegunWork(calls, { remainingMs }, { job: this });
+
+    // Heartbeats extend the job's visibility, and their responses report a cancellation.
+    const onHeartbeat = (beat: { remaining_ms: string; cancel_requested: boolean }) => {
+      if (beat.cancel_requested) this.cancellation.request();
+      return beat.remaining_ms;
+    };
+    this.keepUntil = () => (this.runningSince ?? awakeTime()) + abandonAfterMs;
+    this.lease.keepUntilRefused(calls, HEARTBEAT, this.receipt, onHeartbeat, this.keepUntil);
+  }
+
+  /** The payload as text. */
+  get text(): string {
+    return Buffer.from(this.bytes).toString();
+  }
+
+  /** The payload, read as JSON. */
+  // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
+  json<T = any>(): T {
+    return JSON.parse(this.text) as T;
+  }
+
+  /**
+   * Aborted when the work should end: the job is lost or cancelled, its time limit has passed, or
+   * the worker stops. To end early, throw. If a handler has taken this signal and returns after the
+   * abort, it may or may not have finished, so the job becomes a dead letter.
+   *
+   * Cancelling the job aborts it only once no step or `once` is running. An outage does not abort
+   * it during a step that no other worker can begin. Read it inside each step, which then gets its
+   * own signal.
+   */
+  get signal(): AbortSignal {
+    return this.cancellation.takeSignal();
+  }
+
+  /**
+   * Whether the work should end, as for `signal`. It also shows a running step that the job was
+   * cancelled. Reads the clock. Once this has been true, returning does not complete the job,
+   * unless it has only shown that request to a step or `once`.
+   */
+  get isCancelled(): boolean {
+    const { cancellation } = this;
+    if (this.#reveal(this.isLost || cancellation.signal.aborted)) return true;
+
+    // The work of an effect ends with an outcome of its own, so the handler has not given up.
+    return cancellation.isCallerInEffect ? cancellation.isRequested : this.#reveal(cancellation.isRequested);
+  }
+
+  /** Like `isCancelled`, but only true if another worker may have received the job. */
+  get isLost(): boolean {
+    return this.#reveal(this.cancellation.noticeLoss() !== undefined);
+  }
+
+  /** Throws a `LostError` if `isLost` is true. */
+  check(): void {
+    if (this.isLost) throw this.cancellation.noticeLoss();
+  }
+
+  /**
+   * Runs one effect of this job once, and returns its result. Later attempts of the job get the
+   * stored result, as with `once`. Each step has its own effect key.
+   *
+   * Steps are found by name, so a deployment may add or reorder them. A name has 1 to 128 bytes,
+   * without commas or control characters, and a job has at most 100. An attempt can use each name
+   * only once. Await every step. The job is dead if its handler breaks one of these rules, or
+   * returns while a step is running.
+   *
+   * A result that would not come back from JSON with its type, such as a `Response` or a `Date`, is
+   * replaced by a placeholder. Reading from that ends the attempt, and makes the job a dead letter.
+   *
+   * A step throws one of two errors, once the steps beside it have ended, or after 30 s:
+   * - A `FailedError` is a stored failure: see `failsWith`. If the handler does not catch it, the
+   *   job becomes a dead letter.
+   * - An `AttemptEndedError` wraps any other error. A `catch` still runs, but the client refuses
+   *   its changes and ignores its result. The job is retried, or waits until the step can begin.
+   *   A stopping worker also throws it to hand the job over: see `grace`.
+   */
+  step<T>(name: string, options: StepOptions<T>, work: (step: Attempt) => T | Promise<T>): Promise<T>;
+  step<T>(name: string, work: (step: Attempt) => T | Promise<T>): Promise<T>;
+  step<T>(name: string, ...rest: Rest<StepOptions<T>, Attempt, T>): Promise<T> {
+    return this.steps.start(name, rest);
+  }
+
+  /**
+   * Returns the value that `JobHandle.send` gives this job under `name`, or `undefined` if none has
+   * arrived within `timeout`: at most 366 days, or 0 to only look. The outcome is stored like that
+   * of a step, and the same rules apply to the name.
+   *
+   * Until then, the job is suspended: this throws an `AttemptEndedError`, and the worker releases
+   * the job. That uses no attempt. **When the job wakes, its handler runs again from the start**,
+   * and repeats the code outside of steps.
+   *
+   * A wait must stand alone. Even if the value is already there, the job is dead if the wait:
+   * - is not awaited, or runs inside or beside a step, a `once` or another wait
+   * - begins while the handler holds a lock or an unconfirmed reservation
+   * - follows a `once`, or an `enqueue`, `take` or `reserve` with a key, outside of a step
+   */
+  // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
+  wait<T = any>(name: string, timeout: Duration | 0): Promise<T | undefined> {
+    return this.steps.startWait("wait", name, timeout) as Promise<T | undefined>;
+  }
+
+  /**
+   * Like `wait`, but accepts no value. The time counts from the job's first call with this name,
+   * and a negative one counts as 0. `JobHandle.runNow` ends it early.
+   */
+  sleep(name: string, duration: Duration | 0): Promise<void> {
+    return this.steps.startWait("sleep", name, duration) as Promise<void>;
+  }
+
+  /** @internal Throws if the caller must not begin a step or `once`. */
+  refuseIfCancelled(): void {
+    const { refusal } = this.cancellation;
+    if (this.#reveal(refusal !== undefined)) throw refusal;
+  }
+
+  /** @internal Asks the server about an overdue lease, unless the handler is cancelled anyway. */
+  async confirmLease(signal?: AbortSignal): Promise<void> {
+    if (!this.stopReason) await this.lease.confirm(signal);
+  }
+
+  /** @internal Learns from a refused begin. Throws the reason of `signal` if the job must stop. */
+  noteRefusedStep(name: string, error: RefusedError): void {
+    if (["QUOTA", "RATE_LIMITED"].includes(error.code) || isUndecided(error)) {
+      Object.assign(error, { facts: { ...error.facts, step: name } });
+    } else if (error.code === "CANCELLED") {
+      this.cancellation.request();
+      if (this.isCancelled) throw this.stopReason;
+    } else if (error instanceof FencedError) {
+      this.lease.end(error.message);
+      this.check();
+    }
+  }
+
+  /** Reports a progress message, of which 16 KiB are kept, and extends the job's visibility. */
+  async progress(text: string): Promise<void> {
+    this.check();
+    const sent = notAfterNow();
+    await this.#calls.repeat(HEARTBEAT, { ...this.receipt, progress: truncate(text, PROGRESS_BYTES_MAX) });
+    this.lease.renewed(this.#visibilityMs, sent);
+  }
+
+  /** @internal */
+  get receipt(): Body {
+    return { id: this.id, token: this.token };
+  }
+
+  /** @internal The receipt that completes the job. */
+  get ackReceipt(): Body {
+    return Object.assign(this.receipt, this.resultFields);
+  }
+
+  /** @internal Unlike `isLost`, this does not count as a check by the handler. */
+  get wasLeaseLost(): boolean {
+    return this.lease.lostReason() !== undefined || this.cancellation.hasNoticedLoss;
+  }
+
+  /** @internal Why the handler is cancelled, if it is. */
+  get stopReason(): Error | undefined {
+    return this.cancellation.reason;
+  }
+
+  /**
+   * @internal What a normal return of the handler means. This does not read the clock: a loss that
+   * has not aborted the signal yet cannot have interrupted anything.
+   */
+  get completion(): "done" | "gave-up" | "unconfirmed" {
+    const { hasSeenCancellation, isAbandoned, hasLeaseSignal } = this.scope;
+    if (hasSeenCancellation) return "gave-up";
+
+    const mayHaveStoppedEarly = this.cancellation.mayHaveInterrupted || (hasLeaseSignal && isAbandoned);
+    return mayHaveStoppedEarly ? "unconfirmed" : "done";
+  }
+
+  /** @internal */
+  stop(reason: string): void {
+    this.cancellation.stop(new LostError(`job ${this.id}`, reason));
+  }
+
+  /**
+   * @internal Ends the job's lease in this process. If no server has its result, the job is
+   * delivered again.
+   */
+  settled(): void {
+    this.lease.end("it was settled");
+    this.steps.noteReported();
+  }
+
+  /** @internal Abandons what a stopped handler has left running, as with `Promise.race`. */
+  abandonLeftovers(): void {
+    this.lease.outliveHandler();
+    this.scope.abandon();
+  }
+
+  /** Returns `isCancelled`, and records that the handler knows of it. See `completion`. */
+  #reveal(isCancelled: boolean): boolean {
+    this.scope.hasSeenCancellation ||= isCancelled;
+    return isCancelled;
+  }
+}
+
+brand({ Snooze, Job });

@@ -1,0 +1,100 @@
+// Schedules: the cluster enqueues a job at each tick of a calendar.
+
+import type { Body, CallOptions, Calls } from "../transport/calls.js";
+import { type Duration, millisOr } from "../transport/duration.js";
+import { type EnqueueOptions, newJob } from "./enqueue.js";
+import { NotFoundError } from "../transport/errors.js";
+
+/** The options of a schedule and of its jobs. */
+export interface ScheduleOptions extends Omit<EnqueueOptions, "at" | "key" | "keyRetention" | "onDuplicate"> {
+  /** The IANA time zone of the calendar, such as `Europe/Berlin`. Default: UTC. */
+  timeZone?: string | undefined;
+  /** Skips a tick while the previous job is unfinished. Not with `mergeKey`. Default: false. */
+  noOverlap?: boolean | undefined;
+  /** Skips a tick that is later than this: at most a day. By default, it runs however late. */
+  grace?: Duration | undefined;
+}
+
+/** The state of a schedule. */
+export interface ScheduleInfo {
+  /** As given to `put`. */
+  calendar: string;
+  /** Empty for UTC. */
+  timeZone: string;
+  /** The queue that receives the jobs. */
+  queue: string;
+  /** Whether ticks are skipped until `resume`. */
+  paused: boolean;
+  /** `ok`, `paused`, `refused`, `late`, `failing`, `missed`, `waiting` or `overlapping`. */
+  state: string;
+  /** The next five ticks. Empty while it is paused. */
+  next: Date[];
+}
+
+/** Enqueues a job at each tick of a calendar. No tick is enqueued twice. */
+export class Schedule {
+  readonly #calls: Calls;
+
+  /** @internal */
+  constructor(
+    calls: Calls,
+    /** The name that was given to `client.schedule`. */
+    readonly name: string,
+  ) {
+    this.#calls = calls;
+  }
+
+  /**
+   * Creates or changes the schedule. A repeat changes nothing, and a paused schedule stays paused,
+   * so every process can call this at its start.
+   *
+   * `calendar` is a cron expression such as `0 3 * * MON-FRI`, or `@daily` or `@every 90s`. A
+   * malformed one throws a `RefusedError`. `queue` and `payload` are as for `enqueue`.
+   */
+  async put(calendar: string, queue: string, payload: unknown, options: ScheduleOptions = {}): Promise<void> {
+    const { timeZone: time_zone, noOverlap: no_overlap } = options;
+    const grace_ms = millisOr(options.grace, "grace");
+    const job = newJob(payload, options);
+    await this.#change("put", options, { calendar, queue, job, time_zone, no_overlap, grace_ms });
+  }
+
+  /** Reads the schedule; `undefined` if it does not exist. */
+  async get(options?: CallOptions): Promise<ScheduleInfo | undefined> {
+    type Got = { schedule: Omit<ScheduleInfo, "timeZone" | "next"> & { time_zone: string; next_unix_ms: string[] } };
+    try {
+      const { schedule } = await this.#calls.active.read<Got>("/v1/schedules:get", { name: this.name }, options);
+      const { calendar, time_zone: timeZone, queue, paused, state, next_unix_ms } = schedule;
+      return { calendar, timeZone, queue, paused, state, next: next_unix_ms.map((ms) => new Date(Number(ms))) };
+    } catch (error) {
+      if (error instanceof NotFoundError) return undefined;
+      throw error;
+    }
+  }
+
+  /** Skips all ticks until `resume`. Throws a `NotFoundError` if the schedule does not exist. */
+  async pause(options?: CallOptions): Promise<void> {
+    await this.#change("pause", options);
+  }
+
+  /** Continues from now. Throws a `NotFoundError` if the schedule does not exist. */
+  async resume(options?: CallOptions): Promise<void> {
+    await this.#change("resume", options);
+  }
+
+  /**
+   * Enqueues the job now, even during a pause, and returns its id. With `noOverlap`, that may be an
+   * unfinished earlier job. Throws a `NotFoundError` if the schedule does not exist.
+   */
+  async run(options?: CallOptions): Promise<string> {
+    return (await this.#change<{ job: { id: string } }>("run", options)).job.id;
+  }
+
+  /** Deletes the schedule, but not its jobs. Succeeds even if it does not exist. */
+  async delete(options?: CallOptions): Promise<void> {
+    await this.#change("delete", options);
+  }
+
+  #change<T>(verb: string, options?: CallOptions, body?: Body): Promise<T> {
+    return this.#calls.active.change(`/v1/schedules:${verb}`, { name: this.name, ...body }, options);
+  }
+}

@@ -1,0 +1,138 @@
+// What a handler may still do after one of its steps has ended the attempt.
+//
+// JavaScript cannot throw past a `catch`. A handler that catches a lost response would restock an
+// order that was paid, so the client refuses its changes instead.
+//
+// The handler, and each step or `once` that it runs, are nested scopes, which calls find by their
+// asynchronous context. A step's error ends the scopes that enclose the step. Work beside it is not
+// affected, because interrupting that would cause another unknown outcome.
+//
+// A context can outlive its work: a shared limiter starts the next job's task in the context of the
+// previous one. So a scope closes when its work returns, and then refuses nothing. The handler's
+// scope also waits for the report, because a branch of `Promise.all` may reach its `catch` late.
+
+import { AsyncLocalStorage } from "node:async_hooks";
+
+import type { Body } from "../transport/calls.js";
+import { shared } from "../transport/copies.js";
+import { AttemptEndedError, log } from "../transport/errors.js";
+import { isInstance } from "../once/outcome.js";
+import { keyedCallOf } from "./waits.js";
+
+/** Calls that read, renew or release a lease, or report work that has begun. */
+const ALLOWED_CALLS = [
+  /^[^:]*$|:(get|range|history|poll|watch)$/,
+  /:(heartbeat|renew|extend|cancel-wait)$/,
+  /\/(locks:release|sessions:end|reservations:cancel|services:drain|services:deregister)$/,
+  /\/idempotency:(complete|fail)$/,
+];
+const ALLOWED_OPERATIONS = ["lock_release", "session_end"];
+
+const storage = shared("workScopes", new AsyncLocalStorage<WorkScope | undefined>());
+
+const rejections = shared("rejections", { listener: onUnhandledRejection });
+
+export class WorkScope {
+  /** The scope of the handler. */
+  readonly root: WorkScope;
+  /** The first call with a key that this scope has made itself. No wait may follow it. */
+  keyedCall: string | undefined;
+  readonly #parent: WorkScope | undefined;
+  #endedBy: AttemptEndedError | undefined;
+  #isClosed = false;
+
+  constructor(parent?: WorkScope) {
+    this.#parent = parent;
+    this.root = parent?.root ?? this;
+  }
+
+  static current(): WorkScope | undefined {
+    return storage.getStore();
+  }
+
+  /** Runs a part of the client that must continue even if the current scope ends. */
+  static outside<T>(run: () => T): T {
+    return storage.getStore() ? storage.run(undefined, run) : run();
+  }
+
+  /** Runs work in a new scope inside the current one. Only handlers pay for the context. */
+  static async nested<T>(work: () => Promise<T>): Promise<T> {
+    const parent = storage.getStore();
+    if (!parent) return work();
+
+    refuseIfEnded();
+    const scope = new WorkScope(parent);
+    try {
+      return await scope.run(work);
+    } finally {
+      scope.close();
+    }
+  }
+
+  /** The step's error that has ended this scope, if any. */
+  get endedBy(): AttemptEndedError | undefined {
+    return this.#endedBy;
+  }
+
+  get refusesChanges(): boolean {
+    return this.#endedBy !== undefined && !this.#isClosed;
+  }
+
+  /** The nearest scope whose work is still running, or that of the handler. */
+  get active(): WorkScope {
+    return this.#isClosed && this.#parent ? this.#parent.active : this;
+  }
+
+  close(): void {
+    this.#isClosed = true;
+  }
+
+  run<T>(work: () => T): T {
+    return storage.run(this, work);
+  }
+
+  /** Ends this scope, and all that enclose it. */
+  end(error: AttemptEndedError): void {
+    process.off("unhandledRejection", rejections.listener).on("unhandledRejection", rejections.listener);
+    this.#endedBy ??= error;
+    this.#parent?.end(error);
+  }
+}
+
+/** The refusal has no cause: if it reaches another job, that job must not snooze or wait for it. */
+export function refuseIfEnded(): void {
+  const scope = WorkScope.current();
+  if (!scope?.refusesChanges) return;
+
+  const hint = "If another job made this call through a shared limiter, wrap its tasks in AsyncResource.bind";
+  throw new AttemptEndedError(`the call is refused, because ${scope.endedBy?.message}. ${hint}`);
+}
+
+/** Throws if the current scope has ended, unless this call is still allowed. Notes its key. */
+export function admitCall(path: string, body: Body): void {
+  const scope = WorkScope.current();
+  if (!scope) return;
+
+  if (scope.refusesChanges && !isAllowed(path, body)) refuseIfEnded();
+  scope.keyedCall ??= keyedCallOf(path, body);
+}
+
+function isAllowed(path: string, body: Body): boolean {
+  if (path !== "/v1/txn:run") return ALLOWED_CALLS.some((pattern) => pattern.test(path));
+
+  const operations = [body.then ?? [], body.otherwise ?? []].flat().flatMap(Object.keys);
+  return operations.every((name) => ALLOWED_OPERATIONS.includes(name));
+}
+
+/**
+ * A refusal can reach a branch that the handler no longer awaits. Node.js would end the process for
+ * that, in the middle of other jobs' steps. Any other rejection still has its usual effect.
+ */
+function onUnhandledRejection(reason: unknown): void {
+  if (isInstance(reason, AttemptEndedError)) {
+    if (!reason.isExpected) log(`a call that nothing awaits has failed: ${reason.message}`);
+  } else if (process.listenerCount("unhandledRejection") === 1) {
+    process.off("unhandledRejection", rejections.listener);
+    void Promise.reject(reason);
+  }
+}

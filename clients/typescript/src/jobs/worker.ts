@@ -1,0 +1,518 @@
+// A worker runs a handler for each job that `receive-loop.ts` gets, and reports the result.
+//
+// Results are sent until a server responds. A worker that stops takes no new jobs, returns jobs
+// that arrive in the meantime, and waits for its handlers. Failed handlers and outages are logged
+// to the console.
+//
+// A job can run more than once: it is delivered again if its worker was too slow or lost its
+// connection. A handler cannot be stopped from outside, so it has to watch `job.signal`. If it
+// ignores its time limit, the worker abandons it and takes the next job.
+
+import { BegunWork } from "../transport/context.js";
+import type { Body, Calls } from "../transport/calls.js";
+import { awakeTime, bootTime } from "../transport/clock.js";
+import { type Duration, millis, millisOr } from "../transport/duration.js";
+import {
+  FencedError,
+  InvalidError,
+  isTemporary,
+  log,
+  named,
+  RefusedError,
+  UnavailableError,
+  warn,
+} from "../transport/errors.js";
+import { type Job, Snooze } from "./job.js";
+import { decisiveEnding, failureNack, isDecision, releaseForStep } from "./job-failure.js";
+import { encodeJobResult, type ResultFields } from "./job-result.js";
+import { describeError, findCause, withCauses } from "../once/outcome.js";
+import { type JobRunner, ReceiveLoop } from "./receive-loop.js";
+import { alive, idle, link, onAbort, sleep } from "../transport/signals.js";
+import { Handover } from "./steps.js";
+import { clearTimeout, setTimeout, type Timer } from "../transport/timers.js";
+import { messagingSpan } from "../transport/tracing.js";
+import { WorkScope } from "./work-scope.js";
+
+/** The options of `worker`. */
+export interface WorkerOptions {
+  /** Stops the worker when it is aborted. */
+  signal?: AbortSignal | undefined;
+  /** The number of jobs at the same time. Default: 1. */
+  concurrency?: number | undefined;
+  /**
+   * How soon another worker gets the job if this one dies. Default: the setting of the queue, or 30
+   * s.
+   */
+  visibility?: Duration | undefined;
+  /**
+   * The time limit of each attempt. `Infinity` leaves only the server's limit of 12 hours. Default:
+   * 30 minutes.
+   *
+   * When it passes, `job.signal` is aborted with a `TimeoutError`, and the handler has 5 s to end.
+   * A handler that is still running then is abandoned, and may overlap the next attempt. If it
+   * returns without having used `job.signal` or seen its cancellation, the job is still done. A
+   * handler that blocks the event loop cannot be interrupted, but its job is no longer renewed.
+   *
+   * A timeout does not prove that nothing was done. Use `job.effectKey` or `job.token`.
+   */
+  jobTimeout?: Duration | number | undefined;
+  /**
+   * How long handlers can continue after `signal`, before `job.signal` is aborted. Default: 30 s.
+   *
+   * In its second half, a job is handed over to another worker between two steps, without using an
+   * attempt. A handler that holds a lock continues while there is time for its longest step so far.
+   * A handler that is interrupted at the end of the period uses an attempt.
+   */
+  grace?: Duration | undefined;
+  /** Gets each error of the handler, for an error tracker. The error is logged in any case. */
+  onError?: ((error: unknown, job: Job) => unknown) | undefined;
+}
+
+/** The number of jobs that a worker has handled. */
+export interface WorkStats {
+  /** Jobs that were completed. */
+  done: number;
+  /** Attempts that failed, timed out, or were interrupted at the end of the grace period. */
+  failed: number;
+  /** Jobs that another worker may have got before their handler had begun or ended. */
+  lost: number;
+  /** Jobs that returned to the queue without losing an attempt, as for a wait or a `Snooze`. */
+  released: number;
+}
+
+/** The pause between two tries to report an outcome. */
+const REPORT_PAUSE_MS = 1000;
+const DEFAULT_GRACE_MS = 30_000;
+/** The pause between two connection checks during an outage. */
+const PROBE_EVERY_MS = 500;
+/** How long a worker waits for a handler after its grace period or its time limit. */
+const STOP_MS = 5000;
+/** A timer with a longer delay fires at once. */
+const TIMER_MAX_MS = 2 ** 31 - 1;
+/** How many jobs a worker remembers that succeeded after their lease had ended. */
+const LATE_MAX = 1000;
+const UNCONFIRMED = "the handler returned after its signal was aborted, so it may not have finished";
+const INTERRUPTED = "the worker stopped before the handler had finished";
+
+/** Does a job, and returns its result. */
+export type Handler = (job: Job) => unknown;
+
+/** The result of an attempt. `interrupted` means that the worker stopped without its handler. */
+type Outcome = "done" | "interrupted" | { release: Body } | FailedAttempt;
+
+interface FailedAttempt {
+  error: unknown;
+  isTimeout?: boolean;
+  /** The handler returned, but may have stopped early. */
+  isUnconfirmed?: boolean;
+}
+
+/** Works on jobs until `options.signal` is aborted and the handlers that run have ended. */
+export async function work(calls: Calls, handlers: Map<string, Handler>, options: WorkerOptions): Promise<WorkStats> {
+  const { concurrency = 1 } = options;
+  if (!Number.isInteger(concurrency) || concurrency < 1 || concurrency > 1000) {
+    throw new InvalidError("concurrency: give a whole number from 1 to 1000");
+  }
+
+  const visibilityMs = millisOr(options.visibility, "visibility");
+  const worker = new Worker(calls, handlers, options);
+  const loop = new ReceiveLoop(calls, worker, { queues: [...handlers.keys()], concurrency, visibilityMs });
+  const unlink = link(worker.stopping, options.signal, calls.closed);
+  try {
+    // The loop must not inherit the context of any work that has started this worker.
+    await BegunWork.outside(() => WorkScope.outside(() => loop.run()));
+    return worker.count;
+  } finally {
+    unlink();
+  }
+}
+
+class Worker implements JobRunner {
+  readonly count: WorkStats = { done: 0, failed: 0, lost: 0, released: 0 };
+  readonly stopping = new AbortController();
+  readonly #graceOver = new AbortController();
+  /** For each running handler, the function that abandons it after the grace period. */
+  readonly #onLeave = new Map<Job, () => void>();
+  readonly #running = new Set<Job>();
+  /**
+   * Jobs that have succeeded here after their lease had ended. If the handler blocked the process,
+   * this worker may have received the job again, and must not repeat it. The keys include the
+   * effect key, because a restored cluster may use an id again. The values are the results.
+   */
+  readonly #late = new Map<string, ResultFields>();
+  readonly #calls: Calls;
+  readonly #queues: string[];
+  readonly #handlers: Map<string, Handler>;
+  readonly #onError: WorkerOptions["onError"];
+  readonly #timeoutMs: number;
+  readonly #timeoutReason: string;
+  #isCheckingConnection = false;
+  #hasDroppedResult = false;
+
+  constructor(calls: Calls, handlers: Map<string, Handler>, options: WorkerOptions) {
+    this.#calls = calls;
+    this.#queues = [...handlers.keys()];
+    this.#handlers = handlers;
+    this.#onError = options.onError;
+
+    const { jobTimeout = "30m" } = options;
+    this.#timeoutMs = timeoutMillis(jobTimeout);
+    const limit = typeof jobTimeout === "string" ? jobTimeout : `${this.#timeoutMs}ms`;
+    this.#timeoutReason = `the attempt timed out after ${limit}`;
+
+    const graceMs = millisOr(options.grace, "grace", DEFAULT_GRACE_MS);
+    onAbort(this.stopping.signal, () => void this.#enforceGrace(graceMs));
+  }
+
+  get abandonAfterMs(): number {
+    return this.#timeoutMs + STOP_MS;
+  }
+
+  /**
+   * Logs the beginning and the end of an outage, if there is one. No job waits for this.
+   *
+   * A receive call cannot detect an outage in time, because a healthy server is also silent while
+   * it has no job. The call may also fail because of a single server, or a proxy that ends long
+   * calls.
+   */
+  async checkConnection(): Promise<void> {
+    if (this.#isCheckingConnection) return;
+    this.#isCheckingConnection = true;
+
+    let outage = await this.#probe();
+    if (outage !== undefined) {
+      log(`the worker of \`${this.#queues}\` cannot reach a server, and keeps trying: ${outage}`);
+      while (outage !== undefined) {
+        await idle(PROBE_EVERY_MS);
+        outage = await this.#probe();
+      }
+      if (!this.stopping.signal.aborted) log(`the worker of \`${this.#queues}\` is connected again`);
+    }
+
+    this.#isCheckingConnection = false;
+  }
+
+  /** Returns why no server can be reached, or `undefined` if one responds or the worker stops. */
+  async #probe(): Promise<string | undefined> {
+    const { signal } = this.stopping;
+    const reading = this.#calls.read("/v1/queues:get", { name: this.#queues[0] }, { signal, retry: false });
+    const outcome = await named("receive", reading).catch((error: unknown) => error);
+    return outcome instanceof UnavailableError && !signal.aborted ? outcome.message : undefined;
+  }
+
+  /** Runs the handler. Returns whether the job is done and needs an ack. */
+  async process(job: Job): Promise<boolean> {
+    // This worker may already have done the job, after an earlier lease on it had ended.
+    const lateResult = this.#late.get(lateKey(job));
+    if (lateResult) {
+      job.resultFields = lateResult;
+      return true;
+    }
+
+    if (job.lease.hasEnded) {
+      job.settled();
+      this.count.lost += 1;
+      return false;
+    }
+
+    // A heartbeat may have reported a cancellation while the job waited for other handlers.
+    if (job.cancellation.isRequested) {
+      await this.#returnJob(job, "nack", failureNack(job, job.stopReason));
+      return false;
+    }
+
+    if (this.stopping.signal.aborted) {
+      await this.#returnJob(job, "release", { stopping: true }, this.stopping.signal);
+      return false;
+    }
+
+    job.steps.onLateCall = (error) => {
+      log(`job ${job.id} of \`${job.queue}\` has a mistake in its handler:`, error);
+      void this.#callOnError(error, job);
+    };
+
+    this.#running.add(job);
+    const outcome = await this.#runInSpan(job);
+    this.#running.delete(job);
+    if (outcome === "done") return true;
+
+    // Read this first: the server must learn whether the handler itself was abandoned.
+    const abandoned = job.scope.isAbandoned;
+    if (job.stopReason && !abandoned) job.abandonLeftovers();
+
+    if (outcome !== "interrupted" && "release" in outcome) {
+      await this.#returnJob(job, "release", outcome.release);
+    } else {
+      await this.#returnJob(job, "nack", this.#nackFor(job, outcome, { abandoned }));
+    }
+    return false;
+  }
+
+  /** The fields of the nack: why the attempt has failed, and when the job may run again. */
+  #nackFor(job: Job, outcome: FailedAttempt | "interrupted", { abandoned }: { abandoned: boolean }): Body {
+    const interruption = { delay_ms: 0, reason: INTERRUPTED, abandoned };
+    if (outcome === "interrupted") return interruption;
+    if (outcome.isUnconfirmed) return unconfirmedNack(job);
+
+    // Report the handler's explicit decision even if the worker is stopping. The server checks the
+    // token, and ignores the report if another worker has the job.
+    if (isDecision(job, outcome.error)) return failureNack(job, outcome.error);
+
+    if (outcome.isTimeout) return { ...failureNack(job, this.#timeoutReason), abandoned };
+
+    const wasStoppedByWorker = this.#graceOver.signal.aborted && !job.cancellation.isRequested;
+    return wasStoppedByWorker ? interruption : failureNack(job, outcome.error);
+  }
+
+  #runInSpan(job: Job): Promise<Outcome> {
+    const attributes = { "messaging.message.id": job.id, "tenure.job.attempt": job.attempt };
+    const span = messagingSpan("process", job.queue, attributes, job.trace);
+
+    return span.endAfter(async () => {
+      const outcome = await span.run(() => this.#handle(job));
+      if (outcome === "interrupted") {
+        span.fail(job.stopReason);
+      } else if (outcome !== "done" && "error" in outcome) {
+        span.fail(outcome.error, outcome.isTimeout ? "timeout" : undefined);
+      }
+      return outcome;
+    });
+  }
+
+  /** Runs the handler, and decides what its return or its error means for the job. */
+  async #handle(job: Job): Promise<Outcome> {
+    // This is set only once the time limit has passed.
+    let timeout: Error | undefined;
+    const timedOut = () => (timeout ??= new DOMException(this.#timeoutReason, "TimeoutError"));
+
+    try {
+      await alive(() => this.#callWithinLimit(job, timedOut));
+
+      // A return completes the job, unless the handler may have stopped early.
+      const { completion } = job;
+      if (completion === "gave-up") throw job.stopReason;
+      if (completion === "unconfirmed") {
+        const error = await this.#publishUnconfirmed(job);
+        return { error, isUnconfirmed: true };
+      }
+      if (job.wasLeaseLost) this.#rememberLate(job);
+      return "done";
+    } catch (thrown) {
+      // A handler is abandoned either after its time limit, or after the grace period.
+      const isHandlerRunning = job.scope.isAbandoned && !job.steps.mistake;
+      if (isHandlerRunning && thrown !== timeout) return "interrupted";
+
+      // A step's error overrides what the handler has thrown. But the report of an abandoned
+      // handler must say that it is still running.
+      const ending = isHandlerRunning ? undefined : decisiveEnding(job, thrown);
+      const error = ending ? ending.error : thrown;
+
+      // A suspension, a handover or a snooze does not use an attempt.
+      const isSuspended = job.steps.suspendedFor !== undefined;
+      if (isSuspended && !ending && !isHandlerRunning) return { release: { suspend: true } };
+      if (ending && findCause(error, Handover)) return { release: { stopping: true } };
+      const snooze = findCause(error, Snooze);
+      if (snooze) return { release: { delay_ms: snooze.delayMs } };
+
+      // After the time limit, an error counts as a timeout, unless the job was cancelled or lost
+      // before that.
+      const causes = withCauses(error);
+      const isDueToTimeout = error === timeout || job.stopReason === timeout;
+      if (timeout && isDueToTimeout && !isDecision(job, error)) {
+        // Keep an unrelated error of the handler, which may explain the delay.
+        const reported = causes.includes(timeout)
+          ? timeout
+          : Object.assign(new DOMException(timeout.message, timeout.name), { cause: error });
+        await this.#publishError(reported, job);
+        return { error: reported, isTimeout: true };
+      }
+
+      // If a step cannot begin yet, the job waits for it in the queue.
+      const release = releaseForStep(error);
+      if (release && !job.stopReason && !isDecision(job, error)) {
+        log(`job ${job.id} returns to \`${job.queue}\` without using an attempt: ${release.reason}`);
+        return { release };
+      }
+
+      // A handler that was asked to stop, and did, has not failed.
+      const hasObeyed = job.stopReason && !job.wasLeaseLost && causes.includes(job.stopReason);
+      if (!hasObeyed) await this.#publishError(error, job);
+      return { error };
+    }
+  }
+
+  /** Calls the handler. If it has to be abandoned, this throws, and reports its return later. */
+  async #callWithinLimit(job: Job, timedOut: () => Error): Promise<unknown> {
+    // `abandoned` rejects when the worker no longer waits for the handler.
+    let timer: Timer | undefined;
+    const abandoned = new Promise((_, reject) => {
+      const abandon = (limit: string, error: unknown) => {
+        job.scope.abandon();
+        const attempt = `attempt ${job.attempt} of job ${job.id} of \`${job.queue}\``;
+        log(`the handler of ${attempt} is still running after ${limit}, and is abandoned`);
+        running.then(() => this.#reportLate(job)).catch((late: unknown) => log(`${attempt} has ended with:`, late));
+        reject(error);
+      };
+
+      this.#onLeave.set(job, () => abandon("the grace period", job.stopReason));
+
+      // At the time limit, ask the handler to stop, and abandon it a little later.
+      if (this.#timeoutMs > TIMER_MAX_MS) return;
+      timer = setTimeout(() => {
+        timer = setTimeout(() => abandon("its time limit", timedOut()), STOP_MS);
+        job.cancellation.stop(timedOut());
+      }, this.#timeoutMs);
+    });
+
+    job.runningSince = awakeTime();
+    const running = job.scope.run(async () => {
+      const handler = this.#handlers.get(job.queue) as Handler;
+      const result = await job.work.runToEnd(() => job.steps.runHandler(() => handler(job)));
+      job.resultFields = this.#encodeResult(job, result);
+      return result;
+    });
+
+    try {
+      return await Promise.race([running, abandoned]);
+    } finally {
+      job.runningSince = undefined;
+      this.#onLeave.delete(job);
+      clearTimeout(timer);
+    }
+  }
+
+  /** The fields of the ack for a result. The job is done even if its result cannot be stored. */
+  #encodeResult(job: Job, result: unknown): ResultFields {
+    try {
+      return { result: encodeJobResult(result) };
+    } catch (error) {
+      if (!this.#hasDroppedResult) warn(`the result of job ${job.id} cannot be stored: ${describeError(error)}`);
+      this.#hasDroppedResult = true;
+      return { result_dropped: true };
+    }
+  }
+
+  /** Reports that an abandoned handler has returned. Its attempt has already been counted. */
+  async #reportLate(job: Job): Promise<void> {
+    if (job.completion === "done") {
+      this.#rememberLate(job);
+      await this.#report("/v1/queues:ack", { receipts: [job.ackReceipt] });
+    } else if (job.completion === "unconfirmed") {
+      void this.#publishUnconfirmed(job);
+      await this.#report("/v1/queues:nack", { ...job.receipt, ...unconfirmedNack(job) });
+    }
+  }
+
+  #rememberLate(job: Job): void {
+    this.#late.set(lateKey(job), job.resultFields);
+    if (this.#late.size > LATE_MAX) {
+      const [oldest = ""] = this.#late.keys();
+      this.#late.delete(oldest);
+    }
+  }
+
+  async #publishUnconfirmed(job: Job): Promise<Error> {
+    const error = new Error(UNCONFIRMED, { cause: job.stopReason });
+    await this.#publishError(error, job);
+    return error;
+  }
+
+  /** Logs a handler's error, and passes it to `onError`. */
+  async #publishError(error: unknown, job: Job): Promise<void> {
+    log(`job ${job.id} of \`${job.queue}\` has failed in attempt ${job.attempt} of ${job.maxAttempts}:`, error);
+    await this.#callOnError(error, job);
+  }
+
+  async #callOnError(error: unknown, job: Job): Promise<void> {
+    try {
+      await alive(() => this.#onError?.(error, job));
+    } catch (failure) {
+      log(`onError of the worker of \`${job.queue}\` has failed:`, failure);
+    }
+  }
+
+  /** Ends handlers that take too long after the worker was stopped. */
+  async #enforceGrace(graceMs: number): Promise<void> {
+    const deadline = bootTime() + graceMs;
+    const graceOver = idle(graceMs);
+    await idle(graceMs / 2);
+    for (const job of this.#running) job.steps.handoverDeadline = deadline;
+
+    await graceOver;
+    this.#graceOver.abort();
+    for (const job of this.#running) job.stop("its worker stops");
+
+    await idle(STOP_MS);
+    for (const abandon of this.#onLeave.values()) abandon();
+  }
+
+  noteAcked(job: Job): void {
+    job.settled();
+    this.count.done += 1;
+  }
+
+  async ack(job: Job): Promise<void> {
+    try {
+      await this.#report("/v1/queues:ack", { receipts: [job.ackReceipt] });
+      this.noteAcked(job);
+    } catch (error) {
+      // The state "gone" means that an earlier try succeeded, and that the queue does not keep
+      // finished jobs.
+      const isGone = error instanceof FencedError && error.facts.state === "gone" && !this.#late.has(lateKey(job));
+      if (isGone) return this.noteAcked(job);
+
+      job.settled();
+      this.count.lost += 1;
+    }
+  }
+
+  /** Returns a job to the queue. Its visibility is extended until a server responds. */
+  async #returnJob(job: Job, verb: "release" | "nack", body: Body, signal = this.#graceOver.signal): Promise<void> {
+    const path = `/v1/queues:${verb}`;
+    const report = { ...job.receipt, ...body };
+
+    try {
+      // The first call does not retry, so that an outage is logged at once.
+      await this.#calls.repeat(path, report, { signal, retry: false }).catch(async (error: unknown) => {
+        if (error instanceof RefusedError) throw error;
+        void this.checkConnection();
+        await this.#report(path, report, signal);
+      });
+      this.count[verb === "nack" ? "failed" : "released"] += 1;
+    } catch {
+      this.count.lost += 1;
+    } finally {
+      job.settled();
+    }
+  }
+
+  /** Sends a job's outcome until a server responds. Once `signal` is aborted, it tries briefly. */
+  async #report(path: string, body: Body, signal = this.#graceOver.signal): Promise<void> {
+    while (!signal.aborted) {
+      try {
+        return await this.#calls.repeat(path, body, { signal });
+      } catch (error) {
+        const mayRetry = isTemporary(error) || error === signal.reason;
+        if (!mayRetry || this.#calls.closed.aborted) throw error;
+      }
+      await sleep(REPORT_PAUSE_MS, signal).catch(() => {});
+    }
+
+    await this.#calls.repeat(path, body, { timeoutMs: this.#calls.lastReportMs });
+  }
+}
+
+function lateKey(job: Job): string {
+  return `${job.id}/${job.effectKey}`;
+}
+
+function timeoutMillis(jobTimeout: Duration | number): number {
+  if (jobTimeout === Infinity) return Infinity;
+  const ms = jobTimeout === 0 ? 0 : millis(jobTimeout as Duration, "jobTimeout");
+  if (ms === 0) throw new InvalidError("jobTimeout: it must be at least 1ms. For no limit, use Infinity");
+  return ms;
+}
+
+function unconfirmedNack(job: Job): Body {
+  return { unconfirmed: true, reason: `${UNCONFIRMED}: ${job.stopReason?.message}` };
+}

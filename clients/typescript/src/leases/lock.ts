@@ -1,0 +1,328 @@
+/// <reference lib="esnext.disposable" preserve="true" />
+// Locks. The holder of a lock can publish a value, and that makes it a leader.
+//
+// A lock is held under a session, with a fencing token. A waiting caller keeps its position in the
+// queue however long it takes, and its session is renewed meanwhile. If it stops waiting, it leaves
+// the queue, and a lock that was granted first is released. A release is sent even if the caller's
+// signal is aborted, and repeated until a server responds or the session has ended.
+//
+// `check()` only reads the clock, and the lock can be lost between a check and the next effect.
+// Only a check of the token where the effect happens closes that gap.
+
+import { randomInt } from "node:crypto";
+
+import { BegunWork } from "../transport/context.js";
+import type { Body, Calls } from "../transport/calls.js";
+import { brand } from "../transport/copies.js";
+import { type Wait, waitMillis } from "../transport/duration.js";
+import { LostError, NotFoundError, RefusedError } from "../transport/errors.js";
+import { ABANDONED, HandlerScope, refuseIfAbandoned } from "../jobs/handler.js";
+import { type Owned, PROCESS, Session, type SessionOptions } from "./session.js";
+import { alive, idle, link } from "../transport/signals.js";
+import { Span } from "../transport/tracing.js";
+
+/** The pause between two tries to leave a queue or to release a lock. */
+const RETRY_MS = 300;
+
+/** The options of `lock` and `leader`. */
+export interface LockOptions extends SessionOptions {
+  /**
+   * How long to wait while another caller holds the lock. By default, `lock` does not wait and
+   * throws a `HeldError`, and `leader` waits as long as it takes.
+   */
+  wait?: Wait | undefined;
+  /** What the holder publishes, such as its address. `getLeader` returns it. */
+  value?: string | undefined;
+  /** Callers with a higher priority get the lock first. Default: 0. */
+  priority?: number | undefined;
+  /** Cancels the wait. Once the lock is held, this only aborts the lock's own `signal`. */
+  signal?: AbortSignal | undefined;
+  /** The session that holds the lock. By default, each lock has its own. */
+  session?: Session | undefined;
+  /** Shares the lock with other readers. */
+  shared?: boolean | undefined;
+  /** Acquires `take` permits of a lock that has `of` permits in total. */
+  permits?: { take: number; of: number } | undefined;
+}
+
+/** The lock, session and owner of an acquire call. */
+interface Acquire {
+  name: string;
+  session: string;
+  owner_id: string;
+}
+
+interface Grant {
+  token: string;
+  slots?: number[];
+}
+
+/** A lock that this process holds. */
+export class LockGuard implements AsyncDisposable {
+  /** The name that was given to `lock` or `leader`. */
+  readonly name: string;
+  /** The fencing token, larger than that of every earlier holder. Send it with what you write. */
+  readonly token: number;
+  /** The indexes of the permits held, starting at 0. */
+  readonly slots: readonly number[];
+  readonly #calls: Calls;
+  readonly #release: Body;
+  readonly #isOwnSession: boolean;
+  readonly #stop: AbortSignal | undefined;
+  /**
+   * The controller behind `signal`. It is created on first use, because a signal and its error are
+   * expensive.
+   */
+  #over: AbortController | undefined;
+  #unlink: (() => void) | undefined;
+  readonly #checkOwned: (owned: readonly Owned[]) => void;
+  /** Why the lock is no longer held, even if its session is still alive. */
+  #ended: string | undefined;
+  #isReleased = false;
+  #wasReleasedInTime = false;
+  readonly #work = BegunWork.current();
+  readonly #scope = HandlerScope.current();
+  readonly #abandon = () => {
+    this.#end(ABANDONED);
+    // Other work may share a session that the caller has passed.
+    if (this.#isOwnSession) this.session.stopRenewing();
+  };
+
+  /** @internal */
+  constructor(
+    calls: Calls,
+    acquire: Acquire,
+    grant: Grant,
+    /** The session that holds the lock. */
+    readonly session: Session,
+    { session: given, signal }: LockOptions,
+  ) {
+    this.name = acquire.name;
+    this.token = Number(grant.token);
+    this.slots = grant.slots ?? [];
+    this.#calls = calls;
+    this.#release = releaseOf(acquire, grant);
+    this.#isOwnSession = given === undefined;
+    this.#stop = signal;
+
+    // Notice if an operator takes the lock away, or if the handler that holds it is abandoned.
+    this.#checkOwned = (owned: readonly Owned[]) => {
+      const isThis = ({ kind, name, token }: Owned) => kind === "LOCK" && name === this.name && token === grant.token;
+      if (!owned.some(isThis)) this.#end("it was taken away");
+    };
+    session.holders.add(this.#checkOwned);
+    this.#scope?.onAbandon.add(this.#abandon);
+    this.#scope?.locks.add(this);
+    this.#work?.ownLocks.add(this);
+  }
+
+  /**
+   * Aborted when the work should end: the lock is lost or released, or the caller's signal is
+   * aborted.
+   */
+  get signal(): AbortSignal {
+    this.#scope?.noteSignal();
+    if (this.#over === undefined) {
+      this.#over = new AbortController();
+      if (this.#ended === undefined) this.#unlink = link(this.#over, this.session.signal, this.#stop);
+      else this.#end(this.#ended);
+    }
+    return this.#over.signal;
+  }
+
+  /** Whether this process must stop the work. Reads the clock. */
+  get isLost(): boolean {
+    this.#scope?.noteCheck();
+    return this.#lostReason() !== undefined;
+  }
+
+  /** @internal Unlike `isLost`, this ignores a release, and is not a check by the handler. */
+  get wasLost(): boolean {
+    return !this.#wasReleasedInTime && this.#lostReason() !== undefined;
+  }
+
+  /** Whether a caller with a higher priority waits: release the lock when you can. */
+  get shouldYield(): boolean {
+    return this.session.shouldYield(this.name);
+  }
+
+  /**
+   * Throws a `LostError` if the lock is lost. Reads the clock, so it is correct even after a pause.
+   */
+  check(): void {
+    this.#scope?.noteCheck();
+    const reason = this.#lostReason();
+    if (reason !== undefined) throw new LostError(`\`${this.name}\``, reason);
+  }
+
+  /**
+   * Releases the lock. Throws a `LostError` if it was lost before: another caller may have held it.
+   */
+  async release(): Promise<void> {
+    if (this.#isReleased) return;
+    this.#isReleased = true;
+
+    // An abandoned handler that finishes before its session expires has held the lock throughout.
+    const lost = this.#ended === ABANDONED ? this.session.lostReason : this.#lostReason();
+    this.#end(lost ?? "it was released");
+    this.#wasReleasedInTime = lost === undefined;
+    this.#scope?.locks.delete(this);
+    this.#work?.ownLocks.delete(this);
+
+    // An outage does not make a release fail, so there is no need to wait it out.
+    const options = { endsSession: this.#isOwnSession, isStopped: this.#stop?.aborted === true };
+    const send = () => release(this.#calls, this.#release, this.session, options);
+    const refusal = await BegunWork.outside(send);
+
+    const reason = lost ?? refusal;
+    if (reason !== undefined) throw new LostError(`\`${this.name}\``, reason);
+  }
+
+  /** Lets `await using` release the lock at the end of its block. */
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.release();
+  }
+
+  #lostReason(): string | undefined {
+    return this.#ended ?? this.session.lostReason;
+  }
+
+  #end(reason: string): void {
+    this.#unlink?.();
+    this.#scope?.onAbandon.delete(this.#abandon);
+    this.session.holders.delete(this.#checkOwned);
+    this.#ended ??= reason;
+    this.#over?.abort(new LostError(`\`${this.name}\``, this.#ended));
+  }
+}
+
+brand({ LockGuard });
+
+export function lock(calls: Calls, name: string, options: LockOptions): Promise<LockGuard> {
+  const span = new Span("lock", "INTERNAL", { "tenure.lock.name": name });
+  return span.endAfter(async () => {
+    refuseIfAbandoned();
+    const held = await acquireLock(calls, name, options);
+    refuseIfAbandoned(() => held.release());
+    span.set("tenure.token", held.token);
+    return held;
+  });
+}
+
+function modeOf({ permits, shared }: LockOptions): string {
+  if (permits) return "PERMITS";
+  return shared ? "SHARED" : "EXCLUSIVE";
+}
+
+/** Acquires a lock under the caller's session, or else under a new one. */
+async function acquireLock(calls: Calls, name: string, options: LockOptions): Promise<LockGuard> {
+  const { permits, priority, value, session, signal } = options;
+  const waitMs = waitMillis(options.wait);
+  const mode = modeOf(options);
+  // Each acquire has its own owner id, so two tasks under one session exclude each other.
+  const owner_id = `${PROCESS.host}/${PROCESS.pid}/${randomInt(2 ** 32).toString(16)}`;
+  const fields = { name, owner_id, mode, permits: permits?.take, of: permits?.of, priority, value };
+  const wait = waitMs === Infinity ? { forever: true } : { wait_ms: waitMs };
+
+  if (!session) {
+    Object.assign(fields, wait);
+    const created = await Session.createWithLock<Grant>(calls, options, fields, { waits: waitMs > 0 });
+    const acquire = { name, owner_id, session: created.session.id };
+    return new LockGuard(calls, acquire, created.grant, created.session, options);
+  }
+
+  // Wait until the lock is granted, the session is lost, or the caller gives up.
+  const acquire = { ...fields, session: session.id };
+  const id = calls.waitId();
+  const stopWaiting = new AbortController();
+  const unlink = link(stopWaiting, session.signal, signal);
+  try {
+    session.check();
+    const body = { ...acquire, ...wait, request: id.meta };
+    const grant = await calls.repeat<Grant>("/v1/locks:acquire", body, { signal: stopWaiting.signal });
+    id.close();
+    return new LockGuard(calls, acquire, grant, session, options);
+  } catch (error) {
+    // Without a refusal, this caller may still be in the queue, or may even hold the lock.
+    if (error instanceof RefusedError) id.close();
+    else void BegunWork.outside(() => cancel(calls, acquire, id.meta, session)).then(id.close, id.close);
+    throw error;
+  } finally {
+    unlink();
+  }
+}
+
+/** Runs `work` while a lock is held, and releases it however the work ends. */
+export async function withLock<T>(held: LockGuard, work: (held: LockGuard) => T | Promise<T>): Promise<T> {
+  let result: T;
+  try {
+    result = await alive(() => work(held));
+  } catch (error) {
+    await held.release().catch(() => {});
+    throw error;
+  }
+
+  await held.release();
+  return result;
+}
+
+/** Leaves the queue, and releases the lock if it was granted first. */
+async function cancel(calls: Calls, acquire: Acquire, id: object, session: Session): Promise<void> {
+  const { name, owner_id } = acquire;
+
+  // The acquire may arrive after the first cancel, so only the second "not found" is final.
+  let misses = 0;
+  while (misses < 2 && !session.isLost) {
+    try {
+      const body = { name, session: session.id, owner_id, acquire: id };
+      const { granted } = await calls.change<{ granted?: Grant }>("/v1/locks:cancel-wait", body);
+      if (granted) await release(calls, releaseOf(acquire, granted), session, { endsSession: false });
+      return;
+    } catch (error) {
+      if (error instanceof NotFoundError) misses += 1;
+      else if (error instanceof RefusedError && !error.retryable) return;
+    }
+    await idle(RETRY_MS);
+  }
+}
+
+function releaseOf({ name, session, owner_id }: Acquire, { token }: Grant): Body {
+  return { lock_release: { name, session, owner_id, token } };
+}
+
+/**
+ * Releases a lock, and in the same transaction ends a session that was made for it. Returns the
+ * reason if the server refuses the release. If the work was stopped, it tries this only briefly.
+ */
+async function release(
+  calls: Calls,
+  change: Body,
+  session: Session,
+  { endsSession, isStopped = false }: { endsSession: boolean; isStopped?: boolean },
+): Promise<string | undefined> {
+  const then = endsSession ? [change, { session_end: { id: session.id } }] : [change];
+  if (endsSession) session.close();
+
+  try {
+    await calls.release("/v1/txn:run", { then }, isStopped);
+    return undefined;
+  } catch (error) {
+    if (endsSession) void session.end().catch(() => {});
+    if (error instanceof RefusedError && !error.retryable) return error.message;
+
+    // A session that lives on would keep the lock, so the release must get through eventually.
+    if (!endsSession) void releaseLater(calls, change, session);
+    return undefined;
+  }
+}
+
+async function releaseLater(calls: Calls, change: Body, session: Session): Promise<void> {
+  while (!session.isLost) {
+    await idle(RETRY_MS);
+    try {
+      return await calls.change("/v1/txn:run", { then: [change] });
+    } catch (error) {
+      if (error instanceof RefusedError && !error.retryable) return;
+    }
+  }
+}

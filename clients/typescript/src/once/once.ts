@@ -1,0 +1,325 @@
+// Work that runs once for each key, on whichever machine begins it first.
+//
+// Each run is an attempt on an idempotency record, which stores the result. Work in another system
+// can still happen twice: if the process dies before it can store the result, only that system
+// knows whether the work was done. So send it `attempt.effectKey`.
+
+import { types } from "node:util";
+
+import { Attempt, ATTEMPT_TTL_MS, begin, type Failure, type RecordName, type Replay } from "./record.js";
+import { BegunWork } from "../transport/context.js";
+import type { Body, Calls } from "../transport/calls.js";
+import { type Duration, millisOr, retentionMillis, type Wait, waitMillis } from "../transport/duration.js";
+import { type FailedError, InvalidError, log, named, NotRetainedError, Reject, warn } from "../transport/errors.js";
+import { Execution } from "./execution.js";
+import {
+  coversEarlierAttempts,
+  declaredErrors,
+  doubtAbout,
+  encodeFailure,
+  failedError,
+  type FailsWith,
+  markUnproven,
+  truncate,
+  UNPROVEN,
+} from "./failures.js";
+import { describeError, errorType, isInstance, markEscaped, nextRun, orElse, showsNothingDone } from "./outcome.js";
+import { decode, encode, fingerprintOf, headerOf, refuseConversion } from "./results.js";
+import { PROCESS } from "../leases/session.js";
+import { type SettleHook, type Settlement, type UnknownAttempt, unknownPolicy } from "./settle.js";
+import { alive } from "../transport/signals.js";
+import { Span } from "../transport/tracing.js";
+import { refuseIfEnded, WorkScope } from "../jobs/work-scope.js";
+
+/** Servers keep only this much of the reason for an unknown outcome. */
+const REASON_BYTES_MAX = 256;
+
+/** The options of `once`, for work that returns a `T`. */
+// biome-ignore lint/suspicious/noExplicitAny: untyped options must fit work of any type
+export interface OnceOptions<T = any> {
+  /**
+   * What the work is about, such as its amount: text, bytes, or a value for JSON. A call with the
+   * same key and another fingerprint throws a `MismatchError`. Default: none.
+   */
+  fingerprint?: unknown;
+  /** How soon others notice that the process has died. Default: 15 s. */
+  ttl?: Duration | undefined;
+  /**
+   * How long to wait while another caller does the work. By default, the call throws an
+   * `InFlightError` at once.
+   */
+  wait?: Wait | undefined;
+  /**
+   * What the next caller does if the outcome is unknown, because the work threw or its process
+   * died. `ask` throws a `NeedsReconcileError` until someone has decided, `retry` does the work
+   * again, perhaps for the second time. `skip` considers it done after a death, and is like `ask`
+   * after an error. Default: `ask`.
+   */
+  onUnknown?: "ask" | "retry" | "skip" | undefined;
+  /**
+   * The errors that prove that the work has failed for good, such as a declined card. Such a
+   * failure is stored, and every caller gets a `FailedError`, including the first. An error never
+   * matches if it is or wraps a timeout, a broken connection, a 5xx or an error of Tenure.
+   *
+   * After an unknown outcome, it counts only with the HTTP status 402, or with no status at all.
+   * A database's constraint error never counts then: the earlier attempt may have caused it.
+   */
+  failsWith?: FailsWith | undefined;
+  /**
+   * Decides an earlier attempt's unknown outcome instead of a person, by asking the provider or the
+   * ledger. For a day after a restore, it is also asked before the work of a new key. Requires
+   * `onUnknown: "ask"`.
+   */
+  settle?: ((attempt: UnknownAttempt) => Settlement<T> | Promise<Settlement<T>>) | undefined;
+  /**
+   * How long the key is remembered: at least a minute, or `Infinity`. A later call can extend it,
+   * but not shorten it. Default: 30 days.
+   */
+  retention?: Duration | number | undefined;
+  /** Ends the wait. */
+  signal?: AbortSignal | undefined;
+}
+
+/** The outcome of work that runs once. */
+export interface Once<T> {
+  /** Whether this call did the work. */
+  ran: boolean;
+  /**
+   * With `onUnknown: "skip"`: the outcome of the work is unknown, so it may not be done. The result
+   * is then `undefined`.
+   */
+  unconfirmed: boolean;
+  /**
+   * What the work returned, now or the first time. Every caller gets the stored form, in which a
+   * `Date` is text. Reading it throws a `NotRetainedError` if an earlier call could not store it.
+   */
+  readonly result: T | undefined;
+}
+
+/** The record of some work. */
+interface Target extends RecordName {
+  step?: { name: string; receipt: Body; beforeWork(): void; afterWork(): Promise<void> };
+}
+
+type Work<T> = (attempt: Attempt) => T | Promise<T>;
+
+/** A failure is returned, so that it cannot be mistaken for that of a nested call. */
+export type StoredOutcome<T> =
+  | (Once<T> & { isStored: boolean; reason?: string | undefined })
+  | { failure: FailedError }
+  | { missing: NotRetainedError };
+
+export async function once<T>(
+  calls: Calls,
+  name: RecordName,
+  options: OnceOptions<T>,
+  work: Work<T>,
+): Promise<Once<T>> {
+  const run = () => runOnce(calls, name, options, work);
+  const job = BegunWork.current()?.job;
+  const outcome = await (job ? job.steps.trackOnce(name.key, run) : run());
+  if ("failure" in outcome) throw outcome.failure;
+  if ("missing" in outcome) return withoutResult(outcome.missing);
+
+  const { ran, unconfirmed, result } = outcome;
+  return { ran, unconfirmed, result };
+}
+
+/** Runs or replays the work of a step or of `once`. Throws unless its outcome is stored. */
+export async function runOnce<T>(
+  calls: Calls,
+  target: Target,
+  options: OnceOptions<T>,
+  work: Work<T>,
+): Promise<StoredOutcome<T>> {
+  if (types.isGeneratorFunction(work as unknown)) {
+    throw new InvalidError("the function is a generator, so nothing of it would run: use an async function");
+  }
+  if (work.length > 1) {
+    const example = "(attempt) => pay(order, attempt.effectKey)";
+    throw new InvalidError(`the function has ${work.length} parameters, but gets only one: write ${example}`);
+  }
+
+  const span = new Span("once", "INTERNAL", { "tenure.once.key": target.key, "tenure.once.ran": false });
+  const workInSpan = (attempt: Attempt) => {
+    span.set("tenure.once.ran", true);
+    return span.run(() => work(attempt));
+  };
+
+  return span.endAfter(async () => {
+    const execution = new Execution(calls, options);
+    const call = () => runOrReplay(calls, target, options, execution, workInSpan);
+    const outcome = await WorkScope.nested(() => execution.run(call));
+    if ("failure" in outcome) span.fail(outcome.failure);
+    return outcome;
+  });
+}
+
+/** Begins the key. If that grants an attempt, it runs the work and reports how that has ended. */
+async function runOrReplay<T>(
+  calls: Calls,
+  target: Target,
+  options: OnceOptions<T>,
+  execution: Execution,
+  work: Work<T>,
+): Promise<StoredOutcome<T>> {
+  const { step, ...name } = target;
+  const { settle, signal } = options;
+  const isDeclared = declaredErrors(options.failsWith);
+  const settings = beginSettings(target, options);
+  const hook: SettleHook | undefined = settle && {
+    ask: (unknown) => execution.work.run(() => settle(unknown)),
+    encode: (found) => encodeSettled(target, found),
+    encodeFailure,
+  };
+
+  // Get an attempt, or else the outcome of an earlier one, whose result may not have been stored.
+  let attempt: Attempt | Replay;
+  try {
+    attempt = await named("once", begin(calls, name, settings, waitMillis(options.wait), hook, signal));
+  } catch (error) {
+    if (!(error instanceof NotRetainedError)) throw error;
+    if (error.facts.failed !== "true") return { missing: error };
+    return { failure: failedError(name.key, step?.name, Number(error.facts.status)) };
+  }
+  if (!(attempt instanceof Attempt)) return replayed(target, attempt);
+  attempt.isStep = step !== undefined;
+
+  // The begin may have taken long. If the work must no longer start, free the key.
+  try {
+    await execution.confirmLeases(attempt);
+    execution.checkBeforeWork(attempt);
+    step?.beforeWork();
+  } catch (error) {
+    await attempt.fail({ nothing_ran: true }).catch(() => {});
+    throw error;
+  }
+
+  const run = nextRun();
+  let result: T;
+  try {
+    result = await execution.runWork(attempt, () => alive(() => work(attempt))).finally(step?.afterWork);
+    refuseIfEnded();
+  } catch (thrown) {
+    // After a nested step has ended the attempt, nothing that the work returns or throws counts.
+    const error = WorkScope.current()?.endedBy ?? thrown;
+    const verdict = isAbortReason(error, signal) ? "unknown" : judge(target, attempt, error, run, isDeclared);
+    if (verdict === "failed") return storeFailure(target, attempt, error);
+
+    if (verdict === "unproven") markUnproven(error);
+
+    const hint = verdict === "unproven" ? UNPROVEN : "";
+    const reason = truncate(describeError(error), REASON_BYTES_MAX - hint.length) + hint;
+    const failure: Failure = verdict === "not-done" ? { retryable: true } : { unknown: true, reason };
+    // Wait while the lease lasts, because the error may end the process, and the backlog with it.
+    await attempt.fail(failure, () => !attempt.isLost).catch(() => {});
+    markEscaped(error);
+    throw error;
+  }
+
+  return storeResult(target, attempt, result);
+}
+
+/** The options as fields of the begin call. */
+function beginSettings({ step }: Target, options: OnceOptions): Body {
+  const { fingerprint, retention } = options;
+  return {
+    attempt_ttl_ms: millisOr(options.ttl, "ttl", ATTEMPT_TTL_MS),
+    retention_ms: retentionMillis(retention, "retention"),
+    fingerprint: fingerprint === undefined ? undefined : fingerprintOf(fingerprint),
+    on_unknown: unknownPolicy(options),
+    note: `${PROCESS.host}/${PROCESS.pid}`,
+    ...step?.receipt,
+  };
+}
+
+function replayed<T>({ key, step }: Target, { result, failed, unconfirmed }: Replay): StoredOutcome<T> {
+  if (failed) return { failure: failedError(key, step?.name, result.status, result) };
+
+  const isStored = headerOf(result, "tenure-value") !== "none";
+  return { ran: false, unconfirmed, result: unconfirmed ? undefined : (decode(result) as T), isStored };
+}
+
+/** An interrupted `fetch` throws the signal's reason, which may be the error of other work. */
+function isAbortReason(error: unknown, signal: AbortSignal | undefined): boolean {
+  if (!signal?.aborted) return false;
+  return error === signal.reason || orElse(false, () => (error as Error).cause === signal.reason);
+}
+
+/** Decides what an error says about the work, and logs why it is not a failure. */
+function judge(
+  { key, step }: Target,
+  attempt: Attempt,
+  error: unknown,
+  run: number,
+  isDeclared: (error: unknown) => boolean,
+): "not-done" | "failed" | "unknown" | "unproven" {
+  if (showsNothingDone(error, run)) return "not-done";
+
+  const subject = step ? `the step \`${step.name}\`` : `\`${key}\``;
+  const unknown = `the outcome of ${subject} is unknown after its ${errorType(error) ?? "error"}`;
+  const doubt = doubtAbout(error, run);
+
+  const matches = (step && isInstance(error, Reject)) || isDeclared(error);
+  if (!matches) {
+    const hint = "throw an error type of your own for that case, and declare it with `failsWith`";
+    if (step && !doubt) log(`${unknown}. If this error proves that the work has failed, ${hint}`);
+    return "unknown";
+  }
+
+  if (attempt.isAfterUnknown && (doubt || !coversEarlierAttempts(error, isDeclared))) {
+    log(unknown + UNPROVEN);
+    return "unproven";
+  }
+
+  if (!doubt) return "failed";
+  log(`${unknown}. That error is declared, but proves nothing, because it involves ${doubt}`);
+  return "unknown";
+}
+
+async function storeFailure(
+  { key, step }: Target,
+  attempt: Attempt,
+  error: unknown,
+): Promise<{ failure: FailedError }> {
+  const final = encodeFailure(error);
+  const { not_retained } = await attempt.fail({ final }, () => true);
+  return { failure: failedError(key, step?.name, final.status, not_retained ? undefined : final) };
+}
+
+/** The work is done, so this records its completion even if the result cannot be stored. */
+async function storeResult<T>(target: Target, attempt: Attempt, value: T): Promise<StoredOutcome<T>> {
+  const stored = encodeOrWarn(target, value);
+  const { not_retained } = await attempt.complete(stored.result, () => true);
+
+  const result = stored.reason === undefined ? (decode(stored.result) as T) : value;
+  return { ran: true, unconfirmed: false, result, isStored: !stored.reason && !not_retained, reason: stored.reason };
+}
+
+function encodeSettled(target: Target, found: { result?: unknown }): Body {
+  if (target.step && !("result" in found)) return { headers: [{ name: "Tenure-Value", value: "none" }] };
+  // Without a header, the server would take empty text for a missing value.
+  if (found.result === "") return { headers: [{ name: "Content-Type", value: "text/plain" }] };
+  return encodeOrWarn(target, found.result).result;
+}
+
+function encodeOrWarn({ key, step }: Target, result: unknown): ReturnType<typeof encode> {
+  // A step needs no warning, because its first attempt already fails if it uses the value.
+  if (step) return encode(result, refuseConversion);
+
+  const stored = encode(result);
+  if (stored.reason) warn(`\`${key}\` is done, but later callers will not get its result: ${stored.reason}`);
+  return stored;
+}
+
+/**
+ * Returns the outcome of finished work whose result was not stored. The error is thrown only if the
+ * caller reads `result`.
+ */
+function withoutResult<T>(error: NotRetainedError): Once<T> {
+  const get = () => {
+    throw error;
+  };
+  // The getter is not enumerable, so logging the outcome does not throw.
+  return Object.defineProperty({ ran: false, unconfirmed: false }, "result", { get }) as Once<T>;
+}

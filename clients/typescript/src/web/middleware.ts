@@ -1,0 +1,565 @@
+// Idempotency keys for web services: middleware for Express and `node:http`, a hook for Fastify.
+//
+// A request runs once per key, service, caller, method and path, in all processes that use the
+// same Tenure. The rules are those of the gate (`rules.ts`). Like the gate, the middleware
+// compares the bytes that the client sent and stores the bytes that the client received, wherever
+// it is among other middleware (`intercept.ts`, `recorder.ts`). `respond.ts` replays them.
+//
+// After a crash, an error of the route or a 5xx, the request may have had an effect.
+// So it does not run again: retries get a 409 until the `settle` function or a person has decided.
+//
+// Responses of more than 256 KiB are not stored, and a retry gets an error that explains this.
+
+import { randomUUID } from "node:crypto";
+import { type IncomingMessage, type ServerResponse, STATUS_CODES } from "node:http";
+import { basename } from "node:path";
+import { inspect, types } from "node:util";
+
+import { Attempt, ATTEMPT_TTL_MS, begin } from "../once/record.js";
+import { BegunWork, RequestLimit } from "../transport/context.js";
+import type { Body, Calls } from "../transport/calls.js";
+import {
+  DEFAULTS,
+  fieldIn,
+  fingerprint,
+  hasForgeryToken,
+  isGuest,
+  isGuestKey,
+  isLogin,
+  isPlaceholder,
+  keyIn,
+  scopeOf,
+  serviceOfHost,
+} from "./rules.js";
+import { shared } from "../transport/copies.js";
+import { type Duration, millisOr, retentionMillis, type Wait, waitMillis } from "../transport/duration.js";
+import {
+  InFlightError,
+  InvalidError,
+  MismatchError,
+  NeedsReconcileError,
+  RefusedError,
+  TenureError,
+  warn,
+} from "../transport/errors.js";
+import {
+  BodyIncompleteError,
+  bodyOf,
+  BodyTooLargeError,
+  interceptRequests,
+  KEY_HEADERS,
+  SAFE_METHODS,
+} from "./intercept.js";
+import { isReplaceable, Recorder } from "./recorder.js";
+import { type FixedResponse, replayOf, respond } from "./respond.js";
+import { watchExpress, watchFastify } from "./route-errors.js";
+import { isUndecided, type SettleHook, type Settlement, type UnknownAttempt, unknownPolicy } from "../once/settle.js";
+
+/** The options of `idempotent`. Invalid ones throw an `InvalidError` at once. */
+export interface IdempotentOptions<Request = any> {
+  /**
+   * Returns the id of the user or customer, as authenticated by your own login. Two callers can use
+   * the same key. `undefined` refuses the request with 401. Return `guest` for everyone without a
+   * login: their keys must have 16 random characters. Required, except for webhooks.
+   */
+  caller?: ((request: Request) => string | number | undefined) | undefined;
+  /**
+   * With `webhook`, an event runs again until it gets a 2xx. Only its key and its URL identify it,
+   * so the content may change between deliveries.
+   */
+  profile?: "webhook" | undefined;
+  /**
+   * The name of your service, the same in all of its processes: keys belong to it. Default:
+   * `TENURE_SERVICE`, or the host name of the request, or the name of this program if that is an IP
+   * address.
+   */
+  service?: string | undefined;
+  /**
+   * Where the key is: a header such as `X-GitHub-Delivery`, a field of the JSON body such as `/id`,
+   * or a function that returns it. Default: the header `Idempotency-Key`, or `X-Idempotency-Key`.
+   */
+  key?: string | ((request: Request) => string | number | undefined) | undefined;
+  /** Whether a POST or PATCH without a key gets a 400. Otherwise it just runs. Default: true. */
+  required?: boolean | undefined;
+  /**
+   * Returns true for requests that always run, even with a key. Default: logins such as `/login`
+   * and `/oauth/token`, unless the middleware was added to that very route or is for webhooks.
+   */
+  ignoreKey?: ((request: Request) => boolean) | undefined;
+  /** The largest body of a request with a key, in bytes. Default: 16 MiB. */
+  maxBody?: number | undefined;
+  /** How long a response is stored, or `Infinity`. Default: 24 h. */
+  retention?: Duration | number | undefined;
+  /** How long a key is remembered, so that its request does not run again. Default: 7 days. */
+  keyRetention?: Duration | number | undefined;
+  /**
+   * How long a retry waits while the first request is running, before it gets a 409. Default: 10 s.
+   */
+  wait?: Wait | undefined;
+  /**
+   * How soon others notice that a process died during a request. If the client has disconnected,
+   * a route that writes nothing for four times as long counts as dead too. Default: 15 s.
+   */
+  ttl?: Duration | undefined;
+  /** With `retry`, a request runs again even if it may have had an effect. Default: `ask`. */
+  onUnknown?: "ask" | "retry" | undefined;
+  /**
+   * Decides an earlier attempt's unknown outcome instead of a person, by asking the provider or the
+   * ledger. `request` is the retry. Requires `onUnknown: "ask"`.
+   */
+  settle?: ((attempt: UnknownAttempt, request: Request) => Settled | Promise<Settled>) | undefined;
+}
+
+type Settled = Settlement<SettledResponse>;
+
+/** The response that retries get after `settle` has found that the work was done. */
+export interface SettledResponse {
+  /** From 200 to 599. */
+  status: number;
+  /** Default: none, except `content-type` for a JSON body. */
+  headers?: Record<string, string | readonly string[]> | undefined;
+  /** Anything other than text or bytes is sent as JSON. */
+  body?: unknown;
+}
+
+/** For Express, Connect and `node:http`, and as `preHandler` for Fastify. */
+export type Middleware<Request = any> = (request: Request, response: any, next: (error?: any) => void) => void;
+
+/**
+ * For how many TTLs a route may be silent after its client has left. It may just be waiting for a
+ * slow provider, and with `onUnknown: "retry"`, a retry would then run beside it.
+ */
+const IDLE_TTLS = 4;
+/** When a client should retry after `settle` could not decide. */
+const SETTLE_AGAIN_MS = 30_000;
+const RETENTION_MIN_MS = 60_000;
+/** How much of a request's method and path is shown in the list of records. */
+const NOTE_MAX = 80;
+/** The default service, if the host name of the request is an IP address. */
+const PROGRAM = basename(process.argv[1] ?? "node");
+
+/** A refusal by this middleware, sent as problem+json. */
+interface RefusalDetails {
+  status: number;
+  type: string;
+  detail: string;
+  /** What the client should do: retry with this key or a new one, or ask someone to check. */
+  retry: "same-key" | "new-key" | "ask";
+  retryAfterMs?: number | undefined;
+}
+
+/** The validated options of one middleware. */
+interface Config<Request> {
+  calls: Calls;
+  options: IdempotentOptions<Request>;
+  settle: IdempotentOptions<Request>["settle"];
+  isWebhook: boolean;
+  maxBody: number;
+  waitMs: number;
+  /** The fields of each begin call. */
+  settings: Body & { attempt_ttl_ms: number };
+}
+
+interface RequestState {
+  /** Set when the middleware has let the request through. */
+  effectKey?: string;
+  /** Set if the request has an attempt. */
+  work?: BegunWork;
+  recorder?: Recorder;
+  commits: Promise<boolean>[];
+}
+
+const states = shared("requests", new WeakMap<IncomingMessage, RequestState>());
+
+/**
+ * Unwraps a Fastify request or reply to its Node.js stream. A stream is returned unchanged, because
+ * Express applications may define their own `raw` property.
+ */
+const rawOf = (wrapper: any) => (typeof wrapper.pipe === "function" ? wrapper : (wrapper.raw ?? wrapper));
+
+function stateOf(request: unknown): RequestState {
+  const state = states.get(rawOf(request)) ?? { commits: [] };
+  states.set(rawOf(request), state);
+  return state;
+}
+
+/**
+ * The idempotency key to send to a payment provider or another system. It is the same for every
+ * attempt at this request, and no other request has it. A request without a key gets a random one.
+ */
+export function effectKey(request: object): string {
+  const { effectKey } = stateOf(request);
+  if (effectKey !== undefined) return effectKey;
+  throw new InvalidError("effectKey: this request has not passed `client.idempotent(...)`: add it to the route");
+}
+
+/**
+ * For a transaction that is committed after the response was sent: the response is only stored when
+ * `commit` resolves. If it rejects, the outcome is unknown. Call this before the route responds.
+ */
+export function storeAfter(request: object, commit: PromiseLike<unknown>): void {
+  if (typeof commit?.then !== "function") throw new InvalidError("storeAfter: pass the promise of the commit");
+  const onError = (error: unknown) => {
+    warn(`the commit of a request failed: ${inspect(error)}`);
+    return false;
+  };
+  stateOf(request).commits.push(Promise.resolve(commit).then(() => true, onError));
+}
+
+/** Creates the middleware that runs each request once for its idempotency key. */
+export function idempotent<Request>(calls: Calls, options: IdempotentOptions<Request>): Middleware<Request> {
+  const config = configure(calls, withProfile(options));
+  interceptRequests(config.maxBody, { hasCustomKey: config.options.key !== undefined });
+
+  // This function is not `async`, because Fastify rejects an async hook that takes a callback.
+  const middleware: Middleware<Request> = (request, reply, next) => {
+    const isAddedToRoute = () => isOnRoute(middleware, request, next);
+    void BegunWork.outside(() => admit(config, request, reply, isAddedToRoute))
+      .catch((error: unknown) => problemOf(refusalOf(error, config.maxBody)))
+      .then((decision) => {
+        if (decision === "run") return void runRoute(request, next);
+
+        // Drain the body, or it would block the next request on this connection.
+        rawOf(request).resume();
+        respond(reply, rawOf(reply), decision);
+      });
+  };
+  return middleware;
+}
+
+/** Adds the options that `profile` implies. */
+function withProfile<Request>(options: IdempotentOptions<Request>): IdempotentOptions<Request> {
+  if (options?.profile === undefined) return options;
+  if (options.profile !== "webhook") {
+    throw new InvalidError(`profile: ${inspect(options.profile)} is unknown: use "webhook", or leave it out`);
+  }
+  if ((options.onUnknown ?? "retry") !== "retry") {
+    throw new InvalidError('onUnknown: remove it, because with profile "webhook" the next delivery always runs');
+  }
+
+  options = { ...options, profile: "webhook", caller: options.caller ?? (() => "webhook"), onUnknown: "retry" };
+  options.ignoreKey ??= () => false;
+  return options;
+}
+
+/** Validates the options, and fills in their defaults. */
+function configure<Request>(calls: Calls, options: IdempotentOptions<Request>): Config<Request> {
+  if (typeof options?.caller !== "function") {
+    throw new InvalidError("caller: give a function that returns who sent a request, or customers share their keys");
+  }
+
+  const { maxBody = DEFAULTS.max_body_bytes, settle } = options;
+  if (typeof maxBody !== "number" || !(maxBody >= 0)) {
+    throw new InvalidError(`maxBody: ${inspect(maxBody)} is not a number of bytes, such as 64 * 1024 * 1024`);
+  }
+
+  const settings = {
+    retention_ms: retentionMillis(options.retention, "retention") ?? DEFAULTS.retention_ms,
+    key_retention_ms: retentionMillis(options.keyRetention, "keyRetention") ?? DEFAULTS.key_retention_ms,
+    attempt_ttl_ms: millisOr(options.ttl, "ttl", ATTEMPT_TTL_MS),
+    on_unknown: unknownPolicy(options),
+  };
+  if (settings.retention_ms < RETENTION_MIN_MS) {
+    throw new InvalidError(`retention: ${inspect(options.retention)} is too short: use at least a minute`);
+  }
+
+  const waitMs = waitMillis(options.wait ?? { ms: DEFAULTS.wait_ms });
+  return { calls, options, settle, isWebhook: options.profile === "webhook", maxBody, waitMs, settings };
+}
+
+/** Decides whether the route runs. If not, returns the replay or the refusal to send instead. */
+async function admit<Request>(
+  config: Config<Request>,
+  request: Request,
+  reply: any,
+  isAddedToRoute: () => boolean,
+): Promise<FixedResponse | "run"> {
+  const { calls, options, settings, isWebhook } = config;
+  const message: IncomingMessage = rawOf(request);
+  const response: ServerResponse = rawOf(reply);
+
+  // Both the application and the route may have this middleware.
+  const state = stateOf(request);
+  if (state.work) return "run";
+
+  const target = targetOf(request, message);
+  const path = target.split("?")[0] ?? "";
+  const isIgnored = options.ignoreKey?.(request) ?? (isLogin(path) && !isAddedToRoute());
+  // Reject a promise: it is truthy, so no request would be protected.
+  if (types.isPromise(isIgnored)) throw new InvalidError("ignoreKey: return true or false, not a promise");
+
+  // Find the name of the request's record. A request that needs none runs unprotected.
+  let reading: Promise<Buffer> | undefined;
+  const readBody = () => (reading ??= bodyOf(request, message, config.maxBody));
+  const name = isIgnored ? undefined : await nameOf(request, message, path, options, readBody);
+  if (name === undefined) {
+    state.effectKey ??= randomUUID();
+    return "run";
+  }
+  if ("status" in name) return problemOf(name);
+  if (!("detachSocket" in response)) {
+    throw new InvalidError("idempotency keys require HTTP/1.1: put a proxy in front that speaks HTTP/2");
+  }
+
+  // Begin an attempt, or replay the response of an earlier one.
+  const { scope, key, note } = name;
+  const body = await readBody();
+  const digest = isWebhook ? undefined : fingerprint(message.method ?? "", target, message.headers, body);
+  const limit = new RequestLimit();
+  const hook = settleHook(config, request, limit);
+  const attempt = await begin(calls, { scope, key }, { ...settings, fingerprint: digest, note }, config.waitMs, hook);
+  if (!(attempt instanceof Attempt)) return replayOf(message, attempt);
+
+  // Free the key if the client has disconnected, or a timeout has responded, in the meantime.
+  const hasClientLeft = !message.socket || message.socket.destroyed || message.socket.readableEnded;
+  if (hasClientLeft || response.writableEnded) {
+    await attempt.fail({ nothing_ran: true });
+    throw new BodyIncompleteError();
+  }
+
+  // From here on, the route's calls to Tenure wait out an outage.
+  state.effectKey = attempt.effectKey;
+  state.work = new BegunWork(calls.active, limit);
+  attempt.onReport = () => state.work?.end();
+  emitInside(state.work, message);
+
+  // The route's response or error will end the attempt.
+  state.recorder = new Recorder(message, response, attempt, {
+    earlierHeaders: new Map(Object.entries(reply.getHeaders()).map(([name, value]) => [name, String(value)])),
+    hasForgeryToken: hasForgeryToken(message.headers, body),
+    isWebhook,
+    idleMs: IDLE_TTLS * settings.attempt_ttl_ms,
+    commits: state.commits,
+  });
+  const isFastify = reply !== response;
+  if (isFastify) watchFastify(reply, state.recorder.onError);
+  else watchExpress(request, state.recorder.onError);
+  return "run";
+}
+
+/** Binds the option `settle` to one request, whose outage limit it shares. */
+function settleHook<R>({ calls, settle }: Config<R>, request: R, limit: RequestLimit): SettleHook | undefined {
+  if (!settle) return undefined;
+  return {
+    ask: (unknown) => new BegunWork(calls.active, limit).runToEnd(() => settle(unknown, request)),
+    encode: encodeResponse,
+    encodeFailure: refuseFailure,
+  };
+}
+
+/** A route that continues in a listener for its body would have the context of the connection. */
+function emitInside(work: BegunWork, message: IncomingMessage): void {
+  const { emit } = message;
+  message.emit = (...event: unknown[]) => work.run(() => Reflect.apply(emit, message, event));
+}
+
+/** With `node:http`, `next` is the route. Its error is reported before it can end the process. */
+async function runRoute(request: unknown, next: () => unknown): Promise<void> {
+  const { work } = stateOf(request);
+  try {
+    await (work ? work.run(next) : next());
+  } catch (error) {
+    await stateOf(request).recorder?.onUncaught(error);
+    throw error;
+  }
+}
+
+function refuseFailure(): never {
+  throw new InvalidError('"failed" decides nothing for a request: return "done" with a response, such as a 402');
+}
+
+/** Converts the response that `settle` has returned to a stored result. */
+function encodeResponse({ result }: { result: SettledResponse }): Body {
+  const { status, headers = {}, body = "" } = result;
+  if (!Number.isInteger(status) || status < 200 || status > 599) {
+    throw new InvalidError("result: give a response with an HTTP status, such as { status: 201, body }");
+  }
+
+  const list = Object.entries(headers).flatMap(([name, values]) =>
+    [values].flat().map((value) => ({ name, value: `${value}` })),
+  );
+  const findHeader = (wanted: string) => list.find(({ name }) => name.toLowerCase() === wanted);
+
+  // Anything other than text or bytes becomes JSON.
+  const isRaw = typeof body === "string" || types.isUint8Array(body);
+  if (!isRaw && !findHeader("content-type")) list.push({ name: "content-type", value: "application/json" });
+
+  const replaceable = isReplaceable(status, findHeader("location")?.value);
+  const bytes = Buffer.from(isRaw ? body : JSON.stringify(body));
+  return { status, replaceable, headers: list, body_bytes: bytes.toString("base64") };
+}
+
+/** Whether the middleware was added to the route of this request, rather than to many routes. */
+function isOnRoute(middleware: unknown, request: any, next: unknown): boolean {
+  const isFastify = rawOf(request) !== request;
+  if (isFastify) {
+    // Fastify has no public way to list the hooks that `addHook` has added.
+    const symbol = Object.getOwnPropertySymbols(request.server).find((key) => key.description === "fastify.hooks");
+    const isShared = !symbol || Object.values(request.server[symbol]).flat().includes(middleware);
+    return !isShared && !request.routeOptions.url?.includes("*");
+  }
+
+  // In Express, `request.next` leads to the next route, and each route has a `next` of its own.
+  if (request.route && next !== request.next) return !String(request.route.path).includes("*");
+
+  // Otherwise it counts if it is mounted at exactly this path, as by `app.use("/login", ...)`.
+  return Boolean(request.baseUrl) && /^\/(\?|$)/.test(request.url);
+}
+
+interface Name {
+  scope: string;
+  key: string;
+  /** A human-readable description, for the list of records. */
+  note: string;
+}
+
+/**
+ * Finds and validates a request's key, and returns the name of its record or a refusal. Returns
+ * `undefined` for a request that has no key and does not need one.
+ */
+async function nameOf<R>(
+  request: R,
+  message: IncomingMessage,
+  path: string,
+  options: IdempotentOptions<R>,
+  readBody: () => Promise<Buffer>,
+): Promise<Name | RefusalDetails | undefined> {
+  const method = message.method ?? "";
+  if (SAFE_METHODS.includes(method)) return undefined;
+
+  // The key comes from a function, a field of the body, or a header.
+  const source = options.key ?? KEY_HEADERS.find((name) => name in message.headers) ?? "";
+  let rawKey: unknown;
+  if (typeof source === "function") rawKey = source(request) ?? undefined;
+  else if (source.startsWith("/")) rawKey = fieldIn(await readBody(), source);
+  else rawKey = message.headers[source.toLowerCase()];
+
+  if (rawKey === undefined) {
+    // PUT and DELETE can be repeated without a key.
+    const needsKey = options.required !== false && ["POST", "PATCH"].includes(method);
+    if (!needsKey) return undefined;
+
+    const where = typeof source === "function" ? "" : ` in \`${source || "Idempotency-Key"}\``;
+    const detail = `this request needs an idempotency key${where}: a new random one, and the same for each retry`;
+    return { status: 400, type: "key-missing", detail, retry: "new-key" };
+  }
+
+  // Check `headersDistinct`, because `headers` joins duplicate headers into one value.
+  const isRepeated = typeof source === "string" && (message.headersDistinct?.[source.toLowerCase()]?.length ?? 0) > 1;
+  if (isRepeated) return malformedKey("a request must have only one idempotency key");
+  if (typeof rawKey === "number" && Math.abs(rawKey) > Number.MAX_SAFE_INTEGER) {
+    throw new InvalidError('key: the number was rounded, so other requests may share it. Name its field: key: "/id"');
+  }
+
+  const parsed = keyIn(`${rawKey}`);
+  if ("reason" in parsed) return malformedKey(parsed.reason);
+  return scopedName(request, message, path, options, parsed.key);
+}
+
+function malformedKey(reason: string): RefusalDetails {
+  const detail = `${reason}. Send the same key with each retry`;
+  return { status: 400, type: "key-malformed", detail, retry: "new-key" };
+}
+
+/** Puts a key in the scope of its service, caller, method and path. Refuses an unknown caller. */
+function scopedName<R>(
+  request: R,
+  message: IncomingMessage,
+  path: string,
+  options: IdempotentOptions<R>,
+  key: string,
+): Name | RefusalDetails {
+  const method = message.method ?? "";
+
+  const caller: unknown = options.caller?.(request);
+  // Reject objects: they all convert to the same string, so all customers would share their keys.
+  if (!["string", "number", "bigint", "undefined"].includes(typeof caller) && caller !== null) {
+    throw new InvalidError("caller: return a text or a number, such as request.user.id, not an object or a promise");
+  }
+  if (isPlaceholder(`${caller}`)) {
+    const detail = "a request with a key needs a known caller";
+    return { status: 401, type: "caller-missing", detail, retry: "same-key" };
+  }
+
+  // All guests share one scope, so their keys must be hard to guess.
+  const isWebhook = options.profile === "webhook";
+  if (!isWebhook && isGuest(`${caller}`) && !isGuestKey(key)) {
+    return malformedKey("without a login, a key needs at least 16 random characters: use a UUID");
+  }
+
+  const service = options.service || process.env.TENURE_SERVICE || serviceOfHost(message.headers.host ?? "") || PROGRAM;
+  const note = `${method} ${path}`.slice(0, NOTE_MAX).replace(/[^ -~]/g, "?");
+  // A provider sends an event to each registered URL, and these may differ only in the query.
+  const query = isWebhook ? targetOf(request, message).slice(path.length + 1) : "";
+  return { scope: scopeOf(service, `${caller}`, method, query ? `${path}?${query}` : path), key, note };
+}
+
+/** The path with the query. */
+function targetOf(request: unknown, message: IncomingMessage): string {
+  // A router of Express removes its own path from `url`.
+  return (request as { originalUrl?: string }).originalUrl ?? message.url ?? "/";
+}
+
+function problemOf({ status, type, detail, retry, retryAfterMs }: RefusalDetails): FixedResponse {
+  const headers = new Map([
+    ["content-type", "application/problem+json"],
+    ["idempotency-retry", retry],
+  ]);
+  if (retryAfterMs !== undefined) headers.set("retry-after", `${Math.max(1, Math.ceil(retryAfterMs / 1000))}`);
+
+  const problem = { type: `urn:tenure:idempotency:${type}`, title: STATUS_CODES[status], status, detail };
+  return { status, headers, body: Buffer.from(JSON.stringify(problem)) };
+}
+
+/** The refusal for an error that has kept the route from running. */
+function refusalOf(error: unknown, maxBody: number): RefusalDetails {
+  if (error instanceof InFlightError) {
+    const detail = isUndecided(error)
+      ? "it is not known yet whether a request with this key has run: retry later"
+      : "a request with this key is still running: retry later";
+    return { status: 409, type: "in-flight", detail, retry: "same-key", retryAfterMs: error.retryAfterMs };
+  }
+
+  if (error instanceof MismatchError) {
+    const detail =
+      "the key was first used for another request. Use a new key for a new request. If this is a " +
+      "retry, something in it has changed: with a new key, the work may be done twice";
+    return { status: 422, type: "mismatch", detail, retry: "ask" };
+  }
+
+  if (error instanceof NeedsReconcileError) {
+    // The error's own message has the reason, which the caller must not see.
+    if (isUndecided(error)) {
+      const detail = "an earlier request with this key may have done its work: retry later, to have it checked again";
+      return { status: 409, type: "needs-reconcile", detail, retry: "same-key", retryAfterMs: SETTLE_AGAIN_MS };
+    }
+    const detail = "an earlier request with this key may have done its work: someone has to check this, and decide";
+    return { status: 409, type: "needs-reconcile", detail, retry: "ask" };
+  }
+
+  if (error instanceof RefusedError && error.code === "RESULT_NOT_RETAINED") {
+    const detail = "the request has run, but its response is no longer stored: read what it has changed";
+    return { status: 409, type: "result-not-retained", detail, retry: "ask" };
+  }
+
+  if (error instanceof BodyTooLargeError) {
+    const detail = `a request with a key can have at most ${maxBody} bytes here: \`maxBody\` sets this limit`;
+    return { status: 413, type: "request-too-large", detail, retry: "new-key" };
+  }
+  if (error instanceof BodyIncompleteError) {
+    const detail = "the request is incomplete: nothing was done";
+    return { status: 400, type: "request-unreadable", detail, retry: "same-key" };
+  }
+
+  // The caller must not see internal errors of this service.
+  warn(`a request with a key was refused: ${inspect(error)}`);
+  if (!(error instanceof TenureError) || error instanceof InvalidError) {
+    // Respond here instead of calling `next(error)`: with `node:http`, `next` may be the route
+    // itself, which must not run.
+    const detail = "the request was not carried out, because of an error in the service";
+    return { status: 500, type: "failed", detail, retry: "same-key" };
+  }
+
+  const detail = "the service that stores the keys is unavailable, so this try did nothing";
+  return { status: 503, type: "unavailable", detail, retry: "same-key", retryAfterMs: 1000 };
+}

@@ -1,0 +1,330 @@
+// The rules by which requests are compared, keys belong to callers, and responses are stored. They
+// are the same in all clients: `docs/guides/clients/middleware.md` explains them, and
+// `tests/conformance/idempotency.json` has the examples that test every client and the gate.
+
+import { createHash } from "node:crypto";
+import type { IncomingHttpHeaders } from "node:http";
+import { isIP } from "node:net";
+
+import type { Body } from "../transport/calls.js";
+
+/**
+ * Change this name whenever the rules change: fingerprints of different rules cannot be compared.
+ */
+const ALGORITHM = "sha256-http-1";
+/** Fields with CSRF tokens. They are different each time a page is loaded. */
+const FORGERY_TOKENS = [
+  ...["csrfmiddlewaretoken", "authenticity_token", "_token", "__RequestVerificationToken"],
+  ...["_csrf", "csrf_token"],
+];
+/** From 2^53 on, a number cannot represent every integer. */
+const EXACT_MAX = 2 ** 53;
+const DEPTH_MAX = 100;
+const SCOPE_BYTES_MAX = 1024;
+const GUEST_KEY_MIN = 16;
+const GUESTS = ["guest", "anonymous", "anonymoususer", "nobody", "visitor"];
+/** A request is a login if the last segment of its path is in this list. */
+const LOGINS = ["login", "log_in", "log-in", "logon", "wp-login", "signin", "sign_in", "sign-in", "authenticate"];
+/**
+ * Words in the URLs of login pages. `auth` is left out, because banks use it in URLs that continue
+ * a card payment.
+ */
+const LOGIN_PAGE = /(?<![\w-])(log[_-]?in|wp-login|sign[_-]?in|oauth2?|openid-connect)(?![\w-])/i;
+/** Headers that can select a different operation for an otherwise identical request. */
+const OPERATIONS = ["x-http-method-override", "x-http-method", "x-method-override", "soapaction", "x-amz-target"];
+/** Statuses that mean that nothing was done and a retry may succeed. They free the key. */
+const RELEASED = [307, 308, 401, 403, 407, 409, 412, 419, 421, 423, 425, 428, 429];
+
+/** Headers that are not stored, because they belong to one login, time, connection or trace. */
+export const NOT_STORED_HEADERS = [
+  ...["set-cookie", "date", "content-length", "connection", "keep-alive", "te", "trailer"],
+  ...["transfer-encoding", "upgrade", "proxy-authenticate", "proxy-authorization", "proxy-connection"],
+  ...["traceparent", "tracestate", "x-request-id", "x-correlation-id"],
+];
+
+/** The default limits, which are the same as in the gate, Tenure's idempotency proxy. */
+export const DEFAULTS = {
+  max_body_bytes: 16 << 20,
+  wait_ms: 10_000,
+  retention_ms: 24 * 3_600_000,
+  key_retention_ms: 7 * 24 * 3_600_000,
+};
+
+// Strings that buggy programs send when a value is missing.
+const MISSING_VALUES = ["undefined", "null", "nan"];
+const EMPTY_WORDS = ["none", "nil", "true", "false", "string", "object", "promise", "uuid", "guid"];
+const PLACEHOLDER = /\[object |^\$\w+$|\$\{.*\}|\$\(.*\)|\{\{.*\}\}|^\{.+\}$|^<.+>$|^%.+%$/i;
+
+/** Whether a key or a caller stands for a missing value, such as `undefined` or `$KEY`. */
+export function isPlaceholder(text: string): boolean {
+  const words = text
+    .toLowerCase()
+    .split(/[^a-z0-9\x80-\uffff]+/)
+    .filter((word) => word !== "");
+  const letters = words.join("");
+  return (
+    words.some((word) => MISSING_VALUES.includes(word)) ||
+    words.every((word) => EMPTY_WORDS.includes(word)) ||
+    PLACEHOLDER.test(text) ||
+    (letters.length >= GUEST_KEY_MIN && new Set(letters).size === 1)
+  );
+}
+
+/** Whether services use this name for all unknown callers. */
+export function isGuest(caller: string): boolean {
+  return GUESTS.includes(caller.toLowerCase());
+}
+
+/** Reads a key from a header, with or without quotes, or returns what is wrong with it. */
+export function keyIn(header: string): { key: string } | { reason: string } {
+  let key = header.trim();
+  if (key.startsWith('"')) {
+    const quoted = /^"((?:[^"\\]|\\["\\])*)"\s*(?:;.*)?$/.exec(key);
+    if (!quoted) return { reason: "the key has wrong quotes" };
+    key = (quoted[1] ?? "").replace(/\\(.)/g, "$1");
+  }
+  if (!/^[ -~]{1,255}$/.test(key)) return { reason: "a key must have 1 to 255 printable ASCII characters" };
+  if (!isPlaceholder(key)) return { key };
+  return {
+    reason: "the key looks like a missing value, so other clients may send the same: use a random one, such as a UUID",
+  };
+}
+
+/** The text or number at a JSON pointer, such as `/data/id`. */
+export function fieldIn(body: Buffer, pointer: string): string | undefined {
+  // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
+  let value: any;
+  try {
+    const json = body.toString();
+    // Validate first, because the pattern below takes quadratic time on unclosed strings.
+    JSON.parse(json);
+    // Quote the numbers: rounding would give two events with 64-bit ids the same key.
+    value = JSON.parse(
+      json.replace(/"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g, (token) => (token[0] === '"' ? token : `"${token}"`)),
+    );
+  } catch {
+    return undefined;
+  }
+  for (const name of pointer.split("/").slice(1)) {
+    value = typeof value === "object" ? value?.[name.replaceAll("~1", "/").replaceAll("~0", "~")] : undefined;
+  }
+  return typeof value === "string" ? value : undefined;
+}
+
+/**
+ * Whether a key is random enough for a caller without a login. All such callers share one scope.
+ */
+export function isGuestKey(key: string): boolean {
+  return key.length >= GUEST_KEY_MIN && new Set(key.match(/[A-Za-z0-9]/g)).size >= 4;
+}
+
+/**
+ * The service that a `Host` header names. `undefined` for `localhost` and IP addresses, because
+ * these are different for each process of a service.
+ */
+export function serviceOfHost(host: string): string | undefined {
+  const name = host.trim().replace(/:\d*$/, "").replace(/\.+$/, "").toLowerCase();
+  const isAddress = name === "" || name === "localhost" || isIP(name.replace(/^\[|\]$/g, "")) !== 0;
+  return isAddress ? undefined : name;
+}
+
+/**
+ * Whether a path is a login. Logins always run, because a retry needs a new cookie, and their
+ * responses are secret.
+ */
+export function isLogin(path: string): boolean {
+  const [last = "", before = ""] = decoded(path).toString().toLowerCase().split("/").filter(Boolean).reverse();
+  const name = last.split(".")[0] ?? "";
+  return LOGINS.includes(name) || (name === "token" && /(oauth2?|openid-connect)$/.test(before));
+}
+
+/** Whether a response redirects to a login page, which means that nothing was done. */
+export function leadsToLogin(status: number, location: string): boolean {
+  return status >= 300 && status < 400 && LOGIN_PAGE.test(location.split("?")[0] ?? "");
+}
+
+/** Whether a request has a CSRF token, in its form or in a header. */
+export function hasForgeryToken(headers: IncomingHttpHeaders, body: Buffer): boolean {
+  if (Object.keys(headers).some((name) => /csrf|xsrf|requestverificationtoken/.test(name))) return true;
+  if (!FORGERY_TOKENS.some((name) => body.includes(name))) return false;
+  const fields = partsOf(headers["content-type"] ?? "", body) ?? fieldsOf(body);
+  return fields.some(({ name }) => FORGERY_TOKENS.includes(name.toString()));
+}
+
+/** The effect of a response on its idempotency key. */
+export type Verdict = "store" | "release" | "unknown";
+
+/** Decides the effect of a response on its key. `outcome` is the header `Idempotency-Outcome`. */
+export function verdictOf(status: number, outcome: unknown, hasForgeryToken: boolean, isWebhook = false): Verdict {
+  if (outcome === "final") return "store";
+  // If the CSRF token is stale, the page sends the same request again with a new one.
+  const mayBeStale = hasForgeryToken && (status === 400 || status === 422);
+  if (outcome === "retryable" || mayBeStale || RELEASED.includes(status)) return "release";
+  if (status === 408 || status >= 500) return "unknown";
+  return isWebhook && status >= 300 ? "release" : "store";
+}
+
+/** The scope of a key: which service, caller, method and path it belongs to. */
+export function scopeOf(service: string, caller: string, method: string, path: string): string {
+  const scope = [...[service, caller, method].map((part) => word(Buffer.from(part))), word(decoded(path))].join(" ");
+  return scope.length <= SCOPE_BYTES_MAX ? scope : `sha256:${sha256(scope).toString("hex")}`;
+}
+
+/**
+ * Percent-encodes bytes as printable text without spaces. Different inputs give different outputs.
+ */
+function word(bytes: Buffer): string {
+  const escaped = (byte: string) => `%${byte.charCodeAt(0).toString(16).toUpperCase().padStart(2, "0")}`;
+  return bytes.toString("latin1").replace(/[^!-$&-~]/g, escaped);
+}
+
+/** Decodes `%XX`. */
+function decoded(text: string | Buffer): Buffer {
+  const byte = (_: string, digits: string) => String.fromCharCode(Number.parseInt(digits, 16));
+  const bytes = Buffer.from(text as string).toString("latin1");
+  return Buffer.from(bytes.replace(/%([0-9a-f]{2})/gi, byte), "latin1");
+}
+
+const sha256 = (content: string | Uint8Array) => createHash("sha256").update(content).digest();
+
+/** Concatenates the parts, each prefixed with its length. */
+function joined(parts: (string | Uint8Array)[]): Buffer {
+  const all = parts.map((part) => Buffer.from(part as string));
+  const size = (part: Buffer) => {
+    const bytes = Buffer.alloc(8);
+    bytes.writeBigUInt64BE(BigInt(part.length));
+    return bytes;
+  };
+  return Buffer.concat(all.flatMap((part) => [size(part), part]));
+}
+
+/** A field of a form. A file also has a name. */
+interface Field {
+  name: Buffer;
+  file?: Buffer;
+  value: Buffer;
+}
+
+/**
+ * The SHA-256 of everything that a retry has in common with its first request. `target` is the path
+ * with the query.
+ */
+export function fingerprint(method: string, target: string, headers: IncomingHttpHeaders, body: Buffer): Body {
+  const [path = "", ...query] = target.split("?");
+  const type = headers["content-type"] ?? "";
+  const kind = type.split(";")[0]?.trim().toLowerCase() ?? "";
+  const operations = OPERATIONS.flatMap((name) => (name in headers ? [name, String(headers[name])] : []));
+  const parts = [method, word(decoded(path)), query.join("?"), ...operations, kind, contentOf(kind, type, body)];
+  return { algorithm: ALGORITHM, digest: sha256(joined(parts)).toString("base64") };
+}
+
+function contentOf(kind: string, type: string, body: Buffer): string | Buffer {
+  if (kind.startsWith("multipart/")) {
+    const fields = partsOf(type, body);
+    if (fields) return form(fields);
+  } else {
+    // Many clients send JSON without its content type.
+    const isJson = kind.includes("json") || /^\s*[{[]/.test(body.toString("latin1", 0, 1024));
+    const json = isJson ? canonical(body) : undefined;
+    if (json !== undefined) return json;
+    if (kind === "application/x-www-form-urlencoded") return form(fieldsOf(body));
+  }
+  if (body.length < 8 || body.readUIntBE(0, 3) !== 0x1f8b08) return body;
+  // Some compressors write the time into the header of a gzip body.
+  return Buffer.concat([body.subarray(0, 4), Buffer.alloc(4), body.subarray(8)]);
+}
+
+/** The fields, sorted by name. Fields with the same name keep their order. */
+function form(fields: Field[]): Buffer {
+  const counted = fields.filter(({ name }) => !FORGERY_TOKENS.includes(name.toString()));
+  counted.sort((a, b) => Buffer.compare(a.name, b.name));
+  return Buffer.concat(counted.map(({ name, file = "", value }) => joined([name, file, sha256(value)])));
+}
+
+function fieldsOf(body: Buffer): Field[] {
+  const pairs = body.toString("latin1").replace(/\+/g, " ").split("&").filter(Boolean);
+  return pairs.map((pair) => {
+    const end = pair.includes("=") ? pair.indexOf("=") : pair.length;
+    const part = (text: string) => decoded(Buffer.from(text, "latin1"));
+    return { name: part(pair.slice(0, end)), value: part(pair.slice(end + 1)) };
+  });
+}
+
+/** The parts of a multipart body, such as a form with files; `undefined` if it is malformed. */
+function partsOf(type: string, body: Buffer): Field[] | undefined {
+  const boundary = /;\s*boundary\s*=\s*"?([^";]+)/i.exec(type)?.[1]?.trim();
+  const [first, ...parts] = `\r\n${body.toString("latin1")}`.split(`\r\n--${boundary}`);
+  if (!boundary || first !== "") return undefined;
+  const fields: Field[] = [];
+  for (const part of parts) {
+    if (part.startsWith("--")) return fields;
+    const end = part.indexOf("\r\n\r\n", 2);
+    if (!part.startsWith("\r\n") || end < 0) return undefined;
+    const head = part.slice(2, end);
+    const parameter = (name: string) => new RegExp(`; ${name}="([^"]*)"`).exec(head)?.[1];
+    const [name, file] = [parameter("name") ?? head, parameter("filename") ?? ""];
+    const bytes = (text: string) => Buffer.from(text, "latin1");
+    fields.push({ name: bytes(name), file: bytes(file), value: bytes(part.slice(end + 4)) });
+  }
+  return undefined;
+}
+
+/**
+ * The canonical form of a JSON document (RFC 8785), if it has one. A number of 2^53 or more keeps
+ * all of its digits.
+ */
+function canonical(body: Buffer): string | undefined {
+  try {
+    const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(body);
+    JSON.parse(text);
+    // `JSON.parse` drops digits and duplicate names, so the document is read a second time.
+    const tokens = text.match(/"[^"\\]*(?:\\.[^"\\]*)*"|[^\s"{}[\],:]+|[{}[\]]/g) ?? [];
+    return written(tokens, { at: 0 }, 0);
+  } catch {
+    return undefined;
+  }
+}
+
+function written(tokens: string[], next: { at: number }, depth: number): string {
+  if (depth > DEPTH_MAX) throw new Error("it has too many levels");
+  const token = tokens[next.at++] as string;
+  const isNext = (end: string) => tokens[next.at] === end && next.at++ > 0;
+  if (token === "[") {
+    const values: string[] = [];
+    while (!isNext("]")) values.push(written(tokens, next, depth + 1));
+    return `[${values.join(",")}]`;
+  }
+  if (token === "{") {
+    const fields = new Map<string, string>();
+    while (!isNext("}")) {
+      const name = JSON.parse(tokens[next.at++] as string) as string;
+      if (fields.has(name)) throw new Error("services disagree which of two equal names counts");
+      fields.set(name, written(tokens, next, depth + 1));
+    }
+    // `sort` compares UTF-16, as the canonical form requires.
+    const names = [...fields.keys()].sort();
+    return `{${names.map((name) => `${string(name)}:${fields.get(name)}`).join(",")}}`;
+  }
+  if (token.startsWith('"')) return string(JSON.parse(token) as string);
+  return /^[-\d]/.test(token) ? number(token) : token;
+}
+
+function string(value: string): string {
+  if (/\p{Surrogate}/u.test(value)) throw new Error("it has a lone surrogate");
+  return JSON.stringify(value);
+}
+
+function number(text: string): string {
+  const value = Number(text);
+  if (!Number.isFinite(value)) throw new Error("the number is too large");
+  if (Math.abs(value) < EXACT_MAX) return String(value === 0 ? 0 : value);
+  const [, sign, whole = "", fraction = "", exponent = "0"] = /^(-?)(\d+)(?:\.(\d+))?(?:e(.*))?$/i.exec(text) ?? [];
+  const significant = `${whole}${fraction}`.replace(/^0+/, "");
+  const digits = significant.replace(/0+$/, "");
+  // The position of the decimal point, from the first digit.
+  const point = Number(exponent) + significant.length - fraction.length;
+  const rest = digits.slice(1);
+  if (point > 21) return `${sign}${digits[0]}${rest && "."}${rest}e+${point - 1}`;
+  const end = digits.slice(point);
+  return `${sign}${digits.slice(0, point).padEnd(point, "0")}${end && "."}${end}`;
+}
