@@ -18,8 +18,8 @@ import h11
 import pytest
 import tenure
 from patience import LIMITS, SOON, until
-from tenure._batch import AsyncBatcher, Batcher
-from tenure._flows import ApiRequest, Reply
+from tenure._transport.batch import AsyncBatcher, Batcher
+from tenure._transport.flows import ApiRequest, Reply
 
 HERE = Path(__file__).parent
 

@@ -13,7 +13,7 @@ import django
 import httpx
 import werkzeug
 from django.conf import settings
-from tenure._responses import Response
+from tenure._web.responses import Response
 
 handle, database = tempfile.mkstemp(".sqlite3")
 os.close(handle)

@@ -6,15 +6,13 @@ import time
 from types import SimpleNamespace
 from typing import Any, Callable, Dict, List, Tuple
 
-from tenure import (
-    _core,
-    _http,
-    _lease,
-    _running_job,
-    _settings,
-    _thread_worker,
-    _worker,
-)
+from tenure._jobs import job as _job
+from tenure._jobs import thread_worker as _thread_worker
+from tenure._jobs import worker as _worker
+from tenure._leases import lease as _lease
+from tenure._primitives import settings as _settings
+from tenure._transport import core as _core
+from tenure._transport import http as _http
 
 # The limit of every wait. It only ends a test that hangs.
 SOON = 60.0
@@ -29,7 +27,7 @@ LIMITS: List[Tuple[Dict[str, Any], str, float]] = [
     (vars(_core), "FORK_TIMEOUT", SOON),
     (vars(_core), "STOP_TIMEOUT", SOON),
     (vars(_http), "CONNECT_TIMEOUT", SOON),
-    (vars(_running_job), "ABANDON_AFTER", SOON),
+    (vars(_job), "ABANDON_AFTER", SOON),
     (vars(_worker), "PATIENCE", SOON),
     (vars(_worker), "RECEIVE_TIMEOUT", SOON),
     (vars(_thread_worker), "REPORT_TIMEOUT", SOON),

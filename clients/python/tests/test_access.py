@@ -15,7 +15,7 @@ import pytest
 import tenure
 from conftest import Server
 from patience import SOON, skip
-from tenure._flows import Action, ApiRequest, NoResponse
+from tenure._transport.flows import Action, ApiRequest, NoResponse
 
 
 def hurried(endpoint: str) -> tenure.Client:

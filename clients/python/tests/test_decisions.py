@@ -16,8 +16,18 @@ from urllib.parse import unquote_to_bytes
 import pytest
 import tenure
 from patience import until
-from tenure import _lease
-from tenure._content import (
+from tenure._leases import lease as _lease
+from tenure._leases.lease import Lease
+from tenure._leases.session import start_with_lock
+from tenure._once.keys import key_text
+from tenure._once.scope import WorkScope
+from tenure._once.work import begin
+from tenure._transport.context import BegunWork
+from tenure._transport.core import Core
+from tenure._transport.flows import ApiRequest, ApiResponse, Flow, NoResponse, Pause
+from tenure._transport.request_ids import IdAllocator
+from tenure._web.exchange import Exchange
+from tenure._web.request_identity import (
     GUESTS,
     check_guest_key,
     fingerprint,
@@ -26,16 +36,6 @@ from tenure._content import (
     scope,
     service_of_host,
 )
-from tenure._core import Core
-from tenure._exchange import Exchange
-from tenure._flows import ApiRequest, ApiResponse, Flow, NoResponse, Pause
-from tenure._keys import key_text
-from tenure._lease import Lease
-from tenure._once import begin
-from tenure._outages import BegunWork
-from tenure._requests import IdAllocator
-from tenure._scope import WorkScope
-from tenure._session import start_with_lock
 
 LOST = NoResponse("the connection broke", sent=True)
 REFUSED = NoResponse("connection refused", sent=False)
@@ -46,7 +46,13 @@ NO_STORE = ApiResponse(503, b'{"code": "STORE_UNAVAILABLE"}')
 class Clock:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now = 1000.0
-        for module in ("_lease", "_core", "_once", "_outages", "_retries"):
+        for module in (
+            "_leases.lease",
+            "_transport.core",
+            "_once.work",
+            "_transport.context",
+            "_transport.retries",
+        ):
             monkeypatch.setattr(f"tenure.{module}.now", lambda: self.now)
 
 
@@ -334,8 +340,8 @@ def test_a_report_outlasts_a_rate_limit_and_another_cluster(
 def test_the_backlog_is_bounded_and_fair(
     core: Core, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("tenure._core.BACKLOG_MAX", 3)
-    monkeypatch.setattr("tenure._core.BACKLOG_SLOTS", 1)
+    monkeypatch.setattr("tenure._transport.core.BACKLOG_MAX", 3)
+    monkeypatch.setattr("tenure._transport.core.BACKLOG_SLOTS", 1)
     started: List[str] = []
 
     def report(label: str) -> Flow[None]:

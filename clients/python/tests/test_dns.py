@@ -11,8 +11,8 @@ import pytest
 import tenure
 from conftest import Programs, Server
 from patience import SOON, skip, until
-from tenure import _dns
-from tenure._flows import ApiRequest, Pause
+from tenure._transport import dns
+from tenure._transport.flows import ApiRequest, Pause
 
 
 @pytest.fixture
@@ -25,7 +25,7 @@ def answers(name: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[queue.Queue[
             return found
         raise OSError("no such name")
 
-    monkeypatch.setattr(_dns, "resolve", resolve)
+    monkeypatch.setattr(dns, "resolve", resolve)
     yield answers
     answers.put([])
 
@@ -46,13 +46,13 @@ def test_a_new_connection_needs_no_lookup(
     def get() -> object:
         return asyncio.run(get_async()) if is_async else tenure.Client(url).get(name)
 
-    host = _dns.host_named(name)
+    host = dns.host_named(name)
     answers.put(["::1", "127.0.0.1"])
     get()
     assert host.addresses == ["127.0.0.1", "::1"]
 
     until(lambda: not host.is_pending, "the end of the first lookup")
-    skip(_dns.REFRESH_AFTER)
+    skip(dns.REFRESH_AFTER)
     get()
     assert host.is_pending
 
@@ -68,7 +68,7 @@ def test_a_server_that_has_moved_is_found(answers: Any, url: str, name: str) -> 
         client.get(name)
 
         # Whatever still responds at an old address must not keep its connection.
-        _dns.host_named(name).addresses = ["::1"]
+        dns.host_named(name).addresses = ["::1"]
         with pytest.raises(tenure.UnavailableError):
             client._core.run(client._core.read("/v1/status", {}, retry=False))
 
@@ -78,7 +78,7 @@ def test_the_first_lookup_extends_the_timeout(answers: Any, url: str, name: str)
     assert isinstance(next(flow), Pause)
 
     answers.put(["127.0.0.1"])
-    until(lambda: _dns.host_named(name).addresses, "the lookup")
+    until(lambda: dns.host_named(name).addresses, "the lookup")
     skip(SOON)
     assert isinstance(next(flow), ApiRequest)
 
@@ -86,8 +86,8 @@ def test_the_first_lookup_extends_the_timeout(answers: Any, url: str, name: str)
 def test_a_dead_name_does_not_hold_up_other_members(
     answers: Any, url: str, server: Server, limits: pytest.MonkeyPatch
 ) -> None:
-    limits.setattr("tenure._retries.LOOKUP_WAIT_MAX", math.inf)
-    limits.setattr("tenure._core.CHOOSE_TRIES", [0.01])
+    limits.setattr("tenure._transport.retries.LOOKUP_WAIT_MAX", math.inf)
+    limits.setattr("tenure._transport.core.CHOOSE_TRIES", [0.01])
     with tenure.Client([url, server.address]) as client:
         client.get("a")
 
@@ -98,7 +98,7 @@ def test_the_error_names_dns(answers: Any, url: str, name: str) -> None:
         client.put(name, "", timeout=0.01)
 
     answers.put([])
-    until(lambda: not _dns.host_named(name).is_pending, "the lookup")
+    until(lambda: not dns.host_named(name).is_pending, "the lookup")
     with pytest.raises(tenure.UnavailableError, match=f"DNS lookup of `{name}` has failed"):
         client.put(name, "", timeout=0.01)
 
@@ -107,8 +107,9 @@ def test_a_forked_child_starts_its_own_lookup(programs: Programs, url: str, name
     program = f"""
 import os, threading, tenure
 parent = os.getpid()
-tenure._dns.resolve = lambda _: threading.Event().wait() if os.getpid() == parent else ["127.0.0.1"]
-tenure._dns.host_named("{name}").refresh(0)
+from tenure._transport import dns
+dns.resolve = lambda _: threading.Event().wait() if os.getpid() == parent else ["127.0.0.1"]
+dns.host_named("{name}").refresh(0)
 os.wait() if os.fork() else print("found", tenure.Client("{url}").get("{name}"))
 """
     assert "found None" in programs.run("-c", program)

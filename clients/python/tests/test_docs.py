@@ -18,7 +18,7 @@ from conftest import HERE, Programs
 from patience import SOON
 from providers import Stripe, serving
 from tenure import testing
-from tenure._jobs import JobOptions
+from tenure._jobs.queues import JobOptions
 
 
 def blocks(page: str, language: str) -> List[str]:

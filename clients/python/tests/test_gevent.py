@@ -99,7 +99,7 @@ subprocess.run("true", preexec_fn=count_threads)
 def test_only_a_spawned_greenlet_can_wait_cheaply(programs: Programs, name: str) -> None:
     text = """
 import gevent
-from tenure._threads import is_in_greenlet
+from tenure._transport.threads import is_in_greenlet
 print(is_in_greenlet(), gevent.spawn(is_in_greenlet).get())
 """
     assert run(programs, name, text) == "False True\n"
@@ -120,10 +120,10 @@ def test_eventlet_is_refused_once_it_has_patched_threads(
 
 def test_native_threads_are_reused_instead_of_ending(programs: Programs, name: str) -> None:
     text = """
-from tenure import _threads
+from tenure._transport import threads
 ids, get_id = [], monkey.get_original("_thread", "get_native_id")
 for _ in range(2):
-    _threads.start(lambda: ids.append(get_id())).wait(patience.LONG)
+    threads.start(lambda: ids.append(get_id())).wait(patience.LONG)
 print(ids[0] == ids[1])
 """
     assert run(programs, name, text) == "True\n"

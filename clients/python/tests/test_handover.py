@@ -157,7 +157,7 @@ import asyncio, signal, patience, tenure
 
 async def charge(step):
     signal.raise_signal(signal.SIGTERM)
-    await asyncio.to_thread(patience.until, lambda: len(tenure._sigterm._workers) == 1)
+    await asyncio.to_thread(patience.until, lambda: len(tenure._jobs.sigterm._workers) == 1)
     patience.skip({SOON})
 
 async def handle(job):
@@ -189,7 +189,7 @@ def test_a_handler_that_ignores_the_stop_uses_an_attempt(
 ) -> None:
     source = f"""
 import asyncio, contextlib, os, signal, time, tenure
-tenure._thread_worker.REPORT_TIMEOUT = tenure._running_job.ABANDON_AFTER = 0
+tenure._jobs.thread_worker.REPORT_TIMEOUT = tenure._jobs.job.ABANDON_AFTER = 0
 
 def handle(job):
     print(job.token)

@@ -17,11 +17,13 @@ import pytest
 import tenure
 from conftest import Server
 from patience import SOON, until
-from tenure import _batch, _http, _messages
-from tenure._batch import CALLS_MAX, may_join
-from tenure._core import Json
-from tenure._flows import ApiRequest, ApiResponse, NoResponse, Reply
-from tenure._messages import BadResponse, ResponseParser
+from tenure._transport import batch as _batch
+from tenure._transport import http as _http
+from tenure._transport import http_messages
+from tenure._transport.batch import CALLS_MAX, may_join
+from tenure._transport.core import Json
+from tenure._transport.flows import ApiRequest, ApiResponse, NoResponse, Reply
+from tenure._transport.http_messages import BadResponse, ResponseParser
 
 OK = b"HTTP/1.1 200 OK\r\n"
 CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
@@ -39,7 +41,7 @@ def lasting_connections(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(params=["h11", "httptools"])
 def each_parser(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_messages, "HAS_HTTPTOOLS", request.param == "httptools")
+    monkeypatch.setattr(http_messages, "HAS_HTTPTOOLS", request.param == "httptools")
 
 
 def parse(data: bytes, piece_size: int) -> Tuple[Optional[ApiResponse], bool]:
@@ -101,8 +103,8 @@ def test_a_partial_response_is_an_error(data: bytes) -> None:
 )
 @pytest.mark.usefixtures("each_parser")
 def test_garbage_is_refused(data: bytes, reason: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_messages, "HEAD_BYTES_MAX", 1000)
-    monkeypatch.setattr(_messages, "BODY_BYTES_MAX", 1000)
+    monkeypatch.setattr(http_messages, "HEAD_BYTES_MAX", 1000)
+    monkeypatch.setattr(http_messages, "BODY_BYTES_MAX", 1000)
     for piece_size in 100, len(data):
         with pytest.raises(BadResponse, match=reason):
             parse(data, piece_size)
@@ -115,7 +117,7 @@ def test_the_parsers_agree_on_damaged_responses(
     header: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def outcome(data: bytes, has_httptools: bool) -> object:
-        monkeypatch.setattr(_messages, "HAS_HTTPTOOLS", has_httptools)
+        monkeypatch.setattr(http_messages, "HAS_HTTPTOOLS", has_httptools)
         try:
             return parse(data, len(data))
         except BadResponse as error:

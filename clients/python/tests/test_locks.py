@@ -18,8 +18,8 @@ import pytest
 import tenure
 from conftest import Network, Server
 from patience import LONG, SOON, outlive, renew, skip, until
-from tenure._flows import Action, ApiRequest, ApiResponse, Flow, NoResponse, Pause
-from tenure._lease import Lease
+from tenure._leases.lease import Lease
+from tenure._transport.flows import Action, ApiRequest, ApiResponse, Flow, NoResponse, Pause
 
 
 def run(work: Coroutine[Any, Any, None]) -> None:

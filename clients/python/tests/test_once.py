@@ -18,8 +18,8 @@ import pytest
 import tenure
 from conftest import HERE, Server
 from patience import until
-from tenure import _once
-from tenure._keys import key_text
+from tenure._once import work as _work
+from tenure._once.keys import key_text
 
 
 def twice(attempt: tenure.Attempt) -> None:
@@ -201,7 +201,7 @@ def test_an_expired_begin_is_undone_even_if_its_id_is_forgotten(
     core, body = client._core, {"key": name, "waiter": name, "attempt_ttl_ms": 1000}
     client.change("idempotency:begin", body)
     until(lambda: client.read("idempotency:get", {"key": name})["record"]["state"] != "running")
-    core.run(_once._undo_begin(core, body, core.change_ids.request()))
+    core.run(_work._undo_begin(core, body, core.change_ids.request()))
     assert client.once(name, lambda _: None).ran
 
 

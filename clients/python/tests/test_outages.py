@@ -14,7 +14,7 @@ import pytest
 import tenure
 from conftest import Network
 from patience import LONG, skip, until
-from tenure._flows import ApiRequest, ApiResponse, NoResponse
+from tenure._transport.flows import ApiRequest, ApiResponse, NoResponse
 from test_queue import read_job, working
 
 REFUSED = NoResponse("connection refused", sent=False)
@@ -73,7 +73,7 @@ def test_only_begun_work_waits(client: tenure.Client, name: str, network: Networ
 def test_a_protected_request_waits(
     client: tenure.Client, name: str, network: Network, limits: pytest.MonkeyPatch
 ) -> None:
-    limits.setattr("tenure._exchange.REQUEST_WAIT_MAX", 2 * LONG)
+    limits.setattr("tenure._web.exchange.REQUEST_WAIT_MAX", 2 * LONG)
     app = flask.Flask(name)
 
     @app.post("/pay")
@@ -109,9 +109,9 @@ def test_a_lease_is_usable_after_a_long_wait(
 @pytest.fixture
 def no_renewals(limits: pytest.MonkeyPatch) -> None:
     """After an outage, the handler's own calls then always arrive before the next heartbeat."""
-    limits.setattr("tenure._core.Background.renew", Mock())
-    limits.setattr("tenure._worker.PAUSE_MAX", 0.01)
-    limits.setattr("tenure._async_worker.CHECK_EVERY", 0.01)
+    limits.setattr("tenure._transport.core.Background.renew", Mock())
+    limits.setattr("tenure._jobs.worker.PAUSE_MAX", 0.01)
+    limits.setattr("tenure._jobs.async_worker.CHECK_EVERY", 0.01)
 
 
 def test_a_write_is_not_resent_after_its_lock_is_lost(

@@ -16,7 +16,7 @@ import pytest
 import tenure
 from conftest import HERE, Programs, Server
 from patience import LONG, SOON, outlive, until
-from tenure import _settings
+from tenure._primitives import settings as _settings
 
 
 def fork(work: Callable[[], object]) -> int:

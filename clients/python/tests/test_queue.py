@@ -23,9 +23,11 @@ import pytest
 import tenure
 from conftest import Network, Programs, Server
 from patience import LONG, SOON, outlive, outstay, skip, until
-from tenure import _async_worker, _running_job, _thread_worker, _worker
-from tenure._flows import ApiRequest, ApiResponse, Do, Flow, NoResponse
-from tenure._http import Http
+from tenure._jobs import async_worker, thread_worker
+from tenure._jobs import job as _job
+from tenure._jobs import worker as _worker
+from tenure._transport.flows import ApiRequest, ApiResponse, Do, Flow, NoResponse
+from tenure._transport.http import Http
 
 
 def read_job(client: tenure.Client, job: str) -> Dict[str, Any]:
@@ -680,7 +682,7 @@ def test_only_an_explicit_decision_counts_after_a_handler_saw_its_timeout(
 def test_heartbeats_continue_while_a_handler_ends(
     client: tenure.Client, name: str, is_async: bool, limits: pytest.MonkeyPatch
 ) -> None:
-    limits.setattr(_running_job, "ABANDON_AFTER", math.inf)
+    limits.setattr(_job, "ABANDON_AFTER", math.inf)
     id = client.enqueue(name, "", max_attempts=1).id
     outlived: List[tenure.Job] = []
 
@@ -723,13 +725,13 @@ def test_a_handler_that_ignores_its_timeout_is_abandoned(
     options: Dict[str, Any] = {"job_timeout": 60, "on_error": lambda e, job: errors.append(e)}
     with working(name, in_task if is_async else in_thread, is_async, visibility=LONG, **options):
         until(lambda: hung, "the handler")
-        skip(60 + _running_job.ABANDON_AFTER)
+        skip(60 + _job.ABANDON_AFTER)
         await_state(client, second, "done")
         assert hung[0]._lease.lost()
         with pytest.raises(tenure.JobTimeoutError):
             hung[0].check()
         may_end.set()
-        until(lambda: not _async_worker._disowned, "the end of the task")
+        until(lambda: not async_worker._disowned, "the end of the task")
         for thread in threads:
             thread.join()
     gc.collect()
@@ -746,7 +748,7 @@ def test_a_program_ends_without_waiting_for_an_abandoned_handler(
 ) -> None:
     text = """
 import asyncio, contextlib, sys, threading, tenure
-tenure._running_job.ABANDON_AFTER = 0.1
+tenure._jobs.job.ABANDON_AFTER = 0.1
 def in_threads():
     def work(job):
         worker.stop()
@@ -771,7 +773,7 @@ async def in_tasks():
 def test_a_handler_that_blocks_the_event_loop_loses_its_job_after_the_timeout(
     client: tenure.Client, name: str, limits: pytest.MonkeyPatch
 ) -> None:
-    limits.setattr(_running_job, "ABANDON_AFTER", 0.1)
+    limits.setattr(_job, "ABANDON_AFTER", 0.1)
     id = client.enqueue(name, "", max_attempts=1).id
     expired = threading.Event()
 
@@ -786,8 +788,8 @@ def test_a_handler_that_blocks_the_event_loop_loses_its_job_after_the_timeout(
 def test_a_worker_with_too_many_abandoned_threads_stops(
     client: tenure.Client, name: str, limits: pytest.MonkeyPatch
 ) -> None:
-    limits.setattr(_running_job, "ABANDON_AFTER", 0)
-    limits.setattr(_thread_worker, "ABANDONED_MAX", 3)
+    limits.setattr(_job, "ABANDON_AFTER", 0)
+    limits.setattr(thread_worker, "ABANDONED_MAX", 3)
     ids = [client.enqueue(name, "", max_attempts=1).id for _ in range(4)]
     may_end = threading.Event()
     worker = client.worker(name, lambda job: may_end.wait(SOON), job_timeout=0.01)
@@ -864,7 +866,7 @@ def test_a_short_job_starts_no_heartbeat_task(
     client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The task would wake the background thread twice, and keep the payload for seconds."""
-    monkeypatch.setattr("tenure._core.RENEW_AFTER", SOON)
+    monkeypatch.setattr("tenure._transport.core.RENEW_AFTER", SOON)
     keep, has_caught_up = Mock(wraps=client._core.keep), threading.Event()
     monkeypatch.setattr(client._core, "keep", keep)
 

@@ -13,11 +13,11 @@ import pytest
 import tenure
 from conftest import Network
 from patience import LONG, SOON, renew, skip, until
-from tenure import _async_worker, _worker
-from tenure._flows import ApiRequest, Do, Flow, NoResponse
-from tenure._slots import Slots
-from tenure._thread_pool import ThreadPool
-from tenure._worker import Stage
+from tenure._jobs import async_worker, worker
+from tenure._jobs.slots import Slots
+from tenure._jobs.thread_pool import ThreadPool
+from tenure._jobs.worker import Stage
+from tenure._transport.flows import ApiRequest, Do, Flow, NoResponse
 from test_queue import Running, await_state, both_workers, read_job, receive_in, receivers, working
 
 DROPPED = NoResponse("the test has dropped it", sent=False)
@@ -138,7 +138,7 @@ def test_a_backlog_takes_fewer_calls_than_jobs(
 def test_an_ack_waits_neither_for_a_long_poll_nor_for_other_jobs(
     client: tenure.Client, name: str, network: Network, limits: pytest.MonkeyPatch, is_async: bool
 ) -> None:
-    limits.setattr(_worker, "RECEIVE_WAIT", 20)  # The server's limit.
+    limits.setattr(worker, "RECEIVE_WAIT", 20)  # The server's limit.
     may_end: Set[str] = set()
     handler = waiting_for(lambda job: job.id in may_end, is_async)
     first, second = enqueue_all(client, name, ["", ""])
@@ -283,7 +283,7 @@ class StaleDelivery:
             self.jobs.append(tenure.Job(core, job, began - age, timeout))
             return self.jobs[-1]
 
-        monkeypatch.setattr(_worker, "Job", deliver)
+        monkeypatch.setattr(worker, "Job", deliver)
 
     def await_heartbeats(self) -> tenure.Job:
         until(lambda: len(self._network.calls("queues:heartbeat")) > 2, "the heartbeats")
@@ -353,7 +353,7 @@ def test_blocking_handlers_in_a_row_do_not_hold_back_an_ack(
 
     def work(job: tenure.Job) -> None:
         started.append(job.id)
-        time.sleep(1.1 * _async_worker.START_DELAY_MAX)
+        time.sleep(1.1 * async_worker.START_DELAY_MAX)
         if job.id == ids[-1]:
             await_state(client, ids[0], "done")
 
@@ -370,7 +370,7 @@ def test_finished_jobs_are_acknowledged_once_while_a_handler_blocks_the_event_lo
     limits: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    limits.setattr(_async_worker, "START_DELAY_MAX", LONG)  # Start all handlers back to back.
+    limits.setattr(async_worker, "START_DELAY_MAX", LONG)  # Start all handlers back to back.
     *quick, blocking = enqueue_all(client, name, ["quick"] * 5 + ["blocking"])
     jobs: List[tenure.Job] = []
     on_error = Mock()
@@ -435,7 +435,7 @@ def test_a_job_is_kept_while_the_handlers_before_it_take_several_time_limits(
     async def work(job: tenure.Job) -> None:
         renew(jobs[-1]._lease)
 
-    monkeypatch.setattr(_worker, "Job", deliver)
+    monkeypatch.setattr(worker, "Job", deliver)
     enqueue_all(client, name, [""] * 4)
 
     # Each handler takes 0.4 of the visibility.
@@ -448,7 +448,7 @@ def test_a_job_is_kept_while_the_handlers_before_it_take_several_time_limits(
 def test_a_job_that_arrives_while_the_event_loop_is_blocked_loses_no_attempt(
     client: tenure.Client, name: str, limits: pytest.MonkeyPatch
 ) -> None:
-    limits.setattr(_worker, "PATIENCE", 0.5)
+    limits.setattr(worker, "PATIENCE", 0.5)
     started: List[str] = []
 
     async def work(job: tenure.Job) -> None:
@@ -471,8 +471,8 @@ def test_a_job_that_arrives_while_the_event_loop_is_blocked_loses_no_attempt(
 def test_a_worker_that_is_blocked_again_and_again_waits_longer_but_not_for_a_whole_lease(
     limits: pytest.MonkeyPatch,
 ) -> None:
-    limits.setattr(_worker, "PATIENCE", 0.5)
-    receiver = _worker.Receiver(concurrency=2)
+    limits.setattr(worker, "PATIENCE", 0.5)
+    receiver = worker.Receiver(concurrency=2)
     patience = []
 
     for _ in range(4):

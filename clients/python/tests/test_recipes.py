@@ -279,7 +279,7 @@ def test_welcome_once(programs: Programs, client: tenure.Client, name: str) -> N
     db.execute("create table credit (customer text, cents int)")
     shorten_backoff(client, "customers")
     job = client.enqueue("customers", name).id
-    never_acks = "import tenure; tenure._job_reports.ack = input; import welcome_once"
+    never_acks = "import tenure; tenure._jobs.reports.ack = input; import welcome_once"
     first = programs.start("-c", never_acks, role="dies")
     until(lambda: db.execute("select * from credit").fetchall(), "the credit")
     first.kill()

@@ -9,15 +9,15 @@ from unittest.mock import Mock
 import pytest
 import tenure
 from patience import SOON
-from tenure._flows import Do, Flow
-from tenure._lease import WorkLease, now
+from tenure._leases.lease import WorkLease, now
+from tenure._transport.flows import Do, Flow
 
 LONG_TTL = 100 * SOON
 
 
 @pytest.fixture(autouse=True)
 def long_delay(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tenure._core.RENEW_AFTER", 10 * SOON)
+    monkeypatch.setattr("tenure._transport.core.RENEW_AFTER", 10 * SOON)
 
 
 def renewal(has_begun: threading.Event) -> Flow[None]:

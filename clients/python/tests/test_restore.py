@@ -10,7 +10,7 @@ import pytest
 import tenure
 from conftest import Server
 from patience import LONG, SOON
-from tenure._lease import WorkLease
+from tenure._leases.lease import WorkLease
 from test_once import twice
 
 

@@ -14,8 +14,9 @@ import pytest
 import tenure
 from conftest import Network
 from patience import LONG, SOON, outlive, skip, until
-from tenure import _reserve, _running_job
-from tenure._flows import NoResponse
+from tenure._jobs import job as _job
+from tenure._primitives import reservations
+from tenure._transport.flows import NoResponse
 from test_queue import await_state, both_workers, read_job, working
 
 
@@ -66,7 +67,7 @@ def test_a_key_takes_and_returns_units_once(client: tenure.Client, name: str) ->
 def test_a_repeat_that_gives_up_leaves_the_first_hold_alone(
     client: tenure.Client, name: str, limits: pytest.MonkeyPatch
 ) -> None:
-    limits.setattr(_reserve, "EXPIRY_MARGIN", 0.2 - LONG)
+    limits.setattr(reservations, "EXPIRY_MARGIN", 0.2 - LONG)
     client.pool(name).create(2)
     with client.reserve(name, key=7, ttl=LONG) as seat:
         with pytest.raises(tenure.InFlightError):
@@ -216,7 +217,7 @@ def test_an_abandoned_handler_loses_its_leases_but_its_results_count(
     id = client.enqueue(name, "", max_attempts=1).id
     with working(name, handle, False, job_timeout=SOON, visibility=LONG):
         thread, *leased = until(lambda: held, "the work")
-        skip(SOON + _running_job.ABANDON_AFTER)
+        skip(SOON + _job.ABANDON_AFTER)
         await_state(client, id, "dead")
         assert not any(one._lease.needs_renewal() for one in leased)
         assert shared._lease.needs_renewal()

@@ -22,8 +22,8 @@ import pytest
 import tenure
 from conftest import TENURE, Network, Server
 from patience import LONG, SOON, skip, until
-from tenure._flows import Pause
-from tenure._job_steps import STEP_GAP
+from tenure._jobs.steps import STEP_GAP
+from tenure._transport.flows import Pause
 from test_causes import throw
 from test_queue import read_job, working
 from test_steps import both_workers, needs_task_group, outcome
@@ -370,7 +370,7 @@ def test_nothing_is_undone_right_after_a_cancellation(
 def test_the_steps_that_gather_leaves_behind_are_stored(
     client: tenure.Client, name: str, kind: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tenure._job_steps.HOLD_ERROR_MAX", 0)
+    monkeypatch.setattr("tenure._jobs.steps.HOLD_ERROR_MAX", 0)
 
     async def handle(job: tenure.Job) -> None:
         left = asyncio.Event()
@@ -408,7 +408,7 @@ def test_a_failed_attempt_outranks_an_earlier_snooze(client: tenure.Client, name
 def test_a_task_group_reports_the_cause_of_its_cancellations(
     client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tenure._job_steps.HOLD_ERROR_MAX", 0)
+    monkeypatch.setattr("tenure._jobs.steps.HOLD_ERROR_MAX", 0)
     errors = [tenure.Snooze(0), tenure.Reject("no funds")]
 
     async def handle(job: tenure.Job) -> None:
@@ -460,7 +460,7 @@ def on_step_gap(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object]) -
             action()
         return Pause(seconds)
 
-    monkeypatch.setattr("tenure._job_steps.Pause", pause)
+    monkeypatch.setattr("tenure._jobs.steps.Pause", pause)
 
 
 def test_a_failure_waits_for_a_branch_between_two_steps(
@@ -599,7 +599,7 @@ def test_a_last_step_that_sees_a_cancellation_completes_its_job(
 def test_the_time_limit_ends_the_wait_for_other_steps(
     client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tenure._job_steps.HOLD_ERROR_MAX", 0)
+    monkeypatch.setattr("tenure._jobs.steps.HOLD_ERROR_MAX", 0)
     hanging = []
 
     async def hang(step: tenure.Attempt) -> None:

@@ -82,7 +82,9 @@ def test_a_step_that_is_still_running_fails_the_job(client: tenure.Client, name:
 def test_a_limit_at_the_begin_of_a_step_uses_no_attempt(
     client: tenure.Client, name: str, code: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tenure._once.begin", Mock(side_effect=tenure.LimitError({"code": code})))
+    monkeypatch.setattr(
+        "tenure._once.work.begin", Mock(side_effect=tenure.LimitError({"code": code}))
+    )
     job = client.enqueue(name, "", max_attempts=1)
     with working(name, lambda job: job.step("mail", Mock()), False):
         until(lambda: read_job(client, job.id)["returned"], "the release")
@@ -108,7 +110,7 @@ def test_a_step_that_is_refused_as_cancelled_stops_its_handler(
     client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     refusal = tenure.RefusedError({"code": "CANCELLED"})
-    monkeypatch.setattr("tenure._once.begin", Mock(side_effect=refusal))
+    monkeypatch.setattr("tenure._once.work.begin", Mock(side_effect=refusal))
     with pytest.raises(tenure.JobFailedError, match=r": cancelled$"):
         outcome(client, name, lambda job: job.step("mail", Mock()))
 

@@ -12,7 +12,7 @@ import pytest
 import tenure
 from conftest import Network, Server
 from patience import LONG, until
-from tenure._flows import ApiRequest, ApiResponse, NoResponse, Reply
+from tenure._transport.flows import ApiRequest, ApiResponse, NoResponse, Reply
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])

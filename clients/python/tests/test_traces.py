@@ -17,7 +17,9 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind, StatusCode
 from patience import LONG, SOON, skip, until
-from tenure import _async_worker, _running_job, _traces
+from tenure._jobs import async_worker
+from tenure._jobs import job as _job
+from tenure._transport import traces as _traces
 from test_queue import await_state, both_workers, read_job, working
 
 TRACEPARENT = f"00-{1:032x}-{2:016x}-01"
@@ -128,11 +130,11 @@ def test_the_span_of_an_abandoned_handler_ends_with_its_attempt(
     id = client.enqueue(name, "", max_attempts=1).id
     with working(name, in_task if is_async else in_thread, is_async, job_timeout=60):
         assert began.wait(SOON)
-        skip(60 + _running_job.ABANDON_AFTER)
+        skip(60 + _job.ABANDON_AFTER)
         await_state(client, id, "dead")
         assert [failure(span) for span in traces.named(f"process {name}")] == ["timeout"]
         may_end.set()
-        until(lambda: not _async_worker._disowned, "the end of the task")
+        until(lambda: not async_worker._disowned, "the end of the task")
 
 
 def test_jobs_in_a_transaction_carry_the_context_of_its_run(

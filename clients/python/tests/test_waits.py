@@ -31,8 +31,8 @@ def test_waiting_for_a_result_does_not_poll(
 def test_waits_for_results_beyond_the_limit_poll(
     client: tenure.Client, name: str, network: Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tenure._job_handles.OPEN_READS_MAX", 2, raising=False)
-    monkeypatch.setattr("tenure._job_handles.RESULT_WAIT_MAX", SOON)
+    monkeypatch.setattr("tenure._jobs.handles.OPEN_READS_MAX", 2, raising=False)
+    monkeypatch.setattr("tenure._jobs.handles.RESULT_WAIT_MAX", SOON)
     ids = [client.enqueue(name, "").id for _ in range(5)]
 
     async def wait_for_last() -> None:

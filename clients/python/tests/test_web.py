@@ -29,9 +29,9 @@ from django.views import View
 from patience import LONG, SOON, skip, until
 from starlette.applications import Starlette
 from starlette.routing import Route, Router
-from tenure._core import Core
-from tenure._flows import NoResponse, Pause
-from tenure._idempotent import WAIT
+from tenure._transport.core import Core
+from tenure._transport.flows import NoResponse, Pause
+from tenure._web.decorator import WAIT
 
 
 class ProviderError(Exception):
@@ -599,7 +599,7 @@ def test_a_retry_waits_for_the_first_response(
         shop.go_on.set()
         return Pause(seconds)
 
-    monkeypatch.setattr("tenure._idempotent.Pause", pause)
+    monkeypatch.setattr("tenure._web.decorator.Pause", pause)
     shop.go_on.clear()
     first = threading.Thread(target=app.test_client().post, args=["/pay"])
     first.start()
@@ -667,8 +667,8 @@ def test_by_default_a_retry_waits_only_where_that_is_cheap(
         shop.go_on.set()
         return Pause(seconds)
 
-    monkeypatch.setattr("tenure._idempotent.Pause", pause)
-    monkeypatch.setattr("tenure._idempotent.WAIT", LONG)
+    monkeypatch.setattr("tenure._web.decorator.Pause", pause)
+    monkeypatch.setattr("tenure._web.decorator.WAIT", LONG)
     idempotent = client.idempotent(key=lambda _: "1", caller=lambda _: name, ttl=LONG)
     post = route(framework, idempotent, lambda body: 201 if shop.pay("card") else 500)
     shop.go_on.clear()

@@ -24,7 +24,7 @@ from django.http import JsonResponse
 from django_site import Post, asgi, wsgi
 from patience import SOON
 from sqlalchemy.orm import Session
-from tenure._responses import Response
+from tenure._web.responses import Response
 
 SCHEMA = (
     "drop table if exists orders",

@@ -17,7 +17,7 @@ from django.http import JsonResponse
 from django_site import Post, asgi, wsgi
 from fastapi.middleware.cors import CORSMiddleware
 from fastapi.middleware.gzip import GZipMiddleware
-from tenure._responses import Response
+from tenure._web.responses import Response
 
 ORIGINS = ["https://a.example", "https://b.example"]
 

@@ -9,10 +9,7 @@ The functions of this module share one client, which is configured by the enviro
 `Client` for other servers, or an `AsyncClient` for asyncio.
 """
 
-from ._async_worker import AsyncWorker
-from ._causes import retryable_if_refused
 from ._client import AsyncClient, Client
-from ._counters import AsyncCounter, Counter
 from ._default import (
     configure_queue,
     counter,
@@ -37,7 +34,29 @@ from ._default import (
     watch,
     worker,
 )
-from ._errors import (
+from ._jobs.async_worker import AsyncWorker
+from ._jobs.handles import AsyncEnqueuedJob, AsyncJobHandle, EnqueuedJob, JobHandle, JobStatus
+from ._jobs.job import Job
+from ._jobs.queues import AsyncSchedule, Schedule, ScheduleInfo
+from ._jobs.thread_worker import Worker
+from ._leases.locks import AsyncGrant, Grant, Leader
+from ._leases.session import AsyncSession, Session
+from ._once.foreign_errors import retryable_if_refused
+from ._once.settle import Decision, Done, Failed, NotDone, Undecided, UnknownAttempt
+from ._once.work import Attempt, Once
+from ._primitives.counters import AsyncCounter, Counter
+from ._primitives.kv import Record, Transaction, TransactionResult
+from ._primitives.registry import (
+    AsyncRegistration,
+    AsyncRegistry,
+    Registration,
+    Registry,
+    ServiceInstance,
+)
+from ._primitives.reservations import AsyncPool, AsyncReservation, Pool, Reservation
+from ._primitives.settings import Settings
+from ._primitives.watch import AsyncWatch, Watch, WatchEvent
+from ._transport.errors import (
     AttemptEnded,
     CompactedError,
     ConflictError,
@@ -68,21 +87,8 @@ from ._errors import (
     UnknownError,
     WaitEndedError,
 )
-from ._exchange import effect_key
-from ._job_handles import AsyncEnqueuedJob, AsyncJobHandle, EnqueuedJob, JobHandle, JobStatus
-from ._jobs import AsyncSchedule, Schedule, ScheduleInfo
-from ._kv import Record, Transaction, TransactionResult
-from ._locks import AsyncGrant, Grant, Leader
-from ._middleware import AsgiMiddleware, WsgiMiddleware
-from ._once import Attempt, Once
-from ._registry import AsyncRegistration, AsyncRegistry, Registration, Registry, ServiceInstance
-from ._reserve import AsyncPool, AsyncReservation, Pool, Reservation
-from ._running_job import Job
-from ._session import AsyncSession, Session
-from ._settings import Settings
-from ._settle import Decision, Done, Failed, NotDone, Undecided, UnknownAttempt
-from ._thread_worker import Worker
-from ._watch import AsyncWatch, Watch, WatchEvent
+from ._web.exchange import effect_key
+from ._web.middleware import AsgiMiddleware, WsgiMiddleware
 
 __all__ = [
     "AsgiMiddleware",

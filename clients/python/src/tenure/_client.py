@@ -26,39 +26,37 @@ from typing import (
     Union,
 )
 
-from . import (
-    _core,
-    _counters,
-    _jobs,
-    _kv,
-    _locks,
-    _once,
-    _reserve,
-    _session,
-    _settings,
-    _watch,
-)
-from ._async_worker import AsyncWorker
-from ._core import Core, payload
-from ._counters import AsyncCounter, Counter
-from ._errors import InvalidError
-from ._flows import Redirectable, awaiting, blocking
-from ._http import locate
-from ._idempotent import KEY_RETENTION, RETENTION, Rule
-from ._job_handles import AsyncEnqueuedJob, AsyncJobHandle, JobHandle
-from ._jobs import AsyncSchedule, JobOptions, Schedule
-from ._keys import Id, key_fields
-from ._locks import AsyncLock, Lock, LockBase
-from ._middleware import MAX_BODY
-from ._registry import AsyncRegistry, Registry
-from ._reserve import HOLD, AsyncPool, AsyncReservation, Pool, Reservation
-from ._retries import RESEND_MAX
-from ._running_job import GRACE
-from ._session import TTL, AsyncSession, Session, SessionBase
-from ._settle import SettleResult, UnknownAttempt
-from ._thread_worker import Worker
-from ._watch import AsyncWatch, Watch
-from ._worker import JOB_TIMEOUT, ErrorHook, Handler, WorkerBase
+from ._jobs import queues as _queues
+from ._jobs.async_worker import AsyncWorker
+from ._jobs.handles import AsyncEnqueuedJob, AsyncJobHandle, JobHandle
+from ._jobs.job import GRACE
+from ._jobs.queues import AsyncSchedule, JobOptions, Schedule
+from ._jobs.thread_worker import Worker
+from ._jobs.worker import JOB_TIMEOUT, ErrorHook, Handler, WorkerBase
+from ._leases import locks as _locks
+from ._leases import session as _session
+from ._leases.locks import AsyncLock, Lock, LockBase
+from ._leases.session import TTL, AsyncSession, Session, SessionBase
+from ._once import work as _work
+from ._once.keys import Id, key_fields
+from ._once.settle import SettleResult, UnknownAttempt
+from ._primitives import counters as _counters
+from ._primitives import kv as _kv
+from ._primitives import reservations as _reservations
+from ._primitives import settings as _settings
+from ._primitives import watch as _watch
+from ._primitives.counters import AsyncCounter, Counter
+from ._primitives.registry import AsyncRegistry, Registry
+from ._primitives.reservations import HOLD, AsyncPool, AsyncReservation, Pool, Reservation
+from ._primitives.watch import AsyncWatch, Watch
+from ._transport import core as _core
+from ._transport.core import Core, payload
+from ._transport.errors import InvalidError
+from ._transport.flows import Redirectable, awaiting, blocking
+from ._transport.http import locate
+from ._transport.retries import RESEND_MAX
+from ._web.decorator import KEY_RETENTION, RETENTION, Rule
+from ._web.middleware import MAX_BODY
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -313,9 +311,9 @@ class Client(ClientBase[Lock, Worker]):
     next = blocking(_counters.next)
     transaction = blocking(_kv.transaction)
     get_leader = blocking(_locks.get_leader)
-    once = blocking(_once.once)
-    enqueue = blocking(_jobs.enqueue)
-    configure_queue = blocking(_jobs.configure_queue)
+    once = blocking(_work.once)
+    enqueue = blocking(_queues.enqueue)
+    configure_queue = blocking(_queues.configure_queue)
     settings = blocking(_settings.settings)
     issuer = blocking(_kv.issuer)
     change = blocking(_kv.change)
@@ -401,7 +399,9 @@ class Client(ClientBase[Lock, Worker]):
             ends. Without a block, that is until the program drops it, or its job's handler ends.
         """
         fields = key_fields(key, key_retention)
-        flow = _reserve.reserve(self._core, Reservation, pool, quantity, ttl, wait, renew, fields)
+        flow = _reservations.reserve(
+            self._core, Reservation, pool, quantity, ttl, wait, renew, fields
+        )
         return self._core.run(flow, "reserve")
 
     def close(self) -> None:
@@ -433,8 +433,8 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
     next = awaiting(_counters.next)
     transaction = awaiting(_kv.transaction)
     get_leader = awaiting(_locks.get_leader)
-    once = awaiting(_once.once)
-    configure_queue = awaiting(_jobs.configure_queue)
+    once = awaiting(_work.once)
+    configure_queue = awaiting(_queues.configure_queue)
     settings = awaiting(_settings.settings)
     issuer = awaiting(_kv.issuer)
     change = awaiting(_kv.change)
@@ -466,7 +466,9 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
         self, queue: str, payload: object, **options: Unpack[JobOptions]
     ) -> AsyncEnqueuedJob:
         """Adds a job to a queue. See `Client.enqueue`."""
-        added = await self._core.run_async(_jobs.add_job(self, queue, payload, options), "enqueue")
+        added = await self._core.run_async(
+            _queues.add_job(self, queue, payload, options), "enqueue"
+        )
         return AsyncEnqueuedJob(self._core, queue, options.get("key"), added)
 
     async def watch(
@@ -494,7 +496,7 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
     ) -> AsyncReservation:
         """Reserves units of a pool. See `Client.reserve`."""
         fields = key_fields(key, key_retention)
-        flow = _reserve.reserve(
+        flow = _reservations.reserve(
             self._core, AsyncReservation, pool, quantity, ttl, wait, renew, fields
         )
         return await self._core.run_async(flow, "reserve")

@@ -7,8 +7,8 @@ import inspect
 import signal
 from typing import TYPE_CHECKING, Callable, TypeVar
 
-from . import _sigterm
 from ._client import Client
+from ._jobs import sigterm
 
 if TYPE_CHECKING:
     from typing_extensions import Concatenate, ParamSpec
@@ -82,4 +82,4 @@ def exit_on_sigterm() -> None:
     Running asyncio workers get their grace period first, and the program exits when they have
     stopped. A second SIGTERM ends that wait.
     """
-    signal.signal(signal.SIGTERM, _sigterm.handle)
+    signal.signal(signal.SIGTERM, sigterm.handle)

@@ -22,15 +22,16 @@ import time
 import weakref
 from typing import Dict, Iterator, List, Sequence, Union
 
-from . import _core, _job_steps
 from .__main__ import find_binary
 from ._client import TEST_ENDPOINTS, Client, addresses, is_allowed
-from ._core import Core, Json
 from ._default import default
-from ._errors import InvalidError, NotFoundError, RetryableError, UnavailableError
-from ._keys import Key, key_text
-from ._lease import monotonic
-from ._scope import NO_HANDLER, current_scope
+from ._jobs import steps
+from ._leases.lease import monotonic
+from ._once.keys import Key, key_text
+from ._once.scope import NO_HANDLER, current_scope
+from ._transport import core as _core
+from ._transport.core import Core, Json
+from ._transport.errors import InvalidError, NotFoundError, RetryableError, UnavailableError
 
 __all__ = ["Server", "serve"]
 
@@ -114,7 +115,7 @@ class Server:
         """
         self._crashes.append(name)
 
-    def _crash_if_requested(self, step: _job_steps.StepWork) -> None:
+    def _crash_if_requested(self, step: steps.StepWork) -> None:
         try:
             self._crashes.remove(step.name)
         except ValueError:
@@ -226,12 +227,12 @@ def serve() -> Iterator[Server]:
     """The fixture as a block, for a wider scope or for `unittest`."""
     with _process() as endpoint, _environment(endpoint), _redirect(endpoint) as allowed:
         server = Server(endpoint, allowed)
-        outer_hook = _job_steps.after_work
-        _job_steps.after_work = server._crash_if_requested
+        outer_hook = steps.after_work
+        steps.after_work = server._crash_if_requested
         try:
             yield server
         finally:
-            _job_steps.after_work = outer_hook
+            steps.after_work = outer_hook
         server._check_faults_happened()
 
 

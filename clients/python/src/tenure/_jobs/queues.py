@@ -1,0 +1,310 @@
+"""Adding jobs to a queue: directly, in a transaction, or by a schedule. `worker.py` runs them."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+from datetime import datetime, timezone
+from typing import TYPE_CHECKING, Dict, List, Literal, Optional, TypedDict, Union
+
+from .._once.keys import Id, id_text, key_fields
+from .._once.results import to_json
+from .._transport import core, traces
+from .._transport.core import Json, given, milliseconds
+from .._transport.errors import InvalidError, NotFoundError
+from .._transport.flows import Flow, Handle, HasCore, awaiting, blocking
+from .handles import EnqueuedJob
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+log = logging.getLogger("tenure")
+
+_DURATIONS = {
+    "delay": "delay_ms",
+    "visibility": "visibility_ms",
+    "retention": "retention_ms",
+    "expire_after": "ttl_ms",
+}
+_MERGE_UNTIL = {"started": "UNTIL_STARTED", "done": "UNTIL_DONE"}
+_ON_DUPLICATE = {"return": "RETURN_EXISTING", "replace": "REPLACE_PAYLOAD", "error": "ERROR"}
+
+
+class ScheduledJobOptions(TypedDict, total=False):
+    delay: Optional[float]
+    merge_key: Optional[Id]
+    merge_until: Literal["started", "done"]
+    priority: int
+    group: Optional[str]
+    tenant: Optional[str]
+    max_attempts: Optional[int]
+    headers: Optional[Dict[str, str]]
+    visibility: Optional[float]
+    retention: Optional[float]
+    expire_after: Optional[float]
+
+
+class JobOptions(ScheduledJobOptions, total=False):
+    at: Optional[datetime]
+    key: Optional[Id]
+    key_retention: Optional[float]
+    on_duplicate: Literal["return", "replace", "error"]
+
+
+def enqueue(
+    on: HasCore, queue: str, payload: object, **options: Unpack[JobOptions]
+) -> Flow[EnqueuedJob]:
+    """Adds a job to `queue`, and returns a `JobHandle` with its `id`. Raises `LimitError` if the
+    queue is full.
+
+    payload: up to 256 KiB of text, bytes, or anything that JSON can hold. The handler reads it as
+    `job.text`, `job.payload` or `job.json()`. Text is sent unchanged, not as a JSON string.
+
+    These are the `options`:
+
+    delay: how many seconds to wait before the job may run.
+    at: when the job may run, instead of `delay`: a `datetime` with a time zone.
+    key: an idempotency key, such as the order's id. A repeat returns the first job, even
+    after that has ended. Another payload raises `MismatchError`. As in `once`, a key that looks
+    like a mistake raises `InvalidError`. If the first job is dead or cancelled, a warning is
+    logged.
+    key_retention: how many seconds the key stays used after the job has ended: at least 60, or
+    `math.inf`. The default is 7 days.
+    merge_key: for work that recurs, instead of `key`. While a job has this merge key, no second one
+    is added.
+    merge_until: a job keeps its merge key until it has `started`, the default, or is `done`.
+    on_duplicate: what happens if the key or merge key is taken. `return`, the default: the call
+    returns that job. `replace`: it also replaces the payload of a job with the merge key that
+    has not started. `error`: it raises `DuplicateError`.
+    priority: -8 to 7, by default 0. Jobs with a higher priority run first.
+    group: jobs of the same group run one after the other, in order.
+    tenant: the customer or team that the job belongs to. Tenants are served round robin.
+    max_attempts: 1 to 1,000. The default is the queue's setting, initially 20.
+    headers: up to 64 names and values, which the handler reads as `job.headers`.
+    visibility: after how many seconds another worker gets the job if its worker dies. The default
+    is the queue's setting, initially 30.
+    retention: how many seconds a finished job can still be read. The default is the queue's
+    setting, initially a day.
+    expire_after: the job is dead unless it starts within this many seconds. By default, it waits.
+    """
+    added = yield from add_job(on, queue, payload, options)
+    return EnqueuedJob(on._core, queue, options.get("key"), added)
+
+
+def add_job(on: HasCore, queue: str, payload: object, options: JobOptions) -> Flow[Json]:
+    job = new_job(payload, options)
+    with traces.send_span(queue) as span:
+        request = {"queue": queue, "jobs": [span.inject(job)]}
+        response = yield from on._core.change("/v1/queues:enqueue", request)
+        id = str(response["jobs"][0]["id"])
+        span.set("messaging.message.id", id)
+    if (state := response["jobs"][0].get("state")) in ("dead", "cancelled"):
+        log.warning("nothing was added to `%s`: job %s has this key, and is %s", queue, id, state)
+    return dict(response["jobs"][0])
+
+
+def configure_queue(
+    on: HasCore,
+    name: str,
+    *,
+    rate_limit: Optional[int] = None,
+    rate_period: Optional[float] = None,
+    in_flight: Optional[int] = None,
+    max_attempts: Optional[int] = None,
+    backoff_first: Optional[float] = None,
+    backoff_max: Optional[float] = None,
+    visibility: Optional[float] = None,
+    retention: Optional[float] = None,
+    done_max: Optional[int] = None,
+    dead_retention: Optional[float] = None,
+    dead_blocks_group: Optional[bool] = None,
+    jobs_max: Optional[int] = None,
+    paused: Optional[bool] = None,
+) -> Flow[None]:
+    """Changes the given settings of the queue `name`, and creates it if necessary. Raises
+    `RefusedError` for a value that is out of range.
+
+    rate_limit: how many jobs may start in any `rate_period`, over all workers and including
+    retries. They are spread evenly. Initially 0, which means no limit.
+    rate_period: 0.1 seconds to a day, initially 1.
+    in_flight: how many jobs may run at the same time. Initially 0, which means no limit.
+    max_attempts: 1 to 1,000, initially 20.
+    backoff_first, backoff_max: the longest pause in seconds after the first failure, and the limit
+    up to which it doubles. Initially 5 and 3,600.
+    visibility: after how many seconds the job of a dead worker is delivered again, initially 30.
+    retention, done_max: for how many seconds done jobs and their results are kept, and how many of
+    them. Initially a day, and 10,000.
+    dead_retention: for how many seconds dead jobs are kept, initially 14 days.
+    dead_blocks_group: whether a dead job holds up its group until it is retried, cancelled or
+    deleted. Initially false.
+    jobs_max: how many unfinished jobs the queue accepts. Initially 0, which means no limit.
+    paused: whether deliveries are suspended.
+    """
+    settings = given(
+        rate_limit=rate_limit,
+        in_flight=in_flight,
+        max_attempts=max_attempts,
+        done_max=done_max,
+        dead_blocks_group=dead_blocks_group,
+        jobs_max=jobs_max,
+        paused=paused,
+    )
+    durations = given(
+        rate_period=rate_period,
+        backoff_first=backoff_first,
+        backoff_max=backoff_max,
+        visibility=visibility,
+        retention=retention,
+        dead_retention=dead_retention,
+    )
+    for label, seconds in durations.items():
+        settings[f"{label}_ms"] = milliseconds(seconds, label)
+    yield from on._core.change("/v1/queues:configure", {"queue": name, "settings": settings})
+
+
+def new_job(payload: object, options: ScheduledJobOptions) -> Json:
+    """Validates a job, and returns it in the format of the API."""
+    for name in options:
+        if name not in JobOptions.__annotations__:
+            raise TypeError(f"unknown job option `{name}`: see help(tenure.enqueue)")
+    job = given(**options)
+    job.update(key_fields(job.pop("key", None), job.pop("key_retention", None)))
+    for name, field in _DURATIONS.items():
+        if name in job:
+            job[field] = milliseconds(job.pop(name), name)
+    if "at" in job:
+        at = job.pop("at")
+        if not isinstance(at, datetime) or at.utcoffset() is None:
+            raise InvalidError(f"at is {at!r}: use a datetime with a time zone")
+        job["run_at_unix_ms"] = max(round(at.timestamp() * 1000), 0)
+    if "merge_key" in job:
+        if "key" in job:
+            raise InvalidError("use key or merge_key, not both")
+        job["merge_key"] = id_text(job["merge_key"])
+        job["merge_scope"] = _choice("merge_until", job.pop("merge_until", "started"), _MERGE_UNTIL)
+    elif "merge_until" in job:
+        raise InvalidError("merge_until needs a merge_key")
+    if "on_duplicate" in job:
+        job["on_duplicate"] = _choice("on_duplicate", job["on_duplicate"], _ON_DUPLICATE)
+    return {**job, **core.payload("payload", _encode(payload))}
+
+
+def _choice(label: str, value: str, choices: Dict[str, str]) -> str:
+    if value not in choices:
+        raise InvalidError(f"{label} is `{value}`: use {' or '.join(choices)}")
+    return choices[value]
+
+
+def _encode(payload: object) -> Union[str, bytes]:
+    if isinstance(payload, (str, bytes, bytearray, memoryview)):
+        return payload if isinstance(payload, str) else bytes(payload)
+    try:
+        return to_json(payload).decode()
+    except (TypeError, ValueError, RecursionError) as error:
+        raise InvalidError(f"the payload must be text, bytes or a JSON value: {error}") from None
+
+
+@dataclass(frozen=True)
+class ScheduleInfo:
+    """The state of a schedule."""
+
+    calendar: str
+    time_zone: str
+    queue: str
+    paused: bool
+    state: str
+    """`ok`, `paused`, `refused`, `late`, `failing`, `missed`, `waiting` or `overlapping`."""
+    next: List[datetime]
+    """The next five ticks. Empty while the schedule is paused."""
+
+
+def put(
+    schedule: Handle,
+    calendar: str,
+    queue: str,
+    payload: object = "",
+    *,
+    time_zone: Optional[str] = None,
+    no_overlap: bool = False,
+    grace: Optional[float] = None,
+    **options: Unpack[ScheduledJobOptions],
+) -> Flow[None]:
+    """Creates or changes the schedule. A repeat changes nothing, so every process may call this
+    when it starts. Raises `RefusedError` for an invalid calendar or time zone.
+
+    calendar: five fields as in a crontab, or a shorthand such as `@daily` or `@every 90s`.
+    queue, payload, options: the job of each tick, as in `enqueue`, but without `at`, `key`,
+    `key_retention` and `on_duplicate`.
+    time_zone: an IANA name, such as `Europe/Berlin`. The default is UTC.
+    no_overlap: skips a tick while the previous job is unfinished.
+    grace: skips a tick that is more than this many seconds late. By default, it still runs.
+    """
+    body = given(
+        name=schedule.name,
+        calendar=calendar,
+        queue=queue,
+        job=new_job(payload, options),
+        time_zone=time_zone,
+        no_overlap=no_overlap,
+        grace_ms=None if grace is None else milliseconds(grace, "grace"),
+    )
+    yield from schedule._core.change("/v1/schedules:put", body)
+
+
+def get(schedule: Handle) -> Flow[Optional[ScheduleInfo]]:
+    """Returns the state of the schedule, or `None` if it does not exist."""
+    try:
+        response = yield from schedule._core.read("/v1/schedules:get", {"name": schedule.name})
+    except NotFoundError:
+        return None
+    info = response["schedule"]
+    ticks = [datetime.fromtimestamp(int(ms) / 1000, timezone.utc) for ms in info["next_unix_ms"]]
+    zone = info["time_zone"] or "UTC"
+    return ScheduleInfo(info["calendar"], zone, info["queue"], info["paused"], info["state"], ticks)
+
+
+def pause(schedule: Handle) -> Flow[None]:
+    """Skips all ticks until `resume`. Raises `NotFoundError` if the schedule does not exist."""
+    yield from _change(schedule, "pause")
+
+
+def resume(schedule: Handle) -> Flow[None]:
+    """Continues a paused schedule from now. Raises `NotFoundError` if it does not exist."""
+    yield from _change(schedule, "resume")
+
+
+def run(schedule: Handle) -> Flow[str]:
+    """Enqueues the job now, even during a pause, and returns its id. With `no_overlap`, that may be
+    an unfinished earlier job. Raises `NotFoundError` if the schedule does not exist."""
+    return str((yield from _change(schedule, "run"))["job"]["id"])
+
+
+def delete(schedule: Handle) -> Flow[bool]:
+    """Deletes the schedule, but not its jobs. Returns whether it existed."""
+    return bool((yield from _change(schedule, "delete"))["deleted"])
+
+
+def _change(schedule: Handle, call: str) -> Flow[Json]:
+    return schedule._core.change(f"/v1/schedules:{call}", {"name": schedule.name})
+
+
+class Schedule(Handle):
+    """Enqueues a job at the times in a calendar. No tick runs twice."""
+
+    put = blocking(put)
+    get = blocking(get)
+    pause = blocking(pause)
+    resume = blocking(resume)
+    run = blocking(run)
+    delete = blocking(delete)
+
+
+class AsyncSchedule(Handle):
+    """A `Schedule` for asyncio."""
+
+    put = awaiting(put)
+    get = awaiting(get)
+    pause = awaiting(pause)
+    resume = awaiting(resume)
+    run = awaiting(run)
+    delete = awaiting(delete)

@@ -1,0 +1,436 @@
+"""Locks: one holder for each name, under a session, with a fencing token.
+
+An exclusive holder can publish a value, such as its address. Then it is a leader that others find.
+
+A caller that stops waiting leaves the queue, and a lock that it was granted meanwhile is released.
+Each entry of a block has its own grant, so leaving a block never releases a grant that another
+block has acquired: see `lock_owners.py`.
+
+A process may still believe that it holds a lock that it has lost: see `lease.py`. So have the
+token checked where the damage would happen: `client.put("report", text, lock=held)`.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import secrets
+import sys
+from dataclasses import dataclass
+from typing import Any, Coroutine, Dict, List, Optional, Type, TypeVar
+
+from .._once.scope import current_scope, current_work
+from .._transport.core import Core, Json, milliseconds, read_payload
+from .._transport.errors import (
+    InvalidError,
+    LostError,
+    NotFoundError,
+    RefusedError,
+    TenureError,
+    UnavailableError,
+    UnknownError,
+)
+from .._transport.flows import Flow, HasCore, Pause, Redirectable, awaiting, blocking
+from .._transport.request_ids import Request
+from .._transport.traces import Span
+from .django_db import open_transaction, refuse_transaction
+from .held_locks import LockClaim
+from .lease import Lease
+from .lock_owners import Block, BlockExit, Caller
+from .session import TTL, Holding, SessionBase, abandon, process, reference, start_with_lock
+from .session import end as end_session
+
+log = logging.getLogger("tenure")
+
+RETRY_PAUSE = 0.3
+_STALE_READ = "the next holder could read old data"
+
+
+class GrantBase(HasCore):
+    """A lock that this process holds."""
+
+    def __init__(self, lock: LockBase, session: SessionBase, owner: Json, response: Json) -> None:
+        self._core = lock._core
+        self._session = session
+        self._shares_session = lock._session is not None
+        self._owner = owner
+        self._allow_transaction = lock._allow_transaction
+        self._released = False
+        self._scope = current_scope()
+        self._claim: Optional[LockClaim] = None
+        """Set until the program releases the lock, or tries to."""
+
+        self.name = lock.name
+        self.token = int(response["token"])
+        """The fencing token. Every later grant of this lock has a larger one."""
+        self.slots: List[int] = response["slots"]
+        """The indexes of the permits held, starting at 0."""
+
+        self._holding = Holding(self.name, self.token)
+        session._holdings.add(self._holding)
+
+    @property
+    def session(self) -> int:
+        """The id of the session that holds the lock."""
+        return self._session.id
+
+    @property
+    def lost(self) -> bool:
+        """Whether this process must stop. Reads the clock."""
+        if self._scope.is_abandoned:
+            self._scope.saw_cancellation = True
+            return True
+        return self._has_ended()
+
+    def _has_ended(self) -> bool:
+        return self._released or self._holding.is_taken or self._session.lost
+
+    @property
+    def should_yield(self) -> bool:
+        """Whether a waiter has a higher priority. If so, leave the block when you can."""
+        return self.name in self._session._lease.should_yield
+
+    def check(self) -> None:
+        """Raises `LostError` if the lock is lost. Call it before each effect that matters."""
+        self._scope.check()
+        if self._released:
+            raise LostError(f"`{self.name}` is lost: this process has released it")
+        if self._holding.is_taken:
+            raise LostError(f"`{self.name}` is lost: it was taken away from this process")
+        self._session.check()
+
+    def __del__(self) -> None:
+        # Warns that the lock is released, because its session is garbage collected too. After a
+        # bare `tenure.lock("a").acquire()`, this happens immediately.
+        is_whole = hasattr(self, "_holding") and not sys.is_finalizing()
+        if is_whole and not (self._shares_session or self._has_ended()):
+            log.warning(
+                "`%s` is released: the program has dropped the lock and its grant", self.name
+            )
+
+    def __repr__(self) -> str:
+        lost = " lost" if self._has_ended() else ""
+        return f"<{type(self).__name__} {self.name} token={self.token}{lost}>"
+
+
+def release(held: GrantBase) -> Flow[None]:
+    """Releases the lock, and the next waiter gets it at once. If no server responds, retries
+    continue in the background. Raises `LostError` or `FencedError` if others may have had the lock
+    before this call. A second release has no effect, so a block may release its lock before its
+    end."""
+    held._claim = None
+    held._holding.is_released = True
+    if held._released:
+        return
+
+    core = held._core
+    session = held._session
+    if held._holding.is_taken and not held._shares_session:
+        abandon(session)
+    # Even an abandoned handler may release a lock that has not expired yet.
+    if held._has_ended():
+        held.check()
+
+    if not held._allow_transaction and (alias := open_transaction()):
+        log.warning(
+            "`%s` is released before the open transaction of Django's database `%s` ends, so %s",
+            held.name,
+            alias,
+            _STALE_READ,
+        )
+
+    held._released = True
+    session._holdings.discard(held._holding)
+    body = {"name": held.name, "token": held.token, "session": session.id, **held._owner}
+    if held._shares_session:
+        yield from core.deliver("/v1/locks:release", body)
+        return
+
+    # The session exists only for this lock, so one commit ends both.
+    operations = [{"lock_release": body}, {"session_end": reference(session)}]
+    try:
+        yield from core.deliver("/v1/txn:run", {"then": operations})
+    except RefusedError:
+        yield from end_session(session)
+        raise
+    finally:
+        session._lease.end("its lock is released")
+
+
+def leave(held: GrantBase, failed: bool) -> Flow[None]:
+    """Releases the lock after a block. An exception from the block takes precedence over an error
+    from the release."""
+    try:
+        yield from release(held)
+    except (UnavailableError, UnknownError):
+        pass  # The block's work is done, and the release is retried in the background.
+    except TenureError:
+        if not failed:
+            raise
+
+
+class Grant(GrantBase):
+    """A held lock: the value of a `with` statement."""
+
+    release = blocking(release)
+
+
+class AsyncGrant(GrantBase):
+    """A held lock: the value of an `async with` statement."""
+
+    release = awaiting(release)
+
+
+H = TypeVar("H", bound=GrantBase)
+
+
+class LockBase(Redirectable):
+    """A lock, whether or not it is held."""
+
+    def __init__(
+        self,
+        core: Core,
+        name: str,
+        body: Json,
+        *,
+        ttl: Optional[float] = None,
+        wait: float = 0,
+        session: Optional[SessionBase] = None,
+        call: str = "lock",
+        allow_transaction: bool = False,
+    ) -> None:
+        if session is not None and ttl is not None:
+            raise InvalidError("use ttl or session, not both: a session has its own ttl")
+        if not wait >= 0:
+            raise InvalidError(f"wait is {wait} s: use 0, a number of seconds, or math.inf")
+
+        self._core = core
+        self._session = session
+        self._call = call
+        self.name = name
+        self._allow_transaction = allow_transaction
+
+        # The grant of a plain `__enter__()` call, by process id. Each process may have only one,
+        # because a plain `__exit__()` call could not choose between two.
+        self._entered: Dict[int, GrantBase] = {}
+        # The results of `acquire()`. Programs may drop them, as with `threading.Lock`, and still
+        # hold the lock for as long as this object exists.
+        self._acquired: Dict[GrantBase, Caller] = {}
+
+        self._ttl = TTL if ttl is None else ttl
+        milliseconds(self._ttl, "ttl")  # Raises now if the ttl is invalid.
+        self._wait = wait
+        self._body = {"name": name, **body}
+        if wait == math.inf:
+            self._body["forever"] = True
+        elif wait:
+            self._body["wait_ms"] = milliseconds(wait, "wait")
+
+    def _keep(self, held: H, caller: Caller) -> H:
+        for one in self._acquired.copy():
+            if one._released:
+                self._acquired.pop(one, None)
+        self._acquired[held] = caller
+        return held
+
+    def _take_own(self) -> GrantBase:
+        """Removes and returns the grant of the caller's last `acquire()`."""
+        for held, caller in reversed(self._acquired.copy().items()):
+            if not held._released and caller.is_current():
+                self._acquired.pop(held, None)
+                return held
+        raise InvalidError(
+            f"`{self.name}` is not held by an acquire() of this object in this thread, task or "
+            "generator. To release it elsewhere, use `held = lock.acquire()` and `held.release()`"
+        )
+
+    def _enter(self, kind: Type[H], block: Optional[Block]) -> Flow[H]:
+        """Acquires the lock, and leaves the grant where the matching exit will find it."""
+        held = yield from acquire(self, kind, LockClaim())
+        if block is not None:
+            block.held = held
+            return held
+
+        first_grant = self._entered.setdefault(os.getpid(), held)
+        if first_grant is not held:
+            yield from self._exit(held, failed=True)
+            raise InvalidError(
+                f"two callers have entered one object for `{self.name}` without `with`, so they "
+                "could release each other's grant. Use `with`, or a new lock object for each caller"
+            )
+        return held
+
+    def _exit(self, held: Optional[GrantBase], failed: bool) -> Flow[None]:
+        held = held or self._entered.pop(os.getpid(), None)
+        if held is None:
+            raise InvalidError(f"`{self.name}` is not held by this block")
+        yield from leave(held, failed)
+
+
+def acquire(lock: LockBase, kind: Type[H], claim: LockClaim) -> Flow[H]:
+    current_work().check()
+    current_scope().check()
+    if not lock._allow_transaction:
+        refuse_transaction(lock._call, lock.name, _STALE_READ)
+    with Span("lock", {"tenure.lock.name": lock.name}) as span:
+        held = yield from _acquire(lock, kind)
+        span.set("tenure.token", held.token)
+
+    claim.attach(held)
+    if job := current_work().running_job():
+        job._steps.add_lock(held._holding)
+    return held
+
+
+def _acquire(lock: LockBase, kind: Type[H]) -> Flow[H]:
+    # Each acquire is its own owner, so two parts of a program can share a session and still exclude
+    # each other.
+    owner = {"owner_id": f"{process()}/{secrets.token_hex(4)}"}
+    if lock._session is not None:
+        response = yield from _wait(lock, lock._session, owner)
+        return kind(lock, lock._session, owner, response)
+    body = {**lock._body, **owner}
+    session, response = yield from start_with_lock(lock._core, body, lock._ttl, lock._wait)
+    return kind(lock, session, owner, response)
+
+
+def _wait(lock: LockBase, session: SessionBase, owner: Json) -> Flow[Json]:
+    """Acquires the lock under an existing session, and waits for it if necessary."""
+    core = lock._core
+    request = (core.wait_ids if lock._wait else core.change_ids).request()
+    body = {**lock._body, **owner, "session": session.id}
+
+    try:
+        response = yield from core.wait(
+            "/v1/locks:acquire", body, request, lock._wait, session._lease
+        )
+        # This process may have been frozen until after the end of its lease.
+        session.check()
+        current_scope().check()
+    except BaseException as error:
+        if isinstance(error, RefusedError):
+            request.done()
+        else:
+            # This caller may still be in the queue, or already hold the lock.
+            wait = {"name": lock.name, "session": session.id, "acquire": request.meta, **owner}
+            label = f"the end of the wait for `{lock.name}`"
+            core.background.finish(label, lambda: _withdraw(core, wait, request, session._lease))
+        raise
+    request.done()
+    return response
+
+
+def _withdraw(core: Core, wait: Json, request: Request, lease: Lease) -> Flow[None]:
+    """Leaves the queue of a lock, or releases the lock if it was granted first."""
+    not_found_count = 0
+    # The acquire may reach the server after the first cancel, so only a second "not found" is
+    # final.
+    while not_found_count < 2 and lease.lost() is None:
+        try:
+            response = yield from core.change("/v1/locks:cancel-wait", wait)
+        except NotFoundError:
+            not_found_count += 1
+        except TenureError:
+            pass
+        else:
+            if "granted" in response:
+                body = {name: wait[name] for name in ("name", "session", "owner_id")}
+                body["token"] = response["granted"]["token"]
+                yield from core.retry_until_response("/v1/locks:release", body)
+            break
+        yield Pause(RETRY_PAUSE)
+    request.done()
+
+
+class Lock(LockBase):
+    """A lock for `with` blocks. Threads, tasks and generators may share it."""
+
+    def acquire(self) -> Grant:
+        """Acquires the lock without a block. It is held until `release()`, or until the program has
+        dropped both this object and the result. If the program ends first, others wait for the
+        ttl."""
+        held = self._core.run(acquire(self, Grant, LockClaim()), self._call)
+        return self._keep(held, Caller())
+
+    def release(self) -> None:
+        """Releases the last `acquire()` of this thread, task or generator, or raises
+        `InvalidError`."""
+        self._core.run(release(self._take_own()), "release")
+
+    def __enter__(self) -> Grant:
+        block = Block.claim(self, sys._getframe(1))
+        return self._core.run(self._enter(Grant, block), self._call)
+
+    def _leave(self, held: Optional[GrantBase], failed: bool) -> None:
+        self._core.run(self._exit(held, failed))
+
+    __exit__ = BlockExit(_leave)
+
+
+class AsyncLock(LockBase):
+    """A lock for `async with` blocks. Threads, tasks and generators may share it."""
+
+    def acquire(self) -> Coroutine[Any, Any, AsyncGrant]:
+        """Acquires the lock without a block. It is held until `release()`, or until the program has
+        dropped both this object and the result. If the program ends first, others wait for the
+        ttl."""
+        # Identify the caller now, because `asyncio.wait_for` may run the coroutine in a new task.
+        return self._acquire(Caller(), LockClaim())
+
+    async def _acquire(self, caller: Caller, claim: LockClaim) -> AsyncGrant:
+        held = await self._core.run_async(acquire(self, AsyncGrant, claim), self._call)
+        return self._keep(held, caller)
+
+    def release(self) -> Coroutine[Any, Any, None]:
+        """Releases the last `acquire()` of this thread, task or generator, or raises
+        `InvalidError`."""
+        return self._core.run_async(release(self._take_own()), "release")
+
+    def __aenter__(self) -> Coroutine[Any, Any, AsyncGrant]:
+        block = Block.claim(self, sys._getframe(1))
+        return self._core.run_async(self._enter(AsyncGrant, block), self._call)
+
+    async def _leave(self, held: Optional[GrantBase], failed: bool) -> None:
+        await self._core.run_async(self._exit(held, failed))
+
+    __aexit__ = BlockExit(_leave)
+
+
+def lock_body(shared: bool, permits: Optional[int], of: Optional[int], priority: int) -> Json:
+    """Validates the options of a lock, and returns them as request fields."""
+    body: Json = {"priority": priority}
+    if permits is not None or of is not None:
+        if shared or not permits or not of:
+            raise InvalidError(
+                "a lock with permits needs both: permits=1, of=4; and it is not shared"
+            )
+        body.update(mode="PERMITS", permits=permits, of=of)
+    elif shared:
+        body["mode"] = "SHARED"
+    return body
+
+
+@dataclass(frozen=True)
+class Leader:
+    """The holder of a lock that `leader` has taken."""
+
+    value: bytes
+    """The value that the leader publishes, such as its address."""
+    token: int
+
+    @property
+    def text(self) -> str:
+        """The value, read as UTF-8."""
+        return self.value.decode()
+
+
+def get_leader(on: HasCore, name: str) -> Flow[Optional[Leader]]:
+    """Returns the current leader of `name`, or `None`."""
+    body = {"name": name, "waiters_limit": 1, "events_limit": 0}
+    response = yield from on._core.read("/v1/locks:get", body)
+    for holder in response["lock"]["holders"]:
+        # A depth of 0 means that the holder's session has ended, but the lock delay has not.
+        if holder["depth"]:
+            return Leader(read_payload(holder, "value"), int(holder["token"]))
+    return None

@@ -1,0 +1,734 @@
+"""Work that runs once for each key, such as sending a mail. Later callers get its result.
+
+The service keeps an idempotency record for each key. The first caller gets an attempt, does the
+work, and stores the result. Heartbeats in the background keep the attempt alive. If the process
+dies or the work raises, it is unknown whether the work was done, and `on_unknown` decides what the
+next caller gets. Only the program can report that nothing was done (`foreign_errors.py`), or that
+the work has failed for good (`failures.py`).
+
+Work outside of the service can therefore still happen twice. If the other system accepts
+idempotency keys, send it `Attempt.effect_key`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import json
+import logging
+import sys
+from typing import Any, Callable, Literal, Optional, Union
+
+from .._jobs.parent_job import with_parent_job
+from .._leases.django_db import refuse_transaction
+from .._leases.lease import WorkLease, is_late, now
+from .._leases.session import TTL, process
+from .._transport.context import ONCE_WAIT_MAX, BegunWork
+from .._transport.core import Core, Json, milliseconds, retention_ms
+from .._transport.errors import (
+    AttemptEnded,
+    FailedError,
+    FencedError,
+    InFlightError,
+    InvalidError,
+    LostError,
+    NeedsReconcileError,
+    NotRetainedError,
+    RefusedError,
+    TenureError,
+    UnavailableError,
+    UnknownError,
+    describe,
+    describe_work,
+    is_temporary,
+    refused,
+)
+from .._transport.flows import Do, Flow, HasCore, Pause, has_run
+from .._transport.request_ids import Request
+from .._transport.traces import Span
+from .failures import (
+    UNPROVEN,
+    FailsWith,
+    accepts,
+    covers_earlier_attempt,
+    declaration,
+    decode_failure,
+    encode_failure,
+    find_doubt,
+    mark_unproven,
+)
+from .foreign_errors import releases_key
+from .keys import Key, key_text
+from .results import decode, encode, fingerprint_of
+from .scope import WorkScope, current_scope, current_work
+from .settle import Done, Settler, SettleResult, UnknownAttempt, check_settle
+
+log = logging.getLogger("tenure")
+
+UNDECIDED_RETRY_AFTER_MS = 5000
+
+_HEARTBEAT = "/v1/idempotency:heartbeat"
+
+
+class Once:
+    """The outcome of `once`."""
+
+    def __init__(
+        self,
+        result: object = None,
+        *,
+        ran: bool = False,
+        unconfirmed: bool = False,
+        missing: Optional[RefusedError] = None,
+    ) -> None:
+        self._result = result
+        self._missing = missing
+        self.ran = ran
+        """True if this call ran the work."""
+        self.unconfirmed = unconfirmed
+        """With `on_unknown="skip"`: a process died or lost contact, so the work may not be done.
+        The result is then `None`."""
+
+    @property
+    def result(self) -> Any:
+        """What the work returned, in this call or in an earlier one. Raises `NotRetainedError` if
+        an earlier call could not store it."""
+        if self._missing is not None:
+            raise self._missing
+        return self._result
+
+    @property
+    def text(self) -> str:
+        """The result as text. Values other than text, bytes and `None` are written as JSON."""
+        result = self.result
+        if isinstance(result, (bytes, bytearray)):
+            return result.decode()
+        if isinstance(result, str):
+            return result
+        return "" if result is None else json.dumps(result)
+
+    def __repr__(self) -> str:
+        result = "<not retained>" if self._missing else repr(self._result)
+        return f"Once(result={result}, ran={self.ran}, unconfirmed={self.unconfirmed})"
+
+
+class Attempt:
+    """One execution of the work for a key."""
+
+    def __init__(self, core: Core, body: Json, granted: Json, sent: float) -> None:
+        self.effect_key: str = granted["effect_key"]
+        """Send this key to other systems as their idempotency key. It is the same for each
+        attempt."""
+        self.number: int = granted["attempt_no"]
+        """1 for the first attempt."""
+        self.token = int(granted["attempt"])
+        """The fencing token, larger than that of every earlier attempt."""
+
+        self._is_after_unknown: bool = granted.get("after_unknown", False)
+        """An earlier attempt may have succeeded."""
+        self._since_restore: Optional[float] = None
+        """Seconds since a restore that may have lost an earlier attempt."""
+        if granted.get("may_have_run"):
+            self._since_restore = int(granted["since_restore_ms"]) / 1000
+        self._core = core
+        self._name = _name(body, granted)
+        self._label = describe_work(body)
+        self._is_step = "job_id" in body
+        self._is_protected = False
+
+        ttl = int(granted["attempt_ttl_ms"]) / 1000
+        label = f"attempt {self.number} of {self._label}"
+        self._lease = WorkLease(label, ttl, sent, current_scope())
+        heartbeats = core.keep(self._lease, _HEARTBEAT, self._name, _ttl)
+        core.background.renew(self._lease, heartbeats)
+
+    def check(self) -> None:
+        """Raises `LostError` if another process may have taken over. Call it before each effect
+        that matters. In a job, an outage makes it raise only with `retry` or `settle`."""
+        self._lease.check(ignore_local_end=self._is_protected)
+
+
+class Work:
+    """One call of `once`: the program's functions, and how their outcomes are stored. A step
+    overrides parts of this: see `_jobs/steps.py`."""
+
+    name = ""
+    """The name of the step, if this is one."""
+
+    def __init__(
+        self,
+        body: Json,
+        function: Callable[[Attempt], object],
+        settle: Optional[Callable[[UnknownAttempt], SettleResult]],
+        fails_with: FailsWith,
+    ) -> None:
+        _check_function(function)
+        self.body = body
+        self.key: str = body["key"]
+        self.function = function
+        self.settle = settle
+        self.fails_with = declaration(fails_with)
+        self.scope = WorkScope(current_work())
+        self.has_context = True
+        """False if its caller has lost the handler's context."""
+        self.has_begun = False
+        """This distinguishes the errors of the work from those of its record."""
+        self._task: Optional[asyncio.Task[Any]] = None
+        """The task that is awaiting the function."""
+        self._is_cancelled = False
+
+    def __str__(self) -> str:
+        return f"the `once` with the key `{self.key}`"
+
+    def call(self, attempt: Attempt) -> Flow[object]:
+        """Calls the function. If `cancel` stops it, the calling task continues with `LostError`."""
+        self._task = asyncio.current_task() if asyncio._get_running_loop() else None
+        try:
+            return (yield Do(lambda: self.function(attempt)))
+        except asyncio.CancelledError as error:
+            if not self._is_cancelled or count_cancellations(self._task) > 1:
+                raise
+            raise LostError(
+                f"`{self.name or self.key}` is lost: its job was not renewed"
+            ) from error
+        finally:
+            if self._is_cancelled:
+                getattr(self._task, "uncancel", lambda: 0)()
+            self._task = None
+
+    def cancel(self) -> bool:
+        """Cancels the function once, if it runs on the caller's event loop."""
+        task = self._task
+        if self._is_cancelled or task is None or task.get_loop() is not asyncio.get_running_loop():
+            return False
+        if count_cancellations(task):
+            return False
+
+        self._is_cancelled = task.cancel()
+        return self._is_cancelled
+
+    def check_start(self) -> None:
+        """Called after the grant. Raises if the function must not start."""
+
+    def declares(self, error: BaseException) -> bool:
+        return accepts(self.fails_with, error)
+
+    def after_call(self) -> None:
+        """Called when the function has returned or raised."""
+
+    def end_attempt(self, error: BaseException) -> None:
+        """Called as soon as it is clear that no outcome will be stored."""
+
+    def log_undeclared(self, error: BaseException, doubt: Optional[str]) -> None:
+        """The caller of `once` gets the error itself, so it needs no explanation."""
+
+    def encode(self, value: object) -> Json:
+        """The work is done, so its completion is recorded even if the value cannot be stored."""
+        stored, reason = encode(value)
+        if reason is not None:
+            message = "`%s` is done, but later callers will not get its result: %s"
+            log.warning(message, self.key, reason)
+        return stored
+
+    def encode_decision(self, done: Done) -> Json:
+        return self.encode(done.result)
+
+    def replay(self, stored: Json) -> Once:
+        return Once(decode(stored))
+
+    def without_stored_value(self, value: object) -> Once:
+        return Once(value, ran=True)
+
+
+def count_cancellations(task: Optional[asyncio.Task[Any]]) -> int:
+    """How many cancellations of the task are under way. Always 0 before Python 3.11."""
+    return int(getattr(task, "cancelling", lambda: 0)())
+
+
+def _check_function(function: object) -> None:
+    """Refuses work that cannot be called with an attempt. After the begin, this mistake would look
+    like work with an unknown outcome."""
+    hint = "pass a function with one parameter, such as `lambda attempt: send(mail)`"
+    if not callable(function):
+        raise InvalidError(f"the work is a {type(function).__name__}: {hint}")
+
+    try:
+        # A decorator may supply some arguments of the function that it wraps.
+        signature = inspect.signature(function, follow_wrapped=False)
+    except (TypeError, ValueError):
+        return  # Some built-in functions have no signature.
+
+    try:
+        signature.bind(None)
+    except TypeError as error:
+        raise InvalidError(f"the work has the wrong parameters ({error}): {hint}") from None
+
+
+def _name(body: Json, granted: Json) -> Json:
+    return {"scope": body.get("scope", ""), "key": body["key"], "attempt": granted["attempt"]}
+
+
+def _ttl(heartbeat: Json) -> int:
+    return int(heartbeat["attempt_ttl_ms"])
+
+
+def begin(core: Core, body: Json) -> Flow[Union[Attempt, Json]]:
+    """Returns an attempt, or the `replay` of work that is done. Raises `InFlightError` if another
+    caller is doing it."""
+    core = core.active
+    scope = current_scope()
+    current_work().check()
+    scope.check()
+
+    sent = now()
+    request = core.change_ids.request()
+    body = with_parent_job("/v1/idempotency:begin", {**body, "waiter": request.name})
+    try:
+        response = yield from core.wait("/v1/idempotency:begin", body, request, 0)
+        scope.check()
+    except BaseException as error:
+        is_refused = isinstance(error, RefusedError) and error.outcome == "not_applied"
+        if is_refused or isinstance(error, UnavailableError):
+            request.done()
+        else:
+            # The server may have granted an attempt that will never run.
+            label = f"the report that {describe_work(body)} never ran"
+            core.background.finish(label, lambda: _undo_begin(core, body, request))
+        raise
+    request.done()
+
+    if "granted" in response:
+        granted = response["granted"]
+        if is_late(sent, _ttl(granted) / 1000):
+            sent = yield from _renew_late_grant(core, _name(body, granted))
+        return Attempt(core, body, granted, sent)
+    if "in_flight" in response:
+        retry_after_ms = response["in_flight"]["retry_after_ms"]
+        raise _in_flight(f"another caller is working on {describe_work(body)}", retry_after_ms)
+    return response["replay"]  # type: ignore[no-any-return]
+
+
+def _renew_late_grant(core: Core, name: Json) -> Flow[float]:
+    """Makes sure that no other attempt has replaced a grant that arrived late. Returns the time
+    from which its lease counts."""
+    try:
+        _, sent = yield from core.renew_now(_HEARTBEAT, name)
+    except BaseException:
+        core.deliver_later("/v1/idempotency:fail", {**name, "nothing_ran": True})
+        raise
+    return sent
+
+
+def _in_flight(detail: str, retry_after_ms: int, **facts: str) -> RefusedError:
+    retry = {"retryable": True, "retry_after_ms": retry_after_ms}
+    return refused({"code": "IN_FLIGHT", "detail": detail, "facts": facts, **retry})
+
+
+def begin_or_settle(
+    core: Core,
+    body: Json,
+    begin_waiting: Callable[[Json], Flow[Union[Attempt, Json]]],
+    settler: Optional[Settler],
+) -> Flow[Union[Attempt, Json]]:
+    """Like `begin_waiting`, but asks `settle` first if the work may have run. Without a decision,
+    the error has the fact `undecided`."""
+    if settler is None:
+        return (yield from begin_waiting(body))
+
+    body = {**body, "has_settle": True}
+    has_reconciled = False
+    while True:
+        try:
+            begun = yield from begin_waiting(body)
+        except NeedsReconcileError as error:
+            # Each call settles at most one unknown outcome.
+            if not has_reconciled:
+                has_reconciled = yield from settler.reconcile(core, body, error)
+                if has_reconciled:
+                    continue
+            facts = {**error.facts, "undecided": "true"}
+            raise refused({**error.args[0], "facts": facts}) from None
+
+        if not isinstance(begun, Attempt):
+            return begun
+        may_run = yield from _may_run(begun, settler)
+        if may_run:
+            return begun
+
+
+def _may_run(attempt: Attempt, settler: Settler) -> Flow[bool]:
+    """Settles work that a restore may have forgotten. If it has ended, this stores its outcome and
+    returns false, and the next begin gets the replay."""
+    key = attempt._name["key"]
+    age = attempt._since_restore
+    if age is None:
+        return True
+
+    reason = "the cluster was restored from a backup"
+    try:
+        lost_attempt = UnknownAttempt(key, attempt.effect_key, attempt.number, reason, age)
+        decision = yield from settler.decide(lost_attempt, attempt._label)
+        if "release" in decision:
+            # The work never ran. It may run now, if the lease has outlasted `settle`.
+            attempt._lease.scope.check()
+            if not attempt._lease.lost():
+                return True
+    except BaseException:
+        yield from undo(attempt)
+        raise
+
+    # The work ended before the restore, so store its outcome again.
+    if "complete" in decision or "fail" in decision:
+        try:
+            if "fail" in decision:
+                yield from end(attempt, "fail", {"final": decision["fail"]})
+            else:
+                yield from end(attempt, "complete", {"result": decision["complete"]})
+            return False
+        except TenureError as error:
+            if is_temporary(error):
+                raise
+            log.warning("the outcome of %s could not be settled: %s", attempt._label, error)
+
+    # Nothing is settled. Give the grant back, so that a later call asks again.
+    yield from undo(attempt)
+    detail = (
+        f"{attempt._label} may have run before the cluster was restored, "
+        "and settle has not decided yet: try again later"
+    )
+    raise _in_flight(detail, UNDECIDED_RETRY_AFTER_MS, undecided="true")
+
+
+def undo(attempt: Attempt) -> Flow[None]:
+    """Ends an attempt whose work never started. Unlike `retryable`, this does not claim that the
+    work never ran before a restore."""
+    with contextlib.suppress(TenureError):
+        yield from end(attempt, "fail", {"nothing_ran": True})
+
+
+def _undo_begin(core: Core, body: Json, request: Request) -> Flow[None]:
+    """Ends an attempt that may have been granted although no response came: nothing was done."""
+    # Get the response first. Otherwise a delayed begin could arrive after its cancellation.
+    begun = yield from core.persist(lambda: core.wait("/v1/idempotency:begin", body, request, 0))
+    request.done()
+    if "granted" in begun:
+        report = {**_name(body, begun["granted"]), "nothing_ran": True}
+        yield from core.retry_until_response("/v1/idempotency:fail", report)
+    else:
+        # After a long outage, the server has forgotten the request id, but not the waiter.
+        waiter = {name: body.get(name, "") for name in ("scope", "key", "waiter")}
+        yield from core.retry_until_response("/v1/idempotency:cancel-wait", waiter)
+
+
+def unknown(reason: str) -> Json:
+    return {"unknown": True, "reason": reason}
+
+
+def abandon(attempt: Attempt, reason: str) -> None:
+    """Reports an unknown outcome in the background."""
+    body = {**attempt._name, **unknown(reason)}
+    attempt._lease.is_reporting = True
+    attempt._core.deliver_later("/v1/idempotency:fail", body, ends=attempt._lease)
+
+
+def end(attempt: Attempt, call: str, outcome: Json, retry_for: float = 0) -> Flow[Json]:
+    """Reports the outcome of an attempt. If no server responds, retries continue in the background:
+    the report is accepted until another attempt starts."""
+    body = {**attempt._name, **outcome}
+    attempt._lease.is_reporting = True
+    path = f"/v1/idempotency:{call}"
+    try:
+        return (yield from attempt._core.deliver(path, body, retry_for, attempt._lease))
+    except FencedError as error:
+        if attempt._is_step or error.facts.get("state") != "absent":
+            raise
+        # No other attempt exists, and an error would make the caller repeat the work.
+        log.warning("the outcome of `%s` is not stored: its record was removed", body["key"])
+        return {}
+
+
+def once(
+    on: HasCore,
+    key: Key,
+    work: Callable[[Attempt], object],
+    *,
+    fails_with: FailsWith = None,
+    fingerprint: object = None,
+    ttl: float = TTL,
+    wait: float = 0,
+    on_unknown: Literal["ask", "retry", "skip"] = "ask",
+    settle: Optional[Callable[[UnknownAttempt], SettleResult]] = None,
+    retention: Optional[float] = None,
+    allow_transaction: bool = False,
+) -> Flow[Once]:
+    """Does `work` unless it was done before, and returns its result in both cases:
+
+        tenure.once({"mail": "welcome", "user": user.id}, lambda attempt: send(user))
+
+    key: names the work: text, an integer, a UUID, or fields with such values. A key that looks like
+    a mistake, such as `user-None`, raises `InvalidError`.
+    work: gets an `Attempt`, and returns bytes, or up to 256 KiB of anything that JSON can hold.
+    Every caller gets the stored form, in which a tuple is a list. Other results are not stored, but
+    the work counts as done. If it raises anything but `RetryableError` or a declared failure, the
+    outcome is unknown. See also `retryable_if_refused`.
+    fails_with: the errors that prove that the work has failed for good: a class, a tuple of them,
+    or a function that gets the error. The failure is stored, and every caller gets `FailedError`.
+    A timeout, a broken connection or a 5xx response never matches, even if it is wrapped. After an
+    unknown outcome, neither does an HTTP status other than 402, or a database's constraint error.
+    fingerprint: the content of the work, such as the amount: text, bytes or a JSON value. A repeat
+    with another fingerprint raises `MismatchError`. By default, only the key is compared.
+    ttl: how soon others notice that this process has died: 1 s to an hour.
+    wait: how many seconds to wait while another caller does the work. After that, `InFlightError`
+    is raised.
+    on_unknown: what the next caller gets if it is unknown whether the work was done, as after a
+    crash. `ask`: `NeedsReconcileError`, until someone has checked and decided. `retry`: it does the
+    work, perhaps for the second time. `skip`: after a crash, the work counts as done, and perhaps
+    never was. After an error, `skip` is like `ask`.
+    settle: with `ask`, finds out what happened, for example from the provider. It gets an
+    `UnknownAttempt`, and returns `Done(result)`, `Failed(error)`, `NotDone()` or `Undecided()`. For
+    a day after a restore, it is also asked about each new key, and `InFlightError` is raised until
+    it decides.
+    retention: how many seconds the key is remembered: at least 60, or `math.inf`. The default is 30
+    days. A later call can extend it, but not shorten it.
+    allow_transaction: allows the call inside a Django transaction, although the key stays done
+    after a rollback. By default, this raises `InvalidError`.
+
+    Raises `FailedError` if a failure is stored under the key, as `tenure once` does for a command.
+    """
+    core = on._core
+    until = now() + wait
+
+    body = begin_body(key_text(key), ttl, on_unknown, settle)
+    if not allow_transaction:
+        refuse_transaction("once", body["key"], "it would stay done after a rollback")
+    if retention is not None:
+        body["retention_ms"] = retention_ms(retention, "retention")
+    if fingerprint is not None:
+        body["fingerprint"] = fingerprint_of(fingerprint)
+
+    call = Work(body, work, settle, fails_with)
+    job = call.scope.running_job()
+    try:
+        if job is not None:
+            job._steps.refuse_if_beside_wait(call)
+            job._steps.note_begin(call)
+        outcome = yield from run_once(core, call, until)
+    except (Exception, AttemptEnded) as error:
+        if job is not None:
+            yield from job._steps.hold_error_of_once(call, error)
+        raise
+
+    if isinstance(outcome, FailedError):
+        raise outcome
+    return outcome
+
+
+def begin_body(key: str, ttl: float, on_unknown: str, settle: object) -> Json:
+    if on_unknown not in ("ask", "retry", "skip"):
+        raise InvalidError(f"on_unknown is `{on_unknown}`: use ask, retry or skip")
+    check_settle(settle, on_unknown)
+    return {
+        "key": key,
+        "note": process(),
+        "attempt_ttl_ms": milliseconds(ttl, "ttl"),
+        "on_unknown": on_unknown.upper(),
+    }
+
+
+def run_once(core: Core, work: Work, until: float) -> Flow[Union[Once, FailedError]]:
+    """Runs or replays the work, and tracks it in the surrounding job, if any. Returns the stored
+    outcome. A `FailedError` that is raised belongs to a nested call."""
+    job = work.scope.running_job()
+    if job is None:
+        return (yield from _begin_and_run(core, work, until))
+
+    work.scope.is_protected = work.settle is None and work.body["on_unknown"] != "RETRY"
+    job._in_progress.add(work)
+    try:
+        outcome = yield from _begin_and_run(core, work, until)
+    except Exception:
+        # The handler may catch an error of `once`, and continue.
+        if work.has_begun and not work.name:
+            yield from job._revive()
+        raise
+    else:
+        yield from job._revive()
+        return outcome
+    finally:
+        job._end_work(work)
+
+
+def _begin_and_run(core: Core, work: Work, until: float) -> Flow[Union[Once, FailedError]]:
+    """Runs the work if this call is granted an attempt, and otherwise replays its outcome."""
+    settle = work.settle
+
+    def ask(attempt: UnknownAttempt) -> Flow[object]:
+        scope = WorkScope(current_work())
+        scope.begun = BegunWork(core, call_wait_max=ONCE_WAIT_MAX)
+        try:
+            with scope.current():
+                return has_run((yield Do(lambda: None if settle is None else settle(attempt))))
+        finally:
+            scope.finish()
+
+    def begin_waiting(body: Json) -> Flow[Union[Attempt, Json]]:
+        return _begin_waiting(core, body, until)
+
+    settler = None if settle is None else Settler(ask, work.encode_decision)
+    span = Span("once", {"tenure.once.key": work.key, "tenure.once.ran": False})
+    with span, span.current():
+        outcome: Union[Once, FailedError]
+        try:
+            begun = yield from begin_or_settle(core, work.body, begin_waiting, settler)
+        except NotRetainedError as error:
+            # The work has ended, but its value or error is not stored.
+            if error.facts.get("failed") != "true":
+                return Once(missing=error)
+            outcome = FailedError(work.key, error.number("status"), None, step=work.name)
+        else:
+            if isinstance(begun, Attempt):
+                yield from _prepare_in_job(work, begun)
+                span.set("tenure.once.ran", True)
+                outcome = yield from _run_work(work, begun)
+            else:
+                outcome = _replay(work, begun)
+
+        if isinstance(outcome, FailedError):
+            span.end(outcome)
+        return outcome
+
+
+def _begin_waiting(core: Core, body: Json, deadline: float) -> Flow[Union[Attempt, Json]]:
+    """Like `begin`, but retries until `deadline` while another caller is doing the work."""
+    while True:
+        try:
+            return (yield from begin(core, body))
+        except InFlightError as error:
+            remaining = deadline - now()
+            if remaining <= 0:
+                raise
+            pause = min(max(error.retry_after, 0.1), remaining)
+        yield Pause(pause)
+
+
+def _prepare_in_job(work: Work, attempt: Attempt) -> Flow[None]:
+    """Gives a grant back if the job has had to stop while the begin was waiting."""
+    job = work.scope.running_job()
+    if job is None:
+        return
+
+    # Only this job can reach a nested step, but any process may begin a nested `once`.
+    scope = work.scope
+    attempt._is_protected = scope.is_in_protected_work() if work.name else scope.is_protected
+
+    try:
+        yield from job._revive()
+        yield from attempt._core.revive(attempt._lease, _HEARTBEAT, attempt._name, _ttl)
+        attempt.check()
+        work.check_start()
+    except BaseException as error:
+        work.end_attempt(error)
+        yield from undo(attempt)
+        raise
+
+
+def _replay(work: Work, replay: Json) -> Union[Once, FailedError]:
+    if replay["failed"]:
+        return decode_failure(work.key, work.name, replay["result"])
+    if replay["unconfirmed"]:
+        return Once(unconfirmed=True)
+    return work.replay(replay["result"])
+
+
+def _run_work(work: Work, attempt: Attempt) -> Flow[Union[Once, FailedError]]:
+    """Calls the work, and stores its value or its declared failure. Any other error is reported
+    and raised."""
+    began = now()
+    outer = sys.exc_info()[1]  # An error that the caller is handling says nothing about this work.
+    result = None
+    try:
+        result = yield from _call_in_scope(work, attempt)
+        stored = work.encode(has_run(result))
+    except BaseException as error:
+        doubt = find_doubt(error, began, outer)
+        is_declared = work.declares(error)
+        reason = describe(error)
+        if is_declared and not doubt:
+            is_only_attempt = not attempt._is_after_unknown
+            if is_only_attempt or covers_earlier_attempt(error, outer, work.fails_with):
+                return (yield from _store_failure(work, attempt, error))
+            doubt = UNPROVEN
+            reason = mark_unproven(error)
+
+        # The key is free again if the work has certainly done nothing. Otherwise the outcome is
+        # unknown.
+        work.end_attempt(error)
+        did_nothing = _is_unstarted(result, work.function) or releases_key(error, began, outer)
+        if is_declared and not did_nothing:
+            message = "%s does not count as a declared failure of `%s`, because %s"
+            log.warning(message, type(error).__name__, work.name or work.key, doubt)
+        elif not did_nothing:
+            work.log_undeclared(error, doubt)
+
+        outcome = {"retryable": True} if did_nothing else unknown(reason)
+        with contextlib.suppress(TenureError):
+            yield from end(attempt, "fail", outcome)
+        raise
+
+    reply = yield from _store(attempt, "complete", {"result": stored})
+
+    # Return what later callers will get, unless the client or the server has dropped the value.
+    if "not_retained" in stored:
+        return work.without_stored_value(result)
+    if reply.get("not_retained"):
+        return work.without_stored_value(decode(stored))
+    return Once(decode(stored), ran=True)
+
+
+def _call_in_scope(work: Work, attempt: Attempt) -> Flow[object]:
+    """Calls the work. If a step inside it has ended the job's attempt, whatever the work returns or
+    raises is a guess, and `AttemptEnded` replaces it."""
+    work.has_begun = True
+    is_wanted = attempt._lease.needs_renewal
+    work.scope.begun = BegunWork(attempt._core, is_wanted, call_wait_max=ONCE_WAIT_MAX)
+    try:
+        with work.scope.current():
+            try:
+                result = yield from work.call(attempt)
+            finally:
+                work.after_call()
+        work.scope.check()
+        return result
+    except Exception:
+        work.scope.check()
+        raise
+    finally:
+        work.scope.finish()
+
+
+def _store_failure(work: Work, attempt: Attempt, error: BaseException) -> Flow[FailedError]:
+    stored = encode_failure(error)
+    reply = yield from _store(attempt, "fail", {"final": stored})
+    if reply.get("not_retained"):
+        return FailedError(work.key, stored["status"], None, step=work.name)
+    return decode_failure(work.key, work.name, stored)
+
+
+def _store(attempt: Attempt, call: str, outcome: Json) -> Flow[Json]:
+    try:
+        # Until the lease expires, no other attempt can begin.
+        return (yield from end(attempt, call, outcome, retry_for=attempt._lease.left()))
+    except TenureError as error:
+        if not is_temporary(error):
+            raise
+        state = "is done" if call == "complete" else "has failed"
+        message = f"{attempt._label} {state}, but this is not stored yet: {error}"
+        raise UnknownError(message) from error
+
+
+def _is_unstarted(result: object, work: object) -> bool:
+    """Whether the result is the work's own coroutine or generator. Work that returns another one
+    may have done something first."""
+    codes = [getattr(result, name, None) for name in ("cr_code", "gi_code", "ag_code")]
+    return getattr(work, "__code__", work) in filter(None, codes)

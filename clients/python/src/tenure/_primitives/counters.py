@@ -1,0 +1,71 @@
+"""Counters and sequences."""
+
+from __future__ import annotations
+
+from typing import Optional
+
+from .._transport.core import Json, given
+from .._transport.errors import NotFoundError
+from .._transport.flows import Flow, Handle, HasCore, awaiting, blocking
+
+
+def add(
+    counter: Handle,
+    by: int = 1,
+    *,
+    min: Optional[int] = None,
+    max: Optional[int] = None,
+    timeout: Optional[float] = None,
+) -> Flow[int]:
+    """Adds `by`, which may be negative, and returns the sum. Raises `ConflictError` if that would
+    be below `min` or above `max`.
+
+    timeout: seconds for this call, instead of the client's timeout.
+    """
+    body = add_body(counter.name, by, min, max)
+    return _value((yield from counter._core.change("/v1/counters:add", body, timeout)))
+
+
+def add_body(name: str, by: int, min: Optional[int], max: Optional[int]) -> Json:
+    return given(name=name, delta=by, min=min, max=max)
+
+
+def get(counter: Handle) -> Flow[int]:
+    """Returns the value, or 0 if the counter does not exist."""
+    try:
+        return _value((yield from counter._core.read("/v1/counters:get", {"name": counter.name})))
+    except NotFoundError:
+        return 0
+
+
+def set(counter: Handle, value: int) -> Flow[int]:
+    """Sets the counter to `value`, and returns it."""
+    body = {"name": counter.name, "value": value}
+    return _value((yield from counter._core.change("/v1/counters:set", body)))
+
+
+def _value(response: Json) -> int:
+    return int(response["counter"]["value"])
+
+
+class Counter(Handle):
+    """A 64-bit integer that many processes can change."""
+
+    add = blocking(add)
+    get = blocking(get)
+    set = blocking(set)
+
+
+class AsyncCounter(Handle):
+    """A `Counter` for asyncio."""
+
+    add = awaiting(add)
+    get = awaiting(get)
+    set = awaiting(set)
+
+
+def next(on: HasCore, name: str, count: int = 1) -> Flow[int]:
+    """Takes `count` consecutive numbers from the sequence `name`, and returns the first. No other
+    caller gets them. A sequence starts at 1, and may have gaps."""
+    response = yield from on._core.change("/v1/sequences:next", {"name": name, "block": count})
+    return int(response["first"])

@@ -1,0 +1,343 @@
+"""Keys and transactions."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import random
+from dataclasses import dataclass, field
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Awaitable,
+    Callable,
+    List,
+    Mapping,
+    Optional,
+    Sequence,
+    Tuple,
+    Union,
+    cast,
+)
+
+from .._jobs.queues import JobOptions, new_job
+from .._leases.locks import GrantBase
+from .._leases.session import SessionBase
+from .._once.keys import with_checked_keys
+from .._transport.core import Core, Json, given, named, payload, read_payload
+from .._transport.errors import (
+    CompactedError,
+    ConflictError,
+    InvalidError,
+    NotFoundError,
+    UnavailableError,
+    UnknownError,
+)
+from .._transport.flows import Do, Flow, HasCore, Pause, has_run
+from .._transport.traces import with_current_context
+from .counters import add_body
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+Value = Union[str, bytes]
+
+LIST_TRIES, UPDATE_TRIES = 5, 100
+
+
+@dataclass(frozen=True)
+class Record:
+    """A key with its value."""
+
+    key: str
+    value: bytes
+    version: int
+    """1 when the key is created, incremented by each change."""
+    revision: int
+    """The revision of the last change. Unlike the version, it never repeats after a deletion."""
+
+    @property
+    def text(self) -> str:
+        """The value, read as UTF-8."""
+        return self.value.decode()
+
+
+def _record(record: Mapping[str, Any]) -> Record:
+    key = read_payload(record, "key").decode(errors="replace")
+    revision = int(record["mod_revision"])
+    return Record(key, read_payload(record, "value"), int(record["version"]), revision)
+
+
+def _required(held: GrantBase) -> Json:
+    """Returns the condition that a lock is held. Raises `LostError` if the client has already
+    detected its loss."""
+    held.check()
+    return {"name": held.name, "token": held.token, "session": held.session}
+
+
+def _expect(fact: str, number: Optional[int]) -> Json:
+    return {} if number is None else {"expect": {fact: number} if number else {"absent": True}}
+
+
+def put(
+    on: HasCore,
+    key: str,
+    value: Value,
+    *,
+    lock: Optional[GrantBase] = None,
+    if_revision: Optional[int] = None,
+    if_version: Optional[int] = None,
+    session: Optional[SessionBase] = None,
+    timeout: Optional[float] = None,
+) -> Flow[int]:
+    """Writes `value` to `key`, and returns the revision.
+
+    lock: writes only if this lock is still held. The check and the write are atomic, so a process
+    that was frozen for too long gets `LostError` or `FencedError`.
+    if_revision: writes only if the key still has this `Record.revision`, or for 0, if it does not
+    exist. Otherwise `ConflictError` is raised.
+    if_version: the same for the version, which starts at 1 again after a deletion. To replace only
+    the value that you have read, use `if_revision`.
+    session: the key is deleted when this session ends.
+    timeout: seconds for this call, instead of the client's timeout.
+    """
+    body = {"key": key, **payload("value", value)}
+    if if_revision is not None and if_version is not None:
+        raise InvalidError("set if_revision or if_version, not both")
+    body.update(_expect("mod_revision", if_revision) or _expect("version", if_version))
+    if session is not None:
+        session.check()
+        body["session"] = session.id
+    if lock is not None:
+        body["require_locks"] = [_required(lock)]
+    response = yield from on._core.change("/v1/kv:put", body, timeout)
+    return int(response["header"]["revision"])
+
+
+def get(on: HasCore, key: str) -> Flow[Optional[Record]]:
+    """Reads `key`. Returns `None` if it does not exist."""
+    try:
+        response = yield from on._core.read("/v1/kv:get", {"key": key})
+    except NotFoundError:
+        return None
+    return _record(response["record"])
+
+
+def delete(
+    on: HasCore, key: str, *, lock: Optional[GrantBase] = None, if_revision: Optional[int] = None
+) -> Flow[bool]:
+    """Deletes `key`. Returns whether it existed. `lock` and `if_revision` are as for `put`."""
+    body = {"key": key, **_expect("mod_revision", if_revision)}
+    if lock is not None:
+        body["require_locks"] = [_required(lock)]
+    response = yield from on._core.change("/v1/kv:delete", body)
+    return int(response["deleted"]) > 0
+
+
+def update(
+    on: HasCore,
+    key: str,
+    change: Callable[[Optional[str]], Union[Value, Awaitable[Value]]],
+    *,
+    timeout: Optional[float] = None,
+) -> Flow[int]:
+    """Changes `key` without overwriting the change of another client, and returns the revision:
+
+        client.update("guests", lambda text: (text or "") + "ann,")
+
+    change: gets the text, or `None` if the key does not exist, and returns the new value. If the
+    key changes meanwhile, it is called again. After 100 tries, `ConflictError` is raised.
+    timeout: seconds for each write, instead of the client's timeout.
+
+    After `UnknownError`, the change was applied once or not at all.
+    """
+    tries = 0
+    while True:
+        record = yield from get(on, key)
+        text, revision = (record.text, record.revision) if record else (None, 0)
+        value = cast(Value, has_run((yield Do(functools.partial(change, text)))))
+        try:
+            return (yield from put(on, key, value, if_revision=revision, timeout=timeout))
+        except ConflictError:
+            tries += 1
+            if tries == UPDATE_TRIES:
+                raise
+        yield Pause(random.uniform(0, 0.01 * tries))
+
+
+def list_keys(on: HasCore, prefix: str) -> Flow[List[Record]]:
+    """Reads all keys that begin with `prefix`, in order, as they were at one moment. Raises
+    `CompactedError` if compactions interrupt five tries in a row."""
+    return (yield from snapshot(on._core, prefix))[0]
+
+
+def snapshot(core: Core, prefix: str) -> Flow[Tuple[List[Record], int]]:
+    """Returns the keys with a prefix, and the revision at which they were read."""
+    for _ in range(LIST_TRIES - 1):
+        with contextlib.suppress(CompactedError):
+            return (yield from _read_pages(core, prefix))
+    return (yield from _read_pages(core, prefix))
+
+
+def _read_pages(core: Core, prefix: str) -> Flow[Tuple[List[Record], int]]:
+    records: List[Record] = []
+    body: Json = {"key": prefix, "prefix": True}
+    while True:
+        response = yield from core.read("/v1/kv:range", body)
+        records += map(_record, response["records"])
+        # The header of a later page has the current revision, not the one that was read.
+        revision = body.setdefault("revision", int(response["header"]["revision"]))
+        if not response["next"]:
+            return records, revision
+        body["resume"] = response["next"]
+
+
+class Transaction:
+    """Conditions and changes that happen atomically: all of them, or none.
+
+        booking = Transaction().if_absent("seat/12").put("seat/12", "ann").add("sold", max=200)
+        booked = client.transaction(booking)
+
+    Its methods return the transaction itself. `require`, `compare`, `then` and `otherwise` accept
+    everything else that the HTTP API has (docs/guides/http/transactions.md).
+    """
+
+    def __init__(self) -> None:
+        self._body: Json = {"requires": [], "compares": [], "then": [], "otherwise": []}
+
+    def _with(self, part: str, one: Json) -> Transaction:
+        self._body[part].append(with_checked_keys(one))
+        return self
+
+    # Conditions. If one is not met, `otherwise` runs, and the result is false.
+
+    def compare(self, condition: Json) -> Transaction:
+        """Adds any `condition`, in the format of the HTTP API."""
+        return self._with("compares", condition)
+
+    def if_absent(self, key: str) -> Transaction:
+        """Adds the condition that `key` does not exist."""
+        return self.compare({"key": {"key": key, "version": 0}})
+
+    def if_value(self, key: str, value: Value) -> Transaction:
+        """Adds the condition that `key` exists and has this `value`."""
+        return self.compare({"key": {"key": key, **payload("value", value)}})
+
+    def if_revision(self, key: str, revision: int) -> Transaction:
+        """Adds the condition that `key` still has this `revision`, or for 0, does not exist."""
+        return self.compare({"key": {"key": key, "mod_revision": revision}})
+
+    def if_version(self, key: str, version: int) -> Transaction:
+        """Adds the condition that `key` has this `version`, or for 0, does not exist."""
+        return self.compare({"key": {"key": key, "version": version}})
+
+    def if_counter(
+        self, name: str, min: Optional[int] = None, max: Optional[int] = None
+    ) -> Transaction:
+        """Adds the condition that the counter `name` is at least `min` and at most `max`."""
+        return self.compare({"counter": given(name=name, min=min, max=max)})
+
+    # Requirements. If one is not met, the transaction is refused.
+
+    def require(self, condition: Json) -> Transaction:
+        """Refuses the transaction unless a `condition` in the format of the HTTP API is met."""
+        return self._with("requires", condition)
+
+    def require_lock(self, held: GrantBase) -> Transaction:
+        """Refuses the transaction unless the lock `held` is still held. Raises `LostError` if the
+        client already knows that it is not."""
+        return self.require({"lock_held": _required(held)})
+
+    # Changes.
+
+    def then(self, operation: Json) -> Transaction:
+        """Adds any `operation`, in the format of the HTTP API."""
+        return self._with("then", operation)
+
+    def otherwise(self, operation: Json) -> Transaction:
+        """Like `then`, but the `operation` runs only if a condition is not met."""
+        return self._with("otherwise", operation)
+
+    def put(self, key: str, value: Value) -> Transaction:
+        """Writes `value` to `key`."""
+        return self.then({"put": {"key": key, **payload("value", value)}})
+
+    def delete(self, key: str) -> Transaction:
+        """Deletes `key`, if it exists."""
+        return self.then({"delete": {"key": key}})
+
+    def add(
+        self, counter: str, by: int = 1, min: Optional[int] = None, max: Optional[int] = None
+    ) -> Transaction:
+        """Adds `by` to `counter`. The whole transaction is refused with `ConflictError` if the sum
+        would be below `min` or above `max`."""
+        return self.then({"counter_add": add_body(counter, by, min, max)})
+
+    def enqueue(self, queue: str, payload: object, **options: Unpack[JobOptions]) -> Transaction:
+        """Adds a job to `queue`, with `payload` and `options` as in `Client.enqueue`. A repeat adds
+        no job, but the other operations still run."""
+        return self.then({"job_enqueue": {"queue": queue, "jobs": [new_job(payload, options)]}})
+
+
+@dataclass(frozen=True)
+class TransactionResult:
+    """The outcome of a transaction. It is true if all conditions were met."""
+
+    succeeded: bool
+    replies: Sequence[Json]
+    """The response to each operation, in the format of the HTTP API."""
+    failed: Optional[Json] = field(default=None)
+    """The first condition that was not met, and the current state."""
+
+    def __bool__(self) -> bool:
+        return self.succeeded
+
+
+def transaction(
+    on: HasCore, transaction: Transaction, *, timeout: Optional[float] = None
+) -> Flow[TransactionResult]:
+    """Runs `transaction` atomically. If a requirement or an operation fails, this raises its
+    `RefusedError`, and nothing changes.
+
+    timeout: seconds for this call, instead of the client's timeout.
+    """
+    body = with_current_context(transaction._body)
+    response = yield from on._core.change("/v1/txn:run", body, timeout)
+    return TransactionResult(response["succeeded"], response["replies"], response.get("failed"))
+
+
+def issuer(on: HasCore) -> Flow[str]:
+    """Returns the issuer of the fencing tokens: 32 hexadecimal digits. Pass it to a guard, because
+    the tokens of two clusters cannot be compared."""
+    return str((yield from on._core.read("/v1/status", {"linearizable": True}))["issuer_id"])
+
+
+def change(
+    on: HasCore, call: str, body: Optional[Json] = None, *, timeout: Optional[float] = None
+) -> Flow[Json]:
+    """Makes any other changing call of the HTTP API, at most once:
+
+        client.change("counters:delete", {"name": "visits"})
+
+    call, body: the path after `/v1/`, and the request: see docs/guides/http.md. Numbers of 64 bits
+    are text in the response.
+    timeout: seconds for this call, instead of the client's timeout.
+    """
+    try:
+        return (yield from on._core.change(f"/v1/{call}", body or {}, timeout))
+    except (UnavailableError, UnknownError) as error:
+        named(error, call)
+        raise
+
+
+def read(
+    on: HasCore, call: str, body: Optional[Json] = None, *, timeout: Optional[float] = None
+) -> Flow[Json]:
+    """Makes any other reading call, such as `client.read("locks:get", {"name": "a"})`,
+    `client.read("queues/mails")` or `client.read("queues")`. `call`, `body` and `timeout` are as in
+    `change`."""
+    try:
+        return (yield from on._core.read(f"/v1/{call}", body or {}, timeout))
+    except (UnavailableError, UnknownError) as error:
+        named(error, call)
+        raise

@@ -1,0 +1,166 @@
+"""Flows: how the same code serves both `Client` and `AsyncClient`.
+
+All decisions are made in *flows*: generators that do no I/O. A flow yields an action (an
+`ApiRequest`, a `Pause` or a `Do`), and receives its result. `Core` (`core.py`) performs the
+actions, in a thread or on an event loop. `blocking` and `awaiting` turn flows into the methods of
+the two clients.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import json
+from dataclasses import dataclass
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Callable,
+    Coroutine,
+    Dict,
+    Generator,
+    Optional,
+    TypeVar,
+    Union,
+    cast,
+)
+
+from .errors import InvalidError
+
+if TYPE_CHECKING:
+    from typing_extensions import Concatenate, ParamSpec
+
+    from .core import Core
+
+    P = ParamSpec("P")
+
+T = TypeVar("T")
+
+
+@dataclass
+class ApiRequest:
+    """One try of a call to one member."""
+
+    url: str
+    body: bytes
+    timeout: float
+    may_join: bool = False
+    """Whether the call may be sent in a batch with other calls."""
+
+
+@dataclass
+class Pause:
+    seconds: float
+
+
+@dataclass
+class Do:
+    """A call of the user's function, which may be a coroutine function with `AsyncClient`."""
+
+    call: Callable[[], object]
+
+
+@dataclass
+class ApiResponse:
+    status: int
+    body: object
+    """The raw bytes, or the parsed JSON if the call was part of a batch."""
+
+    def json(self) -> Optional[Dict[str, Any]]:
+        """The body, if it is a JSON object."""
+        try:
+            parsed = json.loads(self.body.decode()) if isinstance(self.body, bytes) else self.body
+        except (ValueError, RecursionError):
+            return None
+        return parsed if isinstance(parsed, dict) else None
+
+
+@dataclass
+class NoResponse:
+    reason: str
+    sent: bool
+    """The member may have received the request."""
+    is_outage: bool = True
+    """False if waiting will not help, as with an untrusted certificate."""
+
+
+Reply = Union[ApiResponse, NoResponse]
+Action = Union[ApiRequest, Pause, Do]
+# An `ApiRequest` action results in a `Reply`, and a `Do` action in the function's return value.
+Flow = Generator[Action, object, T]
+
+
+def has_run(result: T) -> T:
+    """Returns the result of the user's function. Raises `InvalidError` for a coroutine or a
+    generator, whose code has not run yet."""
+    # `inspect.iscoroutine` misses the coroutines of aiohttp, Cython and others.
+    if isinstance(result, Coroutine) or inspect.isgenerator(result) or inspect.isasyncgen(result):
+        kind = type(result).__name__.replace("_", " ")
+        raise InvalidError(f"the function has returned a {kind}, so nothing of it has run: {_HINT}")
+    return result
+
+
+_HINT = "use AsyncClient for coroutine functions, and do not use `yield` in the function"
+
+
+class HasCore:
+    """A class with methods that make calls."""
+
+    _core: Core
+
+
+class Redirectable(HasCore):
+    """A `HasCore` that tests can redirect, for objects that programs create at import time, before
+    a test has started its server."""
+
+    @property
+    def _core(self) -> Core:
+        return self._own_core.active
+
+    @_core.setter
+    def _core(self, core: Core) -> None:
+        self._own_core = core
+
+
+class Handle(Redirectable):
+    """Refers to an object in the service, which need not exist."""
+
+    def __init__(self, core: Core, name: str) -> None:
+        self._core = core
+        self.name = name
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name}>"
+
+
+S = TypeVar("S", bound=HasCore)
+
+
+def blocking(flow: Callable[Concatenate[S, P], Flow[T]]) -> Callable[Concatenate[S, P], T]:
+    """Returns a method that runs the flow in the thread of its caller."""
+
+    def method(self: S, *args: P.args, **kwargs: P.kwargs) -> T:
+        return self._core.run(flow(self, *args, **kwargs), flow.__name__)
+
+    return cast("Callable[Concatenate[S, P], T]", _described(method, flow))
+
+
+def awaiting(
+    flow: Callable[Concatenate[S, P], Flow[T]],
+) -> Callable[Concatenate[S, P], Coroutine[Any, Any, T]]:
+    """Returns a coroutine method that runs the flow on the current event loop."""
+
+    async def method(self: S, *args: P.args, **kwargs: P.kwargs) -> T:
+        return await self._core.run_async(flow(self, *args, **kwargs), flow.__name__)
+
+    return cast("Callable[Concatenate[S, P], Coroutine[Any, Any, T]]", _described(method, flow))
+
+
+def _described(method: Callable[..., Any], flow: Callable[..., Any]) -> Callable[..., Any]:
+    """Copies the docstring and signature of `flow` to `method`, with the return type that the
+    caller sees."""
+    functools.update_wrapper(method, flow)
+    signature = inspect.signature(flow)
+    gives = str(signature.return_annotation)[len("Flow[") : -1]
+    method.__signature__ = signature.replace(return_annotation=gives)  # type: ignore[attr-defined]
+    return method
