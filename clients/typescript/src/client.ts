@@ -1,18 +1,21 @@
-// The client, with one method for each feature of Tenure. Most methods are implemented in a module
-// of the same name.
+// The client, with one method for each feature of Tenure. It puts the parts together: `transport`,
+// `leases`, `once`, `jobs`, `web` and `primitives`. Each part uses only the parts before it.
 
-import { required, type Rest, split } from "./transport/arguments.js";
-import type { Attempt } from "./once/record.js";
-import { type Body, type CallOptions, Calls, type ClientOptions } from "./transport/calls.js";
-import { brand } from "./transport/copies.js";
 import { enqueue, type EnqueueOptions } from "./jobs/enqueue.js";
-import { ConflictError, InvalidError, named, NotFoundError } from "./transport/errors.js";
 import { refuseIfAbandoned } from "./jobs/handler.js";
 import type { Job } from "./jobs/job.js";
 import { type EnqueuedJob, JobHandle } from "./jobs/job-handle.js";
-import { type LockGuard, lock, type LockOptions, withLock } from "./leases/lock.js";
+import { type QueueSettings, wireSettings } from "./jobs/queue-settings.js";
+import { Schedule } from "./jobs/schedule.js";
+import { type Handler, work, type WorkerOptions, type WorkStats } from "./jobs/worker.js";
+import { lock, type LockGuard, type LockOptions, withLock } from "./leases/lock.js";
+import { Session, type SessionOptions } from "./leases/session.js";
+import { type Id, type IdempotencyKey, idText, keyText } from "./once/keys.js";
+import { once, type Once, type OnceOptions } from "./once/once.js";
+import type { Attempt } from "./once/record.js";
+import { isPlainObject } from "./once/results.js";
+import { Counter, Pool } from "./primitives/counters-and-pools.js";
 import {
-  content,
   type Entry,
   entry,
   list,
@@ -21,21 +24,17 @@ import {
   requirements,
   type WireRecord,
 } from "./primitives/key-values.js";
-import { idempotent, type IdempotentOptions, type Middleware } from "./web/middleware.js";
-import { Counter, Pool } from "./primitives/counters-and-pools.js";
-import { once, type Once, type OnceOptions } from "./once/once.js";
-import { type Id, type IdempotencyKey, idText, keyText } from "./once/keys.js";
-import { type QueueSettings, wireSettings } from "./jobs/queue-settings.js";
 import { Registry } from "./primitives/registry.js";
 import { type Reservation, reserve, type ReserveOptions } from "./primitives/reservation.js";
-import { isPlainObject } from "./once/results.js";
-import { Schedule } from "./jobs/schedule.js";
-import { Session, type SessionOptions } from "./leases/session.js";
 import { Settings, type SettingsOptions } from "./primitives/settings.js";
-import { sleep } from "./transport/signals.js";
 import { type Transaction, type TransactionResult, wire } from "./primitives/transaction.js";
 import { type Watch, watch, type WatchOptions } from "./primitives/watch.js";
-import { type Handler, work, type WorkerOptions, type WorkStats } from "./jobs/worker.js";
+import { content, required, type Rest, split } from "./transport/arguments.js";
+import { type Body, type CallOptions, Calls, type ClientOptions } from "./transport/calls.js";
+import { brand } from "./transport/copies.js";
+import { ConflictError, InvalidError, named, NotFoundError } from "./transport/errors.js";
+import { sleep } from "./transport/signals.js";
+import { idempotent, type IdempotentOptions, type Middleware } from "./web/middleware.js";
 
 /** How many times `update` tries. A key with more contention needs a lock. */
 const UPDATE_TRIES = 100;

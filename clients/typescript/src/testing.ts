@@ -13,15 +13,15 @@ import { createRequire } from "node:module";
 import type { Socket } from "node:net";
 import { join } from "node:path";
 
-import { addressesOf, Calls, TEST_ENDPOINTS } from "./transport/calls.js";
 import { Client } from "./client.js";
+import { stepHooks } from "./jobs/steps.js";
+import { type IdempotencyKey, keyText } from "./once/keys.js";
+import { STEP_SCOPE, stepOf } from "./once/record.js";
+import { addressesOf, Calls, TEST_ENDPOINTS } from "./transport/calls.js";
 import { bootTime } from "./transport/clock.js";
 import { shared } from "./transport/copies.js";
 import { InvalidError, NotFoundError, RetryableError, TenureError } from "./transport/errors.js";
-import { type IdempotencyKey, keyText } from "./once/keys.js";
-import { STEP_SCOPE, stepOf } from "./once/record-label.js";
 import { sleep } from "./transport/signals.js";
-import { stepHooks } from "./jobs/steps.js";
 import { requireRealTicks } from "./transport/timers.js";
 
 /** The server of one test. */

@@ -16,10 +16,10 @@
 // A handler that has noticed a local end stays cancelled. Otherwise, the next heartbeat revives
 // its lease.
 
+import type { Lease } from "../leases/lease.js";
 import type { Attempt } from "../once/record.js";
 import { BegunWork } from "../transport/context.js";
 import { LostError } from "../transport/errors.js";
-import type { Lease } from "../leases/lease.js";
 import { link } from "../transport/signals.js";
 
 /** A step or `once` of the handler, from its begin until it returns. */

@@ -2,14 +2,14 @@
 
 import { types } from "node:util";
 
+import { type Id, idText } from "../once/keys.js";
+import { content } from "../transport/arguments.js";
 import type { Body, CallOptions, Calls } from "../transport/calls.js";
 import { type Duration, millis, millisOr, retentionMillis } from "../transport/duration.js";
 import { InvalidError, warn } from "../transport/errors.js";
+import { messagingSpan, traceFields } from "../transport/tracing.js";
 import { type EnqueuedJob, JobHandle } from "./job-handle.js";
 import { willNotRun } from "./job-result.js";
-import { content } from "../primitives/key-values.js";
-import { type Id, idText } from "../once/keys.js";
-import { messagingSpan, traceFields } from "../transport/tracing.js";
 
 const ON_DUPLICATE = { return: "RETURN_EXISTING", replace: "REPLACE_PAYLOAD", error: "ERROR" };
 

@@ -5,6 +5,9 @@
 
 import { types } from "node:util";
 
+import { isUnproven, truncate, UNPROVEN } from "../once/failures.js";
+import { hasEscaped } from "../once/outcome.js";
+import { isUndecided } from "../once/settle.js";
 import type { Body } from "../transport/calls.js";
 import {
   FailedError,
@@ -16,10 +19,8 @@ import {
   Reject,
   RetryableError,
 } from "../transport/errors.js";
-import { isUnproven, truncate, UNPROVEN } from "../once/failures.js";
+import { errorType, findCause, isInstance, messageOf, orElse, withCauses } from "../transport/thrown.js";
 import { type Job, Snooze } from "./job.js";
-import { errorType, findCause, hasEscaped, isInstance, messageOf, orElse, withCauses } from "../once/outcome.js";
-import { isUndecided } from "../once/settle.js";
 import { type Ending, Handover, shellWord } from "./steps.js";
 
 /** The longest failure reason that servers accept. */

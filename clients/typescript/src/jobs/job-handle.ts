@@ -1,5 +1,6 @@
 // A job as other processes see it: they can read its state and result, cancel it, and wake it.
 
+import { canonicalJson } from "../once/results.js";
 import type { Body, CallOptions, Calls } from "../transport/calls.js";
 import { bootTime } from "../transport/clock.js";
 import { type Wait, waitMillis } from "../transport/duration.js";
@@ -12,10 +13,9 @@ import {
   NotFoundError,
   NotRetainedError,
 } from "../transport/errors.js";
-import { type JobState, type JobStatus, resultOf, statusOf, type StoredJob, willNotRun } from "./job-result.js";
-import { messageOf } from "../once/outcome.js";
-import { canonicalJson } from "../once/results.js";
 import { sleep } from "../transport/signals.js";
+import { messageOf } from "../transport/thrown.js";
+import { type JobState, type JobStatus, resultOf, statusOf, type StoredJob, willNotRun } from "./job-result.js";
 
 /** How long one call waits for the job to finish. */
 const RESULT_CALL_MS = 20_000;

@@ -1,8 +1,8 @@
 // The result and the status of a job. Its worker stores the result as JSON in the ack.
 
-import { JobFailedError, refused } from "../transport/errors.js";
-import { probing } from "./placeholder.js";
 import { jsonOrText, refuseLoss } from "../once/results.js";
+import { JobFailedError, refused } from "../transport/errors.js";
+import { probing } from "../transport/thrown.js";
 
 const RESULT_BYTES_MAX = 16 << 10;
 
@@ -66,12 +66,6 @@ export interface StoredJob {
   result?: string;
   result_bytes?: string;
   attempts?: { how: string; error: string }[];
-}
-
-/** The fields of an ack that store the handler's result. */
-export interface ResultFields {
-  result?: string | undefined;
-  result_dropped?: boolean;
 }
 
 /** The JSON text of a result. Throws if it cannot be stored. */

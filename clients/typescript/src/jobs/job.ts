@@ -7,22 +7,23 @@
 // Work that has run to its end is not repeated: a late return completes the job, unless the handler
 // may have given up. `Job.completion` decides that.
 
-import type { Rest } from "../transport/arguments.js";
+import { Lease } from "../leases/lease.js";
+import type { ResultFields } from "../leases/renewal-thread.js";
+import { truncate } from "../once/failures.js";
 import type { Attempt } from "../once/record.js";
-import { BegunWork } from "../transport/context.js";
+import { isUndecided } from "../once/settle.js";
+import type { Rest } from "../transport/arguments.js";
 import type { Body, Calls } from "../transport/calls.js";
-import { Cancellation } from "./cancellation.js";
 import { awakeTime, notAfterNow } from "../transport/clock.js";
+import { BegunWork } from "../transport/context.js";
 import { brand } from "../transport/copies.js";
 import type { Duration } from "../transport/duration.js";
 import { FencedError, LostError, type RefusedError, RetryableError } from "../transport/errors.js";
-import { truncate } from "../once/failures.js";
-import { HandlerScope } from "./handler.js";
-import { type ResultFields, tickOf } from "./job-result.js";
-import { Lease } from "../leases/lease.js";
-import { isUndecided } from "../once/settle.js";
-import { type StepOptions, Steps } from "./steps.js";
 import type { TraceFields } from "../transport/tracing.js";
+import { Cancellation } from "./cancellation.js";
+import { HandlerScope } from "./handler.js";
+import { tickOf } from "./job-result.js";
+import { type StepOptions, Steps } from "./steps.js";
 
 const HEARTBEAT = "/v1/queues:heartbeat";
 const PROGRESS_BYTES_MAX = 16 << 10;

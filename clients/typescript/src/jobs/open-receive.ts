@@ -5,10 +5,10 @@
 // its jobs without counting an attempt. One compare-and-exchange decides which side owns a try, so
 // a wrong guess of the thread only costs a call.
 
-import type { Calls, Route } from "../transport/calls.js";
-import type { WireJob } from "./job.js";
 import { renewalThread } from "../leases/renewal-thread.js";
+import type { Calls } from "../transport/calls.js";
 import { idle } from "../transport/signals.js";
+import type { WireJob } from "./job.js";
 
 // The cells, as in the program of the thread.
 /** The sequence number of the open try, or 0. The thread negates it to give the try up. */
@@ -20,13 +20,6 @@ const PATIENCE_MS = 3;
 
 const TURN_EVERY_MS = 200;
 const PATIENCE_MIN_MS = 500;
-
-/** What the thread needs to give up the tries of one worker. */
-export interface ReceiveOrder {
-  route: Route;
-  receiver: string;
-  cells: BigInt64Array;
-}
 
 export class OpenReceive {
   /** How long the event loop may be blocked before the next try is given up. */

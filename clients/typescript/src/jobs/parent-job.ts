@@ -3,8 +3,8 @@
 // A backlog that has filled the server's memory can only drain if its jobs can finish. So the
 // server lets their calls use a little of its reserve.
 
-import { BegunWork } from "../transport/context.js";
 import type { Body } from "../transport/calls.js";
+import { BegunWork } from "../transport/context.js";
 
 /** The fields of a transaction that lead to such calls, and the call whose body each one has. */
 const NESTED_CALLS = new Map([

@@ -5,18 +5,16 @@
 
 import { inspect } from "node:util";
 
-import { shared } from "../transport/copies.js";
+import { isProbing } from "../transport/thrown.js";
 
 /** Other symbols are only probes, such as the brands of classes. */
 const CONVERSIONS: symbol[] = [Symbol.toPrimitive, Symbol.iterator, Symbol.asyncIterator];
-
-const probes = shared("placeholderProbes", { depth: 0 });
 
 /** Returns an object on which every access throws the result of `onAccess`. */
 export function placeholder(step: string, onAccess: () => Error): unknown {
   const label = `the value of the step \`${step}\`, which was not stored`;
   const refuse = (): never => {
-    throw probes.depth > 0 ? new Error(`it contains ${label}`) : onAccess();
+    throw isProbing() ? new Error(`it contains ${label}`) : onAccess();
   };
 
   const target = { [inspect.custom]: () => `[${label}]` };
@@ -33,14 +31,4 @@ export function placeholder(step: string, onAccess: () => Error): unknown {
     defineProperty: refuse,
     deleteProperty: refuse,
   });
-}
-
-/** Lets the client examine a value. A placeholder in it throws, but does not end the attempt. */
-export function probing<T>(examine: () => T): T {
-  probes.depth += 1;
-  try {
-    return examine();
-  } finally {
-    probes.depth -= 1;
-  }
 }

@@ -13,15 +13,15 @@
 import { randomUUID } from "node:crypto";
 import { hostname } from "node:os";
 
+import { renewalThread } from "../leases/renewal-thread.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { notAfterNow } from "../transport/clock.js";
+import { NoResponseError } from "../transport/connections.js";
 import { log, RefusedError } from "../transport/errors.js";
-import { Job, type WireJob } from "./job.js";
-import { OpenReceive } from "./open-receive.js";
-import { renewalThread } from "../leases/renewal-thread.js";
 import { idle, onAbort, sleep } from "../transport/signals.js";
 import { nextTick, nextTurn } from "../transport/timers.js";
-import { NoResponseError } from "../transport/connections.js";
+import { Job, type WireJob } from "./job.js";
+import { OpenReceive } from "./open-receive.js";
 
 /** The server's limit for the receipts of one call, and for its deliveries. */
 const JOBS_PER_CALL = 100;

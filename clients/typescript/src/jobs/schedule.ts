@@ -2,8 +2,8 @@
 
 import type { Body, CallOptions, Calls } from "../transport/calls.js";
 import { type Duration, millisOr } from "../transport/duration.js";
-import { type EnqueueOptions, newJob } from "./enqueue.js";
 import { NotFoundError } from "../transport/errors.js";
+import { type EnqueueOptions, newJob } from "./enqueue.js";
 
 /** The options of a schedule and of its jobs. */
 export interface ScheduleOptions extends Omit<EnqueueOptions, "at" | "key" | "keyRetention" | "onDuplicate"> {

@@ -8,23 +8,23 @@
 // So does a wait or a sleep that is not over, to suspend the job. A mistake that no retry can cure
 // ends the attempt too, and makes the job dead.
 
-import { required, type Rest, split } from "../transport/arguments.js";
+import { Execution } from "../once/execution.js";
+import { type OnceOptions, runOnce, type StoredOutcome } from "../once/once.js";
 import type { Attempt } from "../once/record.js";
-import { BegunWork } from "../transport/context.js";
+import { jsonOrText } from "../once/results.js";
+import type { Settlement, UnknownAttempt } from "../once/settle.js";
+import { required, type Rest, split } from "../transport/arguments.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { bootTime } from "../transport/clock.js";
+import { BegunWork } from "../transport/context.js";
 import { shared } from "../transport/copies.js";
 import type { Duration } from "../transport/duration.js";
 import { AttemptEndedError, type FailedError, InvalidError, log, refused, RefusedError } from "../transport/errors.js";
-import { Execution } from "../once/execution.js";
-import type { Job } from "./job.js";
-import { type OnceOptions, runOnce, type StoredOutcome } from "../once/once.js";
-import { describeError, isInstance } from "../once/outcome.js";
-import { placeholder } from "./placeholder.js";
-import { jsonOrText } from "../once/results.js";
-import { RunningCalls } from "./running-calls.js";
-import type { Settlement, UnknownAttempt } from "../once/settle.js";
+import { describeError, isInstance } from "../transport/thrown.js";
 import { nextTurn } from "../transport/timers.js";
+import type { Job } from "./job.js";
+import { placeholder } from "./placeholder.js";
+import { RunningCalls } from "./running-calls.js";
 import { overlapMistake, suspensionMistake, waitFields, type WaitKind, type WaitResponse } from "./waits.js";
 import { WorkScope } from "./work-scope.js";
 

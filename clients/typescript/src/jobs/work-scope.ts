@@ -16,7 +16,7 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import type { Body } from "../transport/calls.js";
 import { shared } from "../transport/copies.js";
 import { AttemptEndedError, log } from "../transport/errors.js";
-import { isInstance } from "../once/outcome.js";
+import { isInstance } from "../transport/thrown.js";
 import { keyedCallOf } from "./waits.js";
 
 /** Calls that read, renew or release a lease, or report work that has begun. */

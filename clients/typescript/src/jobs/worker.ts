@@ -8,9 +8,10 @@
 // connection. A handler cannot be stopped from outside, so it has to watch `job.signal`. If it
 // ignores its time limit, the worker abandons it and takes the next job.
 
-import { BegunWork } from "../transport/context.js";
+import type { ResultFields } from "../leases/renewal-thread.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { awakeTime, bootTime } from "../transport/clock.js";
+import { BegunWork } from "../transport/context.js";
 import { type Duration, millis, millisOr } from "../transport/duration.js";
 import {
   FencedError,
@@ -22,15 +23,15 @@ import {
   UnavailableError,
   warn,
 } from "../transport/errors.js";
-import { type Job, Snooze } from "./job.js";
-import { decisiveEnding, failureNack, isDecision, releaseForStep } from "./job-failure.js";
-import { encodeJobResult, type ResultFields } from "./job-result.js";
-import { describeError, findCause, withCauses } from "../once/outcome.js";
-import { type JobRunner, ReceiveLoop } from "./receive-loop.js";
 import { alive, idle, link, onAbort, sleep } from "../transport/signals.js";
-import { Handover } from "./steps.js";
+import { describeError, findCause, withCauses } from "../transport/thrown.js";
 import { clearTimeout, setTimeout, type Timer } from "../transport/timers.js";
 import { messagingSpan } from "../transport/tracing.js";
+import { type Job, Snooze } from "./job.js";
+import { decisiveEnding, failureNack, isDecision, releaseForStep } from "./job-failure.js";
+import { encodeJobResult } from "./job-result.js";
+import { type JobRunner, ReceiveLoop } from "./receive-loop.js";
+import { Handover } from "./steps.js";
 import { WorkScope } from "./work-scope.js";
 
 /** The options of `worker`. */

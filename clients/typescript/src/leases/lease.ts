@@ -14,13 +14,13 @@
 // any time can pass between a check and the effect that follows it. Only a check of the token where
 // the effect happens closes that gap.
 
+import { ABANDONED, type HandlerScope } from "../jobs/handler.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { bootTime, notAfterNow } from "../transport/clock.js";
 import { FencedError, isTemporary, LostError, NotFoundError, refused } from "../transport/errors.js";
-import { ABANDONED, type HandlerScope } from "../jobs/handler.js";
-import { BackupRenewal } from "./renewal-thread.js";
 import { sleep } from "../transport/signals.js";
 import { clearTimeout, setTimeout } from "../transport/timers.js";
+import { BackupRenewal } from "./renewal-thread.js";
 
 /** The clocks of client and server may differ by 1 %. */
 const DRIFT = 100;

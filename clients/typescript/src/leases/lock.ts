@@ -11,15 +11,15 @@
 
 import { randomInt } from "node:crypto";
 
-import { BegunWork } from "../transport/context.js";
+import { ABANDONED, HandlerScope, refuseIfAbandoned } from "../jobs/handler.js";
 import type { Body, Calls } from "../transport/calls.js";
+import { BegunWork } from "../transport/context.js";
 import { brand } from "../transport/copies.js";
 import { type Wait, waitMillis } from "../transport/duration.js";
 import { LostError, NotFoundError, RefusedError } from "../transport/errors.js";
-import { ABANDONED, HandlerScope, refuseIfAbandoned } from "../jobs/handler.js";
-import { type Owned, PROCESS, Session, type SessionOptions } from "./session.js";
 import { alive, idle, link } from "../transport/signals.js";
 import { Span } from "../transport/tracing.js";
+import { type Owned, PROCESS, Session, type SessionOptions } from "./session.js";
 
 /** The pause between two tries to leave a queue or to release a lock. */
 const RETRY_MS = 300;

@@ -21,8 +21,6 @@ import type { Body, Calls, Route } from "../transport/calls.js";
 import { awakeTime, clockOffset } from "../transport/clock.js";
 import { shared } from "../transport/copies.js";
 import { type Problem, warn } from "../transport/errors.js";
-import type { ResultFields } from "../jobs/job-result.js";
-import type { ReceiveOrder } from "../jobs/open-receive.js";
 import { onAbort } from "../transport/signals.js";
 import { nextTick } from "../transport/timers.js";
 
@@ -41,6 +39,19 @@ interface Order {
   until: number;
   /** Converts the times of the thread for its reports. */
   clockOffset: number;
+}
+
+/** What the thread needs to give up the tries of one worker. */
+export interface ReceiveOrder {
+  route: Route;
+  receiver: string;
+  cells: BigInt64Array;
+}
+
+/** The fields of an ack that store the handler's result. */
+export interface ResultFields {
+  result?: string | undefined;
+  result_dropped?: boolean;
 }
 
 /** The response to a renewal by the thread. `sent` is on the clock of the lease. */

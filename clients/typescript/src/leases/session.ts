@@ -15,14 +15,14 @@
 import { randomInt } from "node:crypto";
 import { hostname } from "node:os";
 
-import { BegunWork } from "../transport/context.js";
 import type { Body, CallOptions, Calls } from "../transport/calls.js";
 import { notAfterNow } from "../transport/clock.js";
+import { BegunWork } from "../transport/context.js";
 import { brand } from "../transport/copies.js";
 import { type Duration, millisOr } from "../transport/duration.js";
 import { LostError, RefusedError, SessionExpiredError, UnavailableError, UnknownError } from "../transport/errors.js";
-import { Lease, PendingLease, renewIfLate } from "./lease.js";
 import { idle } from "../transport/signals.js";
+import { Lease, PendingLease, renewIfLate } from "./lease.js";
 
 /** The options of `session`, and of the session that a lock creates. */
 export interface SessionOptions {

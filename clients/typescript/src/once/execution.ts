@@ -4,16 +4,16 @@
 // outage, the call may get through before the job's heartbeat does. So it confirms an overdue lease
 // before its work starts, and again before it returns to the handler.
 
-import type { Attempt } from "./record.js";
-import { BegunWork } from "../transport/context.js";
-import type { Calls } from "../transport/calls.js";
 import type { Effect } from "../jobs/cancellation.js";
-import { notAfterNow } from "../transport/clock.js";
-import { isTemporary } from "../transport/errors.js";
 import { refuseIfAbandoned } from "../jobs/handler.js";
 import type { Job } from "../jobs/job.js";
+import type { Calls } from "../transport/calls.js";
+import { notAfterNow } from "../transport/clock.js";
+import { BegunWork } from "../transport/context.js";
+import { isTemporary } from "../transport/errors.js";
+import { orElse } from "../transport/thrown.js";
 import type { OnceOptions } from "./once.js";
-import { orElse } from "./outcome.js";
+import type { Attempt } from "./record.js";
 import { unknownPolicy } from "./settle.js";
 
 /** How long a call waits out an outage in a `once` outside of jobs and requests. */

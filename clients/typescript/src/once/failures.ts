@@ -12,7 +12,8 @@ import { types } from "node:util";
 
 import { shared } from "../transport/copies.js";
 import { FailedError, InvalidError, Reject, TenureError } from "../transport/errors.js";
-import { ERRORS_MAX, errorType, hasEscaped, isError, messageOf, orElse, statusOf, withCauses } from "./outcome.js";
+import { ERRORS_MAX, errorType, isError, messageOf, orElse, withCauses } from "../transport/thrown.js";
+import { hasEscaped, statusOf } from "./outcome.js";
 import { bodyOf, headerOf, type StoredResult } from "./results.js";
 
 type ErrorClass = abstract new (...args: never[]) => unknown;

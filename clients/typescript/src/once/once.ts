@@ -6,11 +6,15 @@
 
 import { types } from "node:util";
 
-import { Attempt, ATTEMPT_TTL_MS, begin, type Failure, type RecordName, type Replay } from "./record.js";
-import { BegunWork } from "../transport/context.js";
+import { refuseIfEnded, WorkScope } from "../jobs/work-scope.js";
+import { PROCESS } from "../leases/session.js";
 import type { Body, Calls } from "../transport/calls.js";
+import { BegunWork } from "../transport/context.js";
 import { type Duration, millisOr, retentionMillis, type Wait, waitMillis } from "../transport/duration.js";
 import { type FailedError, InvalidError, log, named, NotRetainedError, Reject, warn } from "../transport/errors.js";
+import { alive } from "../transport/signals.js";
+import { describeError, errorType, isInstance, orElse } from "../transport/thrown.js";
+import { Span } from "../transport/tracing.js";
 import { Execution } from "./execution.js";
 import {
   coversEarlierAttempts,
@@ -23,13 +27,10 @@ import {
   truncate,
   UNPROVEN,
 } from "./failures.js";
-import { describeError, errorType, isInstance, markEscaped, nextRun, orElse, showsNothingDone } from "./outcome.js";
+import { markEscaped, nextRun, showsNothingDone } from "./outcome.js";
+import { Attempt, ATTEMPT_TTL_MS, begin, type Failure, type RecordName, type Replay } from "./record.js";
 import { decode, encode, fingerprintOf, headerOf, refuseConversion } from "./results.js";
-import { PROCESS } from "../leases/session.js";
 import { type SettleHook, type Settlement, type UnknownAttempt, unknownPolicy } from "./settle.js";
-import { alive } from "../transport/signals.js";
-import { Span } from "../transport/tracing.js";
-import { refuseIfEnded, WorkScope } from "../jobs/work-scope.js";
 
 /** Servers keep only this much of the reason for an unknown outcome. */
 const REASON_BYTES_MAX = 256;

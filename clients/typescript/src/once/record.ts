@@ -6,9 +6,13 @@
 // undone: its work never began. That report, like any other, stays in the backlog until a server
 // has confirmed it.
 
-import { BegunWork } from "../transport/context.js";
+import { HandlerScope, refuseIfAbandoned } from "../jobs/handler.js";
+import { withParentJob } from "../jobs/parent-job.js";
+import { Lease, renewIfLate } from "../leases/lease.js";
+import { renewalThread } from "../leases/renewal-thread.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { bootTime, notAfterNow } from "../transport/clock.js";
+import { BegunWork } from "../transport/context.js";
 import {
   FencedError,
   isTemporary,
@@ -19,19 +23,16 @@ import {
   UnknownError,
   warn,
 } from "../transport/errors.js";
-import { HandlerScope, refuseIfAbandoned } from "../jobs/handler.js";
-import { Lease, renewIfLate } from "../leases/lease.js";
-import { withParentJob } from "../jobs/parent-job.js";
-import { recordLabel } from "./record-label.js";
-import { renewalThread } from "../leases/renewal-thread.js";
-import { markUndecided, settle, type SettleHook, settleRestored } from "./settle.js";
 import { sleep } from "../transport/signals.js";
 import { clearTimeout, setTimeout } from "../transport/timers.js";
+import { markUndecided, settle, type SettleHook, settleRestored } from "./settle.js";
 
 /** Servers do not store longer bodies, only their size and digest. */
 export const BODY_BYTES_MAX = 256 << 10;
 /** The default lease of an attempt. */
 export const ATTEMPT_TTL_MS = 15_000;
+/** The scope of a step is this prefix and its queue. */
+export const STEP_SCOPE = "job-steps/";
 /** The longest pause between two polls while another caller does the work. */
 const POLL_EVERY_MS = 1000;
 /** How long a process that is about to exit waits for a begin to be undone. */
@@ -328,4 +329,19 @@ export class Attempt {
       throw new UnknownError(`the report of ${this.#label}`, (error as Error).message, { cause: error });
     }
   }
+}
+
+/** The name of a step, and the effect key of its job; `undefined` for other records. */
+export function stepOf({ scope, key }: RecordName): { name: string; effectKey: string } | undefined {
+  const at = key.lastIndexOf("@");
+  return scope?.startsWith(STEP_SCOPE) ? { name: key.slice(0, at), effectKey: key.slice(at + 1) } : undefined;
+}
+
+/** Names a record in messages. People know a step by its name and job, not by its key. */
+export function recordLabel(record: RecordName): string {
+  const step = stepOf(record);
+  if (!step) return `\`${record.key}\``;
+
+  const job = BegunWork.current()?.job;
+  return job ? `step \`${step.name}\` of job ${job.id}` : `step \`${step.name}\``;
 }

@@ -7,11 +7,10 @@ import { isUtf8 } from "node:buffer";
 import { createHash } from "node:crypto";
 import { types } from "node:util";
 
-import { BODY_BYTES_MAX } from "./record.js";
 import type { Body } from "../transport/calls.js";
 import { InvalidError } from "../transport/errors.js";
-import { messageOf } from "./outcome.js";
-import { probing } from "../jobs/placeholder.js";
+import { messageOf, probing } from "../transport/thrown.js";
+import { BODY_BYTES_MAX } from "./record.js";
 
 const [JSON_TYPE, BYTES_TYPE] = ["application/json", "application/octet-stream"];
 

@@ -7,7 +7,6 @@
 // A restore may have lost the record of any key. So for a period after it, the function is also
 // asked before new work, under the attempt that would do that work.
 
-import type { Attempt, RecordName } from "./record.js";
 import type { Body, Calls } from "../transport/calls.js";
 import {
   InvalidError,
@@ -17,9 +16,9 @@ import {
   RefusedError,
   warn,
 } from "../transport/errors.js";
-import { describeError, isInstance, withCauses } from "./outcome.js";
-import { recordLabel } from "./record-label.js";
 import { alive } from "../transport/signals.js";
+import { describeError, isInstance, withCauses } from "../transport/thrown.js";
+import { type Attempt, recordLabel, type RecordName } from "./record.js";
 
 /** An attempt whose outcome is unknown. */
 export interface UnknownAttempt {

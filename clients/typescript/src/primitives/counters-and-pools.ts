@@ -1,9 +1,9 @@
 // Counters, and pools of identical units, such as seats.
 
+import { type Id, idText } from "../once/keys.js";
 import type { Body, CallOptions, Calls } from "../transport/calls.js";
 import { brand } from "../transport/copies.js";
 import { ConflictError, HeldError, named, NotFoundError } from "../transport/errors.js";
-import { type Id, idText } from "../once/keys.js";
 import { type ReserveOptions, take } from "./reservation.js";
 
 /** A number that many clients change. Above 2^53, this client loses its last digits. */

@@ -1,11 +1,9 @@
 // Keys and values, and what a change may require.
 
-import { types } from "node:util";
-
-import type { Body, CallOptions, Calls } from "../transport/calls.js";
-import { CompactedError, InvalidError } from "../transport/errors.js";
 import type { LockGuard } from "../leases/lock.js";
 import type { Session } from "../leases/session.js";
+import type { Body, CallOptions, Calls } from "../transport/calls.js";
+import { CompactedError } from "../transport/errors.js";
 
 const LIST_TRIES = 5;
 
@@ -83,13 +81,6 @@ export async function list(
       if (!(error instanceof CompactedError) || tries === LIST_TRIES) throw error;
     }
   }
-}
-
-/** Encodes a value as the API's field `name` for text, or `name_bytes` for bytes. */
-export function content(name: string, value: string | Uint8Array): Body {
-  if (typeof value === "string") return { [name]: value };
-  if (!types.isUint8Array(value)) throw new InvalidError(`${name}: give text or bytes, such as JSON.stringify(it)`);
-  return { [`${name}_bytes`]: Buffer.from(value).toString("base64") };
 }
 
 /** Converts requirements to request fields. Throws a `LostError` if a lock is known to be lost. */

@@ -5,12 +5,12 @@
 // instance that is found was alive at its last heartbeat. Callers still need timeouts, and another
 // instance to try.
 
+import { PROCESS } from "../leases/session.js";
 import type { Body, CallOptions, Calls } from "../transport/calls.js";
 import { type Duration, millisOr } from "../transport/duration.js";
 import { FencedError, NotFoundError, warn } from "../transport/errors.js";
-import { describeError } from "../once/outcome.js";
-import { PROCESS } from "../leases/session.js";
 import { idle } from "../transport/signals.js";
+import { describeError } from "../transport/thrown.js";
 
 /** What callers learn about an instance, and how soon they notice its death. */
 export interface RegisterOptions extends CallOptions {

@@ -3,9 +3,13 @@
 // Only a reservation with a work function is renewed. Without one, the client could not tell that
 // an error has ended the work, and would hold the units for as long as the process lives.
 
-import { BegunWork } from "../transport/context.js";
+import { HandlerScope, refuseIfAbandoned } from "../jobs/handler.js";
+import { refuseIfEnded, WorkScope } from "../jobs/work-scope.js";
+import { Lease, renewIfLate } from "../leases/lease.js";
+import { type Id, idText } from "../once/keys.js";
 import type { Body, CallOptions, Calls } from "../transport/calls.js";
 import { bootTime, notAfterNow } from "../transport/clock.js";
+import { BegunWork } from "../transport/context.js";
 import { brand } from "../transport/copies.js";
 import { type Duration, millis, millisOr, retentionMillis, type Wait, waitMillis } from "../transport/duration.js";
 import {
@@ -16,11 +20,7 @@ import {
   RefusedError,
   UnknownError,
 } from "../transport/errors.js";
-import { HandlerScope, refuseIfAbandoned } from "../jobs/handler.js";
-import { Lease, renewIfLate } from "../leases/lease.js";
-import { type Id, idText } from "../once/keys.js";
 import { alive, isStopping, onAbort, sleep } from "../transport/signals.js";
-import { refuseIfEnded, WorkScope } from "../jobs/work-scope.js";
 
 /** The options of `reserve`. */
 export interface ReserveOptions extends CallOptions {

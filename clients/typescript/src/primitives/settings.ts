@@ -11,8 +11,8 @@ import { createHash, randomUUID } from "node:crypto";
 import { open, readFile, realpath, rename, stat } from "node:fs/promises";
 import { inspect } from "node:util";
 
-import { BegunWork } from "../transport/context.js";
 import type { Body, Calls } from "../transport/calls.js";
+import { BegunWork } from "../transport/context.js";
 import { brand } from "../transport/copies.js";
 import { NotFoundError, RefusedError, UnavailableError, warn } from "../transport/errors.js";
 import { idle } from "../transport/signals.js";

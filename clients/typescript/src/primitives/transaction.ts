@@ -1,13 +1,14 @@
 // Several changes in one step, or none.
 
-import type { Body } from "../transport/calls.js";
 import { type JobOptions, newJob } from "../jobs/enqueue.js";
 import { Job } from "../jobs/job.js";
 import type { LockGuard } from "../leases/lock.js";
-import { content, lockHeld, type WireRecord } from "./key-values.js";
 import { type IdempotencyKey, withCheckedKeys } from "../once/keys.js";
 import { isPlainObject } from "../once/results.js";
+import { content } from "../transport/arguments.js";
+import type { Body } from "../transport/calls.js";
 import { traceFields } from "../transport/tracing.js";
+import { lockHeld, type WireRecord } from "./key-values.js";
 
 /**
  * One condition, such as `{ key: { key: "a", value: "1" } }`. Those that are not described here

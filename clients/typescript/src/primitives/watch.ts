@@ -4,12 +4,12 @@
 // returned, at any server. It polls only while its reader waits, so a slow reader uses no memory,
 // but can fall behind the history that servers keep.
 
-import { BegunWork } from "../transport/context.js";
 import type { Body, Calls } from "../transport/calls.js";
+import { BegunWork } from "../transport/context.js";
 import { InvalidError, isTemporary, warn } from "../transport/errors.js";
-import { type Entry, entry, list, type WireRecord } from "./key-values.js";
-import { describeError } from "../once/outcome.js";
 import { link, sleep } from "../transport/signals.js";
+import { describeError } from "../transport/thrown.js";
+import { type Entry, entry, list, type WireRecord } from "./key-values.js";
 
 /** Where a watch begins, and what ends it. By default, it begins with the next change. */
 export interface WatchOptions {

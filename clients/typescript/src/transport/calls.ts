@@ -10,27 +10,27 @@
 import { readFileSync } from "node:fs";
 import { PassThrough } from "node:stream";
 
-import { Backlog } from "./backlog.js";
-import { BegunWork } from "./context.js";
-import { bootTime, notAfterNow } from "./clock.js";
-import { shared } from "./copies.js";
-import { type Duration, millisOr } from "./duration.js";
-import { InvalidError, isTemporary, type Problem, refused, RefusedError, TenureError } from "./errors.js";
 import { withParentJob } from "../jobs/parent-job.js";
-import { IdAllocator, type RequestId } from "./request-ids.js";
-import { idle, isStopping, link, sleep } from "./signals.js";
-import { clearTimeout, requireRealTicks, setTimeout } from "./timers.js";
+import { admitCall } from "../jobs/work-scope.js";
+import { Backlog } from "./backlog.js";
+import { bootTime, notAfterNow } from "./clock.js";
 import {
   type ApiResponse,
   type Exchange,
   type Lane,
-  Server,
   NoResponseError,
+  Server,
   type Target,
   type TlsOptions,
 } from "./connections.js";
+import { BegunWork } from "./context.js";
+import { shared } from "./copies.js";
+import { type Duration, millisOr } from "./duration.js";
+import { InvalidError, isTemporary, type Problem, refused, RefusedError, TenureError } from "./errors.js";
+import { IdAllocator, type RequestId } from "./request-ids.js";
+import { idle, isStopping, link, sleep } from "./signals.js";
+import { clearTimeout, requireRealTicks, setTimeout } from "./timers.js";
 import { PAUSE_MAX_MS, type Plan, RETRY_MAX_MS, Tries, WrongClusterError } from "./tries.js";
-import { admitCall } from "../jobs/work-scope.js";
 
 /** The endpoints and credentials of a client. Missing options are read from the environment. */
 export interface ClientOptions {

@@ -8,10 +8,10 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 
+import type { Job } from "../jobs/job.js";
 import type { Calls } from "./calls.js";
 import { bootTime } from "./clock.js";
 import { shared } from "./copies.js";
-import type { Job } from "../jobs/job.js";
 
 /** Clients and proxies of web services often give up after 30 s. */
 const REQUEST_WAIT_MS = 20_000;

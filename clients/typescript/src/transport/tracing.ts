@@ -8,7 +8,7 @@
 
 import type * as otel from "@opentelemetry/api";
 
-import { describeError, errorType } from "../once/outcome.js";
+import { describeError, errorType } from "./thrown.js";
 
 /** The server's limit for a job's headers and trace context together. */
 const HEADER_BYTES_MAX = 8192;

@@ -6,10 +6,10 @@
 
 import { randomInt } from "node:crypto";
 
-import type { BegunWork, HeldLock, OutageLimit } from "./context.js";
 import { bootTime, notAfterNow } from "./clock.js";
-import { log, type Problem, refused, type TenureError, UnavailableError, UnknownError } from "./errors.js";
 import { type Lane, NoResponseError } from "./connections.js";
+import type { BegunWork, HeldLock, OutageLimit } from "./context.js";
+import { log, type Problem, refused, type TenureError, UnavailableError, UnknownError } from "./errors.js";
 
 /** How long a request id is reused: half as long as servers remember it. */
 export const RETRY_MAX_MS = 5 * 60_000;

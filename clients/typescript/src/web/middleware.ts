@@ -16,21 +16,9 @@ import { basename } from "node:path";
 import { inspect, types } from "node:util";
 
 import { Attempt, ATTEMPT_TTL_MS, begin } from "../once/record.js";
-import { BegunWork, RequestLimit } from "../transport/context.js";
+import { isUndecided, type SettleHook, type Settlement, type UnknownAttempt, unknownPolicy } from "../once/settle.js";
 import type { Body, Calls } from "../transport/calls.js";
-import {
-  DEFAULTS,
-  fieldIn,
-  fingerprint,
-  hasForgeryToken,
-  isGuest,
-  isGuestKey,
-  isLogin,
-  isPlaceholder,
-  keyIn,
-  scopeOf,
-  serviceOfHost,
-} from "./rules.js";
+import { BegunWork, RequestLimit } from "../transport/context.js";
 import { shared } from "../transport/copies.js";
 import { type Duration, millisOr, retentionMillis, type Wait, waitMillis } from "../transport/duration.js";
 import {
@@ -53,7 +41,19 @@ import {
 import { isReplaceable, Recorder } from "./recorder.js";
 import { type FixedResponse, replayOf, respond } from "./respond.js";
 import { watchExpress, watchFastify } from "./route-errors.js";
-import { isUndecided, type SettleHook, type Settlement, type UnknownAttempt, unknownPolicy } from "../once/settle.js";
+import {
+  DEFAULTS,
+  fieldIn,
+  fingerprint,
+  hasForgeryToken,
+  isGuest,
+  isGuestKey,
+  isLogin,
+  isPlaceholder,
+  keyIn,
+  scopeOf,
+  serviceOfHost,
+} from "./rules.js";
 
 /** The options of `idempotent`. Invalid ones throw an `InvalidError` at once. */
 export interface IdempotentOptions<Request = any> {

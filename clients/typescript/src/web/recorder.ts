@@ -11,14 +11,15 @@ import type { IncomingMessage, OutgoingHttpHeaders, ServerResponse } from "node:
 import type { Socket } from "node:net";
 import { inspect, types } from "node:util";
 
+import { nextRun } from "../once/outcome.js";
 import { type Attempt, BODY_BYTES_MAX, type Failure } from "../once/record.js";
 import type { Body } from "../transport/calls.js";
-import { leadsToLogin, NOT_STORED_HEADERS, type Verdict, verdictOf } from "./rules.js";
 import { FencedError, warn } from "../transport/errors.js";
-import { applyHeaders, type Interceptor, interceptorOf } from "./intercept.js";
-import { describeError, nextRun } from "../once/outcome.js";
-import { failureOf } from "./route-errors.js";
+import { describeError } from "../transport/thrown.js";
 import { clearTimeout, nextTick, setImmediate, setTimeout, type Timer } from "../transport/timers.js";
+import { applyHeaders, type Interceptor, interceptorOf } from "./intercept.js";
+import { failureOf } from "./route-errors.js";
+import { leadsToLogin, NOT_STORED_HEADERS, type Verdict, verdictOf } from "./rules.js";
 
 /**
  * The longest time that a response is delayed while it is being stored. A longer delay would only

@@ -11,9 +11,9 @@ import { promisify } from "node:util";
 import * as zlib from "node:zlib";
 
 import type { Replay } from "../once/record.js";
-import { NOT_STORED_HEADERS } from "./rules.js";
 import { applyHeaders, interceptorOf } from "./intercept.js";
 import { discard, hasBody } from "./recorder.js";
+import { NOT_STORED_HEADERS } from "./rules.js";
 
 export interface FixedResponse {
   status: number;

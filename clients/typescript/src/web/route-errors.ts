@@ -7,9 +7,10 @@
 // we wrap that for one reply. Express passes them to the `next` of each handler, so we wrap the
 // method of its router that calls handlers. Requests without an attempt pass through unchanged.
 
+import { showsNothingDone } from "../once/outcome.js";
 import type { Failure } from "../once/record.js";
 import { shared } from "../transport/copies.js";
-import { describeError, isError, showsNothingDone } from "../once/outcome.js";
+import { describeError, isError } from "../transport/thrown.js";
 
 type OnError = (error: unknown) => void;
 
