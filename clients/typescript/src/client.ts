@@ -2,12 +2,12 @@
 // `leases`, `once`, `jobs`, `web` and `primitives`. Each part uses only the parts before it.
 
 import { enqueue, type EnqueueOptions } from "./jobs/enqueue.js";
-import { refuseIfAbandoned } from "./jobs/handler.js";
 import type { Job } from "./jobs/job.js";
 import { type EnqueuedJob, JobHandle } from "./jobs/job-handle.js";
 import { type QueueSettings, wireSettings } from "./jobs/queue-settings.js";
 import { Schedule } from "./jobs/schedule.js";
 import { type Handler, work, type WorkerOptions, type WorkStats } from "./jobs/worker.js";
+import { refuseIfAbandoned } from "./leases/lease.js";
 import { lock, type LockGuard, type LockOptions, withLock } from "./leases/lock.js";
 import { Session, type SessionOptions } from "./leases/session.js";
 import { type Id, type IdempotencyKey, idText, keyText } from "./once/keys.js";

@@ -16,22 +16,79 @@
 // A handler that has noticed a local end stays cancelled. Otherwise, the next heartbeat revives
 // its lease.
 
-import type { Lease } from "../leases/lease.js";
+import { type Lease, refuseIfAbandoned } from "../leases/lease.js";
+import { BegunWork, Execution } from "../once/begun-work.js";
+import type { OnceOptions } from "../once/once.js";
 import type { Attempt } from "../once/record.js";
-import { BegunWork } from "../transport/context.js";
-import { LostError } from "../transport/errors.js";
+import { unknownPolicy } from "../once/settle.js";
+import type { Calls } from "../transport/calls.js";
+import { isTemporary, LostError } from "../transport/errors.js";
 import { link } from "../transport/signals.js";
+import { orElse } from "../transport/thrown.js";
+import type { Job } from "./job.js";
 
-/** A step or `once` of the handler, from its begin until it returns. */
-export interface Effect {
-  readonly work: BegunWork;
+/**
+ * A step or `once` of the handler, from its begin until it returns.
+ *
+ * When a server is back after an outage, the call may get through before the job's heartbeat does.
+ * So it confirms an overdue lease before its work starts, and again before it returns.
+ */
+export class Effect extends Execution {
   readonly isProtected: boolean;
   /** Set while the work is running. */
-  attempt?: Attempt | undefined;
+  attempt: Attempt | undefined;
   /** Behind `job.signal` inside the work, if the work has taken that. */
-  controller?: AbortController;
+  controller: AbortController | undefined;
   /** Whether the work has ended with a lost lease. */
-  wasInterrupted?: boolean;
+  wasInterrupted: boolean | undefined;
+  readonly #job: Job;
+
+  constructor(calls: Calls, options: OnceOptions, job: Job) {
+    super(calls, options);
+    this.isProtected = unknownPolicy(options) !== "RETRY" && !options.settle;
+    this.#job = job;
+  }
+
+  override async run<T>(call: () => Promise<T>): Promise<T> {
+    const job = this.#job;
+    refuseIfAbandoned();
+    job.refuseIfCancelled();
+    job.cancellation.add(this);
+
+    try {
+      const outcome = await call();
+      await job.confirmLease(this.signal);
+      return outcome;
+    } catch (error) {
+      // The handler might react to this error by aborting the work beside it.
+      if (this.wasInterrupted) await job.cancellation.waitForProtectedWork(this.work);
+
+      const hasGivenUp = orElse(false, () => isTemporary(error));
+      if (!hasGivenUp) await job.confirmLease(this.signal);
+      throw error;
+    } finally {
+      this.work.end();
+      job.cancellation.remove(this);
+    }
+  }
+
+  override async confirmLeases(attempt: Attempt): Promise<void> {
+    await this.#job.confirmLease(this.signal);
+    await attempt.lease.confirm(this.signal);
+  }
+
+  override checkBeforeWork(attempt: Attempt): void {
+    super.checkBeforeWork(attempt);
+    if (this.#job.scope.isClosed) return;
+
+    this.#job.refuseIfCancelled();
+    this.#job.check();
+    attempt.check();
+  }
+
+  override runWork<T>(attempt: Attempt, work: () => Promise<T>): Promise<T> {
+    return this.#job.cancellation.runWork(this, attempt, () => super.runWork(attempt, work));
+  }
 }
 
 export class Cancellation {

@@ -6,23 +6,16 @@
 // The scope also records what the handler knows about its cancellation. That decides whether a late
 // return means "finished" or "gave up".
 
-import { AsyncLocalStorage } from "node:async_hooks";
+import { type HeldLock, type LeaseOwner, withContext } from "../transport/context.js";
 
-import { shared } from "../transport/copies.js";
-import { LostError } from "../transport/errors.js";
-
-export const ABANDONED = "its handler was abandoned";
-
-const storage = shared("handlers", new AsyncLocalStorage<HandlerScope>());
-
-export class HandlerScope {
+export class HandlerScope implements LeaseOwner {
   isAbandoned = false;
   /** Whether the handler has certainly learned that it should stop. */
   hasSeenCancellation = false;
   /** Whether it has taken the signal of a lock, attempt or reservation. */
   hasLeaseSignal = false;
   /** One function for each lease that the handler holds. */
-  readonly onAbandon = new Set<() => void>();
+  readonly #leaseEnders = new Set<() => void>();
   /** Its reservations that are neither confirmed nor cancelled. */
   readonly openHolds = new Set<object>();
   /** The locks that it has acquired and not released, even if they are lost. */
@@ -31,16 +24,34 @@ export class HandlerScope {
 
   constructor(readonly label: string) {}
 
-  /** The scope of the running handler that has made this call, if any. */
-  static current(): HandlerScope | undefined {
-    const scope = storage.getStore();
-    // A timer or a pooled connection keeps the context of its creator, but may serve other work.
-    return scope?.hasEnded ? undefined : scope;
+  get isClosed(): boolean {
+    return this.hasEnded;
+  }
+
+  onAbandon(endLease: () => void): void {
+    this.#leaseEnders.add(endLease);
+  }
+
+  offAbandon(endLease: () => void): void {
+    this.#leaseEnders.delete(endLease);
+  }
+
+  noteLock(lock: HeldLock): void {
+    this.locks.add(lock);
+  }
+
+  noteHold(hold: object): void {
+    this.openHolds.add(hold);
+  }
+
+  noteRelease(lockOrHold: object): void {
+    this.locks.delete(lockOrHold as HeldLock);
+    this.openHolds.delete(lockOrHold);
   }
 
   async run(handler: () => unknown): Promise<unknown> {
     try {
-      return await storage.run(this, handler);
+      return await withContext({ owner: this }, handler);
     } finally {
       this.hasEnded = true;
     }
@@ -53,7 +64,7 @@ export class HandlerScope {
 
   abandon(): void {
     this.isAbandoned = true;
-    for (const stop of this.onAbandon) stop();
+    for (const stop of this.#leaseEnders) stop();
   }
 
   /** Records that the handler has checked one of its leases. */
@@ -65,16 +76,4 @@ export class HandlerScope {
   noteSignal(): void {
     this.hasLeaseSignal = true;
   }
-}
-
-/**
- * Throws a `LostError` in an abandoned handler. `undo` returns what was granted while it waited,
- * which it has never used.
- */
-export function refuseIfAbandoned(undo?: () => Promise<unknown>): void {
-  const scope = HandlerScope.current();
-  if (!scope?.isAbandoned) return;
-  scope.noteCheck();
-  undo?.().catch(() => {});
-  throw new LostError(scope.label, ABANDONED);
 }

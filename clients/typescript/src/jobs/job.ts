@@ -9,18 +9,19 @@
 
 import { Lease } from "../leases/lease.js";
 import type { ResultFields } from "../leases/renewal-thread.js";
+import { BegunWork, type Execution } from "../once/begun-work.js";
 import { truncate } from "../once/failures.js";
+import type { OnceOptions } from "../once/once.js";
 import type { Attempt } from "../once/record.js";
 import { isUndecided } from "../once/settle.js";
 import type { Rest } from "../transport/arguments.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { awakeTime, notAfterNow } from "../transport/clock.js";
-import { BegunWork } from "../transport/context.js";
 import { brand } from "../transport/copies.js";
 import type { Duration } from "../transport/duration.js";
 import { FencedError, LostError, type RefusedError, RetryableError } from "../transport/errors.js";
 import type { TraceFields } from "../transport/tracing.js";
-import { Cancellation } from "./cancellation.js";
+import { Cancellation, Effect } from "./cancellation.js";
 import { HandlerScope } from "./handler.js";
 import { tickOf } from "./job-result.js";
 import { type StepOptions, Steps } from "./steps.js";
@@ -248,6 +249,21 @@ export class Job {
    */
   sleep(name: string, duration: Duration | 0): Promise<void> {
     return this.steps.startWait("sleep", name, duration) as Promise<void>;
+  }
+
+  /** @internal */
+  trackOnce<T>(key: string, run: () => Promise<T>): Promise<T> {
+    return this.steps.trackOnce(key, run);
+  }
+
+  /** @internal */
+  newExecution(calls: Calls, options: OnceOptions): Execution {
+    return new Effect(calls, options, this);
+  }
+
+  /** @internal */
+  get isStopped(): boolean {
+    return this.cancellation.isStopped;
   }
 
   /** @internal Throws if the caller must not begin a step or `once`. */

@@ -8,7 +8,7 @@
 // So does a wait or a sleep that is not over, to suspend the job. A mistake that no retry can cure
 // ends the attempt too, and makes the job dead.
 
-import { Execution } from "../once/execution.js";
+import { BegunWork } from "../once/begun-work.js";
 import { type OnceOptions, runOnce, type StoredOutcome } from "../once/once.js";
 import type { Attempt } from "../once/record.js";
 import { jsonOrText } from "../once/results.js";
@@ -16,7 +16,7 @@ import type { Settlement, UnknownAttempt } from "../once/settle.js";
 import { required, type Rest, split } from "../transport/arguments.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { bootTime } from "../transport/clock.js";
-import { BegunWork } from "../transport/context.js";
+import { withContext } from "../transport/context.js";
 import { shared } from "../transport/copies.js";
 import type { Duration } from "../transport/duration.js";
 import { AttemptEndedError, type FailedError, InvalidError, log, refused, RefusedError } from "../transport/errors.js";
@@ -214,7 +214,8 @@ export class Steps {
       this.#refuseBesideWait(call);
       if (this.#currentScope() === this.#handlerScope) this.#requireWaitsAwaited();
 
-      const stored = await this.#currentScope().run(() => this.#currentWork().run(() => this.#runOrReplay(call, rest)));
+      const context = { scope: this.#currentScope(), work: this.#currentWork() };
+      const stored = await withContext(context, () => this.#runOrReplay(call, rest));
       this.#hasStoredOutcome = true;
       if (!("failure" in stored)) return stored;
 
@@ -270,7 +271,7 @@ export class Steps {
     const { state, value } = await this.#track(call, async () => {
       this.#requireAlone(call);
       this.#claimName(call);
-      return this.#handlerScope.run(() => this.#job.work.run(() => this.#requestWait(call, fields)));
+      return withContext({ scope: this.#handlerScope, work: this.#job.work }, () => this.#requestWait(call, fields));
     });
 
     // Another branch may have ended the attempt during the request, or have taken a lock.
@@ -287,7 +288,7 @@ export class Steps {
       const body = { ...this.#job.receipt, ...fields() };
 
       // As an execution, the request outlasts an outage like the begin of a step.
-      const execution = new Execution(this.#calls, {});
+      const execution = this.#job.newExecution(this.#calls, {});
       return await execution.run(() => this.#calls.repeat<WaitResponse>("/v1/jobs:wait", body));
     } catch (error) {
       this.#noteRefusal(call, error);

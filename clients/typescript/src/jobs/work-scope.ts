@@ -11,9 +11,8 @@
 // previous one. So a scope closes when its work returns, and then refuses nothing. The handler's
 // scope also waits for the report, because a branch of `Promise.all` may reach its `catch` late.
 
-import { AsyncLocalStorage } from "node:async_hooks";
-
 import type { Body } from "../transport/calls.js";
+import { type CallScope, currentScope, withContext } from "../transport/context.js";
 import { shared } from "../transport/copies.js";
 import { AttemptEndedError, log } from "../transport/errors.js";
 import { isInstance } from "../transport/thrown.js";
@@ -28,11 +27,9 @@ const ALLOWED_CALLS = [
 ];
 const ALLOWED_OPERATIONS = ["lock_release", "session_end"];
 
-const storage = shared("workScopes", new AsyncLocalStorage<WorkScope | undefined>());
-
 const rejections = shared("rejections", { listener: onUnhandledRejection });
 
-export class WorkScope {
+export class WorkScope implements CallScope {
   /** The scope of the handler. */
   readonly root: WorkScope;
   /** The first call with a key that this scope has made itself. No wait may follow it. */
@@ -47,21 +44,26 @@ export class WorkScope {
   }
 
   static current(): WorkScope | undefined {
-    return storage.getStore();
+    return currentScope() as WorkScope | undefined;
   }
 
-  /** Runs a part of the client that must continue even if the current scope ends. */
-  static outside<T>(run: () => T): T {
-    return storage.getStore() ? storage.run(undefined, run) : run();
+  admit(path: string, body: Body): void {
+    if (this.refusesChanges && !isAllowed(path, body)) this.refuseIfEnded();
+    this.keyedCall ??= keyedCallOf(path, body);
   }
 
-  /** Runs work in a new scope inside the current one. Only handlers pay for the context. */
-  static async nested<T>(work: () => Promise<T>): Promise<T> {
-    const parent = storage.getStore();
-    if (!parent) return work();
+  /** The refusal has no cause: if it reaches another job, that job must not snooze or wait. */
+  refuseIfEnded(): void {
+    if (!this.refusesChanges) return;
 
-    refuseIfEnded();
-    const scope = new WorkScope(parent);
+    const hint = "If another job made this call through a shared limiter, wrap its tasks in AsyncResource.bind";
+    throw new AttemptEndedError(`the call is refused, because ${this.endedBy?.message}. ${hint}`);
+  }
+
+  async runNested<T>(work: () => Promise<T>): Promise<T> {
+    this.refuseIfEnded();
+
+    const scope = new WorkScope(this);
     try {
       return await scope.run(work);
     } finally {
@@ -88,7 +90,7 @@ export class WorkScope {
   }
 
   run<T>(work: () => T): T {
-    return storage.run(this, work);
+    return withContext({ scope: this }, work);
   }
 
   /** Ends this scope, and all that enclose it. */
@@ -97,24 +99,6 @@ export class WorkScope {
     this.#endedBy ??= error;
     this.#parent?.end(error);
   }
-}
-
-/** The refusal has no cause: if it reaches another job, that job must not snooze or wait for it. */
-export function refuseIfEnded(): void {
-  const scope = WorkScope.current();
-  if (!scope?.refusesChanges) return;
-
-  const hint = "If another job made this call through a shared limiter, wrap its tasks in AsyncResource.bind";
-  throw new AttemptEndedError(`the call is refused, because ${scope.endedBy?.message}. ${hint}`);
-}
-
-/** Throws if the current scope has ended, unless this call is still allowed. Notes its key. */
-export function admitCall(path: string, body: Body): void {
-  const scope = WorkScope.current();
-  if (!scope) return;
-
-  if (scope.refusesChanges && !isAllowed(path, body)) refuseIfEnded();
-  scope.keyedCall ??= keyedCallOf(path, body);
 }
 
 function isAllowed(path: string, body: Body): boolean {

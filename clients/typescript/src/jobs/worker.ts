@@ -11,7 +11,7 @@
 import type { ResultFields } from "../leases/renewal-thread.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { awakeTime, bootTime } from "../transport/clock.js";
-import { BegunWork } from "../transport/context.js";
+import { outsideScope, outsideWork } from "../transport/context.js";
 import { type Duration, millis, millisOr } from "../transport/duration.js";
 import {
   FencedError,
@@ -32,7 +32,6 @@ import { decisiveEnding, failureNack, isDecision, releaseForStep } from "./job-f
 import { encodeJobResult } from "./job-result.js";
 import { type JobRunner, ReceiveLoop } from "./receive-loop.js";
 import { Handover } from "./steps.js";
-import { WorkScope } from "./work-scope.js";
 
 /** The options of `worker`. */
 export interface WorkerOptions {
@@ -121,7 +120,7 @@ export async function work(calls: Calls, handlers: Map<string, Handler>, options
   const unlink = link(worker.stopping, options.signal, calls.closed);
   try {
     // The loop must not inherit the context of any work that has started this worker.
-    await BegunWork.outside(() => WorkScope.outside(() => loop.run()));
+    await outsideWork(() => outsideScope(() => loop.run()));
     return worker.count;
   } finally {
     unlink();

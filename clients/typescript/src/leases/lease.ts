@@ -14,13 +14,15 @@
 // any time can pass between a check and the effect that follows it. Only a check of the token where
 // the effect happens closes that gap.
 
-import { ABANDONED, type HandlerScope } from "../jobs/handler.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { bootTime, notAfterNow } from "../transport/clock.js";
+import { currentOwner, type LeaseOwner } from "../transport/context.js";
 import { FencedError, isTemporary, LostError, NotFoundError, refused } from "../transport/errors.js";
 import { sleep } from "../transport/signals.js";
 import { clearTimeout, setTimeout } from "../transport/timers.js";
 import { BackupRenewal } from "./renewal-thread.js";
+
+export const ABANDONED = "its handler was abandoned";
 
 /** The clocks of client and server may differ by 1 %. */
 const DRIFT = 100;
@@ -54,6 +56,18 @@ export async function renewIfLate(
   return sent;
 }
 
+/**
+ * Throws a `LostError` in an abandoned handler. `undo` returns what was granted while it waited,
+ * which it has never used.
+ */
+export function refuseIfAbandoned(undo?: () => Promise<unknown>): void {
+  const owner = currentOwner();
+  if (!owner?.isAbandoned) return;
+  owner.noteCheck();
+  undo?.().catch(() => {});
+  throw new LostError(owner.label, ABANDONED);
+}
+
 export class Lease {
   /** Called when the deadline is found to have passed, and when the lease ends for good. */
   onLoss: ((reason: string) => void) | undefined;
@@ -78,16 +92,16 @@ export class Lease {
   #tries: AbortController | undefined;
   #backup: BackupRenewal | undefined;
   #onResponse: ((response: never) => unknown) | undefined;
-  readonly #scope: HandlerScope | undefined;
+  readonly #owner: LeaseOwner | undefined;
   readonly #abandon = () => this.end(ABANDONED);
 
   /**
    * `sent` is when the request for the lease was first sent. `label` names the lease in errors. The
-   * lease ends if `scope` is abandoned.
+   * lease ends if `owner` is abandoned.
    */
-  constructor(label: string, ttlMs: number, sent: number, scope?: HandlerScope) {
-    this.#scope = scope;
-    scope?.onAbandon.add(this.#abandon);
+  constructor(label: string, ttlMs: number, sent: number, owner?: LeaseOwner) {
+    this.#owner = owner;
+    owner?.onAbandon(this.#abandon);
     this.#label = label;
     this.#ttlMs = ttlMs;
     this.#sent = sent;
@@ -210,13 +224,13 @@ export class Lease {
 
   /** Keeps renewing even if the handler is abandoned, because a result is on its way. */
   outliveHandler(): void {
-    this.#scope?.onAbandon.delete(this.#abandon);
+    this.#owner?.offAbandon(this.#abandon);
   }
 
   /** Lets the lease expire at its deadline. */
   stopRenewing(): void {
     this.#isRenewing = false;
-    this.#scope?.onAbandon.delete(this.#abandon);
+    this.#owner?.offAbandon(this.#abandon);
     this.#wake?.();
     this.#tries?.abort();
     this.#backup?.end();

@@ -11,14 +11,14 @@
 
 import { randomInt } from "node:crypto";
 
-import { ABANDONED, HandlerScope, refuseIfAbandoned } from "../jobs/handler.js";
 import type { Body, Calls } from "../transport/calls.js";
-import { BegunWork } from "../transport/context.js";
+import { currentOwner, currentWork, outsideWork } from "../transport/context.js";
 import { brand } from "../transport/copies.js";
 import { type Wait, waitMillis } from "../transport/duration.js";
 import { LostError, NotFoundError, RefusedError } from "../transport/errors.js";
 import { alive, idle, link } from "../transport/signals.js";
 import { Span } from "../transport/tracing.js";
+import { ABANDONED, refuseIfAbandoned } from "./lease.js";
 import { type Owned, PROCESS, Session, type SessionOptions } from "./session.js";
 
 /** The pause between two tries to leave a queue or to release a lock. */
@@ -80,8 +80,8 @@ export class LockGuard implements AsyncDisposable {
   #ended: string | undefined;
   #isReleased = false;
   #wasReleasedInTime = false;
-  readonly #work = BegunWork.current();
-  readonly #scope = HandlerScope.current();
+  readonly #work = currentWork();
+  readonly #owner = currentOwner();
   readonly #abandon = () => {
     this.#end(ABANDONED);
     // Other work may share a session that the caller has passed.
@@ -111,9 +111,9 @@ export class LockGuard implements AsyncDisposable {
       if (!owned.some(isThis)) this.#end("it was taken away");
     };
     session.holders.add(this.#checkOwned);
-    this.#scope?.onAbandon.add(this.#abandon);
-    this.#scope?.locks.add(this);
-    this.#work?.ownLocks.add(this);
+    this.#owner?.onAbandon(this.#abandon);
+    this.#owner?.noteLock(this);
+    this.#work?.noteLock(this);
   }
 
   /**
@@ -121,7 +121,7 @@ export class LockGuard implements AsyncDisposable {
    * aborted.
    */
   get signal(): AbortSignal {
-    this.#scope?.noteSignal();
+    this.#owner?.noteSignal();
     if (this.#over === undefined) {
       this.#over = new AbortController();
       if (this.#ended === undefined) this.#unlink = link(this.#over, this.session.signal, this.#stop);
@@ -132,7 +132,7 @@ export class LockGuard implements AsyncDisposable {
 
   /** Whether this process must stop the work. Reads the clock. */
   get isLost(): boolean {
-    this.#scope?.noteCheck();
+    this.#owner?.noteCheck();
     return this.#lostReason() !== undefined;
   }
 
@@ -150,7 +150,7 @@ export class LockGuard implements AsyncDisposable {
    * Throws a `LostError` if the lock is lost. Reads the clock, so it is correct even after a pause.
    */
   check(): void {
-    this.#scope?.noteCheck();
+    this.#owner?.noteCheck();
     const reason = this.#lostReason();
     if (reason !== undefined) throw new LostError(`\`${this.name}\``, reason);
   }
@@ -166,13 +166,13 @@ export class LockGuard implements AsyncDisposable {
     const lost = this.#ended === ABANDONED ? this.session.lostReason : this.#lostReason();
     this.#end(lost ?? "it was released");
     this.#wasReleasedInTime = lost === undefined;
-    this.#scope?.locks.delete(this);
-    this.#work?.ownLocks.delete(this);
+    this.#owner?.noteRelease(this);
+    this.#work?.noteRelease(this);
 
     // An outage does not make a release fail, so there is no need to wait it out.
     const options = { endsSession: this.#isOwnSession, isStopped: this.#stop?.aborted === true };
     const send = () => release(this.#calls, this.#release, this.session, options);
-    const refusal = await BegunWork.outside(send);
+    const refusal = await outsideWork(send);
 
     const reason = lost ?? refusal;
     if (reason !== undefined) throw new LostError(`\`${this.name}\``, reason);
@@ -189,7 +189,7 @@ export class LockGuard implements AsyncDisposable {
 
   #end(reason: string): void {
     this.#unlink?.();
-    this.#scope?.onAbandon.delete(this.#abandon);
+    this.#owner?.offAbandon(this.#abandon);
     this.session.holders.delete(this.#checkOwned);
     this.#ended ??= reason;
     this.#over?.abort(new LostError(`\`${this.name}\``, this.#ended));
@@ -245,7 +245,7 @@ async function acquireLock(calls: Calls, name: string, options: LockOptions): Pr
   } catch (error) {
     // Without a refusal, this caller may still be in the queue, or may even hold the lock.
     if (error instanceof RefusedError) id.close();
-    else void BegunWork.outside(() => cancel(calls, acquire, id.meta, session)).then(id.close, id.close);
+    else void outsideWork(() => cancel(calls, acquire, id.meta, session)).then(id.close, id.close);
     throw error;
   } finally {
     unlink();

@@ -17,7 +17,7 @@ import { hostname } from "node:os";
 
 import type { Body, CallOptions, Calls } from "../transport/calls.js";
 import { notAfterNow } from "../transport/clock.js";
-import { BegunWork } from "../transport/context.js";
+import { outsideWork } from "../transport/context.js";
 import { brand } from "../transport/copies.js";
 import { type Duration, millisOr } from "../transport/duration.js";
 import { LostError, RefusedError, SessionExpiredError, UnavailableError, UnknownError } from "../transport/errors.js";
@@ -261,7 +261,7 @@ async function confirmedLease(
     lease.check();
     return lease;
   } catch {
-    BegunWork.outside(() => calls.release("/v1/sessions:end", session)).catch(() => {});
+    outsideWork(() => calls.release("/v1/sessions:end", session)).catch(() => {});
     signal?.throwIfAborted();
     throw new LostError(label, "it was not renewed in time");
   }
@@ -282,7 +282,7 @@ function undo(calls: Calls, id: string, error: unknown, { waits = false } = {}):
   // A call that waits creates the session first, and may be refused later.
   if ((error instanceof RefusedError && !waits) || error instanceof UnavailableError) return;
 
-  const end = () => BegunWork.outside(() => calls.release("/v1/sessions:end", { id }));
+  const end = () => outsideWork(() => calls.release("/v1/sessions:end", { id }));
   // The call may reach the server after the first end. If it is later still, the TTL applies.
   const endAgain = () => idle(END_AGAIN_MS).then(end);
   void end()

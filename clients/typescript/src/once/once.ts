@@ -6,16 +6,15 @@
 
 import { types } from "node:util";
 
-import { refuseIfEnded, WorkScope } from "../jobs/work-scope.js";
 import { PROCESS } from "../leases/session.js";
 import type { Body, Calls } from "../transport/calls.js";
-import { BegunWork } from "../transport/context.js";
+import { currentScope } from "../transport/context.js";
 import { type Duration, millisOr, retentionMillis, type Wait, waitMillis } from "../transport/duration.js";
 import { type FailedError, InvalidError, log, named, NotRetainedError, Reject, warn } from "../transport/errors.js";
 import { alive } from "../transport/signals.js";
 import { describeError, errorType, isInstance, orElse } from "../transport/thrown.js";
 import { Span } from "../transport/tracing.js";
-import { Execution } from "./execution.js";
+import { BegunWork, Execution } from "./begun-work.js";
 import {
   coversEarlierAttempts,
   declaredErrors,
@@ -118,7 +117,7 @@ export async function once<T>(
 ): Promise<Once<T>> {
   const run = () => runOnce(calls, name, options, work);
   const job = BegunWork.current()?.job;
-  const outcome = await (job ? job.steps.trackOnce(name.key, run) : run());
+  const outcome = await (job ? job.trackOnce(name.key, run) : run());
   if ("failure" in outcome) throw outcome.failure;
   if ("missing" in outcome) return withoutResult(outcome.missing);
 
@@ -148,9 +147,12 @@ export async function runOnce<T>(
   };
 
   return span.endAfter(async () => {
-    const execution = new Execution(calls, options);
+    const job = BegunWork.current()?.job;
+    const execution = job ? job.newExecution(calls, options) : new Execution(calls, options);
     const call = () => runOrReplay(calls, target, options, execution, workInSpan);
-    const outcome = await WorkScope.nested(() => execution.run(call));
+
+    const scope = currentScope();
+    const outcome = await (scope ? scope.runNested(() => execution.run(call)) : execution.run(call));
     if ("failure" in outcome) span.fail(outcome.failure);
     return outcome;
   });
@@ -200,10 +202,10 @@ async function runOrReplay<T>(
   let result: T;
   try {
     result = await execution.runWork(attempt, () => alive(() => work(attempt))).finally(step?.afterWork);
-    refuseIfEnded();
+    currentScope()?.refuseIfEnded();
   } catch (thrown) {
     // After a nested step has ended the attempt, nothing that the work returns or throws counts.
-    const error = WorkScope.current()?.endedBy ?? thrown;
+    const error = currentScope()?.endedBy ?? thrown;
     const verdict = isAbortReason(error, signal) ? "unknown" : judge(target, attempt, error, run, isDeclared);
     if (verdict === "failed") return storeFailure(target, attempt, error);
 

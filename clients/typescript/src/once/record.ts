@@ -6,13 +6,11 @@
 // undone: its work never began. That report, like any other, stays in the backlog until a server
 // has confirmed it.
 
-import { HandlerScope, refuseIfAbandoned } from "../jobs/handler.js";
-import { withParentJob } from "../jobs/parent-job.js";
-import { Lease, renewIfLate } from "../leases/lease.js";
+import { Lease, refuseIfAbandoned, renewIfLate } from "../leases/lease.js";
 import { renewalThread } from "../leases/renewal-thread.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { bootTime, notAfterNow } from "../transport/clock.js";
-import { BegunWork } from "../transport/context.js";
+import { currentOwner, withParentJob } from "../transport/context.js";
 import {
   FencedError,
   isTemporary,
@@ -25,6 +23,7 @@ import {
 } from "../transport/errors.js";
 import { sleep } from "../transport/signals.js";
 import { clearTimeout, setTimeout } from "../transport/timers.js";
+import { BegunWork } from "./begun-work.js";
 import { markUndecided, settle, type SettleHook, settleRestored } from "./settle.js";
 
 /** Servers do not store longer bodies, only their size and digest. */
@@ -227,7 +226,7 @@ export class Attempt {
   readonly #calls: Calls;
   readonly #name: Body;
   readonly #label: string;
-  readonly #scope = HandlerScope.current();
+  readonly #owner = currentOwner();
 
   /** @internal `sent` is when the first try of the begin call was sent. */
   constructor(calls: Calls, name: RecordName, granted: Granted, sent: number) {
@@ -240,7 +239,7 @@ export class Attempt {
     this.#name = { attempt: granted.attempt, ...name };
 
     const ttlMs = Number(granted.attempt_ttl_ms);
-    this.#lease = new Lease(this.#label, ttlMs, sent, this.#scope);
+    this.#lease = new Lease(this.#label, ttlMs, sent, this.#owner);
 
     // Only inside a job does the attempt survive a blocked event loop.
     const keepUntil = BegunWork.current()?.job?.keepUntil;
@@ -259,13 +258,13 @@ export class Attempt {
    * causes that only with `onUnknown: "retry"` or `settle`.
    */
   get signal(): AbortSignal {
-    this.#scope?.noteSignal();
+    this.#owner?.noteSignal();
     return this.#lease.signal;
   }
 
   /** Whether another attempt may do the work by now. Reads the clock. */
   get isLost(): boolean {
-    this.#scope?.noteCheck();
+    this.#owner?.noteCheck();
     return this.#lease.lostReason() !== undefined;
   }
 
@@ -274,7 +273,7 @@ export class Attempt {
    * pause.
    */
   check(): void {
-    this.#scope?.noteCheck();
+    this.#owner?.noteCheck();
     this.#lease.check();
   }
 

@@ -3,13 +3,11 @@
 // Only a reservation with a work function is renewed. Without one, the client could not tell that
 // an error has ended the work, and would hold the units for as long as the process lives.
 
-import { HandlerScope, refuseIfAbandoned } from "../jobs/handler.js";
-import { refuseIfEnded, WorkScope } from "../jobs/work-scope.js";
-import { Lease, renewIfLate } from "../leases/lease.js";
+import { Lease, refuseIfAbandoned, renewIfLate } from "../leases/lease.js";
 import { type Id, idText } from "../once/keys.js";
 import type { Body, CallOptions, Calls } from "../transport/calls.js";
 import { bootTime, notAfterNow } from "../transport/clock.js";
-import { BegunWork } from "../transport/context.js";
+import { currentOwner, currentScope, outsideScope, outsideWork } from "../transport/context.js";
 import { brand } from "../transport/copies.js";
 import { type Duration, millis, millisOr, retentionMillis, type Wait, waitMillis } from "../transport/duration.js";
 import {
@@ -77,7 +75,7 @@ export class Reservation {
   readonly #hold: Body;
   readonly #key: string | undefined;
   readonly #effectKey: string;
-  readonly #scope = HandlerScope.current();
+  readonly #owner = currentOwner();
   readonly #lease: Lease;
   #state: "held" | "confirmed" | "cancelled";
   /** Set from the first call of `confirm` on, because the units may have been paid for. */
@@ -93,10 +91,10 @@ export class Reservation {
     this.#key = key;
     this.#effectKey = hold.effect_key;
     this.#state = hold.confirmed ? "confirmed" : "held";
-    this.#lease = new Lease(`the reservation of \`${pool}\``, Number(hold_ms), granted, this.#scope);
+    this.#lease = new Lease(`the reservation of \`${pool}\``, Number(hold_ms), granted, this.#owner);
     if (hold.confirmed) return;
 
-    this.#scope?.openHolds.add(this);
+    this.#owner?.noteHold(this);
     if (!renew) return;
     const extension = { ...this.#hold, hold_ms };
     this.#lease.keepUntilRefused<Extended>(calls, EXTEND, extension, (response) => response.remaining_ms);
@@ -119,7 +117,7 @@ export class Reservation {
   /** Throws a `LostError` if the units may have gone to another caller. Reads the clock. */
   check(): void {
     if (this.confirmed) return;
-    this.#scope?.noteCheck();
+    this.#owner?.noteCheck();
     this.#lease.check();
   }
 
@@ -130,10 +128,10 @@ export class Reservation {
    */
   async confirm({ signal }: CallOptions = {}): Promise<void> {
     if (this.confirmed) return;
-    refuseIfEnded();
+    currentScope()?.refuseIfEnded();
 
     // A confirmation that may have been sent is retried even if a step ends the attempt meanwhile.
-    const send = () => WorkScope.outside(() => this.#confirm());
+    const send = () => outsideScope(() => this.#confirm());
     this.#confirmation = this.#confirmation?.catch(send) ?? send();
     await waitFor(this.#confirmation, signal);
   }
@@ -158,7 +156,7 @@ export class Reservation {
     } finally {
       id.close();
       this.#lease.stopRenewing();
-      this.#scope?.openHolds.delete(this);
+      this.#owner?.noteRelease(this);
     }
   }
 
@@ -168,7 +166,7 @@ export class Reservation {
     this.#state = "cancelled";
     if (this.#confirmation) return;
 
-    this.#scope?.openHolds.delete(this);
+    this.#owner?.noteRelease(this);
     this.#lease.end("it was cancelled");
     if (options) await this.#calls.change("/v1/reservations:cancel", this.#hold, options);
     else await this.#calls.release("/v1/reservations:cancel", this.#hold);
@@ -213,7 +211,7 @@ export class Reservation {
     let result: T;
     try {
       result = await alive(() => work(this));
-      if (this.#state === "held") refuseIfEnded();
+      if (this.#state === "held") currentScope()?.refuseIfEnded();
     } catch (error) {
       await this.cancel().catch(() => {});
       throw error;
@@ -305,7 +303,7 @@ async function reserveOnce(calls: Calls, body: Body, signal: AbortSignal | undef
     // After a refusal, there is no wait to cancel.
     if (!(error instanceof RefusedError)) {
       const wait = { pool: body.pool, reserve: id.meta };
-      cancelled = BegunWork.outside(() => calls.change("/v1/reservations:cancel-wait", wait));
+      cancelled = outsideWork(() => calls.change("/v1/reservations:cancel-wait", wait));
     }
     throw error;
   } finally {

@@ -12,7 +12,7 @@ import { open, readFile, realpath, rename, stat } from "node:fs/promises";
 import { inspect } from "node:util";
 
 import type { Body, Calls } from "../transport/calls.js";
-import { BegunWork } from "../transport/context.js";
+import { outsideWork } from "../transport/context.js";
 import { brand } from "../transport/copies.js";
 import { NotFoundError, RefusedError, UnavailableError, warn } from "../transport/errors.js";
 import { idle } from "../transport/signals.js";
@@ -74,9 +74,9 @@ export class Settings<T> implements Disposable {
     const settings = new Settings<T>(calls, name, options);
     const start = () => settings.#start();
     const hasFallback = "default" in options || options.file !== undefined;
-    await (hasFallback ? BegunWork.outside(start) : start());
+    await (hasFallback ? outsideWork(start) : start());
 
-    void BegunWork.outside(() => settings.#follow());
+    void outsideWork(() => settings.#follow());
     return settings;
   }
 

@@ -5,7 +5,7 @@
 // but can fall behind the history that servers keep.
 
 import type { Body, Calls } from "../transport/calls.js";
-import { BegunWork } from "../transport/context.js";
+import { outsideWork } from "../transport/context.js";
 import { InvalidError, isTemporary, warn } from "../transport/errors.js";
 import { link, sleep } from "../transport/signals.js";
 import { describeError } from "../transport/thrown.js";
@@ -62,7 +62,7 @@ export async function watch(calls: Calls, prefix: string, options: WatchOptions)
   async function pollUntilResponse(resume: string): Promise<Poll> {
     for (let tries = 1; ; tries++) {
       try {
-        return await BegunWork.outside(() => poll({ resume, wait_ms: POLL_WAIT_MS }, signal));
+        return await outsideWork(() => poll({ resume, wait_ms: POLL_WAIT_MS }, signal));
       } catch (error) {
         if (signal.aborted || !isTemporary(error)) throw error;
         if (tries === 1) warn(`the watch of \`${prefix}\` is interrupted, and keeps trying: ${describeError(error)}`);

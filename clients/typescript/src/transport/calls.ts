@@ -10,8 +10,6 @@
 import { readFileSync } from "node:fs";
 import { PassThrough } from "node:stream";
 
-import { withParentJob } from "../jobs/parent-job.js";
-import { admitCall } from "../jobs/work-scope.js";
 import { Backlog } from "./backlog.js";
 import { bootTime, notAfterNow } from "./clock.js";
 import {
@@ -23,7 +21,7 @@ import {
   type Target,
   type TlsOptions,
 } from "./connections.js";
-import { BegunWork } from "./context.js";
+import { currentScope, currentWork, withParentJob } from "./context.js";
 import { shared } from "./copies.js";
 import { type Duration, millisOr } from "./duration.js";
 import { InvalidError, isTemporary, type Problem, refused, RefusedError, TenureError } from "./errors.js";
@@ -281,7 +279,7 @@ export class Calls {
         return await this.repeat(path, body);
       } catch (error) {
         const isFinal = !isTemporary(error);
-        const isTooLate = (bootTime() > until && !isInLiveJob()) || BegunWork.current()?.limit.isExhausted;
+        const isTooLate = (bootTime() > until && !isInLiveJob()) || currentWork()?.limit.isExhausted;
         if (isFinal || this.closed.aborted || !shouldRetry() || isTooLate) throw error;
       }
       await sleep(PAUSE_MAX_MS);
@@ -295,7 +293,7 @@ export class Calls {
         return await this.deliver(path, body);
       } catch (error) {
         if (!isTemporary(error) || this.closed.aborted || isStopping()) throw error;
-        if (BegunWork.current()?.limit.isExhausted) throw error;
+        if (currentWork()?.limit.isExhausted) throw error;
       }
     }
   }
@@ -443,7 +441,7 @@ export class Calls {
     }
     if (timeoutMs !== undefined) return plan;
 
-    const work = BegunWork.current();
+    const work = currentWork();
     const hasDefaultTimeout = this.#explicitTimeout === undefined;
     if (hasDefaultTimeout || work?.wasBegunBy(this)) plan.work = work;
     if (hasDefaultTimeout && this.#cluster === undefined) plan.lookupMs = (start) => this.#lookupMs(start);
@@ -458,7 +456,7 @@ export class Calls {
   async #run<T>(path: string, body: Body, plan: Plan): Promise<T> {
     requireRealTicks();
     // The backlog is shared, and runs in the context of the caller that happened to start it.
-    if (!plan.isBackground) admitCall(path, body);
+    if (!plan.isBackground) currentScope()?.admit(path, body);
 
     const tries = new Tries(path.slice("/v1/".length), plan, this.#servers.length);
     while (!this.closed.aborted) {
@@ -625,7 +623,7 @@ function laneOf(path: string, { lane }: Plan): Lane {
 }
 
 function isInLiveJob(): boolean {
-  return BegunWork.current()?.job?.cancellation.isStopped === false;
+  return currentWork()?.job?.isStopped === false;
 }
 
 /** Whether the process is about to exit. A handler still has the rest of its grace period. */

@@ -1,22 +1,67 @@
-// Work that has begun: a job's handler, the work of a step or of `once`, or a protected request.
+// The call context: the one hook through which running work influences the calls that it makes.
 //
-// If a call fails in such work, the work is repeated or left to a person. So the call waits out an
-// outage instead of ending at the client's timeout. It finds the work by its asynchronous context,
-// and the outermost work decides how long it may wait.
+// A handler calls `client.put` like any other code, so the call finds its context through an
+// `AsyncLocalStorage`. This file defines what a call may ask, and higher parts give the answers.
 //
-// A context can outlive its work, as in a timer. It then belongs to the enclosing work, if any.
+// A context can outlive its work, as in a timer or a shared limiter. Its three roles end at
+// different times, so each has a field of its own.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 
-import type { Job } from "../jobs/job.js";
-import type { Calls } from "./calls.js";
-import { bootTime } from "./clock.js";
+import type { Body, Calls } from "./calls.js";
 import { shared } from "./copies.js";
 
-/** Clients and proxies of web services often give up after 30 s. */
-const REQUEST_WAIT_MS = 20_000;
+export interface CallContext {
+  /** May this change be sent? Implemented in `jobs/work-scope.ts`. */
+  readonly scope: CallScope | undefined;
+  /** How long may it wait out an outage, and for which job? Implemented in `once/begun-work.ts`. */
+  readonly work: RunningWork | undefined;
+  /** Which handler owns the lease that it gets? Implemented in `jobs/handler.ts`. */
+  readonly owner: LeaseOwner | undefined;
+}
 
-const storage = shared("begunWork", new AsyncLocalStorage<BegunWork | undefined>());
+/** A handler, or the work of a step or `once` inside it. */
+export interface CallScope {
+  /** The error that has ended this scope, if any. */
+  readonly endedBy: Error | undefined;
+  /** Throws if this call must not be sent. Notes its key, if it has one. */
+  admit(path: string, body: Body): void;
+  refuseIfEnded(): void;
+  /** Runs work in a new scope inside this one. */
+  runNested<T>(work: () => Promise<T>): Promise<T>;
+}
+
+/** Work that would be repeated, or left to a person, if one of its calls failed. */
+export interface RunningWork {
+  /** This work, or else the nearest enclosing work that has not ended. */
+  readonly active: RunningWork | undefined;
+  readonly limit: OutageLimit;
+  readonly job: ParentJob | undefined;
+  readonly locks: HeldLock[];
+  wasBegunBy(calls: Calls): boolean;
+  noteLock(lock: HeldLock): void;
+  noteRelease(lock: HeldLock): void;
+}
+
+/**
+ * Node.js cannot stop a handler. If its worker abandons it, its leases are no longer renewed, and
+ * it gets no new ones. They are not released, because the handler may still be using them.
+ */
+export interface LeaseOwner {
+  readonly label: string;
+  readonly isClosed: boolean;
+  readonly isAbandoned: boolean;
+  onAbandon(endLease: () => void): void;
+  offAbandon(endLease: () => void): void;
+  noteLock(lock: HeldLock): void;
+  /** Records a reservation that is neither confirmed nor cancelled. */
+  noteHold(hold: object): void;
+  noteRelease(lockOrHold: object): void;
+  /** Records that the handler has checked one of its leases. */
+  noteCheck(): void;
+  /** Records that the handler has taken the signal of one of its leases. */
+  noteSignal(): void;
+}
 
 /** How long the calls of some work wait for an outage to end. */
 export interface OutageLimit {
@@ -28,99 +73,87 @@ export interface OutageLimit {
   noteFailure?(since: number): void;
 }
 
-/** The limit of a web request, which all of its calls share. Concurrent waits count once. */
-export class RequestLimit implements OutageLimit {
-  #remainingMs = REQUEST_WAIT_MS;
-  #countedUntil = 0;
-
-  remainingMs(): number {
-    return this.#remainingMs;
-  }
-
-  get isExhausted(): boolean {
-    return this.#remainingMs <= 0;
-  }
-
-  noteFailure(since: number): void {
-    const now = bootTime();
-    this.#remainingMs -= now - Math.max(since, this.#countedUntil);
-    this.#countedUntil = now;
-  }
+export interface ParentJob {
+  readonly id: string;
+  readonly isStopped: boolean;
 }
 
 export interface HeldLock {
   /** Whether it is lost, or was before its release. Reads the clock. */
   readonly wasLost: boolean;
+  /** Ending a session releases its locks too. */
+  readonly session: { readonly wasEnded: boolean };
 }
 
-export class BegunWork {
-  /** The locks that this work has taken, and not released. */
-  readonly ownLocks = new Set<HeldLock>();
-  readonly #calls: Calls;
-  readonly #limit: OutageLimit;
-  readonly #parent: BegunWork | undefined;
-  readonly #job: Job | undefined;
-  #hasEnded = false;
+const NO_CONTEXT: CallContext = { scope: undefined, work: undefined, owner: undefined };
 
-  constructor(calls: Calls, limit: OutageLimit, owner: { parent?: BegunWork; job?: Job } = {}) {
-    this.#calls = calls;
-    this.#limit = limit;
-    this.#parent = owner.parent;
-    this.#job = owner.job;
-  }
+/** The fields of a transaction that can name a parent job, and the call whose body each one has. */
+const NESTED_CALLS = new Map([
+  ["then", "/v1/txn:run"],
+  ["otherwise", "/v1/txn:run"],
+  ["txn", "/v1/txn:run"],
+  ["once", "/v1/txn:run"],
+  ["ops", "/v1/txn:run"],
+  ["record", "/v1/idempotency:once"],
+  ["idempotency_begin", "/v1/idempotency:begin"],
+  ["job_enqueue", "/v1/queues:enqueue"],
+  ["reserve", "/v1/reservations:reserve"],
+]);
+const CALLS_WITH_PARENT = new Set(NESTED_CALLS.values());
 
-  static current(): BegunWork | undefined {
-    return storage.getStore()?.active;
-  }
+const storage = shared("callContext", new AsyncLocalStorage<CallContext>());
 
-  /** Runs a part of the client whose calls end at their timeout. */
-  static outside<T>(run: () => T): T {
-    return storage.getStore() ? storage.run(undefined, run) : run();
-  }
+export function currentScope(): CallScope | undefined {
+  return storage.getStore()?.scope;
+}
 
-  /** This work, or else the nearest enclosing work that has not ended. */
-  get active(): BegunWork | undefined {
-    return this.#hasEnded ? this.#parent?.active : this;
-  }
+export function currentWork(): RunningWork | undefined {
+  return storage.getStore()?.work?.active;
+}
 
-  get limit(): OutageLimit {
-    return this.#parent?.active?.limit ?? this.#limit;
-  }
+export function currentOwner(): LeaseOwner | undefined {
+  const owner = storage.getStore()?.owner;
+  return owner?.isClosed ? undefined : owner;
+}
 
-  /** The job whose handler this work is a part of. */
-  get job(): Job | undefined {
-    return this.#job ?? this.#parent?.active?.job;
-  }
+/** Runs a function in the current context, with some of its roles replaced. */
+export function withContext<T>(roles: Partial<CallContext>, run: () => T): T {
+  return storage.run({ ...(storage.getStore() ?? NO_CONTEXT), ...roles }, run);
+}
 
-  /** The locks of this work, and of all that encloses it. */
-  get locks(): HeldLock[] {
-    return [...this.ownLocks, ...(this.#parent?.locks ?? [])];
-  }
+/** Runs a part of the client whose calls end at their timeout. */
+export function outsideWork<T>(run: () => T): T {
+  // The first use of the storage slows down every promise, so a plain lock must not cause it.
+  return storage.getStore()?.work ? withContext({ work: undefined }, run) : run();
+}
 
-  /** Whether this client has begun this work, or any work that encloses it. */
-  wasBegunBy(calls: Calls): boolean {
-    return this.#calls === calls || this.#parent?.wasBegunBy(calls) === true;
-  }
+/** Runs a part of the client that must continue even if the current scope ends. */
+export function outsideScope<T>(run: () => T): T {
+  return currentScope() ? withContext({ scope: undefined }, run) : run();
+}
 
-  /** Whether this is `other`, or is nested in it. */
-  isWithin(other: BegunWork): boolean {
-    return this === other || this.#parent?.isWithin(other) === true;
-  }
+/**
+ * Names the running job in a call that needs memory. A backlog that has filled the server's memory
+ * can only drain if its jobs can finish, so the server lets their calls use some of its reserve.
+ *
+ * Every repeat under the same request id must send the body that this returns.
+ */
+export function withParentJob(path: string, body: Body): Body {
+  const job = currentWork()?.job;
+  return job && CALLS_WITH_PARENT.has(path) ? (withJobId(path, body, job.id) as Body) : body;
+}
 
-  run<T>(work: () => T): T {
-    return storage.run(this, work);
-  }
+function withJobId(path: string, body: unknown, id: string): unknown {
+  if (Array.isArray(body)) return body.map((item) => withJobId(path, item, id));
+  if (typeof body !== "object" || body === null) return body;
 
-  /** Runs the whole work, or its last part. */
-  async runToEnd<T>(work: () => T | Promise<T>): Promise<T> {
-    try {
-      return await this.run(work);
-    } finally {
-      this.end();
-    }
-  }
+  // The begin of a step already names its job.
+  if ("job_id" in body) return body;
+  if (path !== "/v1/txn:run") return { ...body, parent_job: id };
 
-  end(): void {
-    this.#hasEnded = true;
+  const copy: Body = { ...body };
+  for (const [field, nestedPath] of NESTED_CALLS) {
+    if (field in copy) copy[field] = withJobId(nestedPath, copy[field], id);
   }
+  return copy;
 }

@@ -8,7 +8,7 @@ import { randomInt } from "node:crypto";
 
 import { bootTime, notAfterNow } from "./clock.js";
 import { type Lane, NoResponseError } from "./connections.js";
-import type { BegunWork, HeldLock, OutageLimit } from "./context.js";
+import type { HeldLock, OutageLimit, RunningWork } from "./context.js";
 import { log, type Problem, refused, type TenureError, UnavailableError, UnknownError } from "./errors.js";
 
 /** How long a request id is reused: half as long as servers remember it. */
@@ -49,7 +49,7 @@ export interface Plan {
    */
   reachBy?: number | undefined;
   /** The work that lets this call wait out an outage. */
-  work?: BegunWork | undefined;
+  work?: RunningWork | undefined;
   /** How much DNS has delayed a call that began at `start`. Its deadline moves by that time. */
   lookupMs?: ((start: number) => number) | undefined;
 }

@@ -15,10 +15,12 @@ import { type IncomingMessage, type ServerResponse, STATUS_CODES } from "node:ht
 import { basename } from "node:path";
 import { inspect, types } from "node:util";
 
+import { BegunWork } from "../once/begun-work.js";
 import { Attempt, ATTEMPT_TTL_MS, begin } from "../once/record.js";
 import { isUndecided, type SettleHook, type Settlement, type UnknownAttempt, unknownPolicy } from "../once/settle.js";
 import type { Body, Calls } from "../transport/calls.js";
-import { BegunWork, RequestLimit } from "../transport/context.js";
+import { bootTime } from "../transport/clock.js";
+import { type OutageLimit, outsideWork } from "../transport/context.js";
 import { shared } from "../transport/copies.js";
 import { type Duration, millisOr, retentionMillis, type Wait, waitMillis } from "../transport/duration.js";
 import {
@@ -132,6 +134,8 @@ export type Middleware<Request = any> = (request: Request, response: any, next: 
 const IDLE_TTLS = 4;
 /** When a client should retry after `settle` could not decide. */
 const SETTLE_AGAIN_MS = 30_000;
+/** Clients and proxies of web services often give up after 30 s. */
+const REQUEST_WAIT_MS = 20_000;
 const RETENTION_MIN_MS = 60_000;
 /** How much of a request's method and path is shown in the list of records. */
 const NOTE_MAX = 80;
@@ -158,6 +162,26 @@ interface Config<Request> {
   waitMs: number;
   /** The fields of each begin call. */
   settings: Body & { attempt_ttl_ms: number };
+}
+
+/** The limit of a web request, which all of its calls share. Concurrent waits count once. */
+class RequestLimit implements OutageLimit {
+  #remainingMs = REQUEST_WAIT_MS;
+  #countedUntil = 0;
+
+  remainingMs(): number {
+    return this.#remainingMs;
+  }
+
+  get isExhausted(): boolean {
+    return this.#remainingMs <= 0;
+  }
+
+  noteFailure(since: number): void {
+    const now = bootTime();
+    this.#remainingMs -= now - Math.max(since, this.#countedUntil);
+    this.#countedUntil = now;
+  }
 }
 
 interface RequestState {
@@ -214,7 +238,7 @@ export function idempotent<Request>(calls: Calls, options: IdempotentOptions<Req
   // This function is not `async`, because Fastify rejects an async hook that takes a callback.
   const middleware: Middleware<Request> = (request, reply, next) => {
     const isAddedToRoute = () => isOnRoute(middleware, request, next);
-    void BegunWork.outside(() => admit(config, request, reply, isAddedToRoute))
+    void outsideWork(() => admit(config, request, reply, isAddedToRoute))
       .catch((error: unknown) => problemOf(refusalOf(error, config.maxBody)))
       .then((decision) => {
         if (decision === "run") return void runRoute(request, next);
