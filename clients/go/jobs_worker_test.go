@@ -290,7 +290,7 @@ func TestErrorsAndPanicsOfAHandlerAreLoggedAndReported(t *testing.T) {
 	}
 	wants(t, fail("error"), noRoute)
 	var panicked *PanicError
-	if err := fail("panic"); !errors.As(err, &panicked) || !strings.HasPrefix(err.Error(), "panic at worker_test.go:") {
+	if err := fail("panic"); !errors.As(err, &panicked) || !strings.HasPrefix(err.Error(), "panic at jobs_worker_test.go:") {
 		t.Error(err)
 	}
 	if log.count("no route") != 1 || log.count(".addressOf") != 1 || log.count("the tracker is down") != 2 {
