@@ -23,12 +23,12 @@ type bug struct {
 
 var bugs = []bug{
 	{"a renewal counts from its response", "renewal-counts-from-its-sending",
-		"_transport/core.py", "lease.renewed(sent, ", "lease.renewed(now(), "},
+		"_leases/lease.py", "lease.renewed(sent, ", "lease.renewed(now(), "},
 	{"a change is sent again under a new id", "response-lost",
 		"_transport/core.py", "yield ApiRequest(self.members[member] + path, content,",
 		"yield ApiRequest(self.members[member] + path, json.dumps({**body, 'request': self.change_ids.request().meta} if 'request' in body else body).encode(),"},
 	{"a lost session is renewed", "lost-stays-lost",
-		"_transport/core.py", "while lease.needs_renewal():", "while True:"},
+		"_leases/lease.py", "while lease.needs_renewal():", "while True:"},
 }
 
 // selfcheck runs the scenario of each bug twice. It must fail with the bug, and pass without it.
@@ -104,7 +104,7 @@ var generatedBugs = []struct {
 	{bug{description: "a handler can swallow the error of a step", file: "_jobs/steps.py",
 		from: "self.errors.append(reported)", to: "pass"},
 		"promise 4: a job is done"},
-	{bug{description: "an ended attempt can still make changes", file: "_once/scope.py",
+	{bug{description: "an ended attempt can still make changes", file: "_transport/context.py",
 		from: "_ALWAYS_ALLOWED.fullmatch(path)", to: "True"},
 		"promise 4: a handler made a change"},
 	{bug{description: "a wait loses its value", file: "_jobs/steps.py",

@@ -11,6 +11,7 @@ from tenure._jobs import thread_worker as _thread_worker
 from tenure._jobs import worker as _worker
 from tenure._leases import lease as _lease
 from tenure._primitives import settings as _settings
+from tenure._transport import clock
 from tenure._transport import core as _core
 from tenure._transport import http as _http
 
@@ -34,11 +35,11 @@ LIMITS: List[Tuple[Dict[str, Any], str, float]] = [
     (vars(_worker), "STOP_TIMEOUT", SOON),
     (vars(_settings), "START_TIMEOUT", SOON),
     # Check often, so that renewals notice soon when `skip` advances the clock.
-    (vars(_core), "CHECK_EVERY", 0.05),
+    (vars(_lease), "CHECK_EVERY", 0.05),
 ]
 
 skipped = 0.0
-vars(_lease)["time"] = SimpleNamespace(clock_gettime=lambda id: time.clock_gettime(id) + skipped)
+vars(clock)["time"] = SimpleNamespace(clock_gettime=lambda id: time.clock_gettime(id) + skipped)
 
 
 def skip(seconds: float) -> None:
@@ -61,7 +62,7 @@ def until(condition: Callable[[], Any], description: str = "it") -> Any:
 def renew(lease: _lease.Lease) -> None:
     """Advances the clock until a lease is due, and waits until the server has renewed it."""
     interval = 0.4 * lease.ttl
-    due = _lease.now() + interval
+    due = clock.now() + interval
     skip(interval)
     until(lambda: lease._sent >= due, "the renewal")
 

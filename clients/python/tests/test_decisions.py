@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import functools
 import json
 import math
@@ -16,13 +17,13 @@ from urllib.parse import unquote_to_bytes
 import pytest
 import tenure
 from patience import until
-from tenure._leases import lease as _lease
 from tenure._leases.lease import Lease
 from tenure._leases.session import start_with_lock
 from tenure._once.keys import key_text
 from tenure._once.scope import WorkScope
 from tenure._once.work import begin
-from tenure._transport.context import BegunWork
+from tenure._transport.clock import _CLOCK, now
+from tenure._transport.context import BegunWork, add_lock_guard, current_context
 from tenure._transport.core import Core
 from tenure._transport.flows import ApiRequest, ApiResponse, Flow, NoResponse, Pause
 from tenure._transport.request_ids import IdAllocator
@@ -274,6 +275,17 @@ def test_an_explicit_timeout_or_a_cancellation_ends_the_wait(
     assert not waits(add(core))
 
 
+def test_a_lock_still_guards_writes_after_the_work_that_took_it() -> None:
+    guard = MagicMock()
+
+    def checks_after_work() -> object:
+        with WorkScope().current():
+            add_lock_guard(guard)
+        return current_context().loss_checks("/v1/kv:put", {})
+
+    assert contextvars.Context().run(checks_after_work) == [guard.loss_check()]
+
+
 def test_the_calls_of_a_request_share_their_wait(core: Core, clock: Clock) -> None:
     exchange = Exchange()
     exchange.adopt(core, "key", MagicMock())
@@ -368,7 +380,7 @@ def test_a_lease_is_lost_at_the_first_check_after_a_sleep(clock: Clock) -> None:
 
 
 def test_the_clock_advances_while_the_machine_sleeps() -> None:
-    assert getattr(time, "CLOCK_BOOTTIME", _lease._CLOCK) == _lease._CLOCK
+    assert getattr(time, "CLOCK_BOOTTIME", _CLOCK) == _CLOCK
 
 
 def test_the_deadline_counts_from_the_sending_less_drift_and_margin(clock: Clock) -> None:
@@ -473,10 +485,10 @@ def test_only_leases_that_last_are_renewed(core: Core) -> None:
         yield Pause(0)
 
     for name in ("first", "later"):
-        ended = Lease("it", 3600.0, _lease.now())
+        ended = Lease("it", 3600.0, now())
         ended.end("it is released")
         core.background.renew(ended, renewal("ended"))
-        core.background.renew(Lease("it", 3600.0, _lease.now()), renewal(name))
+        core.background.renew(Lease("it", 3600.0, now()), renewal(name))
         until(lambda: started, "the renewal")
         assert started == [name]
         started.clear()

@@ -18,7 +18,6 @@ import pytest
 import tenure
 from conftest import Network, Server
 from patience import LONG, SOON, outlive, renew, skip, until
-from tenure._leases.lease import Lease
 from tenure._transport.flows import Action, ApiRequest, ApiResponse, Flow, NoResponse, Pause
 
 
@@ -271,7 +270,7 @@ def test_a_session_is_renewed_while_its_lock_waits(client: tenure.Client, name: 
     held = client.lock(name, ttl=3 * LONG).acquire()
     leases, keep = [], client._core.background.renew
 
-    def spied(lease: Lease, flow: Flow[None]) -> None:
+    def spied(lease: Any, flow: Flow[None]) -> None:
         leases.append(lease)
         keep(lease, flow)
 

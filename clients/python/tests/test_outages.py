@@ -44,7 +44,7 @@ def deliver(client: tenure.Client, queue: str, handler: Any, is_async: bool = Fa
         return handler(job)
 
     with working(queue, handle, is_async, visibility=LONG):
-        until(lambda: jobs and jobs[0]._scope.has_ended, "the end of the handler")
+        until(lambda: jobs and jobs[0]._scope.has_exited, "the end of the handler")
     return read_job(client, id)
 
 

@@ -26,6 +26,7 @@ from patience import LONG, SOON, outlive, outstay, skip, until
 from tenure._jobs import async_worker, thread_worker
 from tenure._jobs import job as _job
 from tenure._jobs import worker as _worker
+from tenure._leases.lease import keep_renewed
 from tenure._transport.flows import ApiRequest, ApiResponse, Do, Flow, NoResponse
 from tenure._transport.http import Http
 
@@ -867,8 +868,8 @@ def test_a_short_job_starts_no_heartbeat_task(
 ) -> None:
     """The task would wake the background thread twice, and keep the payload for seconds."""
     monkeypatch.setattr("tenure._transport.core.RENEW_AFTER", SOON)
-    keep, has_caught_up = Mock(wraps=client._core.keep), threading.Event()
-    monkeypatch.setattr(client._core, "keep", keep)
+    keep, has_caught_up = Mock(wraps=keep_renewed), threading.Event()
+    monkeypatch.setattr("tenure._jobs.job.keep_renewed", keep)
 
     def catch_up() -> Flow[None]:
         yield Do(has_caught_up.set)
@@ -877,4 +878,4 @@ def test_a_short_job_starts_no_heartbeat_task(
         assert client.enqueue(name, "short").result(wait=SOON) == "done"
     client._core.background.spawn(catch_up())
     assert has_caught_up.wait(SOON)
-    keep.assert_not_called()
+    assert client._core not in [call.args[0] for call in keep.call_args_list]

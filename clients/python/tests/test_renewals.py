@@ -9,7 +9,8 @@ from unittest.mock import Mock
 import pytest
 import tenure
 from patience import SOON
-from tenure._leases.lease import WorkLease, now
+from tenure._leases.lease import WorkLease
+from tenure._transport.clock import now
 from tenure._transport.flows import Do, Flow
 
 LONG_TTL = 100 * SOON

@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-import base64
 import functools
 import math
 import os
-import re
 import ssl
 from typing import (
     TYPE_CHECKING,
     Any,
     Callable,
-    Dict,
     Generic,
-    Iterator,
-    List,
     Literal,
     Mapping,
     Optional,
@@ -51,9 +46,16 @@ from ._primitives.reservations import HOLD, AsyncPool, AsyncReservation, Pool, R
 from ._primitives.watch import AsyncWatch, Watch
 from ._transport import core as _core
 from ._transport.core import Core, payload
+from ._transport.endpoints import (
+    addresses,
+    is_allowed,
+    login_headers,
+    member_url,
+    split_endpoints,
+    tls_context,
+)
 from ._transport.errors import InvalidError
 from ._transport.flows import Redirectable, awaiting, blocking
-from ._transport.http import locate
 from ._transport.retries import RESEND_MAX
 from ._web.decorator import KEY_RETENTION, RETENTION, Rule
 from ._web.middleware import MAX_BODY
@@ -110,19 +112,24 @@ class ClientBase(Redirectable, Generic[L, W]):
         key = key or env.get("TENURE_CERT_KEY")
         if endpoints is None:
             endpoints = env.get("TENURE_ENDPOINTS") or "127.0.0.1:2379"
-        members = [_url(one, "https" if cacert or cert else "http") for one in _names(endpoints)]
+        members = [
+            member_url(one, "https" if cacert or cert else "http")
+            for one in split_endpoints(endpoints)
+        ]
         if not members:
             raise InvalidError(
                 "endpoints is empty: name at least one member, such as 127.0.0.1:2379"
             )
         allowed = addresses(env.get(TEST_ENDPOINTS, ""))
         if allowed and _core.redirect is None and not is_allowed(members, allowed):
-            members = [_url(allowed[0], "http")]
+            members = [member_url(allowed[0], "http")]
             namespace = user = token = None
         is_secure = any(member.startswith("https:") for member in members)
         # Plain HTTP needs no certificates, and loading them takes time.
-        tls = _tls(cacert, cert, key) if is_secure else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        headers = {"content-type": "application/json", **_login(user, password, token)}
+        tls = (
+            tls_context(cacert, cert, key) if is_secure else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        )
+        headers = {"content-type": "application/json", **login_headers(user, password, token)}
         namespace = namespace or env.get("TENURE_NAMESPACE", "")
         self._core = Core(members, headers, tls, timeout, namespace)
 
@@ -510,68 +517,3 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
 
     async def __aexit__(self, *error: object) -> None:
         await self.close()
-
-
-def addresses(endpoints: Union[str, Sequence[str]]) -> List[str]:
-    """Returns each endpoint as `host:port`."""
-    return [name.rpartition("://")[2].rstrip("/") for name in _names(endpoints)]
-
-
-def is_allowed(members: List[str], allowed: List[str]) -> bool:
-    return all(address in allowed for address in addresses(members))
-
-
-def _names(endpoints: Union[str, Sequence[str]]) -> Iterator[str]:
-    parts = endpoints.split(",") if isinstance(endpoints, str) else endpoints
-    return (part.strip() for part in parts if part.strip())
-
-
-def _url(endpoint: str, scheme: str) -> str:
-    url = endpoint if "://" in endpoint else f"{scheme}://{endpoint}"
-    # Require a port: the default would be port 80, where another server may be listening.
-    if not re.fullmatch(r"https?://[^/?#@\x00-\x20]+:\d{1,5}/?", url):
-        raise InvalidError(f"the endpoint `{endpoint}` is not host:port, such as 127.0.0.1:2379")
-    try:
-        locate(url)
-    except ValueError as error:
-        raise InvalidError(f"the endpoint `{endpoint}` is not host:port: {error}") from None
-    return url.rstrip("/")
-
-
-def _login(user: Optional[str], password: Optional[str], token: Optional[str]) -> Dict[str, str]:
-    env = os.environ
-    if not token:
-        user = user or env.get("TENURE_USER")
-    if token:
-        if not (token.isascii() and token.isprintable()):
-            raise InvalidError("the token contains a line break or another invalid character")
-        # A header value cannot end with a space.
-        return {"authorization": f"Bearer {token}".rstrip()}
-    if not user:
-        return {}
-    password = password or env.get("TENURE_PASSWORD") or None
-    file = env.get("TENURE_PASSWORD_FILE")
-    if password is None and file:
-        try:
-            with open(file, encoding="utf-8") as text:
-                password = text.read().rstrip("\r\n")
-        except OSError as error:
-            raise InvalidError(f"TENURE_PASSWORD_FILE cannot be read: {error}") from None
-    if password is None:
-        raise InvalidError(
-            f"the user `{user}` has no password: set `password` or TENURE_PASSWORD_FILE"
-        )
-    return {"authorization": "Basic " + base64.b64encode(f"{user}:{password}".encode()).decode()}
-
-
-def _tls(cacert: Optional[str], cert: Optional[str], key: Optional[str]) -> ssl.SSLContext:
-    try:
-        context = ssl.create_default_context(cafile=cacert)
-        context.set_alpn_protocols(["http/1.1"])
-        if cert:
-            context.load_cert_chain(cert, key)
-    except OSError as error:
-        raise InvalidError(
-            f"the files for TLS cannot be read (cacert, cert, key): {error}"
-        ) from None
-    return context

@@ -23,14 +23,15 @@ import weakref
 from typing import Dict, Iterator, List, Sequence, Union
 
 from .__main__ import find_binary
-from ._client import TEST_ENDPOINTS, Client, addresses, is_allowed
+from ._client import TEST_ENDPOINTS, Client
 from ._default import default
 from ._jobs import steps
-from ._leases.lease import monotonic
 from ._once.keys import Key, key_text
-from ._once.scope import NO_HANDLER, current_scope
 from ._transport import core as _core
+from ._transport.clock import monotonic
+from ._transport.context import PROCESS, current_context
 from ._transport.core import Core, Json
+from ._transport.endpoints import addresses, is_allowed
 from ._transport.errors import InvalidError, NotFoundError, RetryableError, UnavailableError
 
 __all__ = ["Server", "serve"]
@@ -78,7 +79,7 @@ class Server:
             return self._expire(matches[0])
 
         # A worker would swallow the error and retry the job, which looks much like a crash.
-        if current_scope() is not NO_HANDLER:
+        if current_context().owner is not PROCESS:
             self._problems.append(problem)
         raise InvalidError(problem)
 

@@ -18,7 +18,7 @@ import sys
 from typing import Callable, List, Optional, Set
 
 from .._leases import django_db
-from .._leases.lease import now
+from .._transport.clock import now
 from .._transport.context import outside_of_work
 from .._transport.core import Core, Json
 from .._transport.errors import LostError, TenureError

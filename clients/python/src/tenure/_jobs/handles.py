@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from typing import Any, Dict, List, Literal, Optional
 
-from .._leases.lease import now
 from .._once.keys import Id, id_text
 from .._once.results import json_or_text, to_json, to_sorted_json
+from .._transport.clock import now
 from .._transport.core import Core, Json, milliseconds, read_payload
 from .._transport.errors import (
     InvalidError,

@@ -23,14 +23,15 @@ from typing import (
 )
 
 from .._leases import django_db
-from .._leases.lease import WorkLease, now
+from .._leases.lease import WorkLease, keep_renewed, revive
 from .._leases.session import TTL
 from .._once.failures import FailsWith
-from .._once.scope import HandlerScope, current_work
+from .._once.scope import WorkScope, current_work
 from .._once.settle import SettleResult, UnknownAttempt
 from .._once.work import Attempt, Work, begin_body
 from .._transport import traces
-from .._transport.context import BegunWork
+from .._transport.clock import now
+from .._transport.context import BegunWork, Binding, LeaseOwner
 from .._transport.core import Core, Json, milliseconds, read_payload
 from .._transport.errors import InvalidError, JobTimeoutError, LostError, Reject, RetryableError
 from .._transport.flows import Flow
@@ -60,6 +61,32 @@ class StepOptions(TypedDict, total=False):
     settle: Optional[Callable[[UnknownAttempt], SettleResult]]
     ttl: float
     allow_transaction: bool
+
+
+class HandlerScope(LeaseOwner):
+    """One call of a job's handler."""
+
+    has_exited = False
+    is_abandoned = False
+
+    def __init__(self, steps: JobSteps) -> None:
+        self.saw_cancellation = False
+        """It may have given up halfway, so returning does not complete its job."""
+        self.work = WorkScope(job=steps)
+
+    def __enter__(self) -> None:
+        self._binding = Binding(work=self.work, owner=self)
+        self._binding.__enter__()
+
+    def __exit__(self, *error: object) -> None:
+        self.has_exited = True
+        self.work.begun = None
+        self._binding.__exit__()
+
+    def check_not_abandoned(self) -> None:
+        if self.is_abandoned:
+            self.saw_cancellation = True
+            raise LostError("the worker has abandoned this handler")
 
 
 class Job:
@@ -112,9 +139,9 @@ class Job:
         self._is_async = False
 
         # The handler's progress.
-        self._scope = HandlerScope(self)
-        self._scope.work.begun = BegunWork(core, self._is_wanted)
         self._steps = JobSteps(self)
+        self._scope = HandlerScope(self._steps)
+        self._scope.work.begun = BegunWork(core, self._is_wanted)
         self._in_progress = WorkInProgress()
         self._progress = Progress(self)
         self._result: Json = {}
@@ -307,7 +334,7 @@ class Job:
 
     def _is_caller_protected(self) -> bool:
         caller = current_work()
-        if caller.running_job() is self:
+        if caller.running_job() is self._steps:
             return caller.is_in_protected_work()
 
         # A thread without the handler's context may belong to any of its running work.
@@ -330,7 +357,9 @@ class Job:
     def _revive(self) -> Flow[None]:
         """Renews the lease at once if it has only ended on this worker's clock."""
         if self._is_wanted():
-            yield from self._core.revive(self._lease, _HEARTBEAT, receipt(self), self._on_heartbeat)
+            yield from revive(
+                self._core, self._lease, _HEARTBEAT, receipt(self), self._on_heartbeat
+            )
 
     def _abandon(self, reason: str) -> None:
         """Stops renewing the job, and all leases of its handler."""
@@ -366,7 +395,9 @@ class Job:
 
     def _send_heartbeats(self) -> Flow[None]:
         """Renews the lease until it ends, and then stops the handler."""
-        yield from self._core.keep(self._lease, _HEARTBEAT, receipt(self), self._on_heartbeat)
+        yield from keep_renewed(
+            self._core, self._lease, _HEARTBEAT, receipt(self), self._on_heartbeat
+        )
         self._stop()
 
     def _send_progress(self, text: str) -> Flow[None]:
@@ -378,7 +409,7 @@ class Job:
         """Acts on the response to a heartbeat. Returns the lease's new ttl in milliseconds."""
         if heartbeat["cancel_requested"]:
             self._request_cancel()
-        if self._is_overdue() and not self._scope.has_ended:
+        if self._is_overdue() and not self._scope.has_exited:
             # The worker cannot abandon a handler that blocks its event loop, so give up the job.
             self._abandon("it has timed out")
         return int(heartbeat["remaining_ms"])

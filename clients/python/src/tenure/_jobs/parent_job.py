@@ -9,12 +9,9 @@ its handler repeat.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Dict
+from typing import Any, Callable, NamedTuple
 
-from .._once.scope import current_work
-
-if TYPE_CHECKING:
-    from .job import Job
+from .._transport.core import Json
 
 # The calls that may name a job, each with its name inside a transaction.
 _CALLS = {
@@ -27,28 +24,28 @@ _CALLS = {
 _NESTING = ("then", "otherwise", "txn", "once", "ops")
 
 
-def with_parent_job(path: str, body: Dict[str, Any]) -> Dict[str, Any]:
-    """Call this only once for a request id, because a repeat must have the same body."""
-    job = current_work().running_job()
-    if job is None:
-        return body
+class ParentJob(NamedTuple):
+    id: str
+    note_keyed_call: Callable[[str], None]
+
+
+def with_parent_job(path: str, body: Json, job: ParentJob) -> Json:
     if path == "/v1/txn:run":
         return dict(_in_transaction(body, job))
     return _in_call(_CALLS[path], body, job) if path in _CALLS else body
 
 
-def _in_call(call: str, body: Dict[str, Any], job: Job) -> Dict[str, Any]:
+def _in_call(call: str, body: Json, job: ParentJob) -> Json:
     is_step = "job_id" in body
     if is_step:
         return body
 
-    is_outside_of_steps = current_work() is job._scope.work
-    if is_outside_of_steps and (keyed_call := _describe_if_keyed(call, body)):
-        job._steps.keyed_call = keyed_call
+    if keyed_call := _describe_if_keyed(call, body):
+        job.note_keyed_call(keyed_call)
     return {"parent_job": job.id, **body}
 
 
-def _describe_if_keyed(call: str, body: Dict[str, Any]) -> str:
+def _describe_if_keyed(call: str, body: Json) -> str:
     if call == "job_enqueue":
         has_key = any(job.get("key") for job in body.get("jobs", ()))
         return "`enqueue` with a key" if has_key else ""
@@ -58,7 +55,7 @@ def _describe_if_keyed(call: str, body: Dict[str, Any]) -> str:
     return "`once`"
 
 
-def _in_transaction(part: Any, job: Job) -> Any:
+def _in_transaction(part: Any, job: ParentJob) -> Any:
     """Returns a copy, because the program may run its transaction again in another job."""
     if isinstance(part, list):
         return [_in_transaction(operation, job) for operation in part]

@@ -38,7 +38,7 @@ class Progress:
 
     def _send(self) -> Flow[None]:
         job = self._job
-        while not (job._scope.has_ended or job._lease.has_ended()):
+        while not (job._scope.has_exited or job._lease.has_ended()):
             with self._mutex:
                 text = self._newest
                 if text == self._sent:

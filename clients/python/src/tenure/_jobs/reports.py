@@ -55,7 +55,7 @@ def nack_interrupted(job: Job) -> Json:
         **receipt(job),
         "delay_ms": 0,
         "reason": "the worker stopped before the handler had finished",
-        "abandoned": not job._scope.has_ended,
+        "abandoned": not job._scope.has_exited,
     }
 
 

@@ -31,6 +31,7 @@ import traceback
 from typing import (
     TYPE_CHECKING,
     Any,
+    Awaitable,
     Callable,
     Coroutine,
     Dict,
@@ -43,13 +44,12 @@ from typing import (
     cast,
 )
 
-from .._leases.lease import Lease, now
-from .._leases.session import Holding
 from .._once.foreign_errors import ended_other_work, readable, with_causes
 from .._once.results import NO_VALUE, encode_exactly, json_or_text, lacks_value
 from .._once.scope import WorkScope, current_work
 from .._once.settle import Done
 from .._once.work import Once, Work, count_cancellations, run_once
+from .._transport.clock import now
 from .._transport.context import outside_of_work
 from .._transport.core import Json, named
 from .._transport.errors import (
@@ -69,6 +69,7 @@ from .._transport.errors import (
 )
 from .._transport.flows import Flow, Pause
 from .._transport.threads import mutex
+from .parent_job import ParentJob, with_parent_job
 
 if TYPE_CHECKING:
     from .job import Job
@@ -128,8 +129,8 @@ class JobSteps:
         self._waiting: Dict[Work, Optional[asyncio.Task[Any]]] = {}
         """The calls that wait for a handover, or hold back an error. They are not in progress."""
 
-        self._holds: List[Lease] = []
-        self._locks: List[Holding] = []
+        self._holds: List[Callable[[], bool]] = []
+        self._locks: List[Callable[[], bool]] = []
         self._failures: List[FailedError] = []
         self._acted_on: Set[FailedError] = set()
         """The failures after which the handler has called another step."""
@@ -166,7 +167,6 @@ class JobSteps:
         if not self._job._is_async:
             return core.run(flow, step.kind)
 
-        self._job._scope.before_async_call = self._await_cancellations
         coroutine = core.run_async(flow, step.kind)
         self._unstarted[step] = coroutine
         return WaitCoroutine(step, coroutine) if isinstance(step, Wait) else coroutine
@@ -435,24 +435,52 @@ class JobSteps:
         with outside_of_work():
             yield from self._job._call_on_error(mistake, self._job)
 
-    # What the handler holds.
+    # The other calls of the handler: see `EnclosingJob`.
 
-    def add_hold(self, hold: Lease) -> None:
+    def is_running(self) -> bool:
+        return not self._job._scope.has_exited
+
+    def admit_once(self, work: Work) -> None:
+        self.refuse_if_beside_wait(work)
+        self.note_begin(work)
+
+    def begin_work(self, work: Work) -> None:
+        self._job._in_progress.add(work)
+
+    def end_work(self, work: Work) -> None:
+        self._job._end_work(work)
+
+    def revive(self) -> Flow[None]:
+        return self._job._revive()
+
+    def with_parent_job(self, path: str, body: Json) -> Json:
+        return with_parent_job(path, body, ParentJob(self._job.id, self.note_keyed_call))
+
+    def note_keyed_call(self, call: str) -> None:
+        is_outside_of_steps = current_work() is self._job._scope.work
+        if is_outside_of_steps:
+            self.keyed_call = call
+
+    def before_async_call(self) -> Optional[Awaitable[None]]:
+        has_steps = self._unstarted or self._running or self._waiting
+        return self._await_cancellations() if has_steps and self._job._is_async else None
+
+    def note_hold(self, has_ended: Callable[[], bool]) -> None:
         with self._mutex:
-            still_open = [other for other in self._holds if not other.has_ended()]
-            self._holds = [*still_open, hold]
+            still_open = [other for other in self._holds if not other()]
+            self._holds = [*still_open, has_ended]
 
     def _has_open_hold(self) -> bool:
-        return not all(hold.has_ended() for hold in self._holds)
+        return not all(has_ended() for has_ended in self._holds)
 
-    def add_lock(self, lock: Holding) -> None:
+    def note_lock(self, is_released: Callable[[], bool]) -> None:
         with self._mutex:
-            still_held = [other for other in self._locks if not other.is_released]
-            self._locks = [*still_held, lock]
+            still_held = [other for other in self._locks if not other()]
+            self._locks = [*still_held, is_released]
 
     def _holds_lock(self) -> bool:
         """A lost lock counts too, so that a mistake does not depend on the timing."""
-        return not all(lock.is_released for lock in self._locks)
+        return not all(is_released() for is_released in self._locks)
 
     # Handing the job over.
 

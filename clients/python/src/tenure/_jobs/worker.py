@@ -55,10 +55,10 @@ from typing import (
     Union,
 )
 
-from .._leases.lease import now
 from .._leases.session import process
 from .._once.foreign_errors import readable
 from .._transport import traces
+from .._transport.clock import now
 from .._transport.core import Core, Json, milliseconds, named
 from .._transport.dns import LOOKUP_WAIT_MAX, wait_for_any
 from .._transport.errors import (

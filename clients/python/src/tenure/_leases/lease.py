@@ -13,35 +13,28 @@ written closes that gap.
 
 from __future__ import annotations
 
-import functools
 import math
 import os
 import random
-import time
 from typing import Callable, Optional, Sequence
 
-from .._once.scope import NO_HANDLER, HandlerScope
-from .._transport.errors import LostError
+from .._transport.clock import now
+from .._transport.context import PROCESS, LeaseOwner
+from .._transport.core import Core, Json, Renewable
+from .._transport.errors import (
+    FencedError,
+    LostError,
+    NotFoundError,
+    SessionExpiredError,
+    TenureError,
+)
+from .._transport.flows import Flow, Pause
+from .._transport.retries import PAUSE_MAX, PAUSE_MIN
 from .._transport.threads import mutex
 
-# On Linux, CLOCK_MONOTONIC and `time.monotonic` stop while the machine sleeps. On Apple's systems
-# only `time.monotonic` stops. Windows has neither clock, and its `time.monotonic` does not stop.
-_CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
-
-# A clock that keeps running if a test freezes the date. freezegun replaces `time.monotonic` in all
-# modules, but neither `clock_gettime` nor a function inside a `partial`.
-monotonic = (
-    functools.partial(time.monotonic)
-    if _CLOCK is None
-    else functools.partial(time.clock_gettime, time.CLOCK_MONOTONIC)
-)
-
 MARGIN_MIN = 0.2
-
-
-def now() -> float:
-    """Seconds since the machine started."""
-    return monotonic() if _CLOCK is None else time.clock_gettime(_CLOCK)
+# How often a renewal task looks whether its lease has ended.
+CHECK_EVERY = 5.0
 
 
 def is_late(sent: float, ttl: float) -> bool:
@@ -54,22 +47,20 @@ class Lease:
 
     _ends_at_deadline = True
 
-    def __init__(
-        self, label: str, ttl: float, sent: float, scope: HandlerScope = NO_HANDLER
-    ) -> None:
+    def __init__(self, label: str, ttl: float, sent: float, owner: LeaseOwner = PROCESS) -> None:
         """`sent` is when the first try of the call that created the lease was sent."""
         self._label = label
         self._ttl = ttl
         self._sent = sent
         self._end_reason: Optional[str] = None
-        self.scope = scope
+        self.owner = owner
         self.ends_with_handler = False
         """No block will end the lease, so its renewals stop when its handler ends."""
         self.is_reporting = False
         """Its result is on its way, so it is renewed whatever becomes of its handler."""
         self.should_yield: Sequence[str] = ()
         """Locks of the session that a waiter with a higher priority wants."""
-        self.on_end: Optional[Callable[[Lease], object]] = None
+        self.on_end: Optional[Callable[[Renewable], object]] = None
         """Called by `end`. It must take no mutex, because the garbage collector can end a lease."""
         self._pid = os.getpid()
         self._mutex = mutex()
@@ -111,12 +102,12 @@ class Lease:
         return is_late(self._sent, self._ttl)
 
     def needs_renewal(self) -> bool:
-        is_forgotten = self.ends_with_handler and self.scope.has_ended
-        is_in_use = self.is_reporting or not (self.scope.is_abandoned or is_forgotten)
+        is_forgotten = self.ends_with_handler and self.owner.has_exited
+        is_in_use = self.is_reporting or not (self.owner.is_abandoned or is_forgotten)
         return is_in_use and not self.has_ended()
 
     def check(self, ignore_local_end: bool = False) -> None:
-        self.scope.check()
+        self.owner.check_not_abandoned()
         if ignore_local_end and not self.has_ended():
             return
 
@@ -163,3 +154,58 @@ class PendingLease(Lease):
     def sent(self) -> float:
         """The time from which the session's real lease counts."""
         return self._sent
+
+
+def keep_renewed(
+    core: Core,
+    lease: Lease,
+    path: str,
+    body: Json,
+    ttl: Callable[[Json], int],
+    then: Optional[Callable[[], Flow[None]]] = None,
+) -> Flow[None]:
+    """Renews a lease until it ends. The tries are so short that three of them fit into the
+    ttl. `ttl` reads the new ttl from a response, in milliseconds. `then` runs after each
+    renewal."""
+    while lease.needs_renewal():
+        pause = lease.pause()
+        if pause > 0:
+            # Wake up regularly, because the lease may be ended long before its next renewal.
+            yield Pause(min(pause, CHECK_EVERY))
+            continue
+
+        sent = now()
+        timeout = max(lease.ttl / 6, 0.1)
+        try:
+            response = yield from core.read(path, body, timeout, one_try=timeout)
+        except (SessionExpiredError, NotFoundError, FencedError) as error:
+            if isinstance(lease, PendingLease):
+                # The session may not exist yet. The call that creates it decides.
+                yield Pause(min(timeout, PAUSE_MAX))
+            else:
+                lease.end(str(error))
+        except TenureError:
+            # Retry even after a failed login: an operator may fix it before the lease expires.
+            yield Pause(min(timeout, PAUSE_MAX) if lease.lost() else PAUSE_MIN)
+        else:
+            lease.renewed(sent, ttl(response) / 1000)
+            if then is not None:
+                yield from then()
+
+
+def revive(
+    core: Core, lease: Lease, path: str, body: Json, ttl: Callable[[Json], int]
+) -> Flow[None]:
+    """Renews a lease that has ended locally. After an outage, another call may get through
+    before the next try of `keep_renewed`. The caller must still check the lease."""
+    if not lease.has_ended_locally():
+        return
+
+    try:
+        response, since = yield from core.renew_now(path, body)
+    except (NotFoundError, FencedError) as error:
+        lease.end(str(error))
+    except TenureError:
+        pass
+    else:
+        lease.renewed(since, ttl(response) / 1000)

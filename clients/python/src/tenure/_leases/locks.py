@@ -17,10 +17,11 @@ import math
 import os
 import secrets
 import sys
+import weakref
 from dataclasses import dataclass
-from typing import Any, Coroutine, Dict, List, Optional, Type, TypeVar
+from typing import Any, Callable, Coroutine, Dict, List, Optional, Type, TypeVar
 
-from .._once.scope import current_scope, current_work
+from .._transport.context import add_lock_guard, current_context
 from .._transport.core import Core, Json, milliseconds, read_payload
 from .._transport.errors import (
     InvalidError,
@@ -35,7 +36,6 @@ from .._transport.flows import Flow, HasCore, Pause, Redirectable, awaiting, blo
 from .._transport.request_ids import Request
 from .._transport.traces import Span
 from .django_db import open_transaction, refuse_transaction
-from .held_locks import LockClaim
 from .lease import Lease
 from .lock_owners import Block, BlockExit, Caller
 from .session import TTL, Holding, SessionBase, abandon, process, reference, start_with_lock
@@ -57,7 +57,7 @@ class GrantBase(HasCore):
         self._owner = owner
         self._allow_transaction = lock._allow_transaction
         self._released = False
-        self._scope = current_scope()
+        self._lease_owner = current_context().owner
         self._claim: Optional[LockClaim] = None
         """Set until the program releases the lock, or tries to."""
 
@@ -78,8 +78,9 @@ class GrantBase(HasCore):
     @property
     def lost(self) -> bool:
         """Whether this process must stop. Reads the clock."""
-        if self._scope.is_abandoned:
-            self._scope.saw_cancellation = True
+        try:
+            self._lease_owner.check_not_abandoned()
+        except LostError:
             return True
         return self._has_ended()
 
@@ -93,7 +94,7 @@ class GrantBase(HasCore):
 
     def check(self) -> None:
         """Raises `LostError` if the lock is lost. Call it before each effect that matters."""
-        self._scope.check()
+        self._lease_owner.check_not_abandoned()
         if self._released:
             raise LostError(f"`{self.name}` is lost: this process has released it")
         if self._holding.is_taken:
@@ -112,6 +113,27 @@ class GrantBase(HasCore):
     def __repr__(self) -> str:
         lost = " lost" if self._has_ended() else ""
         return f"<{type(self).__name__} {self.name} token={self.token}{lost}>"
+
+
+class LockClaim:
+    """Links the caller's context to a grant, which may arrive in another task. The lock then guards
+    the writes of the caller, and of the tasks that it starts.
+
+    The reference is weak, because a grant that the program drops must release its lock."""
+
+    def __init__(self) -> None:
+        self._grant: Callable[[], Optional[GrantBase]] = lambda: None
+        add_lock_guard(self)
+
+    def attach(self, grant: GrantBase) -> None:
+        self._grant = weakref.ref(grant)
+        grant._claim = self
+
+    def loss_check(self) -> Optional[Callable[[], bool]]:
+        grant = self._grant()
+        if grant is None or grant._claim is None:
+            return None
+        return lambda: grant._has_ended() and not grant._released
 
 
 def release(held: GrantBase) -> Flow[None]:
@@ -269,8 +291,7 @@ class LockBase(Redirectable):
 
 
 def acquire(lock: LockBase, kind: Type[H], claim: LockClaim) -> Flow[H]:
-    current_work().check()
-    current_scope().check()
+    current_context().check_new_lease()
     if not lock._allow_transaction:
         refuse_transaction(lock._call, lock.name, _STALE_READ)
     with Span("lock", {"tenure.lock.name": lock.name}) as span:
@@ -278,8 +299,10 @@ def acquire(lock: LockBase, kind: Type[H], claim: LockClaim) -> Flow[H]:
         span.set("tenure.token", held.token)
 
     claim.attach(held)
-    if job := current_work().running_job():
-        job._steps.add_lock(held._holding)
+
+    # The work must not keep the grant alive.
+    holding = held._holding
+    current_context().work.note_lock(lambda: holding.is_released)
     return held
 
 
@@ -307,7 +330,7 @@ def _wait(lock: LockBase, session: SessionBase, owner: Json) -> Flow[Json]:
         )
         # This process may have been frozen until after the end of its lease.
         session.check()
-        current_scope().check()
+        current_context().owner.check_not_abandoned()
     except BaseException as error:
         if isinstance(error, RefusedError):
             request.done()

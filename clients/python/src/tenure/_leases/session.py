@@ -17,7 +17,8 @@ import socket
 from dataclasses import dataclass
 from typing import Set, Tuple, Type, TypeVar
 
-from .._once.scope import current_scope, current_work
+from .._transport.clock import now
+from .._transport.context import current_context
 from .._transport.core import Core, Json, milliseconds
 from .._transport.errors import (
     LostError,
@@ -29,7 +30,7 @@ from .._transport.errors import (
 )
 from .._transport.flows import Flow, HasCore, Pause, awaiting, blocking
 from .._transport.retries import PAUSE_MAX
-from .lease import Lease, PendingLease, is_late, now
+from .lease import Lease, PendingLease, is_late, keep_renewed
 
 TTL = 15.0
 # Servers grant at least this ttl.
@@ -77,7 +78,7 @@ class SessionBase(HasCore):
 
     def _enter(self) -> None:
         # Only a block ties a session to a handler. Without one, other work may share the session.
-        self._lease.scope = current_scope()
+        self._lease.owner = current_context().owner
 
     def __del__(self) -> None:
         # End a session that is garbage collected, or it would be renewed forever.
@@ -98,8 +99,7 @@ def process() -> str:
 
 def start(core: Core, kind: Type[S], ttl: float, name: str = "") -> Flow[S]:
     """Creates a session, and starts renewing it."""
-    current_work().check()
-    current_scope().check()
+    current_context().check_new_lease()
 
     id = _new_id()
     body = {
@@ -140,14 +140,16 @@ def start_with_lock(
 
     # The server creates the session before the wait, so it needs renewals while the call is open.
     label = f"session {id}"
-    scope = current_scope()
-    pending = PendingLease(label, max(ttl, TTL_MIN), now(), scope)
+    owner = current_context().owner
+    pending = PendingLease(label, max(ttl, TTL_MIN), now(), owner)
 
     request = (core.wait_ids if wait else core.change_ids).request()
     try:
         if wait:
             renewal = {"sessions": [{"id": id}]}
-            renewals = core.keep(pending, _RENEW, renewal, functools.partial(_renewed, pending))
+            renewals = keep_renewed(
+                core, pending, _RENEW, renewal, functools.partial(_renewed, pending)
+            )
             core.background.renew(pending, renewals)
         grant = yield from core.wait("/v1/locks:acquire", body, request, wait)
     except SessionExpiredError as error:
@@ -164,7 +166,7 @@ def start_with_lock(
     sent = pending.sent
     if is_late(sent, ttl):
         sent = yield from _renew_late_grant(core, id, token)
-    session = SessionBase(core, id, token, Lease(label, ttl, sent, scope))
+    session = SessionBase(core, id, token, Lease(label, ttl, sent, owner))
     return _keep(session), grant
 
 
@@ -216,7 +218,7 @@ def _keep(session: S) -> S:
     check = functools.partial(_check_holdings, core, session.id, lease, session._holdings)
     body = {"sessions": [reference(session)]}
     renewed = functools.partial(_renewed, lease)
-    core.background.renew(lease, core.keep(lease, _RENEW, body, renewed, check))
+    core.background.renew(lease, keep_renewed(core, lease, _RENEW, body, renewed, check))
     session.check()
     return session
 

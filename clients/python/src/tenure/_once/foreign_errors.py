@@ -19,7 +19,7 @@ import sys
 import traceback
 from typing import Any, Dict, Iterable, Iterator, List, Optional
 
-from .._leases.lease import now
+from .._transport.clock import now
 from .._transport.errors import RetryableError, TenureError, describe
 
 # Errors can form cycles. After this many, the outcome is unknown.

@@ -1,7 +1,4 @@
-"""The link between a job's handler and the calls that it makes.
-
-Calls find their handler through context variables. Tasks and `asyncio.to_thread` inherit them, but
-a thread that the handler starts by itself usually does not.
+"""Nested work: a job's handler, and the steps and `once` calls inside it.
 
 The handler and the work of each step or `once` are nested scopes. A step's error ends the scopes
 that enclose it, and the client then refuses their changes. Work beside that step can still finish.
@@ -12,65 +9,51 @@ until the work has returned, or the handler's attempt is reported. New steps sta
 
 from __future__ import annotations
 
-import contextlib
-import re
-from contextvars import ContextVar
-from typing import (
-    TYPE_CHECKING,
-    Any,
-    Awaitable,
-    Callable,
-    Generic,
-    Iterator,
-    Mapping,
-    Optional,
-    TypeVar,
-)
+from typing import TYPE_CHECKING, Awaitable, Callable, Iterator, List, Optional, Protocol
 
-from .._transport.errors import AttemptEnded, LostError, describe
+from .._transport.context import BegunWork, Binding, RunningWork, current_context
+from .._transport.core import Json
+from .._transport.errors import AttemptEnded, describe
+from .._transport.flows import Flow
 
 if TYPE_CHECKING:
-    from .._jobs.job import Job
-    from .._transport.context import BegunWork
-    from .._web.exchange import Exchange
-
-T = TypeVar("T")
-
-# The calls that an ended scope may still make.
-_ALWAYS_ALLOWED = re.compile(
-    r"""
-    [^:]* | .*:(get|range|history|watch|poll)    # Reads.
-    | .*:(heartbeat|renew|extend|cancel-wait)    # Keeping a lease, or giving it up.
-    | /v1/(locks:release|sessions:end|reservations:cancel|services:(drain|deregister))
-    | /v1/idempotency:(complete|fail)            # Reports of work that has begun.
-    """,
-    re.VERBOSE,
-)
+    from .work import Work
 
 
-class Binding(Generic[T]):
-    """Sets a context variable during a `with` block. A `contextmanager` would assign to the
-    traceback of an error, which fails for a frozen dataclass."""
+class EnclosingJob(Protocol):
+    """What work reports to the job that it runs in. `JobSteps` implements this."""
 
-    def __init__(self, variable: ContextVar[T], value: T) -> None:
-        self._variable = variable
-        self._value = value
+    def is_running(self) -> bool:
+        """Whether the job's handler is still running."""
 
-    def __enter__(self) -> None:
-        self._token = self._variable.set(self._value)
+    def admit_once(self, work: Work) -> None:
+        """Raises `AttemptEnded` if a `once` may not begin here."""
 
-    def __exit__(self, *error: object) -> None:
-        # The garbage collector closes an abandoned task in another context.
-        with contextlib.suppress(ValueError):
-            self._variable.reset(self._token)
+    def begin_work(self, work: Work) -> None: ...
+    def end_work(self, work: Work) -> None: ...
+
+    def revive(self) -> Flow[None]:
+        """Renews the job's lease at once if it has only ended on this worker's clock."""
+
+    def hold_error_of_once(self, work: Work, error: BaseException) -> Flow[None]:
+        """Returns when the caller of a `once` may get its error."""
+
+    # A scope passes these on from the call context: see `RunningWork`.
+
+    def with_parent_job(self, path: str, body: Json) -> Json: ...
+    def before_async_call(self) -> Optional[Awaitable[None]]: ...
+    def note_lock(self, is_released: Callable[[], bool]) -> None: ...
+    def note_hold(self, has_ended: Callable[[], bool]) -> None: ...
 
 
-class WorkScope:
+class WorkScope(RunningWork):
     """A handler, or the work of a step or of `once`."""
 
-    def __init__(self, parent: Optional[WorkScope] = None) -> None:
+    def __init__(
+        self, parent: Optional[WorkScope] = None, job: Optional[EnclosingJob] = None
+    ) -> None:
         self._parent = parent
-        self._job: Optional[Job] = None if parent is None else parent._job
+        self._job: Optional[EnclosingJob] = job if parent is None else parent._job
         self.is_protected = False
         """No other process can begin this work, so the local end of a lease does not stop it."""
         self.is_over = False
@@ -80,8 +63,8 @@ class WorkScope:
         self.begun: Optional[BegunWork] = None
         """Set while the program's function runs."""
 
-    def current(self) -> Binding[WorkScope]:
-        return Binding(_current_work, self)
+    def current(self) -> Binding:
+        return Binding(work=self)
 
     def enclosing(self) -> Iterator[WorkScope]:
         """Yields this scope, and then the scopes around it."""
@@ -90,10 +73,10 @@ class WorkScope:
             yield scope
             scope = scope._parent
 
-    def running_job(self) -> Optional[Job]:
+    def running_job(self) -> Optional[EnclosingJob]:
         """The job that this scope belongs to, unless its handler has ended."""
         job = self._job
-        return None if job is None or job._scope.has_ended else job
+        return job if job is not None and job.is_running() else None
 
     def is_in_protected_work(self) -> bool:
         return any(scope.is_protected and not scope.is_over for scope in self.enclosing())
@@ -121,66 +104,29 @@ class WorkScope:
             if not scope.is_over:
                 return
 
+    def begun_work(self) -> List[BegunWork]:
+        return [begun for scope in self.enclosing() if (begun := scope.begun)]
 
-class HandlerScope:
-    """One call of a job's handler."""
+    def with_parent_job(self, path: str, body: Json) -> Json:
+        job = self.running_job()
+        return body if job is None else job.with_parent_job(path, body)
 
-    def __init__(self, job: Optional[Job] = None) -> None:
-        self.has_ended = False
-        self.is_abandoned = False
-        """Its leases expire. They are not released, because it may still be using them."""
-        self.saw_cancellation = False
-        """It may have given up halfway, so returning does not complete its job."""
-        self.work = WorkScope()
-        self.work._job = job
-        self.before_async_call: Optional[Callable[[], Awaitable[None]]] = None
+    def before_async_call(self) -> Optional[Awaitable[None]]:
+        return None if self._job is None else self._job.before_async_call()
 
-    def __enter__(self) -> None:
-        self._tokens = _current.set(self), _current_work.set(self.work)
+    def note_lock(self, is_released: Callable[[], bool]) -> None:
+        if job := self.running_job():
+            job.note_lock(is_released)
 
-    def __exit__(self, *error: object) -> None:
-        self.has_ended = True
-        self.work.begun = None
-
-        scope_token, work_token = self._tokens
-        with contextlib.suppress(ValueError):  # As in `Binding`.
-            _current_work.reset(work_token)
-            _current.reset(scope_token)
-
-    def check(self) -> None:
-        if self.is_abandoned:
-            self.saw_cancellation = True
-            raise LostError("the worker has abandoned this handler")
+    def note_hold(self, has_ended: Callable[[], bool]) -> None:
+        if job := self.running_job():
+            job.note_hold(has_ended)
 
 
-# The scope of all code outside of handlers. It never ends, and is never abandoned.
-NO_HANDLER = HandlerScope()
-_current: ContextVar[HandlerScope] = ContextVar("tenure.handler", default=NO_HANDLER)
-_current_work: ContextVar[WorkScope] = ContextVar("tenure.work", default=NO_HANDLER.work)
-current_exchange: ContextVar[Optional[Exchange]] = ContextVar("tenure.exchange", default=None)
-
-
-def current_scope() -> HandlerScope:
-    return _current.get()
+# The scope of all code outside of handlers and work. It never ends.
+_OUTSIDE = WorkScope()
 
 
 def current_work() -> WorkScope:
-    return _current_work.get()
-
-
-def check_call(path: str, body: Mapping[str, Any]) -> None:
-    """Raises `AttemptEnded` instead of a change from an ended scope. Every call passes here.
-
-    Code that repeats or undoes an interrupted call in the background must also check before that
-    call, or it would send what was refused."""
-    try:
-        current_work().check()
-    except AttemptEnded:
-        if not (_ALWAYS_ALLOWED.fullmatch(path) or releases_lock(path, body)):
-            raise
-
-
-def releases_lock(path: str, body: Mapping[str, Any]) -> bool:
-    if path != "/v1/txn:run" or body.keys() - {"request"} != {"then"}:
-        return False
-    return all(operation.keys() <= {"lock_release", "session_end"} for operation in body["then"])
+    work = current_context().work
+    return work if isinstance(work, WorkScope) else _OUTSIDE

@@ -20,11 +20,11 @@ import logging
 import sys
 from typing import Any, Callable, Literal, Optional, Union
 
-from .._jobs.parent_job import with_parent_job
 from .._leases.django_db import refuse_transaction
-from .._leases.lease import WorkLease, is_late, now
+from .._leases.lease import WorkLease, is_late, keep_renewed, revive
 from .._leases.session import TTL, process
-from .._transport.context import ONCE_WAIT_MAX, BegunWork
+from .._transport.clock import now
+from .._transport.context import BegunWork, current_context
 from .._transport.core import Core, Json, milliseconds, retention_ms
 from .._transport.errors import (
     AttemptEnded,
@@ -61,12 +61,14 @@ from .failures import (
 from .foreign_errors import releases_key
 from .keys import Key, key_text
 from .results import decode, encode, fingerprint_of
-from .scope import WorkScope, current_scope, current_work
+from .scope import WorkScope, current_work
 from .settle import Done, Settler, SettleResult, UnknownAttempt, check_settle
 
 log = logging.getLogger("tenure")
 
 UNDECIDED_RETRY_AFTER_MS = 5000
+# How long each call waits out an outage in a `once` outside of jobs and requests.
+ONCE_WAIT_MAX = 1800.0
 
 _HEARTBEAT = "/v1/idempotency:heartbeat"
 
@@ -139,8 +141,8 @@ class Attempt:
 
         ttl = int(granted["attempt_ttl_ms"]) / 1000
         label = f"attempt {self.number} of {self._label}"
-        self._lease = WorkLease(label, ttl, sent, current_scope())
-        heartbeats = core.keep(self._lease, _HEARTBEAT, self._name, _ttl)
+        self._lease = WorkLease(label, ttl, sent, current_context().owner)
+        heartbeats = keep_renewed(core, self._lease, _HEARTBEAT, self._name, _ttl)
         core.background.renew(self._lease, heartbeats)
 
     def check(self) -> None:
@@ -277,16 +279,15 @@ def begin(core: Core, body: Json) -> Flow[Union[Attempt, Json]]:
     """Returns an attempt, or the `replay` of work that is done. Raises `InFlightError` if another
     caller is doing it."""
     core = core.active
-    scope = current_scope()
-    current_work().check()
-    scope.check()
+    context = current_context()
+    context.check_new_lease()
 
     sent = now()
     request = core.change_ids.request()
-    body = with_parent_job("/v1/idempotency:begin", {**body, "waiter": request.name})
+    body = context.work.with_parent_job("/v1/idempotency:begin", {**body, "waiter": request.name})
     try:
         response = yield from core.wait("/v1/idempotency:begin", body, request, 0)
-        scope.check()
+        context.owner.check_not_abandoned()
     except BaseException as error:
         is_refused = isinstance(error, RefusedError) and error.outcome == "not_applied"
         if is_refused or isinstance(error, UnavailableError):
@@ -371,7 +372,7 @@ def _may_run(attempt: Attempt, settler: Settler) -> Flow[bool]:
         decision = yield from settler.decide(lost_attempt, attempt._label)
         if "release" in decision:
             # The work never ran. It may run now, if the lease has outlasted `settle`.
-            attempt._lease.scope.check()
+            attempt._lease.owner.check_not_abandoned()
             if not attempt._lease.lost():
                 return True
     except BaseException:
@@ -511,12 +512,11 @@ def once(
     job = call.scope.running_job()
     try:
         if job is not None:
-            job._steps.refuse_if_beside_wait(call)
-            job._steps.note_begin(call)
+            job.admit_once(call)
         outcome = yield from run_once(core, call, until)
     except (Exception, AttemptEnded) as error:
         if job is not None:
-            yield from job._steps.hold_error_of_once(call, error)
+            yield from job.hold_error_of_once(call, error)
         raise
 
     if isinstance(outcome, FailedError):
@@ -544,19 +544,19 @@ def run_once(core: Core, work: Work, until: float) -> Flow[Union[Once, FailedErr
         return (yield from _begin_and_run(core, work, until))
 
     work.scope.is_protected = work.settle is None and work.body["on_unknown"] != "RETRY"
-    job._in_progress.add(work)
+    job.begin_work(work)
     try:
         outcome = yield from _begin_and_run(core, work, until)
     except Exception:
         # The handler may catch an error of `once`, and continue.
         if work.has_begun and not work.name:
-            yield from job._revive()
+            yield from job.revive()
         raise
     else:
-        yield from job._revive()
+        yield from job.revive()
         return outcome
     finally:
-        job._end_work(work)
+        job.end_work(work)
 
 
 def _begin_and_run(core: Core, work: Work, until: float) -> Flow[Union[Once, FailedError]]:
@@ -623,8 +623,8 @@ def _prepare_in_job(work: Work, attempt: Attempt) -> Flow[None]:
     attempt._is_protected = scope.is_in_protected_work() if work.name else scope.is_protected
 
     try:
-        yield from job._revive()
-        yield from attempt._core.revive(attempt._lease, _HEARTBEAT, attempt._name, _ttl)
+        yield from job.revive()
+        yield from revive(attempt._core, attempt._lease, _HEARTBEAT, attempt._name, _ttl)
         attempt.check()
         work.check_start()
     except BaseException as error:

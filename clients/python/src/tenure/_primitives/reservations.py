@@ -10,11 +10,11 @@ from __future__ import annotations
 import contextlib
 from typing import Optional, Type, TypeVar
 
-from .._jobs.parent_job import with_parent_job
-from .._leases.lease import WorkLease, is_late, now
+from .._leases.lease import WorkLease, is_late, keep_renewed
 from .._leases.session import TTL, process
 from .._once.keys import Id, id_text, key_fields
-from .._once.scope import current_scope, current_work
+from .._transport.clock import now
+from .._transport.context import current_context
 from .._transport.core import Core, Json, milliseconds
 from .._transport.errors import (
     ConflictError,
@@ -73,7 +73,7 @@ def take(
 
     until = now() + TTL + EXPIRY_MARGIN
     while True:
-        current_scope().check()
+        current_context().owner.check_not_abandoned()
         try:
             yield from pool._core.change("/v1/reservations:reserve", body)
             return True
@@ -141,7 +141,9 @@ class ReservationBase(HasCore):
 
         ttl = int(response["hold_ms"]) / 1000
         began = sent + int(response["waited_ms"]) / 1000
-        self._lease = WorkLease(f"hold {self.id} of `{self.pool}`", ttl, began, current_scope())
+        self._lease = WorkLease(
+            f"hold {self.id} of `{self.pool}`", ttl, began, current_context().owner
+        )
         self._lease.ends_with_handler = True
 
     @property
@@ -174,7 +176,7 @@ def confirm(hold: ReservationBase) -> Flow[None]:
     """Makes the reservation final, unless it already is. Raises `FencedError` if the hold has
     expired or was cancelled. The units may be paid for by now, so this waits until a server
     responds. If it is interrupted, retries continue in the background."""
-    current_work().check()
+    current_context().work.check()
 
     core = hold._core
     lease = hold._lease
@@ -295,7 +297,7 @@ def reserve(
         # The renewals must not refer to the hold: they end when it is garbage collected.
         lease = hold._lease
         extend = {**_name(hold), "hold_ms": body["hold_ms"]}
-        core.background.renew(lease, core.keep(lease, _EXTEND, extend, _ttl))
+        core.background.renew(lease, keep_renewed(core, lease, _EXTEND, extend, _ttl))
     return hold
 
 
@@ -305,10 +307,9 @@ def _ttl(extension: Json) -> int:
 
 def _try_reserve(core: Core, kind: Type[H], body: Json, wait: float) -> Flow[H]:
     """Makes one reserve call. If it is interrupted or gets no response, it is withdrawn."""
-    current_work().check()
-    current_scope().check()
+    current_context().check_new_lease()
 
-    body = with_parent_job("/v1/reservations:reserve", body)
+    body = current_context().work.with_parent_job("/v1/reservations:reserve", body)
     if wait:
         body = {**body, "wait_ms": milliseconds(wait, "wait")}
 
@@ -316,7 +317,7 @@ def _try_reserve(core: Core, kind: Type[H], body: Json, wait: float) -> Flow[H]:
     sent = now()
     try:
         response = yield from core.wait("/v1/reservations:reserve", body, request, wait)
-        current_scope().check()
+        current_context().owner.check_not_abandoned()
     except RefusedError:
         request.done()
         raise
@@ -331,9 +332,8 @@ def _try_reserve(core: Core, kind: Type[H], body: Json, wait: float) -> Flow[H]:
         yield from _renew_late_grant(hold, body["hold_ms"])
 
     # The job must not be handed over or suspended while this hold is open.
-    job = current_work().running_job()
-    if job is not None and not hold.confirmed:
-        job._steps.add_hold(hold._lease)
+    if not hold.confirmed:
+        current_context().work.note_hold(hold._lease.has_ended)
     return hold
 
 

@@ -1,26 +1,203 @@
-"""How long the calls of begun work wait for Tenure or its record store.
+"""The call context: the one hook by which running work influences the calls that it makes.
 
-Begun work is a job's handler, the work or `settle` of a step or `once`, or a protected web request.
-An error in the middle of it would repeat the work or need a person, so its calls keep trying after
-the client's timeout. New work loses nothing by failing, and does not wait.
+The transport knows nothing about jobs, steps, web requests or locks. The higher parts put them into
+the `CallContext`, and each call asks it:
+
+- May this change be sent? Not if a step has ended the job's attempt.
+- How long may it wait out an outage? Begun work keeps trying after the client's timeout, because an
+  error would repeat the work or need a person. New work loses nothing by failing.
+- Which job is its parent, and which locks guard it?
+
+The context is in a context variable. Tasks and `asyncio.to_thread` inherit it, but a thread that
+the program starts by itself usually does not.
 """
 
 from __future__ import annotations
 
-import contextlib
 import math
-from typing import TYPE_CHECKING, Callable, List, Optional
+import re
+import weakref
+from contextvars import ContextVar
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Awaitable,
+    Callable,
+    Dict,
+    List,
+    Mapping,
+    NamedTuple,
+    Optional,
+    Protocol,
+    Tuple,
+)
 
-from .._leases.lease import now
-from .._once.scope import NO_HANDLER, Binding, current_exchange, current_work
+from .clock import now
+from .errors import AttemptEnded
 
 if TYPE_CHECKING:
     from .core import Core
 
-# For all calls of a web request together, because its client is waiting too.
-REQUEST_WAIT_MAX = 20.0
-# For each call in a `once` outside of jobs and requests.
-ONCE_WAIT_MAX = 1800.0
+# The calls that ended work may still make.
+_ALWAYS_ALLOWED = re.compile(
+    r"""
+    [^:]* | .*:(get|range|history|watch|poll)    # Reads.
+    | .*:(heartbeat|renew|extend|cancel-wait)    # Keeping a lease, or giving it up.
+    | /v1/(locks:release|sessions:end|reservations:cancel|services:(drain|deregister))
+    | /v1/idempotency:(complete|fail)            # Reports of work that has begun.
+    """,
+    re.VERBOSE,
+)
+_KEY_WRITES = ("/v1/kv:put", "/v1/kv:delete", "/v1/txn:run")
+
+
+class RunningWork:
+    """Work that makes calls. `WorkScope` and `Exchange` override these defaults, which apply to
+    code outside of any work."""
+
+    def check(self) -> None:
+        """Raises `AttemptEnded` if the work may no longer change anything."""
+
+    def begun_work(self) -> List[BegunWork]:
+        """The limits for waiting out an outage, innermost first."""
+        return []
+
+    def with_parent_job(self, path: str, body: Dict[str, Any]) -> Dict[str, Any]:
+        """Names the work's job in a change. Call this only once for a request id, because a repeat
+        must have the same body."""
+        return body
+
+    def before_async_call(self) -> Optional[Awaitable[None]]:
+        """Returns what an async call of the program must wait for first, if anything."""
+        return None
+
+    def note_lock(self, is_released: Callable[[], bool]) -> None:
+        """The work has acquired a lock."""
+
+    def note_hold(self, has_ended: Callable[[], bool]) -> None:
+        """The work has made a reservation that is not confirmed yet."""
+
+
+class LeaseOwner:
+    """The code that new leases belong to: a job's handler, or by default the whole process."""
+
+    @property
+    def has_exited(self) -> bool:
+        return False
+
+    @property
+    def is_abandoned(self) -> bool:
+        """If so, its leases expire. They are not released, because it may still be using them."""
+        return False
+
+    def check_not_abandoned(self) -> None:
+        """Raises `LostError` if it is abandoned."""
+
+
+class LockGuard(Protocol):
+    """A lock that the caller has asked for."""
+
+    def loss_check(self) -> Optional[Callable[[], bool]]:
+        """If the caller holds the lock now, returns a function that detects its loss."""
+
+
+NO_WORK = RunningWork()
+PROCESS = LeaseOwner()
+
+
+class CallContext(NamedTuple):
+    """What surrounds the calling code."""
+
+    work: RunningWork = NO_WORK
+    """The innermost handler, step or `once`."""
+    request: RunningWork = NO_WORK
+    """The protected web request."""
+    owner: LeaseOwner = PROCESS
+    locks: Tuple[weakref.ref[LockGuard], ...] = ()
+
+    def check_call(self, path: str, body: Mapping[str, Any]) -> None:
+        """Raises `AttemptEnded` instead of a change from ended work. Every call passes here."""
+        try:
+            self.work.check()
+        except AttemptEnded:
+            if not (_ALWAYS_ALLOWED.fullmatch(path) or _releases_lock(path, body)):
+                raise
+
+    def check_new_lease(self) -> None:
+        """Raises if the caller may not acquire anything. `check_call` would be too late: the
+        background thread repeats or undoes an interrupted call, and would send what was refused."""
+        self.work.check()
+        self.owner.check_not_abandoned()
+
+    def begun_work(self, core: Core) -> List[BegunWork]:
+        """Returns the work for which a call of this client waits, innermost first."""
+        works = self.work.begun_work() + self.request.begun_work()
+
+        # A second client with its own timeout is how a program asks for a quick failure.
+        if core.has_explicit_timeout and all(work.core is not core for work in works):
+            return []
+        return works
+
+    def loss_checks(self, path: str, body: Mapping[str, Any]) -> List[Callable[[], bool]]:
+        """Returns a check for each of the caller's locks if this change writes keys. Such a write
+        must not outlast its lock, or it could overwrite what the next holder has written."""
+        if path not in _KEY_WRITES or _releases_lock(path, body):
+            return []
+
+        guards = [guard for reference in self.locks if (guard := reference())]
+        return [check for guard in guards if (check := guard.loss_check())]
+
+
+_EMPTY = CallContext()
+_current: ContextVar[CallContext] = ContextVar("tenure.context", default=_EMPTY)
+current_context = _current.get
+
+
+class Binding:
+    """Replaces fields of the context during a `with` block. A `contextmanager` would assign to the
+    traceback of an error, which fails for a frozen dataclass."""
+
+    def __init__(
+        self,
+        *,
+        work: Optional[RunningWork] = None,
+        request: Optional[RunningWork] = None,
+        owner: Optional[LeaseOwner] = None,
+    ) -> None:
+        self._work = work
+        self._request = request
+        self._owner = owner
+
+    def __enter__(self) -> None:
+        work, request, owner, locks = _current.get()
+        inner = CallContext(
+            self._work or work, self._request or request, self._owner or owner, locks
+        )
+        self._token = _current.set(inner)
+
+    def __exit__(self, *error: object) -> None:
+        locks = _current.get().locks
+        try:
+            _current.reset(self._token)
+        except ValueError:
+            return  # The garbage collector closes an abandoned task in another context.
+
+        # A lock that the block has acquired may still be held.
+        outer = _current.get()
+        if outer.locks is not locks:
+            _current.set(outer._replace(locks=locks))
+
+
+def outside_of_work() -> Binding:
+    """A block for tasks that inherit the context of begun work, but are no part of it."""
+    return Binding(work=NO_WORK, request=NO_WORK)
+
+
+def add_lock_guard(guard: LockGuard) -> None:
+    """Adds a lock to the context for as long as its guard exists."""
+    context = _current.get()
+    living = [reference for reference in context.locks if reference()]
+    _current.set(context._replace(locks=(*living, weakref.ref(guard))))
 
 
 class BegunWork:
@@ -51,19 +228,6 @@ class BegunWork:
         self.budget -= self._charged_until - start
 
 
-def enclosing_work(core: Core) -> List[BegunWork]:
-    """Returns the work for which a call of this client waits, innermost first."""
-    candidates: List[Optional[BegunWork]] = [scope.begun for scope in current_work().enclosing()]
-    if exchange := current_exchange.get():
-        candidates.append(exchange.begun)
-    works = [work for work in candidates if work is not None]
-
-    # A second client with its own timeout is how a program asks for a quick failure.
-    if core.has_explicit_timeout and all(work.core is not core for work in works):
-        return []
-    return works
-
-
 def wait_left(works: List[BegunWork], call_began: float) -> float:
     """Returns how many more seconds a call inside of `works` may wait."""
     if not works or not all(work.is_wanted() for work in works):
@@ -73,9 +237,7 @@ def wait_left(works: List[BegunWork], call_began: float) -> float:
     return min(budget, call_began + works[-1].call_wait_max - now())
 
 
-def outside_of_work() -> contextlib.ExitStack:
-    """A block for tasks that inherit the context of begun work, but are no part of it."""
-    bindings = contextlib.ExitStack()
-    bindings.enter_context(NO_HANDLER.work.current())
-    bindings.enter_context(Binding(current_exchange, None))
-    return bindings
+def _releases_lock(path: str, body: Mapping[str, Any]) -> bool:
+    if path != "/v1/txn:run" or body.keys() - {"request"} != {"then"}:
+        return False
+    return all(operation.keys() <= {"lock_release", "session_end"} for operation in body["then"])

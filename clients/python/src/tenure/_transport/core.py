@@ -36,6 +36,7 @@ from typing import (
     List,
     Mapping,
     Optional,
+    Protocol,
     Set,
     Tuple,
     TypeVar,
@@ -44,21 +45,15 @@ from typing import (
 )
 from urllib.parse import urlencode
 
-from .._jobs.parent_job import with_parent_job
-from .._leases.held_locks import guarding_locks
-from .._leases.lease import Lease, PendingLease, monotonic, now
-from .._once.scope import check_call, current_scope
 from . import threads
 from .batch import AsyncBatcher, Batcher, may_join
-from .context import enclosing_work, outside_of_work, wait_left
+from .clock import monotonic, now
+from .context import current_context, outside_of_work, wait_left
 from .dns import RETRY_AFTER, wait_for_any
 from .errors import (
     AttemptEnded,
-    FencedError,
     InvalidError,
-    NotFoundError,
     RefusedError,
-    SessionExpiredError,
     TenureError,
     UnavailableError,
     UnknownError,
@@ -81,7 +76,6 @@ codecs.lookup("idna")
 TIMEOUT = 5.0
 # How long to wait for a member's cluster id, in the first and in the second round.
 CHOOSE_TRIES = (0.2, 1.0)
-CHECK_EVERY = 5.0
 # The longest delay before a lease gets its renewal task. Most leases end sooner, and need none.
 RENEW_AFTER = 1.0
 # How long an exiting program waits for calls that release a resource, measured from their first
@@ -144,6 +138,18 @@ def read_payload(response: Mapping[str, Any], name: str) -> bytes:
     if f"{name}_bytes" in response:
         return base64.b64decode(response[f"{name}_bytes"])
     return str(response.get(name, "")).encode()
+
+
+class Renewable(Protocol):
+    """What the transport needs to know about a lease, to limit a wait and to schedule renewals."""
+
+    on_end: Optional[Callable[[Renewable], object]]
+
+    def check(self) -> None: ...
+    def left(self) -> float: ...
+    def pause(self) -> float: ...
+    def needs_renewal(self) -> bool: ...
+    def end(self, reason: str) -> None: ...
 
 
 class Core:
@@ -229,8 +235,8 @@ class Core:
         threads.refuse_eventlet()
         http = http or self.active._async_http()
         # Cleanup and background work have no name, and never wait.
-        if call and (prepare := current_scope().before_async_call):
-            await prepare()
+        if call and (preparation := current_context().work.before_async_call()):
+            await preparation
 
         try:
             action = next(flow)
@@ -340,16 +346,22 @@ class Core:
         """Makes a change that happens at most once."""
         request = self.change_ids.request()
         try:
-            body = {**with_parent_job(path, body), "request": request.meta}
+            context = current_context()
+            body = {**context.work.with_parent_job(path, body), "request": request.meta}
             tries_max = None if retry else len(self.members)
-            locks = guarding_locks(path, body)
-            retries = Retries(self, timeout, changes=True, tries_max=tries_max, locks=locks)
+            checks = context.loss_checks(path, body)
+            retries = Retries(self, timeout, changes=True, tries_max=tries_max, loss_checks=checks)
             return (yield from self._call(path, body, retries))
         finally:
             request.done()
 
     def wait(
-        self, path: str, body: Json, request: Request, wait: float, lease: Optional[Lease] = None
+        self,
+        path: str,
+        body: Json,
+        request: Request,
+        wait: float,
+        lease: Optional[Renewable] = None,
     ) -> Flow[Json]:
         """Makes a change that may have to wait for other clients, for up to `wait` seconds and only
         while `lease` lasts. If no response comes, the caller must undo it, using the request id."""
@@ -358,11 +370,11 @@ class Core:
         return self._call(path, body, retries, lease)
 
     def _call(
-        self, path: str, body: Json, retries: Retries, lease: Optional[Lease] = None
+        self, path: str, body: Json, retries: Retries, lease: Optional[Renewable] = None
     ) -> Flow[Json]:
         """Tries one member after another, until one gives a result or a final refusal, or `retries`
         gives up. Raises `LostError` if `lease` is lost before a try."""
-        check_call(path, body)
+        current_context().check_call(path, body)
         path, content = self._encode(path, body)
         if not all(host.addresses for host in self.hosts):
             yield from retries.wait_for_lookup()
@@ -516,12 +528,12 @@ class Core:
         return _cluster(reply.json()) if isinstance(reply, ApiResponse) else ""
 
     def deliver(
-        self, path: str, body: Json, retry_for: float = 0, ends: Optional[Lease] = None
+        self, path: str, body: Json, retry_for: float = 0, ends: Optional[Renewable] = None
     ) -> Flow[Json]:
         """Makes a change that must reach the server, and is safe to repeat. If no response arrives
         within the timeout and `retry_for`, or if the caller is stopped, retries continue in the
         background. The lease `ends` is renewed until the change has arrived."""
-        check_call(path, body)
+        current_context().check_call(path, body)
 
         began = now()
         # SystemExit, Ctrl-C or a cancelled task: the program must end without waiting for a server.
@@ -554,7 +566,7 @@ class Core:
 
     def _may_repeat(self, began: float, last_sent: float, retry_for: float) -> bool:
         """Whether `deliver` tries again under a new request id."""
-        works = enclosing_work(self)
+        works = current_context().begun_work(self)
         if any(work.budget <= 0 for work in works):
             return False
 
@@ -562,7 +574,7 @@ class Core:
         return now() < began + retry_for or (has_outlived_id and wait_left(works, began) > 0)
 
     def deliver_later(
-        self, path: str, body: Json, began: Optional[float] = None, ends: Optional[Lease] = None
+        self, path: str, body: Json, began: Optional[float] = None, ends: Optional[Renewable] = None
     ) -> None:
         """Like `deliver`, but entirely in the background."""
 
@@ -573,57 +585,6 @@ class Core:
         label = f"{path} for `{body['key']}`" if "key" in body else path
         if not self.background.finish(label, send, began):
             _end(ends)
-
-    def keep(
-        self,
-        lease: Lease,
-        path: str,
-        body: Json,
-        ttl: Callable[[Json], int],
-        then: Optional[Callable[[], Flow[None]]] = None,
-    ) -> Flow[None]:
-        """Renews a lease until it ends. The tries are so short that three of them fit into the
-        ttl. `ttl` reads the new ttl from a response, in milliseconds. `then` runs after each
-        renewal."""
-        while lease.needs_renewal():
-            pause = lease.pause()
-            if pause > 0:
-                # Wake up regularly, because the lease may be ended long before its next renewal.
-                yield Pause(min(pause, CHECK_EVERY))
-                continue
-
-            sent = now()
-            timeout = max(lease.ttl / 6, 0.1)
-            try:
-                response = yield from self.read(path, body, timeout, one_try=timeout)
-            except (SessionExpiredError, NotFoundError, FencedError) as error:
-                if isinstance(lease, PendingLease):
-                    # The session may not exist yet. The call that creates it decides.
-                    yield Pause(min(timeout, PAUSE_MAX))
-                else:
-                    lease.end(str(error))
-            except TenureError:
-                # Retry even after a failed login: an operator may fix it before the lease expires.
-                yield Pause(min(timeout, PAUSE_MAX) if lease.lost() else PAUSE_MIN)
-            else:
-                lease.renewed(sent, ttl(response) / 1000)
-                if then is not None:
-                    yield from then()
-
-    def revive(self, lease: Lease, path: str, body: Json, ttl: Callable[[Json], int]) -> Flow[None]:
-        """Renews a lease that has ended locally. After an outage, another call may get through
-        before the next try of `keep`. The caller must still check the lease."""
-        if not lease.has_ended_locally():
-            return
-
-        try:
-            response, since = yield from self.renew_now(path, body)
-        except (NotFoundError, FencedError) as error:
-            lease.end(str(error))
-        except TenureError:
-            pass
-        else:
-            lease.renewed(since, ttl(response) / 1000)
 
     def retry_until_response(self, path: str, body: Json) -> Flow[None]:
         """Repeats a change until a server has accepted it, or refused it for good."""
@@ -658,7 +619,7 @@ class Background:
         self._slots: Optional[asyncio.Semaphore] = None
         self._tasks: Set[asyncio.Task[Any]] = set()
 
-        self._new_leases: Dict[Lease, Flow[None]] = {}
+        self._new_leases: Dict[Renewable, Flow[None]] = {}
         self._gathers_until = 0.0
         """Until this time, new leases in `_new_leases` are picked up by an already started task."""
         self._unfinished: Dict[Callable[[], Flow[None]], Optional[float]] = {}
@@ -670,7 +631,7 @@ class Background:
         """Runs a flow until it ends, or until the program ends."""
         self._start(self._run(flow))
 
-    def renew(self, lease: Lease, flow: Flow[None]) -> None:
+    def renew(self, lease: Renewable, flow: Flow[None]) -> None:
         """Runs the flow that renews a lease, after a short delay. Most leases end before then, and
         waking the background thread for each of them would cost more than their calls."""
         delay = min(RENEW_AFTER, lease.pause() / 2)
@@ -712,7 +673,7 @@ class Background:
         with contextlib.suppress(TenureError), outside_of_work():
             await core.run_async(flow, http=self._http, slots=slots)
 
-    async def _renew_later(self, leases: Dict[Lease, Flow[None]], due: float) -> None:
+    async def _renew_later(self, leases: Dict[Renewable, Flow[None]], due: float) -> None:
         await asyncio.sleep(due - now())
         with self._mutex:
             if leases is self._new_leases:
@@ -884,7 +845,7 @@ def _at_exit() -> None:
         core.close()
 
 
-def _end(lease: Optional[Lease]) -> None:
+def _end(lease: Optional[Renewable]) -> None:
     if lease is not None:
         lease.end("its work has ended")
 

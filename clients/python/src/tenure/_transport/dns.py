@@ -14,8 +14,8 @@ import os
 import socket
 from typing import Any, Dict, List, Sequence
 
-from .._leases.lease import now
 from . import threads
+from .clock import now
 from .flows import Flow, Pause
 
 # A new connection starts a lookup if the last one is this old.

@@ -37,7 +37,7 @@ from typing import (
 )
 from urllib.parse import quote, urlsplit
 
-from .._leases.lease import now
+from .clock import now
 from .dns import REFRESH_AFTER, RETRY_AFTER, Host, address_of, host_named
 from .flows import ApiRequest, NoResponse, Reply
 from .http_messages import BadRequest, BadResponse, ResponseParser, encode_request

@@ -8,16 +8,15 @@ from __future__ import annotations
 import logging
 import math
 import random
-from typing import TYPE_CHECKING, Any, Dict, List, Optional, Sequence
+from typing import TYPE_CHECKING, Any, Callable, Dict, List, Optional, Sequence
 
-from .._leases.lease import now
-from .context import BegunWork, enclosing_work, wait_left
+from .clock import now
+from .context import BegunWork, current_context, wait_left
 from .dns import LOOKUP_WAIT_MAX, wait_for_any
 from .errors import InvalidError, TenureError, UnavailableError, UnknownError, refused
 from .flows import Flow, NoResponse, Pause
 
 if TYPE_CHECKING:
-    from .._leases.locks import GrantBase
     from .core import Core
 
 log = logging.getLogger("tenure")
@@ -49,7 +48,7 @@ class Retries:
         tries_max: Optional[int] = None,
         wait: float = 0,
         creates_session: bool = False,
-        locks: Sequence[GrantBase] = (),
+        loss_checks: Sequence[Callable[[], bool]] = (),
     ) -> None:
         self._core = core
         self._has_own_timeout = timeout is not None
@@ -63,7 +62,7 @@ class Retries:
         self.tries_max = tries_max
         self._wait = wait
         self._creates_session = creates_session
-        self._locks = locks
+        self._loss_checks = loss_checks
 
         self._began = now()
         self._lookup_time = 0.0
@@ -89,7 +88,7 @@ class Retries:
 
     def time_left(self) -> float:
         """Seconds for further tries. The call ends unless this is positive."""
-        if self.count and self._has_lost_lock() and enclosing_work(self._core):
+        if self.count and self._has_lost_lock() and current_context().begun_work(self._core):
             return 0
 
         works = self._enclosing_work()
@@ -158,7 +157,7 @@ class Retries:
         return self._changes and self._first_sent is not None
 
     def _has_lost_lock(self) -> bool:
-        return any(held._has_ended() and not held._released for held in self._locks)
+        return any(is_lost() for is_lost in self._loss_checks)
 
     def _is_queued(self) -> bool:
         """Whether the call may be waiting for other clients. A wait that creates its session is the
@@ -178,7 +177,7 @@ class Retries:
         """Looks the work up each time, because the calling task may outlive it."""
         if self._has_own_timeout or not self.count:
             return []
-        return enclosing_work(self._core)
+        return current_context().begun_work(self._core)
 
     def _outage_wait_left(self, works: List[BegunWork]) -> float:
         if self._tries_since_outage >= len(self._core.members):

@@ -28,18 +28,17 @@ import uuid
 from dataclasses import dataclass
 from typing import Any, Callable, Dict, List, Optional, Tuple, TypeVar, Union, cast
 
-from .._leases.lease import now
 from .._once.foreign_errors import releases_key
 from .._once.keys import is_made_by_mistake
-from .._once.scope import current_exchange
 from .._once.settle import Settler, UnknownAttempt, check_settle
 from .._once.work import Attempt, begin, begin_or_settle, undo
+from .._transport.clock import now
 from .._transport.core import FOREVER_MS, Core, Json, milliseconds
 from .._transport.errors import InFlightError, InvalidError, TenureError, UnavailableError
 from .._transport.flows import Do, Flow, HasCore, Pause
 from .._transport.retries import PAUSE_MAX, PAUSE_MIN
 from .._transport.threads import is_in_greenlet
-from .exchange import EXCHANGE, OUTCOME, Exchange, settled_response
+from .exchange import EXCHANGE, OUTCOME, Exchange, current_exchange, settled_response
 from .frameworks import Adapter, Django, Starlette, adapter_for, install
 from .middleware import KEY_HEADERS, SAFE, AsgiExchange, BodyCopy, Incomplete
 from .request_identity import (
@@ -264,7 +263,7 @@ class Call:
         """Runs the handler, or returns a replay or an error instead."""
         adapter = self.adapter
         self.is_async = is_async
-        exchange = adapter.context.get(EXCHANGE) if adapter else current_exchange.get()
+        exchange = adapter.context.get(EXCHANGE) if adapter else current_exchange()
 
         # Some calls need no attempt of their own.
         if exchange is not None and exchange.attempt is not None:

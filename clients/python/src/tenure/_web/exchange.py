@@ -14,14 +14,13 @@ import hashlib
 import logging
 import re
 import threading
-from typing import Any, Callable, Generator, Iterable, Iterator, Optional, Set, Tuple
+from typing import Any, Callable, Generator, Iterable, Iterator, List, Optional, Set, Tuple
 
-from .._leases.lease import now
 from .._once.results import RESULT_BYTES_MAX, encode
-from .._once.scope import Binding, current_exchange
 from .._once.settle import Done
 from .._once.work import Attempt, abandon, end, unknown
-from .._transport.context import REQUEST_WAIT_MAX, BegunWork
+from .._transport.clock import now
+from .._transport.context import BegunWork, Binding, RunningWork, current_context
 from .._transport.core import Core, Json, payload
 from .._transport.errors import FencedError, InvalidError, TenureError, describe, is_temporary
 from .._transport.flows import Flow
@@ -29,6 +28,8 @@ from .responses import Headers, Response, restore, superseded
 
 log = logging.getLogger("tenure")
 
+# How long all calls of a request together wait out an outage. Its client is waiting too.
+REQUEST_WAIT_MAX = 20.0
 # The name of the exchange in a WSGI environment or an ASGI scope.
 EXCHANGE = "tenure.exchange"
 # Statuses that mean that nothing was done, or that the request may succeed later. They free the key
@@ -62,7 +63,7 @@ def effect_key() -> str:
     It is the same for each attempt at a request, and no other request has it, even if two callers
     choose the same `Idempotency-Key`. A request without a key gets a random one.
     """
-    exchange = current_exchange.get()
+    exchange = current_exchange()
     if exchange is None or not exchange.effect_key:
         raise InvalidError(
             "effect_key() only works inside a handler with @idempotent. For a callback such as "
@@ -71,7 +72,12 @@ def effect_key() -> str:
     return exchange.effect_key
 
 
-class Exchange:
+def current_exchange() -> Optional[Exchange]:
+    request = current_context().request
+    return request if isinstance(request, Exchange) else None
+
+
+class Exchange(RunningWork):
     """The state that the decorator shares with the code that sends the response."""
 
     def __init__(self) -> None:
@@ -102,8 +108,12 @@ class Exchange:
         # Guards the exchange, because a handler in a thread may outlive its request.
         self._mutex = threading.Lock()
 
-    def as_current(self) -> Binding[Optional[Exchange]]:
-        return Binding(current_exchange, self)
+    def as_current(self) -> Binding:
+        return Binding(request=self)
+
+    def begun_work(self) -> List[BegunWork]:
+        begun = self.begun
+        return [] if begun is None else [begun]
 
     def with_context(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
         """Lets the code that produces a stream call `effect_key`."""

@@ -19,7 +19,7 @@ from concurrent.futures import Future
 from http.client import responses
 from typing import Any, Awaitable, Callable, Deque, Dict, Iterable, Iterator, List, Optional
 
-from .._leases.lease import now
+from .._transport.clock import now
 from .exchange import ABANDONED_SECONDS_MAX, EXCHANGE, Exchange
 from .responses import Headers, Response, restore
 
