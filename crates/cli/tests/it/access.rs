@@ -738,7 +738,7 @@ fn kubernetes_service_variables_are_ignored() {
 
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().join("data");
-    let log = Server::start_by(person.command(TENURE).envs(links), directory, data, &[]).log();
+    let log = Server::start_through(person.command(TENURE).envs(links), directory, data, &[]).log();
     assert!(log.contains(names) && !log.contains("10.9"), "{log}");
 }
 

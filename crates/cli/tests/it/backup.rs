@@ -617,7 +617,7 @@ fn a_copy_that_lacks_members_writes_only_when_told_to_run_alone() {
     assert_eq!(restore(&file, &new.data, &["--replace", "--members", "3"]).code, 0);
     for _ in 0..2 {
         new.kill();
-        new.begin_again(&["--name", "r"]);
+        new.spawn_again(&["--name", "r"]);
         wait_for("the copy", || tenure(&new.address, &["get", "a"]).code == 0);
         let refused = new.post("/v1/idempotency:begin", r#"{"key":"k"}"#);
         assert!(refused.body.contains("waits for more members"), "{}", refused.body);

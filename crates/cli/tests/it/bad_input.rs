@@ -962,7 +962,7 @@ fn a_member_whose_directory_was_removed_stops() {
     wait_for("the removal", || fs::remove_dir_all(&server.data).is_ok());
     let put = || http(&server.address, "POST", "/v1/kv:put", "", br#"{"key":"k","value":"v"}"#);
     wait_for("writes to end", || put().is_err());
-    let (code, log) = server.await_end();
+    let (code, log) = server.await_exit();
     assert!(code == 1 && log.contains("was removed or replaced"), "{code} {log}");
 }
 

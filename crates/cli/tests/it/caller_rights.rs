@@ -187,7 +187,7 @@ fn no_probe_reaches_a_port_of_a_member_or_an_agent() {
     let mut members = [0, 1].map(|n| {
         let ([peer, consul, zookeeper], name) = (&ports[n], format!("n{n}"));
         let flags = ["--consul", consul, "--zookeeper", zookeeper, "--dns=127.0.0.1:0"];
-        Server::begin(
+        Server::spawn(
             &[&["--name", &name, "--peer-listen", peer, "--cluster", &cluster], &flags[..]]
                 .concat(),
         )

@@ -820,13 +820,13 @@ async fn three_members_come_back_with_one_command_each() {
     let (flags, data) =
         (["--cluster", &list, "--cluster-secret-file", &secret], members[1].server.data.clone());
     fs::rename(data.with_extension("old"), &data).unwrap();
-    members.iter_mut().for_each(|member| member.begin_again(&flags));
+    members.iter_mut().for_each(|member| member.spawn_again(&flags));
     wait_for("the advice", || {
         [0, 2].iter().any(|n| members[*n].server.log().contains("`n1` with an empty directory"))
     });
     members[1].server.kill();
     fs::remove_dir_all(&data).unwrap();
-    members[1].begin_again(&flags);
+    members[1].spawn_again(&flags);
     for member in &mut members {
         member.server.await_ready();
         assert!(

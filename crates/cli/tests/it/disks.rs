@@ -67,8 +67,8 @@ fn members_wait_for_the_only_copy_of_a_write_until_its_loss_is_accepted() {
     let (file, mut bytes, at) = segment_with_payment(&damaged.server);
     bytes[at..].fill(0);
     fs::write(file, bytes).unwrap();
-    damaged.begin_again(&["--cluster", &cluster]);
-    behind.begin_again(&["--cluster", &cluster]);
+    damaged.spawn_again(&["--cluster", &cluster]);
+    behind.spawn_again(&["--cluster", &cluster]);
 
     let command = ["log", "accept-loss", "--data-dir", damaged.server.data.to_str().unwrap()];
     wait_for("the advice", || {
@@ -113,7 +113,7 @@ fn a_leader_with_a_slow_disk_transfers_leadership() {
             &cluster,
         ]);
         serve.args([STABLE_LEADER, "--data-dir"]).arg(directory.path().join("data"));
-        Server::begin_by(&mut serve, directory, &address)
+        Server::spawn_command(&mut serve, directory, &address)
     });
     servers.iter_mut().for_each(Server::await_ready);
     let leader = || {

@@ -71,10 +71,10 @@ fn a_leader_whose_state_differs_stops_alone() {
     let mut members = with_a_wrong_leader(3, 0, &[]);
     let wrong = &mut members[0];
     let advice = format!("tenure member replace {} NEW-NAME", wrong.name);
-    let (code, log) = wrong.server.await_end();
+    let (code, log) = wrong.server.await_exit();
     assert!(code != 0 && log.contains(&advice), "{code}: {log}");
-    wrong.begin_again(&[]);
-    let (code, log) = wrong.server.await_end();
+    wrong.spawn_again(&[]);
+    let (code, log) = wrong.server.await_exit();
     assert!(code != 0 && log.contains("this data directory is not used any more"), "{code}: {log}");
     for Member { server, .. } in &members[1..] {
         wait_for("a write", || tenure(&server.address, &["put", "after", "1"]).code == 0);
@@ -118,7 +118,7 @@ fn an_operator_chooses_a_state_if_none_has_a_majority() {
         kept.contains(&format!("removed: {}", members[0].name)) && kept.contains(&right),
         "{kept}"
     );
-    members[0].server.await_end();
+    members[0].server.await_exit();
     wait_for("a write", || tenure(&right, &["put", "after", "1"]).code == 0);
     assert!(ok(&right, &["get", "price"]).contains("new"));
     assert_eq!(json(&right, &["member", "list"])["members"].as_array().unwrap().len(), 1);
@@ -142,9 +142,9 @@ fn a_returning_voter_breaks_the_tie() {
     let saved =
         tenure(&right, &["snapshot", "save", directory.path().join("backup").to_str().unwrap()]);
     assert!(saved.code == 0 && saved.err.contains("may be damaged"), "{saved:?}");
-    members[2].begin_again(&[]);
+    members[2].spawn_again(&[]);
     members[2].server.await_ready();
-    assert!(members[0].server.await_end().1.contains("differs from that of the majority"));
+    assert!(members[0].server.await_exit().1.contains("differs from that of the majority"));
     wait_for("a write", || tenure(&right, &["put", "after", "1"]).code == 0);
     assert!(ok(&members[2].server.address, &["get", "price"]).contains("new"));
 }

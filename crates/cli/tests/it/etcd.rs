@@ -39,7 +39,7 @@ impl Member {
     fn begin(name: &'static str, peer: &str, cluster: &str, state: &str) -> Self {
         let client = free_address();
         let flags = flags(name, &client, peer, cluster, state);
-        Self { name, peer: peer.to_owned(), server: Server::begin_as_etcd(&client, &flags) }
+        Self { name, peer: peer.to_owned(), server: Server::spawn_as_etcd(&client, &flags) }
     }
 
     fn address(&self) -> &str {
@@ -79,7 +79,7 @@ fn a_cluster_grows_like_an_etcd_cluster() {
     // etcd reads these flags at the first start only.
     fourth.server.stop();
     let client = fourth.address().to_owned();
-    fourth.server.begin_as_etcd_again(&flags(
+    fourth.server.spawn_as_etcd_again(&flags(
         fourth.name,
         &client,
         &fourth.peer,
@@ -102,7 +102,7 @@ fn a_frozen_member_is_not_healthy() {
         let client = free_address();
         let mut flags = flags(name, &client, peer, &cluster, "new");
         flags.retain(|flag| !flag.starts_with("--strict-reconfig-check"));
-        Server::begin_as_etcd(&client, &flags)
+        Server::spawn_as_etcd(&client, &flags)
     };
     let mut servers: Vec<Server> = named.iter().map(begin).collect();
     servers.iter_mut().for_each(Server::await_ready);
@@ -221,7 +221,7 @@ fn several_ports_and_one_for_metrics() {
         format!("--listen-metrics-urls=http://{metrics}"),
         format!("--listen-peer-urls=http://{peer}"),
     ];
-    let mut server = Server::begin_as_etcd(&client, &flags);
+    let mut server = Server::spawn_as_etcd(&client, &flags);
     server.await_ready();
     ok(&client, &["put", "k", "v"]);
     assert_eq!(ok(&more, &["get", "k"]), "v");
@@ -252,7 +252,7 @@ fn a_first_url_on_loopback_does_not_allow_plain_text_on_the_others() {
         "--peer-auto-tls".to_owned(),
         "--auto-tls".to_owned(),
     ];
-    let mut server = Server::begin_as_etcd(&local, &flags);
+    let mut server = Server::spawn_as_etcd(&local, &flags);
     server.await_ready();
     ok(&local, &["put", "k", "v"]);
     let read = http(&public, "GET", "/v1/keys/k", "", b"").unwrap();
@@ -268,7 +268,7 @@ fn a_full_quota_raises_the_alarm_until_space_is_freed() {
         format!("--listen-peer-urls=http://{}", free_address()),
         "--quota-backend-bytes=100000".to_owned(),
     ];
-    let mut server = Server::begin_as_etcd(&client, &flags);
+    let mut server = Server::spawn_as_etcd(&client, &flags);
     server.await_ready();
     // Writes the key "k" with a value of 4 KiB.
     let put = || {

@@ -138,7 +138,7 @@ mod arriving {
     /// clients and the log need.
     #[test]
     fn connections_leave_descriptors_for_the_log_and_for_others() {
-        let mut server = Server::start_with_files(128, &["--snapshot-log-bytes", "4MiB"]);
+        let mut server = Server::start_with_file_limit(128, &["--snapshot-log-bytes", "4MiB"]);
         let mut known = TcpStream::connect(&server.address).unwrap();
         known.set_read_timeout(Some(LIMIT)).unwrap();
         put(&mut known, "before");

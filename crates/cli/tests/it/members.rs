@@ -26,7 +26,7 @@ impl Member {
 
     fn begin_with(election: &'static str, name: &str, peer: &str, more: &[&str]) -> Self {
         let server =
-            Server::begin(&[&["--name", name, "--peer-listen", peer, election], more].concat());
+            Server::spawn(&[&["--name", name, "--peer-listen", peer, election], more].concat());
         Self { name: name.to_owned(), peer: peer.to_owned(), server, election }
     }
 
@@ -50,9 +50,9 @@ impl Member {
         &self.server.address
     }
 
-    pub(crate) fn begin_again(&mut self, more: &[&str]) {
+    pub(crate) fn spawn_again(&mut self, more: &[&str]) {
         let (name, peer) = (self.name.clone(), self.peer.clone());
-        self.server.begin_again(
+        self.server.spawn_again(
             &[&["--name", &name, "--peer-listen", &peer, self.election], more].concat(),
         );
     }
@@ -136,12 +136,12 @@ fn no_second_cluster_is_founded_beside_the_first() {
     first.server.stop();
     let cluster = format!("n0={},n1={},n2={}", peers[0], peers[1], peers[2]);
     let flags = ["--cluster-secret-file", &secret, "--cluster", &cluster];
-    first.begin_again(&flags);
+    first.spawn_again(&flags);
     first.server.await_ready();
     // The two new members alone would be a majority of three.
     let mut others = [1, 2].map(|n| Member::begin(&format!("n{n}"), &peers[n], &flags));
     for other in &mut others {
-        let (code, log) = other.server.await_end();
+        let (code, log) = other.server.await_exit();
         assert!(code != 0 && log.contains("has one already: add"), "{code}: {log}");
     }
     assert_eq!(ok(first.address(), &["get", "k"]), "v");
@@ -283,7 +283,7 @@ fn three_start_together_and_say_when_they_have_no_majority() {
     let add = tenure(&endpoints[0], &["member", "add", "n3", "--peer", "127.0.0.1:1"]);
     assert_eq!(add.code, 69, "{}{}", add.out, add.err);
     // The members know each other from their first start.
-    members[1].begin_again(&["--cluster", &cluster]);
+    members[1].spawn_again(&["--cluster", &cluster]);
     members[1].server.await_ready();
     assert_eq!(ok(&endpoints[0], &["get", "k"]), "v");
     wait_for("n1 to count again", || {
@@ -332,7 +332,7 @@ fn no_tick_of_a_schedule_comes_twice_when_the_leader_changes() {
         .for_each(|member| member.server.await_ready());
     let before = enqueued();
     wait_for("ticks of the next leader", || enqueued() >= before + 2);
-    members[dead].begin_again(&["--cluster", &cluster]);
+    members[dead].spawn_again(&["--cluster", &cluster]);
     members[dead].server.await_ready();
     ok(&all, &["call", "schedules:pause", r#"{"name":"s"}"#]);
     let jobs = json(&all, &["queue", "jobs", "q"])["jobs"].clone();
@@ -390,7 +390,7 @@ fn one_grows_to_three_and_shrinks_again() {
     assert_eq!(tenure(&endpoint, &promote).code, 64, "it is already a voter");
 
     assert_eq!(ok(others[0].address(), &["member", "remove", "n3"]), "member `n3` is removed\n");
-    let (code, log) = learner.server.await_end();
+    let (code, log) = learner.server.await_exit();
     assert!(code == 1 && log.contains("member `n3` was removed from the cluster"), "{code}: {log}");
     assert_eq!(tenure(&endpoint, &["member", "remove", "n3"]).code, 19);
 
@@ -433,7 +433,7 @@ fn a_mistyped_address_costs_no_majority() {
     // The new member restarts with the flags of its first start, but on another port.
     new.server.kill();
     new.peer = free_address();
-    new.begin_again(&["--join", &token]);
+    new.spawn_again(&["--join", &token]);
     new.server.await_ready();
     wait_for("the move to be noticed", || peer_of(&endpoint, "n1") == new.peer);
     ok(&both, &["put", "a", "3"]);
@@ -576,7 +576,7 @@ fn members_change_on_full_disks() {
         member.election = STABLE_LEADER;
     }
     let flags = ["--cluster", &cluster, "--disk-reserve", ALL];
-    members.iter_mut().for_each(|member| member.begin_again(&flags));
+    members.iter_mut().for_each(|member| member.spawn_again(&flags));
     members.iter_mut().for_each(|member| member.server.await_ready());
     members[2].server.kill();
     members[..2].iter_mut().for_each(|member| member.server.await_ready());
@@ -633,20 +633,20 @@ fn a_dead_member_is_replaced_by_one_command_and_does_not_come_back() {
 
     // The new member restarts without the token, because its directory stores its identity.
     new.server.stop();
-    new.begin_again(&[]);
+    new.spawn_again(&[]);
     new.server.await_ready();
 
     // The dead member restarts at another address.
     members[2].peer = free_address();
-    members[2].begin_again(&["--cluster", &cluster]);
-    let (code, log) = members[2].server.await_end();
+    members[2].spawn_again(&["--cluster", &cluster]);
+    let (code, log) = members[2].server.await_exit();
     assert!(code == 1 && log.contains("was removed from the cluster"), "{code}: {log}");
 
     // A member with an empty directory must not pose as the old one.
     members[1].server.kill();
     std::fs::remove_dir_all(&members[1].server.data).unwrap();
-    members[1].begin_again(&["--cluster", &cluster]);
-    let (code, log) = members[1].server.await_end();
+    members[1].spawn_again(&["--cluster", &cluster]);
+    let (code, log) = members[1].server.await_exit();
     let hint = "the directory was wiped or swapped";
     assert!(
         code == 1 && log.contains(hint) && log.contains("tenure member replace n1 NEW-NAME --peer"),
@@ -703,7 +703,7 @@ fn a_stale_read_reports_its_age() {
     // A member that starts alone does not know how old its state is, or whether its newest entry
     // was committed.
     alone.server.kill();
-    alone.begin_again(&[]);
+    alone.spawn_again(&[]);
     wait_for("a stale response", || {
         tenure(alone.address(), &["get", "k", "--stale"]).err.contains(", of unknown age\n")
     });
@@ -736,7 +736,7 @@ fn one_secret_makes_three_members_speak_tls() {
     assert!(ok(&endpoint, &["status"]).contains(", peer TLS on\n"));
     // The secret is now stored in the data directory, so a restart needs no flag for it.
     members[1].server.stop();
-    members[1].begin_again(&[]);
+    members[1].spawn_again(&[]);
     members[1].server.await_ready();
     assert_eq!(ok(members[1].address(), &["get", "k"]), "v");
     // Only its owner can read the stored secret, and backups do not contain it.
@@ -756,9 +756,9 @@ fn one_secret_makes_three_members_speak_tls() {
     new.server.await_ready();
     wait_for_roles(&endpoint, "n0 voter, n1 voter, n2 voter, n3 voter");
     ok(&endpoint, &["member", "remove", "n3"]);
-    assert_eq!(new.server.await_end().0, 1);
-    new.begin_again(&[]);
-    let (code, log) = new.server.await_end();
+    assert_eq!(new.server.await_exit().0, 1);
+    new.spawn_again(&[]);
+    let (code, log) = new.server.await_exit();
     assert!(code == 1 && log.matches("was removed from the cluster").count() >= 2, "{code}: {log}");
 }
 
@@ -771,7 +771,7 @@ fn a_member_restarts_at_another_address() {
     let (mut members, _) = stable_three(&["--cluster-secret-file", &secret, NO_FSYNC]);
     members[0].server.kill();
     members[0].peer = free_address().replace("127.0.0.1", "127.0.0.2");
-    members[0].begin_again(&[NO_FSYNC]);
+    members[0].spawn_again(&[NO_FSYNC]);
     members[0].server.await_ready();
     ok(members[0].address(), &["put", "k", "v"]);
     wait_for("a healthy cluster", || {
@@ -798,7 +798,7 @@ fn members_that_were_off_for_years_find_each_other() {
     }
     for member in &mut members {
         let (name, peer) = (member.name.clone(), member.peer.clone());
-        member.server.begin_years_later(&["--name", &name, "--peer-listen", &peer, "--auto-tls"]);
+        member.server.spawn_years_later(&["--name", &name, "--peer-listen", &peer, "--auto-tls"]);
     }
     wait_for("a response after eleven years", || trusting(&["get", "k"]).out == "v");
 }
@@ -814,7 +814,7 @@ fn a_join_token_works_once() {
     assert!(speak_tls(first.address()) && speak_tls(second.address()));
     let token = output.split_whitespace().skip_while(|word| *word != "--join").nth(1).unwrap();
     let mut thief = Member::begin("n1", &free_address(), &["--join", token]);
-    let (code, log) = thief.server.await_end();
+    let (code, log) = thief.server.await_exit();
     assert!(
         code == 1 && log.contains("the join token of member `n1` was used already"),
         "{code}: {log}"

@@ -121,7 +121,7 @@ fn following_ends_no_lease_and_takes_every_change() {
         .args(["migrate", "from-etcd", &source.address, "--follow", "--name", "m", "--data-dir"])
         .arg(&data);
     let mut follower =
-        Server::begin_by(follower.envs([COMMAND_TIMEOUT]), tempfile::tempdir().unwrap(), "");
+        Server::spawn_command(follower.envs([COMMAND_TIMEOUT]), tempfile::tempdir().unwrap(), "");
     wait_for("the first copy", || {
         renew();
         follower.log().contains("following")
@@ -142,7 +142,7 @@ fn following_ends_no_lease_and_takes_every_change() {
         renew();
         !follower.is_running()
     });
-    let (code, output) = follower.await_end();
+    let (code, output) = follower.await_exit();
     assert_eq!(code, 0, "{output}");
     let there = keys(&source, 0);
     let copy = serve(directory);

@@ -205,7 +205,7 @@ fn silent_connections_keep_no_member_out() {
     for at in [2, 1] {
         members[at].server.stop();
         let begun = Instant::now();
-        members[at].begin_again(&["--cluster", &cluster]);
+        members[at].spawn_again(&["--cluster", &cluster]);
         members[at].server.await_ready();
         assert_fast("the return of a member", begun.elapsed(), Duration::from_secs(10));
     }

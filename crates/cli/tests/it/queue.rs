@@ -73,36 +73,38 @@ fn a_waiting_receiver_gets_the_next_job_and_a_killed_one_gets_none() {
     let server = Server::start(&[]);
     let at = &server.address;
     ok(at, &["queue", "configure", "q"]);
-    let mut stays = waiting(at, "q");
+    let mut stays = start_receiver(at, "q");
     wait_for("the receiver", || receivers(&server) == 1);
     // The receiver is killed, and its wait must end with its connection. If the wait merely timed
     // out, the earlier receiver's wait would have ended too.
-    let gone = waiting(at, "q");
+    let gone = start_receiver(at, "q");
     wait_for("the second receiver", || receivers(&server) == 2);
     drop(gone);
     wait_for("its wait to end", || receivers(&server) < 2);
     let began = Instant::now();
     ok(at, &["queue", "put", "q", "one"]);
-    assert_eq!(received(&mut stays), "one");
+    assert_eq!(received_payload(&mut stays), "one");
     assert_fast("the delivery", began.elapsed(), Duration::from_secs(5));
     ok(at, &["queue", "put", "q", "two"]);
     assert_eq!(count(at, "ready"), 1, "the killed receiver gets nothing");
 }
 
 #[test]
-fn a_queue_spares_what_its_jobs_call() {
+fn in_flight_holds_a_job_back_until_another_has_ended() {
     let server = Server::start(&[]);
     let at = &server.address;
     ok(at, &["queue", "configure", "q", "--in-flight", "1"]);
     ok(at, &["queue", "put", "q", "one"]);
     ok(at, &["queue", "put", "q", "two"]);
+
     let first = receive(at, "q", 2);
     assert_eq!(first.as_array().map(Vec::len), Some(1), "{first}");
-    let mut waits = waiting(at, "q");
+    let mut receiver = start_receiver(at, "q");
     wait_for("the receiver", || receivers(&server) == 1);
+
     let receipt = json!({ "id": first[0]["id"], "token": first[0]["token"] });
     ok(at, &["call", "queues:ack", &json!({ "receipts": [receipt] }).to_string()]);
-    assert_eq!(received(&mut waits), "two");
+    assert_eq!(received_payload(&mut receiver), "two");
 }
 
 fn receivers(server: &Server) -> u64 {
@@ -115,13 +117,13 @@ fn receivers_of(server: &Server, queue: &str) -> u64 {
     body["queue"]["receivers"].as_str().and_then(|n| n.parse().ok()).unwrap_or(0)
 }
 
-fn waiting(at: &str, queue: &str) -> Process {
+fn start_receiver(at: &str, queue: &str) -> Process {
     let request = json!({ "queues": [queue], "wait_ms": WAIT_MAX.as_millis() });
     Process::start(tenure_at(at).args(["call", "queues:receive", &request.to_string()]))
 }
 
 /// The payload that a waiting receiver gets.
-fn received(receiver: &mut Process) -> Value {
+fn received_payload(receiver: &mut Process) -> Value {
     assert_eq!(receiver.wait(), Some(0));
     serde_json::from_str::<Value>(&receiver.stdout()).unwrap()["jobs"][0]["payload"].take()
 }
@@ -143,7 +145,7 @@ fn a_worker_runs_a_command_for_each_job_and_stops_in_order() {
     // This earlier wait is a canary: if the worker's waits merely timed out, it would have ended
     // too.
     ok(at, &["queue", "configure", "canary"]);
-    let _canary = waiting(at, "canary");
+    let _canary = start_receiver(at, "canary");
     wait_for("the canary", || receivers_of(&server, "canary") == 1);
     let mut worker = worker(at, &["-j", "2", "--", "sh", "-c", &script]);
     wait_for("the jobs", || count(at, "done") == 2 && count(at, "dead") == 1);
@@ -217,8 +219,10 @@ fn a_command_that_cannot_be_started_costs_no_job_an_attempt() {
 
 #[test]
 fn exit_code_75_costs_a_job_no_attempt() {
-    let (server, directory) = (Server::start(&[]), tempfile::tempdir().unwrap());
-    let (at, runs) = (&server.address, directory.path().join("runs"));
+    let server = Server::start(&[]);
+    let directory = tempfile::tempdir().unwrap();
+    let at = &server.address;
+    let runs = directory.path().join("runs");
     ok(at, &["queue", "configure", "q", "--max-attempts", "1"]);
     ok(at, &["queue", "put", "q", "x"]);
     let script = r#"echo >> "$0"; [ "$(wc -l < "$0")" -gt 1 ] || exit 75"#;
@@ -255,8 +259,8 @@ fn a_job_that_cannot_be_passed_to_a_command_is_refused() {
 fn a_signal_lets_jobs_finish_and_a_second_one_interrupts_them() {
     let server = Server::start(&[]);
     let at = &server.address;
-    let (began, ended) =
-        (server.directory.path().join("began"), server.directory.path().join("ended"));
+    let began = server.directory.path().join("began");
+    let ended = server.directory.path().join("ended");
     let go = server.directory.path().join("go");
     let script = format!(
         "echo x >> {}; until [ -e {} ]; do sleep 0.05; done; echo x >> {}",
@@ -403,7 +407,8 @@ fn a_command_that_succeeded_is_acknowledged_even_late() {
 fn a_killed_worker_takes_its_command_with_it_and_a_killed_server_no_result() {
     let mut server = Server::start(&[]);
     let at = server.address.clone();
-    let (began, go) = (server.directory.path().join("began"), server.directory.path().join("go"));
+    let began = server.directory.path().join("began");
+    let go = server.directory.path().join("go");
     let script = format!(
         "echo $$ >> {}; until [ -e {} ]; do sleep 0.05; done",
         began.display(),
@@ -460,7 +465,8 @@ fn jobs_over_http() {
         r#"{"queue":"a/b","jobs":[{"payload":"x","group":"g"},{"payload_bytes":"/w==","group":"g"}]}"#,
     );
     assert_eq!(status, 200, "{put}");
-    let (first, second) = (put["jobs"][0]["id"].clone(), put["jobs"][1]["id"].clone());
+    let first = put["jobs"][0]["id"].clone();
+    let second = put["jobs"][1]["id"].clone();
     let (_, got) =
         post(&server, "receive", r#"{"queues":["a/b"],"max":10,"visibility_ms":3600000}"#);
     assert_eq!(
@@ -534,7 +540,8 @@ async fn counts(client: &Client) -> v1::Queue {
 }
 
 async fn set_up(client: &Client, settings: v1::QueueSettings) {
-    let (queue, settings) = ("q".to_owned(), Some(settings));
+    let queue = "q".to_owned();
+    let settings = Some(settings);
     client
         .change(v1::QueueConfigureRequest { queue, settings, ..Default::default() })
         .await
@@ -548,7 +555,8 @@ async fn an_ack_goes_alone_while_its_worker_may_not_receive() {
     let directory = tempfile::tempdir().unwrap();
     let config = Config::local(directory.path());
     let server = tenure_server::Server::start(config).await.unwrap();
-    let (member, refused) = (server.in_process(), Arc::new(Notify::new()));
+    let member = server.in_process();
+    let refused = Arc::new(Notify::new());
     let refusing = refused.clone();
     let options = ClientOptions::default().timeout(LIMIT).in_process(move |path, body| {
         if path != "/tenure.v1.Queues/Ack"
@@ -591,10 +599,13 @@ async fn a_worker_that_stops_repeats_its_ack_until_its_grace_is_over() {
     let options = ClientOptions::default().timeout(Duration::from_secs(1));
     let hasty = Client::with_options([&server.address], options).unwrap();
     let queue = hasty.queue("q");
-    let (taken, go) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
-    let (taking, going) = (taken.clone(), go.clone());
+    let taken = Arc::new(Notify::new());
+    let go = Arc::new(Notify::new());
+    let taking = taken.clone();
+    let going = go.clone();
     let work = queue.work(move |_| {
-        let (taking, going) = (taking.clone(), going.clone());
+        let taking = taking.clone();
+        let going = going.clone();
         async move {
             taking.notify_one();
             going.notified().await;
@@ -648,7 +659,8 @@ async fn an_interrupted_job_uses_an_attempt_and_returns_when_its_handler_has_end
     let (finish, finished) = std::sync::mpsc::channel::<()>();
     let finished = Arc::new(Mutex::new(finished));
     let work = queue.work(move |job| {
-        let (taking, finished) = (taking.clone(), finished.clone());
+        let taking = taking.clone();
+        let finished = finished.clone();
         async move {
             taking.send(job).unwrap();
             // The handler blocks only its own thread.

@@ -39,7 +39,7 @@ impl Cluster {
     }
 
     fn begin(&mut self, n: usize) {
-        self.members[n].begin_again(&[
+        self.members[n].spawn_again(&[
             "--cluster",
             &self.list,
             "--cluster-secret-file",
@@ -155,13 +155,13 @@ fn neither_a_wrong_secret_nor_a_removed_member_gets_in() {
     let mut cluster = Cluster::start();
     cluster.wipe(2);
     let directory = tempfile::tempdir().unwrap();
-    cluster.members[2].begin_again(&[
+    cluster.members[2].spawn_again(&[
         "--cluster",
         &cluster.list,
         "--cluster-secret-file",
         &secret_in(directory.path()),
     ]);
-    let (code, log) = cluster.members[2].server.await_end();
+    let (code, log) = cluster.members[2].server.await_exit();
     assert!(
         code == 1
             && log.contains("it has another secret")
@@ -171,7 +171,7 @@ fn neither_a_wrong_secret_nor_a_removed_member_gets_in() {
     wait_for_roles(cluster.members[0].address(), VOTERS);
     ok(cluster.members[0].address(), &["member", "remove", "n2"]);
     cluster.begin(2);
-    let (code, log) = cluster.members[2].server.await_end();
+    let (code, log) = cluster.members[2].server.await_exit();
     assert!(code == 1 && log.contains("`n2` was removed"), "{log}");
 }
 
@@ -193,7 +193,7 @@ fn a_damaged_member_sets_its_files_aside_after_the_majority_has_agreed_and_only_
     cluster.members[2].server.stop();
     fs::write(data.join("identity"), "").unwrap();
     cluster.begin(2);
-    let (code, log) = cluster.members[2].server.await_end();
+    let (code, log) = cluster.members[2].server.await_exit();
     assert!(code == 1 && log.contains("damaged again"), "{log}");
     wait_for("the alarm", || {
         tenure(cluster.members[0].address(), &["status"]).out.contains("damaged again")
@@ -220,7 +220,7 @@ fn the_founder_of_a_grown_cluster_finds_the_others_and_the_secret_in_its_directo
         });
     first.server.stop();
     fs::remove_file(first.server.data.join("identity")).unwrap();
-    first.begin_again(&[]);
+    first.spawn_again(&[]);
     await_voter(&mut first);
 
     // A wiped member finds a leader that its flags do not name.
@@ -228,7 +228,7 @@ fn the_founder_of_a_grown_cluster_finds_the_others_and_the_secret_in_its_directo
     second.server.kill();
     fs::remove_dir_all(&second.server.data).unwrap();
     let secret = format!("--cluster-secret-file={}/cluster-secret", first.server.data.display());
-    second.begin_again(&[&format!("--cluster=n0={},n1={}", first.peer, second.peer), &secret]);
+    second.spawn_again(&[&format!("--cluster=n0={},n1={}", first.peer, second.peer), &secret]);
     await_voter(&mut second);
 }
 
@@ -240,7 +240,7 @@ fn a_member_without_data_lets_no_stranger_in() {
     first.post("/v3/auth/user/grant", r#"{"user": "root", "role": "root"}"#);
     assert_eq!(first.post("/v3/auth/enable", "{}").status, 200);
     cluster.wipe(2);
-    cluster.members[2].begin_again(&["--cluster", &cluster.list]);
+    cluster.members[2].spawn_again(&["--cluster", &cluster.list]);
     cluster.members[2].server.await_log("members speak TLS here");
     cluster.members[2].server.kill();
     cluster.begin(2);
@@ -278,7 +278,7 @@ fn a_format_of_another_release_is_kept() {
     fs::write(data.join("records-0000000000000001"), b"TENURERF\x02\x00\xfd\xff").unwrap();
     let before = logs(&data);
     cluster.begin(2);
-    let (code, log) = cluster.members[2].server.await_end();
+    let (code, log) = cluster.members[2].server.await_exit();
     assert!(code == 1 && log.contains("format 2") && logs(&data) == before, "{log}");
 }
 
@@ -286,7 +286,7 @@ fn a_format_of_another_release_is_kept() {
 fn a_wiped_founder_without_peers_in_its_flags_rejoins_when_they_dial_it() {
     let mut cluster = Cluster::start();
     cluster.wipe(0);
-    cluster.members[0].begin_again(&["--cluster-secret-file", &cluster.secret]);
+    cluster.members[0].spawn_again(&["--cluster-secret-file", &cluster.secret]);
     // On a stalled machine, the call may arrive only after it has founded a cluster.
     let address = cluster.members[1].address().to_owned();
     let is_refusing = |member: &Member| member.server.log().contains("may be a second cluster");
@@ -309,7 +309,7 @@ fn a_wiped_founder_without_the_secret_does_not_start_while_it_is_dialled() {
     // have inherited the descriptor.
     rustix::net::shutdown(&listener, rustix::net::Shutdown::Both).unwrap();
 
-    cluster.members[0].begin_again(&[]);
+    cluster.members[0].spawn_again(&[]);
     wait_for("it exits", || {
         let _ = TcpStream::connect(&peer).and_then(|mut stream| stream.write_all(&call[..bytes]));
         !cluster.members[0].server.is_running()

@@ -96,7 +96,7 @@ fn the_line_of_member_add_runs_as_printed() {
     let line = output.lines().find(|line| line.contains(" serve ")).unwrap();
     let mut shell = Command::new("sh");
     shell.args(["-c", &format!("exec {line}")]).current_dir(here.path());
-    let mut second = Server::begin_by(&mut shell, here, "");
+    let mut second = Server::spawn_command(&mut shell, here, "");
     let votes = || {
         let list = json(&first.address, &["member", "list"])["members"].clone();
         let is_one = |m: &serde_json::Value| {
@@ -149,7 +149,7 @@ fn the_first_of_three_members_is_ready_without_the_others() {
     let mut first = Command::new(TENURE);
     first.args(["serve", "--listen", &listen, "--peer-listen", &peers[0], "--cluster", &cluster]);
     first.current_dir(directory.path()).env("NOTIFY_SOCKET", &path);
-    let mut first = Server::begin_by(&mut first, directory, &listen);
+    let mut first = Server::spawn_command(&mut first, directory, &listen);
     assert_eq!(next_state(), "READY=1");
     TcpStream::connect(&listen).unwrap();
     first.stop();

@@ -602,7 +602,7 @@ fn another_member_takes_the_probes_over() {
         peers.iter().enumerate().map(|(n, peer)| format!("n{n}={peer}")).collect();
     let cluster = cluster.join(",");
     let begin = |n: usize| {
-        Server::begin(&[
+        Server::spawn(&[
             "--name",
             &format!("n{n}"),
             "--peer-listen",

@@ -76,7 +76,7 @@ impl Group {
         let (second, third) = (free_address(), free_address());
         let cluster = format!("n0={},n1={second},n2={third}", wire.address);
         let begin = |(name, listen): (&str, &String)| {
-            Server::begin(&["--name", name, "--peer-listen", listen, "--cluster", &cluster])
+            Server::spawn(&["--name", name, "--peer-listen", listen, "--cluster", &cluster])
         };
         let mut servers: Vec<Server> =
             [("n0", &real), ("n1", &second), ("n2", &third)].into_iter().map(begin).collect();

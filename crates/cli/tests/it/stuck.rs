@@ -39,18 +39,18 @@ fn an_entry_that_ends_the_member_is_left_out() {
     poison(&server.data);
     server.start_again(&[]);
     put_poison(&server);
-    assert_ne!(server.await_end().0, 0);
+    assert_ne!(server.await_exit().0, 0);
 
-    server.begin_again(&[]);
-    let (code, text) = server.await_end();
+    server.spawn_again(&[]);
+    let (code, text) = server.await_exit();
     let index = named(&text);
     let refusal = text.lines().find(|line| line.contains("cannot be applied")).unwrap();
     assert!(code == 1 && refusal.contains("a test has poisoned entry"), "{text}");
     // With the same binary and the same amount of memory, retrying the entry fails again.
     let again = log(&server.data, &["retry"]);
     assert!(again.code == 0 && again.out.contains(&index), "{again:?}");
-    server.begin_again(&[]);
-    server.await_end();
+    server.spawn_again(&[]);
+    server.await_exit();
 
     let output = log(&server.data, &["show", &index]);
     assert!(output.code == 0 && output.out.contains(POISON), "{output:?}");
@@ -92,14 +92,14 @@ fn all_members_leave_out_the_same() {
             STABLE_LEADER,
         ]
     };
-    let mut servers: Vec<Server> = (0..3).map(|n| Server::begin(&flags(n))).collect();
+    let mut servers: Vec<Server> = (0..3).map(|n| Server::spawn(&flags(n))).collect();
     servers.iter_mut().for_each(Server::await_ready);
     ok(&servers[0].address, &["put", "before", "1"]);
     for server in &mut servers {
         server.kill();
         poison(&server.data);
     }
-    (0..3).for_each(|n| servers[n].begin_again(&flags(n)));
+    (0..3).for_each(|n| servers[n].spawn_again(&flags(n)));
     servers.iter_mut().for_each(Server::await_ready);
     put_poison(&servers[0]);
     // The last member may lose the majority before it applies the entry.
@@ -107,8 +107,8 @@ fn all_members_leave_out_the_same() {
         servers.iter_mut().map(Server::is_running).filter(|runs| !runs).count() >= 2
     });
     let dead = (0..3).find(|n| !servers[*n].is_running()).unwrap();
-    servers[dead].begin_again(&flags(dead));
-    let index = named(&servers[dead].await_end().1);
+    servers[dead].spawn_again(&flags(dead));
+    let index = named(&servers[dead].await_exit().1);
     servers.iter_mut().for_each(Server::kill);
 
     let skipped = log(&servers[dead].data, &["skip", &index]);
@@ -118,7 +118,7 @@ fn all_members_leave_out_the_same() {
         let skipped = log(&servers[n].data, &["skip", &index, "--term", &term]);
         assert_eq!(skipped.code, 0, "{skipped:?}");
     }
-    (0..3).for_each(|n| servers[n].begin_again(&flags(n)));
+    (0..3).for_each(|n| servers[n].spawn_again(&flags(n)));
     servers.iter_mut().for_each(Server::await_ready);
     for (n, server) in servers.iter().enumerate() {
         assert_eq!(ok(&server.address, &["get", "before"]), "1");

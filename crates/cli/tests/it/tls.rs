@@ -296,9 +296,9 @@ fn a_client_without_a_certificate_may_only_check_health() {
         STABLE_LEADER,
     ];
     let mut server =
-        Server::begin(&[&common[..], &["--name", "n0", "--peer-listen", &peer]].concat());
+        Server::spawn(&[&common[..], &["--name", "n0", "--peer-listen", &peer]].concat());
     let mut second =
-        Server::begin(&[&common[..], &["--name", "n1", "--peer-listen", &other]].concat());
+        Server::spawn(&[&common[..], &["--name", "n1", "--peer-listen", &other]].concat());
     server.await_ready();
     second.await_ready();
 
@@ -755,7 +755,7 @@ fn begin_everywhere(program: &mut Command, flag: &str) -> Server {
     program
         .args(["serve", "--listen", "0.0.0.0:0", "--auto-tls", flag, "--data-dir"])
         .arg(directory.path().join("data"));
-    Server::begin_by(program, directory, "")
+    Server::spawn_command(program, directory, "")
 }
 
 #[test]
@@ -813,7 +813,8 @@ fn the_secure_port_of_a_zoo_cfg_needs_a_certificate() {
          ssl.keyStore.location={store}\nssl.trustStore.location={ca}\nssl.trustStore.type=PEM\n"
     );
     fs::write(&file, lines).unwrap();
-    let _server = Server::begin_by(Command::new(TENURE).arg("zookeeper").arg(file), directory, "");
+    let _server =
+        Server::spawn_command(Command::new(TENURE).arg("zookeeper").arg(file), directory, "");
     let flags = ["-cert", &text(&client.cert), "-key", &text(&client.key)];
     wait_for("a response", || responds_with_tls(&address, &flags));
     assert!(!responds_with_tls(&address, &[]) && ZooKeeperClient::try_connect(&address).is_none());
@@ -845,7 +846,7 @@ fn three_members_move_to_tls_while_clients_write() {
     let flags = ["--cluster", &cluster, "--cluster-secret-file", &secret, "--auto-tls"];
     for member in &mut members {
         member.server.stop();
-        member.begin_again(&flags);
+        member.spawn_again(&flags);
         member.server.await_ready();
         // The member must serve again before the next one stops.
         let before = written.load(Ordering::Relaxed);
@@ -882,7 +883,7 @@ fn three_members_move_to_tls_while_clients_write() {
     members[2].server.stop();
     let data = members[2].server.data.clone();
     ["cluster-secret", "peers"].iter().for_each(|name| fs::remove_file(data.join(name)).unwrap());
-    members[2].begin_again(&["--cluster", &cluster]);
+    members[2].spawn_again(&["--cluster", &cluster]);
     members[0].server.await_log("this connection is plain text");
 }
 
@@ -923,7 +924,7 @@ fn a_check_over_tls_passes_only_if_the_certificate_is_trusted_or_not_verified() 
     let port: u16 = instance.address.rsplit_once(':').unwrap().1.parse().unwrap();
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().join("data");
-    let trusting = Server::start_by(
+    let trusting = Server::start_through(
         Command::new(TENURE).env("SSL_CERT_FILE", &authority.ca),
         directory,
         data,

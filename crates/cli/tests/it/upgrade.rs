@@ -32,7 +32,7 @@ fn restart(member: &mut Member, next: Option<&'static str>, flags: &[&str]) {
         member.server.stop();
     }
     member.server.next_release = next;
-    member.begin_again(flags);
+    member.spawn_again(flags);
 }
 
 #[test]
@@ -43,8 +43,8 @@ fn a_release_that_replays_differently_changes_nothing() {
     server.kill();
     let before = files(&server.data);
     server.next_release = Some("ungated-rule");
-    server.begin_again(&[]);
-    let (code, log) = server.await_end();
+    server.spawn_again(&[]);
+    let (code, log) = server.await_exit();
     assert!(code == 1 && log.contains("replays the log differently"), "{code}: {log}");
     assert!(log.contains(&format!("start this member with release {RELEASE} (build ")), "{log}");
     assert!(files(&server.data) == before, "files have changed");
@@ -65,10 +65,10 @@ fn a_member_that_another_release_outvotes_goes_back_with_its_directory() {
     await_healthy(&members[0]);
     assert!(begin(&members[0].server, "pay").contains("granted"));
     let advice = format!("start it with release {RELEASE} (build ");
-    assert!(members[2].server.await_end().1.contains(&advice));
+    assert!(members[2].server.await_exit().1.contains(&advice));
     // A supervisor restarts it, but it must not serve its own state again.
     restart(&mut members[2], Some("ungated-rule"), &flags);
-    assert!(members[2].server.await_end().1.contains("replays the log differently"));
+    assert!(members[2].server.await_exit().1.contains("replays the log differently"));
     restart(&mut members[2], None, &flags);
     await_healthy(&members[0]);
     assert!(begin(&members[2].server, "pay").contains("in_flight"));
@@ -98,7 +98,7 @@ fn only_the_release_of_the_majority_may_rejoin() {
 
     assert!(begin(&members[2].server, "next").contains("granted"));
     restart(&mut members[2], Some("ungated-rule"), &flags);
-    let (_, log) = members[2].server.await_end();
+    let (_, log) = members[2].server.await_exit();
     assert!(
         log.contains("no majority of the others runs") && !log.contains("the old files are in"),
         "{log}"
@@ -149,7 +149,7 @@ fn every_member_can_go_back_until_the_operator_finishes() {
     assert!(ok(members[2].address(), &["upgrade", "finish"]).starts_with("nothing to finish"));
     assert!(!ok(members[2].address(), &["status"]).contains("upgrade"));
     restart(&mut members[2], None, &flags);
-    assert!(members[2].server.await_end().1.contains("newer release"));
+    assert!(members[2].server.await_exit().1.contains("newer release"));
 }
 
 #[test]
@@ -170,7 +170,7 @@ fn a_restore_retires_the_old_members_and_can_be_undone() {
             new.address(),
             &["restore", backup.to_str().unwrap(), "--data-dir", data, "--name", "n0", fate],
         );
-        new.begin_again(&flags[2..]);
+        new.spawn_again(&flags[2..]);
         if fate == "--clone" {
             members[1].server.await_log("runs as a cluster of its own");
             wait_for("a write", || tenure(members[1].address(), &["put", "k", "old"]).code == 0);
@@ -181,17 +181,17 @@ fn a_restore_retires_the_old_members_and_can_be_undone() {
     ok(members[1].address(), &["put", "k", "old"]);
     ok(members[0].address(), &["member", "expect", "1", "--accept-loss"]);
     for old in &mut members[1..] {
-        assert!(old.server.await_end().1.contains("this member is retired"));
+        assert!(old.server.await_exit().1.contains("this member is retired"));
     }
     members[0].server.await_ready();
     ok(members[0].address(), &["put", "k", "new"]);
     members[0].server.stop();
     for old in &mut members[1..] {
-        old.begin_again(&flags);
-        let (code, log) = old.server.await_end();
+        old.spawn_again(&flags);
+        let (code, log) = old.server.await_exit();
         assert!(code == 64 && log.contains("delete the file `retired`"), "{code}: {log}");
         fs::remove_file(old.server.data.join("retired")).unwrap();
-        old.begin_again(&flags);
+        old.spawn_again(&flags);
     }
     members[1].server.await_ready();
     assert_eq!(ok(members[1].address(), &["get", "late"]), "kept");

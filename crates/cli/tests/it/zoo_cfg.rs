@@ -43,7 +43,7 @@ fn the_sample_file_starts_a_member_that_says_what_it_did() {
     command
         .env("SERVER_JVMFLAGS", "-Xmx1g -Djute.maxbuffer=4194304")
         .args(["--label", "from-a-flag"]);
-    let mut server = Server::begin_by(&mut command, directory, &own);
+    let mut server = Server::spawn_command(&mut command, directory, &own);
     server.await_ready();
     let mut client = ZooKeeperClient::connect(&clients);
     assert_eq!((client.timeout_ms, client.create("/large", &vec![7; 3_000_000])), (40_000, 0));
@@ -92,7 +92,7 @@ fn three_members_share_a_machine_under_the_name_of_the_script() {
             .env_clear();
         command
             .env("SERVER_JVMFLAGS", "-Dzookeeper.DigestAuthenticationProvider.superDigest=super:x");
-        Server::begin_by(&mut command, directory, "")
+        Server::spawn_command(&mut command, directory, "")
     };
     let servers: Vec<Server> = clients.iter().zip(1..).map(begin).collect();
     assert_eq!(ZooKeeperClient::connect(&clients[0]).create("/shared", b""), 0);
@@ -165,7 +165,7 @@ fn copies_on_several_machines_form_one_ensemble_with_the_newest() {
             let data = format!("--data-dir={}/tenure", directory.path().display());
             ok(clients, &["migrate", "from-zookeeper", &source, &data, &format!("--name=n{id}")]);
         }
-        Server::begin_by(command(directory.path()).arg(STABLE_LEADER), directory, "")
+        Server::spawn_command(command(directory.path()).arg(STABLE_LEADER), directory, "")
     };
     let servers: Vec<Server> = clients.iter().zip(1..).map(begin).collect();
     servers[0].await_log("All members begin with the newest copy");

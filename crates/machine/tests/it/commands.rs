@@ -42,31 +42,36 @@ const FOR_ANY_USER: &str = "QueueCancelWait Consul/Invalid";
 /// A user who is logged in, and has no permissions.
 const GUEST: &str = "guest";
 const NS: NamespaceId = NamespaceId::DEFAULT;
-const OWN: u64 = 1;
+const OWN_SESSION: u64 = 1;
 const HOUR_MS: u64 = 3_600_000;
 /// The size of values. It is far above the fixed charges, which would hide an uncounted value.
 const VALUE_BYTES: usize = 10_000;
 
 #[test]
 fn every_command_is_metered_and_rolled_back_above_the_budget() {
-    walk(|log, name, txn| {
-        let (mut ran, mut idle) = (log.fork(), log.fork());
+    check_each_command(|log, name, txn| {
+        let mut ran = log.fork();
+        let mut idle = log.fork();
         let _ = ran.submit(txn.clone());
         idle.apply(0, Vec::new());
-        let (work, before) = (ran.out.work, contents(&mut idle));
+
+        let work = ran.out.work;
+        let before = contents(&mut idle);
         let events: usize =
             ran.out.changes.iter().map(|change| change.record.as_bytes().len()).sum();
         let written = contents(&mut ran).len().saturating_sub(before.len()).max(events);
         if work < written.max(1) as u64 {
             return Err(format!("is charged {work} for writing {written} bytes"));
         }
-        let is_exempt = is_in(UNLIMITED, name) || is_in(OF_MEMBERS, name);
+
+        let is_exempt = is_listed(UNLIMITED, name) || is_listed(OF_MEMBERS, name);
         // The first budget stops the command at its beginning, and the second at its end.
         for budget in [1, work - 1] {
             let mut limited = log.fork();
             limited.set_budget(budget);
             let mut idle = limited.fork();
             idle.apply(0, Vec::new());
+
             let result = limited.submit(txn.clone());
             let is_refused =
                 result.as_ref().is_err_and(|it| code_of(it) == Some(RuleErrorCode::TooLarge));
@@ -86,14 +91,17 @@ fn every_command_is_metered_and_rolled_back_above_the_budget() {
 
 #[test]
 fn no_command_grows_the_state_beyond_the_memory_limit() {
-    walk(|log, name, txn| {
+    check_each_command(|log, name, txn| {
         // These must work when the memory is full, and may add a small record such as a lock event.
-        let must_work = is_in(UNLIMITED, name) || is_in(OF_MEMBERS, name) || name == "JobReceive";
+        let must_work =
+            is_listed(UNLIMITED, name) || is_listed(OF_MEMBERS, name) || name == "JobReceive";
+
         for request in [None, Some(RequestId::Uuid([0xfe; 16]))] {
             let mut full = log.fork();
             let limit = full.machine.memory().lasting();
             full.submit(Txn::of_member(Op::SetLimit { limit: Limit::MemoryBytes, value: limit }))
                 .unwrap();
+
             let _ = full.submit(Txn { request, ..txn.clone() });
             let excess = full.machine.memory().lasting().saturating_sub(limit);
             if excess > if must_work { 1 << 10 } else { 0 } {
@@ -111,16 +119,18 @@ fn no_command_grows_the_state_beyond_the_memory_limit() {
 #[test]
 fn the_accounted_size_of_a_command_never_changes() {
     static LINES: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
-    walk(|log, name, txn| {
+    check_each_command(|log, name, txn| {
         let mut log = log.fork();
         let added = [0xfd, 0xfe].map(|id| {
             let before = log.machine.memory().lasting();
             let _ = log.submit(Txn { request: Some(RequestId::Uuid([id; 16])), ..txn.clone() });
             log.machine.memory().lasting().cast_signed() - before.cast_signed()
         });
+
         LINES.lock().unwrap().entry(name.to_owned()).or_insert(format!("{added:?}"));
         Ok(())
     });
+
     crate::golden::compare_with_file(
         "accounting.golden",
         &Vec::from_iter(LINES.lock().unwrap().clone()),
@@ -129,23 +139,25 @@ fn the_accounted_size_of_a_command_never_changes() {
 
 #[test]
 fn every_command_needs_a_permission() {
-    walk(|log, name, txn| {
+    check_each_command(|log, name, txn| {
         let mut log = log.fork();
         if log.machine.access_mode() != AccessMode::On {
             log.run(m!(AccessEnableRequest));
         }
+
         let result = log.submit(Txn { principal: GUEST.into(), ..txn.clone() });
+
         // The command succeeds for `root`, so `NotFound` hides an object from this user.
         let code = result.as_ref().err().and_then(code_of);
         let is_denied = matches!(code, Some(RuleErrorCode::Denied | RuleErrorCode::NotFound));
-        if is_denied == is_in(FOR_ANY_USER, name) {
+        if is_denied == is_listed(FOR_ANY_USER, name) {
             return Err(format!("returns {:.200} to a user without permissions", debug(&result)));
         }
         Ok(())
     });
 }
 
-fn is_in(list: &str, name: &str) -> bool {
+fn is_listed(list: &str, name: &str) -> bool {
     list.split_whitespace().any(|listed| listed == name)
 }
 
@@ -162,7 +174,8 @@ fn contents(log: &mut Log) -> Vec<u8> {
 
 /// Everything that the last entry could have changed or sent.
 fn traces(log: &mut Log) -> impl PartialEq + use<> {
-    let (machine, out) = (&log.machine, &log.out);
+    let machine = &log.machine;
+    let out = &log.out;
     let of_others = out
         .replies
         .iter()
@@ -230,33 +243,47 @@ struct Walk {
 
 /// A log that has every command.
 pub(crate) fn log() -> Vec<Step> {
-    walk(|_, _, _| Ok(()))
+    check_each_command(|_, _, _| Ok(()))
 }
 
-fn walk(check: Check) -> Vec<Step> {
+fn check_each_command(check: Check) -> Vec<Step> {
     let all = all_commands();
     let listed = [OF_MEMBERS, UNLIMITED, FOR_ANY_USER].into_iter().flat_map(str::split_whitespace);
     let failures = listed
         .filter(|name| !all.contains(*name))
         .map(|name| format!("{name} is not a command"))
         .collect();
+
     let log = Log { steps: Some(Vec::new()), ..Log::default() };
-    let w = &mut Walk { log, check, missing: all, failures };
-    w.log.run(m!(RoleAddRequest, name: ROOT));
-    w.log.run(m!(UserAddRequest, name: ROOT, no_password: true, roles: [ROOT.to_owned()]));
-    w.log.run(m!(UserAddRequest, name: GUEST, no_password: true));
-    w.run(m!(AccessEnableRequest));
-    for part in
-        [members, keys, counters_and_pools, idempotency, queues, services, configs, locks, tree]
-    {
-        part(w);
+    let walk = &mut Walk { log, check, missing: all, failures };
+    walk.log.run(m!(RoleAddRequest, name: ROOT));
+    walk.log.run(m!(UserAddRequest, name: ROOT, no_password: true, roles: [ROOT.to_owned()]));
+    walk.log.run(m!(UserAddRequest, name: GUEST, no_password: true));
+    walk.run(m!(AccessEnableRequest));
+
+    let parts = [
+        members,
+        keys,
+        counters_and_pools,
+        idempotency,
+        queues,
+        services,
+        configs,
+        locks,
+        tree,
+        consul_catalog,
+        consul_agent,
+        consul_keys,
+        access,
+    ];
+    for part in parts {
+        part(walk);
     }
-    for part in [consul_catalog, consul_agent, consul_keys, access] {
-        part(w);
-    }
-    w.failures.extend(w.missing.iter().map(|name| format!("{name} has no line in the script")));
-    assert!(w.failures.is_empty(), "{}", w.failures.join("\n"));
-    w.log.steps.take().unwrap()
+
+    walk.failures
+        .extend(walk.missing.iter().map(|name| format!("{name} has no line in the script")));
+    assert!(walk.failures.is_empty(), "{}", walk.failures.join("\n"));
+    walk.log.steps.take().unwrap()
 }
 
 impl Walk {
@@ -308,60 +335,66 @@ impl Walk {
     }
 }
 
-fn value(letter: char) -> String {
+fn large_value(letter: char) -> String {
     letter.to_string().repeat(VALUE_BYTES)
 }
 
 // ---- The script ----
 
-fn members(w: &mut Walk) {
-    w.run(Op::Genesis { cluster: 1, issuer: [1; 16], cluster_version: CLUSTER_VERSION });
-    w.run(Op::RaiseVersion { to: CLUSTER_VERSION });
-    w.run(m!(BackupReportRequest, name: "b"));
-    w.run(Op::MajorityRestarted { id: 7, committed: Index(1) });
-    w.run(Op::OldClusterServed);
-    w.run(m!(BackupReportForkRequest, cluster_id: 1u64, id: 8u64, holds_work: true));
-    w.run(v1::BackupAcceptLossRequest::default());
-    w.run(m!(BackupForgetRequest, name: "b"));
-    w.run(m!(RestoreConfigureRequest, voters: Some(1)));
-    w.run(Op::SetLimit { limit: Limit::LockWaiters, value: 100 });
-    w.run(Op::SetTokenKey { key: [1; 32].into() });
-    w.run(Op::ReclaimMemory { bytes: 1 });
+fn members(walk: &mut Walk) {
+    walk.run(Op::Genesis { cluster: 1, issuer: [1; 16], cluster_version: CLUSTER_VERSION });
+    walk.run(Op::RaiseVersion { to: CLUSTER_VERSION });
+
+    walk.run(m!(BackupReportRequest, name: "b"));
+    walk.run(Op::MajorityRestarted { id: 7, committed: Index(1) });
+    walk.run(Op::OldClusterServed);
+    walk.run(m!(BackupReportForkRequest, cluster_id: 1u64, id: 8u64, holds_work: true));
+    walk.run(v1::BackupAcceptLossRequest::default());
+    walk.run(m!(BackupForgetRequest, name: "b"));
+    walk.run(m!(RestoreConfigureRequest, voters: Some(1)));
+
+    walk.run(Op::SetLimit { limit: Limit::LockWaiters, value: 100 });
+    walk.run(Op::SetTokenKey { key: [1; 32].into() });
+    walk.run(Op::ReclaimMemory { bytes: 1 });
+
     for (n, role) in [(1, MemberRole::Voter), (2, MemberRole::Learner)] {
-        let (id, name, peer) = (MemberId(n), format!("m{n}").into(), format!("h:{n}").into());
-        w.run(Op::MemberAdd { id, name, peer, role, replaces: None, join: [0; 32] });
-        w.run(Op::MemberInvite { id, join: [1; 32] });
-        let (storage, peer, clients, release) = ([n as u8; 16], "".into(), Vec::new(), "1".into());
-        w.run(Op::MemberRegister {
+        let id = MemberId(n);
+        let name = format!("m{n}").into();
+        let peer = format!("h:{n}").into();
+        walk.run(Op::MemberAdd { id, name, peer, role, replaces: None, join: [0; 32] });
+        walk.run(Op::MemberInvite { id, join: [1; 32] });
+        walk.run(Op::MemberRegister {
             id,
-            storage,
+            storage: [n as u8; 16],
             boots: 1,
-            peer,
-            clients,
+            peer: "".into(),
+            clients: Vec::new(),
             cluster_version: CLUSTER_VERSION,
-            release,
+            release: "1".into(),
             ports: Vec::new(),
         });
     }
+
     let id = MemberId(2);
-    w.run(Op::MemberSeen { id, index: Index(1) });
-    w.run(Op::EndReceives { member: id, boot: 1 });
-    w.run(Op::Store(StoreOp::Detach { accept_loss: false }));
-    w.run(Op::MemberFork { id, fork: ForkState::Open });
-    w.run(Op::MemberUpdate { id, peer: "h:3".into() });
-    w.run(Op::MemberPromote { id });
-    w.run(Op::remove_member(id));
+    walk.run(Op::MemberSeen { id, index: Index(1) });
+    walk.run(Op::EndReceives { member: id, boot: 1 });
+    walk.run(Op::Store(StoreOp::Detach { accept_loss: false }));
+    walk.run(Op::MemberFork { id, fork: ForkState::Open });
+    walk.run(Op::MemberUpdate { id, peer: "h:3".into() });
+    walk.run(Op::MemberPromote { id });
+    walk.run(Op::remove_member(id));
 }
 
-fn keys(w: &mut Walk) {
+fn keys(walk: &mut Walk) {
     let span = Span::etcd(Space::Keys, NS, b"a", b"z");
-    w.run(session(SessionId(OWN)));
-    w.run(Op::Put(put("a", VALUE_BYTES as u64)));
-    w.run(Op::Put(Put { keep_value: true, ..put("a", 0) }));
-    w.run(Op::Range(Range::of(span.clone())));
+    walk.run(session(SessionId(OWN_SESSION)));
+    walk.run(Op::Put(put("a", VALUE_BYTES as u64)));
+    walk.run(Op::Put(Put { keep_value: true, ..put("a", 0) }));
+    walk.run(Op::Range(Range::of(span.clone())));
+
     let then = vec![Op::Put(put("b", VALUE_BYTES as u64))];
-    w.run(Op::Txn(Box::new(SubTxn { compares: Vec::new(), then, otherwise: Vec::new() })));
-    w.run(Op::Require(Box::new(Condition::CounterWithin(CounterWithin {
+    walk.run(Op::Txn(Box::new(SubTxn { compares: Vec::new(), then, otherwise: Vec::new() })));
+    walk.run(Op::Require(Box::new(Condition::CounterWithin(CounterWithin {
         name: (*b"c").into(),
         min: 0,
         max: 0,
@@ -371,114 +404,137 @@ fn keys(w: &mut Walk) {
         relation: Relation::Equal,
         target: CompareTarget::Version(9),
     }];
-    w.submit("Explain", Txn { compares, otherwise: vec![Op::Explain], ..Txn::default() }).unwrap();
-    w.run(Op::Delete(Delete { span, prev: true }));
-    w.run(Op::CutHistory { namespace: NS, revision: Revision(2) });
-    w.run(Op::Compact { revision: 3 });
+    walk.submit("Explain", Txn { compares, otherwise: vec![Op::Explain], ..Txn::default() })
+        .unwrap();
+
+    walk.run(Op::Delete(Delete { span, prev: true }));
+    walk.run(Op::CutHistory { namespace: NS, revision: Revision(2) });
+    walk.run(Op::Compact { revision: 3 });
 
     let id = SessionId(2);
-    w.run(session(id));
-    let token = w.token();
-    w.run(Op::Put(Put { session: id, ..put("owned", VALUE_BYTES as u64) }));
-    w.run(Op::SessionCheckpoint { session: id, token, remaining_ms: Some(1) });
-    w.run(Op::SessionExpire { session: id, token, term: Term(1) });
-    w.run(session(id));
-    w.run(Op::SessionEnd { session: id, token: None });
+    walk.run(session(id));
+    let token = walk.token();
+    walk.run(Op::Put(Put { session: id, ..put("owned", VALUE_BYTES as u64) }));
+    walk.run(Op::SessionCheckpoint { session: id, token, remaining_ms: Some(1) });
+    walk.run(Op::SessionExpire { session: id, token, term: Term(1) });
+    walk.run(session(id));
+    walk.run(Op::SessionEnd { session: id, token: None });
 }
 
-fn counters_and_pools(w: &mut Walk) {
-    w.run(m!(CounterAddRequest, name: "c", delta: 1i64));
-    w.run(m!(CounterSetRequest, name: "d", value: 5i64));
-    w.run(m!(CounterDeleteRequest, name: "c"));
-    w.run(m!(SequenceNextRequest, name: "s"));
+fn counters_and_pools(walk: &mut Walk) {
+    walk.run(m!(CounterAddRequest, name: "c", delta: 1i64));
+    walk.run(m!(CounterSetRequest, name: "d", value: 5i64));
+    walk.run(m!(CounterDeleteRequest, name: "c"));
+    walk.run(m!(SequenceNextRequest, name: "s"));
 
-    w.run(m!(PoolCreateRequest, name: "p", capacity: 1u64));
-    w.run(m!(PoolDeleteRequest, name: "p"));
-    w.run(m!(PoolCreateRequest, name: "p", capacity: 1u64));
-    w.run(m!(PoolRestockRequest, name: "p", quantity: 2u64));
-    w.run(m!(PoolResizeRequest, name: "p", capacity: 2u64));
+    walk.run(m!(PoolCreateRequest, name: "p", capacity: 1u64));
+    walk.run(m!(PoolDeleteRequest, name: "p"));
+    walk.run(m!(PoolCreateRequest, name: "p", capacity: 1u64));
+    walk.run(m!(PoolRestockRequest, name: "p", quantity: 2u64));
+    walk.run(m!(PoolResizeRequest, name: "p", capacity: 2u64));
+
     let reserve = m!(
         ReserveRequest, pool: "p", quantity: 1u64, wait: v1::reserve_request::Wait::WaitMs(HOUR_MS)
     );
     let [(id, token), other] = [(); 2].map(|()| {
-        let OpReply::Call(reply) = w.run(reserve.clone()) else { panic!("{:?}", w.failures) };
+        let OpReply::Call(reply) = walk.run(reserve.clone()) else { panic!("{:?}", walk.failures) };
         let CallReply::Reserve(hold) = &*reply else { panic!("{reply:?}") };
         (hold.id, hold.token)
     });
-    let waiting = w.start_wait(reserve.clone());
-    w.run(m!(ReservationCancelWaitRequest, pool: "p", reserve: waiting));
-    w.run(reserve);
-    w.run(m!(ReservationCancelRequest, pool: "p", id: other.0, token: other.1));
-    w.run(m!(ReservationExtendRequest, pool: "p", id: id, token: token, hold_ms: HOUR_MS));
-    w.run(m!(ReservationConfirmRequest, pool: "p", id: id, token: token));
-    w.run(m!(PoolReturnRequest, name: "p", quantity: 1u64));
+
+    let waiting = walk.start_wait(reserve.clone());
+    walk.run(m!(ReservationCancelWaitRequest, pool: "p", reserve: waiting));
+    walk.run(reserve);
+    walk.run(m!(ReservationCancelRequest, pool: "p", id: other.0, token: other.1));
+
+    walk.run(m!(ReservationExtendRequest, pool: "p", id: id, token: token, hold_ms: HOUR_MS));
+    walk.run(m!(ReservationConfirmRequest, pool: "p", id: id, token: token));
+    walk.run(m!(PoolReturnRequest, name: "p", quantity: 1u64));
 }
 
-fn idempotency(w: &mut Walk) {
+fn idempotency(walk: &mut Walk) {
     use v1::idempotency_fail_request::How;
     use v1::idempotency_reconcile_request::Decision;
-    let result = || m!(IdempotencyResult, body: value('r'));
-    w.run(m!(IdempotencyBeginRequest, key: "a"));
-    let attempt = w.token();
-    w.run(m!(IdempotencyBeginRequest, key: "a", wait_ms: 1_000u64, waiter: "other"));
-    w.run(m!(IdempotencyCancelWaitRequest, key: "a", waiter: "other"));
-    w.run(m!(IdempotencyHeartbeatRequest, key: "a", attempt: attempt));
-    w.run(m!(IdempotencyCompleteRequest, key: "a", attempt: attempt, result: result()));
-    w.run(m!(IdempotencyDeleteRequest, key: "a", reason: "test"));
+
+    let result = || m!(IdempotencyResult, body: large_value('r'));
+
+    walk.run(m!(IdempotencyBeginRequest, key: "a"));
+    let attempt = walk.token();
+    walk.run(m!(IdempotencyBeginRequest, key: "a", wait_ms: 1_000u64, waiter: "other"));
+    walk.run(m!(IdempotencyCancelWaitRequest, key: "a", waiter: "other"));
+    walk.run(m!(IdempotencyHeartbeatRequest, key: "a", attempt: attempt));
+    walk.run(m!(IdempotencyCompleteRequest, key: "a", attempt: attempt, result: result()));
+    walk.run(m!(IdempotencyDeleteRequest, key: "a", reason: "test"));
+
     for (key, how) in [("b", How::Final(result())), ("c", How::Unknown(true))] {
-        w.run(m!(IdempotencyBeginRequest, key: key));
-        w.run(m!(IdempotencyFailRequest, key: key, attempt: w.token(), how: how));
+        walk.run(m!(IdempotencyBeginRequest, key: key));
+        walk.run(m!(IdempotencyFailRequest, key: key, attempt: walk.token(), how: how));
     }
-    w.run(m!(IdempotencyReconcileRequest, key: "c", decision: Decision::Complete(result())));
-    w.run(m!(IdempotencyOnceRequest, key: "d", result: result()));
+    walk.run(m!(IdempotencyReconcileRequest, key: "c", decision: Decision::Complete(result())));
+
+    walk.run(m!(IdempotencyOnceRequest, key: "d", result: result()));
 }
 
-fn queues(w: &mut Walk) {
+fn queues(walk: &mut Walk) {
     let receive = || m!(ReceiveRequest, queues: ["q".to_owned()], wait_ms: 1_000u64, receiver: "r");
-    let deliver = |w: &mut Walk| {
-        w.run(m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, payload: value('p'))]));
-        let OpReply::Call(reply) = w.run(receive()) else { panic!("{:?}", w.failures) };
+    let deliver = |walk: &mut Walk| {
+        walk.run(m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, payload: large_value('p'))]));
+        let OpReply::Call(reply) = walk.run(receive()) else { panic!("{:?}", walk.failures) };
         let CallReply::JobReceive(received) = &*reply else { panic!("{reply:?}") };
         (received.jobs[0].id.clone(), received.jobs[0].token)
     };
-    w.run(m!(QueueConfigureRequest, queue: "q", settings: m!(QueueSettings, paused: false)));
-    w.run(receive());
-    w.run(m!(QueueCancelWaitRequest, receiver: "r"));
-    let (id, token) = deliver(w);
-    w.run(m!(JobHeartbeatRequest, id: &id, token: token, progress: value('h')));
-    w.run(m!(AckRequest, receipts: [m!(JobReceipt, id: id, token: token, result: value('r'))]));
-    let (id, token) = deliver(w);
-    w.run(m!(JobWaitRequest, id: &id, token: token, name: "paid", timeout_ms: 60_000u64));
-    w.run(m!(JobSendRequest, id: &id, name: "paid", value: value('s')));
-    w.run(m!(JobReleaseRequest, id: &id, token: token));
-    w.run(m!(JobRunNowRequest, id: &id));
-    w.run(m!(JobCancelRequest, id: id, reason: value('c')));
-    let (id, token) = deliver(w);
-    w.run(m!(NackRequest, id: id, token: token, dead: true, reason: value('n')));
-    w.run(m!(RedriveRequest, queue: "q"));
-    w.run(m!(PurgeRequest, queue: "q", confirm: "q"));
 
-    w.run(m!(
+    walk.run(m!(QueueConfigureRequest, queue: "q", settings: m!(QueueSettings, paused: false)));
+    walk.run(receive());
+    walk.run(m!(QueueCancelWaitRequest, receiver: "r"));
+
+    let (id, token) = deliver(walk);
+    walk.run(m!(JobHeartbeatRequest, id: &id, token: token, progress: large_value('h')));
+    walk.run(
+        m!(AckRequest, receipts: [m!(JobReceipt, id: id, token: token, result: large_value('r'))]),
+    );
+
+    let (id, token) = deliver(walk);
+    walk.run(m!(JobWaitRequest, id: &id, token: token, name: "paid", timeout_ms: 60_000u64));
+    walk.run(m!(JobSendRequest, id: &id, name: "paid", value: large_value('s')));
+    walk.run(m!(JobReleaseRequest, id: &id, token: token));
+    walk.run(m!(JobRunNowRequest, id: &id));
+    walk.run(m!(JobCancelRequest, id: id, reason: large_value('c')));
+
+    let (id, token) = deliver(walk);
+    walk.run(m!(NackRequest, id: id, token: token, dead: true, reason: large_value('n')));
+    walk.run(m!(RedriveRequest, queue: "q"));
+    walk.run(m!(PurgeRequest, queue: "q", confirm: "q"));
+
+    walk.run(m!(
         SchedulePutRequest,
         name: "s",
         calendar: "@every 1h",
         queue: "q",
-        job: m!(NewJob, payload: value('s'))
+        job: m!(NewJob, payload: large_value('s'))
     ));
-    let (name, changed) = ("s".into(), w.log.machine.revision());
-    w.run(Op::Tick(Box::new(ScheduleTick { name, changed, seen: 0, at: 1, run: true, next: 2 })));
-    w.run(m!(PurgeRequest, queue: "q", confirm: "q"));
-    w.run(m!(ScheduleRunRequest, name: "s"));
-    w.run(m!(SchedulePauseRequest, name: "s"));
-    w.run(m!(ScheduleResumeRequest, name: "s"));
-    w.run(m!(ScheduleDeleteRequest, name: "s"));
+    let name = "s".into();
+    let changed = walk.log.machine.revision();
+    walk.run(Op::Tick(Box::new(ScheduleTick {
+        name,
+        changed,
+        seen: 0,
+        at: 1,
+        run: true,
+        next: 2,
+    })));
+    walk.run(m!(PurgeRequest, queue: "q", confirm: "q"));
+    walk.run(m!(ScheduleRunRequest, name: "s"));
+    walk.run(m!(SchedulePauseRequest, name: "s"));
+    walk.run(m!(ScheduleResumeRequest, name: "s"));
+    walk.run(m!(ScheduleDeleteRequest, name: "s"));
 }
 
-fn services(w: &mut Walk) {
+fn services(walk: &mut Walk) {
     use v1::service_check::Kind;
     let register = |instance: &str, kind: Kind| {
-        let (check, tags) =
-            (m!(ServiceCheck, kind: kind), Vec::from_iter((0..8).map(|n| format!("{n:0250}"))));
+        let check = m!(ServiceCheck, kind: kind);
+        let tags = Vec::from_iter((0..8).map(|n| format!("{n:0250}")));
         m!(
             ServiceRegisterRequest,
             service: "s",
@@ -489,104 +545,122 @@ fn services(w: &mut Walk) {
             tags: tags
         )
     };
-    w.run(m!(ServiceGuardRequest, service: "s", percent: 50u32));
-    w.run(register("beats", Kind::TtlMs(10_000)));
-    w.run(m!(
+
+    walk.run(m!(ServiceGuardRequest, service: "s", percent: 50u32));
+    walk.run(register("beats", Kind::TtlMs(10_000)));
+    walk.run(m!(
         ServiceHeartbeatRequest,
         service: "s",
         instance: "beats",
         health: Health::Critical,
         reason: "down"
     ));
-    w.run(m!(ServiceDrainRequest, service: "s", instance: "beats"));
-    w.run(m!(ServiceDeregisterRequest, service: "s", instance: "beats"));
-    w.run(register("probed", Kind::Tcp(m!(TcpProbe))));
-    let (service, instance, token) = ("s".into(), "probed".into(), w.log.machine.revision());
+    walk.run(m!(ServiceDrainRequest, service: "s", instance: "beats"));
+    walk.run(m!(ServiceDeregisterRequest, service: "s", instance: "beats"));
+
+    walk.run(register("probed", Kind::Tcp(m!(TcpProbe))));
     let result = ProbeResult {
-        service,
-        instance,
-        token,
+        service: "s".into(),
+        instance: "probed".into(),
+        token: walk.log.machine.revision(),
         term: 1,
         health: Health::Passing,
         reason: "up".into(),
     };
-    w.run(Op::Probed(Box::new(result)));
+    walk.run(Op::Probed(Box::new(result)));
 }
 
-fn configs(w: &mut Walk) {
-    let publish = |letter| m!(ConfigPublishRequest, key: "c", content: value(letter));
+fn configs(walk: &mut Walk) {
+    let publish = |letter| m!(ConfigPublishRequest, key: "c", content: large_value(letter));
     let candidate = |letter| v1::ConfigPublishRequest {
         rollout: Some(m!(ConfigRollout, share: 1u32)),
         ..publish(letter)
     };
-    w.run(publish('1'));
-    w.run(candidate('2'));
-    w.run(m!(ConfigStageRequest, key: "c", version: 2u64, rollout: m!(ConfigRollout, share: 2u32)));
-    w.run(m!(ConfigAbortRequest, key: "c", version: 2u64));
-    w.run(candidate('3'));
-    w.run(m!(ConfigPromoteRequest, key: "c", version: 3u64));
-    w.run(m!(ConfigRollbackRequest, key: "c", version: 1u64));
+
+    walk.run(publish('1'));
+    walk.run(candidate('2'));
+    walk.run(
+        m!(ConfigStageRequest, key: "c", version: 2u64, rollout: m!(ConfigRollout, share: 2u32)),
+    );
+
+    walk.run(m!(ConfigAbortRequest, key: "c", version: 2u64));
+    walk.run(candidate('3'));
+    walk.run(m!(ConfigPromoteRequest, key: "c", version: 3u64));
+    walk.run(m!(ConfigRollbackRequest, key: "c", version: 1u64));
+
     // The server has checked version 4 against the schema.
     let call =
-        m!(ConfigSetSchemaRequest, key: "c", schema: format!(r#"{{"title":"{}"}}"#, value('s')))
+        m!(ConfigSetSchemaRequest, key: "c", schema: format!(r#"{{"title":"{}"}}"#, large_value('s')))
             .into_call();
-    w.run(Op::Call(Box::new(LoggedCall { call, server_input: ServerInput::check(4) })));
-    w.run(m!(ConfigDeleteRequest, key: "c"));
+    walk.run(Op::Call(Box::new(LoggedCall { call, server_input: ServerInput::check(4) })));
+    walk.run(m!(ConfigDeleteRequest, key: "c"));
 }
 
-fn locks(w: &mut Walk) {
+fn locks(walk: &mut Walk) {
     let acquire = |owner: &str| {
         m!(
             LockAcquireRequest,
             name: "l",
             owner_id: owner,
-            session: OWN,
+            session: OWN_SESSION,
             wait: Wait::Forever,
-            value: value('a')
+            value: large_value('a')
         )
     };
-    w.run(acquire("first"));
-    let token = w.token();
-    w.run(
-        m!(LockPublishRequest, name: "l", session: OWN, token: token, value: value('p').repeat(2)),
+
+    walk.run(acquire("first"));
+    let token = walk.token();
+    walk.run(
+        m!(LockPublishRequest, name: "l", session: OWN_SESSION, token: token, value: large_value('p').repeat(2)),
     );
-    let waiting = w.start_wait(acquire("second"));
-    w.run(m!(LockCancelWaitRequest, name: "l", session: OWN, acquire: waiting));
-    w.run(acquire("third"));
-    w.run(m!(LockReleaseRequest, name: "l", session: OWN, token: token, owner_id: "first"));
-    w.run(m!(LockForceReleaseRequest, name: "l", expected_token: w.token(), reason: "test"));
+
+    let waiting = walk.start_wait(acquire("second"));
+    walk.run(m!(LockCancelWaitRequest, name: "l", session: OWN_SESSION, acquire: waiting));
+    walk.run(acquire("third"));
+    walk.run(
+        m!(LockReleaseRequest, name: "l", session: OWN_SESSION, token: token, owner_id: "first"),
+    );
+    walk.run(m!(LockForceReleaseRequest, name: "l", expected_token: walk.token(), reason: "test"));
+
     let permits =
         m!(LockItem, name: "permits", mode: v1::LockMode::Permits, permits: 1_000u32, of: 1_000u32);
-    w.run(m!(
+    walk.run(m!(
         LockAcquireManyRequest,
         locks: [m!(LockItem, name: "l"), permits],
-        session: OWN,
+        session: OWN_SESSION,
         owner_id: "all"
     ));
-    w.run(m!(LockResizeRequest, name: "permits", of: 2_000u32));
+    walk.run(m!(LockResizeRequest, name: "permits", of: 2_000u32));
 }
 
-fn tree(w: &mut Walk) {
+fn tree(walk: &mut Walk) {
     let id = SessionId(3);
-    w.run(session(id));
-    w.run(Op::TreeConnect { session: id, secret: [7; 16], seen: Revision(0) });
-    let connection = w.log.machine.revision();
-    let (acl, data) =
-        (vec![AclEntry::anyone(perms::ALL)], |text: String| Some(text.as_bytes().into()));
+    walk.run(session(id));
+    walk.run(Op::TreeConnect { session: id, secret: [7; 16], seen: Revision(0) });
+    let connection = walk.log.machine.revision();
+
+    let acl = vec![AclEntry::anyone(perms::ALL)];
+    let data = |text: String| Some(text.as_bytes().into());
     let create = |path: &str| {
         let lifetime = ZnodeLifetime::UntilDeleted;
-        let (path, data, acl) = (path.into(), data(value('c')), acl.clone());
+        let path = path.into();
+        let data = data(large_value('c'));
+        let acl = acl.clone();
         TreeChange::Create(NewZnode { path, data, acl, lifetime, is_sequential: false })
     };
     let user = AclEntry {
         perms: perms::ALL,
         scheme: "digest".into(),
-        id: format!("{}:x", value('u')).into(),
+        id: format!("{}:x", large_value('u')).into(),
     };
     let changes = [
         create("/a"),
         create("/b"),
-        TreeChange::SetData { path: "/a".into(), data: data(value('s').repeat(2)), version: -1 },
+        TreeChange::SetData {
+            path: "/a".into(),
+            data: data(large_value('s').repeat(2)),
+            version: -1,
+        },
         TreeChange::SetAcl {
             path: "/a".into(),
             acl: [acl.clone(), vec![user]].concat(),
@@ -595,6 +669,7 @@ fn tree(w: &mut Walk) {
         TreeChange::Check { path: "/a".into(), version: -1 },
         TreeChange::Delete { path: "/a".into(), version: -1 },
     ];
+
     for (number, change) in (0..).zip(changes) {
         let write = TreeWrite {
             session: id,
@@ -603,9 +678,9 @@ fn tree(w: &mut Walk) {
             identities: Vec::new(),
             changes: vec![change],
         };
-        w.run(Op::Tree(Box::new(write)));
+        walk.run(Op::Tree(Box::new(write)));
     }
-    w.run(m!(ZnodeDeleteRequest, path: "/b"));
+    walk.run(m!(ZnodeDeleteRequest, path: "/b"));
 }
 
 fn check_spec(id: &str, service: &str, runner: CheckRunner) -> CheckSpec {
@@ -613,7 +688,7 @@ fn check_spec(id: &str, service: &str, runner: CheckRunner) -> CheckSpec {
         id: id.into(),
         service: service.into(),
         runner,
-        notes: value('n').into(),
+        notes: large_value('n').into(),
         ..CheckSpec::default()
     }
 }
@@ -622,65 +697,75 @@ fn passing(output: &str) -> CheckResult {
     CheckResult { status: Health::Passing, output: output.into() }
 }
 
-fn consul_catalog(w: &mut Walk) {
+fn consul_catalog(walk: &mut Walk) {
     let service =
         |verb, id: &str| ConsulOp::Service { verb, node: "n".into(), spec: service_spec(id, 40) };
     let check = |verb, id: &str| {
         let spec = check_spec(id, "", CheckRunner::External);
         ConsulOp::Check { verb, node: "n".into(), spec, result: passing("") }
     };
-    w.consul(node(CatalogVerb::Ensure));
+
+    walk.consul(node(CatalogVerb::Ensure));
     for (verb, id) in
         [(CatalogVerb::Set(None), "a"), (CatalogVerb::Get, "a"), (CatalogVerb::Ensure, "b")]
     {
-        [node(verb), service(verb, id), check(verb, id)].into_iter().for_each(|op| w.consul(op));
+        [node(verb), service(verb, id), check(verb, id)].into_iter().for_each(|op| walk.consul(op));
     }
+
     let verb = CatalogVerb::Delete(None);
-    [check(verb, "a"), service(verb, "a"), node(verb)].into_iter().for_each(|op| w.consul(op));
+    [check(verb, "a"), service(verb, "a"), node(verb)].into_iter().for_each(|op| walk.consul(op));
+
     let invalid = of_consul(vec![ConsulOp::Invalid("unknown verb".into())]);
-    w.submit("Consul/Invalid", Txn::of(invalid)).unwrap();
+    walk.submit("Consul/Invalid", Txn::of(invalid)).unwrap();
 }
 
-fn consul_agent(w: &mut Walk) {
-    let spec = NodeSpec { name: "n".into(), details: value('d').into(), ..NodeSpec::default() };
+fn consul_agent(walk: &mut Walk) {
+    let spec =
+        NodeSpec { name: "n".into(), details: large_value('d').into(), ..NodeSpec::default() };
     let agent = Agent {
         session: Uuid { bytes: [9; 16] },
         is_member: false,
         remove_after_ms: HOUR_MS,
         listeners: Vec::new(),
     };
-    w.consul(ConsulOp::Attach { spec, agent, port: 0 });
-    let run = |w: &mut Walk, request| w.consul(ConsulOp::Agent { node: "n".into(), request });
+    walk.consul(ConsulOp::Attach { spec, agent, port: 0 });
+
+    let run = |walk: &mut Walk, request| walk.consul(ConsulOp::Agent { node: "n".into(), request });
     let checks = vec![(check_spec("beats", "a", CheckRunner::Ttl(HOUR_MS)), passing(""))];
-    run(w, AgentOp::AddService { spec: service_spec("a", 40), checks, replaces: true });
-    run(w, AgentOp::Heartbeat { check: "beats".into(), result: passing(&"o".repeat(4_000)) });
-    run(w, AgentOp::AddCheck((check_spec("probed", "a", CheckRunner::Agent), passing(""))));
-    let token = w.log.machine.revision();
-    run(w, AgentOp::Probed { check: "probed".into(), token, result: passing(&"o".repeat(4_000)) });
-    run(w, AgentOp::Maintenance { service: "a".into(), reason: Some(value('m').into()) });
-    run(w, AgentOp::RemoveCheck("probed".into()));
-    run(w, AgentOp::RemoveService("a".into()));
+    run(walk, AgentOp::AddService { spec: service_spec("a", 40), checks, replaces: true });
+    run(walk, AgentOp::Heartbeat { check: "beats".into(), result: passing(&"o".repeat(4_000)) });
+
+    run(walk, AgentOp::AddCheck((check_spec("probed", "a", CheckRunner::Agent), passing(""))));
+    let token = walk.log.machine.revision();
+    run(
+        walk,
+        AgentOp::Probed { check: "probed".into(), token, result: passing(&"o".repeat(4_000)) },
+    );
+
+    run(walk, AgentOp::Maintenance { service: "a".into(), reason: Some(large_value('m').into()) });
+    run(walk, AgentOp::RemoveCheck("probed".into()));
+    run(walk, AgentOp::RemoveService("a".into()));
 }
 
-fn consul_keys(w: &mut Walk) {
-    w.consul(ConsulOp::RaiseIndex(Revision(w.token() + 1)));
+fn consul_keys(walk: &mut Walk) {
+    walk.consul(ConsulOp::RaiseIndex(Revision(walk.token() + 1)));
+
     let ids = [1, 2].map(|byte| Uuid { bytes: [byte; 16] });
     for id in ids {
-        let (name, node, checks, details) = ("".into(), "n".into(), Vec::new(), value('d').into());
-        let (lock_delay_ns, deletes, ttl_ms, created) = (0, false, 0, Revision(0));
         let session = ConsulSession {
             id,
-            name,
-            node,
-            lock_delay_ns,
-            deletes,
-            ttl_ms,
-            checks,
-            details,
-            created,
+            name: "".into(),
+            node: "n".into(),
+            lock_delay_ns: 0,
+            deletes: false,
+            ttl_ms: 0,
+            checks: Vec::new(),
+            details: large_value('d').into(),
+            created: Revision(0),
         };
-        w.consul(ConsulOp::SessionCreate(session));
+        walk.consul(ConsulOp::SessionCreate(session));
     }
+
     use KeyVerb::*;
     let of_a = [
         CheckNotExists,
@@ -696,46 +781,51 @@ fn consul_keys(w: &mut Walk) {
     ];
     let others = [Set, DeleteCas, Lock, DeleteTree, SetFree, DeleteFree];
     for (n, verb) in of_a.into_iter().chain(others).enumerate() {
-        let live = w.log.machine.consul_key("a").filter(|pair| !pair.is_deleted);
+        let live = walk.log.machine.consul_key("a").filter(|pair| !pair.is_deleted);
         // Each value is larger than the last, so that each write grows the state.
-        let (index, value) =
-            (live.map_or(Revision(0), |pair| pair.modified), vec![1; n * VALUE_BYTES / 4].into());
-        w.consul(ConsulOp::Key(KeyOp {
+        let index = live.map_or(Revision(0), |pair| pair.modified);
+        let value = vec![1; n * VALUE_BYTES / 4].into();
+        walk.consul(ConsulOp::Key(KeyOp {
             index,
             value,
             session: Some(ids[0]),
             ..KeyOp::new(verb, "a")
         }));
     }
-    w.consul(ConsulOp::SessionDestroy(ids[0]));
-    w.consul(ConsulOp::SessionsDestroy { node: "n".into() });
-    let [name, node_filter, service_filter, tag_filter] = ["e", "", "", ""].map(Box::from);
-    let (id, payload, fired) = (ids[0], value('e').as_bytes().into(), Revision(0));
-    w.consul(ConsulOp::Fire(Event {
-        id,
-        name,
-        payload,
-        node_filter,
-        service_filter,
-        tag_filter,
-        fired,
+
+    walk.consul(ConsulOp::SessionDestroy(ids[0]));
+    walk.consul(ConsulOp::SessionsDestroy { node: "n".into() });
+
+    walk.consul(ConsulOp::Fire(Event {
+        id: ids[0],
+        name: "e".into(),
+        payload: large_value('e').as_bytes().into(),
+        node_filter: "".into(),
+        service_filter: "".into(),
+        tag_filter: "".into(),
+        fired: Revision(0),
     }));
 }
 
-fn access(w: &mut Walk) {
+fn access(walk: &mut Walk) {
     let permission = || m!(Permission, kind: "locks", name: "n".repeat(1_000), write: true);
-    w.run(m!(RoleAddRequest, name: "new"));
-    w.run(m!(UserAddRequest, name: "new", no_password: true));
-    w.run(m!(UserGrantRequest, name: "new", role: "new"));
-    w.run(m!(RoleGrantRequest, name: "new", permission: permission()));
-    w.run(m!(RoleRevokeRequest, name: "new", permission: permission()));
-    w.run(m!(UserSetPasswordRequest, name: "new", password_hash: format!("$2{:58}", "")));
-    w.run(Op::EndLogin { user: "new".into(), login: 1, for_ms: HOUR_MS });
-    w.run(m!(UserRevokeRequest, name: "new", role: "new"));
-    w.run(m!(RoleDeleteRequest, name: "new"));
-    w.run(m!(UserDeleteRequest, name: "new"));
-    w.run(m!(NamespaceCreateRequest, name: "new"));
-    w.run(m!(NamespaceConfigureRequest, name: "new", quota: m!(NamespaceQuota, bytes: 1u64 << 20)));
-    w.run(m!(NamespaceDeleteRequest, name: "new"));
-    w.run(m!(AccessDisableRequest));
+
+    walk.run(m!(RoleAddRequest, name: "new"));
+    walk.run(m!(UserAddRequest, name: "new", no_password: true));
+    walk.run(m!(UserGrantRequest, name: "new", role: "new"));
+    walk.run(m!(RoleGrantRequest, name: "new", permission: permission()));
+    walk.run(m!(RoleRevokeRequest, name: "new", permission: permission()));
+    walk.run(m!(UserSetPasswordRequest, name: "new", password_hash: format!("$2{:58}", "")));
+    walk.run(Op::EndLogin { user: "new".into(), login: 1, for_ms: HOUR_MS });
+
+    walk.run(m!(UserRevokeRequest, name: "new", role: "new"));
+    walk.run(m!(RoleDeleteRequest, name: "new"));
+    walk.run(m!(UserDeleteRequest, name: "new"));
+
+    walk.run(m!(NamespaceCreateRequest, name: "new"));
+    walk.run(
+        m!(NamespaceConfigureRequest, name: "new", quota: m!(NamespaceQuota, bytes: 1u64 << 20)),
+    );
+    walk.run(m!(NamespaceDeleteRequest, name: "new"));
+    walk.run(m!(AccessDisableRequest));
 }

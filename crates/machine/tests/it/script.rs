@@ -35,11 +35,12 @@ fn native_scripts() {
 /// The name and the log of each script, except those about later cluster versions.
 pub(crate) fn logs() -> Vec<(String, Vec<Step>)> {
     let mut logs = Vec::new();
-    for (directory, begin) in
+    for (directory, new_script) in
         [("scripts", Script::default as fn() -> Script), ("scripts/native", Script::native)]
     {
         for file in scripts_in(directory) {
-            let (text, mut script) = (std::fs::read_to_string(&file).unwrap(), begin());
+            let text = std::fs::read_to_string(&file).unwrap();
+            let mut script = new_script();
             if !["\nknow ", "\nversion ", "\nFAULT "].iter().any(|word| text.contains(word)) {
                 script.run_lines(text.split_once("---\n").unwrap().0);
                 logs.push((file.file_stem().unwrap().display().to_string(), script.steps));
@@ -59,23 +60,27 @@ fn scripts_in(directory: &str) -> Vec<std::path::PathBuf> {
     files
 }
 
-fn run_all(directory: &str, begin: fn() -> Script) {
-    let mut wrong = Vec::new();
+fn run_all(directory: &str, new_script: fn() -> Script) {
+    let mut mismatches = Vec::new();
     for file in scripts_in(directory) {
         let text = std::fs::read_to_string(&file).unwrap();
         assert!(text.starts_with('#'), "{}: the first line says why", file.display());
         let (commands, expected) = text.split_once("---\n").unwrap_or((&text, ""));
-        let said = begin().run(commands);
-        if said == expected {
+
+        let output = new_script().run(commands);
+        if output == expected {
             continue;
         }
+
         if std::env::var_os("UPDATE").is_some() {
-            std::fs::write(&file, format!("{commands}---\n{said}")).unwrap();
+            std::fs::write(&file, format!("{commands}---\n{output}")).unwrap();
         } else {
-            wrong.push(format!("{}:\n--- expected\n{expected}--- said\n{said}", file.display()));
+            mismatches
+                .push(format!("{}:\n--- expected\n{expected}--- output\n{output}", file.display()));
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
 #[derive(Default)]
@@ -86,7 +91,7 @@ pub(crate) struct Script {
     clock: u64,
     /// The leader's wall clock (`wall`), and the total time without a leader (`away`).
     wall: u64,
-    away: u64,
+    leaderless_ms: u64,
     principal: String,
     namespace: u32,
     tickets: u64,
@@ -125,11 +130,13 @@ impl Script {
                 Some(back) => self.clock -= millis(back),
                 None => {
                     let passed = millis(ms.strip_prefix('+').unwrap());
-                    (self.clock, self.wall) = (self.clock + passed, self.wall + passed);
+                    self.clock += passed;
+                    self.wall += passed;
                 }
             },
             ["away", ms] => {
-                (self.away, self.wall) = (self.away + millis(ms), self.wall + millis(ms))
+                self.leaderless_ms += millis(ms);
+                self.wall += millis(ms);
             }
             ["wall", at] => self.wall = millis(at),
             ["term", term] => self.term = term.parse().unwrap(),
@@ -179,17 +186,19 @@ impl Script {
             cluster_version: self.machine.cluster_version(),
             stamp: LogTime(self.clock),
             wall: WallTime(self.wall),
-            leaderless_ms: self.away,
+            leaderless_ms: self.leaderless_ms,
             origin: Origin { member: MemberId(1), boot: 1, first },
             txns,
         };
         let at = Position { index: Index(self.index), term: Term(self.term) };
+
         let mut out = ApplyOutput::default();
         self.steps.push(Step::Entry(at, batch.encode()));
         if let Err(fault) = self.machine.apply_encoded(at, &batch.encode(), &mut out) {
             writeln!(self.out, "FAULT {fault}").unwrap();
             return;
         }
+
         for change in &out.changes {
             writeln!(self.out, "  {}", show_change(change)).unwrap();
         }
@@ -198,6 +207,7 @@ impl Script {
                 writeln!(self.out, "  expiry of session {id} token {token} dropped").unwrap();
             }
         }
+
         for (ticket, reply) in &out.replies {
             let earlier =
                 if ticket.number < first { format!("[{}] ", ticket.number) } else { String::new() };
@@ -212,14 +222,14 @@ impl Script {
 
     fn read(&mut self, line: &str) {
         let txn = self.txn(line);
-        let said = match &txn.then[..] {
+        let output = match &txn.then[..] {
             [Op::Range(range)] if txn.compares.is_empty() && txn.requires.is_empty() => {
                 self.machine.range(range).map(|r| show_op(&OpReply::Range(r)))
             }
             _ => self.machine.read_txn(&txn).map(|r| show_txn(&r)),
         };
-        match said {
-            Ok(said) => writeln!(self.out, "read: {said}").unwrap(),
+        match output {
+            Ok(output) => writeln!(self.out, "read: {output}").unwrap(),
             Err(rejection) => writeln!(self.out, "rejected: {rejection}").unwrap(),
         }
     }
@@ -228,11 +238,13 @@ impl Script {
         let identity =
             cluster.map(|c| (c.strip_prefix("clone=").unwrap().parse().unwrap(), [8; 16]));
         let revision = Revision(revision.parse().unwrap());
+
         match self.machine.restore(revision, identity) {
             Ok(at) => {
                 self.steps.push(Step::Restore(revision, identity.map(|(cluster, _)| cluster)));
                 self.index = at.index.0;
                 writeln!(self.out, "restored: the log begins after entry {}", at.index).unwrap();
+
                 // A restore keeps only the snapshot, so continue from a reloaded state.
                 while self.machine.maintain(100) {}
                 self.reload();
@@ -244,12 +256,14 @@ impl Script {
     fn reload(&mut self) {
         let blocks = snapshot(&mut self.machine, 200);
         let mut loaded = load(&blocks);
+
         assert_eq!(
             snapshot(&mut loaded, 200),
             blocks,
             "a loaded machine writes the snapshot that it came from"
         );
         assert_eq!(loaded.memory(), self.machine.memory());
+
         let named = self.machine.namespaces().keys().copied();
         for namespace in named.chain([NamespaceId::DEFAULT, NamespaceId(u32::MAX)]) {
             assert_eq!(
@@ -259,13 +273,14 @@ impl Script {
             );
         }
         assert_eq!(loaded.counts().sessions, self.machine.counts().sessions);
+
         self.machine = loaded;
     }
 
     fn show(&mut self, topic: &str, rest: &[&str]) {
-        let m = &self.machine;
-        let said = match (topic, rest) {
-            ("session", [id]) => match m.session(SessionId(id.parse().unwrap())) {
+        let machine = &self.machine;
+        let output = match (topic, rest) {
+            ("session", [id]) => match machine.session(SessionId(id.parse().unwrap())) {
                 None => format!("no session {id}"),
                 Some(s) => format!(
                     "session {} token={} {:?} ttl={}ms {:?} `{}` created={} remaining={:?} keys={} \
@@ -283,56 +298,68 @@ impl Script {
                 ),
             },
             ("keys", [id]) => {
-                let keys =
-                    m.session_keys(SessionId(id.parse().unwrap())).cloned().collect::<Vec<_>>();
+                let keys = machine
+                    .session_keys(SessionId(id.parse().unwrap()))
+                    .cloned()
+                    .collect::<Vec<_>>();
                 let names: Vec<_> =
                     keys.iter().map(|k| k.name().escape_ascii().to_string()).collect();
                 format!("session {id} owns [{}]", names.join(" "))
             }
             ("sessions", []) => {
                 let ids: Vec<_> =
-                    m.sessions(SessionId(0), 100).iter().map(|s| s.id.to_string()).collect();
+                    machine.sessions(SessionId(0), 100).iter().map(|s| s.id.to_string()).collect();
                 format!("sessions [{}]", ids.join(" "))
             }
-            ("lock", [name]) => match m.lock(NamespaceId(self.namespace), name.as_bytes()) {
+            ("lock", [name]) => match machine.lock(NamespaceId(self.namespace), name.as_bytes()) {
                 None => format!("lock {name} is free"),
                 Some(info) => show_lock(&info),
             },
             ("locks", rest) => {
                 let prefix = rest.first().copied().unwrap_or_default().as_bytes();
                 let after = rest.get(1).map(|a| a.as_bytes());
-                let names = m.locks(NamespaceId(self.namespace), prefix, after, 100);
+                let names = machine.locks(NamespaceId(self.namespace), prefix, after, 100);
                 let names: Vec<_> =
                     names.iter().map(|l| l.name.escape_ascii().to_string()).collect();
                 format!("locks [{}]", names.join(" "))
             }
             ("members", []) => {
-                let members: Vec<_> =
-                    m.members().map(|m| format!("\n  {}", show_member(m))).collect();
-                format!("members, version {}{}", m.members_version(), members.concat())
+                let members: Vec<_> = machine
+                    .members()
+                    .map(|member| format!("\n  {}", show_member(member)))
+                    .collect();
+                format!("members, version {}{}", machine.members_version(), members.concat())
             }
-            ("cluster", []) => format!("cluster {} issuer {}...", m.cluster(), m.issuer()[0]),
+            ("cluster", []) => {
+                format!("cluster {} issuer {}...", machine.cluster(), machine.issuer()[0])
+            }
             ("granted", [name, session]) => {
-                let grant = m.lock_held_by(NamespaceId(self.namespace), name, id(session), "");
+                let grant =
+                    machine.lock_held_by(NamespaceId(self.namespace), name, id(session), "");
                 let grant = grant.map(|grant| show_op(&CallReply::LockAcquire(grant).into()));
                 format!("granted: {}", grant.unwrap_or("nothing".into()))
             }
             ("waiting", []) => {
-                format!("waiting {:?}", m.waiting_tickets().map(|t| t.number).collect::<Vec<_>>())
+                format!(
+                    "waiting {:?}",
+                    machine.waiting_tickets().map(|t| t.number).collect::<Vec<_>>()
+                )
             }
-            ("counts", []) => format!("{:?}", m.counts()),
-            ("revision", []) => format!("revision {} compacted {}", m.revision(), m.compacted()),
+            ("counts", []) => format!("{:?}", machine.counts()),
+            ("revision", []) => {
+                format!("revision {} compacted {}", machine.revision(), machine.compacted())
+            }
             ("deadline", []) => {
-                format!("next deadline {:?}", m.next_deadline(m.wall().1).map(|d| d.0))
+                format!("next deadline {:?}", machine.next_deadline(machine.wall().1).map(|d| d.0))
             }
-            ("limit", [name]) => format!("limit {name} = {}", m.limit(limit(name))),
+            ("limit", [name]) => format!("limit {name} = {}", machine.limit(limit(name))),
             ("changes", [space, from]) => {
                 let space = if *space == "native" { Space::Native } else { Space::Keys };
                 let span = Span {
                     start: Key::from_bytes(&[space as u8]),
                     end: Some(Key::from_bytes(&[space as u8 + 1])),
                 };
-                match m.changes(&span, Revision(from.parse().unwrap()), 1 << 20) {
+                match machine.changes(&span, Revision(from.parse().unwrap()), 1 << 20) {
                     Err(rejection) => format!("rejected: {rejection}"),
                     Ok(slice) => {
                         let changes: Vec<_> = slice.changes.iter().map(show_change).collect();
@@ -341,16 +368,17 @@ impl Script {
                 }
             }
             ("autocompact", [ms, revisions]) => {
-                let to = match m.autocompact(millis(ms), revisions.parse().unwrap(), 100) {
+                let to = match machine.autocompact(millis(ms), revisions.parse().unwrap(), 100) {
                     Some(Op::Compact { revision }) => Some(revision),
                     _ => None,
                 };
                 format!("autocompact {to:?}")
             }
-            _ => native::show(m, NamespaceId(self.namespace), topic, rest)
+            _ => native::show(machine, NamespaceId(self.namespace), topic, rest)
                 .unwrap_or_else(|| panic!("show {topic} {rest:?}")),
         };
-        writeln!(self.out, "{said}").unwrap();
+
+        writeln!(self.out, "{output}").unwrap();
     }
 
     // ---- Commands ----
@@ -363,6 +391,7 @@ impl Script {
             namespace: NamespaceId(self.namespace),
             ..Txn::default()
         };
+
         for word in spaced.split_whitespace() {
             if let Some(id) = word.strip_prefix("id=") {
                 txn.request = Some(request(id));
@@ -378,13 +407,17 @@ impl Script {
                 words.push(word);
             }
         }
+
         let mut words = words.into_iter().peekable();
         if words.next_if_eq(&"txn").is_some() {
             let sub = self.body(&mut words);
-            (txn.compares, txn.then, txn.otherwise) = (sub.compares, sub.then, sub.otherwise);
+            txn.compares = sub.compares;
+            txn.then = sub.then;
+            txn.otherwise = sub.otherwise;
         } else {
             txn.then = self.ops(&mut words);
         }
+
         assert!(words.peek().is_none(), "what is `{:?}` in `{line}`", words.collect::<Vec<_>>());
         txn
     }
@@ -399,6 +432,7 @@ impl Script {
                 }
             }
         }
+
         if words.next_if_eq(&"then").is_some() {
             sub.then = self.ops(words);
         }
@@ -424,6 +458,7 @@ impl Script {
                 }
                 ops.push(self.op(&op));
             }
+
             if words.next_if_eq(&";").is_none() {
                 return ops;
             }
@@ -454,6 +489,7 @@ impl Script {
         let number = |name: &str| option(name).map_or(0, |n| n.parse::<u64>().unwrap());
         let session = SessionId(number("session"));
         let name = || plain[0].trim_matches('\'').to_owned();
+
         match verb {
             "put" => {
                 let (key, value) = words[1].split_once('=').unwrap();
@@ -461,8 +497,9 @@ impl Script {
                     Some(n) => vec![b'0'; n.parse().unwrap()].into(),
                     None => value.as_bytes().into(),
                 };
-                let (prev, keep_value, keep_session) =
-                    (has("prev"), has("keep-value"), has("keep-session"));
+                let prev = has("prev");
+                let keep_value = has("keep-value");
+                let keep_session = has("keep-session");
                 Op::Put(Put { key: self.key(key), value, session, prev, keep_value, keep_session })
             }
             "delete" => {
@@ -494,7 +531,7 @@ impl Script {
             },
             "acquire" => {
                 let create = option("create").map(|id| create(id, &option, &plain));
-                let ask = v1::LockAcquireRequest {
+                let acquire = v1::LockAcquireRequest {
                     name: name(),
                     session: session.0,
                     ttl_ms: create.as_ref().map_or(0, |create| create.ttl_ms),
@@ -509,10 +546,14 @@ impl Script {
                 };
                 let added =
                     create.map_or(ServerInput::Nothing, |create| ServerInput::Session(create.id));
-                Op::Call(Box::new(LoggedCall { call: Call::LockAcquire(ask), server_input: added }))
+                Op::Call(Box::new(LoggedCall {
+                    call: Call::LockAcquire(acquire),
+                    server_input: added,
+                }))
             }
             "release" => {
-                let (session, token) = (session.0, number("token"));
+                let session = session.0;
+                let token = number("token");
                 v1::LockReleaseRequest { name: name(), session, token, ..Default::default() }.into()
             }
             "lock-cancel-wait" => {
@@ -600,7 +641,8 @@ pub(crate) fn request(text: &str) -> RequestId {
         }
         Some((session, rest)) => {
             let (seq, acked) = rest.split_once('<').unwrap_or((rest, "0"));
-            let (seq, acked_below) = (seq.parse().unwrap(), acked.parse().unwrap());
+            let seq = seq.parse().unwrap();
+            let acked_below = acked.parse().unwrap();
             if let Some(series) = session.strip_prefix('~') {
                 return RequestId::Series { series: series.parse().unwrap(), seq, acked_below };
             }
@@ -656,6 +698,7 @@ fn compare(word: &str) -> Compare {
         let span = Span::one(Key::from_bytes(b""));
         return Compare { span, relation, target: CompareTarget::Condition(Box::new(condition)) };
     }
+
     let (target, rest) = word.split_once(':').unwrap();
     let at = rest.find(['=', '!', '<', '>']).unwrap();
     let (keys, rest) = rest.split_at(at);
@@ -665,6 +708,7 @@ fn compare(word: &str) -> Compare {
         b'>' => (Relation::Greater, &rest[1..]),
         _ => (Relation::NotEqual, &rest[2..]),
     };
+
     let (start, end) = keys.split_once("..").unwrap_or((keys, ""));
     let start = if start == "''" { "" } else { start };
     let number = || value.parse().unwrap();
@@ -704,6 +748,7 @@ fn show_change(change: &Change) -> String {
     let meta = change.record.meta();
     let space = if change.record.key()[0] == Space::Native as u8 { "native " } else { "" };
     let position = format!("{}.{}", meta.mod_revision, meta.index);
+
     if space == "native "
         && let [Job::KIND, id @ ..] = change.record.name()
     {

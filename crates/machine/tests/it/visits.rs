@@ -43,9 +43,9 @@ const DEFAULT: NamespaceId = NamespaceId::DEFAULT;
 /// An empty namespace.
 const TEAM: NamespaceId = NamespaceId(1);
 /// The session that the measured calls use.
-const OWN: u64 = 1;
+const OWN_SESSION: u64 = 1;
 /// The session of a ZooKeeper client.
-const OF_TREE: SessionId = SessionId(2);
+const ZOOKEEPER_SESSION: SessionId = SessionId(2);
 const HOUR_MS: u64 = 3_600_000;
 
 /// A message of the API with these fields.
@@ -64,28 +64,30 @@ fn no_call_takes_more_visits_because_more_objects_exist() {
     #[allow(clippy::disallowed_methods, reason = "this is the test, not the machine")]
     let objects =
         std::env::var("TENURE_OBJECTS").map_or(OBJECTS, |objects| objects.parse().unwrap());
-    let w = &mut World::new(objects);
-    reads(w);
-    status_and_metrics(w);
-    keys_and_sessions(w);
-    counters_and_pools(w);
-    idempotency(w);
-    queues(w);
-    services_and_schedules(w);
-    configs(w);
-    locks(w);
-    tree(w);
-    consul(w);
-    access(w);
+    let world = &mut World::new(objects);
 
-    let calls = Call::PATHS.iter().map(|(path, _)| path).chain(Query::PATHS);
-    w.failures.extend(
-        calls.filter(|path| !w.covered.contains(*path)).map(|path| format!("{path} has no case")),
-    );
+    reads(world);
+    status_and_metrics(world);
+    keys_and_sessions(world);
+    counters_and_pools(world);
+    idempotency(world);
+    queues(world);
+    services_and_schedules(world);
+    configs(world);
+    locks(world);
+    tree(world);
+    consul(world);
+    access(world);
+
+    for path in Call::PATHS.iter().map(|(path, _)| path).chain(Query::PATHS) {
+        if !world.covered.contains(path) {
+            world.failures.push(format!("{path} has no case"));
+        }
+    }
     assert!(
-        w.failures.is_empty(),
+        world.failures.is_empty(),
         "with {objects} objects of each kind:\n{}",
-        w.failures.join("\n")
+        world.failures.join("\n")
     );
 }
 
@@ -104,42 +106,46 @@ struct World {
 
 impl World {
     fn new(objects: u64) -> Self {
-        let (machine, connection) = (Machine::new(), (Revision(0), 0));
-        let mut w = Self {
-            machine,
+        let mut world = Self {
+            machine: Machine::new(),
             user: WORKER,
-            connection,
+            connection: (Revision(0), 0),
             covered: BTreeSet::new(),
             metered: (0, 0),
             failures: Vec::new(),
         };
-        w.run(Op::RaiseVersion { to: CLUSTER_VERSION });
-        w.run(m!(NamespaceCreateRequest, name: "team"));
+
+        world.run(Op::RaiseVersion { to: CLUSTER_VERSION });
+        world.run(m!(NamespaceCreateRequest, name: "team"));
+
         let all = m!(Permission, kind: "all", read: true, write: true, manage: true);
-        w.run(m!(RoleAddRequest, name: WORKER, permissions: [all]));
-        w.run(m!(
+        world.run(m!(RoleAddRequest, name: WORKER, permissions: [all]));
+        world.run(m!(
             RoleAddRequest,
             name: GUEST,
             permissions: [m!(Permission, kind: "all", name: "zz", read: true)]
         ));
         for user in [ROOT, WORKER, GUEST] {
-            w.run(m!(UserAddRequest, name: user, no_password: true, roles: [user.to_owned()]));
+            world.run(m!(UserAddRequest, name: user, no_password: true, roles: [user.to_owned()]));
         }
-        w.run(session(OWN));
-        w.run(session(OF_TREE.0));
-        w.run(connect());
-        w.connection.0 = w.machine.revision();
-        let parent = w.tree_write(create("/many"));
-        w.run(parent);
-        w.run(m!(PoolCreateRequest, name: "stock", capacity: 2 * objects));
-        w.run(m!(QueueConfigureRequest, queue: "idle"));
-        w.run(acquire("wanted", "boss", OWN));
-        (0..objects).for_each(|i| w.add_objects(i));
-        w.run(m!(AccessEnableRequest));
 
-        let Counts { keys, sessions, locks_held, waiters, requests, .. } = w.machine.counts();
+        world.run(session(OWN_SESSION));
+        world.run(session(ZOOKEEPER_SESSION.0));
+        world.run(connect());
+        world.connection.0 = world.machine.revision();
+        let parent = world.tree_write(create("/many"));
+        world.run(parent);
+
+        world.run(m!(PoolCreateRequest, name: "stock", capacity: 2 * objects));
+        world.run(m!(QueueConfigureRequest, queue: "idle"));
+        world.run(acquire("wanted", "boss", OWN_SESSION));
+
+        (0..objects).for_each(|i| world.add_objects(i));
+        world.run(m!(AccessEnableRequest));
+
+        let Counts { keys, sessions, locks_held, waiters, requests, .. } = world.machine.counts();
         let jobs = std::collections::BTreeMap::from_iter(
-            JOB_STATES.into_iter().zip(w.machine.job_counts().states),
+            JOB_STATES.into_iter().zip(world.machine.job_counts().states),
         );
         let counts = [
             keys,
@@ -147,17 +153,18 @@ impl World {
             locks_held,
             waiters,
             requests,
-            w.machine.znode_count(),
+            world.machine.znode_count(),
             jobs["ready"],
             jobs["dead"],
         ];
         assert!(counts.iter().all(|count| *count >= objects), "{counts:?}");
-        w
+        world
     }
 
     /// Adds one object of every kind, and one item to each container object.
     fn add_objects(&mut self, i: u64) {
-        let (name, id) = (&*nth(i), session_of(i));
+        let name = &*name_of(i);
+        let id = session_of(i);
         self.run(session(id));
         self.apply(Txn { request: Some(self.request()), ..Txn::of(put(name, id)) })
             .unwrap()
@@ -220,10 +227,13 @@ impl World {
             txns,
             ..Batch::default()
         };
-        let (mut out, before) = (ApplyOutput::default(), visit_count());
+
+        let mut out = ApplyOutput::default();
+        let before = visit_count();
         self.machine
             .apply(Position { index: Index(index), term: Term(1) }, batch, &mut out)
             .unwrap();
+
         self.metered = (visit_count() - before, out.work);
         let (_, reply) = out.replies.into_iter().find(|(ticket, _)| ticket.number == index)?;
         Some(reply.result.map(|mut txn| txn.results.remove(0)))
@@ -256,8 +266,15 @@ impl World {
     fn tree_write(&mut self, change: TreeChange) -> Op {
         let (connection, number) = self.connection;
         self.connection.1 += 1;
-        let (identities, changes) = (Vec::new(), vec![change]);
-        Op::Tree(Box::new(TreeWrite { session: OF_TREE, connection, number, identities, changes }))
+        let identities = Vec::new();
+        let changes = vec![change];
+        Op::Tree(Box::new(TreeWrite {
+            session: ZOOKEEPER_SESSION,
+            connection,
+            number,
+            identities,
+            changes,
+        }))
     }
 
     /// The token that the last change has granted.
@@ -270,7 +287,8 @@ impl World {
     fn count<T>(&mut self, bound: usize, label: &str, work: impl FnOnce(&mut Self) -> T) -> T {
         let before = visit_count();
         let result = work(self);
-        let (visits, line) = (visit_count() - before, std::panic::Location::caller().line());
+        let visits = visit_count() - before;
+        let line = std::panic::Location::caller().line();
         let report = format!("{visits} visits of {bound} in line {line}: {label}");
         println!("{report}");
         self.failures.extend((visits > bound).then_some(report));
@@ -281,7 +299,7 @@ impl World {
     /// instead of an API call.
     #[track_caller]
     fn query<T>(&mut self, bound: usize, label: &str, read: impl FnOnce(&Machine) -> T) {
-        self.count(bound, label, |w| read(&w.machine));
+        self.count(bound, label, |world| read(&world.machine));
     }
 
     /// Checks how many table entries a change visits, including in the admission checks before it
@@ -289,23 +307,28 @@ impl World {
     #[track_caller]
     fn change(&mut self, bound: usize, label: &str, op: Op) -> Option<OpReply> {
         let txn = Txn { principal: self.user.into(), request: Some(self.request()), ..Txn::of(op) };
-        let result = self.count(bound, label, |w| {
-            let machine = &w.machine;
+        let result = self.count(bound, label, |world| {
+            let machine = &world.machine;
             let _ = (machine.may_change(&txn), machine.cost(&txn), machine.admit(&txn));
-            w.apply(txn)
+            world.apply(txn)
         })?;
+
         let (visits, work) = self.metered;
         let is_unpaid = visits > FEW + work as usize / 32;
-        self.failures.extend(
-            is_unpaid.then(|| format!("{label} takes {visits} visits, but is charged only {work}")),
-        );
+        if is_unpaid {
+            self.failures
+                .push(format!("{label} takes {visits} visits, but is charged only {work}"));
+        }
+
         let has_failed = matches!(
             result,
             Err(_)
                 | Ok(OpReply::Tree(TreeReply::Failed { .. })
                     | OpReply::Consul(consul::ConsulReply::PreconditionFailed))
         );
-        self.failures.extend(has_failed.then(|| format!("{label} has failed: {result:?}")));
+        if has_failed {
+            self.failures.push(format!("{label} has failed: {result:?}"));
+        }
         result.ok()
     }
 
@@ -329,377 +352,453 @@ impl World {
     fn read<M: Method + prost::Message + Debug>(&mut self, bound: usize, message: M) {
         self.covered.insert(M::PATH);
         let query = Query::read(M::PATH, message.encode_to_vec().into()).unwrap();
+
         for (user, namespace, bound) in
             [(ROOT, DEFAULT, bound), (GUEST, DEFAULT, bound), (ROOT, TEAM, FEW)]
         {
             let label = format!("{} as {user} in namespace {}", M::PATH, namespace.0);
-            let refusal = self.count(bound, &label, |w| {
-                query
-                    .run(&QueryContext {
-                        principal: PrincipalRef::User(user),
-                        ..QueryContext::new(&w.machine, namespace)
-                    })
-                    .err()
+            let refusal = self.count(bound, &label, |world| {
+                let context = QueryContext {
+                    principal: PrincipalRef::User(user),
+                    ..QueryContext::new(&world.machine, namespace)
+                };
+                query.run(&context).err()
             });
-            let refusal = refusal.filter(|_| (user, namespace) == (ROOT, DEFAULT));
-            self.failures
-                .extend(refusal.map(|refusal| format!("{message:?} has failed: {refusal:?}")));
+
+            let must_succeed = user == ROOT && namespace == DEFAULT;
+            if must_succeed && let Some(refusal) = refusal {
+                self.failures.push(format!("{message:?} has failed: {refusal:?}"));
+            }
         }
     }
 }
 
 // ---- The cases ----
 
-fn reads(w: &mut World) {
-    let name = &*nth(7);
+fn reads(world: &mut World) {
+    let name = &*name_of(7);
     for (prefix, bound) in [("", PAGE), ("nothing", FEW)] {
-        w.read(bound, m!(CounterListRequest, prefix: prefix));
-        w.read(bound, m!(SequenceListRequest, prefix: prefix));
-        w.read(bound, m!(IdempotencyListRequest, prefix: prefix));
-        w.read(bound, m!(ScheduleListRequest, prefix: prefix));
-        w.read(bound, m!(QueueListRequest, prefix: prefix));
-        w.read(bound, m!(ConfigListRequest, prefix: prefix));
-        w.read(bound, m!(UserListRequest, prefix: prefix));
-        w.read(bound, m!(RoleListRequest, prefix: prefix));
-        w.read(bound, m!(NamespaceListRequest, prefix: prefix));
+        world.read(bound, m!(CounterListRequest, prefix: prefix));
+        world.read(bound, m!(SequenceListRequest, prefix: prefix));
+        world.read(bound, m!(IdempotencyListRequest, prefix: prefix));
+        world.read(bound, m!(ScheduleListRequest, prefix: prefix));
+        world.read(bound, m!(QueueListRequest, prefix: prefix));
+        world.read(bound, m!(ConfigListRequest, prefix: prefix));
+        world.read(bound, m!(UserListRequest, prefix: prefix));
+        world.read(bound, m!(RoleListRequest, prefix: prefix));
+        world.read(bound, m!(NamespaceListRequest, prefix: prefix));
         for waited in [false, true] {
-            w.read(bound, m!(PoolListRequest, prefix: prefix, waited: waited));
-            w.read(bound, m!(LockListRequest, prefix: prefix, waited: waited));
+            world.read(bound, m!(PoolListRequest, prefix: prefix, waited: waited));
+            world.read(bound, m!(LockListRequest, prefix: prefix, waited: waited));
         }
     }
-    w.read(FEW, m!(SearchRequest, key: name));
-    w.read(PAGE, m!(JobListRequest, queue: "failing", state: "all"));
-    w.read(PAGE, m!(ServiceListRequest));
-    w.read(PAGE, m!(IdempotencyListRequest, all_scopes: true));
-    w.read(EXAMINED, m!(IdempotencyListRequest, all_scopes: true, state: "failed"));
+
+    world.read(FEW, m!(SearchRequest, key: name));
+    world.read(PAGE, m!(JobListRequest, queue: "failing", state: "all"));
+    world.read(PAGE, m!(ServiceListRequest));
+    world.read(PAGE, m!(IdempotencyListRequest, all_scopes: true));
+    world.read(EXAMINED, m!(IdempotencyListRequest, all_scopes: true, state: "failed"));
     for (queue, state) in
         [("tenants", "ready"), ("tenants", "dead"), ("failing", "dead"), ("failing", "done")]
     {
-        w.read(PAGE, m!(JobListRequest, queue: queue, state: state));
+        world.read(PAGE, m!(JobListRequest, queue: queue, state: state));
     }
-    w.read(FEW, m!(ZnodeListRequest, path: "/"));
-    w.read(PAGE, m!(ZnodeListRequest, path: "/many"));
-    w.read(PAGE, m!(ConsulKeyListRequest));
-    w.read(EXAMINED, m!(ConsulKeyListRequest, contains: "nothing"));
 
-    w.read(FEW, m!(CounterGetRequest, name: name));
-    w.read(FEW, m!(SequenceGetRequest, name: name));
-    w.read(FEW, m!(PoolGetRequest, name: name));
-    w.read(PAGE, m!(PoolGetRequest, name: "stock"));
-    w.read(FEW, m!(ServiceGetRequest, service: name));
-    w.read(CROWD, m!(ServiceGetRequest, service: "web", tags: ["nothing".to_owned()]));
-    w.read(FEW, m!(IdempotencyGetRequest, key: name));
-    w.read(FEW, m!(ScheduleGetRequest, name: name));
+    world.read(FEW, m!(ZnodeListRequest, path: "/"));
+    world.read(PAGE, m!(ZnodeListRequest, path: "/many"));
+    world.read(PAGE, m!(ConsulKeyListRequest));
+    world.read(EXAMINED, m!(ConsulKeyListRequest, contains: "nothing"));
+
+    world.read(FEW, m!(CounterGetRequest, name: name));
+    world.read(FEW, m!(SequenceGetRequest, name: name));
+    world.read(FEW, m!(PoolGetRequest, name: name));
+    world.read(PAGE, m!(PoolGetRequest, name: "stock"));
+    world.read(FEW, m!(ServiceGetRequest, service: name));
+    world.read(CROWD, m!(ServiceGetRequest, service: "web", tags: ["nothing".to_owned()]));
+    world.read(FEW, m!(IdempotencyGetRequest, key: name));
+    world.read(FEW, m!(ScheduleGetRequest, name: name));
     for queue in [name, "tenants", "idle", "failing"] {
-        w.read(PAGE, m!(QueueGetRequest, name: queue));
+        world.read(PAGE, m!(QueueGetRequest, name: queue));
     }
-    let (job, _) = w.deliver(name);
-    w.read(FEW, m!(JobGetRequest, id: job));
-    w.read(FEW, m!(ConfigGetRequest, key: name));
-    w.read(FEW, m!(ConfigHistoryRequest, key: name));
-    w.read(FEW, m!(LockGetRequest, name: name));
-    w.read(PAGE, m!(LockGetRequest, name: "wanted"));
-    w.read(BATCH, m!(LockGetRequest, name: "shared"));
-    w.read(FEW, m!(ZnodeGetRequest, path: "/many"));
-    w.read(FEW, m!(AccessStatusRequest));
-    w.read(FEW, m!(UserGetRequest, name: GUEST));
-    w.read(FEW, m!(RoleGetRequest, name: GUEST));
-    w.read(FEW, m!(NamespaceGetRequest, name: "default"));
+
+    let (job, _) = world.deliver(name);
+    world.read(FEW, m!(JobGetRequest, id: job));
+    world.read(FEW, m!(ConfigGetRequest, key: name));
+    world.read(FEW, m!(ConfigHistoryRequest, key: name));
+    world.read(FEW, m!(LockGetRequest, name: name));
+    world.read(PAGE, m!(LockGetRequest, name: "wanted"));
+    world.read(BATCH, m!(LockGetRequest, name: "shared"));
+    world.read(FEW, m!(ZnodeGetRequest, path: "/many"));
+    world.read(FEW, m!(AccessStatusRequest));
+    world.read(FEW, m!(UserGetRequest, name: GUEST));
+    world.read(FEW, m!(RoleGetRequest, name: GUEST));
+    world.read(FEW, m!(NamespaceGetRequest, name: "default"));
 }
 
 /// Checks the queries that the server makes periodically, and for its status and metrics.
-fn status_and_metrics(w: &mut World) {
-    w.query(FEW, "counts", |m| {
-        (m.counts(), m.job_counts(), m.lock_counts(), m.znode_count(), m.checksum())
-    });
-    w.query(FEW, "memory", |m| {
-        (m.memory(), m.usage(DEFAULT), m.open_jobs(DEFAULT), m.dropped_bytes())
-    });
-    w.query(FEW, "endless sessions", |m| m.most_sessions_without_ttl().is_some());
-    w.query(FEW, "deadlines", |m| {
+fn status_and_metrics(world: &mut World) {
+    world.query(FEW, "counts", |machine| {
         (
-            m.next_deadline(0),
-            m.next_wall_deadline(),
-            m.next_schedule(0),
-            m.checksum_at(m.position().index),
+            machine.counts(),
+            machine.job_counts(),
+            machine.lock_counts(),
+            machine.znode_count(),
+            machine.checksum(),
         )
     });
-    w.query(PAGE, "schedules", |m| {
-        (m.due_schedules(u64::MAX, None, 100), m.schedules_ahead(0, 100))
+    world.query(FEW, "memory", |machine| {
+        (
+            machine.memory(),
+            machine.usage(DEFAULT),
+            machine.open_jobs(DEFAULT),
+            machine.dropped_bytes(),
+        )
     });
-    w.query(PAGE, "probes", |m| m.probed_instances(None, 100));
-    w.machine.set_memory_limits(MemoryLimits { soft: 1, hard: 1 });
-    w.query(FEW, "short of memory", |m| {
-        (m.is_low_on_memory(), m.reclaim_due(), m.autocompact(0, 0, 10))
+    world.query(FEW, "endless sessions", |machine| machine.most_sessions_without_ttl().is_some());
+
+    world.query(FEW, "deadlines", |machine| {
+        (
+            machine.next_deadline(0),
+            machine.next_wall_deadline(),
+            machine.next_schedule(0),
+            machine.checksum_at(machine.position().index),
+        )
     });
-    w.machine.set_memory_limits(MemoryLimits::default());
+    world.query(PAGE, "schedules", |machine| {
+        (machine.due_schedules(u64::MAX, None, 100), machine.schedules_ahead(0, 100))
+    });
+    world.query(PAGE, "probes", |machine| machine.probed_instances(None, 100));
+
+    world.machine.set_memory_limits(MemoryLimits { soft: 1, hard: 1 });
+    world.query(FEW, "short of memory", |machine| {
+        (machine.is_low_on_memory(), machine.reclaim_due(), machine.autocompact(0, 0, 10))
+    });
+    world.machine.set_memory_limits(MemoryLimits::default());
+
     for kind in [Counter::KIND, LOCKS, SESSIONS] {
         let span = Span::etcd(Space::Native, DEFAULT, &[kind], &[kind + 1]);
-        w.query(PAGE, "the first page of a watch", |m| m.native_slice(&span, None, 100));
+        world.query(PAGE, "the first page of a watch", |machine| {
+            machine.native_slice(&span, None, 100)
+        });
     }
 }
 
-fn keys_and_sessions(w: &mut World) {
+fn keys_and_sessions(world: &mut World) {
     let span =
         |from: &str, to: &str| Span::etcd(Space::Keys, DEFAULT, from.as_bytes(), to.as_bytes());
-    let (one, none, all) = (span(&nth(7), ""), span("x", "y"), span("a", "z"));
-    let before = w.machine.revision();
-    w.change(FEW, "put", put(&nth(7), OWN));
-    w.change(PAGE, "delete", Op::Delete(Delete { span: span(&nth(8), &nth(10)), prev: true }));
-    w.change(FEW, "delete nothing", Op::Delete(Delete { span: none.clone(), prev: true }));
+    let one = span(&name_of(7), "");
+    let none = span("x", "y");
+    let all = span("a", "z");
+    let before = world.machine.revision();
+
+    world.change(FEW, "put", put(&name_of(7), OWN_SESSION));
+    world.change(
+        PAGE,
+        "delete",
+        Op::Delete(Delete { span: span(&name_of(8), &name_of(10)), prev: true }),
+    );
+    world.change(FEW, "delete nothing", Op::Delete(Delete { span: none.clone(), prev: true }));
+
     for revision in [0, before.0 as i64] {
         let range = |span: &Span| Range { revision, limit: 100, ..Range::of(span.clone()) };
-        w.query(FEW, "get", |m| m.range(&range(&one)).unwrap());
-        w.query(FEW, "an empty range", |m| m.range(&range(&none)).unwrap());
+        world.query(FEW, "get", |machine| machine.range(&range(&one)).unwrap());
+        world.query(FEW, "an empty range", |machine| machine.range(&range(&none)).unwrap());
         // As in etcd, the reply includes the total key count. Counting costs one table visit per
         // 128 keys.
-        w.query(BATCH, "a page of keys", |m| m.range(&range(&all)).unwrap());
+        world.query(BATCH, "a page of keys", |machine| machine.range(&range(&all)).unwrap());
     }
-    w.change(FEW, "get in a transaction", Op::Range(Range::of(one.clone())));
-    w.query(PAGE, "keys for a watch", |m| m.range_slice(&all, before, None, 100));
-    w.query(FEW, "changes for a watch", |m| m.changes(&one, before, 1 << 20).unwrap());
+    world.change(FEW, "get in a transaction", Op::Range(Range::of(one.clone())));
+    world.query(PAGE, "keys for a watch", |machine| machine.range_slice(&all, before, None, 100));
+    world.query(FEW, "changes for a watch", |machine| {
+        machine.changes(&one, before, 1 << 20).unwrap()
+    });
 
     for (user, namespace, bound) in
         [(WORKER, DEFAULT, PAGE), (GUEST, DEFAULT, EXAMINED), (ROOT, TEAM, FEW)]
     {
-        let list = |m: &Machine| {
-            m.visible_sessions(PrincipalRef::User(user), namespace, SessionId(0), 100, |_| {
+        let list = |machine: &Machine| {
+            machine.visible_sessions(PrincipalRef::User(user), namespace, SessionId(0), 100, |_| {
                 m!(Session)
             })
         };
-        w.query(bound, "a page of sessions", list);
+        world.query(bound, "a page of sessions", list);
     }
+
     let id = SessionId(session_of(20));
-    let token = w.machine.session(id).unwrap().token;
-    w.query(FEW, "a session", |m| {
-        (m.session(id), m.session_keys(id).count(), m.session_resources(id), m.locks_to_yield(id))
+    let token = world.machine.session(id).unwrap().token;
+    world.query(FEW, "a session", |machine| {
+        (
+            machine.session(id),
+            machine.session_keys(id).count(),
+            machine.session_resources(id),
+            machine.locks_to_yield(id),
+        )
     });
-    w.change(FEW, "create a session", session(3));
-    w.change(
+    world.change(FEW, "create a session", session(3));
+    world.change(
         FEW,
         "end a session",
         Op::SessionEnd { session: SessionId(session_of(21)), token: None },
     );
-    w.user = SYSTEM;
-    w.change(
+
+    world.user = SYSTEM;
+    world.change(
         FEW,
         "checkpoint",
         Op::SessionCheckpoint { session: id, token, remaining_ms: Some(1) },
     );
-    w.change(FEW, "expire a session", Op::SessionExpire { session: id, token, term: Term(1) });
-    w.change(FEW, "compact", Op::Compact { revision: before.0 as i64 });
-    w.count(PAGE, "free history", |w| w.machine.maintain(100));
-    w.change(FEW, "reclaim memory", Op::ReclaimMemory { bytes: 1 });
-    w.user = WORKER;
+    world.change(FEW, "expire a session", Op::SessionExpire { session: id, token, term: Term(1) });
+    world.change(FEW, "compact", Op::Compact { revision: before.0 as i64 });
+    world.count(PAGE, "free history", |world| world.machine.maintain(100));
+    world.change(FEW, "reclaim memory", Op::ReclaimMemory { bytes: 1 });
+    world.user = WORKER;
 }
 
-fn counters_and_pools(w: &mut World) {
-    let name = &*nth(30);
-    w.call(FEW, m!(CounterAddRequest, name: name, delta: 1i64));
-    w.call(FEW, m!(CounterSetRequest, name: name, value: 5i64));
-    w.call(FEW, m!(CounterDeleteRequest, name: name));
-    w.call(FEW, m!(SequenceNextRequest, name: name));
+fn counters_and_pools(world: &mut World) {
+    let name = &*name_of(30);
+    world.call(FEW, m!(CounterAddRequest, name: name, delta: 1i64));
+    world.call(FEW, m!(CounterSetRequest, name: name, value: 5i64));
+    world.call(FEW, m!(CounterDeleteRequest, name: name));
+    world.call(FEW, m!(SequenceNextRequest, name: name));
 
-    w.call(FEW, m!(PoolCreateRequest, name: "new", capacity: 1u64));
-    w.call(FEW, m!(PoolDeleteRequest, name: "new"));
-    w.call(FEW, m!(PoolResizeRequest, name: "stock", capacity: 1u64 << 40));
-    w.call(FEW, m!(PoolRestockRequest, name: "stock", quantity: 1u64));
-    let [(id, token), other] = [(); 2].map(|()| match w.call(FEW, reserve("stock")).as_deref() {
-        Some(CallReply::Reserve(hold)) => (hold.id, hold.token),
-        other => panic!("{other:?}"),
-    });
-    w.call(FEW, m!(ReservationCancelRequest, pool: "stock", id: other.0, token: other.1));
-    w.call(
+    world.call(FEW, m!(PoolCreateRequest, name: "new", capacity: 1u64));
+    world.call(FEW, m!(PoolDeleteRequest, name: "new"));
+    world.call(FEW, m!(PoolResizeRequest, name: "stock", capacity: 1u64 << 40));
+    world.call(FEW, m!(PoolRestockRequest, name: "stock", quantity: 1u64));
+
+    let [(id, token), other] =
+        [(); 2].map(|()| match world.call(FEW, reserve("stock")).as_deref() {
+            Some(CallReply::Reserve(hold)) => (hold.id, hold.token),
+            other => panic!("{other:?}"),
+        });
+    world.call(FEW, m!(ReservationCancelRequest, pool: "stock", id: other.0, token: other.1));
+    world.call(
         FEW,
         m!(ReservationExtendRequest, pool: "stock", id: id, token: token, hold_ms: HOUR_MS),
     );
-    w.call(FEW, m!(ReservationConfirmRequest, pool: "stock", id: id, token: token));
-    w.call(FEW, m!(PoolReturnRequest, name: "stock", quantity: 1u64));
+    world.call(FEW, m!(ReservationConfirmRequest, pool: "stock", id: id, token: token));
+    world.call(FEW, m!(PoolReturnRequest, name: "stock", quantity: 1u64));
+
     // The reservation on the first pool has to wait; the one on the second pool is granted at once.
     for pool in [name, "stock"] {
-        let request = meta(w.request());
-        w.call(FEW, reserve(pool));
-        w.call(FEW, m!(ReservationCancelWaitRequest, pool: pool, reserve: request));
+        let request = meta(world.request());
+        world.call(FEW, reserve(pool));
+        world.call(FEW, m!(ReservationCancelWaitRequest, pool: pool, reserve: request));
     }
 }
 
-fn idempotency(w: &mut World) {
+fn idempotency(world: &mut World) {
     use v1::idempotency_fail_request::How;
     use v1::idempotency_reconcile_request::Decision;
+
     let begin = |key: &str| m!(IdempotencyBeginRequest, key: key, retention_ms: HOUR_MS);
-    w.call(FEW, begin("a"));
-    let attempt = w.token();
-    w.call(FEW, v1::IdempotencyBeginRequest { wait_ms: 1_000, ..begin("a") });
-    w.run(v1::IdempotencyBeginRequest { wait_ms: 1_000, waiter: "other".into(), ..begin("a") });
-    w.call(FEW, m!(IdempotencyCancelWaitRequest, key: "a", waiter: "other"));
-    w.call(FEW, m!(IdempotencyHeartbeatRequest, key: "a", attempt: attempt));
-    w.call(
+
+    world.call(FEW, begin("a"));
+    let attempt = world.token();
+    world.call(FEW, v1::IdempotencyBeginRequest { wait_ms: 1_000, ..begin("a") });
+    world.run(v1::IdempotencyBeginRequest { wait_ms: 1_000, waiter: "other".into(), ..begin("a") });
+    world.call(FEW, m!(IdempotencyCancelWaitRequest, key: "a", waiter: "other"));
+    world.call(FEW, m!(IdempotencyHeartbeatRequest, key: "a", attempt: attempt));
+    world.call(
         FEW,
         m!(IdempotencyCompleteRequest, key: "a", attempt: attempt, result: m!(IdempotencyResult)),
     );
-    w.call(FEW, m!(IdempotencyDeleteRequest, key: "a", reason: "test"));
-    w.call(FEW, begin("b"));
-    let attempt = w.token();
-    w.call(FEW, m!(IdempotencyFailRequest, key: "b", attempt: attempt, how: How::Unknown(true)));
-    w.call(FEW, m!(IdempotencyReconcileRequest, key: "b", decision: Decision::Release(true)));
-    w.call(
+    world.call(FEW, m!(IdempotencyDeleteRequest, key: "a", reason: "test"));
+
+    world.call(FEW, begin("b"));
+    let attempt = world.token();
+    world
+        .call(FEW, m!(IdempotencyFailRequest, key: "b", attempt: attempt, how: How::Unknown(true)));
+    world.call(FEW, m!(IdempotencyReconcileRequest, key: "b", decision: Decision::Release(true)));
+
+    world.call(
         FEW,
         m!(IdempotencyOnceRequest, key: "c", retention_ms: HOUR_MS, result: m!(IdempotencyResult)),
     );
 }
 
-fn queues(w: &mut World) {
+fn queues(world: &mut World) {
     let queue = "tenants";
-    w.call(FEW, enqueue("new", m!(NewJob)));
-    w.call(FEW, enqueue(queue, m!(NewJob, tenant: "new", group: "new", merge_key: "new")));
+    world.call(FEW, enqueue("new", m!(NewJob)));
+    world.call(FEW, enqueue(queue, m!(NewJob, tenant: "new", group: "new", merge_key: "new")));
     // One of the many receivers waits for this job.
-    w.call(FEW, enqueue("idle", m!(NewJob, group: nth(7))));
-    w.call(FEW, m!(ReceiveRequest, queues: ["idle".to_owned()], wait_ms: 1_000u64, receiver: "r"));
-    w.call(FEW, m!(QueueCancelWaitRequest, receiver: "r"));
+    world.call(FEW, enqueue("idle", m!(NewJob, group: name_of(7))));
+    world.call(
+        FEW,
+        m!(ReceiveRequest, queues: ["idle".to_owned()], wait_ms: 1_000u64, receiver: "r"),
+    );
+    world.call(FEW, m!(QueueCancelWaitRequest, receiver: "r"));
 
-    let (id, token) = w.deliver(queue);
-    w.call(FEW, m!(JobHeartbeatRequest, id: &id, token: token));
-    w.call(FEW, m!(AckRequest, receipts: [m!(JobReceipt, id: id, token: token)]));
-    let (id, token) = w.deliver(queue);
-    w.call(FEW, m!(NackRequest, id: id, token: token));
-    let (id, token) = w.deliver(queue);
-    w.call(FEW, m!(JobWaitRequest, id: &id, token: token, name: "paid", timeout_ms: 60_000u64));
-    w.call(FEW, m!(JobSendRequest, id: &id, name: "paid", value: "true"));
-    w.call(FEW, m!(JobReleaseRequest, id: &id, token: token));
-    w.call(FEW, m!(JobRunNowRequest, id: &id));
-    w.call(FEW, m!(JobCancelRequest, id: id));
+    let (id, token) = world.deliver(queue);
+    world.call(FEW, m!(JobHeartbeatRequest, id: &id, token: token));
+    world.call(FEW, m!(AckRequest, receipts: [m!(JobReceipt, id: id, token: token)]));
+
+    let (id, token) = world.deliver(queue);
+    world.call(FEW, m!(NackRequest, id: id, token: token));
+
+    let (id, token) = world.deliver(queue);
+    world.call(FEW, m!(JobWaitRequest, id: &id, token: token, name: "paid", timeout_ms: 60_000u64));
+    world.call(FEW, m!(JobSendRequest, id: &id, name: "paid", value: "true"));
+    world.call(FEW, m!(JobReleaseRequest, id: &id, token: token));
+    world.call(FEW, m!(JobRunNowRequest, id: &id));
+    world.call(FEW, m!(JobCancelRequest, id: id));
+
     // After 20 high-priority deliveries in a row, the oldest job of a lower priority is delivered.
-    w.run(m!(EnqueueRequest, queue: queue, jobs: vec![m!(NewJob, priority: 1); 30]));
-    w.call(PAGE, m!(ReceiveRequest, queues: [queue.to_owned()], max: 30u32));
+    world.run(m!(EnqueueRequest, queue: queue, jobs: vec![m!(NewJob, priority: 1); 30]));
+    world.call(PAGE, m!(ReceiveRequest, queues: [queue.to_owned()], max: 30u32));
 
-    w.run(enqueue("idle", m!(NewJob, group: "new")));
+    world.run(enqueue("idle", m!(NewJob, group: "new")));
     for (queue, paused) in [(queue, true), (queue, false), ("idle", true), ("idle", false)] {
-        w.call(
+        world.call(
             FEW,
             m!(QueueConfigureRequest, queue: queue, settings: m!(QueueSettings, paused: paused)),
         );
     }
-    w.call(CROWD, m!(RedriveRequest, queue: "failing", contains: "nothing"));
-    w.call(BATCH, m!(RedriveRequest, queue: "failing"));
-    w.call(BATCH, m!(PurgeRequest, queue: queue, confirm: queue));
+
+    world.call(CROWD, m!(RedriveRequest, queue: "failing", contains: "nothing"));
+    world.call(BATCH, m!(RedriveRequest, queue: "failing"));
+    world.call(BATCH, m!(PurgeRequest, queue: queue, confirm: queue));
 }
 
-fn services_and_schedules(w: &mut World) {
-    w.call(FEW, m!(ServiceGuardRequest, service: "web", percent: 50u32));
+fn services_and_schedules(world: &mut World) {
+    world.call(FEW, m!(ServiceGuardRequest, service: "web", percent: 50u32));
     let check = m!(ServiceCheck, kind: v1::service_check::Kind::TtlMs(10_000));
-    w.call(
+    world.call(
         FEW,
         m!(ServiceRegisterRequest, service: "web", instance: "new", address: "h", check: check),
     );
-    w.call(
+    world.call(
         FEW,
         m!(ServiceHeartbeatRequest, service: "web", instance: "new", health: Health::Critical),
     );
-    w.call(FEW, m!(ServiceDrainRequest, service: "web", instance: "new"));
-    w.call(FEW, m!(ServiceDeregisterRequest, service: "web", instance: "new"));
+    world.call(FEW, m!(ServiceDrainRequest, service: "web", instance: "new"));
+    world.call(FEW, m!(ServiceDeregisterRequest, service: "web", instance: "new"));
 
-    w.call(FEW, schedule("new"));
-    let (name, changed) = ("new".into(), w.machine.revision());
-    w.user = SYSTEM;
-    w.change(
+    world.call(FEW, schedule("new"));
+    let name = "new".into();
+    let changed = world.machine.revision();
+    world.user = SYSTEM;
+    world.change(
         FEW,
         "tick",
         Op::Tick(Box::new(ScheduleTick { name, changed, seen: 0, at: 1, run: true, next: 2 })),
     );
-    w.user = WORKER;
-    w.call(FEW, m!(ScheduleRunRequest, name: "new"));
-    w.call(FEW, m!(SchedulePauseRequest, name: "new"));
-    w.call(FEW, m!(ScheduleResumeRequest, name: "new"));
-    w.call(FEW, m!(ScheduleDeleteRequest, name: "new"));
+    world.user = WORKER;
+
+    world.call(FEW, m!(ScheduleRunRequest, name: "new"));
+    world.call(FEW, m!(SchedulePauseRequest, name: "new"));
+    world.call(FEW, m!(ScheduleResumeRequest, name: "new"));
+    world.call(FEW, m!(ScheduleDeleteRequest, name: "new"));
 }
 
-fn configs(w: &mut World) {
-    let key = &*nth(7);
+fn configs(world: &mut World) {
+    let key = &*name_of(7);
     let candidate = || {
         m!(
             ConfigPublishRequest, key: key, content: "2", rollout: m!(ConfigRollout, share: 1u32)
         )
     };
-    w.call(FEW, candidate());
-    w.call(
+
+    world.call(FEW, candidate());
+    world.call(
         FEW,
         m!(ConfigStageRequest, key: key, version: 2u64, rollout: m!(ConfigRollout, share: 2u32)),
     );
-    w.call(FEW, m!(ConfigAbortRequest, key: key, version: 2u64));
-    w.call(FEW, candidate());
-    w.call(FEW, m!(ConfigPromoteRequest, key: key, version: 3u64));
-    w.call(FEW, m!(ConfigRollbackRequest, key: key, version: 1u64));
-    w.call(FEW, m!(ConfigDeleteRequest, key: key));
+    world.call(FEW, m!(ConfigAbortRequest, key: key, version: 2u64));
+
+    world.call(FEW, candidate());
+    world.call(FEW, m!(ConfigPromoteRequest, key: key, version: 3u64));
+    world.call(FEW, m!(ConfigRollbackRequest, key: key, version: 1u64));
+    world.call(FEW, m!(ConfigDeleteRequest, key: key));
+
     // The server has checked version 1 against the schema.
-    let call = m!(ConfigSetSchemaRequest, key: nth(8), schema: "{}").into_call();
-    w.covered.insert(v1::ConfigSetSchemaRequest::PATH);
-    w.change(
+    let call = m!(ConfigSetSchemaRequest, key: name_of(8), schema: "{}").into_call();
+    world.covered.insert(v1::ConfigSetSchemaRequest::PATH);
+    world.change(
         FEW,
         "set a schema",
         Op::Call(Box::new(LoggedCall { call, server_input: ServerInput::check(1) })),
     );
 }
 
-fn locks(w: &mut World) {
-    w.call(FEW, acquire("new", "me", OWN));
-    let token = w.token();
-    w.call(FEW, m!(LockPublishRequest, name: "new", session: OWN, token: token, value: "v"));
+fn locks(world: &mut World) {
+    world.call(FEW, acquire("new", "me", OWN_SESSION));
+    let token = world.token();
+    world.call(
+        FEW,
+        m!(LockPublishRequest, name: "new", session: OWN_SESSION, token: token, value: "v"),
+    );
+
     // The owner already holds a lock, so this call runs deadlock detection.
-    let request = meta(w.request());
-    w.call(FEW, acquire("wanted", "me", OWN));
-    w.call(FEW, m!(LockCancelWaitRequest, name: "wanted", session: OWN, acquire: request));
-    w.call(FEW, m!(LockReleaseRequest, name: "new", session: OWN, token: token, owner_id: "me"));
-    let token = w.machine.lock_with_max_waiters(DEFAULT, b"wanted", 0).unwrap().newest.0;
-    w.call(FEW, m!(LockForceReleaseRequest, name: "wanted", expected_token: token, reason: "test"));
+    let request = meta(world.request());
+    world.call(FEW, acquire("wanted", "me", OWN_SESSION));
+    world.call(
+        FEW,
+        m!(LockCancelWaitRequest, name: "wanted", session: OWN_SESSION, acquire: request),
+    );
+    world.call(
+        FEW,
+        m!(LockReleaseRequest, name: "new", session: OWN_SESSION, token: token, owner_id: "me"),
+    );
+    let token = world.machine.lock_with_max_waiters(DEFAULT, b"wanted", 0).unwrap().newest.0;
+    world.call(
+        FEW,
+        m!(LockForceReleaseRequest, name: "wanted", expected_token: token, reason: "test"),
+    );
 
     let items =
         [m!(LockItem, name: "new"), m!(LockItem, name: "shared", mode: v1::LockMode::Shared)];
-    w.call(FEW, m!(LockAcquireManyRequest, locks: items, session: OWN, owner_id: "me"));
-    let token = w.token();
-    w.query(FEW, "the own hold", |m| {
-        m.lock_held_by(DEFAULT, "shared", SessionId(OWN), "me").unwrap()
+    world.call(FEW, m!(LockAcquireManyRequest, locks: items, session: OWN_SESSION, owner_id: "me"));
+    let token = world.token();
+    world.query(FEW, "the own hold", |machine| {
+        machine.lock_held_by(DEFAULT, "shared", SessionId(OWN_SESSION), "me").unwrap()
     });
-    w.call(FEW, m!(LockReleaseRequest, name: "shared", session: OWN, token: token, owner_id: "me"));
-    w.call(FEW, acquire("shared", "writer", OWN));
+    world.call(
+        FEW,
+        m!(LockReleaseRequest, name: "shared", session: OWN_SESSION, token: token, owner_id: "me"),
+    );
+    world.call(FEW, acquire("shared", "writer", OWN_SESSION));
 
     let mode = v1::LockMode::Permits;
-    w.call(
+    world.call(
         FEW,
-        m!(LockAcquireRequest, name: "permits", session: OWN, mode: mode, permits: 1u32, of: 2u32),
+        m!(LockAcquireRequest, name: "permits", session: OWN_SESSION, mode: mode, permits: 1u32, of: 2u32),
     );
-    w.call(FEW, m!(LockResizeRequest, name: "permits", of: 3u32));
+    world.call(FEW, m!(LockResizeRequest, name: "permits", of: 3u32));
 }
 
-fn tree(w: &mut World) {
+fn tree(world: &mut World) {
     let path = || "/many/new".into();
     let set = TreeChange::SetData { path: path(), data: None, version: -1 };
     for change in [create("/many/new"), set, TreeChange::Delete { path: path(), version: -1 }] {
-        let write = w.tree_write(change);
-        w.change(FEW, "a write to the tree", write);
+        let write = world.tree_write(change);
+        world.change(FEW, "a write to the tree", write);
     }
-    w.change(FEW, "connect to the tree", connect());
-    w.query(FEW, "the children of the root", |m| {
-        (m.znode_children("/").len(), m.ephemeral_znodes(OF_TREE))
+
+    world.change(FEW, "connect to the tree", connect());
+    world.query(FEW, "the children of the root", |machine| {
+        (machine.znode_children("/").len(), machine.ephemeral_znodes(ZOOKEEPER_SESSION))
     });
-    w.call(BATCH, m!(ZnodeDeleteRequest, path: "/many", recursive: true));
+    world.call(BATCH, m!(ZnodeDeleteRequest, path: "/many", recursive: true));
 }
 
-fn consul(w: &mut World) {
+fn consul(world: &mut World) {
     use consul::{CatalogVerb, KeyVerb};
-    let name = &*nth(7);
-    w.query(FEW, "keys of Consul", |m| {
+    let name = &*name_of(7);
+    world.query(FEW, "keys of Consul", |machine| {
         (
-            m.consul_key(name).is_some(),
-            m.consul_keys(name).count(),
-            m.consul_keys("nothing").count(),
+            machine.consul_key(name).is_some(),
+            machine.consul_keys(name).count(),
+            machine.consul_keys("nothing").count(),
         )
     });
-    w.query(FEW, "a service of Consul", |m| {
-        (m.services_ignoring_case(name), m.service_entries(name).count())
+    world.query(FEW, "a service of Consul", |machine| {
+        (machine.services_ignoring_case(name), machine.service_entries(name).count())
     });
-    w.query(FEW, "a node of Consul", |m| {
-        (m.node_entries(Some(name)).count(), m.sessions_of_node(name).count())
+    world.query(FEW, "a node of Consul", |machine| {
+        (machine.node_entries(Some(name)).count(), machine.sessions_of_node(name).count())
     });
+
     let spec = consul::ServiceSpec {
         id: "new".into(),
         name: "web".into(),
@@ -710,6 +809,7 @@ fn consul(w: &mut World) {
         consul::ConsulOp::Service { verb: CatalogVerb::Set(None), node: name.into(), spec };
     let lock =
         consul::KeyOp { session: Some(consul_id(4)), ..consul::KeyOp::new(KeyVerb::Lock, name) };
+
     for op in [
         consul_key(KeyVerb::Set, "new"),
         consul_key(KeyVerb::DeleteTree, "new"),
@@ -719,47 +819,51 @@ fn consul(w: &mut World) {
         service,
         consul_node(CatalogVerb::Delete(None), name),
     ] {
-        w.change(FEW, "a write of Consul", of_consul(op));
+        world.change(FEW, "a write of Consul", of_consul(op));
     }
 }
 
 /// Checks the access control calls, which may end the waits of the users that they affect. All
 /// waits belong to `WORKER`.
-fn access(w: &mut World) {
-    w.user = ROOT;
+fn access(world: &mut World) {
+    world.user = ROOT;
     let permission = || m!(Permission, kind: "locks", write: true);
-    w.call(FEW, m!(BackupReportRequest, name: "b"));
-    w.call(FEW, m!(BackupReportForkRequest, cluster_id: w.machine.cluster()));
-    w.call(FEW, v1::BackupAcceptLossRequest::default());
-    w.call(FEW, m!(BackupForgetRequest, name: "b"));
-    w.call(FEW, m!(RestoreConfigureRequest, voters: Some(1)));
-    w.call(FEW, m!(RoleAddRequest, name: "new"));
-    w.call(FEW, m!(UserAddRequest, name: "new", no_password: true));
-    w.call(FEW, m!(UserGrantRequest, name: "new", role: "new"));
-    w.call(FEW, m!(RoleGrantRequest, name: "new", permission: permission()));
-    w.call(FEW, m!(RoleRevokeRequest, name: "new", permission: permission()));
-    w.call(FEW, m!(UserSetPasswordRequest, name: "new", password_hash: format!("$2{:58}", "")));
-    w.change(FEW, "log out", Op::EndLogin { user: "new".into(), login: 1, for_ms: HOUR_MS });
-    w.call(FEW, m!(UserRevokeRequest, name: "new", role: "new"));
-    w.call(FEW, m!(RoleDeleteRequest, name: "new"));
-    w.call(FEW, m!(UserDeleteRequest, name: "new"));
-    w.call(FEW, m!(NamespaceCreateRequest, name: "new"));
-    w.call(
+
+    world.call(FEW, m!(BackupReportRequest, name: "b"));
+    world.call(FEW, m!(BackupReportForkRequest, cluster_id: world.machine.cluster()));
+    world.call(FEW, v1::BackupAcceptLossRequest::default());
+    world.call(FEW, m!(BackupForgetRequest, name: "b"));
+    world.call(FEW, m!(RestoreConfigureRequest, voters: Some(1)));
+
+    world.call(FEW, m!(RoleAddRequest, name: "new"));
+    world.call(FEW, m!(UserAddRequest, name: "new", no_password: true));
+    world.call(FEW, m!(UserGrantRequest, name: "new", role: "new"));
+    world.call(FEW, m!(RoleGrantRequest, name: "new", permission: permission()));
+    world.call(FEW, m!(RoleRevokeRequest, name: "new", permission: permission()));
+    world.call(FEW, m!(UserSetPasswordRequest, name: "new", password_hash: format!("$2{:58}", "")));
+    world.change(FEW, "log out", Op::EndLogin { user: "new".into(), login: 1, for_ms: HOUR_MS });
+    world.call(FEW, m!(UserRevokeRequest, name: "new", role: "new"));
+    world.call(FEW, m!(RoleDeleteRequest, name: "new"));
+    world.call(FEW, m!(UserDeleteRequest, name: "new"));
+
+    world.call(FEW, m!(NamespaceCreateRequest, name: "new"));
+    world.call(
         FEW,
         m!(NamespaceConfigureRequest, name: "new", quota: m!(NamespaceQuota, bytes: 1u64 << 20)),
     );
-    w.call(FEW, m!(NamespaceDeleteRequest, name: "new"));
-    w.call(FEW, m!(AccessDisableRequest));
+    world.call(FEW, m!(NamespaceDeleteRequest, name: "new"));
+
+    world.call(FEW, m!(AccessDisableRequest));
     // Use `observe`, because enforcing access control affects all users and must check every wait
     // once.
-    w.call(FEW, m!(AccessEnableRequest, observe: true));
+    world.call(FEW, m!(AccessEnableRequest, observe: true));
 }
 
 // ---- Messages ----
 
 /// The name of the nth object. These names sort before all others, so they fill the first page of a
 /// list.
-fn nth(i: u64) -> String {
+fn name_of(i: u64) -> String {
     format!("e{i:07}")
 }
 
@@ -770,17 +874,18 @@ fn session_of(i: u64) -> u64 {
 fn session(id: u64) -> Op {
     Op::SessionCreate(SessionCreate {
         id: SessionId(id),
-        api: if id == OF_TREE.0 { SessionApi::ZooKeeper } else { SessionApi::Native },
+        api: if id == ZOOKEEPER_SESSION.0 { SessionApi::ZooKeeper } else { SessionApi::Native },
         ttl_ms: 10_000,
         on_expire: OnExpire::Delete,
         name: "".into(),
         metadata: Vec::new(),
-        secret: (id == OF_TREE.0).then_some([7; 16]),
+        secret: (id == ZOOKEEPER_SESSION.0).then_some([7; 16]),
     })
 }
 
 fn put(key: &str, session: u64) -> Op {
-    let (key, session) = (Key::new(Space::Keys, DEFAULT, key.as_bytes()), SessionId(session));
+    let key = Key::new(Space::Keys, DEFAULT, key.as_bytes());
+    let session = SessionId(session);
     Op::Put(Put {
         key,
         value: [1].into(),
@@ -815,11 +920,12 @@ fn register(service: &str, instance: &str, session: u64) -> v1::ServiceRegisterR
 }
 
 fn connect() -> Op {
-    Op::TreeConnect { session: OF_TREE, secret: [7; 16], seen: Revision(0) }
+    Op::TreeConnect { session: ZOOKEEPER_SESSION, secret: [7; 16], seen: Revision(0) }
 }
 
 fn create(path: &str) -> TreeChange {
-    let (acl, lasts) = (vec![AclEntry::anyone(perms::ALL)], ZnodeLifetime::UntilDeleted);
+    let acl = vec![AclEntry::anyone(perms::ALL)];
+    let lasts = ZnodeLifetime::UntilDeleted;
     TreeChange::Create(NewZnode {
         path: path.into(),
         data: None,

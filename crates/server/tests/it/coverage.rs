@@ -64,28 +64,31 @@ fn every_request_has_an_example() {
         .extend(tenure_api_consul::routes().map(|(method, path)| format!("{method}:/v1/{path}")));
     missing.extend(OPCODES.iter().map(|(name, _)| format!("zookeeper:{name}")));
     missing.extend(WORDS.iter().map(|word| format!("word:{word}")));
+
     let steps = [Script::Http, Script::ZooKeeper].into_iter().flat_map(Script::steps);
     for step in steps.filter(|step| step.effect != Effect::Setup) {
-        let name = match &step.target {
-            Target::Consul(method, url) => {
-                let url = url.split('?').next().unwrap().strip_prefix("/v1/").unwrap();
-                let matches =
-                    |path: &str| url == path || (path.ends_with('/') && url.starts_with(path));
-                let route = tenure_api_consul::routes()
-                    .find(|(known, path)| *known == method && matches(path));
-                format!(
-                    "{method}:/v1/{}",
-                    route.unwrap_or_else(|| panic!("{step}: unknown endpoint")).1
-                )
-            }
-            _ => step.name.clone(),
+        match &step.target {
+            Target::Consul(method, url) => missing.remove(&consul_route(method, url)),
+            _ => missing.remove(&step.name),
         };
-        missing.remove(&name);
     }
+
     assert!(
         missing.is_empty(),
         "add these requests to a script in tests/it/coverage: {missing:#?}"
     );
+}
+
+/// The name of the route that serves a request to Consul's API.
+fn consul_route(method: &http::Method, url: &str) -> String {
+    let path = url.split('?').next().unwrap().strip_prefix("/v1/").unwrap();
+    let serves_path =
+        |route: &str| path == route || (route.ends_with('/') && path.starts_with(route));
+
+    let found =
+        tenure_api_consul::routes().find(|(known, route)| *known == method && serves_path(route));
+    let (_, route) = found.unwrap_or_else(|| panic!("{method}:{url} is an unknown endpoint"));
+    format!("{method}:/v1/{route}")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -98,6 +101,7 @@ async fn every_request_checks_the_caller() {
                 [User::Stranger, User::Eve].into_iter().filter(|_| step.effect != Effect::Setup)
             {
                 let (response, has_changed) = member.send(&step, user).await;
+
                 let is_open = step.has("public") || (user == User::Eve && step.has("any user"));
                 let is_hidden = step.has("hidden") && response.outcome == Outcome::Failed;
                 let is_denied = response.outcome == Outcome::Denied || is_hidden;
@@ -111,20 +115,24 @@ async fn every_request_checks_the_caller() {
                     &step,
                     format!("{user:?} was refused, so it is not open"),
                 );
+
                 let may_change = is_open && step.is_change();
                 faults.check(
                     may_change || !has_changed,
                     &step,
                     format!("{user:?} has changed the state"),
                 );
+
                 // An error may repeat the names of its request.
                 let leaks = response.outcome == Outcome::Done && response.contains(SECRET);
                 faults.check(!leaks, &step, format!("{user:?} has read a secret: {response}"));
             }
+
             member.run(&step, &mut faults).await;
         }
         member.stop().await;
     }
+
     faults.assert_none();
 }
 
@@ -133,6 +141,7 @@ async fn every_change_has_its_line_in_the_audit_log() {
     let mut faults = Faults::default();
     for (script, transport) in WALKS {
         let mut member = Member::start(script, transport).await;
+
         // Each request has a connection of its own, so its address identifies its lines.
         let mut sent = Vec::new();
         for step in script.steps() {
@@ -140,12 +149,14 @@ async fn every_change_has_its_line_in_the_audit_log() {
             faults.check(!has_changed || step.effect != Effect::Reads, &step, "it is not a read");
             sent.push((step, response.address));
         }
+
         let lines = member.stop().await;
         for (step, address) in sent.iter().filter(|(step, _)| step.effect != Effect::Setup) {
             let is_own = |line: &&Value| {
                 line["address"] == address.as_str() && line["call"] != "/zookeeper/Connect"
             };
             let own: Vec<_> = lines.iter().filter(is_own).collect();
+
             let expected = usize::from(step.is_change() || step.has("logged"));
             faults.check(
                 own.len() == expected,
@@ -159,6 +170,7 @@ async fn every_change_has_its_line_in_the_audit_log() {
             );
         }
     }
+
     faults.assert_none();
 }
 
@@ -171,11 +183,14 @@ async fn every_change_has_its_line_even_if_the_caller_hangs_up() {
     for (script, transport) in WALKS {
         let mut member = Member::start(script, transport).await;
         let mut revisions = Vec::new();
+
         // A heartbeat may take a revision without a line, and a repeated one is such a heartbeat.
         let renewals = script.steps().into_iter().filter(|step| step.effect == Effect::Renews);
         let renewals: BTreeSet<_> = renewals.map(|step| step.name).collect();
+
         for step in script.steps().into_iter().filter(|step| !renewals.contains(&step.name)) {
             let before = member.revision().await;
+
             // A request may succeed only once. If later steps need its response, wait for it first.
             if !step.kept.is_empty() || step.effect == Effect::Setup {
                 member.send(&step, User::Root).await;
@@ -188,6 +203,7 @@ async fn every_change_has_its_line_even_if_the_caller_hangs_up() {
             }
             revisions.push((before + 1..=member.revision().await, step));
         }
+
         let logged: BTreeSet<_> =
             member.stop().await.iter().filter_map(|line| line["revision"].as_u64()).collect();
         for (taken, step) in revisions.into_iter().filter(|(_, step)| !step.has("background")) {
@@ -199,6 +215,7 @@ async fn every_change_has_its_line_even_if_the_caller_hangs_up() {
             );
         }
     }
+
     faults.assert_none();
 }
 
@@ -211,9 +228,11 @@ async fn a_required_audit_log_stops_every_change() {
         while let Some(step) = steps.next_if(|step| step.effect == Effect::Setup) {
             member.run(&step, &mut faults).await;
         }
+
         member.break_audit_log().await;
         for step in steps.filter(|step| step.is_change() && !step.has("without log")) {
             let (response, has_changed) = member.send(&step, User::Root).await;
+
             // ZooKeeper has no error code for this, so the connection is closed.
             let is_refused = response.contains(b"audit log") || response.body == "closed";
             faults.check(
@@ -224,6 +243,7 @@ async fn a_required_audit_log_stops_every_change() {
         }
         member.stop().await;
     }
+
     faults.assert_none();
 }
 
@@ -239,12 +259,14 @@ async fn no_request_grows_a_full_state() {
             if step.effect == Effect::Reads && step.kept.is_empty() {
                 continue;
             }
+
             let may_write = step.is_change() || step.effect == Effect::Renews;
             if may_write && !step.has("fails") && !step.has("not when full") {
                 member.set_full(true).await;
                 let before = member.lasting_bytes().await;
                 let (response, _) = member.send(&step, User::Root).await;
                 let is_done = response.outcome == Outcome::Done;
+
                 if !step.has("reserved") {
                     faults.check(
                         !is_done || step.effect != Effect::Grows,
@@ -258,6 +280,7 @@ async fn no_request_grows_a_full_state() {
                         format!("it has added {added} bytes"),
                     );
                 }
+
                 faults.check(
                     is_done || step.is_change(),
                     &step,
@@ -267,11 +290,13 @@ async fn no_request_grows_a_full_state() {
                     continue;
                 }
             }
+
             member.set_full(false).await;
             member.run(&step, &mut faults).await;
         }
         member.stop().await;
     }
+
     faults.assert_none();
 }
 
@@ -281,25 +306,30 @@ async fn no_request_grows_a_full_state() {
 async fn every_large_response_is_charged_to_the_memory_budget() {
     let mut faults = Faults::default();
     for (script, transport) in WALKS {
-        let (mut member, mut tried) = (Member::start(script, transport).await, 0);
+        let mut member = Member::start(script, transport).await;
+        let mut large_responses = 0;
         for step in script.steps() {
             let (response, _) = member.run(&step, &mut faults).await;
             if step.effect != Effect::Reads || response.body.len() < LARGE_BYTES {
                 continue;
             }
+
             until("the end of earlier responses", async || {
                 member.charged_bytes().await < LARGE_BYTES
             })
             .await;
+
             let _unread = member.send_and_stall(&step).await;
             until(&format!("a charge for {step}"), async || {
                 member.charged_bytes().await >= LARGE_BYTES
             })
             .await;
-            tried += 1;
+            large_responses += 1;
         }
-        assert!(tried > 0, "{script:?} has no large response");
+
+        assert!(large_responses > 0, "{script:?} has no large response");
         member.stop().await;
     }
+
     faults.assert_none();
 }

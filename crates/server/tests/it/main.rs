@@ -44,6 +44,7 @@ impl Fixture {
         let directory = tempfile::tempdir().unwrap();
         let mut config = config(directory.path());
         change(&mut config);
+
         let server = Server::start(config).await.unwrap();
         let fixture = Self { server, directory };
         fixture.ready().await;
@@ -71,9 +72,11 @@ impl Fixture {
     /// Gets a page, with its headers.
     async fn page(&self, path: &str) -> String {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
         let mut stream = tokio::net::TcpStream::connect(self.server.address()).await.unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
+
         let mut response = String::new();
         stream.read_to_string(&mut response).await.unwrap();
         response
@@ -87,6 +90,7 @@ impl Fixture {
     async fn restart_with(self, change: impl FnOnce(&mut Config)) -> Self {
         self.server.stop().await;
         drop(self.server);
+
         let mut config = config(self.directory.path());
         change(&mut config);
         let server = Server::start(config).await.unwrap();

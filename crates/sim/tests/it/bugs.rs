@@ -19,7 +19,7 @@ const NS: NamespaceId = NamespaceId::DEFAULT;
 const ASSERTED: [&str; 2] = ["would replace what is committed", "follows one of term"];
 
 /// Runs seeds with this bug. The first error must contain one of these phrases.
-fn caught_in(options: Options, seeds: Range<u64>, words: &[&str]) {
+fn assert_caught_with(options: Options, seeds: Range<u64>, findings: &[&str]) {
     let complaint = seeds.clone().find_map(|seed| {
         // A member that panics because of the bug has noticed it as well.
         let result = catch_unwind(|| run(seed, options));
@@ -30,53 +30,61 @@ fn caught_in(options: Options, seeds: Range<u64>, words: &[&str]) {
     let (seed, reason) = complaint.unwrap_or_else(|| panic!("no seed of {seeds:?} notices it"));
     // With `--nocapture`, this shows how many seeds of the range were needed.
     println!("{:?}: seed {seed} of {seeds:?}", std::thread::current().name());
-    assert!(words.iter().chain(&ASSERTED).any(|w| reason.contains(w)), "{reason}");
+    assert!(findings.iter().chain(&ASSERTED).any(|w| reason.contains(w)), "{reason}");
 }
 
-fn caught(bug: Bug, seeds: Range<u64>, words: &[&str]) {
-    caught_in(Options { bug: Some(bug), ..Options::default() }, seeds, words);
+fn assert_caught(bug: Bug, seeds: Range<u64>, findings: &[&str]) {
+    assert_caught_with(Options { bug: Some(bug), ..Options::default() }, seeds, findings);
 }
 
 /// Like `caught`, for a single-member cluster.
-fn caught_alone(bug: Bug, words: &[&str]) {
-    caught_in(Options { bug: Some(bug), alone: true, ..Options::default() }, 0..80, words);
+fn assert_caught_alone(bug: Bug, findings: &[&str]) {
+    assert_caught_with(
+        Options { bug: Some(bug), alone: true, ..Options::default() },
+        0..80,
+        findings,
+    );
 }
 
-fn caught_with_wipes(bug: Bug, words: &[&str]) {
-    caught_in(Options { bug: Some(bug), wipes: true, ..Options::default() }, 0..100, words);
+fn assert_caught_with_wipes(bug: Bug, findings: &[&str]) {
+    assert_caught_with(
+        Options { bug: Some(bug), wipes: true, ..Options::default() },
+        0..100,
+        findings,
+    );
 }
 
 /// Checks that a bug in the API layer that modifies requests is detected.
-fn caught_in_request(tamper: fn(&mut ApiRequest<'_>), words: &[&str]) {
-    caught_in_request_from(0, tamper, words);
+fn assert_caught_in_request(tamper: fn(&mut ApiRequest<'_>), findings: &[&str]) {
+    assert_caught_in_request_from(0, tamper, findings);
 }
 
-fn caught_in_request_from(seed: u64, tamper: fn(&mut ApiRequest<'_>), words: &[&str]) {
-    caught_in(
+fn assert_caught_in_request_from(seed: u64, tamper: fn(&mut ApiRequest<'_>), findings: &[&str]) {
+    assert_caught_with(
         Options { tamper_request: Some(tamper), ..Options::default() },
         seed..seed + 300,
-        words,
+        findings,
     );
 }
 
 /// Checks that a bug in the API layer that modifies replies is detected.
-fn caught_in_reply(tamper: fn(&Txn, &mut Reply), words: &[&str]) {
-    caught_in_reply_from(0, tamper, words);
+fn assert_caught_in_reply(tamper: fn(&Txn, &mut Reply), findings: &[&str]) {
+    assert_caught_in_reply_from(0, tamper, findings);
 }
 
-fn caught_in_reply_from(seed: u64, tamper: fn(&Txn, &mut Reply), words: &[&str]) {
-    caught_in(
+fn assert_caught_in_reply_from(seed: u64, tamper: fn(&Txn, &mut Reply), findings: &[&str]) {
+    assert_caught_with(
         Options { tamper_reply: Some(tamper), ..Options::default() },
         seed..seed + 300,
-        words,
+        findings,
     );
 }
 
-fn caught_in_reply_alone(tamper: fn(&Txn, &mut Reply), words: &[&str]) {
-    caught_in(
+fn assert_caught_in_reply_alone(tamper: fn(&Txn, &mut Reply), findings: &[&str]) {
+    assert_caught_with(
         Options { tamper_reply: Some(tamper), alone: true, ..Options::default() },
         0..80,
-        words,
+        findings,
     );
 }
 
@@ -104,15 +112,15 @@ fn grant(acquire: &v1::LockAcquireRequest, token: u64) -> Result<TxnReply, Rejec
     }))
 }
 
-fn inside(sabotage: Sabotage, seeds: Range<u64>, words: &[&str]) {
-    caught(Bug::Inside(sabotage), seeds, words);
+fn assert_sabotage_caught(sabotage: Sabotage, seeds: Range<u64>, findings: &[&str]) {
+    assert_caught(Bug::Inside(sabotage), seeds, findings);
 }
 
 #[test]
 #[ignore = "needs time"]
 fn a_log_that_is_dropped_before_the_results_are_synced() {
     let bug = Some(Bug::Inside(Sabotage::SkipRecordSync));
-    caught_in(
+    assert_caught_with(
         Options { bug, records: true, alone: true, ..Options::default() },
         0..20,
         &["has lost"],
@@ -123,7 +131,7 @@ fn a_log_that_is_dropped_before_the_results_are_synced() {
 #[ignore = "needs time"]
 fn a_vote_of_a_member_whose_last_write_was_damaged() {
     let bug = Some(Bug::Inside(Sabotage::VoteWithTornLog));
-    caught_in(
+    assert_caught_with(
         Options { bug, disks: true, ..Options::default() },
         0..60,
         // If a member has applied the lost write, it forks, and no longer serves.
@@ -134,7 +142,7 @@ fn a_vote_of_a_member_whose_last_write_was_damaged() {
 #[test]
 #[ignore = "needs time"]
 fn an_acknowledgement_before_the_sync() {
-    inside(
+    assert_sabotage_caught(
         Sabotage::AckBeforeSync,
         0..60,
         &[
@@ -151,7 +159,7 @@ fn an_acknowledgement_before_the_sync() {
 #[test]
 #[ignore = "needs time"]
 fn a_message_before_term_and_vote_are_synced() {
-    inside(
+    assert_sabotage_caught(
         Sabotage::SendBeforeSync,
         0..60,
         &[
@@ -167,50 +175,54 @@ fn a_message_before_term_and_vote_are_synced() {
 #[test]
 #[ignore = "needs time"]
 fn a_vote_that_is_forgotten() {
-    inside(Sabotage::ForgetVote, 0..60, &["is led by", "term should be set", "an invalid message"]);
+    assert_sabotage_caught(
+        Sabotage::ForgetVote,
+        0..60,
+        &["is led by", "term should be set", "an invalid message"],
+    );
 }
 
 #[test]
 #[ignore = "needs time"]
 fn a_read_without_a_read_index() {
-    inside(Sabotage::SkipReadIndex, 0..120, &["a read at"]);
+    assert_sabotage_caught(Sabotage::SkipReadIndex, 0..120, &["a read at"]);
 }
 
 #[test]
 #[ignore = "needs time"]
 fn a_read_served_from_local_state() {
-    caught(Bug::SkipReadIndex, 0..60, &["a read at"]);
+    assert_caught(Bug::SkipReadIndex, 0..60, &["a read at"]);
 }
 
 #[test]
 #[ignore = "needs time"]
 fn a_renewal_accepted_without_confirmation() {
-    caught(Bug::RenewAtOnce, 0..60, &["was owed until", "was accepted"]);
+    assert_caught(Bug::RenewAtOnce, 0..60, &["was owed until", "was accepted"]);
 }
 
 #[test]
 #[ignore = "needs time"]
 fn a_wiped_member_that_keeps_its_id() {
-    let words = [
+    let findings = [
         "an invalid message",
         "gave",
         "instead of",
         "is led by",
         "on a directory that is not its own",
     ];
-    caught_with_wipes(Bug::Inside(Sabotage::ForgetStorage), &words);
+    assert_caught_with_wipes(Bug::Inside(Sabotage::ForgetStorage), &findings);
 }
 
 #[test]
 #[ignore = "needs time"]
 fn a_majority_of_wiped_members_that_founds_a_cluster() {
-    caught_with_wipes(Bug::BootstrapWithMajority, &["on a directory that is not its own"]);
+    assert_caught_with_wipes(Bug::BootstrapWithMajority, &["on a directory that is not its own"]);
 }
 
 #[test]
 #[ignore = "needs time"]
 fn a_connected_member_that_is_replaced() {
-    caught_with_wipes(
+    assert_caught_with_wipes(
         Bug::Inside(Sabotage::ReplaceConnected),
         &["replaced while it is connected", "withdrawn its consent"],
     );
@@ -222,11 +234,11 @@ fn a_fork_that_is_ignored() {
     let run = |seed| {
         tenure_sim::world::run_rollback(seed, false, Some(Bug::Inside(Sabotage::IgnoreFork)))
     };
-    let words = ["discarded the best copy", "gone without an alarm"];
+    let findings = ["discarded the best copy", "gone without an alarm"];
     assert!(
         (0..50)
             .filter_map(|seed| run(seed).err())
-            .any(|reason| words.iter().any(|word| reason.contains(word)))
+            .any(|reason| findings.iter().any(|word| reason.contains(word)))
     );
 }
 
@@ -234,7 +246,7 @@ fn a_fork_that_is_ignored() {
 #[ignore = "needs time"]
 fn a_local_flag_in_apply() {
     // Either the state comparison or the change comparison may detect the divergence first.
-    inside(Sabotage::LocalFlagInApply, 0..20, &["gave", "here and was"]);
+    assert_sabotage_caught(Sabotage::LocalFlagInApply, 0..20, &["gave", "here and was"]);
 }
 
 #[test]
@@ -243,7 +255,7 @@ fn an_entry_that_is_applied_twice() {
     // Applying an entry twice may first show as a compare that fails the second time, or as a
     // register that reverts. States can also diverge, because a member that installed a snapshot
     // has applied the entry only once.
-    inside(
+    assert_sabotage_caught(
         Sabotage::ApplyTwice,
         0..20,
         &[
@@ -268,7 +280,8 @@ fn a_grant_to_a_dead_session() {
             reply.result = grant(acquire, reply.revision.0 + 1);
         }
     };
-    caught_in_reply(tamper, &["which had ended at"]);
+
+    assert_caught_in_reply(tamper, &["which had ended at"]);
 }
 
 #[test]
@@ -276,13 +289,13 @@ fn a_grant_to_a_dead_session() {
 fn a_forward_that_is_repeated() {
     // Deletion records do not identify their call. So a repeated deletion is detected through the
     // register's value, or through a failed compare.
-    let seen = [
+    let findings = [
         "and again at",
         "was refused and is done at",
         "no order explains",
         "whose session had ended",
     ];
-    caught(Bug::RepeatForward, 0..60, &seen);
+    assert_caught(Bug::RepeatForward, 0..60, &findings);
 }
 
 /// A bug that gives the holder's grant to a client that was refused the lock.
@@ -298,7 +311,7 @@ fn second_holder(txn: &Txn, reply: &mut Reply) {
 #[test]
 #[ignore = "needs time"]
 fn a_second_holder() {
-    caught_in_reply(second_holder, &["went to", "is held by"]);
+    assert_caught_in_reply(second_holder, &["went to", "is held by"]);
 }
 
 /// A bug that gives a retry the reply of another request.
@@ -311,7 +324,10 @@ fn wrong_replay(_: &Txn, reply: &mut Reply) {
 #[test]
 #[ignore = "needs time"]
 fn a_different_reply_to_a_retry() {
-    caught_in_reply(wrong_replay, &["was acknowledged at", "got the reply", "had been reported"]);
+    assert_caught_in_reply(
+        wrong_replay,
+        &["was acknowledged at", "got the reply", "had been reported"],
+    );
 }
 
 #[test]
@@ -319,7 +335,7 @@ fn a_different_reply_to_a_retry() {
 fn a_number_for_each_try() {
     // The checks may detect a side effect of the repeated request first, as in
     // `a_forward_that_is_repeated`.
-    caught_in_request(
+    assert_caught_in_request(
         |api| {
             if let Some(RequestId::Series { seq, .. }) = &mut api.txn.request {
                 *seq += 1_000_000 * u64::from(api.attempt - 1);
@@ -338,7 +354,7 @@ fn a_number_for_each_try() {
 #[test]
 #[ignore = "needs time"]
 fn open_requests_treated_as_acknowledged() {
-    caught_in_request(
+    assert_caught_in_request(
         |api| {
             if let Some(RequestId::Series { seq, acked_below, .. }) = &mut api.txn.request {
                 *acked_below = *seq;
@@ -351,13 +367,13 @@ fn open_requests_treated_as_acknowledged() {
 #[test]
 #[ignore = "needs time"]
 fn a_clock_that_runs_fast() {
-    caught(Bug::FastClock, 0..60, &["was owed until"]);
+    assert_caught(Bug::FastClock, 0..60, &["was owed until"]);
 }
 
 #[test]
 #[ignore = "needs time"]
 fn logs_that_are_cut() {
-    caught(
+    assert_caught(
         Bug::CutLogs,
         0..60,
         &["older than what", "gave", "instead of", "is refused", "an invalid message"],
@@ -367,7 +383,7 @@ fn logs_that_are_cut() {
 #[test]
 #[ignore = "needs time"]
 fn disks_that_do_not_sync() {
-    caught(
+    assert_caught(
         Bug::Disk(DiskBug::Sync),
         0..60,
         &["is refused", "gave", "older than what", "an invalid message"],
@@ -377,7 +393,7 @@ fn disks_that_do_not_sync() {
 #[test]
 #[ignore = "needs time"]
 fn an_api_that_substitutes_a_newer_lock_token() {
-    caught_in_request(
+    assert_caught_in_request(
         |api| {
             for require in &mut api.txn.requires {
                 let newest = api.machine.lock(NS, &require.name).map(|lock| lock.newest);
@@ -391,7 +407,7 @@ fn an_api_that_substitutes_a_newer_lock_token() {
 #[test]
 #[ignore = "needs time"]
 fn an_api_that_substitutes_a_newer_leader_token() {
-    caught_in_request(
+    assert_caught_in_request(
         |api| {
             for call in calls(api.txn) {
                 if let Call::LockPublish(publish) = call
@@ -410,7 +426,7 @@ fn an_api_that_substitutes_a_newer_leader_token() {
 #[test]
 #[ignore = "needs time"]
 fn an_api_that_substitutes_a_newer_instance_token() {
-    caught_in_request_from(
+    assert_caught_in_request_from(
         67,
         |api| {
             for call in calls(api.txn) {
@@ -457,9 +473,10 @@ fn permits_without_slots() {
             }
         }
     };
-    let seen =
+
+    let findings =
         ["of lock permits went to", "which had not been ended", "a guarded write of lock permits"];
-    caught_in_reply(tamper, &seen);
+    assert_caught_in_reply(tamper, &findings);
 }
 
 #[test]
@@ -474,14 +491,15 @@ fn a_reader_beside_a_writer() {
             reply.result = grant(acquire, reply.revision.0);
         }
     };
-    let seen = ["of lock rw went to", "which had not been ended", "a guarded write of lock rw"];
-    caught_in_reply_from(61, tamper, &seen);
+
+    let findings = ["of lock rw went to", "which had not been ended", "a guarded write of lock rw"];
+    assert_caught_in_reply_from(61, tamper, &findings);
 }
 
 #[test]
 #[ignore = "needs time"]
 fn a_publish_that_ignores_the_expected_version() {
-    caught_in_request(
+    assert_caught_in_request(
         |api| {
             for call in calls(api.txn) {
                 if let Call::ConfigPublish(publish) = call {
@@ -496,7 +514,7 @@ fn a_publish_that_ignores_the_expected_version() {
 #[test]
 #[ignore = "needs time"]
 fn leadership_passed_to_the_wrong_successor() {
-    caught_in_request_from(
+    assert_caught_in_request_from(
         122,
         |api| {
             for call in calls(api.txn) {
@@ -512,7 +530,7 @@ fn leadership_passed_to_the_wrong_successor() {
 #[test]
 #[ignore = "needs time"]
 fn markers_that_a_jump_of_the_clock_clears_away() {
-    caught_in_request(
+    assert_caught_in_request(
         |api| {
             const A_MINUTE_LATER: u64 = 1_700_000_060_000;
             if let Some(Call::IdempotencyOnce(once)) = first_call(api.txn)
@@ -536,7 +554,8 @@ fn a_late_result_that_is_refused() {
             reply.result = Err(RuleError::new(RuleErrorCode::Fenced, "it is too late").into());
         }
     };
-    caught_in_reply(tamper, &["was refused, and nothing had replaced it"]);
+
+    assert_caught_in_reply(tamper, &["was refused, and nothing had replaced it"]);
 }
 
 #[test]
@@ -550,13 +569,14 @@ fn a_confirmed_reservation_that_is_cancelled() {
             reply.result = success(CallReply::ReservationCancel(cancelled));
         }
     };
-    caught_in_reply(tamper, &["became"]);
+
+    assert_caught_in_reply(tamper, &["became"]);
 }
 
 #[test]
 #[ignore = "needs time"]
 fn results_and_markers_that_expire_early() {
-    caught_in_request_from(
+    assert_caught_in_request_from(
         56,
         |api| {
             for call in calls(api.txn) {
@@ -574,13 +594,13 @@ fn results_and_markers_that_expire_early() {
 #[test]
 #[ignore = "needs time"]
 fn replies_that_are_forgotten_early() {
-    caught(Bug::ForgetReplies, 0..300, &["ran again"]);
+    assert_caught(Bug::ForgetReplies, 0..300, &["ran again"]);
 }
 
 #[test]
 #[ignore = "needs time"]
 fn ticks_that_are_taken_from_the_clock() {
-    caught_in_request_from(
+    assert_caught_in_request_from(
         86,
         |api| {
             if let Some(Op::Tick(tick)) = api.txn.then.first_mut() {
@@ -597,7 +617,7 @@ fn ticks_that_are_taken_from_the_clock() {
 #[ignore = "needs time"]
 fn a_tick_that_ends_a_pause() {
     // The bug: a tick also resumes another, paused schedule.
-    caught_in_request_from(
+    assert_caught_in_request_from(
         57,
         |api| {
             let mut all = api.machine.objects::<Schedule>(NS, b"", None, 100).into_iter();
@@ -616,7 +636,7 @@ fn a_tick_that_ends_a_pause() {
 #[test]
 #[ignore = "needs time"]
 fn overlapping_jobs_of_a_schedule() {
-    caught_in_request(
+    assert_caught_in_request(
         |api| {
             for call in calls(api.txn) {
                 if let Call::SchedulePut(put) = call {
@@ -631,13 +651,13 @@ fn overlapping_jobs_of_a_schedule() {
 #[test]
 #[ignore = "needs time"]
 fn leader_tasks_that_no_member_takes_over() {
-    caught(Bug::OneRunner, 0..300, &["is not done"]);
+    assert_caught(Bug::OneRunner, 0..300, &["is not done"]);
 }
 
 #[test]
 #[ignore = "needs time"]
 fn a_health_report_from_a_former_leader() {
-    caught_in_request_from(
+    assert_caught_in_request_from(
         234,
         |api| {
             if let Some(Op::Probed(probed)) = api.txn.then.first_mut() {
@@ -651,13 +671,13 @@ fn a_health_report_from_a_former_leader() {
 #[test]
 #[ignore = "needs time"]
 fn a_content_that_breaks_its_schema() {
-    caught(Bug::SkipSchema, 0..300, &["breaks the schema"]);
+    assert_caught(Bug::SkipSchema, 0..300, &["breaks the schema"]);
 }
 
 #[test]
 #[ignore = "needs time"]
 fn a_candidate_rolled_out_to_all_instances() {
-    caught_in_request(
+    assert_caught_in_request(
         |api| {
             for call in calls(api.txn) {
                 if let Call::ConfigStage(stage) = call {
@@ -672,7 +692,7 @@ fn a_candidate_rolled_out_to_all_instances() {
 #[test]
 #[ignore = "needs time"]
 fn one_permit_more() {
-    caught_in_request(
+    assert_caught_in_request(
         |api| {
             for call in calls(api.txn) {
                 if let Call::LockResize(resize) = call {
@@ -702,7 +722,7 @@ fn new_nodes(txn: &mut Txn) -> impl Iterator<Item = &mut NewZnode> {
 #[test]
 #[ignore = "needs time"]
 fn a_write_behind_a_lost_one() {
-    caught_in(
+    assert_caught_with(
         Options { bug: Some(Bug::SkipLostWrite), ..with_tree() },
         71..371,
         &["before it was lost"],
@@ -712,7 +732,11 @@ fn a_write_behind_a_lost_one() {
 #[test]
 #[ignore = "needs time"]
 fn events_after_the_reply() {
-    caught_in(Options { bug: Some(Bug::LateEvents), ..with_tree() }, 0..20, &["before its events"]);
+    assert_caught_with(
+        Options { bug: Some(Bug::LateEvents), ..with_tree() },
+        0..20,
+        &["before its events"],
+    );
 }
 
 #[test]
@@ -728,7 +752,8 @@ fn sequence_numbers_picked_by_the_api() {
             new.path = format!("{}{:010}", new.path, root.creations).into();
         }
     };
-    caught_in(
+
+    assert_caught_with(
         Options { tamper_request: Some(tamper), ..with_tree() },
         0..20,
         &["is issued after sequence number"],
@@ -741,7 +766,8 @@ fn ephemeral_nodes_that_stay() {
     let tamper = |api: &mut ApiRequest<'_>| {
         new_nodes(api.txn).for_each(|new| new.lifetime = ZnodeLifetime::UntilDeleted)
     };
-    caught_in(
+
+    assert_caught_with(
         Options { tamper_request: Some(tamper), ..with_tree() },
         0..20,
         &["outlives its session"],
@@ -758,7 +784,8 @@ fn a_failed_multi_that_leaves_changes() {
             results[0] = OpReply::Tree(TreeReply::Failed { at: 1, reason: ZnodeError::BadVersion });
         }
     };
-    caught_in(
+
+    assert_caught_with(
         Options { tamper_reply: Some(tamper), ..with_tree() },
         0..20,
         &["but changed the tree"],
@@ -801,7 +828,8 @@ fn an_api_that_drops_the_lock_delay() {
     let tamper = |api: &mut ApiRequest<'_>| {
         new_session(api).into_iter().for_each(|new| new.lock_delay_ns = 0)
     };
-    caught_in(
+
+    assert_caught_with(
         Options { tamper_request: Some(tamper), ..with_consul() },
         0..20,
         &["within the lock delay"],
@@ -813,7 +841,7 @@ fn an_api_that_drops_the_lock_delay() {
 fn an_api_that_drops_the_checks_of_a_session() {
     let tamper =
         |api: &mut ApiRequest<'_>| new_session(api).into_iter().for_each(|new| new.checks.clear());
-    caught_in(
+    assert_caught_with(
         Options { tamper_request: Some(tamper), ..with_consul() },
         0..20,
         &["outlives its check"],
@@ -830,7 +858,8 @@ fn an_api_that_grants_a_held_key() {
             *response = consul::ConsulReply::Done(Vec::new());
         }
     };
-    caught_in(
+
+    assert_caught_with(
         Options { tamper_reply: Some(tamper), ..with_consul() },
         0..20,
         &["two holders", "within the lock delay"],
@@ -849,25 +878,25 @@ fn honest_clients_of_consul_pass_and_take_over_locks() {
 #[test]
 #[ignore = "needs time"]
 fn a_disk_that_does_not_sync() {
-    caught_alone(Bug::Disk(DiskBug::Sync), &[""]);
+    assert_caught_alone(Bug::Disk(DiskBug::Sync), &[""]);
 }
 
 #[test]
 #[ignore = "needs time"]
 fn a_disk_that_does_not_sync_names() {
-    caught_alone(Bug::Disk(DiskBug::SyncDirectory), &[""]);
+    assert_caught_alone(Bug::Disk(DiskBug::SyncDirectory), &[""]);
 }
 
 #[test]
 #[ignore = "needs time"]
 fn a_lost_sector() {
-    caught_alone(Bug::Disk(DiskBug::LoseSector), &[""]);
+    assert_caught_alone(Bug::Disk(DiskBug::LoseSector), &[""]);
 }
 
 #[test]
 #[ignore = "needs time"]
 fn a_premature_reply() {
-    caught_alone(
+    assert_caught_alone(
         Bug::EarlyReplies,
         &["was reported at", "had been seen", "had been reported", "was acknowledged", "went back"],
     );
@@ -876,31 +905,31 @@ fn a_premature_reply() {
 #[test]
 #[ignore = "needs time"]
 fn a_log_that_is_cut() {
-    caught_alone(Bug::CutLogs, &[""]);
+    assert_caught_alone(Bug::CutLogs, &[""]);
 }
 
 #[test]
 #[ignore = "needs time"]
 fn an_older_directory() {
-    caught_alone(Bug::OldDirectories, &[""]);
+    assert_caught_alone(Bug::OldDirectories, &[""]);
 }
 
 #[test]
 #[ignore = "needs time"]
 fn a_second_holder_of_one_member() {
-    caught_in_reply_alone(second_holder, &["went to", "is held by"]);
+    assert_caught_in_reply_alone(second_holder, &["went to", "is held by"]);
 }
 
 #[test]
 #[ignore = "needs time"]
 fn a_clock_of_one_member_that_runs_fast() {
-    caught_alone(Bug::FastClock, &["was owed until"]);
+    assert_caught_alone(Bug::FastClock, &["was owed until"]);
 }
 
 #[test]
 #[ignore = "needs time"]
 fn a_different_reply_to_a_retry_at_a_single_member() {
-    caught_in_reply_alone(
+    assert_caught_in_reply_alone(
         wrong_replay,
         &["got the reply", "was acknowledged at", "had been reported"],
     );

@@ -40,6 +40,7 @@ pub(crate) fn isolated(command: &mut Command) -> &mut Command {
             command.env_remove(name);
         }
     }
+
     if !explicit.iter().any(|name| name == "TENURE_CONTEXTS") {
         command.env("TENURE_CONTEXTS", "/dev/null");
     }
@@ -69,6 +70,7 @@ pub(crate) fn free_address() -> String {
     raise_file_limit();
     let socket = reserve(ANY_PORT).unwrap();
     let address = socket.local_addr().unwrap().to_string();
+
     let _stays_open = socket.into_raw_fd();
     address
 }
@@ -129,21 +131,22 @@ impl Server {
     }
 
     pub(crate) fn start_in(directory: tempfile::TempDir, data: PathBuf, flags: &[&str]) -> Self {
-        Self::start_by(&mut Command::new(TENURE), directory, data, flags)
+        Self::start_through(&mut Command::new(TENURE), directory, data, flags)
     }
 
     /// Starts a server with a limit on open files.
-    pub(crate) fn start_with_files(files: u32, flags: &[&str]) -> Self {
+    pub(crate) fn start_with_file_limit(files: u32, flags: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let data = directory.path().join("data");
+
         let mut program = Command::new("sh");
         program.args(["-c", &format!("ulimit -n {files} && exec \"$0\" \"$@\""), TENURE]);
-        Self::start_by(&mut program, directory, data, flags)
+        Self::start_through(&mut program, directory, data, flags)
     }
 
     /// Starts `tenure serve` through `program`, which is `tenure` or a wrapper that passes its
     /// arguments on.
-    pub(crate) fn start_by(
+    pub(crate) fn start_through(
         program: &mut Command,
         directory: tempfile::TempDir,
         data: PathBuf,
@@ -152,9 +155,10 @@ impl Server {
         // Another log level may hide the line with the address.
         let address =
             if flags.contains(&"--log-level") { free_address() } else { ANY_PORT.to_owned() };
-        let process = spawn_by(program, &address, &data, directory.path(), flags);
+        let process = spawn_serve(program, &address, &data, directory.path(), flags);
         let mut server =
             Self { process, address, data, directory, reservation: None, next_release: None };
+
         if server.address == ANY_PORT {
             server.address = server.logged_address("serving on ");
         }
@@ -164,15 +168,17 @@ impl Server {
 
     /// Starts a member without waiting for it, because it becomes ready only together with the
     /// other members. It logs its address only when it is ready, so it is given a reserved address.
-    pub(crate) fn begin(flags: &[&str]) -> Self {
+    pub(crate) fn spawn(flags: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let (address, data) = (free_address(), directory.path().join("data"));
-        let process = spawn(&address, &data, directory.path(), flags);
+        let address = free_address();
+        let data = directory.path().join("data");
+        let process =
+            spawn_serve(&mut Command::new(TENURE), &address, &data, directory.path(), flags);
         Self { process, address, data, directory, reservation: None, next_release: None }
     }
 
     /// Starts a member with etcd-style `flags`, which must make it listen on `address`.
-    pub(crate) fn begin_as_etcd(address: &str, flags: &[String]) -> Self {
+    pub(crate) fn spawn_as_etcd(address: &str, flags: &[String]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let data = directory.path().join("data");
         let process = spawn_etcd(&data, directory.path(), flags);
@@ -187,7 +193,7 @@ impl Server {
     }
 
     /// Starts a member with a custom command. `address` is where the member will listen.
-    pub(crate) fn begin_by(
+    pub(crate) fn spawn_command(
         command: &mut Command,
         directory: tempfile::TempDir,
         address: &str,
@@ -203,7 +209,7 @@ impl Server {
         }
     }
 
-    pub(crate) fn begin_as_etcd_again(&mut self, flags: &[String]) {
+    pub(crate) fn spawn_as_etcd_again(&mut self, flags: &[String]) {
         self.process = spawn_etcd(&self.data, self.directory.path(), flags);
     }
 
@@ -214,6 +220,7 @@ impl Server {
             if let Some(value) = found(self) {
                 return value;
             }
+
             let ended = self.process.try_wait().unwrap();
             assert!(ended.is_none(), "the server ended: {ended:?}\n{}", self.log());
             assert!(started.elapsed() < LIMIT, "gave up waiting for {description}\n{}", self.log());
@@ -241,7 +248,7 @@ impl Server {
     /// Sends SIGTERM. The server must end with success, and its directory is free afterwards.
     pub(crate) fn stop(&mut self) {
         kill_process(Pid::from_child(&self.process), Signal::TERM).unwrap();
-        let (code, log) = self.await_end();
+        let (code, log) = self.await_exit();
         assert_eq!(code, 0, "a clean stop\n{log}");
     }
 
@@ -272,34 +279,36 @@ impl Server {
 
     /// Starts the server again with the same directory and address.
     pub(crate) fn start_again(&mut self, flags: &[&str]) {
-        self.begin_again(flags);
+        self.spawn_again(flags);
         self.await_ready();
     }
 
-    pub(crate) fn begin_again(&mut self, flags: &[&str]) {
+    pub(crate) fn spawn_again(&mut self, flags: &[&str]) {
         self.keep_port();
+
         let mut program = Command::new(TENURE);
         program.envs(self.next_release.map(|kind| ("TENURE_NEXT_RELEASE", kind)));
         self.process =
-            spawn_by(&mut program, &self.address, &self.data, self.directory.path(), flags);
+            spawn_serve(&mut program, &self.address, &self.data, self.directory.path(), flags);
     }
 
     /// Restarts the server without waiting for it, with a clock that is eleven years ahead.
-    pub(crate) fn begin_years_later(&mut self, flags: &[&str]) {
+    pub(crate) fn spawn_years_later(&mut self, flags: &[&str]) {
         let library =
             format!("/usr/lib/{}-linux-gnu/faketime/libfaketime.so.1", std::env::consts::ARCH);
         assert!(
             Path::new(&library).exists(),
             "{library} is missing: `apt-get install faketime` has it"
         );
+
         let mut program = Command::new(TENURE);
         program.env("LD_PRELOAD", library).env("FAKETIME", "+4000d");
         self.process =
-            spawn_by(&mut program, &self.address, &self.data, self.directory.path(), flags);
+            spawn_serve(&mut program, &self.address, &self.data, self.directory.path(), flags);
     }
 
     /// Waits until the server exits by itself, and returns the exit code and the log.
-    pub(crate) fn await_end(&mut self) -> (i32, String) {
+    pub(crate) fn await_exit(&mut self) -> (i32, String) {
         let started = Instant::now();
         let code = loop {
             match self.process.try_wait().unwrap() {
@@ -314,6 +323,7 @@ impl Server {
             }
             pause(started);
         };
+
         self.keep_port();
         (code.unwrap_or(-1), self.log())
     }
@@ -368,19 +378,16 @@ impl Drop for Server {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
+
         // libfaketime leaves these shared memory files behind when a server started by
-        // `begin_years_later` is killed.
+        // `spawn_years_later` is killed.
         for name in ["faketime_shm_", "sem.faketime_sem_"] {
             let _ = fs::remove_file(format!("/dev/shm/{name}{}", self.process.id()));
         }
     }
 }
 
-fn spawn(address: &str, data: &Path, directory: &Path, flags: &[&str]) -> Child {
-    spawn_by(&mut Command::new(TENURE), address, data, directory, flags)
-}
-
-fn spawn_by(
+fn spawn_serve(
     program: &mut Command,
     address: &str,
     data: &Path,
@@ -419,6 +426,7 @@ pub(crate) fn tenure_with_input(endpoints: &str, args: &[&str], input: &str) -> 
     let mut command = Command::new(TENURE);
     isolated(&mut command).args(args).env("TENURE_ENDPOINTS", endpoints).envs([COMMAND_TIMEOUT]);
     let output = run(&mut command, input);
+
     let text = |bytes| String::from_utf8(bytes).unwrap();
     CommandOutput {
         code: output.status.code().unwrap_or(-1),
@@ -459,13 +467,16 @@ pub(crate) fn run(command: &mut Command, input: &str) -> Output {
     let process =
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let mut process = process.unwrap_or_else(|error| panic!("cannot run {command:?}: {error}"));
-    let (pid, input, (sender, output)) =
-        (Pid::from_child(&process), input.to_owned(), mpsc::channel());
+
+    let pid = Pid::from_child(&process);
+    let input = input.to_owned();
+    let (sender, output) = mpsc::channel();
     std::thread::spawn(move || {
         // The command may end without reading its input.
         let _ = process.stdin.take().unwrap().write_all(input.as_bytes());
         let _ = sender.send(process.wait_with_output().unwrap());
     });
+
     output.recv_timeout(LIMIT).unwrap_or_else(|_| {
         let _ = kill_process(pid, Signal::KILL);
         panic!("it is still running, but should have ended: {command:?}")
@@ -509,6 +520,7 @@ pub(crate) fn sorted_syncs(
         work(round);
         syncs() - before
     });
+
     counts.sort_unstable();
     counts
 }
@@ -523,6 +535,7 @@ pub(crate) fn http(
 ) -> std::io::Result<HttpResponse> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(LIMIT))?;
+
     let length = body.len();
     let head = format!(
         "{method} {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\
@@ -532,8 +545,10 @@ pub(crate) fn http(
     // A server may refuse a large body after the head and close, but its response can still be
     // read.
     let _ = stream.write_all(body);
+
     let mut response = Vec::new();
     let _ = stream.read_to_end(&mut response);
+
     let text = String::from_utf8_lossy(&response).into_owned();
     let (head, body) = text.split_once("\r\n\r\n").unwrap_or((&text, ""));
     let status = head.split(' ').nth(1).and_then(|code| code.parse().ok());

@@ -59,11 +59,11 @@ impl Gate {
     }
 
     fn start(upstream: &str, settings: &str, flags: &[&str]) -> Self {
-        Self::start_by(Command::new(TENURE), upstream, settings, flags)
+        Self::start_through(Command::new(TENURE), upstream, settings, flags)
     }
 
     /// Starts a gate through `program`, which runs the command in its arguments.
-    fn start_by(program: Command, upstream: &str, settings: &str, flags: &[&str]) -> Self {
+    fn start_through(program: Command, upstream: &str, settings: &str, flags: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let mut all = vec!["gate".to_owned()];
         if !flags.contains(&"--listen") {
@@ -148,7 +148,7 @@ impl Gate {
         kill_process(Pid::from_child(&self.process), Signal::TERM).unwrap();
     }
 
-    fn await_end(&mut self) -> ExitStatus {
+    fn await_exit(&mut self) -> ExitStatus {
         let mut ended = None;
         wait_for("the gate to end", || {
             ended = self.process.try_wait().unwrap();

@@ -299,7 +299,7 @@ fn without_a_majority_the_application_sees_no_keyed_request() {
     assert_eq!(gate.send("POST /charge", "", "{}").summary(), "201 charge 2");
     // The refusal did not consume the idempotency key: the request runs once the cluster has a
     // majority again.
-    members[0].begin_again(&["--cluster", &cluster]);
+    members[0].spawn_again(&["--cluster", &cluster]);
     members[0].server.await_ready();
     assert_eq!(post_when_available(&gate, "k"), "201 charge 3");
     assert_eq!(gate.post("/charge", "before", "{}"), "201 charge 1, again");

@@ -191,7 +191,7 @@ fn a_gate_finishes_its_requests_before_it_stops() {
                 && plain.join().unwrap().starts_with("201 charge ")
         );
     });
-    assert!(gate.await_end().success(), "{}", gate.log());
+    assert!(gate.await_exit().success(), "{}", gate.log());
     drop(idle);
     gate.start_again();
     assert!(gate.send("POST /a", "Idempotency-Key: k\r\n", "{}").summary().ends_with(", again"));
@@ -223,7 +223,7 @@ fn a_gate_does_not_wait_forever_before_it_stops() {
     client.send(request("POST /a", "Idempotency-Key: k\r\n", b"{}")).unwrap();
     app.await_runs(1);
     gate.terminate();
-    assert!(gate.await_end().success(), "{}", gate.log());
+    assert!(gate.await_exit().success(), "{}", gate.log());
     latch.open();
 }
 

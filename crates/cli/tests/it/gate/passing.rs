@@ -151,7 +151,7 @@ fn a_host_name_is_resolved_again() {
         .args(["sh", "-c", "mount --bind \"$0\" /etc/hosts && exec \"$@\""])
         .arg(&hosts)
         .arg(TENURE);
-    let gate = Gate::start_by(program, &format!("http://app.test:{port}"), "", &[]);
+    let gate = Gate::start_through(program, &format!("http://app.test:{port}"), "", &[]);
     assert_eq!(gate.send("GET /", "", "").summary(), "200 old");
     drop(app);
     let app = App::start_at(&format!("127.0.0.3:{port}"), |_, conn| respond(conn, 200, "", "new"));

@@ -20,9 +20,12 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
             line.has("absent").then_some(Fact::Absent(true)).or_else(value).or_else(revision);
         fact.map(|fact| v1::CounterExpect { fact: Some(fact) })
     };
+
     Some(match line.verb {
         "counter-add" => {
-            let (delta, min, max) = (signed("delta"), signed("min"), signed("max"));
+            let delta = signed("delta");
+            let min = signed("min");
+            let max = signed("max");
             v1::CounterAddRequest { name: name(), delta, min, max, ..Default::default() }.into()
         }
         "counter-set" => v1::CounterSetRequest {
@@ -36,7 +39,8 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
             v1::CounterDeleteRequest { name: name(), expect: expect(), ..Default::default() }.into()
         }
         "sequence-next" => {
-            let (block, at_least) = (line.optional("block"), line.number("from"));
+            let block = line.optional("block");
+            let at_least = line.number("from");
             v1::SequenceNextRequest { name: name(), block, at_least, ..Default::default() }.into()
         }
         _ => return None,

@@ -129,13 +129,16 @@ pub(super) struct Member {
 
 impl Member {
     pub(super) async fn start(script: Script, transport: Transport) -> Self {
-        let (directory, any_port) = (tempfile::tempdir().unwrap(), || "127.0.0.1:0".to_owned());
+        let directory = tempfile::tempdir().unwrap();
+        let any_port = || "127.0.0.1:0".to_owned();
         let secrets = Secrets::generate().unwrap().to_text();
         let uses_tls = script == Script::ZooKeeper;
+
         // Reserves the peer port, as `tests/README.md` describes.
         let peer_port = TcpSocket::new_v4().unwrap();
         peer_port.set_reuseaddr(true).unwrap();
         peer_port.bind(any_port().parse().unwrap()).unwrap();
+
         let config = Config {
             ports: [PortProtocol::Client, PortProtocol::Consul, PortProtocol::ZooKeeper]
                 .map(|it| PortConfig::new(it, any_port()))
@@ -150,11 +153,13 @@ impl Member {
             cluster_secret: Some(secrets.clone()),
             ..crate::config(&directory.path().join("data"))
         };
+
         let users = [(User::Root, "root"), (User::Eve, "eve"), (User::Stranger, "stranger")];
         let connectors = users
             .into_iter()
             .filter(|_| uses_tls)
             .map(|(user, name)| (user, connector(&secrets, name)));
+
         let server = Server::start(config.clone()).await.unwrap();
         let mut member = Self {
             consul: server.address(),
@@ -191,7 +196,8 @@ impl Member {
         }
         let mut config = self.config.clone();
         if is_full {
-            (config.memory_soft_limit, config.memory_hard_limit) = (1, 1);
+            config.memory_soft_limit = 1;
+            config.memory_hard_limit = 1;
         }
         self.restart(config).await;
     }
@@ -282,15 +288,18 @@ impl Member {
                 }
                 _ => self.send_raw(step, user, 1).await,
             };
+
             let (outcome, body) = receive(sent, step, is_piped).await;
             (
                 Response { outcome, body, address },
                 self.revision().await != before && !step.has("background"),
             )
         };
+
         let exchanged = tokio::time::timeout(TIMEOUT, exchange).await;
         let (response, has_changed) =
             exchanged.unwrap_or_else(|_| panic!("{step} hangs for {user:?}"));
+
         if user == User::Root && response.outcome == Outcome::Done {
             self.keep(step, &response.body);
         }
@@ -374,16 +383,18 @@ impl Member {
         let socket = loop {
             let socket = TcpSocket::new_v4().unwrap();
             socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
-            let (address, mut used) =
-                (socket.local_addr().unwrap(), self.addresses.lock().unwrap());
+            let address = socket.local_addr().unwrap();
+            let mut used = self.addresses.lock().unwrap();
             if !used.contains(&address) {
                 used.push(address);
                 break socket;
             }
         };
+
         let stream = socket.connect(to).await.unwrap();
         stream.set_nodelay(true).unwrap();
         let address = stream.local_addr().unwrap().to_string();
+
         match self.connectors.iter().find(|(known, _)| *known == user) {
             Some((_, tls)) => {
                 (Box::new(tls.connect(to.ip().into(), stream).await.unwrap()), address)
@@ -417,17 +428,19 @@ impl Member {
             }
             _ => {
                 request = request.method("POST").header("content-type", "application/grpc");
-                let (mut path, mut message) = (step.name.clone(), self.message(step));
+                let mut path = step.name.clone();
+                let mut message = self.message(step);
                 if is_piped {
                     let requests = vec![v1::Request { id: 1, method: path, body: message.into() }];
-                    (path, message) =
-                        (PIPELINE.to_owned(), v1::Requests { requests }.encode_to_vec());
+                    path = PIPELINE.to_owned();
+                    message = v1::Requests { requests }.encode_to_vec();
                 }
                 let mut framed = BytesMut::new();
                 frame(&message, &mut framed);
                 (self.server.address(), path, framed.freeze())
             }
         };
+
         let credentials = match (user, step.notes.get("token")) {
             _ if !self.connectors.is_empty() => None,
             (User::Root, Some(token)) => Some(format!("Bearer {}", self.fill(token))),
@@ -438,6 +451,7 @@ impl Member {
         if let Some(credentials) = credentials {
             request = request.header("authorization", credentials);
         }
+
         let (socket, address) = self.connect(to, user).await;
         let mut builder = h2::client::Builder::new();
         let handshake = builder
@@ -446,6 +460,7 @@ impl Member {
         let (client, connection) = handshake.await.unwrap();
         let mut tasks = JoinSet::new();
         tasks.spawn(async { drop(connection.await) });
+
         let request = request.uri(format!("http://{to}{path}")).body(()).unwrap();
         let (response, mut stream) =
             client.ready().await.unwrap().send_request(request, false).unwrap();
@@ -467,10 +482,12 @@ impl Member {
                 _ => {}
             }
         }
+
         let text = if step.body.is_empty() { "{}".to_owned() } else { self.fill(&step.body) };
         let mut json: Value =
             serde_json::from_str(&text).unwrap_or_else(|error| panic!("{step}: {error}"));
         encode_bytes(&mut json);
+
         let message = DynamicMessage::deserialize(method(&step.name).input(), json);
         message.unwrap_or_else(|error| panic!("{step}: {error}")).encode_to_vec()
     }
@@ -485,6 +502,7 @@ impl Member {
                 if user == User::Root && *opcode == op::CLOSE {
                     self.session = None;
                 }
+
                 let mut request = Vec::new();
                 request.int(1);
                 request.int(*opcode);
@@ -503,6 +521,7 @@ impl Member {
             }
             _ => unreachable!("{step} uses HTTP"),
         };
+
         let before = self.revision().await;
         let Some(mut socket) = socket else { return (Sent::NoSession, address, before) };
         socket.write_all(&bytes.repeat(count)).await.unwrap();
@@ -512,6 +531,7 @@ impl Member {
 
     async fn open_session(&mut self, user: User) -> (Option<Box<dyn Socket>>, String) {
         let (mut socket, address) = self.connect(self.zookeeper, user).await;
+
         let mut request = Vec::new();
         request.int(0);
         request.long(0);
@@ -524,6 +544,7 @@ impl Member {
             }
         }
         socket.write_all(&with_length(&request)).await.unwrap();
+
         let response = read_frame(&mut socket).await;
         if user == User::Root {
             self.session = Some(response.as_ref().expect("root gets a session")[8..].to_vec());
@@ -586,6 +607,7 @@ async fn receive(sent: Sent, step: &Step, is_piped: bool) -> (Outcome, Bytes) {
                 body.flow_control().release_capacity(data.len()).unwrap();
                 all.extend(data);
             }
+
             let outcome = match head.status.as_u16() {
                 200 => Outcome::Done,
                 403 => Outcome::Denied,
@@ -630,6 +652,7 @@ async fn receive_grpc(response: http::Response<h2::RecvStream>) -> (Outcome, Byt
             return (Outcome::Done, message);
         }
     }
+
     let status = if head.headers.contains_key("grpc-status") {
         head.headers
     } else {
@@ -637,6 +660,7 @@ async fn receive_grpc(response: http::Response<h2::RecvStream>) -> (Outcome, Byt
     };
     let text =
         status.get("grpc-message").map_or("", |text| text.to_str().unwrap()).replace("%20", " ");
+
     let is_denied = [Code::PermissionDenied, Code::Unauthenticated]
         .map(Code::header)
         .contains(&status["grpc-status"])

@@ -89,6 +89,7 @@ impl Script {
             env!("CARGO_MANIFEST_DIR")
         ))
         .unwrap();
+
         let mut steps: Vec<Step> = Vec::new();
         for (number, line) in
             (1..).zip(text.lines()).filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
@@ -98,6 +99,7 @@ impl Script {
                 steps.push(Step::parse(position, line));
                 continue;
             }
+
             let step = steps.last_mut().unwrap();
             match line.trim().split_once(": ") {
                 Some(("keep", text)) => {
@@ -125,8 +127,8 @@ impl Step {
             "grows" => Effect::Grows,
             other => panic!("{position}: unknown effect `{other}`"),
         };
-        let (name, body) =
-            (words.next().unwrap().to_owned(), words.next().unwrap_or_default().to_owned());
+        let name = words.next().unwrap().to_owned();
+        let body = words.next().unwrap_or_default().to_owned();
         let target = match name.split_once(':') {
             None => Target::Grpc,
             Some(("word", word)) => Target::Word(word.to_owned()),
