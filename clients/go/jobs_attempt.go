@@ -17,15 +17,10 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 )
-
-// ErrAttemptEnded means that a step or a wait has no stored outcome, so this attempt of its job
-// cannot continue. Return from the handler. See [Step] and [WaitFor].
-var ErrAttemptEnded = errors.New("the attempt has ended")
 
 const (
 	// errorWait is how long an error waits for other steps, which may be waiting for it.
@@ -95,68 +90,6 @@ func newStepTracker(ctx context.Context, report func(error)) *stepTracker {
 	return t
 }
 
-// callerOf returns the scope that calls a step, even if ctx does not come from the handler.
-func (t *stepTracker) callerOf(ctx context.Context) *workScope {
-	if scope := workScopeOf(ctx); scope != nil && scope.steps == t {
-		return scope
-	}
-	return t.root
-}
-
-// run runs a step or a wait. Every error except a stored failure ends the job's attempt.
-func (t *stepTracker) run(
-	ctx context.Context, kind scopeKind, name string, body func(*workScope) error,
-) error {
-	scope, err := t.callerOf(ctx).begin(ctx, kind, name)
-	if err != nil {
-		return err
-	}
-
-	err = recovering(func() error { return body(scope) })
-	_, isStored := err.(*FailedError)
-	if err != nil && !isStored {
-		err = scope.endAttempt(err)
-	}
-
-	// Note the failure while its step still runs, so that the handler cannot return in between.
-	isForHandler := isStored && !scope.parent.isNested()
-	if isForHandler {
-		t.noteHeldFailure(name)
-	}
-	scope.finish()
-
-	if err != nil {
-		scope.holdError()
-	}
-	if isStored {
-		t.noteFailure(name, isForHandler && !t.isCancelledBranch(ctx))
-	}
-	return err
-}
-
-// begin returns the scope of a new step, Once or wait, which counts as running until finish.
-func (s *workScope) begin(ctx context.Context, kind scopeKind, name string) (*workScope, error) {
-	if s == nil {
-		return nil, nil
-	}
-	t := s.steps
-	scope := &workScope{steps: t, parent: s, kind: kind, name: name, ctx: unobserved(ctx)}
-
-	err := t.admit(scope)
-	if err == nil {
-		return scope, nil
-	}
-
-	if errors.As(err, new(lateCallError)) {
-		t.report(err)
-	}
-	if isRejection(err) {
-		err = scope.attemptEndedBy(err)
-	}
-	s.holdError()
-	return nil, err
-}
-
 // admit adds a scope to the running ones, or returns why it must not begin.
 func (t *stepTracker) admit(scope *workScope) error {
 	t.mu.Lock()
@@ -219,6 +152,59 @@ func (t *stepTracker) mistakeIn(call *workScope) error {
 	return nil
 }
 
+// checkMayWait returns why the job could not be suspended here. The caller holds the mutex.
+func (t *stepTracker) checkMayWait(wait *workScope) error {
+	inside := invalid("the wait or sleep `%s` is inside a step or Once, "+
+		"which cannot be suspended: move it out, into the handler", wait.name)
+	handler := handlerOf(t.ctx)
+
+	switch {
+	case wait.parent.active() != t.root:
+		return inside
+	case isOnStack(workFrame):
+		// The context does not show which work is calling, so none may report an outcome.
+		for _, work := range t.running {
+			work.endLocked(Reject(inside))
+		}
+		return inside
+	case !isOnStack(handlerFrame):
+		return invalid("%v is outside of the handler's own goroutine: a wait must stand alone, "+
+			"so call it directly in the handler, after its steps. "+
+			"For an independent timer, enqueue another job", wait)
+	case len(t.running) > 0:
+		return notAloneError(wait, t.running[0])
+	case handler.holdsLock():
+		return invalid("%v begins while the handler holds a lock, "+
+			"which a suspension would release: release the lock first. "+
+			"To keep other jobs out, give them the same `Group`", wait)
+	case handler.openHolds.Load() > 0:
+		return invalid("the wait or sleep `%s` would cancel an unconfirmed hold: "+
+			"move it out of the reservation, or use the pool's Take", wait.name)
+	case t.keyedCall != "":
+		return invalid("%v follows `%s` with a key outside of a step: "+
+			"the key can expire during the wait, and the restarted handler would repeat the call. "+
+			"Move the call into a step, and pass it the context of that step", wait, t.keyedCall)
+	}
+	return nil
+}
+
+// noteKeyedCall remembers a call with a key, unless it is inside a step, which a restarted handler
+// does not repeat. The caller holds the mutex.
+func (s *workScope) noteKeyedCall(call string) {
+	if call == "" || s.steps.keyedCall != "" {
+		return
+	}
+
+	for scope := s.active(); scope != nil; scope = scope.parent {
+		if scope.kind == stepKind {
+			return
+		}
+	}
+	if !isOnStack(stepFrame) {
+		s.steps.keyedCall = call
+	}
+}
+
 func (s *workScope) finish() {
 	if s == nil {
 		return
@@ -238,39 +224,6 @@ func (s *workScope) finish() {
 func (t *stepTracker) announceChange() {
 	close(t.changed)
 	t.changed = make(chan struct{})
-}
-
-// holdError delays an error on its way to the handler until no step or Once is running. An error
-// inside other work must not wait, because that work is waiting for it.
-func (s *workScope) holdError() {
-	t := s.steps
-	if s.isNested() {
-		return
-	}
-
-	limit := time.After(t.errorWait)
-	for {
-		isBusy, mayBegin, changed := t.activity()
-		if !isBusy && !mayBegin {
-			return
-		}
-
-		// A stored failure lets the attempt continue, so another goroutine may be between two
-		// steps. An errgroup would cancel the second in every attempt, and the job could never end.
-		var quiet <-chan time.Time
-		if !isBusy {
-			quiet = time.After(t.stepGap)
-		}
-
-		select {
-		case <-changed:
-			continue
-		case <-quiet:
-		case <-limit:
-		case <-t.ctx.Done():
-		}
-		return
-	}
 }
 
 // activity reports whether a call is running, and whether another goroutine may begin one. The
@@ -362,20 +315,6 @@ func (t *stepTracker) outcome(returned error) error {
 		return returned
 	}
 	return ended
-}
-
-type workScopeKey struct{}
-
-func workScopeOf(ctx context.Context) *workScope {
-	scope, _ := ctx.Value(workScopeKey{}).(*workScope)
-	return scope
-}
-
-// unscoped returns a context for the client's own calls. They are sent even after the attempt has
-// ended, and do not wait out an outage.
-func unscoped(ctx context.Context) context.Context {
-	ctx = context.WithValue(ctx, workKey{}, nil)
-	return context.WithValue(ctx, workScopeKey{}, nil)
 }
 
 // active skips the scopes of work that has returned, whose context may still be in use.
@@ -506,29 +445,4 @@ func (s *workScope) admitChange(call string, body Fields) error {
 
 	s.noteKeyedCall(keyedCallIn(call, body))
 	return s.changeRefusal(call)
-}
-
-// checkCall refuses a call from a scope that has ended, unless it is a read, renews or releases a
-// lease, or reports on work that has begun.
-func checkCall(ctx context.Context, call string, body Fields) error {
-	scope := workScopeOf(ctx)
-	if scope == nil {
-		return nil
-	}
-
-	switch _, verb, _ := strings.Cut(call, ":"); verb {
-	case "", "get", "range", "history", "watch", "poll", "heartbeat", "cancel-wait":
-		return nil
-	}
-	switch call {
-	case "sessions:renew", "sessions:end", "locks:release", "reservations:extend", "reservations:cancel",
-		"services:drain", "services:deregister", "idempotency:complete", "idempotency:fail":
-		return nil
-	}
-
-	err := scope.admitChange(call, body)
-	if err != nil {
-		scope.holdError()
-	}
-	return err
 }

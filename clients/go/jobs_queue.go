@@ -21,6 +21,25 @@ func Delay(delay time.Duration) JobOption { return Fields{"delay_ms": max(delay.
 // At delivers the job at this time or later: at most 366 days ahead. With Delay, it is ErrInvalid.
 func At(at time.Time) JobOption { return Fields{"run_at_unix_ms": max(at.UnixMilli(), 0)} }
 
+// IdempotencyKey identifies a job in its queue, or a reservation in its pool, so that a repeat does
+// not add another. It has at most 512 bytes, and stays used for the KeyRetention. A repeat with
+// another payload or quantity gets ErrMismatch.
+func IdempotencyKey(key Key) KeyOption { return keyOption{"key", key} }
+
+type keyOption struct {
+	field string
+	key   Key
+}
+
+func (k keyOption) apply(o *options) (err error) {
+	o.fields[k.field], err = KeyText(k.key)
+	return err
+}
+
+func (keyOption) forSchedule() {}
+func (keyOption) forJob()      {}
+func (keyOption) forReserve()  {}
+
 // MergeKey merges requests for recurring work, such as rebuilding an index: while a job with this
 // key waits for its first delivery, no other is added. With IdempotencyKey, it is ErrInvalid.
 func MergeKey(key Key) JobOption { return keyOption{"merge_key", key} }

@@ -106,15 +106,6 @@ func (l *receiveLoop) isFatal(err error) bool {
 	return isPermanent(err) && !mayLogIn
 }
 
-func isPermanent(err error) bool {
-	for _, code := range []Code{ErrInvalid, ErrDenied, ErrUnauthenticated, ErrNotFound, ErrTooLarge} {
-		if errors.Is(err, code) {
-			return true
-		}
-	}
-	return false
-}
-
 func (l *receiveLoop) noteSuccess() {
 	l.failures = 0
 	if l.isDisconnected {

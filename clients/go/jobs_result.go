@@ -53,18 +53,6 @@ func encodeJobResult(result any) ([]byte, error) {
 	return text, err
 }
 
-// JobFailedError means that a job has ended without a result.
-type JobFailedError struct {
-	ID        string // identifies the job
-	State     string // "dead" or "cancelled"
-	LastError string // why it has ended, with the error of its last attempt; empty if it is deleted
-}
-
-// Error names the job, its state and its last error.
-func (e *JobFailedError) Error() string {
-	return strings.TrimSuffix(fmt.Sprintf("tenure: job %s is %s: %s", e.ID, e.State, e.LastError), ": ")
-}
-
 // Result decodes the job's result into a pointer, unless that is nil or the job is done without a
 // result. A result that is not JSON, such as a command's output, needs a *string or an *any.
 //

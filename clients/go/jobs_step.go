@@ -2,14 +2,10 @@ package tenure
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"reflect"
 	"regexp"
 	"strings"
-
-	"tenure/internal/devserver"
 )
 
 // Step runs one effect of a job once, and returns its stored value, encoded as in [OnceJSON]. Work
@@ -142,44 +138,6 @@ func (j *Job) handleBeginError(step string, err error) error {
 	return err
 }
 
-// valueHeader is "none" in the result of a step that was declared done without a value.
-const valueHeader = "Tenure-Value"
-
-var errNoValue = errors.New("the step is done, but has no stored value")
-
-// replayedValue decodes the value of a step. Unlike Once, it never takes a missing value for the
-// zero value, because false may mean "sold out".
-func replayedValue[T any](name string, replay *replay) (done Done[T], _ error) {
-	// Only struct{} and any can do without a value.
-	valueType := reflect.TypeFor[T]()
-	if valueType.Kind() == reflect.Struct && valueType.NumField() == 0 {
-		return done, nil
-	}
-	if replay.header(valueHeader) == "none" {
-		if valueType == reflect.TypeFor[any]() {
-			return done, nil
-		}
-		return done, errNoValue
-	}
-
-	done, err := replayedResult[T](name, replay)
-	if err != nil || replay.Unconfirmed {
-		return done, err
-	}
-	switch any(&done.Result).(type) {
-	case *string, *[]byte, *any: // these can hold any text
-		return done, nil
-	}
-
-	// encoding/json accepts null for every type, so check that a T can really be null.
-	if body := strings.TrimSpace(replay.body()); body == "" || body == "null" {
-		if encoded, _ := json.Marshal(done.Result); string(encoded) != body {
-			return done, undecodable[T](name, fmt.Errorf("it is %q", body))
-		}
-	}
-	return done, nil
-}
-
 // waitForStep returns the release of a job whose handler cannot continue until a step has ended
 // or can begin, or its unknown outcome is decided. For other errors, it returns nil.
 func waitForStep(err error) error {
@@ -230,31 +188,4 @@ func shellWord(text string) string {
 		return text
 	}
 	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
-}
-
-// mustCrash reports whether a test has called CrashStep for this run of a step.
-func (c *Client) mustCrash(step string) bool {
-	if step == "" || devserver.Default.Load() == nil {
-		return false
-	}
-	target, _, err := c.redirect("idempotency:fail", Fields{})
-	if err != nil {
-		return false
-	}
-	crash := devserver.Crash{Server: devserver.Address(target.endpoints[0]), Step: step}
-	_, isPlanned := devserver.Crashes.LoadAndDelete(crash)
-	return isPlanned
-}
-
-// crash ends a step and its job's attempt as the death of the worker would.
-func (a *attempt) crash(ctx context.Context, policy OnUnknown) error {
-	var err error
-	if policy == Skip { // it does not cover a reported failure, so the lease must expire
-		a.stopRenewals()
-		shortLease := a.ref.with(Fields{"attempt_ttl_ms": ttlMin.Milliseconds()})
-		err = a.client.Change(ctx, "idempotency:heartbeat", shortLease, nil)
-	} else {
-		err = a.end(ctx, "fail", unknownOutcome(""))
-	}
-	return verdict{errors.Join(errors.New("a test has crashed the step"), err), Fields{"delay_ms": 0}}
 }

@@ -12,7 +12,6 @@ import (
 	"context"
 	"fmt"
 	"reflect"
-	"runtime"
 	"time"
 )
 
@@ -102,42 +101,6 @@ func (j *Job) sendWait(name string, details Fields) (reply waitResponse, err err
 	return reply, err
 }
 
-// checkMayWait returns why the job could not be suspended here. The caller holds the mutex.
-func (t *stepTracker) checkMayWait(wait *workScope) error {
-	inside := invalid("the wait or sleep `%s` is inside a step or Once, "+
-		"which cannot be suspended: move it out, into the handler", wait.name)
-	handler := handlerOf(t.ctx)
-
-	switch {
-	case wait.parent.active() != t.root:
-		return inside
-	case isOnStack(workFrame):
-		// The context does not show which work is calling, so none may report an outcome.
-		for _, work := range t.running {
-			work.endLocked(Reject(inside))
-		}
-		return inside
-	case !isOnStack(handlerFrame):
-		return invalid("%v is outside of the handler's own goroutine: a wait must stand alone, "+
-			"so call it directly in the handler, after its steps. "+
-			"For an independent timer, enqueue another job", wait)
-	case len(t.running) > 0:
-		return notAloneError(wait, t.running[0])
-	case handler.holdsLock():
-		return invalid("%v begins while the handler holds a lock, "+
-			"which a suspension would release: release the lock first. "+
-			"To keep other jobs out, give them the same `Group`", wait)
-	case handler.openHolds.Load() > 0:
-		return invalid("the wait or sleep `%s` would cancel an unconfirmed hold: "+
-			"move it out of the reservation, or use the pool's Take", wait.name)
-	case t.keyedCall != "":
-		return invalid("%v follows `%s` with a key outside of a step: "+
-			"the key can expire during the wait, and the restarted handler would repeat the call. "+
-			"Move the call into a step, and pass it the context of that step", wait, t.keyedCall)
-	}
-	return nil
-}
-
 const standAloneHint = "a wait must stand alone, so finish the steps first, and then wait. " +
 	"A value that arrives early is kept"
 
@@ -154,82 +117,3 @@ func (e lateCallError) Error() string {
 }
 
 func (lateCallError) Unwrap() error { return ErrAttemptEnded }
-
-// noteKeyedCall remembers a call with a key, unless it is inside a step, which a restarted handler
-// does not repeat. The caller holds the mutex.
-func (s *workScope) noteKeyedCall(call string) {
-	if call == "" || s.steps.keyedCall != "" {
-		return
-	}
-
-	for scope := s.active(); scope != nil; scope = scope.parent {
-		if scope.kind == stepKind {
-			return
-		}
-	}
-	if !isOnStack(stepFrame) {
-		s.steps.keyedCall = call
-	}
-}
-
-// keyedCallIn names the call that uses a key in a request, or in a part of a transaction. If there
-// is none, it returns "".
-func keyedCallIn(call string, body Fields) string {
-	hasKey := body["key"] != nil && body["key"] != ""
-	switch call {
-	case "idempotency:once", "once":
-		return "Once"
-	case "reservations:reserve", "reserve":
-		if hasKey && body["confirm"] == true {
-			return "Take"
-		} else if hasKey {
-			return "Reserve"
-		}
-	case "jobs":
-		if hasKey {
-			return "Enqueue"
-		}
-	case "queues:enqueue", "job_enqueue", "txn:run", "then", "otherwise":
-		for name, value := range body {
-			parts, _ := value.([]Fields)
-			if part, isSingle := value.(Fields); isSingle {
-				parts = []Fields{part}
-			}
-			for _, part := range parts {
-				if found := keyedCallIn(name, part); found != "" {
-					return found
-				}
-			}
-		}
-	}
-	return ""
-}
-
-// The functions that show what a goroutine is running. Its context cannot: goroutines share one,
-// and a closure can easily use the handler's context instead of the work's.
-const (
-	handlerFrame = "callHandler"
-	stepFrame    = "runStep[...]"
-	workFrame    = "runOnce[...]" // a step or Once
-)
-
-// isOnStack reports whether this goroutine is inside a function of this package.
-func isOnStack(function string) bool {
-	callers := make([]uintptr, 64)
-	count := runtime.Callers(0, callers)
-	for count == len(callers) {
-		callers = make([]uintptr, 2*count)
-		count = runtime.Callers(0, callers)
-	}
-
-	function = reflect.TypeFor[Job]().PkgPath() + "." + function
-	frames := runtime.CallersFrames(callers[:count])
-	for more := true; more; {
-		var frame runtime.Frame
-		frame, more = frames.Next()
-		if frame.Function == function {
-			return true
-		}
-	}
-	return false
-}

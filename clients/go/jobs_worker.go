@@ -1,29 +1,18 @@
 package tenure
 
 import (
-	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"maps"
-	"path/filepath"
-	"runtime"
-	"runtime/debug"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"time"
 )
 
 const (
-	// reasonMax is the number of bytes of an error message that the server stores. A message may
-	// contain another service's response, which could make the whole call too large.
-	reasonMax = 1024
 	// abandonAfter is how long a handler may take to return after its attempt has timed out.
 	abandonAfter = 5 * time.Second
-	// delayMax is the longest pause of a job that the server accepts.
-	delayMax = 366 * 24 * time.Hour
 )
 
 // Worker runs a handler for each job of one or more queues.
@@ -126,10 +115,6 @@ func JobTimeout(limit time.Duration) WorkerOption {
 	return workerOption(func(w *Worker) { w.jobTimeout = limit })
 }
 
-// ErrJobTimeout means that an attempt has exceeded its JobTimeout. The cause of the handler's
-// context wraps it, and so does the error that OnError gets.
-var ErrJobTimeout = errors.New("the attempt timed out")
-
 type jobTimeoutError time.Duration
 
 func (e jobTimeoutError) Error() string {
@@ -148,22 +133,6 @@ type jobDeadlineKey struct{}
 // It also gets the error of a step or wait that a goroutine calls after its job was suspended.
 func OnError(report func(err error, job *Job)) WorkerOption {
 	return workerOption(func(w *Worker) { w.onError = report })
-}
-
-// PanicError is a panic of a handler, or of the work of a step.
-type PanicError struct {
-	Value any    // the argument of panic
-	Stack string // stack trace of the goroutine that panicked
-	where string
-}
-
-// Error returns the location and the value of the panic.
-func (p *PanicError) Error() string { return fmt.Sprintf("panic%s: %v", p.where, panicText(p.Value)) }
-
-// Unwrap returns the value of the panic, if that is an error.
-func (p *PanicError) Unwrap() error {
-	err, _ := p.Value.(error)
-	return readable(err)
 }
 
 // Worker creates a worker, which Run starts.
@@ -197,65 +166,6 @@ func (c *Client) Worker(
 	}
 	return w
 }
-
-// Snooze returns a job to its queue for this time, at most 366 days, without losing an attempt. If
-// the delay is not positive, the pause is 1 s, and doubles each time in a row, up to a minute.
-//
-// In the work of Step or Once, it also states that this work did nothing, like ErrRetryable.
-func Snooze(delay time.Duration) error {
-	if delay <= 0 {
-		return &snoozeError{}
-	}
-	return &snoozeError{Fields{"delay_ms": min(delay, delayMax).Milliseconds()}}
-}
-
-// snoozeError releases a job, with these fields in the call.
-type snoozeError struct{ how Fields }
-
-func (e *snoozeError) Error() string {
-	if e.how["stopping"] != nil {
-		return "the worker is stopping, and hands the job over"
-	}
-	if e.how["suspend"] != nil {
-		return "the job is suspended"
-	}
-	return "the job is snoozed"
-}
-
-func isSnooze(err error) bool { return errors.As(err, new(*snoozeError)) }
-
-// Reject moves a job to the dead letters, because no later attempt can succeed.
-//
-// In the work of a Step, it declares err as the failure of that step instead, like [FailsWith].
-// After an attempt with an unknown outcome, err must have the HTTP status 402 or match FailsWith.
-func Reject(err error) error { return verdict{readable(err), Fields{"dead": true}} }
-
-func isRejection(err error) bool {
-	var v verdict
-	return errors.As(err, &v) && v.how["dead"] != nil
-}
-
-// verdict is an error that says what must happen to its job, with these fields in the nack.
-type verdict struct {
-	error
-	how Fields
-}
-
-func (v verdict) Unwrap() error { return v.error }
-
-// Error returns "" if the handler has given no reason.
-func (v verdict) Error() string {
-	if v.error == nil {
-		return ""
-	}
-	return v.error.Error()
-}
-
-// errStopping cancels a job's context when the worker's grace period is over.
-var errStopping = errors.New("the worker stopped before the handler had finished")
-
-// errJobCancelled cancels the context of a job that was cancelled.
-var errJobCancelled = fmt.Errorf("the job was cancelled (%w)", ErrCancelled)
 
 // Run runs until ctx has ended and all handlers have returned or were abandoned. The context of a
 // handler does not end with ctx. Run returns an error only if no later call could succeed, for
@@ -575,27 +485,6 @@ func recovering(run func() error) error {
 	return <-ended
 }
 
-// catchPanic turns a panic into a *PanicError. Defer it.
-func catchPanic(err *error) {
-	if value := recover(); value != nil {
-		*err = &PanicError{Value: value, Stack: string(debug.Stack()), where: panicLocation()}
-	}
-}
-
-// panicLocation returns the line that has panicked. Its caller must be a deferred function.
-func panicLocation() string {
-	var callers [16]uintptr
-	frames := runtime.CallersFrames(callers[:runtime.Callers(3, callers[:])])
-	for more := true; more; {
-		var frame runtime.Frame
-		frame, more = frames.Next()
-		if !strings.HasPrefix(frame.Function, "runtime.") && !strings.HasPrefix(frame.Function, "internal/") {
-			return fmt.Sprintf(" at %s:%d", filepath.Base(frame.File), frame.Line)
-		}
-	}
-	return ""
-}
-
 // sendOutcome retries sending a job's outcome until a server responds. Once ctx has ended, it tries
 // only briefly. If the handler has run, ctx must last for the grace period, or the job runs again.
 func (w *Worker) sendOutcome(ctx context.Context, job *Job, outcome error) {
@@ -651,143 +540,4 @@ func (w *Worker) ackReceipt(job *Job) Fields {
 		receipt.set("result", job.result)
 	}
 	return receipt
-}
-
-// Job is a job that was delivered to this process.
-type Job struct {
-	ID  string // as in JobHandle
-	Key string // the IdempotencyKey that the job was enqueued with, or empty
-	// EffectKey is the same for all attempts of this job, even after a redrive or a restore. If you
-	// send it to a provider that supports idempotency keys, the effect happens once even if the job
-	// runs again. A later job that reuses the Key has the same EffectKey.
-	EffectKey   string
-	Token       uint64            // fencing token: it grows with each delivery of this job
-	Queue       string            // the queue that has delivered the job
-	Payload     []byte            // at most 256 KiB
-	Attempt     int               // 1 for the first attempt
-	MaxAttempts int               // the number of attempts before it becomes a dead letter
-	LastError   string            // the error of the previous attempt
-	Headers     map[string]string // what the producer has set with Headers
-	ScheduledAt time.Time         // the tick of the schedule that has made it, or the zero time
-	// Traceparent and Tracestate are the producer's W3C trace context, or empty.
-	Traceparent, Tracestate string
-
-	client    *Client
-	lease     workLease
-	progress  progressReporter
-	stepScope string
-	result    []byte // JSON, or nil if there is none
-	resultErr error  // why the result cannot be stored
-	// These are nil until the attempt starts.
-	handler       *handlerRun
-	steps         *stepTracker
-	stopHeartbeat func()
-}
-
-func (j *Job) receipt() Fields { return Fields{"id": j.ID, "token": j.Token} }
-
-// UnmarshalJSON decodes a job in the format of the server.
-func (j *Job) UnmarshalJSON(text []byte) error {
-	var wire struct {
-		ID, Queue    string
-		Key          string
-		EffectKey    string `json:"effect_key"`
-		StepScope    string `json:"step_scope"`
-		Token        uint64 `json:"token,string"`
-		Payload      string
-		PayloadBytes []byte `json:"payload_bytes"`
-		Attempt      int
-		MaxAttempts  int    `json:"max_attempts"`
-		LastError    string `json:"last_error"`
-		Headers      map[string]string
-		Visibility   int64 `json:"visibility_ms,string"`
-		Traceparent  string
-		Tracestate   string
-	}
-	if err := json.Unmarshal(text, &wire); err != nil {
-		return err
-	}
-
-	j.ID = wire.ID
-	j.Key = wire.Key
-	j.EffectKey = wire.EffectKey
-	j.Token = wire.Token
-	j.Queue = wire.Queue
-	j.Payload = []byte(either(wire.Payload, wire.PayloadBytes))
-	j.Attempt = wire.Attempt
-	j.MaxAttempts = wire.MaxAttempts
-	j.LastError = wire.LastError
-	j.Headers = wire.Headers
-	j.ScheduledAt = tickOf(wire.Headers)
-	j.Traceparent = wire.Traceparent
-	j.Tracestate = wire.Tracestate
-	j.stepScope = wire.StepScope
-	j.lease.ttl = millis(wire.Visibility)
-	return nil
-}
-
-// Check returns ErrLost if another worker may have the job. It reads the clock, so call it before
-// each effect on other systems. After an error, returning nil no longer completes the job.
-//
-// While the work of a step or Once without Retry or Settle runs in any goroutine, Check does not
-// fail merely because no server has responded. So in parallel steps, use [Attempt.Check].
-func (j *Job) Check() error {
-	if j.handler == nil {
-		return j.lease.check()
-	}
-
-	err := cmp.Or(j.handler.check(), j.handler.supervisor.check())
-	if err != nil {
-		j.handler.failedCheck.Store(true)
-		j.handler.stop(err)
-	}
-	return err
-}
-
-// CancelRequested reports whether the worker has learned that the job was cancelled. That ends the
-// handler's context only once no step or Once is running, so long work can use this to end early.
-func (j *Job) CancelRequested() bool {
-	return j.handler != nil && j.handler.supervisor.isCancelRequested.Load()
-}
-
-// renewIfStale waits for a successful heartbeat if more than half of the lease is used, for example
-// because the response was late. Another worker may have the job by then. It returns the server's
-// refusal, or errHandover if ctx ends first.
-func (j *Job) renewIfStale(ctx context.Context) error {
-	sent, ttl := j.lease.period()
-	if bootTime()-sent <= ttl/2 {
-		return nil
-	}
-
-	for {
-		err := j.lease.renew(j.heartbeat(ctx), tryMax)
-		if err == nil || errors.Is(err, ErrFenced) || isPermanent(err) {
-			return err
-		}
-		if !sleep(ctx, pauseMax) {
-			return errHandover
-		}
-	}
-}
-
-// heartbeat returns a function that extends the job's visibility once, and passes on a request to
-// cancel the job.
-func (j *Job) heartbeat(ctx context.Context) func(timeout time.Duration) (time.Duration, error) {
-	return func(timeout time.Duration) (time.Duration, error) {
-		var reply struct {
-			Remaining       int64 `json:"remaining_ms,string"`
-			CancelRequested bool  `json:"cancel_requested"`
-		}
-		body := j.receipt()
-		if text := j.progress.text.Load(); text != nil {
-			body["progress"] = *text
-		}
-
-		c := j.client
-		err := c.once(ctx, timeout, c.renewals, "queues:heartbeat", body, &reply)
-		if reply.CancelRequested {
-			j.handler.supervisor.requestCancel()
-		}
-		return millis(reply.Remaining), err
-	}
 }

@@ -51,6 +51,29 @@ func (c *Client) Lock(ctx context.Context, name string, options ...LockOption) (
 	return c.traceLock(ctx, name, func() (*Lock, error) { return c.lock(ctx, name, o) })
 }
 
+type lockOption Fields
+
+func (l lockOption) apply(o *options) error {
+	maps.Copy(o.fields, l)
+	return nil
+}
+
+func (lockOption) forLock() {}
+
+// Shared shares the lock with other readers. Readers that arrive after a waiting writer wait behind
+// it.
+func Shared() LockOption { return lockOption{"mode": "SHARED"} }
+
+// Permits acquires count of the lock's permits. The first caller sets the total number of permits
+// with of.
+func Permits(count, of int) LockOption {
+	return lockOption{"mode": "PERMITS", "permits": count, "of": of}
+}
+
+// Value is what the holder of an exclusive lock publishes, such as its address: at most 64 KiB. See
+// GetLeader and Publish.
+func Value(value string) LockOption { return lockOption(Fields{}.set("value", []byte(value))) }
+
 // traceLock runs acquire in a span.
 func (c *Client) traceLock(
 	ctx context.Context, name string, acquire func() (*Lock, error),

@@ -11,9 +11,6 @@ import (
 	"time"
 )
 
-// ttlMin is the shortest TTL that the server grants.
-const ttlMin = time.Second
-
 var errEnded = fmt.Errorf("tenure: %w: this process has ended the session", ErrLost)
 
 // Session proves that this process is alive. When it ends, its locks are freed and its keys are

@@ -12,18 +12,11 @@ package tenure
 import (
 	"cmp"
 	"context"
-	"encoding/json"
-	"encoding/xml"
 	"errors"
 	"fmt"
-	"io"
-	"net"
 	"net/http"
-	"net/textproto"
-	"net/url"
 	"os"
 	"reflect"
-	"regexp"
 	"slices"
 	"strings"
 	"syscall"
@@ -194,8 +187,6 @@ func (o options) veto(err error) string {
 var (
 	generalErrors = []error{errProbe, fmt.Errorf("%w", errProbe), errors.Join(errProbe),
 		new(os.PathError), new(os.SyscallError), syscall.Errno(0)}
-	transportErrors = []error{new(url.Error), new(net.OpError), new(net.DNSError),
-		new(json.SyntaxError), new(json.UnmarshalTypeError), new(xml.SyntaxError), textproto.ProtocolError("")}
 	ownErrors = []error{Code(""), new(RefusedError), new(FailedError), new(JobFailedError), new(PanicError),
 		new(failure), new(snoozeError), releasedError{}, inconclusiveError{}, nestedRejection{},
 		unprovenError{}, undecodableError{}}
@@ -203,74 +194,6 @@ var (
 
 var ownSentinels = []error{ErrUnknown, ErrUnavailable, ErrLost, ErrRetryable, ErrAttemptEnded,
 	ErrJobTimeout, errStopping, errJobCancelled}
-
-// lostResponse matches errors that have no public type, or whose type was lost by a %v.
-var lostResponse = regexp.MustCompile(strings.Join([]string{
-	earlierTry.String(),
-	`connection (refused|aborted|timed out)|no such host|network is unreachable|no route to host`,
-	`closed network connection|bad connection|Client\.Timeout|net/http: |http2: |stream error: |tls: `,
-	`(?i:request timed out|gateway time-?out|bad gateway|service unavailable|internal server error)`,
-	`unexpected end of JSON|looking for beginning of value`,
-	`rpc error: code = (Canceled|Unknown|DeadlineExceeded|ResourceExhausted|Aborted|Internal|Unavailable|DataLoss)`,
-	`Couldn't deserialize JSON|"status":(5\d\d|408|429)\b|idempotency_(key_in_use|error)`, // stripe-go
-}, "|"))
-
-// doubtAbout returns the first sign in an error or its causes that the outcome is unknown, or "".
-func doubtAbout(err error) string {
-	doubt := "an error that cannot be inspected"
-	survives(func() {
-		all, isComplete := flatten(err, possibleCausesOf)
-		if !isComplete || errors.As(err, new(unreadableError)) {
-			return
-		}
-		sign := ""
-		for _, cause := range all {
-			sign = cmp.Or(sign, signOfDoubt(cause))
-		}
-		doubt = sign
-	})
-	return doubt
-}
-
-func signOfDoubt(err error) string {
-	hasTypeOf := func(sample error) bool { return reflect.TypeOf(sample) == reflect.TypeOf(err) }
-	status := cmp.Or(statusOf(err), parseJSONError(err).Status)
-
-	switch {
-	case slices.ContainsFunc(ownErrors, hasTypeOf) || slices.Contains(ownSentinels, err):
-		return "a panic or an error of Tenure"
-	case os.IsTimeout(err) || errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled):
-		return "a timeout or a cancellation"
-	case slices.ContainsFunc(transportErrors, hasTypeOf) || err == io.ErrClosedPipe:
-		return "a failed connection or an unreadable response"
-	case status/100 == 5 || status == http.StatusRequestTimeout || status == http.StatusTooManyRequests:
-		return fmt.Sprint("the HTTP status ", status)
-	case status/100 == 3:
-		return "a redirect"
-	case codeOf(err) == "idempotency_key_in_use" || shortTypeName(err) == "IdempotencyError":
-		return "an earlier request with the same key, which may have succeeded"
-	}
-	return lostResponse.FindString(messageOf(err))
-}
-
-// refusedRepeat matches errors that a repeat can get although an earlier attempt has succeeded.
-var refusedRepeat = regexp.MustCompile(strings.Join([]string{
-	// gRPC, connect-go, and stripe-go after a %v.
-	`rpc error: code = (AlreadyExists|Unauthenticated|PermissionDenied)`,
-	`^(already_exists|aborted|unauthenticated|permission_denied)(:|$)`,
-	`"status":4(0[013-9]|[1-9]\d)\b`,
-	// SQLSTATE class 23, as pgx, bun, go-pg and MySQL's driver print it.
-	`(SQLSTATE[ =]|ERROR #|Error \d+ \()23\w{3}\b`,
-	// The messages of SQLite, MongoDB, SQL Server, Oracle, GORM and ent.
-	`(?i:duplicated? (key|entry)|unique constraint)`,
-	`violates [\w -]+ constraint|constraint (failed|fails)`,
-}, "|"))
-
-func isRefusedRepeat(err error) bool {
-	database, hasState := err.(interface{ SQLState() string })
-	violatesConstraint := hasState && strings.HasPrefix(database.SQLState(), "23")
-	return violatesConstraint || refusedRepeat.MatchString(messageOf(err))
-}
 
 // coversEarlierAttempts reports whether a declared error also proves that earlier attempts have
 // failed. A provider replays its decline as a 402, and a program can vouch for its own errors.
@@ -323,33 +246,6 @@ func describeFailure(err error) FailedError {
 		Message: truncate(failed.Message, failureMessageMax),
 		Status:  1,
 	}
-}
-
-// mostSpecific returns the outermost cause whose type has a telling name. For example, a
-// *stripe.Error wraps a *stripe.CardError.
-func mostSpecific(err error) error {
-	all, _ := flatten(err, causesOf)
-	typed := slices.DeleteFunc(all, isPlain)
-	for _, cause := range typed {
-		if shortTypeName(cause) != "Error" {
-			return cause
-		}
-	}
-	if len(typed) > 0 {
-		return typed[0]
-	}
-	return err
-}
-
-func shortTypeName(err error) string {
-	if isPlain(err) {
-		return "error"
-	}
-	named := reflect.TypeOf(err)
-	if named.Kind() == reflect.Pointer {
-		named = named.Elem()
-	}
-	return named.Name()
 }
 
 // encode returns the stored form of a failure.

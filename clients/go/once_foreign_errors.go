@@ -6,10 +6,21 @@ package tenure
 // wrap in a circle. So every error passes through readable before anything else looks at it.
 
 import (
+	"cmp"
+	"context"
 	"encoding/json"
+	"encoding/xml"
 	"errors"
 	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/textproto"
+	"net/url"
+	"os"
 	"reflect"
+	"regexp"
+	"slices"
 	"strings"
 )
 
@@ -67,6 +78,184 @@ func panicText(value any) string {
 	text := fmt.Sprintf("a %T", value)
 	survives(func() { text = fmt.Sprint(value) })
 	return text
+}
+
+// earlierTry matches the message of a wrapper that mentions another try without wrapping its error,
+// as fmt.Errorf does with %v.
+var earlierTry = regexp.MustCompile(`context (deadline exceeded|canceled)|i/o timeout|\bEOF\b|` +
+	`connection reset|broken pipe|giving up after`)
+
+// showsNoEffect reports whether all causes of an error are marked, or with orRefused, are refusals.
+// errors.Is is satisfied with one of several causes, and looks into Tenure's own errors.
+func showsNoEffect(err error, orRefused bool) bool {
+	left := causesMax
+	var shows func(error, bool) bool
+	shows = func(err error, isRateLimited bool) bool {
+		if left--; left < 0 || isNil(err) {
+			return false
+		}
+		switch err := err.(type) {
+		case *failure, *RefusedError, *FailedError, releasedError:
+			return false
+		case *net.DNSError:
+			return orRefused
+		case *net.OpError:
+			return orRefused && (err.Op == "dial" || err.Op == "proxyconnect")
+		case unsentMailError:
+			return orRefused
+		}
+		causes, status := slices.DeleteFunc(slices.Clone(causesOf(err)), isNil), statusOf(err)
+		if slices.Contains(causes, ErrUnknown) || status != 0 && status != http.StatusTooManyRequests {
+			return false
+		}
+		// In a group such as errors.Join, the marker speaks only for itself.
+		isMarked := slices.ContainsFunc(causes, isMarker) && (len(causes) == 1 || isFrom("fmt", err))
+		if isMarker(err) || isMarked {
+			return true
+		}
+		// A 429 often wraps the provider's own description of it.
+		isRateLimited = isRateLimited || orRefused && status == http.StatusTooManyRequests
+		if len(causes) == 0 && (!isRateLimited || os.IsTimeout(err)) {
+			return false
+		}
+		ownText := fmt.Sprint(err)
+		for _, cause := range causes {
+			if !shows(cause, isRateLimited) {
+				return false
+			}
+			ownText = strings.Replace(ownText, fmt.Sprint(cause), "", 1)
+		}
+		return !earlierTry.MatchString(ownText)
+	}
+	return accepts(func(err error) bool { return shows(err, false) }, err)
+}
+
+// transportErrors stand for the types that mean a failed connection or an unreadable response.
+var transportErrors = []error{new(url.Error), new(net.OpError), new(net.DNSError),
+	new(json.SyntaxError), new(json.UnmarshalTypeError), new(xml.SyntaxError), textproto.ProtocolError("")}
+
+// lostResponse matches errors that have no public type, or whose type was lost by a %v.
+var lostResponse = regexp.MustCompile(strings.Join([]string{
+	earlierTry.String(),
+	`connection (refused|aborted|timed out)|no such host|network is unreachable|no route to host`,
+	`closed network connection|bad connection|Client\.Timeout|net/http: |http2: |stream error: |tls: `,
+	`(?i:request timed out|gateway time-?out|bad gateway|service unavailable|internal server error)`,
+	`unexpected end of JSON|looking for beginning of value`,
+	`rpc error: code = (Canceled|Unknown|DeadlineExceeded|ResourceExhausted|Aborted|Internal|Unavailable|DataLoss)`,
+	`Couldn't deserialize JSON|"status":(5\d\d|408|429)\b|idempotency_(key_in_use|error)`, // stripe-go
+}, "|"))
+
+// doubtAbout returns the first sign in an error or its causes that the outcome is unknown, or "".
+func doubtAbout(err error) string {
+	doubt := "an error that cannot be inspected"
+	survives(func() {
+		all, isComplete := flatten(err, possibleCausesOf)
+		if !isComplete || errors.As(err, new(unreadableError)) {
+			return
+		}
+		sign := ""
+		for _, cause := range all {
+			sign = cmp.Or(sign, signOfDoubt(cause))
+		}
+		doubt = sign
+	})
+	return doubt
+}
+
+func signOfDoubt(err error) string {
+	hasTypeOf := func(sample error) bool { return reflect.TypeOf(sample) == reflect.TypeOf(err) }
+	status := cmp.Or(statusOf(err), parseJSONError(err).Status)
+
+	switch {
+	case slices.ContainsFunc(ownErrors, hasTypeOf) || slices.Contains(ownSentinels, err):
+		return "a panic or an error of Tenure"
+	case os.IsTimeout(err) || errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled):
+		return "a timeout or a cancellation"
+	case slices.ContainsFunc(transportErrors, hasTypeOf) || err == io.ErrClosedPipe:
+		return "a failed connection or an unreadable response"
+	case status/100 == 5 || status == http.StatusRequestTimeout || status == http.StatusTooManyRequests:
+		return fmt.Sprint("the HTTP status ", status)
+	case status/100 == 3:
+		return "a redirect"
+	case codeOf(err) == "idempotency_key_in_use" || shortTypeName(err) == "IdempotencyError":
+		return "an earlier request with the same key, which may have succeeded"
+	}
+	return lostResponse.FindString(messageOf(err))
+}
+
+// refusedRepeat matches errors that a repeat can get although an earlier attempt has succeeded.
+var refusedRepeat = regexp.MustCompile(strings.Join([]string{
+	// gRPC, connect-go, and stripe-go after a %v.
+	`rpc error: code = (AlreadyExists|Unauthenticated|PermissionDenied)`,
+	`^(already_exists|aborted|unauthenticated|permission_denied)(:|$)`,
+	`"status":4(0[013-9]|[1-9]\d)\b`,
+	// SQLSTATE class 23, as pgx, bun, go-pg and MySQL's driver print it.
+	`(SQLSTATE[ =]|ERROR #|Error \d+ \()23\w{3}\b`,
+	// The messages of SQLite, MongoDB, SQL Server, Oracle, GORM and ent.
+	`(?i:duplicated? (key|entry)|unique constraint)`,
+	`violates [\w -]+ constraint|constraint (failed|fails)`,
+}, "|"))
+
+func isRefusedRepeat(err error) bool {
+	database, hasState := err.(interface{ SQLState() string })
+	violatesConstraint := hasState && strings.HasPrefix(database.SQLState(), "23")
+	return violatesConstraint || refusedRepeat.MatchString(messageOf(err))
+}
+
+// statusOf returns the HTTP status of an error, or 0. Go has no common type for such errors. If a
+// redirect was followed, its status counts, because the first request may have had an effect.
+func statusOf(err error) int {
+	switch err := err.(type) {
+	case interface{ StatusCode() int }:
+		return err.StatusCode()
+	case interface{ HTTPStatusCode() int }:
+		return err.HTTPStatusCode()
+	}
+
+	if response, _ := fieldOf(err, "Response").(*http.Response); response != nil {
+		if response.Request != nil && response.Request.Response != nil {
+			response = response.Request.Response
+		}
+		return response.StatusCode
+	}
+
+	fields := []any{
+		fieldOf(err, "StatusCode"), fieldOf(err, "HTTPStatusCode"), fieldOf(err, "HTTPStatus"), fieldOf(err, "Status"),
+		fieldOf(fieldOf(err, "LastResponse"), "StatusCode"), // stripe-go
+	}
+	// Code is the status in Google's libraries, but not in net/smtp.
+	if _, isHTTP := fieldOf(err, "Header").(http.Header); isHTTP {
+		if code := integerIn(reflect.ValueOf(fieldOf(err, "Code"))); code >= 400 && code < 600 {
+			fields = append(fields, code)
+		}
+	}
+	for _, field := range fields {
+		if status := reflect.Indirect(reflect.ValueOf(field)); status.CanInt() && !status.IsZero() {
+			return int(status.Int())
+		}
+	}
+	return 0
+}
+
+// possibleStatusesOf is like statusOf, but also guesses from the names of fields.
+func possibleStatusesOf(err error) []int {
+	var statuses []int
+	if status := cmp.Or(statusOf(err), parseJSONError(err).Status); status >= 100 && status < 600 {
+		statuses = append(statuses, status)
+	}
+
+	own := fieldsIn(reflect.ValueOf(err))
+	for _, fields := range []map[string]reflect.Value{own, fieldsIn(own["response"])} {
+		for name, field := range fields {
+			number := integerIn(field)
+			isStatus := strings.Contains(name, "status") && number >= 300 && number < 600
+			isCode := name == "code" && number >= 400 && number < 500
+			if isStatus || isCode {
+				statuses = append(statuses, number)
+			}
+		}
+	}
+	return statuses
 }
 
 // flatten returns an error and everything that it wraps, the outermost first.
@@ -214,6 +403,49 @@ func codeOf(err error) string {
 		return fmt.Sprint(code)
 	}
 	return parseJSONError(err).Code
+}
+
+// reasonOf describes an error by its type and its message.
+func reasonOf(err error) string {
+	return strings.TrimPrefix(typeOf(err), "*") + ": " + messageOf(err)
+}
+
+// typeOf returns the first type among the causes of an error that is not a plain wrapper.
+func typeOf(err error) string {
+	all, _ := flatten(err, causesOf)
+	for _, cause := range all {
+		if !isPlain(cause) {
+			return fmt.Sprintf("%T", cause)
+		}
+	}
+	return "error"
+}
+
+// mostSpecific returns the outermost cause whose type has a telling name. For example, a
+// *stripe.Error wraps a *stripe.CardError.
+func mostSpecific(err error) error {
+	all, _ := flatten(err, causesOf)
+	typed := slices.DeleteFunc(all, isPlain)
+	for _, cause := range typed {
+		if shortTypeName(cause) != "Error" {
+			return cause
+		}
+	}
+	if len(typed) > 0 {
+		return typed[0]
+	}
+	return err
+}
+
+func shortTypeName(err error) string {
+	if isPlain(err) {
+		return "error"
+	}
+	named := reflect.TypeOf(err)
+	if named.Kind() == reflect.Pointer {
+		named = named.Elem()
+	}
+	return named.Name()
 }
 
 // isPlain reports whether the type of an error says nothing, because any program uses it.

@@ -1,17 +1,23 @@
 package tenure
 
+// How work states its outcome with an error: nothing was done, try later, or never again.
+
 import (
-	"cmp"
 	"errors"
 	"fmt"
-	"net"
-	"net/http"
-	"os"
-	"reflect"
-	"regexp"
-	"slices"
+	"path/filepath"
+	"runtime"
+	"runtime/debug"
 	"strings"
 	"time"
+)
+
+const (
+	// reasonMax is the number of bytes of an error message that the server stores. A message may
+	// contain another service's response, which could make the whole call too large.
+	reasonMax = 1024
+	// delayMax is the longest pause of a job that the server accepts.
+	delayMax = 366 * 24 * time.Hour
 )
 
 // releasedError is the error of work that did nothing. It proves nothing about an enclosing Once,
@@ -19,11 +25,6 @@ import (
 type releasedError struct{ error }
 
 func (r releasedError) Unwrap() error { return r.error }
-
-// earlierTry matches the message of a wrapper that mentions another try without wrapping its error,
-// as fmt.Errorf does with %v.
-var earlierTry = regexp.MustCompile(`context (deadline exceeded|canceled)|i/o timeout|\bEOF\b|` +
-	`connection reset|broken pipe|giving up after`)
 
 // RetryableIfRefused adds ErrRetryable to an error that shows that a call was refused:
 //   - a failed dial or DNS lookup, except in a call to Tenure;
@@ -61,129 +62,65 @@ func RetryableAfter(delay time.Duration, err error) error {
 	return verdict{marked, Fields{"delay_ms": min(delay, delayMax).Milliseconds()}}
 }
 
+// Snooze returns a job to its queue for this time, at most 366 days, without losing an attempt. If
+// the delay is not positive, the pause is 1 s, and doubles each time in a row, up to a minute.
+//
+// In the work of Step or Once, it also states that this work did nothing, like ErrRetryable.
+func Snooze(delay time.Duration) error {
+	if delay <= 0 {
+		return &snoozeError{}
+	}
+	return &snoozeError{Fields{"delay_ms": min(delay, delayMax).Milliseconds()}}
+}
+
+// snoozeError releases a job, with these fields in the call.
+type snoozeError struct{ how Fields }
+
+func (e *snoozeError) Error() string {
+	if e.how["stopping"] != nil {
+		return "the worker is stopping, and hands the job over"
+	}
+	if e.how["suspend"] != nil {
+		return "the job is suspended"
+	}
+	return "the job is snoozed"
+}
+
+func isSnooze(err error) bool { return errors.As(err, new(*snoozeError)) }
+
+// Reject moves a job to the dead letters, because no later attempt can succeed.
+//
+// In the work of a Step, it declares err as the failure of that step instead, like [FailsWith].
+// After an attempt with an unknown outcome, err must have the HTTP status 402 or match FailsWith.
+func Reject(err error) error { return verdict{readable(err), Fields{"dead": true}} }
+
+func isRejection(err error) bool {
+	var v verdict
+	return errors.As(err, &v) && v.how["dead"] != nil
+}
+
+// verdict is an error that says what must happen to its job, with these fields in the nack.
+type verdict struct {
+	error
+	how Fields
+}
+
+func (v verdict) Unwrap() error { return v.error }
+
+// Error returns "" if the handler has given no reason.
+func (v verdict) Error() string {
+	if v.error == nil {
+		return ""
+	}
+	return v.error.Error()
+}
+
 // nothingWasDone reports whether the user's work has returned ErrRetryable or Snooze.
 func nothingWasDone(err error) bool { return showsNoEffect(err, false) }
 
 func isMarker(err error) bool {
 	_, isSnooze := err.(*snoozeError)
 	return isSnooze || err == ErrRetryable
-}
-
-// showsNoEffect reports whether all causes of an error are marked, or with orRefused, are refusals.
-// errors.Is is satisfied with one of several causes, and looks into Tenure's own errors.
-func showsNoEffect(err error, orRefused bool) bool {
-	left := causesMax
-	var shows func(error, bool) bool
-	shows = func(err error, isRateLimited bool) bool {
-		if left--; left < 0 || isNil(err) {
-			return false
-		}
-		switch err := err.(type) {
-		case *failure, *RefusedError, *FailedError, releasedError:
-			return false
-		case *net.DNSError:
-			return orRefused
-		case *net.OpError:
-			return orRefused && (err.Op == "dial" || err.Op == "proxyconnect")
-		case unsentMailError:
-			return orRefused
-		}
-		causes, status := slices.DeleteFunc(slices.Clone(causesOf(err)), isNil), statusOf(err)
-		if slices.Contains(causes, ErrUnknown) || status != 0 && status != http.StatusTooManyRequests {
-			return false
-		}
-		// In a group such as errors.Join, the marker speaks only for itself.
-		isMarked := slices.ContainsFunc(causes, isMarker) && (len(causes) == 1 || isFrom("fmt", err))
-		if isMarker(err) || isMarked {
-			return true
-		}
-		// A 429 often wraps the provider's own description of it.
-		isRateLimited = isRateLimited || orRefused && status == http.StatusTooManyRequests
-		if len(causes) == 0 && (!isRateLimited || os.IsTimeout(err)) {
-			return false
-		}
-		ownText := fmt.Sprint(err)
-		for _, cause := range causes {
-			if !shows(cause, isRateLimited) {
-				return false
-			}
-			ownText = strings.Replace(ownText, fmt.Sprint(cause), "", 1)
-		}
-		return !earlierTry.MatchString(ownText)
-	}
-	return accepts(func(err error) bool { return shows(err, false) }, err)
-}
-
-// statusOf returns the HTTP status of an error, or 0. Go has no common type for such errors. If a
-// redirect was followed, its status counts, because the first request may have had an effect.
-func statusOf(err error) int {
-	switch err := err.(type) {
-	case interface{ StatusCode() int }:
-		return err.StatusCode()
-	case interface{ HTTPStatusCode() int }:
-		return err.HTTPStatusCode()
-	}
-
-	if response, _ := fieldOf(err, "Response").(*http.Response); response != nil {
-		if response.Request != nil && response.Request.Response != nil {
-			response = response.Request.Response
-		}
-		return response.StatusCode
-	}
-
-	fields := []any{
-		fieldOf(err, "StatusCode"), fieldOf(err, "HTTPStatusCode"), fieldOf(err, "HTTPStatus"), fieldOf(err, "Status"),
-		fieldOf(fieldOf(err, "LastResponse"), "StatusCode"), // stripe-go
-	}
-	// Code is the status in Google's libraries, but not in net/smtp.
-	if _, isHTTP := fieldOf(err, "Header").(http.Header); isHTTP {
-		if code := integerIn(reflect.ValueOf(fieldOf(err, "Code"))); code >= 400 && code < 600 {
-			fields = append(fields, code)
-		}
-	}
-	for _, field := range fields {
-		if status := reflect.Indirect(reflect.ValueOf(field)); status.CanInt() && !status.IsZero() {
-			return int(status.Int())
-		}
-	}
-	return 0
-}
-
-// possibleStatusesOf is like statusOf, but also guesses from the names of fields.
-func possibleStatusesOf(err error) []int {
-	var statuses []int
-	if status := cmp.Or(statusOf(err), parseJSONError(err).Status); status >= 100 && status < 600 {
-		statuses = append(statuses, status)
-	}
-
-	own := fieldsIn(reflect.ValueOf(err))
-	for _, fields := range []map[string]reflect.Value{own, fieldsIn(own["response"])} {
-		for name, field := range fields {
-			number := integerIn(field)
-			isStatus := strings.Contains(name, "status") && number >= 300 && number < 600
-			isCode := name == "code" && number >= 400 && number < 500
-			if isStatus || isCode {
-				statuses = append(statuses, number)
-			}
-		}
-	}
-	return statuses
-}
-
-// reasonOf describes an error by its type and its message.
-func reasonOf(err error) string {
-	return strings.TrimPrefix(typeOf(err), "*") + ": " + messageOf(err)
-}
-
-// typeOf returns the first type among the causes of an error that is not a plain wrapper.
-func typeOf(err error) string {
-	all, _ := flatten(err, causesOf)
-	for _, cause := range all {
-		if !isPlain(cause) {
-			return fmt.Sprintf("%T", cause)
-		}
-	}
-	return "error"
 }
 
 // notePanic stores the value of a panic in reason, notes whether it is ErrRetryable, and lets the
@@ -200,4 +137,41 @@ func notePanic(reason *string, didNothing *bool) {
 		*didNothing, value = true, releasedError{err}
 	}
 	panic(value)
+}
+
+// PanicError is a panic of a handler, or of the work of a step.
+type PanicError struct {
+	Value any    // the argument of panic
+	Stack string // stack trace of the goroutine that panicked
+	where string
+}
+
+// Error returns the location and the value of the panic.
+func (p *PanicError) Error() string { return fmt.Sprintf("panic%s: %v", p.where, panicText(p.Value)) }
+
+// Unwrap returns the value of the panic, if that is an error.
+func (p *PanicError) Unwrap() error {
+	err, _ := p.Value.(error)
+	return readable(err)
+}
+
+// catchPanic turns a panic into a *PanicError. Defer it.
+func catchPanic(err *error) {
+	if value := recover(); value != nil {
+		*err = &PanicError{Value: value, Stack: string(debug.Stack()), where: panicLocation()}
+	}
+}
+
+// panicLocation returns the line that has panicked. Its caller must be a deferred function.
+func panicLocation() string {
+	var callers [16]uintptr
+	frames := runtime.CallersFrames(callers[:runtime.Callers(3, callers[:])])
+	for more := true; more; {
+		var frame runtime.Frame
+		frame, more = frames.Next()
+		if !strings.HasPrefix(frame.Function, "runtime.") && !strings.HasPrefix(frame.Function, "internal/") {
+			return fmt.Sprintf(" at %s:%d", filepath.Base(frame.File), frame.Line)
+		}
+	}
+	return ""
 }

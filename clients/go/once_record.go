@@ -1,5 +1,7 @@
 package tenure
 
+// The calls about the record of a key: beginning an attempt, renewing it, and storing its outcome.
+
 import (
 	"cmp"
 	"context"
@@ -8,6 +10,8 @@ import (
 	"strings"
 	"sync/atomic"
 	"time"
+
+	"tenure/internal/devserver"
 )
 
 // resultMax is the size in bytes of the largest result that the server stores.
@@ -44,8 +48,8 @@ func (a Attempt) Check() error {
 	return cmp.Or(a.lease.handler.check(), lost)
 }
 
-// attempt is an attempt that this process runs.
-type attempt struct {
+// onceAttempt is an attempt at a record that this process runs.
+type onceAttempt struct {
 	Attempt
 	client  *Client
 	ref     Fields // identifies the attempt in API calls
@@ -109,7 +113,7 @@ type beginResponse struct {
 // doing the work, begin waits for up to the Wait option, or until the waiting context ends.
 func (c *Client) begin(
 	ctx, waiting context.Context, key, details Fields, o options,
-) (*attempt, *replay, error) {
+) (*onceAttempt, *replay, error) {
 	body := key.with(details).with(Fields{"attempt_ttl_ms": o.ttl.Milliseconds(), "on_unknown": o.onUnknown})
 	if o.retention > 0 {
 		body["retention_ms"] = o.retention.Milliseconds()
@@ -178,8 +182,8 @@ func (c *Client) begin(
 // newAttempt returns the attempt of a grant. Its lease counts from sent, a bootTime value.
 func (c *Client) newAttempt(
 	ctx context.Context, key Fields, granted *attemptGranted, sent time.Duration, o options,
-) *attempt {
-	return &attempt{
+) *onceAttempt {
+	return &onceAttempt{
 		Attempt: Attempt{
 			EffectKey: granted.Key,
 			Token:     granted.Attempt,
@@ -198,7 +202,7 @@ func (c *Client) newAttempt(
 }
 
 // confirmGrant checks that the work of a new attempt may still start. If not, it frees the key.
-func (a *attempt) confirmGrant(ctx, waiting context.Context) error {
+func (a *onceAttempt) confirmGrant(ctx, waiting context.Context) error {
 	// After a late grant, another attempt may replace this one, or already has.
 	if bootTime()-a.lease.sent > a.lease.ttl/2 {
 		renewal := request{call: "idempotency:heartbeat", body: a.ref, leaseStart: &a.lease.sent}
@@ -290,7 +294,7 @@ const (
 // start returns the context of the work, which ends if another attempt may have started. Call
 // returned after the work. The lease is renewed until release has been called and all reports have
 // arrived.
-func (a *attempt) start(ctx context.Context, onRemoval onRecordRemoval) (_ context.Context, returned func()) {
+func (a *onceAttempt) start(ctx context.Context, onRemoval onRecordRemoval) (_ context.Context, returned func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	ctx, endWork := beginWork(ctx, begunWork{client: a.client, budget: a.budget})
 
@@ -324,7 +328,7 @@ func (a *attempt) start(ctx context.Context, onRemoval onRecordRemoval) (_ conte
 	}
 }
 
-func (a *attempt) release() {
+func (a *onceAttempt) release() {
 	if a.users.Add(-1) == 0 && a.stopRenewals != nil {
 		a.stopRenewals()
 	}
@@ -332,13 +336,13 @@ func (a *attempt) release() {
 
 // end completes or fails the attempt. It retries until a server responds, in the background if ctx
 // has ended.
-func (a *attempt) end(ctx context.Context, call string, outcome Fields) error {
+func (a *onceAttempt) end(ctx context.Context, call string, outcome Fields) error {
 	_, err := a.store(ctx, call, outcome)
 	return err
 }
 
 // store is like end, and also reports whether the server has kept the content of the result.
-func (a *attempt) store(ctx context.Context, call string, outcome Fields) (isRetained bool, _ error) {
+func (a *onceAttempt) store(ctx context.Context, call string, outcome Fields) (isRetained bool, _ error) {
 	var reply struct {
 		NotRetained bool `json:"not_retained"`
 	}
@@ -372,7 +376,7 @@ func unknownOutcome(reason string) Fields {
 
 // complete stores the result of the work. If content is nil, or the server does not store it, later
 // callers get ErrResultNotRetained.
-func (a *attempt) complete(
+func (a *onceAttempt) complete(
 	ctx context.Context, result, content Fields, size int, digest []byte,
 ) (isRetained bool, _ error) {
 	if content != nil && size <= resultMax {
@@ -386,4 +390,31 @@ func (a *attempt) complete(
 	// The work is done in any case, so record that without the content.
 	summary := Fields{"size": size, "sha256": digest}
 	return false, a.end(ctx, "complete", Fields{"result": result.with(Fields{"not_retained": summary})})
+}
+
+// mustCrash reports whether a test has called CrashStep for this run of a step.
+func (c *Client) mustCrash(step string) bool {
+	if step == "" || devserver.Default.Load() == nil {
+		return false
+	}
+	target, _, err := c.redirect("idempotency:fail", Fields{})
+	if err != nil {
+		return false
+	}
+	crash := devserver.Crash{Server: devserver.Address(target.endpoints[0]), Step: step}
+	_, isPlanned := devserver.Crashes.LoadAndDelete(crash)
+	return isPlanned
+}
+
+// crash ends a step and its job's attempt as the death of the worker would.
+func (a *onceAttempt) crash(ctx context.Context, policy OnUnknown) error {
+	var err error
+	if policy == Skip { // it does not cover a reported failure, so the lease must expire
+		a.stopRenewals()
+		shortLease := a.ref.with(Fields{"attempt_ttl_ms": ttlMin.Milliseconds()})
+		err = a.client.Change(ctx, "idempotency:heartbeat", shortLease, nil)
+	} else {
+		err = a.end(ctx, "fail", unknownOutcome(""))
+	}
+	return verdict{errors.Join(errors.New("a test has crashed the step"), err), Fields{"delay_ms": 0}}
 }

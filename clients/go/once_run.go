@@ -1,17 +1,11 @@
 package tenure
 
 import (
-	"bytes"
 	"context"
 	"crypto/sha256"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"reflect"
-	"slices"
 	"strconv"
-	"strings"
-	"unicode/utf8"
 )
 
 // Done is the outcome of work that happens once.
@@ -121,61 +115,6 @@ func tracedOnce[T any](
 	return done, failure
 }
 
-// Fingerprint describes the content of the work, such as the amount of a charge. A call with the
-// same key and another fingerprint gets ErrMismatch. A string and a []byte count unchanged, and
-// other values as compact JSON with sorted keys, as in the clients for other languages. A value
-// that JSON cannot hold is refused with ErrInvalid.
-func Fingerprint(content any) OnceOption { return fingerprintOption{content} }
-
-type fingerprintOption struct{ content any }
-
-func (fingerprintOption) forOnce() {}
-
-func (f fingerprintOption) apply(o *options) error {
-	content, err := fingerprintBytes(reflect.ValueOf(f.content))
-	if err != nil {
-		return invalid("cannot use a %T as a fingerprint: %v", f.content, err)
-	}
-	digest := sha256.Sum256(content)
-	o.fields["fingerprint"] = Fields{"algorithm": "sha256-1", "digest": digest[:]}
-	return nil
-}
-
-// unescapeSeparators undoes the two escapes that only Go's JSON encoder makes.
-var unescapeSeparators = strings.NewReplacer(`\\`, `\\`, `\u2028`, "\u2028", `\u2029`, "\u2029").Replace
-
-func fingerprintBytes(value reflect.Value) ([]byte, error) {
-	switch {
-	case !value.IsValid() || hasOnlyUnexportedFields(value):
-		return nil, errors.New("it has no exported content")
-	case value.Kind() == reflect.String:
-		return []byte(value.String()), nil
-	case value.Kind() == reflect.Slice && value.Type().Elem().Kind() == reflect.Uint8:
-		return value.Bytes(), nil
-	}
-	return sortedJSON(value.Interface())
-}
-
-// sortedJSON returns compact JSON with sorted keys, as the clients for other languages write it.
-func sortedJSON(value any) ([]byte, error) {
-	text, err := json.Marshal(value)
-	if err != nil {
-		return nil, err
-	}
-
-	// The round trip turns structs into maps, whose keys the encoder sorts.
-	var plain any
-	var sorted strings.Builder
-	decoder := json.NewDecoder(bytes.NewReader(text))
-	decoder.UseNumber()
-	encoder := json.NewEncoder(&sorted)
-	encoder.SetEscapeHTML(false)
-	if err = decoder.Decode(&plain); err == nil {
-		err = encoder.Encode(plain)
-	}
-	return []byte(unescapeSeparators(strings.TrimSpace(sorted.String()))), err
-}
-
 // workName names work in a message. The key of a step would mean nothing to its reader.
 func workName(key, step string) string {
 	if step != "" {
@@ -224,7 +163,7 @@ func runOnce[T any](
 
 // runWork runs the work of an attempt, and reports its outcome.
 func runWork[T any](
-	ctx context.Context, a *attempt, name string, o options, work func(context.Context, Attempt) (T, error),
+	ctx context.Context, a *onceAttempt, name string, o options, work func(context.Context, Attempt) (T, error),
 ) (Done[T], error) {
 	working, returned := a.start(ctx, endWithRecord)
 	defer returned()
@@ -277,7 +216,7 @@ func runWork[T any](
 }
 
 // giveUp ends an attempt that has neither a result nor a declared failure.
-func (a *attempt) giveUp(ctx context.Context, reason string, didNothing bool) {
+func (a *onceAttempt) giveUp(ctx context.Context, reason string, didNothing bool) {
 	outcome := unknownOutcome(reason)
 	if didNothing {
 		outcome = Fields{"retryable": true}
@@ -291,7 +230,7 @@ func (a *attempt) giveUp(ctx context.Context, reason string, didNothing bool) {
 }
 
 // storeResult completes an attempt, and returns the result as later callers will get it.
-func storeResult[T any](ctx context.Context, a *attempt, name string, result T) (Done[T], error) {
+func storeResult[T any](ctx context.Context, a *onceAttempt, name string, result T) (Done[T], error) {
 	var content Fields
 	media, body, decoded, err := encodeResult(result)
 	if err != nil {
@@ -313,7 +252,7 @@ func storeResult[T any](ctx context.Context, a *attempt, name string, result T) 
 }
 
 // storeFailure ends an attempt for good, and returns the failure as later callers will get it.
-func (a *attempt) storeFailure(ctx context.Context, name, step string, cause error) error {
+func (a *onceAttempt) storeFailure(ctx context.Context, name, step string, cause error) error {
 	failed := describeFailure(cause)
 	isRetained, err := a.store(ctx, "fail", Fields{"final": failed.encode()})
 	if err != nil {
@@ -327,123 +266,4 @@ func (a *attempt) storeFailure(ctx context.Context, name, step string, cause err
 	failed.Key = name
 	failed.Step = step
 	return &failed
-}
-
-func replayedResult[T any](name string, replay *replay) (Done[T], error) {
-	media, _, _ := strings.Cut(replay.header("Content-Type"), ";")
-	result, err := decodeResult[T](media, []byte(replay.body()))
-	if err != nil {
-		return Done[T]{}, undecodable[T](name, readable(err))
-	}
-	return Done[T]{Result: result, Unconfirmed: replay.Unconfirmed}, nil
-}
-
-// undecodableError means that a stored result does not have the type that the work returns now.
-type undecodableError struct{ error }
-
-func (e undecodableError) Unwrap() error { return e.error }
-
-func undecodable[T any](name string, cause error) error {
-	return undecodableError{
-		fmt.Errorf("tenure: %s was done before, but its result is not a %v: %w", name, reflect.TypeFor[T](), cause),
-	}
-}
-
-// The media types of results. Text has none.
-const mediaJSON, mediaBytes = "application/json", "application/octet-stream"
-
-func resultContent(media string, body []byte) Fields {
-	content := Fields{}.set("body", body)
-	if media != "" {
-		content["headers"] = []Fields{{"name": "Content-Type", "value": media}}
-	}
-	return content
-}
-
-// encodeResult returns the stored form of a result, and the value that later callers get from it.
-func encodeResult[T any](result T) (media string, body []byte, decoded T, err error) {
-	defer catchPanic(&err) // of a MarshalJSON method
-
-	switch result := any(result).(type) {
-	case string:
-		body = []byte(result)
-		if !utf8.Valid(body) {
-			media = mediaBytes
-		}
-	case []byte:
-		media = mediaBytes
-		body = result
-	default:
-		media = mediaJSON
-		if hasOnlyUnexportedFields(reflect.ValueOf(result)) {
-			err = fmt.Errorf("%T has no exported fields", result)
-		} else {
-			body, err = json.Marshal(result)
-		}
-	}
-	if err != nil {
-		return media, body, decoded, err
-	}
-	if len(body) > resultMax {
-		return media, body, decoded, fmt.Errorf("it has %d bytes, and the limit is %d", len(body), resultMax)
-	}
-
-	decoded, err = decodeResult[T](media, body)
-	if err == nil && media == mediaJSON && !encodesTo(decoded, body) {
-		err = fmt.Errorf("a %T changes when it is decoded from JSON", result)
-	}
-	return media, body, decoded, err
-}
-
-// encodesTo reports whether a decoded value still has the JSON that it came from. For example, an
-// int64 in an `any` is decoded as a float64, and loses its last digits.
-func encodesTo(decoded any, original []byte) bool {
-	encoded, _ := json.Marshal(decoded)
-	before, _ := canonical(original)
-	after, _ := canonical(encoded)
-	return after == before
-}
-
-// hasOnlyUnexportedFields reports whether JSON would reduce a value with content to {}.
-func hasOnlyUnexportedFields(value reflect.Value) bool {
-	value = reflect.Indirect(value)
-	if value.Kind() != reflect.Struct || value.IsZero() {
-		return false
-	}
-
-	pointer := reflect.PointerTo(value.Type())
-	_, isJSON := pointer.MethodByName("MarshalJSON")
-	_, isText := pointer.MethodByName("MarshalText")
-	return !isJSON && !isText &&
-		!slices.ContainsFunc(reflect.VisibleFields(value.Type()), reflect.StructField.IsExported)
-}
-
-// decodeResult reads a stored result. If T cannot hold text, the result is parsed as JSON, so that
-// decoding also works with the output of a command, or with a result that an operator has entered.
-func decodeResult[T any](media string, body []byte) (result T, err error) {
-	defer catchPanic(&err) // of an UnmarshalJSON method
-
-	switch target := any(&result).(type) {
-	case *string:
-		if media != mediaJSON || json.Unmarshal(body, target) != nil {
-			*target = string(body)
-		}
-		return result, nil
-	case *[]byte:
-		*target = body
-		return result, nil
-	case *any:
-		if media != mediaJSON {
-			*target = body
-			if media != mediaBytes && utf8.Valid(body) {
-				*target = string(body)
-			}
-			return result, nil
-		}
-	}
-
-	if len(body) > 0 {
-		err = json.Unmarshal(body, &result)
-	}
-	return result, err
 }

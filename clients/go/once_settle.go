@@ -78,13 +78,6 @@ func NotDone() Verdict { return Verdict{isDecided: true} }
 // attempt. For a Once in a handler, this is an error like any other.
 func Undecided() Verdict { return Verdict{} }
 
-// Response is what the retries of a settled request get.
-type Response struct {
-	Status int         // 200 to 599; 0 means 200
-	Header http.Header // may be nil
-	Body   string      // not stored if it has more than 256 KiB
-}
-
 // settle asks the Settle function about the attempt with this token, and stores its verdict. It
 // reports whether the record has changed, which another process may have done too.
 func (c *Client) settle(ctx context.Context, key Fields, token string, o options) (hasChanged bool, err error) {
@@ -144,7 +137,7 @@ func (c *Client) settle(ctx context.Context, key Fields, token string, o options
 
 // settleRestored asks the Settle function about work whose record a restore may have lost. The
 // attempt stays open only if the work was not done, and may start now.
-func (a *attempt) settleRestored(ctx context.Context, age time.Duration, o options) (hasEnded bool, _ error) {
+func (a *onceAttempt) settleRestored(ctx context.Context, age time.Duration, o options) (hasEnded bool, _ error) {
 	asking, returned := a.start(ctx, endWithRecord)
 	defer returned()
 	defer a.release()
@@ -222,37 +215,6 @@ func encodeSettledResult[T any](verdict Verdict, isStep bool) (Fields, error) {
 		media = cmp.Or(media, "text/plain")
 	}
 	return resultContent(media, body), nil
-}
-
-// encodeSettledResponse returns the stored form of a verdict, for Idempotent.
-func encodeSettledResponse(verdict Verdict) (Fields, error) {
-	if verdict.failure != nil {
-		return nil, invalid("Failed decides nothing for a request: use WasDone with a tenure.Response, such as a 402")
-	}
-
-	value := verdict.result
-	response, ok := value.(Response)
-	if !ok {
-		return nil, invalid("WasDone got a %T, but Idempotent needs a tenure.Response", value)
-	}
-	status := cmp.Or(response.Status, http.StatusOK)
-	if status < 200 || status > 599 {
-		return nil, invalid("WasDone got the status %d: it must be from 200 to 599", status)
-	}
-
-	result := Fields{"status": status, "replaceable": isReplaceable(status, response.Header)}
-	if len(response.Body) > resultMax {
-		return result.with(notRetained([]byte(response.Body))), nil
-	}
-
-	headers := []Fields{}
-	for name, values := range response.Header {
-		for _, value := range values {
-			headers = append(headers, Fields{"name": name, "value": value})
-		}
-	}
-	result["headers"] = headers
-	return result.set("body", []byte(response.Body)), nil
 }
 
 func notRetained(body []byte) Fields {

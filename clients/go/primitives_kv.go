@@ -2,7 +2,6 @@ package tenure
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"math/rand/v2"
 )
@@ -11,33 +10,6 @@ const (
 	listTries   = 5
 	updateTries = 100 // a key with more contention needs a lock
 )
-
-// Record is a key with its value.
-type Record struct {
-	Key, Value string // any bytes, not only UTF-8
-	Version    uint64 // 1 when the key is created, incremented by each change
-	Revision   uint64 // revision of the key's last change; it never repeats
-	Session    uint64 // the session whose end deletes the key, or 0
-}
-
-// UnmarshalJSON decodes a record in the format of the server.
-func (r *Record) UnmarshalJSON(text []byte) error {
-	var wire struct {
-		Key        string `json:"key"`
-		KeyBytes   []byte `json:"key_bytes"`
-		Value      string `json:"value"`
-		ValueBytes []byte `json:"value_bytes"`
-		Version    uint64 `json:"version,string"`
-		Revision   uint64 `json:"mod_revision,string"`
-		Session    uint64 `json:"session,string"`
-	}
-	if err := json.Unmarshal(text, &wire); err != nil {
-		return err
-	}
-	key, value := either(wire.Key, wire.KeyBytes), either(wire.Value, wire.ValueBytes)
-	*r = Record{key, value, wire.Version, wire.Revision, wire.Session}
-	return nil
-}
 
 type header struct {
 	Revision uint64 `json:"revision,string"`

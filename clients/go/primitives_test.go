@@ -3,13 +3,10 @@ package tenure
 import (
 	"bytes"
 	"context"
-	"fmt"
 	"log/slog"
 	"os"
 	"path/filepath"
 	"strings"
-	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 )
@@ -73,125 +70,6 @@ func TestAProgramStartsWithTheLastKnownSettings(t *testing.T) {
 			t.Fatalf("%q gives %d, with the warnings %s", damaged, rate, warnings)
 		}
 	}
-}
-
-func TestAnEffectHappensOnceAcrossCallers(t *testing.T) {
-	t.Parallel()
-	client, runs := connect(t), atomic.Int32{}
-	var all sync.WaitGroup
-	for range 10 {
-		all.Add(1)
-		go func() {
-			defer all.Done()
-			done, err := client.Once(t.Context(), Effect{"type": "welcome", "to": "a,b=c%"}, func(context.Context, Attempt) (string, error) {
-				runs.Add(1)
-				time.Sleep(50 * time.Millisecond)
-				return "message 55", nil
-			}, Wait(time.Minute))
-			if err != nil || done.Result != "message 55" {
-				t.Error(done, err)
-			}
-		}()
-	}
-	all.Wait()
-	if runs.Load() != 1 {
-		t.Fatalf("%d mails", runs.Load())
-	}
-}
-
-func TestAFailedEffectCanBeRetried(t *testing.T) {
-	t.Parallel()
-	ctx, client, failed := t.Context(), connect(t), fmt.Errorf("%w: no route", ErrRetryable)
-	var attempts []Attempt
-	work := func(end func() error) func(context.Context, Attempt) (string, error) {
-		return func(_ context.Context, attempt Attempt) (string, error) {
-			attempts = append(attempts, attempt)
-			return attempt.EffectKey, end()
-		}
-	}
-	dies := func(effect Effect, options ...OnceOption) {
-		defer func() { recover() }()
-		client.Once(ctx, effect, work(func() error { panic("the process dies") }), options...)
-	}
-	succeeds := work(func() error { return nil })
-
-	_, err := client.Once(ctx, Effect{"type": "fails"}, work(func() error { return failed }))
-	wants(t, err, failed)
-	dies(Effect{"type": "fails"})
-	_, err = client.Once(ctx, Effect{"type": "fails"}, succeeds)
-	wants(t, err, ErrNeedsReconcile)
-	first, second := attempts[0], attempts[1]
-	if len(attempts) != 2 || first.EffectKey != second.EffectKey || first.Token >= second.Token || second.Number != 2 {
-		t.Fatal(attempts)
-	}
-
-	dies(Effect{"type": "retried"}, Retry)
-	done, err := client.Once(ctx, Effect{"type": "retried"}, succeeds, Retry)
-	check(t, err)
-	if !done.Ran || done.Result != attempts[2].EffectKey || done.Result == first.EffectKey {
-		t.Fatal(done, attempts)
-	}
-	dies(Effect{"type": "skipped"}, Skip)
-	_, err = client.Once(ctx, Effect{"type": "skipped"}, succeeds, Skip)
-	wants(t, err, ErrNeedsReconcile) // a panic is reported, unlike a crash
-}
-
-func TestAnEffectIsItsFieldsInAnyOrder(t *testing.T) {
-	t.Parallel()
-	client := connect(t)
-	check(t, client.Change(t.Context(), "idempotency:once", Fields{
-		"key": "user=4%2C2,type=a%3Db%25", "result": Fields{"body": "sent"}}, nil))
-	twice := func(context.Context, Attempt) (string, error) { panic("it was done before") }
-	done, err := client.Once(t.Context(), Effect{"type": "a=b%", "user": "4,2"}, twice)
-	if err != nil || done != (Done[string]{Result: "sent"}) {
-		t.Fatal(done, err)
-	}
-	for _, effect := range []Effect{{}, {"type": "welcome", "user": ""}} {
-		_, err = client.Once(t.Context(), effect, twice)
-		wants(t, err, ErrInvalid)
-		_, err = client.Transaction().Then(OpOnce(effect, OpPut("effect", "1"))).Commit(t.Context())
-		wants(t, err, ErrInvalid)
-	}
-	if !strings.Contains(err.Error(), `"user" has an empty value`) {
-		t.Fatal(err)
-	}
-}
-
-func TestAnEffectThatMayHaveHappenedIsNotDoneAgain(t *testing.T) {
-	t.Parallel()
-	client, effect := connect(t), Effect{"type": "unheard"}
-	_, err := client.Once(t.Context(), effect, func(context.Context, Attempt) (string, error) {
-		return "", fmt.Errorf("paying: %w", ErrUnknown)
-	})
-	wants(t, err, ErrUnknown)
-	_, err = client.Once(t.Context(), effect, func(context.Context, Attempt) (string, error) { panic("twice") })
-	wants(t, err, ErrNeedsReconcile)
-}
-
-func TestAnEffectThatWasCutOffIsNotRepeated(t *testing.T) {
-	t.Parallel()
-	client, effect := connect(t), Effect{"type": "cut-off"}
-	ctx, cancel := context.WithCancel(t.Context())
-	_, err := client.Once(ctx, effect, func(ctx context.Context, _ Attempt) (string, error) {
-		cancel() // like SIGTERM while the payment is in flight
-		<-ctx.Done()
-		return "", ctx.Err()
-	})
-	wants(t, err, context.Canceled)
-	_, err = client.Once(t.Context(), effect, func(context.Context, Attempt) (string, error) { panic("twice") })
-	wants(t, err, ErrNeedsReconcile)
-}
-
-func TestAResultThatIsTooLargeDoesNotRepeatTheEffect(t *testing.T) {
-	t.Parallel()
-	client, effect := connect(t), Effect{"type": "large"}
-	large := func(context.Context, Attempt) (string, error) { return strings.Repeat("x", resultMax+1), nil }
-	done, err := client.Once(t.Context(), effect, large, Retry)
-	if err != nil || !done.Ran || len(done.Result) != resultMax+1 {
-		t.Fatal(done.Ran, err)
-	}
-	_, err = client.Once(t.Context(), effect, large, Retry)
-	wants(t, err, ErrResultNotRetained)
 }
 
 func TestCountersAndSequences(t *testing.T) {

@@ -1,70 +1,21 @@
-// Package tenure is a client of Tenure, which coordinates processes: locks, leaders, work that runs
-// once, queues, settings, counters and reservations.
-//
-//	client, err := tenure.New(tenure.Options{})
-//	lock, err := client.Lock(ctx, "jobs/nightly", tenure.TTL(15*time.Second))
-//	defer lock.Release(ctx)
-//	report(lock.Context())
-//	_, err = client.Put(ctx, "report", "done", tenure.RequireLock(lock))
-//
-// You can rely on this:
-//   - A change happens at most once, even if it is sent several times, because all tries have one
-//     id.
-//   - If a change was sent but got no response, the call returns [ErrUnknown].
-//   - The client considers a lock lost before another process can get it. Check reads the clock, so
-//     a process that was frozen detects the loss at once.
-//   - Release works even after its context has ended.
-//
-// But time may pass between Check and the write that follows, so only the receiver of the write can
-// refuse a stale holder. [RequireLock] does this for keys of Tenure. For databases and files, send
-// them the Token.
 package tenure
 
 import (
 	"context"
 	"crypto/tls"
-	"crypto/x509"
-	"encoding/base64"
-	"fmt"
 	"log/slog"
 	"net/http"
 	"net/url"
 	"os"
+	"path/filepath"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
-	"unicode"
 
 	"tenure/internal/devserver"
 )
-
-// Options configure a client. Empty fields are read from the environment.
-type Options struct {
-	// Endpoints are members of one cluster, as host:port or URL. Default: TENURE_ENDPOINTS, then
-	// 127.0.0.1:2379.
-	Endpoints []string
-	// User and Password. Default: TENURE_USER with TENURE_PASSWORD or TENURE_PASSWORD_FILE.
-	User, Password string
-	// Token is a login token, instead of a password. It is not read from the environment, because
-	// TENURE_TOKEN is the fencing token of a lock.
-	Token string
-	// TLS, by default from TENURE_CACERT, TENURE_CERT and TENURE_CERT_KEY. With TLS, endpoints
-	// without a scheme use https.
-	TLS *tls.Config
-	// Namespace of all names. Default: TENURE_NAMESPACE.
-	Namespace string
-	// Timeout of a call whose context has no deadline. Default: 5 s.
-	//
-	// With the context of a Worker, Step, Once or Idempotent, a call waits out an outage instead,
-	// unless Timeout is set and another client has begun that work.
-	Timeout time.Duration
-	// Logger gets warnings. Default: slog.Default().
-	Logger *slog.Logger
-	// Tracer records spans, and lets a trace follow a request into its job. For OpenTelemetry, use
-	// the module tenure/oteltenure. Default: no tracing.
-	Tracer Tracer
-}
 
 // Client is a client of one cluster. Goroutines can share it.
 type Client struct {
@@ -94,96 +45,6 @@ type Client struct {
 	changeIDs, waitIDs idAllocator
 	waitTry            time.Duration // timeout of one try of a call that waits in a queue
 	releaseTimeout     time.Duration // equal to the constant releaseTimeout, except in tests
-}
-
-// New creates a client. It connects when it is first used.
-func New(options Options) (*Client, error) {
-	given, test := options, devserver.Default.Load()
-	allowed := strings.Split(os.Getenv(devserver.TestEndpoints), ",")
-	if test == nil && allowed[0] != "" { // this is a child process of a test
-		endpoints := options.Endpoints
-		if len(endpoints) == 0 {
-			endpoints = strings.Split(os.Getenv("TENURE_ENDPOINTS"), ",")
-		}
-		if !devserver.Allows(allowed, endpoints) {
-			options = Options{Endpoints: []string{"http://" + allowed[0]},
-				Namespace: given.Namespace, Timeout: given.Timeout, Logger: given.Logger}
-		}
-	}
-	if err := fromEnvironment(&options); err != nil {
-		return nil, err
-	}
-	config, err := tlsConfig(options.TLS)
-	if err != nil {
-		return nil, err
-	}
-	resolver := newResolver()
-	c := &Client{
-		resolver:  resolver,
-		namespace: options.Namespace,
-		timeout:   options.Timeout,
-		log:       options.Logger,
-		tracer:    given.Tracer,
-		calls:     transport(resolver, config, connectionsMax),
-		records:   transport(resolver, config, connectionsMax),
-		waits:     transport(resolver, config, 0), // unlimited: the caller's goroutines bound the number of waits
-		renewals:  transport(resolver, config, 0),
-		backlog:   backlog{senders: make(chan struct{}, backlogSenders)},
-		changeIDs: idAllocator{max: openMax},
-		waitIDs:   idAllocator{max: waitsMax},
-		waitTry:   10 * time.Second,
-
-		releaseTimeout:     releaseTimeout,
-		givenNamespace:     given.Namespace,
-		hasExplicitTimeout: given.Timeout != 0,
-	}
-	resolver.onMove = c.Close
-	for _, text := range options.Endpoints {
-		if strings.TrimSpace(text) == "" {
-			continue
-		}
-		endpoint, err := parseEndpoint(text, config != nil)
-		if err != nil {
-			return nil, err
-		}
-		c.endpoints = append(c.endpoints, endpoint)
-		resolver.add(hostOf(endpoint))
-	}
-	if len(c.endpoints) == 0 {
-		return nil, invalid("Endpoints is empty: set at least one, such as 127.0.0.1:2379")
-	}
-	if test != nil {
-		c.wasInTest.Store(true)
-		c.isPinned = len(given.Endpoints) > 0 && devserver.Allows(test.Servers, c.endpoints)
-	}
-	switch {
-	case options.Token != "":
-		c.login = "Bearer " + options.Token
-	case options.User != "":
-		pair := options.User + ":" + options.Password
-		c.login = "Basic " + base64.StdEncoding.EncodeToString([]byte(pair))
-	}
-	if strings.ContainsFunc(c.login, unicode.IsControl) {
-		return nil, invalid("Token contains a control character, such as a line break")
-	}
-	c.batchers = map[batchLane]*batcher{}
-	for _, endpoint := range c.endpoints {
-		c.batchers[batchLane{endpoint, false}] = newBatcher(resolver, endpoint, c.login, config)
-		c.batchers[batchLane{endpoint, true}] = newBatcher(resolver, endpoint, c.login, config)
-	}
-	if c.timeout == 0 {
-		c.timeout = 5 * time.Second
-	}
-	if c.timeout < time.Millisecond {
-		return nil, invalid("Timeout must be at least 1ms, not %v: write 5 * time.Second", c.timeout)
-	}
-	if c.log == nil {
-		c.log = slog.Default()
-	}
-	if c.tracer == nil {
-		c.tracer = noTracer{}
-	}
-	return c, nil
 }
 
 // Close closes idle connections. It does not end sessions or release locks.
@@ -229,60 +90,6 @@ func (c *Client) redirect(call string, body Fields) (*Client, Fields, error) {
 	return target.Client.(*Client), body, nil
 }
 
-func fromEnvironment(o *Options) error {
-	if len(o.Endpoints) == 0 {
-		o.Endpoints = strings.Split(or(os.Getenv("TENURE_ENDPOINTS"), "127.0.0.1:2379"), ",")
-	}
-	o.Namespace = or(o.Namespace, os.Getenv("TENURE_NAMESPACE"))
-	if o.Token != "" {
-		return nil
-	}
-	o.User = or(o.User, os.Getenv("TENURE_USER"))
-	if o.User == "" || o.Password != "" {
-		return nil
-	}
-	o.Password = os.Getenv("TENURE_PASSWORD")
-	if file := os.Getenv("TENURE_PASSWORD_FILE"); o.Password == "" && file != "" {
-		text, err := os.ReadFile(file)
-		if err != nil {
-			return fmt.Errorf("tenure: TENURE_PASSWORD_FILE: %w", err)
-		}
-		o.Password = strings.TrimRight(string(text), "\r\n")
-	}
-	if o.Password == "" {
-		return invalid("user %s has no password: set Password or TENURE_PASSWORD_FILE", o.User)
-	}
-	return nil
-}
-
-// tlsConfig returns the given configuration, or else one built from the environment. nil means no
-// TLS.
-func tlsConfig(given *tls.Config) (*tls.Config, error) {
-	authorities, cert := os.Getenv("TENURE_CACERT"), os.Getenv("TENURE_CERT")
-	if given != nil || authorities == "" && cert == "" {
-		return given, nil
-	}
-	config := &tls.Config{MinVersion: tls.VersionTLS12}
-	if authorities != "" {
-		text, err := os.ReadFile(authorities)
-		if err != nil {
-			return nil, fmt.Errorf("tenure: TENURE_CACERT: %w", err)
-		}
-		config.RootCAs = x509.NewCertPool()
-		if !config.RootCAs.AppendCertsFromPEM(text) {
-			return nil, invalid("TENURE_CACERT: %s contains no PEM certificate", authorities)
-		}
-	}
-	if cert != "" {
-		pair, err := tls.LoadX509KeyPair(cert, or(os.Getenv("TENURE_CERT_KEY"), cert))
-		if err != nil {
-			return nil, fmt.Errorf("tenure: TENURE_CERT and TENURE_CERT_KEY: %w", err)
-		}
-		config.Certificates = []tls.Certificate{pair}
-	}
-	return config, nil
-}
-
 const (
 	connectionsMax = 128
 	handshakeMax   = 5 * time.Second
@@ -321,3 +128,16 @@ func or(text, other string) string {
 	}
 	return other
 }
+
+// processName is a human-readable name for this process.
+var processName = sync.OnceValue(func() string {
+	name := filepath.Base(os.Args[0]) + " on " + hostname()
+	return name[:min(len(name), 255)]
+})
+
+var hostname = sync.OnceValue(func() string {
+	host, _ := os.Hostname()
+	return host
+})
+
+var pid = strconv.Itoa(os.Getpid())

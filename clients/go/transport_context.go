@@ -20,6 +20,13 @@ const (
 	requestWaitMax = 20 * time.Second
 )
 
+// unscoped returns a context for the client's own calls. They are sent even after the attempt has
+// ended, and do not wait out an outage.
+func unscoped(ctx context.Context) context.Context {
+	ctx = context.WithValue(ctx, workKey{}, nil)
+	return context.WithValue(ctx, workScopeKey{}, nil)
+}
+
 type begunWork struct {
 	client *Client     // the client that has begun it
 	jobID  string      // empty outside of jobs

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 )
 
@@ -28,6 +29,20 @@ var (
 //
 //	return "", fmt.Errorf("%w: %w", tenure.ErrRetryable, err)
 var ErrRetryable = errors.New("nothing was done")
+
+// ErrAttemptEnded means that a step or a wait has no stored outcome, so this attempt of its job
+// cannot continue. Return from the handler. See [Step] and [WaitFor].
+var ErrAttemptEnded = errors.New("the attempt has ended")
+
+// ErrJobTimeout means that an attempt has exceeded its JobTimeout. The cause of the handler's
+// context wraps it, and so does the error that OnError gets.
+var ErrJobTimeout = errors.New("the attempt timed out")
+
+// errStopping cancels a job's context when the worker's grace period is over.
+var errStopping = errors.New("the worker stopped before the handler had finished")
+
+// errJobCancelled cancels the context of a job that was cancelled.
+var errJobCancelled = fmt.Errorf("the job was cancelled (%w)", ErrCancelled)
 
 // errOtherCluster means that a member has lost its data and founded a new cluster, or that all
 // members have.
@@ -143,6 +158,18 @@ func (r *RefusedError) UnmarshalJSON(text []byte) error {
 	return nil
 }
 
+// JobFailedError means that a job has ended without a result.
+type JobFailedError struct {
+	ID        string // identifies the job
+	State     string // "dead" or "cancelled"
+	LastError string // why it has ended, with the error of its last attempt; empty if it is deleted
+}
+
+// Error names the job, its state and its last error.
+func (e *JobFailedError) Error() string {
+	return strings.TrimSuffix(fmt.Sprintf("tenure: job %s is %s: %s", e.ID, e.State, e.LastError), ": ")
+}
+
 // invalid returns the error for a call that is rejected before it is sent.
 func invalid(format string, args ...any) error {
 	return fmt.Errorf("tenure: %s (%w)", fmt.Sprintf(format, args...), ErrInvalid)
@@ -162,3 +189,39 @@ func isAny(err error, codes ...Code) bool {
 }
 
 func millis(ms int64) time.Duration { return time.Duration(ms) * time.Millisecond }
+
+// Record is a key with its value.
+type Record struct {
+	Key, Value string // any bytes, not only UTF-8
+	Version    uint64 // 1 when the key is created, incremented by each change
+	Revision   uint64 // revision of the key's last change; it never repeats
+	Session    uint64 // the session whose end deletes the key, or 0
+}
+
+// UnmarshalJSON decodes a record in the format of the server.
+func (r *Record) UnmarshalJSON(text []byte) error {
+	var wire struct {
+		Key        string `json:"key"`
+		KeyBytes   []byte `json:"key_bytes"`
+		Value      string `json:"value"`
+		ValueBytes []byte `json:"value_bytes"`
+		Version    uint64 `json:"version,string"`
+		Revision   uint64 `json:"mod_revision,string"`
+		Session    uint64 `json:"session,string"`
+	}
+	if err := json.Unmarshal(text, &wire); err != nil {
+		return err
+	}
+	key, value := either(wire.Key, wire.KeyBytes), either(wire.Value, wire.ValueBytes)
+	*r = Record{key, value, wire.Version, wire.Revision, wire.Session}
+	return nil
+}
+
+func isPermanent(err error) bool {
+	for _, code := range []Code{ErrInvalid, ErrDenied, ErrUnauthenticated, ErrNotFound, ErrTooLarge} {
+		if errors.Is(err, code) {
+			return true
+		}
+	}
+	return false
+}

@@ -1,11 +1,6 @@
 package tenure
 
 import (
-	"maps"
-	"os"
-	"path/filepath"
-	"strconv"
-	"sync"
 	"time"
 )
 
@@ -103,6 +98,9 @@ type options struct {
 	isWebhook    bool
 }
 
+// ttlMin is the shortest TTL that the server grants.
+const ttlMin = time.Second
+
 // waitMax is the longest wait that the server accepts. A longer one lasts until ctx ends.
 const waitMax = 24 * time.Hour
 
@@ -171,55 +169,6 @@ func (o options) waiting(body Fields) Fields {
 	return body
 }
 
-type lockOption Fields
-
-func (l lockOption) apply(o *options) error {
-	maps.Copy(o.fields, l)
-	return nil
-}
-
-func (lockOption) forLock() {}
-
-// Shared shares the lock with other readers. Readers that arrive after a waiting writer wait behind
-// it.
-func Shared() LockOption { return lockOption{"mode": "SHARED"} }
-
-// Permits acquires count of the lock's permits. The first caller sets the total number of permits
-// with of.
-func Permits(count, of int) LockOption {
-	return lockOption{"mode": "PERMITS", "permits": count, "of": of}
-}
-
-// Value is what the holder of an exclusive lock publishes, such as its address: at most 64 KiB. See
-// GetLeader and Publish.
-func Value(value string) LockOption { return lockOption(Fields{}.set("value", []byte(value))) }
-
-// OnUnknown decides what the next caller gets if the work may or may not have been done, because it
-// returned an error or its process died.
-type OnUnknown string
-
-const (
-	// Ask refuses the next caller with ErrNeedsReconcile until a person or Settle has decided. It
-	// is the default.
-	Ask OnUnknown = "ASK"
-	// Retry repeats the work, so it may happen twice.
-	Retry OnUnknown = "RETRY"
-	// Skip counts the work as done if its process died or lost contact, so it may never have
-	// happened. After an error of the work, it is like Ask. Only Once and Step accept it.
-	Skip OnUnknown = "SKIP"
-)
-
-func (d OnUnknown) apply(o *options) error {
-	if d != Ask && d != Retry && d != Skip {
-		return invalid("unknown OnUnknown %q: use Ask, Retry or Skip", string(d))
-	}
-	o.onUnknown, o.hasOnUnknown = d, true
-	return nil
-}
-
-func (OnUnknown) forOnce() {}
-func (OnUnknown) forStep() {}
-
 // Retention is how long a result is stored: by default 30 days for Once, and 24 hours for
 // Idempotent. A later call with a longer retention extends it, and no call shortens it.
 //
@@ -248,25 +197,6 @@ func (Retention) forJob()      {}
 func (Retention) forQueue()    {}
 func (Retention) forSchedule() {}
 
-// IdempotencyKey identifies a job in its queue, or a reservation in its pool, so that a repeat does
-// not add another. It has at most 512 bytes, and stays used for the KeyRetention. A repeat with
-// another payload or quantity gets ErrMismatch.
-func IdempotencyKey(key Key) KeyOption { return keyOption{"key", key} }
-
-type keyOption struct {
-	field string
-	key   Key
-}
-
-func (k keyOption) apply(o *options) (err error) {
-	o.fields[k.field], err = KeyText(k.key)
-	return err
-}
-
-func (keyOption) forSchedule() {}
-func (keyOption) forJob()      {}
-func (keyOption) forReserve()  {}
-
 // KeyRetention is how long a key stays used after its job, reservation or request has ended: from a
 // minute to 100 years, by default 7 days. If Idempotent no longer has the response, a retry gets
 // 409 and does not run.
@@ -282,16 +212,3 @@ func (KeyRetention) forSchedule() {}
 func (KeyRetention) forJob()      {}
 func (KeyRetention) forReserve()  {}
 func (KeyRetention) forTake()     {}
-
-// processName is a human-readable name for this process.
-var processName = sync.OnceValue(func() string {
-	name := filepath.Base(os.Args[0]) + " on " + hostname()
-	return name[:min(len(name), 255)]
-})
-
-var hostname = sync.OnceValue(func() string {
-	host, _ := os.Hostname()
-	return host
-})
-
-var pid = strconv.Itoa(os.Getpid())

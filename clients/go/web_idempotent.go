@@ -513,7 +513,7 @@ func (m *middleware) scopeFor(r *http.Request, caller string) string {
 
 // runHandler runs the handler under an attempt, and records the response that will end it.
 func (m *middleware) runHandler(
-	ctx context.Context, w http.ResponseWriter, r *http.Request, a *attempt, body []byte, wrapped *wrappedRequest,
+	ctx context.Context, w http.ResponseWriter, r *http.Request, a *onceAttempt, body []byte, wrapped *wrappedRequest,
 ) {
 	working, returned := a.start(ctx, outliveRecord)
 	defer returned()
@@ -558,6 +558,44 @@ func (m *middleware) optionsFor(r *http.Request, body []byte) options {
 		}
 	}
 	return o
+}
+
+// Response is what the retries of a settled request get.
+type Response struct {
+	Status int         // 200 to 599; 0 means 200
+	Header http.Header // may be nil
+	Body   string      // not stored if it has more than 256 KiB
+}
+
+// encodeSettledResponse returns the stored form of a verdict, for Idempotent.
+func encodeSettledResponse(verdict Verdict) (Fields, error) {
+	if verdict.failure != nil {
+		return nil, invalid("Failed decides nothing for a request: use WasDone with a tenure.Response, such as a 402")
+	}
+
+	value := verdict.result
+	response, ok := value.(Response)
+	if !ok {
+		return nil, invalid("WasDone got a %T, but Idempotent needs a tenure.Response", value)
+	}
+	status := cmp.Or(response.Status, http.StatusOK)
+	if status < 200 || status > 599 {
+		return nil, invalid("WasDone got the status %d: it must be from 200 to 599", status)
+	}
+
+	result := Fields{"status": status, "replaceable": isReplaceable(status, response.Header)}
+	if len(response.Body) > resultMax {
+		return result.with(notRetained([]byte(response.Body))), nil
+	}
+
+	headers := []Fields{}
+	for name, values := range response.Header {
+		for _, value := range values {
+			headers = append(headers, Fields{"name": name, "value": value})
+		}
+	}
+	result["headers"] = headers
+	return result.set("body", []byte(response.Body)), nil
 }
 
 // readBody returns the bytes that the client has sent.
@@ -675,7 +713,7 @@ func (r *replay) httpStatus() int {
 
 // keyedRun is a request whose handler runs under an attempt.
 type keyedRun struct {
-	attempt         *attempt
+	attempt         *onceAttempt
 	name, note      string
 	hasForgeryToken bool
 	isWebhook       bool

@@ -1,0 +1,199 @@
+package tenure
+
+import (
+	"context"
+	"errors"
+	"reflect"
+	"runtime"
+	"strings"
+	"time"
+)
+
+type workScopeKey struct{}
+
+func workScopeOf(ctx context.Context) *workScope {
+	scope, _ := ctx.Value(workScopeKey{}).(*workScope)
+	return scope
+}
+
+// callerOf returns the scope that calls a step, even if ctx does not come from the handler.
+func (t *stepTracker) callerOf(ctx context.Context) *workScope {
+	if scope := workScopeOf(ctx); scope != nil && scope.steps == t {
+		return scope
+	}
+	return t.root
+}
+
+// run runs a step or a wait. Every error except a stored failure ends the job's attempt.
+func (t *stepTracker) run(
+	ctx context.Context, kind scopeKind, name string, body func(*workScope) error,
+) error {
+	scope, err := t.callerOf(ctx).begin(ctx, kind, name)
+	if err != nil {
+		return err
+	}
+
+	err = recovering(func() error { return body(scope) })
+	_, isStored := err.(*FailedError)
+	if err != nil && !isStored {
+		err = scope.endAttempt(err)
+	}
+
+	// Note the failure while its step still runs, so that the handler cannot return in between.
+	isForHandler := isStored && !scope.parent.isNested()
+	if isForHandler {
+		t.noteHeldFailure(name)
+	}
+	scope.finish()
+
+	if err != nil {
+		scope.holdError()
+	}
+	if isStored {
+		t.noteFailure(name, isForHandler && !t.isCancelledBranch(ctx))
+	}
+	return err
+}
+
+// begin returns the scope of a new step, Once or wait, which counts as running until finish.
+func (s *workScope) begin(ctx context.Context, kind scopeKind, name string) (*workScope, error) {
+	if s == nil {
+		return nil, nil
+	}
+	t := s.steps
+	scope := &workScope{steps: t, parent: s, kind: kind, name: name, ctx: unobserved(ctx)}
+
+	err := t.admit(scope)
+	if err == nil {
+		return scope, nil
+	}
+
+	if errors.As(err, new(lateCallError)) {
+		t.report(err)
+	}
+	if isRejection(err) {
+		err = scope.attemptEndedBy(err)
+	}
+	s.holdError()
+	return nil, err
+}
+
+// holdError delays an error on its way to the handler until no step or Once is running. An error
+// inside other work must not wait, because that work is waiting for it.
+func (s *workScope) holdError() {
+	t := s.steps
+	if s.isNested() {
+		return
+	}
+
+	limit := time.After(t.errorWait)
+	for {
+		isBusy, mayBegin, changed := t.activity()
+		if !isBusy && !mayBegin {
+			return
+		}
+
+		// A stored failure lets the attempt continue, so another goroutine may be between two
+		// steps. An errgroup would cancel the second in every attempt, and the job could never end.
+		var quiet <-chan time.Time
+		if !isBusy {
+			quiet = time.After(t.stepGap)
+		}
+
+		select {
+		case <-changed:
+			continue
+		case <-quiet:
+		case <-limit:
+		case <-t.ctx.Done():
+		}
+		return
+	}
+}
+
+// checkCall refuses a call from a scope that has ended, unless it is a read, renews or releases a
+// lease, or reports on work that has begun.
+func checkCall(ctx context.Context, call string, body Fields) error {
+	scope := workScopeOf(ctx)
+	if scope == nil {
+		return nil
+	}
+
+	switch _, verb, _ := strings.Cut(call, ":"); verb {
+	case "", "get", "range", "history", "watch", "poll", "heartbeat", "cancel-wait":
+		return nil
+	}
+	switch call {
+	case "sessions:renew", "sessions:end", "locks:release", "reservations:extend", "reservations:cancel",
+		"services:drain", "services:deregister", "idempotency:complete", "idempotency:fail":
+		return nil
+	}
+
+	err := scope.admitChange(call, body)
+	if err != nil {
+		scope.holdError()
+	}
+	return err
+}
+
+// keyedCallIn names the call that uses a key in a request, or in a part of a transaction. If there
+// is none, it returns "".
+func keyedCallIn(call string, body Fields) string {
+	hasKey := body["key"] != nil && body["key"] != ""
+	switch call {
+	case "idempotency:once", "once":
+		return "Once"
+	case "reservations:reserve", "reserve":
+		if hasKey && body["confirm"] == true {
+			return "Take"
+		} else if hasKey {
+			return "Reserve"
+		}
+	case "jobs":
+		if hasKey {
+			return "Enqueue"
+		}
+	case "queues:enqueue", "job_enqueue", "txn:run", "then", "otherwise":
+		for name, value := range body {
+			parts, _ := value.([]Fields)
+			if part, isSingle := value.(Fields); isSingle {
+				parts = []Fields{part}
+			}
+			for _, part := range parts {
+				if found := keyedCallIn(name, part); found != "" {
+					return found
+				}
+			}
+		}
+	}
+	return ""
+}
+
+// The functions that show what a goroutine is running. Its context cannot: goroutines share one,
+// and a closure can easily use the handler's context instead of the work's.
+const (
+	handlerFrame = "callHandler"
+	stepFrame    = "runStep[...]"
+	workFrame    = "runOnce[...]" // a step or Once
+)
+
+// isOnStack reports whether this goroutine is inside a function of this package.
+func isOnStack(function string) bool {
+	callers := make([]uintptr, 64)
+	count := runtime.Callers(0, callers)
+	for count == len(callers) {
+		callers = make([]uintptr, 2*count)
+		count = runtime.Callers(0, callers)
+	}
+
+	function = reflect.TypeFor[Job]().PkgPath() + "." + function
+	frames := runtime.CallersFrames(callers[:count])
+	for more := true; more; {
+		var frame runtime.Frame
+		frame, more = frames.Next()
+		if frame.Function == function {
+			return true
+		}
+	}
+	return false
+}
