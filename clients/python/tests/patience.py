@@ -6,7 +6,7 @@ import time
 from types import SimpleNamespace
 from typing import Any, Callable, Dict, List, Tuple
 
-from tenure._jobs import job as _job
+from tenure._jobs import attempt as _attempt
 from tenure._jobs import thread_worker as _thread_worker
 from tenure._jobs import worker as _worker
 from tenure._leases import lease as _lease
@@ -28,7 +28,7 @@ LIMITS: List[Tuple[Dict[str, Any], str, float]] = [
     (vars(_core), "FORK_TIMEOUT", SOON),
     (vars(_core), "STOP_TIMEOUT", SOON),
     (vars(_http), "CONNECT_TIMEOUT", SOON),
-    (vars(_job), "ABANDON_AFTER", SOON),
+    (vars(_attempt), "ABANDON_AFTER", SOON),
     (vars(_worker), "PATIENCE", SOON),
     (vars(_worker), "RECEIVE_TIMEOUT", SOON),
     (vars(_thread_worker), "REPORT_TIMEOUT", SOON),

@@ -12,6 +12,7 @@ import pytest
 import tenure
 from conftest import Network, Programs
 from patience import LONG, SOON, skip, until
+from tenure._jobs.attempt import JobAttempt
 from test_queue import read_job
 
 
@@ -83,17 +84,17 @@ def test_a_handover_waits_for_running_steps(
     def charge(job: Any) -> None:
         worker.stop()
         skip(SOON)
-        until(lambda: job._steps._waiting or mail.called, "the call of the next step")
+        until(lambda: job._attempt._waiting or mail.called, "the call of the next step")
 
     def handle(job: Any) -> None:
         job.step("order", lambda step: None, ttl=LONG)
         with ThreadPoolExecutor() as pool:
             pool.submit(job.step, "charge", lambda step: charge(job), ttl=LONG)
-            until(job._is_handover_due)
+            until(job._attempt._grace.is_half_over)
             pool.submit(job.step, "mail", mail, ttl=LONG).result()
 
     async def send_mail(job: Any) -> None:
-        await asyncio.to_thread(until, job._is_handover_due)
+        await asyncio.to_thread(until, job._attempt._grace.is_half_over)
         await job.step("mail", mail, ttl=LONG)
 
     async def handle_async(job: Any) -> None:
@@ -126,9 +127,9 @@ def test_the_outcome_of_a_handler_is_reported_until_the_grace_period_ends(
     client: tenure.Client, has_run: bool
 ) -> None:
     worker = client.worker("unused", Mock(), grace=LONG)
-    job = Mock(_has_started=False, _is_interrupted=False, _timeout=LONG)
+    job = Mock(_attempt=JobAttempt("1", Mock(), Mock(), LONG, max_attempts=1))
     if has_run:
-        tenure.Job._start(job)
+        job._attempt.start(worker._grace)
     worker._unreported[job] = ("/v1/queues:release", {})
     worker.stop()
 
@@ -145,7 +146,7 @@ def test_a_job_that_ends_does_not_restart_the_grace_period(client: tenure.Client
     worker.stop()
 
     skip(SOON)
-    client._core.run(worker._call(Mock(**{"_steps.error_to_report.return_value": None}), Mock()))
+    client._core.run(worker._call(Mock(**{"_attempt.error_to_report.return_value": None}), Mock()))
     assert not worker._has_time(SOON)
 
 
@@ -189,7 +190,7 @@ def test_a_handler_that_ignores_the_stop_uses_an_attempt(
 ) -> None:
     source = f"""
 import asyncio, contextlib, os, signal, time, tenure
-tenure._jobs.thread_worker.REPORT_TIMEOUT = tenure._jobs.job.ABANDON_AFTER = 0
+tenure._jobs.thread_worker.REPORT_TIMEOUT = tenure._jobs.attempt.ABANDON_AFTER = 0
 
 def handle(job):
     print(job.token)

@@ -44,7 +44,7 @@ def deliver(client: tenure.Client, queue: str, handler: Any, is_async: bool = Fa
         return handler(job)
 
     with working(queue, handle, is_async, visibility=LONG):
-        until(lambda: jobs and jobs[0]._scope.has_exited, "the end of the handler")
+        until(lambda: jobs and jobs[0]._attempt.has_exited, "the end of the handler")
     return read_job(client, id)
 
 
@@ -190,7 +190,7 @@ def test_a_grant_is_given_back_if_the_job_was_cancelled_meanwhile(
 ) -> None:
     def handle(job: tenure.Job) -> None:
         network.intercept = lambda request: (
-            setattr(job, "_cancel_requested", True) if request.url.endswith(":begin") else None
+            job._request_cancel() if request.url.endswith(":begin") else None
         )
         job.step("mail", mail, ttl=LONG)
 

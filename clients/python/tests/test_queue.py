@@ -24,7 +24,7 @@ import tenure
 from conftest import Network, Programs, Server
 from patience import LONG, SOON, outlive, outstay, skip, until
 from tenure._jobs import async_worker, thread_worker
-from tenure._jobs import job as _job
+from tenure._jobs import attempt as _attempt
 from tenure._jobs import worker as _worker
 from tenure._leases.lease import keep_renewed
 from tenure._transport.flows import ApiRequest, ApiResponse, Do, Flow, NoResponse
@@ -683,7 +683,7 @@ def test_only_an_explicit_decision_counts_after_a_handler_saw_its_timeout(
 def test_heartbeats_continue_while_a_handler_ends(
     client: tenure.Client, name: str, is_async: bool, limits: pytest.MonkeyPatch
 ) -> None:
-    limits.setattr(_job, "ABANDON_AFTER", math.inf)
+    limits.setattr(_attempt, "ABANDON_AFTER", math.inf)
     id = client.enqueue(name, "", max_attempts=1).id
     outlived: List[tenure.Job] = []
 
@@ -726,7 +726,7 @@ def test_a_handler_that_ignores_its_timeout_is_abandoned(
     options: Dict[str, Any] = {"job_timeout": 60, "on_error": lambda e, job: errors.append(e)}
     with working(name, in_task if is_async else in_thread, is_async, visibility=LONG, **options):
         until(lambda: hung, "the handler")
-        skip(60 + _job.ABANDON_AFTER)
+        skip(60 + _attempt.ABANDON_AFTER)
         await_state(client, second, "done")
         assert hung[0]._lease.lost()
         with pytest.raises(tenure.JobTimeoutError):
@@ -749,7 +749,7 @@ def test_a_program_ends_without_waiting_for_an_abandoned_handler(
 ) -> None:
     text = """
 import asyncio, contextlib, sys, threading, tenure
-tenure._jobs.job.ABANDON_AFTER = 0.1
+tenure._jobs.attempt.ABANDON_AFTER = 0.1
 def in_threads():
     def work(job):
         worker.stop()
@@ -774,7 +774,7 @@ async def in_tasks():
 def test_a_handler_that_blocks_the_event_loop_loses_its_job_after_the_timeout(
     client: tenure.Client, name: str, limits: pytest.MonkeyPatch
 ) -> None:
-    limits.setattr(_job, "ABANDON_AFTER", 0.1)
+    limits.setattr(_attempt, "ABANDON_AFTER", 0.1)
     id = client.enqueue(name, "", max_attempts=1).id
     expired = threading.Event()
 
@@ -789,7 +789,7 @@ def test_a_handler_that_blocks_the_event_loop_loses_its_job_after_the_timeout(
 def test_a_worker_with_too_many_abandoned_threads_stops(
     client: tenure.Client, name: str, limits: pytest.MonkeyPatch
 ) -> None:
-    limits.setattr(_job, "ABANDON_AFTER", 0)
+    limits.setattr(_attempt, "ABANDON_AFTER", 0)
     limits.setattr(thread_worker, "ABANDONED_MAX", 3)
     ids = [client.enqueue(name, "", max_attempts=1).id for _ in range(4)]
     may_end = threading.Event()

@@ -14,7 +14,7 @@ import pytest
 import tenure
 from conftest import Network
 from patience import LONG, SOON, outlive, skip, until
-from tenure._jobs import job as _job
+from tenure._jobs import attempt as _attempt
 from tenure._primitives import reservations
 from tenure._transport.flows import NoResponse
 from test_queue import await_state, both_workers, read_job, working
@@ -217,7 +217,7 @@ def test_an_abandoned_handler_loses_its_leases_but_its_results_count(
     id = client.enqueue(name, "", max_attempts=1).id
     with working(name, handle, False, job_timeout=SOON, visibility=LONG):
         thread, *leased = until(lambda: held, "the work")
-        skip(SOON + _job.ABANDON_AFTER)
+        skip(SOON + _attempt.ABANDON_AFTER)
         await_state(client, id, "dead")
         assert not any(one._lease.needs_renewal() for one in leased)
         assert shared._lease.needs_renewal()

@@ -175,7 +175,7 @@ def test_returning_while_a_step_runs_makes_the_job_dead(
 
         def charge(step: tenure.Attempt) -> object:
             began.set()
-            until(lambda: job._steps.errors)
+            until(lambda: job._attempt.has_cause)
             return Mock(side_effect=[ending])()
 
         ThreadPoolExecutor().submit(lambda: job.step("charge", charge))
@@ -394,7 +394,7 @@ def test_a_failed_attempt_outranks_an_earlier_snooze(client: tenure.Client, name
 
         def charge(step: tenure.Attempt) -> None:
             began.set()
-            until(lambda: job._steps.errors)
+            until(lambda: job._attempt.has_cause)
             raise TimeoutError
 
         ThreadPoolExecutor().submit(lambda: job.step("charge", charge))
@@ -432,7 +432,7 @@ def test_a_task_group_reports_the_cause_of_its_cancellations(
 
 
 async def await_held_errors(job: tenure.Job, count: int) -> None:
-    await asyncio.to_thread(until, lambda: len(job._steps._waiting) == count)
+    await asyncio.to_thread(until, lambda: len(job._attempt._waiting) == count)
 
 
 @pytest.mark.skipif(sys.version_info < (3, 11), reason="needs TaskGroup")
@@ -478,7 +478,7 @@ def test_a_failure_waits_for_a_branch_between_two_steps(
 
         def quote(step: tenure.Attempt) -> None:
             began.set()
-            until(lambda: job._steps._waiting)
+            until(lambda: job._attempt._waiting)
 
         def book() -> None:
             job.step("quote", quote)

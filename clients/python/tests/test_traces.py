@@ -18,7 +18,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import SpanKind, StatusCode
 from patience import LONG, SOON, skip, until
 from tenure._jobs import async_worker
-from tenure._jobs import job as _job
+from tenure._jobs import attempt as _attempt
 from tenure._transport import traces as _traces
 from test_queue import await_state, both_workers, read_job, working
 
@@ -130,7 +130,7 @@ def test_the_span_of_an_abandoned_handler_ends_with_its_attempt(
     id = client.enqueue(name, "", max_attempts=1).id
     with working(name, in_task if is_async else in_thread, is_async, job_timeout=60):
         assert began.wait(SOON)
-        skip(60 + _job.ABANDON_AFTER)
+        skip(60 + _attempt.ABANDON_AFTER)
         await_state(client, id, "dead")
         assert [failure(span) for span in traces.named(f"process {name}")] == ["timeout"]
         may_end.set()

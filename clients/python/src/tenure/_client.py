@@ -23,8 +23,8 @@ from typing import (
 
 from ._jobs import queues as _queues
 from ._jobs.async_worker import AsyncWorker
+from ._jobs.attempt import GRACE
 from ._jobs.handles import AsyncEnqueuedJob, AsyncJobHandle, JobHandle
-from ._jobs.job import GRACE
 from ._jobs.queues import AsyncSchedule, JobOptions, Schedule
 from ._jobs.thread_worker import Worker
 from ._jobs.worker import JOB_TIMEOUT, ErrorHook, Handler, WorkerBase

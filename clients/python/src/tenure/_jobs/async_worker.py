@@ -23,11 +23,10 @@ from .._transport.context import outside_of_work
 from .._transport.core import Core, Json
 from .._transport.errors import LostError, TenureError
 from .._transport.flows import Flow, Pause, has_run
-from . import job as _job
-from . import reports, sigterm
+from . import attempt, reports, sigterm
+from .attempt import Handover, StopReason
 from .job import Job
 from .local_end import POLL_PAUSE
-from .steps import Handover
 from .worker import (
     CANCEL_WAIT,
     EXITS,
@@ -137,11 +136,11 @@ class _Supervisor:
         """Returns when the task is done, or must be abandoned."""
         job = self._job
         # Until the handler starts, its task watches the lease, and the time limit does not count.
-        while not (job._has_started or self._task.done()):
+        while not (job._attempt.has_started or self._task.done()):
             await self._wait_briefly(POLL_PAUSE)
 
-        self._abandon_at = min(self._abandon_at, job._deadline + _job.ABANDON_AFTER)
-        await self._wait_until(job._deadline)
+        self._abandon_at = min(self._abandon_at, job._attempt.deadline + attempt.ABANDON_AFTER)
+        await self._wait_until(job._attempt.deadline)
         self._cancel()
 
         # Give a cancelled handler time to end.
@@ -167,8 +166,8 @@ class _Supervisor:
         except asyncio.CancelledError:
             if job._exits:
                 raise
-            job._is_interrupted = True
-            self._abandon_at = min(self._abandon_at, now() + _job.ABANDON_AFTER)
+            job._attempt.ask_to_stop(StopReason.INTERRUPTED)
+            self._abandon_at = min(self._abandon_at, now() + attempt.ABANDON_AFTER)
             self._cancel()
 
     def _check_lease(self) -> None:
@@ -182,18 +181,18 @@ class _Supervisor:
             # The cancellation has missed any task that the handler was not awaiting. Older versions
             # of Python do not show which tasks it has reached.
             if sys.version_info >= (3, 11):
-                job._in_progress.cancel_unprotected()
-        elif job._lease.has_ended() or not job._in_progress.defers_cancellation():
+                job._attempt.in_progress.cancel_unprotected()
+        elif job._lease.has_ended() or not job._attempt.in_progress.defers_cancellation():
             self._cancel()
         else:
-            has_cancelled_work = job._in_progress.cancel_unprotected()
+            has_cancelled_work = job._attempt.in_progress.cancel_unprotected()
             if has_cancelled_work:
-                job._scope.saw_cancellation = True
+                job._attempt.note_stop_seen()
 
     def _cancel(self) -> None:
         if self._task.cancel():
             self._has_cancelled = True
-            self._job._scope.saw_cancellation = True
+            self._job._attempt.note_stop_seen()
 
     def _cancel_from_any_thread(self) -> None:
         with contextlib.suppress(RuntimeError):  # The program has ended its event loop.
@@ -226,18 +225,18 @@ class AsyncWorker(WorkerBase):
         if not task.done():
             # The handler has ignored its cancellation.
             _disown(task)
-            if job._has_timed_out():
+            if job._attempt.has_timed_out():
                 abandon_overdue(job)
-            job._abandon("the worker has stopped")
+            job._attempt.abandon("the worker has stopped")
             raise LostError(f"job {job.id} is lost: the worker has stopped")
 
-        if job._scope.saw_cancellation:
+        if job._attempt.has_seen_stop:
             # Cancelling a task does not stop the thread of `asyncio.to_thread`.
-            job._scope.is_abandoned = True
+            job._attempt.ask_to_stop(StopReason.ABANDONED)
         try:
             await task
         except asyncio.CancelledError as error:
-            if job._is_interrupted and not job._has_started:
+            if job._attempt.is_interrupted and not job._attempt.has_started:
                 raise Handover() from None
             job.check()
             raise RuntimeError("the handler has awaited something that was cancelled") from error
@@ -247,16 +246,14 @@ class AsyncWorker(WorkerBase):
         await self._start_gate.wait(ready_at)
         await self._core.run_async(self._admit(job))
 
-        job._is_async = True
-        job._steps.enter_handler()
         try:
-            with job._scope:
+            with job._attempt.in_task():
                 try:
                     result = self._handlers[job.queue](job)
                     if inspect.isawaitable(result):
                         result = await result
                     has_run(result)
-                    job._steps.check_awaited()
+                    job._attempt.check_awaited()
                 except EXITS:
                     raise
                 except BaseException:
@@ -271,8 +268,7 @@ class AsyncWorker(WorkerBase):
             raise
 
         # The next handler may block the event loop before the stage of this job continues.
-        has_step_failed = job._steps.errors or job._steps.fatal_error is not None
-        job._needs_ack = not (has_step_failed or job._scope.saw_cancellation)
+        job._needs_ack = job._attempt.result_counts()
 
     def _watch_event_loop(self, drained: asyncio.Future[None]) -> Flow[None]:
         """Runs in the background thread, and acknowledges finished jobs while the event loop is
@@ -351,11 +347,11 @@ class AsyncWorker(WorkerBase):
         """Waits for the grace period, or for another cancellation."""
         self.stop()
         try:
-            while not pool.drained.done() and self._has_time(self._grace):
+            while not pool.drained.done() and self._has_time(self._grace.seconds):
                 await asyncio.wait([pool.drained], timeout=STOPPING_POLL)
         finally:
             self._report_later()
             for job in self._running:
-                job._is_interrupted = True
+                job._attempt.ask_to_stop(StopReason.INTERRUPTED)
             pool.cancel()
         await asyncio.wait([pool.drained])

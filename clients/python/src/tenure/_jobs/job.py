@@ -6,6 +6,7 @@ must stop: the lease is lost, the job is cancelled or has timed out, or its work
 
 from __future__ import annotations
 
+import contextlib
 import json
 from datetime import timedelta
 from typing import (
@@ -23,37 +24,35 @@ from typing import (
 )
 
 from .._leases import django_db
-from .._leases.lease import WorkLease, keep_renewed, revive
+from .._leases.lease import Lease, WorkLease, keep_renewed, revive
 from .._leases.session import TTL
 from .._once.failures import FailsWith
-from .._once.scope import WorkScope, current_work
 from .._once.settle import SettleResult, UnknownAttempt
-from .._once.work import Attempt, Work, begin_body
+from .._once.work import Attempt, begin_body
 from .._transport import traces
-from .._transport.clock import now
-from .._transport.context import BegunWork, Binding, LeaseOwner
 from .._transport.core import Core, Json, milliseconds, read_payload
-from .._transport.errors import InvalidError, JobTimeoutError, LostError, Reject, RetryableError
-from .._transport.flows import Flow
+from .._transport.errors import (
+    InvalidError,
+    LostError,
+    TenureError,
+    message_of,
+)
+from .._transport.flows import Flow, Pause
+from .._transport.threads import mutex
+from .attempt import JobAttempt, StopReason
 from .handles import tick_of
-from .local_end import WorkInProgress
-from .progress import Progress
-from .steps import Handover, JobSteps, StepWork, Suspension, Wait, ends_attempt_if_misused
+from .steps import JobSteps, StepWork, Wait, ends_attempt_if_misused
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 T = TypeVar("T")
 
-GRACE = 30.0
-# How long a handler may take to end after its attempt has timed out, or its task was cancelled
-# at the end of the grace period.
-ABANDON_AFTER = 5.0
+
+PROGRESS_BYTES_MAX = 16 << 10
+PROGRESS_INTERVAL = 1.0
 
 _HEARTBEAT = "/v1/queues:heartbeat"
-
-# The errors that say how an attempt ends, even after its time limit or the worker's stop.
-EXPLICIT_ERRORS = (RetryableError, Reject, JobTimeoutError, Handover, Suspension)
 
 
 class StepOptions(TypedDict, total=False):
@@ -61,32 +60,6 @@ class StepOptions(TypedDict, total=False):
     settle: Optional[Callable[[UnknownAttempt], SettleResult]]
     ttl: float
     allow_transaction: bool
-
-
-class HandlerScope(LeaseOwner):
-    """One call of a job's handler."""
-
-    has_exited = False
-    is_abandoned = False
-
-    def __init__(self, steps: JobSteps) -> None:
-        self.saw_cancellation = False
-        """It may have given up halfway, so returning does not complete its job."""
-        self.work = WorkScope(job=steps)
-
-    def __enter__(self) -> None:
-        self._binding = Binding(work=self.work, owner=self)
-        self._binding.__enter__()
-
-    def __exit__(self, *error: object) -> None:
-        self.has_exited = True
-        self.work.begun = None
-        self._binding.__exit__()
-
-    def check_not_abandoned(self) -> None:
-        if self.is_abandoned:
-            self.saw_cancellation = True
-            raise LostError("the worker has abandoned this handler")
 
 
 class Job:
@@ -113,36 +86,19 @@ class Job:
         self._step_scope: str = job["step_scope"]
         self._trace_context = traces.carrier_of(job)
 
-        # What can end the attempt early.
-        self._timeout = timeout
-        self._deadline = now() + timeout
-        """Until the handler starts, this limits how long a blocked worker keeps the job."""
+        self._lease: Lease = WorkLease(f"job {self.id}", int(job["visibility_ms"]) / 1000, began)
+        self._steps = JobSteps(self, timeout)
+        self._attempt: JobAttempt = self._steps.attempt
+
+        # The worker sets these.
         self._latest_start: Callable[[], float] = lambda: began
         """Returns when the worker last started any handler."""
-        self._lease = WorkLease(f"job {self.id}", int(job["visibility_ms"]) / 1000, began)
-        self._cancel_requested = False
-        """An operator or a program has cancelled the job."""
-        self._is_cancelled = False
-        """That request has taken effect, because no step or `once` was running."""
-        self._is_interrupted = False
-        """The worker has stopped, and no longer waits for the handler."""
-
-        # The worker sets these when it starts the handler.
         self._stop: Callable[[], None] = lambda: None
         """Cancels the task of an async handler."""
-        self._is_handover_due: Callable[[], bool] = lambda: False
-        self._grace = GRACE
-        self._grace_left: Callable[[], float]
         self._call_on_error: Callable[[Exception, Job], Flow[None]]
         self._span: traces.Span
-        self._has_started = False
-        self._is_async = False
 
-        # The handler's progress.
-        self._steps = JobSteps(self)
-        self._scope = HandlerScope(self._steps)
-        self._scope.work.begun = BegunWork(core, self._is_wanted)
-        self._in_progress = WorkInProgress()
+        # What is on its way to the server.
         self._progress = Progress(self)
         self._result: Json = {}
         self._exits = False
@@ -286,7 +242,7 @@ class Job:
     def cancel_requested(self) -> bool:
         """Whether someone has cancelled the job. That interrupts no running step or `once`, so
         long work can read this to end early."""
-        return self._cancel_requested
+        return self._attempt.cancel_requested
 
     @property
     def cancelled(self) -> bool:
@@ -306,92 +262,25 @@ class Job:
         An outage does not make it raise inside a step or `once` that has neither `retry` nor
         `settle`, because no other worker can begin that work. A cancellation makes it raise only
         after the running steps and `once` calls have ended: see `cancel_requested`."""
-        is_protected = self._is_caller_protected()
-        try:
-            if self._has_timed_out():
-                raise self._timeout_error()
-            self._lease.check(ignore_local_end=is_protected)
-            if self._is_cancelled:
-                raise LostError(f"job {self.id} is cancelled")
-            if self._is_interrupted:
-                raise LostError(f"job {self.id} is lost: the worker has stopped")
-            if self._scope.saw_cancellation and not is_protected:
-                raise LostError(f"job {self.id} was not renewed in time")
-        except LostError:
-            self._scope.saw_cancellation = True
-            raise
-
-    def _start(self) -> None:
-        """Starts the time limit of the handler."""
-        # The background thread may read both fields between these statements.
-        self._deadline = now() + self._timeout
-        self._has_started = True
-
-    def _check_before_step(self) -> None:
-        self.check()
-        if self._cancel_requested:
-            raise LostError(f"job {self.id} is cancelled")
-
-    def _is_caller_protected(self) -> bool:
-        caller = current_work()
-        if caller.running_job() is self._steps:
-            return caller.is_in_protected_work()
-
-        # A thread without the handler's context may belong to any of its running work.
-        return self._in_progress.is_all_protected()
+        self._attempt.check()
 
     def _request_cancel(self) -> None:
-        self._cancel_requested = True
-        self._cancel_if_idle()
-
-    def _end_work(self, work: Work) -> None:
-        self._in_progress.remove(work)
+        self._attempt.ask_to_stop(StopReason.CANCEL_REQUESTED)
         self._cancel_if_idle()
 
     def _cancel_if_idle(self) -> None:
-        """Interrupting a step or `once` would leave its outcome unknown."""
-        if self._cancel_requested and not (self._is_cancelled or self._in_progress.all()):
-            self._is_cancelled = True
+        if self._attempt.cancel_if_idle():
             self._stop()
 
     def _revive(self) -> Flow[None]:
         """Renews the lease at once if it has only ended on this worker's clock."""
-        if self._is_wanted():
+        if self._attempt.is_wanted():
             yield from revive(
                 self._core, self._lease, _HEARTBEAT, receipt(self), self._on_heartbeat
             )
 
-    def _abandon(self, reason: str) -> None:
-        """Stops renewing the job, and all leases of its handler."""
-        self._scope.is_abandoned = True
-        self._lease.end(reason)
-
-    def _is_wanted(self) -> bool:
-        """Whether the attempt may continue, at least once a server responds again."""
-        is_stopped = self._is_cancelled or self._is_interrupted
-        return not (is_stopped or self._has_timed_out() or self._lease.has_ended())
-
-    def _has_timed_out(self) -> bool:
-        return now() >= self._deadline
-
     def _is_overdue(self) -> bool:
-        """Whether it is time to abandon the handler."""
-        # Each of the handlers before this one may block the worker for a whole time limit.
-        is_waiting = not self._has_started
-        if is_waiting and now() < self._latest_start() + self._timeout + ABANDON_AFTER:
-            return False
-        return now() >= self._deadline + ABANDON_AFTER
-
-    def _timeout_error(self) -> JobTimeoutError:
-        return JobTimeoutError(f"the attempt timed out after {self._timeout:g} s")
-
-    def _as_reported(self, error: Exception) -> Exception:
-        """After the time limit, any error other than an explicit decision counts as the timeout."""
-        if isinstance(error, EXPLICIT_ERRORS) or not self._has_timed_out():
-            return error
-        timeout = self._timeout_error()
-        timeout.__cause__ = error
-        return timeout
+        return self._attempt.is_overdue(self._latest_start())
 
     def _send_heartbeats(self) -> Flow[None]:
         """Renews the lease until it ends, and then stops the handler."""
@@ -409,13 +298,49 @@ class Job:
         """Acts on the response to a heartbeat. Returns the lease's new ttl in milliseconds."""
         if heartbeat["cancel_requested"]:
             self._request_cancel()
-        if self._is_overdue() and not self._scope.has_exited:
+        if self._is_overdue() and not self._attempt.has_exited:
             # The worker cannot abandon a handler that blocks its event loop, so give up the job.
-            self._abandon("it has timed out")
+            self._attempt.abandon("it has timed out")
         return int(heartbeat["remaining_ms"])
 
     def __repr__(self) -> str:
         return f"<Job {self.id} of {self.queue}, attempt {self.attempt}>"
+
+
+class Progress:
+    """The newest progress report. The background thread sends it as an extra heartbeat, so no
+    handler waits."""
+
+    def __init__(self, job: Job) -> None:
+        self._job = job
+        self._newest = ""
+        self._sent = ""
+        self._is_sending = False
+        self._mutex = mutex()
+
+    def report(self, text: str) -> None:
+        encoded = message_of(text).encode(errors="replace")
+        with self._mutex:
+            self._newest = encoded[:PROGRESS_BYTES_MAX].decode(errors="ignore")
+            if self._is_sending:
+                return
+            self._is_sending = True
+
+        self._job._core.background.spawn(self._send())
+
+    def _send(self) -> Flow[None]:
+        job = self._job
+        while not (job._attempt.has_exited or job._lease.has_ended()):
+            with self._mutex:
+                text = self._newest
+                if text == self._sent:
+                    self._is_sending = False
+                    return
+
+            with contextlib.suppress(TenureError):
+                yield from job._send_progress(text)
+                self._sent = text
+            yield Pause(PROGRESS_INTERVAL)
 
 
 def receipt(job: Job) -> Json:

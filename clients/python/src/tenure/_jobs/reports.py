@@ -24,8 +24,8 @@ from .._transport.errors import (
     Snooze,
     describe,
 )
-from .job import EXPLICIT_ERRORS, Job, receipt
-from .steps import Handover, Suspension
+from .attempt import EXPLICIT_ERRORS, Handover, Suspension
+from .job import Job, receipt
 
 REASON_BYTES_MAX = 1000
 
@@ -48,22 +48,22 @@ def put_back(job: Job) -> Tuple[str, Json]:
 def nack_interrupted(job: Job) -> Json:
     """The nack for a handler that was still running when its worker stopped."""
     # If the handler may have acted on a guess, not even a worker that stops lets it run again.
-    if job._steps.fatal_error is not None:
-        return nack(job._steps.fatal_error, job)
+    if job._attempt.fatal_error is not None:
+        return nack(job._attempt.fatal_error, job)
 
     return {
         **receipt(job),
         "delay_ms": 0,
         "reason": "the worker stopped before the handler had finished",
-        "abandoned": not job._scope.has_exited,
+        "abandoned": not job._attempt.has_exited,
     }
 
 
 def nack(error: Exception, job: Job) -> Json:
     """The nack for an attempt that has failed with `error`."""
-    is_final = job._steps.is_final(error)
-    hint = job._steps.hint(error) if is_final else unproven_hint(error)
-    reason = "cancelled" if job._cancel_requested else _describe(error, hint)
+    is_final = job._attempt.is_final(error)
+    hint = job._attempt.hint(error) if is_final else unproven_hint(error)
+    reason = "cancelled" if job._attempt.cancel_requested else _describe(error, hint)
     body = {**receipt(job), "reason": reason, "dead": is_final}
 
     # The first `RetryableError` among the causes may set the delay of the next attempt.
@@ -75,7 +75,11 @@ def nack(error: Exception, job: Job) -> Json:
                     body["delay_ms"] = milliseconds(cause.delay, "delay")
             break
 
-    if isinstance(error, JobTimeoutError) and job._scope.is_abandoned and not job._steps.errors:
+    if (
+        isinstance(error, JobTimeoutError)
+        and job._attempt.is_abandoned
+        and not job._attempt.has_cause
+    ):
         body["abandoned"] = True
     return body
 
@@ -84,7 +88,7 @@ def find_snooze(error: Exception, job: Job) -> Optional[Snooze]:
     """The snooze that the error is, wraps or groups, unless another decision overrides it."""
     if isinstance(error, Snooze):
         return error
-    if isinstance(error, EXPLICIT_ERRORS) or job._steps.is_final(error):
+    if isinstance(error, EXPLICIT_ERRORS) or job._attempt.is_final(error):
         return None
 
     # A bug in an `except Snooze` block must not snooze the job silently forever.
@@ -96,7 +100,7 @@ def find_snooze(error: Exception, job: Job) -> Optional[Snooze]:
 
 def release(error: Exception, job: Job) -> Optional[Json]:
     """The request that releases the job, if the error only means that it has to wait."""
-    if job._cancel_requested:
+    if job._attempt.cancel_requested:
         return None
 
     if isinstance(error, Suspension):
@@ -108,7 +112,7 @@ def release(error: Exception, job: Job) -> Optional[Json]:
         delay = {} if snooze.delay is None else {"delay_ms": milliseconds(snooze.delay, "delay")}
         return {**receipt(job), **delay}
 
-    if isinstance(error, JobTimeoutError) or job._steps.is_final(error):
+    if isinstance(error, JobTimeoutError) or job._attempt.is_final(error):
         return None
 
     # A refusal names a step if that step cannot begin yet: it runs elsewhere, needs a decision, or

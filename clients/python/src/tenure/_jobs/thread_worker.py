@@ -14,6 +14,7 @@ from .._leases import django_db
 from .._transport.errors import LostError, TenureError
 from .._transport.flows import Flow, has_run
 from . import reports
+from .attempt import StopReason
 from .job import Job
 from .thread_pool import ThreadPool
 from .worker import (
@@ -46,20 +47,19 @@ class Worker(WorkerBase):
         """Calls the handler in this thread. Raises `Abandoned` if the worker has given up on the
         handler in the meantime."""
         self._threads[job] = threading.current_thread()
-        job._steps.enter_handler()
         is_done = False
         try:
             django_db.close_old()
             django_db.close_broken()
             self._core.run(self._admit(job))
-            with job._scope:
+            with job._attempt:
                 try:
                     result = has_run(self._handlers[job.queue](job))
-                    job._steps.check_awaited()
+                    job._attempt.check_awaited()
                 finally:
                     job._steps.wait()
                 self._set_result(job, result)
-            is_done = not (job._scope.saw_cancellation or job._steps.errors)
+            is_done = job._attempt.result_counts()
         except SystemExit as error:
             # Count `sys.exit` as a failed attempt. Otherwise the job would terminate one worker
             # after another.
@@ -108,7 +108,7 @@ class Worker(WorkerBase):
                 self._supervise(receiver, pool)
         except BaseException:  # Ctrl-C or a signal.
             self.stop()
-            while not pool.drained.is_set() and self._has_time(self._grace):
+            while not pool.drained.is_set() and self._has_time(self._grace.seconds):
                 self._supervise(receiver, pool)
             self._interrupt_handlers(pool)
             raise
@@ -133,7 +133,7 @@ class Worker(WorkerBase):
         pool.drained.wait(STOPPING_POLL if self._stopping else RUNNING_POLL)
 
     def _report_overdue(self, receiver: Receiver, job: Job) -> Flow[List[Stage]]:
-        yield from self._attempt(job, abandon_overdue)
+        yield from self._run_attempt(job, abandon_overdue)
         return self._free_slot(receiver)
 
     def _interrupt_handlers(self, pool: ThreadPool) -> None:
@@ -141,8 +141,8 @@ class Worker(WorkerBase):
         outside. But `check` raises in them, and they have a moment to report."""
         running = list(self._running)
         for job in running:
-            job._is_interrupted = True
-            job._abandon("the worker has stopped")
+            job._attempt.ask_to_stop(StopReason.INTERRUPTED)
+            job._attempt.abandon("the worker has stopped")
 
         if running:
             pool.drained.wait(REPORT_TIMEOUT)

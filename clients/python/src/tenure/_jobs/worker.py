@@ -80,11 +80,11 @@ from .._transport.flows import Do, Flow, HasCore, Pause, has_run
 from .._transport.http import retire_connections
 from .._transport.retries import PAUSE_MIN
 from . import reports
+from .attempt import EXPLICIT_ERRORS, GRACE, GracePeriod, Handover, Suspension
 from .handles import encode_result
-from .job import EXPLICIT_ERRORS, GRACE, Job, receipt
+from .job import Job, receipt
 from .local_end import POLL_PAUSE
 from .slots import Call, Slots
-from .steps import Handover, Suspension
 
 log = logging.getLogger("tenure")
 
@@ -200,7 +200,7 @@ class WorkerBase(HasCore):
         self._queues = list(self._handlers)
         self._name = ", ".join(self._queues)
         self._concurrency = concurrency
-        self._grace = grace
+        self._grace = GracePeriod(grace)
         self._on_error = on_error
         self._receive_options: Json = {}
         if visibility is not None:
@@ -222,7 +222,6 @@ class WorkerBase(HasCore):
         """The errors that have stopped the worker."""
 
         self._stopping = False
-        self._stopped_at = math.inf
         self._quiet_since = 0.0
         """When the worker was stopped, or last had a new outcome to report."""
         self._checking_connection = threading.Lock()
@@ -242,17 +241,11 @@ class WorkerBase(HasCore):
 
     def _mark_stopping(self) -> None:
         if not self._stopping:
-            self._stopped_at = self._quiet_since = now()
+            self._grace.began = self._quiet_since = now()
             self._stopping = True
-
-    def _is_handover_due(self) -> bool:
-        return now() >= self._stopped_at + self._grace / 2
 
     def _get_latest_start(self) -> float:
         return self._latest_start
-
-    def _grace_left(self) -> float:
-        return self._stopped_at + self._grace - now()
 
     def _cancel_wait(self, receiver: str) -> Flow[None]:
         """Cancels an open receive call. That call may not have reached the server yet, so the
@@ -495,17 +488,17 @@ class WorkerBase(HasCore):
         while lease.is_stale() and not (lease.has_ended() or self._stopping):
             yield Pause(POLL_PAUSE)
 
-        if lease.has_ended() or job._is_cancelled:
+        if lease.has_ended() or job._attempt.is_cancelled:
             job.check()
         if self._stopping:
             raise Handover()
         self._latest_start = now()
-        job._start()
+        job._attempt.start(self._grace)
 
     def _set_result(self, job: Job, value: object) -> None:
         """Encodes the handler's value for the ack. The work is done, so a value that cannot be
         stored does not fail the job."""
-        if job._steps.errors:
+        if job._attempt.has_cause:
             return
 
         try:
@@ -526,14 +519,11 @@ class WorkerBase(HasCore):
             job._lease.end("this worker is done with it")
             return False
 
-        job._is_handover_due = self._is_handover_due
-        job._grace = self._grace
-        job._grace_left = self._grace_left
         job._call_on_error = self._call_on_error
         job._span = traces.process_span(job.queue, job.id, job.attempt, job._trace_context)
-        return (yield from self._attempt(job, self._handle))
+        return (yield from self._run_attempt(job, self._handle))
 
-    def _attempt(self, job: Job, call: Handler) -> Flow[bool]:
+    def _run_attempt(self, job: Job, call: Handler) -> Flow[bool]:
         """Returns whether `call` has succeeded, and reports any other outcome."""
         is_done = False
         try:
@@ -553,14 +543,14 @@ class WorkerBase(HasCore):
             if error is None:
                 self._unreported[job] = reports.ack(job)
                 is_done = True
-            elif job._is_interrupted and not isinstance(error, EXPLICIT_ERRORS):
+            elif job._attempt.is_interrupted and not isinstance(error, EXPLICIT_ERRORS):
                 self._core.deliver_later(reports.NACK, reports.nack_interrupted(job))
             elif release := reports.release(error, job):
                 yield from self._report(job, reports.RELEASE, release)
             else:
                 yield from self._report(job, reports.NACK, reports.nack(error, job))
         finally:
-            job._scope.work.is_over = True
+            job._attempt.note_reported()
             if not is_done:
                 job._lease.end("this worker is done with it")
         return is_done
@@ -582,7 +572,7 @@ class WorkerBase(HasCore):
         self._running.add(job)
         try:
             raised = yield from _error_of(job, call)
-            error = job._steps.error_to_report(raised, lambda one: reports.release(one, job))
+            error = job._attempt.error_to_report(raised, lambda one: reports.release(one, job))
             if error is not None:
                 yield from self._publish_error(error, job)
             return error
@@ -594,7 +584,7 @@ class WorkerBase(HasCore):
 
     def _publish_error(self, error: Exception, job: Job) -> Flow[None]:
         """Logs the error of a handler, and passes it to `on_error`."""
-        is_stop_requested = job._is_interrupted or job._cancel_requested
+        is_stop_requested = job._attempt.is_interrupted or job._attempt.cancel_requested
         is_lost = isinstance(error, LostError) and not isinstance(error, JobTimeoutError)
         if is_stop_requested and is_lost:
             return  # The handler stopped on request, which is not a failure.
@@ -620,7 +610,7 @@ class WorkerBase(HasCore):
     def _report(self, job: Job, path: str, body: Json) -> Flow[None]:
         """Reports the outcome of a job, even after the worker has stopped."""
         self._unreported[job] = (path, body)
-        if not job._is_interrupted:
+        if not job._attempt.is_interrupted:
             try:
                 yield from self._core.change(path, body, retry=False)
             except TenureError:
@@ -628,7 +618,7 @@ class WorkerBase(HasCore):
                 yield from self._core.retry_until_response(path, body)
 
         # Check again, because the interruption may have come during the call.
-        if job._is_interrupted:
+        if job._attempt.is_interrupted:
             self._core.deliver_later(path, body)
         self._unreported.pop(job, None)
 
@@ -638,11 +628,11 @@ class WorkerBase(HasCore):
         if not self._stopping:
             return True
         if self._running:
-            return now() < self._stopped_at + grace
+            return now() < self._grace.began + grace
 
         busy_until = self._quiet_since
-        if any(job._has_started for job in self._unreported.copy()):
-            busy_until = max(busy_until, self._stopped_at + self._grace)
+        if any(job._attempt.has_started for job in self._unreported.copy()):
+            busy_until = max(busy_until, self._grace.began + self._grace.seconds)
         return now() < busy_until + max(STOP_TIMEOUT, self._core.timeout / 10)
 
     def _report_later(self) -> None:
@@ -670,7 +660,7 @@ def _error_of(job: Job, call: Handler) -> Flow[Optional[Exception]]:
     """Returns the handler's error. Raises only what ends the worker's thread or task."""
     try:
         yield Do(lambda: call(job))
-        if job._scope.saw_cancellation:
+        if job._attempt.has_seen_stop:
             job.check()
         return None
     except (Abandoned, *EXITS):
@@ -683,15 +673,15 @@ def _error_of(job: Job, call: Handler) -> Flow[Optional[Exception]]:
         if not isinstance(error, Exception):
             error = RuntimeError(f"the handler was interrupted by {describe(raised)}")
             error.__cause__ = raised
-        return job._as_reported(error)
+        return job._attempt.as_reported(error)
 
 
 def abandon_overdue(job: Job) -> NoReturn:
     """Stops the heartbeats of a job whose handler does not end, and raises the timeout."""
-    job._abandon("it has timed out")
+    job._attempt.abandon("it has timed out")
     message = "the handler of job %s of `%s` is still running after attempt %d timed out"
     log.error(message + ", and may overlap the next attempt", job.id, job.queue, job.attempt)
-    raise job._timeout_error()
+    raise job._attempt.timeout_error()
 
 
 def log_failure(error: BaseException, job: Job) -> None:

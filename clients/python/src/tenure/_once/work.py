@@ -157,6 +157,8 @@ class Work:
 
     name = ""
     """The name of the step, if this is one."""
+    is_wait = False
+    """Whether this is a job's wait or sleep, which has no function."""
 
     def __init__(
         self,

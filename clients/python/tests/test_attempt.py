@@ -1,0 +1,100 @@
+"""The transitions of a job's attempt. These tests need no server."""
+
+from __future__ import annotations
+
+from typing import Iterator
+from unittest.mock import Mock
+
+import pytest
+import tenure
+from patience import LONG
+from tenure._jobs.attempt import GracePeriod, Handover, JobAttempt, Phase, StopReason
+from tenure._jobs.steps import StepWork
+from tenure._leases.lease import WorkLease
+from tenure._once.scope import WorkScope
+from tenure._transport.clock import now
+
+
+@pytest.fixture
+def grace() -> GracePeriod:
+    return GracePeriod(LONG)
+
+
+@pytest.fixture
+def attempt(grace: GracePeriod) -> Iterator[JobAttempt]:
+    """Runs the test as the handler of this attempt."""
+    attempt = JobAttempt("1", WorkLease("job 1", LONG, now()), WorkScope(), LONG, max_attempts=3)
+    attempt.start(grace)
+    with attempt:
+        yield attempt
+
+
+def begin_step(attempt: JobAttempt, name: str) -> StepWork:
+    step = StepWork(Mock(), name, {"key": name}, lambda step: None, None, None)
+    attempt.admit_step(step)
+    return step
+
+
+def test_an_ended_attempt_refuses_steps_and_reports_its_cause(attempt: JobAttempt) -> None:
+    cause = TimeoutError()
+
+    attempt.record(begin_step(attempt, "charge"), cause)
+
+    assert attempt._phase is Phase.ENDED
+    assert attempt.error_to_report(ValueError(), only_waits=lambda error: False) is cause
+    with pytest.raises(tenure.AttemptEnded):
+        begin_step(attempt, "refund")
+
+
+def test_an_attempt_closes_after_its_last_step(attempt: JobAttempt) -> None:
+    step = begin_step(attempt, "charge")
+    assert not attempt.try_close()
+
+    attempt.note_finished(step)
+
+    assert attempt.try_close()
+    with pytest.raises(tenure.LostError, match="its handler has ended"):
+        begin_step(attempt, "mail")
+
+
+def test_a_late_error_does_not_reopen_an_abandoned_attempt(attempt: JobAttempt) -> None:
+    step = begin_step(attempt, "charge")
+    attempt.abandon("it has timed out")
+    assert attempt.try_close()
+
+    attempt.record(step, TimeoutError())
+
+    assert attempt._phase is Phase.CLOSED
+
+
+def test_a_result_counts_until_the_handler_has_seen_its_stop(attempt: JobAttempt) -> None:
+    attempt.ask_to_stop(StopReason.INTERRUPTED)
+    assert attempt.result_counts()
+
+    with pytest.raises(tenure.LostError):
+        attempt.check()
+    attempt.ask_to_stop(StopReason.ABANDONED)
+
+    assert not attempt.result_counts()
+
+
+def test_a_cancellation_waits_for_work_in_progress(attempt: JobAttempt) -> None:
+    step = begin_step(attempt, "charge")
+    attempt.in_progress.add(step)
+    attempt.ask_to_stop(StopReason.CANCEL_REQUESTED)
+    assert not attempt.cancel_if_idle()
+
+    attempt.in_progress.remove(step)
+
+    assert attempt.cancel_if_idle()
+
+
+def test_a_handover_needs_a_stored_outcome(attempt: JobAttempt, grace: GracePeriod) -> None:
+    grace.began = now() - LONG / 2
+    step = begin_step(attempt, "charge")
+
+    attempt.note_stored(duration=0)
+    attempt.note_finished(step)
+
+    with pytest.raises(Handover):
+        begin_step(attempt, "mail")
