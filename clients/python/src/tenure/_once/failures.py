@@ -9,26 +9,28 @@ retry or a decision. A missed one tells a customer who has paid that the card wa
 
 After an unknown outcome, the error must also speak for the earlier attempt. A provider replays a
 decline as 402, but its 409 or 401 may be about the repeat alone, as may the program's own check.
+
+`foreign_errors.py` recognises the errors of each library.
 """
 
 from __future__ import annotations
 
 import contextlib
-import enum
-import errno
 import inspect
 import re
 from typing import Any, Callable, List, Optional, Sequence, Type, Union
 
 from .._transport.core import Json, read_payload
-from .._transport.errors import FailedError, InvalidError, Reject, TenureError, describe, message_of
+from .._transport.errors import FailedError, InvalidError, Reject, describe, message_of
 from .foreign_errors import (
     CAUSES_MAX,
-    class_names,
+    code_of,
+    doubt_about_class,
+    doubt_about_fields,
     ended_other_work,
     errors_among,
     field_of,
-    http_statuses,
+    may_refuse_only_repeat,
     possible_statuses,
     with_causes,
 )
@@ -43,55 +45,6 @@ MESSAGE_BYTES_MAX = 500
 REASON_BYTES_MAX = 256
 
 _CATCH_ALL = ("BaseException", "Exception", "OSError", "BaseExceptionGroup", "ExceptionGroup")
-# Matched against `package.Class` for a class and its bases, so that no library has to be imported.
-_DOUBTFUL_CLASSES = {
-    "a timeout": r".*\.\w*([Tt]ime[Oo]ut|TimedOut|DeadlineExceeded)\w*",
-    "a cancellation": r".*\.Cancell?edError",
-    "a failed connection": (
-        r".*\.\w*Connect(ion)?(Error|Exception|Fail|Closed|Lost|Reset)\w*|.*ServerDisconnected"
-        r"|.*(Transport|Network|Protocol|SSL|Retry)Error|socket\.(gai|h)error"
-        r"|.*\.(Operational|Interface)Error"
-    ),
-    "an unreadable response": (
-        r".*(Decode|Decoding|ChunkedEncoding|ResponseValidation)Error|.*\.TooManyRedirects"
-        r"|builtins\.EOFError|http\.HTTPException|zlib\.error|l?xml\.(Parse|Expat)Error"
-        r"|aiohttp\.(ClientPayload|ContentType|HttpProcessing)Error"
-    ),
-    "a failure of the provider": (
-        r".*\.((Internal)?Server|ServiceUnavailable|RateLimit|TooManyRequests)Error"
-        r"|stripe\.APIError"
-    ),
-    "a conflict with an earlier request": r"stripe\.IdempotencyError",
-}
-# Python has no subclass of `OSError` for these.
-_NETWORK_ERRNOS = (
-    errno.EADDRNOTAVAIL,
-    errno.EHOSTDOWN,
-    errno.EHOSTUNREACH,
-    errno.ENETDOWN,
-    errno.ENETRESET,
-    errno.ENETUNREACH,
-    errno.ENOTCONN,
-)
-# The first is Stripe's, and the others are gRPC's.
-_DOUBTFUL_CODES = (
-    "idempotency_key_in_use",
-    "CANCELLED",
-    "DATA_LOSS",
-    "DEADLINE_EXCEEDED",
-    "INTERNAL",
-    "RESOURCE_EXHAUSTED",
-    "UNAVAILABLE",
-    "UNKNOWN",
-)
-# gRPC's codes that may refuse only the repeat. Access is denied before the effect key is looked up.
-_REPEAT_CODES = ("ABORTED", "ALREADY_EXISTS", "PERMISSION_DENIED", "UNAUTHENTICATED")
-# The earlier attempt may have written the row that violates the constraint. Most drivers and ORMs
-# use the name from DB-API. The others are asyncpg, APSW, Pony, Prisma, PyMongo and MongoEngine.
-_CONSTRAINT_CLASSES = re.compile(
-    r".*\.(Integrity|IntegrityConstraintViolation|Constraint|TransactionIntegrity"
-    r"|UniqueViolation|ForeignKeyViolation|DuplicateKey|BulkWrite|NotUnique)Error"
-)
 
 UNPROVEN = (
     "an earlier attempt may have succeeded, so this error proves nothing: "
@@ -125,7 +78,7 @@ def _check_class(kind: object) -> None:
             f"fails_with has {kind!r}: use an exception class, a tuple of them, or a function"
         )
 
-    doubt = "a catch-all class" if kind.__name__ in _CATCH_ALL else _doubt_about_class(kind)
+    doubt = "a catch-all class" if kind.__name__ in _CATCH_ALL else doubt_about_class(kind)
     if doubt:
         raise InvalidError(
             f"fails_with has {kind.__name__}, which is {doubt}: "
@@ -149,7 +102,7 @@ def find_doubt(error: BaseException, began: float, outer: Optional[BaseException
     `outer` are as in `releases_key`."""
     with contextlib.suppress(Exception):  # A property may raise anything.
         for one in _linked_errors(error, outer):
-            if doubt := _doubt_about_class(type(one)) or _doubt_about_fields(one):
+            if doubt := doubt_about_class(type(one)) or doubt_about_fields(one):
                 return f"{type(one).__name__} is {doubt}"
             if ended_other_work(one, began):
                 return f"{type(one).__name__} comes from the work of a nested call"
@@ -163,7 +116,7 @@ def covers_earlier_attempt(
     """Whether a declared error proves that an attempt with an unknown outcome has failed too."""
     with contextlib.suppress(Exception):  # A property may raise anything.
         linked = _linked_errors(error, outer)
-        if any(_code_of(one) in _REPEAT_CODES or _violates_constraint(one) for one in linked):
+        if any(may_refuse_only_repeat(one) for one in linked):
             return False
 
         statuses = {status for one in linked for status in possible_statuses(one)}
@@ -205,51 +158,6 @@ def _linked_errors(error: BaseException, outer: Optional[BaseException]) -> List
     return found
 
 
-def _violates_constraint(error: BaseException) -> bool:
-    if any(_CONSTRAINT_CLASSES.fullmatch(name) for name in class_names(type(error))):
-        return True
-
-    states = [field_of(error, name) for name in ("sqlstate", "pgcode")]
-    return any(isinstance(state, str) and state.startswith("23") for state in states)
-
-
-def _doubt_about_class(kind: type) -> Optional[str]:
-    if issubclass(kind, TenureError):
-        return "an error of Tenure"
-    if not issubclass(kind, Exception):
-        return "an interruption"
-
-    names = class_names(kind)
-    for doubt, pattern in _DOUBTFUL_CLASSES.items():
-        if any(re.fullmatch(pattern, name) for name in names):
-            return doubt
-    return None
-
-
-def _doubt_about_fields(error: BaseException) -> Optional[str]:
-    if isinstance(error, OSError) and error.errno in _NETWORK_ERRNOS:
-        return "a failed connection"
-
-    for status in http_statuses(error):
-        if status >= 500 or status in (408, 429):
-            return f"a response with HTTP status {status}"
-
-    code = _code_of(error)
-    return f"a response with the code {code}" if code in _DOUBTFUL_CODES else None
-
-
-def _code_of(error: BaseException) -> str:
-    code = field_of(error, "code")
-    with contextlib.suppress(Exception):
-        if "grpc.RpcError" in class_names(type(error)):
-            code = code()
-        if isinstance(code, enum.Enum):
-            code = code.value if isinstance(code.value, (str, int)) else code.name
-        if isinstance(code, (str, int)):
-            return str(code)
-    return ""
-
-
 def encode_failure(error: Union[BaseException, str], kind: str = "", code: str = "") -> Json:
     """Returns the stored form of a failure. `kind` and `code` override those of the error."""
     if isinstance(error, Reject):
@@ -257,7 +165,7 @@ def encode_failure(error: Union[BaseException, str], kind: str = "", code: str =
         error = wrapped[0] if wrapped else error
     if isinstance(error, BaseException):
         kind = kind or type(error).__name__
-        code = code or _code_of(error)
+        code = code or code_of(error)
 
     fields = {"Error-Type": kind, "Error-Code": code}
     headers = [{"name": name, "value": _header(text)} for name, text in fields.items() if text]

@@ -1,4 +1,4 @@
-"""Whether an error of the work shows that nothing was done.
+"""What the errors of other libraries prove: that nothing was done, a final failure, or nothing.
 
 Any error may come after the card was charged, so only the program's `RetryableError` shows that.
 Around a single call, `retryable_if_refused` turns a refusal into that marker. Both also count if
@@ -7,17 +7,24 @@ other than 429, or a redirect, shows that a server has handled a request.
 
 Only the error is visible here. If a library retries and raises only its last error, an earlier
 timeout goes unnoticed.
+
+Some evidence is only in a traceback, and a library may change those details in any release. So a
+detail counts only if it is found. If it is missing, the outcome is unknown.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
+import errno
+import inspect
 import re
 import socket
 import sys
 import traceback
-from typing import Any, Dict, Iterable, Iterator, List, Optional
+from types import FrameType
+from typing import Any, Dict, FrozenSet, Iterable, Iterator, List, Optional, Set
 
 from .._transport.clock import now
 from .._transport.errors import RetryableError, TenureError, describe
@@ -32,10 +39,77 @@ _CONNECT_ERRORS = re.compile(
 )
 # The functions of smtplib that run before any mail is sent.
 _SMTP_HANDSHAKE = ("connect", "ehlo", "helo", "starttls", "login")
+# The packages that follow redirects. Their refusal counts only if it is about the first request.
+_HTTP_CLIENTS = frozenset(["aiohttp", "httpx", "requests", "urllib", "urllib3"])
+# These libraries create a new request object for each redirect.
+_REQUEST_CLASSES = {"httpx": "Request", "requests": "PreparedRequest", "urllib": "Request"}
+# These errors stand for any bad response, so they prove nothing without its status.
+_RESPONSE_ERRORS = frozenset(
+    [
+        "aiohttp.ClientResponseError",
+        "botocore.ClientError",
+        "httpx.HTTPStatusError",
+        "requests.HTTPError",
+        "urllib.HTTPError",
+    ]
+)
+# Matched against `package.Class` for a class and its bases, so that no library has to be imported.
+_DOUBTFUL_CLASSES = {
+    "a timeout": r".*\.\w*([Tt]ime[Oo]ut|TimedOut|DeadlineExceeded)\w*",
+    "a cancellation": r".*\.Cancell?edError",
+    "a failed connection": (
+        r".*\.\w*Connect(ion)?(Error|Exception|Fail|Closed|Lost|Reset)\w*|.*ServerDisconnected"
+        r"|.*(Transport|Network|Protocol|SSL|Retry)Error|socket\.(gai|h)error"
+        r"|.*\.(Operational|Interface)Error"
+    ),
+    "an unreadable response": (
+        r".*(Decode|Decoding|ChunkedEncoding|ResponseValidation)Error|.*\.TooManyRedirects"
+        r"|builtins\.EOFError|http\.HTTPException|zlib\.error|l?xml\.(Parse|Expat)Error"
+        r"|aiohttp\.(ClientPayload|ContentType|HttpProcessing)Error"
+    ),
+    "a failure of the provider": (
+        r".*\.((Internal)?Server|ServiceUnavailable|RateLimit|TooManyRequests)Error"
+        r"|stripe\.APIError"
+    ),
+    "a conflict with an earlier request": r"stripe\.IdempotencyError",
+}
+# Python has no subclass of `OSError` for these.
+_NETWORK_ERRNOS = (
+    errno.EADDRNOTAVAIL,
+    errno.EHOSTDOWN,
+    errno.EHOSTUNREACH,
+    errno.ENETDOWN,
+    errno.ENETRESET,
+    errno.ENETUNREACH,
+    errno.ENOTCONN,
+)
+# The first is Stripe's, and the others are gRPC's.
+_DOUBTFUL_CODES = (
+    "idempotency_key_in_use",
+    "CANCELLED",
+    "DATA_LOSS",
+    "DEADLINE_EXCEEDED",
+    "INTERNAL",
+    "RESOURCE_EXHAUSTED",
+    "UNAVAILABLE",
+    "UNKNOWN",
+)
+# gRPC's codes that may refuse only the repeat. Access is denied before the effect key is looked up.
+_REPEAT_CODES = ("ABORTED", "ALREADY_EXISTS", "PERMISSION_DENIED", "UNAUTHENTICATED")
+# The earlier attempt may have written the row that violates the constraint. Most drivers and ORMs
+# use the name from DB-API. The others are asyncpg, APSW, Pony, Prisma, PyMongo and MongoEngine.
+_CONSTRAINT_CLASSES = re.compile(
+    r".*\.(Integrity|IntegrityConstraintViolation|Constraint|TransactionIntegrity"
+    r"|UniqueViolation|ForeignKeyViolation|DuplicateKey|BulkWrite|NotUnique)Error"
+)
+
 # The attribute that records when an error last ended the work of a key.
 _ENDED_WORK_AT = "_tenure_ended_work_at"
 # The attribute for the error that was being handled when `retryable_if_refused` began.
 _EARLIER_ERROR = "_tenure_earlier_error"
+
+
+# Errors that show that nothing was done.
 
 
 def retryable_if_refused() -> _RefusalBlock:
@@ -97,40 +171,18 @@ def ended_other_work(error: BaseException, began: float) -> bool:
     return bool(vars(error).get(_ENDED_WORK_AT, -1) >= began)
 
 
-def readable(error: BaseException) -> BaseException:
-    """Returns the error, or a substitute if even the attributes of all exceptions raise."""
-    try:
-        for name in ("__class__", "__traceback__"):
-            getattr(error, name)
-    except Exception:
-        return RuntimeError(describe(error))
-    return error
-
-
-def with_causes(error: BaseException, contexts: bool = True) -> Iterator[BaseException]:
-    """Yields the error, and all errors that it wraps or groups. `contexts` includes those that
-    were being handled when it was raised."""
-    pending = [error]
-    for _ in range(CAUSES_MAX):
-        if not pending:
-            break
-        one = readable(pending.pop())
-        yield one
-        with contextlib.suppress(Exception):  # A property may raise anything.
-            cause = one.__cause__ if one.__suppress_context__ or not contexts else one.__context__
-            pending += errors_among([cause, *one.args])
-
-
 def _shows_nothing_done(
     error: BaseException, began: float, outer: Optional[BaseException], needs_marker: bool
 ) -> bool:
     pending = [(error, False)]
+    checked_clients: Set[str] = set()
     for _ in range(CAUSES_MAX):
         if not pending:
             return True
         one, is_connecting = pending.pop()
         if ended_other_work(one, began):
             return False
+
         if isinstance(one, RetryableError):
             earlier = vars(one).get(_EARLIER_ERROR)
             if earlier is not None and earlier is not outer:
@@ -139,12 +191,23 @@ def _shows_nothing_done(
         if (hidden := _hidden_by_quit(one)) is not None:
             pending.append((hidden, False))
             continue
+
         # A failed call to Tenure says nothing about the effect.
         if isinstance(one, TenureError):
             return False
         status = next(iter(http_statuses(one)), None)
-        if status not in (None, 429) or _was_redirected(one):
+        if status not in (None, 429):
             return False
+
+        # Only the outermost error of a client has its whole traceback, so that one needs the proof.
+        evidence = {client: _is_first_request(one, client) for client in _http_clients(one)}
+        if _redirect_history(one) or False in evidence.values():
+            return False
+        is_proven = all(evidence[client] for client in evidence.keys() - checked_clients)
+        if not (is_proven or needs_marker):
+            return False
+        checked_clients.update(evidence)
+
         # A library's connect error covers what it wraps, which is often a plain timeout.
         is_connecting = is_connecting or _is_connect_error(one)
         causes = [cause for cause in errors_among([one.__cause__, *one.args]) if cause is not outer]
@@ -152,6 +215,7 @@ def _shows_nothing_done(
         is_refusal = is_connecting or _never_connected(one) or status == 429 or _refuses_mail(one)
         if not (is_wrapper or (is_refusal and not needs_marker)):
             return False
+
         related = {id(it): (it, is_connecting) for it in causes + errors_among(vars(one).values())}
         context = one.__context__
         if context is not None:
@@ -163,20 +227,6 @@ def _shows_nothing_done(
         related.pop(id(outer), None)
         pending += related.values()
     return False
-
-
-def errors_among(values: Iterable[Any]) -> List[BaseException]:
-    """Returns the errors among the values, including those in a list, as in a group."""
-    flat: List[Any] = []
-    for value in values:
-        flat += value if type(value) in (list, tuple) else [value]
-    # `isinstance` would evaluate lazy objects, such as Django's `request.user`.
-    return [value for value in flat if issubclass(type(value), BaseException)]
-
-
-def class_names(kind: type) -> List[str]:
-    """Returns `package.Class` for a class and its bases."""
-    return [f"{base.__module__.partition('.')[0]}.{base.__name__}" for base in kind.__mro__]
 
 
 def _is_connect_error(error: BaseException) -> bool:
@@ -220,7 +270,10 @@ def _hidden_by_quit(error: BaseException) -> Optional[BaseException]:
     also be an older error, which was being handled while the block sent its mail."""
     for frame, _ in traceback.walk_tb(error.__traceback__):
         if (frame.f_globals.get("__name__"), frame.f_code.co_name) == ("smtplib", "__exit__"):
-            return next(iter(errors_among(frame.f_locals.values())), None)
+            # Only the arguments come from the block. Other variables may hold errors of the QUIT.
+            call = inspect.getargvalues(frame)
+            arguments = [call.locals.get(name) for name in (*call.args, call.varargs) if name]
+            return next(iter(errors_among(arguments)), None)
     return None
 
 
@@ -236,17 +289,128 @@ def _was_raised_in(error: BaseException, module: str, function: str) -> bool:
     )
 
 
-def _was_redirected(error: BaseException) -> bool:
-    # A connect error has no response, so only the traceback shows an earlier redirect.
-    for frame, _ in traceback.walk_tb(error.__traceback__):
-        if frame.f_code.co_name in ("http_error_302", "resolve_redirects"):  # urllib, requests
-            return True
-        is_client = frame.f_globals.get("__name__") in ("httpx._client", "aiohttp.client")
-        if is_client and frame.f_locals.get("history"):
-            return True
-    with contextlib.suppress(Exception):  # A property may raise anything.
-        return bool(getattr(getattr(error, "response", error), "history", None))
-    return False
+# Redirects. A connect error has no response, so only its traceback shows an earlier request.
+
+
+def _http_clients(error: BaseException) -> FrozenSet[str]:
+    """The HTTP clients that define the error's class, or that it has passed through."""
+    packages = {name.partition(".")[0] for name in class_names(type(error))}
+    packages.update(_package_of(frame) for frame, _ in traceback.walk_tb(error.__traceback__))
+    return _HTTP_CLIENTS & packages
+
+
+def _is_first_request(error: BaseException, client: str) -> Optional[bool]:
+    """Whether the error is about the first request of a call, or `None` if nothing shows that."""
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    frames = [frame for frame in frames if _package_of(frame) == client]
+    if any(frame.f_code.co_name in ("http_error_302", "resolve_redirects") for frame in frames):
+        return False
+
+    histories = [frame.f_locals["history"] for frame in frames if "history" in frame.f_locals]
+    if client in ("aiohttp", "httpx") and any(histories):
+        return False
+    if _redirect_history(error) in ([], ()):
+        return True
+
+    if client == "aiohttp":
+        return True if [] in histories else None
+    if client == "urllib3":
+        retries = _locals_of_class(frames, "urllib3.Retry")
+        statuses = {earlier.status for retry in retries for earlier in retry.history}
+        return statuses <= {None, 429} if retries else None
+
+    requests = _locals_of_class(frames, f"{client}.{_REQUEST_CLASSES[client]}")
+    responses = _locals_of_class(frames, f"{client}.Response")
+    if len(requests) > 1:
+        return False
+    return True if requests and not responses else None
+
+
+def _redirect_history(error: BaseException) -> object:
+    response = field_of(error, "response")
+    return field_of(error if response is None else response, "history")
+
+
+def _locals_of_class(frames: List[FrameType], name: str) -> List[Any]:
+    """Finds objects by their public class, so the names of the variables do not matter."""
+    values = {id(value): value for frame in frames for value in frame.f_locals.values()}
+    return [value for value in values.values() if name in class_names(type(value))]
+
+
+def _package_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
+
+
+# Errors that cannot be a declared failure: see `failures.py`.
+
+
+def doubt_about_class(kind: type) -> Optional[str]:
+    if issubclass(kind, TenureError):
+        return "an error of Tenure"
+    if not issubclass(kind, Exception):
+        return "an interruption"
+
+    names = class_names(kind)
+    for doubt, pattern in _DOUBTFUL_CLASSES.items():
+        if any(re.fullmatch(pattern, name) for name in names):
+            return doubt
+    return None
+
+
+def doubt_about_fields(error: BaseException) -> Optional[str]:
+    if isinstance(error, OSError) and error.errno in _NETWORK_ERRNOS:
+        return "a failed connection"
+
+    if _lacks_status(error):
+        return "a response whose status cannot be read"
+
+    for status in http_statuses(error):
+        if status >= 500 or status in (408, 429):
+            return f"a response with HTTP status {status}"
+
+    code = code_of(error)
+    return f"a response with the code {code}" if code in _DOUBTFUL_CODES else None
+
+
+def _lacks_status(error: BaseException) -> bool:
+    """Whether the error's status is not where its library used to keep it. It may be a 5xx."""
+    names = class_names(type(error))
+    if "grpc.RpcError" in names:
+        return not code_of(error)
+    if http_statuses(error):
+        return False
+    if "stripe.StripeError" in names:
+        # The field is `None` if Stripe's library has refused to send the request.
+        return not hasattr(error, "http_status")
+    return not _RESPONSE_ERRORS.isdisjoint(names)
+
+
+def may_refuse_only_repeat(error: BaseException) -> bool:
+    """Whether the error could follow an earlier attempt that has succeeded."""
+    return code_of(error) in _REPEAT_CODES or _violates_constraint(error)
+
+
+def _violates_constraint(error: BaseException) -> bool:
+    if any(_CONSTRAINT_CLASSES.fullmatch(name) for name in class_names(type(error))):
+        return True
+
+    states = [field_of(error, name) for name in ("sqlstate", "pgcode")]
+    return any(isinstance(state, str) and state.startswith("23") for state in states)
+
+
+# Statuses and codes.
+
+
+def code_of(error: BaseException) -> str:
+    code = field_of(error, "code")
+    with contextlib.suppress(Exception):
+        if "grpc.RpcError" in class_names(type(error)):
+            code = code()
+        if isinstance(code, enum.Enum):
+            code = code.value if isinstance(code.value, (str, int)) else code.name
+        if isinstance(code, (str, int)):
+            return str(code)
+    return ""
 
 
 def http_statuses(error: BaseException) -> List[int]:
@@ -286,6 +450,47 @@ def _status_fields(holder: object) -> Dict[str, Any]:
 
 def _is_between(value: object, lowest: int, highest: int) -> bool:
     return isinstance(value, int) and lowest <= value <= highest
+
+
+# Inspecting any error, however it behaves.
+
+
+def readable(error: BaseException) -> BaseException:
+    """Returns the error, or a substitute if even the attributes of all exceptions raise."""
+    try:
+        for name in ("__class__", "__traceback__"):
+            getattr(error, name)
+    except Exception:
+        return RuntimeError(describe(error))
+    return error
+
+
+def with_causes(error: BaseException, contexts: bool = True) -> Iterator[BaseException]:
+    """Yields the error, and all errors that it wraps or groups. `contexts` includes those that
+    were being handled when it was raised."""
+    pending = [error]
+    for _ in range(CAUSES_MAX):
+        if not pending:
+            break
+        one = readable(pending.pop())
+        yield one
+        with contextlib.suppress(Exception):  # A property may raise anything.
+            cause = one.__cause__ if one.__suppress_context__ or not contexts else one.__context__
+            pending += errors_among([cause, *one.args])
+
+
+def errors_among(values: Iterable[Any]) -> List[BaseException]:
+    """Returns the errors among the values, including those in a list, as in a group."""
+    flat: List[Any] = []
+    for value in values:
+        flat += value if type(value) in (list, tuple) else [value]
+    # `isinstance` would evaluate lazy objects, such as Django's `request.user`.
+    return [value for value in flat if issubclass(type(value), BaseException)]
+
+
+def class_names(kind: type) -> List[str]:
+    """Returns `package.Class` for a class and its bases."""
+    return [f"{base.__module__.partition('.')[0]}.{base.__name__}" for base in kind.__mro__]
 
 
 def field_of(holder: object, name: str) -> Any:
