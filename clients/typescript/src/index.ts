@@ -32,7 +32,8 @@ export {
   UnknownError,
 } from "./transport/errors.js";
 export type { FailsWith } from "./once/failures.js";
-export { Job, Snooze } from "./jobs/job.js";
+export { Job } from "./jobs/job.js";
+export { Snooze } from "./jobs/job-failure.js";
 export type { EnqueuedJob, JobHandle, ResultOptions, SendOutcome } from "./jobs/job-handle.js";
 export type { JobState, JobStatus } from "./jobs/job-result.js";
 export { LockGuard, type LockOptions } from "./leases/lock.js";

@@ -357,7 +357,7 @@ describe("a lease that ends on the worker's clock", () => {
 describe("in the second half of the grace period", () => {
   const nothing = () => {};
   const passHalfTime = (job: Job) => {
-    Reflect.get(job, "steps").handoverDeadline = internal("transport/clock").bootTime() + LONG_MS / 2;
+    Reflect.get(job, "attemptState").requestHandover(internal("transport/clock").bootTime() + LONG_MS / 2);
   };
 
   test("a job is handed over after a stored step, but never from inside one", async (t) => {
@@ -404,7 +404,7 @@ describe("in the second half of the grace period", () => {
         await job.step("first", () => skip(2000));
         passHalfTime(job);
         await job.step("second", nothing);
-        Reflect.get(job, "steps").handoverDeadline = internal("transport/clock").bootTime() + 1000;
+        Reflect.get(job, "attemptState").requestHandover(internal("transport/clock").bootTime() + 1000);
         await job.step("third", nothing);
       }),
     );

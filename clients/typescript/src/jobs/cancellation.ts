@@ -1,4 +1,4 @@
-// When a job's handler is cancelled, and which parts of it.
+// Which parts of a handler a cancellation reaches, and when. `attempt.ts` keeps its state.
 //
 // A stop cancels everything: the server has refused the lease, or a time limit has passed. A
 // request to cancel the job becomes a stop only when no step or `once` is running, because an
@@ -25,6 +25,7 @@ import type { Calls } from "../transport/calls.js";
 import { isTemporary, LostError } from "../transport/errors.js";
 import { link } from "../transport/signals.js";
 import { orElse } from "../transport/thrown.js";
+import type { StopState } from "./attempt.js";
 import type { Job } from "./job.js";
 
 /**
@@ -79,7 +80,7 @@ export class Effect extends Execution {
 
   override checkBeforeWork(attempt: Attempt): void {
     super.checkBeforeWork(attempt);
-    if (this.#job.scope.isClosed) return;
+    if (this.#job.attemptState.isClosed) return;
 
     this.#job.refuseIfCancelled();
     this.#job.check();
@@ -94,50 +95,19 @@ export class Effect extends Execution {
 export class Cancellation {
   readonly #label: string;
   readonly #lease: Lease;
-  readonly #handler = new AbortController();
+  readonly #stop: StopState;
   readonly #effects = new Map<BegunWork, Effect>();
   /** Wakes the callers of `waitForProtectedWork` and `waitForEffects`. */
   readonly #waiters: (() => void)[] = [];
-  #noticedLoss: LostError | undefined;
-  /** The reason for the stop that a request to cancel the job will cause. */
-  #request: LostError | undefined;
-  #isStopped = false;
-  #isSignalTaken = false;
 
-  constructor(label: string, lease: Lease) {
+  constructor(label: string, lease: Lease, stop: StopState) {
     this.#label = label;
     this.#lease = lease;
+    this.#stop = stop;
     lease.onLoss = (reason) => {
       if (lease.hasEnded) this.stop(withoutStack(() => new LostError(label, reason)));
       else this.#applyLocalEnd();
     };
-  }
-
-  /** The handler's signal, for the client's own use. */
-  get signal(): AbortSignal {
-    return this.#handler.signal;
-  }
-
-  /** Why the handler is cancelled, if it is. Does not read the clock. */
-  get reason(): Error | undefined {
-    return this.signal.reason ?? this.#noticedLoss ?? this.#request;
-  }
-
-  get isRequested(): boolean {
-    return this.#request !== undefined;
-  }
-
-  get isStopped(): boolean {
-    return this.#isStopped;
-  }
-
-  get hasNoticedLoss(): boolean {
-    return this.#noticedLoss !== undefined;
-  }
-
-  /** Whether a signal was aborted that the handler may have been using. */
-  get mayHaveInterrupted(): boolean {
-    return this.#isSignalTaken && this.signal.aborted;
   }
 
   get isCallerInEffect(): boolean {
@@ -150,13 +120,12 @@ export class Cancellation {
 
   /** Stops the handler as soon as no effect is in progress. */
   request(): void {
-    this.#request ??= new LostError(this.#label, "it was cancelled");
-    if (this.#effects.size === 0) this.stop(this.#request);
+    this.#stop.request(new LostError(this.#label, "it was cancelled"));
+    if (this.#effects.size === 0) this.#stop.noteIdle();
   }
 
   stop(reason: Error): void {
-    this.#isStopped = true;
-    this.#handler.abort(reason);
+    this.#stop.stop(reason);
     this.#wakeWaiters();
   }
 
@@ -166,14 +135,14 @@ export class Cancellation {
 
     const effect = this.#currentEffect();
     if (!effect) {
-      this.#isSignalTaken = true;
+      this.#stop.noteSignalTaken("job");
     } else if (!effect.controller) {
       effect.controller = new AbortController();
-      link(effect.controller, this.signal);
+      link(effect.controller, this.#stop.signal);
     }
 
     if (this.#lease.wasFoundLost) this.#applyLocalEnd();
-    return effect?.controller?.signal ?? this.signal;
+    return effect?.controller?.signal ?? this.#stop.signal;
   }
 
   /** Checks the lease for the calling code. If it is lost, the handler stays cancelled. */
@@ -182,19 +151,19 @@ export class Cancellation {
     if (this.#isCallerProtected() && !this.#lease.hasEnded) return undefined;
 
     const reason = this.#lease.lostReason();
-    if (reason === undefined) return this.#noticedLoss;
+    if (reason === undefined) return this.#stop.noticedLoss;
 
-    this.#noticedLoss ??= new LostError(this.#label, reason);
+    this.#stop.noticeLoss(new LostError(this.#label, reason));
     this.#applyLocalEnd();
-    return this.#noticedLoss;
+    return this.#stop.noticedLoss;
   }
 
   /** Why the calling code must not begin an effect, whatever a heartbeat would show. */
   get refusal(): Error | undefined {
-    if (this.#isCallerProtected()) return this.signal.reason;
+    if (this.#isCallerProtected()) return this.#stop.signal.reason;
 
     // Running work may need a nested `once` to finish, even after a request to cancel the job.
-    return this.#currentEffect() ? (this.signal.reason ?? this.#noticedLoss) : this.reason;
+    return this.#currentEffect() ? (this.#stop.signal.reason ?? this.#stop.noticedLoss) : this.#stop.reason;
   }
 
   add(effect: Effect): void {
@@ -210,7 +179,7 @@ export class Cancellation {
     } finally {
       effect.wasInterrupted = attempt.lease.wasFoundLost || effect.controller?.signal.aborted;
       effect.attempt = undefined;
-      if (effect.controller?.signal.aborted) this.#isSignalTaken = true;
+      if (effect.controller?.signal.aborted) this.#stop.noteSignalTaken("job");
 
       this.#applyLocalEnd();
       this.#wakeWaiters();
@@ -219,14 +188,14 @@ export class Cancellation {
 
   remove(effect: Effect): void {
     this.#effects.delete(effect.work);
-    if (this.isRequested) this.request();
+    if (this.#effects.size === 0) this.#stop.noteIdle();
     this.#applyLocalEnd();
     this.#wakeWaiters();
   }
 
   /** Waits until the handler is cancelled, or no effect is in progress. */
   async waitForEffects(): Promise<void> {
-    while (!this.signal.aborted && this.#effects.size > 0) {
+    while (!this.#stop.signal.aborted && this.#effects.size > 0) {
       await new Promise<void>((wake) => this.#waiters.push(wake));
     }
   }
@@ -234,15 +203,15 @@ export class Cancellation {
   /** Waits until the job is stopped, or no protected work is running beside `caller`. */
   async waitForProtectedWork(caller: BegunWork): Promise<void> {
     const isBeside = ({ isProtected, work }: Effect) => isProtected && !caller.isWithin(work);
-    while (!this.#isStopped && this.#running().some(isBeside)) {
+    while (!this.#stop.isStopped && this.#running().some(isBeside)) {
       await new Promise<void>((wake) => this.#waiters.push(wake));
     }
   }
 
   /** Cancels whatever a local end of the lease must cancel at this moment. */
   #applyLocalEnd(): void {
-    if (this.#isStopped || !(this.#lease.wasFoundLost || this.#noticedLoss)) return;
-    const loss = this.#noticedLoss ?? new LostError(this.#label, `${this.#lease.lostReason()}`);
+    if (this.#stop.isStopped || !(this.#lease.wasFoundLost || this.#stop.noticedLoss)) return;
+    const loss = this.#stop.noticedLoss ?? new LostError(this.#label, `${this.#lease.lostReason()}`);
 
     // Interrupt the work that another worker could begin.
     const running = this.#running();
@@ -256,10 +225,9 @@ export class Cancellation {
     const isOnlyCallingTenure = this.#effects.size > 0 && running.length === 0;
     if (isOnlyCallingTenure || running.some((effect) => effect.isProtected)) return;
 
-    // A handler that cannot have noticed the loss may continue after the next renewal.
-    const isWatching = this.#isSignalTaken || running.some((effect) => effect.controller);
-    if (isWatching) this.#noticedLoss = loss;
-    if (this.#noticedLoss) this.#handler.abort(loss);
+    const hasWorkTakenSignal = running.some((effect) => effect.controller);
+    if (hasWorkTakenSignal) this.#stop.noticeLoss(loss);
+    this.#stop.interruptForLoss(loss);
     this.#wakeWaiters();
   }
 

@@ -1,7 +1,7 @@
 // What an error means for a job: it is retried, waits for a step, or becomes a dead letter.
 //
-// These functions choose among the errors of a handler and its steps, and describe the result for
-// the server. The worker sends the report.
+// `attempt.ts` chooses among the errors of a handler and its steps. These functions read that
+// error, and describe it for the server. The worker sends the report.
 
 import { types } from "node:util";
 
@@ -9,6 +9,8 @@ import { isUnproven, truncate, UNPROVEN } from "../once/failures.js";
 import { hasEscaped } from "../once/outcome.js";
 import { isUndecided } from "../once/settle.js";
 import type { Body } from "../transport/calls.js";
+import { brand } from "../transport/copies.js";
+import type { Duration } from "../transport/duration.js";
 import {
   FailedError,
   InFlightError,
@@ -19,12 +21,27 @@ import {
   Reject,
   RetryableError,
 } from "../transport/errors.js";
-import { errorType, findCause, isInstance, messageOf, orElse, withCauses } from "../transport/thrown.js";
-import { type Job, Snooze } from "./job.js";
-import { type Ending, Handover, shellWord } from "./steps.js";
+import { findCause, isInstance, messageOf, orElse, withCauses } from "../transport/thrown.js";
+import type { Job } from "./job.js";
 
 /** The longest failure reason that servers accept. */
 const REASON_MAX = 1024;
+
+/**
+ * Thrown by a handler to return its job to the queue without losing an attempt. In the work of a
+ * step or of `once`, it also states that this work did nothing.
+ */
+export class Snooze extends RetryableError {
+  /**
+   * `delay` is at most 366 days. By default, the pause is 1 s, and doubles each time in a row, up
+   * to a minute.
+   */
+  constructor(delay?: Duration) {
+    super("the job is snoozed", { delay });
+  }
+}
+
+brand({ Snooze });
 
 /**
  * The release of a job whose handler cannot continue until a step has ended or can begin, or until
@@ -39,41 +56,8 @@ export function releaseForStep(error: unknown): Body | undefined {
   return { reason: reasonOf(error), awaits_decision: !mayEndByItself };
 }
 
-/**
- * The step's error that is reported instead of what the handler has thrown: the first that uses an
- * attempt, or else the first that makes the job wait, or else a handover. A step that the program
- * has aborted comes last, because the usual reason for that is the error of another step.
- */
-export function decisiveEnding(job: Job, thrown: unknown): Ending | undefined {
-  const { mistake, endings } = job.steps;
-  if (mistake) return mistake;
-
-  const withoutAborts = endings.filter(({ error }) => !withCauses(error).some(isAbortError));
-  if (withoutAborts.length === 0) return uncaughtFailure(thrown) ? undefined : endings[0];
-
-  const withoutHandovers = withoutAborts.filter(({ error }) => !findCause(error, Handover));
-  const usesAttempt = ({ error }: Ending) => !findCause(error, Snooze) && !releaseForStep(error);
-  return withoutHandovers.find(usesAttempt) ?? withoutHandovers[0] ?? withoutAborts[0];
-}
-
-function isAbortError(error: Error): boolean {
-  return /(Abort|^Canceled)Error$/.test(errorType(error) ?? "");
-}
-
-/** Whether an error says what must happen to the job, even after its time limit. */
-export function isDecision(job: Job, error: unknown): boolean {
-  return isPermanent(job, error) || findCause(error, RetryableError)?.delayMs !== undefined;
-}
-
-/** Whether an error makes the job a dead letter at once. */
-function isPermanent(job: Job, error: unknown): boolean {
-  const ending = decisiveEnding(job, error);
-  if (ending) return ending.isPermanent && ending.error === error;
-  return (isInstance(error, Reject) && !isUnproven(error)) || uncaughtFailure(error) !== undefined;
-}
-
 /** A failure that has escaped from other work does not count: that work's outcome is unknown. */
-function uncaughtFailure(error: unknown): FailedError | undefined {
+export function uncaughtFailure(error: unknown): FailedError | undefined {
   const isNested = withCauses(error).some((cause) => hasEscaped(cause));
   return isNested ? undefined : findCause(error, FailedError);
 }
@@ -81,8 +65,8 @@ function uncaughtFailure(error: unknown): FailedError | undefined {
 /** The fields of the nack for an attempt that has failed with `error`. */
 export function failureNack(job: Job, error: unknown): Body {
   const hint = isUnproven(error) ? UNPROVEN : rerunHint(job, error);
-  const reason = job.cancellation.isRequested ? "cancelled" : reasonOf(error, hint);
-  if (isPermanent(job, error)) return { reason, dead: true };
+  const reason = job.attemptState.stop.isRequested ? "cancelled" : reasonOf(error, hint);
+  if (job.attemptState.isPermanent(error)) return { reason, dead: true };
   return { reason, delay_ms: findCause(error, RetryableError)?.delayMs };
 }
 
@@ -90,7 +74,7 @@ export function failureNack(job: Job, error: unknown): Body {
 function rerunHint(job: Job, error: unknown): string | undefined {
   const failed = uncaughtFailure(error);
   if (!failed?.step) return undefined;
-  if (job.steps.hasStepsAfterFailure(failed.step)) {
+  if (job.attemptState.hasStepsAfterFailure(failed.step)) {
     return "; later steps have acted on this failure, so enqueue a new job instead of retrying this one";
   }
 
@@ -121,4 +105,9 @@ function originOf(error: unknown): string {
   const stack = types.isNativeError(error) ? String(error.stack) : "";
   const location = /^ +at (?!.*node:).*[/\\]([^/\\]{1,200}:\d+):\d+\)?$/m.exec(stack)?.[1];
   return location === undefined ? "" : ` (at ${location})`;
+}
+
+/** @internal Quotes an argument of a command, if a shell needs that. */
+export function shellWord(text: string): string {
+  return /^[\w@%+=:,./-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
 }

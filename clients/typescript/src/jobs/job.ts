@@ -5,7 +5,7 @@
 // frozen for too long detects this at its next call.
 //
 // Work that has run to its end is not repeated: a late return completes the job, unless the handler
-// may have given up. `Job.completion` decides that.
+// may have given up. `StopState.completion` decides that.
 
 import { Lease } from "../leases/lease.js";
 import type { ResultFields } from "../leases/renewal-thread.js";
@@ -19,29 +19,16 @@ import type { Body, Calls } from "../transport/calls.js";
 import { awakeTime, notAfterNow } from "../transport/clock.js";
 import { brand } from "../transport/copies.js";
 import type { Duration } from "../transport/duration.js";
-import { FencedError, LostError, type RefusedError, RetryableError } from "../transport/errors.js";
+import { FencedError, LostError, type RefusedError } from "../transport/errors.js";
 import type { TraceFields } from "../transport/tracing.js";
+import { AttemptState } from "./attempt.js";
 import { Cancellation, Effect } from "./cancellation.js";
-import { HandlerScope } from "./handler.js";
 import { tickOf } from "./job-result.js";
 import { type StepOptions, Steps } from "./steps.js";
+import { WorkScope } from "./work-scope.js";
 
 const HEARTBEAT = "/v1/queues:heartbeat";
 const PROGRESS_BYTES_MAX = 16 << 10;
-
-/**
- * Thrown by a handler to return its job to the queue without losing an attempt. In the work of a
- * step or of `once`, it also states that this work did nothing.
- */
-export class Snooze extends RetryableError {
-  /**
-   * `delay` is at most 366 days. By default, the pause is 1 s, and doubles each time in a row, up
-   * to a minute.
-   */
-  constructor(delay?: Duration) {
-    super("the job is snoozed", { delay });
-  }
-}
 
 /** A delivery in the JSON of the API. */
 export interface WireJob {
@@ -93,7 +80,7 @@ export class Job {
   /** @internal The trace context of the job's producer. */
   readonly trace: TraceFields;
   /** @internal */
-  readonly scope: HandlerScope;
+  readonly attemptState: AttemptState;
   /** @internal */
   resultFields: ResultFields = {};
   /** @internal */
@@ -134,13 +121,16 @@ export class Job {
 
     this.#calls = calls;
     this.#visibilityMs = Number(job.visibility_ms);
-    this.scope = new HandlerScope(`job ${job.id}`);
-    this.lease = new Lease(`job ${job.id}`, this.#visibilityMs, sent, this.scope);
-    this.cancellation = new Cancellation(`job ${job.id}`, this.lease);
-    this.steps = new Steps(calls, this, job.step_scope, this.cancellation.signal);
+
+    const label = `job ${job.id}`;
+    const onEnd = (error: Error) => WorkScope.endAroundCaller(this.attemptState, error);
+    this.attemptState = new AttemptState(label, job.max_attempts, onEnd);
+    this.lease = new Lease(label, this.#visibilityMs, sent, this.attemptState);
+    this.cancellation = new Cancellation(label, this.lease, this.attemptState.stop);
+    this.steps = new Steps(calls, this, job.step_scope);
 
     // If a call waited on after the abort, its handler would return, and leave a dead letter.
-    const remainingMs = () => (this.cancellation.signal.aborted ? 0 : Infinity);
+    const remainingMs = () => (this.attemptState.stop.signal.aborted ? 0 : Infinity);
     this.work = new BegunWork(calls, { remainingMs }, { job: this });
 
     // Heartbeats extend the job's visibility, and their responses report a cancellation.
@@ -182,11 +172,11 @@ export class Job {
    * unless it has only shown that request to a step or `once`.
    */
   get isCancelled(): boolean {
-    const { cancellation } = this;
-    if (this.#reveal(this.isLost || cancellation.signal.aborted)) return true;
+    const { stop } = this.attemptState;
+    if (this.#reveal(this.isLost || stop.signal.aborted)) return true;
 
     // The work of an effect ends with an outcome of its own, so the handler has not given up.
-    return cancellation.isCallerInEffect ? cancellation.isRequested : this.#reveal(cancellation.isRequested);
+    return this.cancellation.isCallerInEffect ? stop.isRequested : this.#reveal(stop.isRequested);
   }
 
   /** Like `isCancelled`, but only true if another worker may have received the job. */
@@ -263,7 +253,7 @@ export class Job {
 
   /** @internal */
   get isStopped(): boolean {
-    return this.cancellation.isStopped;
+    return this.attemptState.stop.isStopped;
   }
 
   /** @internal Throws if the caller must not begin a step or `once`. */
@@ -310,24 +300,12 @@ export class Job {
 
   /** @internal Unlike `isLost`, this does not count as a check by the handler. */
   get wasLeaseLost(): boolean {
-    return this.lease.lostReason() !== undefined || this.cancellation.hasNoticedLoss;
+    return this.lease.lostReason() !== undefined || this.attemptState.stop.noticedLoss !== undefined;
   }
 
   /** @internal Why the handler is cancelled, if it is. */
   get stopReason(): Error | undefined {
-    return this.cancellation.reason;
-  }
-
-  /**
-   * @internal What a normal return of the handler means. This does not read the clock: a loss that
-   * has not aborted the signal yet cannot have interrupted anything.
-   */
-  get completion(): "done" | "gave-up" | "unconfirmed" {
-    const { hasSeenCancellation, isAbandoned, hasLeaseSignal } = this.scope;
-    if (hasSeenCancellation) return "gave-up";
-
-    const mayHaveStoppedEarly = this.cancellation.mayHaveInterrupted || (hasLeaseSignal && isAbandoned);
-    return mayHaveStoppedEarly ? "unconfirmed" : "done";
+    return this.attemptState.stop.reason;
   }
 
   /** @internal */
@@ -341,20 +319,20 @@ export class Job {
    */
   settled(): void {
     this.lease.end("it was settled");
-    this.steps.noteReported();
+    this.attemptState.noteReported();
   }
 
   /** @internal Abandons what a stopped handler has left running, as with `Promise.race`. */
   abandonLeftovers(): void {
     this.lease.outliveHandler();
-    this.scope.abandon();
+    this.attemptState.abandon();
   }
 
-  /** Returns `isCancelled`, and records that the handler knows of it. See `completion`. */
+  /** Returns `isCancelled`, and records that the handler knows of it. */
   #reveal(isCancelled: boolean): boolean {
-    this.scope.hasSeenCancellation ||= isCancelled;
+    if (isCancelled) this.attemptState.stop.noteSeen();
     return isCancelled;
   }
 }
 
-brand({ Snooze, Job });
+brand({ Job });

@@ -8,15 +8,15 @@
 // affected, because interrupting that would cause another unknown outcome.
 //
 // A context can outlive its work: a shared limiter starts the next job's task in the context of the
-// previous one. So a scope closes when its work returns, and then refuses nothing. The handler's
-// scope also waits for the report, because a branch of `Promise.all` may reach its `catch` late.
+// previous one. So a scope closes when its work returns, and then refuses nothing. The handler's own
+// scope has no state: it follows the attempt.
 
 import type { Body } from "../transport/calls.js";
 import { type CallScope, currentScope, withContext } from "../transport/context.js";
 import { shared } from "../transport/copies.js";
 import { AttemptEndedError, log } from "../transport/errors.js";
 import { isInstance } from "../transport/thrown.js";
-import { keyedCallOf } from "./waits.js";
+import type { AttemptState } from "./attempt.js";
 
 /** Calls that read, renew or release a lease, or report work that has begun. */
 const ALLOWED_CALLS = [
@@ -30,26 +30,32 @@ const ALLOWED_OPERATIONS = ["lock_release", "session_end"];
 const rejections = shared("rejections", { listener: onUnhandledRejection });
 
 export class WorkScope implements CallScope {
-  /** The scope of the handler. */
-  readonly root: WorkScope;
-  /** The first call with a key that this scope has made itself. No wait may follow it. */
-  keyedCall: string | undefined;
+  readonly attempt: AttemptState;
+  /** Not set for the scope of the handler. */
   readonly #parent: WorkScope | undefined;
-  #endedBy: AttemptEndedError | undefined;
+  #endedBy: Error | undefined;
   #isClosed = false;
 
-  constructor(parent?: WorkScope) {
+  constructor(attempt: AttemptState, parent?: WorkScope) {
+    this.attempt = attempt;
     this.#parent = parent;
-    this.root = parent?.root ?? this;
   }
 
-  static current(): WorkScope | undefined {
-    return currentScope() as WorkScope | undefined;
+  /** A callback of a shared library may have no context, or that of another job. */
+  static ofCaller(attempt: AttemptState): WorkScope | undefined {
+    const scope = currentScope() as WorkScope | undefined;
+    return scope?.attempt === attempt ? scope.active : undefined;
+  }
+
+  /** Ends the scopes around the call that has ended an attempt. */
+  static endAroundCaller(attempt: AttemptState, error: Error): void {
+    process.off("unhandledRejection", rejections.listener).on("unhandledRejection", rejections.listener);
+    WorkScope.ofCaller(attempt)?.end(error);
   }
 
   admit(path: string, body: Body): void {
     if (this.refusesChanges && !isAllowed(path, body)) this.refuseIfEnded();
-    this.keyedCall ??= keyedCallOf(path, body);
+    if (!this.#parent) this.attempt.noteKeyedCall(keyedCallOf(path, body));
   }
 
   /** The refusal has no cause: if it reaches another job, that job must not snooze or wait. */
@@ -63,7 +69,7 @@ export class WorkScope implements CallScope {
   async runNested<T>(work: () => Promise<T>): Promise<T> {
     this.refuseIfEnded();
 
-    const scope = new WorkScope(this);
+    const scope = new WorkScope(this.attempt, this);
     try {
       return await scope.run(work);
     } finally {
@@ -72,11 +78,12 @@ export class WorkScope implements CallScope {
   }
 
   /** The step's error that has ended this scope, if any. */
-  get endedBy(): AttemptEndedError | undefined {
-    return this.#endedBy;
+  get endedBy(): Error | undefined {
+    return this.#parent ? this.#endedBy : this.attempt.endedBy;
   }
 
   get refusesChanges(): boolean {
+    if (!this.#parent) return this.attempt.refusesChanges;
     return this.#endedBy !== undefined && !this.#isClosed;
   }
 
@@ -94,10 +101,11 @@ export class WorkScope implements CallScope {
   }
 
   /** Ends this scope, and all that enclose it. */
-  end(error: AttemptEndedError): void {
-    process.off("unhandledRejection", rejections.listener).on("unhandledRejection", rejections.listener);
+  end(error: Error): void {
+    if (!this.#parent) return;
+
     this.#endedBy ??= error;
-    this.#parent?.end(error);
+    this.#parent.end(error);
   }
 }
 
@@ -119,4 +127,20 @@ function onUnhandledRejection(reason: unknown): void {
     process.off("unhandledRejection", rejections.listener);
     void Promise.reject(reason);
   }
+}
+
+/** Names the method behind a request, if only an expiring key keeps it from happening twice. */
+function keyedCallOf(path: string, body: Body): string | undefined {
+  if (path === "/v1/queues:enqueue") return keyedChangeOf({ job_enqueue: body });
+  if (path === "/v1/reservations:reserve") return keyedChangeOf({ reserve: body });
+  return path === "/v1/txn:run" ? keyedChangeOf({ txn: body }) : undefined;
+}
+
+// biome-ignore lint/suspicious/noExplicitAny: only the server checks the shape of changes
+function keyedChangeOf(change: any): string | undefined {
+  const { job_enqueue, reserve, once, txn } = change ?? {};
+  if (once) return "once";
+  if (reserve?.key) return reserve.confirm ? "take" : "reserve";
+  if ([job_enqueue?.jobs].flat().some((job) => job?.key)) return "enqueue";
+  return txn && [txn.then, txn.otherwise].flat().map(keyedChangeOf).find(Boolean);
 }

@@ -11,7 +11,7 @@
 import type { ResultFields } from "../leases/renewal-thread.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { awakeTime, bootTime } from "../transport/clock.js";
-import { outsideScope, outsideWork } from "../transport/context.js";
+import { outsideScope, outsideWork, withContext } from "../transport/context.js";
 import { type Duration, millis, millisOr } from "../transport/duration.js";
 import {
   FencedError,
@@ -24,14 +24,14 @@ import {
   warn,
 } from "../transport/errors.js";
 import { alive, idle, link, onAbort, sleep } from "../transport/signals.js";
-import { describeError, findCause, withCauses } from "../transport/thrown.js";
+import { describeError, withCauses } from "../transport/thrown.js";
 import { clearTimeout, setTimeout, type Timer } from "../transport/timers.js";
 import { messagingSpan } from "../transport/tracing.js";
-import { type Job, Snooze } from "./job.js";
-import { decisiveEnding, failureNack, isDecision, releaseForStep } from "./job-failure.js";
+import type { FailedAttempt, Outcome } from "./attempt.js";
+import type { Job } from "./job.js";
+import { failureNack } from "./job-failure.js";
 import { encodeJobResult } from "./job-result.js";
 import { type JobRunner, ReceiveLoop } from "./receive-loop.js";
-import { Handover } from "./steps.js";
 
 /** The options of `worker`. */
 export interface WorkerOptions {
@@ -96,16 +96,6 @@ const INTERRUPTED = "the worker stopped before the handler had finished";
 
 /** Does a job, and returns its result. */
 export type Handler = (job: Job) => unknown;
-
-/** The result of an attempt. `interrupted` means that the worker stopped without its handler. */
-type Outcome = "done" | "interrupted" | { release: Body } | FailedAttempt;
-
-interface FailedAttempt {
-  error: unknown;
-  isTimeout?: boolean;
-  /** The handler returned, but may have stopped early. */
-  isUnconfirmed?: boolean;
-}
 
 /** Works on jobs until `options.signal` is aborted and the handlers that run have ended. */
 export async function work(calls: Calls, handlers: Map<string, Handler>, options: WorkerOptions): Promise<WorkStats> {
@@ -216,7 +206,7 @@ class Worker implements JobRunner {
     }
 
     // A heartbeat may have reported a cancellation while the job waited for other handlers.
-    if (job.cancellation.isRequested) {
+    if (job.attemptState.stop.isRequested) {
       await this.#returnJob(job, "nack", failureNack(job, job.stopReason));
       return false;
     }
@@ -237,7 +227,7 @@ class Worker implements JobRunner {
     if (outcome === "done") return true;
 
     // Read this first: the server must learn whether the handler itself was abandoned.
-    const abandoned = job.scope.isAbandoned;
+    const abandoned = job.attemptState.isAbandoned;
     if (job.stopReason && !abandoned) job.abandonLeftovers();
 
     if (outcome !== "interrupted" && "release" in outcome) {
@@ -256,11 +246,11 @@ class Worker implements JobRunner {
 
     // Report the handler's explicit decision even if the worker is stopping. The server checks the
     // token, and ignores the report if another worker has the job.
-    if (isDecision(job, outcome.error)) return failureNack(job, outcome.error);
+    if (job.attemptState.isDecision(outcome.error)) return failureNack(job, outcome.error);
 
     if (outcome.isTimeout) return { ...failureNack(job, this.#timeoutReason), abandoned };
 
-    const wasStoppedByWorker = this.#graceOver.signal.aborted && !job.cancellation.isRequested;
+    const wasStoppedByWorker = this.#graceOver.signal.aborted && !job.attemptState.stop.isRequested;
     return wasStoppedByWorker ? interruption : failureNack(job, outcome.error);
   }
 
@@ -279,7 +269,7 @@ class Worker implements JobRunner {
     });
   }
 
-  /** Runs the handler, and decides what its return or its error means for the job. */
+  /** Runs the handler, asks the attempt for the outcome, and logs a failure. */
   async #handle(job: Job): Promise<Outcome> {
     // This is set only once the time limit has passed.
     let timeout: Error | undefined;
@@ -289,7 +279,7 @@ class Worker implements JobRunner {
       await alive(() => this.#callWithinLimit(job, timedOut));
 
       // A return completes the job, unless the handler may have stopped early.
-      const { completion } = job;
+      const { completion } = job.attemptState.stop;
       if (completion === "gave-up") throw job.stopReason;
       if (completion === "unconfirmed") {
         const error = await this.#publishUnconfirmed(job);
@@ -298,46 +288,16 @@ class Worker implements JobRunner {
       if (job.wasLeaseLost) this.#rememberLate(job);
       return "done";
     } catch (thrown) {
-      // A handler is abandoned either after its time limit, or after the grace period.
-      const isHandlerRunning = job.scope.isAbandoned && !job.steps.mistake;
-      if (isHandlerRunning && thrown !== timeout) return "interrupted";
+      const outcome = job.attemptState.outcomeOf(thrown, timeout);
+      if (outcome === "interrupted") return outcome;
 
-      // A step's error overrides what the handler has thrown. But the report of an abandoned
-      // handler must say that it is still running.
-      const ending = isHandlerRunning ? undefined : decisiveEnding(job, thrown);
-      const error = ending ? ending.error : thrown;
-
-      // A suspension, a handover or a snooze does not use an attempt.
-      const isSuspended = job.steps.suspendedFor !== undefined;
-      if (isSuspended && !ending && !isHandlerRunning) return { release: { suspend: true } };
-      if (ending && findCause(error, Handover)) return { release: { stopping: true } };
-      const snooze = findCause(error, Snooze);
-      if (snooze) return { release: { delay_ms: snooze.delayMs } };
-
-      // After the time limit, an error counts as a timeout, unless the job was cancelled or lost
-      // before that.
-      const causes = withCauses(error);
-      const isDueToTimeout = error === timeout || job.stopReason === timeout;
-      if (timeout && isDueToTimeout && !isDecision(job, error)) {
-        // Keep an unrelated error of the handler, which may explain the delay.
-        const reported = causes.includes(timeout)
-          ? timeout
-          : Object.assign(new DOMException(timeout.message, timeout.name), { cause: error });
-        await this.#publishError(reported, job);
-        return { error: reported, isTimeout: true };
+      if ("release" in outcome) {
+        const { reason } = outcome.release;
+        if (reason !== undefined) log(`job ${job.id} returns to \`${job.queue}\` without using an attempt: ${reason}`);
+      } else if (outcome.isTimeout || !hasObeyedStop(job, outcome.error)) {
+        await this.#publishError(outcome.error, job);
       }
-
-      // If a step cannot begin yet, the job waits for it in the queue.
-      const release = releaseForStep(error);
-      if (release && !job.stopReason && !isDecision(job, error)) {
-        log(`job ${job.id} returns to \`${job.queue}\` without using an attempt: ${release.reason}`);
-        return { release };
-      }
-
-      // A handler that was asked to stop, and did, has not failed.
-      const hasObeyed = job.stopReason && !job.wasLeaseLost && causes.includes(job.stopReason);
-      if (!hasObeyed) await this.#publishError(error, job);
-      return { error };
+      return outcome;
     }
   }
 
@@ -347,7 +307,7 @@ class Worker implements JobRunner {
     let timer: Timer | undefined;
     const abandoned = new Promise((_, reject) => {
       const abandon = (limit: string, error: unknown) => {
-        job.scope.abandon();
+        job.attemptState.abandon();
         const attempt = `attempt ${job.attempt} of job ${job.id} of \`${job.queue}\``;
         log(`the handler of ${attempt} is still running after ${limit}, and is abandoned`);
         running.then(() => this.#reportLate(job)).catch((late: unknown) => log(`${attempt} has ended with:`, late));
@@ -365,12 +325,7 @@ class Worker implements JobRunner {
     });
 
     job.runningSince = awakeTime();
-    const running = job.scope.run(async () => {
-      const handler = this.#handlers.get(job.queue) as Handler;
-      const result = await job.work.runToEnd(() => job.steps.runHandler(() => handler(job)));
-      job.resultFields = this.#encodeResult(job, result);
-      return result;
-    });
+    const running = withContext({ owner: job.attemptState }, () => this.#callHandler(job));
 
     try {
       return await Promise.race([running, abandoned]);
@@ -378,6 +333,18 @@ class Worker implements JobRunner {
       job.runningSince = undefined;
       this.#onLeave.delete(job);
       clearTimeout(timer);
+    }
+  }
+
+  /** Runs the handler and its steps to their end, even if the worker no longer waits for them. */
+  async #callHandler(job: Job): Promise<unknown> {
+    const handler = this.#handlers.get(job.queue) as Handler;
+    try {
+      const result = await job.work.runToEnd(() => job.steps.runHandler(() => handler(job)));
+      job.resultFields = this.#encodeResult(job, result);
+      return result;
+    } finally {
+      job.attemptState.close();
     }
   }
 
@@ -394,10 +361,11 @@ class Worker implements JobRunner {
 
   /** Reports that an abandoned handler has returned. Its attempt has already been counted. */
   async #reportLate(job: Job): Promise<void> {
-    if (job.completion === "done") {
+    const { completion } = job.attemptState.stop;
+    if (completion === "done") {
       this.#rememberLate(job);
       await this.#report("/v1/queues:ack", { receipts: [job.ackReceipt] });
-    } else if (job.completion === "unconfirmed") {
+    } else if (completion === "unconfirmed") {
       void this.#publishUnconfirmed(job);
       await this.#report("/v1/queues:nack", { ...job.receipt, ...unconfirmedNack(job) });
     }
@@ -436,7 +404,7 @@ class Worker implements JobRunner {
     const deadline = bootTime() + graceMs;
     const graceOver = idle(graceMs);
     await idle(graceMs / 2);
-    for (const job of this.#running) job.steps.handoverDeadline = deadline;
+    for (const job of this.#running) job.attemptState.requestHandover(deadline);
 
     await graceOver;
     this.#graceOver.abort();
@@ -500,6 +468,11 @@ class Worker implements JobRunner {
 
     await this.#calls.repeat(path, body, { timeoutMs: this.#calls.lastReportMs });
   }
+}
+
+/** A handler that was asked to stop, and did, has not failed. */
+function hasObeyedStop(job: Job, error: unknown): boolean {
+  return job.stopReason !== undefined && !job.wasLeaseLost && withCauses(error).includes(job.stopReason);
 }
 
 function lateKey(job: Job): string {

@@ -16,7 +16,7 @@ export interface CallContext {
   readonly scope: CallScope | undefined;
   /** How long may it wait out an outage, and for which job? Implemented in `once/begun-work.ts`. */
   readonly work: RunningWork | undefined;
-  /** Which handler owns the lease that it gets? Implemented in `jobs/handler.ts`. */
+  /** Which handler owns the lease that it gets? Implemented in `jobs/attempt.ts`. */
   readonly owner: LeaseOwner | undefined;
 }
 

@@ -1,0 +1,593 @@
+// The rules of one attempt at a job. Steps, leases and the worker report events here, and ask for
+// decisions. Nothing in this file does IO.
+//
+//     running ---> ended ---> draining ---> closed
+//        |                       ^
+//        +-----------------------+
+//
+// - running: the handler may begin steps and make changes.
+// - ended: a step without a stored outcome, a pending wait, a handover or a mistake has ended the
+//   attempt. That cause is reported whatever the handler returns. New steps and changes are
+//   refused, and running steps finish.
+// - draining: the handler has returned or thrown, but promises outlive their caller, so steps may
+//   still be running. They finish, and can still give the attempt a cause.
+// - closed: the handler and all its steps have returned. Nothing more begins.
+//
+// A second state says how firmly the handler has been asked to stop. It may skip levels:
+//
+//     none ---> requested ---> stopped ---> abandoned
+//
+// - requested: the job is cancelled, but the signal waits until no step or `once` is running.
+// - stopped: the signal is aborted, after that request, a time limit, or the end of the lease.
+// - abandoned: the worker has given up on the handler. Node.js cannot end it, and its late return
+//   may still complete the job, so the attempt closes only then.
+
+import { isUnproven } from "../once/failures.js";
+import type { Body } from "../transport/calls.js";
+import type { HeldLock, LeaseOwner } from "../transport/context.js";
+import {
+  AttemptEndedError,
+  type FailedError,
+  InvalidError,
+  type LostError,
+  Reject,
+  RetryableError,
+} from "../transport/errors.js";
+import { describeError, errorType, findCause, isInstance, withCauses } from "../transport/thrown.js";
+import { releaseForStep, Snooze, uncaughtFailure } from "./job-failure.js";
+
+export type Phase = "running" | "ended" | "draining" | "closed";
+export type StopLevel = "none" | "requested" | "stopped" | "abandoned";
+
+/** A step, a wait, or a `once` outside of steps. */
+export interface HandlerCall {
+  readonly kind: "step" | "once" | "wait" | "sleep";
+  readonly name: string;
+  /** Not set for a `once`, which may outlive the handler. */
+  promise?: { readonly isAwaited: boolean; readonly ended: Promise<void> };
+  /** Whether it is waiting for a handover, and has not begun. */
+  isPostponed?: boolean;
+  failure?: FailedError;
+}
+
+/** An error that has ended the attempt. */
+export interface Ending {
+  error: unknown;
+  /** Whether every later attempt would end in the same way. */
+  isPermanent: boolean;
+}
+
+/** The result of an attempt. `interrupted` means that the worker stopped without its handler. */
+export type Outcome = "done" | "interrupted" | { release: Body } | FailedAttempt;
+
+export interface FailedAttempt {
+  error: unknown;
+  isTimeout?: boolean;
+  /** The handler returned, but may have stopped early. */
+  isUnconfirmed?: boolean;
+}
+
+/** Ends an attempt between two steps, so that another worker continues the job. */
+export class Handover extends Error {
+  constructor() {
+    super("the worker is stopping, and hands the job over");
+  }
+}
+
+/** Whether the handler has been asked to stop, and whether it has seen that. */
+export class StopState {
+  #level: StopLevel = "none";
+  /** The widest signal that the handler has taken. Only an abandonment aborts that of a lease. */
+  #watchedSignal: "none" | "lease" | "job" = "none";
+  #isSeen = false;
+  /** A request to cancel the job. It is reported even if it arrives after another stop. */
+  #request: Error | undefined;
+  #noticedLoss: LostError | undefined;
+  readonly #controller = new AbortController();
+
+  get level(): StopLevel {
+    return this.#level;
+  }
+
+  get isStopped(): boolean {
+    return this.#level === "stopped" || this.#level === "abandoned";
+  }
+
+  get isRequested(): boolean {
+    return this.#request !== undefined;
+  }
+
+  /** An end of the lease on this worker's clock. Once noticed, no renewal takes it back. */
+  get noticedLoss(): LostError | undefined {
+    return this.#noticedLoss;
+  }
+
+  /** The handler's signal, for the client's own use. */
+  get signal(): AbortSignal {
+    return this.#controller.signal;
+  }
+
+  /** Why the handler is cancelled, if it is. */
+  get reason(): Error | undefined {
+    return this.signal.reason ?? this.#noticedLoss ?? this.#request;
+  }
+
+  /** What a normal return of the handler means. */
+  get completion(): "done" | "gave-up" | "unconfirmed" {
+    if (this.#isSeen) return "gave-up";
+    if (this.#watchedSignal === "job" && this.signal.aborted) return "unconfirmed";
+    if (this.#watchedSignal === "lease" && this.#level === "abandoned") return "unconfirmed";
+    return "done";
+  }
+
+  request(reason: Error): void {
+    this.#request ??= reason;
+    if (this.#level === "none") this.#level = "requested";
+  }
+
+  /** Records that no step or `once` is in progress, which turns a request into a stop. */
+  noteIdle(): void {
+    if (this.#request) this.stop(this.#request);
+  }
+
+  stop(reason: Error): void {
+    if (!this.isStopped) this.#level = "stopped";
+    this.#controller.abort(reason);
+  }
+
+  abandon(): void {
+    this.#level = "abandoned";
+  }
+
+  noticeLoss(loss: LostError): void {
+    this.#noticedLoss ??= loss;
+  }
+
+  /** Spares a handler that cannot have noticed the loss: it may continue after the next renewal. */
+  interruptForLoss(loss: LostError): void {
+    if (this.#watchedSignal === "job") this.noticeLoss(loss);
+    if (this.#noticedLoss) this.#controller.abort(loss);
+  }
+
+  noteSignalTaken(kind: "lease" | "job"): void {
+    if (this.#watchedSignal !== "job") this.#watchedSignal = kind;
+  }
+
+  /** Records that the handler has certainly learned that it should stop. */
+  noteSeen(): void {
+    this.#isSeen = true;
+  }
+}
+
+/** One run of a handler. The public `Attempt` is one run of the work of a step or `once`. */
+export class AttemptState implements LeaseOwner {
+  readonly label: string;
+  readonly stop = new StopState();
+  readonly #maxAttempts: number;
+  readonly #onEnd: (error: Error) => void;
+  #phase: Phase = "running";
+  /** The report of an abandoned handler can come in any phase. */
+  #isReported = false;
+
+  // Why the attempt has ended. A mistake overrides all endings, which override a suspension.
+  #endedBy: AttemptEndedError | undefined;
+  #mistake: Ending | undefined;
+  /** In the order in which they happened, by the error that the handler got for each. */
+  readonly #endings = new Map<unknown, Ending>();
+  #suspendedFor: string | undefined;
+
+  // What the handler has called.
+  /** The steps and waits, by name. */
+  readonly #begun = new Map<string, HandlerCall>();
+  readonly #running = new Set<HandlerCall>();
+  /** The failed steps whose errors have reached the handler, and how many had begun by then. */
+  readonly #begunBeforeFailure = new Map<string, number>();
+  /** The first call with a key outside of steps. No wait may follow it. */
+  #keyedCall: string | undefined;
+
+  // What it holds. A lock counts until its release, even if it is lost.
+  readonly #locks = new Set<HeldLock>();
+  readonly #holds = new Set<object>();
+  readonly #abandonListeners = new Set<() => void>();
+
+  // What decides a handover.
+  #graceDeadline: number | undefined;
+  #longestStepMs = 0;
+  #hasStoredOutcome = false;
+
+  /** `onEnd` gets each error that ends the attempt, before the handler does. */
+  constructor(label: string, maxAttempts: number, onEnd: (error: Error) => void) {
+    this.label = label;
+    this.#maxAttempts = maxAttempts;
+    this.#onEnd = onEnd;
+  }
+
+  // The phases.
+
+  get phase(): Phase {
+    return this.#phase;
+  }
+
+  get hasHandlerReturned(): boolean {
+    return this.#phase === "draining" || this.#phase === "closed";
+  }
+
+  get isClosed(): boolean {
+    return this.#phase === "closed";
+  }
+
+  get isSuspended(): boolean {
+    return this.#suspendedFor !== undefined;
+  }
+
+  /** The first error that has ended the attempt, as the handler got it. */
+  get endedBy(): AttemptEndedError | undefined {
+    return this.#endedBy;
+  }
+
+  /** This lasts until the report, because a branch of `Promise.all` may reach its `catch` late. */
+  get refusesChanges(): boolean {
+    const isOver = this.hasHandlerReturned && this.#isReported;
+    return this.#endedBy !== undefined && !isOver;
+  }
+
+  /** Ends the attempt because a call has no stored outcome. Returns the error for the handler. */
+  end(call: HandlerCall, ending: Ending): Error {
+    const cause = ending.error;
+    // This call, or a nested step, has already ended it.
+    if (this.#endings.has(cause)) return cause as Error;
+
+    const error = this.#endWith(`${labelOf(call)} has ended this attempt: ${describeError(cause)}`, { cause });
+    this.#endings.set(error, ending);
+    return error;
+  }
+
+  /** Like `end`, for a mistake that no retry can cure. The job becomes a dead letter. */
+  endForMistake(call: HandlerCall, problem: string | Error): Error {
+    const ending = { error: typeof problem === "string" ? new InvalidError(problem) : problem, isPermanent: true };
+    this.#mistake ??= ending;
+    return this.end(call, ending);
+  }
+
+  /** Ends the attempt because a wait is pending. */
+  suspend(wait: HandlerCall): Error {
+    this.#suspendedFor = wait.name;
+
+    const error = this.#endWith(`${labelOf(wait)} has suspended the job, whose handler will run again`);
+    error.isExpected = true;
+    return error;
+  }
+
+  noteHandlerReturned(): void {
+    this.#phase = "draining";
+  }
+
+  close(): void {
+    this.#phase = "closed";
+  }
+
+  noteReported(): void {
+    this.#isReported = true;
+  }
+
+  #endWith(message: string, options?: ErrorOptions): AttemptEndedError {
+    const error = new AttemptEndedError(message, options);
+    this.#endedBy ??= error;
+    if (this.#phase === "running") this.#phase = "ended";
+
+    this.#onEnd(error);
+    return error;
+  }
+
+  // The calls of the handler.
+
+  /** In the order in which they began. */
+  get runningCalls(): HandlerCall[] {
+    return [...this.#running];
+  }
+
+  noteCallBegun(call: HandlerCall): void {
+    this.#running.add(call);
+  }
+
+  noteCallEnded(call: HandlerCall): void {
+    this.#running.delete(call);
+  }
+
+  noteFailureThrown(step: HandlerCall): void {
+    this.#begunBeforeFailure.set(step.name, this.#begun.size);
+  }
+
+  noteKeyedCall(method: string | undefined): void {
+    this.#keyedCall ??= method;
+  }
+
+  /** Why the handler itself must not begin this step or wait, if the phase forbids it. */
+  refusalOf(call: HandlerCall): Error | undefined {
+    if (!this.hasHandlerReturned) return this.#endedBy;
+
+    if (!this.isSuspended) {
+      this.#endWith(`${labelOf(call)} was called after its handler had ended: await it`);
+      return this.#endedBy;
+    }
+
+    // A `catch` around the wait runs before the handler ends, so this call is another branch's.
+    const error = this.#endWith(
+      `${labelOf(call)} was called after its job was suspended for \`${this.#suspendedFor}\`, and has not run: ` +
+        "a wait must stand alone, so finish the steps first, and then wait",
+    );
+    error.isExpected = true;
+    return error;
+  }
+
+  /** Throws if the name of a step or wait is invalid, or has been used before. */
+  claimName(call: HandlerCall): void {
+    const { kind, name } = call;
+    if (typeof name !== "string") throw this.endForMistake(call, `${kind}: give its name first, such as "charge"`);
+    if (this.#begun.has(name)) {
+      const hint = "In a loop, add the item's id to the name";
+      throw this.endForMistake(call, `${kind}: \`${name}\` is used twice in this attempt. ${hint}`);
+    }
+    this.#begun.set(name, call);
+  }
+
+  // A wait must stand alone: nothing may run beside it, and the handler may hold nothing that a
+  // suspension would end. This applies even if the value is already there, so that the first test
+  // shows a mistake. A branch that is busy with other IO is invisible, until it calls a step.
+
+  /** Throws if this step or `once` would overlap a wait, or if a step follows a forgotten wait. */
+  admitWork(call: HandlerCall, { isNested }: { isNested: boolean }): void {
+    // A wait that is running after the attempt has ended is only about to be refused.
+    const wait = this.#endedBy ? undefined : this.runningCalls.find(isWait);
+    if (wait) throw this.endForMistake(call, overlapMistake(labelOf(wait), labelOf(call)));
+
+    if (call.kind === "step" && !isNested) this.#requireWaitsAwaited();
+  }
+
+  /** Throws unless this wait stands alone. */
+  admitWait(wait: HandlerCall, { isNested }: { isNested: boolean }): void {
+    const label = labelOf(wait);
+    if (isNested) {
+      const problem = "is inside a step or `once`, which cannot be suspended: move the wait out of it";
+      throw this.endForMistake(wait, `${label} ${problem}`);
+    }
+
+    const other = this.runningCalls.find((call) => call !== wait);
+    if (other) throw this.endForMistake(wait, overlapMistake(label, labelOf(other)));
+    this.#requireSuspendable(wait);
+  }
+
+  /** Throws if another branch has ended the attempt, or taken a lock, during a wait's request. */
+  recheckWait(wait: HandlerCall): void {
+    if (this.hasHandlerReturned) this.#endWith(`${labelOf(wait)} has outlived its handler: await it`);
+    if (this.#endedBy) throw this.#endedBy;
+    this.#requireSuspendable(wait);
+  }
+
+  #requireSuspendable(wait: HandlerCall): void {
+    const mistake = this.#suspensionMistake(labelOf(wait));
+    if (mistake) throw this.endForMistake(wait, mistake);
+  }
+
+  /** Describes what a suspension would break, if anything. */
+  #suspensionMistake(wait: string): string | undefined {
+    if (this.#holds.size > 0) {
+      return `${wait} would cancel an unconfirmed reservation: move the wait out of it, or confirm first`;
+    }
+    if (this.holdsLock) {
+      return (
+        `${wait} begins while the handler holds a lock, which a suspension would release: release the lock first. ` +
+        "To keep other jobs out, give them the same `group`"
+      );
+    }
+    if (this.#keyedCall) {
+      return (
+        `${wait} follows \`${this.#keyedCall}\` with a key outside of a step: the key can expire during the wait, ` +
+        "and the restarted handler would repeat the call. Move the call into a step. " +
+        "If jobs share a limiter, the call may be another job's: wrap the limiter's tasks in AsyncResource.bind"
+      );
+    }
+    return undefined;
+  }
+
+  #requireWaitsAwaited(): void {
+    const forgotten = [...this.#begun.values()].find((call) => isWait(call) && !call.promise?.isAwaited);
+    if (!forgotten) return;
+
+    const hint = "await it where its outcome is needed. A value that arrives earlier is kept";
+    throw this.endForMistake(forgotten, `${labelOf(forgotten)} is not awaited: ${hint}`);
+  }
+
+  // The handover.
+
+  /** Records that half of the worker's grace period, which ends at `deadline`, has passed. */
+  requestHandover(deadline: number): void {
+    this.#graceDeadline = deadline;
+  }
+
+  noteStepDuration(ms: number): void {
+    this.#longestStepMs = Math.max(this.#longestStepMs, ms);
+  }
+
+  noteStoredOutcome(): void {
+    this.#hasStoredOutcome = true;
+  }
+
+  /**
+   * A handover repeats the code outside of steps, which a job with one attempt does not allow. It
+   * would also cancel an open hold, whose units may have been paid for. It releases a lock only if
+   * the end of the grace period might otherwise interrupt the next step.
+   */
+  isHandoverDue(now: () => number): boolean {
+    if (this.#graceDeadline === undefined || !this.#hasStoredOutcome) return false;
+    if (this.#maxAttempts === 1 || this.#holds.size > 0) return false;
+
+    const hasTimeForStep = this.#graceDeadline - now() > this.#longestStepMs;
+    return !(this.holdsLock && hasTimeForStep);
+  }
+
+  // The leases of the handler.
+
+  get holdsLock(): boolean {
+    return [...this.#locks].some(({ session }) => !session.wasEnded);
+  }
+
+  get isAbandoned(): boolean {
+    return this.stop.level === "abandoned";
+  }
+
+  noteLock(lock: HeldLock): void {
+    this.#locks.add(lock);
+  }
+
+  noteHold(hold: object): void {
+    this.#holds.add(hold);
+  }
+
+  noteRelease(lockOrHold: object): void {
+    this.#locks.delete(lockOrHold as HeldLock);
+    this.#holds.delete(lockOrHold);
+  }
+
+  noteCheck(): void {
+    if (this.isAbandoned) this.stop.noteSeen();
+  }
+
+  noteSignal(): void {
+    this.stop.noteSignalTaken("lease");
+  }
+
+  onAbandon(endLease: () => void): void {
+    this.#abandonListeners.add(endLease);
+  }
+
+  offAbandon(endLease: () => void): void {
+    this.#abandonListeners.delete(endLease);
+  }
+
+  /** Gives up on the handler or, once the attempt is closed, on what it has left running. */
+  abandon(): void {
+    if (!this.isClosed) this.stop.abandon();
+    for (const endLease of this.#abandonListeners) endLease();
+  }
+
+  // What is reported.
+
+  /** No result counts if the handler has stopped waiting for a step, as in `Promise.race`. */
+  requireNoneRunning(wasLeaseLost: () => boolean): void {
+    const call = this.runningCalls.find(({ kind, isPostponed }) => kind !== "once" && !isPostponed);
+    if (!call) return;
+
+    const error = new InvalidError(
+      `the handler returned while ${labelOf(call)} was running, and may have acted on a guess: ` +
+        (isWait(call) ? "await every wait and sleep" : "wait for every step, and put timeouts inside its work"),
+    );
+
+    // A retry would get the step's real outcome, and keep what the handler has done without it.
+    const hadToReturn = this.#endedBy || wasLeaseLost() || this.stop.signal.aborted;
+    if (!hadToReturn) this.#mistake = { error, isPermanent: true };
+    throw error;
+  }
+
+  /** Throws unless the handler's result counts, now that all of its steps have returned. */
+  requireSuccess(): void {
+    if (this.#endedBy) throw this.#endedBy;
+    this.#requireWaitsAwaited();
+
+    // A stored failure that the handler has never awaited counts as uncaught.
+    for (const { failure, promise } of this.#begun.values()) {
+      if (failure && !promise?.isAwaited) throw failure;
+    }
+  }
+
+  /** Decides what an error means for the job. `timeout` is set if the time limit has passed. */
+  outcomeOf(thrown: unknown, timeout?: Error): Exclude<Outcome, "done"> {
+    // A handler is abandoned either after its time limit, or after the grace period.
+    const isHandlerRunning = this.isAbandoned && !this.#mistake;
+    if (isHandlerRunning && thrown !== timeout) return "interrupted";
+
+    // A step's error overrides what the handler has thrown. But the report of an abandoned
+    // handler must say that it is still running.
+    const ending = isHandlerRunning ? undefined : this.#decisiveEnding(thrown);
+    const error = ending ? ending.error : thrown;
+
+    // A suspension, a handover or a snooze does not use an attempt.
+    if (this.isSuspended && !ending && !isHandlerRunning) return { release: { suspend: true } };
+    if (ending && findCause(error, Handover)) return { release: { stopping: true } };
+    const snooze = findCause(error, Snooze);
+    if (snooze) return { release: { delay_ms: snooze.delayMs } };
+
+    if (this.isDecision(error)) return { error };
+
+    // After the time limit, an error counts as a timeout, unless the job was cancelled or lost
+    // before that.
+    const stopReason = this.stop.reason;
+    if (timeout && (error === timeout || stopReason === timeout)) {
+      // Keep an unrelated error of the handler, which may explain the delay.
+      const reported = withCauses(error).includes(timeout)
+        ? timeout
+        : Object.assign(new DOMException(timeout.message, timeout.name), { cause: error });
+      return { error: reported, isTimeout: true };
+    }
+
+    // If a step cannot begin yet, the job waits for it in the queue.
+    const release = releaseForStep(error);
+    return release && !stopReason ? { release } : { error };
+  }
+
+  /** Whether an error says what must happen to the job, even after its time limit. */
+  isDecision(error: unknown): boolean {
+    return this.isPermanent(error) || findCause(error, RetryableError)?.delayMs !== undefined;
+  }
+
+  /** Whether an error makes the job a dead letter at once. */
+  isPermanent(error: unknown): boolean {
+    const ending = this.#decisiveEnding(error);
+    if (ending) return ending.isPermanent && ending.error === error;
+    return (isInstance(error, Reject) && !isUnproven(error)) || uncaughtFailure(error) !== undefined;
+  }
+
+  /** Whether any step has begun since this one threw its failure. */
+  hasStepsAfterFailure(name: string): boolean {
+    const begunBefore = this.#begunBeforeFailure.get(name);
+    return begunBefore !== undefined && this.#begun.size > begunBefore;
+  }
+
+  /**
+   * The step's error that is reported instead of what the handler has thrown: the first that uses an
+   * attempt, or else the first that makes the job wait, or else a handover. A step that the program
+   * has aborted comes last, because the usual reason for that is the error of another step.
+   */
+  #decisiveEnding(thrown: unknown): Ending | undefined {
+    if (this.#mistake) return this.#mistake;
+
+    const endings = [...this.#endings.values()];
+    const withoutAborts = endings.filter(({ error }) => !withCauses(error).some(isAbortError));
+    if (withoutAborts.length === 0) return uncaughtFailure(thrown) ? undefined : endings[0];
+
+    const withoutHandovers = withoutAborts.filter(({ error }) => !findCause(error, Handover));
+    const usesAttempt = ({ error }: Ending) => !findCause(error, Snooze) && !releaseForStep(error);
+    return withoutHandovers.find(usesAttempt) ?? withoutHandovers[0] ?? withoutAborts[0];
+  }
+}
+
+function isWait({ kind }: HandlerCall): boolean {
+  return kind === "wait" || kind === "sleep";
+}
+
+export function labelOf({ kind, name }: HandlerCall): string {
+  if (kind === "once") return `the \`once\` with the key \`${name}\``;
+  return typeof name === "string" ? `the ${kind} \`${name}\`` : `a ${kind}`;
+}
+
+/** Describes the mistake of a wait that overlaps another call. The arguments are their labels. */
+function overlapMistake(wait: string, other: string): string {
+  return (
+    `${wait} runs beside ${other}: a wait must stand alone, so finish the steps first, and then wait. ` +
+    "A value that arrives early is kept"
+  );
+}
+
+function isAbortError(error: Error): boolean {
+  return /(Abort|^Canceled)Error$/.test(errorType(error) ?? "");
+}
