@@ -23,6 +23,7 @@
 //   may still complete the job, so the attempt closes only then.
 
 import { isUnproven } from "../once/failures.js";
+import { isAbortError } from "../once/foreign-errors.js";
 import type { Body } from "../transport/calls.js";
 import type { HeldLock, LeaseOwner } from "../transport/context.js";
 import {
@@ -33,7 +34,7 @@ import {
   Reject,
   RetryableError,
 } from "../transport/errors.js";
-import { describeError, errorType, findCause, isInstance, withCauses } from "../transport/thrown.js";
+import { describeError, findCause, isInstance, withCauses } from "../transport/thrown.js";
 import { releaseForStep, Snooze, uncaughtFailure } from "./job-failure.js";
 
 export type Phase = "running" | "ended" | "draining" | "closed";
@@ -586,8 +587,4 @@ function overlapMistake(wait: string, other: string): string {
     `${wait} runs beside ${other}: a wait must stand alone, so finish the steps first, and then wait. ` +
     "A value that arrives early is kept"
   );
-}
-
-function isAbortError(error: Error): boolean {
-  return /(Abort|^Canceled)Error$/.test(errorType(error) ?? "");
 }

@@ -2,8 +2,7 @@
 //
 // A declaration can be too wide. `StripeError` also covers a lost response, and storing that as a
 // failure would call a paid order "declined". So an error never matches if anything inside it casts
-// doubt on the outcome. Keep those lists long: a wrong entry causes a retry or a question, but a
-// missing one stores a wrong outcome.
+// doubt on the outcome. `foreign-errors.ts` lists such errors.
 //
 // After an unknown outcome, an error must also rule out the earlier attempt's success. A 409, a
 // 401 or a duplicate row may be about the repeat alone, and may even be caused by that success.
@@ -12,8 +11,16 @@ import { types } from "node:util";
 
 import { shared } from "../transport/copies.js";
 import { FailedError, InvalidError, Reject, TenureError } from "../transport/errors.js";
-import { ERRORS_MAX, errorType, isError, messageOf, orElse, withCauses } from "../transport/thrown.js";
-import { hasEscaped, statusOf } from "./outcome.js";
+import { errorType, isError, messageOf, orElse, withCauses } from "../transport/thrown.js";
+import {
+  classNames,
+  doubtAboutOne,
+  isDoubtfulType,
+  mayBeAboutRepeat,
+  possibleStatuses,
+  unwrap,
+} from "./foreign-errors.js";
+import { hasEscaped } from "./outcome.js";
 import { bodyOf, headerOf, type StoredResult } from "./results.js";
 
 type ErrorClass = abstract new (...args: never[]) => unknown;
@@ -33,44 +40,6 @@ const MESSAGE_BYTES_MAX = 500;
 
 /** Compared by name, because Jest has several copies of each. `fetch` throws a `TypeError`. */
 const CATCH_ALL = ["Object", "Error", "TypeError", "AggregateError", "SuppressedError", "DOMException"];
-const DOUBTFUL_TYPES = [
-  /Timed?[Oo]ut/,
-  // Stripe has seen the key with other parameters, and that request may have succeeded.
-  /IdempotencyError$/,
-  /(Abort|Connection|Network|Socket)Error$/,
-  /^(Cancel|Canceled|Cancelled|Cancellation|Syntax|Parse|HTTPParser|Read)Error$/,
-];
-const DOUBTFUL_CODES = [
-  /^E(CONN|NET|HOST|SOCKET|AI_)|^E(TIMEDOUT|TIMEOUT|PIPE|NOTFOUND|NOTCONN|ADDRNOTAVAIL|PROTO|DNS|TLS)$/,
-  /^(UND_ERR_(?!RESPONSE)|HPE_|Z_\w+_ERROR|ERR_(SOCKET|STREAM|HTTP2|SSL|TLS)_)/,
-  // Those of axios and got.
-  /^(ABORT_ERR|ERR_(ABORTED|CANCELED|NETWORK|BAD_RESPONSE|BODY_PARSE_FAILURE|READING_RESPONSE_STREAM))$/,
-  // Those of PostgreSQL and MySQL.
-  /^(08[0P]0\d|57P0\d|57014|PROTOCOL_(CONNECTION_LOST|SEQUENCE_TIMEOUT))$/,
-  // Those of Stripe. An earlier request with the same key may still succeed.
-  /^(idempotency_key_in_use|rate_limit)$/,
-];
-/** Errors of `fetch`, node-fetch and pg that have no code. */
-const DOUBTFUL_MESSAGES =
-  /^(fetch failed$|terminated$|invalid json response|(network|Response) timeout|Connection terminated|Query read timeout)/;
-/** CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, INTERNAL, UNAVAILABLE, DATA_LOSS. */
-const DOUBTFUL_GRPC_CODES = [1, 2, 4, 8, 13, 14, 15];
-/** ALREADY_EXISTS, PERMISSION_DENIED, ABORTED, UNAUTHENTICATED. */
-const REPEAT_GRPC_CODES = [6, 7, 10, 16];
-/** Those of Sequelize, MikroORM, Objection and Slonik. Other ORMs keep the driver's error. */
-const CONSTRAINT_TYPES = [/Constraint(Violation)?(Error|Exception)$/];
-const CONSTRAINT_CODES = [
-  // The SQLSTATE class 23, which PostgreSQL's drivers have in `code`, and MySQL's in `sqlState`.
-  /^23[0-9A-Z]{3}$/,
-  /^(SQLITE_CONSTRAINT|ER_DUP_|ER_CHECK_CONSTRAINT_VIOLATED$)/,
-  // Those of MongoDB, Prisma and Oracle.
-  /^(11000|P20(02|03|04|11|14)|ORA-0(0001|229[012]))$/,
-];
-/** Those of `node:sqlite`, SQL Server and Prisma's raw queries, whose codes are too general. */
-const CONSTRAINT_MESSAGES = [/constraint failed|duplicate (key|entry)|conflicted with the .* constraint/i];
-/** Fields that may hold a wrapped error even as a plain object, or behind a getter. */
-const WRAPPING_FIELDS = ["cause", "errors", "error", "raw", "detail"];
-
 const unproven = shared("unprovenErrors", new WeakSet<object>());
 
 /** Validates the option `failsWith`, and returns a check that never throws. */
@@ -178,88 +147,6 @@ function accepts(predicate: Predicate, error: unknown): boolean {
     if (types.isPromise(answer)) answer.catch(() => {});
     return Boolean(answer) && !("then" in Object(answer));
   });
-}
-
-// biome-ignore lint/suspicious/noExplicitAny: each library has its own fields
-function doubtAboutOne(error: any): string | undefined {
-  const { name, code, message } = error;
-  if (error instanceof TenureError) return `Tenure's own ${name}`;
-
-  const type = [name, ...classNames(Object.getPrototypeOf(error))].find(isDoubtfulType);
-  if (type) return `an error of the type ${type}`;
-  if (matchesAny(DOUBTFUL_CODES, code)) return `an error with the code ${code}`;
-  if (matchesAny([DOUBTFUL_MESSAGES], message)) return "a failed connection";
-  if ("metadata" in error && DOUBTFUL_GRPC_CODES.includes(code)) return `the gRPC status ${code}`;
-
-  const status = statusOf(error) ?? 0;
-  const isDoubtful = status === 408 || status === 429 || (status >= 500 && status < 600);
-  return isDoubtful ? `the HTTP status ${status}` : undefined;
-}
-
-/** Like `statusOf`, but also guesses from the names of fields. */
-function possibleStatuses(error: object): number[] {
-  const statuses = [statusOf(error) ?? []].flat();
-  for (const holder of [error, Object(Reflect.get(error, "response"))]) {
-    for (const name of fieldNames(holder)) {
-      if (/status/i.test(name) && isBetween(holder[name], 300, 599)) statuses.push(holder[name]);
-    }
-    if (isBetween(holder.code, 400, 499)) statuses.push(holder.code);
-  }
-  return statuses;
-}
-
-/** Includes the getters of its classes. */
-function fieldNames(holder: object | null): string[] {
-  return holder ? [...Object.getOwnPropertyNames(holder), ...fieldNames(Object.getPrototypeOf(holder))] : [];
-}
-
-function isBetween(value: unknown, lowest: number, highest: number): boolean {
-  return typeof value === "number" && value >= lowest && value <= highest;
-}
-
-/** A provider checks access before the key, and an earlier success can violate a constraint. */
-// biome-ignore lint/suspicious/noExplicitAny: each library has its own fields
-function mayBeAboutRepeat(error: any): boolean {
-  const { name, code, sqlState, message } = error;
-  if ("metadata" in error && REPEAT_GRPC_CODES.includes(code)) return true;
-
-  const typeNames = [name, ...classNames(Object.getPrototypeOf(error))];
-  if (typeNames.some((type) => matchesAny(CONSTRAINT_TYPES, type))) return true;
-  return (
-    [labelOf(code), sqlState].some((it) => matchesAny(CONSTRAINT_CODES, it)) || matchesAny(CONSTRAINT_MESSAGES, message)
-  );
-}
-
-/** An error and everything that it wraps. Throws if they cannot all be examined. */
-function unwrap(thrown: unknown): object[] {
-  const errors = new Set<object>();
-  const add = (error: unknown) => typeof error === "object" && error !== null && errors.add(error);
-
-  add(thrown);
-  for (const error of errors) {
-    if (errors.size > ERRORS_MAX) throw new RangeError("too many errors");
-    wrappedBy(error).forEach(add);
-  }
-  return [...errors];
-}
-
-function wrappedBy(error: object): unknown[] {
-  const known = WRAPPING_FIELDS.flatMap((name) => Reflect.get(error, name));
-  const own = Reflect.ownKeys(error).flatMap((name) => Object.getOwnPropertyDescriptor(error, name)?.value);
-  return [...known, ...own.filter(isError)];
-}
-
-/** The names of a prototype's class and of its base classes. */
-function classNames(prototype: object | null | undefined): string[] {
-  return prototype ? [prototype.constructor?.name, ...classNames(Object.getPrototypeOf(prototype))] : [];
-}
-
-function isDoubtfulType(name: unknown): boolean {
-  return matchesAny(DOUBTFUL_TYPES, name);
-}
-
-function matchesAny(patterns: RegExp[], text: unknown): boolean {
-  return typeof text === "string" && patterns.some((pattern) => pattern.test(text));
 }
 
 function labelOf(value: unknown): string {

@@ -4,19 +4,12 @@
 // declared as a failure (`failures.ts`).
 //
 // A refused connection or a 429 describes one call, and the work may have charged a card before it.
-// So they count only inside `retryableIfRefused`. Keep its list short: a missing entry makes
-// someone check an outcome, but a wrong one charges a card twice.
-//
-// A library that retries by itself reports only its last try, so an earlier timeout goes unnoticed.
+// So they count only inside `retryableIfRefused`. `foreign-errors.ts` recognizes them.
 
 import { shared } from "../transport/copies.js";
 import { RetryableError, TenureError } from "../transport/errors.js";
 import { describeError, ERRORS_MAX, isError, isInstance } from "../transport/thrown.js";
-
-const CONNECT_CALLS = ["connect", "getaddrinfo"];
-const CONNECT_CODES = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT|ERR_SOCKET_CONNECTION_TIMEOUT)$/;
-/** The commands whose refusal means that no mail was sent, as Nodemailer names them. */
-const SMTP_COMMANDS = /^(EHLO|HELO|LHLO|STARTTLS|AUTH .*|MAIL FROM|RCPT TO|DATA)$/;
+import { causesOf, refusalEvidence } from "./foreign-errors.js";
 
 /** The number of runs so far, and what that number was when each error left a `once`. */
 const runs = shared("runs", { count: 0, escaped: new WeakMap<object, number>() });
@@ -61,25 +54,20 @@ export function hasEscaped(error: object, run = 1): boolean {
 /** Whether the error that ended a run shows that the run had no effect. */
 export function showsNothingDone(thrown: unknown, run: number, { countRefusals = false } = {}): boolean {
   let visited = 0;
-  const shows = (error: any): boolean => {
+  const shows = (error: unknown): boolean => {
     if (typeof error !== "object" || error === null || ++visited > ERRORS_MAX) return false;
     if (hasEscaped(error, run)) return false;
     // A failed call to Tenure says nothing about what the work did before it.
     if (error instanceof TenureError) return error instanceof RetryableError;
-    // The cause of an abort is why the request was interrupted, not how far it got.
-    if (error.name === "AbortError") return false;
-    // The request before the redirect may have done the work.
-    if (wasRedirected(error)) return false;
 
-    const suppressed = "suppressed" in error ? [error.error, error.suppressed] : [];
-    const causes = [error.cause ?? [], error.errors ?? [], suppressed].flat();
-    const status = statusOf(error);
-    if (status !== undefined && status !== 429) return false;
-    const isUnsent = CONNECT_CALLS.includes(error.syscall) || CONNECT_CODES.test(error.code);
-    const isClear = status === 429 || isUnsent || isMailRefused(error);
-    if (isClear && !countRefusals) return false;
+    const evidence = refusalEvidence(error);
+    if (evidence === "may-have-run") return false;
+
+    const causes = causesOf(error);
+    const isRefused = evidence === "refused";
+    if (isRefused && !countRefusals) return false;
     // Some libraries keep the body of a 429 in `errors` or `cause`.
-    return isClear ? causes.filter(isError).every(shows) : causes.length > 0 && causes.every(shows);
+    return isRefused ? causes.filter(isError).every(shows) : causes.length > 0 && causes.every(shows);
   };
   try {
     return shows(thrown);
@@ -87,24 +75,4 @@ export function showsNothingDone(thrown: unknown, run: number, { countRefusals =
     // A getter has thrown, so some causes were not checked.
     return false;
   }
-}
-
-/** Whether Nodemailer got a reply that refuses the whole mail, and not just one `recipient`. */
-function isMailRefused({ responseCode, command, message, recipient }: any): boolean {
-  const isRefusal = responseCode >= 400 && responseCode < 600 && recipient === undefined;
-  // `CONN` also stands for a connection that was lost later.
-  const isGreeting = command === "CONN" && /^Invalid greeting/.test(message);
-  return isRefusal && (isGreeting || SMTP_COMMANDS.test(command));
-}
-
-/** The HTTP status on an error of axios, got, ky, Stripe, the AWS SDK or a similar library. */
-export function statusOf({ status, statusCode, response, $metadata }: any): number | undefined {
-  const candidates = [response?.status, response?.statusCode, status, statusCode, $metadata?.httpStatusCode];
-  return candidates.find((candidate) => typeof candidate === "number" && candidate >= 100);
-}
-
-/** Whether an error of ky, axios, got or superagent shows that a redirect was followed. */
-function wasRedirected({ request, response }: any): boolean {
-  const urls = request?.redirectUrls ?? response?.redirectUrls ?? response?.redirects;
-  return response?.redirected === true || (request?._redirectable ?? request)?._redirectCount > 0 || urls?.length > 0;
 }

@@ -7,6 +7,7 @@
 // we wrap that for one reply. Express passes them to the `next` of each handler, so we wrap the
 // method of its router that calls handlers. Requests without an attempt pass through unchanged.
 
+import { isOwnRefusal } from "../once/foreign-errors.js";
 import { showsNothingDone } from "../once/outcome.js";
 import type { Failure } from "../once/record.js";
 import { shared } from "../transport/copies.js";
@@ -61,18 +62,4 @@ function wrapLayer(layer: any): void {
 export function failureOf(error: unknown, run: number): Failure | undefined {
   if (showsNothingDone(error, run)) return { retryable: true };
   return isOwnRefusal(error) ? undefined : { unknown: true, reason: describeError(error) };
-}
-
-/** Whether the application has chosen this 4xx, with `http-errors` or an error of Fastify. */
-function isOwnRefusal(error: any): boolean {
-  // HTTP clients and the AWS SDK attach these properties to the errors of other services.
-  const isForeign = (link: any): boolean => Boolean(link && (link.response || link.$metadata || isForeign(link.cause)));
-
-  try {
-    const isOwn = typeof error.expose === "boolean" || error.name === "FastifyError" || error.validationContext;
-    return Boolean(isOwn) && (error.statusCode ?? error.status) < 500 && !isForeign(error);
-  } catch {
-    // The value is not an object, or its causes form a cycle.
-    return false;
-  }
 }
