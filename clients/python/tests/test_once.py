@@ -22,7 +22,7 @@ from tenure._once import work as _work
 from tenure._once.keys import key_text
 
 
-def twice(attempt: tenure.Attempt) -> None:
+def twice(attempt: tenure.Attempt) -> Any:
     pytest.fail("the work runs twice")
 
 
@@ -98,7 +98,7 @@ def test_ids_are_keys(client: tenure.Client) -> None:
 
     id = uuid.uuid4()
     for key, text in [(id, str(id)), (id.int, str(id.int))]:
-        assert client.once(key, lambda _: None).ran  # type: ignore[arg-type]
+        assert client.once(key, lambda _: None).ran  # type: ignore[call-overload]
         assert not client.once(text, twice).ran
     assert key_text({"mail": MailKind.WELCOME, "user": id, "n": 0}) == f"mail=welcome,user={id},n=0"
 
@@ -166,7 +166,8 @@ def test_settle_gets_the_facts_and_stores_a_result(client: tenure.Client, name: 
 
     async def test() -> tenure.Once:
         async with tenure.AsyncClient() as other:
-            return await other.once(name, twice, settle=settle)
+            done: tenure.Once = await other.once(name, twice, settle=settle)
+            return done
 
     key = leave_unknown(client, name)
     for done in (asyncio.run(test()), asyncio.run(test())):

@@ -62,7 +62,7 @@ def test_only_begun_work_waits(client: tenure.Client, name: str, network: Networ
 
     with pytest.raises(OSError):
         client.once(name + "/b", Mock(side_effect=OSError), ttl=LONG)
-    settled = client.once(name + "/b", Mock(), settle=lambda it: tenure.Done(work(it)))
+    settled: tenure.Once = client.once(name + "/b", Mock(), settle=lambda it: tenure.Done(work(it)))
     assert settled.result == "done"
 
     for outlived in contexts.copy():

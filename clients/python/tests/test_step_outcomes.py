@@ -15,7 +15,7 @@ import sys
 import threading
 from collections import OrderedDict
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, Callable, List, Optional
+from typing import Any, Callable, List
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -27,21 +27,6 @@ from tenure._transport.flows import Pause
 from test_causes import throw
 from test_queue import read_job, working
 from test_steps import both_workers, needs_task_group, outcome
-
-if TYPE_CHECKING:
-    from typing_extensions import assert_type
-
-    async def values_keep_their_static_type(job: tenure.Job, untyped: Any) -> None:
-        async def count(step: tenure.Attempt) -> int:
-            return 1
-
-        assert_type(job.step("a", lambda step: step.effect_key), str)
-        assert_type(job.step("b", lambda step: len(job.text), on_unknown="skip"), Optional[int])
-        assert_type(await job.step("c", lambda step: count(step)), int)
-        assert_type(await job.step("d", count, on_unknown="skip"), Optional[int])
-        job.step("e", lambda step: untyped())
-        await job.step("f", lambda step: untyped())
-
 
 DAY = 86400
 

@@ -19,6 +19,7 @@ from typing import (
     Type,
     TypeVar,
     Union,
+    cast,
 )
 
 from ._jobs import queues as _queues
@@ -35,6 +36,7 @@ from ._leases.session import TTL, AsyncSession, Session, SessionBase
 from ._once import work as _work
 from ._once.keys import Id, key_fields
 from ._once.settle import SettleResult, UnknownAttempt
+from ._once.signatures import AwaitingOnce, BlockingOnce
 from ._primitives import counters as _counters
 from ._primitives import kv as _kv
 from ._primitives import reservations as _reservations
@@ -318,7 +320,7 @@ class Client(ClientBase[Lock, Worker]):
     next = blocking(_counters.next)
     transaction = blocking(_kv.transaction)
     get_leader = blocking(_locks.get_leader)
-    once = blocking(_work.once)
+    once = cast(BlockingOnce, blocking(_work.once))
     enqueue = blocking(_queues.enqueue)
     configure_queue = blocking(_queues.configure_queue)
     settings = blocking(_settings.settings)
@@ -440,7 +442,7 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
     next = awaiting(_counters.next)
     transaction = awaiting(_kv.transaction)
     get_leader = awaiting(_locks.get_leader)
-    once = awaiting(_work.once)
+    once = cast(AwaitingOnce, awaiting(_work.once))
     configure_queue = awaiting(_queues.configure_queue)
     settings = awaiting(_settings.settings)
     issuer = awaiting(_kv.issuer)

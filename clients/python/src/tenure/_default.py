@@ -5,10 +5,11 @@ from __future__ import annotations
 import functools
 import inspect
 import signal
-from typing import TYPE_CHECKING, Callable, TypeVar
+from typing import TYPE_CHECKING, Any, Callable, TypeVar, cast
 
 from ._client import Client
 from ._jobs import sigterm
+from ._once.signatures import BlockingOnce
 
 if TYPE_CHECKING:
     from typing_extensions import Concatenate, ParamSpec
@@ -59,7 +60,7 @@ issuer = _of_default(Client.issuer)
 job = _of_default(Client.job)
 leader = _of_default(Client.leader)
 lock = _of_default(Client.lock)
-once = _of_default(Client.once)
+once = cast(BlockingOnce, _of_default(cast(Any, Client.once)))
 pool = _of_default(Client.pool)
 put = _of_default(Client.put)
 registry = _of_default(Client.registry)

@@ -16,8 +16,10 @@ from typing import (
     Callable,
     Coroutine,
     Dict,
+    List,
     Literal,
     Optional,
+    Tuple,
     TypedDict,
     TypeVar,
     overload,
@@ -125,6 +127,28 @@ class Job:
         """The payload, read as JSON."""
         return json.loads(self.payload)
 
+    # As for `once`, the types follow the stored form: see `_once/signatures.py`.
+
+    @overload
+    def step(
+        self,
+        name: str,
+        work: Callable[[Attempt], Awaitable[Tuple[Any, ...]]],
+        *,
+        on_unknown: Literal["ask", "retry"] = ...,
+        **options: Unpack[StepOptions],
+    ) -> Coroutine[Any, Any, List[Any]]: ...
+
+    @overload
+    def step(
+        self,
+        name: str,
+        work: Callable[[Attempt], Awaitable[Tuple[Any, ...]]],
+        *,
+        on_unknown: Literal["skip"],
+        **options: Unpack[StepOptions],
+    ) -> Coroutine[Any, Any, Optional[List[Any]]]: ...
+
     @overload
     def step(
         self,
@@ -144,6 +168,26 @@ class Job:
         on_unknown: Literal["skip"],
         **options: Unpack[StepOptions],
     ) -> Coroutine[Any, Any, Optional[T]]: ...
+
+    @overload
+    def step(
+        self,
+        name: str,
+        work: Callable[[Attempt], Tuple[Any, ...]],
+        *,
+        on_unknown: Literal["ask", "retry"] = ...,
+        **options: Unpack[StepOptions],
+    ) -> List[Any]: ...
+
+    @overload
+    def step(
+        self,
+        name: str,
+        work: Callable[[Attempt], Tuple[Any, ...]],
+        *,
+        on_unknown: Literal["skip"],
+        **options: Unpack[StepOptions],
+    ) -> Optional[List[Any]]: ...
 
     @overload
     def step(

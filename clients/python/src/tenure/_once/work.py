@@ -18,7 +18,7 @@ import inspect
 import json
 import logging
 import sys
-from typing import Any, Callable, Literal, Optional, Union
+from typing import TYPE_CHECKING, Any, Callable, Generic, Literal, Optional, TypeVar, Union
 
 from .._leases.django_db import refuse_transaction
 from .._leases.lease import WorkLease, is_late, keep_renewed, revive
@@ -64,6 +64,14 @@ from .results import decode, encode, fingerprint_of
 from .scope import WorkScope, current_work
 from .settle import Done, Settler, SettleResult, UnknownAttempt, check_settle
 
+if TYPE_CHECKING:
+    import typing_extensions
+
+    # The default keeps a plain `tenure.Once` valid in annotations.
+    T_co = typing_extensions.TypeVar("T_co", covariant=True, default=Any)
+else:
+    T_co = TypeVar("T_co", covariant=True)
+
 log = logging.getLogger("tenure")
 
 UNDECIDED_RETRY_AFTER_MS = 5000
@@ -73,18 +81,18 @@ ONCE_WAIT_MAX = 1800.0
 _HEARTBEAT = "/v1/idempotency:heartbeat"
 
 
-class Once:
+class Once(Generic[T_co]):
     """The outcome of `once`."""
 
     def __init__(
         self,
-        result: object = None,
+        result: Any = None,
         *,
         ran: bool = False,
         unconfirmed: bool = False,
         missing: Optional[RefusedError] = None,
     ) -> None:
-        self._result = result
+        self._result: T_co = result
         self._missing = missing
         self.ran = ran
         """True if this call ran the work."""
@@ -93,7 +101,7 @@ class Once:
         The result is then `None`."""
 
     @property
-    def result(self) -> Any:
+    def result(self) -> T_co:
         """What the work returned, in this call or in an earlier one. Raises `NotRetainedError` if
         an earlier call could not store it."""
         if self._missing is not None:

@@ -1,0 +1,64 @@
+"""Results keep their static type. `test.sh` runs mypy, which checks each `assert_type`."""
+
+from __future__ import annotations
+
+import inspect
+from typing import TYPE_CHECKING, Any, List, Optional, Tuple
+
+import tenure
+from tenure._once.signatures import OnceOptions
+
+if TYPE_CHECKING:
+    from typing_extensions import assert_type
+
+    async def count(attempt: tenure.Attempt) -> int:
+        return 1
+
+    async def pair(attempt: tenure.Attempt) -> Tuple[int, str]:
+        return 1, "a"
+
+    def blocking_pair(attempt: tenure.Attempt) -> Tuple[int, str]:
+        return 1, "a"
+
+    async def steps(job: tenure.Job, untyped: Any) -> None:
+        assert_type(job.step("a", lambda step: step.effect_key), str)
+        assert_type(job.step("b", lambda step: len(job.text), on_unknown="skip"), Optional[int])
+        assert_type(await job.step("c", lambda step: count(step)), int)
+        assert_type(await job.step("d", count, on_unknown="skip"), Optional[int])
+        job.step("e", lambda step: untyped())
+        await job.step("f", lambda step: untyped())
+        assert_type(job.step("g", blocking_pair), List[Any])
+        assert_type(await job.step("h", pair, on_unknown="skip"), Optional[List[Any]])
+
+    def blocking_once(client: tenure.Client, untyped: Any) -> None:
+        assert_type(client.once("a", lambda attempt: attempt.number), tenure.Once[int])
+        assert_type(tenure.once("b", lambda attempt: attempt.effect_key, ttl=5).result, str)
+        assert_type(tenure.once("c", lambda it: it.number, on_unknown="skip").result, Optional[int])
+        assert_type(client.once("d", blocking_pair).result, List[Any])
+        assert_type(client.once("e", lambda _: untyped()).result, Any)
+
+    async def awaiting_once(client: tenure.AsyncClient) -> None:
+        assert_type(await client.once("a", count), tenure.Once[int])
+        assert_type(await client.once("b", lambda attempt: count(attempt)), tenure.Once[int])
+        assert_type(await client.once("c", lambda attempt: attempt.number), tenure.Once[int])
+        assert_type(await client.once("d", count, on_unknown="skip"), tenure.Once[Optional[int]])
+        assert_type(await client.once("e", pair), tenure.Once[List[Any]])
+
+    async def decorators(attempt: tenure.Attempt) -> None:
+        @tenure.idempotent()
+        def pay(cents: int) -> str:
+            return "paid"
+
+        @tenure.retryable_if_refused()
+        def send(attempt: tenure.Attempt) -> bytes:
+            return b"sent"
+
+        assert_type(pay(1), str)
+        assert_type(await tenure.idempotent()(count)(attempt), int)
+        assert_type(tenure.once("a", send).result, bytes)
+
+
+def test_the_static_type_of_once_has_all_its_options() -> None:
+    parameters = inspect.signature(tenure.once).parameters
+
+    assert set(parameters) == {"key", "work", "on_unknown", *OnceOptions.__annotations__}
