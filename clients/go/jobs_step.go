@@ -62,7 +62,7 @@ func runStep[T any](
 	options []StepOption,
 ) (value T, _ error) {
 	name := scope.name
-	o, err := collect(options)
+	o, err := collectWorkOptions(options)
 	if err != nil {
 		return value, Reject(err)
 	}

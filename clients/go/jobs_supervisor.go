@@ -193,7 +193,7 @@ func (s *supervisor) confirmLease(ctx context.Context) {
 }
 
 // enter adds a task, or returns why a step must not begin.
-func (s *supervisor) enter(ctx context.Context, o options) (*task, error) {
+func (s *supervisor) enter(ctx context.Context, o workOptions) (*task, error) {
 	if s == nil {
 		return nil, nil
 	}

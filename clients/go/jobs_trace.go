@@ -27,6 +27,14 @@ type Tracer interface {
 	TraceContext(ctx context.Context) (traceparent, tracestate string)
 }
 
+// traceAttempt starts the span of a job's attempt, if the program has set a Tracer.
+func (c *Client) traceAttempt(ctx context.Context, job *Job) (context.Context, func(error)) {
+	if tracer, isSet := c.tracer.(Tracer); isSet {
+		return tracer.StartProcess(ctx, job)
+	}
+	return ctx, func(error) {}
+}
+
 // traceContext is the W3C trace context that a job carries.
 type traceContext struct{ parent, state string }
 

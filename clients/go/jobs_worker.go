@@ -221,7 +221,7 @@ func (w *Worker) stopLimit() time.Duration {
 // outcome itself. The heartbeats continue until the outcome is stored. ctx ends when the worker
 // begins to stop.
 func (w *Worker) process(ctx, graceCtx context.Context, handover *handover, job *Job) (isDone bool) {
-	traced, endSpan := w.client.tracer.StartProcess(graceCtx, job)
+	traced, endSpan := w.client.traceAttempt(graceCtx, job)
 	working, stop := context.WithCancelCause(traced)
 	defer stop(nil)
 

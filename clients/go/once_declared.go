@@ -79,7 +79,7 @@ type failsWith []any
 func (failsWith) forOnce() {}
 func (failsWith) forStep() {}
 
-func (f failsWith) apply(o *options) error {
+func (f failsWith) applyToWork(o *workOptions) error {
 	for _, declaration := range f {
 		matches, err := matcherFor(declaration)
 		if err != nil {
@@ -135,7 +135,7 @@ func accepts(matches func(error) bool, err error) (isMatch bool) {
 }
 
 // isFinal reports whether an error proves that this attempt has failed. If not, it logs why.
-func (c *Client) isFinal(err error, key string, o options) bool {
+func (c *Client) isFinal(err error, key string, o workOptions) bool {
 	if o.declares(err) {
 		doubt := o.veto(err)
 		if doubt != "" {
@@ -155,16 +155,16 @@ func (c *Client) isFinal(err error, key string, o options) bool {
 }
 
 // declares reports whether the program has declared an error, whatever else that error shows.
-func (o options) declares(err error) bool {
+func (o workOptions) declares(err error) bool {
 	return o.step != "" && isRejection(err) || o.matchesFailsWith(err)
 }
 
-func (o options) matchesFailsWith(err error) bool {
+func (o workOptions) matchesFailsWith(err error) bool {
 	return slices.ContainsFunc(o.failsWith, func(matches func(error) bool) bool { return accepts(matches, err) })
 }
 
 // veto returns why a declared error does not prove the outcome, or "" if it does.
-func (o options) veto(err error) string {
+func (o workOptions) veto(err error) string {
 	if doubt := doubtAbout(err); doubt != "" {
 		return doubt
 	}
@@ -197,7 +197,7 @@ var ownSentinels = []error{ErrUnknown, ErrUnavailable, ErrLost, ErrRetryable, Er
 
 // coversEarlierAttempts reports whether a declared error also proves that earlier attempts have
 // failed. A provider replays its decline as a 402, and a program can vouch for its own errors.
-func (o options) coversEarlierAttempts(err error) bool {
+func (o workOptions) coversEarlierAttempts(err error) bool {
 	return accepts(func(err error) bool {
 		isDecline := false
 		all, _ := flatten(err, possibleCausesOf)
@@ -262,7 +262,7 @@ func (f *FailedError) encode() Fields {
 
 // withoutForeignCause keeps the cause of a cancellation from deciding about the cancelled work. In
 // an errgroup, that cause is the error of another goroutine, and net/http returns it as its own.
-func (o options) withoutForeignCause(working context.Context, err error) error {
+func (o workOptions) withoutForeignCause(working context.Context, err error) error {
 	cause := readable(context.Cause(working))
 	if err == nil || cause == nil {
 		return err
@@ -274,7 +274,7 @@ func (o options) withoutForeignCause(working context.Context, err error) error {
 }
 
 // unstored returns what the caller gets for an error of the work that is not stored as a failure.
-func (o options) unstored(err error) error {
+func (o workOptions) unstored(err error) error {
 	switch {
 	case errors.As(err, new(*FailedError)), isRejection(err) && o.step != "":
 		return inconclusiveError{err}

@@ -6,6 +6,65 @@ import (
 	"reflect"
 )
 
+type (
+	// OnceOption is an option of Once.
+	OnceOption interface {
+		workOption
+		forOnce()
+	}
+	// StepOption is an option of Step.
+	StepOption interface {
+		workOption
+		forStep()
+	}
+	// WorkOption is an option of both Once and Step.
+	WorkOption interface {
+		OnceOption
+		StepOption
+	}
+
+	workOption interface{ applyToWork(*workOptions) error }
+)
+
+// workOptions describe work that runs once: a Once, a step or a web request.
+type workOptions struct {
+	options
+	onUnknown    OnUnknown
+	hasOnUnknown bool
+	failsWith    []func(error) bool
+	settle       Settle
+
+	// The client sets these itself.
+	step   string      // the name of a step; empty for other work
+	scope  string      // the scope of a step's record
+	task   *task       // set for each step or Once
+	budget *waitBudget // set for each web request
+
+	encodeSettled func(Verdict) (Fields, error) // returns the stored form of WasDone or Failed
+}
+
+var errUnusedSettle = invalid("with Retry, Skip or Webhook, Settle is never called: remove one of the options")
+
+func defaultWorkOptions() workOptions { return workOptions{options: defaultOptions(), onUnknown: Ask} }
+
+func collectWorkOptions[O workOption](all []O) (workOptions, error) {
+	o := defaultWorkOptions()
+	for _, option := range all {
+		if err := option.applyToWork(&o); err != nil {
+			return o, err
+		}
+	}
+
+	if o.settle != nil && o.onUnknown != Ask {
+		return o, errUnusedSettle
+	}
+	return o, nil
+}
+
+func (t TTL) applyToWork(o *workOptions) error       { return t.apply(&o.options) }
+func (w Wait) applyToWork(o *workOptions) error      { return w.apply(&o.options) }
+func (r Retention) applyToWork(o *workOptions) error { return r.apply(&o.options) }
+
 // OnUnknown decides what the next caller gets if the work may or may not have been done, because it
 // returned an error or its process died.
 type OnUnknown string
@@ -21,7 +80,7 @@ const (
 	Skip OnUnknown = "SKIP"
 )
 
-func (d OnUnknown) apply(o *options) error {
+func (d OnUnknown) applyToWork(o *workOptions) error {
 	if d != Ask && d != Retry && d != Skip {
 		return invalid("unknown OnUnknown %q: use Ask, Retry or Skip", string(d))
 	}
@@ -42,7 +101,7 @@ type fingerprintOption struct{ content any }
 
 func (fingerprintOption) forOnce() {}
 
-func (f fingerprintOption) apply(o *options) error {
+func (f fingerprintOption) applyToWork(o *workOptions) error {
 	content, err := fingerprintBytes(reflect.ValueOf(f.content))
 	if err != nil {
 		return invalid("cannot use a %T as a fingerprint: %v", f.content, err)

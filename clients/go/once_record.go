@@ -112,7 +112,7 @@ type beginResponse struct {
 // begin starts an attempt, or returns the stored result if the work is done. If another process is
 // doing the work, begin waits for up to the Wait option, or until the waiting context ends.
 func (c *Client) begin(
-	ctx, waiting context.Context, key, details Fields, o options,
+	ctx, waiting context.Context, key, details Fields, o workOptions,
 ) (*onceAttempt, *replay, error) {
 	body := key.with(details).with(Fields{"attempt_ttl_ms": o.ttl.Milliseconds(), "on_unknown": o.onUnknown})
 	if o.retention > 0 {
@@ -181,7 +181,7 @@ func (c *Client) begin(
 
 // newAttempt returns the attempt of a grant. Its lease counts from sent, a bootTime value.
 func (c *Client) newAttempt(
-	ctx context.Context, key Fields, granted *attemptGranted, sent time.Duration, o options,
+	ctx context.Context, key Fields, granted *attemptGranted, sent time.Duration, o workOptions,
 ) *onceAttempt {
 	return &onceAttempt{
 		Attempt: Attempt{

@@ -51,7 +51,7 @@ func (c *Client) Once(
 func OnceJSON[T any](
 	ctx context.Context, c *Client, key Key, work func(context.Context, Attempt) (T, error), options ...OnceOption,
 ) (Done[T], error) {
-	o, err := collect(options)
+	o, err := collectWorkOptions(options)
 	if err != nil {
 		return Done[T]{}, err
 	}
@@ -73,7 +73,7 @@ func OnceJSON[T any](
 
 // tracedOnce calls runOnce in its own span and work scope, and in a handler as a supervised task.
 func tracedOnce[T any](
-	ctx context.Context, c *Client, scope *workScope, name string, o options,
+	ctx context.Context, c *Client, scope *workScope, name string, o workOptions,
 	work func(context.Context, Attempt) (T, error),
 ) (Done[T], error) {
 	// The deferred calls see errPanicked unless runOnce returns.
@@ -129,7 +129,7 @@ var errPanicked = errors.New("the work has panicked or ended its goroutine")
 // runOnce begins the key, and then either runs the work or returns an earlier attempt's outcome.
 // workFrame has its name.
 func runOnce[T any](
-	ctx context.Context, c *Client, name string, o options,
+	ctx context.Context, c *Client, name string, o workOptions,
 	work func(context.Context, Attempt) (T, error),
 ) (Done[T], error) {
 	o.encodeSettled = func(v Verdict) (Fields, error) { return encodeSettledResult[T](v, o.step != "") }
@@ -163,7 +163,7 @@ func runOnce[T any](
 
 // runWork runs the work of an attempt, and reports its outcome.
 func runWork[T any](
-	ctx context.Context, a *onceAttempt, name string, o options, work func(context.Context, Attempt) (T, error),
+	ctx context.Context, a *onceAttempt, name string, o workOptions, work func(context.Context, Attempt) (T, error),
 ) (Done[T], error) {
 	working, returned := a.start(ctx, endWithRecord)
 	defer returned()

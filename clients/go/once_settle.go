@@ -24,7 +24,7 @@ const undecidedPause = 5 * time.Second
 // is longer than that can take.
 type Settle func(context.Context, UnknownAttempt) (Verdict, error)
 
-func (s Settle) apply(o *options) error {
+func (s Settle) applyToWork(o *workOptions) error {
 	o.settle = s
 	return nil
 }
@@ -35,9 +35,8 @@ func (s Settle) ask(ctx context.Context, unknown UnknownAttempt) (_ Verdict, err
 	return verdict, readable(err)
 }
 
-func (Settle) forOnce()       {}
-func (Settle) forStep()       {}
-func (Settle) forIdempotent() {}
+func (Settle) forOnce() {}
+func (Settle) forStep() {}
 
 // UnknownAttempt is an attempt that may or may not have done its work.
 type UnknownAttempt struct {
@@ -80,7 +79,7 @@ func Undecided() Verdict { return Verdict{} }
 
 // settle asks the Settle function about the attempt with this token, and stores its verdict. It
 // reports whether the record has changed, which another process may have done too.
-func (c *Client) settle(ctx context.Context, key Fields, token string, o options) (hasChanged bool, err error) {
+func (c *Client) settle(ctx context.Context, key Fields, token string, o workOptions) (hasChanged bool, err error) {
 	var reply struct {
 		Record struct {
 			Key, State, Attempt, Reason string
@@ -137,7 +136,7 @@ func (c *Client) settle(ctx context.Context, key Fields, token string, o options
 
 // settleRestored asks the Settle function about work whose record a restore may have lost. The
 // attempt stays open only if the work was not done, and may start now.
-func (a *onceAttempt) settleRestored(ctx context.Context, age time.Duration, o options) (hasEnded bool, _ error) {
+func (a *onceAttempt) settleRestored(ctx context.Context, age time.Duration, o workOptions) (hasEnded bool, _ error) {
 	asking, returned := a.start(ctx, endWithRecord)
 	defer returned()
 	defer a.release()

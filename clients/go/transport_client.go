@@ -27,7 +27,7 @@ type Client struct {
 	namespace string
 	timeout   time.Duration
 	log       *slog.Logger
-	tracer    Tracer
+	tracer    callTracer
 	resolver  *resolver
 
 	hasExplicitTimeout bool

@@ -1,5 +1,7 @@
 package tenure
 
+// The options that calls of several parts share.
+
 import (
 	"time"
 )
@@ -15,21 +17,6 @@ type (
 	LockOption interface {
 		option
 		forLock()
-	}
-	// OnceOption is an option of Once.
-	OnceOption interface {
-		option
-		forOnce()
-	}
-	// StepOption is an option of Step.
-	StepOption interface {
-		option
-		forStep()
-	}
-	// WorkOption is an option of both Once and Step.
-	WorkOption interface {
-		OnceOption
-		StepOption
 	}
 	// TakeOption is an option of Take: KeyRetention.
 	TakeOption interface {
@@ -70,33 +57,19 @@ type (
 	option interface{ apply(*options) error }
 )
 
+// options holds what the options of a call have set.
 type options struct {
 	ttl          time.Duration
 	hasTTL       bool
 	wait         time.Duration
+	retention    time.Duration // 0 selects the server's default
+	keyRetention time.Duration
 	fields       Fields // extra fields of the request
 	schedule     Fields // fields of a schedule, as opposed to its job
-	step         string // the name of a step; empty for other work
-	scope        string // the scope of a step's record
 	isFixed      bool   // the hold is not renewed
-	onUnknown    OnUnknown
-	hasOnUnknown bool
-	retention    time.Duration // 0 selects the server's default
-
-	failsWith     []func(error) bool
-	settle        Settle
-	encodeSettled func(Verdict) (Fields, error) // returns the stored form of WasDone or Failed
-
-	task   *task       // set for each step or Once in a handler
-	budget *waitBudget // set for each web request
-
-	service      string
-	maxBody      int64
-	keyRetention time.Duration
-	ignoreKey    IgnoreKey
-	keyFrom      string
-	isWebhook    bool
 }
+
+func defaultOptions() options { return options{ttl: 15 * time.Second, fields: Fields{}} }
 
 // ttlMin is the shortest TTL that the server grants.
 const ttlMin = time.Second
@@ -105,14 +78,11 @@ const ttlMin = time.Second
 const waitMax = 24 * time.Hour
 
 func collect[O option](all []O) (options, error) {
-	o := options{ttl: 15 * time.Second, fields: Fields{}, onUnknown: Ask}
+	o := defaultOptions()
 	for _, option := range all {
 		if err := option.apply(&o); err != nil {
 			return o, err
 		}
-	}
-	if o.settle != nil && (o.onUnknown != Ask || o.isWebhook) {
-		return o, invalid("with Retry, Skip or Webhook, Settle is never called: remove one of the options")
 	}
 	return o, nil
 }

@@ -34,9 +34,15 @@ const storeWait = 5 * time.Second
 
 // IdempotentOption is an option of Idempotent: Service, MaxBody, IgnoreKey, KeyFrom, Webhook,
 // Retention, KeyRetention, TTL, Wait, OnUnknown or Settle.
-type IdempotentOption interface {
-	option
-	forIdempotent()
+type IdempotentOption interface{ applyToWeb(*webOptions) error }
+
+type webOptions struct {
+	workOptions
+	service   string
+	maxBody   int64
+	ignoreKey IgnoreKey
+	keyFrom   string
+	isWebhook bool
 }
 
 // Service is the name of the service to which keys belong. It must be the same in all processes of
@@ -44,7 +50,7 @@ type IdempotentOption interface {
 // addresses the name of the program.
 type Service string
 
-func (s Service) apply(o *options) error {
+func (s Service) applyToWeb(o *webOptions) error {
 	o.service = string(s)
 	return nil
 }
@@ -53,7 +59,7 @@ func (s Service) apply(o *options) error {
 // kept in memory while the handler runs.
 type MaxBody int64
 
-func (m MaxBody) apply(o *options) error {
+func (m MaxBody) applyToWeb(o *webOptions) error {
 	if m < 1 {
 		return invalid("MaxBody must be positive, not %d: write tenure.MaxBody(64 << 20)", m)
 	}
@@ -65,7 +71,7 @@ func (m MaxBody) apply(o *options) error {
 // selects logins.
 type IgnoreKey func(*http.Request) bool
 
-func (i IgnoreKey) apply(o *options) error {
+func (i IgnoreKey) applyToWeb(o *webOptions) error {
 	o.ignoreKey = i
 	return nil
 }
@@ -74,7 +80,7 @@ func (i IgnoreKey) apply(o *options) error {
 // JSON body, such as "/id". The handler can still read the whole body.
 type KeyFrom string
 
-func (k KeyFrom) apply(o *options) error {
+func (k KeyFrom) applyToWeb(o *webOptions) error {
 	o.keyFrom = string(k)
 	return nil
 }
@@ -87,21 +93,17 @@ func Webhook() IdempotentOption { return webhook{} }
 
 type webhook struct{}
 
-func (webhook) apply(o *options) error {
+func (webhook) applyToWeb(o *webOptions) error {
 	o.isWebhook = true
 	return nil
 }
 
-func (KeyFrom) forIdempotent()      {}
-func (webhook) forIdempotent()      {}
-func (Service) forIdempotent()      {}
-func (MaxBody) forIdempotent()      {}
-func (IgnoreKey) forIdempotent()    {}
-func (Retention) forIdempotent()    {}
-func (KeyRetention) forIdempotent() {}
-func (TTL) forIdempotent()          {}
-func (Wait) forIdempotent()         {}
-func (OnUnknown) forIdempotent()    {}
+func (t TTL) applyToWeb(o *webOptions) error          { return t.apply(&o.options) }
+func (w Wait) applyToWeb(o *webOptions) error         { return w.apply(&o.options) }
+func (r Retention) applyToWeb(o *webOptions) error    { return r.apply(&o.options) }
+func (k KeyRetention) applyToWeb(o *webOptions) error { return k.apply(&o.options) }
+func (d OnUnknown) applyToWeb(o *webOptions) error    { return d.applyToWork(&o.workOptions) }
+func (s Settle) applyToWeb(o *webOptions) error       { return s.applyToWork(&o.workOptions) }
 
 // Idempotent makes a handler run once for each Idempotency-Key, across all processes of a service.
 // If a request is repeated, it gets the same response, byte for byte, for 24 hours.
@@ -155,22 +157,28 @@ func (c *Client) Idempotent(
 
 	cors := new(corsCache)
 	return func(next http.Handler) http.Handler {
-		return &middleware{client: c, caller: caller, options: o, cors: cors, next: next}
+		return &middleware{client: c, caller: caller, webOptions: o, cors: cors, next: next}
 	}
 }
 
 // middlewareOptions validates the options of Idempotent, and fills in their defaults.
-func middlewareOptions(explicit []IdempotentOption) (options, error) {
+func middlewareOptions(explicit []IdempotentOption) (webOptions, error) {
 	defaults := []IdempotentOption{MaxBody(defaultMaxBody), Wait(defaultWait),
 		Retention(defaultRetention), KeyRetention(defaultKeyRetention), IgnoreKey(isUnmarkedLogin)}
 	if slices.Contains(explicit, Webhook()) {
 		defaults = append(defaults, IgnoreKey(func(*http.Request) bool { return false }))
 	}
-	o, err := collect(append(defaults, explicit...))
-	if err != nil {
-		return o, err
+
+	o := webOptions{workOptions: defaultWorkOptions()}
+	for _, option := range append(defaults, explicit...) {
+		if err := option.applyToWeb(&o); err != nil {
+			return o, err
+		}
 	}
 
+	if o.settle != nil && (o.onUnknown != Ask || o.isWebhook) {
+		return o, errUnusedSettle
+	}
 	if o.onUnknown == Skip {
 		return o, invalid("Skip leaves no response to repeat: use Ask or Retry")
 	}
@@ -365,7 +373,7 @@ func plainRequest(ctx context.Context, r *http.Request) *http.Request {
 type middleware struct {
 	client *Client
 	caller func(*http.Request) string
-	options
+	webOptions
 	cors *corsCache
 	next http.Handler
 }
@@ -543,8 +551,8 @@ func (m *middleware) runHandler(
 }
 
 // optionsFor returns the options of one request. Their Settle function gets a copy of it.
-func (m *middleware) optionsFor(r *http.Request, body []byte) options {
-	o := m.options
+func (m *middleware) optionsFor(r *http.Request, body []byte) workOptions {
+	o := m.workOptions
 	o.budget = new(waitBudget)
 	if m.settle != nil {
 		o.encodeSettled = encodeSettledResponse

@@ -536,7 +536,7 @@ func TestLimitsAreThoseOfTheGateUnlessTheyAreSet(t *testing.T) {
 	t.Parallel()
 	var shared struct{ Defaults map[string]int64 }
 	readExamples(t, &shared)
-	o := protect(t)(nil).(*middleware).options
+	o := protect(t)(nil).(*middleware).webOptions
 	for name, value := range map[string]int64{"max_body_bytes": o.maxBody, "wait_ms": o.wait.Milliseconds(),
 		"retention_ms": o.retention.Milliseconds(), "key_retention_ms": o.keyRetention.Milliseconds()} {
 		if value != shared.Defaults[name] {
