@@ -100,7 +100,7 @@ test("an error in the wrapper leaves the outcome unknown, unless it shows that n
     failure("", { name: "AbortError", cause: connect }),
   ];
   const notDone = [
-    failure("", { code: "EENVELOPE", responseCode: 450, command: "RCPT TO" }),
+    failure("", { code: "EENVELOPE", responseCode: 450, command: "RCPT TO", rejected: ["one@example.org"] }),
     ...[retryable, refusal(), failure("", { code: "ENOTFOUND" })],
     failure("", { code: "ETIMEDOUT", errors: [connect, connect] }),
     failure("", { statusCode: 429, errors: [{ message: "slow down" }] }),

@@ -1011,3 +1011,34 @@ test("finished work keeps its result if its record has been removed", async () =
   });
   assert.equal((await post(await listen(app))).text, "paid");
 });
+
+test("a thrown 401 does not free the key if Express has renamed its internals", async () => {
+  const hideRouter: RequestHandler = (request, _, next) => {
+    Object.assign(request, { app: () => {}, route: undefined });
+    next();
+  };
+  const app = express5().use(hideRouter, idempotent());
+  // An error that the middleware has missed looks like this response.
+  app.use((_, response) => void response.writeHead(401).end());
+
+  assert.deepEqual(await summaries(await listen(app)), ["401", "409 needs-reconcile"]);
+});
+
+test("a thrown 401 does not free the key if Fastify has renamed its internals", async () => {
+  const middleware = idempotent();
+  const url = await listen((request, raw) => {
+    const replyWithoutSymbols = {
+      raw,
+      getHeaders: () => raw.getHeaders(),
+      header: (name: string, value: string) => raw.setHeader(name, value),
+      code(status: number) {
+        raw.statusCode = status;
+        return this;
+      },
+      send: (body?: string) => raw.end(body),
+    };
+    middleware(request, replyWithoutSymbols, () => replyWithoutSymbols.code(401).send());
+  });
+
+  assert.deepEqual(await summaries(url), ["401", "409 needs-reconcile"]);
+});

@@ -6,6 +6,9 @@
 //
 // Doubts keep a declared error from being stored as a failure. Keep those lists long: a wrong entry
 // causes a retry or a question, but a missing one stores a wrong outcome.
+//
+// Libraries change their private fields and messages. So a refusal needs such a detail to be
+// present, never to be absent, and no doubt depends on a message alone.
 
 import { TenureError } from "../transport/errors.js";
 import { ERRORS_MAX, errorType, isError } from "../transport/thrown.js";
@@ -13,7 +16,7 @@ import { ERRORS_MAX, errorType, isError } from "../transport/thrown.js";
 const CONNECT_CALLS = ["connect", "getaddrinfo"];
 const CONNECT_CODES = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT|ERR_SOCKET_CONNECTION_TIMEOUT)$/;
 /** The commands whose refusal means that no mail was sent, as Nodemailer names them. */
-const SMTP_COMMANDS = /^(EHLO|HELO|LHLO|STARTTLS|AUTH .*|MAIL FROM|RCPT TO|DATA)$/;
+const SMTP_COMMANDS = /^(EHLO|HELO|LHLO|STARTTLS|AUTH .*|MAIL FROM)$/;
 
 const DOUBTFUL_TYPES = [
   /Timed?[Oo]ut/,
@@ -35,6 +38,10 @@ const DOUBTFUL_CODES = [
 /** Errors of `fetch`, node-fetch and pg that have no code. */
 const DOUBTFUL_MESSAGES =
   /^(fetch failed$|terminated$|invalid json response|(network|Response) timeout|Connection terminated|Query read timeout)/;
+/** The public `type` of those errors in node-fetch. `fetch` itself has a cause with a code. */
+const DOUBTFUL_FETCH_TYPES = ["invalid-json", "request-timeout", "body-timeout"];
+/** A stack that begins in pg. Its errors have a code only if the database has responded. */
+const CREATED_BY_PG = /^.*\n +at .*node_modules[/\\]pg(-pool)?[/\\]/;
 /** CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, INTERNAL, UNAVAILABLE, DATA_LOSS. */
 const DOUBTFUL_GRPC_CODES = [1, 2, 4, 8, 13, 14, 15];
 /** ALREADY_EXISTS, PERMISSION_DENIED, ABORTED, UNAUTHENTICATED. */
@@ -50,6 +57,11 @@ const CONSTRAINT_CODES = [
 ];
 /** Those of `node:sqlite`, SQL Server and Prisma's raw queries, whose codes are too general. */
 const CONSTRAINT_MESSAGES = [/constraint failed|duplicate (key|entry)|conflicted with the .* constraint/i];
+/** The same errors by their public numbers. SQLite has its primary code in the lowest byte. */
+const SQLITE_CONSTRAINT = 19;
+const SQL_SERVER_CONSTRAINTS = [547, 2601, 2627];
+/** Only its message or private details say why a raw query of Prisma has failed. */
+const PRISMA_RAW_QUERY = "P2010";
 /** Fields that may hold a wrapped error even as a plain object, or behind a getter. */
 const WRAPPING_FIELDS = ["cause", "errors", "error", "raw", "detail"];
 
@@ -58,7 +70,7 @@ export function refusalEvidence(error: any): "refused" | "may-have-run" | "none"
   // The cause of an abort is why the request was interrupted, not how far it got.
   if (error.name === "AbortError") return "may-have-run";
   // The request before the redirect may have done the work.
-  if (wasRedirected(error)) return "may-have-run";
+  if (mayBeRedirected(error)) return "may-have-run";
 
   const status = statusOf(error);
   if (status !== undefined) return status === 429 ? "refused" : "may-have-run";
@@ -74,11 +86,17 @@ export function causesOf(error: any): unknown[] {
 }
 
 /** Whether Nodemailer got a reply that refuses the whole mail, and not just one `recipient`. */
-function isMailRefused({ responseCode, command, message, recipient }: any): boolean {
-  const isRefusal = responseCode >= 400 && responseCode < 600 && recipient === undefined;
+function isMailRefused({ responseCode, command, message, recipient, rejected }: any): boolean {
+  const isRefusal = responseCode >= 400 && responseCode < 600;
+  if (!isRefusal || recipient !== undefined) return false;
+
   // `CONN` also stands for a connection that was lost later.
-  const isGreeting = command === "CONN" && /^Invalid greeting/.test(message);
-  return isRefusal && (isGreeting || SMTP_COMMANDS.test(command));
+  if (command === "CONN") return /^Invalid greeting/.test(message);
+
+  // These two commands can also fail for one recipient, while the others get the mail.
+  if (command === "RCPT TO") return Array.isArray(rejected);
+  if (command === "DATA") return /^(Data command|Message) failed:/.test(message);
+  return SMTP_COMMANDS.test(command);
 }
 
 /** The HTTP status on an error of axios, got, ky, Stripe, the AWS SDK or a similar library. */
@@ -87,10 +105,19 @@ function statusOf({ status, statusCode, response, $metadata }: any): number | un
   return candidates.find((candidate) => typeof candidate === "number" && candidate >= 100);
 }
 
-/** Whether an error of ky, axios, got or superagent shows that a redirect was followed. */
-function wasRedirected({ request, response }: any): boolean {
+/** Whether ky, axios, got or superagent may have followed a redirect before this error. */
+function mayBeRedirected(error: any): boolean {
+  const { request, response, config } = error;
   const urls = request?.redirectUrls ?? response?.redirectUrls ?? response?.redirects;
-  return response?.redirected === true || (request?._redirectable ?? request)?._redirectCount > 0 || urls?.length > 0;
+  const privateCount = (request?._redirectable ?? request)?._redirectCount;
+  if (response?.redirected === true || privateCount > 0 || urls?.length > 0) return true;
+
+  // A library that is known to count its redirects must show that there were none.
+  const isAxios = error.isAxiosError === true;
+  const isGot = request !== undefined && "timings" in error;
+  const isSuperagent = typeof response?.clientError === "boolean";
+  const showsNone = privateCount === 0 || urls?.length === 0 || config?.maxRedirects === 0;
+  return (isAxios || isGot || isSuperagent) && !showsNone;
 }
 
 /** Whether the application has chosen this 4xx, with `http-errors` or an error of Fastify. */
@@ -121,6 +148,8 @@ export function doubtAboutOne(error: any): string | undefined {
   if (type) return `an error of the type ${type}`;
   if (matchesAny(DOUBTFUL_CODES, code)) return `an error with the code ${code}`;
   if (matchesAny([DOUBTFUL_MESSAGES], message)) return "a failed connection";
+  if (DOUBTFUL_FETCH_TYPES.includes(error.type)) return "a failed connection";
+  if (code === undefined && matchesAny([CREATED_BY_PG], error.stack)) return "an error without a database's response";
   if ("metadata" in error && DOUBTFUL_GRPC_CODES.includes(code)) return `the gRPC status ${code}`;
 
   const status = statusOf(error) ?? 0;
@@ -153,6 +182,9 @@ function isBetween(value: unknown, lowest: number, highest: number): boolean {
 export function mayBeAboutRepeat(error: any): boolean {
   const { name, code, sqlState, message } = error;
   if ("metadata" in error && REPEAT_GRPC_CODES.includes(code)) return true;
+  if (code === "ERR_SQLITE_ERROR" && error.errcode % 256 === SQLITE_CONSTRAINT) return true;
+  if (code === "EREQUEST" && SQL_SERVER_CONSTRAINTS.includes(error.number)) return true;
+  if (code === PRISMA_RAW_QUERY) return true;
 
   const typeNames = [name, ...classNames(Object.getPrototypeOf(error))];
   if (typeNames.some((type) => matchesAny(CONSTRAINT_TYPES, type))) return true;

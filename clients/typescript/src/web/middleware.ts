@@ -356,8 +356,9 @@ async function admit<Request>(
     commits: state.commits,
   });
   const isFastify = reply !== response;
-  if (isFastify) watchFastify(reply, state.recorder.onError);
-  else watchExpress(request, state.recorder.onError);
+  const { onError } = state.recorder;
+  const seesErrors = isFastify ? watchFastify(reply, onError) : watchExpress(request, onError);
+  if (!seesErrors) state.recorder.noteHiddenErrors();
   return "run";
 }
 

@@ -77,6 +77,7 @@ export class Recorder {
   #size = 0;
   /** Set if the route failed before its response was complete. It overrides the status. */
   #routeFailure: Failure | undefined;
+  #mayMissErrors = false;
   /** Whether the route has written the whole response, which may be before it calls `end`. */
   #isComplete = false;
   /** The calls that wait until the response is stored. */
@@ -120,6 +121,11 @@ export class Recorder {
   readonly onError = (error: unknown): void => {
     if (!this.#isComplete) this.#routeFailure ??= failureOf(error, this.#run);
   };
+
+  /** Notes that `onError` may miss errors, because the framework has changed its internals. */
+  noteHiddenErrors(): void {
+    this.#mayMissErrors = true;
+  }
 
   /** Ends the attempt after an error for which no response will follow. */
   async onUncaught(error: unknown): Promise<void> {
@@ -302,6 +308,13 @@ export class Recorder {
     // Free the key: this 400 comes from a later body parser, because the body was lost with the
     // connection.
     if (verdict === "store" && this.#isRequestLost && status === 400) verdict = "release";
+
+    const isDeclared = outcome === "final" || outcome === "retryable";
+    const mayBeError = status >= 400 || verdict === "release";
+    if (this.#mayMissErrors && mayBeError && !isDeclared) {
+      verdict = "unknown";
+      reason += ", and this version of the framework hides whether the route has thrown";
+    }
 
     // A status that changes after it was written means that a commit failed too late.
     if (this.#response.statusCode !== status) {

@@ -6,6 +6,8 @@
 // Neither framework shows later errors to middleware. Fastify passes them all to `reply.send`, so
 // we wrap that for one reply. Express passes them to the `next` of each handler, so we wrap the
 // method of its router that calls handlers. Requests without an attempt pass through unchanged.
+//
+// Both rely on private names. If those have changed, any refusal may hide an error of the route.
 
 import { isOwnRefusal } from "../once/foreign-errors.js";
 import { showsNothingDone } from "../once/outcome.js";
@@ -17,7 +19,8 @@ type OnError = (error: unknown) => void;
 
 const express = shared("express", { wrapped: new WeakSet<object>(), listeners: new WeakMap<object, OnError>() });
 
-export function watchFastify(reply: any, onError: OnError): void {
+/** Passes the errors of a request to `onError`. Returns false if some may be missed. */
+export function watchFastify(reply: any, onError: OnError): boolean {
   const { send } = reply;
   // This flag marks a thrown value that is not an `Error`.
   const flag = Object.getOwnPropertySymbols(reply).find((symbol) => symbol.description === "fastify.reply.isError");
@@ -25,17 +28,21 @@ export function watchFastify(reply: any, onError: OnError): void {
     if (isError(args[0]) || (flag && reply[flag])) onError(args[0]);
     return send.apply(reply, args);
   };
+  return flag !== undefined;
 }
 
-/** Passes the errors of a request's handlers to `onError`. Does nothing in another framework. */
-export function watchExpress(request: any, onError: OnError): void {
+/** Like `watchFastify`. In a framework other than Express, it does nothing, and returns true. */
+export function watchExpress(request: any, onError: OnError): boolean {
   express.listeners.set(request, onError);
 
   // The route may come from another copy of Express than the application.
-  for (const owner of [request.route, request.app?._router ?? request.app?.router]) {
-    const layer = owner?.stack?.[0] && Object.getPrototypeOf(owner.stack[0]);
-    wrapLayer(layer);
-  }
+  const router = request.app?._router ?? request.app?.router;
+  const owners = request.route ? [request.route, router] : [router];
+  const layers = owners.map((owner) => owner?.stack?.[0] && Object.getPrototypeOf(owner.stack[0]));
+  layers.forEach(wrapLayer);
+
+  const isExpress = typeof request.app === "function";
+  return !isExpress || layers.every((layer) => express.wrapped.has(layer));
 }
 
 /** Wraps the method through which Express calls handlers, once for each prototype of layers. */

@@ -1,0 +1,64 @@
+// If a library changes its private fields or messages, the outcome must become unknown.
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import net from "node:net";
+import { test } from "node:test";
+import { inspect } from "node:util";
+
+import pg from "pg";
+
+import { coversEarlierAttempts, doubtAbout } from "../src/once/failures.js";
+import { nextRun, showsNothingDone } from "../src/once/outcome.js";
+
+const failure = (fields: object) => Object.assign(new Error("a new wording"), fields);
+const isRefused = (fields: object) => showsNothingDone(failure(fields), nextRun(), { countRefusals: true });
+
+test("an HTTP client that has renamed its count of redirects proves nothing", () => {
+  const axios = { isAxiosError: true, status: 429 };
+  const errorsWith = (suffix: string) => [
+    { isAxiosError: true, code: "ECONNREFUSED", request: { [`_redirectCount${suffix}`]: 0 } },
+    { ...axios, request: { [`_redirectable${suffix}`]: { _redirectCount: 0 } } },
+    { code: "ECONNREFUSED", timings: {}, request: { [`redirectUrls${suffix}`]: [] } },
+    { status: 429, response: { clientError: true, [`redirects${suffix}`]: [] } },
+  ];
+
+  for (const error of errorsWith("")) assert(isRefused(error), inspect(error));
+  for (const error of errorsWith("Renamed")) assert(!isRefused(error), inspect(error));
+  assert(isRefused({ ...axios, request: {}, config: { maxRedirects: 0 } }));
+});
+
+test("the refusal of one recipient proves nothing, even if Nodemailer renames that field", () => {
+  const refusal = { responseCode: 550, renamedRecipient: "one@example.org" };
+
+  for (const command of ["CONN", "RCPT TO", "DATA"]) assert(!isRefused({ ...refusal, command }), command);
+  assert(!isRefused({ ...refusal, command: "DATA", message: "Message failed for recipient one@example.org: 550" }));
+});
+
+test("a lost response is not stored as a failure, whatever its message is", async (t) => {
+  const server = net.createServer((socket) => socket.on("error", () => {}).once("data", () => socket.end()));
+  t.after(() => server.close());
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  const address = `127.0.0.1:${(server.address() as net.AddressInfo).port}`;
+
+  const errors = [
+    await fetch(`http://${address}`).catch((error) => error),
+    await new pg.Client(`postgres://ann@${address}`).connect().catch((error) => error),
+    await new pg.Pool({ connectionString: `postgres://ann@${address}` }).query("commit").catch((error) => error),
+    failure({ name: "FetchError", type: "body-timeout" }),
+  ];
+
+  for (const error of errors) {
+    error.message = "a new wording";
+    assert(doubtAbout(error, nextRun()), inspect(error));
+  }
+});
+
+test("a violated constraint does not rule out an earlier success, whatever its message is", () => {
+  const covers = (fields: object) => coversEarlierAttempts(failure(fields), () => true);
+
+  assert(covers({ code: "declined" }));
+  assert(!covers({ code: "ERR_SQLITE_ERROR", errcode: 2067 }));
+  assert(!covers({ code: "EREQUEST", number: 2627 }));
+  assert(!covers({ code: "P2010" }));
+});
