@@ -20,12 +20,15 @@ const duration = internal("transport/duration");
 const { millisOr } = duration;
 duration.millisOr = (given: unknown, name: string, otherwise: unknown) =>
   millisOr(given, name, name === "timeout" ? SOON_MS : otherwise);
+
+// Ignore the short timeouts of single calls too.
 const calls = internal("transport/calls").Calls.prototype;
 const { repeat } = calls;
 calls.repeat = function (path: string, body: unknown, options: object) {
   return repeat.call(this, path, body, { ...options, timeoutMs: undefined });
 };
 
+// The client detects a suspension by this clock, so `skip` moves it.
 const { uptime } = os;
 let skippedMs = 0;
 os.uptime = () => uptime() + skippedMs / 1000;

@@ -16,6 +16,7 @@ import { internal, LONG_MS, skip } from "./patience.js";
 
 const role = process.env.TEST_ROLE ?? "survives";
 
+// The role decides the length of every lease, whatever the program asks for.
 const duration = internal("transport/duration");
 const { millisOr } = duration;
 const leaseMs = role === "dies" ? 5000 : LONG_MS;
@@ -26,15 +27,18 @@ const sleep = timers.setTimeout;
 let lines: AsyncIterator<string> | undefined;
 
 /** Replaces the sleeps that stand for work in recipes. */
-async function work(_ms: number, value: unknown, options?: TimerOptions): Promise<unknown> {
+async function pauseForTest(_ms: number, value: unknown, options?: TimerOptions): Promise<unknown> {
   if (role === "survives") return sleep(50, value, options);
+
   lines ??= createInterface({ input: process.stdin })[Symbol.asyncIterator]();
   console.log("paused");
   await Promise.race([lines.next(), sleep(LONG_MS, value, { ...options, ref: false })]);
+
   if (role === "freezes") skip(LONG_MS);
   return value;
 }
-Object.assign(timers, { setTimeout: work });
+
+Object.assign(timers, { setTimeout: pauseForTest });
 syncBuiltinESMExports();
 
 const statement = process.env.TEST_PAUSE_AFTER;
@@ -44,7 +48,9 @@ if (statement) {
     const { query } = prototype;
     prototype.query = function (sql: string, ...rest: unknown[]) {
       // A pool calls its client with a callback, and gets no promise.
-      return query.call(this, sql, ...rest)?.then((rows: unknown) => (sql.includes(statement) ? work(0, rows) : rows));
+      return query
+        .call(this, sql, ...rest)
+        ?.then((rows: unknown) => (sql.includes(statement) ? pauseForTest(0, rows) : rows));
     };
   }
 }

@@ -12,7 +12,7 @@ import { promisify } from "node:util";
 
 import pg from "pg";
 
-import { nowhere, own, Program, reservePort, type Role, serve, soon, until, TestProxy } from "./server.js";
+import { nowhere, killOnExit, Program, reservePort, type Role, serve, soon, until, TestProxy } from "./server.js";
 
 const run = promisify(execFile);
 const { client, address } = await serve();
@@ -266,7 +266,7 @@ describe("recipes", { concurrency: true }, () => {
     assert(existsSync(program), "this test needs tenure-relay: build it, or set TENURE_RELAY");
     await ask("create table account (email text primary key)");
     const database = `postgres://postgres@localhost/postgres?host=${process.env.PGHOST}`;
-    const relay = own(spawn(program, ["--database", database, "--endpoints", address], { stdio: "ignore" }));
+    const relay = killOnExit(spawn(program, ["--database", database, "--endpoints", address], { stdio: "ignore" }));
     t.after(() => relay.kill("SIGKILL"));
     const killed = start("enqueue-on-commit", "dies", "bob@example.org", { TEST_PAUSE_AFTER: "outbox" });
     await killed.says("paused");

@@ -13,7 +13,9 @@ export default async function* (events: AsyncIterable<TestEvent>): AsyncGenerato
       yield event;
     }
   }
+
   yield* Readable.from(counted()).pipe(new spec());
+
   for (const name of failed) {
     yield `FAIL ${name}\n`;
     // A failed file has no test name to select. Dots replace special characters, so the pattern

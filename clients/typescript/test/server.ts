@@ -24,18 +24,18 @@ export interface Server {
 }
 
 // Even if the test runner ends a file that takes too long, no process must remain.
-const started = new Set<ChildProcess>();
-const endAll = () => started.forEach((child) => child.kill("SIGKILL"));
-after(endAll);
+const children = new Set<ChildProcess>();
+const killChildren = () => children.forEach((child) => child.kill("SIGKILL"));
+after(killChildren);
 // Calls in the background would keep this process alive until their timeout.
 after(() => skip(LONG_MS));
-process.once("exit", endAll);
+process.once("exit", killChildren);
 process.once("SIGTERM", () => process.exit(1));
 
 /** Makes a process end with this one. */
-export function own<C extends ChildProcess>(child: C): C {
-  started.add(child);
-  child.once("exit", () => started.delete(child));
+export function killOnExit<C extends ChildProcess>(child: C): C {
+  children.add(child);
+  child.once("exit", () => children.delete(child));
   return child;
 }
 
@@ -46,14 +46,16 @@ export type Role = "survives" | "pauses" | "freezes" | "dies" | "impatient";
 
 /** A program for Node.js that ends with this process. */
 export class Program {
+  /** Everything that it has printed, to either stream. */
   out = "";
   readonly #process: ChildProcess;
   readonly #closed: Promise<number | null>;
 
-  constructor(words: string[], role: Role, env: object, cwd = ".") {
-    const before = role === "impatient" ? [] : ["--import", join(import.meta.dirname, "program.js")];
+  constructor(args: string[], role: Role, env: object, cwd = ".") {
+    const preload = role === "impatient" ? [] : ["--import", join(import.meta.dirname, "program.js")];
     const options = { cwd, env: { ...process.env, ...env, TEST_ROLE: role } };
-    this.#process = own(spawn(process.execPath, [...before, ...words], options));
+    this.#process = killOnExit(spawn(process.execPath, [...preload, ...args], options));
+
     for (const stream of [this.#process.stdout, this.#process.stderr]) {
       stream?.on("data", (text) => (this.out += text));
     }
@@ -81,6 +83,7 @@ export class Program {
     this.#process.stdin?.end();
   }
 
+  /** Waits until the program has printed this text. */
   async says(text: string): Promise<void> {
     await until(text, () => this.out.includes(text)).catch(() => assert.fail(`no "${text}" in: ${this.out}`));
   }
@@ -95,27 +98,32 @@ export function serve(...flags: string[]): Promise<Server> {
 export function serveRestored(address: string): Promise<Server> {
   const directory = mkdtempSync(join(tmpdir(), "tenure-node-"));
   const file = `${directory}.backup`;
-  const tenure = (...words: string[]) => execFileSync(binary as string, words, { stdio: "pipe" });
+  const tenure = (...args: string[]) => execFileSync(binary as string, args, { stdio: "pipe" });
+
   tenure("backup", "save", file, "--endpoints", address);
   tenure("restore", file, "--data-dir", directory, "--name", "n0", "--replace");
   rmSync(file);
+
   return serveIn(directory, ["--name", "n0"]);
 }
 
 async function serveIn(directory: string, flags: string[]): Promise<Server> {
   const options = ["--data-dir", directory, "--listen", "127.0.0.1:0", ...flags];
-  const server = own(spawn(binary as string, ["serve", ...options]));
+  const server = killOnExit(spawn(binary as string, ["serve", ...options]));
   let log = "";
   for (const stream of [server.stdout, server.stderr]) stream.on("data", (text) => (log += text));
+
   const closed = once(server, "close");
   after(async () => {
     server.kill("SIGKILL");
     await closed;
     rmSync(directory, { recursive: true, force: true });
   });
-  const found = () => /serving on (\S+) /.exec(log)?.[1];
-  await until("the server starts", () => found() ?? server.exitCode !== null);
-  const address = found() ?? assert.fail(log);
+
+  const loggedAddress = () => /serving on (\S+) /.exec(log)?.[1];
+  await until("the server starts", () => loggedAddress() ?? server.exitCode !== null);
+  const address = loggedAddress() ?? assert.fail(log);
+
   const client = new Client({ endpoints: address });
   await client.get("a-first-call");
   return { address, directory, client };
@@ -129,8 +137,10 @@ export async function reservePort(): Promise<number> {
   const peer = net.createServer().listen(0, "127.0.0.1");
   await once(peer, "listening");
   const { port } = peer.address() as net.AddressInfo;
+
   const holder = net.connect({ host: "127.0.0.1", port, localAddress: "127.0.0.1" });
   const [[accepted]] = await Promise.all([once(peer, "connection"), once(holder, "connect")]);
+
   peer.close();
   accepted.unref();
   return holder.unref().localPort as number;
@@ -158,37 +168,15 @@ export class TestProxy {
 
   /** New connections go to `target`. */
   private constructor(public target: string) {
-    this.#listener = net.createServer((caller) => {
-      this.connections += 1;
-      if (this.isDown) return void caller.destroy();
-      const [host, port] = this.target.split(":");
-      const server = net.connect(Number(port), host);
-      for (const socket of [caller, server]) {
-        this.#open.add(socket);
-        socket.on("error", () => {});
-        socket.on("close", () => {
-          this.#open.delete(socket);
-          caller.destroy();
-          server.destroy();
-        });
-      }
-      caller.on("data", (bytes) => {
-        const text = bytes.toString("latin1");
-        this.#sent += text;
-        if (!this.isFrozen && !this.drops(text)) server.write(bytes);
-      });
-      server.on("data", (bytes) => {
-        if (this.isFrozen) return;
-        if (this.losesResponses) caller.destroy();
-        else caller.write(bytes);
-      });
-    });
+    this.#listener = net.createServer((caller) => this.#forward(caller));
   }
 
+  /** Starts a proxy, which closes after the current test. */
   static async to(server: string): Promise<TestProxy> {
     const proxy = new TestProxy(server);
     proxy.#listener.listen(0, "127.0.0.1");
-    await new Promise((ready) => proxy.#listener.once("listening", ready));
+    await once(proxy.#listener, "listening");
+
     after(() => proxy.close());
     return proxy;
   }
@@ -216,6 +204,7 @@ export class TestProxy {
     for (const socket of this.#open) socket.removeAllListeners("data").on("data", () => onUse(socket));
   }
 
+  /** Breaks all open connections. New ones are still accepted. */
   cut(): void {
     for (const socket of this.#open) socket.destroy();
   }
@@ -224,12 +213,42 @@ export class TestProxy {
     this.#listener.close();
     this.cut();
   }
+
+  /** Connects a caller to the target, and applies the faults that are set when data arrives. */
+  #forward(caller: net.Socket): void {
+    this.connections += 1;
+    if (this.isDown) return void caller.destroy();
+
+    const [host, port] = this.target.split(":");
+    const server = net.connect(Number(port), host);
+    for (const socket of [caller, server]) {
+      this.#open.add(socket);
+      socket.on("error", () => {});
+      socket.on("close", () => {
+        this.#open.delete(socket);
+        caller.destroy();
+        server.destroy();
+      });
+    }
+
+    caller.on("data", (bytes) => {
+      const text = bytes.toString("latin1");
+      this.#sent += text;
+      if (!this.isFrozen && !this.drops(text)) server.write(bytes);
+    });
+
+    server.on("data", (bytes) => {
+      if (this.isFrozen) return;
+      if (this.losesResponses) caller.destroy();
+      else caller.write(bytes);
+    });
+  }
 }
 
 /** Waits until a condition is true. */
-export async function until(description: string, isSo: () => unknown): Promise<void> {
+export async function until(description: string, condition: () => unknown): Promise<void> {
   const end = performance.now() + SOON_MS;
-  while (!(await isSo())) {
+  while (!(await condition())) {
     assert(performance.now() < end, `not within ${SOON_MS} ms: ${description}`);
     await new Promise((next) => setTimeout(next, 20));
   }
