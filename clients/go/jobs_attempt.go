@@ -31,6 +31,7 @@ const (
 
 // stepTracker holds the steps and waits of one attempt of a job.
 type stepTracker struct {
+	job                *Job
 	ctx                context.Context // the handler's
 	root               *workScope
 	report             func(error) // logs an error, and passes it to OnError
@@ -59,7 +60,7 @@ const (
 	waitKind scopeKind = "wait"
 )
 
-// workScope is a handler, or a step, Once or wait in it. It is nil outside a worker.
+// workScope is a handler, or a step, Once or wait in it.
 type workScope struct {
 	steps *stepTracker
 
@@ -68,6 +69,7 @@ type workScope struct {
 	kind   scopeKind
 	name   string
 	ctx    context.Context // the caller's
+	task   *task           // nil unless it is supervised
 
 	err         error // the step's error that has ended this scope
 	hasReturned bool
@@ -75,9 +77,10 @@ type workScope struct {
 
 func (s *workScope) String() string { return fmt.Sprintf("the %s `%s`", s.kind, s.name) }
 
-func newStepTracker(ctx context.Context, report func(error)) *stepTracker {
+func newStepTracker(ctx context.Context, job *Job, report func(error)) *stepTracker {
 	t := &stepTracker{
 		ctx:       ctx,
+		job:       job,
 		report:    report,
 		errorWait: errorWait,
 		stepGap:   stepGap,
@@ -156,7 +159,7 @@ func (t *stepTracker) mistakeIn(call *workScope) error {
 func (t *stepTracker) checkMayWait(wait *workScope) error {
 	inside := invalid("the wait or sleep `%s` is inside a step or Once, "+
 		"which cannot be suspended: move it out, into the handler", wait.name)
-	handler := handlerOf(t.ctx)
+	handler := t.job.handler
 
 	switch {
 	case wait.parent.active() != t.root:
@@ -206,9 +209,6 @@ func (s *workScope) noteKeyedCall(call string) {
 }
 
 func (s *workScope) finish() {
-	if s == nil {
-		return
-	}
 	t := s.steps
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -400,9 +400,6 @@ func (e cancelledStepError) Unwrap() error { return e.error }
 
 // endedBy returns the error that has ended this scope, or nil.
 func (s *workScope) endedBy() error {
-	if s == nil {
-		return nil
-	}
 	s.steps.mu.Lock()
 	defer s.steps.mu.Unlock()
 	return s.active().endedByLocked()

@@ -45,8 +45,9 @@ type Job struct {
 	result    []byte // JSON, or nil if there is none
 	resultErr error  // why the result cannot be stored
 	// These are nil until the attempt starts.
-	handler       *handlerRun
+	handler       *handlerState
 	steps         *stepTracker
+	supervisor    *supervisor
 	stopHeartbeat func()
 }
 
@@ -102,9 +103,9 @@ func (j *Job) Check() error {
 		return j.lease.check()
 	}
 
-	err := cmp.Or(j.handler.check(), j.handler.supervisor.check())
+	err := cmp.Or(j.handler.check(), j.supervisor.check())
 	if err != nil {
-		j.handler.failedCheck.Store(true)
+		j.handler.note(failedCheck)
 		j.handler.stop(err)
 	}
 	return err
@@ -113,7 +114,7 @@ func (j *Job) Check() error {
 // CancelRequested reports whether the worker has learned that the job was cancelled. That ends the
 // handler's context only once no step or Once is running, so long work can use this to end early.
 func (j *Job) CancelRequested() bool {
-	return j.handler != nil && j.handler.supervisor.isCancelRequested.Load()
+	return j.handler != nil && j.supervisor.isCancelRequested.Load()
 }
 
 // renewIfStale waits for a successful heartbeat if more than half of the lease is used, for example
@@ -152,7 +153,7 @@ func (j *Job) heartbeat(ctx context.Context) func(timeout time.Duration) (time.D
 		c := j.client
 		err := c.once(ctx, timeout, c.renewals, "queues:heartbeat", body, &reply)
 		if reply.CancelRequested {
-			j.handler.supervisor.requestCancel()
+			j.supervisor.requestCancel()
 		}
 		return millis(reply.Remaining), err
 	}

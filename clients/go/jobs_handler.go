@@ -1,12 +1,6 @@
 package tenure
 
-// What a worker and its handler know about each other. Both directions use the handler's context.
-//
-// A handler that returns nil after it was asked to stop has either finished or given up. It can
-// only have given up if it has noticed the request, so its context records how it was used. Calls
-// of this client bypass that record unless they fail, because a success reveals nothing.
-//
-// Leases find their handler in the context too, and are not renewed after it has been abandoned.
+// A handler as its worker and its leases see it.
 
 import (
 	"context"
@@ -15,56 +9,52 @@ import (
 	"sync/atomic"
 )
 
-var errAbandoned = fmt.Errorf("tenure: %w: the worker has abandoned this handler", ErrLost)
+// handlerState is how far a handler has been stopped, and what it holds. It implements leaseHolder
+// and contextObserver. It has no mutex, because a context may report its use from anywhere.
+type handlerState struct {
+	stop   context.CancelCauseFunc // asks it to stop; its context keeps the reason
+	onLook func()                  // may call stop just before the handler looks
 
-// handlerRun is one call of a worker's handler. Its methods accept nil, for work outside a worker.
-type handlerRun struct {
-	stop        context.CancelCauseFunc // ends the handler's context
+	notice      atomic.Int32 // the highest stopNotice so far
 	isAbandoned atomic.Bool
-	failedCheck atomic.Bool  // a Check has reported the loss of the job, or the abandonment
-	openHolds   atomic.Int32 // reservations that are neither confirmed nor cancelled
-	locks       sync.Map     // has a key for each *Lock that it or its steps have taken, and not released
-	contextUse
+
+	openHolds atomic.Int32 // reservations that are neither confirmed nor cancelled
+	locks     sync.Map     // has a key for each heldLock of the handler or its steps
 }
 
-// contextUse records how a handler, or the work of Once, has used its context.
-type contextUse struct {
-	readErr      atomic.Bool // the context's Err has returned an error
-	isListening  atomic.Bool // the handler can notice the end of its context without a trace
-	hasTakenDone atomic.Bool // unlike isListening, this ignores the contexts of nested work
+func (h *handlerState) observe(ctx context.Context) context.Context { return observedContext{ctx, h} }
 
-	supervisor *supervisor // ends a handler's context just before it looks; nil for other work
+func (h *handlerState) note(notice stopNotice) {
+	for known := h.noticed(); known < notice; known = h.noticed() {
+		h.notice.CompareAndSwap(int32(known), int32(notice))
+	}
 }
 
-type handlerKey struct{}
+func (h *handlerState) noticed() stopNotice { return stopNotice(h.notice.Load()) }
+func (h *handlerState) isListening() bool   { return h.noticed() >= listens }
+func (h *handlerState) beforeLook()         { h.onLook() }
 
-func handlerOf(ctx context.Context) *handlerRun {
-	h, _ := ctx.Value(handlerKey{}).(*handlerRun)
-	return h
-}
+func (h *handlerState) abandon()        { h.isAbandoned.Store(true) }
+func (h *handlerState) abandoned() bool { return h.isAbandoned.Load() }
 
-func (h *handlerRun) abandoned() bool { return h != nil && h.isAbandoned.Load() }
-
-// check returns ErrLost if the handler was abandoned. The error must be returned to the handler.
-func (h *handlerRun) check() error {
+func (h *handlerState) check() error {
 	if !h.abandoned() {
 		return nil
 	}
-	h.failedCheck.Store(true)
+	h.note(failedCheck)
 	return errAbandoned
 }
 
-// openHold counts a hold as open until the first call of closeHold.
-func (h *handlerRun) openHold() (closeHold func()) {
-	if h == nil {
-		return func() {}
-	}
+func (h *handlerState) openHold() (closeHold func()) {
 	h.openHolds.Add(1)
 	return sync.OnceFunc(func() { h.openHolds.Add(-1) })
 }
 
+func (h *handlerState) noteLock(lock heldLock)   { h.locks.Store(lock, nil) }
+func (h *handlerState) forgetLock(lock heldLock) { h.locks.Delete(lock) }
+
 // holdsLock reports whether the handler has taken a lock and not released it, even if that is lost.
-func (h *handlerRun) holdsLock() bool {
+func (h *handlerState) holdsLock() bool {
 	for range h.locks.Range {
 		return true
 	}
@@ -72,16 +62,14 @@ func (h *handlerRun) holdsLock() bool {
 }
 
 // lateOutcome returns the outcome of a handler that has returned nil after its context had ended.
-func (h *handlerRun) lateOutcome(cause error) error {
-	switch {
-	case h.failedCheck.Load():
+func (h *handlerState) lateOutcome(cause error) error {
+	switch h.noticed() {
+	case sawError, failedCheck:
 		return cause
-	case h.isListening.Load(): // readErr proves nothing then: deriving a context calls Err too
+	case listens, holdsDone: // sawError proves nothing then: deriving a context calls Err too
 		reason := fmt.Errorf("the handler returned after it was asked to stop, "+
 			"and may not have finished: %w", cause)
 		return verdict{reason, Fields{"unconfirmed": true}}
-	case h.readErr.Load():
-		return cause
 	}
 	return nil
 }

@@ -139,8 +139,8 @@ func newPool(t *testing.T, client *Client) (name string, isFree func() bool) {
 
 func TestTheLeasesOfAnAbandonedHandlerExpire(t *testing.T) {
 	t.Parallel()
-	client, handler := connect(t), new(handlerRun)
-	ctx := context.WithValue(t.Context(), handlerKey{}, handler)
+	client, handler := connect(t), &handlerState{onLook: func() {}}
+	ctx := callContext{scope: noJob{}, handler: handler}.attachTo(t.Context())
 	name, isFree := newPool(t, client)
 	shared, err := client.Session(t.Context(), TTL(time.Hour))
 	check(t, err)
@@ -153,7 +153,7 @@ func TestTheLeasesOfAnAbandonedHandlerExpire(t *testing.T) {
 	hold, err := client.Reserve(ctx, name, 1, TTL(time.Second))
 	check(t, err)
 	_, err = client.Once(ctx, name, func(ctx context.Context, attempt Attempt) (string, error) {
-		handler.isAbandoned.Store(true)
+		handler.abandon()
 		_, newOnce := client.Once(ctx, unique(), returning(""))
 		_, newHold := client.Reserve(ctx, name, 1)
 		_, newLock := client.Lock(ctx, unique())
@@ -217,8 +217,8 @@ func TestLeasesAreRenewedUntilTheirResultsArrive(t *testing.T) {
 		return isResult && !isOpen.Load()
 	}
 	name, _ := newPool(t, direct)
-	handler := new(handlerRun)
-	handling := context.WithValue(t.Context(), handlerKey{}, handler)
+	handler := &handlerState{onLook: func() {}}
+	handling := callContext{scope: noJob{}, handler: handler}.attachTo(t.Context())
 	hold, err := c.Reserve(handling, name, 1, TTL(renewedTTL))
 	check(t, err)
 	confirmed := make(chan error, 1)
@@ -230,7 +230,7 @@ func TestLeasesAreRenewedUntilTheirResultsArrive(t *testing.T) {
 	}, TTL(renewedTTL))
 	wants(t, err, ErrUnknown)
 	eventually(t, "Confirm has begun", hold.lease.isReporting.Load)
-	handler.isAbandoned.Store(true)
+	handler.abandon()
 	outlast(t, direct, renewedTTL)
 	check(t, hold.Cancel(ctx)) // does nothing, because the units may have been paid for
 	_, err = direct.Once(t.Context(), name, returning(""))

@@ -9,16 +9,9 @@ import (
 	"time"
 )
 
-type workScopeKey struct{}
-
-func workScopeOf(ctx context.Context) *workScope {
-	scope, _ := ctx.Value(workScopeKey{}).(*workScope)
-	return scope
-}
-
 // callerOf returns the scope that calls a step, even if ctx does not come from the handler.
 func (t *stepTracker) callerOf(ctx context.Context) *workScope {
-	if scope := workScopeOf(ctx); scope != nil && scope.steps == t {
+	if scope, ok := callContextOf(ctx).scope.(*workScope); ok && scope.steps == t {
 		return scope
 	}
 	return t.root
@@ -57,9 +50,6 @@ func (t *stepTracker) run(
 
 // begin returns the scope of a new step, Once or wait, which counts as running until finish.
 func (s *workScope) begin(ctx context.Context, kind scopeKind, name string) (*workScope, error) {
-	if s == nil {
-		return nil, nil
-	}
 	t := s.steps
 	scope := &workScope{steps: t, parent: s, kind: kind, name: name, ctx: unobserved(ctx)}
 
@@ -76,6 +66,26 @@ func (s *workScope) begin(ctx context.Context, kind scopeKind, name string) (*wo
 	}
 	s.holdError()
 	return nil, err
+}
+
+func (s *workScope) beginOnce(ctx context.Context, key string) (onceScope, error) {
+	return s.begin(ctx, onceKind, key)
+}
+
+func (s *workScope) supervise(ctx context.Context, o workOptions) (supervisedTask, error) {
+	if s.steps.isReported.Load() {
+		return unsupervised{}, nil
+	}
+
+	entered, err := s.steps.job.supervisor.enter(ctx, o)
+	s.task, _ = entered.(*task)
+	return entered, err
+}
+
+func (s *workScope) outageEnded(ctx context.Context) {
+	if !s.steps.isReported.Load() {
+		s.steps.job.supervisor.confirmLease(ctx)
+	}
 }
 
 // holdError delays an error on its way to the handler until no step or Once is running. An error
@@ -111,14 +121,9 @@ func (s *workScope) holdError() {
 	}
 }
 
-// checkCall refuses a call from a scope that has ended, unless it is a read, renews or releases a
+// admitCall refuses a call from a scope that has ended, unless it is a read, renews or releases a
 // lease, or reports on work that has begun.
-func checkCall(ctx context.Context, call string, body Fields) error {
-	scope := workScopeOf(ctx)
-	if scope == nil {
-		return nil
-	}
-
+func (s *workScope) admitCall(call string, body Fields) error {
 	switch _, verb, _ := strings.Cut(call, ":"); verb {
 	case "", "get", "range", "history", "watch", "poll", "heartbeat", "cancel-wait":
 		return nil
@@ -129,9 +134,9 @@ func checkCall(ctx context.Context, call string, body Fields) error {
 		return nil
 	}
 
-	err := scope.admitChange(call, body)
+	err := s.admitChange(call, body)
 	if err != nil {
-		scope.holdError()
+		s.holdError()
 	}
 	return err
 }

@@ -97,7 +97,10 @@ func (j *Job) withHandlerWork(ctx context.Context) context.Context {
 	if begunWorkOf(ctx) != nil {
 		return ctx
 	}
-	return context.WithValue(ctx, workKey{}, j.steps.ctx.Value(workKey{}))
+
+	caller := callContextOf(ctx)
+	caller.work = callContextOf(j.steps.ctx).work
+	return caller.attachTo(ctx)
 }
 
 func missingValueError(job *Job, step string) error {
@@ -130,7 +133,7 @@ func (j *Job) handleBeginError(step string, err error) error {
 		j.lease.end(fmt.Errorf("tenure: %w: %w", ErrLost, err))
 		return j.Check()
 	case refused.Code == ErrCancelled:
-		j.handler.supervisor.requestCancel()
+		j.supervisor.requestCancel()
 		return errJobCancelled
 	case isAny(err, ErrQuota, ErrRateLimited):
 		refused.setFact("step", step)

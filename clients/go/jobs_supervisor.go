@@ -54,8 +54,8 @@ type supervisor struct {
 	lost        error // set when the handler is stopped because of its lease
 }
 
-// task is a step or Once in a handler, from before its begin until it returns. Its methods accept
-// nil, for a Once outside of a handler.
+// task is a step or Once in a handler, from before its begin until it returns. It implements
+// supervisedTask.
 type task struct {
 	supervisor *supervisor
 	parent     *task
@@ -69,8 +69,6 @@ type task struct {
 	interrupted error                   // why the supervisor has cancelled the work
 }
 
-type taskKey struct{}
-
 func newSupervisor(job *Job, handover *handover) *supervisor {
 	return &supervisor{
 		job:       job,
@@ -79,14 +77,6 @@ func newSupervisor(job *Job, handover *handover) *supervisor {
 		changed:   make(chan struct{}),
 		postponed: map[string]bool{},
 	}
-}
-
-// supervisor returns nil outside of a handler, and after its attempt has been reported.
-func (s *workScope) supervisor() *supervisor {
-	if s == nil || s.steps.isReported.Load() {
-		return nil
-	}
-	return handlerOf(s.steps.ctx).supervisor
 }
 
 // awareness says whether a handler is about to learn if its context has ended.
@@ -99,9 +89,6 @@ const (
 
 // enforce cancels whatever must not continue with the leases as they are now.
 func (s *supervisor) enforce(handler awareness) {
-	if s == nil {
-		return
-	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
@@ -123,7 +110,7 @@ func (s *supervisor) enforce(handler awareness) {
 	// possible.
 	onlyWaitsForServer := len(s.tasks) > 0 && !isWorking
 	isDeferred := s.hasProtectedWork(nil) || onlyWaitsForServer
-	couldNotice := handler == handlerWillNotice || s.job.handler.hasTakenDone.Load()
+	couldNotice := handler == handlerWillNotice || s.job.handler.noticed() >= holdsDone
 	if lost != nil && !isDeferred && couldNotice {
 		s.stopHandler(lost)
 	}
@@ -175,10 +162,6 @@ func (s *supervisor) hasProtectedWork(within *task) bool {
 // confirmLease waits until a server has renewed or refused a lease that has ended on our clock.
 // After an outage, another call may get through before the next regular heartbeat.
 func (s *supervisor) confirmLease(ctx context.Context) {
-	if s == nil {
-		return
-	}
-
 	lease := &s.job.lease
 	for try := 0; lease.check() != nil && s.job.steps.ctx.Err() == nil; try++ {
 		if ctx.Err() != nil {
@@ -193,20 +176,16 @@ func (s *supervisor) confirmLease(ctx context.Context) {
 }
 
 // enter adds a task, or returns why a step must not begin.
-func (s *supervisor) enter(ctx context.Context, o workOptions) (*task, error) {
-	if s == nil {
-		return nil, nil
-	}
+func (s *supervisor) enter(ctx context.Context, o workOptions) (supervisedTask, error) {
 	t := &task{supervisor: s, isStep: o.step != "", mayRepeat: o.onUnknown == Retry || o.settle != nil}
-	if parent, _ := ctx.Value(taskKey{}).(*task); parent != nil && parent.supervisor == s {
-		t.parent = parent
-	}
+	t.parent = s.job.steps.callerOf(ctx).task
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
 	if s.lost != nil && !t.isStep {
-		return nil, nil // its context decides: a stopped handler may clean up with WithoutCancel
+		// Its context decides: a stopped handler may clean up with WithoutCancel.
+		return unsupervised{}, nil
 	}
 
 	// A job is handed over only between steps, and never inside other work.
@@ -296,11 +275,7 @@ func (t *task) refusal() error {
 	return nil
 }
 
-// startWork is called after the grant. Unless it returns an error, call endWork after the work.
 func (t *task) startWork(ctx context.Context, lease *workLease, cancel context.CancelCauseFunc) error {
-	if t == nil {
-		return nil
-	}
 	s := t.supervisor
 	s.confirmLease(ctx)
 	if ctx.Err() != nil {
@@ -323,9 +298,6 @@ func (t *task) startWork(ctx context.Context, lease *workLease, cancel context.C
 }
 
 func (t *task) endWork() {
-	if t == nil {
-		return
-	}
 	s := t.supervisor
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -341,9 +313,6 @@ func (s *supervisor) announceChange() {
 
 // leave removes the task, just before it returns err to the handler.
 func (t *task) leave(ctx context.Context, err error) {
-	if t == nil {
-		return
-	}
 	s := t.supervisor
 
 	_, isFailure := err.(*FailedError)
@@ -407,11 +376,9 @@ func (t *task) enforce(jobLost error) {
 	}
 }
 
-// check returns ErrLost if the work must stop. isWorking is false once the work has returned.
-func (t *task) check() (isWorking bool, _ error) {
-	if t == nil {
-		return false, nil
-	}
+func (t *task) leaseMayHaveEnded() { t.supervisor.enforce(handlerUnaware) }
+
+func (t *task) checkWork() (isWorking bool, _ error) {
 	s := t.supervisor
 	s.enforce(handlerUnaware)
 

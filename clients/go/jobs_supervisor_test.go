@@ -18,7 +18,7 @@ func endLocally(job *Job, others ...*workLease) {
 		lease.sent -= lease.ttl
 		lease.mu.Unlock()
 	}
-	job.handler.supervisor.enforce(handlerUnaware)
+	job.supervisor.enforce(handlerUnaware)
 }
 
 func wantsDone(t *testing.T, added EnqueuedJob) {
@@ -173,7 +173,7 @@ func wantsReady(t *testing.T, added EnqueuedJob, usedAttempts int) {
 func TestAStoppingWorkerHandsOverBetweenSteps(t *testing.T) {
 	t.Parallel()
 	handle := func(ctx context.Context, job *Job) error {
-		job.handler.supervisor.handover.makeDue(time.Hour)
+		job.supervisor.handover.makeDue(time.Hour)
 		Step(ctx, job, "order", func(ctx context.Context, _ Attempt) (string, error) {
 			Step(ctx, job, "stock", returning(""))
 			return Step(ctx, job, "charge", returning(""))
@@ -193,7 +193,7 @@ func TestAHandoverWaitsForRunningWorkEvenIfTheHandlerReturns(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
 	added := deliveredOnce(t, client, 2, time.Hour, func(ctx context.Context, job *Job) error {
-		s := job.handler.supervisor
+		s := job.supervisor
 		s.handover.makeDue(time.Hour)
 		Step(ctx, job, "charge", returning(""))
 
@@ -218,7 +218,7 @@ func TestAJobWithAnOpenHoldIsNotHandedOver(t *testing.T) {
 
 	for _, end := range []func(*Reservation, context.Context) error{(*Reservation).Cancel, (*Reservation).Confirm} {
 		added := deliveredOnce(t, client, 2, time.Hour, func(ctx context.Context, job *Job) error {
-			job.handler.supervisor.handover.makeDue(time.Hour)
+			job.supervisor.handover.makeDue(time.Hour)
 			hold, err := client.Reserve(ctx, pool, 1)
 			check(t, err)
 
@@ -244,10 +244,10 @@ func TestALockPutsOffAHandoverWhileAnotherStepFits(t *testing.T) {
 		check(t, err)
 		defer lock.Release(ctx)
 
-		job.handler.supervisor.handover.makeDue(time.Hour)
+		job.supervisor.handover.makeDue(time.Hour)
 		Step(ctx, job, "balance", returning(""))
 		Step(ctx, job, "payout", returning(""))
-		job.handler.supervisor.handover.makeDue(time.Microsecond)
+		job.supervisor.handover.makeDue(time.Microsecond)
 		Step(ctx, job, "debit", returning(""))
 		return nil
 	})
@@ -270,7 +270,7 @@ func TestAStepThatIsGrantedTooLateIsUndone(t *testing.T) {
 	}))
 	handle := Returning(func(ctx context.Context, job *Job) (string, error) {
 		Step(ctx, job, "charge", returning(""))
-		stopping.CompareAndSwap(nil, job.handler.supervisor)
+		stopping.CompareAndSwap(nil, job.supervisor)
 		return Step(ctx, job, "mail", returning(""))
 	})
 

@@ -89,7 +89,7 @@ type waitResponse struct{ State, Value string }
 // program cannot cancel the call, because only a wait that the server knows can wake the job.
 func (j *Job) sendWait(name string, details Fields) (reply waitResponse, err error) {
 	ctx := j.steps.ctx
-	task, err := j.handler.supervisor.enter(ctx, workOptions{})
+	task, err := j.supervisor.enter(ctx, workOptions{})
 	if err != nil {
 		return reply, err
 	}

@@ -125,9 +125,6 @@ func (e jobTimeoutError) Error() string {
 // error.
 func (jobTimeoutError) Unwrap() []error { return []error{ErrJobTimeout, context.DeadlineExceeded} }
 
-// jobDeadlineKey is the context key of the deadline that JobTimeout has set.
-type jobDeadlineKey struct{}
-
 // OnError calls report for each error of the handler and for each timeout, for example to send it
 // to an error tracker. After a panic, the error is a *PanicError. A panic of report is only logged.
 // It also gets the error of a step or wait that a goroutine calls after its job was suspended.
@@ -226,8 +223,8 @@ func (w *Worker) process(ctx, graceCtx context.Context, handover *handover, job 
 	defer stop(nil)
 
 	// The supervisor decides whether a lease that may have ended stops the handler.
-	job.handler = &handlerRun{stop: stop}
-	job.handler.supervisor = newSupervisor(job, handover)
+	job.handler = &handlerState{stop: stop, onLook: func() { job.supervisor.enforce(handlerWillNotice) }}
+	job.supervisor = newSupervisor(job, handover)
 
 	if err := job.renewIfStale(ctx); err == errHandover {
 		endSpan(nil)
@@ -240,7 +237,7 @@ func (w *Worker) process(ctx, graceCtx context.Context, handover *handover, job 
 		return false
 	}
 
-	warn := func(error) { job.handler.supervisor.enforce(handlerUnaware) }
+	warn := func(error) { job.supervisor.enforce(handlerUnaware) }
 	job.stopHeartbeat = job.lease.keep(context.Background(), job.heartbeat(context.Background()), warn)
 
 	result, late := w.runHandler(working, job)
@@ -323,7 +320,8 @@ type handlerResult struct {
 // runHandler runs the handler under the time limit. If it abandons the handler, it returns the
 // timeout, and a channel for the handler's own result.
 func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, late <-chan handlerResult) {
-	ctx = context.WithValue(ctx, handlerKey{}, job.handler)
+	caller := callContextOf(ctx)
+	caller.handler = job.handler
 
 	// The context ends at the time limit, and the handler is abandoned a little later.
 	deadline := time.Now().Add(w.jobTimeout)
@@ -331,17 +329,17 @@ func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, lat
 	var abandon <-chan time.Time
 	if w.jobTimeout > 0 {
 		var cancel context.CancelFunc
-		ctx = context.WithValue(ctx, jobDeadlineKey{}, deadline)
+		caller.jobDeadline = deadline
 		ctx, cancel = context.WithDeadlineCause(ctx, deadline, timeout)
 		defer cancel()
 		abandon = time.After(time.Until(deadline.Add(w.abandonAfter)))
 	}
 
 	// Calls and steps find their job through the context.
-	ctx, endWork := beginWork(ctx, begunWork{client: w.client, jobID: job.ID})
+	ctx, endWork := beginWork(caller.attachTo(ctx), begunWork{client: w.client, jobID: job.ID})
 	defer endWork()
-	job.steps = newStepTracker(ctx, func(err error) { w.report(err, job) })
-	ctx = context.WithValue(ctx, workScopeKey{}, job.steps.root)
+	job.steps = newStepTracker(ctx, job, func(err error) { w.report(err, job) })
+	ctx = withScope(ctx, job.steps.root)
 
 	returned := make(chan handlerResult, 1)
 	go func() {
@@ -358,7 +356,7 @@ func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, lat
 			err = job.handler.lateOutcome(stopped)
 		}
 		if err != nil && stopped != nil {
-			job.handler.isAbandoned.Store(true) // it may have left goroutines behind
+			job.handler.abandon() // it may have left goroutines behind
 		}
 		returned <- handlerResult{err, stopped}
 	}()
@@ -367,7 +365,7 @@ func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, lat
 	case result := <-returned:
 		return result, nil
 	case <-abandon:
-		job.handler.isAbandoned.Store(true)
+		job.handler.abandon()
 		w.client.log.Warn("tenure: the handler of a job is still running after its timeout, "+
 			"and may overlap the next attempt",
 			"queue", job.Queue, "job", job.ID, "attempt", job.Attempt)
@@ -393,7 +391,7 @@ func (w *Worker) handleAndAwaitSteps(ctx context.Context, job *Job) error {
 	}
 
 	// Success does not count while a step was running, unless that only waited for a handover.
-	running = slices.DeleteFunc(running, job.handler.supervisor.isPostponed)
+	running = slices.DeleteFunc(running, job.supervisor.isPostponed)
 	mistake := ""
 	if len(running) > 0 {
 		mistake = fmt.Sprintf("while the step `%s` was running", running[0])
@@ -415,7 +413,7 @@ func (w *Worker) handleAndAwaitSteps(ctx context.Context, job *Job) error {
 
 // callHandler marks the handler's own goroutine. handlerFrame has its name.
 func callHandler(ctx context.Context, job *Job, handle func(context.Context, *Job) error) error {
-	err := handle(observedContext{ctx, &job.handler.contextUse}, job)
+	err := handle(job.handler.observe(ctx), job)
 	return rejectIfFailed(readable(err), job)
 }
 

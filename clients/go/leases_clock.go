@@ -51,7 +51,7 @@ func (l *lease) renewed(sent, ttl, now time.Duration) {
 // even after its deadline: a server that was down has not expired it, and the work is still
 // running.
 type workLease struct {
-	handler     *handlerRun // renewals end when it is abandoned, unless isReporting
+	handler     leaseHolder // renewals end when it is abandoned, unless isReporting; may be nil
 	isReporting atomic.Bool // the result is on its way
 
 	mu    sync.Mutex
@@ -150,4 +150,6 @@ func (l *workLease) renewRepeatedly(
 }
 
 // isNeeded is false once the handler is abandoned, unless its result is on its way.
-func (l *workLease) isNeeded() bool { return l.isReporting.Load() || !l.handler.abandoned() }
+func (l *workLease) isNeeded() bool {
+	return l.handler == nil || l.isReporting.Load() || !l.handler.abandoned()
+}

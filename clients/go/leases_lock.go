@@ -24,7 +24,7 @@ const (
 // Lock is a lock that this process holds.
 type Lock struct {
 	session     *Session
-	handler     *handlerRun
+	handler     leaseHolder
 	sessionUse  sessionUse
 	name, owner string
 	token       uint64
@@ -226,9 +226,7 @@ func (s *Session) hold(ctx context.Context, name, owner string, granted lockGran
 	if l.work != nil {
 		l.work.locks.Store(l, nil)
 	}
-	if l.handler != nil {
-		l.handler.locks.Store(l, nil)
-	}
+	l.handler.noteLock(l)
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -355,9 +353,7 @@ func (l *Lock) Release(ctx context.Context) error {
 	if l.work != nil {
 		l.work.locks.Delete(l)
 	}
-	if l.handler != nil {
-		l.handler.locks.Delete(l)
-	}
+	l.handler.forgetLock(l)
 
 	s := l.session
 	if wasHeld := s.forget(l); !wasHeld {

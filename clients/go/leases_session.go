@@ -21,7 +21,7 @@ type Session struct {
 	ctx       context.Context // ends only when the session ends
 	lose      context.CancelCauseFunc
 	keeper    *time.Timer // starts the renewal loop, keepAlive
-	handler   *handlerRun // set only for the session of a single lock, which no other work shares
+	handler   leaseHolder // noJob, unless the session belongs to a single lock
 
 	mu    sync.Mutex
 	lease lease
@@ -53,7 +53,7 @@ func (c *Client) Session(ctx context.Context, options ...SessionOption) (*Sessio
 	if err != nil {
 		return nil, err
 	}
-	s := c.keepSession(ctx, reply, sent, nil)
+	s := c.keepSession(ctx, reply, sent, noJob{})
 	return s, s.Check()
 }
 
@@ -102,7 +102,7 @@ func (c *Client) renewPending(ctx context.Context, id uint64, ttl time.Duration)
 // before the first try to create it: even if only a retry got a response, the TTL may have been
 // running since the first try.
 func (c *Client) keepSession(
-	ctx context.Context, created sessionCreated, sent time.Duration, handler *handlerRun,
+	ctx context.Context, created sessionCreated, sent time.Duration, handler leaseHolder,
 ) *Session {
 	s := &Session{
 		client: c, id: created.ID, token: created.Token, handler: handler,
@@ -120,12 +120,7 @@ func (c *Client) keepSession(
 func (s *Session) ID() uint64 { return s.id }
 
 // Context ends with the session. Its cause is ErrLost with the reason.
-func (s *Session) Context() context.Context {
-	if s.handler != nil {
-		return observedContext{s.ctx, &s.handler.contextUse}
-	}
-	return s.ctx
-}
+func (s *Session) Context() context.Context { return s.handler.observe(s.ctx) }
 
 // Check returns ErrLost once the session has ended, or may have. It reads the clock.
 func (s *Session) Check() error { return cmp.Or(s.check(), s.handler.check()) }
@@ -169,9 +164,7 @@ func (s *Session) unregisterLocks() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, lock := range s.locks {
-		if lock.handler != nil {
-			lock.handler.locks.Delete(lock)
-		}
+		lock.handler.forgetLock(lock)
 	}
 }
 

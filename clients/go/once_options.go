@@ -35,17 +35,19 @@ type workOptions struct {
 	settle       Settle
 
 	// The client sets these itself.
-	step   string      // the name of a step; empty for other work
-	scope  string      // the scope of a step's record
-	task   *task       // set for each step or Once
-	budget *waitBudget // set for each web request
+	step   string         // the name of a step; empty for other work
+	scope  string         // the scope of a step's record
+	task   supervisedTask // unsupervised outside of a handler
+	budget *waitBudget    // set for each web request
 
 	encodeSettled func(Verdict) (Fields, error) // returns the stored form of WasDone or Failed
 }
 
 var errUnusedSettle = invalid("with Retry, Skip or Webhook, Settle is never called: remove one of the options")
 
-func defaultWorkOptions() workOptions { return workOptions{options: defaultOptions(), onUnknown: Ask} }
+func defaultWorkOptions() workOptions {
+	return workOptions{options: defaultOptions(), onUnknown: Ask, task: unsupervised{}}
+}
 
 func collectWorkOptions[O workOption](all []O) (workOptions, error) {
 	o := defaultWorkOptions()

@@ -29,7 +29,7 @@ type Attempt struct {
 	Number    int    // 1 for the first attempt
 
 	lease *workLease
-	task  *task
+	task  supervisedTask
 }
 
 // Check returns ErrLost if the attempt's lease has ended, or may have. It reads the clock.
@@ -42,7 +42,7 @@ func (a Attempt) Check() error {
 	}
 
 	lost := a.lease.check()
-	if isWorking, interrupted := a.task.check(); isWorking && !errors.Is(lost, ErrFenced) {
+	if isWorking, interrupted := a.task.checkWork(); isWorking && !errors.Is(lost, ErrFenced) {
 		lost = interrupted
 	}
 	return cmp.Or(a.lease.handler.check(), lost)
@@ -310,11 +310,12 @@ func (a *onceAttempt) start(ctx context.Context, onRemoval onRecordRemoval) (_ c
 
 	// A refused renewal always cancels the work. If the lease has only ended on our clock, the
 	// supervisor decides in a handler. Elsewhere, that matters only with Retry.
+	_, isUnsupervised := a.task.(unsupervised)
 	onLoss := func(lost error) {
-		if (a.retries && a.task == nil) || errors.Is(lost, ErrFenced) {
+		if (a.retries && isUnsupervised) || errors.Is(lost, ErrFenced) {
 			cancel(fmt.Errorf("tenure: %w: another attempt may have begun", ErrLost))
-		} else if a.task != nil {
-			a.task.supervisor.enforce(handlerUnaware)
+		} else {
+			a.task.leaseMayHaveEnded()
 		}
 	}
 

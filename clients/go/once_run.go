@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"strconv"
+	"sync/atomic"
 )
 
 // Done is the outcome of work that happens once.
@@ -63,7 +64,7 @@ func OnceJSON[T any](
 		return Done[T]{}, invalid("the work of %s is nil", name)
 	}
 
-	scope, err := workScopeOf(ctx).begin(ctx, onceKind, name)
+	scope, err := onceScopeOf(ctx).beginOnce(ctx, name)
 	if err != nil {
 		return Done[T]{}, err
 	}
@@ -73,14 +74,14 @@ func OnceJSON[T any](
 
 // tracedOnce calls runOnce in its own span and work scope, and in a handler as a supervised task.
 func tracedOnce[T any](
-	ctx context.Context, c *Client, scope *workScope, name string, o workOptions,
+	ctx context.Context, c *Client, scope onceScope, name string, o workOptions,
 	work func(context.Context, Attempt) (T, error),
 ) (Done[T], error) {
 	// The deferred calls see errPanicked unless runOnce returns.
 	failure := errPanicked
 	defer observeFailure(ctx, &failure)
 
-	task, err := scope.supervisor().enter(ctx, o)
+	task, err := scope.supervise(ctx, o)
 	if err != nil {
 		return Done[T]{}, err
 	}
@@ -90,8 +91,7 @@ func tracedOnce[T any](
 	ran := false
 	traced, endSpan := c.tracer.StartOnce(unobserved(ctx), name)
 	defer func() { endSpan(ran, failure) }()
-	scoped := context.WithValue(traced, taskKey{}, task)
-	scoped = context.WithValue(scoped, workScopeKey{}, scope)
+	scoped := withScope(traced, scope)
 
 	done, failure := runOnce(scoped, c, name, o, func(working context.Context, a Attempt) (T, error) {
 		ran = true
@@ -102,11 +102,11 @@ func tracedOnce[T any](
 		var use contextUse
 		result, err := work(observedContext{working, &use}, a)
 		isFinishedStep := o.step != "" && working.Err() == nil
-		if use.isListening.Load() && !isFinishedStep {
+		if use.isListening() && !isFinishedStep {
 			observeListening(ctx)
 		}
 
-		if err == nil && use.readErr.Load() {
+		if err == nil && use.hasSeenError.Load() {
 			err = fmt.Errorf("tenure: %s returned after it was asked to stop, and may not have finished: %w",
 				workName(name, o.step), working.Err())
 		}
@@ -114,6 +114,20 @@ func tracedOnce[T any](
 	})
 	return done, failure
 }
+
+// contextUse records how the work of a step or Once has used its context.
+type contextUse struct{ hasSeenError, hasListened atomic.Bool }
+
+func (u *contextUse) note(notice stopNotice) {
+	if notice == sawError {
+		u.hasSeenError.Store(true)
+	} else {
+		u.hasListened.Store(true)
+	}
+}
+
+func (u *contextUse) isListening() bool { return u.hasListened.Load() }
+func (u *contextUse) beforeLook()       {}
 
 // workName names work in a message. The key of a step would mean nothing to its reader.
 func workName(key, step string) string {
@@ -188,7 +202,7 @@ func runWork[T any](
 	result, err := work(working, a.Attempt)
 
 	// Work that has continued without the outcome of a step inside it proves nothing.
-	if ended := workScopeOf(ctx).endedBy(); ended != nil {
+	if ended := onceScopeOf(ctx).endedBy(); ended != nil {
 		reason = reasonOf(ended)
 		return Done[T]{}, fmt.Errorf("tenure: %w inside %s: %w", ErrAttemptEnded, workName(name, o.step), ended)
 	}

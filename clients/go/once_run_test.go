@@ -117,7 +117,8 @@ func TestAStoredFailureIsAnError(t *testing.T) {
 	client := connect(t)
 	for output, kept := range map[string]string{"no such table": "no such table", strings.Repeat("x", resultMax+1): ""} {
 		key := fmt.Sprint("failed-", len(output))
-		o := workOptions{options: options{ttl: time.Hour}, onUnknown: Ask}
+		o := defaultWorkOptions()
+		o.ttl = time.Hour
 		a, _, err := client.begin(t.Context(), t.Context(), Fields{"key": key}, nil, o)
 		check(t, err)
 		check(t, a.end(t.Context(), "fail", Fields{"final": Fields{"status": 3, "body": output}}))

@@ -20,6 +20,10 @@
 // them the Token.
 package tenure
 
+// The prefix of a file names its part: transport, leases, once, jobs, web or primitives. A part
+// uses only the parts before it in this list, which parts_test.go checks. This file puts a client
+// together.
+
 import (
 	"crypto/tls"
 	"crypto/x509"

@@ -74,7 +74,8 @@ func (r request) waits() bool { return r.tryTime > 0 }
 func (c *Client) do(ctx context.Context, r request, reply any) (err error) {
 	defer observeFailure(ctx, &err)
 	ctx = unobserved(ctx)
-	if err := checkCall(ctx, r.call, r.body); err != nil {
+	scope := callContextOf(ctx).scope
+	if err := scope.admitCall(r.call, r.body); err != nil {
 		return err
 	}
 
@@ -97,7 +98,7 @@ func (c *Client) do(ctx context.Context, r request, reply any) (err error) {
 
 	// After an outage, the handler's next look at its context must not come before the heartbeat.
 	if hasWaited := work != nil && retries.failures > 0; hasWaited && !isRetryable(err) {
-		workScopeOf(ctx).supervisor().confirmLease(ctx)
+		scope.outageEnded(ctx)
 	}
 	return err
 }

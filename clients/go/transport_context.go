@@ -1,10 +1,13 @@
 package tenure
 
-// Begun work: a job's handler, the work or the Settle function of a step or Once, or a request that
-// Idempotent protects.
+// The call context: how running work influences the calls that it makes.
 //
-// A call that fails in the middle of such work repeats it, or leaves its outcome to a person. So
-// calls find the work in their context, and wait out an outage. retry.go has the limits.
+// Such work is a job's handler, the work or the Settle function of a step or Once, or a request
+// that Idempotent protects. It puts one callContext into its context.Context. Calls and leases know
+// nothing else about it. The part jobs implements the two interfaces in that value.
+//
+// A call that fails in the middle of begun work repeats it, or leaves its outcome to a person. So
+// the call waits out an outage, within the limits of transport_retry.go.
 
 import (
 	"context"
@@ -20,13 +23,83 @@ const (
 	requestWaitMax = 20 * time.Second
 )
 
+// callContext describes the work that makes a call. Nested work attaches a changed copy.
+type callContext struct {
+	work        *begunWork  // how long the call may wait, and its parent job; may be nil
+	scope       callScope   // whether the call may be sent
+	handler     leaseHolder // the owner of the leases that the call acquires
+	jobDeadline time.Time   // set by JobTimeout; unlike other deadlines, it is not a call's timeout
+}
+
+// callScope is the position of a call in a job's attempt: the handler itself, a step or a Once.
+type callScope interface {
+	// admitCall returns why a call must not be sent, or nil.
+	admitCall(call string, body Fields) error
+	// outageEnded is called before a call returns that has waited out an outage.
+	outageEnded(ctx context.Context)
+}
+
+// leaseHolder is a job's handler, as its locks, holds and other leases see it.
+type leaseHolder interface {
+	// abandoned reports whether the worker has given up on the handler, which ends all renewals.
+	abandoned() bool
+	// check returns errAbandoned in that case. The error must be returned to the handler.
+	check() error
+	// observe returns a context whose use counts like that of the handler's own.
+	observe(ctx context.Context) context.Context
+
+	noteLock(lock heldLock)
+	forgetLock(lock heldLock)
+	// openHold counts a hold as open until the first call of closeHold.
+	openHold() (closeHold func())
+}
+
+// heldLock is a lock that running work has taken.
+type heldLock interface{ wasLost() bool }
+
+// noJob is the scope and the lease holder of a call outside of jobs.
+type noJob struct{}
+
+func (noJob) admitCall(string, Fields) error              { return nil }
+func (noJob) outageEnded(context.Context)                 {}
+func (noJob) abandoned() bool                             { return false }
+func (noJob) check() error                                { return nil }
+func (noJob) observe(ctx context.Context) context.Context { return ctx }
+func (noJob) noteLock(heldLock)                           {}
+func (noJob) forgetLock(heldLock)                         {}
+func (noJob) openHold() func()                            { return func() {} }
+
+type callContextKey struct{}
+
+func callContextOf(ctx context.Context) callContext {
+	if caller, ok := ctx.Value(callContextKey{}).(*callContext); ok {
+		return *caller
+	}
+	return callContext{scope: noJob{}, handler: noJob{}}
+}
+
+func (c callContext) attachTo(ctx context.Context) context.Context {
+	return context.WithValue(ctx, callContextKey{}, &c)
+}
+
+func handlerOf(ctx context.Context) leaseHolder { return callContextOf(ctx).handler }
+
+func withScope(ctx context.Context, scope callScope) context.Context {
+	caller := callContextOf(ctx)
+	caller.scope = scope
+	return caller.attachTo(ctx)
+}
+
 // unscoped returns a context for the client's own calls. They are sent even after the attempt has
 // ended, and do not wait out an outage.
 func unscoped(ctx context.Context) context.Context {
-	ctx = context.WithValue(ctx, workKey{}, nil)
-	return context.WithValue(ctx, workScopeKey{}, nil)
+	caller := callContextOf(ctx)
+	caller.work = nil
+	caller.scope = noJob{}
+	return caller.attachTo(ctx)
 }
 
+// begunWork is work whose calls wait out an outage.
 type begunWork struct {
 	client *Client     // the client that has begun it
 	jobID  string      // empty outside of jobs
@@ -35,10 +108,8 @@ type begunWork struct {
 	parent  *begunWork
 	ctx     context.Context // ends when the work is asked to stop
 	running context.Context // ends when it returns, which may be much later
-	locks   *sync.Map       // has a key for each *Lock that it has taken, and not released
+	locks   *sync.Map       // has a key for each heldLock that it has taken, and not released
 }
-
-type workKey struct{}
 
 // beginWork returns a context for work, which inherits the job and the budget of enclosing work.
 func beginWork(ctx context.Context, w begunWork) (_ context.Context, end func()) {
@@ -53,12 +124,15 @@ func beginWork(ctx context.Context, w begunWork) (_ context.Context, end func())
 	w.ctx = ctx
 	w.locks = new(sync.Map)
 	w.running, end = context.WithCancel(context.Background())
-	return context.WithValue(ctx, workKey{}, &w), end
+
+	caller := callContextOf(ctx)
+	caller.work = &w
+	return caller.attachTo(ctx), end
 }
 
 // begunWorkOf returns the work of a context, or nil if there is none or it has returned.
 func begunWorkOf(ctx context.Context) *begunWork {
-	if w, ok := ctx.Value(workKey{}).(*begunWork); ok && w.running.Err() == nil {
+	if w := callContextOf(ctx).work; w != nil && w.running.Err() == nil {
 		return w
 	}
 	return nil
@@ -90,14 +164,14 @@ func (w *begunWork) allowsWaiting(waited time.Duration) bool {
 }
 
 // locksGuarding returns the locks of this and the enclosing work, if the call writes keys.
-func (w *begunWork) locksGuarding(call string) (locks []*Lock) {
+func (w *begunWork) locksGuarding(call string) (locks []heldLock) {
 	if call != "kv:put" && call != "kv:delete" && call != "txn:run" {
 		return nil
 	}
 
 	for ; w != nil; w = w.parent {
 		for lock := range w.locks.Range {
-			locks = append(locks, lock.(*Lock))
+			locks = append(locks, lock.(heldLock))
 		}
 	}
 	return locks

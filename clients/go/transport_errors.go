@@ -44,6 +44,9 @@ var errStopping = errors.New("the worker stopped before the handler had finished
 // errJobCancelled cancels the context of a job that was cancelled.
 var errJobCancelled = fmt.Errorf("the job was cancelled (%w)", ErrCancelled)
 
+// errAbandoned ends the leases of a handler that its worker has given up on.
+var errAbandoned = fmt.Errorf("tenure: %w: the worker has abandoned this handler", ErrLost)
+
 // errOtherCluster means that a member has lost its data and founded a new cluster, or that all
 // members have.
 var errOtherCluster = errors.New("two clusters can grant one lock twice. " +

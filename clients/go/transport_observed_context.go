@@ -1,33 +1,57 @@
 package tenure
 
+// Work that returns nil after it was asked to stop has either finished or given up. It can only
+// have given up if it has noticed the request, so its context reports how it is used. Calls of this
+// client bypass that report unless they fail, because a success reveals nothing.
+
 import (
 	"context"
 	"time"
 )
 
+// stopNotice says how work may have learned of a request to stop. The values are ordered: for a
+// handler, only the highest one matters.
+type stopNotice int32
+
+const (
+	noticedNothing stopNotice = iota
+	sawError                  // the context's Err has returned an error
+	listens                   // it has read the Deadline, or its nested work has listened
+	holdsDone                 // it has taken the Done channel, so it can notice at any moment
+	failedCheck               // a Check has reported the loss of the job, or the abandonment
+)
+
+// contextObserver records how work uses its context.
+type contextObserver interface {
+	note(stopNotice)
+	// isListening reports whether the work can notice the end of its context without a trace.
+	isListening() bool
+	// beforeLook is the last chance to end the context before the work looks at it.
+	beforeLook()
+}
+
 // observedContext is the context that a handler, or the work of Once, gets.
 type observedContext struct {
 	context.Context
-	use *contextUse
+	observer contextObserver
 }
 
 func (o observedContext) Done() <-chan struct{} {
-	o.use.isListening.Store(true)
-	o.use.hasTakenDone.Store(true)
-	o.use.supervisor.enforce(handlerWillNotice)
+	o.observer.note(holdsDone)
+	o.observer.beforeLook()
 	return o.Context.Done()
 }
 
 func (o observedContext) Deadline() (time.Time, bool) {
-	o.use.isListening.Store(true)
+	o.observer.note(listens)
 	return o.Context.Deadline()
 }
 
 func (o observedContext) Err() error {
-	o.use.supervisor.enforce(handlerWillNotice)
+	o.observer.beforeLook()
 	err := o.Context.Err()
 	if err != nil {
-		o.use.readErr.Store(true)
+		o.observer.note(sawError)
 	}
 	return err
 }
@@ -36,7 +60,7 @@ func (o observedContext) Err() error {
 // Cancelling a derived context makes the same lookup, but only after a call of Done.
 func (o observedContext) Value(key any) any {
 	value := o.Context.Value(key)
-	if _, isContext := value.(context.Context); isContext && !o.use.isListening.Load() {
+	if _, isContext := value.(context.Context); isContext && !o.observer.isListening() {
 		o.Err()
 	}
 	return value
@@ -54,7 +78,7 @@ func unobserved(ctx context.Context) context.Context {
 // observeListening records that nested work, which has returned, could notice the end of ctx.
 func observeListening(ctx context.Context) {
 	if observed, ok := ctx.(observedContext); ok {
-		observed.use.isListening.Store(true)
+		observed.observer.note(listens)
 	} else {
 		ctx.Done()
 	}

@@ -25,7 +25,7 @@ const (
 type retrier struct {
 	request
 	work              *begunWork // nil if the timeout is final
-	locks             []*Lock
+	locks             []heldLock
 	members           int
 	timeout, shortTry time.Duration
 	queuedTimeout     time.Duration // replaces timeout while the call may be in a queue
@@ -43,7 +43,7 @@ type retrier struct {
 
 func (c *Client) newRetrier(ctx context.Context, r request, work *begunWork, now time.Duration) retrier {
 	timeout := c.timeout
-	if deadline, ok := ctx.Deadline(); ok && deadline != ctx.Value(jobDeadlineKey{}) {
+	if deadline, ok := ctx.Deadline(); ok && deadline != callContextOf(ctx).jobDeadline {
 		timeout = min(time.Until(deadline), retryMax)
 	}
 	shortTry := min(max(timeout/3, tryMin), tryMax)
@@ -102,7 +102,7 @@ func (r *retrier) beginTry(now time.Duration) time.Duration {
 
 // hasLostLock reports whether a retry could overwrite what a lock's next holder has written.
 func (r *retrier) hasLostLock() bool {
-	return r.failures > 0 && slices.ContainsFunc(r.locks, (*Lock).wasLost)
+	return r.failures > 0 && slices.ContainsFunc(r.locks, heldLock.wasLost)
 }
 
 // mayBeForgotten reports whether another try could apply a change for the second time.
