@@ -23,7 +23,7 @@ from tenure._transport.flows import ApiRequest, Reply
 
 HERE = Path(__file__).parent
 
-numbers = itertools.count()
+name_numbers = itertools.count()
 TENURE = os.environ["TENURE_BINARY"] = os.environ.get("TENURE", "tenure")
 
 
@@ -40,10 +40,12 @@ def limits() -> Iterator[pytest.MonkeyPatch]:
     """Extends the client's time limits, and fails a test that hangs."""
     signal.signal(signal.SIGALRM, lambda *_: pytest.fail("the test hangs"))
     signal.alarm(int(3 * SOON))
+
     with pytest.MonkeyPatch.context() as patch:
         for namespace, name, value in LIMITS:
             patch.setitem(namespace, name, value)
         yield patch
+
     signal.alarm(0)
 
 
@@ -60,7 +62,9 @@ class Server:
     """A member. At a reserved address, it can be stopped and started again."""
 
     def __init__(self, directory: Path, *flags: str, address: str = "127.0.0.1:0") -> None:
-        self.directory, self.address, self.flags = directory, address, flags
+        self.directory = directory
+        self.address = address
+        self.flags = flags
         self.start()
 
     def start(self) -> None:
@@ -72,6 +76,8 @@ class Server:
                 stdout=out,
                 stderr=out,
             )
+
+        # The log shows which port the member has chosen.
         serving = re.compile(r"serving on (\S+) ")
         until(lambda: serving.search(log.read_text()) or self.process.poll() is not None)
         found = serving.search(log.read_text())
@@ -93,6 +99,7 @@ class Server:
         self.stop()
         data = self.directory / "data"
         shutil.rmtree(data)
+
         flags = [f"--data-dir={data}", "--name=n0", "--replace"]
         subprocess.run([TENURE, "restore", backup, *flags], check=True)
         self.start()
@@ -136,7 +143,7 @@ def client(server: Server) -> Iterator[tenure.Client]:
 @pytest.fixture
 def name() -> str:
     """A name that no other test uses."""
-    return f"test-{os.getpid()}-{next(numbers)}"
+    return f"test-{os.getpid()}-{next(name_numbers)}"
 
 
 class Network:
@@ -155,17 +162,22 @@ class Network:
 
 @pytest.fixture
 def network(monkeypatch: pytest.MonkeyPatch) -> Network:
-    network, send, send_async = Network(), Batcher.send, AsyncBatcher.send
+    network = Network()
+    send = Batcher.send
+    send_async = AsyncBatcher.send
 
     def record(request: ApiRequest) -> Optional[Reply]:
         network.requests.append(request)
         return network.intercept(request)
 
-    async def recorded(batcher: Any, request: ApiRequest) -> Reply:
+    def record_and_send(batcher: Any, request: ApiRequest) -> Reply:
+        return record(request) or send(batcher, request)
+
+    async def record_and_send_async(batcher: Any, request: ApiRequest) -> Reply:
         return record(request) or await send_async(batcher, request)
 
-    monkeypatch.setattr(Batcher, "send", lambda it, request: record(request) or send(it, request))
-    monkeypatch.setattr(AsyncBatcher, "send", recorded)
+    monkeypatch.setattr(Batcher, "send", record_and_send)
+    monkeypatch.setattr(AsyncBatcher, "send", record_and_send_async)
     return network
 
 
@@ -173,7 +185,9 @@ class Programs:
     """Starts Python programs like a user, in their own directory."""
 
     def __init__(self, directory: Path, address: str) -> None:
-        self.directory, self.started = directory, []  # type: Path, List[subprocess.Popen[str]]
+        self.directory = directory
+        self.started: List[subprocess.Popen[str]] = []
+
         path = os.pathsep.join(map(str, [HERE, HERE.parent / "recipes", HERE.parent / "src"]))
         self.environment: Dict[str, str] = {
             **os.environ,
@@ -186,11 +200,11 @@ class Programs:
         # Allow bytecode caching, or each program would compile all modules again.
         self.environment.pop("PYTHONDONTWRITEBYTECODE", None)
 
-    def start(self, *words: str, role: str = "survives") -> subprocess.Popen[str]:
+    def start(self, *arguments: str, role: str = "survives") -> subprocess.Popen[str]:
         """`sitecustomize.py` describes the roles."""
         pipe = subprocess.PIPE
         program = subprocess.Popen(
-            [sys.executable, *words],
+            [sys.executable, *arguments],
             cwd=self.directory,
             env={**self.environment, "TEST_ROLE": role},
             stdin=pipe,
@@ -201,14 +215,14 @@ class Programs:
         self.started.append(program)
         return program
 
-    def run(self, *words: str) -> str:
+    def run(self, *arguments: str) -> str:
         """Runs a program to its end, and returns what it printed."""
-        return self.start(*words).communicate(timeout=SOON)[0]
+        return self.start(*arguments).communicate(timeout=SOON)[0]
 
-    def run_bare(self, *words: str) -> str:
+    def run_bare(self, *arguments: str) -> str:
         """Like `run`, but hides all installed packages except the client's one dependency."""
         (self.directory / "h11").symlink_to(Path(h11.__file__).parent)
-        return self.run("-S", *words)
+        return self.run("-S", *arguments)
 
     def resume(self, program: subprocess.Popen[str]) -> None:
         """Resumes a program that is waiting in a test pause (see `sitecustomize.py`)."""
@@ -224,11 +238,13 @@ class Programs:
 def programs(server: Server, tmp_path: Path) -> Iterator[Programs]:
     programs = Programs(tmp_path, server.address)
     yield programs
+
     for program in programs.started:
         if program.poll() is None:
             program.send_signal(signal.SIGCONT)
             program.kill()
         program.wait()
+
         for pipe in (program.stdin, program.stdout):
             if pipe is not None:
                 pipe.close()

@@ -18,6 +18,7 @@ from tenure._web.responses import Response
 handle, database = tempfile.mkstemp(".sqlite3")
 os.close(handle)
 atexit.register(os.unlink, database)
+
 settings.configure(
     ROOT_URLCONF=__name__,
     ALLOWED_HOSTS=["*"],
@@ -43,13 +44,17 @@ def serve(route: str, view: Any, middleware: List[str], entry: str, raises: bool
 
     urlpatterns[:] = [urls.path(route, view)]
     urls.clear_url_caches()
-    settings.MIDDLEWARE, settings.DEBUG_PROPAGATE_EXCEPTIONS = middleware, raises
+    settings.MIDDLEWARE = middleware
+    settings.DEBUG_PROPAGATE_EXCEPTIONS = raises
+
     if entry != "test":
         return wsgi(WSGIHandler()) if entry == "wsgi" else asgi(ASGIHandler(), raises)
 
     def post(path: str, body: bytes, headers: Dict[str, str]) -> Response:
-        kind = headers.get("Content-Type", "application/json")
-        response = Client(raise_request_exception=False).post(path, body, kind, headers=headers)
+        content_type = headers.get("Content-Type", "application/json")
+        response = Client(raise_request_exception=False).post(
+            path, body, content_type, headers=headers
+        )
         cookies = [("Set-Cookie", cookie.OutputString()) for cookie in response.cookies.values()]
         return Response(response.status_code, [*response.items(), *cookies], b"".join(response))
 

@@ -38,6 +38,7 @@ LIMITS: List[Tuple[Dict[str, Any], str, float]] = [
     (vars(_lease), "CHECK_EVERY", 0.05),
 ]
 
+# The clock of the client runs ahead by this many seconds.
 skipped = 0.0
 vars(clock)["time"] = SimpleNamespace(clock_gettime=lambda id: time.clock_gettime(id) + skipped)
 
@@ -50,12 +51,12 @@ def skip(seconds: float) -> None:
 
 def until(condition: Callable[[], Any], description: str = "it") -> Any:
     """Waits until a condition is true, and returns its value."""
-    end = time.monotonic() + SOON
+    deadline = time.monotonic() + SOON
     while True:
         found = condition()
         if found:
             return found
-        assert time.monotonic() < end, f"{description} did not happen within {SOON} s"
+        assert time.monotonic() < deadline, f"{description} did not happen within {SOON} s"
         time.sleep(0.02)
 
 
@@ -78,11 +79,13 @@ def outstay(worker: _worker.WorkerBase) -> None:
     """Blocks a handler until its worker, long after `stop()`, has chosen to keep waiting for it."""
     until(lambda: worker._stopping, "the stop")
     skip(2 * SOON)
-    has_time, checks = worker._has_time, []
 
-    def counted(grace: float) -> bool:
+    has_time = worker._has_time
+    checks = []
+
+    def count_check(grace: float) -> bool:
         checks.append(grace)
         return has_time(grace)
 
-    worker._has_time = counted  # type: ignore[method-assign]
+    worker._has_time = count_check  # type: ignore[method-assign]
     until(lambda: len(checks) > 2, "the wait of the worker")

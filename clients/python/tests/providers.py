@@ -22,7 +22,7 @@ _RESPONSES = {
 
 @contextlib.contextmanager
 def serving(handler: Any) -> Iterator[int]:
-    """Returns the port."""
+    """Runs a server with this request handler during a block, and yields its port."""
     with socketserver.ThreadingTCPServer(("127.0.0.1", 0), handler) as server:
         threading.Thread(target=server.serve_forever, args=[0.01]).start()
         try:
@@ -63,6 +63,8 @@ def mail_server(stage: str, reply: str) -> Any:
             command = "greeting"
             while command and (text := replies.get(command, "250")):
                 self.wfile.write(f"{text}\r\n".encode())
+
+                # After 354, the mail follows, up to a line with a single dot.
                 line = self.rfile.readline()
                 while text == "354" and line not in (b".\r\n", b""):
                     line = self.rfile.readline()

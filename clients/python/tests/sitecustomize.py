@@ -25,7 +25,7 @@ def is_recipe_calling() -> bool:
     return Path(sys._getframe(2).f_code.co_filename).parent == RECIPES
 
 
-def work(seconds: float) -> None:
+def sleep_or_pause(seconds: float) -> None:
     """Replaces the long sleeps that stand for work in recipes."""
     if seconds < 1 or not is_recipe_calling():
         sleep(seconds)
@@ -34,14 +34,17 @@ def work(seconds: float) -> None:
         while not resume.exists():
             sleep(0.02)
         resume.unlink()
+
         if ROLE == "freezes":
             patience.skip(patience.LONG)
 
 
-def lasting(call: Callable[..., Any], ttl: str) -> Callable[..., Any]:
+def with_test_ttl(call: Callable[..., Any], ttl_option: str) -> Callable[..., Any]:
+    """Makes a recipe's call use the ttl of this program's role."""
+
     def replaced(*args: Any, **options: Any) -> Any:
         if is_recipe_calling():
-            options[ttl] = 4 if ROLE == "dies" else patience.LONG
+            options[ttl_option] = 4 if ROLE == "dies" else patience.LONG
         return call(*args, **options)
 
     return replaced
@@ -50,7 +53,9 @@ def lasting(call: Callable[..., Any], ttl: str) -> Callable[..., Any]:
 if ROLE != "impatient":
     for namespace, name, value in patience.LIMITS:
         namespace[name] = value
-    vars(time)["sleep"] = work
+    vars(time)["sleep"] = sleep_or_pause
+
 for name in ("idempotent", "leader", "lock", "once", "reserve", "worker"):
-    vars(tenure)[name] = lasting(vars(tenure)[name], "visibility" if name == "worker" else "ttl")
-tenure.Job.step = lasting(tenure.Job.step, "ttl")  # type: ignore[method-assign]
+    ttl_option = "visibility" if name == "worker" else "ttl"
+    vars(tenure)[name] = with_test_ttl(vars(tenure)[name], ttl_option)
+tenure.Job.step = with_test_ttl(tenure.Job.step, "ttl")  # type: ignore[method-assign]

@@ -17,8 +17,10 @@ from patience import LONG, SOON, skip
 
 
 def is_unknown(client: tenure.Client, key: str, work: Callable[[], object]) -> bool:
+    """Runs work that raises, and returns whether its key then needs a decision."""
     with pytest.raises(Exception):  # noqa: B017
         client.once(key, lambda attempt: work(), ttl=LONG, on_unknown="skip")
+
     try:
         assert client.once(key, lambda attempt: None, on_unknown="skip").ran
     except tenure.NeedsReconcileError:
@@ -47,6 +49,8 @@ def with_fields(**fields: object) -> Any:
 
 @contextlib.contextmanager
 def provider(fault: str) -> Iterator[str]:
+    """Yields the URL of a server whose first request meets this fault."""
+
     def hang_up() -> None:
         with listener.accept()[0] as connection:
             connection.recv(1 << 16)

@@ -44,7 +44,8 @@ class Running:
     """A worker in a thread."""
 
     def __init__(self, worker: tenure.Worker) -> None:
-        self.worker, self.thread = worker, threading.Thread(target=worker.run)
+        self.worker = worker
+        self.thread = threading.Thread(target=worker.run)
         self.thread.start()
 
     def __enter__(self) -> tenure.Worker:
@@ -60,10 +61,10 @@ def working(
     queue: str, handler: Any, is_async: bool, address: Optional[str] = None, **options: Any
 ) -> Iterator[None]:
     """Runs a worker of either kind during a block."""
-    worker = (tenure.AsyncClient if is_async else tenure.Client)(address).worker(
-        queue, handler, **options
-    )
+    client = tenure.AsyncClient(address) if is_async else tenure.Client(address)
+    worker = client.worker(queue, handler, **options)
     run: Any = worker.run
+
     with ThreadPoolExecutor(1) as threads:
         running = threads.submit(lambda: asyncio.run(run()) if is_async else run())
         try:
