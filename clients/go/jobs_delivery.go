@@ -46,7 +46,7 @@ type Job struct {
 	resultErr error  // why the result cannot be stored
 	// These are nil until the attempt starts.
 	handler       *handlerState
-	steps         *stepTracker
+	attempt       *jobAttempt
 	supervisor    *supervisor
 	stopHeartbeat func()
 }

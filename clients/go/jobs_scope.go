@@ -1,5 +1,11 @@
 package tenure
 
+// How steps, waits and calls reach their attempt. A workScope is the callScope and the onceScope of
+// a handler's context. It asks jobs_attempt.go for each decision, and does the waiting.
+//
+// An errgroup would cancel parallel work at the first error, and leave its outcome unknown. So
+// errors are held back until that work has finished.
+
 import (
 	"context"
 	"errors"
@@ -9,19 +15,26 @@ import (
 	"time"
 )
 
+const (
+	// errorWait is how long an error waits for other steps, which may be waiting for it.
+	errorWait = 30 * time.Second
+	// stepGap is how long a stored failure allows for another goroutine to begin its next step.
+	stepGap = 50 * time.Millisecond
+)
+
 // callerOf returns the scope that calls a step, even if ctx does not come from the handler.
-func (t *stepTracker) callerOf(ctx context.Context) *workScope {
-	if scope, ok := callContextOf(ctx).scope.(*workScope); ok && scope.steps == t {
+func (a *jobAttempt) callerOf(ctx context.Context) *workScope {
+	if scope, ok := callContextOf(ctx).scope.(*workScope); ok && scope.attempt == a {
 		return scope
 	}
-	return t.root
+	return a.root
 }
 
 // run runs a step or a wait. Every error except a stored failure ends the job's attempt.
-func (t *stepTracker) run(
+func (a *jobAttempt) run(
 	ctx context.Context, kind scopeKind, name string, body func(*workScope) error,
 ) error {
-	scope, err := t.callerOf(ctx).begin(ctx, kind, name)
+	scope, err := a.callerOf(ctx).begin(ctx, kind, name)
 	if err != nil {
 		return err
 	}
@@ -35,7 +48,7 @@ func (t *stepTracker) run(
 	// Note the failure while its step still runs, so that the handler cannot return in between.
 	isForHandler := isStored && !scope.parent.isNested()
 	if isForHandler {
-		t.noteHeldFailure(name)
+		a.noteHeldFailure(name)
 	}
 	scope.finish()
 
@@ -43,23 +56,23 @@ func (t *stepTracker) run(
 		scope.holdError()
 	}
 	if isStored {
-		t.noteFailure(name, isForHandler && !t.isCancelledBranch(ctx))
+		a.noteFailure(name, isForHandler && !a.isCancelledBranch(ctx))
 	}
 	return err
 }
 
 // begin returns the scope of a new step, Once or wait, which counts as running until finish.
 func (s *workScope) begin(ctx context.Context, kind scopeKind, name string) (*workScope, error) {
-	t := s.steps
-	scope := &workScope{steps: t, parent: s, kind: kind, name: name, ctx: unobserved(ctx)}
+	a := s.attempt
+	scope := &workScope{attempt: a, parent: s, kind: kind, name: name, ctx: unobserved(ctx)}
 
-	err := t.admit(scope)
+	err := a.admit(scope)
 	if err == nil {
 		return scope, nil
 	}
 
 	if errors.As(err, new(lateCallError)) {
-		t.report(err)
+		a.report(err)
 	}
 	if isRejection(err) {
 		err = scope.attemptEndedBy(err)
@@ -73,32 +86,32 @@ func (s *workScope) beginOnce(ctx context.Context, key string) (onceScope, error
 }
 
 func (s *workScope) supervise(ctx context.Context, o workOptions) (supervisedTask, error) {
-	if s.steps.isReported.Load() {
+	if s.attempt.isReported() {
 		return unsupervised{}, nil
 	}
 
-	entered, err := s.steps.job.supervisor.enter(ctx, o)
+	entered, err := s.attempt.job.supervisor.enter(ctx, o)
 	s.task, _ = entered.(*task)
 	return entered, err
 }
 
 func (s *workScope) outageEnded(ctx context.Context) {
-	if !s.steps.isReported.Load() {
-		s.steps.job.supervisor.confirmLease(ctx)
+	if !s.attempt.isReported() {
+		s.attempt.job.supervisor.confirmLease(ctx)
 	}
 }
 
 // holdError delays an error on its way to the handler until no step or Once is running. An error
 // inside other work must not wait, because that work is waiting for it.
 func (s *workScope) holdError() {
-	t := s.steps
+	a := s.attempt
 	if s.isNested() {
 		return
 	}
 
-	limit := time.After(t.errorWait)
+	limit := time.After(a.errorWait)
 	for {
-		isBusy, mayBegin, changed := t.activity()
+		isBusy, mayBegin, changed := a.activity()
 		if !isBusy && !mayBegin {
 			return
 		}
@@ -107,7 +120,7 @@ func (s *workScope) holdError() {
 		// steps. An errgroup would cancel the second in every attempt, and the job could never end.
 		var quiet <-chan time.Time
 		if !isBusy {
-			quiet = time.After(t.stepGap)
+			quiet = time.After(a.stepGap)
 		}
 
 		select {
@@ -115,7 +128,7 @@ func (s *workScope) holdError() {
 			continue
 		case <-quiet:
 		case <-limit:
-		case <-t.ctx.Done():
+		case <-a.ctx.Done():
 		}
 		return
 	}

@@ -45,11 +45,11 @@ func Step[T any](
 	ctx context.Context, job *Job, name string, work func(context.Context, Attempt) (T, error),
 	options ...StepOption,
 ) (value T, _ error) {
-	if job.steps == nil {
+	if job.attempt == nil {
 		return value, invalid("Step needs a job that a Worker has delivered")
 	}
 
-	err := job.steps.run(ctx, stepKind, name, func(scope *workScope) (err error) {
+	err := job.attempt.run(ctx, stepKind, name, func(scope *workScope) (err error) {
 		value, err = runStep(ctx, job, scope, work, options)
 		return err
 	})
@@ -99,7 +99,7 @@ func (j *Job) withHandlerWork(ctx context.Context) context.Context {
 	}
 
 	caller := callContextOf(ctx)
-	caller.work = callContextOf(j.steps.ctx).work
+	caller.work = callContextOf(j.attempt.ctx).work
 	return caller.attachTo(ctx)
 }
 
@@ -141,29 +141,6 @@ func (j *Job) handleBeginError(step string, err error) error {
 	return err
 }
 
-// waitForStep returns the release of a job whose handler cannot continue until a step has ended
-// or can begin, or its unknown outcome is decided. For other errors, it returns nil.
-func waitForStep(err error) error {
-	isBlocked := errors.Is(err, errStepBlocked)
-	mustWait := isBlocked || errors.Is(err, errStepUnknown)
-	if !mustWait || errors.As(err, new(verdict)) {
-		return nil
-	}
-
-	mayEndByItself := isBlocked || errors.Is(err, errUndecided)
-	return &snoozeError{Fields{"reason": shortReason(err), "awaits_decision": !mayEndByItself}}
-}
-
-// uncaughtFailure returns the stored failure in a handler's error, unless that asks for a retry.
-func uncaughtFailure(err error) *FailedError {
-	var failed *FailedError
-	errors.As(err, &failed)
-	if failed == nil || isSnooze(err) || errors.Is(err, ErrRetryable) {
-		return nil
-	}
-	return failed
-}
-
 // rejectIfFailed rejects a job with an uncaught failure, which every retry would meet again.
 func rejectIfFailed(err error, job *Job) error {
 	failed := uncaughtFailure(err)
@@ -176,7 +153,7 @@ func rejectIfFailed(err error, job *Job) error {
 
 	hint := fmt.Sprintf("; to run the step again under a new effect key, "+
 		"use `tenure once delete %s`, and then `tenure job retry %s`", shellWord(failed.Key), job.ID)
-	if job.steps.hasStepsAfterFailure(failed.Step) {
+	if job.attempt.hasStepsAfterFailure(failed.Step) {
 		hint = "; later steps have acted on this failure, so enqueue a new job instead of retrying this one"
 	}
 

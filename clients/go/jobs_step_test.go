@@ -63,18 +63,18 @@ func stepBeside(ctx context.Context, job *Job, work func(context.Context) error)
 // awaitReturn waits until the handler of a job has returned.
 func awaitReturn(t *testing.T, job *Job) {
 	eventually(t, "the handler has returned", func() bool {
-		job.steps.mu.Lock()
-		defer job.steps.mu.Unlock()
-		return job.steps.root.hasReturned
+		job.attempt.mu.Lock()
+		defer job.attempt.mu.Unlock()
+		return job.attempt.root.hasReturned
 	})
 }
 
 // awaitEnd waits until a step has ended, although it may still hold back its error.
 func awaitEnd(t *testing.T, job *Job, name string) {
 	eventually(t, "the step has ended", func() bool {
-		job.steps.mu.Lock()
-		defer job.steps.mu.Unlock()
-		return job.steps.names[name] && !slices.Contains(job.steps.runningSteps(), name)
+		job.attempt.mu.Lock()
+		defer job.attempt.mu.Unlock()
+		return job.attempt.names[name] && !slices.Contains(job.attempt.runningSteps(), name)
 	})
 }
 
@@ -197,7 +197,7 @@ func TestACancelledStepDoesNotOverrideTheStepThatCausedIt(t *testing.T) {
 	client := connect(t)
 	groupWith := func(cause error) EnqueuedJob {
 		return working(t, client, func(ctx context.Context, job *Job) error {
-			job.steps.errorWait = 0
+			job.attempt.errorWait = 0
 			ctx, cancel := context.WithCancel(ctx)
 			defer cancel()
 			stepBeside(ctx, job, func(ctx context.Context) error {
@@ -216,7 +216,7 @@ func TestACancelledStepDoesNotOverrideTheStepThatCausedIt(t *testing.T) {
 func TestAHandlerCannotUndoAStepThatItHasCancelled(t *testing.T) {
 	t.Parallel()
 	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
-		job.steps.errorWait = 0
+		job.attempt.errorWait = 0
 		limited, cancel := context.WithCancel(ctx)
 		stepBeside(limited, job, func(context.Context) error {
 			awaitReturn(t, job)
@@ -254,7 +254,7 @@ func TestAFailureWaitsForABranchOfTwoSteps(t *testing.T) {
 		// After one failure, the handler may return while another is held.
 		Step(ctx, job, "voucher", failing(Reject(errDeclined)))
 
-		job.steps.errorWait, job.steps.stepGap = time.Hour, time.Hour
+		job.attempt.errorWait, job.attempt.stepGap = time.Hour, time.Hour
 		charge := func() {
 			_, err := Step(ctx, job, "charge", failing(Reject(errDeclined)))
 			charged <- err
@@ -281,7 +281,7 @@ func TestAHandlerThatReturnsWithoutAHeldFailureMakesItsJobDead(t *testing.T) {
 			branch, cancel := context.WithCancel(ctx)
 			defer cancel()
 			if !cancels {
-				job.steps.errorWait, job.steps.stepGap = time.Hour, time.Hour
+				job.attempt.errorWait, job.attempt.stepGap = time.Hour, time.Hour
 			}
 
 			charged := make(chan struct{})
@@ -342,7 +342,7 @@ func TestNoErrorCancelsTheStepBesideIt(t *testing.T) {
 func TestFailuresDoNotWaitForEachOther(t *testing.T) {
 	t.Parallel()
 	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
-		job.steps.errorWait = time.Hour
+		job.attempt.errorWait = time.Hour
 		stepBeside(ctx, job, func(context.Context) error {
 			awaitEnd(t, job, "charge")
 			return Reject(errDeclined)

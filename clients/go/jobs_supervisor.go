@@ -24,20 +24,6 @@ import (
 	"time"
 )
 
-// errHandover releases a job, so that another worker runs its remaining steps.
-var errHandover = &snoozeError{Fields{"stopping": true}}
-
-// handover says whether a stopping worker wants to hand its jobs over.
-type handover struct {
-	graceEnd atomic.Pointer[time.Time] // nil until the handover is due
-}
-
-// makeDue starts the handovers, with this much of the grace period left.
-func (h *handover) makeDue(left time.Duration) {
-	end := time.Now().Add(left)
-	h.graceEnd.Store(&end)
-}
-
 // supervisor watches over one delivery of a job.
 type supervisor struct {
 	job               *Job
@@ -45,13 +31,10 @@ type supervisor struct {
 	isCancelRequested atomic.Bool
 	lockWarning       sync.Once
 
-	mu          sync.Mutex
-	tasks       map[*task]bool
-	changed     chan struct{}   // closed and replaced when a task or its work ends
-	postponed   map[string]bool // the steps that have waited for a handover instead of beginning
-	hasOutcome  bool            // a step has returned a stored outcome
-	longestStep time.Duration
-	lost        error // set when the handler is stopped because of its lease
+	mu      sync.Mutex
+	tasks   map[*task]bool
+	changed chan struct{} // closed and replaced when a task or its work ends
+	lost    error         // set when the handler is stopped because of its lease
 }
 
 // task is a step or Once in a handler, from before its begin until it returns. It implements
@@ -71,11 +54,10 @@ type task struct {
 
 func newSupervisor(job *Job, handover *handover) *supervisor {
 	return &supervisor{
-		job:       job,
-		handover:  handover,
-		tasks:     map[*task]bool{},
-		changed:   make(chan struct{}),
-		postponed: map[string]bool{},
+		job:      job,
+		handover: handover,
+		tasks:    map[*task]bool{},
+		changed:  make(chan struct{}),
 	}
 }
 
@@ -163,7 +145,7 @@ func (s *supervisor) hasProtectedWork(within *task) bool {
 // After an outage, another call may get through before the next regular heartbeat.
 func (s *supervisor) confirmLease(ctx context.Context) {
 	lease := &s.job.lease
-	for try := 0; lease.check() != nil && s.job.steps.ctx.Err() == nil; try++ {
+	for try := 0; lease.check() != nil && s.job.attempt.ctx.Err() == nil; try++ {
 		if ctx.Err() != nil {
 			return
 		}
@@ -178,7 +160,7 @@ func (s *supervisor) confirmLease(ctx context.Context) {
 // enter adds a task, or returns why a step must not begin.
 func (s *supervisor) enter(ctx context.Context, o workOptions) (supervisedTask, error) {
 	t := &task{supervisor: s, isStep: o.step != "", mayRepeat: o.onUnknown == Retry || o.settle != nil}
-	t.parent = s.job.steps.callerOf(ctx).task
+	t.parent = s.job.attempt.callerOf(ctx).task
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -189,7 +171,7 @@ func (s *supervisor) enter(ctx context.Context, o workOptions) (supervisedTask, 
 	}
 
 	// A job is handed over only between steps, and never inside other work.
-	if t.isStep && s.shouldHandOver() && !t.parent.isInProgress() {
+	if t.isStep && s.job.attempt.isHandoverDue(s.handover) && !t.parent.isInProgress() {
 		if err := s.handOverWhenIdle(o.step); err != nil {
 			return nil, err
 		}
@@ -202,21 +184,6 @@ func (s *supervisor) enter(ctx context.Context, o workOptions) (supervisedTask, 
 		return nil, err
 	}
 	return t, nil
-}
-
-// shouldHandOver reports whether no further step should begin. A handover restarts the handler,
-// which a job with a single attempt has ruled out. It would also cancel an open hold, whose units
-// may have been paid for.
-func (s *supervisor) shouldHandOver() bool {
-	handler := s.job.handler
-	graceEnd := s.handover.graceEnd.Load()
-	if graceEnd == nil || !s.hasOutcome || s.job.MaxAttempts == 1 || handler.openHolds.Load() > 0 {
-		return false
-	}
-
-	// A lock should outlast its steps, but the end of the grace period must not interrupt one.
-	hasTimeForStep := time.Until(*graceEnd) > s.longestStep
-	return !(handler.holdsLock() && hasTimeForStep)
 }
 
 // handOver returns the error that hands the job over.
@@ -233,9 +200,9 @@ func (s *supervisor) handOver() error {
 // handOverWhenIdle waits for all tasks, because parallel branches may never be idle by themselves.
 // It returns nil if the handover is put off by then. The caller holds the mutex.
 func (s *supervisor) handOverWhenIdle(step string) error {
-	s.postponed[step] = true
+	s.job.attempt.setPostponed(step, true)
 
-	handling := s.job.steps.ctx
+	handling := s.job.attempt.ctx
 	for len(s.tasks) > 0 && handling.Err() == nil {
 		changed := s.changed
 		s.mu.Unlock()
@@ -249,17 +216,11 @@ func (s *supervisor) handOverWhenIdle(step string) error {
 	if handling.Err() != nil {
 		return context.Cause(handling)
 	}
-	if s.shouldHandOver() {
+	if s.job.attempt.isHandoverDue(s.handover) {
 		return s.handOver()
 	}
-	delete(s.postponed, step)
+	s.job.attempt.setPostponed(step, false)
 	return nil
-}
-
-func (s *supervisor) isPostponed(step string) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.postponed[step]
 }
 
 // refusal returns why the work must not start, or nil.
@@ -269,7 +230,7 @@ func (t *task) refusal() error {
 		return s.lost
 	}
 
-	if t.isStep && len(s.tasks) == 1 && s.shouldHandOver() {
+	if t.isStep && len(s.tasks) == 1 && s.job.attempt.isHandoverDue(s.handover) {
 		return s.handOver()
 	}
 	return nil
@@ -329,8 +290,7 @@ func (t *task) leave(ctx context.Context, err error) {
 	s.mu.Lock()
 	delete(s.tasks, t)
 	if t.isStep && isStored {
-		s.hasOutcome = true
-		s.longestStep = max(s.longestStep, time.Since(t.began))
+		s.job.attempt.noteStoredStep(time.Since(t.began))
 	}
 	s.stopIfCancelled()
 	s.announceChange()

@@ -201,7 +201,7 @@ func TestAHandoverWaitsForRunningWorkEvenIfTheHandlerReturns(t *testing.T) {
 		go client.Once(ctx, unique(), func(working context.Context, _ Attempt) (string, error) {
 			defer close(nested)
 			go Step(ctx, job, "mail", returning(""))
-			eventually(t, "the step waits", func() bool { return s.isPostponed("mail") })
+			eventually(t, "the step waits", func() bool { return job.attempt.isPostponed("mail") })
 			return Step(working, job, "stock", returning(""))
 		})
 		return <-nested

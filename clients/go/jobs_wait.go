@@ -58,11 +58,11 @@ func Sleep(ctx context.Context, job *Job, name string, duration time.Duration) e
 
 // wait runs a wait or a sleep. It calls decode if a value was received.
 func (j *Job) wait(ctx context.Context, name string, details Fields, decode func(string) error) error {
-	if j.steps == nil {
+	if j.attempt == nil {
 		return invalid("WaitFor and Sleep need a job that a Worker has delivered")
 	}
 
-	return j.steps.run(ctx, waitKind, name, func(scope *workScope) error {
+	return j.attempt.run(ctx, waitKind, name, func(scope *workScope) error {
 		reply, err := j.sendWait(name, details)
 		if err != nil {
 			return j.handleBeginError(name, err)
@@ -88,7 +88,7 @@ type waitResponse struct{ State, Value string }
 // sendWait makes the call as a supervised task, so that an outage does not stop the handler. The
 // program cannot cancel the call, because only a wait that the server knows can wake the job.
 func (j *Job) sendWait(name string, details Fields) (reply waitResponse, err error) {
-	ctx := j.steps.ctx
+	ctx := j.attempt.ctx
 	task, err := j.supervisor.enter(ctx, workOptions{})
 	if err != nil {
 		return reply, err

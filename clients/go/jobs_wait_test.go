@@ -67,7 +67,7 @@ func TestAStepThatBeginsDuringAWaitMakesTheJobDead(t *testing.T) {
 	}))
 
 	added := workingWithAttempts(t, client, 5, func(ctx context.Context, job *Job) error {
-		job.steps.errorWait = 0
+		job.attempt.errorWait = 0
 		running.Store(job)
 		if Sleep(ctx, job, "pause", 0) == nil {
 			t.Error("the sleep has succeeded")

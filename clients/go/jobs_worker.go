@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"slices"
 	"sync/atomic"
 	"time"
 )
@@ -241,35 +240,19 @@ func (w *Worker) process(ctx, graceCtx context.Context, handover *handover, job 
 	job.stopHeartbeat = job.lease.keep(context.Background(), job.heartbeat(context.Background()), warn)
 
 	result, late := w.runHandler(working, job)
-	defer job.steps.isReported.Store(true)
+	defer job.attempt.noteReported()
 	job.progress.close()
 
-	// If a step cannot begin yet, the job waits for it in the queue.
-	err := result.err
-	stopped := result.stopped
-	if wait := waitForStep(err); wait != nil && (stopped == nil || stopped == errStopping) {
+	report := result.toReport()
+	if report.awaitsStep {
 		w.client.log.Warn("tenure: a job returns to its queue without using an attempt",
-			"queue", job.Queue, "job", job.ID, "error", err)
-		err = wait
+			"queue", job.Queue, "job", job.ID, "error", result.err)
+	}
+	if report.failure != nil {
+		w.report(report.failure, job)
 	}
 
-	// Pass a failure to the log and to OnError.
-	isTimeout := errors.Is(stopped, ErrJobTimeout)
-	if err != nil && isTimeout && !isDecision(err) {
-		stopped = timeoutWithDetail(stopped, err)
-		w.report(stopped, job)
-	} else if isHandlerFailure(err, stopped) {
-		w.report(err, job)
-	}
-
-	// A stopped handler fails with the reason for the stop, unless it has made an explicit
-	// decision. The server uses the token to check whether another worker has the job by now.
-	isLost := false
-	if err != nil && stopped != nil && !isDecision(err) {
-		err = stopped
-		isLost = !isTimeout && errors.Is(stopped, ErrFenced)
-	}
-
+	err := report.outcome
 	if isSnooze(err) {
 		endSpan(nil) // the attempt has not failed
 	} else {
@@ -277,7 +260,7 @@ func (w *Worker) process(ctx, graceCtx context.Context, handover *handover, job 
 	}
 
 	switch {
-	case isLost:
+	case report.isLost:
 		w.client.log.Warn("tenure: a job was lost while it ran, and may run again",
 			"queue", job.Queue, "job", job.ID, "error", err)
 		job.stopHeartbeat()
@@ -288,33 +271,6 @@ func (w *Worker) process(ctx, graceCtx context.Context, handover *handover, job 
 		w.sendOutcome(graceCtx, job, err)
 	}
 	return err == nil
-}
-
-// isDecision reports whether an error says what must happen to the job, as Reject and Snooze do.
-func isDecision(err error) bool { return errors.As(err, new(verdict)) || isSnooze(err) }
-
-// timeoutWithDetail keeps what the handler's error adds to its timeout, such as the call that hung.
-func timeoutWithDetail(timeout, err error) error {
-	if err == timeout || err == context.DeadlineExceeded {
-		return timeout
-	}
-	return fmt.Errorf("%w: %w", timeout, err)
-}
-
-// isHandlerFailure reports whether a handler's error deserves a report. A handler that was asked to
-// stop, and did, has not failed, unless the reason was its time limit.
-func isHandlerFailure(err, stopped error) bool {
-	if err == nil || isSnooze(err) {
-		return false
-	}
-
-	hasObeyed := stopped != nil && (errors.Is(err, context.Canceled) || errors.Is(err, stopped))
-	return !hasObeyed || errors.Is(stopped, ErrJobTimeout) || isUnconfirmed(err)
-}
-
-type handlerResult struct {
-	err     error // the outcome of the attempt
-	stopped error // why the handler's context had ended when it returned, or nil
 }
 
 // runHandler runs the handler under the time limit. If it abandons the handler, it returns the
@@ -338,8 +294,8 @@ func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, lat
 	// Calls and steps find their job through the context.
 	ctx, endWork := beginWork(caller.attachTo(ctx), begunWork{client: w.client, jobID: job.ID})
 	defer endWork()
-	job.steps = newStepTracker(ctx, job, func(err error) { w.report(err, job) })
-	ctx = withScope(ctx, job.steps.root)
+	job.attempt = newJobAttempt(ctx, job, func(err error) { w.report(err, job) })
+	ctx = withScope(ctx, job.attempt.root)
 
 	returned := make(chan handlerResult, 1)
 	go func() {
@@ -349,32 +305,22 @@ func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, lat
 		if w.jobTimeout > 0 && !time.Now().Before(deadline) {
 			<-ctx.Done()
 		}
-
-		// A handler that returns nil after it was stopped may have given up.
-		stopped := context.Cause(ctx)
-		if err == nil && stopped != nil {
-			err = job.handler.lateOutcome(stopped)
-		}
-		if err != nil && stopped != nil {
-			job.handler.abandon() // it may have left goroutines behind
-		}
-		returned <- handlerResult{err, stopped}
+		returned <- job.attempt.result(err)
 	}()
 
 	select {
 	case result := <-returned:
 		return result, nil
 	case <-abandon:
-		job.handler.abandon()
+		result, isFinal := job.attempt.abandon(timeout)
 		w.client.log.Warn("tenure: the handler of a job is still running after its timeout, "+
 			"and may overlap the next attempt",
 			"queue", job.Queue, "job", job.ID, "attempt", job.Attempt)
 
-		// If a step has ended the attempt, the handler's own result no longer matters.
-		if ended := job.steps.root.endedBy(); ended != nil {
-			return handlerResult{ended, timeout}, nil
+		if isFinal {
+			return result, nil
 		}
-		return handlerResult{timeout, timeout}, returned
+		return result, returned
 	}
 }
 
@@ -383,32 +329,11 @@ func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, lat
 func (w *Worker) handleAndAwaitSteps(ctx context.Context, job *Job) error {
 	err := recovering(func() error { return callHandler(ctx, job, w.handlers[job.Queue]) })
 
-	running, hadEnded := job.steps.handlerReturned()
-	missed := job.steps.missedFailure()
-	wasStopped := ctx.Err() != nil
-	if len(running) > 0 {
+	returned := job.attempt.handlerReturned(err)
+	if len(returned.running) > 0 {
 		w.awaitSteps(ctx, job)
 	}
-
-	// Success does not count while a step was running, unless that only waited for a handover.
-	running = slices.DeleteFunc(running, job.supervisor.isPostponed)
-	mistake := ""
-	if len(running) > 0 {
-		mistake = fmt.Sprintf("while the step `%s` was running", running[0])
-	} else if missed != "" {
-		mistake = fmt.Sprintf("without the failure of the step `%s`", missed)
-	}
-
-	if err == nil && mistake != "" && !hadEnded {
-		err = invalid("the handler returned %s, and may have acted on a guess: "+
-			"wait for every step, and put timeouts inside its work", mistake)
-
-		// A retry would get the step's real outcome, and keep what the handler has done without it.
-		if !wasStopped {
-			return Reject(err)
-		}
-	}
-	return job.steps.outcome(err)
+	return job.attempt.outcome(returned)
 }
 
 // callHandler marks the handler's own goroutine. handlerFrame has its name.
@@ -419,11 +344,11 @@ func callHandler(ctx context.Context, job *Job, handle func(context.Context, *Jo
 
 func (w *Worker) awaitSteps(ctx context.Context, job *Job) {
 	select {
-	case <-job.steps.idle:
+	case <-job.attempt.closed:
 	case <-ctx.Done():
 	}
 	select {
-	case <-job.steps.idle:
+	case <-job.attempt.closed:
 	case <-time.After(w.stopLimit()): // a cancelled step needs a moment for its report
 	}
 }
@@ -437,11 +362,6 @@ func (w *Worker) sendLateOutcome(ctx context.Context, job *Job, late <-chan hand
 		w.report(err, job)
 		w.sendOutcome(ctx, job, err)
 	}
-}
-
-func isUnconfirmed(err error) bool {
-	v, _ := err.(verdict)
-	return v.how["unconfirmed"] != nil
 }
 
 // report logs an error of the handler, and passes it to the hook.
