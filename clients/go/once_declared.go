@@ -202,7 +202,7 @@ func (o workOptions) coversEarlierAttempts(err error) bool {
 		isDecline := false
 		all, _ := flatten(err, possibleCausesOf)
 		for _, cause := range all {
-			if isRefusedRepeat(cause) {
+			if isRefusedRepeat(cause) || mayHideStatus(cause, http.StatusPaymentRequired) {
 				return false
 			}
 			for _, status := range possibleStatusesOf(cause) {

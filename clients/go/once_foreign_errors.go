@@ -4,6 +4,11 @@ package tenure
 //
 // An error's methods are foreign code: they may panic, as those of a nil pointer usually do, or
 // wrap in a circle. So every error passes through readable before anything else looks at it.
+//
+// "Nothing was done" and a stored failure need a positive sign: a public type or status, or the
+// program's own declaration. Messages and unexported fields mostly cast doubt on such a sign. A
+// library may rename them, so unexported fields are searched by value, and public codes are read
+// where they exist.
 
 import (
 	"cmp"
@@ -85,6 +90,9 @@ func panicText(value any) string {
 var earlierTry = regexp.MustCompile(`context (deadline exceeded|canceled)|i/o timeout|\bEOF\b|` +
 	`connection reset|broken pipe|giving up after`)
 
+// severalTries matches the usual words of a wrapper that has retried, in any sentence.
+var severalTries = regexp.MustCompile(`(?i)(^|\s)((attempts|tries|retries|retried)\b|attempt\(s\))`)
+
 // showsNoEffect reports whether all causes of an error are marked, or with orRefused, are refusals.
 // errors.Is is satisfied with one of several causes, and looks into Tenure's own errors.
 func showsNoEffect(err error, orRefused bool) bool {
@@ -104,20 +112,28 @@ func showsNoEffect(err error, orRefused bool) bool {
 		case unsentMailError:
 			return orRefused
 		}
-		causes, status := slices.DeleteFunc(slices.Clone(causesOf(err)), isNil), statusOf(err)
+
+		causes := slices.DeleteFunc(slices.Clone(causesOf(err)), isNil)
+		status := statusOf(err)
 		if slices.Contains(causes, ErrUnknown) || status != 0 && status != http.StatusTooManyRequests {
 			return false
 		}
+
 		// In a group such as errors.Join, the marker speaks only for itself.
 		isMarked := slices.ContainsFunc(causes, isMarker) && (len(causes) == 1 || isFrom("fmt", err))
 		if isMarker(err) || isMarked {
 			return true
 		}
+		if orRefused && mayHideStatus(err, http.StatusTooManyRequests) {
+			return false
+		}
+
 		// A 429 often wraps the provider's own description of it.
 		isRateLimited = isRateLimited || orRefused && status == http.StatusTooManyRequests
 		if len(causes) == 0 && (!isRateLimited || os.IsTimeout(err)) {
 			return false
 		}
+
 		ownText := fmt.Sprint(err)
 		for _, cause := range causes {
 			if !shows(cause, isRateLimited) {
@@ -125,7 +141,9 @@ func showsNoEffect(err error, orRefused bool) bool {
 			}
 			ownText = strings.Replace(ownText, fmt.Sprint(cause), "", 1)
 		}
-		return !earlierTry.MatchString(ownText)
+
+		mayHaveRetried := orRefused && status == 0 && len(causes) > 0 && severalTries.MatchString(ownText)
+		return !mayHaveRetried && !earlierTry.MatchString(ownText)
 	}
 	return accepts(func(err error) bool { return shows(err, false) }, err)
 }
@@ -180,7 +198,7 @@ func signOfDoubt(err error) string {
 	case codeOf(err) == "idempotency_key_in_use" || shortTypeName(err) == "IdempotencyError":
 		return "an earlier request with the same key, which may have succeeded"
 	}
-	return lostResponse.FindString(messageOf(err))
+	return cmp.Or(lostResponse.FindString(messageOf(err)), lostResponse.FindString(grpcCodeText(err)))
 }
 
 // refusedRepeat matches errors that a repeat can get although an earlier attempt has succeeded.
@@ -199,7 +217,19 @@ var refusedRepeat = regexp.MustCompile(strings.Join([]string{
 func isRefusedRepeat(err error) bool {
 	database, hasState := err.(interface{ SQLState() string })
 	violatesConstraint := hasState && strings.HasPrefix(database.SQLState(), "23")
-	return violatesConstraint || refusedRepeat.MatchString(messageOf(err))
+	return violatesConstraint || refusedRepeat.MatchString(messageOf(err)) ||
+		refusedRepeat.MatchString(grpcCodeText(err))
+}
+
+// grpcCodeText returns the public code of a gRPC error in the form that the patterns above expect,
+// whatever its message says. For other errors, it returns "".
+func grpcCodeText(err error) string {
+	status := callGetter(reflect.ValueOf(err), "GRPCStatus")
+	code := callGetter(status, "Code")
+	if !code.IsValid() {
+		return ""
+	}
+	return fmt.Sprint("rpc error: code = ", code)
 }
 
 // statusOf returns the HTTP status of an error, or 0. Go has no common type for such errors. If a
@@ -256,6 +286,33 @@ func possibleStatusesOf(err error) []int {
 		}
 	}
 	return statuses
+}
+
+// mayHideStatus reports whether an error without a public status has an unexported field that could
+// hold another status than the expected one. Names do not count, because they may change.
+func mayHideStatus(err error, expected int) bool {
+	if statusOf(err) != 0 {
+		return false
+	}
+	isOtherStatus := func(field reflect.Value) bool {
+		number := integerIn(field)
+		return !field.CanInterface() && number >= 300 && number < 600 && number != expected
+	}
+
+	for _, field := range fieldsIn(reflect.ValueOf(err)) {
+		if isOtherStatus(field) {
+			return true
+		}
+		if field.Type().Implements(ErrorType[error]()) { // a cause is judged by itself
+			continue
+		}
+		for _, inner := range fieldsIn(field) { // such as those of a response
+			if isOtherStatus(inner) {
+				return true
+			}
+		}
+	}
+	return false
 }
 
 // flatten returns an error and everything that it wraps, the outermost first.
@@ -329,6 +386,18 @@ func fieldOf(object any, name string) any {
 	return field.Interface()
 }
 
+// callGetter returns the result of a method without arguments. It is invalid if there is none.
+func callGetter(object reflect.Value, name string) reflect.Value {
+	if !object.IsValid() {
+		return object
+	}
+	method := object.MethodByName(name)
+	if !method.IsValid() || method.Type().NumIn() != 0 || method.Type().NumOut() != 1 {
+		return reflect.Value{}
+	}
+	return method.Call(nil)[0]
+}
+
 // fieldsIn returns the fields of a struct by their lowercase names, even the unexported ones.
 func fieldsIn(object reflect.Value) map[string]reflect.Value {
 	object = concrete(object)
@@ -394,10 +463,9 @@ func codeOf(err error) string {
 		return coded.ErrorCode()
 	}
 
-	code := reflect.ValueOf(fieldOf(err, "Code"))
-	method := reflect.ValueOf(err).MethodByName("Code") // each library has its own result type
-	if method.IsValid() && method.Type().NumIn() == 0 && method.Type().NumOut() == 1 {
-		code = method.Call(nil)[0]
+	code := callGetter(reflect.ValueOf(err), "Code") // each library has its own result type
+	if !code.IsValid() {
+		code = reflect.ValueOf(fieldOf(err, "Code"))
 	}
 	if code = reflect.Indirect(code); code.IsValid() && !code.IsZero() {
 		return fmt.Sprint(code)

@@ -1,0 +1,72 @@
+package tenure
+
+import (
+	"fmt"
+	"net"
+	"net/http"
+	"syscall"
+	"testing"
+)
+
+// renamedError is a library's error after a release that has renamed its unexported fields.
+type renamedError struct {
+	error
+	sc  int
+	raw *http.Response
+}
+
+func (e renamedError) Unwrap() error { return e.error }
+
+// rewordedError is a gRPC error whose message no longer names its code.
+type rewordedError string
+
+func (rewordedError) Error() string            { return "the call failed" }
+func (e rewordedError) GRPCStatus() grpcStatus { return grpcStatus(e) }
+
+type grpcStatus string
+
+func (s grpcStatus) Code() string { return string(s) }
+
+func TestChangedInternalsDoNotShowThatNothingWasDone(t *testing.T) {
+	refused := &net.OpError{Op: "dial", Err: syscall.ECONNREFUSED}
+	wants(t, RetryableIfRefused(renamedError{error: refused}), ErrRetryable)
+
+	for _, err := range []error{
+		renamedError{error: refused, sc: 504},
+		renamedError{error: refused, raw: &http.Response{StatusCode: 303}},
+		renamedError{error: errProbe, sc: 429},
+		fmt.Errorf("stopped after 3 attempt(s): %w", refused),
+		fmt.Errorf("no retries left: %w", refused),
+		&net.OpError{Op: "connect", Err: syscall.ECONNREFUSED},
+	} {
+		if nothingWasDone(RetryableIfRefused(err)) {
+			t.Errorf("%#v lets the work run again", err)
+		}
+	}
+}
+
+func TestChangedInternalsDoNotProveThatAnEarlierAttemptHasFailed(t *testing.T) {
+	o, err := collectWorkOptions([]OnceOption{FailsWith(ErrorType[renamedError]())})
+	check(t, err)
+
+	for err, want := range map[renamedError]bool{
+		{error: errProbe}:                                       true,
+		{error: errProbe, sc: 402}:                              true,
+		{error: errProbe, sc: 409}:                              false,
+		{error: errProbe, raw: &http.Response{StatusCode: 401}}: false,
+		{error: rewordedError("AlreadyExists")}:                 false,
+	} {
+		if got := o.coversEarlierAttempts(err); got != want {
+			t.Errorf("%#v gives %v", err, got)
+		}
+	}
+}
+
+func TestARewordedErrorOfGRPCIsJudgedByItsCode(t *testing.T) {
+	lost := doubtAbout(rewordedError("Unavailable"))
+	declined := doubtAbout(rewordedError("FailedPrecondition"))
+
+	if lost == "" || declined != "" {
+		t.Fatalf("the doubts are %q and %q", lost, declined)
+	}
+}
