@@ -555,9 +555,9 @@ export class AttemptState implements LeaseOwner {
   }
 
   /**
-   * The step's error that is reported instead of what the handler has thrown: the first that uses an
-   * attempt, or else the first that makes the job wait, or else a handover. A step that the program
-   * has aborted comes last, because the usual reason for that is the error of another step.
+   * The step's error that is reported instead of what the handler has thrown: the first that uses
+   * an attempt, or else the first that makes the job wait, or else a handover. A step that the
+   * program has aborted comes last, because the usual reason for that is the error of another step.
    */
   #decisiveEnding(thrown: unknown): Ending | undefined {
     if (this.#mistake) return this.#mistake;

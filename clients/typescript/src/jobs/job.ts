@@ -94,8 +94,9 @@ export class Job {
   /** @internal When the handler began, as an `awakeTime`. Set only while it runs. */
   runningSince: number | undefined;
   /**
-   * @internal When the job's leases must no longer be renewed, if the event loop is blocked from now
-   * on. A job whose handler is not running outlasts a neighbour that blocks for a whole time limit.
+   * @internal When the job's leases must no longer be renewed, if the event loop is blocked from
+   * now on. A job whose handler is not running outlasts a neighbour that blocks for a whole time
+   * limit.
    */
   readonly keepUntil: () => number;
   readonly #calls: Calls;

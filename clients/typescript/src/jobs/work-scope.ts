@@ -8,8 +8,8 @@
 // affected, because interrupting that would cause another unknown outcome.
 //
 // A context can outlive its work: a shared limiter starts the next job's task in the context of the
-// previous one. So a scope closes when its work returns, and then refuses nothing. The handler's own
-// scope has no state: it follows the attempt.
+// previous one. So a scope closes when its work returns, and then refuses nothing. The handler's
+// own scope has no state: it follows the attempt.
 
 import type { Body } from "../transport/calls.js";
 import { type CallScope, currentScope, withContext } from "../transport/context.js";
