@@ -76,7 +76,7 @@ func TestALateReturnCountsUnlessTheHandlerMayHaveGivenUp(t *testing.T) {
 				return nil
 			}, JobTimeout(time.Millisecond))
 			worker.abandonAfter = time.Hour
-			started(t, worker)
+			startWorker(t, worker)
 			added, err := client.Enqueue(t.Context(), queue, nil)
 			check(t, err)
 			awaitState(t, client, added.ID, c.state)
@@ -119,7 +119,7 @@ func TestAnAbandonedHandlerThatMayHaveGivenUpIsReported(t *testing.T) {
 		return nil
 	}, JobTimeout(time.Millisecond))
 	worker.abandonAfter = 0
-	started(t, worker)
+	startWorker(t, worker)
 	added, err := client.Enqueue(t.Context(), queue, nil)
 	check(t, err)
 	awaitState(t, client, added.ID, "backoff")
@@ -208,7 +208,7 @@ func TestAForgottenHoldExpires(t *testing.T) {
 
 func TestLeasesAreRenewedUntilTheirResultsArrive(t *testing.T) {
 	t.Parallel()
-	c, direct := watch(t, nil), connect(t)
+	c, direct := connectWatched(t, nil), connect(t)
 	c.batcher.isDisabled.Store(true)
 	c.releaseTimeout = 0
 	var isOpen atomic.Bool
@@ -231,7 +231,7 @@ func TestLeasesAreRenewedUntilTheirResultsArrive(t *testing.T) {
 	wants(t, err, ErrUnknown)
 	eventually(t, "Confirm has begun", hold.lease.isReporting.Load)
 	handler.abandon()
-	outlast(t, direct, renewedTTL)
+	awaitServerTTL(t, direct, renewedTTL)
 	check(t, hold.Cancel(ctx)) // does nothing, because the units may have been paid for
 	_, err = direct.Once(t.Context(), name, returning(""))
 	wants(t, err, ErrInFlight)
@@ -311,7 +311,7 @@ func TestARepeatThatGetsADeadJobIsLogged(t *testing.T) {
 	t.Parallel()
 	ctx, client, queue, log := t.Context(), connect(t), unique(), new(strings.Builder)
 	client.log = slog.New(slog.NewTextHandler(log, nil))
-	started(t, connect(t).Worker(queue, func(context.Context, *Job) error { return Reject(nil) }))
+	startWorker(t, connect(t).Worker(queue, func(context.Context, *Job) error { return Reject(nil) }))
 	for _, isRepeat := range []bool{false, true} {
 		added, err := client.Enqueue(ctx, queue, nil, IdempotencyKey(7))
 		check(t, err)
@@ -324,7 +324,7 @@ func TestARepeatThatGetsADeadJobIsLogged(t *testing.T) {
 
 func TestUnitsAreGivenBackAfterAnOutage(t *testing.T) {
 	t.Parallel()
-	c, direct := watch(t, nil), connect(t)
+	c, direct := connectWatched(t, nil), connect(t)
 	name, isFree := newPool(t, direct)
 	hold, err := direct.Reserve(t.Context(), name, 1, IdempotencyKey(7), TTL(time.Hour), Renew(false))
 	check(t, err)

@@ -71,8 +71,8 @@ func newGate(t *testing.T) gate {
 
 func (g gate) pass() { <-g.opened.Done() }
 
-// startedLoop runs a worker whose calls never time out, and returns its slots.
-func startedLoop(t *testing.T, w *Worker) *slots {
+// startLoop runs a worker whose calls never time out, and returns its slots.
+func startLoop(t *testing.T, w *Worker) *slots {
 	w.visibility = time.Hour
 	w.receiveTimeout = time.Hour
 	loop := newReceiveLoop(w, t.Context(), new(handover))
@@ -102,7 +102,7 @@ func finishTogether(t *testing.T, c *watchedClient, queue string, ids []string, 
 		return false
 	}
 
-	slots := startedLoop(t, c.Worker(queue, func(ctx context.Context, job *Job) error {
+	slots := startLoop(t, c.Worker(queue, func(ctx context.Context, job *Job) error {
 		if job.ID != ids[0] {
 			firstAck.pass()
 		}
@@ -118,9 +118,9 @@ func finishTogether(t *testing.T, c *watchedClient, queue string, ids []string, 
 
 func TestAnIdleWorkerAsksForAllItsSlotsInOnePoll(t *testing.T) {
 	t.Parallel()
-	c := watch(t, nil)
+	c := connectWatched(t, nil)
 
-	startedLoop(t, c.Worker(unique(), succeed, Concurrency(8)))
+	startLoop(t, c.Worker(unique(), succeed, Concurrency(8)))
 	eventually(t, "it polls", func() bool { return len(c.loopCalls()) > 0 })
 
 	calls := c.loopCalls()
@@ -133,12 +133,12 @@ func TestAnIdleWorkerAsksForAllItsSlotsInOnePoll(t *testing.T) {
 
 func TestAWorkerFillsMoreSlotsThanOneCallCanAndNoMore(t *testing.T) {
 	t.Parallel()
-	c, queue := watch(t, nil), unique()
+	c, queue := connectWatched(t, nil), unique()
 	enqueueMany(t, queue, 100)
 	enqueueMany(t, queue, 30)
 
 	var running atomic.Int32
-	startedLoop(t, c.Worker(queue, func(context.Context, *Job) error {
+	startLoop(t, c.Worker(queue, func(context.Context, *Job) error {
 		running.Add(1)
 		<-t.Context().Done()
 		return nil
@@ -152,7 +152,7 @@ func TestAWorkerFillsMoreSlotsThanOneCallCanAndNoMore(t *testing.T) {
 
 func TestAnAckDoesNotWaitForAnOpenPoll(t *testing.T) {
 	t.Parallel()
-	c, queue, polling := watch(t, nil), unique(), newGate(t)
+	c, queue, polling := connectWatched(t, nil), unique(), newGate(t)
 	ids := enqueueMany(t, queue, 2)
 	c.intercept = func(_ http.ResponseWriter, request string) bool {
 		if call, ok := parseLoopCall(request); ok && call.Sequence == 2 {
@@ -162,7 +162,7 @@ func TestAnAckDoesNotWaitForAnOpenPoll(t *testing.T) {
 		return false
 	}
 
-	startedLoop(t, c.Worker(queue, func(_ context.Context, job *Job) error {
+	startLoop(t, c.Worker(queue, func(_ context.Context, job *Job) error {
 		polling.pass()
 		if job.ID == ids[1] {
 			<-t.Context().Done()
@@ -175,7 +175,7 @@ func TestAnAckDoesNotWaitForAnOpenPoll(t *testing.T) {
 
 func TestAStoppingWorkerSendsAnAckThatWaitedForTheNextCall(t *testing.T) {
 	t.Parallel()
-	c, queue, calling := watch(t, nil), unique(), newGate(t)
+	c, queue, calling := connectWatched(t, nil), unique(), newGate(t)
 	ids := enqueueMany(t, queue, 2)
 	c.intercept = func(_ http.ResponseWriter, request string) bool {
 		if call, ok := parseLoopCall(request); ok && len(call.Receipts) > 0 {
@@ -195,14 +195,14 @@ func TestAStoppingWorkerSendsAnAckThatWaitedForTheNextCall(t *testing.T) {
 	}, Concurrency(2), Visibility(time.Hour), Grace(time.Hour))
 	worker.receiveTimeout = time.Hour
 
-	startedUnder(ctx, t, worker)
+	startWorkerUnder(ctx, t, worker)
 
 	awaitDone(t, connect(t), ids[1])
 }
 
 func TestJobsThatFinishDuringACallShareTheNextOne(t *testing.T) {
 	t.Parallel()
-	c, direct, queue := watch(t, nil), connect(t), unique()
+	c, direct, queue := connectWatched(t, nil), connect(t), unique()
 	ids := enqueueMany(t, queue, 5)
 
 	finishTogether(t, c, queue, ids, succeed)
@@ -219,9 +219,9 @@ func TestJobsThatFinishDuringACallShareTheNextOne(t *testing.T) {
 
 func TestACancelledJobDoesNotCostItsNeighboursTheirAcks(t *testing.T) {
 	t.Parallel()
-	c, direct, queue := watch(t, nil), connect(t), unique()
+	c, direct, queue := connectWatched(t, nil), connect(t), unique()
 	ids := enqueueMany(t, queue, 4)
-	log := logOf(c.Client)
+	log := captureLog(c.Client)
 
 	finishTogether(t, c, queue, ids, func(_ context.Context, job *Job) error {
 		if job.ID != ids[2] {
@@ -241,7 +241,7 @@ func TestACancelledJobDoesNotCostItsNeighboursTheirAcks(t *testing.T) {
 
 func TestLargeResultsAreSpreadOverSeveralCalls(t *testing.T) {
 	t.Parallel()
-	c, direct, queue := watch(t, nil), connect(t), unique()
+	c, direct, queue := connectWatched(t, nil), connect(t), unique()
 	ids := enqueueMany(t, queue, 21)
 
 	finishTogether(t, c, queue, ids, Returning(func(context.Context, *Job) (string, error) {
@@ -271,7 +271,7 @@ func TestQueuesTakeTurnsWithinOneCall(t *testing.T) {
 		return nil
 	}
 
-	startedLoop(t, connect(t).Worker(first, handle, Also(second, handle), Concurrency(4)))
+	startLoop(t, connect(t).Worker(first, handle, Also(second, handle), Concurrency(4)))
 
 	counts := map[string]int{}
 	for range 4 {
@@ -308,7 +308,7 @@ func startStale(ctx context.Context, t *testing.T, client *Client, before func(*
 
 func TestAHandlerWaitsForTheRenewalOfAStaleLease(t *testing.T) {
 	t.Parallel()
-	c := watch(t, nil)
+	c := connectWatched(t, nil)
 	var tries atomic.Int32
 	c.intercept = func(w http.ResponseWriter, _ string) bool {
 		if tries.Add(1) > 1 {
@@ -328,7 +328,7 @@ func TestAHandlerWaitsForTheRenewalOfAStaleLease(t *testing.T) {
 func TestAHandlerDoesNotStartIfItsLeaseIsRefused(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
-	log := logOf(client)
+	log := captureLog(client)
 
 	hasRun, _ := startStale(t.Context(), t, client, func(job *Job) {
 		check(t, client.Change(t.Context(), "queues:release", job.receipt(), nil))
@@ -341,7 +341,7 @@ func TestAHandlerDoesNotStartIfItsLeaseIsRefused(t *testing.T) {
 
 func TestAStoppingWorkerReturnsAJobWhoseLeaseItCannotRenew(t *testing.T) {
 	t.Parallel()
-	c := watch(t, nil)
+	c := connectWatched(t, nil)
 	ctx, stop := context.WithTimeout(t.Context(), member.Timeout)
 	defer stop()
 	c.intercept = func(w http.ResponseWriter, request string) bool {
@@ -356,7 +356,7 @@ func TestAStoppingWorkerReturnsAJobWhoseLeaseItCannotRenew(t *testing.T) {
 	var id string
 	hasRun, _ := startStale(ctx, t, c.Client, func(job *Job) { id = job.ID })
 
-	if state, _ := job(t, connect(t), id); hasRun || state != "ready" {
+	if state, _ := readJob(t, connect(t), id); hasRun || state != "ready" {
 		t.Fatal(hasRun, state)
 	}
 }

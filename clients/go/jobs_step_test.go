@@ -15,16 +15,17 @@ import (
 	"time"
 )
 
-// working starts a worker on a new queue, and adds a job.
-func working(t *testing.T, client *Client, handle func(context.Context, *Job) error) EnqueuedJob {
-	return workingWithAttempts(t, client, 1, handle)
+// startJob starts a worker on a new queue, and adds a job.
+func startJob(t *testing.T, client *Client, handle func(context.Context, *Job) error) EnqueuedJob {
+	return startJobWithAttempts(t, client, 1, handle)
 }
 
-func workingWithAttempts(t *testing.T, client *Client, attempts int, handle func(context.Context, *Job) error) EnqueuedJob {
+func startJobWithAttempts(t *testing.T, client *Client, attempts int, handle func(context.Context, *Job) error) EnqueuedJob {
 	queue := unique()
 	check(t, client.ConfigureQueue(t.Context(), queue,
 		MaxAttempts(attempts), Visibility(time.Hour), Backoff(time.Hour, time.Hour)))
-	started(t, client.Worker(queue, handle))
+	startWorker(t, client.Worker(queue, handle))
+
 	added, err := client.Enqueue(t.Context(), queue, nil)
 	check(t, err)
 	return added
@@ -45,6 +46,7 @@ func wantsSteps(t *testing.T, added EnqueuedJob, states string) {
 		Job struct{ Steps []struct{ State string } }
 	}
 	check(t, added.client.Read(t.Context(), "jobs:get", Fields{"id": added.ID}, &reply))
+
 	if got := fmt.Sprint(reply.Job.Steps); got != states {
 		t.Fatalf("the steps are %s, not %s", got, states)
 	}
@@ -84,7 +86,7 @@ func TestAfterAStepsErrorAHandlerCanOnlyReadAndRelease(t *testing.T) {
 	check(t, client.Pool(name).Create(t.Context(), 1))
 	errorOf := func(_ any, err error) error { return err }
 
-	added := working(t, client, func(ctx context.Context, job *Job) error {
+	added := startJob(t, client, func(ctx context.Context, job *Job) error {
 		hold, _ := client.Reserve(ctx, name, 1)
 		lock, _ := client.Lock(ctx, name)
 		for i, err := range []error{
@@ -115,7 +117,7 @@ func TestAfterAStepsErrorAHandlerCanOnlyReadAndRelease(t *testing.T) {
 
 func TestTheNameOfAFailedStepStaysUsed(t *testing.T) {
 	t.Parallel()
-	added := workingWithAttempts(t, connect(t), 5, func(ctx context.Context, job *Job) error {
+	added := startJobWithAttempts(t, connect(t), 5, func(ctx context.Context, job *Job) error {
 		Step(ctx, job, "charge", failing(Reject(nil)))
 		Step(ctx, job, "charge", returning("paid"))
 		return nil
@@ -132,7 +134,7 @@ func TestTheHintOfAFailedStepRunsItAgain(t *testing.T) {
 		}
 		return "paid", nil
 	}
-	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+	added := startJob(t, connect(t), func(ctx context.Context, job *Job) error {
 		if _, err := Step(ctx, job, "Ann's card", charge, FailsWith(errDeclined)); err != nil {
 			return fmt.Errorf("%s: %w", strings.Repeat("long ", 500), err)
 		}
@@ -166,7 +168,7 @@ func TestANestedCallDecidesNothingAboutItsStep(t *testing.T) {
 			return "", err
 		},
 	} {
-		added := working(t, client, func(ctx context.Context, job *Job) error {
+		added := startJob(t, client, func(ctx context.Context, job *Job) error {
 			work := func(ctx context.Context, _ Attempt) (string, error) { return nested(ctx, job) }
 			_, err := Step(ctx, job, "outer", work, Retry)
 			if isRejection(err) || errors.As(err, new(*FailedError)) {
@@ -181,7 +183,7 @@ func TestANestedCallDecidesNothingAboutItsStep(t *testing.T) {
 
 func TestAnErrorBesideASnoozeUsesAnAttempt(t *testing.T) {
 	t.Parallel()
-	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+	added := startJob(t, connect(t), func(ctx context.Context, job *Job) error {
 		stepBeside(ctx, job, func(context.Context) error {
 			awaitEnd(t, job, "charge")
 			panic("a bug")
@@ -196,7 +198,7 @@ func TestACancelledStepDoesNotOverrideTheStepThatCausedIt(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
 	groupWith := func(cause error) EnqueuedJob {
-		return working(t, client, func(ctx context.Context, job *Job) error {
+		return startJob(t, client, func(ctx context.Context, job *Job) error {
 			job.attempt.errorWait = 0
 			ctx, cancel := context.WithCancel(ctx)
 			defer cancel()
@@ -215,7 +217,7 @@ func TestACancelledStepDoesNotOverrideTheStepThatCausedIt(t *testing.T) {
 
 func TestAHandlerCannotUndoAStepThatItHasCancelled(t *testing.T) {
 	t.Parallel()
-	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+	added := startJob(t, connect(t), func(ctx context.Context, job *Job) error {
 		job.attempt.errorWait = 0
 		limited, cancel := context.WithCancel(ctx)
 		stepBeside(limited, job, func(context.Context) error {
@@ -233,7 +235,7 @@ func TestAHandlerCannotUndoAStepThatItHasCancelled(t *testing.T) {
 func TestAHandlerThatReturnsDuringAStepMakesItsJobDead(t *testing.T) {
 	t.Parallel()
 	for states, workErr := range map[string]error{"[{completed}]": nil, "[{released}]": Snooze(time.Hour)} {
-		added := workingWithAttempts(t, connect(t), 2, func(ctx context.Context, job *Job) error {
+		added := startJobWithAttempts(t, connect(t), 2, func(ctx context.Context, job *Job) error {
 			ctx, cancel := context.WithCancel(ctx)
 			defer cancel()
 			stepBeside(ctx, job, func(context.Context) error {
@@ -250,7 +252,7 @@ func TestAHandlerThatReturnsDuringAStepMakesItsJobDead(t *testing.T) {
 func TestAFailureWaitsForABranchOfTwoSteps(t *testing.T) {
 	t.Parallel()
 	charged := make(chan error, 1)
-	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+	added := startJob(t, connect(t), func(ctx context.Context, job *Job) error {
 		// After one failure, the handler may return while another is held.
 		Step(ctx, job, "voucher", failing(Reject(errDeclined)))
 
@@ -277,7 +279,7 @@ func TestAFailureWaitsForABranchOfTwoSteps(t *testing.T) {
 func TestAHandlerThatReturnsWithoutAHeldFailureMakesItsJobDead(t *testing.T) {
 	t.Parallel()
 	for _, cancels := range []bool{false, true} {
-		added := workingWithAttempts(t, connect(t), 2, func(ctx context.Context, job *Job) error {
+		added := startJobWithAttempts(t, connect(t), 2, func(ctx context.Context, job *Job) error {
 			branch, cancel := context.WithCancel(ctx)
 			defer cancel()
 			if !cancels {
@@ -311,7 +313,7 @@ func TestAHandlerThatReturnsWithoutAHeldFailureMakesItsJobDead(t *testing.T) {
 func TestNoErrorCancelsTheStepBesideIt(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
-	added := working(t, client, func(ctx context.Context, job *Job) error {
+	added := startJob(t, client, func(ctx context.Context, job *Job) error {
 		group, cancel := context.WithCancel(ctx)
 		defer cancel()
 
@@ -341,7 +343,7 @@ func TestNoErrorCancelsTheStepBesideIt(t *testing.T) {
 
 func TestFailuresDoNotWaitForEachOther(t *testing.T) {
 	t.Parallel()
-	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+	added := startJob(t, connect(t), func(ctx context.Context, job *Job) error {
 		job.attempt.errorWait = time.Hour
 		stepBeside(ctx, job, func(context.Context) error {
 			awaitEnd(t, job, "charge")
@@ -355,7 +357,7 @@ func TestFailuresDoNotWaitForEachOther(t *testing.T) {
 
 func TestAFailureThatLaterStepsHaveActedOnNeedsANewJob(t *testing.T) {
 	t.Parallel()
-	added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+	added := startJob(t, connect(t), func(ctx context.Context, job *Job) error {
 		_, err := Step(ctx, job, "charge", failing(Reject(errDeclined)))
 		Step(ctx, job, "restock", returning(""))
 		return err
@@ -366,7 +368,7 @@ func TestAFailureThatLaterStepsHaveActedOnNeedsANewJob(t *testing.T) {
 func TestAnUncaughtFailureOfOnceMakesTheJobDead(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
-	added := workingWithAttempts(t, client, 2, func(ctx context.Context, _ *Job) error {
+	added := startJobWithAttempts(t, client, 2, func(ctx context.Context, _ *Job) error {
 		_, err := client.Once(ctx, unique(), failing(errDeclined), FailsWith(errDeclined))
 		return err
 	})
@@ -376,7 +378,7 @@ func TestAnUncaughtFailureOfOnceMakesTheJobDead(t *testing.T) {
 func TestAContextThatOutlivesItsWorkRefusesNoChanges(t *testing.T) {
 	t.Parallel()
 	client, contexts := connect(t), make(chan context.Context, 1)
-	added := working(t, client, func(ctx context.Context, job *Job) error {
+	added := startJob(t, client, func(ctx context.Context, job *Job) error {
 		Step(ctx, job, "charge", func(ctx context.Context, _ Attempt) (string, error) {
 			contexts <- context.WithoutCancel(ctx)
 			return "", errDeclined
@@ -403,7 +405,7 @@ func TestADelayOutOfRangeStillMeansThatNothingWasDone(t *testing.T) {
 	for _, busy := range []error{
 		Snooze(math.MaxInt64), RetryableAfter(math.MinInt64, nil), RetryableAfter(math.MaxInt64, nil),
 	} {
-		added := workingWithAttempts(t, client, 2, func(ctx context.Context, job *Job) error {
+		added := startJobWithAttempts(t, client, 2, func(ctx context.Context, job *Job) error {
 			_, err := Step(ctx, job, "charge", failing(busy))
 			return err
 		})
@@ -421,7 +423,7 @@ func TestAStepWhoseRecordIsGoneHasNoOutcome(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
 	for _, workErr := range []error{nil, Reject(errDeclined)} {
-		added := working(t, client, func(ctx context.Context, job *Job) error {
+		added := startJob(t, client, func(ctx context.Context, job *Job) error {
 			Step(ctx, job, "charge", func(ctx context.Context, _ Attempt) (string, error) {
 				client.Change(ctx, "idempotency:delete", Fields{"scope": job.stepScope, "key": "charge@" + job.EffectKey}, nil)
 				return "paid", workErr
@@ -439,7 +441,7 @@ func (panickingValue) MarshalJSON() ([]byte, error) { panic("a bug") }
 func TestEvenTheFirstAttemptMissesAValueThatCannotBeStored(t *testing.T) {
 	t.Parallel()
 	for _, value := range []any{math.NaN(), panickingValue{}} {
-		added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+		added := startJob(t, connect(t), func(ctx context.Context, job *Job) error {
 			Step(ctx, job, "charge", returning(value))
 			return nil
 		})
@@ -453,7 +455,7 @@ func settledStep[T any](t *testing.T, verdict Verdict) EnqueuedJob {
 	client, queue := connect(t), unique()
 	check(t, client.ConfigureQueue(t.Context(), queue, Backoff(time.Millisecond, time.Millisecond)))
 	work := func(context.Context, Attempt) (value T, _ error) { return value, errProbe }
-	started(t, client.Worker(queue, Returning(func(ctx context.Context, job *Job) (T, error) {
+	startWorker(t, client.Worker(queue, Returning(func(ctx context.Context, job *Job) (T, error) {
 		return Step(ctx, job, "stock", work, deciding(verdict, nil))
 	})))
 
@@ -477,7 +479,7 @@ func TestAStoredValueOfAnotherTypeMakesTheJobDead(t *testing.T) {
 	t.Parallel()
 	for _, value := range []any{nil, "", "yes"} {
 		var isDeployed atomic.Bool
-		added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+		added := startJob(t, connect(t), func(ctx context.Context, job *Job) error {
 			if isDeployed.Swap(true) {
 				Step(ctx, job, "stock", returning(true))
 				return nil
@@ -491,7 +493,7 @@ func TestAStoredValueOfAnotherTypeMakesTheJobDead(t *testing.T) {
 
 // refusingSteps returns a client for which every begin is refused.
 func refusingSteps(t *testing.T, code Code) *Client {
-	return connect(t, intercepting(t, func(call, _ string) Code {
+	return connect(t, startRefusingProxy(t, func(call, _ string) Code {
 		if call == "idempotency:begin" {
 			return code
 		}
@@ -503,7 +505,7 @@ func TestALimitAtTheBeginOfAStepUsesNoAttempt(t *testing.T) {
 	t.Parallel()
 	for _, code := range []Code{ErrQuota, ErrRateLimited} {
 		client := refusingSteps(t, code)
-		added := working(t, client, Returning(func(ctx context.Context, job *Job) (string, error) {
+		added := startJob(t, client, Returning(func(ctx context.Context, job *Job) (string, error) {
 			return Step(ctx, job, "charge", returning("paid"))
 		}))
 		awaitState(t, client, added.ID, "snoozed")
@@ -513,7 +515,7 @@ func TestALimitAtTheBeginOfAStepUsesNoAttempt(t *testing.T) {
 func TestAStepThatIsRefusedAsCancelledStopsItsHandler(t *testing.T) {
 	t.Parallel()
 	causes := make(chan error, 1)
-	working(t, refusingSteps(t, ErrCancelled), func(ctx context.Context, job *Job) error {
+	startJob(t, refusingSteps(t, ErrCancelled), func(ctx context.Context, job *Job) error {
 		_, err := Step(ctx, job, "charge", returning("paid"))
 		causes <- context.Cause(ctx)
 		return err
@@ -524,7 +526,7 @@ func TestAStepThatIsRefusedAsCancelledStopsItsHandler(t *testing.T) {
 func TestALastStepThatSeesACancellationCompletesItsJob(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
-	wantsDone(t, working(t, client, func(ctx context.Context, job *Job) error {
+	wantsDone(t, startJob(t, client, func(ctx context.Context, job *Job) error {
 		_, err := Step(ctx, job, "charge", func(ctx context.Context, _ Attempt) (string, error) {
 			client.Change(ctx, "queues:cancel", Fields{"id": job.ID}, nil)
 			job.heartbeat(ctx)(time.Minute)
@@ -540,7 +542,7 @@ func TestALastStepThatSeesACancellationCompletesItsJob(t *testing.T) {
 func TestAFencedStepStopsItsHandler(t *testing.T) {
 	t.Parallel()
 	client, errs := connect(t), make(chan error, 2)
-	working(t, client, func(ctx context.Context, job *Job) error {
+	startJob(t, client, func(ctx context.Context, job *Job) error {
 		client.Change(ctx, "queues:cancel", Fields{"id": job.ID, "force": true}, nil)
 		_, err := Step(ctx, job, "charge", returning("paid"))
 		errs <- err
@@ -554,7 +556,7 @@ func TestAFencedStepStopsItsHandler(t *testing.T) {
 func TestASnoozeClearsOnlyTheInnermostWork(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
-	added := working(t, client, func(ctx context.Context, job *Job) error {
+	added := startJob(t, client, func(ctx context.Context, job *Job) error {
 		_, err := Step(ctx, job, "outer", func(ctx context.Context, _ Attempt) (string, error) {
 			return Step(ctx, job, "inner", failing(fmt.Errorf("busy: %w", Snooze(2*time.Hour))))
 		})
@@ -581,7 +583,7 @@ func TestResultsThatCannotBeEncodedAreDroppedWithOneWarning(t *testing.T) {
 	giving := func(result any) func(context.Context, *Job) error {
 		return Returning(func(context.Context, *Job) (any, error) { return result, nil })
 	}
-	stop := started(t, client.Worker(first, giving(math.NaN()), Also(second, giving(struct{ hidden int }{1}))))
+	stop := startWorker(t, client.Worker(first, giving(math.NaN()), Also(second, giving(struct{ hidden int }{1}))))
 	for _, queue := range []string{first, second} {
 		added, err := client.Enqueue(t.Context(), queue, nil)
 		check(t, err)
@@ -616,7 +618,7 @@ func TestAHandleFindsItsJobAfterACancellationHasFreedTheKey(t *testing.T) {
 func TestCallsThatNeedMemoryNameTheirJob(t *testing.T) {
 	t.Parallel()
 	var named atomic.Int64
-	client := connect(t, intercepting(t, func(_, body string) Code {
+	client := connect(t, startRefusingProxy(t, func(_, body string) Code {
 		named.Add(int64(strings.Count(body, `"parent_job"`)))
 		return ""
 	}))
@@ -631,7 +633,7 @@ func TestCallsThatNeedMemoryNameTheirJob(t *testing.T) {
 		_, committed := client.Transaction().Then(OpOnce(unique(), OpEnqueue(name, nil))).Commit(ctx)
 		return "", errors.Join(enqueued, taken, reserved, ran, committed)
 	}
-	wantsDone(t, working(t, client, Returning(func(ctx context.Context, job *Job) (string, error) {
+	wantsDone(t, startJob(t, client, Returning(func(ctx context.Context, job *Job) (string, error) {
 		return Step(ctx, job, "checkout", checkout)
 	})))
 	if named.Load() < 6 { // a slow try may be repeated

@@ -29,7 +29,7 @@ func wantsDone(t *testing.T, added EnqueuedJob) {
 func TestALocalEndDoesNotCancelProtectedWorkOrWhatIsNestedWithIt(t *testing.T) {
 	t.Parallel()
 	for _, policies := range [][2]OnUnknown{{Ask, Skip}, {Retry, Ask}, {Ask, Retry}} {
-		wantsDone(t, working(t, connect(t), func(handling context.Context, job *Job) error {
+		wantsDone(t, startJob(t, connect(t), func(handling context.Context, job *Job) error {
 			handling.Done()
 			inner := func(ctx context.Context, a Attempt) (string, error) {
 				endLocally(job, a.lease)
@@ -47,7 +47,7 @@ func TestALocalEndDoesNotCancelProtectedWorkOrWhatIsNestedWithIt(t *testing.T) {
 
 func TestAHandlerThatHasNotNoticedALocalEndContinues(t *testing.T) {
 	t.Parallel()
-	wantsDone(t, working(t, connect(t), func(ctx context.Context, job *Job) error {
+	wantsDone(t, startJob(t, connect(t), func(ctx context.Context, job *Job) error {
 		work := func(ctx context.Context, a Attempt) (string, error) {
 			ctx.Done()
 			return "", errors.Join(a.Check(), job.Check())
@@ -66,7 +66,7 @@ func TestAHandlerThatHasNoticedALocalEndBeginsNoStep(t *testing.T) {
 		func(ctx context.Context, job *Job) { endLocally(job); ctx.Err() },
 		func(_ context.Context, job *Job) { endLocally(job); job.Check() },
 	} {
-		added := working(t, connect(t), func(ctx context.Context, job *Job) error {
+		added := startJob(t, connect(t), func(ctx context.Context, job *Job) error {
 			notice(ctx, job)
 			job.lease.renew(job.heartbeat(t.Context()), time.Minute)
 			_, err := Step(context.Background(), job, "charge", returning("paid"))
@@ -81,7 +81,7 @@ func TestALocalEndDoesNotCancelAStepThatOnlyWaitsForTenure(t *testing.T) {
 	t.Parallel()
 	var running atomic.Pointer[Job]
 	var seen sync.Map
-	client := connect(t, intercepting(t, func(call, _ string) Code {
+	client := connect(t, startRefusingProxy(t, func(call, _ string) Code {
 		_, isRepeat := seen.LoadOrStore(call, true)
 		if isRepeat || call != "idempotency:begin" && call != "idempotency:complete" {
 			return ""
@@ -90,7 +90,7 @@ func TestALocalEndDoesNotCancelAStepThatOnlyWaitsForTenure(t *testing.T) {
 		return ErrNoQuorum
 	}))
 
-	wantsDone(t, working(t, client, func(ctx context.Context, job *Job) error {
+	wantsDone(t, startJob(t, client, func(ctx context.Context, job *Job) error {
 		ctx.Done()
 		running.Store(job)
 		_, err := Step(ctx, job, "charge", returning(""), Retry, TTL(time.Hour))
@@ -101,7 +101,7 @@ func TestALocalEndDoesNotCancelAStepThatOnlyWaitsForTenure(t *testing.T) {
 func TestALocalEndCancelsOnlyTheWorkThatMayRepeat(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
-	added := working(t, client, func(ctx context.Context, job *Job) error {
+	added := startJob(t, client, func(ctx context.Context, job *Job) error {
 		group, cancel := context.WithCancel(ctx)
 		begun := make(chan struct{})
 		go func() {
@@ -133,7 +133,7 @@ func TestALocalEndCancelsOnlyTheWorkThatMayRepeat(t *testing.T) {
 func TestARefusedHeartbeatCancelsProtectedWork(t *testing.T) {
 	t.Parallel()
 	client, causes := connect(t), make(chan error, 1)
-	working(t, client, Returning(func(ctx context.Context, job *Job) (string, error) {
+	startJob(t, client, Returning(func(ctx context.Context, job *Job) (string, error) {
 		return Step(ctx, job, "charge", func(ctx context.Context, _ Attempt) (string, error) {
 			client.Change(ctx, "queues:cancel", Fields{"id": job.ID, "force": true}, nil)
 			job.lease.renew(job.heartbeat(t.Context()), time.Minute)
@@ -145,8 +145,8 @@ func TestARefusedHeartbeatCancelsProtectedWork(t *testing.T) {
 	wants(t, <-causes, ErrFenced)
 }
 
-// deliveredOnce runs a job with a worker that is stopped when the handler starts.
-func deliveredOnce(
+// runOnStoppingWorker runs a job with a worker that is stopped when the handler starts.
+func runOnStoppingWorker(
 	t *testing.T, client *Client, attempts int, grace time.Duration, handle func(context.Context, *Job) error,
 ) EnqueuedJob {
 	queue := unique()
@@ -165,7 +165,7 @@ func deliveredOnce(
 func wantsReady(t *testing.T, added EnqueuedJob, usedAttempts int) {
 	t.Helper()
 	awaitState(t, added.client, added.ID, "ready")
-	if _, attempt := job(t, added.client, added.ID); attempt != usedAttempts {
+	if _, attempt := readJob(t, added.client, added.ID); attempt != usedAttempts {
 		t.Fatalf("the job has used %d attempts", attempt)
 	}
 }
@@ -182,17 +182,17 @@ func TestAStoppingWorkerHandsOverBetweenSteps(t *testing.T) {
 		return nil
 	}
 
-	added := deliveredOnce(t, connect(t), 2, time.Hour, handle)
+	added := runOnStoppingWorker(t, connect(t), 2, time.Hour, handle)
 	wantsReady(t, added, 0)
 	wantsSteps(t, added, "[{completed} {completed} {completed}]")
 
-	wantsDone(t, deliveredOnce(t, connect(t), 1, time.Hour, handle))
+	wantsDone(t, runOnStoppingWorker(t, connect(t), 1, time.Hour, handle))
 }
 
 func TestAHandoverWaitsForRunningWorkEvenIfTheHandlerReturns(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
-	added := deliveredOnce(t, client, 2, time.Hour, func(ctx context.Context, job *Job) error {
+	added := runOnStoppingWorker(t, client, 2, time.Hour, func(ctx context.Context, job *Job) error {
 		s := job.supervisor
 		s.handover.makeDue(time.Hour)
 		Step(ctx, job, "charge", returning(""))
@@ -217,7 +217,7 @@ func TestAJobWithAnOpenHoldIsNotHandedOver(t *testing.T) {
 	check(t, client.Pool(pool).Create(t.Context(), 1))
 
 	for _, end := range []func(*Reservation, context.Context) error{(*Reservation).Cancel, (*Reservation).Confirm} {
-		added := deliveredOnce(t, client, 2, time.Hour, func(ctx context.Context, job *Job) error {
+		added := runOnStoppingWorker(t, client, 2, time.Hour, func(ctx context.Context, job *Job) error {
 			job.supervisor.handover.makeDue(time.Hour)
 			hold, err := client.Reserve(ctx, pool, 1)
 			check(t, err)
@@ -239,7 +239,7 @@ func TestALockPutsOffAHandoverWhileAnotherStepFits(t *testing.T) {
 	client, log := connect(t), new(strings.Builder)
 	client.log = slog.New(slog.NewTextHandler(log, nil))
 
-	added := deliveredOnce(t, client, 2, time.Hour, func(ctx context.Context, job *Job) error {
+	added := runOnStoppingWorker(t, client, 2, time.Hour, func(ctx context.Context, job *Job) error {
 		lock, err := client.Lock(ctx, unique())
 		check(t, err)
 		defer lock.Release(ctx)
@@ -262,7 +262,7 @@ func TestALockPutsOffAHandoverWhileAnotherStepFits(t *testing.T) {
 func TestAStepThatIsGrantedTooLateIsUndone(t *testing.T) {
 	t.Parallel()
 	var stopping atomic.Pointer[supervisor]
-	client := connect(t, intercepting(t, func(call, _ string) Code {
+	client := connect(t, startRefusingProxy(t, func(call, _ string) Code {
 		if s := stopping.Load(); s != nil && call == "idempotency:begin" {
 			s.handover.makeDue(time.Hour)
 		}
@@ -274,9 +274,9 @@ func TestAStepThatIsGrantedTooLateIsUndone(t *testing.T) {
 		return Step(ctx, job, "mail", returning(""))
 	})
 
-	added := deliveredOnce(t, client, 2, time.Hour, handle)
+	added := runOnStoppingWorker(t, client, 2, time.Hour, handle)
 	wantsReady(t, added, 0)
-	started(t, client.Worker(added.queue, handle))
+	startWorker(t, client.Worker(added.queue, handle))
 	wantsDone(t, added)
 }
 
@@ -286,14 +286,14 @@ func TestTheEndOfTheGracePeriodUsesAnAttempt(t *testing.T) {
 		<-ctx.Done()
 		return ctx.Err()
 	}
-	wantsReady(t, deliveredOnce(t, connect(t), 2, 0, handle), 1)
-	wantsDead(t, deliveredOnce(t, connect(t), 1, 0, handle), "the worker stopped before the handler had finished")
+	wantsReady(t, runOnStoppingWorker(t, connect(t), 2, 0, handle), 1)
+	wantsDead(t, runOnStoppingWorker(t, connect(t), 1, 0, handle), "the worker stopped before the handler had finished")
 }
 
 func TestAStoppingWorkerKeepsReportingItsJobs(t *testing.T) {
 	t.Parallel()
 	var seen sync.Map
-	client := connect(t, intercepting(t, func(call, _ string) Code {
+	client := connect(t, startRefusingProxy(t, func(call, _ string) Code {
 		_, isRepeat := seen.LoadOrStore(call, true)
 		if isRepeat || call != "queues:ack" && call != "queues:release" {
 			return ""
@@ -301,13 +301,13 @@ func TestAStoppingWorkerKeepsReportingItsJobs(t *testing.T) {
 		return ErrRateLimited // unlike an outage, this ends the call at once
 	}))
 
-	wantsDone(t, deliveredOnce(t, client, 2, time.Hour, func(context.Context, *Job) error { return nil }))
-	wantsReady(t, deliveredOnce(t, client, 2, time.Hour, func(context.Context, *Job) error { return errHandover }), 0)
+	wantsDone(t, runOnStoppingWorker(t, client, 2, time.Hour, func(context.Context, *Job) error { return nil }))
+	wantsReady(t, runOnStoppingWorker(t, client, 2, time.Hour, func(context.Context, *Job) error { return errHandover }), 0)
 }
 
 func TestAContextThatOnlyAFinishedStepHasUsedLeavesNoDoubt(t *testing.T) {
 	t.Parallel()
-	wantsDone(t, working(t, connect(t), func(ctx context.Context, job *Job) error {
+	wantsDone(t, startJob(t, connect(t), func(ctx context.Context, job *Job) error {
 		_, err := Step(ctx, job, "charge", func(ctx context.Context, _ Attempt) (string, error) {
 			ctx.Done()
 			return "", nil

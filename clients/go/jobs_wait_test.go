@@ -11,7 +11,7 @@ import (
 
 func TestAWaitInsideAStepIsFoundWithTheHandlersContext(t *testing.T) {
 	t.Parallel()
-	added := workingWithAttempts(t, connect(t), 5, func(ctx context.Context, job *Job) error {
+	added := startJobWithAttempts(t, connect(t), 5, func(ctx context.Context, job *Job) error {
 		Step(ctx, job, "charge", func(context.Context, Attempt) (string, error) {
 			return "", RetryableAfter(0, Sleep(ctx, job, "pause", 0))
 		})
@@ -26,7 +26,7 @@ func TestAWaitWithAnOpenHoldMakesTheJobDead(t *testing.T) {
 	client, pool := connect(t), unique()
 	check(t, client.Pool(pool).Create(t.Context(), 1))
 
-	added := workingWithAttempts(t, client, 5, func(ctx context.Context, job *Job) error {
+	added := startJobWithAttempts(t, client, 5, func(ctx context.Context, job *Job) error {
 		client.Reserve(ctx, pool, 1)
 		Sleep(ctx, job, "pause", 0)
 		return nil
@@ -36,7 +36,7 @@ func TestAWaitWithAnOpenHoldMakesTheJobDead(t *testing.T) {
 
 func TestAValueOfAnotherTypeMakesTheJobDead(t *testing.T) {
 	t.Parallel()
-	added := workingWithAttempts(t, connect(t), 5, func(ctx context.Context, job *Job) error {
+	added := startJobWithAttempts(t, connect(t), 5, func(ctx context.Context, job *Job) error {
 		WaitFor[int](ctx, job, "paid", time.Hour)
 		return nil
 	})
@@ -47,7 +47,7 @@ func TestAValueOfAnotherTypeMakesTheJobDead(t *testing.T) {
 
 func TestAWaitInAnotherGoroutineMakesTheJobDead(t *testing.T) {
 	t.Parallel()
-	added := workingWithAttempts(t, connect(t), 5, func(ctx context.Context, job *Job) error {
+	added := startJobWithAttempts(t, connect(t), 5, func(ctx context.Context, job *Job) error {
 		slept := make(chan error)
 		go func() { slept <- Sleep(ctx, job, "pause", 0) }()
 		<-slept
@@ -59,14 +59,14 @@ func TestAWaitInAnotherGoroutineMakesTheJobDead(t *testing.T) {
 func TestAStepThatBeginsDuringAWaitMakesTheJobDead(t *testing.T) {
 	t.Parallel()
 	var running atomic.Pointer[Job]
-	client := connect(t, intercepting(t, func(call, _ string) Code {
+	client := connect(t, startRefusingProxy(t, func(call, _ string) Code {
 		if call == "jobs:wait" {
 			Step(t.Context(), running.Load(), "charge", returning("paid"))
 		}
 		return ""
 	}))
 
-	added := workingWithAttempts(t, client, 5, func(ctx context.Context, job *Job) error {
+	added := startJobWithAttempts(t, client, 5, func(ctx context.Context, job *Job) error {
 		job.attempt.errorWait = 0
 		running.Store(job)
 		if Sleep(ctx, job, "pause", 0) == nil {
@@ -84,7 +84,7 @@ func TestAKeyInATransactionMustNotPrecedeAWait(t *testing.T) {
 		"`Enqueue`": OpEnqueue(unique(), nil, IdempotencyKey(7)),
 		"`Once`":    OpOnce(unique(), OpPut(unique(), "")),
 	} {
-		added := workingWithAttempts(t, client, 5, func(ctx context.Context, job *Job) error {
+		added := startJobWithAttempts(t, client, 5, func(ctx context.Context, job *Job) error {
 			client.Transaction().Else(op).Commit(ctx)
 			return Sleep(ctx, job, "pause", 0)
 		})
@@ -95,7 +95,7 @@ func TestAKeyInATransactionMustNotPrecedeAWait(t *testing.T) {
 func TestAWaitMayFollowWorkThatHasEnded(t *testing.T) {
 	t.Parallel()
 	client, name := connect(t), unique()
-	wantsDone(t, working(t, client, func(ctx context.Context, job *Job) error {
+	wantsDone(t, startJob(t, client, func(ctx context.Context, job *Job) error {
 		session, _ := client.Session(ctx)
 		session.Lock(ctx, name)
 		session.End(ctx)
@@ -126,7 +126,7 @@ func sleepAtDepth(ctx context.Context, job *Job, depth int) error {
 
 func TestASuspensionReachesNoErrorHook(t *testing.T) {
 	t.Parallel()
-	added := deliveredOnce(t, connect(t), 1, time.Hour, func(ctx context.Context, job *Job) error {
+	added := runOnStoppingWorker(t, connect(t), 1, time.Hour, func(ctx context.Context, job *Job) error {
 		defer Step(ctx, job, "clean-up", returning(""))
 		return Reject(Sleep(ctx, job, "pause", time.Hour))
 	})
@@ -135,14 +135,14 @@ func TestASuspensionReachesNoErrorHook(t *testing.T) {
 
 func TestSendRefusesValuesThatWouldLoseTheirMeaning(t *testing.T) {
 	for _, value := range []any{nil, (*int)(nil), json.RawMessage("null"), []byte("paid"), struct{ id int }{7}} {
-		_, err := unreachable(t).Job("1-0").Send(t.Context(), "paid", value)
+		_, err := unreachableClient(t).Job("1-0").Send(t.Context(), "paid", value)
 		wants(t, err, ErrInvalid)
 	}
 }
 
 func TestProgressIsCutToTheServersLimit(t *testing.T) {
 	t.Parallel()
-	added := working(t, connect(t), func(_ context.Context, job *Job) error {
+	added := startJob(t, connect(t), func(_ context.Context, job *Job) error {
 		job.ReportProgress(strings.Repeat("€", progressMax))
 		<-t.Context().Done()
 		return nil

@@ -19,15 +19,16 @@ import (
 	"tenure/internal/member"
 )
 
-// started runs a worker until the test or stop ends it.
-func started(t *testing.T, w *Worker) (stop func()) {
-	return startedUnder(context.Background(), t, w)
+// startWorker runs a worker until the test or stop ends it.
+func startWorker(t *testing.T, w *Worker) (stop func()) {
+	return startWorkerUnder(context.Background(), t, w)
 }
 
-func startedUnder(ctx context.Context, t *testing.T, w *Worker) (stop func()) {
+func startWorkerUnder(ctx context.Context, t *testing.T, w *Worker) (stop func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	done := make(chan error, 1)
 	go func() { done <- w.Run(ctx) }()
+
 	stop = sync.OnceFunc(func() {
 		cancel()
 		if err := <-done; err != nil {
@@ -38,8 +39,8 @@ func startedUnder(ctx context.Context, t *testing.T, w *Worker) (stop func()) {
 	return stop
 }
 
-// job reads the state of a job and how often it was tried.
-func job(t *testing.T, client *Client, id string) (state string, attempt int) {
+// readJob reads the state of a job and how often it was tried.
+func readJob(t *testing.T, client *Client, id string) (state string, attempt int) {
 	t.Helper()
 	var reply struct {
 		Job struct {
@@ -57,7 +58,7 @@ func TestAJobThatEndsAfterTheWorkerWasStoppedIsDone(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	finishing, finish := context.WithCancel(t.Context())
 	defer finish()
-	stop := startedUnder(ctx, t, client.Worker("stopped", func(ctx context.Context, job *Job) error {
+	stop := startWorkerUnder(ctx, t, client.Worker("stopped", func(ctx context.Context, job *Job) error {
 		runs.Add(1)
 		running <- true
 		<-finishing.Done()
@@ -67,10 +68,10 @@ func TestAJobThatEndsAfterTheWorkerWasStoppedIsDone(t *testing.T) {
 	check(t, err)
 	<-running
 	cancel()
-	outlast(t, client, renewedTTL) // longer than the job stays invisible without a heartbeat
+	awaitServerTTL(t, client, renewedTTL) // longer than the job stays invisible without a heartbeat
 	finish()
 	stop()
-	if state, _ := job(t, client, added.ID); state != "done" || runs.Load() != 1 {
+	if state, _ := readJob(t, client, added.ID); state != "done" || runs.Load() != 1 {
 		t.Fatalf("the job is %s after %d runs", state, runs.Load())
 	}
 }
@@ -89,7 +90,7 @@ func TestAHandlerDecisionAppliesEvenIfTheWorkerStops(t *testing.T) {
 			<-ctx.Done()
 			return verdict
 		}, Grace(100*time.Millisecond)).Run(ctx))
-		if state, _ := job(t, client, added.ID); state != wanted {
+		if state, _ := readJob(t, client, added.ID); state != wanted {
 			t.Errorf("the job is %s, not %s", state, wanted)
 		}
 	}
@@ -101,7 +102,7 @@ func TestAWorkerThatStopsWhileItReceivesTakesNoJob(t *testing.T) {
 	check(t, client.Change(t.Context(), "queues:configure", Fields{"queue": "leaving"}, nil))
 	for range 5 { // repeat, so that the job arrives at different moments
 		ctx, cancel := context.WithCancel(t.Context())
-		stop := startedUnder(ctx, t, client.Worker("leaving", func(context.Context, *Job) error {
+		stop := startWorkerUnder(ctx, t, client.Worker("leaving", func(context.Context, *Job) error {
 			return errors.New("a worker that was stopped has run a job")
 		}, Visibility(time.Hour)))
 		eventually(t, "the worker waits", func() bool {
@@ -114,7 +115,7 @@ func TestAWorkerThatStopsWhileItReceivesTakesNoJob(t *testing.T) {
 		check(t, err)
 		stop()
 		got := make(chan int, 1)
-		next := started(t, client.Worker("leaving", func(_ context.Context, job *Job) error {
+		next := startWorker(t, client.Worker("leaving", func(_ context.Context, job *Job) error {
 			got <- job.Attempt
 			return nil
 		}))
@@ -127,7 +128,7 @@ func TestAWorkerThatStopsWhileItReceivesTakesNoJob(t *testing.T) {
 			t.Fatal("the next worker did not get the job")
 		}
 		next()
-		if state, _ := job(t, client, added.ID); state != "done" {
+		if state, _ := readJob(t, client, added.ID); state != "done" {
 			t.Fatal(state)
 		}
 	}
@@ -140,7 +141,7 @@ func TestWhatAHandlerReturnsDecidesAboutTheJob(t *testing.T) {
 	settings := Fields{"backoff_first_ms": 3_600_000, "backoff_max_ms": 3_600_000, "jitter": false}
 	check(t, client.Change(t.Context(), "queues:configure", Fields{"queue": "verdicts", "settings": settings}, nil))
 	var seen sync.Map
-	started(t, client.Worker("verdicts", func(_ context.Context, job *Job) error {
+	startWorker(t, client.Worker("verdicts", func(_ context.Context, job *Job) error {
 		if _, again := seen.LoadOrStore(string(job.Payload), true); again {
 			return nil
 		}
@@ -176,7 +177,7 @@ func TestWhatAHandlerReturnsDecidesAboutTheJob(t *testing.T) {
 		added, err := client.Enqueue(t.Context(), "verdicts", []byte(payload))
 		check(t, err)
 		eventually(t, payload, func() bool {
-			state, attempt := job(t, client, added.ID)
+			state, attempt := readJob(t, client, added.ID)
 			return state == want.state && attempt == want.attempt
 		})
 	}
@@ -186,7 +187,7 @@ func TestACancelledJobEndsTheContextOfItsHandler(t *testing.T) {
 	t.Parallel()
 	client, running := connect(t), make(chan bool)
 	ended := make(chan error, 1)
-	started(t, client.Worker("cancelled", func(ctx context.Context, _ *Job) error {
+	startWorker(t, client.Worker("cancelled", func(ctx context.Context, _ *Job) error {
 		running <- true
 		<-ctx.Done()
 		ended <- context.Cause(ctx)
@@ -197,7 +198,7 @@ func TestACancelledJobEndsTheContextOfItsHandler(t *testing.T) {
 	<-running
 	check(t, client.Change(t.Context(), "queues:cancel", Fields{"id": added.ID}, nil))
 	<-ended
-	eventually(t, "it is cancelled", func() bool { state, _ := job(t, client, added.ID); return state == "cancelled" })
+	eventually(t, "it is cancelled", func() bool { state, _ := readJob(t, client, added.ID); return state == "cancelled" })
 }
 
 func TestAFrozenWorkerDetectsThatItsJobIsLost(t *testing.T) {
@@ -228,7 +229,7 @@ func TestJobsOfAGroupKeepTheirOrder(t *testing.T) {
 		_, err := client.Enqueue(t.Context(), "groups", []byte(payload), Group("g"), IdempotencyKey(payload), Priority(1), Delay(-time.Hour))
 		check(t, err)
 	}
-	started(t, client.Worker("groups", func(_ context.Context, job *Job) error {
+	startWorker(t, client.Worker("groups", func(_ context.Context, job *Job) error {
 		mu.Lock()
 		defer mu.Unlock()
 		order = append(order, string(job.Payload))
@@ -247,7 +248,7 @@ type logBuffer struct {
 	text strings.Builder
 }
 
-func logOf(client *Client) *logBuffer {
+func captureLog(client *Client) *logBuffer {
 	log := new(logBuffer)
 	client.log = slog.New(slog.NewTextHandler(log, nil))
 	return log
@@ -270,10 +271,10 @@ func addressOf(order map[string]*string) string { return *order["customer"] }
 func TestErrorsAndPanicsOfAHandlerAreLoggedAndReported(t *testing.T) {
 	t.Parallel()
 	client, noRoute := connect(t), errors.New("no route")
-	log, reports := logOf(client), make(chan error, 10)
+	log, reports := captureLog(client), make(chan error, 10)
 	settings := Fields{"max_attempts": 1}
 	check(t, client.Change(t.Context(), "queues:configure", Fields{"queue": "bugs", "settings": settings}, nil))
-	started(t, client.Worker("bugs", func(_ context.Context, job *Job) error {
+	startWorker(t, client.Worker("bugs", func(_ context.Context, job *Job) error {
 		if string(job.Payload) == "panic" {
 			addressOf(nil)
 		}
@@ -285,7 +286,7 @@ func TestErrorsAndPanicsOfAHandlerAreLoggedAndReported(t *testing.T) {
 	fail := func(payload string) error {
 		added, err := client.Enqueue(t.Context(), "bugs", []byte(payload))
 		check(t, err)
-		eventually(t, "it is dead", func() bool { state, _ := job(t, client, added.ID); return state == "dead" })
+		eventually(t, "it is dead", func() bool { state, _ := readJob(t, client, added.ID); return state == "dead" })
 		return <-reports
 	}
 	wants(t, fail("error"), noRoute)
@@ -319,8 +320,8 @@ func TestAWorkerLogsAnOutageOnceAndItsEnd(t *testing.T) {
 		}
 	}()
 	client := connect(t, listener.Addr().String())
-	log := logOf(client)
-	started(t, client.Worker("outage", func(context.Context, *Job) error { return nil }, Concurrency(concurrency)))
+	log := captureLog(client)
+	startWorker(t, client.Worker("outage", func(context.Context, *Job) error { return nil }, Concurrency(concurrency)))
 	eventually(t, "it is back", func() bool { return log.count("can receive jobs again") > 0 })
 	if log.count("cannot receive jobs") != 1 || log.count(listener.Addr().String()) == 0 {
 		t.Error(log.text.String())
@@ -335,7 +336,7 @@ func TestAJobThatSucceedsAfterItsVisibilityIsDone(t *testing.T) {
 	expired, expire := context.WithTimeout(t.Context(), member.Timeout)
 	defer expire()
 	running := make(chan int, 1)
-	started(t, client.Worker("late", func(_ context.Context, job *Job) error {
+	startWorker(t, client.Worker("late", func(_ context.Context, job *Job) error {
 		job.lease.mu.Lock() // the heartbeats stop, as in a frozen process
 		defer job.lease.mu.Unlock()
 		running <- job.Attempt
@@ -343,31 +344,31 @@ func TestAJobThatSucceedsAfterItsVisibilityIsDone(t *testing.T) {
 		return nil
 	}, Visibility(time.Second)))
 	first := <-running // on a stalled machine, an earlier lease may have ended before its handler began
-	eventually(t, "the visibility ends", func() bool { state, _ := job(t, client, added.ID); return state != "leased" })
+	eventually(t, "the visibility ends", func() bool { state, _ := readJob(t, client, added.ID); return state != "leased" })
 	expire()
-	eventually(t, "it is done", func() bool { state, _ := job(t, client, added.ID); return state == "done" })
-	if _, attempt := job(t, client, added.ID); attempt != first {
+	eventually(t, "it is done", func() bool { state, _ := readJob(t, client, added.ID); return state == "done" })
+	if _, attempt := readJob(t, client, added.ID); attempt != first {
 		t.Fatal(attempt, "attempts")
 	}
 }
 
 func awaitDone(t *testing.T, client *Client, id string) {
 	t.Helper()
-	eventually(t, "it is done", func() bool { state, _ := job(t, client, id); return state == "done" })
+	eventually(t, "it is done", func() bool { state, _ := readJob(t, client, id); return state == "done" })
 }
 
 func succeed(context.Context, *Job) error { return nil }
 
 func TestAnAckIsSentWithTheNextReceive(t *testing.T) {
 	t.Parallel()
-	c, direct, queue := watch(t, nil), connect(t), unique()
+	c, direct, queue := connectWatched(t, nil), connect(t), unique()
 	var last string
 	for range 3 {
 		added, err := direct.Enqueue(t.Context(), queue, []byte("a"))
 		check(t, err)
 		last = added.ID
 	}
-	stop := started(t, c.Worker(queue, succeed, Visibility(time.Hour)))
+	stop := startWorker(t, c.Worker(queue, succeed, Visibility(time.Hour)))
 	awaitDone(t, direct, last)
 	stop()
 	acks := c.seen("/v1/queues:ack")
@@ -379,7 +380,7 @@ func TestAnAckIsSentWithTheNextReceive(t *testing.T) {
 
 func TestAnAckThatIsLostWithItsReceiveIsSentAloneWhileHeartbeatsContinue(t *testing.T) {
 	t.Parallel()
-	c, direct, queue := watch(t, nil), connect(t), unique()
+	c, direct, queue := connectWatched(t, nil), connect(t), unique()
 	held, fail := context.WithCancel(t.Context())
 	defer fail()
 	c.intercept = func(w http.ResponseWriter, request string) bool {
@@ -392,10 +393,10 @@ func TestAnAckThatIsLostWithItsReceiveIsSentAloneWhileHeartbeatsContinue(t *test
 	}
 	added, err := direct.Enqueue(t.Context(), queue, []byte("a"))
 	check(t, err)
-	started(t, c.Worker(queue, succeed, Visibility(renewedTTL)))
+	startWorker(t, c.Worker(queue, succeed, Visibility(renewedTTL)))
 	eventually(t, "the ack is sent", func() bool { return len(c.seen("/v1/queues:ack")) > 0 })
-	outlast(t, direct, renewedTTL)
-	if state, _ := job(t, direct, added.ID); state != "leased" && state != "done" {
+	awaitServerTTL(t, direct, renewedTTL)
+	if state, _ := readJob(t, direct, added.ID); state != "leased" && state != "done" {
 		t.Fatal(state)
 	}
 	fail()
@@ -409,7 +410,7 @@ func TestEachTryOfAReceiveHasItsOwnNumber(t *testing.T) {
 		Sequence     int
 		LastReceived int `json:"last_received"`
 	}
-	c, tries := watch(t, nil), make(chan try, 4)
+	c, tries := connectWatched(t, nil), make(chan try, 4)
 	c.intercept = func(w http.ResponseWriter, request string) bool {
 		var got try
 		json.Unmarshal([]byte(strings.TrimPrefix(request, "/v1/queues:receive")), &got)
@@ -427,7 +428,7 @@ func TestEachTryOfAReceiveHasItsOwnNumber(t *testing.T) {
 	}
 	worker := c.Worker(unique(), succeed)
 	worker.receiveTimeout = member.Timeout
-	stop := started(t, worker)
+	stop := startWorker(t, worker)
 	eventually(t, "four tries", func() bool { return len(tries) == cap(tries) })
 	stop()
 	for i := range cap(tries) {
@@ -444,7 +445,7 @@ func TestAWorkerMakesProgressIfEveryResponseIsTooSlow(t *testing.T) {
 	check(t, err)
 	worker := client.Worker(queue, succeed, Visibility(time.Hour))
 	worker.receiveTimeout = time.Nanosecond
-	started(t, worker)
+	startWorker(t, worker)
 	awaitDone(t, client, added.ID)
 }
 
@@ -455,8 +456,8 @@ func TestAWorkerContinuesAfterARefusedAck(t *testing.T) {
 	check(t, err)
 	next, err := client.Enqueue(t.Context(), queue, []byte("b"))
 	check(t, err)
-	log := logOf(client)
-	started(t, client.Worker(queue, func(ctx context.Context, job *Job) error {
+	log := captureLog(client)
+	startWorker(t, client.Worker(queue, func(ctx context.Context, job *Job) error {
 		if job.ID != stale.ID {
 			return nil
 		}
@@ -501,7 +502,7 @@ func withLongBackoff(t *testing.T, client *Client) (queue string) {
 func awaitState(t *testing.T, client *Client, id, want string) {
 	t.Helper()
 	eventually(t, "the job is "+want, func() bool {
-		state, _ := job(t, client, id)
+		state, _ := readJob(t, client, id)
 		return state == want
 	})
 }
@@ -520,7 +521,7 @@ func TestAnErrorAfterTheTimeoutIsATimeoutUnlessItIsADecision(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			client := connect(t)
-			queue, log, reported := withLongBackoff(t, client), logOf(client), error(nil)
+			queue, log, reported := withLongBackoff(t, client), captureLog(client), error(nil)
 			worker := client.Worker(queue, func(ctx context.Context, job *Job) error {
 				<-ctx.Done()
 				if _, ok := ctx.Deadline(); !ok || !errors.Is(context.Cause(ctx), ErrJobTimeout) {
@@ -529,7 +530,7 @@ func TestAnErrorAfterTheTimeoutIsATimeoutUnlessItIsADecision(t *testing.T) {
 				return c.returns
 			}, JobTimeout(20*time.Millisecond), OnError(func(err error, _ *Job) { reported = err }))
 			worker.abandonAfter = time.Hour
-			stop := started(t, worker)
+			stop := startWorker(t, worker)
 			added, err := client.Enqueue(t.Context(), queue, nil)
 			check(t, err)
 			awaitState(t, client, added.ID, c.state)
@@ -558,7 +559,7 @@ func TestAHandlerKeepsItsJobWhileItEndsAfterItsTimeout(t *testing.T) {
 		return nil
 	}, JobTimeout(time.Millisecond), Visibility(renewedTTL))
 	worker.abandonAfter = time.Hour
-	started(t, worker)
+	startWorker(t, worker)
 	_, err := client.Enqueue(t.Context(), t.Name(), nil)
 	check(t, err)
 	running, since := <-timedOut, bootTime()
@@ -572,14 +573,14 @@ func TestAHandlerKeepsItsJobWhileItEndsAfterItsTimeout(t *testing.T) {
 func TestAHandlerThatIgnoresItsTimeoutIsAbandoned(t *testing.T) {
 	t.Parallel()
 	client, hanging, reports := connect(t), make(chan *Job, 1), make(chan error, 1)
-	queue, log := withLongBackoff(t, client), logOf(client)
+	queue, log := withLongBackoff(t, client), captureLog(client)
 	worker := client.Worker(queue, func(_ context.Context, job *Job) error {
 		hanging <- job
 		<-t.Context().Done()
 		panic("too late")
 	}, JobTimeout(time.Millisecond), OnError(func(err error, _ *Job) { reports <- err }))
 	worker.abandonAfter = time.Millisecond
-	stop := started(t, worker)
+	stop := startWorker(t, worker)
 	for range 2 { // the only slot takes the second job while the first handler hangs
 		added, err := client.Enqueue(t.Context(), queue, nil)
 		check(t, err)
@@ -599,7 +600,7 @@ func TestAHandlerThatIgnoresItsTimeoutIsAbandoned(t *testing.T) {
 func TestAJobTimeoutOfZeroSetsNoDeadline(t *testing.T) {
 	t.Parallel()
 	client, hasDeadline := connect(t), make(chan bool, 1)
-	started(t, client.Worker(t.Name(), func(ctx context.Context, _ *Job) error {
+	startWorker(t, client.Worker(t.Name(), func(ctx context.Context, _ *Job) error {
 		_, ok := ctx.Deadline()
 		hasDeadline <- ok
 		return nil
@@ -616,7 +617,7 @@ func TestACallOfAHandlerKeepsTheTimeoutOfItsClient(t *testing.T) {
 	client := connect(t)
 	away, err := New(Options{Endpoints: []string{nowhere}, Timeout: time.Millisecond})
 	check(t, err)
-	started(t, client.Worker(t.Name(), func(ctx context.Context, _ *Job) error {
+	startWorker(t, client.Worker(t.Name(), func(ctx context.Context, _ *Job) error {
 		away.Get(ctx, "a") // under the job's deadline, this would outlast the test's wait
 		return nil
 	}, Grace(0)))
@@ -633,7 +634,7 @@ func TestJobsNeedNoTracerAndNoOtherModule(t *testing.T) {
 		t.Errorf("the client has a dependency:\n%s", module)
 	}
 	client, jobs := connect(t), make(chan *Job, 1)
-	started(t, client.Worker(t.Name(), func(_ context.Context, job *Job) error {
+	startWorker(t, client.Worker(t.Name(), func(_ context.Context, job *Job) error {
 		jobs <- job
 		return nil
 	}))

@@ -94,7 +94,7 @@ func TestAStoppedProgramDoesNotWaitForAServer(t *testing.T) {
 	ctx, stop := context.WithCancel(t.Context())
 	lock, err := client.Lock(ctx, "parted", TTL(time.Hour))
 	check(t, err)
-	way.set(0, true)
+	way.setSilent(true)
 	released, direct := make(chan error, 1), connect(t)
 	go func() { released <- lock.Release(ctx) }()
 	eventually(t, "the release has arrived", func() bool {
@@ -149,7 +149,7 @@ func TestALockGrantedAfterALongWaitHasTimeLeft(t *testing.T) {
 		granted <- err
 	}()
 	awaitWaiters(t, client, "late", 1)
-	outlast(t, client, renewedTTL)
+	awaitServerTTL(t, client, renewedTTL)
 	check(t, holder.Release(ctx))
 	check(t, <-granted)
 	// The session's first TTL has passed, so it is still valid only if it was renewed during the
@@ -181,7 +181,7 @@ func TestAWaiterIsServedInOrderAndRenewedMeanwhile(t *testing.T) {
 	awaitWaiters(t, client, "queue", 1)
 	go wait("second")
 	awaitWaiters(t, client, "queue", 2)
-	outlast(t, client, renewedTTL)
+	awaitServerTTL(t, client, renewedTTL)
 	check(t, holder.Release(ctx))
 	if one, two := <-got, <-got; one != "first" || two != "second" {
 		t.Fatal(one, two)
@@ -199,7 +199,7 @@ func TestACallerThatStopsWaitingLeavesTheQueue(t *testing.T) {
 		"own session":   func(ctx context.Context) (*Lock, error) { return client.Lock(ctx, "left", TTL(time.Hour), Forever) },
 		"given session": func(ctx context.Context) (*Lock, error) { return session.Lock(ctx, "left", Forever) },
 	} {
-		ctx, expire := expiring(t)
+		ctx, expire := expiringContext(t)
 		failed := make(chan error)
 		go func() { _, err := lock(ctx); failed <- err }()
 		awaitWaiters(t, client, "left", 1)
@@ -239,7 +239,7 @@ func startWaiting(ctx context.Context, t *testing.T, client *Client, name string
 
 func TestALockThatHasToWaitTakesOneCallAndItsReleaseAnother(t *testing.T) {
 	t.Parallel()
-	c, name := watch(t, nil), unique()
+	c, name := connectWatched(t, nil), unique()
 	holder, err := connect(t).Lock(t.Context(), name, TTL(time.Hour))
 	check(t, err)
 	_, ended := startWaiting(t.Context(), t, c.Client, name)
@@ -276,14 +276,14 @@ func TestAWaitWhoseSessionIsEndedIsLost(t *testing.T) {
 
 func TestAWaitThatReachesNoServerIsUnavailable(t *testing.T) {
 	t.Parallel()
-	_, err := unreachable(t).Lock(t.Context(), "a", TTL(time.Hour), Forever)
+	_, err := unreachableClient(t).Lock(t.Context(), "a", TTL(time.Hour), Forever)
 	wants(t, err, ErrUnavailable)
 }
 
 func TestTheFirstTryOfAWaitIsShortInCaseItsMemberIsSilent(t *testing.T) {
 	t.Parallel()
 	way := startProxy(t)
-	way.set(0, true)
+	way.setSilent(true)
 	client := connect(t, way.Addr().String(), address)
 	client.waitTry = time.Hour
 	client.current.Store(0)
@@ -298,7 +298,7 @@ func TestAGrantAfterTheDeadlineCountsOnlyIfANewRenewalSucceeds(t *testing.T) {
 	for _, wanted := range []error{nil, ErrLost} {
 		t.Run(fmt.Sprint(wanted), func(t *testing.T) {
 			t.Parallel()
-			c, name, direct := watch(t, nil), unique(), connect(t)
+			c, name, direct := connectWatched(t, nil), unique(), connect(t)
 			held, forward := context.WithCancel(t.Context())
 			defer forward()
 			c.intercept = func(w http.ResponseWriter, request string) bool {
@@ -320,7 +320,7 @@ func TestAGrantAfterTheDeadlineCountsOnlyIfANewRenewalSucceeds(t *testing.T) {
 				ended <- err
 			}()
 			eventually(t, "a renewal is sent", func() bool { return len(c.seen("/v1/sessions:renew")) > 0 })
-			outlast(t, direct, renewedTTL)
+			awaitServerTTL(t, direct, renewedTTL)
 			forward()
 			wants(t, <-ended, wanted)
 		})
@@ -444,7 +444,7 @@ func TestManyWaitsDoNotHoldUpRenewals(t *testing.T) {
 
 func TestTimesThatMakeNoSenseAreRefusedBeforeSending(t *testing.T) {
 	t.Parallel()
-	client := unreachable(t)
+	client := unreachableClient(t)
 	for _, option := range []LockOption{TTL(15), TTL(-time.Second), TTL(48 * time.Hour), Wait(-1), Wait(10)} {
 		_, err := client.Lock(t.Context(), "a", option)
 		wants(t, err, ErrInvalid)

@@ -223,9 +223,9 @@ func TestNoErrorBreaksTheWorker(t *testing.T) {
 	}
 
 	for _, end := range ends {
-		wantsDead(t, working(t, client, func(context.Context, *Job) error { return end() }), "")
+		wantsDead(t, startJob(t, client, func(context.Context, *Job) error { return end() }), "")
 
-		added := working(t, client, Returning(func(ctx context.Context, job *Job) (string, error) {
+		added := startJob(t, client, Returning(func(ctx context.Context, job *Job) (string, error) {
 			return Step(ctx, job, "charge", func(context.Context, Attempt) (string, error) { return "", end() }, Retry)
 		}))
 		wantsDead(t, added, "")

@@ -47,7 +47,7 @@ func TestKeysMadeByMistakeAreRefusedBeforeAnyRequest(t *testing.T) {
 			t.Errorf("%q: %v", one.Key, err)
 		}
 	}
-	client, id := unreachable(t), new(int)
+	client, id := unreachableClient(t), new(int)
 	for _, key := range []Key{nil, id, struct{ ID int }{7}, []string{"a"}, 0.5, math.NaN(), true, uuid{}, Effect{},
 		map[string]bool{"a": true}, time.Now(), fmt.Sprint("user-", id), fmt.Sprint("user-", nil)} {
 		for _, key := range []Key{key, Effect{"type": "welcome", "user": key}} {

@@ -143,7 +143,7 @@ func TestATransactionIsWholeOrNothing(t *testing.T) {
 		t.Fatal(record, held, err)
 	}
 	var delivered Job
-	started(t, client.Worker("txn/tickets", func(ctx context.Context, job *Job) error {
+	startWorker(t, client.Worker("txn/tickets", func(ctx context.Context, job *Job) error {
 		_, err := client.Transaction().Then(OpAck(job), OpPut("txn/printed", string(job.Payload))).Commit(ctx)
 		delivered.ID = job.ID
 		return err

@@ -4,9 +4,15 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"net"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
 	"os"
-	"sync"
+	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -30,6 +36,7 @@ func TestMain(m *testing.M) {
 		os.Exit(1)
 	}
 	address = at
+
 	code := m.Run()
 	stop()
 	os.Exit(code)
@@ -41,6 +48,7 @@ func connect(t *testing.T, endpoints ...string) *Client {
 	if len(endpoints) == 0 {
 		endpoints = []string{address}
 	}
+
 	client, err := New(Options{Endpoints: endpoints, Timeout: member.Timeout})
 	check(t, err)
 	client.releaseTimeout = member.Timeout
@@ -48,15 +56,15 @@ func connect(t *testing.T, endpoints ...string) *Client {
 	return client
 }
 
-// unreachable returns a client without a server, which gives up after the default time.
-func unreachable(t *testing.T) *Client {
+// unreachableClient returns a client without a server, which gives up after the default time.
+func unreachableClient(t *testing.T) *Client {
 	client, err := New(Options{Endpoints: []string{nowhere}})
 	check(t, err)
 	return client
 }
 
-// expiring returns a context whose deadline passes when expire is called.
-func expiring(t *testing.T) (ctx context.Context, expire func()) {
+// expiringContext returns a context whose deadline passes when expire is called.
+func expiringContext(t *testing.T) (ctx context.Context, expire func()) {
 	ctx, expire = context.WithCancel(t.Context())
 	return deadline{ctx}, expire
 }
@@ -73,11 +81,12 @@ func (d deadline) Err() error {
 	return nil
 }
 
-// outlast waits for one TTL on the server's clock, by letting a new session expire.
-func outlast(t *testing.T, client *Client, ttl time.Duration) {
+// awaitServerTTL waits for one TTL on the server's clock, by letting a new session expire.
+func awaitServerTTL(t *testing.T, client *Client, ttl time.Duration) {
 	t.Helper()
 	var canary sessionCreated
 	check(t, client.Change(t.Context(), "sessions:create", Fields{"ttl_ms": ttl.Milliseconds()}, &canary))
+
 	eventually(t, "the TTL has passed", func() bool {
 		return errors.Is(client.Read(t.Context(), "sessions:get", Fields{"id": canary.ID}, nil), ErrNotFound)
 	})
@@ -108,6 +117,9 @@ func awaitWaiters(t *testing.T, client *Client, name string, count int) {
 	})
 }
 
+// unique returns a name that no other test, or run of this test, uses.
+func unique() string { return fmt.Sprint("batch/", randomID()) }
+
 func check(t *testing.T, err error) {
 	t.Helper()
 	if err != nil {
@@ -136,17 +148,17 @@ func eventually(t *testing.T, description string, happened func() bool) {
 // proxy forwards connections to the server, and can lose responses.
 type proxy struct {
 	net.Listener
-	mu       sync.Mutex
-	lose     int  // the number of responses to drop, closing their connections
-	isSilent bool // forward requests, but drop responses
+	losesNext atomic.Bool
+	isSilent  atomic.Bool
 }
 
 func startProxy(t *testing.T) *proxy {
 	t.Helper()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	check(t, err)
-	p := &proxy{Listener: listener}
 	t.Cleanup(func() { listener.Close() })
+
+	p := &proxy{Listener: listener}
 	go func() {
 		for {
 			caller, err := listener.Accept()
@@ -159,6 +171,12 @@ func startProxy(t *testing.T) *proxy {
 	return p
 }
 
+// loseNextResponse drops one response, and closes its connection.
+func (p *proxy) loseNextResponse() { p.losesNext.Store(true) }
+
+// setSilent makes the proxy forward requests, but drop all responses.
+func (p *proxy) setSilent(isSilent bool) { p.isSilent.Store(isSilent) }
+
 func (p *proxy) serve(caller net.Conn) {
 	defer caller.Close()
 	server, err := net.Dial("tcp", address)
@@ -166,40 +184,41 @@ func (p *proxy) serve(caller net.Conn) {
 		return
 	}
 	defer server.Close()
+
+	// Requests always reach the server.
 	go func() {
-		buffer := make([]byte, 64<<10)
-		for {
-			n, err := caller.Read(buffer)
-			if err != nil {
-				server.Close()
-				return
-			}
-			server.Write(buffer[:n])
-		}
+		io.Copy(server, caller)
+		server.Close()
 	}()
+
 	buffer := make([]byte, 64<<10)
 	for {
 		n, err := server.Read(buffer)
-		if err != nil {
+		if err != nil || p.losesNext.Swap(false) {
 			return
 		}
-		p.mu.Lock()
-		isLost, isSilent := p.lose > 0, p.isSilent
-		if isLost {
-			p.lose--
-		}
-		p.mu.Unlock()
-		if isLost {
-			return
-		}
-		if !isSilent {
+		if !p.isSilent.Load() {
 			caller.Write(buffer[:n])
 		}
 	}
 }
 
-func (p *proxy) set(lose int, isSilent bool) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.lose, p.isSilent = lose, isSilent
+// startRefusingProxy returns an endpoint that forwards each call, unless refuse returns a code.
+func startRefusingProxy(t *testing.T, refuse func(call, body string) Code) string {
+	forward := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: address})
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		body, _ := io.ReadAll(r.Body)
+		code := refuse(strings.TrimPrefix(r.URL.Path, "/v1/"), string(body))
+		if code == "" {
+			r.Body = io.NopCloser(strings.NewReader(string(body)))
+			forward.ServeHTTP(w, r)
+			return
+		}
+
+		w.Header().Set("Content-Type", mediaProblem)
+		w.WriteHeader(http.StatusServiceUnavailable)
+		fmt.Fprintf(w, `{"code": %q, "outcome": "not_applied", "retryable": true}`, code)
+	}))
+	t.Cleanup(server.Close)
+	return server.URL
 }

@@ -28,19 +28,21 @@ type watchedClient struct {
 	intercept func(w http.ResponseWriter, request string) bool
 }
 
-// watch starts the proxy. onBatch handles batches, unless it is nil.
-func watch(t *testing.T, onBatch func(server http.Handler, w http.ResponseWriter, r *http.Request)) *watchedClient {
+// connectWatched starts the proxy. onBatch handles batches, unless it is nil.
+func connectWatched(t *testing.T, onBatch func(server http.Handler, w http.ResponseWriter, r *http.Request)) *watchedClient {
 	c := &watchedClient{}
 	server := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: address})
 	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		body, _ := io.ReadAll(r.Body)
 		r.Body = io.NopCloser(bytes.NewReader(body))
+
 		request := r.URL.Path + " " + string(body)
 		c.mu.Lock()
 		if !slices.Contains(c.requests, request) {
 			c.requests = append(c.requests, request)
 		}
 		c.mu.Unlock()
+
 		if c.intercept != nil && c.intercept(w, request) {
 			return
 		}
@@ -51,6 +53,7 @@ func watch(t *testing.T, onBatch func(server http.Handler, w http.ResponseWriter
 		}
 	}))
 	t.Cleanup(proxy.Close)
+
 	c.Client = connect(t, proxy.URL)
 	c.batcher = c.batchers[batchLane{proxy.URL, false}]
 	return c
@@ -82,6 +85,7 @@ func (c *watchedClient) start(t *testing.T, call func() error) (result func() er
 		defer c.batcher.mu.Unlock()
 		return len(c.batcher.queue)
 	}
+
 	before, done := queued(), make(chan error, 1)
 	go func() { done <- call() }()
 	eventually(t, "the call is in the queue", func() bool { return queued() > before })
@@ -92,12 +96,9 @@ func (c *watchedClient) startPut(ctx context.Context, t *testing.T, key string, 
 	return c.start(t, func() error { _, err := c.Put(ctx, key, "1", options...); return err })
 }
 
-// unique returns a name that no other test, or run of this test, uses.
-func unique() string { return fmt.Sprint("batch/", randomID()) }
-
 func TestCallsShareARequestAndEachGetsItsOwnResponse(t *testing.T) {
 	t.Parallel()
-	ctx, c, key := t.Context(), watch(t, nil), unique()
+	ctx, c, key := t.Context(), connectWatched(t, nil), unique()
 	_, err := c.Put(ctx, key, "grün")
 	check(t, err)
 	resume := c.pause()
@@ -116,7 +117,7 @@ func TestCallsShareARequestAndEachGetsItsOwnResponse(t *testing.T) {
 
 func TestCallsThatMayWaitForTheStoreHaveTheirOwnQueue(t *testing.T) {
 	t.Parallel()
-	ctx, c := t.Context(), watch(t, nil)
+	ctx, c := t.Context(), connectWatched(t, nil)
 	c.batcher = c.batchers[batchLane{c.endpoints[0], true}]
 	resume := c.pause()
 	begin := c.start(t, func() error { return c.Change(ctx, "idempotency:begin", Fields{"key": unique()}, nil) })
@@ -128,7 +129,7 @@ func TestCallsThatMayWaitForTheStoreHaveTheirOwnQueue(t *testing.T) {
 func TestACallerThatGivesUpDoesNotAffectTheOthers(t *testing.T) {
 	t.Parallel()
 	arrived, respond := make(chan struct{}), make(chan struct{})
-	c := watch(t, func(server http.Handler, w http.ResponseWriter, r *http.Request) {
+	c := connectWatched(t, func(server http.Handler, w http.ResponseWriter, r *http.Request) {
 		close(arrived)
 		select {
 		case <-respond:
@@ -156,7 +157,7 @@ func TestACallerThatGivesUpDoesNotAffectTheOthers(t *testing.T) {
 
 func TestSlowRequestsDoNotBlockLaterCalls(t *testing.T) {
 	t.Parallel()
-	c := watch(t, nil)
+	c := connectWatched(t, nil)
 	c.batcher.flights = flightsMax // simulates requests that never finish
 	_, _, err := c.batcher.exchange(t.Context(), "kv:get", []byte(`{"key": "later"}`))
 	check(t, err)
@@ -164,7 +165,7 @@ func TestSlowRequestsDoNotBlockLaterCalls(t *testing.T) {
 
 func TestAfterALostBatchEachCallIsRetriedAndHappensOnce(t *testing.T) {
 	t.Parallel()
-	c := watch(t, func(server http.Handler, _ http.ResponseWriter, r *http.Request) {
+	c := connectWatched(t, func(server http.Handler, _ http.ResponseWriter, r *http.Request) {
 		server.ServeHTTP(httptest.NewRecorder(), r)
 		panic(http.ErrAbortHandler)
 	})
@@ -181,7 +182,7 @@ func TestAfterALostBatchEachCallIsRetriedAndHappensOnce(t *testing.T) {
 
 func TestIfBatchesAreUnknownTheCallsAreSentAlone(t *testing.T) {
 	t.Parallel()
-	c := watch(t, func(_ http.Handler, w http.ResponseWriter, _ *http.Request) {
+	c := connectWatched(t, func(_ http.Handler, w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Type", mediaProblem)
 		w.WriteHeader(http.StatusNotFound)
 		fmt.Fprint(w, `{"code": "NOT_FOUND"}`)
@@ -208,7 +209,7 @@ func TestWaitsAndLongCallsAreNotBatched(t *testing.T) {
 func TestAFreeLockTakesOneRoundTrip(t *testing.T) {
 	t.Parallel()
 	for _, wait := range []Wait{0, Forever} {
-		c := watch(t, nil)
+		c := connectWatched(t, nil)
 		lock, err := c.Lock(t.Context(), unique(), TTL(time.Hour), wait)
 		check(t, err)
 		if all := c.seen("/"); len(all) != 1 {
@@ -223,13 +224,13 @@ func TestALockWhoseGrantWasNotReceivedIsFreed(t *testing.T) {
 	way, name, other := startProxy(t), unique(), connect(t)
 	client := connect(t, way.Addr().String())
 	isHeld := func() bool { _, _, err := other.GetLeader(t.Context(), name); return err == nil }
-	way.set(0, true)
+	way.setSilent(true)
 	ctx, cancel := context.WithCancel(t.Context())
 	failed := make(chan error, 1)
 	go func() { _, err := client.Lock(ctx, name, TTL(time.Hour)); failed <- err }()
 	eventually(t, "it is granted", isHeld)
 	cancel()
 	wants(t, <-failed, ErrUnknown)
-	way.set(0, false)
+	way.setSilent(false)
 	eventually(t, "it is free", func() bool { return !isHeld() })
 }

@@ -19,7 +19,7 @@ func TestALostResponseIsRetriedWithTheSameID(t *testing.T) {
 	ctx, p := t.Context(), startProxy(t)
 	client := connect(t, p.Addr().String())
 	for i := range 5 {
-		p.set(1, false)
+		p.loseNextResponse()
 		var reply struct{ Counter struct{ Value string } }
 		check(t, client.Change(ctx, "counters:add", Fields{"name": "lost-responses", "delta": 1}, &reply))
 		if reply.Counter.Value != strconv.Itoa(i+1) {
@@ -32,8 +32,8 @@ func TestAChangeWithoutAResponseIsUnknownUnlessItWasNotSent(t *testing.T) {
 	t.Parallel()
 	p := startProxy(t)
 	client := connect(t, p.Addr().String())
-	p.set(0, true)
-	ctx, expire := expiring(t)
+	p.setSilent(true)
+	ctx, expire := expiringContext(t)
 	failed, direct := make(chan error), connect(t)
 	go func() { _, err := client.Put(ctx, "unknown", "1"); failed <- err }()
 	eventually(t, "it has arrived", func() bool { _, err := direct.Get(t.Context(), "unknown"); return err == nil })
@@ -44,7 +44,7 @@ func TestAChangeWithoutAResponseIsUnknownUnlessItWasNotSent(t *testing.T) {
 	_, err = client.Get(ctx, "unknown")
 	wants(t, err, ErrUnavailable) // a read changes nothing, so its outcome is never unknown
 
-	_, err = unreachable(t).Put(t.Context(), "unsent", "1")
+	_, err = unreachableClient(t).Put(t.Context(), "unsent", "1")
 	wants(t, err, ErrUnavailable)
 	if errors.Is(err, ErrUnknown) || !strings.Contains(err.Error(), "refused") {
 		t.Fatal(err)
@@ -61,7 +61,7 @@ func TestAnUnavailableStoreIsA503WithoutItsAddress(t *testing.T) {
 
 func TestAResponseFromAnotherServiceIsIgnored(t *testing.T) {
 	t.Parallel()
-	ctx, expire := expiring(t)
+	ctx, expire := expiringContext(t)
 	var requests atomic.Int32
 	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		// A retry shows that the client has not accepted the response.
@@ -100,7 +100,7 @@ func TestAnotherClusterGetsNoSecondChange(t *testing.T) {
 func TestAnotherEndpointIsTried(t *testing.T) {
 	t.Parallel()
 	p := startProxy(t)
-	p.set(0, true)
+	p.setSilent(true)
 	client := connect(t, nowhere, p.Addr().String(), address)
 	_, err := client.Put(t.Context(), "endpoints", "1")
 	check(t, err)

@@ -4,41 +4,17 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
-	"fmt"
 	"io"
 	"net/http"
 	"net/http/httptest"
-	"net/http/httputil"
-	"net/url"
-	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
 )
 
-// intercepting returns an endpoint that forwards each call, unless refuse returns a code for it.
-func intercepting(t *testing.T, refuse func(call, body string) Code) string {
-	forward := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: address})
-	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		body, _ := io.ReadAll(r.Body)
-		code := refuse(strings.TrimPrefix(r.URL.Path, "/v1/"), string(body))
-		if code == "" {
-			r.Body = io.NopCloser(strings.NewReader(string(body)))
-			forward.ServeHTTP(w, r)
-			return
-		}
-
-		w.Header().Set("Content-Type", mediaProblem)
-		w.WriteHeader(http.StatusServiceUnavailable)
-		fmt.Fprintf(w, `{"code": %q, "outcome": "not_applied", "retryable": true}`, code)
-	}))
-	t.Cleanup(server.Close)
-	return server.URL
-}
-
 var errNoStore = &RefusedError{Code: ErrStoreUnavailable}
 
-func begun(t *testing.T, work begunWork) *begunWork {
+func beginTestWork(t *testing.T, work begunWork) *begunWork {
 	ctx, end := beginWork(t.Context(), work)
 	t.Cleanup(end)
 	return begunWorkOf(ctx)
@@ -46,7 +22,7 @@ func begun(t *testing.T, work begunWork) *begunWork {
 
 // retrierIn returns the state of a change with the default timeout.
 func retrierIn(t *testing.T, work *begunWork, now time.Duration) *retrier {
-	r := unreachable(t).newRetrier(t.Context(), request{id: &requestID{}}, work, now)
+	r := unreachableClient(t).newRetrier(t.Context(), request{id: &requestID{}}, work, now)
 	return &r
 }
 
@@ -62,7 +38,7 @@ func failTries(r *retrier, sent bool, err error) time.Duration {
 
 func TestOnlyBegunWorkWaitsAndOnlyForAnOutage(t *testing.T) {
 	t.Parallel()
-	inJob := begun(t, begunWork{jobID: "1"})
+	inJob := beginTestWork(t, begunWork{jobID: "1"})
 	stopped := *inJob
 	ctx, cancel := context.WithCancel(t.Context())
 	stopped.ctx = ctx
@@ -81,7 +57,7 @@ func TestOnlyBegunWorkWaitsAndOnlyForAnOutage(t *testing.T) {
 		"a proxy's 401": {inJob, true, notFromTenure(401), ErrUnknown, 5 * time.Second},
 		"untrusted":     {inJob, false, &tls.CertificateVerificationError{}, ErrUnavailable, 5 * time.Second},
 		"stopped job":   {&stopped, false, io.EOF, ErrUnavailable, 5 * time.Second},
-		"once":          {begun(t, begunWork{}), false, io.EOF, ErrUnavailable, onceWaitMax},
+		"once":          {beginTestWork(t, begunWork{}), false, io.EOF, ErrUnavailable, onceWaitMax},
 	} {
 		r := retrierIn(t, c.work, 0)
 		end := failTries(r, c.sent, c.cause)
@@ -102,7 +78,7 @@ func TestAnUnavailableStoreSaysNothingAboutAnEarlierTry(t *testing.T) {
 
 func TestALeaseCountsFromTheFirstTryThatMayHaveBeenApplied(t *testing.T) {
 	t.Parallel()
-	r := retrierIn(t, begun(t, begunWork{jobID: "1"}), 0)
+	r := retrierIn(t, beginTestWork(t, begunWork{jobID: "1"}), 0)
 	for i, err := range []error{errNoStore, io.EOF, io.EOF} {
 		now := time.Duration(i) * time.Minute
 		r.beginTry(now)
@@ -153,7 +129,7 @@ func TestTheCallsOfARequestShareOneLimit(t *testing.T) {
 
 func TestAnUnavailableStoreIsTriedAtTheNextMember(t *testing.T) {
 	t.Parallel()
-	cutOff := intercepting(t, func(string, string) Code { return ErrStoreUnavailable })
+	cutOff := startRefusingProxy(t, func(string, string) Code { return ErrStoreUnavailable })
 	_, err := connect(t, cutOff, address).Enqueue(t.Context(), unique(), nil)
 	check(t, err)
 }
@@ -161,7 +137,7 @@ func TestAnUnavailableStoreIsTriedAtTheNextMember(t *testing.T) {
 func TestACallOfAHandlerOutlastsTheDefaultTimeout(t *testing.T) {
 	t.Parallel()
 	var tries atomic.Int32
-	other, err := New(Options{Endpoints: []string{intercepting(t, func(string, string) Code {
+	other, err := New(Options{Endpoints: []string{startRefusingProxy(t, func(string, string) Code {
 		if tries.Add(1)%4 != 0 {
 			return ErrStoreUnavailable
 		}
@@ -170,7 +146,7 @@ func TestACallOfAHandlerOutlastsTheDefaultTimeout(t *testing.T) {
 	check(t, err)
 	other.timeout = time.Millisecond
 
-	added := working(t, connect(t), func(ctx context.Context, _ *Job) error {
+	added := startJob(t, connect(t), func(ctx context.Context, _ *Job) error {
 		child, err := other.Enqueue(ctx, unique(), nil)
 		check(t, err)
 		wants(t, child.Result(ctx, nil, Wait(time.Millisecond)), ErrInFlight)
@@ -188,7 +164,7 @@ func TestAContextThatOutlivesItsWorkDoesNotWait(t *testing.T) {
 	})
 	check(t, err)
 
-	other := unreachable(t)
+	other := unreachableClient(t)
 	other.timeout = time.Millisecond
 	_, err = other.Get(kept, "key")
 	wants(t, err, ErrUnavailable)
@@ -200,7 +176,7 @@ func TestAnUndecidedOnceUsesAnAttemptOfItsJob(t *testing.T) {
 	client.Once(t.Context(), key, failing(io.EOF))
 
 	undecided := Settle(func(context.Context, UnknownAttempt) (Verdict, error) { return Undecided(), nil })
-	added := working(t, client, func(ctx context.Context, _ *Job) error {
+	added := startJob(t, client, func(ctx context.Context, _ *Job) error {
 		_, err := client.Once(ctx, key, returning("paid"), undecided)
 		return err
 	})
@@ -238,7 +214,7 @@ func TestAWriteOfKeysIsRepeatedOnlyUntilItsLockIsLost(t *testing.T) {
 func TestAWorkerEndsOnlyIfItsLoginIsRefusedTwice(t *testing.T) {
 	t.Parallel()
 	var tries atomic.Int32
-	client := connect(t, intercepting(t, func(call, _ string) Code {
+	client := connect(t, startRefusingProxy(t, func(call, _ string) Code {
 		if call == "queues:receive" {
 			tries.Add(1)
 		}

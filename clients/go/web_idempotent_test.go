@@ -22,18 +22,21 @@ type shop struct {
 	runs atomic.Int32
 }
 
+// openShop serves a protected handler, and counts its runs. The header X-User names the caller.
 func openShop(t *testing.T, serve http.HandlerFunc, options ...IdempotentOption) *shop {
 	s := new(shop)
 	counted := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		s.runs.Add(1)
 		serve(w, r)
 	})
+
 	caller := func(r *http.Request) string { return r.Header.Get("X-User") }
 	s.Server = httptest.NewServer(connect(t).Idempotent(caller, options...)(counted))
 	t.Cleanup(s.Close)
 	return s
 }
 
+// ask posts a request, and returns its status, body and headers. The key "-" is not sent.
 func (s *shop) ask(t *testing.T, path, user, key, body string) (int, string, http.Header) {
 	t.Helper()
 	ask, err := http.NewRequest("POST", s.URL+path, strings.NewReader(body))
@@ -42,9 +45,11 @@ func (s *shop) ask(t *testing.T, path, user, key, body string) (int, string, htt
 	if key != "-" {
 		ask.Header.Set("Idempotency-Key", key)
 	}
+
 	response, err := http.DefaultClient.Do(ask)
 	check(t, err)
 	defer response.Body.Close()
+
 	text, err := io.ReadAll(response.Body)
 	check(t, err)
 	return response.StatusCode, string(text), response.Header

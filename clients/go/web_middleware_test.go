@@ -36,6 +36,7 @@ func serve(t *testing.T, handle http.HandlerFunc, layers ...layer) string {
 	for _, wrap := range slices.Backward(layers) {
 		handler = wrap(handler)
 	}
+
 	server := httptest.NewUnstartedServer(handler)
 	server.Config.ErrorLog = log.New(io.Discard, "", 0)
 	server.Start()
@@ -43,7 +44,7 @@ func serve(t *testing.T, handle http.HandlerFunc, layers ...layer) string {
 	return server.URL
 }
 
-func around(do func(w http.ResponseWriter, r *http.Request, next http.Handler)) layer {
+func layerOf(do func(w http.ResponseWriter, r *http.Request, next http.Handler)) layer {
 	return func(next http.Handler) http.Handler {
 		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { do(w, r, next) })
 	}
@@ -80,6 +81,7 @@ func send(request *http.Request) received {
 		return received{}
 	}
 	defer response.Body.Close()
+
 	body, err := io.ReadAll(response.Body)
 	if err != nil {
 		return received{}
@@ -91,7 +93,7 @@ func post(t *testing.T, url, body string, headers ...string) received {
 	return send(newRequest(t, "POST", url, strings.NewReader(body), headers...))
 }
 
-func created(runs *atomic.Int32) http.HandlerFunc {
+func createOrder(runs *atomic.Int32) http.HandlerFunc {
 	return func(w http.ResponseWriter, _ *http.Request) {
 		w.WriteHeader(201)
 		fmt.Fprint(w, "order ", runs.Add(1))
@@ -121,22 +123,22 @@ func transactions(firstFails bool) map[string]layer {
 		body.WriteTo(w)
 	}
 	return map[string]layer{
-		"buffer": around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+		"buffer": layerOf(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
 			buffer := &bufferedWriter{ResponseWriter: w}
 			next.ServeHTTP(buffer, r)
 			reply(w, buffer.status, &buffer.body)
 		}),
-		"recorder": around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+		"recorder": layerOf(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
 			buffer := httptest.NewRecorder()
 			next.ServeHTTP(buffer, r)
 			reply(w, buffer.Code, buffer.Body)
 		}),
-		"late error": around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+		"late error": layerOf(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
 			if next.ServeHTTP(w, r); fails() {
 				http.Error(w, "the commit failed", 500)
 			}
 		}),
-		"late panic": around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+		"late panic": layerOf(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
 			if next.ServeHTTP(w, r); fails() {
 				panic("the commit failed")
 			}
@@ -156,7 +158,7 @@ func TestAResponseIsStoredOnlyIfItsCommitSucceeds(t *testing.T) {
 						layers = []layer{WrapServer, transaction, protect(t)}
 					}
 					var runs atomic.Int32
-					url := serve(t, created(&runs), layers...)
+					url := serve(t, createOrder(&runs), layers...)
 					first, retry := post(t, url, ""), post(t, url, "")
 					isRight := first.status == 201 && retry.status == 201 && retry.body == "order 1"
 					if fails {
@@ -174,7 +176,7 @@ func TestAResponseIsStoredOnlyIfItsCommitSucceeds(t *testing.T) {
 func TestARetryGetsTheErrorOfACommitEvenIfItHasTheStatusOfTheSuccess(t *testing.T) {
 	t.Parallel()
 	var commits, runs atomic.Int32
-	transaction := around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+	transaction := layerOf(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
 		buffer := &bufferedWriter{ResponseWriter: w}
 		if next.ServeHTTP(buffer, r); commits.Add(1) == 1 {
 			w.Header().Set("Location", "/sorry")
@@ -199,12 +201,12 @@ func TestARetryGetsTheErrorOfACommitEvenIfItHasTheStatusOfTheSuccess(t *testing.
 
 func TestWrapServerCoversAKeyThatMiddlewareSets(t *testing.T) {
 	t.Parallel()
-	webhook := around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+	webhook := layerOf(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
 		r.Header.Set("Idempotency-Key", r.Header.Get("Webhook-Id"))
 		next.ServeHTTP(w, r)
 	})
 	var runs atomic.Int32
-	url := serve(t, created(&runs), WrapServer, transactions(true)["late error"], webhook, protect(t))
+	url := serve(t, createOrder(&runs), WrapServer, transactions(true)["late error"], webhook, protect(t))
 	deliver := func(id string) received {
 		request := newRequest(t, "POST", url, strings.NewReader("paid"), "Webhook-Id", id)
 		request.Header.Del("Idempotency-Key")
@@ -253,7 +255,7 @@ func TestNothingRunsBehindABufferWithoutWrapServer(t *testing.T) {
 	t.Parallel()
 	for _, name := range []string{"buffer", "recorder"} {
 		var runs atomic.Int32
-		got := post(t, serve(t, created(&runs), transactions(false)[name], protect(t)), "")
+		got := post(t, serve(t, createOrder(&runs), transactions(false)[name], protect(t)), "")
 		if got.status != 500 || !strings.Contains(got.body, "tenure.WrapServer") || runs.Load() != 0 {
 			t.Error(name, got, runs.Load())
 		}
@@ -263,7 +265,7 @@ func TestNothingRunsBehindABufferWithoutWrapServer(t *testing.T) {
 func TestAnErrorThatOuterMiddlewareWritesIsStored(t *testing.T) {
 	t.Parallel()
 	// Frameworks write the errors that handlers return or throw after all middleware has ended.
-	writesErrors := around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+	writesErrors := layerOf(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
 		defer func() {
 			recover()
 			http.Error(w, "no such item", 404)
@@ -294,7 +296,7 @@ func TestAnErrorThatOuterMiddlewareWritesIsStored(t *testing.T) {
 
 func TestARequestWhoseDeadlineHasPassedLeavesNothingToDecide(t *testing.T) {
 	t.Parallel()
-	late := around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+	late := layerOf(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
 		if r.Header.Get("X-Retry") == "" {
 			ctx, cancel := context.WithTimeout(r.Context(), 0)
 			defer cancel()
@@ -313,7 +315,7 @@ func TestTheOutcomeIsUnknownAfterATimeoutOfOuterMiddleware(t *testing.T) {
 	timedOut, expire := make(chan bool), make(chan context.CancelFunc, 1)
 	timeout := func(next http.Handler) http.Handler {
 		limited := http.TimeoutHandler(next, time.Hour, "")
-		return around(func(w http.ResponseWriter, r *http.Request, _ http.Handler) {
+		return layerOf(func(w http.ResponseWriter, r *http.Request, _ http.Handler) {
 			if r.Header.Get("X-Retry") != "" {
 				next.ServeHTTP(w, r)
 			} else {
@@ -338,7 +340,7 @@ func TestTheOutcomeIsUnknownAfterATimeoutOfOuterMiddleware(t *testing.T) {
 func TestAHandlerKeepsTheDeadlineOfOuterMiddleware(t *testing.T) {
 	t.Parallel()
 	deadline := time.Now().Add(time.Hour)
-	limits := around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+	limits := layerOf(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
 		ctx, cancel := context.WithDeadline(r.Context(), deadline)
 		defer cancel()
 		next.ServeHTTP(w, r.WithContext(ctx))
@@ -354,7 +356,7 @@ func TestAHandlerKeepsTheDeadlineOfOuterMiddleware(t *testing.T) {
 
 func TestABrokenResponseIsNotReplayed(t *testing.T) {
 	t.Parallel()
-	recovers := around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+	recovers := layerOf(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
 		defer func() { recover() }()
 		next.ServeHTTP(w, r)
 	})
@@ -449,7 +451,7 @@ func (g gzipWriter) Write(part []byte) (int, error) { return g.compressed.Write(
 // usualMiddleware does CORS, compression, request ids, sessions and security headers.
 func usualMiddleware() layer {
 	var requests atomic.Int32
-	return around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+	return layerOf(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
 		w.Header().Add("Vary", "Origin")
 		w.Header().Add("X-Frame-Options", "DENY")
 		w.Header().Add("X-Request-Id", fmt.Sprint(requests.Add(1)))
@@ -478,7 +480,7 @@ func TestReplaysAndRefusalsFitTheRetryAmongOtherMiddleware(t *testing.T) {
 		"/inside":  {protect(t), usualMiddleware()},
 	} {
 		var runs atomic.Int32
-		url := serve(t, created(&runs), layers...) + name
+		url := serve(t, createOrder(&runs), layers...) + name
 		first := post(t, url, "", "Origin", "https://a.shop", "Accept-Encoding", "gzip")
 		for origin, allowed := range map[string]string{
 			"https://a.shop": "https://a.shop", "https://b.shop": "https://b.shop", "https://evil": "", "": "",
@@ -505,7 +507,7 @@ func TestReplaysAndRefusalsFitTheRetryAmongOtherMiddleware(t *testing.T) {
 
 func TestABodyThatWasParsedIsComparedByItsBytesOrRefused(t *testing.T) {
 	t.Parallel()
-	parses := around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+	parses := layerOf(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
 		r.ParseForm()
 		next.ServeHTTP(w, r)
 	})
@@ -576,16 +578,16 @@ func TestLoginsAlwaysRunUnlessTheirRouteIsMarked(t *testing.T) {
 	}
 	readExamples(t, &shared)
 	var runs atomic.Int32
-	url := serve(t, created(&runs), protect(t))
+	url := serve(t, createOrder(&runs), protect(t))
 	for _, one := range shared.Logins {
 		if first, retry := post(t, url+one.Path, ""), post(t, url+one.Path, ""); (first.body != retry.body) != one.Login {
 			t.Error(one, first, retry)
 		}
 	}
 	routes := http.NewServeMux()
-	routes.Handle("POST /marked/login", protect(t)(created(&runs)))
-	routes.Handle("/api/", protect(t)(created(&runs)))
-	routes.Handle("/own/", protect(t, IgnoreKey(func(r *http.Request) bool { return r.URL.Path == "/own/session" }))(created(&runs)))
+	routes.Handle("POST /marked/login", protect(t)(createOrder(&runs)))
+	routes.Handle("/api/", protect(t)(createOrder(&runs)))
+	routes.Handle("/own/", protect(t, IgnoreKey(func(r *http.Request) bool { return r.URL.Path == "/own/session" }))(createOrder(&runs)))
 	url = serve(t, routes.ServeHTTP)
 	for path, isIgnored := range map[string]bool{"/marked/login": false, "/api/login": true, "/own/login": false, "/own/session": true} {
 		if first, retry := post(t, url+path, ""), post(t, url+path, ""); (first.body != retry.body) != isIgnored {
@@ -625,7 +627,7 @@ func TestEveryAttemptGetsTheSameEffectKeyEvenBehindTwoMiddlewares(t *testing.T) 
 func TestAKeyCanHaveTheOlderHeader(t *testing.T) {
 	t.Parallel()
 	var runs atomic.Int32
-	url := serve(t, created(&runs), protect(t))
+	url := serve(t, createOrder(&runs), protect(t))
 	for _, method := range []string{"PUT", "PUT", "POST", "POST"} {
 		request := newRequest(t, method, url, nil, "X-Idempotency-Key", "order-1")
 		request.Header.Del("Idempotency-Key")
@@ -675,7 +677,7 @@ func TestAReplayHasTheNonceOfItsPage(t *testing.T) {
 	t.Parallel()
 	const policy = "Content-Security-Policy"
 	var requests atomic.Int32
-	setNonce := around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+	setNonce := layerOf(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
 		w.Header().Set(policy, fmt.Sprintf("script-src 'nonce-%d'", requests.Add(1)))
 		next.ServeHTTP(w, r)
 	})
