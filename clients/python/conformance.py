@@ -233,6 +233,7 @@ class Step:
         except BaseException:
             with contextlib.suppress(BaseException):
                 self.client.put("compensated", "yes")
+            self.run_list(self.a.get("otherwise", []))
             return "caught"
 
     def wait(self, attempt: object = None) -> Any:
@@ -244,6 +245,10 @@ class Step:
             return self.join()
         if "try" in a:
             return self.try_or_undo()
+        if "outcome" in a:
+            return self.branch_on_outcome()
+        if "ended" in a:
+            return ended_fields(self.job)
         if "locked" in a:
             with self.client.lock(a["locked"], ttl=600):
                 return self.run_list(a["steps"])
@@ -284,6 +289,13 @@ class Step:
         except tenure.FailedError:
             self.run_list(self.a["undo"])
         raise Undone
+
+    def branch_on_outcome(self) -> Any:
+        assert self.job.ended
+        outcome = self.job.ended.outcome(self.a["outcome"], settle_at(self.a.get("settle")))
+
+        self.run_list(self.a.get("if_done" if outcome.is_done else "otherwise", []))
+        return outcome_value(outcome)
 
     def await_key(self, key: str) -> None:
         while self.client.get(key) is None:
@@ -358,6 +370,7 @@ class AsyncStep:
         except BaseException:
             with contextlib.suppress(BaseException):
                 await self.client.put("compensated", "yes")
+            await self.run_list(self.a.get("otherwise", []))
             return "caught"
 
     async def wait(self, attempt: object = None) -> Any:
@@ -369,6 +382,10 @@ class AsyncStep:
             return await self.join()
         if "try" in a:
             return await self.try_or_undo()
+        if "outcome" in a:
+            return await self.branch_on_outcome()
+        if "ended" in a:
+            return ended_fields(self.job)
         if "locked" in a:
             async with self.client.lock(a["locked"], ttl=600):
                 return await self.run_list(a["steps"])
@@ -415,6 +432,15 @@ class AsyncStep:
                 raise
             await self.run_list(self.a["undo"])
         raise Undone
+
+    async def branch_on_outcome(self) -> Any:
+        assert self.job.ended
+        if settle := settle_at(self.a.get("settle")):
+            settle = functools.partial(in_thread, settle)
+        outcome = await self.job.ended.outcome(self.a["outcome"], settle)
+
+        await self.run_list(self.a.get("if_done" if outcome.is_done else "otherwise", []))
+        return outcome_value(outcome)
 
     async def await_key(self, key: str) -> None:
         while await self.client.get(key) is None:
@@ -576,6 +602,17 @@ def failure_fields(error: tenure.FailedError) -> Args:
     return {"type": error.type, "message": error.message, "code": error.code}
 
 
+def ended_fields(job: tenure.Job) -> Optional[Args]:
+    names = ("id", "queue", "cause", "reason", "effect_key", "steps", "may_have_run")
+    return {name: getattr(job.ended, name) for name in names} if job.ended else None
+
+
+def outcome_value(outcome: tenure.StepOutcome) -> Any:
+    if outcome.is_done:
+        return {"done": outcome.value if outcome.has_value else None}
+    return {"failed": outcome.failure.code} if outcome.failure else "no-effect"
+
+
 def report_seen(a: Args, value: Any) -> None:
     if "seen" in a:
         outcome = "failed" if isinstance(value, dict) else value or ""
@@ -626,7 +663,8 @@ def work_generated(a: Args) -> None:
     async_client = tenure.AsyncClient()
 
     def read_handler(job: tenure.Job) -> Any:
-        return json.loads(job.text.replace("$delivery", f"{a['url']}/{job.token}"))
+        handler = json.loads(job.text.replace("$delivery", f"{a['url']}/{job.token}"))
+        return handler["cleanup"] if job.ended else handler
 
     def handle(job: tenure.Job) -> Any:
         handler = read_handler(job)
@@ -638,12 +676,13 @@ def work_generated(a: Args) -> None:
         await AsyncStep(job, handler["effect"], async_client).post(job.effect_key)
         return await run_steps_async(job, handler["steps"], async_client)
 
-    options = keywords(a, "queue", "url", "async")
+    queues = [a[name] for name in ("queue", "cleanup_queue") if a.get(name)]
+    options = keywords(a, "queue", "cleanup_queue", "url", "async")
     if uses_asyncio(a):
-        worker = async_client.worker(a["queue"], declining_async(handle_async), **options)
+        worker = async_client.worker(queues, declining_async(handle_async), **options)
         main_worker.put(lambda: asyncio.run(worker.run()))
     else:
-        main_worker.put(client.worker(a["queue"], declining(handle), **options).run)
+        main_worker.put(client.worker(queues, declining(handle), **options).run)
 
 
 class Work:

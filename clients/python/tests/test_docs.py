@@ -15,7 +15,7 @@ from unittest.mock import Mock
 import pytest
 import tenure
 from conftest import HERE, Programs
-from patience import SOON
+from patience import SOON, until
 from providers import Stripe, serving
 from tenure import testing
 from tenure._jobs.queues import JobOptions
@@ -62,6 +62,52 @@ def test_the_checkout_sells_its_one_lamp(programs: Programs) -> None:
         for order, (card, result) in enumerate(orders):
             assert server.client.enqueue("checkouts", card, key=order).result(wait=SOON) == result
         assert server.client.read("queues:get", {"name": "mails"})["queue"]["ready"] == "1"
+
+
+BANK = """
+import tenure
+
+def find_transfer(attempt):
+    return tenure.Done("t1")
+
+def book(seller, transfer):
+    print("book", seller, transfer)
+
+def refund(seller, effect_key):
+    print("refund", seller)
+"""
+
+
+def test_the_cleanup_books_or_refunds_each_payout(programs: Programs) -> None:
+    [example] = blocks("docs/guides/cleanups.md", "python")
+    (programs.directory / "bank.py").write_text(BANK)
+
+    def pay(job: tenure.Job) -> None:
+        def transfer(step: tenure.Attempt) -> None:
+            raise TimeoutError if job.key == "ada" else tenure.Reject("the account is closed")
+
+        job.step("transfer", transfer, on_unknown="retry")
+
+    with testing.serve() as server:
+        client = server.client
+        programs.environment["TENURE_ENDPOINTS"] = server.endpoint
+        program = programs.start("-c", example)
+        until(lambda: client.read("queues", {})["queues"], "the queue's setting")
+
+        with running(client.worker("payouts", pay)):
+            for seller in ("ada", "bob"):
+                payout = client.enqueue("payouts", "", key=seller, max_attempts=1)
+                with pytest.raises(tenure.JobFailedError):
+                    payout.result(wait=SOON)
+
+                cleanup = payout.status().cleanup
+                assert cleanup
+                client.job(cleanup.id).result(wait=SOON)
+
+        program.terminate()
+        output, _ = program.communicate(timeout=SOON)
+
+    assert output == "book ada t1\nrefund bob\n"
 
 
 def test_the_programs_of_the_clients_readme_run(programs: Programs) -> None:

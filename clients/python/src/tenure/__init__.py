@@ -35,7 +35,15 @@ from ._default import (
     worker,
 )
 from ._jobs.async_worker import AsyncWorker
-from ._jobs.handles import AsyncEnqueuedJob, AsyncJobHandle, EnqueuedJob, JobHandle, JobStatus
+from ._jobs.cleanup import EndedJob, StepOutcome
+from ._jobs.handles import (
+    AsyncEnqueuedJob,
+    AsyncJobHandle,
+    EnqueuedJob,
+    JobCleanup,
+    JobHandle,
+    JobStatus,
+)
 from ._jobs.job import Job
 from ._jobs.queues import AsyncSchedule, Schedule, ScheduleInfo
 from ._jobs.thread_worker import Worker
@@ -116,6 +124,7 @@ __all__ = [
     "DeniedError",
     "Done",
     "DuplicateError",
+    "EndedJob",
     "EnqueuedJob",
     "Failed",
     "FailedError",
@@ -125,6 +134,7 @@ __all__ = [
     "InFlightError",
     "InvalidError",
     "Job",
+    "JobCleanup",
     "JobFailedError",
     "JobHandle",
     "JobStatus",
@@ -153,6 +163,7 @@ __all__ = [
     "SessionExpiredError",
     "Settings",
     "Snooze",
+    "StepOutcome",
     "StoreUnavailableError",
     "TenureError",
     "Transaction",

@@ -43,6 +43,7 @@ from .._transport.errors import (
     InvalidError,
     JobTimeoutError,
     LostError,
+    RefusedError,
     Reject,
     RetryableError,
     describe,
@@ -293,11 +294,12 @@ class JobAttempt(LeaseOwner):
             raise LostError(f"{step} cannot begin: its handler has ended")
 
     def _register(self, step: StepWork) -> None:
-        if step.name in self._used:
-            self._refuse(f"{step} is used twice: give each {step.kind} its own name")
+        if step.needs_unique_name:
+            if step.name in self._used:
+                self.refuse(f"{step} is used twice: give each {step.kind} its own name")
+            self._used.add(step.name)
 
         self._note_begin(step)
-        self._used.add(step.name)
         self._acted_on.update(self._failures)
         self._running[step] = asyncio.current_task() if self._is_async else None
 
@@ -381,31 +383,31 @@ class JobAttempt(LeaseOwner):
             self._refuse_nested(wait)
 
         if other := next(iter(self._other_work(wait)), None):
-            self._refuse(f"{wait} runs beside {other}: {_FINISH_STEPS_FIRST}")
+            self.refuse(f"{wait} runs beside {other}: {_FINISH_STEPS_FIRST}")
 
         if not self.is_handler_calling() or not wait.has_context:
             branch = "task" if self._is_async else "thread"
             hint = _USE_ASYNCIO_TIMEOUT if self._is_async else ""
-            self._refuse(
+            self.refuse(
                 f"{wait} is outside of the handler's own {branch}: a wait must stand alone, so "
                 "call it directly in the handler, after its steps. "
                 f"For an independent timer, enqueue another job{hint}"
             )
 
         if self.holds_lock():
-            self._refuse(
+            self.refuse(
                 f"{wait} begins while the handler holds a lock, which a suspension would release: "
                 "release the lock first. To keep other jobs out, give them the same `group`"
             )
 
         if self._has_open_hold():
-            self._refuse(
+            self.refuse(
                 f"{wait} would cancel an unconfirmed hold: "
                 "confirm the reservation first, or move the wait out of its block"
             )
 
         if self._keyed_call:
-            self._refuse(
+            self.refuse(
                 f"{wait} follows {self._keyed_call} outside of a step: the key can expire during "
                 "the wait, and the restarted handler would repeat the call. "
                 "Move the call into a step"
@@ -414,7 +416,7 @@ class JobAttempt(LeaseOwner):
     def _refuse_nested(self, wait: Wait) -> NoReturn:
         """A suspension would interrupt the work around the wait."""
         if wait.has_context:
-            self._refuse(f"{wait} is inside a step or a `once`: move it out to the handler")
+            self.refuse(f"{wait} is inside a step or a `once`: move it out to the handler")
 
         # Any running work may have started this thread, and must not act on the error.
         mistake = InvalidError(
@@ -428,19 +430,19 @@ class JobAttempt(LeaseOwner):
     def _refuse_if_beside_wait(self, work: Work) -> None:
         for other in self._running.copy():
             if other.is_wait:
-                self._refuse(f"{other} runs beside {work}: {_FINISH_STEPS_FIRST}")
+                self.refuse(f"{other} runs beside {work}: {_FINISH_STEPS_FIRST}")
 
     def _refuse_if_after_unawaited_wait(self, step: StepWork) -> None:
         """The `await` was forgotten, or the wait is about to start in another task."""
         for other in self._unstarted.copy():
             if other.is_wait:
-                self._refuse(
+                self.refuse(
                     f"{other} has not run before {step}: a wait must stand alone, so await it "
                     "where its outcome is needed. A value that arrives early is kept"
                 )
 
     def refuse_unawaited(self, step: StepWork) -> NoReturn:
-        self._refuse(f"{step} has not run: await it where its outcome is needed")
+        self.refuse(f"{step} has not run: await it where its outcome is needed")
 
     def late_call_error(self, step: StepWork) -> Optional[InvalidError]:
         """The error for a branch that a suspension has left behind. The handler's own `finally`
@@ -664,7 +666,8 @@ class JobAttempt(LeaseOwner):
         """Makes the job dead, even if its handler catches the error."""
         self._fatal_error = self._fatal_error or mistake
 
-    def _refuse(self, message: str) -> NoReturn:
+    def refuse(self, message: str) -> NoReturn:
+        """Ends the attempt and the job, because of a mistake in the handler."""
         self._end_job(InvalidError(message))
 
     def _end_job(self, mistake: Exception) -> NoReturn:
@@ -701,13 +704,13 @@ class JobAttempt(LeaseOwner):
             if running is None:
                 self._phase = Phase.CLOSED
         if running is not None:
-            self._refuse(
+            self.refuse(
                 f"the handler returned while {running} was running, and may have "
                 "acted on a guess: wait for every step, and put timeouts inside its work"
             )
 
         if self._failed_step is not None and not self._has_received_failure:
-            self._refuse(
+            self.refuse(
                 f"the handler returned without the failure of {self._failed_step}, and may have "
                 "acted on a guess: wait for every step, and put timeouts inside its work"
             )
@@ -770,6 +773,20 @@ class JobAttempt(LeaseOwner):
             return _is_among(error, self._missing_values)
         return isinstance(error, Reject) or self._uncaught_failure(error) is not None
 
+    def may_start_cleanup(self, error: Exception) -> bool:
+        """Only the handler's own `Reject` or an uncaught stored failure may. Any other final error
+        is a mistake, whose job must stay retryable."""
+        if self._fatal_error is not None or _is_among(error, self._errors):
+            return False
+        if any(_is_misuse(cause) for cause in with_causes(error)):
+            return False
+        if self._uncaught_failure(error) is not None:
+            return True
+
+        # The handler may have rejected a coroutine that it took for the step's value.
+        has_forgotten_await = bool(self._unstarted) and not self._failures
+        return isinstance(error, Reject) and not has_forgotten_await
+
     def _uncaught_failure(self, error: Exception) -> Optional[FailedError]:
         """The stored failure that the error is, wraps or groups. Its context does not count: an
         outage inside `except FailedError` deserves another attempt."""
@@ -785,15 +802,21 @@ class JobAttempt(LeaseOwner):
                 return failures[0]
         return None
 
-    def hint(self, error: Exception) -> str:
+    def hint(self, error: Exception, cleanup_queue: Optional[str]) -> str:
         """Advice for a job that has died of a step's stored failure. A plain retry would only meet
         that failure again."""
+        gets_cleanup = cleanup_queue and self.may_start_cleanup(error)
+        if cleanup_queue and not gets_cleanup and isinstance(error, Reject):
+            return "; this follows an invalid or unawaited call, so the job gets no cleanup"
+
         failure = self._uncaught_failure(error)
-        if failure is None or failure not in self._failures:
+        if failure is None or not (gets_cleanup or failure in self._failures):
             return ""
 
         # The text of a group or a wrapper may not mention the failure.
         cause = "" if str(failure) in message_of(error) else f"; {str(failure)[:200]}"
+        if gets_cleanup:
+            return f"{cause}; the job is final, and gets a cleanup in the queue `{cleanup_queue}`"
         if failure in self._acted_on:
             return (
                 f"{cause}; later steps have acted on this failure, "
@@ -812,6 +835,13 @@ class JobAttempt(LeaseOwner):
 
 def _current_task() -> Optional[asyncio.Task[Any]]:
     return asyncio.current_task() if asyncio._get_running_loop() else None
+
+
+def _is_misuse(error: BaseException) -> bool:
+    """Whether this is an error of the client that only a fix of the program can cure."""
+    if isinstance(error, RefusedError):
+        return error.code in ("INVALID", "TOO_LARGE", "RESULT_NOT_RETAINED")
+    return isinstance(error, InvalidError)
 
 
 def _is_among(error: Exception, errors: List[Exception]) -> bool:

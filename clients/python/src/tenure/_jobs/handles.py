@@ -42,6 +42,15 @@ SendOutcome = Literal["stored", "repeat", "conflict", "too-late"]
 
 
 @dataclass(frozen=True)
+class JobCleanup:
+    """The cleanup job of a job that has ended badly (preview)."""
+
+    id: str
+    state: str
+    """As in `JobStatus`."""
+
+
+@dataclass(frozen=True)
 class JobStatus:
     """The state of a job. If only its key is still kept, the fields after `state` are empty."""
 
@@ -64,6 +73,8 @@ class JobStatus:
     """Seconds until its pause or lease ends, or until a finished job is deleted."""
     scheduled_at: Optional[datetime] = None
     """The time of its schedule's tick, if it has one."""
+    cleanup: Optional[JobCleanup] = None
+    """Its cleanup, if it has one. The job can then never be retried."""
 
 
 class JobHandleBase(Redirectable):
@@ -90,6 +101,7 @@ def status(handle: JobHandleBase) -> Flow[JobStatus]:
     except NotRetainedError as error:
         return JobStatus(id=error.facts["job"], state=error.facts["state"], **handle._by_key)
 
+    cleanup = job.get("cleanup")
     return JobStatus(
         id=job["id"],
         queue=job["queue"],
@@ -102,6 +114,7 @@ def status(handle: JobHandleBase) -> Flow[JobStatus]:
         last_error=_last_error(job),
         remaining=int(job["remaining_ms"]) / 1000,
         scheduled_at=tick_of(job["headers"]),
+        cleanup=JobCleanup(cleanup["id"], cleanup["state"]) if cleanup else None,
     )
 
 

@@ -42,6 +42,7 @@ from .._transport.errors import (
 from .._transport.flows import Flow, Pause
 from .._transport.threads import mutex
 from .attempt import JobAttempt, StopReason
+from .cleanup import EndedJob
 from .handles import tick_of
 from .steps import JobSteps, StepWork, Wait, ends_attempt_if_misused
 
@@ -89,8 +90,12 @@ class Job:
         self._trace_context = traces.carrier_of(job)
 
         self._lease: Lease = WorkLease(f"job {self.id}", int(job["visibility_ms"]) / 1000, began)
-        self._steps = JobSteps(self, timeout)
+        self._steps: JobSteps = JobSteps(self, timeout)
         self._attempt: JobAttempt = self._steps.attempt
+
+        self.ended = EndedJob(self, job["ended"]) if job.get("ended") else None
+        """If this job is a cleanup: the job that has ended badly. Cleanups are a preview."""
+        self._cleanup_queue: Optional[str] = job.get("cleanup_queue")
 
         # The worker sets these.
         self._latest_start: Callable[[], float] = lambda: began

@@ -110,6 +110,7 @@ def configure_queue(
     rate_limit: Optional[int] = None,
     rate_period: Optional[float] = None,
     in_flight: Optional[int] = None,
+    tenant_in_flight: Optional[int] = None,
     max_attempts: Optional[int] = None,
     backoff_first: Optional[float] = None,
     backoff_max: Optional[float] = None,
@@ -120,6 +121,7 @@ def configure_queue(
     dead_blocks_group: Optional[bool] = None,
     jobs_max: Optional[int] = None,
     paused: Optional[bool] = None,
+    cleanup: Optional[str] = None,
 ) -> Flow[None]:
     """Changes the given settings of the queue `name`, and creates it if necessary. Raises
     `RefusedError` for a value that is out of range.
@@ -128,6 +130,7 @@ def configure_queue(
     retries. They are spread evenly. Initially 0, which means no limit.
     rate_period: 0.1 seconds to a day, initially 1.
     in_flight: how many jobs may run at the same time. Initially 0, which means no limit.
+    tenant_in_flight: the same limit for the jobs of each tenant.
     max_attempts: 1 to 1,000, initially 20.
     backoff_first, backoff_max: the longest pause in seconds after the first failure, and the limit
     up to which it doubles. Initially 5 and 3,600.
@@ -139,15 +142,19 @@ def configure_queue(
     deleted. Initially false.
     jobs_max: how many unfinished jobs the queue accepts. Initially 0, which means no limit.
     paused: whether deliveries are suspended.
+    cleanup: a preview. Another queue, which gets a cleanup job for each job that spends its
+    attempts, is rejected, expires or is cancelled: see `Job.ended`. "" removes the setting.
     """
     settings = given(
         rate_limit=rate_limit,
         in_flight=in_flight,
+        tenant_in_flight=tenant_in_flight,
         max_attempts=max_attempts,
         done_max=done_max,
         dead_blocks_group=dead_blocks_group,
         jobs_max=jobs_max,
         paused=paused,
+        cleanup=cleanup,
     )
     durations = given(
         rate_period=rate_period,

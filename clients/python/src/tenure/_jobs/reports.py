@@ -62,9 +62,11 @@ def nack_interrupted(job: Job) -> Json:
 def nack(error: Exception, job: Job) -> Json:
     """The nack for an attempt that has failed with `error`."""
     is_final = job._attempt.is_final(error)
-    hint = job._attempt.hint(error) if is_final else unproven_hint(error)
+    hint = job._attempt.hint(error, job._cleanup_queue) if is_final else unproven_hint(error)
     reason = "cancelled" if job._attempt.cancel_requested else _describe(error, hint)
     body = {**receipt(job), "reason": reason, "dead": is_final}
+    if is_final and not job._attempt.may_start_cleanup(error):
+        body["mistake"] = True
 
     # The first `RetryableError` among the causes may set the delay of the next attempt.
     for cause in with_causes(error, contexts=False):

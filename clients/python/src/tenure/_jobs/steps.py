@@ -36,6 +36,7 @@ from typing import (
     NoReturn,
     Optional,
     TypeVar,
+    Union,
     cast,
 )
 
@@ -46,7 +47,7 @@ from .._once.settle import Done
 from .._once.work import Once, Work, count_cancellations, run_once
 from .._transport.clock import now
 from .._transport.context import BegunWork, outside_of_work
-from .._transport.core import Json, named
+from .._transport.core import Core, Json, named
 from .._transport.errors import (
     AttemptEnded,
     FailedError,
@@ -66,6 +67,7 @@ from .attempt import Handover, JobAttempt, Suspension
 from .parent_job import ParentJob, with_parent_job
 
 if TYPE_CHECKING:
+    from .cleanup import EndedJob
     from .job import Job
 
 log = logging.getLogger("tenure")
@@ -104,7 +106,7 @@ class JobSteps:
 
         coroutine = core.run_async(flow, step.kind)
         self.attempt.note_unstarted(step, coroutine)
-        return WaitCoroutine(step, coroutine) if isinstance(step, Wait) else coroutine
+        return step.guard(coroutine)
 
     def _run(self, step: StepWork) -> Flow[Any]:
         """Runs or replays a step. Returns its stored value, or raises its stored failure. Any other
@@ -119,7 +121,7 @@ class JobSteps:
             began = now()
             # The caller may be a shared task, with the context of another job.
             with self.attempt.calling_scope().current():
-                outcome = yield from run_once(self._job._core, step, until=0)
+                outcome = yield from step.run(self._job._core)
             self.attempt.note_stored(duration=now() - began)
 
             if isinstance(outcome, FailedError):
@@ -321,7 +323,7 @@ class JobSteps:
     def _interpret_refusal(self, step: StepWork, error: RefusedError) -> Exception:
         """Applies the refusal of a begin to the job, and returns the error to report."""
         job = self._job
-        if error.code in ("QUOTA", "RATE_LIMITED") or "undecided" in error.facts:
+        if error.code in ("IN_FLIGHT", "QUOTA", "RATE_LIMITED") or "undecided" in error.facts:
             # With this fact, the worker releases the job instead of using an attempt.
             error.facts = {**error.facts, "step": step.name}
         elif error.code in ("INVALID", "TOO_LARGE"):
@@ -393,7 +395,7 @@ def ends_attempt_if_misused(step: F) -> F:
     """Keeps a handler from taking a wrong argument of a step or wait for its outcome."""
 
     @functools.wraps(step)
-    def checked(job: Job, *args: Any, **options: Any) -> Any:
+    def checked(job: Union[Job, EndedJob], *args: Any, **options: Any) -> Any:
         try:
             return step(job, *args, **options)
         except FailedError:
@@ -408,6 +410,7 @@ class StepWork(Work):
     """How the work of a step differs from that of `once`."""
 
     kind = "step"
+    needs_unique_name = True
 
     def __init__(self, steps: JobSteps, name: str, *work: Any) -> None:
         super().__init__(*work)
@@ -420,6 +423,13 @@ class StepWork(Work):
 
     def __str__(self) -> str:
         return f"the {self.kind} `{self.name}`"
+
+    def run(self, core: Core) -> Flow[Union[Once, FailedError]]:
+        return run_once(core, self, until=0)
+
+    def guard(self, coroutine: Coroutine[Any, Any, Any]) -> Coroutine[Any, Any, Any]:
+        """Returns what an async handler gets from its call."""
+        return coroutine
 
     def declares(self, error: BaseException) -> bool:
         return issubclass(type(error), Reject) or super().declares(error)
@@ -479,16 +489,22 @@ class Wait(StepWork):
         self.kind = kind
         self.request = {**request, "name": name, "sleep": kind == "sleep"}
 
+    def guard(self, coroutine: Coroutine[Any, Any, Any]) -> Coroutine[Any, Any, Any]:
+        return GuardedCoroutine(self, coroutine)
 
-class WaitCoroutine(Coroutine[Any, Any, Any]):
-    """A wait in an async worker. A plain coroutine would count as true in `if job.wait(...)`."""
 
-    def __init__(self, wait: Wait, coroutine: Coroutine[Any, Any, Any]) -> None:
-        self._wait = wait
+class GuardedCoroutine(Coroutine[Any, Any, Any]):
+    """Detects a forgotten `await`. A plain coroutine would count as true in `if job.wait(...)`."""
+
+    def __init__(self, step: StepWork, coroutine: Coroutine[Any, Any, Any]) -> None:
+        self._step = step
         self._coroutine = coroutine
 
+    def _refuse(self) -> NoReturn:
+        self._step.steps.attempt.refuse_unawaited(self._step)
+
     def __bool__(self) -> NoReturn:
-        self._wait.steps.attempt.refuse_unawaited(self._wait)
+        self._refuse()
 
     def __await__(self) -> Generator[Any, None, Any]:
         return self._coroutine.__await__()

@@ -532,7 +532,7 @@ class WorkerBase(HasCore):
             raise  # The thread that has taken over reports the outcome.
         except BaseException:
             # This thread or task is ending, so the background thread has to report.
-            if job._exits:
+            if job._exits and job._attempt.fatal_error is None:
                 # Count `sys.exit` as a failed attempt, as in `Worker._handle`.
                 nack = {**receipt(job), "reason": "the handler has called sys.exit"}
                 self._core.deliver_later(reports.NACK, nack)

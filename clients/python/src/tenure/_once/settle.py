@@ -94,6 +94,11 @@ Decision = Union[Done, Failed, NotDone, Undecided]
 SettleResult = Union[Decision, Awaitable[Decision]]
 
 
+def unknown_attempt_of(key: str, record: Json) -> UnknownAttempt:
+    age = int(record["since_ms"]) / 1000
+    return UnknownAttempt(key, record["effect_key"], record["attempt_no"], record["reason"], age)
+
+
 def check_settle(settle: object, on_unknown: str) -> None:
     if settle is not None and not callable(settle):
         raise InvalidError(f"settle is a {type(settle).__name__}: pass a function")
@@ -144,9 +149,7 @@ class Settler:
             if int(record["attempt"]) != token or not is_unknown:
                 return True
 
-            number = record["attempt_no"]
-            age = int(record["since_ms"]) / 1000
-            attempt = UnknownAttempt(key, record["effect_key"], number, record["reason"], age)
+            attempt = unknown_attempt_of(key, record)
             decision = yield from self.decide(attempt, describe_work(begin))
             if not decision:
                 return False

@@ -220,6 +220,22 @@ class Work:
         self._is_cancelled = task.cancel()
         return self._is_cancelled
 
+    def settler(self, core: Core) -> Optional[Settler]:
+        settle = self.settle
+        if settle is None:
+            return None
+
+        def ask(attempt: UnknownAttempt) -> Flow[object]:
+            scope = WorkScope(current_work())
+            scope.begun = BegunWork(core, call_wait_max=ONCE_WAIT_MAX)
+            try:
+                with scope.current():
+                    return has_run((yield Do(lambda: settle(attempt))))
+            finally:
+                scope.finish()
+
+        return Settler(ask, self.encode_decision)
+
     def check_start(self) -> None:
         """Called after the grant. Raises if the function must not start."""
 
@@ -571,21 +587,11 @@ def run_once(core: Core, work: Work, until: float) -> Flow[Union[Once, FailedErr
 
 def _begin_and_run(core: Core, work: Work, until: float) -> Flow[Union[Once, FailedError]]:
     """Runs the work if this call is granted an attempt, and otherwise replays its outcome."""
-    settle = work.settle
-
-    def ask(attempt: UnknownAttempt) -> Flow[object]:
-        scope = WorkScope(current_work())
-        scope.begun = BegunWork(core, call_wait_max=ONCE_WAIT_MAX)
-        try:
-            with scope.current():
-                return has_run((yield Do(lambda: None if settle is None else settle(attempt))))
-        finally:
-            scope.finish()
 
     def begin_waiting(body: Json) -> Flow[Union[Attempt, Json]]:
         return _begin_waiting(core, body, until)
 
-    settler = None if settle is None else Settler(ask, work.encode_decision)
+    settler = work.settler(core)
     span = Span("once", {"tenure.once.key": work.key, "tenure.once.ran": False})
     with span, span.current():
         outcome: Union[Once, FailedError]

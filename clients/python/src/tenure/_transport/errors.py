@@ -77,7 +77,8 @@ def _read_delay(delay: Optional[float]) -> Optional[float]:
 
 
 class Reject(Exception):
-    """Raise this in a handler if no attempt can succeed. The job becomes a dead letter.
+    """Raise this in a handler if no attempt can succeed. The job becomes a dead letter, and
+    gets a cleanup if its queue has them.
 
     In the work of a step, it is a declared failure, as with `fails_with`."""
 

@@ -1,0 +1,110 @@
+"""The slips that Python allows around cleanups. `tests/conformance` checks the shared rules."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Any, Callable
+from unittest.mock import Mock
+
+import pytest
+import tenure
+from patience import SOON
+from test_queue import working
+from test_step_outcomes import death
+
+
+def cleanup_of_transfer(client: tenure.Client, queue: str) -> tenure.JobHandle:
+    """Ends a job whose step `transfer` is done without a stored value, and returns its cleanup."""
+
+    def pay(job: tenure.Job) -> None:
+        job.step("transfer", lambda _: object())
+        raise tenure.Reject("no receipt")
+
+    client.configure_queue(f"{queue}-payouts", cleanup=queue)
+    payout = death(client, f"{queue}-payouts", pay)
+    return client.job(payout["cleanup"]["id"])
+
+
+@pytest.mark.parametrize(
+    ("is_paid", "is_async", "message"),
+    [
+        (bool, False, "test its `is_done`"),
+        (lambda outcome: outcome == "done", False, "test its `is_done`"),
+        (lambda outcome: outcome.value, False, "check `has_value`"),
+        (bool, True, "await it"),
+        (lambda outcome: outcome.is_done, True, "await it"),
+    ],
+)
+def test_a_misread_outcome_never_leads_to_a_refund(
+    client: tenure.Client, name: str, is_paid: Callable[[Any], Any], is_async: bool, message: str
+) -> None:
+    cleanup = cleanup_of_transfer(client, name)
+    refund = Mock()
+
+    def clean_up(job: tenure.Job) -> None:
+        assert job.ended
+        outcome: Any = job.ended.outcome("transfer")
+        if is_async:
+            outcome.close()  # Avoids the warning that it was never awaited.
+
+        with contextlib.suppress(Exception):
+            if is_paid(outcome):
+                return
+        refund()
+
+    async def clean_up_async(job: tenure.Job) -> None:
+        clean_up(job)
+
+    handler = clean_up_async if is_async else clean_up
+    with working(name, handler, is_async):
+        with pytest.raises(tenure.JobFailedError, match=message):
+            cleanup.result(wait=SOON)
+
+    refund.assert_not_called()
+
+
+@pytest.mark.parametrize(
+    "mistake",
+    [
+        lambda client, job: job.step("pay", Mock(), fails_with=Exception),
+        lambda client, job: job.step("pay", lambda _: object()).id,
+        lambda client, job: client.once("seller-None", Mock()),
+    ],
+)
+def test_a_mistake_inside_a_reject_starts_no_cleanup(
+    client: tenure.Client, name: str, mistake: Callable[[Any, Any], Any]
+) -> None:
+    client.configure_queue(name, cleanup=f"{name}-cleanups")
+
+    def pay(job: tenure.Job) -> None:
+        try:
+            mistake(client, job)
+        except BaseException as error:
+            raise tenure.Reject from error
+
+    assert not death(client, name, pay).get("cleanup")
+
+
+def test_a_reject_after_a_forgotten_await_starts_no_cleanup(
+    client: tenure.Client, name: str
+) -> None:
+    client.configure_queue(name, cleanup=f"{name}-cleanups")
+
+    async def pay(job: tenure.Job) -> None:
+        state: Any = job.step("check", lambda _: "open")
+        state.close()  # Avoids the warning that it was never awaited.
+        if state != "open":
+            raise tenure.Reject("the account is closed")
+
+    job = death(client, name, pay, is_async=True)
+
+    assert not job.get("cleanup")
+    assert job["error"].endswith("so the job gets no cleanup")
+
+
+def test_an_empty_name_removes_the_setting(client: tenure.Client, name: str) -> None:
+    client.configure_queue(name, cleanup=f"{name}-cleanups")
+
+    client.configure_queue(name, cleanup="")
+
+    assert not death(client, name, Mock(side_effect=tenure.Reject)).get("cleanup")
