@@ -319,9 +319,10 @@ fn an_outage_stops_a_script_unless_it_is_inside_a_once() {
         &["--visibility=9s", env!("CARGO_BIN_EXE_tenure"), "once", "order-1", "sh", "-c", &script],
     );
     wait_for("the first command", || lines(&began) == 1);
-    // This lease ends last, so its end shows that the other has run out too.
-    ok(at, &["queue", "put", "q", "two"]);
-    let plain = worker(at, &["--visibility=15s", "sh", "-c", &script]);
+    // This lease ends last, so its end shows that the other has run out too. The job has its own
+    // queue, or the first worker could take it after the outage, and only replay its `once`.
+    let second = ok(at, &["queue", "put", "plain", "two"]);
+    let plain = worker(at, &["--also=plain", "--visibility=15s", "sh", "-c", &script]);
     wait_for("the second command", || lines(&began) == 2);
 
     server.kill();
@@ -330,7 +331,8 @@ fn an_outage_stops_a_script_unless_it_is_inside_a_once() {
     wait_for("the end of the protected command", || lines(&ended) == 1);
 
     server.start_again(&[]);
-    wait_for("both jobs", || count(at, "done") == 2);
+    wait_for("the first job", || count(at, "done") == 1);
+    wait_for("the second job", || tenure(at, &["job", "result", second.trim()]).code == 0);
     assert_eq!(lines(&began), 3, "only the plain script has started again");
 }
 
