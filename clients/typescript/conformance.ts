@@ -128,8 +128,8 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
   "job.cancel": async (args) => ({ state: await handleOf(args).cancel(args.reason) }),
   "job.run_now": async (args) => ({ woken: await handleOf(args).runNow() }),
   "job.send": async (args) => ({ outcome: await handleOf(args).send(args.name, args.value) }),
-  "queue.configure": ({ queue, rate_limit, rate_period_ms }) =>
-    client.configureQueue(queue, { rateLimit: rate_limit, ratePeriod: ms(rate_period_ms) }),
+  "queue.configure": ({ queue, rate_limit, rate_period_ms, cleanup }) =>
+    client.configureQueue(queue, { rateLimit: rate_limit, ratePeriod: ms(rate_period_ms), cleanup }),
   work: async ({ queue, queues, visibility_ms, timeout_ms, job_timeout_ms, grace_ms, ...handler }) => {
     startTracing();
     const { work_ms, fail, ignores_cancel, gives_up, once, slow, url, settle, steps, returns, repeat } = handler;
@@ -173,10 +173,11 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     });
     return [{ bodies, trace_ids, messages, stop, done }, {}];
   },
-  "work.generated": ({ queue, url, concurrency, visibility_ms, grace_ms }) => {
+  "work.generated": ({ queue, cleanup_queue, url, concurrency, visibility_ms, grace_ms }) => {
     const options = { concurrency, visibility: ms(visibility_ms), grace: ms(grace_ms), signal: tenure.stopSignal() };
-    const done = client.worker(queue, options, async (job) => {
-      const { effect, steps } = JSON.parse(job.text.replaceAll("$delivery", `${url}/${job.token}`));
+    const done = client.worker(cleanup_queue ? [queue, cleanup_queue] : queue, options, async (job) => {
+      const handler = JSON.parse(job.text.replaceAll("$delivery", `${url}/${job.token}`));
+      const { effect, steps } = job.ended ? handler.cleanup : handler;
       await doStep(client, effect, job.effectKey);
       return runHandler(client, job, steps);
     });
@@ -293,6 +294,8 @@ async function reportSeen({ seen }: Args, value: unknown): Promise<unknown> {
 async function runEntry(client: tenure.Client, job: tenure.Job, entry: Args, onBegin: () => void): Promise<unknown> {
   const run = (steps: Args[]) => runSteps(client, job, steps);
   if (entry.join) return Promise.all(entry.join.map(run));
+  if (entry.ended) return describeEnded(job);
+  if ("outcome" in entry) return branchOnOutcome(client, job, entry);
   if (entry.locked) return client.lock(entry.locked, { ttl: "600s" }, () => run(entry.steps));
 
   if (entry.try) {
@@ -316,6 +319,28 @@ async function runEntry(client: tenure.Client, job: tenure.Job, entry: Args, onB
     return runStep(client, job, entry, onBegin);
   }
   return null;
+}
+
+function describeEnded({ ended }: tenure.Job): object | null {
+  if (!ended) return null;
+  const { effectKey, mayHaveRun, ...fields } = ended;
+  return { ...fields, effect_key: effectKey, may_have_run: mayHaveRun };
+}
+
+async function branchOnOutcome(client: tenure.Client, job: tenure.Job, entry: Args): Promise<unknown> {
+  if (!job.ended) throw new Error("not a cleanup");
+
+  const reading = job.ended.outcome(entry.outcome, { settle: settleAt(entry.settle, String) });
+  const outcome = await reading.catch(async (error) => {
+    if (!entry.catch) throw error;
+    await client.put("compensated", "yes").catch(() => {});
+    return undefined;
+  });
+  await runSteps(client, job, (outcome?.isDone ? entry.if_done : entry.otherwise) ?? []);
+
+  if (!outcome) return "caught";
+  if (outcome.isDone) return { done: outcome.hasValue ? (outcome.value ?? null) : null };
+  return outcome.failure ? { failed: outcome.failure.code } : "no-effect";
 }
 
 async function callWithKey(client: tenure.Client, { keyed, name: key }: Args): Promise<void> {

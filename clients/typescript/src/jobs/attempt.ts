@@ -35,14 +35,14 @@ import {
   RetryableError,
 } from "../transport/errors.js";
 import { describeError, findCause, isInstance, withCauses } from "../transport/thrown.js";
-import { releaseForStep, Snooze, uncaughtFailure } from "./job-failure.js";
+import { isUsageError, releaseForStep, Snooze, uncaughtFailure } from "./job-failure.js";
 
 export type Phase = "running" | "ended" | "draining" | "closed";
 export type StopLevel = "none" | "requested" | "stopped" | "abandoned";
 
-/** A step, a wait, or a `once` outside of steps. */
+/** A step, a wait, a `once` outside of steps, or a cleanup's read of an outcome. */
 export interface HandlerCall {
-  readonly kind: "step" | "once" | "wait" | "sleep";
+  readonly kind: "step" | "once" | "wait" | "sleep" | "outcome";
   readonly name: string;
   /** Not set for a `once`, which may outlive the handler. */
   promise?: { readonly isAwaited: boolean; readonly ended: Promise<void> };
@@ -495,9 +495,11 @@ export class AttemptState implements LeaseOwner {
     if (this.#endedBy) throw this.#endedBy;
     this.#requireWaitsAwaited();
 
-    // A stored failure that the handler has never awaited counts as uncaught.
+    // A stored failure that the handler has never awaited is reported, but starts no cleanup.
     for (const { failure, promise } of this.#begun.values()) {
-      if (failure && !promise?.isAwaited) throw failure;
+      if (!failure || promise?.isAwaited) continue;
+      this.#mistake = { error: failure, isPermanent: true };
+      throw failure;
     }
   }
 
@@ -548,6 +550,16 @@ export class AttemptState implements LeaseOwner {
     return (isInstance(error, Reject) && !isUnproven(error)) || uncaughtFailure(error) !== undefined;
   }
 
+  /** Whether an error is the handler's own `Reject` or an uncaught failure, without any mistake. */
+  isRejection(error: unknown): boolean {
+    if (this.#decisiveEnding(error) || isUsageError(error)) return false;
+    if (uncaughtFailure(error)) return true;
+
+    // A handler that has forgotten an `await` may have rejected the job because of that.
+    const isAllAwaited = [...this.#begun.values()].every(({ promise }) => promise?.isAwaited);
+    return isInstance(error, Reject) && !isUnproven(error) && isAllAwaited;
+  }
+
   /** Whether any step has begun since this one threw its failure. */
   hasStepsAfterFailure(name: string): boolean {
     const begunBefore = this.#begunBeforeFailure.get(name);
@@ -578,6 +590,7 @@ function isWait({ kind }: HandlerCall): boolean {
 
 export function labelOf({ kind, name }: HandlerCall): string {
   if (kind === "once") return `the \`once\` with the key \`${name}\``;
+  if (kind === "outcome") return `the outcome of \`${String(name)}\``;
   return typeof name === "string" ? `the ${kind} \`${name}\`` : `a ${kind}`;
 }
 

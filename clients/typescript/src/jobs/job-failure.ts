@@ -9,14 +9,16 @@ import { isUnproven, truncate, UNPROVEN } from "../once/failures.js";
 import { hasEscaped } from "../once/outcome.js";
 import { isUndecided } from "../once/settle.js";
 import type { Body } from "../transport/calls.js";
-import { brand } from "../transport/copies.js";
+import { brand, shared } from "../transport/copies.js";
 import type { Duration } from "../transport/duration.js";
 import {
+  AttemptEndedError,
   FailedError,
   InFlightError,
   InvalidError,
   LimitError,
   NeedsReconcileError,
+  NotRetainedError,
   RefusedError,
   Reject,
   RetryableError,
@@ -26,6 +28,8 @@ import type { Job } from "./job.js";
 
 /** The longest failure reason that servers accept. */
 const REASON_MAX = 1024;
+
+const undecodable = shared("undecodablePayloads", new WeakSet<Error>());
 
 /**
  * Thrown by a handler to return its job to the queue without losing an attempt. In the work of a
@@ -62,12 +66,47 @@ export function uncaughtFailure(error: unknown): FailedError | undefined {
   return isNested ? undefined : findCause(error, FailedError);
 }
 
+/** Records that an error comes from decoding a job's payload. */
+export function markUndecodable(error: Error): Error {
+  undecodable.add(error);
+  return error;
+}
+
+/** Whether an error or one of its causes is this client's complaint about the handler's code. */
+export function isUsageError(thrown: unknown): boolean {
+  const kinds = [InvalidError, NotRetainedError, AttemptEndedError];
+  const isComplaint = (error: Error) => undecodable.has(error) || kinds.some((kind) => isInstance<Error>(error, kind));
+  return withCauses(thrown).some(isComplaint);
+}
+
 /** The fields of the nack for an attempt that has failed with `error`. */
 export function failureNack(job: Job, error: unknown): Body {
-  const hint = isUnproven(error) ? UNPROVEN : rerunHint(job, error);
-  const reason = job.attemptState.stop.isRequested ? "cancelled" : reasonOf(error, hint);
-  if (job.attemptState.isPermanent(error)) return { reason, dead: true };
-  return { reason, delay_ms: findCause(error, RetryableError)?.delayMs };
+  const attempt = job.attemptState;
+  const reason = attempt.stop.isRequested ? "cancelled" : reasonOf(error, hintFor(job, error));
+
+  // Some usage errors are retried. They must not start a cleanup by using the last attempt.
+  const wouldStartCleanup = job.cleanupQueue !== undefined && job.attempt >= job.maxAttempts;
+  const isDead = attempt.isPermanent(error) || (wouldStartCleanup && isUsageError(error));
+  if (!isDead) return { reason, delay_ms: findCause(error, RetryableError)?.delayMs };
+
+  return attempt.isRejection(error) ? { reason, dead: true } : { reason, dead: true, mistake: true };
+}
+
+function hintFor(job: Job, error: unknown): string | undefined {
+  if (isUnproven(error)) return UNPROVEN;
+
+  const { cleanupQueue, attemptState } = job;
+  if (!cleanupQueue) return rerunHint(job, error);
+
+  const isFailure = uncaughtFailure(error) !== undefined;
+  if (attemptState.isRejection(error)) {
+    return isFailure ? `; the job is final, and gets a cleanup in the queue \`${cleanupQueue}\`` : undefined;
+  }
+
+  const looksLikeRejection = attemptState.isPermanent(error) && (isFailure || isInstance(error, Reject));
+  if (!looksLikeRejection) return undefined;
+  const mistake = isUsageError(error) ? "its handler needs a fix" : "a step or wait was not awaited";
+  return `; the job gets no cleanup, because ${mistake}`;
 }
 
 /** A retry of the dead job alone would get the stored failure again. */

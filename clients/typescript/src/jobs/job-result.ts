@@ -48,6 +48,8 @@ export interface JobStatus {
   remainingMs: number;
   /** The time of the tick, if a schedule's calendar has enqueued the job. */
   scheduledAt: Date | undefined;
+  /** Preview. Its cleanup, if it has ended badly and has one. The job is then final. */
+  cleanup: { id: string; state: JobState } | undefined;
 }
 
 /** A job in the JSON of the API. Most fields are missing if only its key is still kept. */
@@ -63,6 +65,7 @@ export interface StoredJob {
   remaining_ms?: string;
   headers?: Record<string, string>;
   reason?: string;
+  cleanup?: JobStatus["cleanup"];
   result?: string;
   result_bytes?: string;
   attempts?: { how: string; error: string }[];
@@ -99,6 +102,7 @@ export function statusOf(job: StoredJob): JobStatus {
     lastError: lastErrorOf(job) || undefined,
     remainingMs: Number(job.remaining_ms ?? 0),
     scheduledAt: tickOf(job.headers),
+    cleanup: job.cleanup ?? undefined,
   };
 }
 

@@ -23,6 +23,8 @@ import { FencedError, LostError, type RefusedError } from "../transport/errors.j
 import type { TraceFields } from "../transport/tracing.js";
 import { AttemptState } from "./attempt.js";
 import { Cancellation, Effect } from "./cancellation.js";
+import { EndedJob, type WireEndedJob } from "./cleanup.js";
+import { markUndecodable } from "./job-failure.js";
 import { tickOf } from "./job-result.js";
 import { type StepOptions, Steps } from "./steps.js";
 import { WorkScope } from "./work-scope.js";
@@ -47,6 +49,8 @@ export interface WireJob {
   step_scope: string;
   traceparent: string;
   tracestate: string;
+  ended?: WireEndedJob;
+  cleanup_queue?: string;
 }
 
 /** A job that this process has received. */
@@ -77,6 +81,10 @@ export class Job {
   readonly lastError: string | undefined;
   /** The payload. */
   readonly bytes: Uint8Array;
+  /** Preview. If this job is a cleanup: the job that has ended badly. */
+  readonly ended: EndedJob | undefined;
+  /** @internal The queue that gets a cleanup if this job ends badly. */
+  readonly cleanupQueue: string | undefined;
   /** @internal The trace context of the job's producer. */
   readonly trace: TraceFields;
   /** @internal */
@@ -118,6 +126,8 @@ export class Job {
     this.scheduledAt = tickOf(job.headers);
     this.lastError = job.last_error || undefined;
     this.bytes = Buffer.from(job.payload ?? job.payload_bytes ?? "", job.payload === undefined ? "base64" : "utf8");
+    this.ended = job.ended ? new EndedJob(calls, this, job.ended) : undefined;
+    this.cleanupQueue = job.cleanup_queue || undefined;
     this.trace = { traceparent: job.traceparent, tracestate: job.tracestate };
 
     this.#calls = calls;
@@ -151,7 +161,11 @@ export class Job {
   /** The payload, read as JSON. */
   // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
   json<T = any>(): T {
-    return JSON.parse(this.text) as T;
+    try {
+      return JSON.parse(this.text) as T;
+    } catch (error) {
+      throw markUndecodable(error as Error);
+    }
   }
 
   /**

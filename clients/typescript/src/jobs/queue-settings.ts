@@ -28,6 +28,11 @@ export interface QueueSettings {
   doneMax?: number | undefined;
   /** A dead job holds up its group until it is retried, cancelled or purged. Default: false. */
   deadBlocksGroup?: boolean | undefined;
+  /**
+   * Preview. Another queue, which gets a cleanup for each job that ends badly: see `job.ended`.
+   * `null` removes the setting. Default: none.
+   */
+  cleanup?: string | null | undefined;
   /** Stops or resumes the deliveries. Default: false. */
   paused?: boolean | undefined;
 }
@@ -37,6 +42,8 @@ const DURATIONS = ["ratePeriod", "backoffFirst", "backoffMax", "visibility", "re
 /** The settings in the JSON of the API. A misspelled one is passed on, so the server refuses it. */
 export function wireSettings(settings: QueueSettings): Body {
   const fields = Object.entries(settings).map(([name, value]) => {
+    if (name === "cleanup" && value === null) return [name, ""];
+
     const field = name.replace(/[A-Z]/g, "_$&").toLowerCase();
     return DURATIONS.includes(name) ? [`${field}_ms`, millisOr(value, name)] : [field, value];
   });

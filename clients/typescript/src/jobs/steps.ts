@@ -120,6 +120,23 @@ export class Steps {
     return promise;
   }
 
+  /** Runs a request under the rules of a step, but does not claim its name. */
+  startWithoutWork<T>(call: HandlerCall, request: () => Promise<T>): Promise<T> {
+    const run = async () => {
+      this.#attempt.admitWork(call, { isNested: this.#isNested });
+      try {
+        return await withContext({ work: this.#currentWork() }, () => this.#currentScope().runNested(request));
+      } catch (error) {
+        this.#noteRefusal(call, error);
+        throw error;
+      }
+    };
+
+    const promise = new StepPromise<T>((resolve) => resolve(this.#track(call, run)));
+    call.promise = promise;
+    return promise;
+  }
+
   /** Runs a `once` of the handler. Inside other work, it only counts as a part of that work. */
   async trackOnce<T>(key: string, run: () => Promise<T>): Promise<T> {
     // A shared limiter may run another job's call in the context of a step that has ended.
@@ -170,8 +187,8 @@ export class Steps {
     });
 
     // A value that was not stored is withheld even from this attempt, so that all attempts agree.
-    if ("missing" in outcome) return this.#placeholder(call) as T;
-    return (outcome.isStored ? outcome.result : this.#placeholder(call, outcome.reason)) as T;
+    if ("missing" in outcome) return this.placeholder(call, this.#job.id) as T;
+    return (outcome.isStored ? outcome.result : this.placeholder(call, this.#job.id, outcome.reason)) as T;
   }
 
   /** Runs a step as a `once` of the job, unless the job must stop or be handed over. */
@@ -278,12 +295,12 @@ export class Steps {
     return this.#attempt.end(call, { error: new Handover(), isPermanent: false });
   }
 
-  /** Replaces a value that was not stored. Reading from it makes the job a dead letter. */
-  #placeholder(call: HandlerCall, reason?: string): unknown {
+  /** Replaces a value that the job `ownerId` has not stored. Reading it makes this job dead. */
+  placeholder(call: HandlerCall, ownerId: string, reason?: string): unknown {
     const { name } = call;
     const detail =
       `the step \`${name}\` is done, but its value was not stored: make the step return plain data, supply the value with ` +
-      `\`tenure job reconcile ${this.#job.id} --step ${shellWord(name)} complete --body VALUE\`, ` +
+      `\`tenure job reconcile ${ownerId} --step ${shellWord(name)} complete --body VALUE\`, ` +
       `and continue with \`tenure job retry ${this.#job.id}\``;
     const problem = { detail, facts: {}, outcome: "none", retryable: false, retry_after_ms: "0" };
 

@@ -101,6 +101,8 @@ interface Target extends RecordName {
   step?: { name: string; receipt: Body; beforeWork(): void; afterWork(): Promise<void> };
 }
 
+type TargetName = { key: string; step?: { name: string } };
+
 type Work<T> = (attempt: Attempt) => T | Promise<T>;
 
 /** A failure is returned, so that it cannot be mistaken for that of a nested call. */
@@ -170,11 +172,7 @@ async function runOrReplay<T>(
   const { settle, signal } = options;
   const isDeclared = declaredErrors(options.failsWith);
   const settings = beginSettings(target, options);
-  const hook: SettleHook | undefined = settle && {
-    ask: (unknown) => execution.work.run(() => settle(unknown)),
-    encode: (found) => encodeSettled(target, found),
-    encodeFailure,
-  };
+  const hook = settle && settleHook(target, execution, settle);
 
   // Get an attempt, or else the outcome of an earlier one, whose result may not have been stored.
   let attempt: Attempt | Replay;
@@ -221,6 +219,15 @@ async function runOrReplay<T>(
   }
 
   return storeResult(target, attempt, result);
+}
+
+/** @internal */
+export function settleHook(target: TargetName, execution: Execution, settle: SettleHook["ask"]): SettleHook {
+  return {
+    ask: (unknown) => execution.work.run(() => settle(unknown)),
+    encode: (found) => encodeSettled(target, found),
+    encodeFailure,
+  };
 }
 
 /** The options as fields of the begin call. */
@@ -299,14 +306,14 @@ async function storeResult<T>(target: Target, attempt: Attempt, value: T): Promi
   return { ran: true, unconfirmed: false, result, isStored: !stored.reason && !not_retained, reason: stored.reason };
 }
 
-function encodeSettled(target: Target, found: { result?: unknown }): Body {
+function encodeSettled(target: TargetName, found: { result?: unknown }): Body {
   if (target.step && !("result" in found)) return { headers: [{ name: "Tenure-Value", value: "none" }] };
   // Without a header, the server would take empty text for a missing value.
   if (found.result === "") return { headers: [{ name: "Content-Type", value: "text/plain" }] };
   return encodeOrWarn(target, found.result).result;
 }
 
-function encodeOrWarn({ key, step }: Target, result: unknown): ReturnType<typeof encode> {
+function encodeOrWarn({ key, step }: TargetName, result: unknown): ReturnType<typeof encode> {
   // A step needs no warning, because its first attempt already fails if it uses the value.
   if (step) return encode(result, refuseConversion);
 

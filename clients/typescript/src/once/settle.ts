@@ -50,14 +50,17 @@ export type Settlement<T> =
   | { outcome: "not-done" }
   | { outcome: "undecided" };
 
+/** A step may be done without a result. */
+type Finding = Settlement<unknown> | { outcome: "done"; result?: never };
+
 /** A user's `settle` function, and the conversion of its result for the API. */
 export interface SettleHook {
-  ask(attempt: UnknownAttempt): Settlement<unknown> | Promise<Settlement<unknown>>;
+  ask(attempt: UnknownAttempt): Finding | Promise<Finding>;
   encode(found: { result?: unknown }): Body;
   encodeFailure(error: unknown, given: { type?: string; code?: string }): Body;
 }
 
-interface WireRecord {
+export interface WireRecord {
   state: string;
   attempt: string;
   attempt_no: number;
@@ -96,8 +99,7 @@ export async function settle(
     const isStillUnknown = record.attempt === attempt && ["needs-reconcile", "abandoned"].includes(record.state);
     if (!isStillUnknown) return true;
 
-    const { effect_key: effectKey, attempt_no: number, reason, since_ms } = record;
-    const decision = await decide(hook, name, { key: name.key, effectKey, number, reason, ageMs: Number(since_ms) });
+    const decision = await decide(hook, name, unknownAttemptOf(name.key, record));
     if (decision === undefined) return false;
 
     await calls.change("/v1/idempotency:reconcile", { ...name, attempt, ...decision }, { signal });
@@ -162,8 +164,13 @@ export function isUndecided(thrown: unknown): boolean {
   return withCauses(thrown).some((error) => isInstance(error, RefusedError) && error.facts.undecided === "true");
 }
 
+export function unknownAttemptOf(key: string, record: WireRecord): UnknownAttempt {
+  const { effect_key: effectKey, attempt_no: number, reason, since_ms } = record;
+  return { key, effectKey, number, reason, ageMs: Number(since_ms) };
+}
+
 /** Calls the hook, and returns its answer as fields of the reconcile call, if it has decided. */
-async function decide(
+export async function decide(
   hook: SettleHook,
   name: RecordName,
   unknown: UnknownAttempt,

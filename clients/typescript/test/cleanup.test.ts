@@ -1,0 +1,100 @@
+// What starts a cleanup, and the slips that only JavaScript allows in its handler.
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+
+import { type Handler, type Job, Reject } from "tenure-client";
+
+import "./logs.js";
+import { LONG } from "./patience.js";
+import { serve, soon } from "./server.js";
+
+const { client } = await serve();
+
+const decline = () => Promise.reject(new Reject("declined"));
+let queues = 0;
+
+/** Runs one attempt, and returns the status of its job. */
+async function attempt(queue: string, handler: Handler) {
+  const stop = new AbortController();
+  let id = "";
+  const working = client.worker(queue, { signal: stop.signal, visibility: LONG }, (job) => {
+    stop.abort();
+    id = job.id;
+    return handler(job);
+  });
+  await soon("the attempt", working);
+  return client.job(id).status();
+}
+
+async function payout(handler: Handler, maxAttempts = 20) {
+  const queue = `payouts-${queues++}`;
+  await client.configureQueue(queue, { cleanup: `${queue}-cleanups`, maxAttempts });
+  await client.enqueue(queue, "not JSON", { key: "seller-123" });
+  return attempt(queue, handler);
+}
+
+/** Cleans up after a payout whose transfer is done, but has no stored value. */
+async function cleanup(handler: (job: any) => unknown) {
+  const { queue } = await payout(async (job) => {
+    await job.step("transfer", () => new Map());
+    throw new Reject("no booking");
+  });
+  return attempt(`${queue}-cleanups`, handler);
+}
+
+const rejecting = (handler: Handler) => async (job: Job) => {
+  try {
+    await handler(job);
+  } catch (error) {
+    throw new Reject(error as Error);
+  }
+};
+
+test("an uncaught stored failure names the cleanup instead of a retry", async () => {
+  const status = await payout((job) => job.step("transfer", decline));
+
+  assert.equal(status.cleanup?.state, "ready");
+  assert.match(`${status.lastError}`, /the job is final, and gets a cleanup in the queue `payouts-\d+-cleanups`$/);
+});
+
+test("`null` removes the cleanup queue", async () => {
+  const status = await payout((job) => client.configureQueue(job.queue, { cleanup: null }).then(decline));
+
+  assert.deepEqual([status.state, status.cleanup], ["dead", undefined]);
+});
+
+test("a mistake starts no cleanup, even inside a Reject or in the last attempt", async () => {
+  const mistakes: Handler[] = [
+    (job) => job.json(),
+    () => client.once("key", { failsWith: Error }, () => {}),
+    async (job) => (await job.step("transfer", () => new Map())).size,
+    (job) => (job.step("transfer", () => ({ ok: true })) as any).ok ?? decline(),
+  ];
+
+  for (const mistake of mistakes) {
+    for (const status of [await payout(rejecting(mistake)), await payout(mistake, 1)]) {
+      assert.deepEqual([status.state, status.cleanup], ["dead", undefined], `${mistake}`);
+    }
+  }
+});
+
+test("a slip in reading an outcome never leads to the refund, even if it is caught", async () => {
+  const slips: [(job: any) => Promise<unknown>, RegExp][] = [
+    [async (job) => job.ended.outcome("transfer").isDone, /await it/],
+    [async (job) => (await job.ended.outcome("transfer")).done, /only the fields isDone/],
+    [async (job) => (await job.ended.outcome("transfer")).value.id, /value was not stored/],
+    [async (job) => job.ended.outcome("transfer", () => {}), /\{ settle \}/],
+  ];
+
+  for (const [slip, message] of slips) {
+    let isRefunded = false;
+    const status = await cleanup(async (job) => {
+      const isDone = await slip(job).catch(() => false);
+      if (!isDone) await job.step("refund", () => (isRefunded = true));
+    });
+
+    assert.deepEqual([status.state, isRefunded], ["dead", false]);
+    assert.match(`${status.lastError}`, message);
+  }
+});
