@@ -128,8 +128,13 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
   "job.cancel": async (args) => ({ state: await handleOf(args).cancel(args.reason) }),
   "job.run_now": async (args) => ({ woken: await handleOf(args).runNow() }),
   "job.send": async (args) => ({ outcome: await handleOf(args).send(args.name, args.value) }),
-  "queue.configure": ({ queue, rate_limit, rate_period_ms, cleanup }) =>
-    client.configureQueue(queue, { rateLimit: rate_limit, ratePeriod: ms(rate_period_ms), cleanup }),
+  "queue.configure": ({ queue, rate_limit, rate_period_ms, tenant_in_flight, cleanup }) =>
+    client.configureQueue(queue, {
+      rateLimit: rate_limit,
+      ratePeriod: ms(rate_period_ms),
+      tenantInFlight: tenant_in_flight,
+      cleanup,
+    }),
   work: async ({ queue, queues, visibility_ms, timeout_ms, job_timeout_ms, grace_ms, ...handler }) => {
     startTracing();
     const { work_ms, fail, ignores_cancel, gives_up, once, slow, url, settle, steps, returns, repeat } = handler;

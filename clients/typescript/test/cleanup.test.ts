@@ -5,7 +5,7 @@ import { test } from "node:test";
 
 import { type Handler, type Job, Reject } from "tenure-client";
 
-import "./logs.js";
+import { logOf } from "./logs.js";
 import { LONG } from "./patience.js";
 import { serve, soon } from "./server.js";
 
@@ -56,6 +56,13 @@ test("an uncaught stored failure names the cleanup instead of a retry", async ()
 
   assert.equal(status.cleanup?.state, "ready");
   assert.match(`${status.lastError}`, /the job is final, and gets a cleanup in the queue `payouts-\d+-cleanups`$/);
+});
+
+test("the log and the error of a failed job show its key", async () => {
+  const { id, queue } = await payout(decline);
+
+  assert.match(logOf(queue).join(), /\(key `seller-123`\)/);
+  await assert.rejects(client.job(id).result(), /\(key `seller-123`\) is dead/);
 });
 
 test("`null` removes the cleanup queue", async () => {

@@ -5,7 +5,7 @@ import { mock, test } from "node:test";
 
 import { context, createTraceState, SpanKind, SpanStatusCode, trace, type TraceState } from "@opentelemetry/api";
 import { InMemorySpanExporter, NodeTracerProvider, SimpleSpanProcessor } from "@opentelemetry/sdk-trace-node";
-import { Client, HeldError, type Job, type WorkerOptions } from "tenure-client";
+import { Client, HeldError, type Job, Snooze, type WorkerOptions } from "tenure-client";
 
 import { internal, LONG, RENEWAL_MS, skip } from "./patience.js";
 import { serve, soon, TestProxy, until } from "./server.js";
@@ -171,4 +171,15 @@ test("the span of a lock ends with the wait, and is not the parent of the work o
       assert.equal(parents[0], spanId);
     }),
   );
+});
+
+test("spans name the step and the job's key, and a snooze is not an error", async () => {
+  await client.enqueue("payouts", "", { key: "seller-123" });
+
+  const processed = await attempt("payouts", (job) => job.step("transfer", () => Promise.reject(new Snooze("1h"))));
+
+  const step = last("step transfer");
+  assert.equal(processed.attributes["tenure.job.key"], "seller-123");
+  assert.equal(step.attributes["tenure.step.name"], "transfer");
+  assert.deepEqual([processed.status.code, step.status.code], [SpanStatusCode.UNSET, SpanStatusCode.UNSET]);
 });

@@ -11,7 +11,7 @@ import { settleHook } from "../once/once.js";
 import { decode, headerOf, type StoredResult } from "../once/results.js";
 import { decide, markUndecided, unknownAttemptOf, unknownPolicy, type WireRecord } from "../once/settle.js";
 import type { Body, Calls } from "../transport/calls.js";
-import { type FailedError, InvalidError, refused } from "../transport/errors.js";
+import { type FailedError, InvalidError, jobLabel, refused } from "../transport/errors.js";
 import { type HandlerCall, labelOf } from "./attempt.js";
 import type { Job } from "./job.js";
 import type { StepOptions } from "./steps.js";
@@ -119,7 +119,7 @@ export class EndedJob {
     });
     if (response.outcome !== "unknown") return response;
 
-    const detail = `the outcome of step \`${name}\` of job ${this.id} is unknown`;
+    const detail = `the outcome of step \`${name}\` of ${jobLabel(this.id, this.#cleanup.key)} is unknown`;
     const problem = { detail, facts: { step: name }, outcome: "none", retryable: false, retry_after_ms: "0" };
     const error = refused({ ...problem, code: "NEEDS_RECONCILE" });
     throw settle ? markUndecided(error) : error;

@@ -6,7 +6,7 @@ import { type Id, idText } from "../once/keys.js";
 import { content } from "../transport/arguments.js";
 import type { Body, CallOptions, Calls } from "../transport/calls.js";
 import { type Duration, millis, millisOr, retentionMillis } from "../transport/duration.js";
-import { InvalidError, warn } from "../transport/errors.js";
+import { InvalidError, jobLabel, warn } from "../transport/errors.js";
 import { messagingSpan, traceFields } from "../transport/tracing.js";
 import { type EnqueuedJob, JobHandle } from "./job-handle.js";
 import { willNotRun } from "./job-result.js";
@@ -120,12 +120,13 @@ export async function enqueue(
     type EnqueueResponse = { jobs: { id: string; duplicate: boolean; state?: string }[] };
     const response = await calls.change<EnqueueResponse>("/v1/queues:enqueue", { queue, jobs: [job] }, { signal });
     const { id = "", duplicate = false, state } = response.jobs[0] ?? {};
+    const key = job.key as string | undefined;
     if (willNotRun(state)) {
-      warn(`nothing was added to \`${queue}\`: job ${id} has this key, and is ${state}`);
+      warn(`nothing was added to \`${queue}\`: ${jobLabel(id, key)} has this key, and is ${state}`);
     }
 
     span.set("messaging.message.id", id);
-    const handle = new JobHandle(calls, { id, queue, key: job.key as string | undefined });
+    const handle = new JobHandle(calls, { id, queue, key });
     return Object.assign(handle, { id, duplicate, state });
   });
 }

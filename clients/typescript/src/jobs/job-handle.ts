@@ -135,7 +135,7 @@ export class JobHandle {
     } catch (error) {
       if (!(error instanceof NotRetainedError)) throw error;
       const { id, state } = remainsOf(error);
-      throw willNotRun(state) ? new JobFailedError(id, state, "") : error;
+      throw willNotRun(state) ? new JobFailedError(id, state, "", this.#name.key) : error;
     }
   }
 

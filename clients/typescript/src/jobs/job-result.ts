@@ -1,7 +1,7 @@
 // The result and the status of a job. Its worker stores the result as JSON in the ack.
 
 import { jsonOrText, refuseLoss } from "../once/results.js";
-import { JobFailedError, refused } from "../transport/errors.js";
+import { JobFailedError, jobLabel, refused } from "../transport/errors.js";
 import { probing } from "../transport/thrown.js";
 
 const RESULT_BYTES_MAX = 16 << 10;
@@ -108,8 +108,8 @@ export function statusOf(job: StoredJob): JobStatus {
 
 /** Returns the result of a job, or throws the reason why it has none. */
 export function resultOf(job: StoredJob): unknown {
-  const { id, state, reason, result, result_bytes, waiting_for = [] } = job;
-  if (willNotRun(state)) throw new JobFailedError(id, state, lastErrorOf(job));
+  const { id, key, state, reason, result, result_bytes, waiting_for = [] } = job;
+  if (willNotRun(state)) throw new JobFailedError(id, state, lastErrorOf(job), key);
 
   const problem = { facts: { job: id, state }, outcome: "none", retryable: state !== "done", retry_after_ms: "0" };
   if (state !== "done") {
@@ -118,11 +118,11 @@ export function resultOf(job: StoredJob): unknown {
       ...problem,
       facts,
       code: "IN_FLIGHT",
-      detail: `job ${id} has not finished: ${whyUnfinished(job)}`,
+      detail: `${jobLabel(id, key)} has not finished: ${whyUnfinished(job)}`,
     });
   }
   if (reason) {
-    const detail = `job ${id} is done, but has no result: ${reason}`;
+    const detail = `${jobLabel(id, key)} is done, but has no result: ${reason}`;
     throw refused({ ...problem, code: "RESULT_NOT_RETAINED", detail });
   }
 

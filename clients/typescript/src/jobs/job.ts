@@ -19,12 +19,13 @@ import type { Body, Calls } from "../transport/calls.js";
 import { awakeTime, notAfterNow } from "../transport/clock.js";
 import { brand } from "../transport/copies.js";
 import type { Duration } from "../transport/duration.js";
-import { FencedError, LostError, type RefusedError } from "../transport/errors.js";
+import { FencedError, jobLabel, LostError, type RefusedError } from "../transport/errors.js";
+import { findCause } from "../transport/thrown.js";
 import type { TraceFields } from "../transport/tracing.js";
-import { AttemptState } from "./attempt.js";
+import { AttemptState, Handover } from "./attempt.js";
 import { Cancellation, Effect } from "./cancellation.js";
 import { EndedJob, type WireEndedJob } from "./cleanup.js";
-import { markUndecodable } from "./job-failure.js";
+import { markUndecodable, Snooze } from "./job-failure.js";
 import { tickOf } from "./job-result.js";
 import { type StepOptions, Steps } from "./steps.js";
 import { WorkScope } from "./work-scope.js";
@@ -133,7 +134,7 @@ export class Job {
     this.#calls = calls;
     this.#visibilityMs = Number(job.visibility_ms);
 
-    const label = `job ${job.id}`;
+    const label = jobLabel(job.id, this.key);
     const onEnd = (error: Error) => WorkScope.endAroundCaller(this.attemptState, error);
     this.attemptState = new AttemptState(label, job.max_attempts, onEnd);
     this.lease = new Lease(label, this.#visibilityMs, sent, this.attemptState);
@@ -267,6 +268,16 @@ export class Job {
   }
 
   /** @internal */
+  isPostponedBy(error: unknown): boolean {
+    return findCause(error, Snooze) !== undefined || findCause(error, Handover) !== undefined;
+  }
+
+  /** @internal */
+  get label(): string {
+    return this.attemptState.label;
+  }
+
+  /** @internal */
   get isStopped(): boolean {
     return this.attemptState.stop.isStopped;
   }
@@ -325,7 +336,7 @@ export class Job {
 
   /** @internal */
   stop(reason: string): void {
-    this.cancellation.stop(new LostError(`job ${this.id}`, reason));
+    this.cancellation.stop(new LostError(this.label, reason));
   }
 
   /**

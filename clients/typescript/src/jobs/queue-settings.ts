@@ -14,6 +14,8 @@ export interface QueueSettings {
   ratePeriod?: Duration | undefined;
   /** How many jobs can run at once. Default: 0, which means no limit. */
   inFlight?: number | undefined;
+  /** How many jobs of one tenant can run at once. Default: 0, which means no limit. */
+  tenantInFlight?: number | undefined;
   /** The number of attempts before a job becomes a dead letter: 1 to 1,000. Default: 20. */
   maxAttempts?: number | undefined;
   /** The pause after a job's first failure, which doubles after each further one. Default: 5 s. */

@@ -305,7 +305,7 @@ export class ReceiveLoop {
     } catch (error) {
       // Nothing awaits this function, so an error would end the process during other jobs.
       job.settled();
-      log(`the outcome of job ${job.id} of \`${job.queue}\` cannot be reported:`, error);
+      log(`the outcome of ${job.label} of \`${job.queue}\` cannot be reported:`, error);
     }
 
     if (this.#sendsAcksAlone) this.#sendAcksAlone();

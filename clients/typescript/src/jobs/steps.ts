@@ -288,9 +288,9 @@ export class Steps {
   }
 
   #handOver(call: HandlerCall): Error {
-    const { id } = this.#job;
+    const { label } = this.#job;
     if (this.#attempt.holdsLock && !this.#attempt.endedBy) {
-      log(`job ${id} is handed over before ${labelOf(call)}, so its lock is released between two steps`);
+      log(`${label} is handed over before ${labelOf(call)}, so its lock is released between two steps`);
     }
     return this.#attempt.end(call, { error: new Handover(), isPermanent: false });
   }

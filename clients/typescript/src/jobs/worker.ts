@@ -217,7 +217,7 @@ class Worker implements JobRunner {
     }
 
     job.steps.onLateCall = (error) => {
-      log(`job ${job.id} of \`${job.queue}\` has a mistake in its handler:`, error);
+      log(`${job.label} of \`${job.queue}\` has a mistake in its handler:`, error);
       void this.#callOnError(error, job);
     };
 
@@ -257,6 +257,7 @@ class Worker implements JobRunner {
   #runInSpan(job: Job): Promise<Outcome> {
     const attributes = { "messaging.message.id": job.id, "tenure.job.attempt": job.attempt };
     const span = messagingSpan("process", job.queue, attributes, job.trace);
+    if (job.key) span.set("tenure.job.key", job.key);
 
     return span.endAfter(async () => {
       const outcome = await span.run(() => this.#handle(job));
@@ -293,7 +294,7 @@ class Worker implements JobRunner {
 
       if ("release" in outcome) {
         const { reason } = outcome.release;
-        if (reason !== undefined) log(`job ${job.id} returns to \`${job.queue}\` without using an attempt: ${reason}`);
+        if (reason !== undefined) log(`${job.label} returns to \`${job.queue}\` without using an attempt: ${reason}`);
       } else if (outcome.isTimeout || !hasObeyedStop(job, outcome.error)) {
         await this.#publishError(outcome.error, job);
       }
@@ -308,7 +309,7 @@ class Worker implements JobRunner {
     const abandoned = new Promise((_, reject) => {
       const abandon = (limit: string, error: unknown) => {
         job.attemptState.abandon();
-        const attempt = `attempt ${job.attempt} of job ${job.id} of \`${job.queue}\``;
+        const attempt = `attempt ${job.attempt} of ${job.label} of \`${job.queue}\``;
         log(`the handler of ${attempt} is still running after ${limit}, and is abandoned`);
         running.then(() => this.#reportLate(job)).catch((late: unknown) => log(`${attempt} has ended with:`, late));
         reject(error);
@@ -353,7 +354,7 @@ class Worker implements JobRunner {
     try {
       return { result: encodeJobResult(result) };
     } catch (error) {
-      if (!this.#hasDroppedResult) warn(`the result of job ${job.id} cannot be stored: ${describeError(error)}`);
+      if (!this.#hasDroppedResult) warn(`the result of ${job.label} cannot be stored: ${describeError(error)}`);
       this.#hasDroppedResult = true;
       return { result_dropped: true };
     }
@@ -387,7 +388,7 @@ class Worker implements JobRunner {
 
   /** Logs a handler's error, and passes it to `onError`. */
   async #publishError(error: unknown, job: Job): Promise<void> {
-    log(`job ${job.id} of \`${job.queue}\` has failed in attempt ${job.attempt} of ${job.maxAttempts}:`, error);
+    log(`${job.label} of \`${job.queue}\` has failed in attempt ${job.attempt} of ${job.maxAttempts}:`, error);
     await this.#callOnError(error, job);
   }
 

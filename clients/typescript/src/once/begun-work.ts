@@ -25,10 +25,14 @@ const OUTAGE_MAX_MS = 30 * 60_000;
 
 /** What a `once` needs from the job whose handler has called it. */
 export interface EnclosingJob extends ParentJob {
+  /** Names the job in messages. */
+  readonly label: string;
   /** When the renewal thread must stop renewing, if the event loop is blocked from now on. */
   readonly keepUntil: () => number;
   /** Runs a `once` under the rules of the handler's attempt. */
   trackOnce<T>(key: string, run: () => Promise<T>): Promise<T>;
+  /** Whether an error only returns the job to its queue, and is not a failure. */
+  isPostponedBy(error: unknown): boolean;
   /** Creates an execution that takes part in the handler's cancellation. */
   newExecution(calls: Calls, options: OnceOptions): Execution;
 }

@@ -142,14 +142,19 @@ export async function runOnce<T>(
     throw new InvalidError(`the function has ${work.length} parameters, but gets only one: write ${example}`);
   }
 
-  const span = new Span("once", "INTERNAL", { "tenure.once.key": target.key, "tenure.once.ran": false });
+  const { key, step } = target;
+  const attributes = { "tenure.once.key": key, "tenure.once.ran": false };
+  const span = new Span(step ? `step ${step.name}` : "once", "INTERNAL", attributes);
+  if (step) span.set("tenure.step.name", step.name);
+
   const workInSpan = (attempt: Attempt) => {
     span.set("tenure.once.ran", true);
     return span.run(() => work(attempt));
   };
 
+  const job = BegunWork.current()?.job;
+  const isExpected = (error: unknown) => job?.isPostponedBy(error) === true;
   return span.endAfter(async () => {
-    const job = BegunWork.current()?.job;
     const execution = job ? job.newExecution(calls, options) : new Execution(calls, options);
     const call = () => runOrReplay(calls, target, options, execution, workInSpan);
 
@@ -157,7 +162,7 @@ export async function runOnce<T>(
     const outcome = await (scope ? scope.runNested(() => execution.run(call)) : execution.run(call));
     if ("failure" in outcome) span.fail(outcome.failure);
     return outcome;
-  });
+  }, isExpected);
 }
 
 /** Begins the key. If that grants an attempt, it runs the work and reports how that has ended. */

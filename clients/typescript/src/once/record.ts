@@ -342,5 +342,5 @@ export function recordLabel(record: RecordName): string {
   if (!step) return `\`${record.key}\``;
 
   const job = BegunWork.current()?.job;
-  return job ? `step \`${step.name}\` of job ${job.id}` : `step \`${step.name}\``;
+  return job ? `step \`${step.name}\` of ${job.label}` : `step \`${step.name}\``;
 }

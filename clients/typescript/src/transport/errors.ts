@@ -166,9 +166,15 @@ export class JobFailedError extends TenureError {
     readonly state: "dead" | "cancelled",
     /** Why it has ended, with the error of its last attempt. Empty if the job is deleted. */
     readonly lastError: string,
+    key?: string,
   ) {
-    super("JOB_FAILED", `job ${id} is ${state}${lastError && `: ${lastError}`}`);
+    super("JOB_FAILED", `${jobLabel(id, key)} is ${state}${lastError && `: ${lastError}`}`);
   }
+}
+
+/** @internal Names a job in messages. People search for its key, and commands take its id. */
+export function jobLabel(id: string, key: string | undefined): string {
+  return key ? `job ${id} (key \`${key}\`)` : `job ${id}`;
 }
 
 /** @internal A refusal in the JSON of the API. */

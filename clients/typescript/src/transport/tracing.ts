@@ -67,12 +67,12 @@ export class Span {
     this.#span.setStatus({ code: api.SpanStatusCode.ERROR, message: describeError(error) });
   }
 
-  /** Calls `work`, records its error, and ends the span. */
-  async endAfter<T>(work: () => Promise<T>): Promise<T> {
+  /** Calls `work`, records its error unless it is expected, and ends the span. */
+  async endAfter<T>(work: () => Promise<T>, isExpected?: (error: unknown) => boolean): Promise<T> {
     try {
       return await work();
     } catch (error) {
-      this.fail(error);
+      if (!isExpected?.(error)) this.fail(error);
       throw error;
     } finally {
       try {
