@@ -29,6 +29,9 @@ WAIT = 60
 TIME_LIMITS = os.environ.get("TENURE_TIME_LIMITS") == "1"
 # The exceptions that a request raises if the server is unreachable.
 UNREACHABLE = (OSError, http.client.HTTPException)
+# The server's default, on which a lone member does not listen. With any other address, a new lone
+# member first waits 2 s for old peers. Port 0 is refused.
+DEFAULT_PEER = "127.0.0.1:2380"
 # The log line in which a member reports the port of each flag.
 REPORTS = {
     "--listen": r"serving on \S+:(\d+) at revision",
@@ -51,6 +54,10 @@ def reserve_port():
     reservation.bind(("", 0))
     _reservations.append(reservation)
     return reservation.getsockname()[1]
+
+
+def reserve_address():
+    return f"127.0.0.1:{reserve_port()}"
 
 
 def until(condition, description="the condition", seconds=WAIT):
@@ -96,13 +103,16 @@ class Running:
 class Member(Running):
     """One process of `tenure serve`, with its own directory.
 
-    It binds port 0, so a restart changes its addresses. With `stable` they are reserved instead:
-    they stay the same, and refuse connections while the member is down. `durable` turns fsync on.
+    It binds port 0, so a restart changes its addresses. With `stable`, those for clients are
+    reserved instead: they stay the same, and refuse connections while the member is down. `durable`
+    turns fsync on.
     """
 
     LISTENERS = ["--listen"]
     # Flags that apply unless a test sets them.
     DEFAULTS = {}
+    # Whether it gets its own peer port even outside of a `Cluster` with several members.
+    NEEDS_PEER_PORT = False
 
     def __init__(self, *flags, name="n0", stable=False, durable=False, host="127.0.0.1"):
         self.name, self.host, self.process = name, host, None
@@ -112,7 +122,8 @@ class Member(Running):
         # Do not reserve the DNS port: DNS also needs it for UDP, which a reservation does not
         # cover.
         self.reserved = {flag: reserve_port() for flag in self.LISTENERS if stable and flag != "--dns"}
-        self.ports, self.peer = self.reserved, f"127.0.0.1:{reserve_port()}"
+        self.ports = self.reserved
+        self.peer = reserve_address() if self.NEEDS_PEER_PORT else DEFAULT_PEER
 
     def command(self):
         given = {flag.split("=")[0] for flag in self.flags}
@@ -226,6 +237,8 @@ class Cluster(Running):
         self.members = [self.MEMBER(*flags, name=f"n{at}", **options) for at in range(size)]
         if size > 1:
             self.needs_first_election = True
+            for member in self:
+                member.peer = reserve_address()
             peers = ",".join(f"{it.name}={it.peer}" for it in self)
             secret = pathlib.Path(self[0].directory, "secret")
             secret.touch(0o600)

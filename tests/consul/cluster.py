@@ -130,6 +130,7 @@ class DropIn(Member):
     None is left out.
     """
 
+    NEEDS_PEER_PORT = True
     # The login of the helpers that wait for this node.
     headers = None
     # A command that runs this node, such as `setpriv`.
@@ -192,6 +193,8 @@ class Cluster(launch.Cluster):
 
 class ConsulProcess(Member):
     """A server or an agent of the real Consul. `endpoint` is its port for gossip."""
+
+    NEEDS_PEER_PORT = True
 
     def __init__(self, cluster, name, **role):
         super().__init__(name=name, stable=True)

@@ -17,6 +17,8 @@ from results import pytest_runtest_makereport, pytest_unconfigure  # noqa: F401
 class Etcd(Member):
     """In its flags, `{client}` and `{peer}` stand for its ports."""
 
+    NEEDS_PEER_PORT = True
+
     def __init__(self, *flags):
         super().__init__(*flags, stable=True)
 

@@ -58,6 +58,7 @@ def request(url, body=None, method=None):
 class Member(launch.Member):
     """Each subclass is one way to start."""
 
+    NEEDS_PEER_PORT = True
     RESTORE_FLAGS = []
     # Whether `tenure serve` gets `--cluster`.
     is_listed = False

@@ -21,6 +21,8 @@ def blocks(page, heading):
 class Unit(launch.Member):
     """A member that always starts with the same command line."""
 
+    NEEDS_PEER_PORT = True
+
     def command(self):
         return [TENURE, *shlex.split(self.line)[1:]]
 

@@ -151,6 +151,8 @@ def measure(address, pid, seconds):
 class QuorumPeer(Member):
     """A member of a real ZooKeeper."""
 
+    NEEDS_PEER_PORT = True
+
     def command(self):
         main = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
         return ["java", "-cp", f"{os.environ['ZOOKEEPER']}/*", main, f"{self.directory}/zoo.cfg"]

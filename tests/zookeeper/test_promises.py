@@ -483,6 +483,8 @@ def test_mntr_has_the_metrics_of_dashboards_and_readiness_probes(start):
 class ScriptMember(Member):
     """`bin/zkServer.sh start-foreground`, which must find `conf/zoo.cfg`."""
 
+    NEEDS_PEER_PORT = True
+
     def configure(self, id=1, lines=""):
         home = pathlib.Path(self.directory)
         for name in "bin", "conf", "data":
