@@ -71,10 +71,16 @@ type jobAttempt struct {
 type scopeKind string
 
 const (
-	stepKind scopeKind = "step"
-	onceKind scopeKind = "Once"
-	waitKind scopeKind = "wait"
+	stepKind    scopeKind = "step"
+	onceKind    scopeKind = "Once"
+	waitKind    scopeKind = "wait"
+	outcomeKind scopeKind = "outcome of" // a cleanup reads a step of its ended job
 )
+
+// isStep includes the read of an outcome, which is a step without work.
+func (k scopeKind) isStep() bool { return k == stepKind || k == outcomeKind }
+
+func (k scopeKind) needsUniqueName() bool { return k == stepKind || k == waitKind }
 
 // workScope is a handler, or a step, Once or wait in it.
 type workScope struct {
@@ -118,14 +124,14 @@ func (a *jobAttempt) admit(scope *workScope) error {
 		return err
 	}
 	if err := a.mistakeIn(scope); err != nil {
-		mistake := Reject(err)
-		scope.endLocked(mistake)
-		return mistake
+		fatal := mistake(err)
+		scope.endLocked(fatal)
+		return fatal
 	}
 
 	if scope.kind == onceKind {
 		scope.parent.noteKeyedCall("Once")
-	} else {
+	} else if scope.kind.needsUniqueName() {
 		a.names[scope.name] = true
 	}
 	scope.parent = scope.parent.active()
@@ -158,7 +164,7 @@ func (a *jobAttempt) refusal(call *workScope) error {
 
 // mistakeIn returns what is wrong with a call in every attempt. The caller holds the mutex.
 func (a *jobAttempt) mistakeIn(call *workScope) error {
-	if call.kind != onceKind && a.names[call.name] {
+	if call.kind.needsUniqueName() && a.names[call.name] {
 		return invalid("the name of %v is used twice in this attempt: "+
 			"in a loop, add the item's id to the name", call)
 	}
@@ -183,7 +189,7 @@ func (a *jobAttempt) checkMayWait(wait *workScope) error {
 	case isOnStack(workFrame):
 		// The context does not show which work is calling, so none may report an outcome.
 		for _, work := range a.running {
-			work.endLocked(Reject(inside))
+			work.endLocked(mistake(inside))
 		}
 		return inside
 	case !isOnStack(handlerFrame):
@@ -215,7 +221,7 @@ func (s *workScope) noteKeyedCall(call string) {
 	}
 
 	for scope := s.active(); scope != nil; scope = scope.parent {
-		if scope.kind == stepKind {
+		if scope.kind.isStep() {
 			return
 		}
 	}
@@ -246,7 +252,7 @@ func (a *jobAttempt) closeIfIdle() {
 
 func (a *jobAttempt) runningSteps() (names []string) {
 	for _, scope := range a.running {
-		if scope.kind == stepKind {
+		if scope.kind.isStep() {
 			names = append(names, scope.name)
 		}
 	}
@@ -396,7 +402,7 @@ func (s *workScope) endedBy() error {
 func (s *workScope) endedByLocked() error {
 	// A program that cancels a step in another goroutine may continue before that has returned.
 	for _, call := range s.attempt.running {
-		if call.kind == stepKind && call.parent == s && s.attempt.isCancelledByProgram(call.ctx) {
+		if call.kind.isStep() && call.parent == s && s.attempt.isCancelledByProgram(call.ctx) {
 			err := fmt.Errorf("%v was cancelled while it ran: %w", call, call.ctx.Err())
 			s.endLocked(cancelledStepError{err})
 		}
@@ -530,7 +536,7 @@ func (a *jobAttempt) outcome(returned handlerReturn) error {
 
 		// A retry would get the step's real outcome, and keep what the handler has done without it.
 		if err != nil && !returned.wasStopped {
-			return Reject(err)
+			return mistake(err)
 		}
 	}
 

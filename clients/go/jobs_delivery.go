@@ -37,13 +37,16 @@ type Job struct {
 	ScheduledAt time.Time         // the tick of the schedule that has made it, or the zero time
 	// Traceparent and Tracestate are the producer's W3C trace context, or empty.
 	Traceparent, Tracestate string
+	// Ended is the job that this one cleans up after, or nil for an ordinary job. See [Cleanup].
+	Ended *EndedJob
 
-	client    *Client
-	lease     workLease
-	progress  progressReporter
-	stepScope string
-	result    []byte // JSON, or nil if there is none
-	resultErr error  // why the result cannot be stored
+	client       *Client
+	lease        workLease
+	progress     progressReporter
+	stepScope    string
+	cleanupQueue string // gets a cleanup if this job ends badly; may be empty
+	result       []byte // JSON, or nil if there is none
+	resultErr    error  // why the result cannot be stored
 	// These are nil until the attempt starts.
 	handler       *handlerState
 	attempt       *jobAttempt
@@ -70,6 +73,8 @@ func (j *Job) UnmarshalJSON(text []byte) error {
 		Visibility   int64 `json:"visibility_ms,string"`
 		Traceparent  string
 		Tracestate   string
+		Ended        *EndedJob
+		CleanupQueue string `json:"cleanup_queue"`
 	}
 	if err := json.Unmarshal(text, &wire); err != nil {
 		return err
@@ -88,6 +93,8 @@ func (j *Job) UnmarshalJSON(text []byte) error {
 	j.ScheduledAt = tickOf(wire.Headers)
 	j.Traceparent = wire.Traceparent
 	j.Tracestate = wire.Tracestate
+	j.Ended = wire.Ended
+	j.cleanupQueue = wire.CleanupQueue
 	j.stepScope = wire.StepScope
 	j.lease.ttl = millis(wire.Visibility)
 	return nil

@@ -51,6 +51,7 @@ type JobStatus struct {
 	LastError   string        // the newest error of an attempt, and why the job is dead or cancelled
 	Remaining   time.Duration // until its pause, lease or retention ends; 0 if it is ready or held
 	ScheduledAt time.Time     // the tick of the schedule that has made it, or the zero time
+	Cleanup     *JobCleanup   // nil unless it has ended badly and has a cleanup, which makes it final
 }
 
 // Status reads the job. If only its key is still kept, only ID, Queue, Key and State are set.
@@ -72,6 +73,7 @@ func (j JobHandle) Status(ctx context.Context) (JobStatus, error) {
 		LastError:   job.lastError(),
 		Remaining:   millis(job.Remaining),
 		ScheduledAt: tickOf(job.Headers),
+		Cleanup:     job.Cleanup,
 	}, err
 }
 

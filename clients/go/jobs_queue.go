@@ -138,6 +138,9 @@ func RateLimit(deliveries int, period time.Duration) QueueOption {
 // InFlight is how many jobs of a queue can run at once. With 0, the default, there is no limit.
 func InFlight(jobs int) QueueOption { return Fields{"in_flight": jobs} }
 
+// TenantInFlight is like InFlight, but applies to each Tenant of a queue.
+func TenantInFlight(jobs int) QueueOption { return Fields{"tenant_in_flight": jobs} }
+
 // Backoff is the pause after a job's first failure, by default 5 s. It doubles after each further
 // failure, up to longest: by default an hour, and at most a day.
 func Backoff(first, longest time.Duration) QueueOption {

@@ -138,6 +138,7 @@ type storedJob struct {
 	Remaining                int64    `json:"remaining_ms,string"`
 	WaitingFor               []string `json:"waiting_for"`
 	Unread                   []string
+	Cleanup                  *JobCleanup
 }
 
 func willNotRun(state string) bool { return state == "dead" || state == "cancelled" }
@@ -161,7 +162,9 @@ func (j storedJob) decodeResult(into any) error {
 		return nil
 	}
 	if err := decodeJSONOrText(text, into); err != nil {
-		return fmt.Errorf("tenure: job %s is done, but its result does not fit a %T: %w", j.ID, into, err)
+		return undecodableError{
+			fmt.Errorf("tenure: job %s is done, but its result does not fit a %T: %w", j.ID, into, err),
+		}
 	}
 	return nil
 }

@@ -64,10 +64,10 @@ func runStep[T any](
 	name := scope.name
 	o, err := collectWorkOptions(options)
 	if err != nil {
-		return value, Reject(err)
+		return value, mistake(err)
 	}
 	if work == nil {
-		return value, Reject(invalid("the work of %v is nil", scope))
+		return value, mistake(invalid("the work of %v is nil", scope))
 	}
 
 	o.step = name
@@ -85,7 +85,7 @@ func runStep[T any](
 	done, err := tracedOnce(ctx, job.client, scope, key, o, run)
 
 	if err == errNoValue {
-		err = Reject(missingValueError(job, name))
+		err = mistake(missingValueError(job, name))
 	} else if !hasRun { // the work's own errors say nothing about the job
 		err = job.handleBeginError(name, err)
 	}
@@ -115,11 +115,11 @@ func missingValueError(job *Job, step string) error {
 // stops a lost or cancelled job, and returns the error for the handler.
 func (j *Job) handleBeginError(step string, err error) error {
 	if _, isUndecodable := err.(undecodableError); isUndecodable {
-		return Reject(fmt.Errorf("%w: change the step's type, and continue with `tenure job retry %s`", err, j.ID))
+		return mistake(fmt.Errorf("%w: change the step's type, and continue with `tenure job retry %s`", err, j.ID))
 	}
 
 	if isAny(err, ErrInvalid, ErrTooLarge) { // every retry would be refused too
-		return Reject(err)
+		return mistake(err)
 	}
 
 	// A refusal with the fact "step" makes the job wait without using an attempt: see waitForStep.
@@ -147,18 +147,21 @@ func rejectIfFailed(err error, job *Job) error {
 	if failed == nil {
 		return err
 	}
-	if failed.Step == "" {
-		return Reject(err)
-	}
 
-	hint := fmt.Sprintf("; to run the step again under a new effect key, "+
-		"use `tenure once delete %s`, and then `tenure job retry %s`", shellWord(failed.Key), job.ID)
-	if job.attempt.hasStepsAfterFailure(failed.Step) {
+	hint := ""
+	switch {
+	case job.cleanupQueue != "" && !isMistake(err):
+		hint = fmt.Sprintf("; the job is final, and gets a cleanup in the queue `%s`", job.cleanupQueue)
+	case job.attempt.hasStepsAfterFailure(failed.Step):
 		hint = "; later steps have acted on this failure, so enqueue a new job instead of retrying this one"
+	case failed.Step != "" && strings.HasSuffix(failed.Key, "@"+job.EffectKey): // not an ended job's
+		hint = fmt.Sprintf("; to run the step again under a new effect key, "+
+			"use `tenure once delete %s`, and then `tenure job retry %s`", shellWord(failed.Key), job.ID)
 	}
 
-	reason := truncate(err.Error(), max(reasonMax-len(hint), 0)) + hint
-	return verdict{err, Fields{"dead": true, "reason": reason}}
+	rejected := rejection(err)
+	rejected.how["reason"] = truncate(err.Error(), max(reasonMax-len(hint), 0)) + hint
+	return rejected
 }
 
 var plainShellWord = regexp.MustCompile(`^[\w@%+=:,./-]+$`)

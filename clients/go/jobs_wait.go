@@ -41,7 +41,7 @@ func WaitFor[T any](ctx context.Context, job *Job, name string, timeout time.Dur
 	details := Fields{"timeout_ms": max(timeout.Milliseconds(), 0)}
 	err = job.wait(ctx, name, details, func(text string) error {
 		if err := decodeJSONOrText(text, &value); err != nil {
-			return Reject(fmt.Errorf("tenure: the value of the wait `%s` does not have the type %v: %w: "+
+			return mistake(fmt.Errorf("tenure: the value of the wait `%s` does not have the type %v: %w: "+
 				"change its type, and continue with `tenure job retry %s`", name, reflect.TypeFor[T](), err, job.ID))
 		}
 		ok = true
@@ -69,8 +69,8 @@ func (j *Job) wait(ctx context.Context, name string, details Fields, decode func
 		}
 
 		// Another goroutine may have begun a step during the request.
-		if mistake := scope.parent.endedBy(); mistake != nil {
-			return mistake
+		if ended := scope.parent.endedBy(); ended != nil {
+			return ended
 		}
 
 		switch {

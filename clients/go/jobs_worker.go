@@ -440,6 +440,11 @@ func (w *Worker) outcomeCall(job *Job, err error) (call string, body Fields) {
 	if errors.As(err, &decision) {
 		maps.Copy(body, decision.how)
 	}
+
+	// A death starts a cleanup only if its verdict says so.
+	if body["dead"] != nil && body["mistake"] == nil {
+		body["mistake"] = true
+	}
 	return "queues:nack", body
 }
 

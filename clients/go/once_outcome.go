@@ -88,11 +88,26 @@ func (e *snoozeError) Error() string {
 
 func isSnooze(err error) bool { return errors.As(err, new(*snoozeError)) }
 
-// Reject moves a job to the dead letters, because no later attempt can succeed.
+// Reject moves a job to the dead letters, because no later attempt can succeed. That starts
+// its [Cleanup], unless err wraps an error of this client that needs a fix: ErrInvalid,
+// ErrTooLarge, ErrResultNotRetained, or a stored result of another type.
 //
 // In the work of a Step, it declares err as the failure of that step instead, like [FailsWith].
 // After an attempt with an unknown outcome, err must have the HTTP status 402 or match FailsWith.
-func Reject(err error) error { return verdict{readable(err), Fields{"dead": true}} }
+func Reject(err error) error { return rejection(readable(err)) }
+
+// rejection is the only verdict that can start a cleanup.
+func rejection(err error) verdict {
+	return verdict{err, Fields{"dead": true, "mistake": isMistake(err)}}
+}
+
+// mistake makes a job dead without a cleanup, so that it can be retried after a fix.
+func mistake(err error) error { return verdict{readable(err), Fields{"dead": true}} }
+
+// isMistake reports whether an error shows a fault in the program, and not in its job.
+func isMistake(err error) bool {
+	return isAny(err, ErrInvalid, ErrTooLarge, ErrResultNotRetained) || errors.As(err, new(undecodableError))
+}
 
 func isRejection(err error) bool {
 	var v verdict

@@ -71,10 +71,11 @@ type replay struct {
 	Failed      bool
 	Unconfirmed bool
 	Result      struct {
-		Status    int
-		Headers   []struct{ Name, Value string }
-		Body      string
-		BodyBytes []byte `json:"body_bytes"`
+		Status      int
+		Headers     []struct{ Name, Value string }
+		Body        string
+		BodyBytes   []byte    `json:"body_bytes"`
+		NotRetained *struct{} `json:"not_retained"`
 	}
 }
 
@@ -87,6 +88,11 @@ func (r *replay) header(name string) string {
 		}
 	}
 	return ""
+}
+
+func (r *replay) failure(key, step string) *FailedError {
+	return &FailedError{Key: key, Step: step, Status: r.Result.Status,
+		Type: r.header("Error-Type"), Code: r.header("Error-Code"), Message: r.body()}
 }
 
 type attemptGranted struct {

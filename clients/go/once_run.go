@@ -167,8 +167,7 @@ func runOnce[T any](
 	case replay == nil:
 		return runWork(ctx, a, name, o, work)
 	case replay.Failed:
-		return Done[T]{}, &FailedError{Key: name, Step: o.step, Status: replay.Result.Status,
-			Type: replay.header("Error-Type"), Code: replay.header("Error-Code"), Message: replay.body()}
+		return Done[T]{}, replay.failure(name, o.step)
 	case o.step != "":
 		return replayedValue[T](workName(name, o.step), replay)
 	}

@@ -77,17 +77,46 @@ func NotDone() Verdict { return Verdict{isDecided: true} }
 // attempt. For a Once in a handler, this is an error like any other.
 func Undecided() Verdict { return Verdict{} }
 
+// unknownRecord is a record with an unknown outcome, in the format of the server.
+type unknownRecord struct {
+	Key, State, Attempt, Reason string
+	EffectKey                   string `json:"effect_key"`
+	Number                      int    `json:"attempt_no"`
+	Age                         int64  `json:"since_ms,string"`
+}
+
+// decide asks the function, and returns its decision for the server, or nil if it is undecided.
+func (s Settle) decide(
+	ctx context.Context, record unknownRecord, encode func(Verdict) (Fields, error),
+) (Fields, error) {
+	verdict, err := s.ask(ctx, UnknownAttempt{
+		Key:       record.Key,
+		EffectKey: record.EffectKey,
+		Number:    record.Number,
+		Reason:    record.Reason,
+		Age:       millis(record.Age),
+	})
+	if err != nil || !verdict.isDecided {
+		return nil, err
+	}
+
+	// The decision names the attempt that was checked, so it cannot affect a later one.
+	decision := Fields{"attempt": record.Attempt}
+	switch {
+	case verdict.failure != nil:
+		decision["fail"], err = encode(verdict)
+	case verdict.hasEnded:
+		decision["complete"], err = encode(verdict)
+	default:
+		decision["release"] = true
+	}
+	return decision, err
+}
+
 // settle asks the Settle function about the attempt with this token, and stores its verdict. It
 // reports whether the record has changed, which another process may have done too.
 func (c *Client) settle(ctx context.Context, key Fields, token string, o workOptions) (hasChanged bool, err error) {
-	var reply struct {
-		Record struct {
-			Key, State, Attempt, Reason string
-			EffectKey                   string `json:"effect_key"`
-			Number                      int    `json:"attempt_no"`
-			Age                         int64  `json:"since_ms,string"`
-		}
-	}
+	var reply struct{ Record unknownRecord }
 	if err := c.Read(ctx, "idempotency:get", key, &reply); err != nil && !isAny(err, ErrNotFound) {
 		return false, err
 	}
@@ -101,32 +130,12 @@ func (c *Client) settle(ctx context.Context, key Fields, token string, o workOpt
 
 	asking, endWork := beginWork(ctx, begunWork{client: c, budget: o.budget})
 	defer endWork()
-	verdict, err := o.settle.ask(asking, UnknownAttempt{
-		Key:       record.Key,
-		EffectKey: record.EffectKey,
-		Number:    record.Number,
-		Reason:    record.Reason,
-		Age:       millis(record.Age),
-	})
-	if err != nil || !verdict.isDecided {
+	decision, err := o.settle.decide(asking, record, o.encodeSettled)
+	if err != nil || decision == nil {
 		return false, err
 	}
 
-	// The decision names the attempt that was checked, so it cannot affect a later one.
-	body := key.with(Fields{"attempt": token})
-	switch {
-	case verdict.failure != nil:
-		body["fail"], err = o.encodeSettled(verdict)
-	case verdict.hasEnded:
-		body["complete"], err = o.encodeSettled(verdict)
-	default:
-		body["release"] = true
-	}
-	if err != nil {
-		return false, err
-	}
-
-	err = c.Change(ctx, "idempotency:reconcile", body, nil)
+	err = c.Change(ctx, "idempotency:reconcile", key.with(decision), nil)
 	isDecidedElsewhere := isAny(err, ErrConflict, ErrFenced, ErrNotFound, ErrInFlight)
 	if err != nil && !isDecidedElsewhere {
 		return false, err

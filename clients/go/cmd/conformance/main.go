@@ -80,8 +80,11 @@ type line struct {
 		Declare                                 any
 		Returns                                 any
 		ReturnsTick                             bool `json:"returns_tick"`
-		RateLimit                               int  `json:"rate_limit"`
+		RateLimit                               *int `json:"rate_limit"`
 		RatePeriod                              ms   `json:"rate_period_ms"`
+		TenantInFlight                          *int `json:"tenant_in_flight"`
+		Cleanup                                 *string
+		CleanupQueue                            string `json:"cleanup_queue"`
 		If, Put                                 []struct {
 			Key   string
 			Value *string
@@ -438,7 +441,17 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		outcome, err := d.job(l).Send(ctx, a.Name, a.Value)
 		return response{"outcome": outcome}, err
 	case "queue.configure":
-		return nil, c.ConfigureQueue(ctx, a.Queue, tenure.RateLimit(a.RateLimit, a.RatePeriod.duration()))
+		var options []tenure.QueueOption
+		if a.RateLimit != nil {
+			options = append(options, tenure.RateLimit(*a.RateLimit, a.RatePeriod.duration()))
+		}
+		if a.TenantInFlight != nil {
+			options = append(options, tenure.TenantInFlight(*a.TenantInFlight))
+		}
+		if a.Cleanup != nil {
+			options = append(options, tenure.Cleanup(*a.Cleanup))
+		}
+		return nil, c.ConfigureQueue(ctx, a.Queue, options...)
 	case "work":
 		if a.Timeout > 0 {
 			var err error

@@ -46,6 +46,18 @@ type step struct {
 	Pause            *ms    `json:"pause_ms"`
 	UntilKey         string `json:"until_key"`
 	Keyed, Locked    string
+
+	Ended     bool
+	Outcome   string
+	IfDone    []step `json:"if_done"`
+	Otherwise []step
+}
+
+// generatedHandler is the payload of a generated job.
+type generatedHandler struct {
+	Effect  step
+	Steps   []step
+	Cleanup *generatedHandler
 }
 
 // errUndone ends a handler that has undone its steps. It then returns "declined".
@@ -107,13 +119,13 @@ func (e oddError) Error() string { panic(e) }
 func workGenerated(c *tenure.Client, l line) {
 	a := l.Args
 	handle := func(ctx context.Context, job *tenure.Job) (any, error) {
-		var handler struct {
-			Effect step
-			Steps  []step
-		}
+		var handler generatedHandler
 		payload := strings.ReplaceAll(string(job.Payload), "$delivery", fmt.Sprint(a.URL, "/", job.Token))
 		if err := json.Unmarshal([]byte(payload), &handler); err != nil {
 			return nil, err
+		}
+		if job.Ended != nil {
+			handler = *handler.Cleanup
 		}
 
 		if _, err := handler.Effect.charge(ctx, c, job.EffectKey); err != nil {
@@ -125,8 +137,13 @@ func workGenerated(c *tenure.Client, l line) {
 		}
 		return values, err
 	}
-	worker := c.Worker(a.Queue, tenure.Returning(handle), tenure.Concurrency(a.Concurrency),
-		tenure.Visibility(a.Visibility.duration()), tenure.Grace(a.Grace.duration()))
+
+	options := []tenure.WorkerOption{tenure.Concurrency(a.Concurrency),
+		tenure.Visibility(a.Visibility.duration()), tenure.Grace(a.Grace.duration())}
+	if a.CleanupQueue != "" {
+		options = append(options, tenure.Also(a.CleanupQueue, tenure.Returning(handle)))
+	}
+	worker := c.Worker(a.Queue, tenure.Returning(handle), options...)
 
 	running, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
 	go func() {
@@ -182,7 +199,15 @@ func runSteps(ctx context.Context, c *tenure.Client, job *tenure.Job, steps []st
 }
 
 func (s step) run(ctx context.Context, c *tenure.Client, job *tenure.Job, begun func()) (any, error) {
+	if s.Outcome != "" {
+		return s.branchOnOutcome(ctx, c, job)
+	}
+
 	value, err := s.runUncaught(ctx, c, job, begun)
+	return s.applyCatch(ctx, c, value, err)
+}
+
+func (s step) applyCatch(ctx context.Context, c *tenure.Client, value any, err error) (any, error) {
 	if err == nil || !s.Catch {
 		return value, err
 	}
@@ -202,6 +227,8 @@ func (s step) runUncaught(
 	case s.Wait != nil || s.Sleep != nil:
 		begun()
 		return s.runWait(ctx, c, job)
+	case s.Ended:
+		return describeEnded(job.Ended), nil
 	case s.Join != nil:
 		return s.runJoin(ctx, c, job)
 	case s.Try != nil:
@@ -217,6 +244,44 @@ func (s step) runUncaught(
 		return nil, nil
 	}
 	return s.runStep(ctx, c, job, begun)
+}
+
+func describeEnded(ended *tenure.EndedJob) any {
+	if ended == nil {
+		return nil
+	}
+	return response{
+		"id": ended.ID, "queue": ended.Queue, "cause": ended.Cause, "reason": ended.Reason,
+		"effect_key": ended.EffectKey, "steps": append([]string{}, ended.Steps...),
+		"may_have_run": ended.MayHaveRun,
+	}
+}
+
+func (s step) branchOnOutcome(ctx context.Context, c *tenure.Client, job *tenure.Job) (any, error) {
+	outcome, err := tenure.OutcomeOf[string](ctx, job, s.Outcome, settleAt(s.Settle))
+
+	var value any
+	branch := s.Otherwise
+	switch {
+	case err != nil:
+		value, err = s.applyCatch(ctx, c, nil, err)
+	case outcome.IsDone():
+		if outcome.HasValue() {
+			value, err = outcome.Value()
+		}
+		value = response{"done": value}
+		branch = s.IfDone
+	case outcome.Failure() != nil:
+		value = response{"failed": outcome.Failure().Code}
+	default:
+		value = "no-effect"
+	}
+	if err != nil {
+		return nil, err
+	}
+
+	_, err = runSteps(ctx, c, job, branch, "")
+	return value, err
 }
 
 // runJoin runs each branch in a goroutine. With `cancels`, it behaves like errgroup.WithContext.

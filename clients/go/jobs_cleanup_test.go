@@ -1,0 +1,84 @@
+package tenure
+
+import (
+	"context"
+	"errors"
+	"math"
+	"testing"
+	"time"
+)
+
+type handlerFunc = func(context.Context, *Job) error
+
+// endBadly runs a job until it is dead, and returns its cleanup, or nil.
+func endBadly(t *testing.T, client *Client, handle, cleanUp handlerFunc) *JobCleanup {
+	queue, cleanups := unique(), unique()
+	check(t, client.ConfigureQueue(t.Context(), queue, MaxAttempts(1), Cleanup(cleanups)))
+	startWorker(t, client.Worker(queue, handle, Also(cleanups, cleanUp), Visibility(time.Hour)))
+
+	added, err := client.Enqueue(t.Context(), queue, nil, IdempotencyKey("seller-123"))
+	check(t, err)
+	wantsDead(t, added, "is dead")
+
+	status, err := added.Status(t.Context())
+	check(t, err)
+	return status.Cleanup
+}
+
+func timeOutInTransfer(ctx context.Context, job *Job) error {
+	_, err := Step(ctx, job, "transfer", failing(context.DeadlineExceeded), Retry)
+	return err
+}
+
+func TestARejectionStartsACleanupUnlessItWrapsAMistake(t *testing.T) {
+	t.Parallel()
+	client, key := connect(t), unique()
+	_, err := client.Once(t.Context(), key, returning("text"))
+	check(t, err)
+
+	_, undecodable := OnceJSON(t.Context(), client, key, func(context.Context, Attempt) (int, error) { return 0, nil })
+	_, badDeclaration := client.Once(t.Context(), key, returning(""), FailsWith(ErrorType[error]()))
+	causes := map[error]bool{nil: true, errors.New("closed"): true, undecodable: false, badDeclaration: false}
+
+	for cause, wantsCleanup := range causes {
+		reject := func(context.Context, *Job) error { return Reject(cause) }
+		if cleanup := endBadly(t, client, reject, reject); (cleanup != nil) != wantsCleanup {
+			t.Errorf("after %v, the cleanup is %v", cause, cleanup)
+		}
+	}
+}
+
+func TestAnIgnoredErrorOfAnOutcomeReachesNoRefund(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+
+	cleanup := endBadly(t, client, timeOutInTransfer, func(ctx context.Context, job *Job) error {
+		if transfer, _ := OutcomeOf[string](ctx, job, "transfer", nil); !transfer.IsDone() {
+			t.Error("the seller is refunded")
+		}
+		return nil
+	})
+
+	eventually(t, "the cleanup needs a decision", func() bool {
+		status, _ := client.Job(cleanup.ID).Status(t.Context())
+		return status.State == "needs-decision"
+	})
+}
+
+func TestReadingAMissingValueMakesACleanupDead(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+
+	for _, missing := range []any{nil, math.NaN()} {
+		settle := func(context.Context, UnknownAttempt) (Verdict, error) { return WasDone(missing), nil }
+		cleanup := endBadly(t, client, timeOutInTransfer, func(ctx context.Context, job *Job) error {
+			transfer, err := OutcomeOf[float64](ctx, job, "transfer", settle)
+			if err == nil && transfer.IsDone() && !transfer.HasValue() {
+				transfer.Value()
+			}
+			return nil
+		})
+
+		wantsDead(t, EnqueuedJob{JobHandle: client.Job(cleanup.ID)}, "check HasValue first")
+	}
+}
