@@ -331,7 +331,8 @@ fn queues(out: &mut Exposition, queues: &[QueueStats], idle_ms: u64) {
 
     for queue in queues {
         // How many finished jobs are kept says nothing about the queue.
-        let is_exported = |(state, _): &(&str, u64)| !matches!(*state, "done" | "cancelled");
+        let is_exported =
+            |(state, _): &(&str, u64)| !matches!(*state, "done" | "cancelled" | "cleaned-up");
         for (state, count) in JOB_STATES.into_iter().zip(queue.jobs.states).filter(is_exported) {
             let [namespace, name] = labels(queue);
             let help = "Jobs of a queue by state. Running jobs are `leased`.";

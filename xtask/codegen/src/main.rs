@@ -88,8 +88,16 @@ fn generate(proto: &Path) -> Result<Files> {
     let mut config = prost_build::Config::new();
     // Ordered maps, so that equal messages have equal bytes.
     config.bytes(["."]).btree_map(["."]).service_generator(Box::new(Methods::new(&commented)));
-    // Few records have this field, and it would enlarge the reply of every call.
-    config.boxed(".tenure.v1.IdempotencyRecord.step");
+    // These fields are rare, and would enlarge the request or the reply of every call.
+    for field in [
+        "IdempotencyRecord.step",
+        "DeliveredJob.ended",
+        "Job.ended",
+        "StepOutcomeRequest.decision",
+        "StepOutcomeReply.record",
+    ] {
+        config.boxed(format!(".tenure.v1.{field}"));
+    }
     let by_package = commented
         .file
         .into_iter()

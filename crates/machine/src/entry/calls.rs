@@ -82,10 +82,11 @@ macro_rules! list_of_changes {
                 QueueCancelWait(QueueCancelWaitRequest) = 67: user;
                 JobRedrive(RedriveRequest) = 68: itself;
                 JobPurge(PurgeRequest) = 69: manage Queues queue;
-                QueueConfigure(QueueConfigureRequest) = 70: manage Queues queue;
+                QueueConfigure(QueueConfigureRequest) = 70: itself;
                 JobRunNow(JobRunNowRequest) = 71: itself;
                 JobWait(JobWaitRequest) = 72: write job;
                 JobSend(JobSendRequest) = 73: itself;
+                StepOutcome(StepOutcomeRequest) = 74: write job;
                 ConfigSetSchema(ConfigSetSchemaRequest) = 106: manage Configs key;
                 LockAcquireMany(LockAcquireManyRequest) = 122: itself;
                 LockCancelWait(LockCancelWaitRequest) = 123: write Locks name;

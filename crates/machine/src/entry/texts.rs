@@ -50,6 +50,9 @@ frozen! {
     ATTEMPT_RESTORED = "the cluster was restored from a backup";
     EARLIER_ATTEMPT_DIED = "an earlier attempt died or lost contact";
     VALUE_UNREAD = "its handler returned without reading a value that it had waited for";
+    HANDLER_MISTAKE = "its handler needs a fix, so it gets no cleanup and can be retried";
+    SUCCEEDED_TOO_LATE = "it succeeded too late to stop its cleanup: check the effects of both";
+    STEP_DELETED = "its record was deleted";
 }
 
 /// The stored size of a message, besides the values that it quotes.
@@ -147,7 +150,7 @@ mod tests {
         let digest = format!("{:x}", Sha256::digest(FROZEN.join("\n")));
         assert_eq!(
             &digest[..16],
-            "b90333b60b170246",
+            "b729a608efdc8bf4",
             "add a new text, and use it from a new cluster version"
         );
     }

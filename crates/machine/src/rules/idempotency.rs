@@ -413,6 +413,8 @@ impl Rule for v1::IdempotencyDeleteRequest {
             return Err(fenced(&self.key, attempt, Some(&record), commit.m.stamp));
         }
 
+        commit.check_not_read_by_cleanup(&self.key, &record)?;
+
         // The tombstone gives the next attempt a new effect key. With the old one, other systems
         // would take the work for a repeat.
         let now = commit.m.stamp;
@@ -463,6 +465,7 @@ impl Rule for v1::IdempotencyHeartbeatRequest {
             return Err(commit.capacity_error(Tier::Delivery, reserve).into());
         }
 
+        let owner = open.job.as_ref().map(|owner| owner.id);
         open.phase = AttemptPhase::Running;
         open.lease_ms = self.attempt_ttl_ms.unwrap_or(open.lease_ms);
         if let Some(Ok(policy)) = self.on_unknown.map(OnUnknown::try_from) {
@@ -475,6 +478,9 @@ impl Rule for v1::IdempotencyHeartbeatRequest {
             &key,
             IdempotencyRecord { state: RecordState::Open(Box::new(open)), ..record },
         );
+        if let Some(job) = owner {
+            commit.postpone_cleanup_of(job);
+        }
         Ok(v1::IdempotencyHeartbeatReply { attempt_ttl_ms, ..Default::default() })
     }
 }
@@ -1240,7 +1246,11 @@ impl Commit<'_> {
     }
 
     /// The object key of a record. If the record's deadline has passed, handles the expiry first.
-    fn idempotency_key(&mut self, scope: &str, key: &str) -> Result<ObjectKey, Rejection> {
+    pub(super) fn idempotency_key(
+        &mut self,
+        scope: &str,
+        key: &str,
+    ) -> Result<ObjectKey, Rejection> {
         let key = self.object_key::<IdempotencyRecord>(&object_name(scope, key));
         let deadline = self.object::<IdempotencyRecord>(&key).and_then(Tracked::deadline);
         if deadline.is_some_and(|deadline| deadline <= self.m.stamp) {
@@ -1991,7 +2001,7 @@ fn replay(
     }))
 }
 
-fn running(key: &str, record: &IdempotencyRecord, now: LogTime) -> Rejection {
+pub(super) fn running(key: &str, record: &IdempotencyRecord, now: LogTime) -> Rejection {
     let reason = format!("attempt {} of {} is running", record.number, record.title(key));
     let refusal = record.add_details(RuleError::new(RuleErrorCode::InFlight, reason), key, now);
     refusal.retry_after(record.in_flight(now).retry_after_ms).into()
@@ -2082,7 +2092,11 @@ impl Machine {
     }
 
     /// A record as callers see it, without its result.
-    fn record_message(&self, key: &ObjectKey, record: &IdempotencyRecord) -> v1::IdempotencyRecord {
+    pub(super) fn record_message(
+        &self,
+        key: &ObjectKey,
+        record: &IdempotencyRecord,
+    ) -> v1::IdempotencyRecord {
         let name = String::from_utf8_lossy(key.name());
         let (scope, name) = name.split_once('\0').unwrap_or(("", &name));
         let mut message = record.to_message(scope, name, self.stamp);

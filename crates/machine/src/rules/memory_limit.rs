@@ -236,6 +236,9 @@ impl Machine {
                 Tier::Request
             }
 
+            // A cleanup takes the place of its job.
+            (None, Object::Job(job)) if job.ended_job().is_some() => Tier::Release,
+
             // New work is refused first.
             (
                 None,

@@ -27,7 +27,7 @@ use crate::tables::record_index::{
     Candidate, key_hash, position, record_key_of, short_hash, split_name,
 };
 use crate::tables::schema::{
-    HoldState, JOB_STATES, Kind, Object, ObjectKey, RecordState, Stored as _,
+    HoldState, Kind, Object, ObjectKey, RecordState, Stored as _, job_state_name,
 };
 
 /// How many candidates one page examines. Each may need a read from disk.
@@ -275,7 +275,7 @@ impl QueryContext<'_> {
         let id = JobId { revision: record.attempt.0, index: done.stored_result().status };
         self.machine.objects.any(&id.key(self.namespace)).is_none().then(|| v1::Job {
             id: id.to_string(),
-            state: JOB_STATES[record.number as usize].to_owned(),
+            state: job_state_name(record.number as usize).to_owned(),
             since_ms: self.now().0.saturating_sub(done.at.0),
             remaining_ms: record.remaining_ms(self.now()),
             details_expired: true,

@@ -87,8 +87,8 @@ pub(crate) struct QueueJobs {
     is_all_failing: bool,
     /// All jobs, by their [`section`].
     by_state: Set<(u8, JobId)>,
-    /// The number of ready jobs that are halfway through their work.
-    pub(crate) ready_halfway: u64,
+    /// Like `counts`, for the jobs that are halfway through their work.
+    pub(crate) halfway: [u64; JOB_STATES.len()],
     /// Done jobs by the time when they ended. That order can differ from id order, because a slow
     /// job may end after thousands of later ones.
     ended: Set<(LogTime, JobId)>,
@@ -588,8 +588,8 @@ impl QueueJobs {
         }
         if let JobState::Ready { since, .. } = &old.state {
             self.ready_since.remove(since, 1);
-            subtract(&mut self.ready_halfway, old.is_halfway().into());
         }
+        subtract(&mut self.halfway[old.state.index()], old.is_halfway().into());
         subtract(&mut self.failed_once, u64::from(failures(old) > 0));
         subtract(&mut self.failed_often, u64::from(failures(old) >= MANY_FAILURES));
 
@@ -614,7 +614,7 @@ impl QueueJobs {
         {
             match &old.state {
                 JobState::Leased(_) => subtract(&mut group.leased, 1),
-                JobState::Dead(_) => subtract(&mut group.dead, 1),
+                _ if old.can_block_group() => subtract(&mut group.dead, 1),
                 state if state.is_pending() => {
                     group.pending.remove(&(old.position_in_group(id), id));
                 }
@@ -632,8 +632,8 @@ impl QueueJobs {
         self.ended.extend(ended(id, new));
         if let JobState::Ready { since, .. } = new.state {
             self.ready_since.add(since, 1);
-            self.ready_halfway += u64::from(new.is_halfway());
         }
+        self.halfway[new.state.index()] += u64::from(new.is_halfway());
         self.failed_once += u64::from(failures(new) > 0);
         self.failed_often += u64::from(failures(new) >= MANY_FAILURES);
 
@@ -650,13 +650,12 @@ impl QueueJobs {
             self.count_leased(tenant, Delta::Add);
         }
 
-        let in_group =
-            matches!(new.state, JobState::Leased(_) | JobState::Dead(_)) || new.state.is_pending();
+        let in_group = leased || new.can_block_group() || new.state.is_pending();
         if in_group && let Some(name) = new.group() {
             let group = self.groups.entry(name.clone()).or_default();
             match &new.state {
                 JobState::Leased(_) => group.leased += 1,
-                JobState::Dead(_) => group.dead += 1,
+                _ if new.can_block_group() => group.dead += 1,
                 _ => drop(group.pending.insert((new.position_in_group(id), id))),
             }
         }

@@ -159,8 +159,9 @@ fn a_user_without_permissions_can_call_nothing() {
     let name_several = name_several.map(|name| format!("Queues/{name}"));
     for &(path, number) in Call::PATHS {
         let (call, _) = Call::read(number, Default::default()).unwrap();
-        let may_ask =
-            path.ends_with("/AcquireMany") || name_several.iter().any(|name| path.ends_with(name));
+        let may_ask = path.ends_with("/AcquireMany")
+            || path.ends_with("/StepOutcome")
+            || name_several.iter().any(|name| path.ends_with(name));
         assert!(is_denied(log.call("", call.clone())), "{path} without a login");
         assert!(may_ask || is_denied(log.call("eve", call.clone())), "{path}");
         assert!(!is_denied(log.call("root", call)), "{path} by root");
@@ -211,6 +212,22 @@ fn the_key_of_a_job_gives_no_way_into_the_queue_to_which_it_was_moved() {
     log.call("root", m!(RedriveRequest, queue: "public", to: "secret")).unwrap();
     log.call("eve", send("approval")).unwrap_err();
     log.call("root", send("approval")).unwrap();
+}
+
+#[test]
+fn naming_a_cleanup_queue_needs_the_permission_to_write_it() {
+    use crate::work::m;
+
+    let mut log = Log::with_users();
+    log.add_role("owner", vec![may("queues", "public", "read write manage")]);
+    log.add_user("eve", "owner");
+    let configure = |cleanup: &str| {
+        let settings = m!(QueueSettings, cleanup: cleanup.to_owned());
+        m!(QueueConfigureRequest, queue: "public", settings: settings)
+    };
+
+    assert!(is_denied(log.call("eve", configure("secret"))));
+    log.call("eve", configure("public-cleanups")).unwrap();
 }
 
 /// etcd's rules for keys: each operation needs its permission, whichever branch runs.

@@ -528,6 +528,17 @@ fn queues(walk: &mut Walk) {
     walk.run(m!(SchedulePauseRequest, name: "s"));
     walk.run(m!(ScheduleResumeRequest, name: "s"));
     walk.run(m!(ScheduleDeleteRequest, name: "s"));
+
+    let settings = m!(QueueSettings, cleanup: "q".to_owned());
+    walk.run(m!(PurgeRequest, queue: "q", confirm: "q"));
+    walk.run(m!(QueueConfigureRequest, queue: "first", settings: settings));
+    walk.run(
+        m!(EnqueueRequest, queue: "first", jobs: [m!(NewJob, key: "k", payload: large_value('p'))]),
+    );
+    walk.run(m!(JobCancelRequest, queue: "first", key: "k"));
+    let (id, token) = deliver(walk);
+    walk.run(m!(StepOutcomeRequest, id: &id, token: token, name: "charge"));
+    walk.run(m!(AckRequest, receipts: [m!(JobReceipt, id: id, token: token)]));
 }
 
 fn services(walk: &mut Walk) {
@@ -589,9 +600,8 @@ fn configs(walk: &mut Walk) {
     walk.run(m!(ConfigRollbackRequest, key: "c", version: 1u64));
 
     // The server has checked version 4 against the schema.
-    let call =
-        m!(ConfigSetSchemaRequest, key: "c", schema: format!(r#"{{"title":"{}"}}"#, large_value('s')))
-            .into_call();
+    let schema = format!(r#"{{"title":"{}"}}"#, large_value('s'));
+    let call = m!(ConfigSetSchemaRequest, key: "c", schema: schema).into_call();
     walk.run(Op::Call(Box::new(LoggedCall { call, server_input: ServerInput::check(4) })));
     walk.run(m!(ConfigDeleteRequest, key: "c"));
 }
@@ -610,9 +620,8 @@ fn locks(walk: &mut Walk) {
 
     walk.run(acquire("first"));
     let token = walk.token();
-    walk.run(
-        m!(LockPublishRequest, name: "l", session: OWN_SESSION, token: token, value: large_value('p').repeat(2)),
-    );
+    let value = large_value('p').repeat(2);
+    walk.run(m!(LockPublishRequest, name: "l", session: OWN_SESSION, token: token, value: value));
 
     let waiting = walk.start_wait(acquire("second"));
     walk.run(m!(LockCancelWaitRequest, name: "l", session: OWN_SESSION, acquire: waiting));

@@ -20,6 +20,7 @@ macro_rules! of_step {
         )
     };
 }
+pub(crate) use of_step;
 
 pub(crate) fn call(log: &mut Log, op: impl Into<Op>) -> Result<CallReply, String> {
     match log.submit(Txn::of(op.into())).map_err(|error| format!("{error:?}"))? {
@@ -48,7 +49,7 @@ fn begin(log: &mut Log, job: &v1::DeliveredJob, name: &str) -> Result<Begun, Str
     begin_with(log, job, name, OnUnknown::Ask)
 }
 
-fn begin_with(
+pub(crate) fn begin_with(
     log: &mut Log,
     job: &v1::DeliveredJob,
     name: &str,
@@ -84,19 +85,19 @@ pub(crate) fn read(log: &Log) -> Result<v1::Job, RuleError> {
 }
 
 /// Begins the step `charge` with the policy `RETRY`, and returns its token.
-fn begin_charge(log: &mut Log, job: &v1::DeliveredJob) -> u64 {
+pub(crate) fn begin_charge(log: &mut Log, job: &v1::DeliveredJob) -> u64 {
     match begin_with(log, job, "charge", OnUnknown::Retry) {
         Ok(Begun::Granted(granted)) => granted.attempt,
         other => panic!("{other:?}"),
     }
 }
 
-fn fail_charge(log: &mut Log, job: &v1::DeliveredJob, how: How) {
+pub(crate) fn fail_charge(log: &mut Log, job: &v1::DeliveredJob, how: How) {
     let attempt = begin_charge(log, job);
     log.run(of_step!(IdempotencyFailRequest, job, "charge", attempt: attempt, how: how));
 }
 
-fn read_charge(log: &Log, job: &v1::DeliveredJob) -> Option<v1::IdempotencyRecord> {
+pub(crate) fn read_charge(log: &Log, job: &v1::DeliveredJob) -> Option<v1::IdempotencyRecord> {
     let query = Query::IdempotencyGet(of_step!(IdempotencyGetRequest, job, "charge"));
     match query.run(&QueryContext::new(&log.machine, NamespaceId::DEFAULT)).ok()? {
         QueryReply::IdempotencyGet(reply) => reply.record,

@@ -5,6 +5,7 @@
 mod access;
 mod archive;
 mod budget;
+mod cleanups;
 mod cluster;
 mod commands;
 mod consul;

@@ -395,6 +395,7 @@ fn reads(world: &mut World) {
 
     world.read(FEW, m!(SearchRequest, key: name));
     world.read(PAGE, m!(JobListRequest, queue: "failing", state: "all"));
+    world.read(CROWD, m!(JobListRequest, queue: "failing", state: "all", key_contains: "nothing"));
     world.read(PAGE, m!(ServiceListRequest));
     world.read(PAGE, m!(IdempotencyListRequest, all_scopes: true));
     world.read(EXAMINED, m!(IdempotencyListRequest, all_scopes: true, state: "failed"));
@@ -643,6 +644,13 @@ fn queues(world: &mut World) {
     world.call(FEW, m!(JobRunNowRequest, id: &id));
     world.call(FEW, m!(JobCancelRequest, id: id));
 
+    let settings = m!(QueueSettings, cleanup: "cleanups".to_owned());
+    world.run(m!(QueueConfigureRequest, queue: queue, settings: settings));
+    let (id, token) = world.deliver(queue);
+    world.call(PAGE, m!(NackRequest, id: id, token: token, dead: true));
+    let (id, token) = world.deliver("cleanups");
+    world.call(FEW, m!(StepOutcomeRequest, id: id, token: token, name: "charge"));
+
     // After 20 high-priority deliveries in a row, the oldest job of a lower priority is delivered.
     world.run(m!(EnqueueRequest, queue: queue, jobs: vec![m!(NewJob, priority: 1); 30]));
     world.call(PAGE, m!(ReceiveRequest, queues: [queue.to_owned()], max: 30u32));
@@ -762,7 +770,10 @@ fn locks(world: &mut World) {
     let mode = v1::LockMode::Permits;
     world.call(
         FEW,
-        m!(LockAcquireRequest, name: "permits", session: OWN_SESSION, mode: mode, permits: 1u32, of: 2u32),
+        m!(
+            LockAcquireRequest,
+            name: "permits", session: OWN_SESSION, mode: mode, permits: 1u32, of: 2u32
+        ),
     );
     world.call(FEW, m!(LockResizeRequest, name: "permits", of: 3u32));
 }

@@ -587,7 +587,7 @@ fn the_receives_of_a_lost_member_get_no_jobs() {
         let machine = group.member(healthy).machine();
         assert_eq!(
             machine.job_counts().states,
-            [0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0],
+            [0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0],
             "the job is still ready"
         );
         assert_eq!(machine.members_with_receives().len(), usize::from(!loses_leader));

@@ -1582,7 +1582,7 @@ pub struct NewJob {
     pub tracestate: ::prost::alloc::string::String,
     /// An idempotency key of at most 512 bytes, such as an order id. A repeat in this queue gets the
     /// first job, even after that is done or dead. Another payload is a MISMATCH. Cancelling or
-    /// purging the job frees the key only if the job was never delivered.
+    /// purging the job frees the key only if the job was never delivered, and gets no cleanup.
     #[prost(string, tag = "19")]
     pub key: ::prost::alloc::string::String,
 }
@@ -1751,6 +1751,49 @@ pub struct DeliveredJob {
     /// the queue allows all calls on these records.
     #[prost(string, tag = "19")]
     pub step_scope: ::prost::alloc::string::String,
+    /// Preview. If this job is a cleanup: the job that has ended badly. `payload`, `key`, `headers`,
+    /// `tenant`, `priority` and the trace context are then that job's.
+    #[prost(message, optional, boxed, tag = "20")]
+    pub ended: ::core::option::Option<::prost::alloc::boxed::Box<EndedJob>>,
+    /// Preview. The queue that gets a cleanup if this job ends badly. It cannot be retried then.
+    #[prost(string, optional, tag = "21")]
+    pub cleanup_queue: ::core::option::Option<::prost::alloc::string::String>,
+}
+/// Preview. A job that has ended badly, as its cleanup sees it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EndedJob {
+    /// The job's id.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// The queue in which it has ended.
+    #[prost(string, tag = "2")]
+    pub queue: ::prost::alloc::string::String,
+    /// `attempts-spent`, `rejected` (by its handler, or by a stored failure that the handler did not
+    /// catch), `expired` or `cancelled`.
+    #[prost(string, tag = "3")]
+    pub cause: ::prost::alloc::string::String,
+    /// The reason that was given for the cancellation, or else the job's last error.
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+    /// The job's own effect key, by which to look for an effect outside of steps.
+    #[prost(string, tag = "5")]
+    pub effect_key: ::prost::alloc::string::String,
+    /// The names of the steps that it has begun. Idempotency.StepOutcome reads their outcomes.
+    #[prost(string, repeated, tag = "6")]
+    pub steps: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether its handler may have begun. If so, code outside of steps may have had its effect.
+    #[prost(bool, tag = "7")]
+    pub may_have_run: bool,
+}
+/// Preview. The cleanup of a job that has ended badly.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobCleanup {
+    /// The id of the cleanup job.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// Its state, as named in Job. It is `cancelled` too if the cleanup was deleted before it was done.
+    #[prost(string, tag = "2")]
+    pub state: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SettledReceipt {
@@ -1822,6 +1865,10 @@ pub struct NackRequest {
     /// becomes dead, so that a person decides. Like Ack, this is accepted late.
     #[prost(bool, tag = "7")]
     pub unconfirmed: bool,
+    /// With `dead`: the handler's code is at fault, and not the job. For example, it has used the name
+    /// of a step twice. The job gets no cleanup, so that it can be retried after a fix.
+    #[prost(bool, tag = "8")]
+    pub mistake: bool,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -2118,15 +2165,19 @@ pub struct SweepReply {
     /// For Redrive: the job that has the key of the first skipped job.
     #[prost(string, tag = "5")]
     pub key_holder: ::prost::alloc::string::String,
+    /// How many jobs were left alone because they have a cleanup. Such a job cannot be redriven, and
+    /// can be deleted only after its cleanup has ended. Absent if there are none.
+    #[prost(uint64, optional, tag = "6")]
+    pub with_cleanup: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PurgeRequest {
     /// Required. The queue to delete jobs from. One call deletes at most 1,000.
     #[prost(string, tag = "1")]
     pub queue: ::prost::alloc::string::String,
-    /// The states of the jobs to delete. Default: all jobs that wait to be delivered, except those
-    /// that have begun, and have a step, a wait, a sleep or a value. With `ids`: all that are not
-    /// being worked on.
+    /// The states of the jobs to delete. Default: all jobs that wait to be delivered, except cleanups,
+    /// and jobs that have begun and have a step, a wait, a sleep or a value. With `ids`: all that are
+    /// not being worked on.
     #[prost(string, repeated, tag = "2")]
     pub states: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Required. The queue's name again, as a safeguard against mistakes.
@@ -2245,6 +2296,11 @@ pub struct QueueSettings {
     /// The period of `rate_limit`: 100 to 86,400,000 ms (one day). Default: 1,000.
     #[prost(uint64, optional, tag = "18")]
     pub rate_period_ms: ::core::option::Option<u64>,
+    /// Preview. Another queue, which gets a cleanup job for each job that spends its attempts, is
+    /// rejected, expires or is cancelled. This needs the permission to write that queue. An empty name
+    /// removes the setting. Default: none, and the field is absent.
+    #[prost(string, optional, tag = "19")]
+    pub cleanup: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct QueueConfigureReply {
@@ -2362,6 +2418,12 @@ pub struct Queue {
     /// The number of jobs that wait for the decision on a step with an unknown outcome.
     #[prost(uint64, tag = "23")]
     pub needs_decision: u64,
+    /// The number of dead jobs whose cleanup is done. They do not count in `dead`.
+    #[prost(uint64, tag = "24")]
+    pub cleaned_up: u64,
+    /// How many of the `dead` jobs have a cleanup that is not done yet.
+    #[prost(uint64, tag = "25")]
+    pub cleaning_up: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TenantCount {
@@ -2521,6 +2583,12 @@ pub struct Job {
     /// The names of the values that were sent to the job, but that its handler has not read.
     #[prost(string, repeated, tag = "36")]
     pub unread: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Preview. The job's cleanup, if it has ended badly and has one. The job is then final.
+    #[prost(message, optional, tag = "37")]
+    pub cleanup: ::core::option::Option<JobCleanup>,
+    /// Preview. If this job is a cleanup: the job that it cleans up after.
+    #[prost(message, optional, boxed, tag = "38")]
+    pub ended: ::core::option::Option<::prost::alloc::boxed::Box<EndedJob>>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PastAttempt {
@@ -2633,7 +2701,8 @@ pub struct JobListRequest {
     /// Required. The queue whose jobs to list.
     #[prost(string, tag = "1")]
     pub queue: ::prost::alloc::string::String,
-    /// Only jobs in this state, as named in Job, or `all`. Default: `ready`.
+    /// Only jobs in this state, as named in Job, or `all`. Dead jobs whose cleanup is done are listed
+    /// under `cleaned-up` instead of `dead`. Default: `ready`.
     #[prost(string, tag = "2")]
     pub state: ::prost::alloc::string::String,
     /// The largest number of items in a page: 1 to 1,000. Default: 100.
@@ -2647,6 +2716,10 @@ pub struct JobListRequest {
     /// Leave out payloads, and all past attempts but the newest.
     #[prost(bool, tag = "6")]
     pub brief: bool,
+    /// Only jobs whose key contains this text, ignoring ASCII case. A page examines at most 5,000
+    /// jobs, so it can be empty although `next` is not.
+    #[prost(string, tag = "7")]
+    pub key_contains: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
 }
@@ -3222,6 +3295,45 @@ pub mod idempotency_reconcile_request {
         Fail(super::IdempotencyResult),
     }
 }
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StepOutcomeRequest {
+    /// Required. The id of the cleanup job, as returned by Receive.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// Required. The token of the cleanup's delivery.
+    #[prost(uint64, tag = "2")]
+    pub token: u64,
+    /// Required. The name of a step of the ended job.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    /// A decision to store first, as in Reconcile: `release` means that the step has had no effect. It
+    /// is ignored unless the outcome of its `attempt` is still unknown. Leave out `scope` and `key`.
+    #[prost(message, optional, boxed, tag = "4")]
+    pub decision: ::core::option::Option<
+        ::prost::alloc::boxed::Box<IdempotencyReconcileRequest>,
+    >,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StepOutcomeReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// `done`, `failed`, `no-effect` (the step never began, or every attempt did nothing), or
+    /// `unknown`. For `unknown`, call again with a decision, or release the cleanup with
+    /// `awaits_decision`.
+    #[prost(string, tag = "2")]
+    pub outcome: ::prost::alloc::string::String,
+    /// For `done` and `failed`: the stored result. It lacks its value if it has `not_retained`, or
+    /// the header `Tenure-Value: none`.
+    #[prost(message, optional, tag = "3")]
+    pub result: ::core::option::Option<IdempotencyResult>,
+    /// For `unknown`: the step's record, with its `attempt`, `effect_key` and `since_ms`.
+    #[prost(message, optional, boxed, tag = "4")]
+    pub record: ::core::option::Option<::prost::alloc::boxed::Box<IdempotencyRecord>>,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IdempotencyReconcileReply {
     #[prost(message, optional, tag = "1")]
@@ -3495,6 +3607,10 @@ method!(
     IdempotencyReconcileReply, namespace
 );
 reply!(IdempotencyReconcileReply, "tenure.v1", "IdempotencyReconcileReply", header);
+method!(
+    StepOutcomeRequest, "/tenure.v1.Idempotency/StepOutcome", StepOutcomeReply, namespace
+);
+reply!(StepOutcomeReply, "tenure.v1", "StepOutcomeReply", header);
 method!(
     IdempotencyDeleteRequest, "/tenure.v1.Idempotency/Delete", IdempotencyDeleteReply,
     namespace

@@ -45,6 +45,15 @@ impl CheckPermissions for v1::RedriveRequest {
     }
 }
 
+impl CheckPermissions for v1::QueueConfigureRequest {
+    fn check_permissions(&self, caller: &Caller<'_>) -> Result<(), RuleError> {
+        caller.may(Kind::Queues, Verb::Manage, NameSet::One(self.queue.as_bytes()))?;
+
+        let cleanup = self.settings.as_ref().and_then(|settings| settings.cleanup.as_ref());
+        caller.writes(Kind::Queues, cleanup.filter(|name| !name.is_empty()))
+    }
+}
+
 /// Permissions are checked only when the schedule is put, not at each tick: like a queue, a
 /// schedule belongs to the cluster and not to its creator.
 impl CheckPermissions for v1::SchedulePutRequest {

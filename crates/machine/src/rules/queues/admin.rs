@@ -20,8 +20,8 @@ use crate::state::Machine;
 use crate::tables::keys::Cost;
 use crate::tables::queue_settings::KEY_MAX;
 use crate::tables::schema::{
-    BACKOFF, CANCELLED, DEAD, DueTime, Job, JobLease, JobState, LEASED, ObjectKey, PauseCause,
-    Queue, READY, SCHEDULED, SNOOZED,
+    BACKOFF, CANCELLED, DEAD, DueTime, Job, JobLease, JobState, LEASED, LateReport, ObjectKey,
+    PauseCause, Queue, READY, SCHEDULED, SNOOZED,
 };
 use crate::types::*;
 
@@ -45,13 +45,29 @@ impl Rule for v1::JobCancelRequest {
         let attempt = job.attempt;
 
         let state = match &job.state {
-            JobState::Done(_) | JobState::Cancelled(_) => job.state.index(),
+            JobState::Done(_) | JobState::Cancelled(_) | JobState::CleanedUp(_) => {
+                job.state.index()
+            }
+            // The job has ended for good, so this only takes it off the dead letters.
+            JobState::Dead(end) if job.has_cleanup() => {
+                job.state = JobState::Cancelled(end.clone());
+                commit.put_ended_job(&job_key, job);
+                CANCELLED
+            }
             // A running job is only marked. Its worker learns of that with its next heartbeat.
             JobState::Leased(lease) if !self.force => {
                 job.state =
                     JobState::Leased(Arc::new(JobLease { cancel: true, ..(**lease).clone() }));
                 commit.put_object(&job_key, job);
                 LEASED
+            }
+            // A cleanup would undo work whose success is already known.
+            JobState::Leased(lease)
+                if matches!(lease.late, Some(LateReport::Succeeded(_)))
+                    && commit.cleanup_queue(&key, &job).is_some() =>
+            {
+                let reason = format!("job {id} has succeeded, and is done when its delivery ends");
+                return Err(RuleError::conflict(&id.to_string(), reason).into());
             }
             _ => {
                 let group = job.group().cloned();
@@ -103,6 +119,7 @@ impl Rule for v1::JobRunNowRequest {
 struct RedriveTally {
     count: u64,
     skipped: u64,
+    with_cleanup: u64,
     /// The groups in which a job may have become ready.
     groups: BTreeSet<Arc<str>>,
     /// The first job that had the merge key of a dead one.
@@ -163,6 +180,14 @@ impl Rule for v1::RedriveRequest {
             let job_key = id.key(from.namespace());
             let Some(mut job) = commit.object::<Job>(&job_key).cloned() else { continue };
 
+            if job.has_cleanup() {
+                tally.with_cleanup += 1;
+                continue;
+            }
+            let reason =
+                "a cleanup cannot move, because another handler would take it for new work";
+            ensure(from == to || job.ended_job().is_none(), "to", reason)?;
+
             // With a rate, the jobs are spread out, behind those that earlier calls have moved.
             let position = self.before.saturating_add(tally.count);
             let delay_ms = position.saturating_mul(1_000).checked_div(self.rate()).unwrap_or(0);
@@ -206,7 +231,8 @@ impl Rule for v1::RedriveRequest {
         }
         commit.serve_groups(&to, tally.groups.iter());
         let key_holder = tally.key_holder.map_or_else(String::new, |id| id.to_string());
-        Ok(v1::SweepReply { key_holder, ..sweep_reply(tally.count, tally.skipped, next) })
+        let reply = sweep_reply(tally.count, tally.with_cleanup, next);
+        Ok(v1::SweepReply { key_holder, skipped: tally.skipped, ..reply })
     }
 }
 
@@ -218,9 +244,10 @@ enum RedriveError {
     Full(RuleError),
 }
 
-fn sweep_reply(count: u64, skipped: u64, next: Option<JobId>) -> v1::SweepReply {
+fn sweep_reply(count: u64, with_cleanup: u64, next: Option<JobId>) -> v1::SweepReply {
     let next = next.map_or_else(String::new, |next| next.to_string());
-    v1::SweepReply { count, skipped, next, ..Default::default() }
+    let with_cleanup = (with_cleanup > 0).then_some(with_cleanup);
+    v1::SweepReply { count, with_cleanup, next, ..Default::default() }
 }
 
 impl Commit<'_> {
@@ -275,7 +302,7 @@ impl Commit<'_> {
     /// Whether a job has the state, the group and the error that a redrive asks for.
     fn matches_redrive(job: &Job, redrive: &v1::RedriveRequest) -> bool {
         let reason = match &job.state {
-            JobState::Dead(end) if !redrive.backoff => &end.reason,
+            JobState::Dead(end) | JobState::CleanedUp(end) if !redrive.backoff => &end.reason,
             JobState::Paused { cause: PauseCause::Backoff, .. } if redrive.backoff => "",
             _ => return false,
         };
@@ -302,7 +329,11 @@ impl Commit<'_> {
             return Ok(backlog.take(SWEPT_MAX + 1).collect());
         }
         if ids.is_empty() {
-            let all = states.iter().flat_map(|state| queued.of_state(*state, None));
+            // An ended job that is halfway must stay for its cleanup.
+            let unfinished = states.iter().filter(|state| **state <= LEASED);
+            let unfinished = unfinished.flat_map(|state| queued.of_state(*state, None));
+            let ended = states.iter().filter(|state| **state > LEASED);
+            let all = unfinished.chain(ended.flat_map(|state| queued.backlog(*state)));
             return Ok(all.take(SWEPT_MAX + 1).collect());
         }
 
@@ -324,7 +355,9 @@ impl Commit<'_> {
         let mut objects = 0;
         for (count, id) in ids.iter().enumerate() {
             let job = self.object::<Job>(&id.key(self.txn.namespace));
+            let ended = job.and_then(|job| self.m.job_before_cleanup(self.txn.namespace, job));
             objects += 1 + job.map_or(0, Job::step_count);
+            objects += ended.map_or(0, |(_, ended)| 1 + ended.step_count());
             if objects > SWEPT_MAX {
                 return count;
             }
@@ -334,11 +367,12 @@ impl Commit<'_> {
 
     fn purge_job(&mut self, job_key: &ObjectKey, job: &Job) {
         // The record of a finished job is left alone: a newer job may have the key by now.
-        let has_died_undelivered = job.state.index() == DEAD && job.token == Revision(0);
+        let has_died_undelivered = job.state.index() == DEAD && job.can_free_key();
         if job.state.finished().is_none() || has_died_undelivered {
             self.end_job_key(job_key, job, CANCELLED, 0);
         }
         self.forget_steps(job_key, job);
+        self.end_cleanup(job_key.namespace(), job);
         self.remove_object(job_key);
     }
 
@@ -413,11 +447,22 @@ impl Rule for v1::PurgeRequest {
         let (key, number) = commit.existing_queue(&self.queue)?;
         let states: Vec<usize> =
             self.states.iter().map(|name| state_index("states", name)).collect::<Result<_, _>>()?;
-        if commit.jobs_of_queue(number).is_none() {
+        let Some(queued) = commit.jobs_of_queue(number) else {
             return Ok(v1::SweepReply::default());
-        }
+        };
+
+        // Without ids, the jobs that wait for their cleanups are not even selected.
+        let is_swept = |state: &usize| self.ids.is_empty() && states.contains(state);
+        let swept = [DEAD, CANCELLED].into_iter().filter(is_swept);
+        let mut with_cleanup = swept.map(|state| queued.halfway[state]).sum();
 
         let mut ids = commit.jobs_to_purge(number, &states, &self.ids)?;
+        let selected = ids.len();
+        ids.retain(|id| {
+            commit.object(&id.key(key.namespace())).and_then(Job::open_cleanup).is_none()
+        });
+        with_cleanup += (selected - ids.len()) as u64;
+
         let batch_len = commit.purgeable_count(&ids);
         let has_more = ids.len() > batch_len;
         ids.truncate(batch_len);
@@ -439,6 +484,6 @@ impl Rule for v1::PurgeRequest {
         if self.remove && next.is_none() && is_empty {
             commit.remove_object(&key);
         }
-        Ok(sweep_reply(count, 0, next))
+        Ok(sweep_reply(count, with_cleanup, next))
     }
 }

@@ -16,7 +16,8 @@ use crate::rules::queues::ordering::Placement;
 use crate::rules::work_keys::WorkEnd;
 use crate::state::Machine;
 use crate::tables::schema::{
-    CANCELLED, DEAD, DueTime, JOB_STATES, Job, JobOptions, JobState, LEASED, ObjectKey, WorkKey,
+    CANCELLED, CleanupLink, DEAD, DueTime, Job, JobOptions, JobState, LEASED, ObjectKey, WorkKey,
+    job_state_name,
 };
 use crate::types::*;
 
@@ -51,7 +52,7 @@ impl Machine {
     /// Whether this job was cancelled before its first delivery, and so no longer has its key.
     pub fn has_freed_key(&self, namespace: NamespaceId, id: JobId) -> bool {
         let job = self.objects.get::<Job>(&id.key(namespace));
-        job.is_some_and(|job| job.state.index() == CANCELLED && job.token == Revision(0))
+        job.is_some_and(|job| job.state.index() == CANCELLED && job.can_free_key())
     }
 
     /// The job that holds this merge key in a queue, if any.
@@ -113,7 +114,7 @@ impl Commit<'_> {
                 && !(state as usize == DEAD && self.m.is_in_lost_period(revision))
             {
                 let first = JobId { revision: revision.0, index };
-                return duplicate(first, JOB_STATES[state as usize], new);
+                return duplicate(first, job_state_name(state as usize), new);
             }
         }
 
@@ -127,22 +128,13 @@ impl Commit<'_> {
 
         self.check_jobs_max(key)?;
         let id = self.next_job_id();
-        let mut job = Job {
-            queue: number,
-            payload: text_or_bytes_field("payload", &new.payload, &new.payload_bytes)?.into(),
-            // The lowest rank is delivered first, and 7 is the highest priority.
-            rank: (7 - new.priority) as u8,
-            attempt: 0,
-            token: Revision(0),
-            enqueued: self.m.stamp,
-            enqueued_age: self.m.age(),
-            enqueued_wall: self.m.wall,
-            release_count: 0,
-            state: JobState::Held,
-            options,
-            past: None,
-            order: None,
-        };
+        let payload = text_or_bytes_field("payload", &new.payload, &new.payload_bytes)?.into();
+        // The lowest rank is delivered first, and 7 is the highest priority.
+        let rank = (7 - new.priority) as u8;
+        let mut job = Job { rank, options, ..self.new_job(number, payload) };
+        if self.queue(key).settings.cleanup.is_some() {
+            job.set_cleanup_link(Some(CleanupLink::Reserved));
+        }
         job.state = match self.due_time(new)? {
             Some(due) => JobState::Scheduled(due),
             None => self.open_job_state(key, id, &job, Placement::Back),
@@ -150,6 +142,25 @@ impl Commit<'_> {
 
         self.put_object(&id.key(key.namespace()), job);
         Ok(v1::EnqueuedJob { id: id.to_string(), duplicate: false, state: None })
+    }
+
+    /// A job that is enqueued now. The caller sets its rank, its options and its state.
+    pub(super) fn new_job(&self, queue: u64, payload: Arc<[u8]>) -> Job {
+        Job {
+            queue,
+            payload,
+            rank: 0,
+            attempt: 0,
+            token: Revision(0),
+            enqueued: self.m.stamp,
+            enqueued_age: self.m.age(),
+            enqueued_wall: self.m.wall,
+            release_count: 0,
+            state: JobState::Held,
+            options: None,
+            past: None,
+            order: None,
+        }
     }
 
     /// When a new job becomes due. `None` if it can run at once.
@@ -201,6 +212,7 @@ impl Commit<'_> {
     pub(super) fn revive_job_key(&mut self, job_key: &ObjectKey) {
         if self.m.has_store()
             && let Some(job @ Job { state: JobState::Dead(_), .. }) = self.object(job_key)
+            && !job.has_cleanup()
             && let Some(key) = job.idempotency_key()
         {
             self.erase_record(&key.record_key(job_key.namespace()));
@@ -221,7 +233,7 @@ impl Commit<'_> {
         self.revive_job_key(job_key);
 
         // A job that was cancelled before its first delivery has done nothing, so its key is free.
-        if state == CANCELLED && job.token == Revision(0) {
+        if state == CANCELLED && job.can_free_key() {
             self.set_record(&key.record_key(namespace), None);
         } else {
             let JobId { revision, index } = JobId::of_key(job_key);

@@ -23,9 +23,9 @@ use crate::state::Machine;
 use crate::tables::keys::Cost;
 use crate::tables::memory::Tier;
 use crate::tables::schema::{
-    BACKOFF, CANCELLED, DEAD, DONE, DeliveryOutcome, JOB_RESULT_RESERVED_BYTES, JOB_STATES, Job,
-    JobEnd, JobLease, JobState, LEASED, LateReport, ObjectKey, PAST_BYTES, PastDelivery,
-    PauseCause, Queue, WAITING,
+    BACKOFF, CANCELLED, CleanupCause, CleanupLink, DEAD, DONE, DeliveryOutcome,
+    JOB_RESULT_RESERVED_BYTES, Job, JobEnd, JobLease, JobState, LEASED, LateReport, ObjectKey,
+    PAST_BYTES, PastDelivery, PauseCause, Queue, WAITING, job_state_name,
 };
 use crate::types::*;
 
@@ -61,6 +61,8 @@ struct DeliveryEnd<'a> {
     /// The reason for that delay.
     cause: PauseCause,
     dead: bool,
+    /// Whether the handler's code is the reason why the job is dead.
+    is_mistake: bool,
     /// Whether the handler is still running.
     abandoned: bool,
     /// Whether the handler has postponed the job, which then lets the waiting jobs go first.
@@ -76,6 +78,7 @@ impl<'a> DeliveryEnd<'a> {
             delay_ms,
             cause,
             dead: false,
+            is_mistake: false,
             abandoned: false,
             yields: false,
         }
@@ -89,8 +92,28 @@ pub(super) enum JobOutcome<'a> {
     Done(&'a [u8]),
     /// The job succeeded, but its result is lost.
     DoneWithoutResult,
-    Dead(&'a str),
+    /// The job is dead, but its work has not failed: it needs a fix or a person, and no cleanup.
+    Stuck(&'a str),
+    AttemptsSpent,
+    Rejected,
+    Expired,
     Cancelled(&'a str),
+}
+
+impl JobOutcome<'_> {
+    fn is_dead(self) -> bool {
+        matches!(self, Self::Stuck(_) | Self::AttemptsSpent | Self::Rejected | Self::Expired)
+    }
+
+    fn cleanup_cause(self) -> Option<CleanupCause> {
+        match self {
+            Self::Done(_) | Self::DoneWithoutResult | Self::Stuck(_) => None,
+            Self::AttemptsSpent => Some(CleanupCause::AttemptsSpent),
+            Self::Rejected => Some(CleanupCause::Rejected),
+            Self::Expired => Some(CleanupCause::Expired),
+            Self::Cancelled(_) => Some(CleanupCause::Cancelled),
+        }
+    }
 }
 
 impl Rule for v1::AckRequest {
@@ -225,7 +248,12 @@ impl Rule for v1::NackRequest {
         let end = DeliveryEnd::new(how, &self.reason, self.delay_ms);
         commit.end_delivery(
             &receipt,
-            DeliveryEnd { dead: self.dead, abandoned: self.abandoned, ..end },
+            DeliveryEnd {
+                dead: self.dead,
+                is_mistake: self.mistake,
+                abandoned: self.abandoned,
+                ..end
+            },
         )
     }
 }
@@ -467,7 +495,7 @@ impl Commit<'_> {
         } else {
             correct_expiry(&mut job, self.m.stamp);
         }
-        self.finish_job(key, id, job, JobOutcome::Dead(texts::VALUE_UNREAD));
+        self.finish_job(key, id, job, JobOutcome::Stuck(texts::VALUE_UNREAD));
     }
 
     /// Accepts a worker's report that arrives after its delivery has expired or was abandoned, so
@@ -480,7 +508,7 @@ impl Commit<'_> {
             before.outcome_of(receipt.token)?,
             DeliveryOutcome::Expired | DeliveryOutcome::Abandoned
         );
-        let is_over = matches!(before.state, JobState::Done(_) | JobState::Cancelled(_));
+        let is_over = before.is_final() && !before.has_cleanup();
         if !self.alone || !is_awaited || is_over {
             return None;
         }
@@ -504,8 +532,15 @@ impl Commit<'_> {
                 Arc::make_mut(lease).late = Some(report);
             }
             self.put_object(&job_key, job);
-        } else {
+        } else if !job.has_cleanup() {
             self.finish_as_reported(&self.queue_of(&job), receipt.id, job, &report);
+        } else if report == LateReport::Unconfirmed {
+            // The cleanup already knows that the job may have had its effect.
+            self.put_object(&job_key, job);
+        } else if self.withdraw_cleanup(&mut job) {
+            self.finish_as_reported(&self.queue_of(&job), receipt.id, job, &report);
+        } else {
+            self.report_success_after_cleanup(&job_key, job);
         }
         Some(before)
     }
@@ -519,11 +554,11 @@ impl Commit<'_> {
         report: &LateReport,
     ) -> usize {
         let LateReport::Succeeded(result) = report else {
-            self.finish_job(key, id, job, JobOutcome::Dead(texts::JOB_UNCONFIRMED));
+            self.finish_job(key, id, job, JobOutcome::Stuck(texts::JOB_UNCONFIRMED));
             return DEAD;
         };
         if job.missed_value().is_some() {
-            self.finish_job(key, id, job, JobOutcome::Dead(texts::VALUE_UNREAD));
+            self.finish_job(key, id, job, JobOutcome::Stuck(texts::VALUE_UNREAD));
             return DEAD;
         }
 
@@ -547,35 +582,35 @@ impl Commit<'_> {
         outcome: JobOutcome<'_>,
     ) {
         let job_key = id.key(key.namespace());
-        let is_dead = matches!(outcome, JobOutcome::Dead(_));
-        let settings = &self.queue(key).settings;
-        let retention_ms = if is_dead {
-            settings.dead_retention_ms()
-        } else {
-            let of_job = job.options.as_ref().and_then(|options| options.retention_ms);
-            of_job.unwrap_or(settings.retention_ms())
-        };
+        let is_dead = outcome.is_dead();
+        let retention_ms = self.job_retention_ms(key, &job, is_dead);
         let remove_at = self.m.stamp.plus(retention_ms);
-        job.state = self.final_state(&job_key, &job, outcome, remove_at);
+        let cleanup = outcome.cleanup_cause().zip(self.cleanup_queue(key, &job));
+        let is_interrupted = cleanup.is_some() && !is_dead;
+        let busy_ms = if is_interrupted { self.abandon_delivery(key, &mut job) } else { 0 };
+
+        job.state = self.final_state(&job_key, &job, outcome, remove_at, cleanup.is_some());
+        let state = job.state.index();
+        self.record_run(key, id, &job, state);
+        if let Some((cause, cleanup_queue)) = cleanup {
+            return self.start_cleanup(&job_key, job, cause, &cleanup_queue, busy_ms);
+        }
 
         // Only a dead job can run again, and so needs its whole payload and its steps.
         if is_dead {
             self.strand_steps(&job_key, &job);
         } else {
-            if job.payload.len() > PAYLOAD_START_BYTES {
-                job.payload = job.payload[..PAYLOAD_START_BYTES].into();
-            }
+            job.truncate_payload();
             job.close_waits(self.m.age());
             self.forget_steps(&job_key, &job);
-            if let Some(options) = &mut job.options
-                && options.steps.is_some()
-            {
-                Arc::make_mut(options).steps = None;
+            job.clear_steps();
+
+            self.end_cleanup(key.namespace(), &job);
+            if job.cleanup_link() == Some(&CleanupLink::Reserved) {
+                job.set_cleanup_link(None);
             }
         }
 
-        let state = job.state.index();
-        self.record_run(key, id, &job, state);
         // While a dead job can be redriven, no other job may take its idempotency key.
         let redrivable_ms = if is_dead { retention_ms } else { 0 };
         self.end_job_key(&job_key, &job, state, redrivable_ms);
@@ -591,6 +626,29 @@ impl Commit<'_> {
         }
     }
 
+    pub(super) fn job_retention_ms(&self, key: &ObjectKey, job: &Job, is_dead: bool) -> u64 {
+        let settings = &self.queue(key).settings;
+        if is_dead {
+            return settings.dead_retention_ms();
+        }
+
+        let of_job = job.options.as_ref().and_then(|options| options.retention_ms);
+        of_job.unwrap_or(settings.retention_ms())
+    }
+
+    /// Records the delivery that a forced cancellation cuts off, so that its success would still be
+    /// noticed. Returns for how many milliseconds its worker may continue.
+    fn abandon_delivery(&self, key: &ObjectKey, job: &mut Job) -> u64 {
+        let JobState::Leased(lease) = job.state.clone() else { return 0 };
+        if job.outcome_of(job.token).is_some() {
+            return 0;
+        }
+
+        let end = DeliveryEnd::new(DeliveryOutcome::Abandoned, "", None);
+        self.add_to_job_history(key, job, &lease, &DeliveryEnd { abandoned: true, ..end });
+        lease.until.0.saturating_sub(self.m.stamp.0)
+    }
+
     /// The state of a finished job, with what people can still see of it until `remove_at`.
     fn final_state(
         &self,
@@ -598,11 +656,13 @@ impl Commit<'_> {
         job: &Job,
         outcome: JobOutcome<'_>,
         remove_at: LogTime,
+        gets_cleanup: bool,
     ) -> JobState {
-        // A dead job keeps its steps, so it needs no summary. A delivery that is in the job's
-        // history needs no second copy.
-        let is_dead = matches!(outcome, JobOutcome::Dead(_));
-        let steps = if is_dead { Vec::new() } else { self.m.step_summaries(job_key, job) };
+        // A job that keeps its steps needs no summary. A delivery that is in the job's history
+        // needs no second copy.
+        let is_dead = outcome.is_dead();
+        let keeps_steps = is_dead || gets_cleanup;
+        let steps = if keeps_steps { Vec::new() } else { self.m.step_summaries(job_key, job) };
         let delivery = match &job.state {
             JobState::Leased(lease) if !is_dead && job.outcome_of(job.token).is_none() => {
                 Some((lease.worker.clone(), lease.since))
@@ -624,7 +684,10 @@ impl Commit<'_> {
         match outcome {
             JobOutcome::Done(result) => JobState::Done(end("", result)),
             JobOutcome::DoneWithoutResult => JobState::Done(end(texts::RESULT_DROPPED, b"")),
-            JobOutcome::Dead(reason) => JobState::Dead(end(reason, b"")),
+            JobOutcome::Stuck(reason) => JobState::Dead(end(reason, b"")),
+            JobOutcome::AttemptsSpent => JobState::Dead(end(texts::ATTEMPTS_SPENT, b"")),
+            JobOutcome::Rejected => JobState::Dead(end(texts::JOB_REJECTED, b"")),
+            JobOutcome::Expired => JobState::Dead(end(texts::JOB_EXPIRED, b"")),
             JobOutcome::Cancelled(reason) => JobState::Cancelled(end(reason, b"")),
         }
     }
@@ -700,14 +763,20 @@ impl Commit<'_> {
 
         // A release uses no attempt, so it cannot be the job's last one.
         if end.dead || (is_spent && end.how.uses_attempt()) {
-            let reason = if end.dead { texts::JOB_REJECTED } else { texts::ATTEMPTS_SPENT };
-            self.finish_job(key, id, job, JobOutcome::Dead(reason));
+            let outcome = if !end.dead {
+                JobOutcome::AttemptsSpent
+            } else if end.is_mistake && self.cleanup_queue(key, &job).is_some() {
+                JobOutcome::Stuck(texts::HANDLER_MISTAKE)
+            } else {
+                JobOutcome::Rejected
+            };
+            self.finish_job(key, id, job, outcome);
             return move_reply(DEAD, 0, attempt);
         }
 
         // The time to live does not interrupt an attempt, but allows no further one.
         if job.end_of_life().is_some_and(|end| end <= self.m.age()) {
-            self.finish_job(key, id, job, JobOutcome::Dead(texts::JOB_EXPIRED));
+            self.finish_job(key, id, job, JobOutcome::Expired);
             return move_reply(DEAD, 0, attempt);
         }
 
@@ -837,6 +906,7 @@ impl Commit<'_> {
             // The retention is over.
             JobState::Dead(_) => {
                 self.forget_steps(job_key, &job);
+                self.end_cleanup(key.namespace(), &job);
                 self.remove_object(job_key);
                 // The dead job may have blocked its group.
                 let Some(group) = &group else { return };
@@ -855,8 +925,7 @@ impl Commit<'_> {
             }
 
             _ if job.expires().is_some_and(|expires| expires <= self.m.age()) => {
-                let reason = texts::JOB_EXPIRED;
-                self.finish_job(&key, id, job, JobOutcome::Dead(reason));
+                self.finish_job(&key, id, job, JobOutcome::Expired);
             }
 
             // A delay or a pause is over.
@@ -909,7 +978,7 @@ impl Job {
         self.token == token
             && match self.state {
                 JobState::Leased(_) => true,
-                JobState::Done(_) | JobState::Cancelled(_) => false,
+                _ if self.is_final() => false,
                 _ => self.expired_delivery().is_some(),
             }
     }
@@ -986,7 +1055,12 @@ pub(super) fn fenced(receipt: &Receipt, job: Option<&Job>, machine: &Machine) ->
 
 /// The reply to a call that moved a job. `state` is a position in `JOB_STATES`.
 pub(super) fn move_reply(state: usize, delay_ms: u64, attempt: u32) -> v1::MoveReply {
-    v1::MoveReply { state: JOB_STATES[state].to_owned(), delay_ms, attempt, ..Default::default() }
+    v1::MoveReply {
+        state: job_state_name(state).to_owned(),
+        delay_ms,
+        attempt,
+        ..Default::default()
+    }
 }
 
 fn record_delivery(job: &mut Job, past: PastDelivery) {

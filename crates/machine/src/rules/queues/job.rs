@@ -15,6 +15,7 @@ use crate::tables::queue_settings::KEY_MAX;
 use crate::tables::schema::{
     JOB_STATES, Job, JobOptions, MergeKey, MergeScope, ObjectKey, Queue, WorkKey,
 };
+use crate::types::Revision;
 
 /// The maximum number of jobs in one call.
 pub(super) const JOBS_PER_CALL: usize = 100;
@@ -55,6 +56,7 @@ impl JobOptions {
             tracestate: new.tracestate.as_str().into(),
             steps: None,
             waits: Vec::new(),
+            cleanup: None,
         };
         (options != Self::default()).then(|| Arc::new(options))
     }
@@ -73,11 +75,36 @@ impl JobOptions {
 }
 
 impl Job {
+    /// The key by which people know the job. A cleanup shows that of its job.
+    pub(super) fn shown_key(&self) -> Option<&str> {
+        match self.ended_job() {
+            Some(ended) => Some(&*ended.key).filter(|key| !key.is_empty()),
+            None => self.idempotency_key().map(WorkKey::text),
+        }
+    }
+
+    /// Whether a cancellation or a deletion frees the job's key, because nothing was done with it.
+    pub(super) fn can_free_key(&self) -> bool {
+        self.token == Revision(0) && !self.has_cleanup()
+    }
+
+    /// Keeps only as much of the payload as lists show.
+    pub(super) fn truncate_payload(&mut self) {
+        if self.payload.len() > PAYLOAD_START_BYTES {
+            self.payload = self.payload[..PAYLOAD_START_BYTES].into();
+        }
+    }
+
     /// The idempotency key that all attempts pass to other systems.
     ///
     /// For a job without a key, the id alone would not do: machines that return to an old disk
     /// image issue ids again. The queue is left out, because a redrive can change it.
     pub(super) fn effect_key(&self, id: JobId, machine: &Machine) -> String {
+        // A restore may give a cleanup another id, so its effect key follows from its job's.
+        if let Some(ended) = self.ended_job() {
+            return hex(&Sha256::digest(format!("cleanup {}", ended.effect_key)));
+        }
+
         if let Some(key) = self.work_key() {
             let queue = machine
                 .objects

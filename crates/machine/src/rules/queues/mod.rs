@@ -51,12 +51,14 @@
 //! - `enqueue`, `receive` and `finish`: the life cycle of a job
 //! - `steps`: the parts of a job that each run once
 //! - `waits`: the parts of a job that end by a value from outside, or after a time
+//! - `cleanups` and `step_outcomes`: the job that follows a bad end, and what it can find out
 //! - `selector`: finds a job by its id or its key
 //! - `ordering`: the order in which jobs are delivered
 //! - `settings` and `admin`: calls for operators
 //! - `reads`: reads of queues and jobs
 
 mod admin;
+mod cleanups;
 pub(crate) mod enqueue;
 mod finish;
 pub(crate) mod job;
@@ -65,5 +67,6 @@ pub(crate) mod reads;
 mod receive;
 mod selector;
 mod settings;
+mod step_outcomes;
 pub(super) mod steps;
 mod waits;

@@ -58,7 +58,8 @@ impl Commit<'_> {
         let holds_back_new_jobs = self.holds_back_new_jobs(key);
         let may_deliver = |id: &JobId| {
             self.object::<Job>(&id.key(key.namespace())).is_some_and(|job| {
-                let is_held_back = holds_back_new_jobs && job.token == Revision(0);
+                let is_new = job.token == Revision(0) && job.ended_job().is_none();
+                let is_held_back = holds_back_new_jobs && is_new;
                 job.state.index() == READY && !queued.is_capped(job.tenant()) && !is_held_back
             })
         };
@@ -127,7 +128,7 @@ impl Commit<'_> {
     }
 
     /// The state for a job whose turn has come: ready, unless it must pause for another job of a
-    /// worker that has died.
+    /// worker that has died, or is a cleanup whose job still has a running step.
     pub(super) fn ready_state(
         &self,
         key: &ObjectKey,
@@ -135,6 +136,9 @@ impl Commit<'_> {
         job: &Job,
         placement: Placement,
     ) -> JobState {
+        if let Some(pause) = self.pause_for_running_steps(key.namespace(), job) {
+            return pause;
+        }
         if self.must_wait_for_suspect(key, id, job) {
             let jitter_ms = codec::mix(codec::mix(self.m.stamp.0, id.revision), id.index.into())
                 % ISOLATION_CHECK_MS;

@@ -5,13 +5,14 @@ use tenure_wire::tenure::v1;
 use crate::entry::command::JobId;
 use crate::entry::rule_error::{RuleError, ensure, text, text_or_bytes};
 use crate::rules::access::checks::CheckPermissions as _;
-use crate::rules::pages::{page, page_limit};
+use crate::rules::pages::{matches_search, page, page_limit};
 use crate::rules::queues::job::{PAYLOAD_START_BYTES, after_job, check_queue_name, state_index};
 use crate::rules::queues::selector::JobSelector;
 use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
+use crate::tables::queue_settings::KEY_MAX;
 use crate::tables::schema::{
-    BACKOFF, CANCELLED, DEAD, DONE, DueTime, HELD, JOB_STATES, Job, JobState, LEASED,
+    BACKOFF, CANCELLED, CLEANED_UP, DEAD, DONE, DueTime, HELD, JOB_STATES, Job, JobState, LEASED,
     NEEDS_DECISION, ObjectKey, Queue, READY, SCHEDULED, SLEEPING, SNOOZED, WAITING,
 };
 use crate::types::{Age, NamespaceId};
@@ -77,6 +78,8 @@ impl Read for v1::JobListRequest {
             "all" => 0..JOB_STATES.len(),
             name => state_index("state", name).map(|state| state..state + 1)?,
         };
+        let is_short = self.key_contains.len() <= KEY_MAX;
+        ensure(is_short, "key_contains", "a key can have at most 512 bytes")?;
         let max = page_limit(self.limit)?;
         let after = after_job(&self.after)?;
 
@@ -86,8 +89,16 @@ impl Read for v1::JobListRequest {
 
         let payload_max = if self.brief { 0 } else { LISTED_PAYLOAD_MAX };
         let attempts_max = if self.brief { 1 } else { usize::MAX };
-        let jobs = ids.filter_map(|id| job_message(view, id, payload_max, attempts_max));
-        let (jobs, next) = page(jobs.map(|job| (job.id.clone(), Some(job))), max);
+        let wanted = self.key_contains.to_ascii_lowercase();
+        let listed = |id: JobId| {
+            let job = view.machine.objects.get::<Job>(&id.key(view.namespace))?;
+            if !matches_search(job.shown_key().unwrap_or_default(), &wanted) {
+                return None;
+            }
+            job_message(view, id, payload_max, attempts_max)
+        };
+
+        let (jobs, next) = page(ids.map(|id| (id.to_string(), listed(id))), max);
         Ok(v1::JobListReply { jobs, next, ..Default::default() })
     }
 }
@@ -122,6 +133,8 @@ fn queue_message(
         done: counts[DONE],
         dead: counts[DEAD],
         cancelled: counts[CANCELLED],
+        cleaned_up: counts[CLEANED_UP],
+        cleaning_up: queued.map_or(0, |queued| queued.halfway[DEAD]),
         failing: queued.map_or(0, |queued| queued.failing()),
         receivers: machine.receivers(&key),
         oldest_ready_ms: oldest.map_or(0, |since| machine.ms_since(since) + view.idle_ms),
@@ -169,7 +182,9 @@ pub(in crate::rules) fn job_message(
         id: id.to_string(),
         queue,
         state: job.state.name().to_owned(),
-        key: job.idempotency_key().map(|key| key.text().to_owned()),
+        key: job.shown_key().map(str::to_owned),
+        cleanup: machine.cleanup_message(view.namespace, job),
+        ended: machine.ended_job_message(view.namespace, job),
         effect_key: job.effect_key(id, machine),
         attempt: job.attempt,
         token: job.token.0,
@@ -192,16 +207,20 @@ pub(in crate::rules) fn job_message(
         message.traceparent = options.traceparent.to_string();
         message.tracestate = options.tracestate.to_string();
     }
-    add_payload(&mut message, job, payload_max);
+
+    // The payload has moved to the job's cleanup, if there is one.
+    let cleanup = job.open_cleanup().and_then(|id| machine.objects.get(&id.key(view.namespace)));
+    add_payload(&mut message, cleanup.filter(|_| payload_max > 0).unwrap_or(job), payload_max);
     add_state_details(&mut message, job, view);
     Some(message)
 }
 
-/// The names of the sleeps, waits or unknown steps that hold a job up.
+/// The names of the sleeps, waits or steps that hold a job up.
 fn waiting_for(view: &QueryContext<'_>, id: JobId, job: &Job) -> Vec<String> {
     match job.state.index() {
         SLEEPING | WAITING => job.awaited().map(|(wait, _)| wait.name.to_string()).collect(),
         NEEDS_DECISION => view.machine.unknown_steps(&id.key(view.namespace), job),
+        SNOOZED => view.machine.running_steps_before(view.namespace, job),
         _ => Vec::new(),
     }
 }
@@ -211,8 +230,7 @@ fn add_payload(message: &mut v1::Job, job: &Job, payload_max: usize) {
     let size = job.state.finished().map_or(job.payload.len(), |end| end.payload_size as usize);
     message.payload_size = size as u64;
 
-    let is_truncated = matches!(job.state, JobState::Done(_) | JobState::Cancelled(_));
-    if size <= payload_max && !is_truncated {
+    if size <= payload_max && !job.is_final() {
         (message.payload, message.payload_bytes) = text_or_bytes(&job.payload);
         return;
     }
@@ -242,14 +260,19 @@ fn add_state_details(message: &mut v1::Job, job: &Job, view: &QueryContext<'_>) 
             message.remaining_ms = lease.until.0.saturating_sub(now);
         }
 
-        JobState::Done(end) | JobState::Dead(end) | JobState::Cancelled(end) => {
+        JobState::Done(end)
+        | JobState::Dead(end)
+        | JobState::Cancelled(end)
+        | JobState::CleanedUp(end) => {
             if let Some((worker, since)) = &end.delivery {
                 message.worker = worker.to_string();
                 message.run_ms = Some(end.at.0 - since.0);
             }
             message.reason = end.reason.to_string();
             (message.result, message.result_bytes) = text_or_bytes(&end.result);
-            message.remaining_ms = end.remove_at.0.saturating_sub(now);
+            if job.open_cleanup().is_none() {
+                message.remaining_ms = end.remove_at.0.saturating_sub(now);
+            }
         }
     }
 }

@@ -21,7 +21,8 @@ use crate::tables::keys::Cost;
 use crate::tables::locks::OwnerKey;
 use crate::tables::memory::Tier;
 use crate::tables::schema::{
-    DELIVERY_BYTES, Job, JobLease, JobState, ObjectKey, Queue, ReceiveCall, SLEEPING, WAITING,
+    DELIVERY_BYTES, Job, JobLease, JobState, ObjectKey, Queue, READY, ReceiveCall, SLEEPING,
+    WAITING,
 };
 use crate::tables::waits::{WaitTarget, WaiterNumber, WaitingReceive};
 use crate::types::*;
@@ -412,7 +413,7 @@ impl Commit<'_> {
         let queued = self.object::<Queue>(key).and_then(|queue| self.jobs_of_queue(queue.number));
         let Some(queued) = queued else { return false };
         let suspended = queued.counts[SLEEPING] + queued.counts[WAITING];
-        suspended + queued.ready_halfway >= self.m.suspended_jobs_max(namespace)
+        suspended + queued.halfway[READY] >= self.m.suspended_jobs_max(namespace)
     }
 
     /// Leases a ready job to a worker, with this commit's revision as the delivery's token.
@@ -490,7 +491,9 @@ impl Commit<'_> {
             age_ms: self.m.age().0.saturating_sub(job.enqueued_age.0),
             priority: job.priority(),
             last_error: job.last_error().to_owned(),
-            key: job.idempotency_key().map(|key| key.text().to_owned()),
+            key: job.shown_key().map(str::to_owned),
+            ended: self.m.ended_job_message(key.namespace(), job),
+            cleanup_queue: self.cleanup_queue(key, job).map(|queue| text(queue.name())),
             step_scope: job.step_scope(key),
             effect_key: job.effect_key(id, self.m),
             ..Default::default()

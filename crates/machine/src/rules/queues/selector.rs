@@ -12,7 +12,7 @@ use crate::rules::reads::QueryContext;
 use crate::rules::work_keys::check_key;
 use crate::state::Machine;
 use crate::tables::permissions::Verb;
-use crate::tables::schema::{JOB_STATES, Job, WorkKey};
+use crate::tables::schema::{Job, WorkKey, job_state_name};
 use crate::types::NamespaceId;
 
 #[derive(Clone, Copy)]
@@ -91,7 +91,7 @@ impl Machine {
         }
 
         // A key is remembered for longer than its job, and knows how that has ended.
-        let Some(state) = final_state.map(|index| JOB_STATES[index as usize]) else {
+        let Some(state) = final_state.map(|index| job_state_name(index as usize)) else {
             return Err(RuleError::not_found("job", &id.to_string()));
         };
         let reason = format!("job {id} is {state}, but its details are no longer kept");

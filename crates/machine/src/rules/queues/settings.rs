@@ -11,7 +11,7 @@ use tenure_wire::tenure::v1;
 
 use crate::commit::Commit;
 use crate::entry::reply::Rejection;
-use crate::entry::rule_error::RuleError;
+use crate::entry::rule_error::{RuleError, ensure};
 use crate::rules::calls::Rule;
 use crate::rules::queues::job::check_queue_name;
 use crate::tables::queue_settings::{MINUTE_MS, check_settings, default_settings};
@@ -24,6 +24,7 @@ fn merge_settings(settings: &mut v1::QueueSettings, given: &v1::QueueSettings) {
         settings.breaker = None;
     }
     settings.merge(&given.encode_to_vec()[..]).expect("a message can be read");
+    settings.cleanup.take_if(|name| name.is_empty());
     settings.weights.retain(|_, weight| *weight != 1);
     settings.breaker = settings.breaker.filter(|breaker| breaker.percent > 0);
     if let Some(v1::QueueBreaker { window_ms, min, pause_ms, .. }) = &mut settings.breaker {
@@ -71,7 +72,15 @@ impl Queue {
 
 impl Rule for v1::QueueConfigureRequest {
     fn check(&self) -> Result<(), RuleError> {
-        check_queue_name("queue", &self.queue)
+        check_queue_name("queue", &self.queue)?;
+
+        let cleanup = self.settings.as_ref().map_or("", |settings| settings.cleanup());
+        if cleanup.is_empty() {
+            return Ok(());
+        }
+        let reason = "cleanups need a queue of their own, or the job's handler would run them";
+        ensure(cleanup != self.queue, "cleanup", reason)?;
+        check_queue_name("cleanup", cleanup)
     }
 
     /// Changes the settings that the request sets, and creates the queue if necessary.
@@ -101,6 +110,11 @@ impl Rule for v1::QueueConfigureRequest {
         // Resuming a queue also resets its circuit breaker.
         if changes.paused == Some(false) {
             queue.tripped = None;
+        }
+
+        // An operator can then see the cleanup queue, and pause it.
+        if let Some(cleanup) = &queue.settings.cleanup {
+            commit.queue_for(cleanup);
         }
 
         // The new settings may allow jobs to be delivered.
@@ -136,7 +150,12 @@ impl Commit<'_> {
     /// The queue of this name. Creates it if it does not exist.
     pub(super) fn queue_for(&mut self, name: &str) -> ObjectKey {
         let key = self.object_key::<Queue>(name.as_bytes());
-        if self.object::<Queue>(&key).is_none() {
+        self.ensure_queue(&key);
+        key
+    }
+
+    pub(super) fn ensure_queue(&mut self, key: &ObjectKey) {
+        if self.object::<Queue>(key).is_none() {
             let number = self.m.objects.indexes.jobs.free_number(self.at.0);
             let queue = Queue {
                 number,
@@ -148,9 +167,8 @@ impl Commit<'_> {
                 throttled: None,
                 failure_streak: 0,
             };
-            self.put_object(&key, queue);
+            self.put_object(key, queue);
         }
-        key
     }
 
     /// Retracts a failure that was counted at `counted_at`, because the delivery has succeeded

@@ -26,14 +26,14 @@ use crate::rules::queues::finish::fenced;
 use crate::state::Machine;
 use crate::tables::schema::{
     AttemptPhase, DoneRecord, IdempotencyRecord, Job, JobState, JobSteps, ObjectKey, OpenRecord,
-    RecordState, RecordTombstone, STEP_SCOPE_PREFIX, StepOwner, StepSummary,
+    PauseCause, RecordState, RecordTombstone, STEP_SCOPE_PREFIX, StepOwner, StepSummary,
 };
 use crate::types::{LogTime, Revision};
 
 /// The retention of a step that belongs to a job: the longest that a record can have.
-const KEPT_WITH_JOB_MS: u64 = *RETENTION_MS.end();
+pub(super) const KEPT_WITH_JOB_MS: u64 = *RETENTION_MS.end();
 /// The note of a step's record, up to the id of its job.
-const NOTE_START: &str = "a step of job ";
+pub(super) const NOTE_START: &str = "a step of job ";
 /// The limit for a job's steps, waits and sleeps together.
 const NAMES_MAX: usize = 100;
 const NAME_BYTES_MAX: usize = 128;
@@ -87,7 +87,7 @@ pub(in crate::rules) fn lacks_value(step: &DoneRecord) -> bool {
 }
 
 impl Job {
-    fn steps(&self) -> Option<&JobSteps> {
+    pub(super) fn steps(&self) -> Option<&JobSteps> {
         self.options.as_ref()?.steps.as_deref()
     }
 
@@ -117,7 +117,13 @@ impl Job {
         Err(RuleError::invalid(field, reason).fact("limit", NAMES_MAX))
     }
 
-    fn add_step(&mut self, scope: &str, name: &str) {
+    pub(super) fn clear_steps(&mut self) {
+        if let Some(options) = self.options.as_mut().filter(|options| options.steps.is_some()) {
+            Arc::make_mut(options).steps = None;
+        }
+    }
+
+    pub(super) fn add_step(&mut self, scope: &str, name: &str) {
         let options = Arc::make_mut(self.options.get_or_insert_default());
         let steps = options.steps.get_or_insert_with(|| {
             Box::new(JobSteps { scope: scope.into(), names: Vec::new(), awaited_by: Revision(0) })
@@ -128,7 +134,7 @@ impl Job {
 
 impl Machine {
     /// Where the records of a job's steps are stored.
-    fn step_keys(&self, job_key: &ObjectKey, job: &Job) -> Vec<(RecordName, ObjectKey)> {
+    pub(super) fn step_keys(&self, job_key: &ObjectKey, job: &Job) -> Vec<(RecordName, ObjectKey)> {
         let Some(steps) = job.steps() else { return Vec::new() };
         let effect_key = job.effect_key(JobId::of_key(job_key), self);
         let keys = steps.names.iter().map(|name| {
@@ -140,7 +146,7 @@ impl Machine {
     }
 
     /// The records of a job's steps. A step that was undone has none.
-    fn step_records(
+    pub(super) fn step_records(
         &self,
         job_key: &ObjectKey,
         job: &Job,
@@ -158,7 +164,8 @@ impl Machine {
         };
         let records = self.step_records(job_key, job);
         let unknown = records.iter().filter(|(_, record)| open(record).is_some_and(is_unknown));
-        unknown.map(|(name, _)| step_name(&name.key).to_owned()).collect()
+        let own = unknown.map(|(name, _)| step_name(&name.key).to_owned());
+        own.chain(self.step_awaited_by_cleanup(job_key.namespace(), job)).collect()
     }
 
     pub(super) fn step_summaries(&self, job_key: &ObjectKey, job: &Job) -> Vec<StepSummary> {
@@ -197,7 +204,7 @@ impl Machine {
         steps
     }
 
-    fn record_name_of_step(
+    pub(super) fn record_name_of_step(
         &self,
         job_key: &ObjectKey,
         job: &Job,
@@ -253,7 +260,7 @@ impl StepSummary {
     }
 }
 
-fn open(record: &IdempotencyRecord) -> Option<&OpenRecord> {
+pub(super) fn open(record: &IdempotencyRecord) -> Option<&OpenRecord> {
     if let RecordState::Open(open) = &record.state { Some(open) } else { None }
 }
 
@@ -262,7 +269,7 @@ fn is_stranded(step: &OpenRecord) -> bool {
     step.phase == AttemptPhase::NeedsReconcile && step.on_unknown == OnUnknown::Retry
 }
 
-fn is_unresolved(record: &IdempotencyRecord) -> bool {
+pub(super) fn is_unresolved(record: &IdempotencyRecord) -> bool {
     open(record).is_some_and(|open| {
         matches!(
             open.phase,
@@ -340,7 +347,7 @@ impl Commit<'_> {
 
     pub(in crate::rules) fn step_owner(&self, id: JobId) -> StepOwner {
         let job = self.object::<Job>(&id.key(self.txn.namespace));
-        let key = job.and_then(Job::idempotency_key).map_or("", |key| key.text());
+        let key = job.and_then(Job::shown_key).unwrap_or_default();
         StepOwner { id, key: key.into() }
     }
 
@@ -374,14 +381,21 @@ impl Commit<'_> {
         else {
             return;
         };
-        let job_key = owner.id.key(key.namespace());
+
+        // If the job has ended, its cleanup waits in its place.
+        let cleanup = self.object(&owner.id.key(key.namespace())).and_then(Job::open_cleanup);
+        let job_key = cleanup.unwrap_or(owner.id).key(key.namespace());
         let Some(job @ Job { state: JobState::Paused { cause, .. }, .. }) = self.object(&job_key)
         else {
             return;
         };
 
         let awaits_step = job.steps().is_some_and(|steps| steps.awaited_by == job.token);
-        if awaits_step || *phase == AttemptPhase::NeedsReconcile {
+        let is_woken = match cleanup {
+            Some(_) => *cause == PauseCause::Decision,
+            None => awaits_step || *phase == AttemptPhase::NeedsReconcile,
+        };
+        if is_woken {
             let due_now = JobState::Paused { cause: *cause, until: self.m.age() };
             self.put_object(&job_key, Job { state: due_now, ..job.clone() });
         }

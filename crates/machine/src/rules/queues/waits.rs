@@ -31,7 +31,7 @@ use crate::rules::queues::selector::JobSelector;
 use crate::rules::queues::steps::is_step_name;
 use crate::rules::reads::QueryContext;
 use crate::tables::record_index::short_hash;
-use crate::tables::schema::{Job, JobState, JobWait, PauseCause, SentValue, WaitTimer};
+use crate::tables::schema::{Job, JobWait, PauseCause, SentValue, WaitTimer};
 use crate::types::{Age, LogTime, Revision};
 
 const VALUE_BYTES_MAX: usize = 256 << 10;
@@ -151,8 +151,8 @@ impl Job {
             return Some(if first.digest == value.digest { "repeat" } else { "conflict" });
         }
 
-        // A dead job can be retried, so it still accepts values.
-        if matches!(self.state, JobState::Done(_) | JobState::Cancelled(_)) {
+        // A dead job that can be retried still accepts values.
+        if self.is_final() {
             return Some("too-late");
         }
 
@@ -333,8 +333,8 @@ impl Job {
         if let Some(timer) = &wait.timer {
             message.sleep = timer.is_sleep;
             message.began_ms = Some(ms_since(timer.began));
-            match &self.state {
-                JobState::Done(end) | JobState::Cancelled(end) if !timer.has_fired => {
+            match self.state.finished() {
+                Some(end) if self.is_final() && !timer.has_fired => {
                     message.state = "cancelled".into();
                     message.ended_ms = Some(ms_since(end.at));
                 }

@@ -52,6 +52,47 @@ coded_struct! {
         pub tracestate: Box<str>,
         pub(crate) steps: Option<Box<JobSteps>>,
         pub(crate) waits: Vec<JobWait>,
+        pub(crate) cleanup: Option<CleanupLink>,
+    }
+}
+
+coded_enum! {
+    /// What a job has to do with cleanups: see `rules/queues/cleanups.rs`.
+    pub(crate) enum CleanupLink as "the cleanup of a job" {
+        /// The job has reserved the memory for a cleanup.
+        Reserved = 1,
+        /// The job has ended badly, and this cleanup can still run.
+        Open(JobId) = 2,
+        /// Its cleanup is done, or else was cancelled or deleted.
+        Over { id: JobId, is_done: bool } = 3,
+        /// The job is itself a cleanup.
+        Of(Box<EndedJob>) = 4,
+    }
+}
+
+coded_struct! {
+    /// What a cleanup remembers of its job, which may be removed before it.
+    pub(crate) struct EndedJob as "the job of a cleanup" {
+        pub(crate) id: JobId,
+        /// The job's idempotency key, or empty.
+        pub(crate) key: Box<str>,
+        pub(crate) effect_key: Box<str>,
+        pub(crate) cause: CleanupCause,
+        /// Whether a restore may have lost attempts of the job.
+        pub(crate) may_have_lost_steps: bool,
+        /// The last step whose outcome the cleanup has found unknown, or empty.
+        pub(crate) awaited_step: Box<str>,
+    }
+}
+
+coded_enum! {
+    /// The ends of a job that start a cleanup.
+    #[derive(Copy, Eq)]
+    pub(crate) enum CleanupCause as "the cause of a cleanup" {
+        AttemptsSpent = 1,
+        Rejected = 2,
+        Expired = 3,
+        Cancelled = 4,
     }
 }
 
@@ -236,11 +277,13 @@ coded_enum! {
         Done(Arc<JobEnd>) = 6,
         Dead(Arc<JobEnd>) = 7,
         Cancelled(Arc<JobEnd>) = 8,
+        /// Dead, and its cleanup is done.
+        CleanedUp(Arc<JobEnd>) = 9,
     }
 }
 
 /// The names of the states: the pending ones, the running one, and the finished ones.
-pub const JOB_STATES: [&str; 12] = [
+pub const JOB_STATES: [&str; 13] = [
     "scheduled",
     "backoff",
     "snoozed",
@@ -253,6 +296,7 @@ pub const JOB_STATES: [&str; 12] = [
     "done",
     "dead",
     "cancelled",
+    "cleaned-up",
 ];
 /// Indexes into `JOB_STATES`.
 pub(crate) const SCHEDULED: usize = 0;
@@ -267,6 +311,13 @@ pub(crate) const LEASED: usize = 8;
 pub(crate) const DONE: usize = 9;
 pub(crate) const DEAD: usize = 10;
 pub(crate) const CANCELLED: usize = 11;
+pub(crate) const CLEANED_UP: usize = 12;
+
+/// The state of a single job, by its index. Only counts and lists set cleaned-up jobs apart: for a
+/// caller that waits for its result, such a job is still dead.
+pub(crate) fn job_state_name(index: usize) -> &'static str {
+    JOB_STATES[if index == CLEANED_UP { DEAD } else { index }]
+}
 
 impl JobState {
     /// The index of the state's name in `JOB_STATES`.
@@ -286,11 +337,12 @@ impl JobState {
             Self::Done(_) => DONE,
             Self::Dead(_) => DEAD,
             Self::Cancelled(_) => CANCELLED,
+            Self::CleanedUp(_) => CLEANED_UP,
         }
     }
 
     pub fn name(&self) -> &'static str {
-        JOB_STATES[self.index()]
+        job_state_name(self.index())
     }
 
     /// Whether the job waits for a delivery.
@@ -305,7 +357,9 @@ impl JobState {
 
     pub fn finished(&self) -> Option<&JobEnd> {
         match self {
-            Self::Done(end) | Self::Dead(end) | Self::Cancelled(end) => Some(end),
+            Self::Done(end) | Self::Dead(end) | Self::Cancelled(end) | Self::CleanedUp(end) => {
+                Some(end)
+            }
             _ => None,
         }
     }
@@ -439,9 +493,44 @@ impl Job {
         self.options.as_ref().map_or(&[], |options| &options.waits)
     }
 
-    /// Whether the job has been delivered, and has a step, a wait, a sleep or a value.
+    pub(crate) fn cleanup_link(&self) -> Option<&CleanupLink> {
+        self.options.as_ref()?.cleanup.as_ref()
+    }
+
+    /// The job that this one cleans up after.
+    pub(crate) fn ended_job(&self) -> Option<&EndedJob> {
+        if let CleanupLink::Of(ended) = self.cleanup_link()? { Some(ended) } else { None }
+    }
+
+    /// The job's cleanup, while that can still run.
+    pub(crate) fn open_cleanup(&self) -> Option<JobId> {
+        if let CleanupLink::Open(id) = self.cleanup_link()? { Some(*id) } else { None }
+    }
+
+    /// Whether the job has got a cleanup, and so must never run again.
+    pub(crate) fn has_cleanup(&self) -> bool {
+        matches!(self.cleanup_link(), Some(CleanupLink::Open(_) | CleanupLink::Over { .. }))
+    }
+
+    /// Whether the job has ended, and cannot be retried.
+    pub(crate) fn is_final(&self) -> bool {
+        matches!(self.state.index(), DONE | CANCELLED) || self.has_cleanup()
+    }
+
+    /// Whether `dead_blocks_group` makes the job's group wait for it.
+    pub(crate) fn can_block_group(&self) -> bool {
+        self.state.index() == DEAD || self.open_cleanup().is_some()
+    }
+
+    /// Whether the job belongs to work that has begun: it has been delivered and has a step, a
+    /// wait, a sleep or a value, or it is a cleanup, or it has ended and waits for one.
     pub(crate) fn is_halfway(&self) -> bool {
-        self.token != Revision(0) && (self.has_steps() || !self.waits().is_empty())
+        if self.state.finished().is_some() {
+            return self.open_cleanup().is_some();
+        }
+
+        let has_progress = self.has_steps() || !self.waits().is_empty();
+        (self.token != Revision(0) && has_progress) || self.ended_job().is_some()
     }
 
     fn has_steps(&self) -> bool {
@@ -465,9 +554,10 @@ impl Job {
         self.work_key().filter(|key| key.retention_ms > 0)
     }
 
-    /// The idempotency key, while the job is unfinished.
+    /// The idempotency key, while the job or its cleanup is unfinished.
     pub(crate) fn open_key(&self) -> Option<&WorkKey> {
-        self.idempotency_key().filter(|_| self.state.finished().is_none())
+        let is_open = self.state.finished().is_none() || self.open_cleanup().is_some();
+        self.idempotency_key().filter(|_| is_open)
     }
 
     /// Whether other jobs with its merge key are merged into this one.
@@ -519,7 +609,10 @@ impl Job {
     pub fn since(&self) -> LogTime {
         match &self.state {
             JobState::Leased(lease) => lease.since,
-            JobState::Done(end) | JobState::Dead(end) | JobState::Cancelled(end) => end.at,
+            JobState::Done(end)
+            | JobState::Dead(end)
+            | JobState::Cancelled(end)
+            | JobState::CleanedUp(end) => end.at,
             _ => self
                 .past
                 .as_ref()
@@ -530,7 +623,11 @@ impl Job {
 }
 
 /// The size of a job's options without their strings.
-const OPTIONS_BYTES: usize = 248;
+const OPTIONS_BYTES: usize = 272;
+/// The size of an `EndedJob` without the key, and with the longest name of a step.
+const ENDED_JOB_BYTES: usize = 272;
+/// The size of a cleanup without its payload, and without the texts that it copies from its job.
+const CLEANUP_RESERVED_BYTES: usize = 1_280;
 /// The size of a wait without its name and the text of its value.
 const WAIT_BYTES: usize = 144;
 pub(crate) const PAST_BYTES: usize = 96;
@@ -561,7 +658,15 @@ impl JobOptions {
         let waits: usize = self.waits.iter().map(|wait| wait.name.len() + WAIT_BYTES).sum();
 
         let names = one(&self.tenant) + one(&self.group) + merge;
-        OPTIONS_BYTES + names + headers + trace + steps + waits
+        let cleanup = match &self.cleanup {
+            Some(CleanupLink::Reserved) => {
+                let key = self.key.as_ref().map_or(0, |key| key.name.len());
+                CLEANUP_RESERVED_BYTES + key + one(&self.tenant) + headers + trace
+            }
+            Some(CleanupLink::Of(ended)) => ENDED_JOB_BYTES + ended.key.len(),
+            _ => 0,
+        };
+        OPTIONS_BYTES + names + headers + trace + steps + waits + cleanup
     }
 }
 
@@ -598,6 +703,7 @@ impl Tracked for Job {
     fn deadline(&self) -> Option<LogTime> {
         match &self.state {
             JobState::Leased(lease) => Some(lease.until),
+            _ if self.open_cleanup().is_some() => None,
             state => state.finished().map(|end| end.remove_at),
         }
     }
@@ -620,8 +726,12 @@ impl Tracked for Job {
     }
 
     fn droppable(&self) -> Option<(DropRank, LogTime)> {
-        let (JobState::Done(end) | JobState::Cancelled(end)) = &self.state else { return None };
-        Some((DropRank::Record, end.at))
+        let (JobState::Done(end) | JobState::Cancelled(end) | JobState::CleanedUp(end)) =
+            &self.state
+        else {
+            return None;
+        };
+        self.open_cleanup().is_none().then_some((DropRank::Record, end.at))
     }
 
     /// Hashes only the numeric fields that later state transitions depend on. The other fields are
@@ -635,7 +745,10 @@ impl Tracked for Job {
             JobState::Leased(lease) => {
                 lease.until.0 << 2 | u64::from(lease.late.is_some()) << 1 | u64::from(lease.cancel)
             }
-            JobState::Done(end) | JobState::Dead(end) | JobState::Cancelled(end) => end.remove_at.0,
+            JobState::Done(end)
+            | JobState::Dead(end)
+            | JobState::Cancelled(end)
+            | JobState::CleanedUp(end) => end.remove_at.0,
         };
 
         // Small fields share a word, which saves rounds of the hash.

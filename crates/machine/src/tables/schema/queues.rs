@@ -47,7 +47,7 @@ pub(crate) const FAILURE_STREAK_MAX: u8 = 10;
 impl Tracked for Queue {
     fn bytes(&self) -> u64 {
         let weights: usize = self.settings.weights.keys().map(|tenant| tenant.len() + 40).sum();
-        512 + QUEUE_INDEX_BYTES + weights as u64
+        512 + QUEUE_INDEX_BYTES + (weights + self.settings.cleanup().len()) as u64
     }
 
     fn deadline(&self) -> Option<LogTime> {
