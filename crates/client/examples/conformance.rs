@@ -27,8 +27,8 @@ use tenure_client::{
     Attempt, Check, Client, ClientOptions, Config, Decision, Delivery, Error, EventKind,
     Fingerprint, Idempotent, JobHandle, JobResultError, LeaseState, LockGuard, MergeScope, NewJob,
     OnDuplicate, OnUnknown, Record, Registration, Reservation, RetryableError, RunError,
-    SendOutcome, ServiceCheck, Session, Settlement, Snooze, Step, StoredResult, TlsOptions,
-    UnknownOutcome, Watch, v1,
+    SendOutcome, ServiceCheck, Session, Settlement, Snooze, Step, StepOutcome, StoredResult,
+    TlsOptions, UnknownOutcome, Watch, v1,
 };
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
@@ -449,8 +449,13 @@ impl Driver {
             "queue.configure" => {
                 let [rate_limit, rate_period_ms] =
                     ["rate_limit", "rate_period_ms"].map(|field| args[field].as_u64());
-                let settings =
-                    v1::QueueSettings { rate_limit, rate_period_ms, ..Default::default() };
+                let settings = v1::QueueSettings {
+                    rate_limit,
+                    rate_period_ms,
+                    tenant_in_flight: args["tenant_in_flight"].as_u64(),
+                    cleanup: args["cleanup"].as_str().map(str::to_owned),
+                    ..Default::default()
+                };
                 done(client.queue(text("queue")).configure(settings).await)
             }
             "job.status" => {
@@ -723,7 +728,9 @@ fn work_on_generated(client: &Client, args: &Value) -> Result<(), Failure> {
                 .payload_str()
                 .unwrap_or_default()
                 .replace("$delivery", &format!("{url}/{}", job.token()));
-            let handler: Value = serde_json::from_str(&payload)?;
+            let handlers: Value = serde_json::from_str(&payload)?;
+            let handler = if job.ended().is_some() { &handlers["cleanup"] } else { &handlers };
+
             step_work(&client, &handler["effect"], job.effect_key()).await?;
             match (Handler { client, job }).run(&handler["steps"]).await {
                 Err(error) if error.is::<Undone>() => Ok(json!("declined")),
@@ -733,6 +740,7 @@ fn work_on_generated(client: &Client, args: &Value) -> Result<(), Failure> {
     });
 
     let number = |name: &str| args[name].as_u64().unwrap_or_default();
+    let work = args["cleanup_queue"].as_str().into_iter().fold(work, tenure_client::Work::also);
     let work = work
         .concurrency(number("concurrency").try_into()?)
         .visibility(Duration::from_millis(number("visibility_ms")))
@@ -795,6 +803,12 @@ impl Handler {
         if let Some(lock) = entry["locked"].as_str() {
             return Ok(self.run_locked(lock, &entry["steps"]).boxed().await?.into());
         }
+        if entry["outcome"].is_string() {
+            return self.branch_on_outcome(entry).boxed().await;
+        }
+        if entry["ended"] == true {
+            return Ok(self.describe_ended_job());
+        }
 
         if let Some(ms) = entry["pause_ms"].as_u64() {
             sleep(Duration::from_millis(ms)).await;
@@ -807,6 +821,38 @@ impl Handler {
             return run_and_report(client, job, entry.clone(), oneshot::channel().0).boxed().await;
         }
         Ok(Value::Null)
+    }
+
+    fn describe_ended_job(&self) -> Value {
+        let Some(ended) = self.job.ended() else { return Value::Null };
+        json!({
+            "id": ended.id,
+            "queue": ended.queue,
+            "cause": ended.cause,
+            "reason": ended.reason,
+            "effect_key": ended.effect_key,
+            "steps": ended.steps,
+            "may_have_run": ended.may_have_run,
+        })
+    }
+
+    async fn branch_on_outcome(&self, entry: &Value) -> Result<Value, Failure> {
+        let mut read = self.job.ended().ok_or("not a cleanup")?.outcome(name(&entry["outcome"]));
+        if let Some(url) = entry["settle"].as_str().map(str::to_owned) {
+            read = read.settle(move |unknown| query_provider(url.clone(), unknown));
+        }
+
+        let (value, branch) = match read.await {
+            Ok(StepOutcome::Done(result)) => {
+                let text = result.map(|result| String::from_utf8_lossy(&result.body).into_owned());
+                (json!({ "done": text }), "if_done")
+            }
+            Ok(StepOutcome::Failed(failure)) => (json!({ "failed": failure.code }), "otherwise"),
+            Ok(StepOutcome::NoEffect) => (json!("no-effect"), "otherwise"),
+            Err(error) => (catch(&self.client, entry, Err(error)).await?, "otherwise"),
+        };
+        self.run(&entry[branch]).await?;
+        Ok(value)
     }
 
     async fn join(&self, branches: &[Value], cancels: bool) -> Result<Vec<Vec<Value>>, Failure> {

@@ -63,6 +63,7 @@ mod transport;
 pub mod units;
 mod web;
 
+pub use jobs::cleanup::{EndedJob, ReadOutcome, StepOutcome};
 pub use jobs::delivery::Delivery;
 pub use jobs::handle::{JobHandle, JobResult, JobResultError, ReadJobResult, SendOutcome};
 pub use jobs::job_failure::JobFailure;

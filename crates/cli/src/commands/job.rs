@@ -11,6 +11,7 @@ use tenure_wire::tenure::v1;
 
 use crate::commands::find::RecordPages;
 use crate::commands::once::{DecisionArg, ErrorArgs, ResultArgs, for_scope};
+use crate::commands::queue::note_no_cleanup;
 use crate::common::{duration, print_deleted, quoted, readable, text_or_bytes};
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit, optional};
@@ -30,7 +31,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
 `tenure queue put` adds a job, and `tenure queue jobs` lists their ids.";
 
 /// The job states, in the order in which a job usually passes through them.
-pub(crate) const STATES: [&str; 12] = [
+pub(crate) const STATES: [&str; 13] = [
     "scheduled",
     "held",
     "ready",
@@ -41,6 +42,7 @@ pub(crate) const STATES: [&str; 12] = [
     "waiting",
     "needs-decision",
     "dead",
+    "cleaned-up",
     "cancelled",
     "done",
 ];
@@ -83,6 +85,8 @@ pub(crate) enum JobCommand {
     #[command(alias = "redrive")]
     Retry(JobArg),
     /// Cancel a job; if it is running, its worker is asked to stop
+    ///
+    /// If its queue has a cleanup queue, this starts a cleanup, even for a dead job.
     Cancel {
         #[command(flatten)]
         job: JobArg,
@@ -93,7 +97,7 @@ pub(crate) enum JobCommand {
         #[arg(long)]
         force: bool,
     },
-    /// Delete a job that is not running
+    /// Delete a job that is not running, without a cleanup
     Delete(JobArg),
 }
 
@@ -176,6 +180,9 @@ pub(crate) struct JobListArgs {
     /// Only jobs in this state
     #[arg(long, value_parser = PossibleValuesParser::new(STATES))]
     state: Option<String>,
+    /// Only jobs whose key contains this, in upper or lower case
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
+    key_contains: String,
     /// At most this many
     #[arg(long, value_name = "N")]
     limit: Option<usize>,
@@ -285,7 +292,17 @@ async fn find_step(
     job: &JobArg,
     name: &str,
 ) -> Result<Option<v1::JobStep>, Failure> {
-    let steps = optional(job.handle(client).status().await)?.unwrap_or_default().steps;
+    let status = optional(job.handle(client).status().await)?.unwrap_or_default();
+    let mut steps = status.steps;
+
+    // A cleanup may wait for a step of its ended job.
+    let is_own = steps.iter().any(|step| step.name == name && step.state == "needs-reconcile");
+    if let Some(ended) = status.ended
+        && !is_own
+        && status.waiting_for.iter().any(|awaited| awaited == name)
+    {
+        steps = client.job(ended.id).status().await?.steps;
+    }
     if let Some(step) = steps.into_iter().find(|step| step.name == name && !step.key.is_empty()) {
         return Ok(Some(step));
     }
@@ -314,7 +331,12 @@ pub(crate) fn decision_hint(id: &str, step: &str) -> String {
 fn next_action(job: &v1::Job) -> Option<String> {
     let tenure = command_prefix();
     let id = &job.id;
+    if let Some(cleanup) = &job.cleanup {
+        return next_action_after_cleanup(job, cleanup);
+    }
+
     Some(match &*job.state {
+        "snoozed" if !job.waiting_for.is_empty() => return None,
         "scheduled" | "backoff" | "snoozed" | "sleeping" => {
             format!("`{tenure} job run-now {id}` ends the pause")
         }
@@ -326,7 +348,9 @@ fn next_action(job: &v1::Job) -> Option<String> {
         }
         "needs-decision" => {
             let hint = decision_hint(id, job.waiting_for.first()?);
-            format!("{hint}: complete, fail, or release to run it again")
+            let release =
+                if job.ended.is_some() { "if it had no effect" } else { "to run it again" };
+            format!("{hint}: complete, fail, or release {release}")
         }
         "dead" if job.reason.contains("without reading a value") => format!(
             "fix the handler, and run `{tenure} queue redrive --require-read {} {id}`. Or act on \
@@ -338,6 +362,29 @@ fn next_action(job: &v1::Job) -> Option<String> {
     })
 }
 
+fn next_action_after_cleanup(job: &v1::Job, cleanup: &v1::JobCleanup) -> Option<String> {
+    let tenure = command_prefix();
+    let needs_person = has_succeeded_too_late(job) || cleanup.state == "cancelled";
+    match &*cleanup.state {
+        _ if needs_person && job.state == "dead" => Some(format!(
+            "put its effects right by hand, and then dismiss it with `{tenure} job cancel {}`",
+            job.id
+        )),
+        "done" | "cancelled" => None,
+        "dead" => Some(format!("`{tenure} job retry {}` tries its cleanup again", cleanup.id)),
+        _ => Some(format!("`{tenure} job get {}` shows its cleanup", cleanup.id)),
+    }
+}
+
+fn has_succeeded_too_late(job: &v1::Job) -> bool {
+    job.reason.starts_with("it succeeded too late")
+}
+
+/// A job's id, with its key if it has one.
+pub(crate) fn job_title(id: &str, key: &str) -> String {
+    if key.is_empty() { id.to_owned() } else { format!("{id} ({})", readable(key.as_bytes(), &[])) }
+}
+
 /// A job's state, with what it waits for.
 fn describe_state(job: &v1::Job) -> String {
     let names = job.waiting_for.join("`, `");
@@ -345,6 +392,7 @@ fn describe_state(job: &v1::Job) -> String {
         "waiting" => format!("waiting for `{names}`"),
         "sleeping" => format!("sleeping in `{names}`"),
         "needs-decision" => format!("needs-decision on step `{names}`"),
+        "snoozed" if !names.is_empty() => format!("snoozed while step `{names}` runs"),
         state if job.cancel_requested => format!("{state}, and asked to stop"),
         state => state.to_owned(),
     }
@@ -363,6 +411,7 @@ fn result_failure(error: JobResultError) -> Failure {
 /// Retries a failed job, or explains why the server did not.
 async fn retry(client: &Client, job: v1::Job) -> CommandResult {
     let id = job.id.clone();
+    let title = job_title(&id, job.key());
     let backoff = job.state == "backoff";
     let request = v1::RedriveRequest {
         queue: job.queue.clone(),
@@ -372,16 +421,17 @@ async fn retry(client: &Client, job: v1::Job) -> CommandResult {
     };
     let reply = client.change(request).await?;
     if reply.count > 0 {
-        return show::<v1::SweepReply>(&id, || out!("job {id} will be retried"));
+        return show::<v1::SweepReply>(&id, || out!("job {title} will be retried"));
     }
 
     let reason = match &*reply.key_holder {
+        _ if job.cleanup.is_some() => "it has a cleanup, which may undo its work".to_owned(),
         "" if job.state == "dead" => "its queue is full".to_owned(),
         "" => format!("its state is {}, and only failed jobs can be retried", describe_state(&job)),
         other => format!("job {other} has its key"),
     };
-    let hint = next_action(&job).filter(|_| job.state != "dead");
-    Err(Failure::new(exit::CONFLICT, format!("cannot retry job {id}: {reason}")).hint_if(hint))
+    let hint = next_action(&job).filter(|_| job.state != "dead" || job.cleanup.is_some());
+    Err(Failure::new(exit::CONFLICT, format!("cannot retry job {title}: {reason}")).hint_if(hint))
 }
 
 /// Reports what a cancellation achieved, given the job's `state` after it.
@@ -402,26 +452,30 @@ async fn delete(client: &Client, job: &JobArg) -> CommandResult {
     let Some(job) = optional(job.read(client).await)? else {
         return show::<v1::SweepReply>(job.name(), || print_deleted(false));
     };
-    let id = job.id;
+    let id = job.id.clone();
     let request = v1::PurgeRequest {
         queue: job.queue.clone(),
-        confirm: job.queue,
+        confirm: job.queue.clone(),
         ids: vec![id.clone()],
         ..Default::default()
     };
     let reply = client.change(request).await?;
 
-    let refused =
-        |reason| Failure::new(exit::CONFLICT, format!("cannot delete job {id}: {reason}"));
-    match (reply.count, reply.skipped) {
-        (0, 0) => Err(refused("it is running").hint(format!(
-            "`{} job cancel {}` stops it",
-            command_prefix(),
-            quoted(&id)
-        ))),
-        (0, _) => Err(refused("its key is kept until the end of its --window")),
-        _ => show::<v1::SweepReply>(&id, || print_deleted(true)),
+    if reply.count > 0 {
+        if job.cleanup.is_none() && job.state != "done" {
+            note_no_cleanup(client, &job.queue).await;
+        }
+        return show::<v1::SweepReply>(&id, || print_deleted(true));
     }
+
+    let title = job_title(&id, job.key());
+    let refused =
+        |reason| Failure::new(exit::CONFLICT, format!("cannot delete job {title}: {reason}"));
+    if reply.with_cleanup.is_some() {
+        return Err(refused("its cleanup still needs it").hint_if(next_action(&job)));
+    }
+    let hint = format!("`{} job cancel {}` stops it", command_prefix(), quoted(&id));
+    Err(refused("it is running").hint(hint))
 }
 
 /// Lists the jobs of one queue, or of all queues with a column for the queue.
@@ -433,7 +487,7 @@ pub(crate) async fn list(client: &Client, args: JobListArgs) -> CommandResult {
 
     let is_all_queues = args.queue.is_none();
     let queue_heading = if is_all_queues { "QUEUE, " } else { "" };
-    let headings = format!("JOB, {queue_heading}STATE, ATTEMPT, AGE, PAYLOAD, REASON");
+    let headings = format!("JOB, {queue_heading}STATE, ATTEMPT, AGE, KEY, PAYLOAD, REASON");
     let row = |job: &v1::Job| {
         let mut row = job_row(job);
         if is_all_queues {
@@ -445,8 +499,12 @@ pub(crate) async fn list(client: &Client, args: JobListArgs) -> CommandResult {
     let mut listing = Listing::new(&headings, "jobs", args.limit);
     let state = args.state.as_deref().unwrap_or("all");
     for queue in queues {
-        let mut request =
-            v1::JobListRequest { queue, state: state.to_owned(), ..Default::default() };
+        let mut request = v1::JobListRequest {
+            queue,
+            state: state.to_owned(),
+            key_contains: args.key_contains.clone(),
+            ..Default::default()
+        };
         loop {
             // At the limit, ask for one more job, to learn whether the list is cut short.
             request.limit = listing.page_size().or(Some(1));
@@ -488,8 +546,23 @@ fn job_row(job: &v1::Job) -> Vec<String> {
         Some(attempt) if job.state != "done" && !attempt.error.is_empty() => attempt.error.clone(),
         _ => job.reason.clone(),
     };
+    let reason = match &job.cleanup {
+        Some(_) if has_succeeded_too_late(job) => job.reason.clone(),
+        Some(cleanup) => format!("cleanup {}; {reason}", cleanup.state),
+        None => reason,
+    };
+
     let age = format_duration_ms(job.age_ms);
-    row![job.id, job.state, job.attempt, age, preview(payload(job)), preview(reason.as_bytes())]
+    let key = readable(job.key.as_deref().unwrap_or("-").as_bytes(), &[]);
+    row![
+        job.id,
+        job.state,
+        job.attempt,
+        age,
+        key,
+        preview(payload(job)),
+        preview(reason.as_bytes())
+    ]
 }
 
 /// As much of the payload as the message has.
@@ -524,6 +597,9 @@ pub(crate) fn print_job(job: &v1::Job) {
         _ => "ready in",
     };
 
+    let cleanup = job.cleanup.as_ref().map(|it| format!("job {}, {}", it.id, it.state));
+    let ended = job.ended.as_ref().map(|it| format!("job {}, {}", it.id, it.cause));
+
     // Empty fields are not printed.
     print_fields(&[
         ("job", job.id.clone()),
@@ -532,6 +608,8 @@ pub(crate) fn print_job(job: &v1::Job) {
         ("state", describe_state(job)),
         ("tick", tick.map(format_timestamp).unwrap_or_default()),
         ("reason", job.reason.clone()),
+        ("cleanup", cleanup.unwrap_or_default()),
+        ("cleanup of", ended.unwrap_or_default()),
         ("payload", excerpt(payload(job), job.payload_size)),
         ("progress", job.progress.clone()),
         ("result", excerpt(result, result.len() as u64)),

@@ -14,7 +14,7 @@ use std::process::ExitCode;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use clap::builder::PossibleValuesParser;
+use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser};
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -29,7 +29,7 @@ use crate::arguments::zero::ZeroIsAValue;
 use crate::commands::job;
 use crate::common::{
     BuilderExt as _, default_holder_name, duration, duration_ms, locked, parse_pair, payload,
-    print_deleted, quoted, text_or_bytes,
+    print_deleted, quoted, readable, text_or_bytes,
 };
 use crate::connection::CommonArgs;
 use crate::error::{CommandResult, Failure, exit, optional};
@@ -116,8 +116,8 @@ pub(crate) enum QueueCommand {
     Resume { queue: String },
     /// Delete the jobs that wait to be delivered, and keep the queue
     ///
-    /// A job that has begun a step, a wait or a sleep is halfway through its work.
-    /// Only --state deletes such jobs.
+    /// A job that has begun a step, a wait or a sleep is halfway through its work, and so is a
+    /// cleanup. Only --state deletes such jobs. A purge starts no cleanup.
     Purge {
         queue: String,
         /// Delete the jobs in this state instead; repeatable
@@ -239,6 +239,9 @@ pub(crate) struct ConfigureArgs {
     /// Parallel deliveries of the whole queue; 0 means no limit
     #[arg(long, value_name = "N", add = ZeroIsAValue)]
     in_flight: Option<u64>,
+    /// Parallel deliveries for each tenant; 0 means no limit
+    #[arg(long, value_name = "N", add = ZeroIsAValue)]
+    tenant_in_flight: Option<u64>,
     /// Deliveries in any --rate-period, over all workers and evenly spread; 0 means no limit
     #[arg(long, value_name = "N", add = ZeroIsAValue)]
     rate_limit: Option<u64>,
@@ -248,6 +251,13 @@ pub(crate) struct ConfigureArgs {
     /// Whether a dead job holds up its group until it is retried, cancelled or deleted
     #[arg(long, value_name = "BOOL")]
     dead_blocks_group: Option<bool>,
+    /// Preview: add a cleanup job to this queue for each job that spends its attempts, is rejected,
+    /// expires or is cancelled. That job can then never be retried
+    #[arg(long, value_name = "QUEUE", value_parser = NonEmptyStringValueParser::new())]
+    cleanup: Option<String>,
+    /// Start no more cleanups
+    #[arg(long, conflicts_with = "cleanup")]
+    no_cleanup: bool,
     /// Deliver nothing
     #[arg(long, conflicts_with = "resume")]
     pause: bool,
@@ -275,6 +285,9 @@ TENURE_JOB_ISSUER, TENURE_ATTEMPT, TENURE_MAX_ATTEMPTS, TENURE_GROUP, TENURE_TEN
 TENURE_ENDPOINTS, TRACEPARENT, and TENURE_HEADER_NAME for each header. A failed or stopped \
 attempt may have had its effect, so pass TENURE_JOB_KEY to other systems as an idempotency key: it \
 is the same for all attempts of a job.
+
+The command of a cleanup also gets TENURE_ENDED_JOB, TENURE_ENDED_JOB_KEY, TENURE_ENDED_CAUSE and \
+TENURE_ENDED_MAY_HAVE_RUN (1 or 0), which describe the job that has ended badly.
 
 {}", supervise::BACKGROUND_HELP))]
 pub(crate) struct WorkArgs {
@@ -347,6 +360,12 @@ pub(crate) async fn run(common: &CommonArgs, command: QueueCommand) -> CommandRe
         QueueCommand::Purge { queue, state } => {
             let keeps_begun_jobs = state.is_empty();
             let purged = purge(&client, &queue, state, AfterPurge::KeepQueue).await?;
+            if purged.count > 0 {
+                note_no_cleanup(&client, &queue).await;
+            }
+            if let Some(count) = purged.with_cleanup {
+                err!("note: jobs whose cleanup has not ended were kept ({count})");
+            }
             if keeps_begun_jobs {
                 note_kept_jobs(&client, &queue).await;
             }
@@ -365,13 +384,17 @@ pub(crate) async fn run(common: &CommonArgs, command: QueueCommand) -> CommandRe
                 ..Default::default()
             };
             let total = redrive(&client, request).await?;
+            if let Some(count) = total.with_cleanup {
+                err!("note: jobs with a cleanup are final, and were skipped ({count})");
+            }
             show::<v1::SweepReply>(queue, || {
-                out!("redriven {}, skipped {}", total.count, total.skipped)
+                out!("redriven {}, skipped {}", total.count, total.skipped + total.with_cleanup())
             })
         }
         QueueCommand::Retry { queue, contains, rate } => {
             // This retries only the jobs in backoff, but the user may have meant the dead ones.
-            let dead = read(&client, &queue).await?.dead;
+            let counts = read(&client, &queue).await?;
+            let dead = counts.dead - counts.cleaning_up;
             if dead > 0 {
                 err!(
                     "note: `{} queue redrive {}` retries the dead jobs ({dead})",
@@ -429,12 +452,15 @@ async fn redrive(
     mut request: v1::RedriveRequest,
 ) -> Result<v1::SweepReply, Failure> {
     let mut skipped = 0;
+    let mut with_cleanup = 0;
     loop {
         let part = client.change(request.clone()).await?;
         request.before += part.count;
         skipped += part.skipped;
+        with_cleanup += part.with_cleanup();
         if part.next.is_empty() {
-            let all = v1::SweepReply { count: request.before, skipped, ..part };
+            let with_cleanup = (with_cleanup > 0).then_some(with_cleanup);
+            let all = v1::SweepReply { count: request.before, skipped, with_cleanup, ..part };
             replace_response(&all);
             return Ok(all);
         }
@@ -475,6 +501,14 @@ async fn purge(
     }
 }
 
+/// Says that deleted jobs get no cleanup, if this queue's jobs usually do.
+pub(crate) async fn note_no_cleanup(client: &Client, name: &str) {
+    let settings = read(client, name).await.ok().and_then(|queue| queue.settings);
+    if settings.is_some_and(|settings| settings.cleanup.is_some()) {
+        err!("note: unlike a cancellation, a deletion starts no cleanup");
+    }
+}
+
 /// Explains why a purge has left jobs that wait to be delivered.
 async fn note_kept_jobs(client: &Client, name: &str) {
     let Ok(queue) = read(client, name).await else { return };
@@ -482,8 +516,8 @@ async fn note_kept_jobs(client: &Client, name: &str) {
     let kept = queue.sleeping + queue.waiting + queue.held + queue.ready + paused;
     if kept > 0 {
         err!(
-            "note: the queue still has {kept} of its jobs. Only --state deletes a job that has \
-             begun a step, a wait or a sleep"
+            "note: the queue still has {kept} of its jobs. Only --state deletes a cleanup, or a \
+             job that has begun a step, a wait or a sleep"
         );
     }
 }
@@ -499,8 +533,20 @@ async fn delete(client: &Client, name: &str, force: bool) -> CommandResult {
         );
         return Err(failure.hint("stop its workers first, or add --force"));
     }
+
+    note_no_cleanup(client, name).await;
     let states = job::STATES.map(str::to_owned).into();
     let purged = purge(client, name, states, AfterPurge::RemoveQueue).await?;
+    if let Some(count) = purged.with_cleanup {
+        let reason = format!(
+            "queue `{name}` stays, with the jobs whose cleanup has not ended ({count}). Its other \
+             jobs are deleted ({})",
+            purged.count
+        );
+        let hint = "let those cleanups finish, or cancel them, and then delete the queue again";
+        return Err(Failure::new(exit::CONFLICT, reason).hint(hint));
+    }
+
     show::<v1::SweepReply>(name, || match purged.count {
         0 => print_deleted(true),
         1 => out!("deleted the queue and 1 job"),
@@ -555,6 +601,8 @@ async fn configure(client: &Client, args: ConfigureArgs) -> CommandResult {
         retention_ms: args.retention,
         jobs_max: args.jobs_max,
         in_flight: args.in_flight,
+        tenant_in_flight: args.tenant_in_flight,
+        cleanup: if args.no_cleanup { Some(String::new()) } else { args.cleanup },
         rate_limit: args.rate_limit,
         rate_period_ms: args.rate_period.map(|period| period.as_millis() as u64),
         dead_blocks_group: args.dead_blocks_group,
@@ -932,8 +980,9 @@ impl JobRunner {
             never = listener.serve(job) => never,
         };
 
+        let key = job.key().map(|key| readable(key.as_bytes(), &[]) + ", ").unwrap_or_default();
         let name =
-            format!("job {} (attempt {} of {})", job.id(), job.attempt(), job.max_attempts());
+            format!("job {} ({key}attempt {} of {})", job.id(), job.attempt(), job.max_attempts());
         let failed = |reason: &dyn std::fmt::Display| {
             // Log only the reason, because the command's standard error has already been printed.
             err!("{name} failed: {reason}");
@@ -987,7 +1036,9 @@ impl JobRunner {
         let is_nested = std::env::var_os("TENURE_JOB").is_some();
         let mut command = supervise::Command::new(&self.common, &self.command)
             .without_env(|name| {
-                name.starts_with("TENURE_HEADER_") || (is_nested && name == "TRACEPARENT")
+                name.starts_with("TENURE_HEADER_")
+                    || name.starts_with("TENURE_ENDED_")
+                    || (is_nested && name == "TRACEPARENT")
             })
             .env("TENURE_QUEUE", job.queue())
             .env("TENURE_JOB", job.id())
@@ -999,6 +1050,14 @@ impl JobRunner {
             .env("TENURE_TENANT", job.tenant())
             .finishing_leftovers()
             .input(job.payload());
+
+        if let Some(ended) = job.ended() {
+            command = command
+                .env("TENURE_ENDED_JOB", &ended.id)
+                .env("TENURE_ENDED_JOB_KEY", &ended.effect_key)
+                .env("TENURE_ENDED_CAUSE", &ended.cause)
+                .env("TENURE_ENDED_MAY_HAVE_RUN", if ended.may_have_run { "1" } else { "0" });
+        }
 
         let (traceparent, _) = job.trace();
         if !traceparent.is_empty() {

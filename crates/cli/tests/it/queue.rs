@@ -710,3 +710,42 @@ async fn a_receive_that_is_dropped_waits_no_more() {
     let now = counts(&client).await;
     assert_eq!((now.receivers, now.ready), (0, 1));
 }
+
+#[test]
+fn a_list_finds_a_job_by_a_part_of_its_key() {
+    let server = Server::start(&[]);
+    let at = &server.address;
+    for key in ["payout-Seller-123", "payout-Seller-124"] {
+        ok(at, &["queue", "put", "q", "x", "--key", key]);
+    }
+
+    let listed = ok(at, &["queue", "jobs", "q", "--key-contains", "seller-123"]);
+
+    assert!(listed.contains("payout-Seller-123") && !listed.contains("Seller-124"), "{listed}");
+}
+
+#[test]
+fn a_command_cleans_up_after_a_job_that_cannot_be_retried() {
+    let server = Server::start(&[]);
+    let at = &server.address;
+    ok(at, &["queue", "configure", "q", "--cleanup", "cleanups"]);
+    let id = ok(at, &["queue", "put", "q", "order", "--key", "k", "--ttl", "1ms"]);
+    let id = id.trim();
+    wait_for("the cleanup", || ok(at, &["job", "get", id]).contains("shows its cleanup"));
+
+    for refused in [["job", "retry", id], ["job", "delete", id], ["queue", "delete", "q"]] {
+        let output = tenure(at, &refused);
+        assert!(output.code == 10 && output.err.contains("cleanup"), "{output:?}");
+    }
+    assert_eq!(ok(at, &["queue", "redrive", "q"]), "redriven 0, skipped 1\n");
+
+    let out = server.directory.path().join("out");
+    let script = format!(
+        "echo $(cat) $TENURE_ENDED_JOB $TENURE_ENDED_CAUSE $TENURE_ENDED_MAY_HAVE_RUN > {}",
+        out.display()
+    );
+    let _worker =
+        Process::start(tenure_at(at).args(["queue", "work", "cleanups", "sh", "-c", &script]));
+    wait_for("its end", || ok(at, &["queue", "jobs", "q", "--state", "cleaned-up"]).contains(id));
+    assert_eq!(std::fs::read_to_string(out).unwrap(), format!("order {id} expired 0\n"));
+}

@@ -262,13 +262,22 @@ async fn one_trace_shows_a_request_with_its_lock_its_job_and_the_work_of_that_jo
         let session = client.session().ttl(Duration::from_secs(600)).await.unwrap();
         let lock = session.lock("order-1").await.unwrap();
         client.transaction().then(Step::enqueue("audit", "paid")).await.unwrap();
-        (lock.token(), queue.enqueue(NewJob::new("to=ada").max_attempts(1)).await.unwrap().id)
+        (
+            lock.token(),
+            queue.enqueue(NewJob::new("to=ada").key("ada").max_attempts(1)).await.unwrap().id,
+        )
     };
     let (token, id) = opentelemetry::trace::FutureExt::with_context(handle_request, request).await;
     let mails = client.idempotent("mails");
-    let work = queue.work(move |_| {
+    let work = queue.work(move |job| {
         let mails = mails.clone();
         async move {
+            let print = async |step: tenure_client::Attempt| match step.number() {
+                1 => Err(tenure_client::Snooze(Duration::ZERO).into()),
+                _ => Ok(StoredResult::default()),
+            };
+            job.step("print").run(print).await.map_err(|_| "snoozed")?;
+
             mails.run("welcome-ada", |_| async { Ok(StoredResult::new("sent")) }).await.unwrap();
             Err::<(), _>("no stamp")
         }
@@ -280,7 +289,9 @@ async fn one_trace_shows_a_request_with_its_lock_its_job_and_the_work_of_that_jo
     let audit = client.queue("audit").receive().await.unwrap().remove(0);
     assert_eq!(audit.trace(), (&*format!("00-{:032x}-{:016x}-01", 7, 8), "vendor=value"));
     let spans = spans.0.lock().unwrap();
-    let [lock, send, once, process] = &spans[..] else { panic!("{spans:#?}") };
+    let [lock, send, snoozed_step, snoozed_job, _, once, process] = &spans[..] else {
+        panic!("{spans:#?}")
+    };
     let value = |span: &SpanData, key: &str| {
         span.attributes
             .iter()
@@ -290,7 +301,15 @@ async fn one_trace_shows_a_request_with_its_lock_its_job_and_the_work_of_that_jo
     };
     assert_eq!(
         spans.iter().map(|it| &*it.name).collect::<Vec<_>>(),
-        ["lock", "send mails", "once", "process mails"]
+        [
+            "lock",
+            "send mails",
+            "step print",
+            "process mails",
+            "step print",
+            "once",
+            "process mails"
+        ]
     );
     assert!(spans.iter().all(|span| span.span_context.trace_id() == 7.into()));
     assert_eq!(
@@ -304,4 +323,6 @@ async fn one_trace_shows_a_request_with_its_lock_its_job_and_the_work_of_that_jo
         (token.to_string(), "true".to_owned())
     );
     assert_eq!((process.links.len(), &process.status), (1, &Status::error("no stamp")));
+    assert_eq!(value(process, "tenure.job.key"), "ada");
+    assert_eq!([&snoozed_step.status, &snoozed_job.status], [&Status::Unset; 2]);
 }

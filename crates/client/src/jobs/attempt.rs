@@ -76,7 +76,7 @@ struct Stop {
 #[derive(Debug, Default)]
 struct StepLog {
     used_names: BTreeSet<String>,
-    running: BTreeMap<String, StepKind>,
+    running: Vec<(String, StepKind)>,
     stored_values: usize,
     stored_failures: usize,
     /// The stored failures that the handler has received, and how many names were used by then.
@@ -88,12 +88,15 @@ struct StepLog {
 pub(crate) enum StepKind {
     Work,
     Wait,
+    /// A cleanup reads the outcome of a step of its ended job.
+    Outcome,
 }
 
 impl StepKind {
     pub(crate) fn title(self, name: &str) -> String {
         match self {
             Self::Work => format!("the step `{name}`"),
+            Self::Outcome => format!("the outcome of `{name}`"),
             Self::Wait => format!("the wait `{name}`"),
         }
     }
@@ -195,7 +198,7 @@ impl JobAttempt {
 
         // A retry would get the step's value, although the handler may have compensated for it.
         if has_guessed {
-            return Err(JobFailure::reject(
+            return Err(JobFailure::mistake(
                 "the handler returned while a step was running, and may have acted on a guess: \
                  wait for every step, and put timeouts inside its work",
             ));
@@ -253,7 +256,9 @@ impl JobAttempt {
         }
 
         self.state.send_modify(|JobAttemptState { phase, steps, .. }| {
-            steps.running.remove(step.name);
+            if let Some(at) = steps.running.iter().position(|(name, _)| name == step.name) {
+                steps.running.remove(at);
+            }
             steps.longest = steps.longest.max(step.began.elapsed());
 
             match &step.end {
@@ -323,14 +328,14 @@ impl JobAttempt {
 impl StepLog {
     fn admit(&mut self, kind: StepKind, name: &str, is_top_level: bool) -> Result<(), Error> {
         // A loop would otherwise skip its work.
-        if !self.used_names.insert(name.to_owned()) {
+        if kind != StepKind::Outcome && !self.used_names.insert(name.to_owned()) {
             let mistake = "is used twice: in a loop, add the item to its name";
             return Err(Error::Invalid(format!("{} {mistake}", kind.title(name))));
         }
 
         // A wait inside a step gets a better message from `wait.rs`.
         let conflicts = |other: StepKind| other == StepKind::Wait || kind == StepKind::Wait;
-        let neighbour = self.running.iter().find(|(_, other)| is_top_level && conflicts(**other));
+        let neighbour = self.running.iter().find(|(_, other)| is_top_level && conflicts(*other));
         if let Some((other_name, other_kind)) = neighbour {
             return Err(Error::Invalid(format!(
                 "{} runs beside {}: {STAND_ALONE}, so finish the steps first, and then wait. A \
@@ -340,7 +345,7 @@ impl StepLog {
             )));
         }
 
-        self.running.insert(name.to_owned(), kind);
+        self.running.push((name.to_owned(), kind));
         Ok(())
     }
 
@@ -475,7 +480,7 @@ mod tests {
         assert!((&mut closing).now_or_never().is_none());
         charge.finish(StepEnd::StoredValue);
 
-        assert_eq!(closing.await.unwrap_err().action, JobAction::Reject);
+        assert_eq!(closing.await.unwrap_err().action, JobAction::Mistake);
         assert!(!attempt.is_open_to(attempt.scope()));
     }
 }

@@ -299,6 +299,7 @@ impl Delivery {
         if result_dropped {
             tracing::warn!(
                 job = self.id(),
+                key = self.key(),
                 size = result_bytes.len(),
                 "the result of a job is too large to store"
             );
@@ -358,7 +359,10 @@ impl Delivery {
 
         match action {
             // The attempt counts as failed.
-            JobAction::Retry(_) | JobAction::Reject | JobAction::Unconfirmed => {
+            JobAction::Retry(_)
+            | JobAction::Reject
+            | JobAction::Mistake
+            | JobAction::Unconfirmed => {
                 let request = v1::NackRequest {
                     id,
                     token,
@@ -366,6 +370,7 @@ impl Delivery {
                     reason,
                     dead: !matches!(action, JobAction::Retry(_)),
                     abandoned,
+                    mistake: action == JobAction::Mistake,
                     unconfirmed: action == JobAction::Unconfirmed,
                     ..Default::default()
                 };

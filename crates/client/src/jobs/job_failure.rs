@@ -30,6 +30,8 @@ pub(crate) type DynError = dyn std::error::Error + Send + Sync;
 pub(crate) enum JobAction {
     Retry(Option<Duration>),
     Reject,
+    /// Like `Reject`, but the job needs a fix or a person, so it gets no cleanup.
+    Mistake,
     Unconfirmed,
     Release,
     Snooze(Duration),
@@ -80,7 +82,7 @@ impl JobAction {
             _ if problem.is_undecided() => Some(Self::Release),
             Code::NeedsReconcile => Some(Self::AwaitDecision),
             Code::InFlight | Code::Quota | Code::RateLimited => Some(Self::Release),
-            Code::ResultNotRetained => Some(Self::Reject),
+            Code::ResultNotRetained => Some(Self::Mistake),
             _ => None,
         }
     }
@@ -88,10 +90,11 @@ impl JobAction {
     /// The action after a step has ended the attempt.
     fn of_step(error: &RunError) -> Option<Self> {
         match error {
-            RunError::Decode(_) | RunError::Unconfirmed => Some(Self::Reject),
-            _ if error.is_mistake() => Some(Self::Reject),
+            RunError::Decode(_) | RunError::Unconfirmed => Some(Self::Mistake),
+            _ if error.is_mistake() => Some(Self::Mistake),
             // The stored failure of a nested call says nothing about the step around it.
-            RunError::Work(_) => Self::of_chain(error).filter(|action| *action != Self::Reject),
+            RunError::Work(_) => Self::of_chain(error)
+                .filter(|action| !matches!(action, Self::Reject | Self::Mistake)),
             _ => Self::of_chain(error),
         }
     }
@@ -104,10 +107,15 @@ impl JobFailure {
         Self { error: Some(reason.into().into()), action: JobAction::Retry(None), hint: None }
     }
 
-    /// Makes the job a dead letter, because no attempt can succeed.
+    /// Makes the job a dead letter, because no attempt can succeed. This starts its
+    /// [cleanup](crate::Delivery::ended), if its queue has them.
     #[must_use]
     pub fn reject(reason: impl Into<Box<DynError>>) -> Self {
         Self { error: Some(reason.into().into()), action: JobAction::Reject, hint: None }
+    }
+
+    pub(crate) fn mistake(reason: &str) -> Self {
+        Self { action: JobAction::Mistake, ..Self::retry(reason) }
     }
 
     /// Makes the job a dead letter, because it is unknown whether its work has run to its end. This

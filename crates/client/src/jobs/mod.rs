@@ -4,6 +4,7 @@
 //! the rules of that run.
 
 pub(crate) mod attempt;
+pub(crate) mod cleanup;
 pub(crate) mod delivery;
 pub(crate) mod handle;
 pub(crate) mod job_failure;

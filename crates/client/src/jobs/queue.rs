@@ -325,7 +325,7 @@ async fn abandon_receive(
     }
     for job in receiving.await.unwrap_or_default() {
         if let Err(error) = job.nack(JobFailure::put_back()).await {
-            tracing::debug!(job = job.id(), %error, "could not release a job");
+            tracing::debug!(job = job.id(), key = job.key(), %error, "could not release a job");
         }
     }
 }

@@ -67,9 +67,9 @@ impl Delivery {
         JobStep { job: self, name: name.into(), kind: StepKind::Work, records }
     }
 
-    /// A step without work, which only tracks a wait or a sleep.
-    pub(crate) fn wait_step(&self, name: &str) -> JobStep<'_> {
-        JobStep { kind: StepKind::Wait, ..self.step(name) }
+    /// A step that only tracks another call, such as a wait.
+    pub(crate) fn step_without_work(&self, kind: StepKind, name: &str) -> JobStep<'_> {
+        JobStep { kind, ..self.step(name) }
     }
 
     /// Runs a handler, waits for the steps that it has left running in other tasks, and returns
@@ -94,6 +94,9 @@ impl Delivery {
 
     /// How an operator can continue a job that the stored failure of this step has ended.
     fn hint_for_failure(&self, step: &str) -> String {
+        if let Some(queue) = &self.message().cleanup_queue {
+            return format!("the job is final, and gets a cleanup in the queue `{queue}`");
+        }
         if self.attempt.has_acted_on_failure(step) {
             return "later steps have acted on this failure, so enqueue a new job instead of \
                 retrying this one"
@@ -233,6 +236,7 @@ impl JobStep<'_> {
         if self.job.attempt.scope().holds_lock() {
             tracing::warn!(
                 job = self.job.id(),
+                key = self.job.key(),
                 step = self.name,
                 "the grace period is too short for another step, so the job is handed over, and \
                  its lock is released between two steps"
@@ -336,7 +340,13 @@ impl JobStep<'_> {
              the steps first, and then wait",
             self.kind.title(&self.name)
         ));
-        tracing::error!(queue = self.job.queue(), job = self.job.id(), %error, "a call is refused");
+        tracing::error!(
+            queue = self.job.queue(),
+            job = self.job.id(),
+            key = self.job.key(),
+            %error,
+            "a call is refused"
+        );
         self.job.call_error_hook(&error);
     }
 
@@ -350,7 +360,7 @@ impl JobStep<'_> {
                 "change the step's type, and continue with `tenure job retry {}`",
                 self.job.id()
             ));
-        } else if failure.action == JobAction::Reject && !error.is_mistake() {
+        } else if failure.action == JobAction::Mistake && !error.is_mistake() {
             // The step has run, but its result is not available.
             failure = failure.with_hint(format!(
                 "supply it with `tenure job reconcile {id} --step {} complete --body VALUE`, \

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tenure_wire::tenure::v1;
 
-use crate::jobs::attempt::STAND_ALONE;
+use crate::jobs::attempt::{STAND_ALONE, StepKind};
 use crate::jobs::delivery::Delivery;
 use crate::once::idempotent::RunError;
 use crate::once::scope::Scope;
@@ -118,7 +118,7 @@ impl Delivery {
                 _ => Err(RunError::Work(Suspension(name.clone()).into())),
             }
         });
-        self.wait_step(&name).track(waiting).await
+        self.step_without_work(StepKind::Wait, &name).track(waiting).await
     }
 
     /// Says why the calling code cannot be suspended, unless it is the handler itself.

@@ -352,6 +352,7 @@ impl Work {
                 tracing::warn!(
                     queue = self.queue.name,
                     job = job.id(),
+                    key = job.key(),
                     %error,
                     "the outcome of a job was refused"
                 );
@@ -359,6 +360,7 @@ impl Work {
             None => tracing::warn!(
                 queue = self.queue.name,
                 job = job.id(),
+                key = job.key(),
                 "could not report the outcome of a job: it is delivered again after its visibility"
             ),
         }
@@ -383,6 +385,10 @@ impl Work {
                 report(failed, job);
                 span.fail("timeout", &failed.reason());
             }
+            JobOutcome::Failed(JobFailure {
+                action: JobAction::Snooze(_) | JobAction::PutBack,
+                ..
+            }) => {}
             JobOutcome::Failed(failed) if failed.error.is_some() => {
                 span.fail("_OTHER", &failed.reason())
             }
@@ -460,6 +466,7 @@ impl Work {
             tracing::warn!(
                 queue = job.queue(),
                 job = job.id(),
+                key = job.key(),
                 "a delivery was lost while its handler ran"
             );
             return outcome;
@@ -562,8 +569,10 @@ fn report(failed: &JobFailure, job: &Delivery) {
     let Some(error) = failed.error.as_deref() else { return };
     let queue = job.queue();
     let id = job.id();
+    let key = job.key();
     if failed.is_release() {
-        return tracing::info!(queue, job = id, reason = %failed.reason(), "a job is postponed");
+        let reason = failed.reason();
+        return tracing::info!(queue, job = id, key, %reason, "a job is postponed");
     }
 
     // With `anyhow`, the details contain the backtrace.
@@ -571,6 +580,7 @@ fn report(failed: &JobFailure, job: &Delivery) {
     tracing::error!(
         queue,
         job = id,
+        key,
         attempt = job.attempt(),
         error = %failed.reason(),
         %details,
@@ -587,6 +597,7 @@ impl Delivery {
             tracing::error!(
                 queue = self.queue(),
                 job = self.id(),
+                key = self.key(),
                 panic = message(&*panic),
                 "the hook `on_error` panicked"
             );
@@ -764,6 +775,7 @@ fn abandon(job: &Arc<Delivery>, running: AbortOnDropHandle<Result<(), JobFailure
     tracing::warn!(
         queue = job.queue(),
         job = job.id(),
+        key = job.key(),
         "a handler that had to stop is still running"
     );
     job.abandonment.abandon();
@@ -776,6 +788,7 @@ fn abandon(job: &Arc<Delivery>, running: AbortOnDropHandle<Result<(), JobFailure
             tracing::warn!(
                 queue = job.queue(),
                 job = job.id(),
+                key = job.key(),
                 %error,
                 "the late success of a job was refused"
             );

@@ -312,7 +312,18 @@ pub struct Idempotent {
 pub type Settlement = Result<Option<Decision>, BoxError>;
 
 #[derive(Clone)]
-struct SettleHook(Arc<dyn Fn(UnknownOutcome) -> BoxFuture<'static, Settlement> + Send + Sync>);
+pub(crate) struct SettleHook(
+    pub(crate) Arc<dyn Fn(UnknownOutcome) -> BoxFuture<'static, Settlement> + Send + Sync>,
+);
+
+impl SettleHook {
+    pub(crate) fn new<Fut>(settle: impl Fn(UnknownOutcome) -> Fut + Send + Sync + 'static) -> Self
+    where
+        Fut: Future<Output = Settlement> + Send + 'static,
+    {
+        Self(Arc::new(move |unknown| settle(unknown).boxed()))
+    }
+}
 
 impl fmt::Debug for SettleHook {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -598,8 +609,7 @@ impl Idempotent {
     where
         Fut: Future<Output = Settlement> + Send + 'static,
     {
-        Self { settle: Some(SettleHook(Arc::new(move |unknown| settle(unknown).boxed()))), ..self }
-            .has_settle(true)
+        Self { settle: Some(SettleHook::new(settle)), ..self }.has_settle(true)
     }
 
     /// Declares that the caller passes each attempt to [`Idempotent::settle_grant`].
@@ -1011,7 +1021,10 @@ impl Idempotent {
         Fut: Future<Output = Result<StoredResult, Failure>>,
     {
         let key = key.to_string();
-        let span = Span::internal("once", "tenure.once.key", &key);
+        let span = match key.rsplit_once('@').filter(|_| self.is_step()) {
+            Some((step, _)) => Span::step(step, &key),
+            None => Span::internal("once", "tenure.once.key", &key),
+        };
         let ran = AtomicBool::new(false);
         let work = |attempt| {
             ran.store(true, Ordering::Relaxed);
@@ -1026,6 +1039,7 @@ impl Idempotent {
         span.set("tenure.once.ran", ran.into_inner());
         outcome.inspect_err(|error| {
             let kind = match error {
+                _ if chain(error).any(|cause| cause.is::<Snooze>()) => return,
                 RunError::Service(error) => error.kind_name(),
                 _ => "_OTHER",
             };
@@ -1260,18 +1274,10 @@ impl Idempotent {
         attempt: u64,
         decision: Decision,
     ) -> Result<(), Error> {
-        use v1::idempotency_reconcile_request::Decision as Wire;
-        let decision = match decision {
-            Decision::Complete(result) => Wire::Complete(result.wire()),
-            Decision::Fail(result) => Wire::Fail(result.wire()),
-            Decision::Release => Wire::Release(true),
-        };
         let request = v1::IdempotencyReconcileRequest {
             scope: self.request.scope.clone(),
             key: key.to_owned(),
-            attempt: unless_zero(attempt),
-            decision: Some(decision),
-            ..Default::default()
+            ..decision.about(attempt)
         };
         self.client.change(request).await.map(drop)
     }
@@ -1293,6 +1299,24 @@ pub enum Decision {
     Fail(StoredResult),
     /// The work was not done. This frees the key, so the next caller runs it.
     Release,
+}
+
+impl Decision {
+    /// The request that decides the attempt with this token, without its scope and key.
+    pub(crate) fn about(self, attempt: u64) -> v1::IdempotencyReconcileRequest {
+        use v1::idempotency_reconcile_request::Decision as Wire;
+
+        let decision = match self {
+            Self::Complete(result) => Wire::Complete(result.wire()),
+            Self::Fail(result) => Wire::Fail(result.wire()),
+            Self::Release => Wire::Release(true),
+        };
+        v1::IdempotencyReconcileRequest {
+            attempt: unless_zero(attempt),
+            decision: Some(decision),
+            ..Default::default()
+        }
+    }
 }
 
 /// The right to do the work for an idempotency key, until the attempt ends or is replaced. All

@@ -42,6 +42,14 @@ mod enabled {
             Self::start(span, &Context::current())
         }
 
+        pub(crate) fn step(name: &str, key: &str) -> Self {
+            let span = SpanBuilder::from_name(format!("step {name}")).with_attributes([
+                KeyValue::new("tenure.step.name", name.to_owned()),
+                KeyValue::new("tenure.once.key", key.to_owned()),
+            ]);
+            Self::start(span, &Context::current())
+        }
+
         pub(crate) fn send(queue: &str) -> Self {
             Self::start(messaging("send", queue).with_kind(SpanKind::Producer), &Context::current())
         }
@@ -56,6 +64,9 @@ mod enabled {
             let span = Self::start(span, &parent);
             span.set("messaging.message.id", job.id.clone());
             span.set("tenure.job.attempt", i64::from(job.attempt));
+            if let Some(key) = &job.key {
+                span.set("tenure.job.key", key.clone());
+            }
             span
         }
 
@@ -136,6 +147,10 @@ mod disabled {
 
     impl Span {
         pub(crate) fn internal(_: &str, _: &str, _: &str) -> Self {
+            Self
+        }
+
+        pub(crate) fn step(_: &str, _: &str) -> Self {
             Self
         }
 
