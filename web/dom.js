@@ -327,6 +327,18 @@ export function link(kind, name, text = name, more = {}) {
   );
 }
 
+/** How many characters at the end of a key stay visible. Keys tend to differ only there. */
+const KEY_END = 12;
+
+/** A link to a job that shows its key, or else its id. A key that does not fit loses its middle. */
+export function jobLink({ id, key }) {
+  const chars = [...(key ?? "")];
+  if (chars.length <= KEY_END) return link("job", id, key);
+
+  const parts = [chars.slice(0, -KEY_END), chars.slice(-KEY_END)].map((part) => h("span", {}, part.join("")));
+  return link("job", id, parts, { class: "long-key", title: key, "aria-label": key });
+}
+
 /** Whether a URL parameter belongs to the details pane. All other parameters belong to the list. */
 export const isDetailParam = (field) => /^(kind|name|at|tab|reason|jobs|holds)\b/.test(field);
 

@@ -322,7 +322,11 @@ const KINDS = [
     kind: "queue",
     problem: "with dead jobs",
     find: (lists) => lists.queues.filter((queue) => Number(queue.dead)),
-    draw: (queue) => [link("queue", queue.name), wrong(plural(queue.dead, "dead job"))],
+    draw: (queue) => [
+      link("queue", queue.name),
+      wrong(plural(queue.dead, "dead job")),
+      queue.cleaning_up > 0 ? `${queue.cleaning_up} with an unfinished cleanup` : null,
+    ],
   },
   {
     section: "work",

@@ -12,6 +12,7 @@ import {
   facts,
   collapsible,
   h,
+  jobLink,
   left,
   link,
   moment,
@@ -456,8 +457,9 @@ export function decisions(record, { mayForget } = {}) {
             fields: { body: { label: "Result", required: false } },
           }),
           reconcile("It was not done", "release", {
-            description:
-              "This releases the key, so the next caller does the work. If it was done after all, it happens twice.",
+            description: isStep(record)
+              ? "The job runs the step again, or its cleanup learns that it had no effect. Be sure that it was not done."
+              : "This releases the key, so the next caller does the work. If it was done after all, it happens twice.",
           }),
           isStep(record) &&
             reconcile("It has failed", "fail", {
@@ -526,7 +528,7 @@ const once = {
 
       facts([
         ["Unknown because", UNKNOWN.includes(record.state) ? unknownReason(record) : ""],
-        ["Step of", job && [link("job", job.id, job.key), " in ", link("queue", job.queue)]],
+        ["Step of", job && [jobLink(job), " in ", link("queue", job.queue)]],
         ["Scope", record.scope],
         ["Note", record.note],
         ["Decided by", record.decided_by === "" ? "an anonymous user" : record.decided_by],
@@ -597,7 +599,7 @@ const keyView = (title, parent) => ({
 /** The pauses that use no attempt. Most queues never have them, so their empty tabs are hidden. */
 const PAUSES = ["snoozed", "sleeping", "waiting", "needs-decision"];
 const LATER = ["scheduled", "backoff", ...PAUSES, "held"];
-const STATES = ["ready", "leased", ...LATER, "dead", "done", "cancelled"];
+const STATES = ["ready", "leased", ...LATER, "dead", "cleaned-up", "done", "cancelled"];
 const JOB_TONES = {
   ready: "waiting",
   leased: "held",
@@ -606,6 +608,7 @@ const JOB_TONES = {
   dead: "wrong",
   done: "done",
   cancelled: "over",
+  "cleaned-up": "over",
 };
 const JOB_WORDS = {
   leased: "running",
@@ -613,11 +616,12 @@ const JOB_WORDS = {
   waiting: "waiting for a value",
   "needs-decision": "waiting for a decision",
   held: "waiting for its group",
+  "cleaned-up": "cleaned up",
 };
 const jobState = (name) => state(JOB_TONES[name] ?? "plain", JOB_WORDS[name] ?? name);
 
 const REMAINING_LABELS = { leased: "Lease", sleeping: "Sleep", waiting: "Timeout", "needs-decision": "Next check" };
-const ENDED = ["done", "dead", "cancelled"];
+const ENDED = ["done", "dead", "cleaned-up", "cancelled"];
 
 const queue = {
   title: "Queue",
@@ -629,15 +633,20 @@ const queue = {
     // Remember the initial tab, so that the buttons do not suddenly act on jobs in another state.
     const byUrgency = ["dead", "needs-decision", "backoff", "leased", "ready", "waiting", "sleeping", "snoozed"];
     route.tab ??= byUrgency.find((state) => jobCount(queue, state)) ?? "ready";
-    const state = route.tab;
-    const rowsMax = ["ready", "sleeping", "waiting", "done"].includes(state) ? PART_SIZE : undefined;
-    const { rows, more } = await all("jobs", { queue: name, state, after, brief: true }, "jobs", undefined, rowsMax);
+
+    // Someone who looks for a key does not know the state of its job.
+    const wanted = route["jobs.key"];
+    const state = wanted ? "all" : route.tab;
+    const rowsMax = ["ready", "sleeping", "waiting", "done", "all"].includes(state) ? PART_SIZE : undefined;
+    const query = { queue: name, state, after, brief: true, key_contains: wanted };
+    const { rows, more } = await all("jobs", query, "jobs", undefined, rowsMax);
     return { queue, samples, state, rows, more };
   },
   draw(data, route) {
     const { queue, samples, state: selected } = data;
     const { name } = queue;
-    const hasTab = (state) => !PAUSES.includes(state) || state === selected || jobCount(queue, state);
+    const isRare = (state) => PAUSES.includes(state) || state === "cleaned-up";
+    const hasTab = (state) => !isRare(state) || state === selected || jobCount(queue, state);
     const pause = (paused) =>
       button(paused ? "Pause" : "Resume", {
         title: `${paused ? "Pause" : "Resume"} ${name}?`,
@@ -656,6 +665,8 @@ const queue = {
         `${plural(queue.receivers, "worker")} waiting. `,
         pauseState(queue) && state(...pauseState(queue)),
       ),
+      queue.settings.cleanup &&
+        h("p", { key: "cleanup" }, "Jobs that end badly get a cleanup in ", link("queue", queue.settings.cleanup), "."),
       queue.failing > 0 &&
         h("p", { key: "failing" }, state("wrong", plural(queue.failing, "failing job")), h("pre", {}, queue.lastError)),
       h("div", { class: "buttons" }, pause(!pauseState(queue)), queue.backoff > 0 && retryNow(name)),
@@ -667,11 +678,13 @@ const queue = {
         minuteChart("Failures per minute", samples, "failed"),
       ),
 
-      tabs(
-        route,
-        STATES.filter(hasTab).map((name) => [name, `${JOB_WORDS[name] ?? name} ${count(jobCount(queue, name))}`]),
-        selected,
-      ),
+      filter(route, "Find keys that contain", "jobs.key", "jobs"),
+      selected !== "all" &&
+        tabs(
+          route,
+          STATES.filter(hasTab).map((name) => [name, `${JOB_WORDS[name] ?? name} ${count(jobCount(queue, name))}`]),
+          selected,
+        ),
       ["dead", "backoff"].includes(selected) && [
         errorGroups(data.rows, route),
         filter(route, "Only reasons that contain", "reason", "jobs"),
@@ -698,14 +711,27 @@ function errorGroups(jobs, route) {
 const nameList = (names) => names.join(", ");
 const unread = (job) => job.unread.length > 0 && h("small", {}, ` unread: ${nameList(job.unread)}`);
 
+const hasSucceededLate = (job) => job.reason.startsWith("it succeeded too late");
+const isCleanedUp = (job) => job.state === "dead" && job.cleanup?.state === "done" && !hasSucceededLate(job);
+const listedState = (job) => (isCleanedUp(job) ? "cleaned-up" : job.state);
+const cleanupState = ({ cleanup }) => cleanup && [link("job", cleanup.id), " ", jobState(cleanup.state)];
+
+const CAUSES = {
+  "attempts-spent": "used all its attempts",
+  rejected: "was rejected",
+  expired: "expired",
+  cancelled: "was cancelled",
+};
+
 /** The columns that explain why jobs are in their state. */
-function stateColumns(selected) {
+function stateColumns(selected, jobs) {
+  const lastError = ["Last error", (job) => excerpt(errors(job)[0])];
+  if (selected === "all") return [["State", (job) => jobState(listedState(job))], lastError];
+  if (jobs.some((job) => job.cleanup))
+    return [["Cleanup", ({ cleanup }) => cleanup && link("job", cleanup.id, jobState(cleanup.state))], lastError];
+
   // Payloads may be secret, but a user must be able to tell dead jobs apart.
-  if (selected === "dead")
-    return [
-      ["Payload", payloadStart],
-      ["Last error", (job) => excerpt(errors(job)[0])],
-    ];
+  if (selected === "dead") return [["Payload", payloadStart], lastError];
 
   const waitsFor = ["Waits for", (job) => nameList(job.waiting_for)];
   if (selected === "needs-decision") return [waitsFor];
@@ -726,18 +752,18 @@ const jobTable = ({ queue, state: selected, rows, more }, route) =>
     rows,
     more,
     page: "jobs",
-    matches: (job) => !route.reason || errors(job).some((text) => text.includes(route.reason)),
+    matches: (job) => selected === "all" || !route.reason || errors(job).some((text) => text.includes(route.reason)),
     filtered: route.reason && `reasons that contain “${route.reason}”`,
     age: "age_ms",
-    actions: (jobs, selection) => jobActions(jobs, selection, queue, selected),
+    actions: (jobs, selection) => selected !== "all" && jobActions(jobs, selection, queue, selected),
     key: (job) => job.id,
     columns: [
-      ["Job", (job) => [link("job", job.id, job.key), unread(job)]],
+      ["Job", (job) => [jobLink(job), unread(job)]],
       ["Age", (job) => since(job.age_ms), null, "age_ms"],
-      numberColumn("Attempt", "attempt"),
-      ...stateColumns(selected),
+      ...(rows.some((job) => job.cleanup) ? [] : [numberColumn("Attempt", "attempt")]),
+      ...stateColumns(selected, rows),
     ],
-    empty: `No jobs are ${JOB_WORDS[selected] ?? selected}.`,
+    empty: selected === "all" ? "No job has such a key." : `No jobs are ${JOB_WORDS[selected] ?? selected}.`,
   });
 
 const SAMPLES_PER_MINUTE = 12;
@@ -764,6 +790,8 @@ function jobActions(jobs, selection, queue, selected) {
   const countLabel = `${isAll ? "all " : ""}${plural(jobs.length, "job")}`;
   const stateLabel = { leased: "running", backoff: "failed", "needs-decision": "undecided" }[selected] ?? selected;
   const ids = jobs.map((job) => job.id);
+  const hasCleanups = queue.settings.cleanup || jobs.some((job) => job.cleanup);
+  const ifCleanups = (text) => (hasCleanups ? text : "");
   const act = (confirmLabel, options) =>
     bulkButton(`${confirmLabel} ${countLabel}`, ids, {
       title: `${confirmLabel} ${plural(jobs.length, `${stateLabel} job`)} of ${name}?`,
@@ -775,20 +803,21 @@ function jobActions(jobs, selection, queue, selected) {
   return [
     exportButton(countLabel, jobs, "jobs:get", ({ id }) => ({ id }), "its payload", selection),
     selected === "dead" &&
+      jobs.some((job) => !job.cleanup) &&
       act("Retry", {
-        description: "Each job starts again from its first attempt.",
+        description: `Each job starts again from its first attempt.${ifCleanups(" Jobs with a cleanup are final, and are skipped.")}`,
         call: "queues:redrive",
         byIds: true,
         message: (_, ids) => ({ queue: name, ids, require_read: true }),
         shell: () => command("queue redrive", ["--require-read"], [name, ...ids]),
         past: "retried",
-        skipped: "no longer dead, or a newer job has the same key",
+        skipped: `${ifCleanups("it has a cleanup, is ")}no longer dead, or a newer job has the same key`,
       }),
     !ENDED.includes(selected) &&
       act("Cancel", {
         confirmLabel: "Cancel jobs",
         harmful: true,
-        description: "No worker will get them. If a job is running, its worker is asked to stop.",
+        description: `No worker will get them. If a job is running, its worker is asked to stop.${ifCleanups(" Each gets a cleanup.")}`,
         fields: { reason: REASON },
         call: "queues:cancel",
         message: ({ reason }, id) => ({ id, reason }),
@@ -797,7 +826,7 @@ function jobActions(jobs, selection, queue, selected) {
     !["leased", "done", "cancelled"].includes(selected) &&
       act("Delete", {
         harmful: true,
-        description: "This cannot be undone. Jobs added in the meantime are kept.",
+        description: `This cannot be undone${ifCleanups(", and starts no cleanup")}. Jobs added in the meantime are kept.`,
         fields: { confirm: { label: "Queue name", hint: name } },
         call: "queues:purge",
         byIds: true,
@@ -809,7 +838,7 @@ function jobActions(jobs, selection, queue, selected) {
           ids,
         }),
         past: "deleted",
-        skipped: "changed in the meantime",
+        skipped: `${ifCleanups("needed by a cleanup, or ")}changed in the meantime`,
       }),
   ];
 }
@@ -820,10 +849,11 @@ function payloadStart({ payload_start: start, payload_size: bytes }) {
 }
 
 /** The error of the last attempt, and the reason why the job ended. */
-const errors = (job) => [job.attempts.at(-1)?.error, job.reason].filter(Boolean);
+const errors = (job) => [!hasSucceededLate(job) && job.attempts.at(-1)?.error, job.reason].filter(Boolean);
 
 /** Explains why a retry left jobs dead. Null if it left none. */
-function retried({ count: retried, skipped, key_holder: holder }) {
+function retried({ count: retried, skipped, key_holder: holder, with_cleanup: final }) {
+  if (final) return "The job is final, because it has a cleanup by now.";
   if (!Number(skipped)) return null;
   return [
     `${plural(retried, "job")} will be retried. ${plural(skipped, "job")} stayed dead: `,
@@ -876,6 +906,7 @@ function attemptRows(deliveries) {
 const isWait = (step) => "sleep" in step;
 
 function stepState(step) {
+  if (step.state === "released") return ["plain", "had no effect"];
   if (!isWait(step)) return recordState(step);
   if (step.state === "pending") return ["plain", step.sleep ? "sleeping" : "waiting"];
   if (step.state === "elapsed") return ["done", "slept"];
@@ -911,9 +942,11 @@ function stepTime(step) {
 const sentValue = ({ value, value_size: bytes }) =>
   value && h("div", {}, preview(value, "", "value"), valueSize(value) < bytes && "…");
 
+const jobTitle = ({ id, key }) => (key ? `${id} (${key})` : id);
+
 const runNowButton = (job) =>
   button("Run now", {
-    title: `Run job ${job.id} now?`,
+    title: `Run job ${jobTitle(job)} now?`,
     confirmLabel: "Run now",
     description: "This ends its pause. A paused queue stays paused.",
     call: "jobs:run-now",
@@ -932,7 +965,7 @@ const undecidedStep = (record) =>
 
 const retryButton = (job) =>
   button("Retry", {
-    title: `Retry job ${job.id}?`,
+    title: `Retry job ${jobTitle(job)}?`,
     confirmLabel: "Retry",
     description: job.unread.length > 0 && "It may then finish without its unread values.",
     call: "queues:redrive",
@@ -941,18 +974,35 @@ const retryButton = (job) =>
     done: retried,
   });
 
-function cancelButton(job) {
+function cancelEffect(job, cleanupQueue) {
+  if (job.cleanup) return "It no longer counts as a dead job. Put its effects right first: it gets no second cleanup.";
+  if (job.ended) return "The job that it cleans up after stays final, and gets no other cleanup.";
+
   const isRunning = job.state === "leased";
+  if (cleanupQueue) {
+    const effect = isRunning ? "Its worker is asked to stop." : "It can never be retried.";
+    return `${effect} It gets a cleanup in ${cleanupQueue}.`;
+  }
+  return isRunning
+    ? "Its worker is asked to stop. If you force it, the job ends now and the worker's result is refused."
+    : "No worker will get it.";
+}
+
+/** Cancelling a dead job starts its cleanup, or dismisses a job that its cleanup has not put right. */
+function canCancelDead(job, cleanupQueue) {
+  if (listedState(job) !== "dead") return false;
+  return job.cleanup ? ["done", "cancelled"].includes(job.cleanup.state) : Boolean(cleanupQueue);
+}
+
+function cancelButton(job, cleanupQueue) {
   const fields = { reason: REASON };
-  if (isRunning) fields.force = { label: "Force", type: "checkbox" };
+  if (job.state === "leased") fields.force = { label: "Force", type: "checkbox" };
 
   return button("Cancel", {
-    title: `Cancel job ${job.id}?`,
+    title: `Cancel job ${jobTitle(job)}?`,
     confirmLabel: "Cancel job",
     harmful: true,
-    description: isRunning
-      ? "Its worker is asked to stop. If you force it, the job ends now and the worker's result is refused."
-      : "No worker will get it.",
+    description: cancelEffect(job, cleanupQueue),
     fields,
     call: "queues:cancel",
     message: ({ reason, force }) => ({ id: job.id, reason, force: Boolean(force) }),
@@ -963,14 +1013,21 @@ const job = {
   title: "Job",
   async load({ name }) {
     const { job } = await get("jobs", { id: name });
+    const { queue } = await get("queues", { name: job.queue }).catch(() => ({}));
+
+    // A cleanup may wait for a step of its ended job.
+    const mayAwaitEnded = job.ended && job.state === "needs-decision";
+    const ended = mayAwaitEnded ? await get("jobs", { id: job.ended.id }).catch(() => ({})) : {};
+    const steps = [...job.steps, ...(ended.job?.steps ?? [])];
 
     // A decision names the attempt of its step, which only the record has.
     const isUndecided = (step) => step?.key && step.state === "needs-reconcile";
     const read = ({ scope, key }) => get("idempotency", { scope, key }).catch(() => ({}));
-    const replies = await Promise.all(job.steps.filter(isUndecided).map(read));
-    return { job, undecided: replies.map((reply) => reply.record).filter(isUndecided) };
+    const replies = await Promise.all(steps.filter(isUndecided).map(read));
+    const undecided = replies.map((reply) => reply.record).filter(isUndecided);
+    return { job, undecided, cleanupQueue: queue?.settings.cleanup };
   },
-  draw({ job, undecided }) {
+  draw({ job, undecided, cleanupQueue }) {
     const isOpen = !ENDED.includes(job.state);
     const attempts = deliveries(job);
     const steps = [...job.steps, ...job.waits].sort((a, b) => (b.began_ms ?? 0) - (a.began_ms ?? 0));
@@ -978,9 +1035,11 @@ const job = {
     const { "tenure-schedule": schedule, "tenure-tick-ms": tick, ...headers } = job.headers;
 
     return [
-      lead(job, "queue", isOpen),
+      lead({ ...job, state: listedState(job) }, "queue", isOpen),
       facts([
         ["Key", job.key && h("strong", {}, job.key)],
+        ["Cleanup", cleanupState(job)],
+        ["Cleanup of", job.ended && [link("job", job.ended.id), `, which ${CAUSES[job.ended.cause]}`]],
         ["Waits for", nameList(job.waiting_for)],
         ["Unread values", nameList(job.unread)],
         ["Payload", preview(job.payload, job.payload_bytes, "payload") || payloadStart(job)],
@@ -995,10 +1054,10 @@ const job = {
       h(
         "div",
         { class: "buttons" },
-        job.state === "dead" && retryButton(job),
+        job.state === "dead" && !job.cleanup && retryButton(job),
         job.state === "backoff" && retryNow(job.queue, job.id),
         ["scheduled", "snoozed", "sleeping"].includes(job.state) && runNowButton(job),
-        isOpen && cancelButton(job),
+        (isOpen || canCancelDead(job, cleanupQueue)) && cancelButton(job, cleanupQueue),
       ),
       undecided.map(undecidedStep),
 

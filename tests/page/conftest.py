@@ -115,16 +115,17 @@ class Browser:
         )
         context.set_default_timeout(SOON)
         context.add_init_script(NO_TIMEOUTS)
-        context.on(
-            "console",
-            lambda message: (
-                message.type == "error" and self.errors.append(f"{message.text} {message.location.get('url')}")
-            ),
-        )
+
+        context.on("console", self.note_console_message)
         context.on("weberror", lambda error: self.errors.append(f"{error.error}\n{getattr(error.error, 'stack', '')}"))
+
         serve_files(context)
         self.contexts.append(context)
         return context
+
+    def note_console_message(self, message):
+        if message.type == "error":
+            self.errors.append(f"{message.text} {message.location.get('url')}")
 
     def open(self, url, fragment="", context=None):
         """Opens a page at a URL fragment, such as `locks?kind=lock&name=a`, and waits until it
@@ -141,10 +142,12 @@ class Browser:
         if url not in self.pages:
             self.pages[url] = self.open(url, fragment)
         page = self.pages[url]
+
         # An earlier test may have left a dialog open. One script finds and closes it, so it cannot
         # vanish in between.
         page.evaluate("document.querySelectorAll('dialog').forEach(dialog => dialog.close())")
         closed(page)
+
         page.goto(f"{url}#{fragment}")
         page.evaluate("document.activeElement.blur()")
         return page
@@ -209,11 +212,14 @@ def serve_index(route):
         url=route.request.url.replace(host, f"127.0.0.1:{host.rsplit(':')[-1]}", 1),
         headers={**route.request.headers, "host": host},
     )
+
     # The tour has its own page.
     if response.status != 200 or "/main.js" not in response.text():
         return route.fulfill(response=response)
+
     build = re.search(r"ui/(\w+)/main.js", response.text())[1]
     text = pathlib.Path(FILES, "index.html").read_text().replace("BUILD", build)
+
     script = text.split('<script type="module">')[1].split("</script>")[0]
     digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
     policy = re.sub(r"sha256-[^']+", f"sha256-{digest}", response.headers["content-security-policy"])

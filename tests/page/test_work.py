@@ -7,7 +7,7 @@ from playwright.sync_api import expect
 
 import traffic
 from conftest import Browser
-from dialogs import close_dialog, submit
+from dialogs import close_dialog, closed, submit
 from launch import until
 from members import HOUR, Member
 from test_access import BOB, guard, opened
@@ -307,3 +307,49 @@ def test_forget_needs_a_filter_by_key(shop, reader):
         expect(page.locator("button", has_text="Forget")).to_have_count(0)
     page = reader.at(shop.url, "work?part=records&key=lost-000")
     expect(page.locator("button", has_text="Forget")).to_have_text("Forget 10 records")
+
+
+def test_a_cleanup_leads_from_a_dead_job_to_its_decision(member, browser, shot):
+    key = "nightly-payout-of-the-marketplace-2027-01-03-seller-123"
+    member.call("queues:configure", queue="payouts", settings={"cleanup": "cleanups"})
+    member.call("queues:enqueue", queue="payouts", jobs=[{"key": key, "payload": "4200"}, {"key": "seller-124"}])
+
+    def receive(queue):
+        job = member.call("queues:receive", queues=[queue], visibility_ms=3_600_000, wait_ms=20_000)["jobs"][0]
+        return job, {"id": job["id"], "token": job["token"]}
+
+    payout, receipt = receive("payouts")
+    member.call("idempotency:fail", **traffic.begin_step(member, payout, "transfer"), unknown=True)
+    member.call("queues:nack", **receipt, dead=True, reason="the bank did not respond")
+    cleanup, receipt = receive("cleanups")
+    member.call("jobs:step-outcome", **receipt, name="transfer")
+    member.call("queues:release", **receipt, awaits_decision=True)
+
+    # The payout cannot be retried, and the end of its long key is visible.
+    page = browser.open(member.url, "work?kind=queue&name=payouts")
+    row = page.locator("#jobs tbody tr")
+    expect(row).to_contain_text("waiting for a decision")
+    expect(actions(page)).to_have_text(["Pause", "Export 1 job", "Delete 1 job"])
+    row.scroll_into_view_if_needed()
+    expect(row.get_by_text("3-seller-123", exact=True)).to_be_in_viewport(ratio=0.99)
+    shot(page, "cleanup-queue")
+
+    row.get_by_role("link", name="waiting for a decision").click()
+    expect(fact(page, "Cleanup of")).to_have_text(f"{payout['id']}, which was rejected")
+    shot(page, "cleanup-job")
+    page.locator("#open").get_by_role("button", name="It was not done").click()
+    submit(page)
+    closed(page)
+    member.call("queues:ack", receipts=[receive("cleanups")[1]])
+
+    # A part of the key finds the payout in any state.
+    page.goto(f"{member.url}#work?kind=queue&name=payouts")
+    page.get_by_label("Find keys that contain").fill("Seller-123")
+    page.keyboard.press("Enter")
+    expect(row).to_have_text([re.compile(f"{key}.*cleaned up")])
+    shot(page, "cleanup-search")
+
+    row.get_by_role("link", name=key).click()
+    expect(fact(page, "Cleanup")).to_have_text(f"{cleanup['id']} done")
+    expect(actions(page)).to_have_count(0)
+    shot(page, "cleanup-done")
