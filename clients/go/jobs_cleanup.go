@@ -133,7 +133,7 @@ func readOutcome[T any](
 		decision, settleErr := settle.decide(ctx, reply.Record, encode)
 		if settleErr != nil {
 			job.client.log.Warn("tenure: could not settle an unknown outcome",
-				"queue", job.Queue, "job", job.ID, "step", scope.name, "error", settleErr)
+				job.logFields("step", scope.name, "error", settleErr)...)
 		} else if decision != nil {
 			body["decision"] = decision
 			err = job.client.Read(ctx, "jobs:step-outcome", body, &reply)
@@ -144,7 +144,8 @@ func readOutcome[T any](
 	}
 
 	unknown := &RefusedError{Code: ErrNeedsReconcile, Facts: map[string]string{"step": scope.name},
-		Detail: fmt.Sprintf("the outcome of the step `%s` of job %s is unknown", scope.name, job.Ended.ID)}
+		Detail: fmt.Sprintf("the outcome of the step `%s` of %s is unknown",
+			scope.name, jobName(job.Ended.ID, job.Key))}
 	if settle != nil {
 		unknown.markUndecided()
 	}

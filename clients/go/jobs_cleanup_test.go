@@ -18,7 +18,7 @@ func endBadly(t *testing.T, client *Client, handle, cleanUp handlerFunc) *JobCle
 
 	added, err := client.Enqueue(t.Context(), queue, nil, IdempotencyKey("seller-123"))
 	check(t, err)
-	wantsDead(t, added, "is dead")
+	wantsDead(t, added, "(key `seller-123`) is dead")
 
 	status, err := added.Status(t.Context())
 	check(t, err)

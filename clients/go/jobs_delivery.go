@@ -56,6 +56,15 @@ type Job struct {
 
 func (j *Job) receipt() Fields { return Fields{"id": j.ID, "token": j.Token} }
 
+// logFields returns the attributes that identify the job in a log, followed by the given ones.
+func (j *Job) logFields(more ...any) []any {
+	fields := []any{"queue", j.Queue, "job", j.ID}
+	if j.Key != "" {
+		fields = append(fields, "key", j.Key)
+	}
+	return append(fields, more...)
+}
+
 // UnmarshalJSON decodes a job in the format of the server.
 func (j *Job) UnmarshalJSON(text []byte) error {
 	var wire struct {

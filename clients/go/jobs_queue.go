@@ -120,7 +120,7 @@ func (c *Client) Enqueue(
 	added.key, _ = job["key"].(string)
 	if willNotRun(added.State) {
 		c.log.Warn("tenure: nothing was enqueued, because the key belongs to a job that will not run",
-			"queue", queue, "job", added.ID, "state", added.State)
+			"queue", queue, "job", added.ID, "key", added.key, "state", added.State)
 	}
 	return added, nil
 }

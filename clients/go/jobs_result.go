@@ -95,6 +95,7 @@ func (j JobHandle) readResult(ctx context.Context, into any, wait time.Duration)
 	job, err := j.read(ctx, wait)
 	if ended, _ := jobOfKey(err); willNotRun(ended.State) {
 		job = ended
+		job.Key = j.key
 	} else if err != nil {
 		return err
 	}
@@ -144,17 +145,18 @@ type storedJob struct {
 func willNotRun(state string) bool { return state == "dead" || state == "cancelled" }
 
 func (j storedJob) decodeResult(into any) error {
+	name := jobName(j.ID, j.Key)
 	facts := map[string]string{"job": j.ID, "state": j.State}
 	switch {
 	case willNotRun(j.State):
-		return &JobFailedError{ID: j.ID, State: j.State, LastError: j.lastError()}
+		return &JobFailedError{ID: j.ID, Key: j.Key, State: j.State, LastError: j.lastError()}
 	case j.State != "done":
 		facts["waiting_for"] = strings.Join(j.WaitingFor, ",")
 		return &RefusedError{Code: ErrInFlight, Facts: facts, Retryable: true,
-			Detail: fmt.Sprintf("job %s has not finished: %s", j.ID, j.describeState())}
+			Detail: fmt.Sprintf("%s has not finished: %s", name, j.describeState())}
 	case j.Reason != "":
 		return &RefusedError{Code: ErrResultNotRetained, Facts: facts,
-			Detail: fmt.Sprintf("job %s is done, but has no result: %s", j.ID, j.Reason)}
+			Detail: fmt.Sprintf("%s is done, but has no result: %s", name, j.Reason)}
 	}
 
 	text := either(j.Result, j.ResultBytes)
@@ -163,7 +165,7 @@ func (j storedJob) decodeResult(into any) error {
 	}
 	if err := decodeJSONOrText(text, into); err != nil {
 		return undecodableError{
-			fmt.Errorf("tenure: job %s is done, but its result does not fit a %T: %w", j.ID, into, err),
+			fmt.Errorf("tenure: %s is done, but its result does not fit a %T: %w", name, into, err),
 		}
 	}
 	return nil

@@ -191,7 +191,7 @@ func (s *supervisor) handOver() error {
 	if s.job.handler.holdsLock() {
 		s.lockWarning.Do(func() {
 			s.job.client.log.Warn("tenure: a job is handed over while its handler holds a lock, "+
-				"so the lock is released between two steps", "queue", s.job.Queue, "job", s.job.ID)
+				"so the lock is released between two steps", s.job.logFields()...)
 		})
 	}
 	return errHandover

@@ -13,6 +13,7 @@ const headersMax = 8192
 // so that this module needs no dependency.
 //
 // Each Start method starts a span, and returns a function that the client calls once to end it.
+// A snooze is not a failure, so that function gets nil for it.
 type Tracer interface {
 	// StartSend is called by Enqueue. The job carries the returned context.
 	StartSend(ctx context.Context, queue string) (context.Context, func(id string, err error))
@@ -20,6 +21,8 @@ type Tracer interface {
 	StartProcess(ctx context.Context, job *Job) (context.Context, func(err error))
 	// StartOnce is called by Once. The work gets the returned context.
 	StartOnce(ctx context.Context, key string) (context.Context, func(ran bool, err error))
+	// StartStep is like StartOnce, but is called by Step. key is that of the step's record.
+	StartStep(ctx context.Context, name, key string) (context.Context, func(ran bool, err error))
 	// StartLock is called for the wait for a lock. It returns no context, because the lock and its
 	// renewals outlive the span.
 	StartLock(ctx context.Context, name string) func(token uint64, err error)

@@ -232,7 +232,7 @@ func (w *Worker) process(ctx, graceCtx context.Context, handover *handover, job 
 	} else if err != nil {
 		endSpan(err)
 		w.client.log.Warn("tenure: a job was lost before its handler started",
-			"queue", job.Queue, "job", job.ID, "error", err)
+			job.logFields("error", err)...)
 		return false
 	}
 
@@ -246,23 +246,19 @@ func (w *Worker) process(ctx, graceCtx context.Context, handover *handover, job 
 	report := result.toReport()
 	if report.awaitsStep {
 		w.client.log.Warn("tenure: a job returns to its queue without using an attempt",
-			"queue", job.Queue, "job", job.ID, "error", result.err)
+			job.logFields("error", result.err)...)
 	}
 	if report.failure != nil {
 		w.report(report.failure, job)
 	}
 
 	err := report.outcome
-	if isSnooze(err) {
-		endSpan(nil) // the attempt has not failed
-	} else {
-		endSpan(err)
-	}
+	endSpan(unlessSnooze(err))
 
 	switch {
 	case report.isLost:
 		w.client.log.Warn("tenure: a job was lost while it ran, and may run again",
-			"queue", job.Queue, "job", job.ID, "error", err)
+			job.logFields("error", err)...)
 		job.stopHeartbeat()
 	case late != nil:
 		w.sendOutcome(graceCtx, job, verdict{err, Fields{"abandoned": true}})
@@ -315,7 +311,7 @@ func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, lat
 		result, isFinal := job.attempt.abandon(timeout)
 		w.client.log.Warn("tenure: the handler of a job is still running after its timeout, "+
 			"and may overlap the next attempt",
-			"queue", job.Queue, "job", job.ID, "attempt", job.Attempt)
+			job.logFields("attempt", job.Attempt)...)
 
 		if isFinal {
 			return result, nil
@@ -367,7 +363,7 @@ func (w *Worker) sendLateOutcome(ctx context.Context, job *Job, late <-chan hand
 // report logs an error of the handler, and passes it to the hook.
 func (w *Worker) report(err error, job *Job) {
 	log := func(message string, err error) {
-		details := []any{"queue", job.Queue, "job", job.ID, "attempt", job.Attempt, "error", err}
+		details := job.logFields("attempt", job.Attempt, "error", err)
 		var panicked *PanicError
 		if errors.As(err, &panicked) && panicked != nil {
 			details = append(details, "stack", panicked.Stack)
@@ -418,7 +414,7 @@ func (w *Worker) sendOutcome(ctx context.Context, job *Job, outcome error) {
 	})
 	if err != nil {
 		w.client.log.Warn("tenure: could not store the outcome of a job, which may run again",
-			"queue", job.Queue, "job", job.ID, "error", err)
+			job.logFields("error", err)...)
 	}
 }
 
@@ -457,7 +453,7 @@ func (w *Worker) ackReceipt(job *Job) Fields {
 		receipt["result_dropped"] = true
 		if !w.hasDroppedResult.Swap(true) {
 			w.client.log.Warn("tenure: a job is done, but its result cannot be stored",
-				"queue", job.Queue, "job", job.ID, "error", job.resultErr)
+				job.logFields("error", job.resultErr)...)
 		}
 	} else if job.result != nil {
 		receipt.set("result", job.result)

@@ -89,8 +89,8 @@ func tracedOnce[T any](
 	o.task = task
 
 	ran := false
-	traced, endSpan := c.tracer.StartOnce(unobserved(ctx), name)
-	defer func() { endSpan(ran, failure) }()
+	traced, endSpan := c.traceWork(unobserved(ctx), name, o.step)
+	defer func() { endSpan(ran, unlessSnooze(failure)) }()
 	scoped := withScope(traced, scope)
 
 	done, failure := runOnce(scoped, c, name, o, func(working context.Context, a Attempt) (T, error) {
@@ -113,6 +113,21 @@ func tracedOnce[T any](
 		return result, o.withoutForeignCause(working, readable(err))
 	})
 	return done, failure
+}
+
+func (c *Client) traceWork(ctx context.Context, key, step string) (context.Context, func(bool, error)) {
+	if step != "" {
+		return c.tracer.StartStep(ctx, step, key)
+	}
+	return c.tracer.StartOnce(ctx, key)
+}
+
+// unlessSnooze returns the error for a span. Work that is only put off has not failed.
+func unlessSnooze(err error) error {
+	if err == nil || isSnooze(err) {
+		return nil
+	}
+	return err
 }
 
 // contextUse records how the work of a step or Once has used its context.

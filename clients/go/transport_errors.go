@@ -164,13 +164,23 @@ func (r *RefusedError) UnmarshalJSON(text []byte) error {
 // JobFailedError means that a job has ended without a result.
 type JobFailedError struct {
 	ID        string // identifies the job
+	Key       string // the IdempotencyKey that it was enqueued with, or empty
 	State     string // "dead" or "cancelled"
 	LastError string // why it has ended, with the error of its last attempt; empty if it is deleted
 }
 
 // Error names the job, its state and its last error.
 func (e *JobFailedError) Error() string {
-	return strings.TrimSuffix(fmt.Sprintf("tenure: job %s is %s: %s", e.ID, e.State, e.LastError), ": ")
+	text := fmt.Sprintf("tenure: %s is %s: %s", jobName(e.ID, e.Key), e.State, e.LastError)
+	return strings.TrimSuffix(text, ": ")
+}
+
+// jobName names a job in a message. People know a job by its key, and commands need its id.
+func jobName(id, key string) string {
+	if key == "" {
+		return "job " + id
+	}
+	return fmt.Sprintf("job %s (key `%s`)", id, key)
 }
 
 // invalid returns the error for a call that is rejected before it is sent.

@@ -8,6 +8,7 @@ import (
 type callTracer interface {
 	StartSend(ctx context.Context, queue string) (context.Context, func(id string, err error))
 	StartOnce(ctx context.Context, key string) (context.Context, func(ran bool, err error))
+	StartStep(ctx context.Context, name, key string) (context.Context, func(ran bool, err error))
 	StartLock(ctx context.Context, name string) func(token uint64, err error)
 	TraceContext(ctx context.Context) (traceparent, tracestate string)
 }
@@ -19,6 +20,10 @@ func (noTracer) StartSend(ctx context.Context, _ string) (context.Context, func(
 }
 
 func (noTracer) StartOnce(ctx context.Context, _ string) (context.Context, func(bool, error)) {
+	return ctx, func(bool, error) {}
+}
+
+func (noTracer) StartStep(ctx context.Context, _, _ string) (context.Context, func(bool, error)) {
 	return ctx, func(bool, error) {}
 }
 

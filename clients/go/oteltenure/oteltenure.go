@@ -57,6 +57,9 @@ func (t tracer) StartProcess(ctx context.Context, job *tenure.Job) (context.Cont
 			attribute.String("messaging.message.id", job.ID),
 			attribute.Int("tenure.job.attempt", job.Attempt)),
 	}
+	if job.Key != "" {
+		options = append(options, trace.WithAttributes(attribute.String("tenure.job.key", job.Key)))
+	}
 	if producer.IsValid() {
 		options = append(options, trace.WithLinks(trace.Link{SpanContext: producer}))
 	}
@@ -67,8 +70,18 @@ func (t tracer) StartProcess(ctx context.Context, job *tenure.Job) (context.Cont
 }
 
 func (t tracer) StartOnce(ctx context.Context, key string) (context.Context, func(bool, error)) {
-	ctx, span := t.otel.Start(ctx, "once",
-		trace.WithAttributes(attribute.String("tenure.once.key", key)))
+	return t.startWork(ctx, "once", attribute.String("tenure.once.key", key))
+}
+
+func (t tracer) StartStep(ctx context.Context, name, key string) (context.Context, func(bool, error)) {
+	return t.startWork(ctx, "step "+name,
+		attribute.String("tenure.step.name", name), attribute.String("tenure.once.key", key))
+}
+
+func (t tracer) startWork(
+	ctx context.Context, name string, attributes ...attribute.KeyValue,
+) (context.Context, func(bool, error)) {
+	ctx, span := t.otel.Start(ctx, name, trace.WithAttributes(attributes...))
 	return ctx, func(ran bool, err error) {
 		span.SetAttributes(attribute.Bool("tenure.once.ran", ran))
 		end(span, err)

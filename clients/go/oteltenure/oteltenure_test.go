@@ -283,3 +283,20 @@ func TestWithoutAnSDKAJobHasNoContext(t *testing.T) {
 		t.Error(job.Traceparent, current)
 	}
 }
+
+func TestSpansNameTheStepAndTheKeyAndASnoozeIsNoError(t *testing.T) {
+	f := start(t)
+	f.enqueue(f.ctx, tenure.IdempotencyKey("seller-123"))
+	ctx, stop := context.WithTimeout(f.ctx, member.Timeout)
+	defer stop()
+	snooze := func(context.Context, tenure.Attempt) (string, error) { return "", tenure.Snooze(time.Hour) }
+
+	check(t, f.client.Worker(f.Name(), func(ctx context.Context, job *tenure.Job) error {
+		defer stop()
+		_, err := tenure.Step(ctx, job, "transfer", snooze)
+		f.last("step transfer", trace.SpanKindInternal, "tenure.step.name=transfer")
+		return err
+	}).Run(ctx))
+
+	f.last("process "+t.Name(), trace.SpanKindConsumer, "tenure.job.key=seller-123")
+}
