@@ -221,6 +221,8 @@ class Step:
     def run_and_report(self) -> Any:
         value = self.run_and_catch()
         report_seen(self.a, value)
+        if "outcome" in self.a:
+            self.run_list(branch_after(self.a, value))
         return value
 
     def run_and_catch(self) -> Any:
@@ -233,7 +235,6 @@ class Step:
         except BaseException:
             with contextlib.suppress(BaseException):
                 self.client.put("compensated", "yes")
-            self.run_list(self.a.get("otherwise", []))
             return "caught"
 
     def wait(self, attempt: object = None) -> Any:
@@ -246,7 +247,7 @@ class Step:
         if "try" in a:
             return self.try_or_undo()
         if "outcome" in a:
-            return self.branch_on_outcome()
+            return self.read_outcome()
         if "ended" in a:
             return ended_fields(self.job)
         if "locked" in a:
@@ -290,11 +291,9 @@ class Step:
             self.run_list(self.a["undo"])
         raise Undone
 
-    def branch_on_outcome(self) -> Any:
+    def read_outcome(self) -> Any:
         assert self.job.ended
         outcome = self.job.ended.outcome(self.a["outcome"], settle_at(self.a.get("settle")))
-
-        self.run_list(self.a.get("if_done" if outcome.is_done else "otherwise", []))
         return outcome_value(outcome)
 
     def await_key(self, key: str) -> None:
@@ -360,6 +359,8 @@ class AsyncStep:
         value = await (self.run_and_catch() if self.a.get("catch") else self.run())
         if "seen" in self.a:
             await in_thread(report_seen, self.a, value)
+        if "outcome" in self.a:
+            await self.run_list(branch_after(self.a, value))
         return value
 
     async def run_and_catch(self) -> Any:
@@ -370,7 +371,6 @@ class AsyncStep:
         except BaseException:
             with contextlib.suppress(BaseException):
                 await self.client.put("compensated", "yes")
-            await self.run_list(self.a.get("otherwise", []))
             return "caught"
 
     async def wait(self, attempt: object = None) -> Any:
@@ -383,7 +383,7 @@ class AsyncStep:
         if "try" in a:
             return await self.try_or_undo()
         if "outcome" in a:
-            return await self.branch_on_outcome()
+            return await self.read_outcome()
         if "ended" in a:
             return ended_fields(self.job)
         if "locked" in a:
@@ -433,13 +433,11 @@ class AsyncStep:
             await self.run_list(self.a["undo"])
         raise Undone
 
-    async def branch_on_outcome(self) -> Any:
+    async def read_outcome(self) -> Any:
         assert self.job.ended
         if settle := settle_at(self.a.get("settle")):
             settle = functools.partial(in_thread, settle)
         outcome = await self.job.ended.outcome(self.a["outcome"], settle)
-
-        await self.run_list(self.a.get("if_done" if outcome.is_done else "otherwise", []))
         return outcome_value(outcome)
 
     async def await_key(self, key: str) -> None:
@@ -611,6 +609,11 @@ def outcome_value(outcome: tenure.StepOutcome) -> Any:
     if outcome.is_done:
         return {"done": outcome.value if outcome.has_value else None}
     return {"failed": outcome.failure.code} if outcome.failure else "no-effect"
+
+
+def branch_after(a: Args, outcome: Any) -> Any:
+    is_done = isinstance(outcome, dict) and "done" in outcome
+    return a.get("if_done" if is_done else "otherwise", [])
 
 
 def report_seen(a: Args, value: Any) -> None:
