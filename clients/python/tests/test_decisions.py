@@ -324,7 +324,9 @@ def backlog(core: Core, monkeypatch: pytest.MonkeyPatch) -> List[Flow[None]]:
 def test_a_lost_begin_is_undone_after_any_outage(
     core: Core, clock: Clock, backlog: List[Flow[None]], last: Any, response: Any, undo: str
 ) -> None:
-    assert isinstance(play(begin(core, {"key": "a"}), clock, [LOST, last]), tenure.TenureError)
+    assert isinstance(
+        play(begin(core, {"key": "a"}, "`a`"), clock, [LOST, last]), tenure.TenureError
+    )
     outage: Any = [LOST] * 500 + [refusal("NO_QUORUM"), refusal("QUOTA"), refusal("QUOTA")]
     tries = play(backlog.pop(), clock, [*outage, response, *outage, DONE])
     assert isinstance(tries, list) and len(tries) == 2 * len(outage) + 2
@@ -335,7 +337,7 @@ def test_a_lost_begin_is_undone_after_any_outage(
 def test_a_late_grant_is_not_used_if_it_was_replaced(
     core: Core, clock: Clock, backlog: List[Flow[None]]
 ) -> None:
-    error = play(begin(core, {"key": "a"}), clock, [LOST, GRANTED, refusal("FENCED")])
+    error = play(begin(core, {"key": "a"}, "`a`"), clock, [LOST, GRANTED, refusal("FENCED")])
     assert isinstance(error, tenure.FencedError)
 
 

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import threading
 from typing import Any, Dict, Iterator, List
+from unittest.mock import Mock
 
 import pytest
 import tenure
@@ -171,6 +172,25 @@ def test_a_broken_span_processor_does_not_fail_an_enqueue(
     setattr(broken, method, lambda *args, **options: 1 / 0)
     traces.provider.add_span_processor(broken)
     assert read_job(client, client.enqueue(name, "").id)["state"] == "ready"
+
+
+def test_spans_and_errors_name_the_job_and_a_snooze_is_not_an_error(
+    client: tenure.Client, name: str, traces: Traces, caplog: pytest.LogCaptureFixture
+) -> None:
+    transfer = Mock(side_effect=[tenure.Snooze(0), tenure.Reject("closed")])
+    payout = client.enqueue(name, "", key="seller-123")
+
+    with working(name, lambda job: job.step("transfer", transfer), False):
+        with pytest.raises(tenure.JobFailedError, match="seller-123"):
+            payout.result(wait=SOON)
+
+    attempts = traces.named(f"process {name}")
+    steps = traces.named("step transfer")
+    assert attempts[0].attributes["tenure.job.key"] == "seller-123"
+    assert steps[0].attributes["tenure.step.name"] == "transfer"
+    for spans in (attempts, steps):
+        assert [failure(span) for span in spans] == [None, "tenure.FailedError"]
+    assert f"job {payout.id} (key `seller-123`) of `{name}` has failed" in caplog.text
 
 
 def test_once_is_the_parent_of_its_work(client: tenure.Client, name: str, traces: Traces) -> None:

@@ -228,7 +228,7 @@ class AsyncWorker(WorkerBase):
             if job._attempt.has_timed_out():
                 abandon_overdue(job)
             job._attempt.abandon("the worker has stopped")
-            raise LostError(f"job {job.id} is lost: the worker has stopped")
+            raise LostError(f"{job._label} is lost: the worker has stopped")
 
         if job._attempt.has_seen_stop:
             # Cancelling a task does not stop the thread of `asyncio.to_thread`.

@@ -579,11 +579,11 @@ class JobAttempt(LeaseOwner):
                 raise self.timeout_error()
             self._lease.check(ignore_local_end=is_protected)
             if self.is_cancelled:
-                raise LostError(f"job {self._job_id} is cancelled")
+                raise LostError(f"{self._lease.label} is cancelled")
             if self.is_interrupted:
-                raise LostError(f"job {self._job_id} is lost: the worker has stopped")
+                raise LostError(f"{self._lease.label} is lost: the worker has stopped")
             if self.has_seen_stop and not is_protected:
-                raise LostError(f"job {self._job_id} was not renewed in time")
+                raise LostError(f"{self._lease.label} was not renewed in time")
         except LostError:
             self.note_stop_seen()
             raise
@@ -596,7 +596,7 @@ class JobAttempt(LeaseOwner):
     def _check_before_step(self) -> None:
         self.check()
         if self.cancel_requested:
-            raise LostError(f"job {self._job_id} is cancelled")
+            raise LostError(f"{self._lease.label} is cancelled")
 
     def _is_caller_protected(self) -> bool:
         caller = current_work()

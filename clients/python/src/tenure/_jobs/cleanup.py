@@ -13,7 +13,7 @@ from .._once.results import decode, lacks_value
 from .._once.settle import SettleResult, UnknownAttempt, check_settle, unknown_attempt_of
 from .._once.work import Once
 from .._transport.core import Core, Json
-from .._transport.errors import FailedError, InvalidError, RefusedError, refused
+from .._transport.errors import FailedError, InvalidError, RefusedError, describe_job, refused
 from .._transport.flows import Flow
 from .steps import GuardedCoroutine, Placeholder, StepWork, ends_attempt_if_misused
 
@@ -115,7 +115,7 @@ class OutcomeRead(StepWork):
         body = {"key": f"{name}@{ended.effect_key}"}
         super().__init__(ended._steps, name, body, lambda attempt: None, settle, None)
         self._ended = ended
-        self._label = f"the step `{name}` of job {ended.id}"
+        self.label = f"the step `{name}` of {describe_job(ended.id, ended._cleanup.key)}"
 
     def __str__(self) -> str:
         return f"the outcome of `{self.name}`"
@@ -144,7 +144,7 @@ class OutcomeRead(StepWork):
             return reply
 
         record = reply["record"]
-        decision = yield from settler.decide(unknown_attempt_of(self.key, record), self._label)
+        decision = yield from settler.decide(unknown_attempt_of(self.key, record))
         if not decision:
             return reply
 
@@ -168,7 +168,7 @@ class OutcomeRead(StepWork):
 
     def _miss_value(self) -> NoReturn:
         detail = (
-            f"{self._label} is done, but its value was not stored: make the handler check "
+            f"{self.label} is done, but its value was not stored: make the handler check "
             f"`has_value`, and continue with `tenure job retry {self._ended._cleanup.id}`"
         )
         error = refused({"code": "RESULT_NOT_RETAINED", "detail": detail})
@@ -179,7 +179,7 @@ class OutcomeRead(StepWork):
         if self.settle is not None:
             facts["undecided"] = "true"
 
-        detail = f"the outcome of {self._label} is unknown"
+        detail = f"the outcome of {self.label} is unknown"
         return refused({"code": "NEEDS_RECONCILE", "detail": detail, "facts": facts})
 
 

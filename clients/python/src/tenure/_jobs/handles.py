@@ -21,6 +21,7 @@ from .._transport.errors import (
     NotFoundError,
     NotRetainedError,
     TenureError,
+    describe_job,
     is_temporary,
     refused,
 )
@@ -313,18 +314,19 @@ def _explain_absence(handle: JobHandleBase, call: Flow[Json]) -> Flow[Json]:
 
 def _result_of(job: Json) -> Any:
     id = job["id"]
+    key = job.get("key")
     state = job["state"]
     if state in ("dead", "cancelled"):
         error = job["attempts"][-1]["error"] if state == "dead" and job["attempts"] else ""
-        raise JobFailedError(id, state, error or job["reason"])
+        raise JobFailedError(id, state, error or job["reason"], key)
 
     facts = {"job": id, "state": state}
     if state != "done":
         facts["waiting_for"] = ",".join(job["waiting_for"])
-        detail = f"job {id} has not finished: {_describe_state(job)}"
+        detail = f"{describe_job(id, key)} has not finished: {_describe_state(job)}"
         raise refused({"code": "IN_FLIGHT", "detail": detail, "facts": facts, "retryable": True})
     if job["reason"]:
-        detail = f"job {id} is done, but {job['reason']}"
+        detail = f"{describe_job(id, key)} is done, but {job['reason']}"
         raise refused({"code": "RESULT_NOT_RETAINED", "detail": detail, "facts": facts})
 
     body = read_payload(job, "result")

@@ -37,6 +37,7 @@ from .._transport.errors import (
     InvalidError,
     LostError,
     TenureError,
+    describe_job,
     message_of,
 )
 from .._transport.flows import Flow, Pause
@@ -85,11 +86,12 @@ class Job:
         """The time of its schedule's tick in UTC, however late the job runs, or else `None`."""
 
         self._core = core
+        self._label = describe_job(self.id, self.key)
         self._effect_key: str = job["effect_key"]
         self._step_scope: str = job["step_scope"]
         self._trace_context = traces.carrier_of(job)
 
-        self._lease: Lease = WorkLease(f"job {self.id}", int(job["visibility_ms"]) / 1000, began)
+        self._lease: Lease = WorkLease(self._label, int(job["visibility_ms"]) / 1000, began)
         self._steps: JobSteps = JobSteps(self, timeout)
         self._attempt: JobAttempt = self._steps.attempt
 
@@ -353,7 +355,8 @@ class Job:
         return int(heartbeat["remaining_ms"])
 
     def __repr__(self) -> str:
-        return f"<Job {self.id} of {self.queue}, attempt {self.attempt}>"
+        key = f", key {self.key}" if self.key else ""
+        return f"<Job {self.id} of {self.queue}{key}, attempt {self.attempt}>"
 
 
 class Progress:

@@ -11,7 +11,7 @@ from .._once.keys import Id, id_text, key_fields
 from .._once.results import to_json
 from .._transport import core, traces
 from .._transport.core import Json, given, milliseconds
-from .._transport.errors import InvalidError, NotFoundError
+from .._transport.errors import InvalidError, NotFoundError, describe_job
 from .._transport.flows import Flow, Handle, HasCore, awaiting, blocking
 from .handles import EnqueuedJob
 
@@ -99,7 +99,8 @@ def add_job(on: HasCore, queue: str, payload: object, options: JobOptions) -> Fl
         id = str(response["jobs"][0]["id"])
         span.set("messaging.message.id", id)
     if (state := response["jobs"][0].get("state")) in ("dead", "cancelled"):
-        log.warning("nothing was added to `%s`: job %s has this key, and is %s", queue, id, state)
+        holder = describe_job(id, job.get("key"))
+        log.warning("nothing was added to `%s`: %s has this key, and is %s", queue, holder, state)
     return dict(response["jobs"][0])
 
 

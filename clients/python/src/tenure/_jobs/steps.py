@@ -91,6 +91,7 @@ class JobSteps:
 
     def __init__(self, job: Job, timeout: float) -> None:
         self._job = job
+        self.job_label = job._label
         scope = WorkScope(job=self)
         self.attempt = JobAttempt(job.id, job._lease, scope, timeout, job.max_attempts)
         scope.begun = BegunWork(job._core, self.attempt.is_wanted)
@@ -242,7 +243,7 @@ class JobSteps:
         if mistake is None:
             return
 
-        log.error("job %s of `%s`: %s", self._job.id, self._job.queue, mistake)
+        log.error("%s of `%s`: %s", self._job._label, self._job.queue, mistake)
         with outside_of_work():
             yield from self._job._call_on_error(mistake, self._job)
 
@@ -304,8 +305,8 @@ class JobSteps:
             error = self._interpret_refusal(step, error)
 
         if isinstance(error, Handover) and self.attempt.holds_lock():
-            message = "job %s of `%s` is handed over, so its lock is released between two steps: %s"
-            log.warning(message, self._job.id, self._job.queue, error)
+            message = "%s of `%s` is handed over, so its lock is released between two steps: %s"
+            log.warning(message, self._job._label, self._job.queue, error)
 
         self.attempt.record(step, error)
 
@@ -330,10 +331,10 @@ class JobSteps:
             self.attempt.note_mistake(error)
         elif error.code == "CANCELLED":
             job._request_cancel()
-            return LostError(f"job {job.id} is cancelled")
+            return LostError(f"{job._label} is cancelled")
         elif isinstance(error, FencedError):
             job._lease.end(str(error))
-            return LostError(f"job {job.id} is lost: {error}")
+            return LostError(f"{job._label} is lost: {error}")
         return error
 
     def _miss_value(self, step: StepWork) -> NoReturn:
@@ -416,6 +417,7 @@ class StepWork(Work):
         super().__init__(*work)
         self.steps = steps
         self.name = name
+        self.label = f"the step `{name}` of {steps.job_label}"
         self.unstorable: Optional[str] = None
         """Why the value could not be stored, if this attempt has tried."""
         self.is_from_handler = False

@@ -507,8 +507,8 @@ class WorkerBase(HasCore):
             job._result = {"result_dropped": True}
             if not self._has_dropped_result:
                 self._has_dropped_result = True
-                message = "job %s of `%s` is done, but its result is dropped: %s"
-                log.warning(message, job.id, job.queue, describe(error))
+                message = "%s of `%s` is done, but its result is dropped: %s"
+                log.warning(message, job._label, job.queue, describe(error))
 
     def _process(self, job: Job) -> Flow[bool]:
         """Runs the handler. Returns whether the job is done and needs an ack."""
@@ -520,7 +520,7 @@ class WorkerBase(HasCore):
             return False
 
         job._call_on_error = self._call_on_error
-        job._span = traces.process_span(job.queue, job.id, job.attempt, job._trace_context)
+        job._span = traces.process_span(job.queue, job.id, job.key, job.attempt, job._trace_context)
         return (yield from self._run_attempt(job, self._handle))
 
     def _run_attempt(self, job: Job, call: Handler) -> Flow[bool]:
@@ -564,7 +564,9 @@ class WorkerBase(HasCore):
         except BaseException as interruption:
             job._span.end(interruption)
             raise
-        job._span.end(None if isinstance(error, (Handover, Suspension)) else error)
+
+        has_failed = error is not None and not _is_planned_pause(error, job)
+        job._span.end(error if has_failed else None)
         return error
 
     def _call(self, job: Job, call: Handler) -> Flow[Optional[Exception]]:
@@ -588,11 +590,11 @@ class WorkerBase(HasCore):
         is_lost = isinstance(error, LostError) and not isinstance(error, JobTimeoutError)
         if is_stop_requested and is_lost:
             return  # The handler stopped on request, which is not a failure.
-        if isinstance(error, (Handover, Suspension)) or reports.find_snooze(error, job):
+        if _is_planned_pause(error, job):
             return
         if reports.release(error, job):
-            message = "job %s of `%s` will run again without using an attempt: %s"
-            log.warning(message, job.id, job.queue, describe(error))
+            message = "%s of `%s` will run again without using an attempt: %s"
+            log.warning(message, job._label, job.queue, describe(error))
             return
 
         log_failure(error, job)
@@ -676,15 +678,19 @@ def _error_of(job: Job, call: Handler) -> Flow[Optional[Exception]]:
         return job._attempt.as_reported(error)
 
 
+def _is_planned_pause(error: Exception, job: Job) -> bool:
+    return isinstance(error, (Handover, Suspension)) or reports.find_snooze(error, job) is not None
+
+
 def abandon_overdue(job: Job) -> NoReturn:
     """Stops the heartbeats of a job whose handler does not end, and raises the timeout."""
     job._attempt.abandon("it has timed out")
-    message = "the handler of job %s of `%s` is still running after attempt %d timed out"
-    log.error(message + ", and may overlap the next attempt", job.id, job.queue, job.attempt)
+    message = "the handler of %s of `%s` is still running after attempt %d timed out"
+    log.error(message + ", and may overlap the next attempt", job._label, job.queue, job.attempt)
     raise job._attempt.timeout_error()
 
 
 def log_failure(error: BaseException, job: Job) -> None:
     level = logging.WARNING if isinstance(error, RetryableError) else logging.ERROR
-    message = "job %s of `%s` has failed in attempt %d of %d"
-    log_error(error, message, job.id, job.queue, job.attempt, job.max_attempts, level=level)
+    message = "%s of `%s` has failed in attempt %d of %d"
+    log_error(error, message, job._label, job.queue, job.attempt, job.max_attempts, level=level)

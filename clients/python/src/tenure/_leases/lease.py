@@ -49,7 +49,7 @@ class Lease:
 
     def __init__(self, label: str, ttl: float, sent: float, owner: LeaseOwner = PROCESS) -> None:
         """`sent` is when the first try of the call that created the lease was sent."""
-        self._label = label
+        self.label = label
         self._ttl = ttl
         self._sent = sent
         self._end_reason: Optional[str] = None
@@ -113,7 +113,7 @@ class Lease:
 
         reason = self.lost()
         if reason is not None:
-            raise LostError(f"{self._label} is lost: {reason}")
+            raise LostError(f"{self.label} is lost: {reason}")
 
     def renewed(self, sent: float, ttl: float) -> None:
         """Records a successful renewal, unless the lease has ended."""

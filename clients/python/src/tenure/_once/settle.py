@@ -22,7 +22,6 @@ from .._transport.errors import (
     NeedsReconcileError,
     NotFoundError,
     TenureError,
-    describe_work,
     log_error,
 )
 from .._transport.flows import Flow
@@ -112,9 +111,11 @@ class Settler:
 
     ask: Callable[[UnknownAttempt], Flow[object]]
     encode: Callable[[Done], Json]
+    label: str
+    """Names the work in the log."""
     can_fail: bool = True
 
-    def decide(self, attempt: UnknownAttempt, label: str) -> Flow[Json]:
+    def decide(self, attempt: UnknownAttempt) -> Flow[Json]:
         """Returns the decision as the field `complete`, `fail` or `release`, or else no field."""
         try:
             decision = yield from self.ask(attempt)
@@ -133,7 +134,7 @@ class Settler:
                     "settle must return Done(result), Failed(error), NotDone() or Undecided()"
                 )
         except Exception as error:
-            log_error(error, "settle has failed, so the outcome of %s stays unknown", label)
+            log_error(error, "settle has failed, so the outcome of %s stays unknown", self.label)
         return {}
 
     def reconcile(self, core: Core, begin: Json, refusal: NeedsReconcileError) -> Flow[bool]:
@@ -150,7 +151,7 @@ class Settler:
                 return True
 
             attempt = unknown_attempt_of(key, record)
-            decision = yield from self.decide(attempt, describe_work(begin))
+            decision = yield from self.decide(attempt)
             if not decision:
                 return False
 
@@ -159,6 +160,6 @@ class Settler:
         except (ConflictError, FencedError, NotFoundError, InFlightError):
             pass  # Someone else has decided.
         except TenureError as error:
-            log.warning("the outcome of %s could not be settled: %s", describe_work(begin), error)
+            log.warning("the outcome of %s could not be settled: %s", self.label, error)
             return False
         return True

@@ -36,11 +36,11 @@ from .._transport.errors import (
     NeedsReconcileError,
     NotRetainedError,
     RefusedError,
+    Snooze,
     TenureError,
     UnavailableError,
     UnknownError,
     describe,
-    describe_work,
     is_temporary,
     refused,
 )
@@ -58,7 +58,7 @@ from .failures import (
     find_doubt,
     mark_unproven,
 )
-from .foreign_errors import releases_key
+from .foreign_errors import releases_key, with_causes
 from .keys import Key, key_text
 from .results import decode, encode, fingerprint_of
 from .scope import WorkScope, current_work
@@ -126,7 +126,7 @@ class Once(Generic[T_co]):
 class Attempt:
     """One execution of the work for a key."""
 
-    def __init__(self, core: Core, body: Json, granted: Json, sent: float) -> None:
+    def __init__(self, core: Core, body: Json, granted: Json, sent: float, label: str) -> None:
         self.effect_key: str = granted["effect_key"]
         """Send this key to other systems as their idempotency key. It is the same for each
         attempt."""
@@ -143,13 +143,13 @@ class Attempt:
             self._since_restore = int(granted["since_restore_ms"]) / 1000
         self._core = core
         self._name = _name(body, granted)
-        self._label = describe_work(body)
+        self._label = label
         self._is_step = "job_id" in body
         self._is_protected = False
 
         ttl = int(granted["attempt_ttl_ms"]) / 1000
-        label = f"attempt {self.number} of {self._label}"
-        self._lease = WorkLease(label, ttl, sent, current_context().owner)
+        lease_label = f"attempt {self.number} of {label}"
+        self._lease = WorkLease(lease_label, ttl, sent, current_context().owner)
         heartbeats = keep_renewed(core, self._lease, _HEARTBEAT, self._name, _ttl)
         core.background.renew(self._lease, heartbeats)
 
@@ -178,6 +178,8 @@ class Work:
         _check_function(function)
         self.body = body
         self.key: str = body["key"]
+        self.label = f"`{self.key}`"
+        """Names the work in logs and errors."""
         self.function = function
         self.settle = settle
         self.fails_with = declaration(fails_with)
@@ -234,7 +236,7 @@ class Work:
             finally:
                 scope.finish()
 
-        return Settler(ask, self.encode_decision)
+        return Settler(ask, self.encode_decision, self.label)
 
     def check_start(self) -> None:
         """Called after the grant. Raises if the function must not start."""
@@ -269,6 +271,21 @@ class Work:
         return Once(value, ran=True)
 
 
+class WorkSpan(Span):
+    """The span of a step or a `once`. A snooze does not count as its error."""
+
+    def __init__(self, work: Work) -> None:
+        attributes = {"tenure.once.key": work.key, "tenure.once.ran": False}
+        if work.name:
+            attributes["tenure.step.name"] = work.name
+        super().__init__(f"step {work.name}" if work.name else "once", attributes)
+
+    def end(self, error: Optional[BaseException] = None) -> None:
+        causes = () if error is None else with_causes(error, contexts=False)
+        is_snooze = any(issubclass(type(cause), Snooze) for cause in causes)
+        super().end(None if is_snooze else error)
+
+
 def count_cancellations(task: Optional[asyncio.Task[Any]]) -> int:
     """How many cancellations of the task are under way. Always 0 before Python 3.11."""
     return int(getattr(task, "cancelling", lambda: 0)())
@@ -301,9 +318,9 @@ def _ttl(heartbeat: Json) -> int:
     return int(heartbeat["attempt_ttl_ms"])
 
 
-def begin(core: Core, body: Json) -> Flow[Union[Attempt, Json]]:
+def begin(core: Core, body: Json, label: str) -> Flow[Union[Attempt, Json]]:
     """Returns an attempt, or the `replay` of work that is done. Raises `InFlightError` if another
-    caller is doing it."""
+    caller is doing it. `label` names the work in errors."""
     core = core.active
     context = current_context()
     context.check_new_lease()
@@ -320,8 +337,8 @@ def begin(core: Core, body: Json) -> Flow[Union[Attempt, Json]]:
             request.done()
         else:
             # The server may have granted an attempt that will never run.
-            label = f"the report that {describe_work(body)} never ran"
-            core.background.finish(label, lambda: _undo_begin(core, body, request))
+            report = f"the report that {label} never ran"
+            core.background.finish(report, lambda: _undo_begin(core, body, request))
         raise
     request.done()
 
@@ -329,10 +346,10 @@ def begin(core: Core, body: Json) -> Flow[Union[Attempt, Json]]:
         granted = response["granted"]
         if is_late(sent, _ttl(granted) / 1000):
             sent = yield from _renew_late_grant(core, _name(body, granted))
-        return Attempt(core, body, granted, sent)
+        return Attempt(core, body, granted, sent, label)
     if "in_flight" in response:
         retry_after_ms = response["in_flight"]["retry_after_ms"]
-        raise _in_flight(f"another caller is working on {describe_work(body)}", retry_after_ms)
+        raise _in_flight(f"another caller is working on {label}", retry_after_ms)
     return response["replay"]  # type: ignore[no-any-return]
 
 
@@ -395,7 +412,7 @@ def _may_run(attempt: Attempt, settler: Settler) -> Flow[bool]:
     reason = "the cluster was restored from a backup"
     try:
         lost_attempt = UnknownAttempt(key, attempt.effect_key, attempt.number, reason, age)
-        decision = yield from settler.decide(lost_attempt, attempt._label)
+        decision = yield from settler.decide(lost_attempt)
         if "release" in decision:
             # The work never ran. It may run now, if the lease has outlasted `settle`.
             attempt._lease.owner.check_not_abandoned()
@@ -589,10 +606,10 @@ def _begin_and_run(core: Core, work: Work, until: float) -> Flow[Union[Once, Fai
     """Runs the work if this call is granted an attempt, and otherwise replays its outcome."""
 
     def begin_waiting(body: Json) -> Flow[Union[Attempt, Json]]:
-        return _begin_waiting(core, body, until)
+        return _begin_waiting(core, body, work.label, until)
 
     settler = work.settler(core)
-    span = Span("once", {"tenure.once.key": work.key, "tenure.once.ran": False})
+    span = WorkSpan(work)
     with span, span.current():
         outcome: Union[Once, FailedError]
         try:
@@ -615,11 +632,13 @@ def _begin_and_run(core: Core, work: Work, until: float) -> Flow[Union[Once, Fai
         return outcome
 
 
-def _begin_waiting(core: Core, body: Json, deadline: float) -> Flow[Union[Attempt, Json]]:
+def _begin_waiting(
+    core: Core, body: Json, label: str, deadline: float
+) -> Flow[Union[Attempt, Json]]:
     """Like `begin`, but retries until `deadline` while another caller is doing the work."""
     while True:
         try:
-            return (yield from begin(core, body))
+            return (yield from begin(core, body, label))
         except InFlightError as error:
             remaining = deadline - now()
             if remaining <= 0:

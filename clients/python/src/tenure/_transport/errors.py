@@ -139,16 +139,17 @@ class FailedError(TenureError):
 class JobFailedError(TenureError):
     """A job has no result, because it is dead or cancelled. Some of its steps may be done."""
 
-    def __init__(self, id: str, state: str, last_error: str) -> None:
+    def __init__(self, id: str, state: str, last_error: str, key: Optional[str] = None) -> None:
         super().__init__(id, state, last_error)
         self.id = id
+        self.key = key
         self.state = state
         """`dead` or `cancelled`."""
         self.last_error = last_error
         """The last error of a dead job, or else why the job has ended."""
 
     def __str__(self) -> str:
-        return f"job {self.id} is {self.state}: {self.last_error}"
+        return f"{describe_job(self.id, self.key)} is {self.state}: {self.last_error}"
 
 
 class RefusedError(TenureError):
@@ -300,11 +301,9 @@ def describe(error: BaseException, limit: int = 256) -> str:
     return text[:limit].encode(errors="replace").decode()
 
 
-def describe_work(begin: Mapping[str, Any]) -> str:
-    """Names the step or `once` of a begin request. People do not know the key of a step."""
-    if "job_id" in begin:
-        return f"the step `{begin['key'].rpartition('@')[0]}` of job {begin['job_id']}"
-    return f"`{begin['key']}`"
+def describe_job(id: str, key: Optional[str]) -> str:
+    """Names a job in logs and errors. People search for its key."""
+    return f"job {id} (key `{key}`)" if key else f"job {id}"
 
 
 def log_error(

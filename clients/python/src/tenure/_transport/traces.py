@@ -108,8 +108,12 @@ def send_span(queue: str) -> Span:
     return Span(f"send {queue}", _messaging("send", queue), "PRODUCER")
 
 
-def process_span(queue: str, id: str, attempt: int, carrier: Dict[str, str]) -> Span:
+def process_span(
+    queue: str, id: str, key: Optional[str], attempt: int, carrier: Dict[str, str]
+) -> Span:
     attributes = {"messaging.message.id": id, "tenure.job.attempt": attempt}
+    if key:
+        attributes["tenure.job.key"] = key
     attributes.update(_messaging("process", queue))
     return Span(f"process {queue}", attributes, "CONSUMER", carrier)
 

@@ -452,14 +452,16 @@ class Call:
             function = adapter.off_loop(settle) if self.is_async else settle
             return self._await(exchange, lambda: function(adapter.request))
 
-        settler = (
-            None if self.rule.settle is None else Settler(ask, settled_response, can_fail=False)
-        )
-        begin_waiting = functools.partial(self._begin, adapter, exchange)
+        label = f"`{body['key']}`"
+        settler = None
+        if self.rule.settle is not None:
+            settler = Settler(ask, settled_response, label, can_fail=False)
+
+        begin_waiting = functools.partial(self._begin, adapter, exchange, label)
         return begin_or_settle(self.core, body, begin_waiting, settler)
 
     def _begin(
-        self, adapter: Adapter, exchange: Exchange, body: Json
+        self, adapter: Adapter, exchange: Exchange, label: str, body: Json
     ) -> Flow[Union[Attempt, Json]]:
         """Waits while another request has the key. If too many threads wait, the oldest retry gives
         up, because its client has most likely disconnected."""
@@ -471,7 +473,7 @@ class Call:
         try:
             while True:
                 try:
-                    return (yield from begin(self.core, body))
+                    return (yield from begin(self.core, body, label))
                 except InFlightError:
                     if now() >= deadline:
                         raise
