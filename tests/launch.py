@@ -33,7 +33,7 @@ UNREACHABLE = (OSError, http.client.HTTPException)
 # member first waits 2 s for old peers. Port 0 is refused.
 DEFAULT_PEER = "127.0.0.1:2380"
 # The log line in which a member reports the port of each flag.
-REPORTS = {
+PORT_LOG_PATTERNS = {
     "--listen": r"serving on \S+:(\d+) at revision",
     "--zookeeper": r"clients of ZooKeeper connect to \S+:(\d+)\s",
     "--consul": r"clients of Consul connect to \S+:(\d+)[\s,]",
@@ -52,6 +52,7 @@ def reserve_port():
     reservation = socket.socket()
     reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     reservation.bind(("", 0))
+
     _reservations.append(reservation)
     return reservation.getsockname()[1]
 
@@ -62,15 +63,18 @@ def reserve_address():
 
 def until(condition, description="the condition", seconds=WAIT):
     """Returns the first true result of `condition`. An unreachable server counts as false."""
-    end, pause = time.monotonic() + seconds, 0.005
+    deadline = time.monotonic() + seconds
+    pause = 0.005
     while True:
         try:
             if result := condition():
                 return result
         except UNREACHABLE as error:
             result = error
-        assert time.monotonic() < end, f"waited {seconds} s for {description}; last result: {result!r}"
-        time.sleep(pause := min(1.5 * pause, 0.08))
+
+        assert time.monotonic() < deadline, f"waited {seconds} s for {description}; last result: {result!r}"
+        pause = min(1.5 * pause, 0.08)
+        time.sleep(pause)
 
 
 def environment(**more):
@@ -81,7 +85,11 @@ def environment(**more):
 
 def logs():
     """The last lines of all members that were started and are not closed yet."""
-    return "".join(f"--- {it.name}\n{''.join(it.log().splitlines(True)[-20:])}" for it in _started)
+    lines = []
+    for member in _started:
+        lines.append(f"--- {member.name}\n")
+        lines += member.log().splitlines(keepends=True)[-20:]
+    return "".join(lines)
 
 
 class Running:
@@ -115,10 +123,15 @@ class Member(Running):
     NEEDS_PEER_PORT = False
 
     def __init__(self, *flags, name="n0", stable=False, durable=False, host="127.0.0.1"):
-        self.name, self.host, self.process = name, host, None
+        self.name = name
+        self.host = host
+        self.process = None
         self.flags = [*flags] if durable else [*flags, "--unsafe-no-fsync"]
+
         self.directory = tempfile.mkdtemp(prefix="tenure-test-")
-        self.data, self.log_file = f"{self.directory}/data", pathlib.Path(self.directory, "log")
+        self.data = f"{self.directory}/data"
+        self.log_file = pathlib.Path(self.directory, "log")
+
         # Do not reserve the DNS port: DNS also needs it for UDP, which a reservation does not
         # cover.
         self.reserved = {flag: reserve_port() for flag in self.LISTENERS if stable and flag != "--dns"}
@@ -146,11 +159,13 @@ class Member(Running):
         running."""
         if not self.running:
             with open(self.log_file, "ab") as log:
-                self.ports, self.log_start = dict(self.reserved), log.tell()
+                self.ports = dict(self.reserved)
+                self.log_start = log.tell()
                 self.process = subprocess.Popen(
                     self.command(), stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment()
                 )
             _started[self] = None
+
         if wait:
             self.until(self.is_ready, f"{self.name} to be ready")
         return self
@@ -166,8 +181,9 @@ class Member(Running):
 
     def port_of(self, flag):
         if flag not in self.ports:
-            report = self.until(lambda: re.search(REPORTS[flag], self.log(self.log_start)), f"the port of {flag}")
-            self.ports[flag] = int(report[1])
+            pattern = PORT_LOG_PATTERNS[flag]
+            match = self.until(lambda: re.search(pattern, self.log(self.log_start)), f"the port of {flag}")
+            self.ports[flag] = int(match[1])
         return self.ports[flag]
 
     def address_of(self, flag):
@@ -190,7 +206,8 @@ class Member(Running):
         return json.loads(self.read("v1/status"))
 
     def metric(self, name):
-        return int(re.search(rf"^tenure_{name} (\d+)$", self.read("metrics"), re.MULTILINE)[1])
+        match = re.search(rf"^tenure_{name} (\d+)$", self.read("metrics"), re.MULTILINE)
+        return int(match[1])
 
     def is_ready(self):
         return self.status()["has_majority"]
@@ -234,41 +251,51 @@ class Cluster(Running):
 
     def __init__(self, size=1, *flags, election_timeout="5s", **options):
         options = {"stable": size > 1, **options}
-        self.members = [self.MEMBER(*flags, name=f"n{at}", **options) for at in range(size)]
+        self.members = [self.MEMBER(*flags, name=f"n{index}", **options) for index in range(size)]
+
         if size > 1:
             self.needs_first_election = True
             for member in self:
                 member.peer = reserve_address()
-            peers = ",".join(f"{it.name}={it.peer}" for it in self)
+            peers = ",".join(f"{member.name}={member.peer}" for member in self)
+
             secret = pathlib.Path(self[0].directory, "secret")
             secret.touch(0o600)
             secret.write_bytes(subprocess.check_output([TENURE, "member", "secret"], env=environment()))
+
             for member in self:
                 member.flags += [f"--cluster={peers}", f"--cluster-secret-file={secret}"]
                 member.flags += [f"--election-timeout={election_timeout}"]
 
-    def __getitem__(self, at):
-        return self.members[at]
+    def __getitem__(self, index):
+        return self.members[index]
 
     def start(self):
         """Starts the members that are not running, and waits until all are ready."""
         if self.needs_first_election:
             self.needs_first_election = False
             self.elect_quickly()
-        for wait in False, True:
-            for member in self:
-                member.start(wait)
+
+        # No member is ready before a majority runs.
+        for member in self:
+            member.start(wait=False)
+        for member in self:
+            member.start()
         return self
 
     def elect_quickly(self):
         """Speeds up the first election: one member starts with a short election timeout, wins, and
         is then replaced as leader."""
-        first, flags = self[0], self[0].flags
-        first.flags = [*(it for it in flags if not it.startswith("--election-timeout=")), "--election-timeout=500ms"]
+        first = self[0]
+        flags = self[0].flags
+        first.flags = [flag for flag in flags if not flag.startswith("--election-timeout=")]
+        first.flags.append("--election-timeout=500ms")
+
         for member in reversed(self.members):
             member.start(wait=False)
         for member in self:
             member.start()
+
         first.kill()
         first.flags = flags
         self.leader()
@@ -276,15 +303,15 @@ class Cluster(Running):
     def leader(self):
         """Waits until exactly one running member leads, and returns it."""
 
-        def found():
-            leaders = [it for it in self if it.running and it.leads()]
+        def only_leader():
+            leaders = [member for member in self if member.running and member.leads()]
             return len(leaders) == 1 and leaders[0]
 
-        return until(found, "a leader")
+        return until(only_leader, "a leader")
 
     def followers(self):
         leader = self.leader()
-        return [it for it in self if it is not leader]
+        return [member for member in self if member is not leader]
 
     def kill(self):
         for member in self:

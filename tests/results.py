@@ -18,6 +18,7 @@ def run_all(tests):
         except Exception:
             failed += 1
             print(f"{traceback.format_exc()}{logs()}FAIL {name}\nrepeat: {repeat}", flush=True)
+
     print(f"{len(tests) - failed} passed, {failed} failed")
     sys.exit(failed > 0 or not tests)
 
@@ -28,9 +29,10 @@ def pytest_runtest_makereport(item, call):
 
 
 def pytest_unconfigure(config):
-    def number(*kinds):
+    def count(*kinds):
         return sum(len(reporter.stats.get(kind, [])) for kind in kinds)
 
     reporter = config.pluginmanager.get_plugin("terminalreporter")
-    if reporter and not hasattr(config, "workerinput") and not config.option.collectonly:
-        print(f"{number('passed')} passed, {number('failed', 'error')} failed")
+    is_xdist_worker = hasattr(config, "workerinput")
+    if reporter and not is_xdist_worker and not config.option.collectonly:
+        print(f"{count('passed')} passed, {count('failed', 'error')} failed")

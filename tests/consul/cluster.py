@@ -20,13 +20,16 @@ import launch
 from launch import TENURE, WAIT, environment, reserve_port
 
 # `firewall` tells two zones apart by the users that their servers run as.
-NEAR_USER, FAR_USER = 0, 65534
+NEAR_USER = 0
+FAR_USER = 65534
 
 
 class Response:
     def __init__(self, connection):
         response = connection.getresponse()
-        self.status, self.headers, self.body = response.status, response.headers, response.read()
+        self.status = response.status
+        self.headers = response.headers
+        self.body = response.read()
 
     @property
     def text(self):
@@ -50,8 +53,10 @@ def send(address, method, path, body=None, headers=None, timeout=WAIT):
     """Sends a request and returns its connection. A body other than bytes is sent as JSON."""
     if body is not None and not isinstance(body, bytes):
         body = json.dumps(body).encode()
+
     connection = http.client.HTTPConnection(address, timeout=timeout)
     connection.connect()
+
     # A server may refuse a large body before it has read all of it.
     with contextlib.suppress(BrokenPipeError, ConnectionResetError):
         connection.request(method, path, body, headers or {})
@@ -74,8 +79,9 @@ def firewall(user, servers):
     if subprocess.check_output(["ip", "rule", "list", "pref", "0"]):
         ip("rule add pref 2 lookup local", "rule delete pref 0")
 
-    ports = [address.split(":")[1] for it in servers for address in (it.peer, it.lan)]
+    ports = [address.split(":")[1] for server in servers for address in (server.peer, server.lan)]
     rules = [f"pref 1 uidrange {user}-{user} dport {port} unreachable" for port in ports]
+
     ip(*(f"rule add {rule}" for rule in rules))
     yield
     ip(*(f"rule delete {rule}" for rule in rules))
@@ -95,11 +101,12 @@ class Member(launch.Member):
     def is_ready(self):
         response = self.get(f"/v1/health/node/{self.name}")
         # With access control on, the member refuses to list the nodes.
-        return (
-            response.status in (401, 403)
-            or response.status == 200
-            and any(it["CheckID"] == "serfHealth" and it["Status"] == "passing" for it in response.json)
-        )
+        if response.status in (401, 403):
+            return True
+        if response.status != 200:
+            return False
+
+        return any(check["CheckID"] == "serfHealth" and check["Status"] == "passing" for check in response.json)
 
     def leads(self):
         return self.get("/v1/status/leader").json == self.peer
@@ -138,20 +145,27 @@ class DropIn(Member):
 
     def __init__(self, role, settings, variables=()):
         super().__init__(name=settings.get("node_name") or role, stable=True)
-        self.variables, self.files = variables, pathlib.Path(self.directory, "consul.d")
+        self.variables = variables
+        self.files = pathlib.Path(self.directory, "consul.d")
         self.flags = []
         self.files.mkdir()
+
         ports = {"http": self.port_of("--consul"), "dns": -1, "grpc": self.port_of("--listen")}
         base = {"node_name": role, "data_dir": self.data, "bind_addr": "127.0.0.1", "ports": ports}
         if role == "server":
             ports |= {"server": int(self.peer.split(":")[1]), "serf_lan": reserve_port()}
             host = settings.get("bind_addr", "127.0.0.1")
-            self.lan, self.peer = f"{host}:{ports['serf_lan']}", f"{host}:{ports['server']}"
-        base |= {"server": True, "bootstrap": True} if role == "server" else {"retry_join": ["127.0.0.1:8500"]}
+            self.lan = f"{host}:{ports['serf_lan']}"
+            self.peer = f"{host}:{ports['server']}"
+            base |= {"server": True, "bootstrap": True}
+        else:
+            base |= {"retry_join": ["127.0.0.1:8500"]}
+
         self.write("base.json", base | settings)
 
     def write(self, name, content):
-        (self.files / name).write_text(content if isinstance(content, str) else json.dumps(content))
+        text = content if isinstance(content, str) else json.dumps(content)
+        (self.files / name).write_text(text)
         return self
 
     def command(self):
@@ -170,13 +184,14 @@ class Cluster(launch.Cluster):
 
     def agent(self, name, *flags, join=None, wait=True):
         """Starts a `tenure agent`. `join` is a list of addresses; by default, of all members."""
-        join = ",".join(join or [it.endpoint for it in self])
-        self.agents += (Agent("--join", join, *flags, name=name),)
-        return self.agents[-1].start(wait)
+        join = ",".join(join or [member.endpoint for member in self])
+        agent = Agent("--join", join, *flags, name=name)
+        self.agents += (agent,)
+        return agent.start(wait)
 
     def environment(self):
         """Variables that point the tenure command at this cluster."""
-        return environment(TENURE_ENDPOINTS=",".join(it.endpoint for it in self))
+        return environment(TENURE_ENDPOINTS=",".join(member.endpoint for member in self))
 
     def tenure(self, *args, input="", check=True):
         """Runs the tenure command to its end."""
@@ -198,11 +213,14 @@ class ConsulProcess(Member):
 
     def __init__(self, cluster, name, **role):
         super().__init__(name=name, stable=True)
-        self.cluster, self.role, self.reserved["--dns"] = cluster, role, reserve_port()
+        self.cluster = cluster
+        self.role = role
+        self.reserved["--dns"] = reserve_port()
 
     def command(self):
         ports = {"http": self.port_of("--consul"), "dns": self.port_of("--dns"), "serf_lan": self.port_of("--listen")}
         ports |= {"server": int(self.peer.split(":")[1]), "serf_wan": -1, "grpc": -1, "grpc_tls": -1}
+
         config = {
             "node_name": self.name,
             "data_dir": self.data,
@@ -217,6 +235,7 @@ class ConsulProcess(Member):
             **self.cluster.config,
             "ports": ports | self.cluster.config.get("ports", {}),
         }
+
         with open(f"{self.directory}/config.json", "w") as file:
             json.dump(config, file)
         return [self.cluster.binary, "agent", "-config-file", file.name]
@@ -226,9 +245,11 @@ class Consul(Cluster):
     """Servers of the real Consul. `config` adds to their settings."""
 
     def __init__(self, size=1, config=None, binary=None):
-        self.config, self.binary = config or {}, binary or os.environ["CONSUL"]
-        self.members = [ConsulProcess(self, f"n{at}", server=True, bootstrap_expect=size) for at in range(size)]
+        self.config = config or {}
+        self.binary = binary or os.environ["CONSUL"]
+        self.members = [ConsulProcess(self, f"n{index}", server=True, bootstrap_expect=size) for index in range(size)]
 
     def agent(self, name):
-        self.agents += (ConsulProcess(self, name),)
-        return self.agents[-1].start()
+        agent = ConsulProcess(self, name)
+        self.agents += (agent,)
+        return agent.start()

@@ -25,6 +25,7 @@ def servers(pytestconfig):
     """Creates a cluster with the given number of members."""
     if not pytestconfig.getoption("real"):
         return Cluster
+
     # Turn off Consul's cleanup of dead servers, or a killed server has no vote for ten seconds
     # after its restart.
     return lambda members: Consul(members, config={"autopilot": {"cleanup_dead_servers": False}})
@@ -53,7 +54,10 @@ def node():
             settings = {"node_name": name, "bootstrap": None, "retry_join": None, **settings}
             # A busy machine must not cause an election.
             variables = ["TENURE_ELECTION_TIMEOUT=5s"]
-            return running.enter_context(contextlib.closing(DropIn(role, settings, variables)))
+
+            agent = DropIn(role, settings, variables)
+            running.callback(agent.close)
+            return agent
 
         yield prepare
 
@@ -67,9 +71,11 @@ def network():
     libc = ctypes.CDLL(None)
     if not shutil.which("ip"):
         pytest.skip("needs ip")
+
     with open("/proc/thread-self/ns/net") as original:
         if libc.unshare(CLONE_NEWNET) != 0:
             pytest.skip("needs root, for a network namespace")
+
         try:
             commands = [
                 "link add eth1 type veth peer name docker0",
@@ -104,10 +110,12 @@ def spawn():
 
     def start(*command, **options):
         options = {"stdin": subprocess.DEVNULL, "text": True, **options}
-        processes.append(subprocess.Popen(command, start_new_session=True, **options))
-        return processes[-1]
+        process = subprocess.Popen(command, start_new_session=True, **options)
+        processes.append(process)
+        return process
 
     yield start
+
     for process in processes:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)

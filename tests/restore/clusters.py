@@ -41,16 +41,20 @@ def find(pattern, text):
 def hinted(text, command, **placeholders):
     """The arguments of a command in `text`, with its placeholders filled in. ADDRESS is HOST:PORT."""
     line = find(rf"tenure ((?:--endpoints=\S+ )?{command}[^`)\n]*)", text)
-    return [placeholders.get(word, word) for word in shlex.split(line.replace("HOST:PORT", "ADDRESS"))]
+    words = shlex.split(line.replace("HOST:PORT", "ADDRESS"))
+    return [placeholders.get(word, word) for word in words]
 
 
 def request(url, body=None, method=None):
     """The status and the text of the response."""
-    data, headers = body and json.dumps(body).encode(), {"content-type": "application/json"}
+    data = body and json.dumps(body).encode()
+    prepared = urllib.request.Request(url, data, {"content-type": "application/json"}, method=method)
+
     try:
-        response = urllib.request.urlopen(urllib.request.Request(url, data, headers, method=method), timeout=WAIT)
+        response = urllib.request.urlopen(prepared, timeout=WAIT)
     except urllib.error.HTTPError as error:
         response = error
+
     with response:
         return response.status, response.read().decode()
 
@@ -65,15 +69,19 @@ class Member(launch.Member):
 
     def __init__(self, cluster, name):
         super().__init__(name=name, stable=True)
-        self.cluster, self.data = cluster, f"{self.directory}/tenure"
+        self.cluster = cluster
+        self.data = f"{self.directory}/tenure"
 
     def command(self):
         variables = f"TENURE_BACKUP={self.cluster.location}", f"TENURE_CLUSTER_SECRET_FILE={self.cluster.secret}"
         return ["env", *variables, TENURE, *self.arguments()]
 
     def arguments(self):
-        peers = ",".join(f"{it.name}={it.peer}" for it in self.cluster)
-        return super().command()[1:] + (["--cluster", peers] if self.is_listed else [])
+        _program, *arguments = super().command()
+        if self.is_listed:
+            peers = ",".join(f"{member.name}={member.peer}" for member in self.cluster)
+            arguments += ["--cluster", peers]
+        return arguments
 
     def write(self, name, text):
         file = pathlib.Path(self.directory, name)
@@ -103,12 +111,12 @@ class Member(launch.Member):
     def await_alarm(self, name, containing=""):
         """Returns its text."""
 
-        def text():
+        def alarm_text():
             status = self.status()
             alarms = zip(status.get("alarms", []), status.get("alarm_texts", []))
             return next((text for kind, text in alarms if kind == name and containing in text), None)
 
-        return self.until(text, name)
+        return self.until(alarm_text, name)
 
     def await_healthy(self):
         self.until(lambda: self.status()["health"]["level"] == "healthy", "a healthy cluster")
@@ -128,7 +136,7 @@ class Member(launch.Member):
 
     def voters(self):
         members = json.loads(self.read("v1/members"))["members"]
-        return {it["id"] for it in members if it["role"].lower() == "voter" and it.get("started")}
+        return {member["id"] for member in members if member["role"].lower() == "voter" and member.get("started")}
 
     def await_log(self, text):
         self.until(lambda: text in self.log(self.log_start), f"`{text}` in the log of {self.name}")
@@ -138,6 +146,7 @@ class Member(launch.Member):
         # after it has set its copy aside, and started again.
         raised = rf'(?m)^tenure_health_problems{{kind="{alarm}"}} [1-9]'
         self.until(lambda: re.search(raised, self.read("metrics")), alarm)
+
         assert not self.begin("new") and not self.is_ready()
         self.read("livez")
 
@@ -156,8 +165,11 @@ class Member(launch.Member):
 
     def join(self, first, hint="tenure member add NAME --peer HOST:PORT"):
         printed = first.tenure(*hinted(hint, "member add", NAME=self.name, ADDRESS=self.peer))
-        self.is_listed, self.flags = False, ["--join", find(r"--join (\S+)", printed)]
-        self.start(wait=False).until(lambda: self.status()["member_id"] in first.voters(), "its vote")
+        self.is_listed = False
+        self.flags = ["--join", find(r"--join (\S+)", printed)]
+
+        self.start(wait=False)
+        self.until(lambda: self.status()["member_id"] in first.voters(), "its vote")
 
 
 class Listed(Member):
@@ -178,7 +190,7 @@ class Etcd(Member):
             f"--data-dir={self.data}",
             f"--listen-client-urls=http://{self.endpoint}",
             f"--listen-peer-urls=http://{self.peer}",
-            "--initial-cluster=" + ",".join(f"{it.name}=http://{it.peer}" for it in self.cluster),
+            "--initial-cluster=" + ",".join(f"{member.name}=http://{member.peer}" for member in self.cluster),
         ]
 
 
@@ -187,11 +199,12 @@ class ZooKeeper(Member):
 
     def arguments(self):
         self.write("myid", self.name[1:])
+
         lines = [
             f"dataDir={self.directory}",
             "clientPortAddress=127.0.0.1",
             f"clientPort={self.port_of('--zookeeper')}",
-            *(f"server.{it.name[1:]}={it.peer}:{it.port_of('election')}" for it in self.cluster),
+            *(f"server.{member.name[1:]}={member.peer}:{member.port_of('election')}" for member in self.cluster),
         ]
         return ["zookeeper", self.write("zoo.cfg", "\n".join(lines)), "--listen", self.endpoint]
 
@@ -207,7 +220,7 @@ class Consul(Member):
             "node_name": self.name,
             "data_dir": self.data,
             "bind_addr": "127.0.0.1",
-            "retry_join": [it.address_of("lan") for it in self.cluster],
+            "retry_join": [member.address_of("lan") for member in self.cluster],
             "retry_interval": "1s",
             "ports": ports | {"server": int(self.peer.split(":")[1]), "dns": -1},
         }
@@ -228,7 +241,7 @@ class Backup(launch.Member):
     def follow(self, *members, flags=()):
         """Restarts the process with the addresses of these members."""
         self.kill()
-        self.flags = ["--endpoints", ",".join(it.endpoint for it in members), *flags]
+        self.flags = ["--endpoints", ",".join(member.endpoint for member in members), *flags]
         self.start(wait=False)
 
     def await_log(self, text, count=1):
@@ -237,33 +250,40 @@ class Backup(launch.Member):
     def chains(self):
         """The last index of each chain that has a base, by name."""
         chains = json.loads(tenure("backup", "list", self.data, "-o", "json"))
-        return {it["chain"]: int(it["last_index"]) for it in chains if it["bases"]}
+        return {chain["chain"]: int(chain["last_index"]) for chain in chains if chain["bases"]}
 
     def await_stored(self, member, other_than=()):
         """Waits until a chain has all writes so far, and returns its name."""
         index = int(member.status()["applied_index"])
 
-        def chain():
+        def complete_chain():
             # An idle cluster causes no upload.
             member.call("kv:put", key="tick", value="")
-            return next((it for it, last in self.chains().items() if last >= index and it not in other_than), None)
 
-        return self.until(chain, "the backup")
+            for name, last_index in self.chains().items():
+                if last_index >= index and name not in other_than:
+                    return name
+            return None
+
+        return self.until(complete_chain, "the backup")
 
     def objects(self, kind):
         """The files of the `log`, the `bases` or their `parts`, without unfinished uploads."""
-        return sorted(it for it in pathlib.Path(self.data).glob(f"*/*/{kind}/*") if "#" not in it.name)
+        return sorted(file for file in pathlib.Path(self.data).glob(f"*/*/{kind}/*") if "#" not in file.name)
 
 
 class Cluster(launch.Cluster):
     """Members and their backup. They ask its process, or read its directory."""
 
     def __init__(self, way, reads_directory=False, size=3):
-        self.way, self.members = way, [way(self, f"n{n}") for n in range(1, size + 1)]
+        self.way = way
+        self.members = [way(self, f"n{n}") for n in range(1, size + 1)]
         self.spares = []
-        endpoints = ",".join(it.endpoint for it in self)
+
+        endpoints = ",".join(member.endpoint for member in self)
         self.backup = Backup("--endpoints", endpoints, name="backup", stable=True, durable=True)
         self.location = self.backup.data if reads_directory else f"http://{self.backup.endpoint}"
+
         self.secret = self[0].write("secret", tenure("member", "secret"))
         self.secret.chmod(0o600)
 
@@ -277,9 +297,10 @@ class Cluster(launch.Cluster):
     def start_members(self):
         """Waits until the processes are the voters of one cluster."""
         super().start()
-        ids = {it.status()["member_id"] for it in self}
+
+        ids = {member.status()["member_id"] for member in self}
         assert len(ids) == len(self.members)
-        until(lambda: all(it.voters() == ids for it in self), "all voters")
+        until(lambda: all(member.voters() == ids for member in self), "all voters")
         return self
 
     def pay(self, key):
@@ -299,8 +320,9 @@ class Cluster(launch.Cluster):
 
     def spare(self, name):
         """Another machine, with the same secret and new addresses."""
-        self.spares.append(Member(self, name))
-        return self.spares[-1]
+        member = Member(self, name)
+        self.spares.append(member)
+        return member
 
     def spare_backup(self, location=None):
         """Another backup process, by default with its own location. It is not started yet."""

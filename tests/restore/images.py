@@ -37,6 +37,7 @@ def lose_a_payment(cluster):
     take_images(cluster)
     cluster.pay("lost")
     chain = cluster.backup.await_stored(cluster[0])
+
     cluster.backup.kill()
     roll_back(cluster)
     return chain
@@ -50,7 +51,8 @@ def drop_log(member):
 
 
 def receive(member, wait_ms=0):
-    return member.call("queues:receive", queues=["mails"], visibility_ms=HOUR_MS, wait_ms=wait_ms).get("jobs", [])
+    reply = member.call("queues:receive", queues=["mails"], visibility_ms=HOUR_MS, wait_ms=wait_ms)
+    return reply.get("jobs", [])
 
 
 def has_waiting_worker(member):
@@ -81,6 +83,6 @@ def await_guard(member):
     """Waits until the backup has compared this start, so that the next start will wait for it."""
 
     def has_compared():
-        return any(it.get("checks_starts") and not it.get("awaited") for it in backups(member))
+        return any(backup.get("checks_starts") and not backup.get("awaited") for backup in backups(member))
 
     member.until(has_compared, "the backup's comparison")

@@ -25,8 +25,12 @@ def postgres():
 
 @pytest.fixture
 def store(request):
-    fixture = request.getfixturevalue
-    with Store(fixture("postgres").url if "postgres" in request.fixturenames else fixture("shared_url")) as store:
+    if "postgres" in request.fixturenames:
+        server_url = request.getfixturevalue("postgres").url
+    else:
+        server_url = request.getfixturevalue("shared_url")
+
+    with Store(server_url) as store:
         yield store
 
 

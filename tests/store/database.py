@@ -46,9 +46,13 @@ class Proxy:
     """Forwards TCP connections to the server at a URL."""
 
     def __init__(self, url):
-        self.lock, self.sockets, self.flowing = threading.Lock(), set(), threading.Event()
+        self.lock = threading.Lock()
+        self.sockets = set()
+        self.flowing = threading.Event()
+
         self.listener = socket.create_server(("127.0.0.1", reserve_port()))
         self.port = self.listener.getsockname()[1]
+
         self.route(url)
         threading.Thread(target=self.accept, daemon=True).start()
 
@@ -73,7 +77,8 @@ class Proxy:
     def accept(self):
         with contextlib.suppress(OSError), self.listener:
             while True:
-                threading.Thread(target=self.serve, args=[self.listener.accept()[0]], daemon=True).start()
+                client, _ = self.listener.accept()
+                threading.Thread(target=self.serve, args=[client], daemon=True).start()
 
     def serve(self, client):
         with contextlib.suppress(OSError), client:
@@ -82,25 +87,28 @@ class Proxy:
                     return
                 server = socket.create_connection((self.target.hostname, self.target.port or 5432))
                 self.sockets |= {client, server}
+
             responses = threading.Thread(target=self.forward, args=[server, client], daemon=True)
             responses.start()
             self.forward(client, server)
             responses.join()
+
             with self.lock, server:
                 self.sockets -= {client, server}
 
     def forward(self, source, sink):
         with contextlib.suppress(OSError):
             sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            while (data := source.recv(1 << 16)) and self.flowing.wait():
+            while data := source.recv(1 << 16):
+                self.flowing.wait()
                 sink.sendall(data)
         self.cut(source, sink)
 
     @staticmethod
     def cut(*sockets):
-        for it in sockets:
+        for connection in sockets:
             with contextlib.suppress(OSError):
-                it.shutdown(socket.SHUT_RDWR)
+                connection.shutdown(socket.SHUT_RDWR)
 
 
 class Postgres(Running):
@@ -111,13 +119,17 @@ class Postgres(Running):
 
     def __init__(self):
         self.programs = max(pathlib.Path("/usr/lib/postgresql").glob("*/bin/initdb")).parent
-        self.directory = self.own(pathlib.Path(tempfile.mkdtemp(prefix="tenure-test-")))
-        self.data, self.log_file = self.directory / "data", self.directory / "log"
-        self.port, self.process, self.flags = reserve_port(), None, []
+        self.directory = self.chown(pathlib.Path(tempfile.mkdtemp(prefix="tenure-test-")))
+        self.data = self.directory / "data"
+        self.log_file = self.directory / "log"
+        self.port = reserve_port()
+        self.process = None
+        self.flags = []
+
         self.url = f"postgres://tenure:{urllib.parse.quote(PASSWORD, safe='')}@127.0.0.1:{self.port}/postgres"
         self.admin_url = f"postgres://postgres@127.0.0.1:{self.port}/postgres"
 
-    def own(self, path):
+    def chown(self, path):
         if self.ACCOUNT:
             shutil.chown(path, **self.ACCOUNT)
         return path
@@ -132,15 +144,19 @@ class Postgres(Running):
     def create(self):
         self.run("initdb", "-Upostgres", "-Atrust", "-EUTF8", "--no-locale", "--no-sync", self.data)
         (self.data / "pg_hba.conf").write_text(AUTHENTICATION)
-        self.start().sql(f"CREATE USER tenure PASSWORD '{PASSWORD}'; GRANT CREATE ON DATABASE postgres TO tenure")
+
+        self.start()
+        self.sql(f"CREATE USER tenure PASSWORD '{PASSWORD}'; GRANT CREATE ON DATABASE postgres TO tenure")
         return self
 
     def start(self):
         if not self.data.exists():
             return self.create()
+
         command = [self.programs / "postgres", "-D", self.data, "-F", "-k", "", "-h127.0.0.1", f"-p{self.port}"]
         # With mmap, a killed server leaves no files in /dev/shm.
         command += ["--dynamic_shared_memory_type=mmap", "--wal_keep_size=1GB", *self.flags]
+
         with open(self.log_file, "ab") as log:
             self.process = subprocess.Popen(command, cwd="/", stdout=log, stderr=log, **self.ACCOUNT)
         until(self.is_ready, "PostgreSQL")
@@ -183,7 +199,8 @@ class Replica(Postgres):
 
     def __init__(self, primary):
         super().__init__()
-        self.primary, self.link = primary, Proxy(primary.url)
+        self.primary = primary
+        self.link = Proxy(primary.url)
 
     def create(self):
         source = f"postgres://postgres@127.0.0.1:{self.link.port}"
@@ -216,15 +233,16 @@ class PgBouncer(Running):
     def start(self):
         users = self.server.directory / "users"
         users.write_text(f'"tenure" "{PASSWORD}"\n')
+
         settings = self.server.directory / "pgbouncer.ini"
         settings.write_text(
             f"[databases]\npostgres = host=127.0.0.1 port={self.server.port}\n"
             f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {self.port}\n"
-            f"unix_socket_dir =\nauth_file = {self.server.own(users)}\n"
+            f"unix_socket_dir =\nauth_file = {self.server.chown(users)}\n"
         )
 
         program = shutil.which("pgbouncer") or "/usr/sbin/pgbouncer"
-        self.process = subprocess.Popen([program, self.server.own(settings)], cwd="/", **Postgres.ACCOUNT)
+        self.process = subprocess.Popen([program, self.server.chown(settings)], cwd="/", **Postgres.ACCOUNT)
         until(self.is_ready, "PgBouncer")
         return self
 
@@ -243,13 +261,17 @@ class Store(Running):
     """An empty schema in the database at `server_url`. Members use `url`, which leads to the proxy."""
 
     def __init__(self, server_url):
-        self.server_url, self.schema, self.proxy = server_url, f"test_{uuid.uuid4().hex}", Proxy(server_url)
+        self.server_url = server_url
+        self.schema = f"test_{uuid.uuid4().hex}"
+        self.proxy = Proxy(server_url)
+
         parts = urllib.parse.urlsplit(self.in_schema(server_url))
         login, at, _ = parts.netloc.rpartition("@")
         self.url = parts._replace(netloc=f"{login}{at}127.0.0.1:{self.proxy.port}").geturl()
 
     def in_schema(self, url):
-        return f"{url}{'&' if '?' in url else '?'}options=-c%20search_path%3D{self.schema}"
+        separator = "&" if "?" in url else "?"
+        return f"{url}{separator}options=-c%20search_path%3D{self.schema}"
 
     def start(self):
         self.sql(f"CREATE SCHEMA {self.schema}")
@@ -279,7 +301,8 @@ class Store(Running):
 
     def connect(self, server=None):
         """Ends an outage. With `server`, this is a failover."""
-        self.server_url = server.url if server else self.server_url
+        if server:
+            self.server_url = server.url
         self.proxy.route(self.server_url)
 
     def close(self):

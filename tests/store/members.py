@@ -14,8 +14,10 @@ from launch import TENURE, WAIT, environment, until
 
 # The number of records in a file, which is also the smallest window.
 FILE = 1024
-MINUTE, HOUR = 60_000, 3_600_000
-UNAVAILABLE, STALLED = "STORE_UNAVAILABLE", "STORE_STALLED"
+MINUTE = 60_000
+HOUR = 3_600_000
+UNAVAILABLE = "STORE_UNAVAILABLE"
+STALLED = "STORE_STALLED"
 # The exit code of a command that gets STORE_UNAVAILABLE.
 TRY_AGAIN = 75
 
@@ -43,8 +45,9 @@ class Member(launch.Member):
     def restart(self, url, window=FILE):
         """Restarts with another store, or with none."""
         self.kill()
-        self.flags = [it for it in self.flags if not it.startswith("--record-store")]
-        self.flags += store_flags(url, window) if url else []
+        self.flags = [flag for flag in self.flags if not flag.startswith("--record-store")]
+        if url:
+            self.flags += store_flags(url, window)
         return self.start()
 
     def run(self, *words, **options):
@@ -62,14 +65,18 @@ class Member(launch.Member):
         return done
 
     def open(self, path, **fields):
-        url, body = f"http://{self.endpoint}/v1/{path}", None
+        url = f"http://{self.endpoint}/v1/{path}"
+        body = None
         if ":" in path or path == "batch":
             body = json.dumps(fields).encode()
         else:
             url += "?" + urllib.parse.urlencode(fields)
+
         request = urllib.request.Request(url, body, {"content-type": "application/json"})
         if self.login:
-            request.add_header("authorization", "Basic " + base64.b64encode(self.login.encode()).decode())
+            credentials = base64.b64encode(self.login.encode()).decode()
+            request.add_header("authorization", f"Basic {credentials}")
+
         try:
             return urllib.request.urlopen(request, timeout=WAIT)
         except urllib.error.HTTPError as error:
@@ -88,7 +95,7 @@ class Member(launch.Member):
             reply = self.send(path, **fields)
             if reply.get("code") in (UNAVAILABLE, "RATE_LIMITED"):
                 raise ConnectionError(reply["detail"])
-            return [reply]
+            return [reply]  # An empty reply would count as false.
 
         return self.until(decided, f"the store to serve {path}")[0]
 
@@ -104,7 +111,9 @@ class Member(launch.Member):
         """Begins and completes a key that must be new. Returns its effect key."""
         name = {"key": key, "scope": scope, "namespace": namespace}
         granted = self.begin(**name, **fields)["granted"]
-        self.call("idempotency:complete", **name, attempt=granted["attempt"], result={"body": body or f"paid {key}"})
+
+        result = {"body": body or f"paid {key}"}
+        self.call("idempotency:complete", **name, attempt=granted["attempt"], result=result)
         return granted["effect_key"]
 
     def record(self, key, **fields):
@@ -119,17 +128,18 @@ class Member(launch.Member):
 
     def keys(self, **fields):
         pages = self.pages("idempotency", limit=1000, **fields)
-        return sorted(it["key"] for page in pages for it in page.get("records", []))
+        return sorted(record["key"] for page in pages for record in page.get("records", []))
 
     def search(self, key, kind="records", **fields):
-        return [it for page in self.pages("search", key=key, **fields) for it in page.get(kind, [])]
+        return [match for page in self.pages("search", key=key, **fields) for match in page.get(kind, [])]
 
     def once(self, keys, namespace=None, **fields):
         """Stores a record for each key, and returns the keys that were new."""
         new = []
-        for at in range(0, len(keys), 64):
-            batch = keys[at : at + 64]
+        for start in range(0, len(keys), 64):
+            batch = keys[start : start + 64]
             ops = [{"once": {"record": {"key": key, "result": {"body": f"paid {key}"}, **fields}}} for key in batch]
+
             replies = self.call("txn:run", then=ops, namespace=namespace)["replies"]
             new += [key for key, reply in zip(batch, replies) if not reply["once"].get("already_done")]
         return new
@@ -150,7 +160,9 @@ class Member(launch.Member):
             status = self.call("record-store")
             if status["problem"]:
                 raise ConnectionError(status["problem"])
-            return not int(status["uncopied_records"]) and int(status["member_records"]) < window + FILE
+
+            is_all_copied = not int(status["uncopied_records"])
+            return is_all_copied and int(status["member_records"]) < window + FILE
 
         self.until(is_dropped, "old records to leave the members")
 
@@ -159,7 +171,11 @@ class Member(launch.Member):
 
     def problems(self):
         problems = self.status()["health"].get("problems", [])
-        return {it["kind"]: "{member}: {text}".format(**it) for it in problems if it["kind"] in (UNAVAILABLE, STALLED)}
+        return {
+            problem["kind"]: "{member}: {text}".format(**problem)
+            for problem in problems
+            if problem["kind"] in (UNAVAILABLE, STALLED)
+        }
 
     def await_problem(self, kind, pattern="."):
         """Waits until the status reports a problem with a matching text, and returns the text."""

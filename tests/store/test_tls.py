@@ -187,7 +187,7 @@ class TlsPostgres(Postgres):
         if certificate:
             self.flags += ["--ssl=on", f"--ssl_max_protocol_version={max_version}"]
             for kind, file in ("cert", f"{certificate}.crt"), ("key", f"{certificate}.key"), ("ca", "ours.crt"):
-                copy = self.own(shutil.copy(self.files / file, self.directory))
+                copy = self.chown(shutil.copy(self.files / file, self.directory))
                 self.flags.append(f"--ssl_{kind}_file={copy}")
         self.start()
 

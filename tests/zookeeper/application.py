@@ -31,20 +31,27 @@ class Setup:
     def __enter__(self):
         servers = sys.argv[1] if len(sys.argv) > 1 else "1"
         self.logs = set()
+
         with contextlib.ExitStack() as self.stack:
             self.directory = self.stack.enter_context(tempfile.TemporaryDirectory(prefix="tenure-application-"))
             self.write("log4j.properties", LOG4J)
-            self.servers = self.stack.enter_context(
-                ZooKeeper() if servers == "zookeeper" else self.cluster(int(servers))
-            )
-            self.members = [self.servers] if servers == "zookeeper" else self.servers.members
+
+            if servers == "zookeeper":
+                self.servers = self.stack.enter_context(ZooKeeper())
+                self.members = [self.servers]
+            else:
+                self.servers = self.stack.enter_context(self.cluster(int(servers)))
+                self.members = self.servers.members
             self.addresses = ",".join(member.address for member in self.members)
+
             self.stack = self.stack.pop_all()
         return self
 
     def __exit__(self, failure, *details):
-        for name in sorted(self.logs) if failure else []:
-            print(f"The end of {name}:", *self.read(name).splitlines()[-30:], sep="\n")
+        if failure:
+            for name in sorted(self.logs):
+                print(f"The end of {name}:", *self.read(name).splitlines()[-30:], sep="\n")
+
         self.stack.__exit__(failure, *details)
 
     def cluster(self, size):
@@ -66,16 +73,18 @@ class Setup:
         """Starts a process. Its output goes to NAME.log, unless `more` redirects it."""
         self.logs.add(f"{name}.log")
         with open(f"{self.directory}/{name}.log", "a") as log:
-            process = subprocess.Popen(command, **{"stdout": log, "stderr": log, "cwd": self.directory, **more})
+            options = {"stdout": log, "stderr": log, "cwd": self.directory, **more}
+            process = subprocess.Popen(command, **options)
+
         self.stack.callback(kill, process)
         return process
 
     def run(self, command, text=""):
         """Runs a tool with `text` as its input, and returns its output."""
         tool = self.start("tools", command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-        out, _ = tool.communicate(text, timeout=300)
-        assert tool.returncode == 0, out
-        return out
+        output, _ = tool.communicate(text, timeout=300)
+        assert tool.returncode == 0, output
+        return output
 
     def kill_leader(self):
         """Kills the leader of Tenure, if other members can take over."""
@@ -101,12 +110,14 @@ def until(description, ask, wanted=True, seconds=180):
     while True:
         try:
             found = ask()
-        except urllib.error.HTTPError as refused:
-            found = refused.read().decode()
-        except OSError as failed:
-            found = failed
+        except urllib.error.HTTPError as error:
+            found = error.read().decode()
+        except OSError as error:
+            found = error
+
         if found == wanted:
-            return print(f"{description}: {time.monotonic() - began:.1f} s", flush=True)
+            print(f"{description}: {time.monotonic() - began:.1f} s", flush=True)
+            return
         if time.monotonic() - began > seconds:
             raise TimeoutError(f"{description}: {found}")
         time.sleep(0.3)

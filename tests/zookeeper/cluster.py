@@ -10,10 +10,13 @@ import launch
 
 def ask(port, word, timeout=launch.WAIT, tls=None):
     """Sends a four-letter command, and returns the response."""
-    plain = socket.create_connection(("127.0.0.1", port), timeout)
-    with tls.wrap_socket(plain, server_hostname="127.0.0.1") if tls else plain as it:
-        it.sendall(word)
-        return it.makefile("rb").read()
+    connection = socket.create_connection(("127.0.0.1", port), timeout)
+    if tls:
+        connection = tls.wrap_socket(connection, server_hostname="127.0.0.1")
+
+    with connection:
+        connection.sendall(word)
+        return connection.makefile("rb").read()
 
 
 class Member(launch.Member):

@@ -22,7 +22,11 @@ def start():
     with contextlib.ExitStack() as running:
 
         def start(*args, wait=True, **options):
-            cluster = running.push(PatientCluster(*args, **options))
-            return cluster.start() if wait else [member.start(wait=False) for member in cluster]
+            cluster = PatientCluster(*args, **options)
+            running.push(cluster)
+
+            if wait:
+                return cluster.start()
+            return [member.start(wait=False) for member in cluster]
 
         yield start

@@ -8,6 +8,7 @@ from differential import ANYONE, Read, Wire
 from launch import WAIT
 
 CLOSED = (EOFError, ConnectionError, ssl.SSLError)
+EVENT_XID = -1
 
 
 def create(path, data=b"", flags=0, acl=ANYONE):
@@ -52,46 +53,66 @@ class Client:
     def __init__(self, member, old=None, timeout=600_000, tls=None, waits=True):
         self.socket = socket.create_connection(("127.0.0.1", member.port), WAIT)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.socket = tls.wrap_socket(self.socket, server_hostname="127.0.0.1") if tls else self.socket
-        self.file, self.events, self.xid = self.socket.makefile("rb"), [], 0
-        self.zxid, self.id, self.password = (old.zxid, old.id, old.password) if old else (0, 0, bytes(16))
+        if tls:
+            self.socket = tls.wrap_socket(self.socket, server_hostname="127.0.0.1")
+
+        self.file = self.socket.makefile("rb")
+        self.events = []
+        self.xid = 0
+        self.zxid = old.zxid if old else 0
+        self.id = old.id if old else 0
+        self.password = old.password if old else bytes(16)
+
         hello = Wire().int(0).long(self.zxid).int(timeout).long(self.id).buffer(self.password).flag(False)
         self.socket.sendall(Wire().buffer(hello))
         if waits:
             self.connected()
 
     def connected(self):
-        r = self.frame()
-        _, self.timeout, self.id, self.password = r.int(), r.int(), r.take(">q"), r.buffer()
+        frame = self.frame()
+        _protocol_version = frame.int()
+        self.timeout = frame.int()
+        self.id = frame.take(">q")
+        self.password = frame.buffer()
 
     def frame(self):
         head = self.file.read(4)
         if len(head) < 4:
             raise EOFError
-        return Read(self.file.read(Read(head).int()))
+
+        length = Read(head).int()
+        return Read(self.file.read(length))
 
     def send(self, *requests):
         frames = []
-        for number, body in requests:
+        for opcode, body in requests:
             self.xid += 1
-            frames.append(Wire().buffer(Wire().int(self.xid).int(number) + body))
+            frames.append(Wire().buffer(Wire().int(self.xid).int(opcode) + body))
+
         self.socket.sendall(b"".join(frames))
 
     def next(self):
         """The xid and the code of the next frame. An event is added to `events`."""
-        self.body = r = self.frame()
-        xid, zxid, code = r.int(), r.take(">q"), r.int()
-        if xid == -1:
-            kind, _, path = r.int(), r.int(), r.buffer().decode()
+        frame = self.frame()
+        self.body = frame
+        xid = frame.int()
+        zxid = frame.take(">q")
+        code = frame.int()
+
+        if xid == EVENT_XID:
+            kind = frame.int()
+            _state = frame.int()
+            path = frame.buffer().decode()
             self.events.append((kind, path))
         else:
             self.zxid = zxid
         return xid, code
 
     def response(self):
-        while (frame := self.next())[0] == -1:
-            pass
-        return frame[1]
+        while True:
+            xid, code = self.next()
+            if xid != EVENT_XID:
+                return code
 
     def call(self, request):
         self.send(request)
