@@ -27,9 +27,9 @@ async function attempt(queue: string, handler: Handler) {
   return client.job(id).status();
 }
 
-async function payout(handler: Handler, maxAttempts = 20) {
+async function payout(handler: Handler) {
   const queue = `payouts-${queues++}`;
-  await client.configureQueue(queue, { cleanup: `${queue}-cleanups`, maxAttempts });
+  await client.configureQueue(queue, { cleanup: `${queue}-cleanups` });
   await client.enqueue(queue, "not JSON", { key: "seller-123" });
   return attempt(queue, handler);
 }
@@ -71,7 +71,7 @@ test("`null` removes the cleanup queue", async () => {
   assert.deepEqual([status.state, status.cleanup], ["dead", undefined]);
 });
 
-test("a mistake starts no cleanup, even inside a Reject or in the last attempt", async () => {
+test("a mistake starts no cleanup, even inside a Reject", async () => {
   const mistakes: Handler[] = [
     (job) => job.json(),
     () => client.once("key", { failsWith: Error }, () => {}),
@@ -80,9 +80,8 @@ test("a mistake starts no cleanup, even inside a Reject or in the last attempt",
   ];
 
   for (const mistake of mistakes) {
-    for (const status of [await payout(rejecting(mistake)), await payout(mistake, 1)]) {
-      assert.deepEqual([status.state, status.cleanup], ["dead", undefined], `${mistake}`);
-    }
+    const status = await payout(rejecting(mistake));
+    assert.deepEqual([status.state, status.cleanup], ["dead", undefined], `${mistake}`);
   }
 });
 

@@ -83,11 +83,7 @@ export function isUsageError(thrown: unknown): boolean {
 export function failureNack(job: Job, error: unknown): Body {
   const attempt = job.attemptState;
   const reason = attempt.stop.isRequested ? "cancelled" : reasonOf(error, hintFor(job, error));
-
-  // Some usage errors are retried. They must not start a cleanup by using the last attempt.
-  const wouldStartCleanup = job.cleanupQueue !== undefined && job.attempt >= job.maxAttempts;
-  const isDead = attempt.isPermanent(error) || (wouldStartCleanup && isUsageError(error));
-  if (!isDead) return { reason, delay_ms: findCause(error, RetryableError)?.delayMs };
+  if (!attempt.isPermanent(error)) return { reason, delay_ms: findCause(error, RetryableError)?.delayMs };
 
   return attempt.isRejection(error) ? { reason, dead: true } : { reason, dead: true, mistake: true };
 }
