@@ -60,11 +60,12 @@ func Until(limit time.Duration, condition func() error) error {
 // to it, but does not listen. So Linux assigns the port to no other socket, connections are
 // refused, and a server that sets SO_REUSEADDR can listen on it, again and again.
 func Reserve() int {
-	socket, err := syscall.Socket(syscall.AF_INET, syscall.SOCK_STREAM|syscall.SOCK_CLOEXEC, 0)
-	err = errors.Join(err, syscall.SetsockoptInt(socket, syscall.SOL_SOCKET, syscall.SO_REUSEADDR, 1),
-		syscall.Bind(socket, &syscall.SockaddrInet4{Addr: [4]byte{127, 0, 0, 1}}))
-	address, unnamed := syscall.Getsockname(socket)
-	if err = errors.Join(err, unnamed); err != nil {
+	socket, openErr := syscall.Socket(syscall.AF_INET, syscall.SOCK_STREAM|syscall.SOCK_CLOEXEC, 0)
+	reuseErr := syscall.SetsockoptInt(socket, syscall.SOL_SOCKET, syscall.SO_REUSEADDR, 1)
+	bindErr := syscall.Bind(socket, &syscall.SockaddrInet4{Addr: [4]byte{127, 0, 0, 1}})
+	address, nameErr := syscall.Getsockname(socket)
+
+	if err := errors.Join(openErr, reuseErr, bindErr, nameErr); err != nil {
 		panic(fmt.Errorf("reserving a port: %w", err))
 	}
 	return address.(*syscall.SockaddrInet4).Port
@@ -92,15 +93,15 @@ type Member struct {
 	Log        io.Writer    // gets a copy of the output, if it is set
 	Enter      func() error // moves the calling thread into the member's namespace, if it is set
 
-	isEtcd  bool
-	mu      sync.Mutex
-	process *os.Process
-	done    chan struct{}
-	output  []byte // the log since the last start
-	addr    string
-	starts  int
-	frozen  bool
-	stopped bool // stopped by Kill or Terminate
+	isEtcd     bool
+	mu         sync.Mutex
+	process    *os.Process
+	done       chan struct{}
+	output     []byte // the log since the last start
+	addr       string
+	starts     int
+	isFrozen   bool
+	wasStopped bool // by Kill or Terminate
 }
 
 // New describes a cluster without starting it. A lone member keeps its data in dir, and each of
@@ -112,6 +113,7 @@ func New(command, dir string, count int) Cluster {
 	} else if count > 1 && !strings.Contains(command, "{cluster") {
 		command += " --name {name} --peer-listen {ip}:{peer} --cluster {cluster}"
 	}
+
 	c := make(Cluster, count)
 	for i := range c {
 		m := &Member{Command: command, Name: "default", Dir: dir, IP: "127.0.0.1", Peer: Reserve(), Cluster: c, isEtcd: isEtcd}
@@ -135,9 +137,11 @@ func Start(command, dir string) (*Member, error) {
 
 // Start starts all members, and waits until each is ready. After an error, none is running.
 func (c Cluster) Start() error {
-	for _, step := range []func(*Member) error{(*Member).Spawn, (*Member).AwaitReady, (*Member).awaitStorageVersion} {
+	// A member is ready only with a quorum, so all must finish a phase before the next begins.
+	phases := []func(*Member) error{(*Member).Spawn, (*Member).AwaitReady, (*Member).awaitStorageVersion}
+	for _, phase := range phases {
 		for _, m := range c {
-			if err := step(m); err != nil {
+			if err := phase(m); err != nil {
 				c.Kill()
 				return err
 			}
@@ -168,7 +172,7 @@ func (m *Member) scheme() string {
 	return "http"
 }
 
-func (m *Member) advertised() int {
+func (m *Member) advertisedPort() int {
 	if m.Advertised != 0 {
 		return m.Advertised
 	}
@@ -178,15 +182,25 @@ func (m *Member) advertised() int {
 func (m *Member) args() []string {
 	var peers []string
 	for _, other := range m.Cluster {
-		peers = append(peers, fmt.Sprintf("%s=%s:%d", other.Name, other.IP, other.advertised()))
+		peers = append(peers, fmt.Sprintf("%s=%s:%d", other.Name, other.IP, other.advertisedPort()))
 	}
 	cluster := strings.Join(peers, ",")
-	fill := strings.NewReplacer("{name}", m.Name, "{dir}", m.Dir, "{ip}", m.IP, "{scheme}", m.scheme(),
-		"{port}", strconv.Itoa(m.Port), "{peer}", strconv.Itoa(m.Peer), "{advertised}", strconv.Itoa(m.advertised()),
-		"{cluster}", cluster, "{cluster_urls}", strings.ReplaceAll(cluster, "=", "=http://"))
+
+	placeholders := strings.NewReplacer(
+		"{name}", m.Name,
+		"{dir}", m.Dir,
+		"{ip}", m.IP,
+		"{scheme}", m.scheme(),
+		"{port}", strconv.Itoa(m.Port),
+		"{peer}", strconv.Itoa(m.Peer),
+		"{advertised}", strconv.Itoa(m.advertisedPort()),
+		"{cluster}", cluster,
+		"{cluster_urls}", strings.ReplaceAll(cluster, "=", "=http://"),
+	)
+
 	args := strings.Fields(m.Command)
 	for i := range args {
-		args[i] = fill.Replace(args[i])
+		args[i] = placeholders.Replace(args[i])
 	}
 	return args
 }
@@ -197,32 +211,47 @@ func (m *Member) Spawn() error {
 	cmd := exec.Command(args[0], args[1:]...)
 	cmd.Stdout, cmd.Stderr = logWriter{m}, logWriter{m}
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	started, done := make(chan error), make(chan struct{})
-	go func() {
-		var err error
-		if m.Enter != nil {
-			// The thread must last as long as the process, because its end triggers Pdeathsig.
-			runtime.LockOSThread()
-			err = m.Enter()
-		}
-		if err == nil {
-			err = cmd.Start()
-		}
-		if started <- err; err == nil {
-			_ = cmd.Wait()
-			fmt.Fprintf(logWriter{m}, "---- ended at %s: %v\n", time.Now().Format(time.StampMilli), cmd.ProcessState)
-			close(done)
-		}
-	}()
+
+	started := make(chan error)
+	done := make(chan struct{})
+	go m.runProcess(cmd, started, done)
 	if err := <-started; err != nil {
 		return fmt.Errorf("starting %s: %w", args[0], err)
 	}
-	m.process, m.done, m.output, m.frozen, m.stopped = cmd.Process, done, nil, false, false
+
+	m.process = cmd.Process
+	m.done = done
+	m.output = nil
+	m.isFrozen = false
+	m.wasStopped = false
 	m.addr = fmt.Sprintf("%s:%d", m.IP, m.Port)
 	m.starts++
 	return nil
+}
+
+// runProcess reports whether the process has started. If so, it closes done when that has ended.
+func (m *Member) runProcess(cmd *exec.Cmd, started chan<- error, done chan<- struct{}) {
+	if m.Enter != nil {
+		// The thread must last as long as the process, because its end triggers Pdeathsig.
+		runtime.LockOSThread()
+		if err := m.Enter(); err != nil {
+			started <- err
+			return
+		}
+	}
+
+	err := cmd.Start()
+	started <- err
+	if err != nil {
+		return
+	}
+
+	_ = cmd.Wait()
+	fmt.Fprintf(logWriter{m}, "---- ended at %s: %v\n", time.Now().Format(time.StampMilli), cmd.ProcessState)
+	close(done)
 }
 
 type logWriter struct{ *Member }
@@ -230,6 +259,7 @@ type logWriter struct{ *Member }
 func (w logWriter) Write(text []byte) (int, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	w.output = append(w.output, text...)
 	if w.Log != nil {
 		_, _ = w.Log.Write(text)
@@ -237,7 +267,8 @@ func (w logWriter) Write(text []byte) (int, error) {
 	return len(text), nil
 }
 
-func locked[T any](m *Member, field *T) T {
+// readField reads a field under the member's mutex.
+func readField[T any](m *Member, field *T) T {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return *field
@@ -253,6 +284,7 @@ func (m *Member) Await(condition func() error) error {
 		}
 		return condition()
 	})
+
 	if err = errors.Join(err, ended); err != nil {
 		return fmt.Errorf("waiting for %s: %w\n%s", m.Name, err, m.Cluster.Output())
 	}
@@ -263,7 +295,7 @@ func (m *Member) Await(condition func() error) error {
 func (m *Member) AwaitAddress(words string) (address string, err error) {
 	pattern := regexp.MustCompile(regexp.QuoteMeta(words) + ` ([\d.]+:\d+)\D`)
 	err = m.Await(func() error {
-		found := pattern.FindSubmatch(locked(m, &m.output))
+		found := pattern.FindSubmatch(readField(m, &m.output))
 		if found == nil {
 			return fmt.Errorf("its log does not contain %q", words)
 		}
@@ -284,6 +316,7 @@ func (m *Member) AwaitReady() error {
 		m.addr = addr
 		m.mu.Unlock()
 	}
+
 	return m.Await(func() error {
 		status, body, err := m.Get("/readyz", Timeout)
 		if err == nil && status != http.StatusOK {
@@ -299,15 +332,18 @@ func (m *Member) awaitStorageVersion() error {
 	if !m.isEtcd {
 		return nil
 	}
+
 	return m.Await(func() error {
 		_, body, err := m.Get("/version", Timeout)
 		if err != nil {
 			return err
 		}
+
 		// The stored version has no patch level: etcd 3.7.3 stores 3.7.0.
 		var version struct{ EtcdServer, Storage string }
-		if json.Unmarshal([]byte(body), &version) != nil || !strings.HasSuffix(version.Storage, ".0") ||
-			!strings.HasPrefix(version.EtcdServer, strings.TrimSuffix(version.Storage, "0")) {
+		err = json.Unmarshal([]byte(body), &version)
+		minor, isStored := strings.CutSuffix(version.Storage, ".0")
+		if err != nil || !isStored || !strings.HasPrefix(version.EtcdServer, minor+".") {
 			return fmt.Errorf("/version: %s", body)
 		}
 		return nil
@@ -316,12 +352,15 @@ func (m *Member) awaitStorageVersion() error {
 
 // Get requests a page over a new connection.
 func (m *Member) Get(path string, limit time.Duration) (status int, body string, err error) {
-	client := http.Client{Timeout: limit, Transport: &http.Transport{TLSClientConfig: m.TLS, DisableKeepAlives: true}}
+	transport := &http.Transport{TLSClientConfig: m.TLS, DisableKeepAlives: true}
+	client := http.Client{Timeout: limit, Transport: transport}
+
 	response, err := client.Get(m.URL() + path)
 	if err != nil {
 		return 0, "", err
 	}
 	defer response.Body.Close()
+
 	text, err := io.ReadAll(response.Body)
 	return response.StatusCode, string(text), err
 }
@@ -338,19 +377,19 @@ func (m *Member) AwaitWatchers(count int) error {
 }
 
 // Addr returns the client address as host:port. With port 0, it is valid after AwaitReady.
-func (m *Member) Addr() string { return locked(m, &m.addr) }
+func (m *Member) Addr() string { return readField(m, &m.addr) }
 
 // URL returns the client address with its scheme.
 func (m *Member) URL() string { return m.scheme() + "://" + m.Addr() }
 
 // Pid returns the id of the process.
-func (m *Member) Pid() int { return locked(m, &m.process).Pid }
+func (m *Member) Pid() int { return readField(m, &m.process).Pid }
 
 // Starts counts how often the member was started.
-func (m *Member) Starts() int { return locked(m, &m.starts) }
+func (m *Member) Starts() int { return readField(m, &m.starts) }
 
 // Done is closed when the process has ended.
-func (m *Member) Done() <-chan struct{} { return locked(m, &m.done) }
+func (m *Member) Done() <-chan struct{} { return readField(m, &m.done) }
 
 // Alive reports whether the process exists. It may be frozen.
 func (m *Member) Alive() bool {
@@ -363,14 +402,14 @@ func (m *Member) Alive() bool {
 }
 
 // Frozen reports whether Freeze has stopped the process.
-func (m *Member) Frozen() bool { return locked(m, &m.frozen) }
+func (m *Member) Frozen() bool { return readField(m, &m.isFrozen) }
 
 // Crashed reports whether the process has ended without Kill or Terminate.
-func (m *Member) Crashed() bool { return !m.Alive() && !locked(m, &m.stopped) }
+func (m *Member) Crashed() bool { return !m.Alive() && !readField(m, &m.wasStopped) }
 
 // Output returns the end of the log since the last start, under a heading.
 func (m *Member) Output() string {
-	text := locked(m, &m.output)
+	text := readField(m, &m.output)
 	return fmt.Sprintf("---- log of %s:\n%s", m.Name, text[max(0, len(text)-4096):])
 }
 
@@ -394,7 +433,8 @@ func (m *Member) Resume() error { return m.signal(syscall.SIGCONT) }
 func (m *Member) signal(signal syscall.Signal) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.frozen = signal == syscall.SIGSTOP
-	m.stopped = m.stopped || signal == syscall.SIGKILL || signal == syscall.SIGTERM
+
+	m.isFrozen = signal == syscall.SIGSTOP
+	m.wasStopped = m.wasStopped || signal == syscall.SIGKILL || signal == syscall.SIGTERM
 	return m.process.Signal(signal)
 }

@@ -60,22 +60,24 @@ const (
 type connection struct {
 	client, server *net.TCPConn
 	closed         chan struct{}
-	once           sync.Once
-	broken         bool // bytes may have been dropped, so none may follow; guarded by Proxy.mu
+	resetOnce      sync.Once
+	isBroken       bool // bytes may have been dropped, so none may follow; guarded by Proxy.mu
 	inHandshake    atomic.Bool
 }
 
 // isHandshake reports whether a client has sent only unencrypted TLS records (RFC 8446, 5.1).
 func isHandshake(sent []byte) bool {
-	const changeCipherSpec, handshake, header = 20, 22, 5
+	const changeCipherSpec, handshake, headerSize = 20, 22, 5
 	for len(sent) > 0 {
 		if sent[0] != handshake && sent[0] != changeCipherSpec {
 			return false
 		}
-		if len(sent) < header {
+		if len(sent) < headerSize {
 			break
 		}
-		sent = sent[min(len(sent), header+int(binary.BigEndian.Uint16(sent[3:]))):]
+
+		recordSize := headerSize + int(binary.BigEndian.Uint16(sent[3:]))
+		sent = sent[min(len(sent), recordSize):]
 	}
 	return true
 }
@@ -106,21 +108,25 @@ func (p *Proxy) Listen() error {
 	if p.listener != nil {
 		return nil
 	}
+
 	listener, err := net.Listen("tcp", p.Addr())
 	if err != nil {
 		return err
 	}
+
 	p.listener = listener
-	go func() {
-		for {
-			client, err := listener.Accept()
-			if err != nil {
-				return
-			}
-			go p.serve(client.(*net.TCPConn))
-		}
-	}()
+	go p.acceptConnections(listener)
 	return nil
+}
+
+func (p *Proxy) acceptConnections(listener net.Listener) {
+	for {
+		client, err := listener.Accept()
+		if err != nil {
+			return
+		}
+		go p.serve(client.(*net.TCPConn))
+	}
 }
 
 // Close refuses new connections and resets the open ones.
@@ -131,6 +137,7 @@ func (p *Proxy) Close() {
 		p.listener = nil
 	}
 	p.mu.Unlock()
+
 	p.ResetConnections()
 }
 
@@ -149,12 +156,14 @@ func (p *Proxy) Set(requests, responses Faults) {
 	p.mu.Lock()
 	wasDropping := p.faults[toServer].Drop || p.faults[toClient].Drop
 	for c := range p.connections {
-		c.broken = c.broken || wasDropping
+		c.isBroken = c.isBroken || wasDropping
 	}
+
 	p.faults = [2]Faults{toServer: requests, toClient: responses}
 	close(p.changed)
 	p.changed = make(chan struct{})
 	p.mu.Unlock()
+
 	if wasDropping {
 		p.ResetConnections()
 	}
@@ -165,6 +174,7 @@ func (p *Proxy) ResetConnections() {
 	p.mu.Lock()
 	connections := slices.Collect(maps.Keys(p.connections))
 	p.mu.Unlock()
+
 	for _, c := range connections {
 		c.reset()
 	}
@@ -176,13 +186,13 @@ func (p *Proxy) SilenceConnections() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for c := range p.connections {
-		c.broken = true
+		c.isBroken = true
 	}
 }
 
 // reset closes the connection at both ends without warning, like a router that has forgotten it.
 func (c *connection) reset() {
-	c.once.Do(func() {
+	c.resetOnce.Do(func() {
 		close(c.closed)
 		for _, socket := range []*net.TCPConn{c.client, c.server} {
 			_ = socket.SetLinger(0)
@@ -198,19 +208,22 @@ func (p *Proxy) serve(client *net.TCPConn) {
 		client.Close()
 		return
 	}
+
 	c := &connection{client: client, server: server.(*net.TCPConn), closed: make(chan struct{})}
 	p.mu.Lock()
 	p.connections[c] = struct{}{}
 	p.accepted++
-	closed := p.listener == nil
+	isProxyClosed := p.listener == nil
 	p.mu.Unlock()
-	if closed {
+	if isProxyClosed {
 		c.reset()
 	}
-	var both sync.WaitGroup
-	both.Go(func() { p.forward(c, toServer, c.client, c.server) })
-	both.Go(func() { p.forward(c, toClient, c.server, c.client) })
-	both.Wait()
+
+	var directions sync.WaitGroup
+	directions.Go(func() { p.forward(c, toServer, c.client, c.server) })
+	directions.Go(func() { p.forward(c, toClient, c.server, c.client) })
+	directions.Wait()
+
 	c.reset()
 	p.mu.Lock()
 	delete(p.connections, c)
@@ -226,47 +239,56 @@ type chunk struct {
 // forward copies one direction of a connection. It reads ahead, so that delays do not add up.
 func (p *Proxy) forward(c *connection, d direction, from, to *net.TCPConn) {
 	chunks := make(chan chunk, 64)
-	go func() {
-		defer close(chunks)
-		var start []byte
-		for {
-			buffer := make([]byte, 16<<10)
-			n, err := from.Read(buffer)
-			if n > 0 {
-				if d == toServer && (start == nil || c.inHandshake.Load()) {
-					start = append(start, buffer[:n]...)
-					c.inHandshake.Store(isHandshake(start))
-				}
-				chunks <- chunk{time.Now(), buffer[:n]}
-			}
-			if err != nil {
-				if !errors.Is(err, net.ErrClosed) {
-					chunks <- chunk{arrived: time.Now()}
-				}
-				return
-			}
-		}
-	}()
+	go c.readChunks(d, from, chunks)
+
 	var sent int64
-	ended := false
+	hasEnded := false
 	for next := range chunks {
-		faults, deliver := p.awaitDelivery(c, d, next.arrived)
-		if ended || !deliver {
+		faults, isDue := p.awaitDelivery(c, d, next.arrived)
+		if hasEnded || !isDue {
 			continue
 		}
+
 		bytes := next.bytes
-		ended = bytes == nil
+		hasEnded = bytes == nil
 		if left := faults.MaxBytes - sent; faults.MaxBytes > 0 && left <= int64(len(bytes)) {
-			bytes, ended = bytes[:max(0, left)], true
+			bytes = bytes[:max(0, left)]
+			hasEnded = true
 		}
 		sent += int64(len(bytes))
+
 		if len(bytes) > 0 {
 			if _, err := to.Write(bytes); err != nil {
 				c.reset()
 			}
 		}
-		if ended {
+		if hasEnded {
 			_ = to.CloseWrite()
+		}
+	}
+}
+
+// readChunks reads one direction until it ends, and notes whether a TLS handshake is in progress.
+func (c *connection) readChunks(d direction, from *net.TCPConn, chunks chan<- chunk) {
+	defer close(chunks)
+
+	var firstBytes []byte
+	for {
+		buffer := make([]byte, 16<<10)
+		n, err := from.Read(buffer)
+		if n > 0 {
+			if d == toServer && (firstBytes == nil || c.inHandshake.Load()) {
+				firstBytes = append(firstBytes, buffer[:n]...)
+				c.inHandshake.Store(isHandshake(firstBytes))
+			}
+			chunks <- chunk{time.Now(), buffer[:n]}
+		}
+
+		if err != nil {
+			if !errors.Is(err, net.ErrClosed) {
+				chunks <- chunk{arrived: time.Now()}
+			}
+			return
 		}
 	}
 }
@@ -277,19 +299,24 @@ func (p *Proxy) awaitDelivery(c *connection, d direction, arrived time.Time) (Fa
 	jitterShare := max(0, 2*rand.Float64()-1)
 	for {
 		p.mu.Lock()
-		faults, changed, broken := p.faults[d], p.changed, c.broken
+		faults, changed, isBroken := p.faults[d], p.changed, c.isBroken
 		p.mu.Unlock()
+
+		isHandshakeResponse := d == toClient && c.inHandshake.Load()
+		if isBroken || faults.Drop && !isHandshakeResponse {
+			return faults, false
+		}
+
 		delay := faults.Delay + time.Duration(jitterShare*float64(faults.Jitter))
 		var due <-chan time.Time
 		switch left := delay - time.Since(arrived); {
-		case broken, faults.Drop && (d == toServer || !c.inHandshake.Load()):
-			return faults, false
-		case faults.Hold:
+		case faults.Hold: // until the faults change
 		case left <= 0:
 			return faults, true
 		default:
 			due = time.After(left)
 		}
+
 		select {
 		case <-due:
 		case <-changed:
