@@ -14,6 +14,9 @@ const (
 	returnedDuringStep = "returned while"
 )
 
+// mayHaveFinished is a part of the server's reason for an unconfirmed job.
+const mayHaveFinished = "may have finished"
+
 func (h history) checkDeath() []finding {
 	if h.Mistake != "" && h.job.State == "done" {
 		return []finding{{7, violated, "a job is done in spite of its mistake", noStep}}

@@ -8,7 +8,8 @@ package main
 //   - oracle.go checks the promises,
 //   - waits.go adds waits and sleeps to these,
 //   - ledger.go adds money,
-//   - deaths.go demands a reason for each dead job, and
+//   - deaths.go demands a reason for each dead job,
+//   - cleanups.go follows the jobs that end badly, and
 //   - this file reports the findings.
 
 import (
@@ -238,11 +239,16 @@ func reduce(p plan, groups []findingGroup) plan {
 
 func (r trialResult) summary() string {
 	states := map[string]int{}
+	cleanedUp := 0
 	for _, h := range r.histories {
 		states[h.job.State]++
+		if h.job.Cleanup != nil && h.job.Cleanup.State == "done" {
+			cleanedUp++
+		}
 	}
 	undecided := len(r.histories) - states["done"] - states["dead"]
-	text := fmt.Sprintf("%d jobs done, %d dead, %d undecided", states["done"], states["dead"], undecided)
+	text := fmt.Sprintf("%d jobs done, %d dead (%d cleaned up), %d undecided",
+		states["done"], states["dead"], cleanedUp, undecided)
 
 	var longestStall time.Duration
 	for _, it := range r.histories[0].incidents {

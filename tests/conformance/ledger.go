@@ -27,7 +27,10 @@ func (f *firstRequest) replay(s handlerStep, now time.Duration) (response, value
 		}
 		return conflict, ""
 	}
+	return f.outcome()
+}
 
+func (f *firstRequest) outcome() (response, value string) {
 	if f.value == failedOutcome {
 		return declined, f.value
 	}

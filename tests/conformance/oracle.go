@@ -1,6 +1,6 @@
 package main
 
-// The oracle checks the history of a generated handler against the seven promises in README.md. It
+// The oracle checks the history of a generated handler against the eight promises in README.md. It
 // is a function of what the provider has recorded, the faults, and the job's final state.
 //
 // Promise 2 excuses a frozen worker, and a busy machine can freeze one at any time. So a finding
@@ -70,9 +70,13 @@ const (
 
 // jobStatus is a job as the HTTP API shows it.
 type jobStatus struct {
-	State, Reason, Result string
-	Steps                 []stepStatus
-	Attempts              []pastDelivery
+	ID, State, Reason, Result string
+	Steps                     []stepStatus
+	Attempts                  []pastDelivery
+	WaitingFor                []string `json:"waiting_for"`
+
+	Cleanup *jobStatus
+	Ended   struct{ ID, Cause string } // only in a cleanup
 }
 
 type stepStatus struct{ Name, State string }
@@ -124,6 +128,7 @@ type history struct {
 	events       []event
 	incidents    []incident
 	job          jobStatus
+	cleanup      *cleanupHistory // nil if the plan has no cleanups
 }
 
 type blame int
@@ -153,7 +158,7 @@ func (h history) check() []finding {
 		}
 		findings = slices.Concat(findings, h.checkOutcomes(step), h.checkRepeats(step), h.checkUnknown(step))
 	}
-	findings = slices.Concat(findings, h.checkLedger(), h.checkDeath())
+	findings = slices.Concat(findings, h.checkLedger(), h.checkDeath(), h.checkCleanup())
 	return slices.DeleteFunc(findings, func(f finding) bool { return f.blame == excused })
 }
 
@@ -510,6 +515,9 @@ func (h history) describe(step int) []string {
 	}
 	if end := cmp.Or(h.job.Result, h.job.Reason); end != "" {
 		lines = append(lines, fmt.Sprintf("it has ended with %.200s", end))
+	}
+	if h.cleanup != nil && h.job.Cleanup != nil {
+		lines = append(lines, h.cleanup.describe(noStep)...)
 	}
 	return lines
 }

@@ -17,6 +17,8 @@ type plan struct {
 	IsAsync  bool      `json:"async"` // for a client that has both threads and an event loop
 	Faults   []fault   `json:"faults"`
 	Handlers []handler `json:"handlers"`
+
+	HasCleanups bool `json:"cleanups"`
 }
 
 type millis int
@@ -61,6 +63,8 @@ type handler struct {
 
 	Cancels bool   `json:"cancels,omitempty"` // its join is a task group
 	Mistake string `json:"mistake,omitempty"` // a part of the error with which the job must die
+
+	Questions []question `json:"questions,omitempty"` // what its cleanup asks
 }
 
 func (h handler) hasJoin() bool {
@@ -140,6 +144,12 @@ func (p plan) check() error {
 			}
 			responses = append(responses, s.Responses...)
 		}
+		for _, q := range h.Questions {
+			if q.Step < 0 || q.Step >= len(h.Steps) || h.Steps[q.Step].Wait != nil {
+				return fmt.Errorf("%s: its cleanup asks about %d, which is not a step", h.Name, q.Step)
+			}
+			responses = append(responses, q.Then.Responses...)
+		}
 		for _, response := range responses {
 			if _, isKnown := statusOf[response]; !isKnown {
 				return fmt.Errorf("%s: unknown response %q", h.Name, response)
@@ -162,8 +172,9 @@ func (p plan) String() string {
 	for _, h := range p.Handlers {
 		handlers = append(handlers, show(h))
 	}
-	return fmt.Sprintf("{\"lease_ms\": %d, \"grace_ms\": %d, \"async\": %t, \"faults\": %s, \"handlers\": [\n %s\n]}",
-		p.Lease, p.Grace, p.IsAsync, show(p.Faults), strings.Join(handlers, ",\n "))
+	return fmt.Sprintf("{\"lease_ms\": %d, \"grace_ms\": %d, \"async\": %t, \"cleanups\": %t, "+
+		"\"faults\": %s, \"handlers\": [\n %s\n]}",
+		p.Lease, p.Grace, p.IsAsync, p.HasCleanups, show(p.Faults), strings.Join(handlers, ",\n "))
 }
 
 // ---- From a seed ----
@@ -187,7 +198,7 @@ func generate(seed uint64, kinds []string) plan {
 	first := kinds[seed%round]
 	g.addFault(first)
 	if seed < round {
-		return g.plan
+		return g.withCleanups()
 	}
 
 	// Every other kind of first fault is asynchronous, and they swap in the next round.
@@ -199,7 +210,12 @@ func generate(seed uint64, kinds []string) plan {
 			g.addFault(kind)
 		}
 	}
-	return g.plan
+
+	// Some seeds keep a worker with one queue, and dead jobs that a late success can always finish.
+	if seed%4 == 2 {
+		return g.plan
+	}
+	return g.withCleanups()
 }
 
 func pick[T any](g generator, choices ...T) T { return choices[g.IntN(len(choices))] }

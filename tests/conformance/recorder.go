@@ -60,22 +60,33 @@ func (r *recorder) progress() (reached int) {
 
 // payload translates a handler for a driver.
 func (p plan) payload(index int) string {
-	url := func(step int, kind string) string { return fmt.Sprintf("$delivery/%d/%d/%s", index, step, kind) }
-	fieldsOf := func(w work, step int, kind string) map[string]any {
-		fields := map[string]any{"url": url(step, kind)}
-		if w.Enqueues {
-			fields["enqueue"] = fmt.Sprintf("mail-%d-%s-%d", index, kind, step)
-		}
-		return fields
-	}
-
 	h := p.Handlers[index]
-	var entries []object
+	return show(object{
+		"effect":  h.Effect.fields(index, 0, startEvent),
+		"steps":   h.arrange(p.entries(h, index)),
+		"cleanup": p.cleanupPayload(index),
+	})
+}
+
+func providerURL(index, step int, kind string) string {
+	return fmt.Sprintf("$delivery/%d/%d/%s", index, step, kind)
+}
+
+func (w work) fields(index, step int, kind string) object {
+	fields := object{"url": providerURL(index, step, kind)}
+	if w.Enqueues {
+		fields["enqueue"] = fmt.Sprintf("mail-%d-%s-%d", index, kind, step)
+	}
+	return fields
+}
+
+// entries translates each step of the handler with this index.
+func (p plan) entries(h handler, index int) (entries []object) {
 	for i, s := range h.Steps {
 		var fields object
 		switch {
 		case s.Wait == nil:
-			fields = fieldsOf(s.work, i, runEvent)
+			fields = s.work.fields(index, i, runEvent)
 			fields["ttl_ms"] = p.stepLease()
 		case s.Wait.IsSleep:
 			fields = object{"sleep_ms": s.Wait.Timeout}
@@ -84,7 +95,7 @@ func (p plan) payload(index int) string {
 		}
 
 		fields["name"] = strconv.Itoa(i)
-		fields["seen"] = url(i, seenEvent) + "?outcome="
+		fields["seen"] = providerURL(index, i, seenEvent) + "?outcome="
 		fields["catch"] = s.Catch
 		fields["beside"] = s.Beside
 		fields["cancellable"] = s.Cancellable
@@ -95,13 +106,13 @@ func (p plan) payload(index int) string {
 			fields["retry_ms"] = s.Retry
 		}
 		if s.Policy == "settle" {
-			fields["settle"] = url(i, settleEvent)
+			fields["settle"] = providerURL(index, i, settleEvent)
 		} else if s.Policy != "" {
 			fields["on_unknown"] = s.Policy
 		}
 		entries = append(entries, fields)
 	}
-	return show(object{"effect": fieldsOf(h.Effect, 0, startEvent), "steps": h.arrange(entries)})
+	return entries
 }
 
 // arrange puts the entries of a handler's steps into their join and their `try`.
@@ -187,7 +198,7 @@ func (r *recorder) record(index int, e *event) (takes millis) {
 	case e.kind == runEvent:
 		e.response, e.value = first.replay(h.Steps[e.step], e.at)
 	case e.kind == settleEvent && first != nil:
-		e.response, e.value = first.replay(h.Steps[e.step], e.at)
+		e.response, e.value = first.outcome()
 	}
 
 	r.events[index] = append(r.events[index], *e)

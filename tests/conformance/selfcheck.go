@@ -132,6 +132,12 @@ var generatedBugs = []struct {
 	{bug{description: "a wait may stand anywhere", file: "_jobs/attempt.py",
 		from: "self._refuse_if_misplaced(wait)", to: "pass"},
 		"promise 7: a job is done in spite of its mistake"},
+	{bug{description: "a mistake counts as a rejection", file: "_jobs/reports.py",
+		from: `body["mistake"] = True`, to: "pass"},
+		"promise 8: a mistake has started a cleanup"},
+	{bug{description: "a cleanup takes an unknown outcome for no effect", file: "_jobs/cleanup.py",
+		from: `reply["outcome"] == "no-effect"`, to: "True"},
+		"promise 8: a cleanup has missed a charge"},
 }
 
 // selfcheckGenerated runs the same handlers without a bug, and then with each one.

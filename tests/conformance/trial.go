@@ -27,7 +27,7 @@ type trial struct {
 	providerURL string
 	workers     []*worker
 	newest      int // the worker that was last put to work; those after it are spares
-	cleanups    []func()
+	closers     []func()
 
 	mu        sync.Mutex
 	incidents []incident
@@ -82,11 +82,11 @@ func runTrial(binary string, client client, p plan) (result trialResult, _ error
 	return t.collect(jobs)
 }
 
-func (t *trial) onClose(cleanup func()) { t.cleanups = append(t.cleanups, cleanup) }
+func (t *trial) onClose(closer func()) { t.closers = append(t.closers, closer) }
 
 func (t *trial) close() {
-	for _, cleanup := range slices.Backward(t.cleanups) {
-		cleanup()
+	for _, closer := range slices.Backward(t.closers) {
+		closer()
 	}
 }
 
@@ -146,8 +146,24 @@ func (t *trial) startServers(binary string) error {
 			return err
 		}
 	}
+	return t.createQueues()
+}
+
+func (t *trial) createQueues() error {
 	settings := object{"backoff_first_ms": 100, "backoff_max_ms": 500, "jitter": false}
-	return t.call("queues:configure", object{"queue": generatedQueue, "settings": settings}, nil)
+	if err := t.configure(generatedQueue, settings); err != nil || !t.HasCleanups {
+		return err
+	}
+
+	settings["max_attempts"] = cleanupAttempts
+	if err := t.configure(cleanupQueue, settings); err != nil {
+		return err
+	}
+	return t.configure(generatedQueue, object{"cleanup": cleanupQueue})
+}
+
+func (t *trial) configure(queue string, settings object) error {
+	return t.call("queues:configure", object{"queue": queue, "settings": settings}, nil)
 }
 
 // startStore uses a real database, so that its outage reaches a client over any protocol.
@@ -222,7 +238,7 @@ func (t *trial) startWorkers(client client) error {
 		t.workers = append(t.workers, &worker{driver: driver, network: network})
 	}
 
-	t.recorder = newRecorder(t.Handlers)
+	t.recorder = newRecorder(t.allHandlers())
 	provider := httptest.NewServer(t.recorder)
 	t.providerURL = provider.URL
 	t.onClose(func() { provider.Config.Close() })
@@ -236,14 +252,18 @@ func (t *trial) putToWork(index int) error {
 	t.newest = index
 	t.watchForStalls(index, func() { _ = w.ready() })
 
-	replies, err := w.call(object{"call": "work.generated", "args": object{
+	args := object{
 		"queue":         generatedQueue,
 		"url":           fmt.Sprint(t.providerURL, "/", index),
 		"concurrency":   len(t.Handlers),
 		"visibility_ms": t.Lease,
 		"grace_ms":      t.Grace,
 		"async":         t.IsAsync,
-	}})
+	}
+	if t.HasCleanups {
+		args["cleanup_queue"] = cleanupQueue
+	}
+	replies, err := w.call(object{"call": "work.generated", "args": args})
 	if err != nil {
 		return err
 	}
@@ -268,12 +288,17 @@ func (t *trial) enqueue() (ids []string, _ error) {
 		jobs = append(jobs, object{"payload": t.payload(i), "delay_ms": h.Delay, "max_attempts": h.MaxAttempts})
 	}
 
-	var reply struct{ Jobs []struct{ ID string } }
-	err := t.call("queues:enqueue", object{"queue": generatedQueue, "jobs": jobs}, &reply)
-	for _, job := range reply.Jobs {
-		ids = append(ids, job.ID)
+	const batchMax = 100
+	for batch := range slices.Chunk(jobs, batchMax) {
+		var reply struct{ Jobs []struct{ ID string } }
+		if err := t.call("queues:enqueue", object{"queue": generatedQueue, "jobs": batch}, &reply); err != nil {
+			return nil, err
+		}
+		for _, job := range reply.Jobs {
+			ids = append(ids, job.ID)
+		}
 	}
-	return ids, err
+	return ids, nil
 }
 
 // ---- Faults ----
@@ -406,12 +431,12 @@ func (t *trial) awaitRest(ids []string) ([]jobStatus, error) {
 			pauses, progress = 0, now
 		}
 
-		var reply struct{ Job jobStatus }
-		if err := t.call("jobs/"+ids[i], nil, &reply); err != nil {
+		job, isAtRest, err := t.readJob(ids[i])
+		if err != nil {
 			return nil, fmt.Errorf("%w\n%s", err, t.cluster.members.Output())
 		}
-		if reply.Job.isAtRest() || pauses == pausesMax {
-			jobs[i] = reply.Job
+		if isAtRest || pauses == pausesMax {
+			jobs[i] = job
 			i++
 		} else {
 			time.Sleep(pause)
@@ -454,7 +479,11 @@ func (t *trial) collect(jobs []jobStatus) (result trialResult, _ error) {
 	if !hasStarted {
 		return result, fmt.Errorf("no handler has reached the provider:\n%s", t.workers[0].lastWords())
 	}
-	return result, nil
+
+	if t.HasCleanups {
+		err = t.collectCleanups(result.histories)
+	}
+	return result, err
 }
 
 func (t *trial) countCompensations() (int, error) {
