@@ -163,7 +163,10 @@ def test_protected_work_outlasts_its_leases(
             attempt.check()
 
         async with tenure.AsyncClient() as other:
-            await (job.step if is_step else other.once)(name, charge, ttl=LONG)
+            if is_step:
+                await job.step(name, charge, ttl=LONG)
+            else:
+                await other.once(name, charge, ttl=LONG)
             job.check()
 
     assert deliver(client, name, handle, is_async=True)["state"] == "done"

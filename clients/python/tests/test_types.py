@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from typing import TYPE_CHECKING, Any, List, Optional, Tuple
+from typing import TYPE_CHECKING, Any, Optional, Tuple
 
 import tenure
 from tenure._once.signatures import OnceOptions
@@ -20,6 +20,12 @@ if TYPE_CHECKING:
     def blocking_pair(attempt: tenure.Attempt) -> Tuple[int, str]:
         return 1, "a"
 
+    def parse(attempt: tenure.Attempt) -> Any:
+        return {}
+
+    def unstorable(attempt: tenure.Attempt) -> object:
+        return object()
+
     async def steps(job: tenure.Job, untyped: Any) -> None:
         assert_type(job.step("a", lambda step: step.effect_key), str)
         assert_type(job.step("b", lambda step: len(job.text), on_unknown="skip"), Optional[int])
@@ -27,22 +33,25 @@ if TYPE_CHECKING:
         assert_type(await job.step("d", count, on_unknown="skip"), Optional[int])
         job.step("e", lambda step: untyped())
         await job.step("f", lambda step: untyped())
-        assert_type(job.step("g", blocking_pair), List[Any])
-        assert_type(await job.step("h", pair, on_unknown="skip"), Optional[List[Any]])
+        assert_type(job.step("g", blocking_pair), Tuple[int, str])
+        assert_type(await job.step("h", pair, on_unknown="skip"), Optional[Tuple[int, str]])
+        assert_type(job.step("i", parse), Any)
 
     def blocking_once(client: tenure.Client, untyped: Any) -> None:
         assert_type(client.once("a", lambda attempt: attempt.number), tenure.Once[int])
         assert_type(tenure.once("b", lambda attempt: attempt.effect_key, ttl=5).result, str)
         assert_type(tenure.once("c", lambda it: it.number, on_unknown="skip").result, Optional[int])
-        assert_type(client.once("d", blocking_pair).result, List[Any])
+        assert_type(client.once("d", blocking_pair).result, Tuple[int, str])
         assert_type(client.once("e", lambda _: untyped()).result, Any)
+        assert_type(client.once("f", parse).result, Any)
 
     async def awaiting_once(client: tenure.AsyncClient) -> None:
         assert_type(await client.once("a", count), tenure.Once[int])
         assert_type(await client.once("b", lambda attempt: count(attempt)), tenure.Once[int])
         assert_type(await client.once("c", lambda attempt: attempt.number), tenure.Once[int])
         assert_type(await client.once("d", count, on_unknown="skip"), tenure.Once[Optional[int]])
-        assert_type(await client.once("e", pair), tenure.Once[List[Any]])
+        assert_type(await client.once("e", pair), tenure.Once[Tuple[int, str]])
+        assert_type(await client.once("f", unstorable), tenure.Once[object])
 
     async def decorators(attempt: tenure.Attempt) -> None:
         @tenure.idempotent()

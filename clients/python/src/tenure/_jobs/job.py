@@ -16,10 +16,9 @@ from typing import (
     Callable,
     Coroutine,
     Dict,
-    List,
     Literal,
+    NoReturn,
     Optional,
-    Tuple,
     TypedDict,
     TypeVar,
     overload,
@@ -134,27 +133,17 @@ class Job:
         """The payload, read as JSON."""
         return json.loads(self.payload)
 
-    # As for `once`, the types follow the stored form: see `_once/signatures.py`.
+    # The first overload catches work that returns `Any`, which Pyright would take for async work.
 
     @overload
     def step(
         self,
         name: str,
-        work: Callable[[Attempt], Awaitable[Tuple[Any, ...]]],
+        work: Callable[[Attempt], NoReturn],
         *,
-        on_unknown: Literal["ask", "retry"] = ...,
+        on_unknown: Literal["ask", "retry", "skip"] = ...,
         **options: Unpack[StepOptions],
-    ) -> Coroutine[Any, Any, List[Any]]: ...
-
-    @overload
-    def step(
-        self,
-        name: str,
-        work: Callable[[Attempt], Awaitable[Tuple[Any, ...]]],
-        *,
-        on_unknown: Literal["skip"],
-        **options: Unpack[StepOptions],
-    ) -> Coroutine[Any, Any, Optional[List[Any]]]: ...
+    ) -> Any: ...
 
     @overload
     def step(
@@ -175,26 +164,6 @@ class Job:
         on_unknown: Literal["skip"],
         **options: Unpack[StepOptions],
     ) -> Coroutine[Any, Any, Optional[T]]: ...
-
-    @overload
-    def step(
-        self,
-        name: str,
-        work: Callable[[Attempt], Tuple[Any, ...]],
-        *,
-        on_unknown: Literal["ask", "retry"] = ...,
-        **options: Unpack[StepOptions],
-    ) -> List[Any]: ...
-
-    @overload
-    def step(
-        self,
-        name: str,
-        work: Callable[[Attempt], Tuple[Any, ...]],
-        *,
-        on_unknown: Literal["skip"],
-        **options: Unpack[StepOptions],
-    ) -> Optional[List[Any]]: ...
 
     @overload
     def step(

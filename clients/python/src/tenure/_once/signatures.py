@@ -1,8 +1,8 @@
-"""The static types of `once`, which follow the stored form of a result.
+"""The static types of `once`.
 
-A result has the type that the work returns, except that a tuple becomes a list, and that `skip` may
-give `None`. Python's types cannot express the other differences: JSON also changes nested tuples,
-subclasses and the keys of a dict, and `settle` or an operator can store any value.
+A result has the type that the work returns, except that `skip` may give `None`. The types do not
+show that JSON changes tuples, subclasses and the keys of a dict, or that `settle` or an operator
+can store any value. An overload for tuples would also match work that returns `Any`.
 """
 
 from __future__ import annotations
@@ -13,13 +13,9 @@ from typing import (
     Awaitable,
     Callable,
     Coroutine,
-    List,
     Literal,
-    Mapping,
     Optional,
     Protocol,
-    Sequence,
-    Tuple,
     TypedDict,
     TypeVar,
     Union,
@@ -35,8 +31,6 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 T = TypeVar("T")
-# Excludes coroutines. If a lambda matches two overloads, mypy gives its result the type `Any`.
-Storable = TypeVar("Storable", bound=Union[float, Sequence[Any], Mapping[Any, Any], None])
 
 
 class OnceOptions(TypedDict, total=False):
@@ -51,26 +45,6 @@ class OnceOptions(TypedDict, total=False):
 
 class BlockingOnce(Protocol):
     """The type of `Client.once` and `tenure.once`."""
-
-    @overload
-    def __call__(
-        self,
-        key: Key,
-        work: Callable[[Attempt], Tuple[Any, ...]],
-        *,
-        on_unknown: Literal["ask", "retry"] = ...,
-        **options: Unpack[OnceOptions],
-    ) -> Once[List[Any]]: ...
-
-    @overload
-    def __call__(
-        self,
-        key: Key,
-        work: Callable[[Attempt], Tuple[Any, ...]],
-        *,
-        on_unknown: Literal["skip"],
-        **options: Unpack[OnceOptions],
-    ) -> Once[Optional[List[Any]]]: ...
 
     @overload
     def __call__(
@@ -94,27 +68,10 @@ class BlockingOnce(Protocol):
 
 
 class AwaitingOnce(Protocol):
-    """The type of `AsyncClient.once`, whose work may be async or not."""
+    """The type of `AsyncClient.once`, whose work may be async or not.
 
-    @overload
-    def __call__(
-        self,
-        key: Key,
-        work: Callable[[Attempt], Awaitable[Tuple[Any, ...]]],
-        *,
-        on_unknown: Literal["ask", "retry"] = ...,
-        **options: Unpack[OnceOptions],
-    ) -> Coroutine[Any, Any, Once[List[Any]]]: ...
-
-    @overload
-    def __call__(
-        self,
-        key: Key,
-        work: Callable[[Attempt], Awaitable[Tuple[Any, ...]]],
-        *,
-        on_unknown: Literal["skip"],
-        **options: Unpack[OnceOptions],
-    ) -> Coroutine[Any, Any, Once[Optional[List[Any]]]]: ...
+    With a plain `T` in place of the unions, mypy gives the result of a lambda the type `Any`.
+    """
 
     @overload
     def __call__(
@@ -140,38 +97,18 @@ class AwaitingOnce(Protocol):
     def __call__(
         self,
         key: Key,
-        work: Callable[[Attempt], Tuple[Any, ...]],
+        work: Callable[[Attempt], Union[Awaitable[T], T]],
         *,
         on_unknown: Literal["ask", "retry"] = ...,
         **options: Unpack[OnceOptions],
-    ) -> Coroutine[Any, Any, Once[List[Any]]]: ...
+    ) -> Coroutine[Any, Any, Once[T]]: ...
 
     @overload
     def __call__(
         self,
         key: Key,
-        work: Callable[[Attempt], Tuple[Any, ...]],
+        work: Callable[[Attempt], Union[Awaitable[T], T]],
         *,
         on_unknown: Literal["skip"],
         **options: Unpack[OnceOptions],
-    ) -> Coroutine[Any, Any, Once[Optional[List[Any]]]]: ...
-
-    @overload
-    def __call__(
-        self,
-        key: Key,
-        work: Callable[[Attempt], Storable],
-        *,
-        on_unknown: Literal["ask", "retry"] = ...,
-        **options: Unpack[OnceOptions],
-    ) -> Coroutine[Any, Any, Once[Storable]]: ...
-
-    @overload
-    def __call__(
-        self,
-        key: Key,
-        work: Callable[[Attempt], Storable],
-        *,
-        on_unknown: Literal["skip"],
-        **options: Unpack[OnceOptions],
-    ) -> Coroutine[Any, Any, Once[Optional[Storable]]]: ...
+    ) -> Coroutine[Any, Any, Once[Optional[T]]]: ...
