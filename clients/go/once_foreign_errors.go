@@ -7,8 +7,7 @@ package tenure
 //
 // "Nothing was done" and a stored failure need a positive sign: a public type or status, or the
 // program's own declaration. Messages and unexported fields mostly cast doubt on such a sign. A
-// library may rename them, so unexported fields are searched by value, and public codes are read
-// where they exist.
+// number counts as a status only if its field's name or type says so, because it may be an amount.
 
 import (
 	"cmp"
@@ -90,8 +89,13 @@ func panicText(value any) string {
 var earlierTry = regexp.MustCompile(`context (deadline exceeded|canceled)|i/o timeout|\bEOF\b|` +
 	`connection reset|broken pipe|giving up after`)
 
-// severalTries matches the usual words of a wrapper that has retried, in any sentence.
-var severalTries = regexp.MustCompile(`(?i)(^|\s)((attempts|tries|retries|retried)\b|attempt\(s\))`)
+// severalTries matches the message of a wrapper that has counted more than one try.
+var severalTries = regexp.MustCompile(`(?i)` + strings.Join([]string{
+	`\b([2-9]|[1-9]\d+) (failed )?(attempts\b|attempt\(s\)|tries\b)`,
+	`\b(attempts|tries)[,:= ]+([2-9]|[1-9]\d+)\b`,
+	// One retry makes two tries.
+	`\b[1-9]\d* retries\b|\bafter 1 retry\b|\bretried [1-9]\d* time`,
+}, "|"))
 
 // showsNoEffect reports whether all causes of an error are marked, or with orRefused, are refusals.
 // errors.Is is satisfied with one of several causes, and looks into Tenure's own errors.
@@ -288,31 +292,28 @@ func possibleStatusesOf(err error) []int {
 	return statuses
 }
 
-// mayHideStatus reports whether an error without a public status has an unexported field that could
-// hold another status than the expected one. Names do not count, because they may change.
+// These match the names of the fields and types that hold a status or a response.
+var (
+	statusName   = regexp.MustCompile(`(?i)status(code)?$|^(http|err|error|resp|response)?code$`)
+	responseName = regexp.MustCompile(`(?i)resp(onse)?$`)
+)
+
+// mayHideStatus reports whether an error without a public status has another status than the
+// expected one in an unexported field, or in a response.
 func mayHideStatus(err error, expected int) bool {
 	if statusOf(err) != 0 {
 		return false
 	}
-	isOtherStatus := func(field reflect.Value) bool {
-		number := integerIn(field)
-		return !field.CanInterface() && number >= 300 && number < 600 && number != expected
+
+	statuses := fieldsNamed(reflect.ValueOf(err), statusName)
+	for _, response := range fieldsNamed(reflect.ValueOf(err), responseName) {
+		statuses = append(statuses, fieldsNamed(response, statusName)...)
 	}
 
-	for _, field := range fieldsIn(reflect.ValueOf(err)) {
-		if isOtherStatus(field) {
-			return true
-		}
-		if field.Type().Implements(ErrorType[error]()) { // a cause is judged by itself
-			continue
-		}
-		for _, inner := range fieldsIn(field) { // such as those of a response
-			if isOtherStatus(inner) {
-				return true
-			}
-		}
-	}
-	return false
+	return slices.ContainsFunc(statuses, func(field reflect.Value) bool {
+		status := integerIn(field)
+		return !field.CanInterface() && status >= 300 && status < 600 && status != expected
+	})
 }
 
 // flatten returns an error and everything that it wraps, the outermost first.
@@ -412,6 +413,18 @@ func fieldsIn(object reflect.Value) map[string]reflect.Value {
 		}
 	}
 	return fields
+}
+
+// fieldsNamed returns the fields of a struct whose name, or whose type's name, matches a pattern.
+func fieldsNamed(object reflect.Value, pattern *regexp.Regexp) []reflect.Value {
+	var matches []reflect.Value
+	for name, field := range fieldsIn(object) {
+		value := concrete(field)
+		if value.IsValid() && (pattern.MatchString(name) || pattern.MatchString(value.Type().Name())) {
+			matches = append(matches, value)
+		}
+	}
+	return matches
 }
 
 // integerIn returns the integer that a value holds or points to, or 0.

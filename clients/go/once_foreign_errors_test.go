@@ -11,11 +11,22 @@ import (
 // renamedError is a library's error after a release that has renamed its unexported fields.
 type renamedError struct {
 	error
-	sc  int
+	sc  replyStatus
 	raw *http.Response
 }
 
 func (e renamedError) Unwrap() error { return e.error }
+
+type replyStatus int
+
+// detailedError has a status, and other numbers that may look like one.
+type detailedError struct {
+	error
+	status, cents, port, areaCode int
+	response                      struct{ cents int }
+}
+
+func (e detailedError) Unwrap() error { return e.error }
 
 // rewordedError is a gRPC error whose message no longer names its code.
 type rewordedError string
@@ -36,7 +47,6 @@ func TestChangedInternalsDoNotShowThatNothingWasDone(t *testing.T) {
 		renamedError{error: refused, raw: &http.Response{StatusCode: 303}},
 		renamedError{error: errProbe, sc: 429},
 		fmt.Errorf("stopped after 3 attempt(s): %w", refused),
-		fmt.Errorf("no retries left: %w", refused),
 		&net.OpError{Op: "connect", Err: syscall.ECONNREFUSED},
 	} {
 		if nothingWasDone(RetryableIfRefused(err)) {
@@ -58,6 +68,51 @@ func TestChangedInternalsDoNotProveThatAnEarlierAttemptHasFailed(t *testing.T) {
 	} {
 		if got := o.coversEarlierAttempts(err); got != want {
 			t.Errorf("%#v gives %v", err, got)
+		}
+	}
+}
+
+func TestANumberIsAStatusOnlyIfItsFieldSaysSo(t *testing.T) {
+	refused := &net.OpError{Op: "dial", Err: syscall.ECONNREFUSED}
+	o, err := collectWorkOptions([]OnceOption{FailsWith(ErrorType[detailedError]())})
+	check(t, err)
+
+	for err, want := range map[detailedError]bool{
+		{cents: 499}:                         true,
+		{cents: 999}:                         true,
+		{port: 443}:                          true,
+		{areaCode: 415}:                      true,
+		{response: struct{ cents int }{499}}: true,
+		{status: 499}:                        false,
+	} {
+		err.error = refused
+		if got := nothingWasDone(RetryableIfRefused(err)); got != want {
+			t.Errorf("as a refusal, %#v gives %v", err, got)
+		}
+
+		err.error = errProbe
+		if got := o.coversEarlierAttempts(err); got != want {
+			t.Errorf("as a decline, %#v gives %v", err, got)
+		}
+	}
+}
+
+func TestOnlyACountOfSeveralTriesCastsDoubtOnARefusal(t *testing.T) {
+	refused := &net.OpError{Op: "dial", Err: syscall.ECONNREFUSED}
+
+	for text, want := range map[string]bool{
+		"charge failed, will be retried":         true,
+		"failed after 1 attempts":                true,
+		"failed after 0 retries":                 true,
+		"exceeded maximum number of attempts, 1": true,
+		"exceeded maximum number of attempts, 3": false,
+		"failed after 2 attempts":                false,
+		"failed after 11 tries":                  false,
+		"failed after 1 retry":                   false,
+	} {
+		err := fmt.Errorf("%s: %w", text, refused)
+		if got := nothingWasDone(RetryableIfRefused(err)); got != want {
+			t.Errorf("%q gives %v", text, got)
 		}
 	}
 }
