@@ -19,13 +19,23 @@ test("an HTTP client that has renamed its count of redirects proves nothing", ()
   const errorsWith = (suffix: string) => [
     { isAxiosError: true, code: "ECONNREFUSED", request: { [`_redirectCount${suffix}`]: 0 } },
     { ...axios, request: { [`_redirectable${suffix}`]: { _redirectCount: 0 } } },
-    { code: "ECONNREFUSED", timings: {}, request: { [`redirectUrls${suffix}`]: [] } },
+    { code: "ECONNREFUSED", timings: {}, request: { retryCount: 0, [`redirectUrls${suffix}`]: [] } },
     { status: 429, response: { clientError: true, [`redirects${suffix}`]: [] } },
   ];
 
   for (const error of errorsWith("")) assert(isRefused(error), inspect(error));
   for (const error of errorsWith("Renamed")) assert(!isRefused(error), inspect(error));
   assert(isRefused({ ...axios, request: {}, config: { maxRedirects: 0 } }));
+});
+
+test("an error of got must show that no retry has emptied its list of redirects", () => {
+  for (const refusal of [{ code: "ECONNREFUSED" }, { response: { statusCode: 429 } }]) {
+    const errorWith = (count: object) => ({ ...refusal, timings: {}, request: { redirectUrls: [], ...count } });
+
+    assert(isRefused(errorWith({ retryCount: 0 })));
+    assert(!isRefused(errorWith({ retryCount: 2 })));
+    assert(!isRefused(errorWith({ renamedCount: 0 })));
+  }
 });
 
 test("the refusal of one recipient proves nothing, even if Nodemailer renames that field", () => {

@@ -112,9 +112,12 @@ function mayBeRedirected(error: any): boolean {
   const privateCount = (request?._redirectable ?? request)?._redirectCount;
   if (response?.redirected === true || privateCount > 0 || urls?.length > 0) return true;
 
+  // Each retry of got begins a new list of redirects, and it retries the GET after a 303.
+  const isGot = request !== undefined && "timings" in error;
+  if (isGot && request?.retryCount !== 0) return true;
+
   // A library that is known to count its redirects must show that there were none.
   const isAxios = error.isAxiosError === true;
-  const isGot = request !== undefined && "timings" in error;
   const isSuperagent = typeof response?.clientError === "boolean";
   const showsNone = privateCount === 0 || urls?.length === 0 || config?.maxRedirects === 0;
   return (isAxios || isGot || isSuperagent) && !showsNone;
