@@ -336,6 +336,8 @@ fn next_action(job: &v1::Job) -> Option<String> {
     }
 
     Some(match &*job.state {
+        // A cleanup waits for the handler or a step of its job, and should not be hurried.
+        "scheduled" if job.ended.is_some() => return None,
         "snoozed" if !job.waiting_for.is_empty() => return None,
         "scheduled" | "backoff" | "snoozed" | "sleeping" => {
             format!("`{tenure} job run-now {id}` ends the pause")
@@ -366,7 +368,11 @@ fn next_action_after_cleanup(job: &v1::Job, cleanup: &v1::JobCleanup) -> Option<
     let tenure = command_prefix();
     let needs_person = has_succeeded_too_late(job) || cleanup.state == "cancelled";
     match &*cleanup.state {
-        _ if needs_person && job.state == "dead" => Some(format!(
+        "dead" if has_succeeded_too_late(job) => Some(format!(
+            "its cleanup was stopped: check `{tenure} job get {}`, and then cancel or retry that",
+            cleanup.id
+        )),
+        "done" | "cancelled" if needs_person && job.state == "dead" => Some(format!(
             "put its effects right by hand, and then dismiss it with `{tenure} job cancel {}`",
             job.id
         )),

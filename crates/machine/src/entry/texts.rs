@@ -52,6 +52,7 @@ frozen! {
     VALUE_UNREAD = "its handler returned without reading a value that it had waited for";
     HANDLER_MISTAKE = "its handler needs a fix, so it gets no cleanup and can be retried";
     SUCCEEDED_TOO_LATE = "it succeeded too late to stop its cleanup: check the effects of both";
+    CLEANUP_STOPPED = "its job has succeeded after all: check before you retry it";
     STEP_DELETED = "its record was deleted";
 }
 
@@ -150,7 +151,7 @@ mod tests {
         let digest = format!("{:x}", Sha256::digest(FROZEN.join("\n")));
         assert_eq!(
             &digest[..16],
-            "b729a608efdc8bf4",
+            "8720308c3b5fd34c",
             "add a new text, and use it from a new cluster version"
         );
     }

@@ -687,6 +687,12 @@ impl Rule for v1::IdempotencyReconcileRequest {
                 let reason = format!("it was already decided that `{name}` may be tried again");
                 return conflict(reason);
             }
+            RecordState::Open(open) if commit.may_have_been_read_as_no_effect(open) => {
+                let step = record.title(name);
+                return conflict(format!(
+                    "a cleanup already relies on {step} having had no effect"
+                ));
+            }
             RecordState::Open(open) => Some((**open).clone()),
             // A job cannot continue without the value of its step, so an operator may supply it.
             RecordState::Done(done) if is_step(&key) && lacks_value(done) => None,
@@ -1596,9 +1602,16 @@ impl Commit<'_> {
             });
         }
 
+        let record = match self.attempt_of(key, name, attempt) {
+            Ok((record, _)) => record,
+            Err(fenced) if outcome == Outcome::Completed => {
+                self.accept_late_step(key, attempt).ok_or(fenced)?
+            }
+            Err(fenced) => return Err(fenced),
+        };
+
         // A job cannot continue without the value of its step, so that may use the memory's
         // reserve.
-        let (record, _) = self.attempt_of(key, name, attempt)?;
         let tier = if is_step(key) { Tier::Request } else { Tier::Data };
         let stripped = self.strip_body_if_full(&record, result, tier);
         let lacks_body = stripped.is_some() || result.not_retained.is_some();

@@ -223,24 +223,86 @@ fn a_late_success_withdraws_a_cleanup_that_was_never_delivered() {
 }
 
 #[test]
-fn a_success_after_the_delivery_of_the_cleanup_stays_a_problem() {
-    let (mut before, job) = running_job();
-    before.apply(LEASES_MS, Vec::new());
-    let cleanup = only_cleanup(&mut before);
+fn a_success_after_the_delivery_of_the_cleanup_stops_it_and_stays_a_problem() {
+    let (mut running, job) = running_job();
+    running.apply(LEASES_MS, Vec::new());
+    let mut restored = running.fork();
+    restored.machine.restore(Revision(1 << 30), None).unwrap();
+    let cleanup = only_cleanup(&mut running);
+    let mut done = running.fork();
+    ack(&mut done, &cleanup);
 
-    for [first, second] in [[&job, &cleanup], [&cleanup, &job]] {
-        let mut log = before.fork();
-        ack(&mut log, first);
-        ack(&mut log, second);
+    for (mut log, dead_cleanups) in [(running, 1), (restored, 1), (done, 0)] {
+        ack(&mut log, &job);
 
-        assert_eq!(jobs_in(&log, "dead"), 1);
+        assert_eq!(jobs_in(&log, "dead"), 1 + dead_cleanups);
         assert!(read(&log).unwrap().reason.contains("too late"));
+        assert!(begin_with(&mut log, &cleanup, "refund", OnUnknown::Retry).is_err());
         assert_final(&mut log);
 
         cancel(&mut log);
-        assert_eq!(jobs_in(&log, "dead"), 0);
+        assert_eq!(jobs_in(&log, "dead"), dead_cleanups);
         assert_eq!(receive(&mut log, "cleanups"), []);
     }
+}
+
+#[test]
+fn only_its_own_late_result_overrules_that_a_step_had_no_effect() {
+    let (mut running, job) = running_job();
+    let attempt = begin_charge(&mut running, &job);
+    running.apply(LEASES_MS, Vec::new());
+    running.apply(1_000, Vec::new());
+    let cleanup = only_cleanup(&mut running);
+    ask(&mut running, &cleanup, Some(Decision::Release(true)));
+    let mut done = running.fork();
+    ack(&mut done, &cleanup);
+
+    for mut log in [running, done] {
+        let paid = Decision::Complete(Default::default());
+        let second_opinion = of_step!(IdempotencyReconcileRequest, job, "charge", decision: paid);
+        assert!(call(&mut log, second_opinion).unwrap_err().contains("Conflict"));
+
+        log.run(of_step!(IdempotencyCompleteRequest, job, "charge", attempt: attempt));
+        let reported = read(&log).unwrap();
+        assert!(reported.reason.contains("too late"));
+        assert_eq!(reported.steps[0].state, "completed");
+    }
+}
+
+#[test]
+fn a_cleanup_gives_an_abandoned_handler_time_to_succeed() {
+    let (mut log, job) = running_job();
+
+    log.run(v1::NackRequest { abandoned: true, ..nack(&job) });
+    assert_eq!(receive(&mut log, "cleanups"), []);
+
+    log.apply(LEASES_MS, Vec::new());
+    only_cleanup(&mut log);
+}
+
+#[test]
+fn a_cancelled_job_whose_cleanup_is_deleted_becomes_a_dead_letter() {
+    let mut log = Log::default();
+    enqueue(&mut log, "q", payout());
+    cancel(&mut log);
+
+    log.run(purge("cleanups", "ready"));
+
+    assert_eq!(jobs_in(&log, "dead"), 1);
+    assert_final(&mut log);
+}
+
+#[test]
+fn a_backlog_gets_no_cleanup_queue_unless_its_cleanups_would_fit() {
+    let mut log = Log::default();
+    log.run(m!(EnqueueRequest, queue: "q", jobs: vec![m!(NewJob); 100]));
+    let value = 2 * log.machine.memory().lasting();
+    log.submit(Txn::of_member(Op::SetLimit { limit: Limit::MemoryBytes, value })).unwrap();
+
+    let settings = m!(QueueSettings, cleanup: "cleanups".to_owned());
+    let refused = call(&mut log, m!(QueueConfigureRequest, queue: "q", settings: settings));
+
+    assert!(refused.unwrap_err().contains("drain"));
 }
 
 #[test]

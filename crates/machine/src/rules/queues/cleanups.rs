@@ -9,14 +9,14 @@
 //! those steps to the cleanup, which is not delivered while one of them runs.
 //!
 //! A worker that was thought lost may still report a success. Before the cleanup's first delivery,
-//! that makes the job done and withdraws the cleanup. Afterwards, it leaves the job among the dead
-//! letters, so that a person looks at both.
+//! that makes the job done and withdraws the cleanup. Afterwards, it makes both of them dead
+//! letters, so that a person looks at what they have done.
 //!
 //! # Limits
 //!
 //! The end of a job is never refused. So a cleanup ignores `jobs_max`, takes over its job's
 //! payload, and uses memory that the job has reserved. Jobs that are older than the setting have no
-//! such reserve, and their cleanups can exceed the memory limit.
+//! such reserve. Their cleanups must fit when the setting is made, but may no longer fit later.
 //!
 //! A restore to a time before the job's end revives the job, whatever its cleanup has done since.
 
@@ -26,14 +26,17 @@ use tenure_wire::tenure::v1;
 
 use crate::commit::Commit;
 use crate::entry::command::JobId;
-use crate::entry::rule_error::text;
+use crate::entry::rule_error::{RuleError, RuleErrorCode, text};
 use crate::entry::texts;
+use crate::rules::queues::finish::JobOutcome;
 use crate::rules::queues::ordering::Placement;
 use crate::rules::queues::steps::{is_unresolved, open, step_name};
 use crate::state::Machine;
+use crate::tables::memory::Tier;
 use crate::tables::schema::{
-    AttemptPhase, CLEANED_UP, CleanupCause, CleanupLink, DEAD, DONE, DueTime, EndedJob,
-    IdempotencyRecord, Job, JobEnd, JobOptions, JobState, ObjectKey, PauseCause, Queue, READY,
+    AttemptPhase, CLEANED_UP, CLEANUP_RESERVED_BYTES, CleanupCause, CleanupLink, DEAD, DONE,
+    DueTime, EndedJob, IdempotencyRecord, Job, JobEnd, JobOptions, JobState, ObjectKey, PauseCause,
+    Queue, READY,
 };
 use crate::types::{NamespaceId, Revision};
 
@@ -54,6 +57,23 @@ impl Commit<'_> {
         let name = self.queue(queue).settings.cleanup.as_ref()?;
         let is_cleanup = job.ended_job().is_some();
         (!is_cleanup).then(|| ObjectKey::of::<Queue>(queue.namespace(), name.as_bytes()))
+    }
+
+    /// Refuses a first cleanup queue unless the cleanups of the existing jobs would fit. Beyond the
+    /// memory limit, their steps would be refused, and they could never finish.
+    pub(super) fn check_room_for_cleanups(&self, queue: &Queue) -> Result<(), RuleError> {
+        let Some(queued) = self.jobs_of_queue(queue.number) else { return Ok(()) };
+        let jobs = queued.counts[..DONE].iter().sum::<u64>();
+        let bytes = jobs * CLEANUP_RESERVED_BYTES as u64;
+        if jobs == 0 || self.m.has_capacity(self.txn.namespace, Tier::Traffic, bytes) {
+            return Ok(());
+        }
+
+        let reason = format!(
+            "the cleanups of this queue's {jobs} jobs could need {bytes} more bytes of memory: let \
+             the queue drain first, or raise the limit"
+        );
+        Err(RuleError::new(RuleErrorCode::Quota, reason))
     }
 
     /// Stores a job that has just ended, and enqueues its cleanup. `busy_ms` is the time for which
@@ -180,10 +200,13 @@ impl Commit<'_> {
         let Some((job_key, job)) = self.m.job_before_cleanup(namespace, cleanup) else { return };
         let (Some(id), Some(end)) = (job.open_cleanup(), job.state.finished()) else { return };
 
-        // The job's retention begins now.
+        // If a cleanup is deleted, even a cancelled job must show that it is left halfway.
+        let is_dead = job.state.index() == DEAD || !cleanup.is_final();
+
+        // The job's retention begins now. A job that has run stays as long as a dead one, so that a
+        // late success is noticed.
         let queue = self.queue_of(job);
-        let is_dead = job.state.index() == DEAD;
-        let retention_ms = self.job_retention_ms(&queue, job, is_dead);
+        let retention_ms = self.job_retention_ms(&queue, job, is_dead || job.token != Revision(0));
         let end = Arc::new(JobEnd {
             remove_at: self.m.stamp.plus(retention_ms),
             steps: self.m.step_summaries(&job_key, job),
@@ -213,20 +236,31 @@ impl Commit<'_> {
         self.put_ended_job(&job_key, job);
     }
 
-    /// Removes the cleanup of a job that has succeeded after all. Returns false if it is too late.
-    pub(super) fn withdraw_cleanup(&mut self, job: &mut Job) -> bool {
-        let Some(id) = job.open_cleanup() else { return false };
+    /// The job's cleanup, if it cannot have begun. A restore may have lost a delivery.
+    pub(super) fn undelivered_cleanup(&self, job: &Job) -> Option<(ObjectKey, &Job)> {
+        let id =
+            job.open_cleanup().filter(|id| Revision(id.revision) > self.m.lost_period_end())?;
         let key = id.key(self.txn.namespace);
-        let undelivered = self.object::<Job>(&key).filter(|cleanup| cleanup.token == Revision(0));
-        let Some(cleanup) = undelivered else { return false };
+        let cleanup = self.object::<Job>(&key).filter(|cleanup| cleanup.token == Revision(0))?;
+        Some((key, cleanup))
+    }
+
+    /// Removes the cleanup of a job that has succeeded after all. Returns false if it is too late,
+    /// or if an unread value keeps the job from being done.
+    pub(super) fn withdraw_cleanup(&mut self, job: &mut Job) -> bool {
+        let Some((key, cleanup)) = self.undelivered_cleanup(job) else { return false };
+        if job.missed_value().is_some() {
+            return false;
+        }
 
         job.payload = cleanup.payload.clone();
-        job.set_cleanup_link(Some(CleanupLink::Reserved));
+        job.set_cleanup_link(None);
         self.remove_object(&key);
         true
     }
 
     /// Makes a job a dead letter again, because both its work and its cleanup may have had effects.
+    /// An unfinished cleanup becomes one too, so it begins no further step.
     pub(super) fn report_success_after_cleanup(&mut self, job_key: &ObjectKey, mut job: Job) {
         let Some(end) = job.state.finished() else { return };
         let retention_ms = self.queue(&self.queue_of(&job)).settings.dead_retention_ms();
@@ -236,7 +270,17 @@ impl Commit<'_> {
             remove_at: self.m.stamp.plus(retention_ms),
             ..end.clone()
         }));
+        let cleanup = job.open_cleanup();
         self.put_ended_job(job_key, job);
+
+        if let Some(id) = cleanup
+            && let Some(cleanup) = self.object::<Job>(&id.key(job_key.namespace()))
+            && cleanup.state.finished().is_none()
+        {
+            let queue = self.queue_of(cleanup);
+            self.finish_job(&queue, id, cleanup.clone(), JobOutcome::Stuck(texts::CLEANUP_STOPPED));
+            self.serve_queue(&queue, None);
+        }
     }
 }
 

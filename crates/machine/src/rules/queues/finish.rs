@@ -587,12 +587,15 @@ impl Commit<'_> {
         let remove_at = self.m.stamp.plus(retention_ms);
         let cleanup = outcome.cleanup_cause().zip(self.cleanup_queue(key, &job));
         let is_interrupted = cleanup.is_some() && !is_dead;
-        let busy_ms = if is_interrupted { self.abandon_delivery(key, &mut job) } else { 0 };
+        let lease_left_ms =
+            if is_interrupted { self.abandon_delivery(key, &mut job) } else { None };
 
         job.state = self.final_state(&job_key, &job, outcome, remove_at, cleanup.is_some());
         let state = job.state.index();
         self.record_run(key, id, &job, state);
         if let Some((cause, cleanup_queue)) = cleanup {
+            let busy_ms =
+                lease_left_ms.unwrap_or_else(|| self.abandoned_handler_wait_ms(key, &job));
             return self.start_cleanup(&job_key, job, cause, &cleanup_queue, busy_ms);
         }
 
@@ -638,15 +641,26 @@ impl Commit<'_> {
 
     /// Records the delivery that a forced cancellation cuts off, so that its success would still be
     /// noticed. Returns for how many milliseconds its worker may continue.
-    fn abandon_delivery(&self, key: &ObjectKey, job: &mut Job) -> u64 {
-        let JobState::Leased(lease) = job.state.clone() else { return 0 };
+    fn abandon_delivery(&self, key: &ObjectKey, job: &mut Job) -> Option<u64> {
+        let JobState::Leased(lease) = job.state.clone() else { return None };
         if job.outcome_of(job.token).is_some() {
-            return 0;
+            return None;
         }
 
         let end = DeliveryEnd::new(DeliveryOutcome::Abandoned, "", None);
         self.add_to_job_history(key, job, &lease, &DeliveryEnd { abandoned: true, ..end });
-        lease.until.0.saturating_sub(self.m.stamp.0)
+        Some(lease.until.0.saturating_sub(self.m.stamp.0))
+    }
+
+    /// A handler that its worker has abandoned is still running. It gets one visibility timeout to
+    /// succeed before the cleanup begins. Returns what is left of that.
+    fn abandoned_handler_wait_ms(&self, key: &ObjectKey, job: &Job) -> u64 {
+        let mut newest_first = job.past.iter().flat_map(|past| past.iter().rev());
+        let abandoned = newest_first.find(|past| past.outcome == DeliveryOutcome::Abandoned);
+        let Some(abandoned) = abandoned else { return 0 };
+
+        let until = abandoned.ended.plus(self.queue(key).settings.visibility_ms());
+        until.0.saturating_sub(self.m.stamp.0)
     }
 
     /// The state of a finished job, with what people can still see of it until `remove_at`.

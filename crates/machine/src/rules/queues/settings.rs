@@ -93,6 +93,10 @@ impl Rule for v1::QueueConfigureRequest {
 
         let old = &commit.queue(&key).settings;
         let new = &queue.settings;
+        if old.cleanup.is_none() && new.cleanup.is_some() {
+            commit.check_room_for_cleanups(&queue)?;
+        }
+
         let affects_rate =
             new.rate_limit() != old.rate_limit() || new.rate_period_ms() != old.rate_period_ms();
         let affects_groups = new.group_in_flight() != old.group_in_flight()

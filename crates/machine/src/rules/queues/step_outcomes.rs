@@ -6,7 +6,8 @@
 //!
 //! An unknown outcome becomes a record that needs a decision, like that of any other step. The
 //! cleanup's `settle` function or a person makes it, and every later attempt of the cleanup gets
-//! the same outcome.
+//! the same outcome. Only the step's own late result overrules "no effect", and that stops the
+//! cleanup.
 
 use tenure_wire::tenure::v1::{self, OnUnknown};
 
@@ -18,7 +19,7 @@ use crate::entry::texts;
 use crate::rules::calls::Rule;
 use crate::rules::idempotency::running;
 use crate::rules::queues::steps::{
-    KEPT_WITH_JOB_MS, NOTE_START, is_step_name, is_unresolved, open,
+    KEPT_WITH_JOB_MS, NOTE_START, is_released_by_decision, is_step_name, is_unresolved, open,
 };
 use crate::state::Machine;
 use crate::tables::keys::Cost;
@@ -228,6 +229,35 @@ impl Commit<'_> {
         let ended = EndedJob { awaited_step: step.name.into(), ..step.job };
         cleanup.set_cleanup_link(Some(CleanupLink::Of(Box::new(ended))));
         self.put_object(&key, cleanup);
+    }
+
+    /// Accepts the success of a step that was decided to have had no effect, if its job has a
+    /// cleanup. No later attempt would notice the mistake. Returns the step's record.
+    pub(in crate::rules) fn accept_late_step(
+        &mut self,
+        key: &ObjectKey,
+        attempt: u64,
+    ) -> Option<IdempotencyRecord> {
+        let record = self.object::<IdempotencyRecord>(key)?;
+        if !self.alone || !is_released_by_decision(record) || attempt > record.attempt.0 {
+            return None;
+        }
+
+        let job_key = open(record)?.job.as_ref()?.id.key(key.namespace());
+        let job = self.object::<Job>(&job_key).filter(|job| job.has_cleanup())?;
+        let record = record.clone();
+        if self.undelivered_cleanup(job).is_none() {
+            self.report_success_after_cleanup(&job_key, job.clone());
+        }
+        Some(record)
+    }
+
+    pub(in crate::rules) fn may_have_been_read_as_no_effect(&self, step: &OpenRecord) -> bool {
+        let job =
+            step.job.as_ref().and_then(|owner| self.object(&owner.id.key(self.txn.namespace)));
+        let has_begun_cleanup =
+            |job: &Job| job.has_cleanup() && self.undelivered_cleanup(job).is_none();
+        step.phase == AttemptPhase::Released && job.is_some_and(has_begun_cleanup)
     }
 
     /// Refuses to delete a step whose outcome a cleanup may still read.

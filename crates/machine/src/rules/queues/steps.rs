@@ -269,6 +269,10 @@ fn is_stranded(step: &OpenRecord) -> bool {
     step.phase == AttemptPhase::NeedsReconcile && step.on_unknown == OnUnknown::Retry
 }
 
+pub(super) fn is_released_by_decision(record: &IdempotencyRecord) -> bool {
+    open(record).is_some_and(|open| open.phase == AttemptPhase::Released && open.lease_ms == 0)
+}
+
 pub(super) fn is_unresolved(record: &IdempotencyRecord) -> bool {
     open(record).is_some_and(|open| {
         matches!(
@@ -429,7 +433,9 @@ impl Commit<'_> {
     pub(super) fn forget_steps(&mut self, job_key: &ObjectKey, job: &Job) {
         for (_, key) in self.m.step_keys(job_key, job) {
             if let Some(record) = self.object::<IdempotencyRecord>(&key) {
-                let orphan = is_unresolved(record)
+                // A frozen worker may yet disprove the decision on which a cleanup has acted.
+                let may_be_disproved = job.has_cleanup() && is_released_by_decision(record);
+                let orphan = (is_unresolved(record) || may_be_disproved)
                     .then(|| record.with_retention(RETENTION_DEFAULT_MS).without_retry());
                 self.set_record(&key, orphan);
             }

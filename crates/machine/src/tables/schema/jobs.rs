@@ -627,7 +627,7 @@ const OPTIONS_BYTES: usize = 272;
 /// The size of an `EndedJob` without the key, and with the longest name of a step.
 const ENDED_JOB_BYTES: usize = 272;
 /// The size of a cleanup without its payload, and without the texts that it copies from its job.
-const CLEANUP_RESERVED_BYTES: usize = 1_280;
+pub(crate) const CLEANUP_RESERVED_BYTES: usize = 1_280;
 /// The size of a wait without its name and the text of its value.
 const WAIT_BYTES: usize = 144;
 pub(crate) const PAST_BYTES: usize = 96;
