@@ -29,7 +29,15 @@ GENERATED = ("api", "commands", "metrics", "settings")
 # These pages mention nearly every term, so the search would rank them above the guides.
 DEMOTED = ("docs/internals/record.md", "CHANGELOG.md", *(f"docs/reference/{it}" for it in GENERATED))
 # Most searches come from users, so pages for contributors rank lower too.
-INTERNAL = ("ARCHITECTURE.md", "crates/", "tests/", "docs/contributing/", "docs/design/", "docs/internals/formats")
+INTERNAL = (
+    "ARCHITECTURE.md",
+    "clients/README.md",
+    "crates/",
+    "tests/",
+    "docs/contributing/",
+    "docs/design/",
+    "docs/internals/formats",
+)
 # These repeat the guides' topics as a story or for one protocol.
 SECONDARY = ("COMPAT.md", "docs/tour/", "docs/guides/http/")
 # The table of test scenarios matches almost any search, and answers none.
