@@ -10,6 +10,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 from pathlib import Path
 from typing import Any, Callable, Dict, Iterator, List, Optional
@@ -144,6 +145,49 @@ def client(server: Server) -> Iterator[tenure.Client]:
 def name() -> str:
     """A name that no other test uses."""
     return f"test-{os.getpid()}-{next(name_numbers)}"
+
+
+@pytest.fixture(scope="session")
+def postgres_socket() -> Iterator[str]:
+    """Starts PostgreSQL, which listens only on a socket in this directory."""
+    installed = sorted(map(str, Path("/usr/lib/postgresql").glob("*/bin")))
+    assert installed, "this test needs PostgreSQL in /usr/lib/postgresql"
+    directory = tempfile.mkdtemp()
+    account: Dict[str, Any] = {}
+    if os.getuid() == 0:  # PostgreSQL refuses to run as root.
+        account = {"user": "postgres", "group": "postgres"}
+        shutil.chown(directory, **account)
+
+    initdb = [f"{installed[-1]}/initdb", "-Upostgres", "-Atrust", "-EUTF8", "--no-sync", directory]
+    subprocess.run(initdb, cwd="/", check=True, capture_output=True, **account)
+
+    serve = [f"{installed[-1]}/postgres", "-D", directory, "-k", directory, "-h", "", "-F"]
+    with open(f"{directory}/log", "wb") as log:
+        server = subprocess.Popen(serve, cwd="/", stderr=log, **account)
+    try:
+        until(lambda: "ready to accept" in Path(directory, "log").read_text(), "PostgreSQL")
+        yield directory
+    finally:
+        server.send_signal(signal.SIGINT)
+        server.wait()
+        shutil.rmtree(directory)
+
+
+@pytest.fixture
+def postgres(postgres_socket: str, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Names an empty database in the environment. List this fixture before `programs`."""
+    import psycopg  # Not installed where only the web frameworks are tested.
+
+    monkeypatch.setenv("PGHOST", postgres_socket)
+    monkeypatch.setenv("PGUSER", "postgres")
+    monkeypatch.setenv("PGDATABASE", name)
+    with psycopg.connect(dbname="postgres", autocommit=True) as db:
+        db.execute(f'create database "{name}"')
+
+
+def guard_sql(database: str) -> str:
+    """The SQL that creates the guards and the outbox."""
+    return subprocess.check_output([TENURE, "guard", "sql", database], text=True)
 
 
 class Network:

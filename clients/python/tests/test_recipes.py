@@ -10,15 +10,14 @@ import shutil
 import signal
 import sqlite3
 import subprocess
-import tempfile
 from contextlib import closing
 from pathlib import Path
-from typing import Any, Dict, Iterator
+from typing import Any
 
 import psycopg
 import pytest
 import tenure
-from conftest import HERE, Programs, Server
+from conftest import HERE, Programs, Server, guard_sql
 from patience import SOON, until
 from tenure import testing
 from test_docs import blocks
@@ -159,44 +158,9 @@ def test_cron_once(programs: Programs, client: tenure.Client) -> None:
     assert interrupted == replacement
 
 
-@pytest.fixture
-def postgres(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """A new PostgreSQL server for the test and its programs."""
-    installed = sorted(map(str, Path("/usr/lib/postgresql").glob("*/bin")))
-    assert installed, "this test needs PostgreSQL in /usr/lib/postgresql"
-    directory = tempfile.mkdtemp()
-    account: Dict[str, Any] = {}
-    if os.getuid() == 0:  # PostgreSQL refuses to run as root.
-        account = {"user": "postgres", "group": "postgres"}
-        shutil.chown(directory, **account)
-    initdb = [
-        f"{installed[-1]}/initdb",
-        "-U",
-        "postgres",
-        "-A",
-        "trust",
-        "--no-sync",
-        "-D",
-        directory,
-    ]
-    subprocess.run(initdb, cwd="/", check=True, capture_output=True, **account)
-    # PostgreSQL listens only on a socket in its directory, so it needs no port.
-    serve = [f"{installed[-1]}/postgres", "-D", directory, "-k", directory, "-h", "", "-F"]
-    with open(f"{directory}/log", "wb") as log:
-        server = subprocess.Popen(serve, cwd="/", stderr=log, **account)
-    monkeypatch.setenv("PGHOST", directory)
-    monkeypatch.setenv("PGUSER", "postgres")
-    until(lambda: "ready to accept" in Path(directory, "log").read_text(), "PostgreSQL")
-    yield
-    server.send_signal(signal.SIGINT)
-    server.wait()
-    shutil.rmtree(directory)
-
-
 def test_cron_once_postgres(postgres: None, programs: Programs, client: tenure.Client) -> None:
-    pack = [os.environ.get("TENURE", "tenure"), "guard", "sql", "postgres"]
     with psycopg.connect(autocommit=True) as db:
-        db.execute(subprocess.run(pack, check=True, capture_output=True).stdout)
+        db.execute(guard_sql("postgres"))
         db.execute("create table sold (cents int); insert into sold values (100)")
         db.execute("create table report (total int)")
         # The recipe pauses until the test releases an advisory lock, whose id is the number of
@@ -236,7 +200,7 @@ def test_enqueue_on_commit(postgres: None, programs: Programs, own_server: Serve
     with psycopg.connect(autocommit=True) as db:
         db.execute(subprocess.check_output([binary, "guard", "sql", "postgres"]))
         db.execute("create table orders (id text primary key)")
-        command = [relay, "--database", "postgres:///postgres"]
+        command = [relay, "--database", f"postgres:///{os.environ['PGDATABASE']}"]
         programs.started.append(subprocess.Popen(command, env=programs.environment, text=True))
         with psycopg.connect() as blocker:
             blocker.execute("lock table tenure_outbox")

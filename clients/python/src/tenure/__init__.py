@@ -45,6 +45,7 @@ from ._jobs.handles import (
     JobStatus,
 )
 from ._jobs.job import Job
+from ._jobs.outbox import add_to_outbox, add_to_outbox_async
 from ._jobs.queues import AsyncSchedule, Schedule, ScheduleInfo
 from ._jobs.thread_worker import Worker
 from ._leases.locks import AsyncGrant, Grant, Leader
@@ -177,6 +178,8 @@ __all__ = [
     "WatchEvent",
     "Worker",
     "WsgiMiddleware",
+    "add_to_outbox",
+    "add_to_outbox_async",
     "configure_queue",
     "counter",
     "effect_key",

@@ -266,7 +266,10 @@ class JobSteps:
         return self._job._revive()
 
     def with_parent_job(self, path: str, body: Json) -> Json:
-        return with_parent_job(path, body, ParentJob(self._job.id, self.attempt.note_keyed_call))
+        return with_parent_job(path, body, ParentJob(self._job.id, self.note_keyed_call))
+
+    def note_keyed_call(self, call: str) -> None:
+        self.attempt.note_keyed_call(call)
 
     def before_async_call(self) -> Optional[Awaitable[None]]:
         return self._await_cancellations() if self.attempt.is_async else None

@@ -38,6 +38,9 @@ class EnclosingJob(Protocol):
     def hold_error_of_once(self, work: Work, error: BaseException) -> Flow[None]:
         """Returns when the caller of a `once` may get its error."""
 
+    def note_keyed_call(self, call: str) -> None:
+        """The handler has made a call with a key, which a wait would make it repeat."""
+
     # A scope passes these on from the call context: see `RunningWork`.
 
     def with_parent_job(self, path: str, body: Json) -> Json: ...
