@@ -115,6 +115,7 @@ async def add_to_outbox_async(
 
     tx: an `AsyncSession` or `AsyncConnection` of SQLAlchemy, an `AsyncConnection` or `AsyncCursor`
     of psycopg, or a connection of asyncpg.
+    queue, payload, options: as in `add_to_outbox`.
     """
     if _kind(tx, _BLOCKING):
         raise InvalidError(
