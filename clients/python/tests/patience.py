@@ -32,6 +32,7 @@ LIMITS: List[Tuple[Dict[str, Any], str, float]] = [
     (vars(_worker), "PATIENCE", SOON),
     (vars(_worker), "RECEIVE_TIMEOUT", SOON),
     (vars(_thread_worker), "REPORT_TIMEOUT", SOON),
+    (vars(_thread_worker), "CLOSE_TIMEOUT", SOON),
     (vars(_worker), "STOP_TIMEOUT", SOON),
     (vars(_settings), "START_TIMEOUT", SOON),
     # Check often, so that renewals notice soon when `skip` advances the clock.

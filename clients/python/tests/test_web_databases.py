@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import unittest
 from typing import Any, Callable, Iterator, List, Optional
 
@@ -13,7 +14,7 @@ import tenure
 from asgiref.sync import sync_to_async
 from conftest import Server
 from django.db import connection, connections, transaction
-from patience import LONG
+from patience import LONG, SOON
 
 
 @pytest.fixture(params=["lock", "leader", "once"])
@@ -124,3 +125,23 @@ def test_a_job_does_not_inherit_a_broken_connection(
         workers[0].run()
     assert len(drivers) == 3
     assert (drivers[1] is drivers[2]) == (is_async or max_age is None)
+
+
+def test_a_stopped_worker_has_closed_its_connections(
+    client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(connections.settings["default"], "CONN_MAX_AGE", None)
+    all_running = threading.Barrier(3, lambda: worker.stop(), SOON)
+    databases: List[Any] = []
+
+    def handle(job: tenure.Job) -> None:
+        connection.cursor().execute("select 1")
+        databases.append(connections["default"])
+        all_running.wait()
+
+    for _ in range(3):
+        client.enqueue(name, "")
+    worker = client.worker(name, handle, concurrency=3, visibility=LONG)
+    worker.run()
+
+    assert [database.connection for database in databases] == [None] * 3

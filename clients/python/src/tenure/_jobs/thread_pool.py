@@ -9,7 +9,8 @@ was called prefers the other stages, which send acks. It gets its turn as soon a
 or has used its time slice, so an ack does not wait for the remaining jobs of its batch to start.
 
 Threads are started on demand, and stay until the pool is closed, because handlers keep database
-connections in them. Under gevent they are greenlets.
+connections in them. A thread closes Django's connections when it ends. Under gevent the threads
+are greenlets.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ import threading
 from collections import deque
 from typing import Callable, Deque, List, Optional
 
+from .._leases import django_db
 from .._transport.core import Core
 from .worker import Abandoned, Stage
 
@@ -38,6 +40,7 @@ class ThreadPool:
 
         self._lock = threading.Lock()
         self._wakeup = threading.Condition(self._lock)
+        self._thread_ended = threading.Condition(self._lock)
         self._jobs: Deque[Stage] = deque()
         self._calls: Deque[Stage] = deque()
         """The queued stages that run no job."""
@@ -67,6 +70,11 @@ class ThreadPool:
         with self._lock:
             self._is_closed = True
             self._wakeup.notify_all()
+
+    def join(self, timeout: float) -> None:
+        """After `close`, waits until all threads have ended, except abandoned ones."""
+        with self._lock:
+            self._thread_ended.wait_for(lambda: not self._threads, timeout)
 
     def _enqueue(self, stages: List[Stage]) -> None:
         for stage in stages:
@@ -103,6 +111,18 @@ class ThreadPool:
             self._fail(error)
 
     def _serve(self) -> None:
+        try:
+            self._run_stages()
+        except Abandoned:
+            return
+        finally:
+            django_db.close_all()
+
+        with self._lock:
+            self._threads -= 1
+            self._thread_ended.notify_all()
+
+    def _run_stages(self) -> None:
         with self._lock:
             self._is_thread_coming = False
             stage = self._take(was_called=True)
@@ -114,7 +134,7 @@ class ThreadPool:
             try:
                 successors = self._core.run(stage.flow)
             except Abandoned:
-                return
+                raise
             except BaseException as error:
                 successors = []
                 self._fail(error)
@@ -130,7 +150,6 @@ class ThreadPool:
         """Waits for a stage, or returns `None` if the thread must end. The caller has the lock."""
         while not self._has_queued():
             if self._is_closed:
-                self._threads -= 1
                 return None
 
             self._idle_threads += 1

@@ -31,6 +31,8 @@ from .worker import (
 ABANDONED_MAX = 100
 # How long handler threads may still report their outcome after the grace period.
 REPORT_TIMEOUT = 0.5
+# How long `run` waits for idle threads to close their database connections.
+CLOSE_TIMEOUT = 1.0
 
 
 class Worker(WorkerBase):
@@ -115,6 +117,8 @@ class Worker(WorkerBase):
         finally:
             self._report_later()
             pool.close()
+            if pool.drained.is_set():
+                pool.join(CLOSE_TIMEOUT)
 
         if self._failures:
             raise self._failures[0]

@@ -50,6 +50,13 @@ def close_old() -> None:
             log.warning("a database connection cannot be closed", exc_info=True)
 
 
+def close_all() -> None:
+    """Closes the connections of a thread that ends. Django leaves them to the garbage collector."""
+    for database in _connected():
+        with contextlib.suppress(Exception):
+            database.close()
+
+
 def close_broken() -> None:
     """Closes the connections that no longer work. Django reopens them at the next query."""
     for database in _connected():
