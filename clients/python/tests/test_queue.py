@@ -880,3 +880,9 @@ def test_a_short_job_starts_no_heartbeat_task(
     client._core.background.spawn(catch_up())
     assert has_caught_up.wait(SOON)
     assert client._core not in [call.args[0] for call in keep.call_args_list]
+
+
+def test_exit_on_sigterm_explains_that_it_needs_the_main_thread() -> None:
+    with ThreadPoolExecutor(1) as threads:
+        with pytest.raises(tenure.InvalidError, match=r"main thread.*Django's reloader"):
+            threads.submit(tenure.exit_on_sigterm).result()

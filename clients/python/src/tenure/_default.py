@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Callable, TypeVar, cast
 from ._client import Client
 from ._jobs import sigterm
 from ._once.signatures import BlockingOnce
+from ._transport.errors import InvalidError
 
 if TYPE_CHECKING:
     from typing_extensions import Concatenate, ParamSpec
@@ -83,4 +84,10 @@ def exit_on_sigterm() -> None:
     Running asyncio workers get their grace period first, and the program exits when they have
     stopped. A second SIGTERM ends that wait.
     """
-    signal.signal(signal.SIGTERM, sigterm.handle)
+    try:
+        signal.signal(signal.SIGTERM, sigterm.handle)
+    except ValueError:
+        raise InvalidError(
+            "only the main thread can call `exit_on_sigterm`: call it before you start this "
+            "thread. Under Django's reloader, leave it out, because the reloader handles SIGTERM"
+        ) from None
