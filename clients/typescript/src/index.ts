@@ -49,6 +49,13 @@ export {
 export { Counter, Pool } from "./primitives/counters-and-pools.js";
 export type { Once, OnceOptions } from "./once/once.js";
 export type { IdempotencyKey } from "./once/keys.js";
+export {
+  addToOutbox,
+  type OutboxOptions,
+  type OutboxRow,
+  type OutboxWriter,
+  type PostgresClient,
+} from "./jobs/outbox.js";
 export { retryableIfRefused } from "./once/outcome.js";
 export type { QueueSettings } from "./jobs/queue-settings.js";
 export type { RegisterOptions, Registration, Registry, ServiceInstance } from "./primitives/registry.js";

@@ -18,6 +18,9 @@ import { AttemptEndedError, log } from "../transport/errors.js";
 import { isInstance } from "../transport/thrown.js";
 import type { AttemptState } from "./attempt.js";
 
+/** The path by which a scope knows `addToOutbox`, which makes no request. */
+export const OUTBOX_CALL = "outbox:add";
+
 /** Calls that read, renew or release a lease, or report work that has begun. */
 const ALLOWED_CALLS = [
   /^[^:]*$|:(get|range|history|poll|watch)$/,
@@ -131,6 +134,7 @@ function onUnhandledRejection(reason: unknown): void {
 
 /** Names the method behind a request, if only an expiring key keeps it from happening twice. */
 function keyedCallOf(path: string, body: Body): string | undefined {
+  if (path === OUTBOX_CALL) return body.key ? "addToOutbox" : undefined;
   if (path === "/v1/queues:enqueue") return keyedChangeOf({ job_enqueue: body });
   if (path === "/v1/reservations:reserve") return keyedChangeOf({ reserve: body });
   return path === "/v1/txn:run" ? keyedChangeOf({ txn: body }) : undefined;
