@@ -171,6 +171,10 @@ func keyedCallIn(call string, body Fields) string {
 		if hasKey {
 			return "Enqueue"
 		}
+	case outboxCall:
+		if hasKey {
+			return "AddToOutbox"
+		}
 	case "queues:enqueue", "job_enqueue", "txn:run", "then", "otherwise":
 		for name, value := range body {
 			parts, _ := value.([]Fields)

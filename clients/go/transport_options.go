@@ -38,7 +38,7 @@ type (
 		option
 		forReserve()
 	}
-	// JobOption is an option of Enqueue and OpEnqueue, and of the jobs of a Schedule.
+	// JobOption is an option of Enqueue, OpEnqueue and AddToOutbox, and of the jobs of a Schedule.
 	JobOption interface {
 		ScheduleOption
 		forJob()

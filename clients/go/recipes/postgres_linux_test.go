@@ -1,7 +1,6 @@
 package recipes
 
 import (
-	"cmp"
 	"net"
 	"os"
 	"os/exec"
@@ -89,12 +88,9 @@ func TestOutboxPostgres(t *testing.T) {
 	query, directory := startPostgres(t), t.TempDir()
 	buildModule(t, "outbox-postgres")
 	query("create table orders (id text primary key)")
-	sibling := filepath.Join(filepath.Dir(os.Getenv("TENURE")), "tenure-relay")
-	relay := exec.Command(cmp.Or(os.Getenv("TENURE_RELAY"), sibling))
+	relay := exec.Command(os.Getenv("TENURE"), "relay")
 	relay.Stderr, relay.SysProcAttr = os.Stderr, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	if err := relay.Start(); err != nil {
-		t.Fatalf("this test needs tenure-relay: build it, or set TENURE_RELAY: %v", err)
-	}
+	check(t, relay.Start())
 	t.Cleanup(func() {
 		relay.Process.Kill()
 		relay.Wait()
@@ -114,6 +110,13 @@ func TestOutboxPostgres(t *testing.T) {
 	if orders != "44" || len(reply.Jobs) != 1 || string(reply.Jobs[0].Payload) != "44" {
 		t.Fatalf("the orders %q have %d jobs", orders, len(reply.Jobs))
 	}
+
+	t.Run("the tests that need a driver", func(t *testing.T) {
+		tests := exec.Command("go", "test", "-C", "outbox-postgres", "-count=1", "-vet=off", ".")
+		if text, err := tests.CombinedOutput(); err != nil {
+			t.Fatalf("%v: %s", err, text)
+		}
+	})
 }
 
 func TestCronOncePostgres(t *testing.T) {

@@ -493,7 +493,7 @@ func TestTheCookbookHasThePrograms(t *testing.T) {
 			}
 		}
 		longer := map[string]int{
-			"charge-once": 27, "charge-once-http": 37, "last-seat": 21, "cron-once-postgres": 23, "outbox-postgres": 17,
+			"charge-once": 27, "charge-once-http": 37, "last-seat": 21, "cron-once-postgres": 23, "outbox-postgres": 20,
 			"checkout": 47,
 		}
 		if count > max(15, longer[filepath.Dir(path)]) {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"tenure"
 	"tenure/recipes/world"
 )
 
@@ -17,12 +18,15 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	const enqueue = "insert into tenure_outbox (queue, payload) values ($1, $2)"
+	client, err := tenure.New(tenure.Options{})
+	if err != nil {
+		log.Fatal(err)
+	}
 	err = pgx.BeginFunc(ctx, db, func(tx pgx.Tx) error {
 		_, stored := tx.Exec(ctx, "insert into orders values ($1)", order)
-		_, enqueued := tx.Exec(ctx, enqueue, "shipments", []byte(order))
+		added := client.AddToOutbox(ctx, tenure.PgxTx(tx), "shipments", []byte(order))
 		world.Think()
-		return errors.Join(stored, enqueued)
+		return errors.Join(stored, added)
 	})
 	if err != nil {
 		log.Fatal(err)
