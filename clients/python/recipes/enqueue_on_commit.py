@@ -1,10 +1,9 @@
-import json
 import sys
 
 import psycopg
+import tenure
 
 order = sys.argv[1]
 with psycopg.connect() as db:  # one transaction stores both, or nothing
     db.execute("insert into orders values (%s)", [order])
-    job = json.dumps({"order": order})
-    db.execute("insert into tenure_outbox (queue, payload) values ('charges', %s)", [job])
+    tenure.add_to_outbox(db, "charges", {"order": order}, key=order)

@@ -174,15 +174,19 @@ def postgres_socket() -> Iterator[str]:
 
 
 @pytest.fixture
-def postgres(postgres_socket: str, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def postgres(postgres_socket: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Names an empty database in the environment. List this fixture before `programs`."""
     import psycopg  # Not installed where only the web frameworks are tested.
 
     monkeypatch.setenv("PGHOST", postgres_socket)
     monkeypatch.setenv("PGUSER", "postgres")
-    monkeypatch.setenv("PGDATABASE", name)
-    with psycopg.connect(dbname="postgres", autocommit=True) as db:
-        db.execute(f'create database "{name}"')
+    monkeypatch.setenv("PGDATABASE", "postgres")
+
+    # This is much faster than a new database.
+    with psycopg.connect(autocommit=True) as db:
+        others = "backend_type = 'client backend' and pid <> pg_backend_pid()"
+        db.execute(f"select pg_terminate_backend(pid) from pg_stat_activity where {others}")
+        db.execute("drop schema public cascade; create schema public")
 
 
 def guard_sql(database: str) -> str:
@@ -258,6 +262,10 @@ class Programs:
         )
         self.started.append(program)
         return program
+
+    def start_relay(self, database_url: str) -> None:
+        command = [TENURE, "relay", "--database", database_url]
+        self.started.append(subprocess.Popen(command, env=self.environment, text=True))
 
     def run(self, *arguments: str) -> str:
         """Runs a program to its end, and returns what it printed."""

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import os
+import json
+import math
 import sqlite3
 import time
-from contextlib import AsyncExitStack, ExitStack, closing
+from contextlib import AsyncExitStack, ExitStack, closing, suppress
 from datetime import datetime, timezone
 from pathlib import Path
-from typing import Any, Callable, Iterator, List, Tuple
+from typing import Any, Callable, Dict, Iterator, List, Tuple
 
 import asyncpg
 import django_site  # noqa: F401
@@ -19,10 +20,16 @@ import psycopg2.pool
 import pytest
 import sqlalchemy
 import tenure
-from conftest import guard_sql
+from conftest import Programs, guard_sql
 from django.db import connection, connections, transaction
+from patience import LONG, SOON, until
 from sqlalchemy.ext import asyncio as sqlalchemy_asyncio
-from sqlalchemy.orm import Session, scoped_session, sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Session, mapped_column, scoped_session, sessionmaker
+from tenure._transport.core import FOREVER_MS
+from test_docs import blocks
+from test_queue import both_workers, read_job, working
+from test_steps import outcome
+from test_traces import Traces, remote, traces  # noqa: F401
 
 # Contains the placeholders of all drivers.
 PAYLOAD = "é 100% %s ? :queue $1 '"
@@ -46,6 +53,11 @@ class Database:
         if self.system == "postgres":
             return f"postgresql+{driver}://"
         return f"sqlite+{driver}:///{self.file}"
+
+    def relay_url(self) -> str:
+        if self.system == "postgres":
+            return "postgres:///postgres"
+        return f"sqlite://{self.file}"
 
     def committed(self, columns: str = "queue, payload") -> List[Tuple[Any, ...]]:
         with closing(self.connect()) as reader:
@@ -86,6 +98,7 @@ def on(*cases: Tuple[str, str]) -> pytest.MarkDecorator:
     return pytest.mark.parametrize(("database", "driver"), cases, indirect=["database"])
 
 
+both_databases = pytest.mark.parametrize("database", ["postgres", "sqlite"], indirect=True)
 drivers = on(("postgres", "psycopg"), ("postgres", "psycopg2"), ("sqlite", "pysqlite"))
 
 
@@ -135,11 +148,11 @@ def test_a_cursor_keeps_its_unread_rows(tx: Any) -> None:
     assert cursor.fetchall() == [(1,), (2,)]
 
 
-@pytest.mark.parametrize("database", ["postgres", "sqlite"], indirect=True)
+@both_databases
 def test_djangos_row_follows_the_atomic_block(database: Database, stack: ExitStack) -> None:
     settings = {**connections.settings["default"], "NAME": database.file}
     if database.system == "postgres":
-        settings.update(ENGINE="django.db.backends.postgresql", NAME=os.environ["PGDATABASE"])
+        settings.update(ENGINE="django.db.backends.postgresql", NAME="postgres")
     connections.settings["shop"] = settings
     stack.callback(connections.settings.pop, "shop")
     stack.callback(connections.__delitem__, "shop")
@@ -330,3 +343,137 @@ def test_a_bad_job_is_refused_before_the_database_is_used(arguments: Any, messag
 
     with pytest.raises(tenure.InvalidError, match=message):
         tenure.add_to_outbox(closed, **{"queue": "mails", "payload": "", **arguments})
+
+
+# Through the relay.
+
+
+@both_databases
+def test_a_job_arrives_with_its_options_and_its_trace(
+    database: Database,
+    tx: Any,
+    programs: Programs,
+    client: tenure.Client,
+    name: str,
+    traces: Traces,  # noqa: F811
+) -> None:
+    plain: Any = {"priority": -3, "group": "g", "tenant": "t", "headers": {"é": "1"}}
+    limits: Any = {"visibility": LONG, "retention": DAY, "expire_after": 2 * DAY}
+    with remote({"vendor": "1"}):
+        tenure.add_to_outbox(
+            tx, name, PAYLOAD, key=name, key_retention=math.inf, max_attempts=1, **plain, **limits
+        )
+    tenure.add_to_outbox(tx, name, "later", delay=400 * DAY)
+    tx.commit()
+    options = json.loads(database.committed("options")[0][0])
+    jobs: List[tenure.Job] = []
+
+    def handle(job: tenure.Job) -> None:
+        jobs.append(job)
+        raise RuntimeError("the only attempt fails")
+
+    programs.start_relay(database.relay_url())
+    with working(name, handle, is_async=False):
+        until(lambda: jobs or database.committed("refused")[0][0], "the job")
+        assert jobs, database.committed("refused")
+        with pytest.raises(tenure.JobFailedError):
+            client.job(jobs[0].id).result(wait=SOON)
+
+    expected = {"key": name, "payload": PAYLOAD, "attempt": 1, "tracestate": "vendor=1", **plain}
+    stored = read_job(client, jobs[0].id)
+    assert {field: stored[field] for field in expected} == expected
+
+    # The API does not show these of a job, but the relay refuses a field that it does not know.
+    assert {field: ms for field, ms in options.items() if field.endswith("_ms")} == {
+        "visibility_ms": LONG * 1000,
+        "retention_ms": DAY * 1000,
+        "ttl_ms": 2 * DAY * 1000,
+        "key_retention_ms": FOREVER_MS,
+    }
+
+    send, _ = traces.named(f"send {name}")
+    [process] = traces.named(f"process {name}")
+    assert (process.context.trace_id, process.parent.span_id) == (1, send.context.span_id)
+    until(lambda: database.committed("payload, refused") == [("later", None)], "the deletion")
+
+
+# Inside a job.
+
+
+@both_workers
+def test_an_ended_attempt_cannot_add_a_job(
+    database: Database, client: tenure.Client, name: str, is_async: bool
+) -> None:
+    refusals: List[str] = []
+
+    def fail(step: tenure.Attempt) -> None:
+        raise TimeoutError
+
+    def handle(job: tenure.Job) -> None:
+        with suppress(tenure.AttemptEnded):
+            job.step("charge", fail)
+        with closing(database.connect()) as tx, pytest.raises(tenure.AttemptEnded):
+            tenure.add_to_outbox(tx, "mails", "")
+        refusals.append(job.id)
+
+    async def handle_async(job: Any) -> None:
+        with suppress(tenure.AttemptEnded):
+            await job.step("charge", fail)
+        with pytest.raises(tenure.AttemptEnded):
+            await tenure.add_to_outbox_async(sqlalchemy_asyncio.AsyncSession(), "mails", "")
+        refusals.append(job.id)
+
+    with working(name, handle_async if is_async else handle, is_async):
+        client.enqueue(name, "", max_attempts=1)
+        until(lambda: refusals, "the refusal")
+
+
+def test_a_keyed_row_counts_before_a_wait(
+    database: Database, client: tenure.Client, name: str
+) -> None:
+    def add(**options: Any) -> None:
+        with closing(database.connect()) as tx:
+            tenure.add_to_outbox(tx, "mails", "", **options)
+
+    def handle(job: tenure.Job) -> None:
+        add()
+        job.step("inside", lambda step: add(key=1))
+        job.sleep("allowed", 0)
+        add(key=1)
+        job.sleep("refused", 0)
+
+    with pytest.raises(tenure.JobFailedError, match="`refused` follows `add_to_outbox` with a key"):
+        outcome(client, name, handle)
+
+
+# The guide. `test_django.py` runs its example for Django.
+
+
+@pytest.mark.parametrize("database", ["postgres"], indirect=True)
+def test_the_examples_in_the_guide_add_their_jobs(database: Database, tx: Any) -> None:
+    class Base(DeclarativeBase):
+        pass
+
+    class Order(Base):
+        __tablename__ = "orders"
+        id = mapped_column(sqlalchemy.Integer, primary_key=True)
+        email = mapped_column(sqlalchemy.Text)
+
+    def example(containing: str) -> Any:
+        [code] = [it for it in blocks("docs/guides/outbox.md", "python") if containing in it]
+        page: Dict[str, Any] = {"Order": Order}
+        exec(code, page)
+        return page["place_order"]
+
+    async def place_with_asyncpg() -> None:
+        async with asyncpg.create_pool(min_size=1) as pool:
+            await example("pool.acquire")(pool, "cy")
+
+    engine = sqlalchemy.create_engine(database.url("psycopg"), poolclass=sqlalchemy.NullPool)
+    Base.metadata.create_all(engine)
+
+    example("Session(engine)")(engine, "ada")
+    example("fetchone")(tx, "bob")
+    asyncio.run(place_with_asyncpg())
+
+    assert database.committed("job_key, payload") == [(n, f'{{"order":{n}}}') for n in "123"]

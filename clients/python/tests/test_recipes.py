@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import http.client
 import json
-import os
 import re
-import shutil
 import signal
 import sqlite3
-import subprocess
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -193,15 +190,11 @@ def test_cron_once_postgres(postgres: None, programs: Programs, client: tenure.C
 
 
 def test_enqueue_on_commit(postgres: None, programs: Programs, own_server: Server) -> None:
-    binary = os.environ.get("TENURE", "tenure")
-    relay = os.environ.get("TENURE_RELAY", f"{binary}-relay")
-    assert shutil.which(relay), "this test needs tenure-relay next to tenure, or in TENURE_RELAY"
     programs.environment["TENURE_ENDPOINTS"] = own_server.address
     with psycopg.connect(autocommit=True) as db:
-        db.execute(subprocess.check_output([binary, "guard", "sql", "postgres"]))
+        db.execute(guard_sql("postgres"))
         db.execute("create table orders (id text primary key)")
-        command = [relay, "--database", f"postgres:///{os.environ['PGDATABASE']}"]
-        programs.started.append(subprocess.Popen(command, env=programs.environment, text=True))
+        programs.start_relay("postgres:///postgres")
         with psycopg.connect() as blocker:
             blocker.execute("lock table tenure_outbox")
             killed = programs.start(recipe("enqueue_on_commit"), "1")
@@ -214,7 +207,7 @@ def test_enqueue_on_commit(postgres: None, programs: Programs, own_server: Serve
         assert db.execute("select id from orders").fetchall() == [("2",)]
     with tenure.Client(own_server.address) as client:
         jobs = client.change("queues:receive", {"queues": ["charges"], "max": 10})["jobs"]
-    assert [json.loads(job["payload"]) for job in jobs] == [{"order": "2"}]
+    assert [(job["key"], json.loads(job["payload"])) for job in jobs] == [("2", {"order": "2"})]
 
 
 def test_worker_pool(programs: Programs, client: tenure.Client, name: str) -> None:
