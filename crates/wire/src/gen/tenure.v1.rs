@@ -1585,6 +1585,11 @@ pub struct NewJob {
     /// purging the job frees the key only if the job was never delivered, and gets no cleanup.
     #[prost(string, tag = "19")]
     pub key: ::prost::alloc::string::String,
+    /// How long the job has already waited elsewhere, such as in an outbox, in milliseconds. This
+    /// counts towards `ttl_ms`: if that is used up, the job becomes dead without an attempt. INVALID
+    /// with a delay. Default: 0.
+    #[prost(uint64, tag = "20")]
+    pub age_ms: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct EnqueueRequest {
@@ -1594,6 +1599,11 @@ pub struct EnqueueRequest {
     /// Required. The jobs to add: 1 to 100.
     #[prost(message, repeated, tag = "2")]
     pub jobs: ::prost::alloc::vec::Vec<NewJob>,
+    /// For a caller that can keep its jobs meanwhile: refuses new jobs with QUOTA if this many of the
+    /// queue's jobs are already ready, held or in backoff. Ignored if the queue has a `jobs_max`.
+    /// Default: no limit.
+    #[prost(uint64, tag = "3")]
+    pub backlog_max: u64,
     /// The id of the job whose handler makes this call. If the memory is full, a running job may use a
     /// little of the reserve, so that its queue can drain. Any other id is ignored.
     #[prost(string, tag = "17")]

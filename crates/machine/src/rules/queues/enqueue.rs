@@ -16,8 +16,8 @@ use crate::rules::queues::ordering::Placement;
 use crate::rules::work_keys::WorkEnd;
 use crate::state::Machine;
 use crate::tables::schema::{
-    CANCELLED, CleanupLink, DEAD, DueTime, Job, JobOptions, JobState, LEASED, ObjectKey, WorkKey,
-    job_state_name,
+    BACKOFF, CANCELLED, CleanupLink, DEAD, DueTime, HELD, Job, JobOptions, JobState, LEASED,
+    ObjectKey, READY, WorkKey, job_state_name,
 };
 use crate::types::*;
 
@@ -34,12 +34,19 @@ impl Rule for v1::EnqueueRequest {
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::EnqueueReply, Rejection> {
         let key = commit.queue_for(&self.queue);
+        let room = commit.check_backlog(&key, self.backlog_max);
+
         // All jobs are added before the first is delivered, so that one receiver can get several.
         let jobs = self
             .jobs
             .iter()
             .map(|new| commit.add_job(&key, new, WorkKey::of_job(&self.queue, new)))
             .collect::<Result<Vec<_>, _>>()?;
+        // A duplicate needs no room.
+        if jobs.iter().any(|job| !job.duplicate) {
+            room?;
+        }
+
         commit.serve_queue(&key, None);
         for new in self.jobs.iter().filter(|new| !new.group.is_empty()) {
             commit.serve_group(&key, &new.group);
@@ -78,6 +85,29 @@ impl Commit<'_> {
         let name = String::from_utf8_lossy(key.name());
         let reason = format!("queue `{name}` is full: its `jobs_max` is {max}");
         Err(RuleError::new(RuleErrorCode::Quota, reason).fact("name", name).fact("limit", max))
+    }
+
+    /// Refuses more jobs if the caller's `backlog_max` is reached. 0 means no limit.
+    fn check_backlog(&self, key: &ObjectKey, backlog_max: u64) -> Result<(), RuleError> {
+        let queue = self.queue(key);
+        if backlog_max == 0 || queue.settings.jobs_max() > 0 {
+            return Ok(());
+        }
+
+        let backlog = self.jobs_of_queue(queue.number).map_or(0, |queued| {
+            queued.counts[READY] + queued.counts[HELD] + queued.counts[BACKOFF]
+        });
+        if backlog < backlog_max {
+            return Ok(());
+        }
+
+        let name = String::from_utf8_lossy(key.name());
+        let reason = format!(
+            "queue `{name}` has a backlog of at least {backlog_max} jobs: add workers, or allow \
+             more by setting its `jobs_max`"
+        );
+        let error = RuleError::new(RuleErrorCode::Quota, reason);
+        Err(error.fact("name", name).fact("limit", backlog_max))
     }
 
     /// Enqueues a job on behalf of another primitive, such as a schedule.
@@ -170,7 +200,11 @@ impl Commit<'_> {
         ensure(ahead_ms <= DELAY_MAX_MS, "run_at_unix_ms", reason)?;
         check_ttl(new, ahead_ms)?;
 
-        Ok(if ahead_ms > 0 {
+        let has_expired = new.ttl_ms.is_some_and(|ttl_ms| ttl_ms <= new.age_ms);
+        Ok(if has_expired {
+            // The job has a millisecond to live, and must not be ready during it.
+            Some(DueTime::After(self.m.age().plus(1)))
+        } else if ahead_ms > 0 {
             Some(DueTime::At(WallTime(new.run_at_unix_ms)))
         } else if new.delay_ms > 0 {
             Some(DueTime::After(self.m.age().plus(new.delay_ms)))

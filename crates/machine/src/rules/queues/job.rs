@@ -46,7 +46,8 @@ impl JobOptions {
             max_attempts: new.max_attempts(),
             visibility_ms: new.visibility_ms(),
             retention_ms: new.retention_ms,
-            ttl_ms: new.ttl_ms(),
+            // 0 would mean that the job never expires.
+            ttl_ms: new.ttl_ms.map_or(0, |ttl_ms| ttl_ms.saturating_sub(new.age_ms).max(1)),
             headers: new
                 .headers
                 .iter()
@@ -135,6 +136,8 @@ pub(crate) fn check_job(new: &v1::NewJob) -> Result<(), RuleError> {
     ensure(new.delay_ms <= DELAY_MAX_MS, "delay_ms", "a delay can be at most 366 days")?;
     let has_one_delay = new.delay_ms == 0 || new.run_at_unix_ms == 0;
     ensure(has_one_delay, "run_at_unix_ms", "specify `delay_ms` or `run_at_unix_ms`, not both")?;
+    let has_delay = new.delay_ms > 0 || new.run_at_unix_ms > 0;
+    ensure(new.age_ms == 0 || !has_delay, "age_ms", "specify `age_ms` or a delay, not both")?;
 
     check_job_keys(new)?;
     check_job_lifetime(new)?;

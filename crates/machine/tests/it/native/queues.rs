@@ -20,7 +20,14 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
     };
     Some(match line.verb {
         "enqueue" => {
-            v1::EnqueueRequest { queue: queue(), jobs: jobs(line), ..Default::default() }.into()
+            let backlog_max = line.optional("backlog-max").unwrap_or_default();
+            v1::EnqueueRequest {
+                queue: queue(),
+                jobs: jobs(line),
+                backlog_max,
+                ..Default::default()
+            }
+            .into()
         }
         "receive" => receive(line, line.plain(0).unwrap()).into(),
         "ack" => {
@@ -138,6 +145,7 @@ fn jobs(line: &ScriptLine<'_>) -> Vec<v1::NewJob> {
         visibility_ms: line.optional_ms("visibility"),
         retention_ms: line.optional_ms("retention"),
         ttl_ms: line.optional_ms("ttl"),
+        age_ms: line.ms("age"),
         headers: line
             .option("header")
             .into_iter()
