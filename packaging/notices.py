@@ -15,10 +15,9 @@ import re
 import subprocess
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
-PROGRAMS = [["--package", "tenure"], ["--package", "tenure-guard", "--features", "relay"]]
 NOTICE_FILE = re.compile(r"(^|/)(un)?(licen[cs]e|copying|copyright|notice)(?!.*\.rs$)", re.IGNORECASE)
 INTRODUCTION = """\
-Tenure is under the Apache License 2.0. Its programs and its container image also contain the work
+Tenure is under the Apache License 2.0. Its binary and its container image also contain the work
 of the projects below. Each crate is on crates.io under its name and version.
 
 The programs are linked statically with the GNU C Library, which is under the LGPL. To link them
@@ -44,7 +43,7 @@ def rust_documents() -> pathlib.Path:
 
 def crates(target: str) -> list[Component]:
     tree = ["cargo", "tree", "--locked", "--target", target, "--edges", "normal,no-proc-macro", "--prefix", "none"]
-    linked = {tuple(line.split()[:2]) for program in PROGRAMS for line in output(*tree, *program).splitlines()}
+    linked = {tuple(line.split()[:2]) for line in output(*tree, "--package", "tenure").splitlines()}
     metadata = output(
         "cargo", "metadata", "--locked", "--format-version", 1, "--all-features", "--filter-platform", target
     )

@@ -22,9 +22,6 @@ use std::process::Command;
 const FLAGS: &str = "-C target-feature=+crt-static --cfg getrandom_backend=\"linux_getrandom\" \
                      -C force-unwind-tables=no";
 
-const SERVER: &str = "--bin tenure";
-const RELAY: &str = "--package tenure-guard --features relay --bin tenure-relay";
-
 pub(crate) const TASKS: &[Suite] = &[
     suite("dist", &[PYTHON_3_11, NODE, GIT, XZ], "x86_64 aarch64", make).wanting(&[ARM64_COMPILER]),
     suite("pgo", &[], "", server_alone),
@@ -54,7 +51,7 @@ pub(crate) const PROOFS: &[Suite] = &[
                 directory: "target",
                 pgo_flag: None,
             }
-            .compile(t, &[SERVER])?,
+            .compile(t)?,
         };
         t.run(&path("packaging/smoke"), "--qemu", &[&binary])
     }),
@@ -129,7 +126,7 @@ pub(crate) const SITE: Suite =
 /// `target/packages`, because cargo uses `target/dist` for the profile of that name.
 fn make(t: &Runner, args: &[&str]) -> Result {
     let binary = |arg: &&str| match *arg {
-        "x86_64" | "aarch64" => compile_with_profile(t, arg, &[SERVER, RELAY]),
+        "x86_64" | "aarch64" => compile_with_profile(t, arg),
         file if file.contains('/') => Ok(file.to_owned()),
         _ => Err(format!("expected x86_64, aarch64 or the path of a binary, found `{arg}`")),
     };
@@ -144,7 +141,7 @@ fn make(t: &Runner, args: &[&str]) -> Result {
 
 /// The server of the packages for this machine.
 pub(crate) fn server(t: &Runner) -> Result<String> {
-    compile_with_profile(t, std::env::consts::ARCH, &[SERVER])
+    compile_with_profile(t, std::env::consts::ARCH)
 }
 
 /// Builds that server, and copies it to a path that is the same on all machines.
@@ -164,17 +161,17 @@ fn server_alone(t: &Runner, _: &[&str]) -> Result {
     Ok(())
 }
 
-/// Compiles the programs of the packages, with a profile if this machine can make one.
-fn compile_with_profile(t: &Runner, architecture: &str, programs: &[&str]) -> Result<String> {
+/// Compiles the binary of the packages, with a profile if this machine can make one.
+fn compile_with_profile(t: &Runner, architecture: &str) -> Result<String> {
     let build = Build { architecture, profile: "dist", directory: "target", pgo_flag: None };
     let counting = Build { directory: pgo::DIRECTORY, pgo_flag: Some("profile-generate"), ..build };
 
-    let profile = pgo::profile(t, architecture, || counting.compile(t, &[SERVER]))?;
+    let profile = pgo::profile(t, architecture, || counting.compile(t))?;
     let use_profile = profile.map(|file| format!("profile-use={file}"));
-    Build { pgo_flag: use_profile.as_deref(), ..build }.compile(t, programs)
+    Build { pgo_flag: use_profile.as_deref(), ..build }.compile(t)
 }
 
-/// A build of static programs.
+/// A static build.
 #[derive(Clone, Copy)]
 struct Build<'a> {
     architecture: &'a str,
@@ -186,9 +183,8 @@ struct Build<'a> {
 }
 
 impl Build<'_> {
-    /// Returns the path of `tenure`. Each program has its own build, so that the relay adds no
-    /// features to the server's dependencies.
-    fn compile(&self, t: &Runner, programs: &[&str]) -> Result<String> {
+    /// Returns the path of `tenure`.
+    fn compile(&self, t: &Runner) -> Result<String> {
         let Self { architecture, profile, directory, .. } = *self;
 
         // Without an explicit target, the flags would apply to procedural macros, which cannot be
@@ -200,10 +196,8 @@ impl Build<'_> {
 
         // Unlike in `RUSTFLAGS`, a path may contain spaces here.
         let t = t.with("CARGO_ENCODED_RUSTFLAGS", &self.flags().join("\x1f"));
-        for program in programs {
-            let words = format!("build --locked --profile {profile} {program} --target {target}");
-            t.cargo(&words, &["--target-dir", &path(directory)])?;
-        }
+        let words = format!("build --locked --profile {profile} --bin tenure --target {target}");
+        t.cargo(&words, &["--target-dir", &path(directory)])?;
 
         let output = if profile == "dev" { "debug" } else { profile };
         Ok(path(&format!("{directory}/{target}/{output}/tenure")))

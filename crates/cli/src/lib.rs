@@ -29,8 +29,8 @@ use tenure_machine::{NextChange, pretend_next_release};
 use crate::arguments::{verbs, zero};
 use crate::commands::{
     access, backup, call, certs, completion, config, counter, find, gate, guard, job, kv, lock,
-    log, member, migrate, namespace, once, pool, queue, reserve, serve, service, session, simulate,
-    snapshot, status, tour, watch, znode,
+    log, member, migrate, namespace, once, pool, queue, relay, reserve, serve, service, session,
+    simulate, snapshot, status, tour, watch, znode,
 };
 use crate::compat::{consul, etcd, zookeeper};
 use crate::connection::CommonArgs;
@@ -66,6 +66,8 @@ enum CliCommand {
     /// Add jobs at certain times
     #[command(subcommand, after_help = queue::SCHEDULE_EXAMPLES)]
     Schedule(queue::ScheduleCommand),
+    /// Turn the rows of a database's outbox into jobs
+    Relay(relay::RelayArgs),
     /// Hold units of a limited pool, such as seats
     Reserve(reserve::ReserveArgs),
     /// Create, show and change the pools of `tenure reserve`
@@ -197,7 +199,7 @@ const WITHOUT_OUTPUT: &str = "gate, gate list, gate get, gate delete, gate settl
     guard file, serve, etcd, zookeeper, agent, tour, log show, log skip, log retry, log \
     accept-loss, completion, options, man-pages, member secret, login, logout, context use, \
     context put, context delete, certs ca, certs client, certs server, certs show, certs revoke, \
-    certs tls-only, backup run, queue work, config run, service run";
+    certs tls-only, backup run, relay, queue work, config run, service run";
 
 /// The groups of commands in the help. Each command is in one group.
 const GROUPS: [(&str, &[&str]); 7] = [
@@ -205,7 +207,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
         "Run a command",
         &["lock", "once", "elect", "queue", "job", "schedule", "reserve", "pool", "find"],
     ),
-    ("Protect a service", &["gate", "guard"]),
+    ("Protect a service", &["gate", "guard", "relay"]),
     (
         "Share data",
         &[
@@ -502,6 +504,7 @@ fn run(common: &CommonArgs, command: CliCommand) -> CommandResult {
         CliCommand::Txn(args) => block_on_calls(common, call::transact(common, args)),
         CliCommand::Gate(args) => gate::run(common, *args),
         CliCommand::Guard(args) => guard::run(args),
+        CliCommand::Relay(args) => block_on(relay::run(common, args)),
 
         CliCommand::Serve(args) => serve::run(*args),
         CliCommand::Etcd { words } => etcd::run(&words),

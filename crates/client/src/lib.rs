@@ -67,6 +67,8 @@ pub use jobs::cleanup::{EndedJob, ReadOutcome, StepOutcome};
 pub use jobs::delivery::Delivery;
 pub use jobs::handle::{JobHandle, JobResult, JobResultError, ReadJobResult, SendOutcome};
 pub use jobs::job_failure::JobFailure;
+#[cfg(feature = "json")]
+pub use jobs::outbox::OutboxRow;
 pub use jobs::queue::{NewJob, Queue, Receive};
 pub use jobs::schedule::{PutSchedule, Schedule};
 pub use jobs::step::JobStep;

@@ -59,7 +59,7 @@
 --    fence_token = if(coalesce(fence_token, 0) <= 34, 34, (select 1 union all select 2)) where id = 1
 -- [end]
 --
--- Outbox: `tenure-relay` sends the row to the queue after the commit.
+-- Outbox: `tenure relay` sends the row to the queue after the commit.
 -- [outbox]
 --  insert into tenure_outbox (queue, payload) values ('mail', 'to=ada')
 -- [end]
@@ -109,23 +109,34 @@ create table if not exists tenure_idem (
   constraint tenure_idem_key_is_too_long check (octet_length(idem_key) < 3072)
 ) engine = InnoDB;
 
--- Messages for the relay. It deletes them after sending.
+-- Jobs for `tenure relay`. It deletes each row after sending it.
 create table if not exists tenure_outbox (
   id bigint auto_increment primary key,
-  -- The key of the job. The id is not used, because ids are reused after a restore.
-  dedup_key varbinary(1024) not null default (uuid()),
-  queue varchar(1025) character set utf8mb4 collate utf8mb4_bin not null,
+  -- Identifies the row. The id cannot, because ids are reused after a restore.
+  row_key varchar(65) character set ascii collate ascii_bin not null default (uuid()),
+  queue varchar(513) character set utf8mb4 collate utf8mb4_bin not null,
   payload longtext character set utf8mb4 collate utf8mb4_bin not null,
+  -- The job's idempotency key. If it is null, the job gets the key of its row.
+  job_key varchar(513) character set utf8mb4 collate utf8mb4_bin,
+  -- The job's other options and its trace context, as a JSON object.
+  options mediumtext character set utf8mb4 collate utf8mb4_bin,
+  -- The row is not sent before this time, in milliseconds since 1970.
+  send_at_unix_ms bigint not null default (timestampdiff(microsecond, '1970-01-01', utc_timestamp(3)) div 1000),
   created_at timestamp not null default current_timestamp,
   -- Why it cannot be sent. Set this to null to try again.
   refused text character set utf8mb4,
-  constraint tenure_dedup_key_is_too_long check (octet_length(dedup_key) < 1024),
-  constraint tenure_queue_is_too_long check (char_length(queue) < 1025),
+  constraint tenure_row_key_is_empty_or_too_long check (octet_length(row_key) between 1 and 64),
+  constraint tenure_queue_is_empty_or_too_long check (octet_length(queue) between 1 and 512),
   constraint tenure_payload_is_too_large check (octet_length(payload) <= 262144),
-  unique key (dedup_key)
+  constraint tenure_job_key_is_empty_or_too_long check (octet_length(job_key) between 1 and 512),
+  constraint tenure_options_are_too_large check (octet_length(options) <= 65536),
+  constraint tenure_send_at_must_be_in_milliseconds check (send_at_unix_ms between 100000000000 and 99999999999999),
+  unique key (row_key),
+  key tenure_outbox_due (queue, send_at_unix_ms),
+  key tenure_outbox_job_key (job_key)
 ) engine = InnoDB;
 
--- The issuer of the Tenure service to which `tenure-relay` sends the outbox. All tables are empty
+-- The issuer of the Tenure service to which `tenure relay` sends the outbox. All tables are empty
 -- after the installation, so that a dump of data can be loaded.
 create table if not exists tenure_relay (
   id int primary key,

@@ -31,19 +31,28 @@ create table if not exists tenure_idem (
   done_at timestamptz not null default clock_timestamp()
 );
 
--- Messages for the relay. It deletes them after sending.
+-- Jobs for `tenure relay`. It deletes each row after sending it.
 create table if not exists tenure_outbox (
   id bigint generated always as identity primary key,
-  -- The key of the job. The id is not used, because ids are reused after a restore.
-  dedup_key text collate "C" not null unique default gen_random_uuid(),
-  queue text not null check (queue <> ''),
+  -- Identifies the row. The id cannot, because ids are reused after a restore.
+  row_key text collate "C" not null unique default gen_random_uuid() check (row_key <> ''),
+  queue text collate "C" not null check (octet_length(queue) between 1 and 512),
   payload text not null check (octet_length(payload) <= 262144),
+  -- The job's idempotency key. If it is null, the job gets the key of its row.
+  job_key text collate "C" check (octet_length(job_key) between 1 and 512),
+  -- The job's other options and its trace context, as a JSON object.
+  options text check (octet_length(options) <= 65536),
+  -- The row is not sent before this time, in milliseconds since 1970.
+  send_at_unix_ms bigint not null default floor(extract(epoch from clock_timestamp()) * 1000),
   created_at timestamptz not null default clock_timestamp(),
   -- Why it cannot be sent. Set this to null to try again.
-  refused text
+  refused text,
+  constraint tenure_send_at_must_be_in_milliseconds check (send_at_unix_ms between 100000000000 and 99999999999999)
 );
+create index if not exists tenure_outbox_due on tenure_outbox (queue, send_at_unix_ms, id) where refused is null;
+create index if not exists tenure_outbox_job_key on tenure_outbox (job_key) where job_key is not null;
 
--- The issuer of the Tenure service to which `tenure-relay` sends the outbox. All tables are empty
+-- The issuer of the Tenure service to which `tenure relay` sends the outbox. All tables are empty
 -- after the installation, so that a dump of data can be loaded.
 create table if not exists tenure_relay (
   id int primary key check (id = 1),

@@ -56,7 +56,7 @@
 --    else ('token 34 is stale: token ' || fence_token || ' has written')::bigint end where id = 1
 -- [end]
 --
--- Outbox: `tenure-relay` sends the row to the queue after the commit.
+-- Outbox: `tenure relay` sends the row to the queue after the commit.
 -- [outbox]
 --  insert into tenure_outbox (queue, payload) values ('mail', 'to=ada')
 -- [end]

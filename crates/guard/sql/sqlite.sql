@@ -56,7 +56,7 @@
 --    else json_extract('{}', 'token 34 is stale: token ' || fence_token || ' has written') end where id = 1
 -- [end]
 --
--- Outbox: `tenure-relay` sends the row to the queue after the commit.
+-- Outbox: `tenure relay` sends the row to the queue after the commit.
 -- [outbox]
 --  insert into tenure_outbox (queue, payload) values ('mail', 'to=ada')
 -- [end]
@@ -126,19 +126,28 @@ create table if not exists tenure_idem (
   done_at text not null default current_timestamp
 );
 
--- Messages for the relay. It deletes them after sending.
+-- Jobs for `tenure relay`. It deletes each row after sending it.
 create table if not exists tenure_outbox (
   id integer primary key,
-  -- The key of the job. The id is not used, because SQLite reuses the ids of deleted rows.
-  dedup_key text not null unique default (lower(hex(randomblob(16)))) check (typeof(dedup_key) = 'text'),
-  queue text not null check (queue <> ''),
+  -- Identifies the row. The id cannot, because SQLite reuses the ids of deleted rows.
+  row_key text not null unique default (lower(hex(randomblob(16)))) check (typeof(row_key) = 'text' and row_key <> ''),
+  queue text not null check (typeof(queue) = 'text' and queue <> ''),
   payload text not null check (length(cast(payload as blob)) <= 262144),
+  -- The job's idempotency key. If it is null, the job gets the key of its row.
+  job_key text check (typeof(job_key) <> 'blob' and length(cast(job_key as blob)) between 1 and 512),
+  -- The job's other options and its trace context, as a JSON object.
+  options text check (length(cast(options as blob)) <= 65536),
+  -- The row is not sent before this time, in milliseconds since 1970.
+  send_at_unix_ms integer not null default (cast((julianday('now') - 2440587.5) * 86400000 + 0.5 as integer)),
   created_at text not null default current_timestamp,
   -- Why it cannot be sent. Set this to null to try again.
-  refused text
+  refused text,
+  constraint tenure_send_at_must_be_in_milliseconds check (send_at_unix_ms between 100000000000 and 99999999999999)
 );
+create index if not exists tenure_outbox_due on tenure_outbox (queue, send_at_unix_ms, id) where refused is null;
+create index if not exists tenure_outbox_job_key on tenure_outbox (job_key) where job_key is not null;
 
--- The issuer of the Tenure service to which `tenure-relay` sends the outbox. All tables are empty
+-- The issuer of the Tenure service to which `tenure relay` sends the outbox. All tables are empty
 -- after the installation, so that a dump of data can be loaded.
 create table if not exists tenure_relay (
   id integer primary key check (id = 1),

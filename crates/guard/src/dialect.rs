@@ -12,7 +12,7 @@ use crate::Pack;
 /// `#[doc(hidden)]` items are not a stable API.
 pub trait Dialect: Database {
     #[doc(hidden)]
-    const INSTALL: &'static str;
+    const PACK: Pack;
     #[doc(hidden)]
     const BEGIN: &'static str;
     /// A statement that fails if the transaction has already ended.
@@ -135,7 +135,7 @@ macro_rules! functions {
 
 #[cfg(feature = "postgres")]
 impl Dialect for sqlx::Postgres {
-    const INSTALL: &'static str = Pack::Postgres.sql();
+    const PACK: Pack = Pack::Postgres;
     const BEGIN: &'static str = "begin; set local lock_timeout = '5s'";
     const WHOLE: &'static str = "select 1";
     const FENCE: &'static str = "select tenure_fence($1, $2, $3, $4)";
@@ -163,7 +163,7 @@ impl Dialect for sqlx::Postgres {
 
 #[cfg(feature = "mysql")]
 impl Dialect for sqlx::MySql {
-    const INSTALL: &'static str = Pack::Mysql.sql();
+    const PACK: Pack = Pack::Mysql;
     // The savepoint is gone if the database has ended the transaction, for example after a
     // deadlock.
     const BEGIN: &'static str =
@@ -176,8 +176,8 @@ impl Dialect for sqlx::MySql {
             error.try_downcast_ref::<sqlx::mysql::MySqlDatabaseError>().map(|error| error.number());
         match (error.code().as_deref(), number) {
             (Some("TN001"), _) => Kind::Fenced,
-            // A lock timeout.
-            (_, Some(1205)) => Kind::Blocked,
+            // A lock timeout, or MySQL's error for `nowait`.
+            (_, Some(1205 | 3572)) => Kind::Blocked,
             // 1020: MariaDB 11.6 and later do not lock a row that is newer than the transaction.
             (Some("40001"), _) | (_, Some(1020)) => Kind::Retry,
             // Unknown table, procedure or column.
@@ -194,8 +194,9 @@ impl Dialect for sqlx::MySql {
 #[cfg(feature = "mysql")]
 fn for_mysql(sql: &str) -> sqlx::AssertSqlSafe<String> {
     let own = sql.replace(" on conflict do nothing", "");
-    let own =
-        ["$1", "$2", "$3", "$4"].iter().fold(own, |own, placeholder| own.replace(placeholder, "?"));
+    let pieces = own.split('$').map(|piece| piece.trim_start_matches(|c: char| c.is_ascii_digit()));
+    let own = pieces.collect::<Vec<_>>().join("?");
+
     sqlx::AssertSqlSafe(
         own.replace("delimiter //", "").replace("delimiter ;", "").replace("//", ";"),
     )
@@ -208,7 +209,7 @@ const LOCKED: u32 = 6;
 
 #[cfg(feature = "sqlite")]
 impl Dialect for sqlx::Sqlite {
-    const INSTALL: &'static str = Pack::Sqlite.sql();
+    const PACK: Pack = Pack::Sqlite;
     const BEGIN: &'static str = "pragma synchronous = full; begin immediate; savepoint tenure";
     const WHOLE: &'static str = "release savepoint tenure";
     const FENCE: &'static str = "insert into tenure_fence (resource, token, seq, issuer) values \

@@ -7,7 +7,8 @@
 //! - [`Pack`] is plain SQL for any language: tables and functions for PostgreSQL, MySQL, MariaDB
 //!   and SQLite. `tenure guard sql` prints it.
 //! - [`Tx`] is a transaction for `sqlx` that uses them. It needs the feature of a database.
-//! - [`relay`] sends the messages in the outbox of a database to the queues of Tenure.
+//! - [`add_to_outbox`] adds a job inside a transaction, and [`relay`] sends it to its queue after
+//!   the commit. They also need the feature `outbox`.
 //!
 //! Without features, this crate only has the SQL packs as text, and [`files`].
 
@@ -19,8 +20,10 @@ mod dialect;
 pub mod files;
 #[cfg(feature = "objects")]
 pub mod objects;
+#[cfg(all(feature = "outbox", any(feature = "postgres", feature = "mysql", feature = "sqlite")))]
+mod outbox;
 mod pack;
-#[cfg(feature = "relay")]
+#[cfg(all(feature = "outbox", any(feature = "postgres", feature = "mysql", feature = "sqlite")))]
 pub mod relay;
 #[cfg(any(feature = "postgres", feature = "mysql", feature = "sqlite"))]
 mod tx;
@@ -28,6 +31,11 @@ mod tx;
 #[cfg(any(feature = "postgres", feature = "mysql", feature = "sqlite"))]
 pub use dialect::Dialect;
 pub use files::Token;
+#[cfg(all(
+    feature = "outbox",
+    any(feature = "postgres", feature = "mysql", feature = "sqlite")
+))]
+pub use outbox::add_to_outbox;
 pub use pack::Pack;
 #[cfg(any(feature = "postgres", feature = "mysql", feature = "sqlite"))]
 pub use tx::{Error, Tx, install};

@@ -1,24 +1,24 @@
 //! Transactions that a stale holder cannot commit, for `sqlx`.
 //!
 //! ```no_run
-//! # #[cfg(feature = "postgres")]
+//! # #[cfg(all(feature = "postgres", feature = "outbox"))]
 //! # async fn example(pool: sqlx::PgPool, token: u64) -> Result<(), tenure_guard::Error> {
 //! use tenure_guard::{Token, Tx};
 //!
 //! let mut tx = Tx::begin(&pool).await?.fence("reports/nightly", Token::new(token)).await?;
 //! if tx.once("report/2026-01-31").await? {
 //!     sqlx::query("insert into report (day) values ('2026-01-31')").execute(&mut *tx).await?;
-//!     tx.outbox("mail", "the report is there").await?;
+//!     tx.add_to_outbox("mail", "the report is there").await?;
 //! }
 //! tx.commit().await
 //! # }
 //! ```
 //!
 //! All calls use the tables and functions of the [`Pack`], and are part of the transaction. A
-//! rollback or a crash also undoes the key and the message.
+//! rollback or a crash also undoes the key and the job.
 //!
 //! A rollback cannot undo effects outside of the database, such as a mail that the program sends
-//! itself. Write a message into the outbox instead.
+//! itself. Add a job to the outbox instead.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
@@ -209,13 +209,17 @@ impl<DB: Dialect> Tx<DB> {
         if changed == 0 { Err(Error::Unchanged) } else { Ok(()) }
     }
 
-    /// Writes a message for a queue of Tenure. `tenure-relay` sends it after the commit, once.
+    /// Calls [`add_to_outbox`](crate::add_to_outbox) in this transaction.
     ///
     /// # Errors
-    /// An error of the database, for example if the payload is above 256 KiB.
-    pub async fn outbox(&mut self, queue: &str, payload: &str) -> Result<(), Error> {
-        let insert = "insert into tenure_outbox (queue, payload) values ($1, $2)";
-        self.execute(insert, &[name(queue)?, Value::Text(Some(payload))]).await.map(|_| ())
+    /// The errors of that function.
+    #[cfg(feature = "outbox")]
+    pub async fn add_to_outbox(
+        &mut self,
+        queue: &str,
+        job: impl Into<tenure_client::NewJob>,
+    ) -> Result<(), Error> {
+        crate::add_to_outbox(&mut self.0, queue, job).await
     }
 
     /// Runs an update that must change a row, such as `update page set version = 8, ... where id =
@@ -247,20 +251,12 @@ impl<DB: Dialect> Tx<DB> {
         self.0.rollback().await.map_err(error::<DB>)
     }
 
-    pub(crate) async fn execute(
-        &mut self,
-        sql: &'static str,
-        values: &[Value<'_>],
-    ) -> Result<u64, Error> {
+    async fn execute(&mut self, sql: &'static str, values: &[Value<'_>]) -> Result<u64, Error> {
         DB::execute(&mut self.0, sql, values).await.map_err(error::<DB>)
     }
 
     /// Runs an insert. Returns false if a row with the same key already exists.
-    pub(crate) async fn first(
-        &mut self,
-        sql: &'static str,
-        values: &[Value<'_>],
-    ) -> Result<bool, Error> {
+    async fn first(&mut self, sql: &'static str, values: &[Value<'_>]) -> Result<bool, Error> {
         match DB::execute(&mut self.0, sql, values).await {
             Ok(changed) => Ok(changed > 0),
             // MySQL has no `on conflict`.
@@ -297,7 +293,7 @@ impl<DB: Dialect> fmt::Debug for Tx<DB> {
 /// An error of the database.
 pub async fn install<DB: Dialect>(pool: &Pool<DB>) -> Result<(), Error> {
     let mut connection = pool.acquire().await?;
-    DB::execute(&mut connection, DB::INSTALL, &[]).await.map(|_| ()).map_err(error::<DB>)
+    DB::execute(&mut connection, DB::PACK.sql(), &[]).await.map(|_| ()).map_err(error::<DB>)
 }
 
 /// Checks the length of a name. Names are used as table keys, so the database must not truncate

@@ -22,6 +22,7 @@ pub(crate) mod namespace;
 pub(crate) mod once;
 pub(crate) mod pool;
 pub(crate) mod queue;
+pub(crate) mod relay;
 pub(crate) mod reserve;
 pub(crate) mod serve;
 pub(crate) mod service;

@@ -16,8 +16,9 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use crate::common::{COMMAND_TIMEOUT, Server, TENURE, free_address, isolated, wait_for};
 
 /// Examples that are only parsed. They need another system, a fixed port, a person, or much time.
-const ONLY_PARSED: [&str; 8] = [
+const ONLY_PARSED: [&str; 9] = [
     "tenure agent",
+    "tenure relay",
     "tenure backup run",
     "tenure backup verify",
     "tenure zookeeper",

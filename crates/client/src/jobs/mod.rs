@@ -8,6 +8,8 @@ pub(crate) mod cleanup;
 pub(crate) mod delivery;
 pub(crate) mod handle;
 pub(crate) mod job_failure;
+#[cfg(feature = "json")]
+pub(crate) mod outbox;
 pub(crate) mod queue;
 pub(crate) mod receive_loop;
 pub(crate) mod schedule;

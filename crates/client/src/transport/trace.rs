@@ -79,6 +79,13 @@ mod enabled {
             self.0.span().set_status(Status::error(error.to_string()));
         }
 
+        /// Gives this span's trace context to a job that has none.
+        #[cfg(feature = "json")]
+        pub(crate) fn propagate(&self, job: &mut v1::NewJob) {
+            let _current = self.0.clone().attach();
+            propagate(job);
+        }
+
         /// Makes this span the current one whenever `work` is polled.
         pub(crate) fn around<F: Future>(
             &self,
@@ -165,6 +172,9 @@ mod disabled {
         pub(crate) fn set<T>(&self, _: &str, _: T) {}
 
         pub(crate) fn fail(&self, _: &str, _: &dyn std::fmt::Display) {}
+
+        #[cfg(feature = "json")]
+        pub(crate) fn propagate(&self, _: &mut v1::NewJob) {}
 
         pub(crate) fn around<F: Future>(&self, work: F) -> F {
             work

@@ -77,7 +77,7 @@ async fn programs_keep_running_while_the_pack_is_upgraded<DB: TestDialect>() {
         while !is_over.load(Ordering::Relaxed) || rounds < 10 {
             let mut tx = Tx::begin(&home.pool).await?.fence(name, Token::new(1)).await?;
             assert!(tx.once(&format!("{name}/{rounds}")).await?);
-            tx.outbox("mail", "to=ada").await?;
+            tx.add_to_outbox("mail", "to=ada").await?;
             tx.commit().await?;
             rounds += 1;
         }
@@ -123,7 +123,7 @@ async fn a_dump_of_data_is_loaded_beside_the_guards<DB: TestDialect>() {
     let (old, new) = (home::<DB>().await, home::<DB>().await);
     let mut tx = Tx::begin(&old.pool).await.unwrap().fence("r", Token::new(34)).await.unwrap();
     assert!(tx.once("job").await.unwrap());
-    tx.outbox("mail", "to=ada").await.unwrap();
+    tx.add_to_outbox("mail", "to=ada").await.unwrap();
     tx.commit().await.unwrap();
     // Insert the row in which a relay records the issuer of its service.
     old.connect().await.run("insert into tenure_relay (id, issuer) values (1, 'a')").await;

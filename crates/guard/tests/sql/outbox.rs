@@ -1,120 +1,180 @@
-//! Messages that are written together with a change reach their queue exactly once.
+//! A job that is written together with a change reaches its queue exactly once.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use tenure_client::v1;
-use tenure_guard::relay::{Error, Relay, SweepStats};
-use tenure_guard::{Dialect, Tx};
+use tenure_client::{NewJob, v1};
+use tenure_guard::relay::{Error, Relay, Sweep};
+use tenure_guard::{Dialect, Tx, add_to_outbox};
 
 use crate::servers::{
-    SqlConnection, Tenure, TestDatabase, TestDialect, home, pool, statement, tenure,
+    SqlConnection, Tenure, TestDatabase, TestDialect, home, pgbouncer, pool, statement, tenure,
+    tenure_program,
 };
-use crate::{LIMIT, has_time_limits, tests, wait_for};
+use crate::{has_time_limits, tests, wait_for};
 
 tests! {
     a_deleted_row_does_not_hide_the_next: postgres mysql sqlite;
+    only_a_committed_row_is_sent: postgres mysql sqlite;
     a_row_that_commits_late_is_sent: postgres mysql;
-    a_sweep_ends_while_programs_write: postgres mysql;
     rows_are_relayed_while_another_transaction_is_open: postgres mysql;
-    one_message_that_cannot_be_sent_stops_no_other: postgres mysql sqlite;
+    a_job_arrives_with_its_key_and_options: postgres mysql sqlite;
+    rows_with_one_key_become_one_job: postgres mysql sqlite;
+    a_row_stays_until_it_is_due: postgres mysql sqlite;
+    a_row_that_is_being_cancelled_is_not_sent: postgres mysql;
+    the_statements_of_the_guide_work: postgres;
+    a_job_expires_in_the_outbox_too: sqlite;
+    two_relays_keep_the_order_of_a_group: postgres mysql sqlite;
+    a_row_that_cannot_be_sent_stops_no_other: postgres mysql sqlite;
     bytes_instead_of_text_stop_no_other: sqlite;
-    a_full_queue_holds_up_no_other: postgres mysql sqlite;
-    a_missing_namespace_refuses_no_message: postgres;
+    large_rows_are_sent_in_several_calls: sqlite;
+    a_backlog_holds_up_no_other_queue: postgres mysql sqlite;
+    a_backlog_waits_at_a_full_queue: postgres mysql sqlite;
+    a_missing_namespace_refuses_no_row: sqlite;
     a_relay_that_may_not_delete_sends_nothing: postgres mysql;
     a_copy_of_the_database_sends_nothing: postgres mysql sqlite;
+    a_relay_without_its_table_says_how_to_create_it: postgres mysql sqlite;
     a_relay_trusts_the_authority_of_the_cluster: sqlite;
+    a_relay_works_behind_pgbouncer: pgbouncer;
     a_relay_is_killed_again_and_again: postgres mysql sqlite;
 }
 
-/// The messages in the queue `mail`, in order.
-async fn mail(tenure: &Tenure) -> Vec<String> {
-    let jobs = tenure.jobs("mail", "ready").await.unwrap_or_default();
-    let mut all: Vec<String> = jobs.into_iter().map(|job| job.payload).collect();
-    all.sort();
-    all
-}
+const DAY: Duration = Duration::from_secs(86_400);
+/// A time in 2001, for a row that is long overdue.
+const LONG_AGO_MS: u64 = 1_000_000_000_000;
+
+// ---- Helpers ----
 
 fn relay<DB: Dialect>(home: &TestDatabase<DB>, tenure: &Tenure) -> Relay<DB> {
     Relay::new(home.pool.clone(), tenure.client.clone())
 }
 
-async fn post<DB: Dialect>(home: &TestDatabase<DB>, payload: &str) {
+/// One sweep of a new relay.
+async fn sweep<DB: Dialect>(home: &TestDatabase<DB>, tenure: &Tenure) -> Sweep {
+    relay(home, tenure).sweep().await.unwrap()
+}
+
+/// Commits a job for the queue `mail`.
+async fn post<DB: Dialect>(home: &TestDatabase<DB>, job: impl Into<NewJob>) {
+    post_all(home, "mail", [job.into()]).await;
+}
+
+async fn post_all<DB: Dialect>(
+    home: &TestDatabase<DB>,
+    queue: &str,
+    jobs: impl IntoIterator<Item = NewJob>,
+) {
     let mut tx = Tx::begin(&home.pool).await.unwrap();
-    tx.outbox("mail", payload).await.unwrap();
+    for job in jobs {
+        tx.add_to_outbox(queue, job).await.unwrap();
+    }
     tx.commit().await.unwrap();
 }
 
-async fn a_deleted_row_does_not_hide_the_next<DB: TestDialect>() {
-    let (home, tenure) = (home::<DB>().await, tenure().await);
-    let relay = relay(&home, &tenure);
-    for payload in ["one", "two", "three"] {
-        post(&home, payload).await;
-        assert_eq!(relay.sweep().await.unwrap(), SweepStats { sent: 1, ..SweepStats::default() });
-    }
-    let mut line = home.connect().await;
-    line.run(&statement(DB::PACK, "outbox")).await;
-    // A row may be much older than the commit of its transaction, so its age must not matter.
-    line.run("update tenure_outbox set created_at = '2001-01-01 00:00:00'").await;
-    relay.sweep().await.unwrap();
-    assert_eq!(mail(&tenure).await, ["one", "three", "to=ada", "two"]);
-    assert!(line.query_column("select dedup_key from tenure_outbox").await.is_empty());
+fn numbers(count: usize) -> impl Iterator<Item = String> {
+    (0..count).map(|number| format!("{number:03}"))
 }
 
-async fn a_row_that_commits_late_is_sent<DB: TestDialect>() {
-    let (home, tenure) = (home::<DB>().await, tenure().await);
-    let relay = relay(&home, &tenure);
-    let mut late = Tx::begin(&home.pool).await.unwrap();
-    late.outbox("mail", "10").await.unwrap();
-    post(&home, "11").await;
-    assert_eq!(relay.sweep().await.unwrap().sent, 1);
-    late.commit().await.unwrap();
-    assert_eq!(relay.sweep().await.unwrap().sent, 1);
-    assert_eq!(mail(&tenure).await, ["10", "11"]);
+/// The payloads of the ready jobs in the queue `mail`, sorted.
+async fn mail(tenure: &Tenure) -> Vec<String> {
+    let jobs = tenure.jobs("mail", "ready").await.unwrap_or_default();
+    let mut payloads: Vec<String> = jobs.into_iter().map(|job| job.payload).collect();
+    payloads.sort();
+    payloads
 }
 
-/// A row that committed late, or whose queue was full, is left for the next sweep.
-async fn a_sweep_ends_while_programs_write<DB: TestDialect>() {
-    let (home, tenure) = (home::<DB>().await, tenure().await);
-    let relay = relay(&home, &tenure);
-    let is_over = AtomicBool::new(false);
-    let program = async || {
-        while !is_over.load(Ordering::Relaxed) {
-            post(&home, "one more").await;
-        }
-    };
-    let sweeps = async {
-        for _ in 0..5 {
-            let swept = tokio::time::timeout(LIMIT, relay.sweep()).await;
-            assert!(matches!(swept, Ok(Ok(_))), "{swept:?}");
-        }
-        is_over.store(true, Ordering::Relaxed);
-    };
-    tokio::join!(program(), program(), program(), program(), sweeps);
+async fn await_mail(tenure: &Tenure, count: usize) {
+    wait_for(&format!("{count} jobs"), async || mail(tenure).await.len() >= count).await;
 }
 
-/// The program `tenure-relay`.
-struct Program(Child);
+async fn await_empty_outbox<DB: Dialect>(home: &TestDatabase<DB>) {
+    let mut database = home.connect().await;
+    let any_row = "select queue from tenure_outbox limit 1";
+    wait_for("an empty outbox", async || database.query_column(any_row).await.is_empty()).await;
+}
 
-impl Program {
+async fn refusals<DB: Dialect>(database: &mut SqlConnection<DB>) -> Vec<String> {
+    database.query_column("select refused from tenure_outbox order by id").await
+}
+
+/// A running `tenure relay`.
+struct RelayProcess(Child);
+
+impl RelayProcess {
     fn start<DB: Dialect>(home: &TestDatabase<DB>, tenure: &Tenure) -> Self {
-        let program = relay_program();
-        let arguments = ["--database", &home.url, "--endpoints", &tenure.endpoint];
-        Self(Command::new(program).args(arguments).stderr(Stdio::piped()).spawn().unwrap())
+        Self::with_flags(&["--database", &home.url, "--endpoints", &tenure.endpoint])
+    }
+
+    fn with_flags(flags: &[&str]) -> Self {
+        let mut command = Command::new(tenure_program());
+        Self(command.arg("relay").args(flags).stderr(Stdio::piped()).spawn().unwrap())
+    }
+
+    /// The first line on standard error that contains `text`.
+    fn await_line(&mut self, text: &str) -> String {
+        let mut lines = BufReader::new(self.0.stderr.as_mut().unwrap()).lines();
+        let line = lines.find(|line| line.as_ref().unwrap().contains(text));
+        line.unwrap_or_else(|| panic!("the relay has ended without `{text}`")).unwrap()
     }
 }
 
-impl Drop for Program {
+impl Drop for RelayProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         self.0.wait().unwrap();
     }
 }
 
-async fn await_mail(tenure: &Tenure, count: usize) {
-    wait_for(&format!("{count} messages"), async || mail(tenure).await.len() >= count).await;
+// ---- Transactions ----
+
+async fn a_deleted_row_does_not_hide_the_next<DB: TestDialect>() {
+    let (home, tenure) = (home::<DB>().await, tenure().await);
+    let mut relay = relay(&home, &tenure);
+    let mut database = home.connect().await;
+
+    for payload in ["one", "two", "three"] {
+        post(&home, payload).await;
+        assert_eq!(relay.sweep().await.unwrap(), Sweep { sent: 1, ..Sweep::default() });
+    }
+
+    // A row may be much older than the commit of its transaction, so its age must not matter.
+    database.run(&statement(DB::PACK, "outbox")).await;
+    database.run(&format!("update tenure_outbox set send_at_unix_ms = {LONG_AGO_MS}")).await;
+    relay.sweep().await.unwrap();
+
+    assert_eq!(mail(&tenure).await, ["one", "three", "to=ada", "two"]);
+    assert!(database.query_column("select row_key from tenure_outbox").await.is_empty());
+}
+
+async fn only_a_committed_row_is_sent<DB: TestDialect>() {
+    let (home, tenure) = (home::<DB>().await, tenure().await);
+
+    let mut transaction = home.pool.begin().await.unwrap();
+    add_to_outbox(&mut transaction, "mail", "rolled back").await.unwrap();
+    transaction.rollback().await.unwrap();
+
+    let mut transaction = home.pool.begin().await.unwrap();
+    add_to_outbox(&mut transaction, "mail", "committed").await.unwrap();
+    transaction.commit().await.unwrap();
+
+    sweep(&home, &tenure).await;
+    assert_eq!(mail(&tenure).await, ["committed"]);
+}
+
+async fn a_row_that_commits_late_is_sent<DB: TestDialect>() {
+    let (home, tenure) = (home::<DB>().await, tenure().await);
+    let mut relay = relay(&home, &tenure);
+    let mut late = Tx::begin(&home.pool).await.unwrap();
+    late.add_to_outbox("mail", "10").await.unwrap();
+
+    post(&home, "11").await;
+    assert_eq!(relay.sweep().await.unwrap().sent, 1);
+
+    late.commit().await.unwrap();
+    assert_eq!(relay.sweep().await.unwrap().sent, 1);
+
+    assert_eq!(mail(&tenure).await, ["10", "11"]);
 }
 
 async fn rows_are_relayed_while_another_transaction_is_open<DB: TestDialect>() {
@@ -123,107 +183,292 @@ async fn rows_are_relayed_while_another_transaction_is_open<DB: TestDialect>() {
     other.run("create table other (id int)").await;
     other.run("begin").await;
     other.run("insert into other values (1)").await;
-    let _relay = Program::start(&home, &tenure);
+
+    let _relay = RelayProcess::start(&home, &tenure);
     post(&home, "first").await;
     await_mail(&tenure, 1).await;
+
     // The relay is running now.
     let began = Instant::now();
     post(&home, "second").await;
     await_mail(&tenure, 2).await;
+
     println!("{}: relayed after {:?}", DB::KIND, began.elapsed());
     if has_time_limits() {
         assert!(began.elapsed() < Duration::from_secs(1));
     }
 }
 
-async fn one_message_that_cannot_be_sent_stops_no_other<DB: TestDialect>() {
+// ---- Keys, options and times ----
+
+async fn a_job_arrives_with_its_key_and_options<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
-    let mut line = home.connect().await;
-    let write = async |line: &mut SqlConnection<DB>, queue: &str, payload: &str| {
-        line.try_run(&format!(
-            "insert into tenure_outbox (queue, payload) values ('{queue}', '{payload}')"
-        ))
-        .await
+    let traceparent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+    let mut job = NewJob::new("grüße")
+        .key("bestellung-ä7")
+        .key_retention(DAY * 30)
+        .priority(-3)
+        .group("account-7")
+        .tenant("acme")
+        .max_attempts(4)
+        .visibility(Duration::from_secs(77))
+        .retention(DAY)
+        .expire_after(DAY)
+        .header("language", "de");
+    job.0.traceparent = traceparent.to_owned();
+    job.0.tracestate = "shop=1".to_owned();
+
+    post(&home, job).await;
+    sweep(&home, &tenure).await;
+
+    let listed = tenure.jobs("mail", "ready").await.unwrap().remove(0);
+    assert_eq!((listed.priority, &*listed.group, &*listed.tenant), (-3, "account-7", "acme"));
+
+    let request = v1::ReceiveRequest { queues: vec!["mail".to_owned()], ..Default::default() };
+    let job = tenure.client.change(request).await.unwrap().jobs.remove(0);
+    assert_eq!((&*job.payload, job.key.as_deref()), ("grüße", Some("bestellung-ä7")));
+    assert_eq!((job.max_attempts, job.visibility_ms), (4, 77_000));
+    assert_eq!(job.headers["language"], "de");
+    assert_eq!((&*job.traceparent, &*job.tracestate), (traceparent, "shop=1"));
+}
+
+async fn rows_with_one_key_become_one_job<DB: TestDialect>() {
+    let (home, tenure) = (home::<DB>().await, tenure().await);
+    let job = |payload| NewJob::new(payload).key("order-7");
+    post_all(&home, "mail", [NewJob::new("first"), job("ada"), job("ada"), job("bob")]).await;
+    post_all(&home, "other", [job("eve")]).await;
+
+    let swept = sweep(&home, &tenure).await;
+
+    assert_eq!(swept, Sweep { sent: 4, refused: 1, ..Sweep::default() });
+    assert_eq!(mail(&tenure).await, ["ada", "first"]);
+    assert_eq!(tenure.jobs("other", "ready").await.unwrap().len(), 1);
+
+    let refusals = refusals(&mut home.connect().await).await;
+    assert!(refusals.len() == 1 && refusals[0].contains("payload"), "{refusals:?}");
+}
+
+async fn a_row_stays_until_it_is_due<DB: TestDialect>() {
+    let (home, tenure) = (home::<DB>().await, tenure().await);
+    let mut database = home.connect().await;
+    post(&home, NewJob::new("in three years").delay(DAY * 3 * 365)).await;
+    post(&home, NewJob::new("tomorrow").key("renewal-7").delay(DAY)).await;
+    post(&home, NewJob::new("in a moment").delay(Duration::from_millis(300))).await;
+    post(&home, "now").await;
+
+    let _relay = RelayProcess::start(&home, &tenure);
+    await_mail(&tenure, 2).await;
+    assert_eq!(mail(&tenure).await, ["in a moment", "now"]);
+
+    let update = "update tenure_outbox set send_at_unix_ms = send_at_unix_ms - 86400000";
+    database.run(update).await;
+    await_mail(&tenure, 3).await;
+    assert_eq!(mail(&tenure).await, ["in a moment", "now", "tomorrow"]);
+
+    // A time in seconds would otherwise be due at once.
+    let in_seconds = "update tenure_outbox set send_at_unix_ms = 1900000000";
+    let error = database.try_run(in_seconds).await.unwrap_err();
+    assert!(error.contains("milliseconds"), "{error}");
+}
+
+/// The row becomes due between the statement that cancels it and that statement's commit.
+async fn a_row_that_is_being_cancelled_is_not_sent<DB: TestDialect>() {
+    let (home, tenure) = (home::<DB>().await, tenure().await);
+    post(&home, NewJob::new("cancelled").key("renewal-7")).await;
+    post(&home, "kept").await;
+    post_all(&home, "other", [NewJob::new("unrelated")]).await;
+
+    let mut cancelling = home.connect().await;
+    cancelling.run("begin").await;
+    cancelling.run("delete from tenure_outbox where job_key = 'renewal-7'").await;
+
+    let swept = sweep(&home, &tenure).await;
+    assert_eq!(swept.sent, 1);
+    assert!(swept.waiting["mail"].contains("open transaction"), "{swept:?}");
+
+    cancelling.run("commit").await;
+    sweep(&home, &tenure).await;
+    assert_eq!(mail(&tenure).await, ["kept"]);
+}
+
+async fn the_statements_of_the_guide_work<DB: TestDialect>() {
+    let (home, tenure) = (home::<DB>().await, tenure().await);
+    let mut database = home.connect().await;
+    let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/guides/outbox.md");
+    let guide = std::fs::read_to_string(guide).unwrap();
+    let blocks = guide.split("```sql").skip(1).map(|rest| rest.split_once("```").unwrap().0);
+    let [add, add_for_later, cancel, monitor] = blocks.collect::<Vec<_>>().try_into().unwrap();
+
+    database.run(add).await;
+    database.run(add_for_later).await;
+    assert_eq!(database.run(monitor).await, 1);
+
+    assert_eq!(sweep(&home, &tenure).await, Sweep { sent: 1, ..Sweep::default() });
+    assert_eq!(tenure.jobs("shipments", "ready").await.unwrap()[0].tenant, "acme");
+    assert_eq!(database.run(monitor).await, 0);
+
+    assert_eq!(database.run(cancel).await, 1);
+
+    // Once the row is due, it is too late to cancel it.
+    database.run(add_for_later).await;
+    database.run(&format!("update tenure_outbox set send_at_unix_ms = {LONG_AGO_MS}")).await;
+    assert_eq!(database.run(cancel).await, 0);
+}
+
+async fn a_job_expires_in_the_outbox_too<DB: TestDialect>() {
+    let (home, tenure) = (home::<DB>().await, tenure().await);
+    let settings = v1::QueueSettings { cleanup: Some("undo".to_owned()), ..Default::default() };
+    tenure.client.queue("mail").configure(settings).await.unwrap();
+
+    let long_ago = std::time::UNIX_EPOCH + Duration::from_millis(LONG_AGO_MS);
+    post(&home, NewJob::new("old code").at(long_ago).expire_after(DAY)).await;
+    post(&home, NewJob::new("new code").expire_after(DAY)).await;
+    sweep(&home, &tenure).await;
+
+    assert_eq!(mail(&tenure).await, ["new code"]);
+    let cleanups = async || tenure.jobs("undo", "ready").await.unwrap_or_default();
+    wait_for("a cleanup", async || !cleanups().await.is_empty()).await;
+    assert_eq!(cleanups().await[0].payload, "old code");
+}
+
+async fn two_relays_keep_the_order_of_a_group<DB: TestDialect>() {
+    let (home, tenure) = (home::<DB>().await, tenure().await);
+    post_all(&home, "mail", numbers(250).map(|it| NewJob::new(it).group("account-7"))).await;
+
+    let _relays = [RelayProcess::start(&home, &tenure), RelayProcess::start(&home, &tenure)];
+    await_empty_outbox(&home).await;
+
+    for expected in numbers(250) {
+        let job = tenure.client.queue("mail").receive().await.unwrap().remove(0);
+        assert_eq!(job.payload(), expected.as_bytes());
+        job.ack().await.unwrap();
+    }
+    assert!(mail(&tenure).await.is_empty());
+}
+
+// ---- Bad rows ----
+
+async fn a_row_that_cannot_be_sent_stops_no_other<DB: TestDialect>() {
+    let (home, tenure) = (home::<DB>().await, tenure().await);
+    let mut database = home.connect().await;
+    let insert = |queue: &str, payload: &str, options: &str| {
+        format!(
+            "insert into tenure_outbox (queue, payload, options)
+             values ('{queue}', '{payload}', '{options}')"
+        )
     };
-    write(&mut line, "mail", &"x".repeat(256 * 1024 + 1)).await.unwrap_err();
-    write(&mut line, "mail", "before").await.unwrap();
-    // This is not a valid name for a queue.
-    write(&mut line, &"q".repeat(300), "never").await.unwrap();
-    write(&mut line, "mail", "after").await.unwrap();
-    let swept = relay(&home, &tenure).sweep().await.unwrap();
-    assert_eq!(swept, SweepStats { sent: 2, refused: 1, remaining: 0 });
+    let long_name = "q".repeat(300);
+    let mistakes = [
+        (&*long_name, "{}", "queue"),
+        ("mail", "[1]", "JSON object"),
+        ("mail", r#"{"merge_key": "index"}"#, "unknown field `merge_key`"),
+        ("mail", r#"{"key_retention_ms": 60000}"#, "7 days"),
+        ("mail", r#"{"priority": 99}"#, "priority"),
+    ];
+
+    database.try_run(&insert("mail", &"x".repeat(256 * 1024 + 1), "{}")).await.unwrap_err();
+    database.run(&insert("mail", "before", "{}")).await;
+    for (queue, options, _) in mistakes {
+        database.run(&insert(queue, "never", options)).await;
+    }
+    database.run(&insert("mail", "after", "{}")).await;
+
+    assert_eq!(sweep(&home, &tenure).await, Sweep { sent: 2, refused: 5, ..Sweep::default() });
+    assert_eq!(sweep(&home, &tenure).await, Sweep::default());
     assert_eq!(mail(&tenure).await, ["after", "before"]);
-    let reason = line.query_column("select refused from tenure_outbox").await;
-    assert!(reason.len() == 1 && reason[0].contains("queue"), "{reason:?}");
-    // Fix the rejected outbox row, as an operator would.
-    line.run("update tenure_outbox set queue = 'mail', refused = null").await;
-    assert_eq!(relay(&home, &tenure).sweep().await.unwrap().sent, 1);
+    for (refusal, (.., reason)) in refusals(&mut database).await.iter().zip(mistakes) {
+        assert!(refusal.contains(reason), "{refusal}");
+    }
+
+    // Fix the rows, as an operator would.
+    database.run("update tenure_outbox set queue = 'mail', options = null, refused = null").await;
+    assert_eq!(sweep(&home, &tenure).await.sent, 5);
 }
 
 /// Some drivers send every byte string as a BLOB, for example JSON in Go.
 async fn bytes_instead_of_text_stop_no_other<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
-    let mut line = home.connect().await;
-    let insert = "insert into tenure_outbox (queue, payload) values ('mail', ";
-    line.run(&format!("{insert}x'ff00'), ('mail', x'616461'), ('mail', 'bob')")).await;
-    let swept = relay(&home, &tenure).sweep().await.unwrap();
-    assert_eq!(swept, SweepStats { sent: 2, refused: 1, remaining: 0 });
+    let mut database = home.connect().await;
+    let rows = "insert into tenure_outbox (queue, payload)
+                values ('mail', x'ff00'), ('mail', x'616461'), ('mail', 'bob')";
+    database.run(rows).await;
+
+    assert_eq!(sweep(&home, &tenure).await, Sweep { sent: 2, refused: 1, ..Sweep::default() });
     assert_eq!(mail(&tenure).await, ["ada", "bob"]);
-    let reason = line.query_column("select refused from tenure_outbox").await;
-    assert!(reason.len() == 1 && reason[0].contains("UTF-8"), "{reason:?}");
-    // A blob key must be refused: the relay deletes rows by their key as text, and would not find
-    // the row.
-    let row =
-        "insert into tenure_outbox (dedup_key, queue, payload) values (x'616461', 'mail', 'eve')";
-    line.try_run(row).await.unwrap_err();
-}
+    assert_eq!(refusals(&mut database).await, ["`payload` is not UTF-8"]);
 
-async fn a_full_queue_holds_up_no_other<DB: TestDialect>() {
-    let (home, tenure) = (home::<DB>().await, tenure().await);
-    let allow = async |jobs_max: u64| {
-        let settings = Some(v1::QueueSettings { jobs_max: Some(jobs_max), ..Default::default() });
-        let request =
-            v1::QueueConfigureRequest { queue: "full".to_owned(), settings, ..Default::default() };
-        tenure.client.change(request).await.unwrap()
-    };
-    allow(2).await;
-    let mut tx = Tx::begin(&home.pool).await.unwrap();
-    for number in 0..250 {
-        tx.outbox("full", &number.to_string()).await.unwrap();
+    // The relay finds rows by their key and their queue as text, so these must not be BLOBs.
+    for values in ["x'616461', 'mail'", "'ada', x'6d61696c'"] {
+        let row =
+            format!("insert into tenure_outbox (row_key, queue, payload) values ({values}, '')");
+        database.try_run(&row).await.unwrap_err();
     }
-    tx.outbox("mail", "after").await.unwrap();
-    tx.commit().await.unwrap();
-    let swept = relay(&home, &tenure).sweep().await.unwrap();
-    assert_eq!(swept, SweepStats { sent: 3, refused: 0, remaining: 248 });
-    assert_eq!(mail(&tenure).await, ["after"]);
-    allow(0).await;
-    assert_eq!(relay(&home, &tenure).sweep().await.unwrap().sent, 248);
 }
 
-/// A wrong setting of the relay must not mark messages as refused.
-async fn a_missing_namespace_refuses_no_message<DB: TestDialect>() {
+async fn large_rows_are_sent_in_several_calls<DB: TestDialect>() {
+    let (home, tenure) = (home::<DB>().await, tenure().await);
+    let largest = NewJob::new("x".repeat(256 << 10));
+    post_all(&home, "mail", std::iter::repeat_n(largest, 12)).await;
+
+    assert_eq!(sweep(&home, &tenure).await, Sweep { sent: 12, ..Sweep::default() });
+}
+
+// ---- Backlogs ----
+
+async fn a_backlog_holds_up_no_other_queue<DB: TestDialect>() {
+    let (home, tenure) = (home::<DB>().await, tenure().await);
+    post_all(&home, "backlog", numbers(250).map(NewJob::new)).await;
+    post(&home, "after").await;
+
+    assert_eq!(sweep(&home, &tenure).await.sent, 101);
+    assert_eq!(mail(&tenure).await, ["after"]);
+}
+
+async fn a_backlog_waits_at_a_full_queue<DB: TestDialect>() {
+    let (home, tenure) = (home::<DB>().await, tenure().await);
+    let set_jobs_max = async |jobs_max: u64| {
+        let settings = v1::QueueSettings { jobs_max: Some(jobs_max), ..Default::default() };
+        tenure.client.queue("mail").configure(settings).await.unwrap();
+    };
+    set_jobs_max(15).await;
+    post_all(&home, "mail", numbers(250).map(NewJob::new)).await;
+    post_all(&home, "other", [NewJob::new("after")]).await;
+
+    let swept = sweep(&home, &tenure).await;
+    assert_eq!((swept.sent, swept.refused), (16, 0));
+    assert!(swept.waiting["mail"].contains("is full"), "{swept:?}");
+    assert_eq!(mail(&tenure).await, numbers(15).collect::<Vec<_>>());
+
+    let mut relay = RelayProcess::start(&home, &tenure);
+    relay.await_line("the rows for queue `mail` are waiting");
+    set_jobs_max(0).await;
+
+    await_empty_outbox(&home).await;
+    assert_eq!(mail(&tenure).await, numbers(250).collect::<Vec<_>>());
+}
+
+// ---- The relay's set-up ----
+
+/// A wrong setting of the relay must not mark rows as refused.
+async fn a_missing_namespace_refuses_no_row<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
     post(&home, "one").await;
-    let arguments =
-        ["--database", &home.url, "--endpoints", &tenure.endpoint, "--namespace", "shpo"];
-    let program = Command::new(relay_program()).args(arguments).stderr(Stdio::piped()).spawn();
-    let mut program = Program(program.unwrap());
-    let mut stderr = String::new();
-    BufReader::new(program.0.stderr.take().unwrap()).read_line(&mut stderr).unwrap();
-    assert!(
-        stderr.contains("1 messages are waiting") && stderr.contains("unknown namespace `shpo`"),
-        "{stderr}"
-    );
-    drop(program);
-    assert_eq!(relay(&home, &tenure).sweep().await.unwrap().sent, 1);
+
+    let flags = ["--database", &home.url, "--endpoints", &tenure.endpoint, "--namespace", "shpo"];
+    let warning = RelayProcess::with_flags(&flags).await_line("warning");
+
+    assert!(warning.contains("unknown namespace `shpo`"), "{warning}");
+    assert_eq!(sweep(&home, &tenure).await.sent, 1);
 }
 
 /// A relay that cannot delete rows would send them again and again, and they would become new jobs
 /// after 7 days.
 async fn a_relay_that_may_not_delete_sends_nothing<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
+    post(&home, "one").await;
+
     let name = home.url.rsplit_once('/').unwrap().1;
-    let roles = if DB::KIND == "postgres" {
+    let create_role = if DB::KIND == "postgres" {
         [
             "create role keeps_NAME login",
             "grant select, insert, update on all tables in schema public to keeps_NAME",
@@ -231,39 +476,51 @@ async fn a_relay_that_may_not_delete_sends_nothing<DB: TestDialect>() {
     } else {
         ["create user keeps_NAME", "grant select, insert, update on NAME.* to keeps_NAME"]
     };
-    for sql in roles {
+    for sql in create_role {
         home.connect().await.run(&sql.replace("NAME", name)).await;
     }
-    post(&home, "one").await;
+
     let role = format!("keeps_{name}@");
     let pool = pool::<DB>(&home.url.replace("postgres@", &role).replace("root@", &role)).await;
     let swept = Relay::new(pool, tenure.client.clone()).sweep().await;
+
     assert!(matches!(swept, Err(Error::Database(_))), "{swept:?}");
     assert!(mail(&tenure).await.is_empty());
-    assert_eq!(relay(&home, &tenure).sweep().await.unwrap().sent, 1);
+    assert_eq!(sweep(&home, &tenure).await.sent, 1);
 }
 
 async fn a_copy_of_the_database_sends_nothing<DB: TestDialect>() {
     let (home, production, staging) = (home::<DB>().await, tenure().await, tenure().await);
     post(&home, "one").await;
-    relay(&home, &production).sweep().await.unwrap();
+    sweep(&home, &production).await;
     post(&home, "two").await;
-    let Err(Error::OtherIssuer { met, .. }) = relay(&home, &staging).sweep().await else {
-        panic!("it was sent")
-    };
+
     // The relay exits, and names the flag that allows sending anyway.
-    let mut program = Program::start(&home, &staging);
-    let stderr = std::io::read_to_string(program.0.stderr.take().unwrap()).unwrap();
-    assert!(stderr.contains(&format!("--allow {met}")), "{stderr}");
+    let mut refused = RelayProcess::start(&home, &staging);
+    let error = refused.await_line("copy of the database");
+    assert!(!refused.0.wait().unwrap().success());
     assert!(mail(&staging).await.is_empty());
-    relay(&home, &staging).allow(Some(met)).sweep().await.unwrap();
+
+    let issuer = staging.client.issuer().await.unwrap();
+    assert!(error.contains(&format!("--allow {issuer}")), "{error}");
+    let flags = ["--database", &home.url, "--endpoints", &staging.endpoint, "--allow", &issuer];
+    let allowed = RelayProcess::with_flags(&flags);
+    await_empty_outbox(&home).await;
+    drop(allowed);
     assert_eq!(mail(&staging).await, ["two"]);
-    assert!(
-        relay(&home, &production).sweep().await.is_ok(),
-        "an empty outbox does not check the issuer"
-    );
+
+    // From now on, production is the other cluster. An empty outbox does not check that.
+    sweep(&home, &production).await;
     post(&home, "three").await;
     assert!(matches!(relay(&home, &production).sweep().await, Err(Error::OtherIssuer { .. })));
+}
+
+async fn a_relay_without_its_table_says_how_to_create_it<DB: TestDialect>() {
+    let mut relay = RelayProcess::with_flags(&["--database", &DB::address().await]);
+
+    relay.await_line("tenure guard sql");
+
+    assert!(!relay.0.wait().unwrap().success());
 }
 
 async fn a_relay_trusts_the_authority_of_the_cluster<DB: TestDialect>() {
@@ -271,40 +528,47 @@ async fn a_relay_trusts_the_authority_of_the_cluster<DB: TestDialect>() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), tenure.authority()).unwrap();
     post(&home, "one").await;
+
     let endpoint = format!("https://{}", tenure.endpoint);
-    let mut program = Command::new(relay_program());
-    program.args(["--database", &home.url, "--endpoints", &endpoint, "--cacert"]).arg(file.path());
-    let _relay = Program(program.spawn().unwrap());
+    let authority = file.path().to_str().unwrap();
+    let flags = ["--database", &home.url, "--endpoints", &endpoint, "--cacert", authority];
+    let _relay = RelayProcess::with_flags(&flags);
+
     await_mail(&tenure, 1).await;
+}
+
+async fn a_relay_works_behind_pgbouncer<DB: TestDialect>() {
+    let (home, tenure) = (home::<DB>().await, tenure().await);
+    let (_pgbouncer, url) = pgbouncer(&home.url);
+    post_all(&home, "mail", numbers(250).map(NewJob::new)).await;
+
+    let flags = ["--database", &url, "--endpoints", &tenure.endpoint];
+    let _relays = [RelayProcess::with_flags(&flags), RelayProcess::with_flags(&flags)];
+
+    await_empty_outbox(&home).await;
+    assert_eq!(mail(&tenure).await, numbers(250).collect::<Vec<_>>());
 }
 
 async fn a_relay_is_killed_again_and_again<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
     let writer = async {
-        for number in 0..600 {
-            post(&home, &format!("{number:03}")).await;
+        for payload in numbers(600) {
+            post(&home, payload).await;
         }
     };
     let killer = async {
         for round in 0..25_u64 {
-            let program = Program::start(&home, &tenure);
+            let relay = RelayProcess::start(&home, &tenure);
             // Each round kills the relay at another point of its work.
             tokio::time::sleep(Duration::from_millis(30 + round * 7 % 60)).await;
-            drop(program);
+            drop(relay);
         }
     };
     tokio::join!(writer, killer);
-    // From here on, two relays run at once.
-    let _relays = [Program::start(&home, &tenure), Program::start(&home, &tenure)];
-    let mut line = home.connect().await;
-    let count = "select cast(count(*) as char(3)) from tenure_outbox";
-    wait_for("the outbox to be empty", async || line.query_column(count).await == ["0"]).await;
-    let all = mail(&tenure).await;
-    assert_eq!(all, (0..600).map(|number| format!("{number:03}")).collect::<Vec<_>>());
-}
 
-/// `CARGO_BIN_EXE_tenure-relay` does not survive `xtask/rustc`, because some shells drop variables
-/// with a hyphen in their name.
-fn relay_program() -> std::path::PathBuf {
-    std::env::current_exe().unwrap().parent().unwrap().with_file_name("tenure-relay")
+    // From here on, two relays run at once.
+    let _relays = [RelayProcess::start(&home, &tenure), RelayProcess::start(&home, &tenure)];
+    await_empty_outbox(&home).await;
+
+    assert_eq!(mail(&tenure).await, numbers(600).collect::<Vec<_>>());
 }

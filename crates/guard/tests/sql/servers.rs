@@ -15,7 +15,6 @@ use crate::{LIMIT, wait_for};
 
 /// A database that tests can start.
 pub(crate) trait TestDialect: Dialect {
-    const PACK: Pack;
     /// The database's name in worker task arguments.
     const KIND: &'static str;
 
@@ -127,7 +126,6 @@ pub(crate) fn statement(pack: Pack, name: &str) -> String {
 }
 
 impl TestDialect for sqlx::Postgres {
-    const PACK: Pack = Pack::Postgres;
     const KIND: &'static str = "postgres";
 
     async fn address() -> String {
@@ -161,7 +159,6 @@ impl TestDialect for sqlx::Postgres {
 }
 
 impl TestDialect for sqlx::MySql {
-    const PACK: Pack = Pack::Mysql;
     const KIND: &'static str = "mysql";
 
     async fn address() -> String {
@@ -185,7 +182,6 @@ impl TestDialect for sqlx::MySql {
 }
 
 impl TestDialect for sqlx::Sqlite {
-    const PACK: Pack = Pack::Sqlite;
     const KIND: &'static str = "sqlite";
 
     async fn address() -> String {
@@ -268,7 +264,7 @@ pub(crate) async fn tenure() -> Tenure {
 
 /// The path of the `tenure` binary: `$TENURE`, or this workspace's build. `cargo test` in the
 /// workspace root builds it, but `cargo test -p tenure-guard` does not.
-fn tenure_program() -> PathBuf {
+pub(crate) fn tenure_program() -> PathBuf {
     let built = || std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("tenure");
     let program = std::env::var_os("TENURE").map_or_else(built, PathBuf::from);
     assert!(

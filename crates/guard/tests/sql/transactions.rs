@@ -317,7 +317,7 @@ async fn clients_share_one_connection_of_pgbouncer<DB: TestDialect>() {
                 .await
                 .unwrap();
             assert!(tx.once(&format!("{number}/{round}")).await.unwrap());
-            tx.outbox("mail", "to=ada").await.unwrap();
+            tx.add_to_outbox("mail", "to=ada").await.unwrap();
             tx.commit().await.unwrap();
         }
         pool

@@ -1,0 +1,347 @@
+//! Sends the rows of an outbox to the queues of Tenure. This is `tenure relay`.
+//!
+//! A program changes its data, and adds a job to the table `tenure_outbox` in the same transaction.
+//! When the row is committed and due, the relay enqueues the job and then deletes the row.
+//!
+//! Each job has a key, its own or a random one of its row, and a queue remembers that key for at
+//! least 7 days after the job. So a relay may be killed at any time, and several may run at once: a
+//! row that is sent again does not create a second job.
+//!
+//! The relay works in *sweeps*. Each sweep sends the oldest due rows of every queue, one page for
+//! each, so that a backlog or a full queue holds up no other queue. The relay keeps no position
+//! between sweeps, because transactions do not commit in the order of their ids.
+//!
+//! - The rows of a queue are sent in order, and none before the earlier ones have arrived.
+//! - If a row can never be sent, the relay writes the reason into its column `refused`, and
+//!   continues with the others. After any other error, the rows wait.
+//! - The outbox remembers its cluster. If a copy of the database reaches another cluster, nothing
+//!   is sent until an operator allows it.
+//!
+//! Limits:
+//! - If a relay dies between sending a row and deleting it, and no relay runs until the key is
+//!   forgotten, the row becomes a second job.
+//! - A copy of the database is not detected if it reaches the cluster of the original.
+
+mod row;
+mod table;
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use sqlx::Pool;
+use tenure_client::{Client, Code, Error as ClientError, v1};
+
+use self::row::DueRow;
+use self::table::{DatabaseTime, PAGE_ROWS, Table};
+use crate::dialect::Dialect;
+use crate::tx;
+
+/// How often an idle relay checks the outbox.
+const IDLE_PAUSE: Duration = Duration::from_millis(200);
+/// The pause before the relay tries again after an error, for one queue or for all.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// A queue's wait is reported after this time. Shorter ones are usual, for example when two relays
+/// read the same rows.
+const REPORT_AFTER: Duration = Duration::from_secs(2);
+/// A backlog waits in the database while its queue has this many jobs for its workers, unless the
+/// queue has its own `jobs_max`. Otherwise, rows that are due together could fill Tenure's memory.
+const BACKLOG_MAX: u64 = 100_000;
+/// The size of one call, well below the server's limit for a request.
+const CALL_BYTES_MAX: usize = 512 << 10;
+
+/// Why a sweep has failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The outbox is bound to a different Tenure cluster.
+    #[error(
+        "this outbox belongs to issuer {remembered}, but this cluster is issuer {met}. Is this a \
+         copy of the database? Nothing was sent. To send its jobs here, use `--allow {met}`"
+    )]
+    OtherIssuer {
+        /// The issuer id of the cluster that received the earlier jobs.
+        remembered: String,
+        /// The issuer id of the cluster that the relay has now reached.
+        met: String,
+    },
+    /// The database returned an error.
+    #[error("the database: {0}")]
+    Database(#[from] tx::Error),
+    /// The database could not be reached, or has not responded in time.
+    #[error("the database does not respond: check that it runs, and the host and port in its URL")]
+    DatabaseTimeout,
+    /// Tenure could not be reached, or has refused the relay.
+    #[error("Tenure: {0}")]
+    Service(#[from] ClientError),
+}
+
+impl Error {
+    fn needs_operator(&self) -> bool {
+        matches!(self, Self::OtherIssuer { .. } | Self::Database(tx::Error::Pack(..)))
+    }
+}
+
+/// The result of one sweep.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Sweep {
+    /// The number of rows that were sent and deleted.
+    pub sent: usize,
+    /// The number of rows that were marked as refused.
+    pub refused: usize,
+    /// The queues whose rows must wait, each with the reason.
+    pub waiting: BTreeMap<String, String>,
+}
+
+/// Relays jobs from a database's outbox to Tenure's queues.
+pub struct Relay<DB: Dialect> {
+    table: Table<DB>,
+    client: Client,
+    allowed_issuer: Option<String>,
+    /// The queues that have accepted no row in their last sweep.
+    stalls: BTreeMap<String, Stall>,
+}
+
+struct Stall {
+    since: Instant,
+    retry_at: Instant,
+    is_reported: bool,
+}
+
+/// What has become of one page. The rows that it does not name stay in the outbox.
+#[derive(Default)]
+struct PageOutcome<'a> {
+    sent: Vec<&'a DueRow>,
+    refused: Vec<(&'a DueRow, String)>,
+    /// Why the other rows were not sent.
+    error: Option<ClientError>,
+}
+
+impl<DB: Dialect> Relay<DB> {
+    /// Creates a relay from the outbox in `pool` to the cluster of `client`.
+    pub fn new(pool: Pool<DB>, client: Client) -> Self {
+        Self { table: Table::new(pool), client, allowed_issuer: None, stalls: BTreeMap::new() }
+    }
+
+    /// Allows sending to the cluster with this issuer id, even if the outbox is bound to another
+    /// cluster.
+    #[must_use]
+    pub fn allow(mut self, issuer: Option<String>) -> Self {
+        self.allowed_issuer = issuer;
+        self
+    }
+
+    /// Sends rows until an error needs an operator's attention. Retries after any other error, and
+    /// reports it on standard error.
+    pub async fn run(mut self) -> Error {
+        let mut last_status = String::new();
+        loop {
+            let (status, pause) = match self.sweep().await {
+                Ok(sweep) => {
+                    let is_idle = sweep.sent + sweep.refused == 0;
+                    let pause = if is_idle { IDLE_PAUSE } else { Duration::ZERO };
+                    ("relaying the outbox".to_owned(), pause)
+                }
+                Err(error) if error.needs_operator() => return error,
+                Err(error) => {
+                    if matches!(error, Error::DatabaseTimeout) {
+                        self.table.reconnect();
+                    }
+                    (format!("warning: {error}; still trying"), RETRY_PAUSE)
+                }
+            };
+
+            if status != last_status {
+                eprintln!("{status}");
+                last_status = status;
+            }
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Sends up to 100 due rows to each queue. A queue that keeps accepting none is left out for up
+    /// to a second.
+    ///
+    /// # Errors
+    /// See [`Error`]. Rows that were not sent are still in the outbox.
+    pub async fn sweep(&mut self) -> Result<Sweep, Error> {
+        let now = self.table.now().await?;
+        let mut queues = self.table.due_queues(now).await?;
+
+        self.stalls.retain(|queue, _| queues.contains(queue));
+        queues.retain(|queue| !self.is_paused(queue));
+        if queues.is_empty() {
+            return Ok(Sweep::default());
+        }
+
+        self.table.check_writable().await?;
+        self.check_issuer().await?;
+
+        let mut sweep = Sweep::default();
+        for queue in queues {
+            let sent_before = sweep.sent;
+            let wait = self.relay_page(&queue, now, &mut sweep).await?;
+
+            match &wait {
+                Some(reason) if sweep.sent == sent_before => self.note_stall(&queue, reason),
+                _ => self.end_stall(&queue),
+            }
+            sweep.waiting.extend(wait.map(|reason| (queue, reason)));
+        }
+        Ok(sweep)
+    }
+
+    /// Checks that the outbox is bound to the cluster that the client is connected to. A new outbox
+    /// is bound to the first cluster that it meets.
+    async fn check_issuer(&self) -> Result<(), Error> {
+        let met = self.client.issuer().await?;
+        loop {
+            match self.table.issuer().await? {
+                Some(remembered) if remembered == met => return Ok(()),
+                Some(remembered) if self.allowed_issuer.as_ref() != Some(&met) => {
+                    return Err(Error::OtherIssuer { remembered, met });
+                }
+                Some(_) => self.table.replace_issuer(&met).await?,
+                // Another relay may store a different issuer first, so the loop checks again.
+                None => self.table.add_issuer(&met).await?,
+            }
+        }
+    }
+
+    /// Sends the oldest due rows of a queue, and counts them in `sweep`. Returns the reason if some
+    /// must wait.
+    async fn relay_page(
+        &self,
+        queue: &str,
+        now: DatabaseTime,
+        sweep: &mut Sweep,
+    ) -> Result<Option<String>, Error> {
+        let rows = match self.table.due_rows(queue, now).await {
+            Err(Error::Database(tx::Error::Blocked(_))) => {
+                return Ok(Some("an open transaction has locked a row that is due".to_owned()));
+            }
+            rows => rows?,
+        };
+
+        let outcome = self.send_rows(queue, &rows, now).await;
+
+        self.table.delete(&outcome.sent).await?;
+        sweep.sent += outcome.sent.len();
+        for (row, reason) in &outcome.refused {
+            self.table.mark_refused(row, reason).await?;
+            sweep.refused += 1;
+            eprintln!("warning: row {} for queue `{queue}` is refused: {reason}", row.id);
+        }
+
+        match outcome.error {
+            // Tenure cannot be reached, so the other queues need no try.
+            Some(error) if error.problem().is_none() => Err(error.into()),
+            error => Ok(error.map(|error| error.to_string())),
+        }
+    }
+
+    /// Enqueues rows in their order, until one of them must wait.
+    ///
+    /// A call adds all of its jobs or none. So the first row is sent alone, which is cheap if the
+    /// queue is full, and the calls grow while they succeed. After an error, they start again with
+    /// one row, which finds the row that is at fault.
+    async fn send_rows<'a>(
+        &self,
+        queue: &str,
+        rows: &'a [DueRow],
+        now: DatabaseTime,
+    ) -> PageOutcome<'a> {
+        let backlog_max = if rows.len() == PAGE_ROWS { BACKLOG_MAX } else { 0 };
+        let mut outcome = PageOutcome::default();
+        let mut remaining = rows;
+        let mut rows_max = 1;
+
+        while !remaining.is_empty() {
+            let (batch, later) = remaining.split_at(batch_len(remaining, rows_max));
+
+            match self.enqueue(queue, batch, now, backlog_max).await {
+                Ok(()) => {
+                    outcome.sent.extend(batch);
+                    remaining = later;
+                    rows_max = (rows_max * 10).min(PAGE_ROWS);
+                }
+                Err(_) if batch.len() > 1 => rows_max = 1,
+                Err(error) if is_fault_of_row(&error) => {
+                    outcome.refused.push((&batch[0], error.to_string()));
+                    remaining = later;
+                }
+                Err(error) => return PageOutcome { error: Some(error), ..outcome },
+            }
+        }
+        outcome
+    }
+
+    async fn enqueue(
+        &self,
+        queue: &str,
+        rows: &[DueRow],
+        now: DatabaseTime,
+        backlog_max: u64,
+    ) -> Result<(), ClientError> {
+        let now_unix_ms = now.advanced_unix_ms();
+        let jobs = rows.iter().map(|row| row.job(now_unix_ms)).collect::<Result<_, _>>()?;
+        let request =
+            v1::EnqueueRequest { queue: queue.to_owned(), jobs, backlog_max, ..Default::default() };
+
+        let reply = self.client.change(request).await?;
+
+        for (row, job) in rows.iter().zip(&reply.jobs) {
+            if let Some(state @ ("dead" | "cancelled")) = job.state.as_deref() {
+                let (id, key) = (&job.id, row.job_key.as_deref().unwrap_or_default());
+                eprintln!(
+                    "warning: nothing was added to `{queue}`: job {id} has the key `{key}`, and is \
+                     {state}"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    fn is_paused(&self, queue: &str) -> bool {
+        self.stalls.get(queue).is_some_and(|stall| stall.retry_at > Instant::now())
+    }
+
+    fn note_stall(&mut self, queue: &str, reason: &str) {
+        let now = Instant::now();
+        let new = Stall { since: now, retry_at: now, is_reported: false };
+        let stall = self.stalls.entry(queue.to_owned()).or_insert(new);
+
+        // A busy queue often has room again in a moment, so the pause grows with the stall.
+        let duration = now - stall.since;
+        stall.retry_at = now + duration.min(RETRY_PAUSE);
+
+        if duration >= REPORT_AFTER && !stall.is_reported {
+            eprintln!("warning: the rows for queue `{queue}` are waiting: {reason}");
+            stall.is_reported = true;
+        }
+    }
+
+    fn end_stall(&mut self, queue: &str) {
+        if self.stalls.remove(queue).is_some_and(|stall| stall.is_reported) {
+            eprintln!("the rows for queue `{queue}` are being sent again");
+        }
+    }
+}
+
+/// How many of the first rows fit into one call: at least one, and at most `rows_max`.
+fn batch_len(rows: &[DueRow], rows_max: usize) -> usize {
+    let mut bytes = 0;
+    let fitting = rows.iter().take(rows_max).take_while(|row| {
+        bytes += row.size();
+        bytes <= CALL_BYTES_MAX
+    });
+    fitting.count().max(1)
+}
+
+/// Whether the row itself must change before it can be sent. A full queue, a missing permission or
+/// an unknown namespace says nothing about the row.
+fn is_fault_of_row(error: &ClientError) -> bool {
+    match error {
+        ClientError::Invalid(_) => true,
+        _ => matches!(error.code(), Some(Code::Invalid | Code::Mismatch | Code::TooLarge)),
+    }
+}

@@ -1,0 +1,268 @@
+//! The relay's statements, for each kind of database.
+//!
+//! An outbox may have millions of rows that are not due, or that wait at a full queue. So each
+//! statement reads only the start of a queue's part of the index `tenure_outbox_due`.
+//!
+//! The relay holds no lock while it calls Tenure, and one that dies or freezes must not keep
+//! others from its rows. So each statement is a transaction of its own.
+
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
+
+use sqlx::Pool;
+
+use super::Error;
+use super::row::DueRow;
+use crate::Pack;
+use crate::dialect::{Dialect, Value};
+use crate::tx;
+
+/// The number of rows in a page. The statements `due_rows` have the same limit.
+pub(super) const PAGE_ROWS: usize = 100;
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The statements that differ between the databases. Each returns only text.
+struct Statements {
+    /// Begins the transaction around a statement. `None`: the statement commits by itself.
+    begin: Option<&'static str>,
+    now: &'static str,
+    /// The queues that have a row which is due at `$1`.
+    due_queues: &'static str,
+    /// The first page of queue `$1` at time `$2`, in the order of [`parse_row`]. It must not return
+    /// a row that an open transaction has deleted or postponed, or a cancelled job would be sent.
+    due_rows: &'static str,
+}
+
+/// Neither PostgreSQL nor SQLite reliably skips through an index by itself, so this statement jumps
+/// from each queue to the next.
+const DUE_QUEUES_BY_JUMPS: &str = "
+    with recursive queues (name) as (
+        select min(queue) from tenure_outbox where refused is null
+        union all
+        select (select min(queue) from tenure_outbox where refused is null and queue > name)
+        from queues where name is not null
+    )
+    select name from queues
+    where (
+        select min(send_at_unix_ms) from tenure_outbox where refused is null and queue = name
+    ) <= $1";
+
+const POSTGRES: Statements = Statements {
+    // With PgBouncer, the steps of a statement share a connection only inside a transaction.
+    begin: Some(
+        "begin isolation level read committed; set local lock_timeout = '5s';
+         set local idle_in_transaction_session_timeout = '10s'",
+    ),
+    now: "select floor(extract(epoch from clock_timestamp()) * 1000)::bigint::text",
+    due_queues: DUE_QUEUES_BY_JUMPS,
+    // A cast column must not keep its name, or the rows would be sorted by its text.
+    due_rows: "
+        select id::text as id_text, row_key, send_at_unix_ms::text as send_at_text,
+            coalesce(job_key, row_key), payload, coalesce(options, '{}')
+        from tenure_outbox where refused is null and queue = $1 and send_at_unix_ms <= $2
+        order by send_at_unix_ms, id limit 100
+        for update nowait",
+};
+
+const MYSQL: Statements = Statements {
+    begin: None,
+    now: "select cast(timestampdiff(microsecond, '1970-01-01', utc_timestamp(3)) div 1000 as char)",
+    due_queues: "
+        select queue from tenure_outbox force index (tenure_outbox_due)
+        group by queue having min(send_at_unix_ms) <= $1",
+    // A locking read would also meet the new rows of open transactions. So the inner query chooses
+    // among the committed rows, and only the outer one locks.
+    due_rows: "
+        select cast(o.id as char), o.row_key, cast(o.send_at_unix_ms as char),
+            coalesce(o.job_key, convert(o.row_key using utf8mb4) collate utf8mb4_bin),
+            o.payload, coalesce(o.options, '{}')
+        from (
+            select id, queue, send_at_unix_ms from tenure_outbox force index (tenure_outbox_due)
+            where refused is null and queue = $1 and send_at_unix_ms <= $2
+            order by send_at_unix_ms, id limit 100
+        ) due
+        straight_join tenure_outbox o force index (primary)
+            on o.id = due.id and o.queue = due.queue and o.send_at_unix_ms = due.send_at_unix_ms
+        order by due.send_at_unix_ms, due.id
+        for update nowait",
+};
+
+const SQLITE: Statements = Statements {
+    begin: None,
+    now: "select cast(cast((julianday('now') - 2440587.5) * 86400000 + 0.5 as integer) as text)",
+    due_queues: DUE_QUEUES_BY_JUMPS,
+    // SQLite has one writer at a time, and `check_writable` has waited for it.
+    due_rows: "
+        select cast(id as text), row_key, cast(cast(send_at_unix_ms as integer) as text),
+            coalesce(job_key, row_key), payload, coalesce(options, '{}')
+        from tenure_outbox where refused is null and queue = $1 and send_at_unix_ms <= $2
+        order by send_at_unix_ms, id limit 100",
+};
+
+/// Deletes the rows with any of [`PAGE_ROWS`] keys.
+static DELETE_PAGE: LazyLock<String> = LazyLock::new(|| {
+    let parameters: Vec<String> = (1..=PAGE_ROWS).map(|number| format!("${number}")).collect();
+    format!("delete from tenure_outbox where row_key in ({})", parameters.join(", "))
+});
+
+/// A reading of the database's clock, which alone decides when a row is due.
+#[derive(Clone, Copy)]
+pub(super) struct DatabaseTime {
+    unix_ms: i64,
+    read_at: Instant,
+}
+
+impl DatabaseTime {
+    /// What that clock shows by now.
+    pub(super) fn advanced_unix_ms(self) -> i64 {
+        self.unix_ms + self.read_at.elapsed().as_millis() as i64
+    }
+}
+
+/// The tables `tenure_outbox` and `tenure_relay` of one database.
+pub(super) struct Table<DB: Dialect> {
+    pool: Pool<DB>,
+}
+
+type TextRow = Vec<Option<String>>;
+
+impl<DB: Dialect> Table<DB> {
+    const STATEMENTS: Statements = match DB::PACK {
+        Pack::Postgres => POSTGRES,
+        Pack::Mysql => MYSQL,
+        Pack::Sqlite => SQLITE,
+    };
+
+    pub(super) fn new(pool: Pool<DB>) -> Self {
+        Self { pool }
+    }
+
+    /// Replaces the pool, whose connections may hang after a failover or a network fault.
+    pub(super) fn reconnect(&mut self) {
+        let address = (*self.pool.connect_options()).clone();
+        self.pool = self.pool.options().clone().connect_lazy_with(address);
+    }
+
+    pub(super) async fn now(&self) -> Result<DatabaseTime, Error> {
+        let rows = self.run(Self::STATEMENTS.now, &[]).await?;
+        let unix_ms = first_column(rows).find_map(|text| text.parse().ok());
+
+        Ok(DatabaseTime { unix_ms: unix_ms.ok_or_else(unreadable)?, read_at: Instant::now() })
+    }
+
+    pub(super) async fn due_queues(&self, now: DatabaseTime) -> Result<Vec<String>, Error> {
+        let values = [Value::Number(Some(now.unix_ms))];
+        let rows = self.run(Self::STATEMENTS.due_queues, &values).await?;
+        Ok(first_column(rows).collect())
+    }
+
+    /// The oldest due rows of a queue. Fails with [`tx::Error::Blocked`] if an open transaction has
+    /// changed one of them.
+    pub(super) async fn due_rows(
+        &self,
+        queue: &str,
+        now: DatabaseTime,
+    ) -> Result<Vec<DueRow>, Error> {
+        let values = [Value::Text(Some(queue)), Value::Number(Some(now.unix_ms))];
+        let rows = self.run(Self::STATEMENTS.due_rows, &values).await?;
+        rows.into_iter().map(|row| parse_row(row).ok_or_else(unreadable)).collect()
+    }
+
+    /// Fails if the relay cannot delete or mark rows, because it lacks permission or the database
+    /// is a replica. It would otherwise send each row again and again, until its key is forgotten.
+    pub(super) async fn check_writable(&self) -> Result<(), Error> {
+        // The condition matches no row. It uses the primary key, because MySQL may refuse other
+        // conditions.
+        self.run("delete from tenure_outbox where id = 0 and id = 1", &[]).await?;
+        self.run("update tenure_outbox set refused = null where id = 0 and id = 1", &[]).await?;
+        Ok(())
+    }
+
+    pub(super) async fn delete(&self, rows: &[&DueRow]) -> Result<(), Error> {
+        let Some(first) = rows.first() else { return Ok(()) };
+
+        let mut keys: Vec<_> = rows.iter().map(|row| Value::Text(Some(&row.row_key))).collect();
+        keys.resize(PAGE_ROWS, Value::Text(Some(&first.row_key)));
+
+        self.run(&DELETE_PAGE, &keys).await.map(drop)
+    }
+
+    pub(super) async fn mark_refused(&self, row: &DueRow, reason: &str) -> Result<(), Error> {
+        // The reason may quote the row, and PostgreSQL stores no NUL.
+        let reason = reason.replace('\0', "\\0");
+        let values = [Value::Text(Some(&reason)), Value::Text(Some(&row.row_key))];
+
+        let update = "update tenure_outbox set refused = $1 where row_key = $2";
+        self.run(update, &values).await.map(drop)
+    }
+
+    /// The issuer of the cluster to which the outbox is bound.
+    pub(super) async fn issuer(&self) -> Result<Option<String>, Error> {
+        let rows = self.run("select issuer from tenure_relay where id = 1", &[]).await?;
+        Ok(first_column(rows).next())
+    }
+
+    /// Binds the outbox to a cluster, unless another relay has just done so.
+    pub(super) async fn add_issuer(&self, issuer: &str) -> Result<(), Error> {
+        let insert = "insert into tenure_relay (id, issuer) values (1, $1) on conflict do nothing";
+        match self.run(insert, &[Value::Text(Some(issuer))]).await {
+            // MySQL has no `on conflict`.
+            Err(Error::Database(tx::Error::Database(sqlx::Error::Database(error))))
+                if error.is_unique_violation() =>
+            {
+                Ok(())
+            }
+            result => result.map(drop),
+        }
+    }
+
+    pub(super) async fn replace_issuer(&self, issuer: &str) -> Result<(), Error> {
+        let update = "update tenure_relay set issuer = $1 where id = 1";
+        self.run(update, &[Value::Text(Some(issuer))]).await.map(drop)
+    }
+
+    async fn run(&self, sql: &'static str, values: &[Value<'_>]) -> Result<Vec<TextRow>, Error> {
+        match tokio::time::timeout(STATEMENT_TIMEOUT, self.run_and_commit(sql, values)).await {
+            Ok(Ok(rows)) => Ok(rows),
+            Ok(Err(sqlx::Error::PoolTimedOut)) | Err(_) => Err(Error::DatabaseTimeout),
+            Ok(Err(error)) => Err(tx::error::<DB>(error).into()),
+        }
+    }
+
+    async fn run_and_commit(
+        &self,
+        sql: &'static str,
+        values: &[Value<'_>],
+    ) -> sqlx::Result<Vec<TextRow>> {
+        let Some(begin) = Self::STATEMENTS.begin else {
+            let mut connection = self.pool.acquire().await?;
+            return DB::fetch(&mut connection, sql, values).await;
+        };
+
+        let mut transaction = self.pool.begin_with(begin).await?;
+        let rows = DB::fetch(&mut transaction, sql, values).await?;
+        transaction.commit().await?;
+        Ok(rows)
+    }
+}
+
+fn first_column(rows: Vec<TextRow>) -> impl Iterator<Item = String> {
+    rows.into_iter().filter_map(|row| row.into_iter().next().flatten())
+}
+
+fn parse_row(row: TextRow) -> Option<DueRow> {
+    let [id, row_key, send_at_unix_ms, job_key, payload, options] = row.try_into().ok()?;
+    Some(DueRow {
+        id: id?.parse().ok()?,
+        row_key: row_key?,
+        send_at_unix_ms: send_at_unix_ms?.parse().ok()?,
+        job_key,
+        payload,
+        options,
+    })
+}
+
+/// The error for a result that the tables of the pack cannot produce.
+fn unreadable() -> Error {
+    tx::Error::Pack(sqlx::Error::Decode("a row of `tenure_outbox` cannot be read".into())).into()
+}
