@@ -1,0 +1,14 @@
+import tenure
+from django.core.management.base import BaseCommand
+
+from marketplace import jobs
+
+
+class Command(BaseCommand):
+    help = "Run the jobs of all queues."
+
+    def handle(self, *args, **options):
+        jobs.configure()
+
+        tenure.exit_on_sigterm()
+        tenure.worker(jobs.HANDLERS, concurrency=4).run()
