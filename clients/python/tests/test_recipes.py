@@ -41,7 +41,7 @@ def shorten_backoff(client: tenure.Client, queue: str) -> None:
 @pytest.mark.parametrize("path", PROGRAMS, ids=lambda path: path.stem)
 def test_a_recipe_is_short_and_appears_in_the_cookbook(path: object) -> None:
     text = RECIPES.joinpath(str(path)).read_text()
-    assert len(text.splitlines()) <= (40 if "checkouts" in text else 25)
+    assert len(text.splitlines()) <= (40 if "checkouts" in text or "fan-out" in text else 25)
     assert f"```python\n{text}```" in (RECIPES / "README.md").read_text()
 
 
@@ -246,6 +246,45 @@ def test_welcome_once(programs: Programs, client: tenure.Client, name: str) -> N
     assert second.wait(SOON) == 128 + signal.SIGTERM
     assert db.execute("select * from credit").fetchall() == [(name, 500)]
     db.close()
+
+
+def test_fan_out(programs: Programs, client: tenure.Client, name: str) -> None:
+    invoices = [[f"{name}-{number}", name] for number in range(3)]
+    with closing(sqlite3.connect(programs.directory / "shop.db")) as db, db:
+        db.execute("create table invoice (id text, month text, is_paid bool default false)")
+        db.executemany("insert into invoice (id, month) values (?, ?)", invoices)
+    shorten_backoff(client, "invoices")
+    month = client.enqueue("months", name)
+
+    first = programs.start(recipe("fan_out"), role="dies")
+    until(lambda: len(programs.lines("charges.log")) == 3, "the charges")
+    await_state(client, month.id, "snoozed")
+    first.kill()
+    programs.start(recipe("fan_out"))
+
+    until(lambda: not month.run_now() and month.status().state == "done", "the join")
+    assert month.result() == "0 unpaid"
+    assert len(programs.lines("charges.log")) == 3
+
+
+def test_fan_out_ends_at_its_deadline(programs: Programs, own_server: Server) -> None:
+    with closing(sqlite3.connect(programs.directory / "shop.db")) as db, db:
+        db.execute("create table invoice (id text, month text, is_paid bool default false)")
+        db.execute("insert into invoice (id, month) values ('ada-01', '2027-01')")
+    programs.environment["TENURE_ENDPOINTS"] = own_server.address
+
+    with tenure.Client(own_server.address) as client:
+        client.configure_queue("invoices", paused=True)
+        month = client.enqueue("months", "2027-01")
+        first = programs.start(recipe("fan_out"))
+        await_state(client, month.id, "snoozed")
+        first.terminate()
+        first.wait(SOON)
+
+        an_hour_later = "import time; now = time.time; time.time = lambda: now() + 3600"
+        programs.start("-c", f"{an_hour_later}; import fan_out")
+        month.run_now()
+        assert month.result(wait=SOON) == "1 unpaid"
 
 
 def test_live_settings(programs: Programs, client: tenure.Client, reserved: str) -> None:
