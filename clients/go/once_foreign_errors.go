@@ -7,7 +7,7 @@ package tenure
 //
 // "Nothing was done" and a stored failure need a positive sign: a public type or status, or the
 // program's own declaration. Messages and unexported fields mostly cast doubt on such a sign. A
-// number counts as a status only if its field's name or type says so, because it may be an amount.
+// library may rename them, so a refusal is doubted after any hint of a status or a retry.
 
 import (
 	"cmp"
@@ -89,13 +89,12 @@ func panicText(value any) string {
 var earlierTry = regexp.MustCompile(`context (deadline exceeded|canceled)|i/o timeout|\bEOF\b|` +
 	`connection reset|broken pipe|giving up after`)
 
-// severalTries matches the message of a wrapper that has counted more than one try.
-var severalTries = regexp.MustCompile(`(?i)` + strings.Join([]string{
-	`\b([2-9]|[1-9]\d+) (failed )?(attempts\b|attempt\(s\)|tries\b)`,
-	`\b(attempts|tries)[,:= ]+([2-9]|[1-9]\d+)\b`,
-	// One retry makes two tries.
-	`\b[1-9]\d* retries\b|\bafter 1 retry\b|\bretried [1-9]\d* time`,
-}, "|"))
+// tries matches the message of a wrapper that may have retried, and singleTry one that has counted
+// only one try.
+var (
+	tries     = regexp.MustCompile(`(?i)(^|\s)((attempts|tries|retries)\b|attempt\(s\)|retried \d|after 1 retry)`)
+	singleTry = regexp.MustCompile(`(?i)\b1 (failed )?(attempt|tries)|\b(attempts|tries)[,:= ]+1\b|\b0 retries`)
+)
 
 // showsNoEffect reports whether all causes of an error are marked, or with orRefused, are refusals.
 // errors.Is is satisfied with one of several causes, and looks into Tenure's own errors.
@@ -128,7 +127,7 @@ func showsNoEffect(err error, orRefused bool) bool {
 		if isMarker(err) || isMarked {
 			return true
 		}
-		if orRefused && mayHideStatus(err, http.StatusTooManyRequests) {
+		if orRefused && mayHideStatusUnderAnyName(err) {
 			return false
 		}
 
@@ -146,7 +145,8 @@ func showsNoEffect(err error, orRefused bool) bool {
 			ownText = strings.Replace(ownText, fmt.Sprint(cause), "", 1)
 		}
 
-		mayHaveRetried := orRefused && status == 0 && len(causes) > 0 && severalTries.MatchString(ownText)
+		mentionsRetries := tries.MatchString(ownText) && !singleTry.MatchString(ownText)
+		mayHaveRetried := orRefused && status == 0 && len(causes) > 0 && mentionsRetries
 		return !mayHaveRetried && !earlierTry.MatchString(ownText)
 	}
 	return accepts(func(err error) bool { return shows(err, false) }, err)
@@ -299,18 +299,36 @@ var (
 )
 
 // mayHideStatus reports whether an error without a public status has another status than the
-// expected one in an unexported field, or in a response.
+// expected one in an unexported field, or in a response. The field's name or type must say that it
+// is a status, because a program's own decline often has an amount.
 func mayHideStatus(err error, expected int) bool {
-	if statusOf(err) != 0 {
-		return false
-	}
-
 	statuses := fieldsNamed(reflect.ValueOf(err), statusName)
 	for _, response := range fieldsNamed(reflect.ValueOf(err), responseName) {
 		statuses = append(statuses, fieldsNamed(response, statusName)...)
 	}
 
-	return slices.ContainsFunc(statuses, func(field reflect.Value) bool {
+	return statusOf(err) == 0 && hasHiddenStatus(statuses, expected)
+}
+
+// mayHideStatusUnderAnyName is like mayHideStatus for the status 429, but trusts no name. An amount
+// may then make an outcome unknown, but no renamed field lets work run again.
+func mayHideStatusUnderAnyName(err error) bool {
+	var fields []reflect.Value
+	for _, field := range fieldsIn(reflect.ValueOf(err)) {
+		fields = append(fields, field)
+		if field.Type().Implements(ErrorType[error]()) { // a cause is judged by itself
+			continue
+		}
+		for _, inner := range fieldsIn(field) { // such as those of a response
+			fields = append(fields, inner)
+		}
+	}
+
+	return statusOf(err) == 0 && hasHiddenStatus(fields, http.StatusTooManyRequests)
+}
+
+func hasHiddenStatus(fields []reflect.Value, expected int) bool {
+	return slices.ContainsFunc(fields, func(field reflect.Value) bool {
 		status := integerIn(field)
 		return !field.CanInterface() && status >= 300 && status < 600 && status != expected
 	})

@@ -47,6 +47,8 @@ func TestChangedInternalsDoNotShowThatNothingWasDone(t *testing.T) {
 		renamedError{error: refused, raw: &http.Response{StatusCode: 303}},
 		renamedError{error: errProbe, sc: 429},
 		fmt.Errorf("stopped after 3 attempt(s): %w", refused),
+		fmt.Errorf("no retries left: %w", refused),
+		detailedError{error: refused, areaCode: 502},
 		&net.OpError{Op: "connect", Err: syscall.ECONNREFUSED},
 	} {
 		if nothingWasDone(RetryableIfRefused(err)) {
@@ -72,8 +74,7 @@ func TestChangedInternalsDoNotProveThatAnEarlierAttemptHasFailed(t *testing.T) {
 	}
 }
 
-func TestANumberIsAStatusOnlyIfItsFieldSaysSo(t *testing.T) {
-	refused := &net.OpError{Op: "dial", Err: syscall.ECONNREFUSED}
+func TestANumberInADeclineIsAStatusOnlyIfItsFieldSaysSo(t *testing.T) {
 	o, err := collectWorkOptions([]OnceOption{FailsWith(ErrorType[detailedError]())})
 	check(t, err)
 
@@ -85,11 +86,6 @@ func TestANumberIsAStatusOnlyIfItsFieldSaysSo(t *testing.T) {
 		{response: struct{ cents int }{499}}: true,
 		{status: 499}:                        false,
 	} {
-		err.error = refused
-		if got := nothingWasDone(RetryableIfRefused(err)); got != want {
-			t.Errorf("as a refusal, %#v gives %v", err, got)
-		}
-
 		err.error = errProbe
 		if got := o.coversEarlierAttempts(err); got != want {
 			t.Errorf("as a decline, %#v gives %v", err, got)
@@ -97,7 +93,7 @@ func TestANumberIsAStatusOnlyIfItsFieldSaysSo(t *testing.T) {
 	}
 }
 
-func TestOnlyACountOfSeveralTriesCastsDoubtOnARefusal(t *testing.T) {
+func TestAMentionOfRetriesCastsDoubtOnARefusal(t *testing.T) {
 	refused := &net.OpError{Op: "dial", Err: syscall.ECONNREFUSED}
 
 	for text, want := range map[string]bool{
