@@ -269,6 +269,62 @@ fn only_its_own_late_result_overrules_that_a_step_had_no_effect() {
     }
 }
 
+/// A job with two attempts. Its first worker has frozen in the step, which then got this decision.
+/// Returns the job's second delivery, and the token of the frozen attempt.
+fn decided_while_frozen(decision: Decision) -> (Log, v1::DeliveredJob, u64) {
+    let mut log = Log::default();
+    enqueue(&mut log, "q", v1::NewJob { max_attempts: Some(2), ..payout() });
+    let first = receive(&mut log, "q").remove(0);
+    let frozen = begin_charge(&mut log, &first);
+
+    log.apply(LEASES_MS, Vec::new());
+    log.run(of_step!(IdempotencyReconcileRequest, first, "charge", decision: decision));
+
+    let second = receive(&mut log, "q").remove(0);
+    (log, second, frozen)
+}
+
+#[test]
+fn a_late_step_is_reported_whatever_has_followed_the_wrong_decision() {
+    let not_done = || Decision::Release(true);
+    let histories = [
+        (not_done(), Some(How::Retryable(true))),
+        (not_done(), Some(How::NothingRan(true))),
+        (not_done(), Some(How::Final(Default::default()))),
+        (Decision::Fail(Default::default()), None),
+    ];
+
+    for (decision, repeat) in histories {
+        let (mut running, job, frozen) = decided_while_frozen(decision);
+        if let Some(how) = repeat.clone() {
+            fail_charge(&mut running, &job, how);
+        }
+        reject(&mut running, &job);
+
+        let cleanup = only_cleanup(&mut running);
+        assert_ne!(ask(&mut running, &cleanup, None).outcome, "unknown");
+        let mut done = running.fork();
+        ack(&mut done, &cleanup);
+
+        for mut log in [running, done] {
+            log.run(of_step!(IdempotencyCompleteRequest, job, "charge", attempt: frozen));
+            assert!(read(&log).unwrap().reason.contains("too late"), "{repeat:?}");
+        }
+    }
+}
+
+#[test]
+fn a_late_step_before_the_end_of_its_job_is_not_refunded() {
+    let (mut log, job, frozen) = decided_while_frozen(Decision::Release(true));
+    fail_charge(&mut log, &job, How::Retryable(true));
+
+    log.run(of_step!(IdempotencyCompleteRequest, job, "charge", attempt: frozen));
+    reject(&mut log, &job);
+
+    let cleanup = only_cleanup(&mut log);
+    assert_eq!(ask(&mut log, &cleanup, None).outcome, "done");
+}
+
 #[test]
 fn a_cleanup_gives_an_abandoned_handler_time_to_succeed() {
     let (mut log, job) = running_job();

@@ -17,9 +17,9 @@ use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, ensure};
 use crate::entry::texts;
 use crate::rules::calls::Rule;
-use crate::rules::idempotency::running;
+use crate::rules::idempotency::{RETENTION_DEFAULT_MS, running};
 use crate::rules::queues::steps::{
-    KEPT_WITH_JOB_MS, NOTE_START, is_released_by_decision, is_step_name, is_unresolved, open,
+    KEPT_WITH_JOB_MS, NOTE_START, is_step_name, is_unresolved, may_be_disproved, open,
 };
 use crate::state::Machine;
 use crate::tables::keys::Cost;
@@ -171,21 +171,7 @@ impl Commit<'_> {
 
     /// The record of an attempt that may have run until `ended`, and has left no trace.
     fn lost_attempt(&self, reason: &str, ended: LogTime) -> IdempotencyRecord {
-        let open = OpenRecord {
-            phase: AttemptPhase::NeedsReconcile,
-            began: ended,
-            began_wall: self.m.wall,
-            lease_ms: 0,
-            until: ended.plus(KEPT_WITH_JOB_MS),
-            on_unknown: OnUnknown::Ask,
-            given_up: Some(reason.into()),
-            waiter: Box::default(),
-            before: None,
-            corrects: None,
-            is_settled: false,
-            follows_unknown: false,
-            job: None,
-        };
+        let open = OpenRecord { given_up: Some(reason.into()), ..self.ended_attempt(ended) };
         IdempotencyRecord {
             attempt: self.at,
             number: 1,
@@ -198,6 +184,25 @@ impl Commit<'_> {
             fingerprint: Box::default(),
             decided_by: None,
             state: RecordState::Open(Box::new(open)),
+        }
+    }
+
+    /// An attempt about which nothing is known, except that it ran until `ended` at the latest.
+    fn ended_attempt(&self, ended: LogTime) -> OpenRecord {
+        OpenRecord {
+            phase: AttemptPhase::NeedsReconcile,
+            began: ended,
+            began_wall: self.m.wall,
+            lease_ms: 0,
+            until: ended.plus(KEPT_WITH_JOB_MS),
+            on_unknown: OnUnknown::Ask,
+            given_up: None,
+            waiter: Box::default(),
+            before: None,
+            corrects: None,
+            is_settled: false,
+            follows_unknown: false,
+            job: None,
         }
     }
 
@@ -231,25 +236,51 @@ impl Commit<'_> {
         self.put_object(&key, cleanup);
     }
 
-    /// Accepts the success of a step that was decided to have had no effect, if its job has a
-    /// cleanup. No later attempt would notice the mistake. Returns the step's record.
+    /// Accepts the success of a step that was decided to have had no effect, because the job's
+    /// cleanup would otherwise refund it. Returns the step's record.
     pub(in crate::rules) fn accept_late_step(
         &mut self,
         key: &ObjectKey,
         attempt: u64,
     ) -> Option<IdempotencyRecord> {
-        let record = self.object::<IdempotencyRecord>(key)?;
-        if !self.alone || !is_released_by_decision(record) || attempt > record.attempt.0 {
+        let record = self.object::<IdempotencyRecord>(key)?.clone();
+        if !self.alone || !may_be_disproved(&record) || attempt > record.attempt.0 {
             return None;
         }
 
-        let job_key = open(record)?.job.as_ref()?.id.key(key.namespace());
-        let job = self.object::<Job>(&job_key).filter(|job| job.has_cleanup())?;
-        let record = record.clone();
+        let job_key = record.job_id()?.key(key.namespace());
+        let job = self.object::<Job>(&job_key)?;
+
+        // While the job can run, a failure must stay, because its handler may have acted on it.
+        if !job.has_cleanup() {
+            let may_get_cleanup = self.cleanup_queue(&self.queue_of(job), job).is_some();
+            return (may_get_cleanup && open(&record).is_some()).then_some(record);
+        }
+
         if self.undelivered_cleanup(job).is_none() {
             self.report_success_after_cleanup(&job_key, job.clone());
         }
         Some(record)
+    }
+
+    /// What remains of a step that may be disproved, once its cleanup has ended. A failure becomes
+    /// an open record too, because a finished one would leave the memory.
+    pub(super) fn awaiting_late_success(
+        &self,
+        step: &IdempotencyRecord,
+        job: JobId,
+    ) -> IdempotencyRecord {
+        let mut step = step.with_retention(RETENTION_DEFAULT_MS);
+        if open(&step).is_none() {
+            step.state = RecordState::Open(Box::new(OpenRecord {
+                phase: AttemptPhase::Released,
+                until: self.m.stamp.plus(RETENTION_DEFAULT_MS),
+                is_settled: true,
+                job: Some(Box::new(self.step_owner(job))),
+                ..self.ended_attempt(self.m.stamp)
+            }));
+        }
+        step.without_retry()
     }
 
     pub(in crate::rules) fn may_have_been_read_as_no_effect(&self, step: &OpenRecord) -> bool {
@@ -266,8 +297,7 @@ impl Commit<'_> {
         key: &str,
         record: &IdempotencyRecord,
     ) -> Result<(), RuleError> {
-        let id = record.note.strip_prefix(NOTE_START).and_then(JobId::parse);
-        let job = id.and_then(|id| self.object(&id.key(self.txn.namespace)));
+        let job = record.job_id().and_then(|id| self.object(&id.key(self.txn.namespace)));
         let Some(cleanup) = job.and_then(Job::open_cleanup) else { return Ok(()) };
 
         let reason = format!(

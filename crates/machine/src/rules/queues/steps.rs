@@ -217,6 +217,11 @@ impl Machine {
 }
 
 impl IdempotencyRecord {
+    /// The job of which this record is a step.
+    pub(super) fn job_id(&self) -> Option<JobId> {
+        self.note.strip_prefix(NOTE_START).and_then(JobId::parse)
+    }
+
     /// How an error names this record. People know a step by its name and its job, not by its key.
     pub(in crate::rules) fn title(&self, key: &str) -> String {
         match self.note.strip_prefix(NOTE_START) {
@@ -269,8 +274,14 @@ fn is_stranded(step: &OpenRecord) -> bool {
     step.phase == AttemptPhase::NeedsReconcile && step.on_unknown == OnUnknown::Retry
 }
 
-pub(super) fn is_released_by_decision(record: &IdempotencyRecord) -> bool {
-    open(record).is_some_and(|open| open.phase == AttemptPhase::Released && open.lease_ms == 0)
+/// Whether a step counts as having had no effect only because someone has decided so about one of
+/// its attempts. That attempt's worker may still report a success.
+pub(super) fn may_be_disproved(record: &IdempotencyRecord) -> bool {
+    let shows_no_effect = match &record.state {
+        RecordState::Open(open) => open.phase == AttemptPhase::Released,
+        RecordState::Done(done) => done.failed,
+    };
+    shows_no_effect && record.decided_by.is_some()
 }
 
 pub(super) fn is_unresolved(record: &IdempotencyRecord) -> bool {
@@ -433,10 +444,14 @@ impl Commit<'_> {
     pub(super) fn forget_steps(&mut self, job_key: &ObjectKey, job: &Job) {
         for (_, key) in self.m.step_keys(job_key, job) {
             if let Some(record) = self.object::<IdempotencyRecord>(&key) {
-                // A frozen worker may yet disprove the decision on which a cleanup has acted.
-                let may_be_disproved = job.has_cleanup() && is_released_by_decision(record);
-                let orphan = (is_unresolved(record) || may_be_disproved)
-                    .then(|| record.with_retention(RETENTION_DEFAULT_MS).without_retry());
+                let orphan = if is_unresolved(record) {
+                    Some(record.with_retention(RETENTION_DEFAULT_MS).without_retry())
+                } else if job.has_cleanup() && may_be_disproved(record) {
+                    // A frozen worker may yet disprove the decision on which a cleanup has acted.
+                    Some(self.awaiting_late_success(record, JobId::of_key(job_key)))
+                } else {
+                    None
+                };
                 self.set_record(&key, orphan);
             }
 
