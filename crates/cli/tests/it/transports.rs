@@ -456,6 +456,7 @@ const REFUSED: &[(&str, &str, &str)] = &[
         "MISMATCH",
     ),
     ("Idempotency.Delete", r#"{"key":"running","attempt":"1"}"#, "FENCED"),
+    ("Idempotency.StepOutcome", r#"{"id":"$job","token":"1","name":"charge"}"#, "FENCED"),
     ("Queues.Ack", r#"{"receipts":[{"id":"$job","token":"1"}]}"#, "FENCED"),
     ("Queues.Nack", r#"{"id":"$job","token":"1"}"#, "FENCED"),
     ("Queues.Nack", r#"{"id":"$done","token":"1"}"#, "FENCED"),
