@@ -125,22 +125,25 @@ create table if not exists tenure_outbox (
   created_at timestamp not null default current_timestamp,
   -- Why it cannot be sent. Set this to null to try again.
   refused text character set utf8mb4,
+  is_refused boolean generated always as (refused is not null) stored,
   constraint tenure_row_key_is_empty_or_too_long check (octet_length(row_key) between 1 and 64),
   constraint tenure_queue_is_empty_or_too_long check (octet_length(queue) between 1 and 512),
+  -- Comparisons ignore trailing spaces, so `mail ` would get the rows of `mail`.
+  constraint tenure_queue_ends_with_a_space check (right(queue, 1) not like ' '),
   constraint tenure_payload_is_too_large check (octet_length(payload) <= 262144),
   constraint tenure_job_key_is_empty_or_too_long check (octet_length(job_key) between 1 and 512),
   constraint tenure_options_are_too_large check (octet_length(options) <= 65536),
   constraint tenure_send_at_must_be_in_milliseconds check (send_at_unix_ms between 100000000000 and 99999999999999),
-  unique key (row_key),
-  key tenure_outbox_due (queue, send_at_unix_ms),
+  unique key tenure_outbox_row_key (row_key),
+  key tenure_outbox_due (is_refused, queue, send_at_unix_ms),
   key tenure_outbox_job_key (job_key)
 ) engine = InnoDB;
 
--- The issuer of the Tenure service to which `tenure relay` sends the outbox. All tables are empty
--- after the installation, so that a dump of data can be loaded.
+-- Where `tenure relay` sends the outbox: the issuer of a cluster, and any namespace after a `/`.
+-- All tables are empty after the installation, so that a dump of data can be loaded.
 create table if not exists tenure_relay (
   id int primary key,
-  issuer varchar(64) not null
+  destination text character set utf8mb4 not null
 ) engine = InnoDB;
 
 do release_lock('tenure_pack');

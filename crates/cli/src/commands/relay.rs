@@ -1,13 +1,12 @@
 //! `tenure relay`: sends the outbox of a database to the queues. The relay itself is in the crate
 //! `tenure-guard`.
 
+use std::path::Path;
 use std::process::ExitCode;
 use std::str::FromStr as _;
-use std::time::Duration;
 
 use clap::Args;
 use sqlx::mysql::MySqlConnectOptions;
-use sqlx::pool::PoolOptions;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::sqlite::SqliteConnectOptions;
 use sqlx::{Connection, MySql, Postgres, Sqlite};
@@ -17,8 +16,6 @@ use tenure_guard::relay::{Error, Relay};
 use crate::connection::CommonArgs;
 use crate::error::{CommandResult, Failure, exit};
 use crate::supervise::signals;
-
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
@@ -33,15 +30,16 @@ pub(crate) struct RelayArgs {
     /// has a password, use the variable
     #[arg(long, env = "DATABASE_URL", value_name = "URL", hide_env_values = true)]
     database: String,
-    /// Send to the cluster with this issuer id, even if the outbox belongs to another one
-    #[arg(long, value_name = "ISSUER")]
+    /// Send to this cluster and namespace, even if the outbox belongs to others
+    #[arg(long, value_name = "ISSUER[/NAMESPACE]")]
     allow: Option<String>,
 }
 
 pub(crate) async fn run(common: &CommonArgs, args: RelayArgs) -> CommandResult {
     let url = &args.database;
 
-    match url.split(':').next() {
+    // The URLs of SQLAlchemy also name a driver, as in `postgresql+psycopg:`.
+    match url.split([':', '+']).next() {
         Some("postgres" | "postgresql") => {
             // PgBouncer refuses settings that it does not know.
             let address = PgConnectOptions::from_str(url).map_err(invalid_url)?;
@@ -53,6 +51,7 @@ pub(crate) async fn run(common: &CommonArgs, args: RelayArgs) -> CommandResult {
         }
         Some("sqlite") => {
             let address = SqliteConnectOptions::from_str(url).map_err(invalid_url)?;
+            check_sqlite_file(url, address.get_filename())?;
             relay::<Sqlite>(common, address, args.allow).await
         }
         _ => Err(Failure::usage("--database must start with postgres:, mysql: or sqlite:")),
@@ -63,19 +62,29 @@ pub(crate) async fn run(common: &CommonArgs, args: RelayArgs) -> CommandResult {
 async fn relay<DB: Dialect>(
     common: &CommonArgs,
     address: <DB::Connection as Connection>::Options,
-    allowed_issuer: Option<String>,
+    allowed_destination: Option<String>,
 ) -> CommandResult {
     let client = common.quiet_client(&common.endpoints)?;
-    let options = PoolOptions::<DB>::new().max_connections(2).acquire_timeout(CONNECT_TIMEOUT);
-    let relay = Relay::new(options.connect_lazy_with(address), client).allow(allowed_issuer);
+    let relay = Relay::<DB>::new(address, client).allow(allowed_destination);
 
     let error = tokio::select! {
         error = relay.run() => error,
         _ = signals::wait_for_termination() => return Ok(ExitCode::SUCCESS),
     };
 
-    let is_conflict = matches!(error, Error::OtherIssuer { .. });
+    let is_conflict = matches!(error, Error::OtherDestination { .. });
     Err(Failure::new(if is_conflict { exit::CONFLICT } else { exit::FAILURE }, error.to_string()))
+}
+
+/// Libraries disagree about the slashes in such a URL, and SQLite's own error names no path.
+fn check_sqlite_file(url: &str, file: &Path) -> Result<(), Failure> {
+    let may_be_absent = url.contains("mode=") || url.contains(":memory:");
+    if may_be_absent || file.exists() {
+        return Ok(());
+    }
+
+    let failure = Failure::usage(format!("the database {} does not exist", file.display()));
+    Err(failure.hint("write sqlite:shop.db for a relative path, or sqlite:/srv/shop.db"))
 }
 
 fn invalid_url(error: sqlx::Error) -> Failure {

@@ -1036,6 +1036,12 @@ impl Client {
         Ok(all)
     }
 
+    /// The namespace that this client was created with. Empty for the default one.
+    #[must_use]
+    pub fn namespace(&self) -> &str {
+        &self.inner.options.namespace
+    }
+
     /// The issuer of the fencing tokens: 32 hexadecimal digits. Tokens of two issuers cannot be
     /// compared, so a resource can remember whose tokens it accepts.
     ///

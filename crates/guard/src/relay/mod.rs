@@ -14,8 +14,8 @@
 //! - The rows of a queue are sent in order, and none before the earlier ones have arrived.
 //! - If a row can never be sent, the relay writes the reason into its column `refused`, and
 //!   continues with the others. After any other error, the rows wait.
-//! - The outbox remembers its cluster. If a copy of the database reaches another cluster, nothing
-//!   is sent until an operator allows it.
+//! - The outbox remembers its cluster and its namespace. If a copy of the database or a wrong flag
+//!   leads elsewhere, nothing is sent until an operator allows it.
 //!
 //! Limits:
 //! - If a relay dies between sending a row and deleting it, and no relay runs until the key is
@@ -28,7 +28,7 @@ mod table;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use sqlx::Pool;
+use sqlx::Connection;
 use tenure_client::{Client, Code, Error as ClientError, v1};
 
 use self::row::DueRow;
@@ -49,19 +49,23 @@ const BACKLOG_MAX: u64 = 100_000;
 /// The size of one call, well below the server's limit for a request.
 const CALL_BYTES_MAX: usize = 512 << 10;
 
+const ROW_IS_LOCKED: &str = "an open transaction has locked a row that is due";
+
 /// Why a sweep has failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The outbox is bound to a different Tenure cluster.
+    /// The outbox is bound to a different cluster or namespace. A destination is the issuer id of a
+    /// cluster, followed by `/` and a namespace unless that is the default one.
     #[error(
-        "this outbox belongs to issuer {remembered}, but this cluster is issuer {met}. Is this a \
-         copy of the database? Nothing was sent. To send its jobs here, use `--allow {met}`"
+        "this outbox belongs to {remembered}, but this cluster and namespace are {met}. Is this a \
+         copy of the database, or is --namespace wrong? Nothing was sent. To send its jobs here, \
+         use `--allow {met}`"
     )]
-    OtherIssuer {
-        /// The issuer id of the cluster that received the earlier jobs.
+    OtherDestination {
+        /// The destination of the earlier jobs.
         remembered: String,
-        /// The issuer id of the cluster that the relay has now reached.
+        /// The destination that the relay has now reached.
         met: String,
     },
     /// The database returned an error.
@@ -77,7 +81,7 @@ pub enum Error {
 
 impl Error {
     fn needs_operator(&self) -> bool {
-        matches!(self, Self::OtherIssuer { .. } | Self::Database(tx::Error::Pack(..)))
+        matches!(self, Self::OtherDestination { .. } | Self::Database(tx::Error::Pack(..)))
     }
 }
 
@@ -96,7 +100,7 @@ pub struct Sweep {
 pub struct Relay<DB: Dialect> {
     table: Table<DB>,
     client: Client,
-    allowed_issuer: Option<String>,
+    allowed_destination: Option<String>,
     /// The queues that have accepted no row in their last sweep.
     stalls: BTreeMap<String, Stall>,
 }
@@ -117,16 +121,18 @@ struct PageOutcome<'a> {
 }
 
 impl<DB: Dialect> Relay<DB> {
-    /// Creates a relay from the outbox in `pool` to the cluster of `client`.
-    pub fn new(pool: Pool<DB>, client: Client) -> Self {
-        Self { table: Table::new(pool), client, allowed_issuer: None, stalls: BTreeMap::new() }
+    /// Creates a relay from the outbox in the database at `address`, to the cluster and the
+    /// namespace of `client`. It connects in its first sweep.
+    pub fn new(address: <DB::Connection as Connection>::Options, client: Client) -> Self {
+        let table = Table::new(address);
+        Self { table, client, allowed_destination: None, stalls: BTreeMap::new() }
     }
 
-    /// Allows sending to the cluster with this issuer id, even if the outbox is bound to another
-    /// cluster.
+    /// Allows sending to this destination, even if the outbox is bound to another one: see
+    /// [`Error::OtherDestination`].
     #[must_use]
-    pub fn allow(mut self, issuer: Option<String>) -> Self {
-        self.allowed_issuer = issuer;
+    pub fn allow(mut self, destination: Option<String>) -> Self {
+        self.allowed_destination = destination;
         self
     }
 
@@ -143,7 +149,7 @@ impl<DB: Dialect> Relay<DB> {
                 }
                 Err(error) if error.needs_operator() => return error,
                 Err(error) => {
-                    if matches!(error, Error::DatabaseTimeout) {
+                    if matches!(error, Error::Database(_) | Error::DatabaseTimeout) {
                         self.table.reconnect();
                     }
                     (format!("warning: {error}; still trying"), RETRY_PAUSE)
@@ -174,12 +180,15 @@ impl<DB: Dialect> Relay<DB> {
         }
 
         self.table.check_writable().await?;
-        self.check_issuer().await?;
+        self.check_destination().await?;
 
         let mut sweep = Sweep::default();
         for queue in queues {
             let sent_before = sweep.sent;
-            let wait = self.relay_page(&queue, now, &mut sweep).await?;
+            let wait = match self.relay_page(&queue, now, &mut sweep).await {
+                Err(Error::Database(tx::Error::Blocked(_))) => Some(ROW_IS_LOCKED.to_owned()),
+                wait => wait?,
+            };
 
             match &wait {
                 Some(reason) if sweep.sent == sent_before => self.note_stall(&queue, reason),
@@ -190,20 +199,38 @@ impl<DB: Dialect> Relay<DB> {
         Ok(sweep)
     }
 
-    /// Checks that the outbox is bound to the cluster that the client is connected to. A new outbox
-    /// is bound to the first cluster that it meets.
-    async fn check_issuer(&self) -> Result<(), Error> {
-        let met = self.client.issuer().await?;
+    /// Checks that the outbox is bound to the client's cluster and namespace. A new outbox is bound
+    /// to the first ones that it meets.
+    async fn check_destination(&self) -> Result<(), Error> {
+        let issuer = self.client.issuer().await?;
+        let met = match self.client.namespace() {
+            "" | "default" => issuer,
+            namespace => format!("{issuer}/{namespace}"),
+        };
+
         loop {
-            match self.table.issuer().await? {
+            match self.table.destination().await? {
                 Some(remembered) if remembered == met => return Ok(()),
-                Some(remembered) if self.allowed_issuer.as_ref() != Some(&met) => {
-                    return Err(Error::OtherIssuer { remembered, met });
+                Some(remembered) if self.allowed_destination.as_ref() != Some(&met) => {
+                    return Err(Error::OtherDestination { remembered, met });
                 }
-                Some(_) => self.table.replace_issuer(&met).await?,
-                // Another relay may store a different issuer first, so the loop checks again.
-                None => self.table.add_issuer(&met).await?,
+                Some(_) => self.table.replace_destination(&met).await?,
+                // Another relay may store a different one first, so the loop checks again.
+                None => {
+                    self.check_namespace_exists().await?;
+                    self.table.add_destination(&met).await?;
+                }
             }
+        }
+    }
+
+    /// Keeps a misspelled namespace from being remembered.
+    async fn check_namespace_exists(&self) -> Result<(), ClientError> {
+        let any_read = v1::QueueListRequest { limit: Some(1), ..Default::default() };
+        match self.client.read(any_read).await {
+            // A relay needs no permission to read.
+            Err(error) if error.code() != Some(Code::Denied) => Err(error),
+            _ => Ok(()),
         }
     }
 
@@ -215,13 +242,7 @@ impl<DB: Dialect> Relay<DB> {
         now: DatabaseTime,
         sweep: &mut Sweep,
     ) -> Result<Option<String>, Error> {
-        let rows = match self.table.due_rows(queue, now).await {
-            Err(Error::Database(tx::Error::Blocked(_))) => {
-                return Ok(Some("an open transaction has locked a row that is due".to_owned()));
-            }
-            rows => rows?,
-        };
-
+        let rows = self.table.due_rows(queue, now).await?;
         let outcome = self.send_rows(queue, &rows, now).await;
 
         self.table.delete(&outcome.sent).await?;
@@ -291,10 +312,10 @@ impl<DB: Dialect> Relay<DB> {
 
         for (row, job) in rows.iter().zip(&reply.jobs) {
             if let Some(state @ ("dead" | "cancelled")) = job.state.as_deref() {
-                let (id, key) = (&job.id, row.job_key.as_deref().unwrap_or_default());
+                let (row, job) = (row.id, &job.id);
                 eprintln!(
-                    "warning: nothing was added to `{queue}`: job {id} has the key `{key}`, and is \
-                     {state}"
+                    "warning: row {row} has added nothing to `{queue}`: job {job} has its key, and \
+                     is {state}"
                 );
             }
         }

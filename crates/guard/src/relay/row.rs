@@ -14,7 +14,7 @@ pub(super) struct DueRow {
     pub(super) id: i64,
     pub(super) row_key: String,
     pub(super) send_at_unix_ms: i64,
-    /// The job's own key, or else the row's.
+    /// Empty if the job has no key of its own.
     pub(super) job_key: Option<String>,
     pub(super) payload: Option<String>,
     pub(super) options: Option<String>,
@@ -49,13 +49,16 @@ impl DueRow {
     /// [`Error::Invalid`], which names the column that is wrong.
     pub(super) fn job(&self, now_unix_ms: i64) -> Result<v1::NewJob, Error> {
         let payload = text("payload", &self.payload)?;
-        let key = text("job_key", &self.job_key)?;
+        let own_key = text("job_key", &self.job_key)?;
+        let key = if own_key.is_empty() { &self.row_key } else { own_key };
         check_once_key(key)?;
         let options = parse_options(text("options", &self.options)?)?;
 
         Ok(v1::NewJob {
             payload: payload.to_owned(),
             key: key.to_owned(),
+            // Another relay's copy of the row must not bring back a job that was cancelled.
+            keep_key: true,
             // A job that must not run late expires in the outbox too.
             age_ms: u64::try_from(now_unix_ms - self.send_at_unix_ms).unwrap_or_default(),
             priority: options.priority,

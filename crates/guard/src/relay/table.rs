@@ -4,12 +4,14 @@
 //! statement reads only the start of a queue's part of the index `tenure_outbox_due`.
 //!
 //! The relay holds no lock while it calls Tenure, and one that dies or freezes must not keep
-//! others from its rows. So each statement is a transaction of its own.
+//! others from its rows. So each statement is a transaction of its own, and those that lock return
+//! too little to fill a socket's buffer.
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-use sqlx::Pool;
+use sqlx::pool::PoolOptions;
+use sqlx::{Connection, Pool};
 
 use super::Error;
 use super::row::DueRow;
@@ -17,20 +19,27 @@ use crate::Pack;
 use crate::dialect::{Dialect, Value};
 use crate::tx;
 
-/// The number of rows in a page. The statements `due_rows` have the same limit.
+/// The number of rows in a page. The statements `due_keys` have the same limit.
 pub(super) const PAGE_ROWS: usize = 100;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The longest reason in the column `refused`.
+const REASON_CHARS_MAX: usize = 1_000;
 
 /// The statements that differ between the databases. Each returns only text.
 struct Statements {
+    /// Prepares a new connection.
+    connect: Option<&'static str>,
     /// Begins the transaction around a statement. `None`: the statement commits by itself.
     begin: Option<&'static str>,
     now: &'static str,
     /// The queues that have a row which is due at `$1`.
     due_queues: &'static str,
-    /// The first page of queue `$1` at time `$2`, in the order of [`parse_row`]. It must not return
-    /// a row that an open transaction has deleted or postponed, or a cancelled job would be sent.
-    due_rows: &'static str,
+    /// The `row_key`s of the first page of queue `$1` at time `$2`. It must not return a row that
+    /// an open transaction has deleted or postponed, or a cancelled job would be sent.
+    due_keys: &'static str,
+    /// Deletes a page of rows by their keys.
+    delete: fn() -> &'static str,
 }
 
 /// Neither PostgreSQL nor SQLite reliably skips through an index by itself, so this statement jumps
@@ -48,6 +57,7 @@ const DUE_QUEUES_BY_JUMPS: &str = "
     ) <= $1";
 
 const POSTGRES: Statements = Statements {
+    connect: None,
     // With PgBouncer, the steps of a statement share a connection only inside a transaction.
     begin: Some(
         "begin isolation level read committed; set local lock_timeout = '5s';
@@ -55,55 +65,75 @@ const POSTGRES: Statements = Statements {
     ),
     now: "select floor(extract(epoch from clock_timestamp()) * 1000)::bigint::text",
     due_queues: DUE_QUEUES_BY_JUMPS,
-    // A cast column must not keep its name, or the rows would be sorted by its text.
-    due_rows: "
-        select id::text as id_text, row_key, send_at_unix_ms::text as send_at_text,
-            coalesce(job_key, row_key), payload, coalesce(options, '{}')
-        from tenure_outbox where refused is null and queue = $1 and send_at_unix_ms <= $2
+    due_keys: "
+        select row_key from tenure_outbox
+        where refused is null and queue = $1 and send_at_unix_ms <= $2
         order by send_at_unix_ms, id limit 100
         for update nowait",
+    delete: || &DELETE_PAGE,
 };
 
+// A statement that locks would also wait for the new rows of open transactions, if it met them. So
+// each of these is forced to find its rows by a unique key.
 const MYSQL: Statements = Statements {
+    connect: Some(
+        "set session transaction isolation level read committed;
+         set session innodb_lock_wait_timeout = 5, autocommit = 1",
+    ),
     begin: None,
     now: "select cast(timestampdiff(microsecond, '1970-01-01', utc_timestamp(3)) div 1000 as char)",
     due_queues: "
         select queue from tenure_outbox force index (tenure_outbox_due)
-        group by queue having min(send_at_unix_ms) <= $1",
-    // A locking read would also meet the new rows of open transactions. So the inner query chooses
-    // among the committed rows, and only the outer one locks.
-    due_rows: "
-        select cast(o.id as char), o.row_key, cast(o.send_at_unix_ms as char),
-            coalesce(o.job_key, convert(o.row_key using utf8mb4) collate utf8mb4_bin),
-            o.payload, coalesce(o.options, '{}')
+        group by is_refused, queue having is_refused = 0 and min(send_at_unix_ms) <= $1",
+    due_keys: "
+        select o.row_key
         from (
-            select id, queue, send_at_unix_ms from tenure_outbox force index (tenure_outbox_due)
-            where refused is null and queue = $1 and send_at_unix_ms <= $2
+            select id, send_at_unix_ms from tenure_outbox force index (tenure_outbox_due)
+            where is_refused = 0 and queue = $1 and send_at_unix_ms <= $2
             order by send_at_unix_ms, id limit 100
         ) due
         straight_join tenure_outbox o force index (primary)
-            on o.id = due.id and o.queue = due.queue and o.send_at_unix_ms = due.send_at_unix_ms
-        order by due.send_at_unix_ms, due.id
+            on o.id = due.id and o.send_at_unix_ms = due.send_at_unix_ms
         for update nowait",
+    delete: || &DELETE_PAGE_BY_INDEX,
 };
 
 const SQLITE: Statements = Statements {
+    connect: None,
     begin: None,
     now: "select cast(cast((julianday('now') - 2440587.5) * 86400000 + 0.5 as integer) as text)",
     due_queues: DUE_QUEUES_BY_JUMPS,
     // SQLite has one writer at a time, and `check_writable` has waited for it.
-    due_rows: "
-        select cast(id as text), row_key, cast(cast(send_at_unix_ms as integer) as text),
-            coalesce(job_key, row_key), payload, coalesce(options, '{}')
-        from tenure_outbox where refused is null and queue = $1 and send_at_unix_ms <= $2
+    due_keys: "
+        select row_key from tenure_outbox
+        where refused is null and queue = $1 and send_at_unix_ms <= $2
         order by send_at_unix_ms, id limit 100",
+    delete: || &DELETE_PAGE,
 };
 
-/// Deletes the rows with any of [`PAGE_ROWS`] keys.
-static DELETE_PAGE: LazyLock<String> = LazyLock::new(|| {
-    let parameters: Vec<String> = (1..=PAGE_ROWS).map(|number| format!("${number}")).collect();
-    format!("delete from tenure_outbox where row_key in ({})", parameters.join(", "))
+/// The columns of [`parse_row`]. A cast column must not keep its name, or PostgreSQL would sort the
+/// rows by its text.
+static READ_PAGE: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "select cast(id as char(20)) as id_text, row_key,
+            cast(send_at_unix_ms as char(20)) as send_at_text,
+            coalesce(job_key, ''), payload, coalesce(options, '{{}}')
+         from tenure_outbox where {} order by send_at_unix_ms, id",
+        has_key_of_page()
+    )
 });
+static DELETE_PAGE: LazyLock<String> =
+    LazyLock::new(|| format!("delete from tenure_outbox where {}", has_key_of_page()));
+static DELETE_PAGE_BY_INDEX: LazyLock<String> = LazyLock::new(|| {
+    let table = "tenure_outbox o force index (tenure_outbox_row_key)";
+    format!("delete o from {table} where {}", has_key_of_page())
+});
+
+/// A condition with one parameter for each row of a page.
+fn has_key_of_page() -> String {
+    let parameters: Vec<String> = (1..=PAGE_ROWS).map(|number| format!("${number}")).collect();
+    format!("row_key in ({})", parameters.join(", "))
+}
 
 /// A reading of the database's clock, which alone decides when a row is due.
 #[derive(Clone, Copy)]
@@ -133,14 +163,21 @@ impl<DB: Dialect> Table<DB> {
         Pack::Sqlite => SQLITE,
     };
 
-    pub(super) fn new(pool: Pool<DB>) -> Self {
-        Self { pool }
+    pub(super) fn new(address: <DB::Connection as Connection>::Options) -> Self {
+        let options = PoolOptions::new().max_connections(2).acquire_timeout(CONNECT_TIMEOUT);
+        let options = options.after_connect(|connection, _| {
+            Box::pin(async {
+                let Some(sql) = Self::STATEMENTS.connect else { return Ok(()) };
+                DB::execute(connection, sql, &[]).await.map(drop)
+            })
+        });
+
+        Self { pool: options.connect_lazy_with(address) }
     }
 
-    /// Replaces the pool, whose connections may hang after a failover or a network fault.
+    /// Gives up all connections. After a failover, they may hang, or lead to the old primary.
     pub(super) fn reconnect(&mut self) {
-        let address = (*self.pool.connect_options()).clone();
-        self.pool = self.pool.options().clone().connect_lazy_with(address);
+        *self = Self::new((*self.pool.connect_options()).clone());
     }
 
     pub(super) async fn now(&self) -> Result<DatabaseTime, Error> {
@@ -164,7 +201,10 @@ impl<DB: Dialect> Table<DB> {
         now: DatabaseTime,
     ) -> Result<Vec<DueRow>, Error> {
         let values = [Value::Text(Some(queue)), Value::Number(Some(now.unix_ms))];
-        let rows = self.run(Self::STATEMENTS.due_rows, &values).await?;
+        let keys: Vec<_> =
+            first_column(self.run(Self::STATEMENTS.due_keys, &values).await?).collect();
+
+        let rows = self.run_for_page(&READ_PAGE, keys.iter().map(String::as_str)).await?;
         rows.into_iter().map(|row| parse_row(row).ok_or_else(unreadable)).collect()
     }
 
@@ -179,33 +219,30 @@ impl<DB: Dialect> Table<DB> {
     }
 
     pub(super) async fn delete(&self, rows: &[&DueRow]) -> Result<(), Error> {
-        let Some(first) = rows.first() else { return Ok(()) };
-
-        let mut keys: Vec<_> = rows.iter().map(|row| Value::Text(Some(&row.row_key))).collect();
-        keys.resize(PAGE_ROWS, Value::Text(Some(&first.row_key)));
-
-        self.run(&DELETE_PAGE, &keys).await.map(drop)
+        let keys = rows.iter().map(|row| &*row.row_key);
+        self.run_for_page((Self::STATEMENTS.delete)(), keys).await.map(drop)
     }
 
     pub(super) async fn mark_refused(&self, row: &DueRow, reason: &str) -> Result<(), Error> {
-        // The reason may quote the row, and PostgreSQL stores no NUL.
-        let reason = reason.replace('\0', "\\0");
+        // The reason may quote the row, so it can be long, or contain NUL.
+        let reason: String = reason.replace('\0', "\\0").chars().take(REASON_CHARS_MAX).collect();
         let values = [Value::Text(Some(&reason)), Value::Text(Some(&row.row_key))];
 
         let update = "update tenure_outbox set refused = $1 where row_key = $2";
         self.run(update, &values).await.map(drop)
     }
 
-    /// The issuer of the cluster to which the outbox is bound.
-    pub(super) async fn issuer(&self) -> Result<Option<String>, Error> {
-        let rows = self.run("select issuer from tenure_relay where id = 1", &[]).await?;
+    /// The destination to which the outbox is bound.
+    pub(super) async fn destination(&self) -> Result<Option<String>, Error> {
+        let rows = self.run("select destination from tenure_relay where id = 1", &[]).await?;
         Ok(first_column(rows).next())
     }
 
-    /// Binds the outbox to a cluster, unless another relay has just done so.
-    pub(super) async fn add_issuer(&self, issuer: &str) -> Result<(), Error> {
-        let insert = "insert into tenure_relay (id, issuer) values (1, $1) on conflict do nothing";
-        match self.run(insert, &[Value::Text(Some(issuer))]).await {
+    /// Binds the outbox to a destination, unless another relay has just done so.
+    pub(super) async fn add_destination(&self, destination: &str) -> Result<(), Error> {
+        let insert =
+            "insert into tenure_relay (id, destination) values (1, $1) on conflict do nothing";
+        match self.run(insert, &[Value::Text(Some(destination))]).await {
             // MySQL has no `on conflict`.
             Err(Error::Database(tx::Error::Database(sqlx::Error::Database(error))))
                 if error.is_unique_violation() =>
@@ -216,9 +253,22 @@ impl<DB: Dialect> Table<DB> {
         }
     }
 
-    pub(super) async fn replace_issuer(&self, issuer: &str) -> Result<(), Error> {
-        let update = "update tenure_relay set issuer = $1 where id = 1";
-        self.run(update, &[Value::Text(Some(issuer))]).await.map(drop)
+    pub(super) async fn replace_destination(&self, destination: &str) -> Result<(), Error> {
+        let update = "update tenure_relay set destination = $1 where id = 1";
+        self.run(update, &[Value::Text(Some(destination))]).await.map(drop)
+    }
+
+    /// Runs a statement that takes the keys of a whole page. A shorter page repeats its first key.
+    async fn run_for_page<'a>(
+        &self,
+        sql: &'static str,
+        keys: impl Iterator<Item = &'a str>,
+    ) -> Result<Vec<TextRow>, Error> {
+        let mut values: Vec<_> = keys.map(|key| Value::Text(Some(key))).collect();
+        let Some(&first) = values.first() else { return Ok(Vec::new()) };
+
+        values.resize(PAGE_ROWS, first);
+        self.run(sql, &values).await
     }
 
     async fn run(&self, sql: &'static str, values: &[Value<'_>]) -> Result<Vec<TextRow>, Error> {
@@ -253,9 +303,10 @@ fn first_column(rows: Vec<TextRow>) -> impl Iterator<Item = String> {
 fn parse_row(row: TextRow) -> Option<DueRow> {
     let [id, row_key, send_at_unix_ms, job_key, payload, options] = row.try_into().ok()?;
     Some(DueRow {
-        id: id?.parse().ok()?,
+        id: id?.trim().parse().ok()?,
         row_key: row_key?,
-        send_at_unix_ms: send_at_unix_ms?.parse().ok()?,
+        // SQLite keeps a fraction even in an integer column.
+        send_at_unix_ms: send_at_unix_ms?.trim().parse::<f64>().ok()? as i64,
         job_key,
         payload,
         options,

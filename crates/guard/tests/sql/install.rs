@@ -126,7 +126,7 @@ async fn a_dump_of_data_is_loaded_beside_the_guards<DB: TestDialect>() {
     tx.add_to_outbox("mail", "to=ada").await.unwrap();
     tx.commit().await.unwrap();
     // Insert the row in which a relay records the issuer of its service.
-    old.connect().await.run("insert into tenure_relay (id, issuer) values (1, 'a')").await;
+    old.connect().await.run("insert into tenure_relay (id, destination) values (1, 'a')").await;
     let mut dump = match DB::KIND {
         "postgres" => on_database::<DB>("pg_dump", &["--data-only"], &old.url),
         "mysql" => on_database::<DB>("mariadb-dump", &["--no-create-info"], &old.url),

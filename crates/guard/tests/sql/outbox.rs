@@ -9,7 +9,7 @@ use tenure_guard::relay::{Error, Relay, Sweep};
 use tenure_guard::{Dialect, Tx, add_to_outbox};
 
 use crate::servers::{
-    SqlConnection, Tenure, TestDatabase, TestDialect, home, pgbouncer, pool, statement, tenure,
+    SqlConnection, Tenure, TestDatabase, TestDialect, home, pgbouncer, statement, tenure,
     tenure_program,
 };
 use crate::{has_time_limits, tests, wait_for};
@@ -18,12 +18,14 @@ tests! {
     a_deleted_row_does_not_hide_the_next: postgres mysql sqlite;
     only_a_committed_row_is_sent: postgres mysql sqlite;
     a_row_that_commits_late_is_sent: postgres mysql;
+    an_open_transaction_with_a_new_row_delays_no_other: postgres mysql;
     rows_are_relayed_while_another_transaction_is_open: postgres mysql;
     a_job_arrives_with_its_key_and_options: postgres mysql sqlite;
     rows_with_one_key_become_one_job: postgres mysql sqlite;
     a_row_stays_until_it_is_due: postgres mysql sqlite;
     a_row_that_is_being_cancelled_is_not_sent: postgres mysql;
     the_statements_of_the_guide_work: postgres;
+    a_row_that_is_sent_again_revives_no_cancelled_job: sqlite;
     a_job_expires_in_the_outbox_too: sqlite;
     two_relays_keep_the_order_of_a_group: postgres mysql sqlite;
     a_row_that_cannot_be_sent_stops_no_other: postgres mysql sqlite;
@@ -32,6 +34,8 @@ tests! {
     a_backlog_holds_up_no_other_queue: postgres mysql sqlite;
     a_backlog_waits_at_a_full_queue: postgres mysql sqlite;
     a_missing_namespace_refuses_no_row: sqlite;
+    a_relay_in_another_namespace_sends_nothing: sqlite;
+    a_relay_leaves_a_server_that_has_become_read_only: postgres;
     a_relay_that_may_not_delete_sends_nothing: postgres mysql;
     a_copy_of_the_database_sends_nothing: postgres mysql sqlite;
     a_relay_without_its_table_says_how_to_create_it: postgres mysql sqlite;
@@ -47,7 +51,7 @@ const LONG_AGO_MS: u64 = 1_000_000_000_000;
 // ---- Helpers ----
 
 fn relay<DB: Dialect>(home: &TestDatabase<DB>, tenure: &Tenure) -> Relay<DB> {
-    Relay::new(home.pool.clone(), tenure.client.clone())
+    Relay::new((*home.pool.connect_options()).clone(), tenure.client.clone())
 }
 
 /// One sweep of a new relay.
@@ -175,6 +179,16 @@ async fn a_row_that_commits_late_is_sent<DB: TestDialect>() {
     assert_eq!(relay.sweep().await.unwrap().sent, 1);
 
     assert_eq!(mail(&tenure).await, ["10", "11"]);
+}
+
+/// MySQL would scan such a small table to delete several rows, and wait at the new one.
+async fn an_open_transaction_with_a_new_row_delays_no_other<DB: TestDialect>() {
+    let (home, tenure) = (home::<DB>().await, tenure().await);
+    post_all(&home, "mail", numbers(5).map(NewJob::new)).await;
+    let mut open = Tx::begin(&home.pool).await.unwrap();
+    open.add_to_outbox("mail", "open").await.unwrap();
+
+    assert_eq!(sweep(&home, &tenure).await, Sweep { sent: 5, ..Sweep::default() });
 }
 
 async fn rows_are_relayed_while_another_transaction_is_open<DB: TestDialect>() {
@@ -315,6 +329,20 @@ async fn the_statements_of_the_guide_work<DB: TestDialect>() {
     assert_eq!(database.run(cancel).await, 0);
 }
 
+async fn a_row_that_is_sent_again_revives_no_cancelled_job<DB: TestDialect>() {
+    let (home, tenure) = (home::<DB>().await, tenure().await);
+    let renewal = NewJob::new("7").key("renewal-7");
+    post(&home, renewal.clone()).await;
+    sweep(&home, &tenure).await;
+
+    let (queue, key) = ("mail".to_owned(), "renewal-7".to_owned());
+    tenure.client.change(v1::JobCancelRequest { queue, key, ..Default::default() }).await.unwrap();
+
+    post(&home, renewal).await;
+    assert_eq!(sweep(&home, &tenure).await.sent, 1);
+    assert!(mail(&tenure).await.is_empty());
+}
+
 async fn a_job_expires_in_the_outbox_too<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
     let settings = v1::QueueSettings { cleanup: Some("undo".to_owned()), ..Default::default() };
@@ -358,7 +386,9 @@ async fn a_row_that_cannot_be_sent_stops_no_other<DB: TestDialect>() {
         )
     };
     let long_name = "q".repeat(300);
+    let long_mistake = format!(r#"{{"headers": "{}"}}"#, "x".repeat(65_500));
     let mistakes = [
+        ("mail", &*long_mistake, "invalid type"),
         (&*long_name, "{}", "queue"),
         ("mail", "[1]", "JSON object"),
         ("mail", r#"{"merge_key": "index"}"#, "unknown field `merge_key`"),
@@ -373,7 +403,7 @@ async fn a_row_that_cannot_be_sent_stops_no_other<DB: TestDialect>() {
     }
     database.run(&insert("mail", "after", "{}")).await;
 
-    assert_eq!(sweep(&home, &tenure).await, Sweep { sent: 2, refused: 5, ..Sweep::default() });
+    assert_eq!(sweep(&home, &tenure).await, Sweep { sent: 2, refused: 6, ..Sweep::default() });
     assert_eq!(sweep(&home, &tenure).await, Sweep::default());
     assert_eq!(mail(&tenure).await, ["after", "before"]);
     for (refusal, (.., reason)) in refusals(&mut database).await.iter().zip(mistakes) {
@@ -382,7 +412,7 @@ async fn a_row_that_cannot_be_sent_stops_no_other<DB: TestDialect>() {
 
     // Fix the rows, as an operator would.
     database.run("update tenure_outbox set queue = 'mail', options = null, refused = null").await;
-    assert_eq!(sweep(&home, &tenure).await.sent, 5);
+    assert_eq!(sweep(&home, &tenure).await.sent, 6);
 }
 
 /// Some drivers send every byte string as a BLOB, for example JSON in Go.
@@ -461,6 +491,35 @@ async fn a_missing_namespace_refuses_no_row<DB: TestDialect>() {
     assert_eq!(sweep(&home, &tenure).await.sent, 1);
 }
 
+async fn a_relay_in_another_namespace_sends_nothing<DB: TestDialect>() {
+    let (home, tenure) = (home::<DB>().await, tenure().await);
+    post(&home, "one").await;
+    sweep(&home, &tenure).await;
+    post(&home, "two").await;
+
+    let flags = ["--database", &home.url, "--endpoints", &tenure.endpoint, "--namespace", "shop"];
+    let error = RelayProcess::with_flags(&flags).await_line("--allow");
+
+    assert!(error.contains("/shop`"), "{error}");
+    assert_eq!(sweep(&home, &tenure).await.sent, 1);
+}
+
+/// As after a switchover, the relay's old connections stay read-only, but new ones can write.
+async fn a_relay_leaves_a_server_that_has_become_read_only<DB: TestDialect>() {
+    let (home, tenure) = (home::<DB>().await, tenure().await);
+    let mut database = home.connect().await;
+    let name = home.url.rsplit_once('/').unwrap().1;
+    let set_read_only = format!("alter database {name} set default_transaction_read_only =");
+    post(&home, "one").await;
+
+    database.run(&format!("{set_read_only} on")).await;
+    let mut relay = RelayProcess::start(&home, &tenure);
+    relay.await_line("read-only");
+    database.run(&format!("{set_read_only} off")).await;
+
+    await_mail(&tenure, 1).await;
+}
+
 /// A relay that cannot delete rows would send them again and again, and they would become new jobs
 /// after 7 days.
 async fn a_relay_that_may_not_delete_sends_nothing<DB: TestDialect>() {
@@ -481,8 +540,8 @@ async fn a_relay_that_may_not_delete_sends_nothing<DB: TestDialect>() {
     }
 
     let role = format!("keeps_{name}@");
-    let pool = pool::<DB>(&home.url.replace("postgres@", &role).replace("root@", &role)).await;
-    let swept = Relay::new(pool, tenure.client.clone()).sweep().await;
+    let url = home.url.replace("postgres@", &role).replace("root@", &role);
+    let swept = Relay::<DB>::new(url.parse().unwrap(), tenure.client.clone()).sweep().await;
 
     assert!(matches!(swept, Err(Error::Database(_))), "{swept:?}");
     assert!(mail(&tenure).await.is_empty());
@@ -512,7 +571,7 @@ async fn a_copy_of_the_database_sends_nothing<DB: TestDialect>() {
     // From now on, production is the other cluster. An empty outbox does not check that.
     sweep(&home, &production).await;
     post(&home, "three").await;
-    assert!(matches!(relay(&home, &production).sweep().await, Err(Error::OtherIssuer { .. })));
+    assert!(matches!(relay(&home, &production).sweep().await, Err(Error::OtherDestination { .. })));
 }
 
 async fn a_relay_without_its_table_says_how_to_create_it<DB: TestDialect>() {

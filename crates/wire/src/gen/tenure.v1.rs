@@ -1590,6 +1590,10 @@ pub struct NewJob {
     /// with a delay. Default: 0.
     #[prost(uint64, tag = "20")]
     pub age_ms: u64,
+    /// `key` stays used even if the job is cancelled or purged before its first delivery. For a caller
+    /// that may repeat this job at any later time, such as the relay of an outbox.
+    #[prost(bool, tag = "21")]
+    pub keep_key: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct EnqueueRequest {
@@ -1801,7 +1805,7 @@ pub struct JobCleanup {
     /// The id of the cleanup job.
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
-    /// Its state, as named in Job. It is `cancelled` too if the cleanup was deleted before it was done.
+    /// Its state, as named in Job. A cleanup that was deleted before it was done is `cancelled`.
     #[prost(string, tag = "2")]
     pub state: ::prost::alloc::string::String,
 }

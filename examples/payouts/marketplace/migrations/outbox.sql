@@ -147,11 +147,11 @@ create table if not exists tenure_outbox (
 create index if not exists tenure_outbox_due on tenure_outbox (queue, send_at_unix_ms, id) where refused is null;
 create index if not exists tenure_outbox_job_key on tenure_outbox (job_key) where job_key is not null;
 
--- The issuer of the Tenure service to which `tenure relay` sends the outbox. All tables are empty
--- after the installation, so that a dump of data can be loaded.
+-- Where `tenure relay` sends the outbox: the issuer of a cluster, and any namespace after a `/`.
+-- All tables are empty after the installation, so that a dump of data can be loaded.
 create table if not exists tenure_relay (
   id integer primary key check (id = 1),
-  issuer text not null
+  destination text not null
 );
 
 -- Restore a usual timeout for programs that install this.

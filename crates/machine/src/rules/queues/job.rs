@@ -43,6 +43,7 @@ impl JobOptions {
             group: unless_empty(&new.group),
             merge: unless_empty(&new.merge_key).map(|key| MergeKey { key, scope }),
             key,
+            keeps_key: new.keep_key,
             max_attempts: new.max_attempts(),
             visibility_ms: new.visibility_ms(),
             retention_ms: new.retention_ms,
@@ -86,7 +87,8 @@ impl Job {
 
     /// Whether a cancellation or a deletion frees the job's key, because nothing was done with it.
     pub(super) fn can_free_key(&self) -> bool {
-        self.token == Revision(0) && !self.has_cleanup()
+        let keeps_key = self.options.as_ref().is_some_and(|options| options.keeps_key);
+        self.token == Revision(0) && !self.has_cleanup() && !keeps_key
     }
 
     /// Keeps only as much of the payload as lists show.

@@ -40,6 +40,8 @@ coded_struct! {
         pub group: Option<Arc<str>>,
         pub merge: Option<MergeKey>,
         pub(crate) key: Option<WorkKey>,
+        /// Whether the key stays used even if the job is removed before its first delivery.
+        pub(crate) keeps_key: bool,
         pub max_attempts: u32,
         pub visibility_ms: u64,
         /// How long the record of the finished job is kept.

@@ -146,6 +146,7 @@ fn jobs(line: &ScriptLine<'_>) -> Vec<v1::NewJob> {
         retention_ms: line.optional_ms("retention"),
         ttl_ms: line.optional_ms("ttl"),
         age_ms: line.ms("age"),
+        keep_key: line.option("keep-key").is_some(),
         headers: line
             .option("header")
             .into_iter()
