@@ -126,7 +126,10 @@ fn link_targets(text: &str) -> Vec<String> {
         if in_code {
             continue;
         }
-        for piece in line.split("](").skip(1) {
+
+        // A call of a generic Go function looks like a link.
+        let prose: String = line.split('`').step_by(2).collect();
+        for piece in prose.split("](").skip(1) {
             if let Some((target, _)) = piece.split_once(')') {
                 targets.push(target.split(' ').next().unwrap_or_default().to_owned());
             }
@@ -159,7 +162,8 @@ mod tests {
 
     #[test]
     fn links_outside_code_are_found() {
-        let text = "see [a](b.md#c) and [d](e.md \"title\")\n```\n[no](code.md)\n```\n";
+        let text =
+            "see [`a`](b.md#c), `F[T](x)` and [d](e.md \"title\")\n```\n[no](code.md)\n```\n";
         assert_eq!(link_targets(text), ["b.md#c", "e.md"]);
     }
 }

@@ -1,4 +1,4 @@
-// The outbox: a table in the caller's database, whose committed rows `tenure relay` turns into jobs.
+// The outbox: a table in the caller's database. `tenure relay` turns its committed rows into jobs.
 //
 // No server sees a row while the caller can still roll back, so this file checks the likely
 // mistakes itself. The relay marks any other bad row as refused.
