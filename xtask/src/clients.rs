@@ -108,6 +108,14 @@ pub(crate) const BILLING: Suite = suite("own-clients/billing", &[NODE], "test", 
     t.run("npm", "run --silent", args)
 });
 
+/// The tests of the payouts example. `-m tests.chaos` pays 500 sellers under faults instead.
+pub(crate) const PAYOUTS: Suite =
+    suite("own-clients/payouts", &[PYTHON], "-m pytest -q", |t, args| {
+        let python = tools::own_python(t)? + "/bin/python";
+        let t = t.in_directory("examples/payouts").with("TENURE_BINARY", &ours(t, "tenure")?);
+        t.run(&python, "", args)
+    });
+
 /// Each client's own tests, and the scenarios that all clients must pass.
 pub(crate) const OWN: &[Suite] = &[
     PYTHON_CLIENT,
@@ -119,6 +127,7 @@ pub(crate) const OWN: &[Suite] = &[
     MISHAPS,
     DEPLOY,
     BILLING,
+    PAYOUTS,
 ];
 
 fn page(t: &Runner, args: &[&str]) -> Result {
