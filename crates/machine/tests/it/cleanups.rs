@@ -269,37 +269,54 @@ fn only_its_own_late_result_overrules_that_a_step_had_no_effect() {
     }
 }
 
-/// A job with two attempts. Its first worker has frozen in the step, which then got this decision.
-/// Returns the job's second delivery, and the token of the frozen attempt.
-fn decided_while_frozen(decision: Decision) -> (Log, v1::DeliveredJob, u64) {
-    let mut log = Log::default();
-    enqueue(&mut log, "q", v1::NewJob { max_attempts: Some(2), ..payout() });
-    let first = receive(&mut log, "q").remove(0);
-    let frozen = begin_charge(&mut log, &first);
+/// A job with two attempts, whose first worker has frozen in the step.
+struct Frozen {
+    first: v1::DeliveredJob,
+    /// The token of the step's first attempt.
+    attempt: u64,
+    second: v1::DeliveredJob,
+}
 
-    log.apply(LEASES_MS, Vec::new());
-    log.run(of_step!(IdempotencyReconcileRequest, first, "charge", decision: decision));
+impl Frozen {
+    /// Runs until the second delivery, before which the step gets `decision`.
+    fn new(decision: Option<Decision>) -> (Log, Self) {
+        let mut log = Log::default();
+        enqueue(&mut log, "q", v1::NewJob { max_attempts: Some(2), ..payout() });
+        let first = receive(&mut log, "q").remove(0);
+        let attempt = begin_charge(&mut log, &first);
 
-    let second = receive(&mut log, "q").remove(0);
-    (log, second, frozen)
+        log.apply(LEASES_MS, Vec::new());
+        if let Some(decision) = decision {
+            log.run(of_step!(IdempotencyReconcileRequest, first, "charge", decision: decision));
+        }
+
+        let second = receive(&mut log, "q").remove(0);
+        (log, Self { first, attempt, second })
+    }
+
+    fn wake_and_pay(&self, log: &mut Log) {
+        log.run(of_step!(IdempotencyCompleteRequest, self.first, "charge", attempt: self.attempt));
+    }
 }
 
 #[test]
-fn a_late_step_is_reported_whatever_has_followed_the_wrong_decision() {
-    let not_done = || Decision::Release(true);
+fn a_late_step_is_reported_whatever_has_happened_to_it_since() {
+    let not_done = || Some(Decision::Release(true));
+    let declined = || Some(How::Final(Default::default()));
     let histories = [
         (not_done(), Some(How::Retryable(true))),
         (not_done(), Some(How::NothingRan(true))),
-        (not_done(), Some(How::Final(Default::default()))),
-        (Decision::Fail(Default::default()), None),
+        (not_done(), declined()),
+        (Some(Decision::Fail(Default::default())), None),
+        (None, declined()),
     ];
 
     for (decision, repeat) in histories {
-        let (mut running, job, frozen) = decided_while_frozen(decision);
+        let (mut running, frozen) = Frozen::new(decision.clone());
         if let Some(how) = repeat.clone() {
-            fail_charge(&mut running, &job, how);
+            fail_charge(&mut running, &frozen.second, how);
         }
-        reject(&mut running, &job);
+        reject(&mut running, &frozen.second);
 
         let cleanup = only_cleanup(&mut running);
         assert_ne!(ask(&mut running, &cleanup, None).outcome, "unknown");
@@ -307,19 +324,35 @@ fn a_late_step_is_reported_whatever_has_followed_the_wrong_decision() {
         ack(&mut done, &cleanup);
 
         for mut log in [running, done] {
-            log.run(of_step!(IdempotencyCompleteRequest, job, "charge", attempt: frozen));
-            assert!(read(&log).unwrap().reason.contains("too late"), "{repeat:?}");
+            frozen.wake_and_pay(&mut log);
+
+            let reported = read(&log).unwrap();
+            assert!(reported.reason.contains("too late"), "{decision:?}, {repeat:?}");
+            assert_eq!(reported.steps[0].state, "completed");
         }
     }
 }
 
+/// The handler may have caught the failure, and refunded by itself.
+#[test]
+fn a_late_step_that_overturns_a_failure_is_reported_even_before_the_cleanup_begins() {
+    let (mut log, frozen) = Frozen::new(Some(Decision::Fail(Default::default())));
+    reject(&mut log, &frozen.second);
+
+    frozen.wake_and_pay(&mut log);
+    ack(&mut log, &frozen.first);
+
+    assert!(read(&log).unwrap().reason.contains("too late"));
+    assert_eq!(receive(&mut log, "cleanups"), []);
+}
+
 #[test]
 fn a_late_step_before_the_end_of_its_job_is_not_refunded() {
-    let (mut log, job, frozen) = decided_while_frozen(Decision::Release(true));
-    fail_charge(&mut log, &job, How::Retryable(true));
+    let (mut log, frozen) = Frozen::new(Some(Decision::Release(true)));
+    fail_charge(&mut log, &frozen.second, How::Retryable(true));
 
-    log.run(of_step!(IdempotencyCompleteRequest, job, "charge", attempt: frozen));
-    reject(&mut log, &job);
+    frozen.wake_and_pay(&mut log);
+    reject(&mut log, &frozen.second);
 
     let cleanup = only_cleanup(&mut log);
     assert_eq!(ask(&mut log, &cleanup, None).outcome, "done");

@@ -236,13 +236,16 @@ impl Commit<'_> {
         self.put_ended_job(&job_key, job);
     }
 
-    /// The job's cleanup, if it cannot have begun. A restore may have lost a delivery.
+    /// The job's cleanup, if it cannot have begun and was not stopped. A restore may have lost a
+    /// delivery.
     pub(super) fn undelivered_cleanup(&self, job: &Job) -> Option<(ObjectKey, &Job)> {
         let id =
             job.open_cleanup().filter(|id| Revision(id.revision) > self.m.lost_period_end())?;
         let key = id.key(self.txn.namespace);
-        let cleanup = self.object::<Job>(&key).filter(|cleanup| cleanup.token == Revision(0))?;
-        Some((key, cleanup))
+        let cleanup = self.object::<Job>(&key)?;
+
+        let is_waiting = cleanup.token == Revision(0) && cleanup.state.finished().is_none();
+        is_waiting.then_some((key, cleanup))
     }
 
     /// Removes the cleanup of a job that has succeeded after all. Returns false if it is too late,

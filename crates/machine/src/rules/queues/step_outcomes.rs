@@ -236,7 +236,7 @@ impl Commit<'_> {
         self.put_object(&key, cleanup);
     }
 
-    /// Accepts the success of a step that was decided to have had no effect, because the job's
+    /// Accepts the success of a step that was thought to have had no effect, because the job's
     /// cleanup would otherwise refund it. Returns the step's record.
     pub(in crate::rules) fn accept_late_step(
         &mut self,
@@ -244,20 +244,25 @@ impl Commit<'_> {
         attempt: u64,
     ) -> Option<IdempotencyRecord> {
         let record = self.object::<IdempotencyRecord>(key)?.clone();
-        if !self.alone || !may_be_disproved(&record) || attempt > record.attempt.0 {
+        let was_decided = record.decided_by.is_some();
+        let is_overruled =
+            attempt < record.attempt.0 || (attempt == record.attempt.0 && was_decided);
+        if !self.alone || !is_overruled || !may_be_disproved(&record) {
             return None;
         }
 
         let job_key = record.job_id()?.key(key.namespace());
         let job = self.object::<Job>(&job_key)?;
 
-        // While the job can run, a failure must stay, because its handler may have acted on it.
+        // The handler may have acted on a stored failure, and undone its other steps. So that stays
+        // while the job can run, and needs a person afterwards.
+        let has_failed = open(&record).is_none();
         if !job.has_cleanup() {
             let may_get_cleanup = self.cleanup_queue(&self.queue_of(job), job).is_some();
-            return (may_get_cleanup && open(&record).is_some()).then_some(record);
+            return (may_get_cleanup && !has_failed).then_some(record);
         }
 
-        if self.undelivered_cleanup(job).is_none() {
+        if has_failed || self.undelivered_cleanup(job).is_none() {
             self.report_success_after_cleanup(&job_key, job.clone());
         }
         Some(record)
@@ -272,6 +277,7 @@ impl Commit<'_> {
     ) -> IdempotencyRecord {
         let mut step = step.with_retention(RETENTION_DEFAULT_MS);
         if open(&step).is_none() {
+            step.decided_by.get_or_insert_default();
             step.state = RecordState::Open(Box::new(OpenRecord {
                 phase: AttemptPhase::Released,
                 until: self.m.stamp.plus(RETENTION_DEFAULT_MS),

@@ -191,10 +191,15 @@ impl Machine {
         let Some(end) = job.state.finished() else { return steps };
 
         for summary in &end.steps {
-            // A step that was unresolved when its job ended still has its record, which is newer.
-            if summary.ended.is_none()
+            // A step that was unresolved when its job ended, or has succeeded late, still has its
+            // record, which is newer.
+            let has_succeeded_late = |record: &IdempotencyRecord| {
+                open(record).is_none() && record.job_id() == Some(JobId::of_key(job_key))
+            };
+            if (summary.ended.is_none() || job.has_cleanup())
                 && let Some(name) = self.record_name_of_step(job_key, job, &summary.name)
                 && let Some(record) = self.idempotency_record(job_key.namespace(), &name)
+                && (summary.ended.is_none() || has_succeeded_late(&record))
             {
                 steps.push(of_record(&name, &record));
             } else {
@@ -274,14 +279,14 @@ fn is_stranded(step: &OpenRecord) -> bool {
     step.phase == AttemptPhase::NeedsReconcile && step.on_unknown == OnUnknown::Retry
 }
 
-/// Whether a step counts as having had no effect only because someone has decided so about one of
-/// its attempts. That attempt's worker may still report a success.
+/// Whether a step counts as having had no effect, although the worker of one of its attempts may
+/// still report a success. Someone has decided for that attempt, or a repeat has failed.
 pub(super) fn may_be_disproved(record: &IdempotencyRecord) -> bool {
-    let shows_no_effect = match &record.state {
-        RecordState::Open(open) => open.phase == AttemptPhase::Released,
-        RecordState::Done(done) => done.failed,
-    };
-    shows_no_effect && record.decided_by.is_some()
+    let was_decided = record.decided_by.is_some();
+    match &record.state {
+        RecordState::Open(open) => open.phase == AttemptPhase::Released && was_decided,
+        RecordState::Done(done) => done.failed && (was_decided || record.number > 1),
+    }
 }
 
 pub(super) fn is_unresolved(record: &IdempotencyRecord) -> bool {
@@ -447,7 +452,7 @@ impl Commit<'_> {
                 let orphan = if is_unresolved(record) {
                     Some(record.with_retention(RETENTION_DEFAULT_MS).without_retry())
                 } else if job.has_cleanup() && may_be_disproved(record) {
-                    // A frozen worker may yet disprove the decision on which a cleanup has acted.
+                    // A frozen worker may yet disprove the outcome on which a cleanup has acted.
                     Some(self.awaiting_late_success(record, JobId::of_key(job_key)))
                 } else {
                     None
