@@ -4,7 +4,7 @@ use std::future::Future;
 
 use sqlx::error::DatabaseError;
 use sqlx::query::Query;
-use sqlx::{Database, Row as _};
+use sqlx::{Connection, Database, Row as _};
 
 use crate::Pack;
 
@@ -33,6 +33,12 @@ pub trait Dialect: Database {
         None
     }
 
+    /// Changes the options of a connection, so that each statement gets a new plan.
+    #[doc(hidden)]
+    fn with_fresh_plans(options: ConnectOptions<Self>) -> ConnectOptions<Self> {
+        options
+    }
+
     #[doc(hidden)]
     fn bound(sql: &'static str, values: &[Value<'_>]) -> Query<'static, Self, Self::Arguments>;
 
@@ -59,6 +65,8 @@ pub trait Dialect: Database {
         query: Query<'_, Self, Self::Arguments>,
     ) -> impl Future<Output = sqlx::Result<u64>> + Send;
 }
+
+pub(crate) type ConnectOptions<DB> = <<DB as Database>::Connection as Connection>::Options;
 
 /// The class of a database error, as far as the guards are concerned.
 #[doc(hidden)]
@@ -180,10 +188,15 @@ impl Dialect for sqlx::MySql {
             (_, Some(1205 | 3572)) => Kind::Blocked,
             // 1020: MariaDB 11.6 and later do not lock a row that is newer than the transaction.
             (Some("40001"), _) | (_, Some(1020)) => Kind::Retry,
-            // Unknown table, procedure or column.
-            (_, Some(1146 | 1305 | 1054)) => Kind::Pack,
+            // Unknown table, procedure, column or index.
+            (_, Some(1146 | 1305 | 1054 | 1176)) => Kind::Pack,
             _ => Kind::Other,
         }
+    }
+
+    // When MariaDB reuses a prepared statement, it may scan an index that it first skipped through.
+    fn with_fresh_plans(options: ConnectOptions<Self>) -> ConnectOptions<Self> {
+        options.statement_cache_capacity(0)
     }
 
     functions!(sqlx::MySql, persistent: true, own: for_mysql);

@@ -10,13 +10,13 @@
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
+use sqlx::Pool;
 use sqlx::pool::PoolOptions;
-use sqlx::{Connection, Pool};
 
 use super::Error;
 use super::row::DueRow;
 use crate::Pack;
-use crate::dialect::{Dialect, Value};
+use crate::dialect::{ConnectOptions, Dialect, Value};
 use crate::tx;
 
 /// The number of rows in a page. The statements `due_keys` have the same limit.
@@ -163,7 +163,7 @@ impl<DB: Dialect> Table<DB> {
         Pack::Sqlite => SQLITE,
     };
 
-    pub(super) fn new(address: <DB::Connection as Connection>::Options) -> Self {
+    pub(super) fn new(address: ConnectOptions<DB>) -> Self {
         let options = PoolOptions::new().max_connections(2).acquire_timeout(CONNECT_TIMEOUT);
         let options = options.after_connect(|connection, _| {
             Box::pin(async {
@@ -172,7 +172,7 @@ impl<DB: Dialect> Table<DB> {
             })
         });
 
-        Self { pool: options.connect_lazy_with(address) }
+        Self { pool: options.connect_lazy_with(DB::with_fresh_plans(address)) }
     }
 
     /// Gives up all connections. After a failover, they may hang, or lead to the old primary.

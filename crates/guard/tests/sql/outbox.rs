@@ -31,6 +31,7 @@ tests! {
     a_row_that_cannot_be_sent_stops_no_other: postgres mysql sqlite;
     bytes_instead_of_text_stop_no_other: sqlite;
     large_rows_are_sent_in_several_calls: sqlite;
+    a_sweep_skips_the_rows_that_are_not_due: mysql;
     a_backlog_holds_up_no_other_queue: postgres mysql sqlite;
     a_backlog_waits_at_a_full_queue: postgres mysql sqlite;
     a_missing_namespace_refuses_no_row: sqlite;
@@ -444,6 +445,28 @@ async fn large_rows_are_sent_in_several_calls<DB: TestDialect>() {
 }
 
 // ---- Backlogs ----
+
+/// MariaDB counts the rows that are read from each table. `proof outbox` measures PostgreSQL.
+async fn a_sweep_skips_the_rows_that_are_not_due<DB: TestDialect>() {
+    let (home, tenure) = (home::<DB>().await, tenure().await);
+    let mut database = home.connect().await;
+    let renewals = "insert into tenure_outbox (queue, payload, send_at_unix_ms)
+                    select 'renewals', '', 4000000000000 + seq from seq_1_to_5000";
+    database.run(renewals).await;
+    database.run("analyze table tenure_outbox").await;
+    database.run("set global userstat = 1").await;
+
+    let mut relay = relay(&home, &tenure);
+    for payload in numbers(5) {
+        post(&home, payload).await;
+        assert_eq!(relay.sweep().await.unwrap().sent, 1);
+    }
+
+    let rows_read = "select cast(rows_read as char) from information_schema.table_statistics
+                     where table_schema = database() and table_name = 'tenure_outbox'";
+    let rows_read: u64 = database.query_column(rows_read).await[0].parse().unwrap();
+    assert!(rows_read < 1_000, "{rows_read}");
+}
 
 async fn a_backlog_holds_up_no_other_queue<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);
