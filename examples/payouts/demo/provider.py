@@ -31,7 +31,7 @@ class Provider:
         self.faults = {}
         self.is_down = False
         self.log = lambda line: None
-        # Called with a target such as `POST /mails`, and the body, when a request has been carried out.
+        # Gets a target such as `POST /mails`, and the body, after a request is carried out.
         self.before_response = lambda target, body: None
 
         # By idempotency key.
