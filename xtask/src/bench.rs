@@ -12,6 +12,10 @@ pub(crate) const BENCH: Suite = suite("bench", &[GO], "", |t, args| {
 pub(crate) const PROOFS: &[Suite] = &[
     suite("records", &[], "", |t, args| measure(t, "records", args)),
     suite("waits", &[], "", |t, args| measure(t, "waits", args)),
+    suite("outbox", &[PYTHON, POSTGRESQL], "", |t, args| {
+        let python = tools::own_python(t)? + "/bin/python";
+        crate::clients::with_member(t, "")?.run(&python, "tests/outbox/proof.py", args)
+    }),
     crate::dist::STORE_FAULTS,
     suite("store/size", &[POSTGRESQL], "", |t, args| measure(t, "store", args)),
     suite("dbos", &[PYTHON_3_11, POSTGRESQL], "", |t, args| {

@@ -87,6 +87,7 @@ Proofs:
   store             the record store under faults, and with ten million keys; TENURE_TEST_STORE_URL names another database
   records           ten million idempotency records on one member, and a million on three; needs 21 GiB of disk
   waits             the memory of 100,000 waiting jobs
+  outbox            the relay beside five million rows that are not due, and a million that are
   latency           the tests that measure a time, with their limits on it; needs an idle machine
   properties        the property tests of the state machine, with twenty new seeds
   fuzz              libFuzzer for ten minutes on each of `decoders`, `apply` and `member`: `apply -max_total_time=60`
