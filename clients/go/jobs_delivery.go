@@ -175,8 +175,8 @@ func (j *Job) heartbeat(ctx context.Context) func(timeout time.Duration) (time.D
 	}
 }
 
-// ReportProgress shows a text on the web page and in [JobHandle.Status] while this attempt runs. It
-// never blocks or fails. The newest text is sent at most about once a second, cut to 16 KiB.
+// ReportProgress shows a text on the dashboard and in [JobHandle.Status] while this attempt runs.
+// It never blocks or fails. The newest text is sent at most about once a second, cut to 16 KiB.
 func (j *Job) ReportProgress(text string) {
 	if j.handler == nil { // a test of the handler has made this job
 		return

@@ -347,7 +347,7 @@ async fn serve(api: &Arc<ConsulApi>, request: Request<Body>, peer: ClientInfo) -
         return redirect;
     }
     if request.uri().path().split('/').nth(1) == Some("ui") {
-        return point_to_web_page(api);
+        return point_to_dashboard(api);
     }
 
     let (endpoint, name) = match endpoint(request.method(), request.uri().path()) {
@@ -379,8 +379,8 @@ async fn serve(api: &Arc<ConsulApi>, request: Request<Body>, peer: ClientInfo) -
     response
 }
 
-/// Tells a visitor of Consul's `/ui` where Tenure's own page is.
-fn point_to_web_page(api: &ConsulApi) -> Response<Body> {
+/// Tells a visitor of Consul's `/ui` where Tenure's own dashboard is.
+fn point_to_dashboard(api: &ConsulApi) -> Response<Body> {
     let url = api.context.settings.client_urls.first().map_or("", |url| url);
     let name = &api.node.name;
     let tunnel = if tenure_replica::is_loopback(tenure_runtime::strip_scheme(url)) {
@@ -390,7 +390,7 @@ fn point_to_web_page(api: &ConsulApi) -> Response<Body> {
     };
     plain(
         StatusCode::OK,
-        format!("This is Tenure. Its page is at {url}/ on the server {name}.{tunnel}\n"),
+        format!("This is Tenure. Its dashboard is at {url}/ on the server {name}.{tunnel}\n"),
     )
 }
 

@@ -74,8 +74,8 @@ impl OriginCheck {
         // A proxy may have rewritten `Host`, so that it differs from `Origin`. `Sec-Fetch-Site`
         // still has the browser's own comparison, and pages cannot set it.
         let is_same_origin = || headers.get(&FETCH_SITE).is_some_and(|site| site == "same-origin");
-        // The files of the web page are public, so that the page can load and show why its calls
-        // are rejected.
+        // The files of the dashboard are public, so that it can load and show why its calls are
+        // rejected.
         let is_file = is_web_ui_path(request.uri().path());
         if origin.is_some_and(is_foreign) && !is_same_origin() && !is_file {
             return Err("requests from pages of other sites are refused: if there is a proxy in \
@@ -132,7 +132,7 @@ pub(crate) fn is_from_this_machine(peer: SocketAddr, headers: &HeaderMap) -> boo
             .any(|name| headers.contains_key(*name))
 }
 
-/// True for the files of the web page.
+/// True for the files of the dashboard.
 pub(crate) fn is_web_ui_path(path: &str) -> bool {
     path == "/" || path.starts_with("/ui/")
 }

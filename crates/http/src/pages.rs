@@ -1,4 +1,4 @@
-//! The plain pages: version, health, metrics, the OpenAPI document, the web page and the tour.
+//! The plain pages: version, health, metrics, the OpenAPI document, the dashboard and the tour.
 //!
 //! `/health`, `/livez`, `/readyz` and `/version` respond like etcd 3.7, because clients and probes
 //! depend on them. Without a quorum `/readyz` fails, but `/livez` does not, because a restart would

@@ -1,4 +1,4 @@
-//! The web page: serves the files of `web/`, which are part of the binary.
+//! The dashboard: serves the files of `web/`, which are part of the binary.
 //!
 //! The path of each module contains the build id, so a page never mixes modules of two releases.
 //! All paths are relative, so a proxy can serve the page under any prefix. The content security
@@ -81,7 +81,7 @@ pub(crate) fn serve(path: &str) -> Response<Body> {
     match FILES.iter().find(|(name, _)| Some(*name) == file) {
         Some((name, text)) => file_response(kind_of(name), *text, "max-age=31536000, immutable"),
         None => {
-            plain(StatusCode::NOT_FOUND, "this member has another build of the page: reload it\n")
+            plain(StatusCode::NOT_FOUND, "this member has another build: reload the dashboard\n")
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The judgement of a cluster's health. `tenure status`, the web page, the metrics and ZooKeeper's
+//! The judgement of a cluster's health. `tenure status`, the dashboard, the metrics and ZooKeeper's
 //! `mntr` all show its result, so they cannot disagree.
 //!
 //! "Healthy" is a promise: a write would succeed now, and the cluster survives the loss of any

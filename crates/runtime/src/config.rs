@@ -249,7 +249,7 @@ pub struct PortConfig {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PortProtocol {
-    /// Tenure's and etcd's APIs, the web page, health and metrics.
+    /// Tenure's and etcd's APIs, the dashboard, health and metrics.
     Client,
     /// Only health and metrics.
     Metrics,
@@ -358,7 +358,7 @@ impl Default for HttpConfig {
             connection_window: 16 << 20,
             header_bytes_max: 32 << 10,
             outgoing_bytes_max: 1 << 20,
-            // The server writes to an open web page every five seconds. If the browser has
+            // The server writes to an open dashboard every five seconds. If the browser has
             // disappeared, its connection must be closed within thirty seconds.
             unread_timeout: Duration::from_secs(20),
             request_timeout: Duration::from_secs(30),

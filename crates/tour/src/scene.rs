@@ -7,7 +7,7 @@
 
 use serde_json::{Value, json};
 
-/// The meaning of a colour, which is the same in all diagrams and on the server's web page.
+/// The meaning of a colour, which is the same in all diagrams and on the dashboard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tone {
     Plain,

@@ -28,6 +28,6 @@ await saveCustomer(provider.addCustomer("eve", { outcomes: ["decline", "decline"
 await createSchedule();
 await schedule.run();
 
-console.log(`Tenure's page is at http://${server.endpoint}, and the application at ${url}`);
+console.log(`Tenure's dashboard is at http://${server.endpoint}, and the application at ${url}`);
 await runWorker(signal);
 await server.stop();

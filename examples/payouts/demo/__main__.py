@@ -24,7 +24,7 @@ sys.stdout.reconfigure(line_buffering=True)
 os.environ["TRANSFER_TIME_MAX"] = "2"
 
 with contextlib.suppress(KeyboardInterrupt), System(web_port=int(os.environ.get("PORT", 8000))) as system:
-    print(f"Tenure's page is at http://{system.endpoint}, and the application at {system.url}")
+    print(f"Tenure's dashboard is at http://{system.endpoint}, and the application at {system.url}")
     system.provider.log = lambda line: sys.stdout.write(f"{line}\n")
     system.client.configure_queue("payouts", backoff_first=0.1)
     system.add_worker("worker", shows_output=True).start()

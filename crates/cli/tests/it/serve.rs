@@ -23,7 +23,7 @@ fn the_first_log_lines_name_the_server_and_its_address() {
     let directory = server.data.display().to_string();
     let log = server.log();
     assert!(log.contains(&format!("data directory {directory}, which is new")), "{log}");
-    server.await_log(&format!("with a page at http://{}/", server.address));
+    server.await_log(&format!("with a dashboard at http://{}/", server.address));
     ok(&server.address, &["put", "a", "1"]);
     server.stop();
     server.start_again(&[]);

@@ -275,8 +275,8 @@ impl Delivery {
         Ok(())
     }
 
-    /// Shows how far the handler has got, in the job's status and on the page. The worker sends the
-    /// newest text within about a second, cut to 16 KiB. Without a worker, use
+    /// Shows how far the handler has got, in the job's status and on the dashboard. The worker
+    /// sends the newest text within about a second, cut to 16 KiB. Without a worker, use
     /// [`Delivery::heartbeat`].
     pub fn report_progress(&self, text: impl Into<String>) {
         let mut text = text.into();

@@ -200,7 +200,7 @@ impl Context {
         call: &RequestMetadata,
         path: &'static str,
     ) -> Result<Self, AuthError> {
-        // The page marks its requests, so that its charts show only the load of real clients.
+        // The dashboard marks its requests, so that its charts show only the load of real clients.
         if !call.metadata.contains_key(&FROM_PAGE) {
             self.metrics.client_requests.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         }

@@ -304,7 +304,7 @@ impl Slices {
 #[derive(Debug, Default)]
 pub struct DriverMetrics {
     pub requests: AtomicU64,
-    /// Calls of clients, and requests on their streams. Those of the web page do not count.
+    /// Calls of clients, and requests on their streams. Those of the dashboard do not count.
     pub client_requests: AtomicU64,
     pub overloaded: AtomicU64,
     pub(crate) failed: AtomicU64,

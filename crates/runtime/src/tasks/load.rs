@@ -1,4 +1,4 @@
-//! Remembers the member's recent load, so that the web page has charts as soon as it opens.
+//! Remembers the member's recent load, so that the dashboard has charts as soon as it opens.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;

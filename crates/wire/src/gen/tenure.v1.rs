@@ -7172,7 +7172,7 @@ pub struct LoadSample {
     /// The length of the period in milliseconds.
     #[prost(uint64, tag = "2")]
     pub duration_ms: u64,
-    /// The number of client requests to this member, without those of the web page.
+    /// The number of client requests to this member, without those of the dashboard.
     #[prost(uint64, tag = "3")]
     pub requests: u64,
     /// The number of revisions that the cluster committed.
@@ -7302,7 +7302,7 @@ pub struct StatusGetReply {
     /// The clock of this member, in milliseconds since 1970.
     #[prost(uint64, tag = "35")]
     pub unix_ms: u64,
-    /// The number of client requests to this member since it started, without those of the web page.
+    /// The number of client requests to this member since it started, without those of the dashboard.
     #[prost(uint64, tag = "36")]
     pub requests: u64,
     /// The number of disk syncs since this member started.

@@ -78,7 +78,7 @@ pub(crate) struct ServeArgs {
     /// Name of this member
     #[arg(long, env = "TENURE_NAME", default_value = "n0")]
     name: String,
-    /// Label of this cluster, such as `production`; the web page shows it in every confirmation
+    /// Label of this cluster, such as `production`; the dashboard shows it in every confirmation
     #[arg(
         long,
         env = "TENURE_LABEL",
@@ -90,7 +90,7 @@ pub(crate) struct ServeArgs {
     /// Directory for the log and the snapshots; created if it does not exist
     #[arg(long, env = "TENURE_DATA_DIR", default_value = "tenure-data", value_name = "DIR")]
     data_dir: PathBuf,
-    /// Address for clients: gRPC, JSON and web pages on one port
+    /// Address for clients: gRPC, JSON and the dashboard on one port
     #[arg(long, env = "TENURE_LISTEN", default_value = "127.0.0.1:2379", value_name = "HOST:PORT")]
     listen: String,
     /// Address for ZooKeeper clients, such as 127.0.0.1:2181
@@ -1147,7 +1147,7 @@ async fn announce(server: &Server, args: &ServeArgs) {
     let has_tls = args.auto_tls || args.cert_file.is_some();
     let scheme = if has_tls { "https" } else { "http" };
     tracing::info!(
-        "serving on {address} at revision {revision}, with a page at {scheme}://{here}/"
+        "serving on {address} at revision {revision}, with a dashboard at {scheme}://{here}/"
     );
     if !std::io::stdout().is_terminal() {
         return;

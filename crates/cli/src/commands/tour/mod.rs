@@ -66,7 +66,7 @@ pub(crate) struct TourArgs {
     /// Write the chapters of docs/tour into this directory
     #[arg(long, value_name = "DIR", hide = true)]
     chapters: Option<PathBuf>,
-    /// Print the events of the story for the page, until standard input is closed
+    /// Print the events of the story for the dashboard, until standard input is closed
     #[arg(long, requires = "story", hide = true)]
     events: bool,
 }
