@@ -4,10 +4,12 @@
 - A source file or directory that a page links to gets a page too, outside the search index.
 - The headings and lists of docs/README.md are the navigation. A listed index page, `NAME/README.md`
   or `NAME.md`, adds the pages in `NAME/` that it links to.
+- Code blocks under the bold labels of `LANGUAGES` become tabs. As plain Markdown, they follow each other.
 """
 
 import collections
 import functools
+import logging
 import pathlib
 import posixpath
 import re
@@ -25,6 +27,7 @@ from pygments.util import ClassNotFound
 ROOT = pathlib.Path(__file__).resolve().parents[1]
 HOME = "docs/README.md"
 IMAGES = (".svg", ".png", ".webp", ".jpg", ".gif")
+LANGUAGES = ("Python", "TypeScript", "Go")
 GENERATED = ("api", "commands", "metrics", "settings")
 # These pages mention nearly every term, so the search would rank them above the guides.
 DEMOTED = ("docs/internals/record.md", "CHANGELOG.md", *(f"docs/reference/{it}" for it in GENERATED))
@@ -155,6 +158,47 @@ def highlight(token):
     return pygments.highlight(token.content, lexer, HtmlFormatter(wrapcode=True))
 
 
+def label_of(element):
+    """The text of a paragraph that is entirely bold, or None."""
+    if element.tag == "p" and len(element) == 1 and element[0].tag == "strong":
+        return None if element.text or element[0].tail else element[0].text
+
+
+def is_code_block(element):
+    return element.tag == "p" and markdown.util.HTML_PLACEHOLDER_RE.fullmatch(element.text or "")
+
+
+def tab_set(number, blocks):
+    """The theme's markup for one tab per language. The reader's choice applies to all pages."""
+    tabs = ElementTree.Element("div", {"class": "tabbed-set tabbed-alternate", "data-tabs": f"{number}:{len(blocks)}"})
+    labels = ElementTree.Element("div", {"class": "tabbed-labels"})
+    content = ElementTree.Element("div", {"class": "tabbed-content"})
+
+    for language, block in zip(LANGUAGES, blocks):
+        name = f"__tabbed_{number}"
+        ElementTree.SubElement(tabs, "input", type="radio", name=name, id=f"{name}_{language}")
+        ElementTree.SubElement(labels, "label", {"for": f"{name}_{language}"}).text = language
+        ElementTree.SubElement(content, "div", {"class": "tabbed-block"}).append(block)
+
+    tabs[0].set("checked", "checked")
+    tabs.extend([labels, content])
+    return tabs
+
+
+def make_tabs(root, page):
+    """Replaces each run of labels and code blocks with tabs. A missing language fails the build."""
+    at = 0
+    while at < len(root):
+        if label_of(root[at]) in LANGUAGES:
+            end = at + 2 * len(LANGUAGES)
+            labels, blocks = root[at:end:2], root[at + 1 : end : 2]
+            if tuple(map(label_of, labels)) == LANGUAGES and all(map(is_code_block, blocks)):
+                root[at:end] = [tab_set(at, blocks)]
+            else:
+                logging.getLogger("mkdocs.hooks").warning("%s: tabs need one code block for each of %s", page, LANGUAGES)
+        at += 1
+
+
 class CommonMark(markdown.Extension):
     """Replaces the parser of Python-Markdown, whose lists, tables and anchors are different.
 
@@ -190,6 +234,7 @@ class CommonMark(markdown.Extension):
             if it.tag == "a" and (path := resolve(self.page, it.get("href"))):
                 relative = posixpath.relpath(page_of(path), posixpath.dirname(self.page) or ".")
                 it.set("href", re.sub("^[^#]*", relative, it.get("href")))
+        make_tabs(root, self.page)
         return ElementTree.ElementTree(root)
 
 

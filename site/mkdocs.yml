@@ -20,7 +20,7 @@ theme:
   font: false # Web fonts would come from a third party.
   logo: repository/web/icon.svg
   favicon: repository/web/icon.svg
-  features: [content.code.copy, navigation.footer, navigation.tabs, toc.follow]
+  features: [content.code.copy, content.tabs.link, navigation.footer, navigation.tabs, toc.follow]
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default
