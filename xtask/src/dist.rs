@@ -84,7 +84,7 @@ pub(crate) const PACKAGES: Suite = suite(
     },
 );
 
-/// Evaluates the alert rules and the queries of the dashboard.
+/// Evaluates the alert rules and the queries of the Grafana dashboard.
 pub(crate) const MONITORING: Suite = suite("monitoring", &[PYTHON, PROMTOOL], "", |t, args| {
     // Any environment with pytest will do.
     with_member(t, "tests/monitoring")?.run(

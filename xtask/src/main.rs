@@ -44,7 +44,7 @@ Suites:
   docs              the examples and links in the documentation
   site              builds the documentation site in target/site
   sim               simulated members: `cluster --seeds 2000`, `cluster --seed 17 --trace`
-  page              the web page in a real browser; PAGE_SHOTS=DIRECTORY keeps screenshots
+  page              the dashboard in a real browser; PAGE_SHOTS=DIRECTORY keeps screenshots
   diff-etcd         the same random operations against the real etcd and Tenure: `-seed 17`
   e2e               a sample of etcd's own end-to-end tests
   etcd-clients      unmodified etcd clients for Go, Python, Node and Java, and etcdctl; most with TLS and users
@@ -52,7 +52,7 @@ Suites:
   consul            the tests of Consul's client for Go, and what Consul clients can rely on
   own-clients       our clients for Python, TypeScript, Go and Rust: their own tests, and scenarios for all of them
   packages          installs each package into an empty system or project; with paths of binaries, runs all checks on them
-  monitoring        the alert rules and the dashboard, with the metrics of real members
+  monitoring        the alert rules and the Grafana dashboard, with the metrics of real members
   store             the record store, on its own PostgreSQL or on the database in TENURE_TEST_STORE_URL
   restore           destroys and restores a cluster for each way to start one
   kill-loop         kill -9 under load by the real Go client: `-rounds 50`
@@ -79,7 +79,7 @@ Proofs:
   recipes           the jobs of the tutorial and the recipes, each killed in the middle, and every way to end a supervisor
   gate              500 clients repeat one request while connections are cut and the gate is killed, twenty times
   objects           guarded objects and continuous backups in a real S3 server
-  page              the page with 10,000 locks and 100,000 jobs, and 3,000 changes a second for a minute
+  page              the dashboard with 10,000 locks and 100,000 jobs, and 3,000 changes a second for a minute
   speed             measures the packaged binary beside PostgreSQL, Redis, nginx and etcd
   platforms         checks that it compiles for macOS and for Linux on arm64; tests the code for macOS on Linux
   arm64             builds a static program for arm64, and takes a lock with it in QEMU
