@@ -44,7 +44,7 @@ INTERNAL = (
 # These repeat the guides' topics as a story or for one protocol.
 SECONDARY = ("COMPAT.md", "docs/tour/", "docs/guides/http/")
 # The table of test scenarios matches almost any search, and answers none.
-UNSEARCHED = ("docs/guides/clients.md#tests-of-all-clients",)
+UNSEARCHED = ("docs/reference/conformance.md#scenarios",)
 # Words that readers search for, and that the headings of the right page lack.
 KEYWORDS = {
     "docs/operating/access.md": ["users", "permissions"],

@@ -51,7 +51,7 @@ pub(crate) const GO_CLIENT: Suite = suite("own-clients/go", &[GO, POSTGRESQL], "
 pub(crate) const CONFORMANCE: Suite = suite(
     "own-clients/conformance",
     &[GO, PYTHON, NODE],
-    "-selfcheck -table ../docs/guides/clients.md",
+    "-selfcheck -table ../docs/reference/conformance.md",
     conformance,
 );
 

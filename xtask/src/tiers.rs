@@ -98,7 +98,7 @@ impl Tier {
             clients::PYTHON_CLIENT.with_more_args("--ignore-glob=*", SLOW_PYTHON_TESTS),
             clients::TYPESCRIPT_CLIENT,
             clients::GO_CLIENT,
-            clients::CONFORMANCE.with_args("-tier first -table ../docs/guides/clients.md"),
+            clients::CONFORMANCE.with_args("-tier first -table ../docs/reference/conformance.md"),
             clients::HANDLERS.with_args("-seed 1 -seeds 1 -parallel 2"),
             clients::MISHAPS.with_args("--sample"),
             clients::BILLING,
@@ -124,7 +124,7 @@ impl Tier {
                 clients::PYTHON_FRAMEWORKS,
                 clients::HANDLERS.with_args("-seed 2 -seeds 2 -parallel 2"),
                 clients::CONFORMANCE
-                    .with_args("-tier second -selfcheck -table ../docs/guides/clients.md"),
+                    .with_args("-tier second -selfcheck -table ../docs/reference/conformance.md"),
             ],
             &[
                 clients::PYTHON_CLIENT.with_more_args("tests/", SLOW_PYTHON_TESTS),

@@ -9,8 +9,8 @@ import psycopg
 import pytest
 import tenure
 from conftest import Programs, Server, guard_sql
+from pages import OUTBOX, blocks, example
 from patience import SOON, until
-from test_docs import blocks
 
 # What a project has before it follows the guide.
 FILES = {
@@ -57,14 +57,14 @@ def create_project(programs: Programs, system: str, database: Dict[str, Any]) ->
     """Follows the guide, and places two orders."""
     settings = f"INSTALLED_APPS = ['orders']\nDATABASES = {{'default': {database!r}}}\n"
     files = {**FILES, "settings.py": settings, "orders/migrations/outbox.sql": guard_sql(system)}
-    for block in blocks("docs/guides/django.md", "python"):
+    for block in blocks("docs/guides/django.md"):
         files[block.splitlines()[0].removeprefix("# ")] = block
     files["0002_outbox.py"] = files.pop("orders/migrations/0002_outbox.py")
     for path, text in files.items():
         write(programs, path, text)
 
-    [example] = [it for it in blocks("docs/guides/outbox.md", "python") if "django" in it]
-    orders = "from orders.jobs import *\nplace_order('ada')\n" + example + "place_order('bob')"
+    from_guide = example(OUTBOX, "from django.db")
+    orders = "from orders.jobs import *\nplace_order('ada')\n" + from_guide + "place_order('bob')"
     assert run_in_project(programs, SET_UP + orders) == ""
 
 

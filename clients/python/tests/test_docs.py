@@ -1,57 +1,70 @@
-"""The docstrings, and the Python in the guides, run as a reader would run it."""
+"""The docstrings, and the programs in the guides, run as a reader would run them.
+
+`test_docs_snippets.py` has the examples that are not whole programs.
+"""
 
 from __future__ import annotations
 
-import contextlib
 import inspect
 import re
 import sqlite3
 import sys
 import threading
 from pathlib import Path
-from typing import Any, Dict, Iterator, List, Tuple
+from typing import Any, Iterator, List, Tuple
 from unittest.mock import Mock
 
 import pytest
 import tenure
-from conftest import HERE, Programs
+from conftest import Programs
+from pages import (
+    CLEANUPS,
+    GUIDE,
+    OUTAGES,
+    PAGES,
+    README,
+    STEPS,
+    TESTING,
+    WAITS,
+    blocks,
+    example,
+    examples_in_tests,
+    run_example,
+    running,
+)
 from patience import SOON, until
 from providers import Stripe, serving
 from tenure import testing
 from tenure._jobs.queues import JobOptions
 
 
-def blocks(page: str, language: str) -> List[str]:
-    return re.findall(f"```{language}\n(.*?)```", (HERE.parents[2] / page).read_text(), re.S)
+def test_every_example_in_the_guides_has_a_test() -> None:
+    """`test_recipes.py` checks the same for the cookbook."""
+    tested = examples_in_tests()
+
+    untested = [(page, it) for page in PAGES for it in blocks(page) if (page, it) not in tested]
+
+    assert untested == []
 
 
-def example_of_steps(containing: str) -> str:
-    [block] = [block for block in blocks("docs/guides/steps.md", "python") if containing in block]
-    return block
-
-
-@contextlib.contextmanager
-def running(worker: tenure.Worker) -> Iterator[None]:
-    thread = threading.Thread(target=worker.run)
-    thread.start()
-    try:
-        yield
-    finally:
-        worker.stop()
-        thread.join()
-
-
-@pytest.fixture(autouse=True)
+@pytest.fixture
 def files(programs: Programs) -> None:
-    shop, _, nightly = blocks("README.md", "python")
-    names = ["test_shop", "billing", "test_billing", "test_lock"]
-    texts = dict(zip(names, blocks("docs/start/testing.md", "python")), shop=shop, nightly=nightly)
+    """Saves the files of the guide to testing under the names that it gives them."""
+    shop, _, nightly = blocks("README.md")
+    texts = {
+        "shop": shop,
+        "nightly": nightly,
+        "test_shop": example(TESTING, "import shop"),
+        "billing": example(TESTING, "def collect"),
+        "test_billing": example(TESTING, "import billing"),
+        "test_lock": example(TESTING, "class LockTest"),
+    }
     for name, text in texts.items():
         (programs.directory / f"{name}.py").write_text(text)
 
 
 def test_the_checkout_sells_its_one_lamp(programs: Programs) -> None:
-    checkout = example_of_steps("import stripe")
+    checkout = example(STEPS, "import stripe")
     orders = [("declined", "declined"), ("good", "paid"), ("good", "sold out")]
     with testing.serve() as server, serving(Stripe) as port:
         programs.environment.update(TENURE_ENDPOINTS=server.endpoint, no_proxy="*")
@@ -79,7 +92,6 @@ def refund(seller, effect_key):
 
 
 def test_the_cleanup_books_or_refunds_each_payout(programs: Programs) -> None:
-    [example] = blocks("docs/guides/cleanups.md", "python")
     (programs.directory / "bank.py").write_text(BANK)
 
     def pay(job: tenure.Job) -> None:
@@ -91,7 +103,7 @@ def test_the_cleanup_books_or_refunds_each_payout(programs: Programs) -> None:
     with testing.serve() as server:
         client = server.client
         programs.environment["TENURE_ENDPOINTS"] = server.endpoint
-        program = programs.start("-c", example)
+        program = programs.start("-c", example(CLEANUPS, "def clean_up"))
         until(lambda: client.read("queues", {})["queues"], "the queue's setting")
 
         with running(client.worker("payouts", pay)):
@@ -111,25 +123,59 @@ def test_the_cleanup_books_or_refunds_each_payout(programs: Programs) -> None:
 
 
 def test_the_programs_of_the_clients_readme_run(programs: Programs) -> None:
-    once, _, jobs, lock, _ = blocks("clients/python/README.md", "python")
+    once = example(README, "payment-1001")
+    jobs = example(README, "welcome-ada")
+    lock = example(README, "jobs/nightly")
+
     with testing.serve() as server:
         programs.environment["TENURE_ENDPOINTS"] = server.endpoint
         program = programs.start("-c", once + once + lock + jobs)
         server.client.enqueue("mails", {"to": "ada"}, key="welcome-ada").result(wait=SOON)
         program.terminate()
         output, _ = program.communicate(timeout=SOON)
+        assert server.client.get("report")
+
     assert re.fullmatch(r"charging with key \w+\nreceipt\nreceipt\nmail to ada\n", output), output
 
 
-def test_the_calls_in_the_guide_to_jobs_are_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("signal.signal", Mock())
-    with testing.serve() as server:
-        exec("".join(blocks("docs/guides/jobs.md", "python")), {"send": print})
-        assert server.client.read("queues:get", {"name": "invoices"})["queue"]["cancelled"] == "1"
+def test_the_test_in_the_clients_readme_passes(tenure_server: testing.Server) -> None:
+    page = run_example(README, "def test_a_retry_charges_once")
+
+    page["test_a_retry_charges_once"](tenure_server)
+
+
+def test_the_setup_of_traces_exports_the_clients_spans(programs: Programs, name: str) -> None:
+    setup = example(GUIDE, "TracerProvider")
+
+    output = programs.run("-c", f"{setup}\nimport tenure\ntenure.enqueue('{name}', 'ada')")
+
+    assert f'"name": "send {name}"' in output, output
+
+
+UNISOLATED_TEST = """
+import tenure
+
+tenure.put("{key}", "on import")
+
+def test_without_the_fixture():
+    assert tenure.get("{key}").text == "on import"
+"""
+
+
+def test_the_conftest_isolates_imports_and_tests_without_the_fixture(
+    programs: Programs, client: tenure.Client, name: str
+) -> None:
+    (programs.directory / "conftest.py").write_text(example(GUIDE, "whole_run"))
+    (programs.directory / "test_app.py").write_text(UNISOLATED_TEST.format(key=name))
+
+    output = programs.run("-m", "pytest", "test_app.py")
+
+    assert "= 1 passed" in output, output
+    assert client.get(name) is None
 
 
 def test_the_cache_is_refreshed_unless_another_process_has_the_lock(programs: Programs) -> None:
-    [program] = blocks("docs/guides/outages.md", "python")
+    program = example(OUTAGES, "def refresh_cache")
     with testing.serve() as server:
         programs.environment["TENURE_ENDPOINTS"] = server.endpoint
         assert programs.run("-c", program) == "refreshed\n"
@@ -138,18 +184,18 @@ def test_the_cache_is_refreshed_unless_another_process_has_the_lock(programs: Pr
 
 
 def test_the_cache_is_refreshed_during_an_outage(programs: Programs, reserved: str) -> None:
-    [program] = blocks("docs/guides/outages.md", "python")
+    program = example(OUTAGES, "def refresh_cache")
     programs.environment["TENURE_ENDPOINTS"] = reserved
     output, _ = programs.start("-c", program, role="impatient").communicate(timeout=SOON)
     assert output == "refreshed\n"
 
 
-def test_the_tests_of_the_endpoint_and_the_worker_pass(programs: Programs) -> None:
+def test_the_tests_of_the_endpoint_and_the_worker_pass(programs: Programs, files: None) -> None:
     output = programs.run("-m", "pytest", "-p", "tenure.testing", "test_shop.py", "test_billing.py")
     assert "= 4 passed" in output, output
 
 
-def test_unittest_needs_no_other_package(programs: Programs) -> None:
+def test_unittest_needs_no_other_package(programs: Programs, files: None) -> None:
     main = "import sitecustomize, unittest; unittest.main('test_lock')"
     output = programs.run_bare("-c", main)
     assert "Ran 1 test" in output and output.endswith("OK\n"), output
@@ -191,8 +237,11 @@ def test_the_handlers_in_the_guide_to_waits_finish(monkeypatch: pytest.MonkeyPat
     paid = Mock(return_value="paid")
     shop = Mock(start_payment=done, cancel_or_confirm=paid, ship=done, send_survey=done)
     monkeypatch.setitem(sys.modules, "shop", shop)
-    page: Dict[str, Any] = {}
-    exec("".join(blocks("docs/guides/waits.md", "python")), page)
+    page = run_example(WAITS, "def fulfil")
+    exec(example(WAITS, "def on_webhook"), page)
+    exec(example(WAITS, "def follow_up"), page)
+    exec(example(WAITS, "def trial"), page)
+    exec(example(WAITS, "def test_a_trial_expires"), page)
     handlers = {"orders": page["fulfil"], "surveys": page["follow_up"], "trials": page["trial"]}
 
     with testing.serve() as server, running(tenure.worker(handlers)):
@@ -222,8 +271,7 @@ def test_the_long_loop_mails_each_member_once(monkeypatch: pytest.MonkeyPatch) -
 
     shop = Mock(send_news=send_news, members_after=lambda after, count: members[after:][:count])
     monkeypatch.setitem(sys.modules, "shop", shop)
-    page: Dict[str, Any] = {}
-    exec(example_of_steps("def announce"), page)
+    page = run_example(STEPS, "def announce")
 
     with testing.serve(), running(tenure.worker("announcements", page["announce"])):
         tenure.enqueue("announcements", {"news": "closed-on-monday", "after": 0})
@@ -238,8 +286,7 @@ def test_the_booking_survives_a_crash_after_its_commit(
     monkeypatch.chdir(tmp_path)
     database = sqlite3.connect("shop.db")
     database.execute("CREATE TABLE bookings (id TEXT PRIMARY KEY, amount INTEGER)")
-    page: Dict[str, Any] = {}
-    exec(example_of_steps("import sqlite3"), page)
+    page = run_example(STEPS, "import sqlite3")
 
     with testing.serve() as server, running(tenure.worker("bookings", page["book"])):
         server.crash_step("book")

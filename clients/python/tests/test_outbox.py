@@ -10,7 +10,7 @@ import time
 from contextlib import AsyncExitStack, ExitStack, closing, suppress
 from datetime import datetime, timezone
 from pathlib import Path
-from typing import Any, Callable, Dict, Iterator, List, Tuple
+from typing import Any, Callable, Iterator, List, Tuple
 
 import asyncpg
 import django_site  # noqa: F401
@@ -22,11 +22,11 @@ import sqlalchemy
 import tenure
 from conftest import Programs, guard_sql
 from django.db import connection, connections, transaction
+from pages import OUTBOX, run_example
 from patience import LONG, SOON, until
 from sqlalchemy.ext import asyncio as sqlalchemy_asyncio
 from sqlalchemy.orm import DeclarativeBase, Session, mapped_column, scoped_session, sessionmaker
 from tenure._transport.core import FOREVER_MS
-from test_docs import blocks
 from test_queue import both_workers, read_job, working
 from test_steps import outcome
 from test_traces import Traces, remote, traces  # noqa: F401
@@ -459,21 +459,15 @@ def test_the_examples_in_the_guide_add_their_jobs(database: Database, tx: Any) -
         id = mapped_column(sqlalchemy.Integer, primary_key=True)
         email = mapped_column(sqlalchemy.Text)
 
-    def example(containing: str) -> Any:
-        [code] = [it for it in blocks("docs/guides/outbox.md", "python") if containing in it]
-        page: Dict[str, Any] = {"Order": Order}
-        exec(code, page)
-        return page["place_order"]
-
     async def place_with_asyncpg() -> None:
         async with asyncpg.create_pool(min_size=1) as pool:
-            await example("pool.acquire")(pool, "cy")
+            await run_example(OUTBOX, "pool.acquire")["place_order"](pool, "cy")
 
     engine = sqlalchemy.create_engine(database.url("psycopg"), poolclass=sqlalchemy.NullPool)
     Base.metadata.create_all(engine)
 
-    example("Session(engine)")(engine, "ada")
-    example("fetchone")(tx, "bob")
+    run_example(OUTBOX, "Session(engine)", Order=Order)["place_order"](engine, "ada")
+    run_example(OUTBOX, "fetchone")["place_order"](tx, "bob")
     asyncio.run(place_with_asyncpg())
 
     assert database.committed("job_key, payload") == [(n, f'{{"order":{n}}}') for n in "123"]

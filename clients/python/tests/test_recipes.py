@@ -15,9 +15,9 @@ import psycopg
 import pytest
 import tenure
 from conftest import HERE, Programs, Server, guard_sql
+from pages import STEPS, blocks, example
 from patience import SOON, until
 from tenure import testing
-from test_docs import blocks
 from test_queue import await_state, read_job
 
 RECIPES = HERE.parent / "recipes"
@@ -43,6 +43,11 @@ def test_a_recipe_is_short_and_appears_in_the_cookbook(path: object) -> None:
     text = RECIPES.joinpath(str(path)).read_text()
     assert len(text.splitlines()) <= (40 if "checkouts" in text or "fan-out" in text else 25)
     assert f"```python\n{text}```" in (RECIPES / "README.md").read_text()
+
+
+def test_the_cookbook_has_no_other_python_than_the_recipes() -> None:
+    recipes = [path.read_text() for path in PROGRAMS]
+    assert sorted(blocks("clients/python/recipes/README.md")) == sorted(recipes)
 
 
 @pytest.mark.parametrize("program", ["charge_once", "charge_settled"])
@@ -95,7 +100,8 @@ def test_charge_web(programs: Programs, client: tenure.Client, name: str) -> Non
 
 def test_checkout_as_in_the_guide(programs: Programs, client: tenure.Client) -> None:
     """`tests/mishaps` kills it at each step."""
-    worker, producer, *_ = blocks("docs/guides/steps.md", "python")
+    worker = example(STEPS, "REFUND_PERIOD")
+    producer = example(STEPS, "print(job.result(")
     assert worker == Path(recipe("checkout")).read_text()
     client.pool("lamps").create(1)
     programs.start(recipe("checkout"))

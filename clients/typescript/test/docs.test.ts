@@ -1,53 +1,644 @@
-// The documentation: comments on the public API, and the JavaScript in the README and guides.
+// The documentation: every JavaScript example runs against a real server, and the public API has
+// comments.
 
 import assert from "node:assert/strict";
-import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { execFile } from "node:child_process";
+import events from "node:events";
+import { readdirSync, readFileSync, writeFileSync } from "node:fs";
+import http from "node:http";
+import type { AddressInfo } from "node:net";
 import { join } from "node:path";
-import { test } from "node:test";
+import { describe, mock, test, type TestContext } from "node:test";
+import { promisify } from "node:util";
 
-import { Program, serve } from "./server.js";
+import express from "express";
+import fastify from "fastify";
+import Stripe from "stripe";
+import { Client, effectKey, FailedError, type Handler, type Job, retryableIfRefused } from "tenure-client";
+import { tenureServer } from "tenure-client/testing";
 
-test("the tests of the payment endpoint pass", async (t) => {
-  // Inside this package, the files can import both Express and the client.
-  const directory = mkdtempSync(join(import.meta.dirname, "docs-"));
-  t.after(() => rmSync(directory, { recursive: true }));
-  const page = readFileSync(join(import.meta.dirname, "../../../../docs/start/testing.md"), "utf8");
-  for (const [, name = "", text = ""] of page.matchAll(/`([\w.]+)`:\n\n```js\n(.*?)```/gs)) {
-    writeFileSync(join(directory, name), text);
-  }
-  const env = { NODE_TEST_CONTEXT: undefined };
-  const program = new Program(["--test-reporter=tap", "shop.test.mjs"], "survives", env, directory);
-  assert.equal(await program.ended, 0, program.out);
-  assert.match(program.out, /^# pass 2$/m);
+import { directory, example, replaced, root, run, unclaimedExamples } from "./examples.js";
+import "./logs.js";
+import { internal, LONG_MS } from "./patience.js";
+import { nowhere, Program, reservePort, serve, soon, until } from "./server.js";
+
+const README = "clients/typescript/README.md";
+const GUIDE = "clients/typescript/guide.md";
+const FRAMEWORKS = "clients/typescript/frameworks.md";
+const COOKBOOK = "clients/typescript/recipes/README.md";
+const recipes = join(root, "clients/typescript/recipes");
+
+// No lease expires by chance, whatever TTL an example asks for. An invalid TTL is still refused.
+const duration = internal("transport/duration");
+const { millisOr } = duration;
+duration.millisOr = (given: unknown, name: string, otherwise: unknown) => {
+  const ms = millisOr(given, name, otherwise);
+  return name === "ttl" || name === "visibility" ? LONG_MS : ms;
+};
+
+class CardError extends Error {}
+const decline = () => Promise.reject(new CardError("no funds"));
+const timeOut = () => Promise.reject(new DOMException("no response", "TimeoutError"));
+
+/** Replaces a function of the reader's program. Each call uses the next behaviour, or the last. */
+function stub(...behaviours: ((...args: any[]) => unknown)[]) {
+  const calls: any[][] = [];
+  const call = async (...args: any[]) => {
+    const behaviour = behaviours[calls.length] ?? behaviours.at(-1);
+    calls.push(args);
+    return behaviour?.(...args);
+  };
+  return Object.assign(call, { calls });
+}
+
+/** Starts a server for one test. Its `names` are what most examples expect to exist. */
+async function setUp(t: TestContext) {
+  const stop = new AbortController();
+  t.after(() => stop.abort());
+  const server = await tenureServer(t);
+  const { client } = server;
+
+  const printed: string[] = [];
+  const console = { log: (...words: unknown[]) => printed.push(words.join(" ")) };
+  const names = { client, console, CardError, FailedError, retryableIfRefused, stopSignal: () => stop.signal };
+
+  const startWorker = (queue: string, handler: Handler) => void client.worker(queue, { signal: stop.signal }, handler);
+  return { server, client, printed, names, stop: () => stop.abort(), startWorker };
+}
+
+/** Serves HTTP until the test ends, and returns the URL. */
+async function listen(t: TestContext, server: http.Server): Promise<string> {
+  t.after(() => server.close().closeAllConnections());
+  await events.once(server.listen(0, "127.0.0.1"), "listening");
+  return `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
+}
+
+/** Sends the same payment with the same key, and returns the status and the body. */
+async function post(url: string, headers: Record<string, string> = {}, body = '{"amount":30}'): Promise<string> {
+  const defaults = { "Idempotency-Key": "8f14e45f", "Content-Type": "application/json", "X-User": "ada" };
+  const response = await fetch(url, { method: "POST", headers: { ...defaults, ...headers }, body });
+  return `${response.status} ${await response.text()}`;
+}
+
+/** An Express application in which a user is logged in. */
+const loggedInApp = () =>
+  express().use((request, _response, next) => {
+    Object.assign(request, { user: { id: "ada" } });
+    next();
+  });
+
+const startProgram = (code: string, env = {}) => new Program(["--input-type=module", "-e", code], "survives", env);
+const resultOf = (job: { result(options: object): Promise<unknown> }) =>
+  soon("the job's result", job.result({ wait: Infinity }));
+
+describe("the guide to once", () => {
+  const page = "docs/guides/clients/once.md";
+
+  const first = example(page, "done.result");
+  test("a payment that times out is repeated with its effect key, and a finished one is not repeated", async (t) => {
+    const { names, printed } = await setUp(t);
+    const pay = stub(timeOut, () => "receipt");
+
+    await assert.rejects(run(first, { ...names, pay }), { name: "TimeoutError" });
+    await run(first, { ...names, pay });
+    await run(first, { ...names, pay });
+
+    const key = pay.calls[0]?.[1];
+    assert.match(key, /^\w+$/);
+    assert.deepEqual(pay.calls.flat(), ["48", key, "48", key]);
+    assert.deepEqual(printed, ["receipt", "receipt"]);
+  });
+
+  const declared = example(page, "failsWith");
+  test("every caller gets a declared failure, and a timeout is not taken for one", async (t) => {
+    const { names, printed } = await setUp(t);
+    const charge = stub(timeOut, decline);
+
+    await assert.rejects(run(declared, { ...names, charge }), { name: "TimeoutError" });
+    await run(declared, { ...names, charge });
+    await run(declared, { ...names, charge });
+
+    assert.equal(charge.calls.length, 2);
+    assert.deepEqual(printed, ["declined: no funds", "declined: no funds"]);
+  });
+
+  const refused = example(page, "retryableIfRefused");
+  test("a mail is sent once after a refused connection", async (t) => {
+    const { names } = await setUp(t);
+    const connect = () => fetch(`http://${nowhere}`);
+    const sendMail = stub(connect, () => "sent");
+    const send = () => run(refused, { ...names, mailer: { sendMail }, welcome: "hello" });
+
+    await assert.rejects(send(), { name: "RetryableError" });
+    await send();
+    await send();
+
+    assert.deepEqual(sendMail.calls, [["hello"], ["hello"]]);
+  });
+
+  const settled = example(page, "findOut");
+  test("settle charges nothing while it is too early to say, and stores the receipt that it finds", async (t) => {
+    const { names, client } = await setUp(t);
+    const charge = stub(timeOut);
+    const findNothing = () => undefined;
+    const findReceipt = stub(findNothing, () => "receipt");
+    const pay = () => run(settled, { ...names, charge, findReceipt });
+
+    await assert.rejects(pay(), { name: "TimeoutError" });
+    await assert.rejects(pay(), { name: "NeedsReconcileError" });
+    await pay();
+
+    assert.equal((await client.once("order-48", charge)).result, "receipt");
+    assert.equal(charge.calls.length, 1);
+    assert.deepEqual(findReceipt.calls[0], [charge.calls[0]?.[0].effectKey]);
+  });
+
+  test("settle lets the work run if it finds no receipt after two minutes", async (t) => {
+    const { names } = await setUp(t);
+
+    const findOut = await run(settled, { ...names, charge: stub(), findReceipt: stub() }, "findOut");
+
+    assert.deepEqual(await findOut({ effectKey: "key", ageMs: 120_001 }), { outcome: "not-done" });
+  });
 });
 
-test("the programs of the README run", async () => {
-  const readme = readFileSync(join(import.meta.dirname, "../../README.md"), "utf8");
-  const [once, , jobs, lock] = [...readme.matchAll(/```js\n(.*?)```/gs)].map(([, text]) => text);
-  const words = ["--input-type=module", "-e", `${once}${lock}${jobs}`];
-  const program = new Program(words, "survives", { TENURE_ENDPOINTS: (await serve()).address });
-  await program.says("mail to ada");
-  program.kill("SIGTERM");
-  assert.equal(await program.ended, 0, program.out);
-  assert.match(program.out, /^charging with key \w+\nreceipt\n/);
+describe("the guides to locks and reservations", () => {
+  const lock = example("docs/guides/clients/locks.md", "client.lock");
+  test("the report is written under the lock, and refused after the lock was lost", async (t) => {
+    const { names, client, server } = await setUp(t);
+    const loseLock = () => server.revokeLock("jobs/nightly").then(() => "stale");
+    const buildReport = stub(() => "fresh", loseLock);
+
+    await run(lock, { ...names, buildReport });
+    await assert.rejects(run(lock, { ...names, buildReport }), { name: /^(Fenced|Lost)Error$/ });
+
+    assert.equal((await client.get("report"))?.value, "fresh");
+  });
+
+  const reserve = example("docs/guides/clients/reservations.md", "client.reserve");
+  test("a seat stays taken after a timeout, and the repeated order pays with the same effect key", async (t) => {
+    const { names, client } = await setUp(t);
+    await client.pool("concert").create(1);
+    const pay = stub(timeOut, () => "receipt");
+
+    await assert.rejects(run(reserve, { ...names, pay, order: "48" }), { name: "TimeoutError" });
+    await assert.rejects(run(reserve, { ...names, pay, order: "49" }), { name: "HeldError" });
+    await run(reserve, { ...names, pay, order: "48" });
+
+    const key = pay.calls[0]?.[1];
+    assert.match(key, /^\w+$/);
+    assert.deepEqual(pay.calls.flat(), ["48", key, "48", key]);
+  });
+
+  test("a declined card gives its seat back", async (t) => {
+    const { names, client } = await setUp(t);
+    await client.pool("concert").create(1);
+
+    await run(reserve, { ...names, pay: decline, order: "48" });
+
+    assert.equal(await client.pool("concert").available(), 1);
+  });
 });
 
-test("the example of the guide to once charges once, although the payment times out", async () => {
-  const guide = readFileSync(join(import.meta.dirname, "../../../../docs/guides/clients/once.md"), "utf8");
-  const example = /```ts\n(.*?)```/s.exec(guide)?.[1] ?? "";
-  const env = { TENURE_ENDPOINTS: (await serve()).address };
+describe("the guides to jobs", () => {
+  const page = "docs/guides/jobs.md";
 
-  async function run(text: string, status: number): Promise<string> {
-    const program = new Program(["--input-type=module", "-e", text], "survives", env);
-    assert.equal(await program.ended, status, program.out);
-    return program.out;
+  const first = example(page, '"mails"');
+  test("a job that fails runs again with the same effect key", async (t) => {
+    const { names, server, stop } = await setUp(t);
+    const send = stub(timeOut, stop);
+    await server.client.configureQueue("mails", { backoffFirst: "1ms" });
+
+    await soon("the worker stops", run(first, { ...names, send }));
+
+    const key = send.calls[0]?.[1];
+    assert.match(key, /^\w+$/);
+    assert.deepEqual(send.calls.flat(), ["ada", key, "ada", key]);
+  });
+
+  const limited = example(page, "jobTimeout");
+  test("the time limit aborts a download that hangs", async (t) => {
+    const { names, client, stop } = await setUp(t);
+    const url = await listen(t, http.createServer());
+    const job = await client.enqueue("exports", { url }, { maxAttempts: 1 });
+    const download = mock.fn(fetch);
+
+    const working = run(replaced(limited, '"10m"', '"50ms"'), { ...names, fetch: download });
+    await assert.rejects(resultOf(job), { lastError: /timed out after 50ms/ });
+    stop();
+    await soon("the worker stops", working);
+
+    await assert.rejects(soon("the download ends", Promise.resolve(download.mock.calls[0]?.result)), {
+      name: "TimeoutError",
+    });
+  });
+
+  const graceful = example(page, "grace");
+  test("a stopping worker finishes its job, and takes no other", async (t) => {
+    const { names, client, stop } = await setUp(t);
+    const running = await client.enqueue("checkouts", "48");
+    const next = await client.enqueue("checkouts", "49");
+    const checkout = (job: Job) => {
+      stop();
+      return job.step("charge", () => "paid");
+    };
+
+    await soon("the worker stops", run(graceful, { ...names, checkout }));
+
+    assert.equal(await running.result(), "paid");
+    assert.equal((await next.status()).state, "ready");
+  });
+
+  const declined = example("docs/guides/steps.md", "failsWith");
+  test("a checkout restocks after a decline, but not after a timeout", async (t) => {
+    const { names, client, startWorker } = await setUp(t);
+    await client.configureQueue("checkouts", { backoffFirst: "1ms" });
+    const charge = stub(timeOut, () => "receipt", decline);
+    const restock = stub();
+    startWorker("checkouts", (job) => run(declined, { ...names, job, charge, restock }));
+
+    const afterTimeout = await resultOf(await client.enqueue("checkouts", "48"));
+    const afterDecline = await resultOf(await client.enqueue("checkouts", "49"));
+
+    assert.deepEqual([afterTimeout, afterDecline], ["paid", "declined"]);
+    assert.equal(restock.calls.length, 1);
+  });
+
+  const waiting = example("docs/guides/waits.md", "job.wait");
+  const endsOfWait = [
+    { name: "a webhook ships the order, without a second charge", webhook: "paid", checks: 0, result: "shipped" },
+    { name: "an order that was paid after a failed try is shipped", webhook: "failed", checks: 1, result: "shipped" },
+    { name: "an order without a webhook is unpaid once the provider says so", checks: 1, result: "unpaid" },
+  ];
+  for (const { name, webhook, checks, result } of endsOfWait) {
+    test(name, async (t) => {
+      const { client, server, startWorker } = await setUp(t);
+      const cancelOrConfirm = stub(() => (webhook ? "paid" : "cancelled"));
+      const shop = { startPayment: stub(() => "payment-1"), cancelOrConfirm, ship: stub() };
+      startWorker("orders", await run(waiting, shop, "fulfil"));
+      const job = await client.enqueue("orders", "", { key: "48" });
+
+      await until("the job waits", async () => (await job.status()).state === "waiting");
+      await (webhook ? job.send("payment", webhook) : server.skipWait("orders", "payment"));
+
+      assert.equal(await resultOf(job), result);
+      assert.equal(shop.startPayment.calls.length, 1);
+      assert.deepEqual(cancelOrConfirm.calls.flat(), Array(checks).fill("payment-1"));
+      assert.deepEqual(shop.ship.calls.flat(), result === "shipped" ? ["48"] : []);
+    });
   }
 
-  const timedOut = await run(example.replace('return "receipt"', 'throw new Error("timeout")'), 1);
-  const effectKey = /^charging (\w+)$/m.exec(timedOut)?.[1];
+  const cleanup = example("docs/guides/cleanups.md", "job.ended");
+  test("a cleanup books a transfer that the bank has made, and refunds one that it has not", async (t) => {
+    const { names, client, stop, startWorker } = await setUp(t);
+    const made = () => ({ outcome: "done", result: "transfer-1" });
+    const bank = { findTransfer: stub(made, () => ({ outcome: "not-done" })), book: stub(), refund: stub() };
+    const configure = t.mock.method(client, "configureQueue");
+    const working = run(cleanup, { ...names, ...bank });
+    await until("the queue is configured", () => configure.mock.calls[0]?.result?.then(() => true));
+    startWorker("payouts", (job) => job.step("transfer", timeOut));
 
-  assert.equal(await run(example, 0), `charging ${effectKey}\nreceipt\n`);
-  assert.equal(await run(example, 0), "receipt\n");
+    for (const key of ["ada", "bob"]) {
+      const payout = await client.enqueue("payouts", "", { key });
+      await until("the transfer has timed out", async () => (await payout.status()).lastError);
+      await payout.cancel();
+      await until("the cleanup is done", async () => (await payout.status()).cleanup?.state === "done");
+    }
+    stop();
+    await soon("the worker stops", working);
+
+    assert.deepEqual(bank.book.calls, [["ada", "transfer-1"]]);
+    assert.match(bank.refund.calls.join(" "), /^bob,\w+$/);
+  });
+});
+
+describe("the page about the interface", () => {
+  const page = "docs/guides/clients/interface.md";
+
+  const watch = example(page, "client.watch");
+  test("a watch keeps a copy of the existing prices and of their changes", async (t) => {
+    const { client } = await setUp(t);
+    await client.put("prices/lamp", "30");
+    await client.put("prices/desk", "90");
+    const prices = new Map();
+
+    const watching = run(replaced(watch, "const prices = new Map();", ""), { client, prices });
+    await until("the existing prices are copied", () => prices.size === 2);
+    await client.put("prices/lamp", "35");
+    await client.delete("prices/desk");
+    await until("the deletion is copied", () => prices.size === 1);
+    client.close();
+    await soon("the watch ends", watching);
+
+    assert.deepEqual([...prices], [["prices/lamp", "35"]]);
+  });
+
+  const schedule = example(page, "client.schedule");
+  test("a schedule adds its job at three in Berlin, and putting it again does not resume it", async (t) => {
+    const { client } = await setUp(t);
+    const nightly = client.schedule("nightly");
+
+    await run(schedule, { client });
+    const tick = (await nightly.get())?.next[0];
+    await nightly.pause();
+    await run(schedule, { client });
+
+    const { job } = await client.read<any>("jobs:get", { id: await nightly.run() });
+    assert.deepEqual([job.queue, job.payload], ["reports", "sales"]);
+    assert.equal(tick?.toLocaleTimeString("en-GB", { timeZone: "Europe/Berlin" }), "03:00:00");
+    assert.equal((await nightly.get())?.paused, true);
+  });
+
+  const registry = example(page, "client.registry");
+  test("a registered instance is found until it deregisters", async (t) => {
+    const { client } = await setUp(t);
+
+    const [registration, instances] = await run(registry, { client }, "[registration, instances]");
+    await registration.deregister();
+
+    const addresses = instances.map(({ address, port }: any) => `${address}:${port}`);
+    assert.deepEqual(addresses, ["10.0.0.7:8080"]);
+    assert.deepEqual(await client.registry().find("billing"), []);
+  });
+});
+
+describe("the pages about middleware", () => {
+  const retrying = [
+    { page: "the guide", code: example("docs/guides/clients/middleware.md", "idempotent"), path: "/payments" },
+    { page: "the README", code: example(README, "idempotent"), path: "/charges" },
+  ];
+  for (const { page, code, path } of retrying) {
+    test(`the endpoint of ${page} repeats a failed charge with its effect key, and then replays`, async (t) => {
+      const { client } = await setUp(t);
+      const app = loggedInApp().set("env", "test");
+      const charge = stub(timeOut, () => "receipt");
+      await run(code, { client, app, express, effectKey, charge, provider: { charge } });
+      const url = (await listen(t, http.createServer(app))) + path;
+
+      const [failed, ...retries] = [await post(url), await post(url), await post(url)];
+
+      assert.match(failed, /^500/);
+      assert.deepEqual(retries, ['201 "receipt"', '201 "receipt"']);
+      const key = charge.calls[0]?.[1];
+      assert.match(key.idempotencyKey ?? key, /^\w+$/);
+      assert.deepEqual(charge.calls, [charge.calls[0], charge.calls[0]]);
+    });
+  }
+
+  const withExpress = example(FRAMEWORKS, "stripe.charges");
+  test("without onUnknown, a charge runs once, and a failed one needs a decision", async (t) => {
+    const { client } = await setUp(t);
+    const app = loggedInApp().set("env", "test");
+    const create = stub(() => "receipt", timeOut);
+    await run(withExpress, { client, app, express, stripe: { charges: { create } } });
+    const url = `${await listen(t, http.createServer(app))}/charges`;
+    const otherKey = { "Idempotency-Key": "45c48cce" };
+
+    const paid = [await post(url), await post(url)];
+    const failed = [await post(url, otherKey), await post(url, otherKey)];
+
+    assert.deepEqual(paid, ['201 "receipt"', '201 "receipt"']);
+    assert.match(failed.join("\n"), /^500.*\n409.*needs-reconcile/s);
+    assert.equal(create.calls.length, 2);
+  });
+
+  const middlewareOf = (client: Client) => client.idempotent({ service: "shop", caller: () => "ada", wait: Infinity });
+
+  const withFastify = example(FRAMEWORKS, "fastify.post");
+  test("a route of Fastify runs once", async (t) => {
+    const { client } = await setUp(t);
+    const app = fastify();
+    const route = stub(() => "receipt");
+    await run(withFastify, { fastify: app, once: middlewareOf(client), route });
+    await app.ready();
+    const url = `${await listen(t, app.server)}/charges`;
+
+    const responses = [await post(url), await post(url)];
+
+    assert.deepEqual(responses, ["200 receipt", "200 receipt"]);
+    assert.equal(route.calls.length, 1);
+  });
+
+  const withHttp = example(FRAMEWORKS, "http.createServer");
+  test("a route of node:http runs once", async (t) => {
+    const { client } = await setUp(t);
+    const route = stub((_request, response) => response.end("receipt"));
+    const url = await listen(t, await run(withHttp, { http, once: middlewareOf(client), route }, "server"));
+
+    const responses = [await post(url), await post(url)];
+
+    assert.deepEqual(responses, ["200 receipt", "200 receipt"]);
+    assert.equal(route.calls.length, 1);
+  });
+
+  const lateCommit = example(FRAMEWORKS, "storeAfter");
+  test("a response is not replayed if the commit after it fails", async (t) => {
+    const { client } = await setUp(t);
+    const app = express();
+    Object.assign(app.request, { transaction: { commit: timeOut } });
+    await run(lateCommit, { app });
+    app.post("/", middlewareOf(client), (_request, response) => void response.sendStatus(201));
+    const url = await listen(t, http.createServer(app));
+
+    const [first, retry] = [await post(url), await post(url)];
+
+    assert.equal(first, "201 Created");
+    assert.match(retry, /^409.*needs-reconcile/s);
+  });
+
+  const webhook = example(FRAMEWORKS, "constructEvent");
+  test("a signed event runs until it succeeds, and then no more", async (t) => {
+    const { client } = await setUp(t);
+    const [app, stripe, secret] = [express().set("env", "test"), new Stripe("sk_test_1"), "whsec_1"];
+    const book = stub(timeOut, () => "booked");
+    await run(webhook, { client, app, express, stripe, secret, book });
+    const url = `${await listen(t, http.createServer(app))}/webhooks/stripe`;
+    const deliver = (delivery: number) => {
+      const payload = JSON.stringify({ id: "evt_1", delivery });
+      const signature = stripe.webhooks.generateTestHeaderString({ payload, secret });
+      return post(url, { "Stripe-Signature": signature, "Idempotency-Key": `key-${delivery}` }, payload);
+    };
+
+    const [failed, ...later] = [await deliver(1), await deliver(2), await deliver(3)];
+
+    assert.match(failed, /^500/);
+    assert.deepEqual(later, ["200 OK", "200 OK"]);
+    assert.equal(book.calls.length, 2);
+  });
+
+  const stopping = example(FRAMEWORKS, "SIGTERM");
+  test("after SIGTERM, a running request gets its response, and a busy connection ends", async (t) => {
+    const { client } = await setUp(t);
+    const process = new events.EventEmitter();
+    const app = express().post("/", middlewareOf(client), (_request, response) => {
+      process.emit("SIGTERM");
+      response.sendStatus(201);
+    });
+    const server = http.createServer(app);
+    await run(stopping, { process, server });
+    const url = await listen(t, server);
+    const closed = events.once(server, "close");
+    const agent = new http.Agent({ keepAlive: true, maxSockets: 1 });
+    const send = async () => {
+      const request = http.request(url, { method: "POST", agent, headers: { "Idempotency-Key": "8f14e45f" } });
+      const [response] = await events.once(request.end(), "response");
+      return response.resume().statusCode;
+    };
+
+    const status = await send();
+    await until("the connection is refused", () => send().then(() => false, Boolean));
+
+    assert.equal(status, 201);
+    await soon("the server closes", closed);
+  });
+});
+
+describe("the page about testing", () => {
+  const page = "docs/start/testing.md";
+  const shop = example(page, "export function shop");
+  writeFileSync(join(directory, "shop.mjs"), shop);
+
+  const tests = example(page, "tenureServer");
+  test("the tests of the payment endpoint pass", async () => {
+    writeFileSync(join(directory, "shop.test.mjs"), tests);
+
+    const env = { NODE_TEST_CONTEXT: undefined };
+    const program = new Program(["--test-reporter=tap", "shop.test.mjs"], "survives", env, directory);
+
+    assert.equal(await program.ended, 0, program.out);
+    assert.match(program.out, /^# pass 2$/m);
+  });
+
+  const start = example(page, "randomUUID");
+  test("the started shop gives a retry the same payment, and ends on SIGTERM", async (t) => {
+    await setUp(t);
+    const port = await reservePort();
+    writeFileSync(join(directory, "start.mjs"), replaced(start, "8000", `${port}`));
+    const program = new Program(["start.mjs"], "survives", {}, directory);
+    const pay = () => post(`http://127.0.0.1:${port}/payments`);
+    await until("the shop listens", () => fetch(`http://127.0.0.1:${port}`).catch(() => false));
+
+    const [first, retry] = [await pay(), await pay()];
+    program.kill("SIGTERM");
+
+    assert.match(first, /^201 {"id":/);
+    assert.equal(retry, first);
+    assert.equal(await program.ended, 0, program.out);
+  });
+});
+
+describe("the client's own pages", () => {
+  const programs = ["payment-1001", "client.lock", "client.worker"].map((marker) => example(README, marker));
+  test("the programs of the README run", async (t) => {
+    const { client } = await setUp(t);
+
+    const program = startProgram(programs.join(""));
+    await program.says("mail to ada");
+    program.kill("SIGTERM");
+
+    assert.equal(await program.ended, 0, program.out);
+    assert.match(program.out, /^charging with key \w+\nreceipt\n/);
+    assert.equal((await client.get("report"))?.value, "done");
+  });
+
+  const connection = example(README, "endpoints");
+  test("the connection settings log in over TLS, with certificates from files", async () => {
+    const server = await serve("--auto-tls");
+    const certs = (...words: string[]) =>
+      promisify(execFile)(process.env.TENURE as string, ["certs", ...words, "--data-dir", server.directory]);
+    writeFileSync(join(directory, "ca.crt"), (await certs("ca")).stdout);
+    await certs("client", "mailer", "--out", directory);
+    const secret = "a long secret";
+    for (const name of ["root", "mailer"]) {
+      await server.client.change("users:add", { name, password: secret, roles: ["root"] });
+    }
+    await server.client.change("access:enable", {});
+
+    const endpoints = JSON.stringify([server.address]);
+    const code = replaced(connection, '["10.0.0.1:2379", "10.0.0.2:2379", "10.0.0.3:2379"]', endpoints);
+    const inDirectory = code.replace(/"(\w+\.(?:crt|key))"/g, (_, file) => JSON.stringify(join(directory, file)));
+    const client = await run(inDirectory, { Client, secret }, "client");
+    await client.put("colour", "blue");
+
+    assert.equal((await client.get("colour")).value, "blue");
+  });
+
+  const ownTest = example(README, "tenureServer");
+  test("the test of the README passes", async (t) => {
+    const declare = stub();
+    await run(ownTest, { test: declare, assert, client: new Client() });
+
+    const [, body] = declare.calls[0] ?? [];
+
+    await body(t);
+  });
+
+  const options = example(GUIDE, "fingerprint");
+  test("a key with fields runs once, and is refused for another amount", async (t) => {
+    const { client } = await setUp(t);
+    const charge = stub();
+    const pay = (amount: number) => run(options, { client, charge, order: { id: 48, amount } });
+
+    await pay(30);
+    await pay(30);
+    await assert.rejects(pay(99), { name: "MismatchError" });
+
+    assert.equal(charge.calls.length, 1);
+  });
+
+  const traces = example(GUIDE, "NodeTracerProvider");
+  test("the registered SDK exports the client's spans", async (t) => {
+    await setUp(t);
+    const enqueue = 'await new (await import("tenure-client")).Client().enqueue("mails", "ada");';
+
+    const program = startProgram(`${traces} ${enqueue} await provider.shutdown();`);
+
+    assert.equal(await program.ended, 0, program.out);
+    assert.match(program.out, /name: 'send mails'/);
+  });
+
+  const producers = [
+    { recipe: "worker-pool", code: example(COOKBOOK, '"welcome-42"'), queue: "mails", key: "welcome-42" },
+    { recipe: "charge-queue", code: example(COOKBOOK, "cents: 1999"), queue: "charges", key: "order-43" },
+  ];
+  for (const { recipe, code, queue, key } of producers) {
+    test(`the cookbook adds one job for ${recipe}, which completes it`, async (t) => {
+      const { client } = await setUp(t);
+      const worker = new Program([join(recipes, `${recipe}.js`)], "survives", {}, directory);
+
+      await run(code, { client });
+      await run(code, { client });
+      await resultOf(client.job({ queue, key }));
+      worker.kill("SIGTERM");
+
+      assert.equal(await worker.ended, 0, worker.out);
+      assert.equal((await client.read<any>("jobs", { queue, state: "done" })).jobs.length, 1);
+    });
+  }
+
+  const buy = example(COOKBOOK, "job.result");
+  test("the cookbook buys a lamp from the checkout", async (t) => {
+    const { names, client, printed } = await setUp(t);
+    const worker = new Program([join(recipes, "checkout.js")], "survives", {}, directory);
+
+    await soon("the purchase", run(replaced(buy, '"10s"', "Infinity"), names));
+    worker.kill("SIGTERM");
+
+    assert.equal(await worker.ended, 0, worker.out);
+    assert.deepEqual(printed, ["paid"]);
+    assert.equal(await client.pool("lamps").available(), 9);
+  });
+});
+
+test("every example has a test", () => {
+  // `recipes.test.ts` runs the recipes, and `outbox.test.ts` runs every block of its guide.
+  const headers = readdirSync(recipes).map((file) => `// ${file}\n`);
+  const isTestedElsewhere = (page: string, code: string) =>
+    page === "docs/guides/outbox.md" || (page === COOKBOOK && headers.some((header) => code.startsWith(header)));
+
+  const untested = unclaimedExamples().filter(({ page, code }) => !isTestedElsewhere(page, code));
+
+  assert.deepEqual(untested, []);
 });
 
 test("every public name, method and option has a comment", () => {

@@ -46,7 +46,7 @@ export interface JobStatus {
   lastError: string | undefined;
   /** Milliseconds until its pause, wait or lease ends, or until a finished job is deleted. */
   remainingMs: number;
-  /** The time of the tick, if a schedule's calendar has enqueued the job. */
+  /** The time of the tick or the manual run, if a schedule has enqueued the job. */
   scheduledAt: Date | undefined;
   /** Preview. Its cleanup, if it has ended badly and has one. The job is then final. */
   cleanup: { id: string; state: JobState } | undefined;

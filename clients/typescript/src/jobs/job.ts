@@ -76,7 +76,7 @@ export class Job {
   readonly maxAttempts: number;
   /** The headers that the job was enqueued with. */
   readonly headers: Readonly<Record<string, string>>;
-  /** The time of the tick, if a schedule's calendar has enqueued the job, however late it runs. */
+  /** The time of the tick or the manual run, if a schedule has enqueued the job. */
   readonly scheduledAt: Date | undefined;
   /** Why the last attempt failed. */
   readonly lastError: string | undefined;
