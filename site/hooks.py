@@ -54,6 +54,8 @@ KEYWORDS = {
     "docs/operating/tls.md": ["enable TLS"],
 }
 
+log = logging.getLogger("mkdocs.hooks")
+
 
 def parser():
     return MarkdownIt("commonmark").enable(["table", "strikethrough"])
@@ -195,7 +197,7 @@ def make_tabs(root, page):
             if tuple(map(label_of, labels)) == LANGUAGES and all(map(is_code_block, blocks)):
                 root[at:end] = [tab_set(at, blocks)]
             else:
-                logging.getLogger("mkdocs.hooks").warning("%s: tabs need one code block for each of %s", page, LANGUAGES)
+                log.warning("%s: tabs need one code block for each of %s", page, ", ".join(LANGUAGES))
         at += 1
 
 
