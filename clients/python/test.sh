@@ -6,4 +6,5 @@ cd "$(dirname "$0")"
 case "$*" in *tests/*) exec pytest -q "$@" ;; esac
 mypy src recipes tests conformance.py bench.py
 # Some tests wait for a ttl, so more of them run in parallel than there are processors.
-exec pytest -q -n 4 --dist worksteal "$@"
+# The suite `own-clients/python-frameworks` runs the tests that need Celery and Kafka.
+exec pytest -q -n 4 --dist worksteal --ignore tests/test_brokers.py "$@"

@@ -75,7 +75,8 @@ pub(crate) const PYTHON_CLIENT: Suite =
 pub(crate) const PYTHON_FRAMEWORKS: Suite =
     suite("own-clients/python-frameworks", &[PYTHON_3_12], "-n 2", |t, args| {
         let pytest = tools::other_frameworks(t)? + "/bin/pytest";
-        with_member(t, "clients/python")?.run(&pytest, "-q -o python_files=test_web*.py", args)
+        let files = ["-o", "python_files=test_web*.py test_brokers.py"];
+        with_member(t, "clients/python")?.run(&pytest, "-q", &[&files[..], args].concat())
     });
 
 pub(crate) const TYPESCRIPT_CLIENT: Suite =

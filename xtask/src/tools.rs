@@ -140,9 +140,9 @@ pub(crate) fn dramatiq(t: &Runner) -> Result<String> {
 
 /// Like `own_python`, with the other supported major version of each web framework. `FastAPI` has
 /// no other major version, so this uses its last release that cleans up dependencies before the
-/// response is sent.
+/// response is sent. It also has the libraries of the guides to Celery and Kafka.
 pub(crate) fn other_frameworks(t: &Runner) -> Result<String> {
-    let packages = "--editable clients/python[test-web] \
+    let packages = "--editable clients/python[test-web,test-brokers] \
         --constraint=clients/python/constraints-frameworks.txt";
     let t = t.plain().with("PYENV_VERSION", "3.12");
     virtual_environment(&t, "python3.12", "python-frameworks", packages)

@@ -24,6 +24,7 @@ var testedSources = []string{
 	"../oteltenure/guide_test.go",
 	"../recipes/*/main.go",
 	"../recipes/outbox-postgres/outbox_test.go",
+	"../../../tests/cluster/shop_control.go",
 }
 
 var goBlock = regexp.MustCompile("(?s)```go\n(.*?)```")
@@ -55,7 +56,7 @@ func TestEveryExampleIsInATest(t *testing.T) {
 func pages(t *testing.T) []string {
 	all := []string{
 		ownReadme, "../guide.md", "../frameworks.md", "../recipes/README.md",
-		docs + "start/testing.md", docs + "operating/monitor.md",
+		docs + "start/testing.md", docs + "operating/monitor.md", docs + "start/postgres-table.md",
 	}
 
 	addPage := func(path string, _ fs.DirEntry, err error) error {

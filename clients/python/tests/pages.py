@@ -30,37 +30,45 @@ WAITS = "docs/guides/waits.md"
 CLEANUPS = "docs/guides/cleanups.md"
 OUTAGES = "docs/guides/outages.md"
 OUTBOX = "docs/guides/outbox.md"
+CELERY = "docs/guides/celery.md"
+KAFKA = "docs/guides/kafka.md"
 ONCE = "docs/guides/clients/once.md"
 MIDDLEWARE = "docs/guides/clients/middleware.md"
 LOCKS = "docs/guides/clients/locks.md"
 RESERVATIONS = "docs/guides/clients/reservations.md"
 TESTING = "docs/start/testing.md"
+TUTORIAL = "docs/start/tutorial.md"
 
-# Every example on these pages needs a test.
-PAGES = [
-    README,
-    GUIDE,
-    FRAMEWORKS,
-    CLIENTS,
-    RULES,
-    JOBS,
-    STEPS,
-    WAITS,
-    CLEANUPS,
-    OUTAGES,
-    OUTBOX,
-    ONCE,
-    MIDDLEWARE,
-    LOCKS,
-    RESERVATIONS,
-    TESTING,
-    # These have no Python so far.
-    "docs/guides/clients/interface.md",
-    "docs/operating/monitor.md",
-    "docs/reference/once.md",
-    "docs/reference/steps.md",
-    "docs/reference/workers.md",
+CHECK_AT_THE_WORKER = "docs/tour/check-at-the-worker.md"
+CHECK_FIRST = "docs/tour/check-first.md"
+DEAD_HOLDER = "docs/tour/dead-holder.md"
+DEAD_LEADER = "docs/tour/dead-leader.md"
+HOW_LONG_TO_REMEMBER = "docs/tour/how-long-to-remember.md"
+LAST_SEAT = "docs/tour/last-seat.md"
+LIVE_SETTINGS = "docs/tour/live-settings.md"
+LOST_REPLY = "docs/tour/lost-reply.md"
+LOST_UPDATE = "docs/tour/lost-update.md"
+PARTITION = "docs/tour/partition.md"
+PAUSED_WORKER = "docs/tour/paused-worker.md"
+THREE_DELIVERIES = "docs/tour/three-deliveries.md"
+TWO_LOST_MESSAGES = "docs/tour/two-lost-messages.md"
+WELCOME_MAIL = "docs/tour/welcome-mail.md"
+WHO_MAKES_THE_KEY = "docs/tour/who-makes-the-key.md"
+WIKI_PAGE = "docs/tour/wiki-page.md"
+
+# The tests of these pages take their examples in another way.
+TESTED_ELSEWHERE = [
+    "docs/guides/deploy.md",  # tests/deploy
+    "docs/guides/django.md",  # test_django.py
+    "docs/moving/zookeeper.md",  # tests/zookeeper
 ]
+NOT_FOR_USERS = ("docs/contributing/", "docs/design/")
+
+
+def pages_that_need_tests() -> List[str]:
+    shared = sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("docs/**/*.md"))
+    for_users = [page for page in shared if not page.startswith(NOT_FOR_USERS)]
+    return [README, GUIDE, FRAMEWORKS] + [it for it in for_users if it not in TESTED_ELSEWHERE]
 
 
 def blocks(page: str) -> List[str]:
@@ -82,7 +90,7 @@ def run_example(page: str, containing: str, **placeholders: Any) -> Dict[str, An
 
 def examples_in_tests() -> Set[Tuple[str, str]]:
     """Returns the page and the code of each example that a test takes."""
-    call = re.compile(r"""example\(\s*([A-Z]+),\s*("[^"]*"|'[^']*')""")
+    call = re.compile(r"""example\(\s*([A-Z_]+),\s*("[^"]*"|'[^']*')""")
     found = set()
     for path in TESTS.glob("test_*.py"):
         for constant, literal in call.findall(path.read_text()):

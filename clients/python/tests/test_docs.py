@@ -21,7 +21,6 @@ from pages import (
     CLEANUPS,
     GUIDE,
     OUTAGES,
-    PAGES,
     README,
     STEPS,
     TESTING,
@@ -29,6 +28,7 @@ from pages import (
     blocks,
     example,
     examples_in_tests,
+    pages_that_need_tests,
     run_example,
     running,
 )
@@ -40,9 +40,10 @@ from tenure._jobs.queues import JobOptions
 
 def test_every_example_in_the_guides_has_a_test() -> None:
     """`test_recipes.py` checks the same for the cookbook."""
+    pages = pages_that_need_tests()
     tested = examples_in_tests()
 
-    untested = [(page, it) for page in PAGES for it in blocks(page) if (page, it) not in tested]
+    untested = [(page, it) for page in pages for it in blocks(page) if (page, it) not in tested]
 
     assert untested == []
 
