@@ -46,6 +46,7 @@ mod refusals;
 mod rejoin;
 mod reserve;
 mod rust_client;
+mod rust_examples;
 mod rust_once;
 mod rust_steps;
 mod rust_testing;

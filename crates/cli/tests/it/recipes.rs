@@ -425,7 +425,7 @@ fn dots_match_any_text() {
     assert!(!fits("a ... b", "a x c") && !fits("a", "ab"));
 }
 
-fn root() -> &'static Path {
+pub(crate) fn root() -> &'static Path {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
 }
 

@@ -1,0 +1,194 @@
+//! Runs the Rust examples of the documents. Those for guards are in the tests of that crate.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use axum::body::{Body, to_bytes};
+use axum::extract::{Extension, Json, Request};
+use axum::http::StatusCode;
+use axum::http::request::Parts;
+use axum::middleware::{Next, from_fn};
+use axum::response::{IntoResponse as _, Response};
+use axum::{Router, routing::post};
+use tenure_client::testing::TestServer;
+use tenure_client::tower::IdempotencyLayer;
+use tenure_client::{Attempt, Client, Code, Decision, Error, StoredResult};
+use tonic::codegen::Service as _;
+
+use crate::recipes::root;
+use crate::rust_client::{HOUR, within_limit};
+
+/// These directories quote the project's own code.
+const FOR_CONTRIBUTORS: [&str; 2] = ["contributing", "design"];
+
+fn documents(directory: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(directory).unwrap() {
+        let path = entry.unwrap().path();
+        if path.extension().is_some_and(|extension| extension == "md") {
+            found.push(path);
+        } else if path.is_dir() && !FOR_CONTRIBUTORS.iter().any(|name| path.ends_with(name)) {
+            found.extend(documents(&path));
+        }
+    }
+    found
+}
+
+fn without_indentation(code: &str) -> String {
+    code.lines().map(str::trim).collect::<Vec<_>>().join("\n")
+}
+
+#[test]
+fn every_example_is_in_a_test() {
+    let tests = ["crates/cli/tests/it/rust_examples.rs", "crates/guard/tests/examples.rs"];
+    let tests = tests.map(|file| fs::read_to_string(root().join(file)).unwrap()).concat();
+    let tests = without_indentation(&tests);
+
+    let mut count = 0;
+    for document in documents(&root().join("docs")) {
+        for rest in fs::read_to_string(&document).unwrap().split("```rust\n").skip(1) {
+            let (example, _) = rest.split_once("```").unwrap();
+            let example = without_indentation(example).replace("\"127.0.0.1:2379\"", "endpoint");
+
+            assert!(tests.contains(&example), "no test has this of {document:?}:\n{example}");
+            count += 1;
+        }
+    }
+    assert!(count > 0, "no example was found");
+}
+
+#[tokio::test]
+#[rustfmt::skip]
+async fn the_tutorial_writes_under_its_lock() -> Result<(), Error> {
+    let server = TestServer::start().await;
+    let (endpoint, result) = (server.endpoint(), "42 orders");
+
+    let client = tenure_client::Client::connect([endpoint]).await?;
+    let session = client.session().ttl(Duration::from_secs(15)).await?;
+    let guard = session.lock("jobs/nightly").wait(Duration::from_secs(30)).await?;
+    // Refused if another client holds the lock by now, whatever this process believes.
+    client.put("report", result).require_lock(&guard).await?;
+
+    assert_eq!(client.get("report").await?.unwrap().value, result);
+    Ok(())
+}
+
+#[tokio::test]
+#[rustfmt::skip]
+async fn a_transfer_holds_both_accounts() -> Result<(), Error> {
+    let server = TestServer::start().await;
+    let session = server.client().session().ttl(HOUR).await?;
+    let rival = server.client().session().ttl(HOUR).await?;
+
+    let both = session.acquire_many(["accounts/ann", "accounts/bob"])
+        .wait(Duration::from_secs(10)).await?;
+
+    for account in ["accounts/ann", "accounts/bob"] {
+        assert_eq!(rival.lock(account).await.unwrap_err().code(), Some(Code::Held));
+    }
+    both.release().await
+}
+
+#[tokio::test]
+async fn a_caller_picks_a_registered_instance() -> Result<(), Error> {
+    let tenure = TestServer::start().await;
+    let client = tenure.client();
+    let registry = client.registry();
+    let _instance = registry.register("invoices", "first", "10.0.0.7", 8080).await?;
+
+    let invoices = client.registry().follow("invoices").await?;
+    let server = invoices.now().pick().map(|server| server.authority());
+
+    assert_eq!(server.as_deref(), Some("10.0.0.7:8080"));
+    Ok(())
+}
+
+/// The card of an order. With `timeout`, the provider charges it, and then gives no response.
+type Order = String;
+
+/// The provider's receipt differs for each charge.
+async fn charge(order: &Order, _effect_key: impl AsRef<str>) -> Response {
+    static CHARGES: AtomicU64 = AtomicU64::new(0);
+
+    match order.as_str() {
+        "timeout" => StatusCode::GATEWAY_TIMEOUT.into_response(),
+        _ => (StatusCode::CREATED, CHARGES.fetch_add(1, Ordering::SeqCst).to_string())
+            .into_response(),
+    }
+}
+
+async fn find_charge(_effect_key: &str) -> std::io::Result<Option<&'static str>> {
+    Ok(Some("the receipt that was found"))
+}
+
+#[rustfmt::skip]
+fn shop(client: Client) -> Router {
+    let transactions = from_fn(async |request: Request, next: Next| next.run(request).await);
+
+    let user = |request: &Parts| request.headers.get("x-user")?.to_str().ok().map(str::to_owned);
+    let keys = IdempotencyLayer::new(&client, user);
+    let app = Router::new().route("/orders", post(create_order)).layer(transactions).layer(keys);
+
+    async fn create_order(Extension(attempt): Extension<Attempt>, Json(order): Json<Order>) -> Response {
+        // With this as its idempotency key, the payment provider detects a second attempt.
+        charge(&order, attempt.effect_key()).await
+    }
+
+    app
+}
+
+#[rustfmt::skip]
+fn with_lookup(keys: IdempotencyLayer) -> IdempotencyLayer {
+    let keys = keys.settle(|unknown, _request| async move {
+        Ok(match find_charge(&unknown.effect_key).await? {
+            Some(receipt) => Some(Decision::Complete(StoredResult::new(receipt).status(201))),
+            // This provider ends each request within 60 s, so wait for twice as long.
+            None => (unknown.age.as_secs() > 120).then_some(Decision::Release),
+        })
+    });
+    keys.wait(HOUR)
+}
+
+/// Returns the status and the body of the response.
+async fn order(app: &Router, user: &str, card: &str) -> (u16, String) {
+    let request = Request::post("/orders")
+        .header("x-user", user)
+        .header("idempotency-key", "8f14e45f-ceea-467f")
+        .header("content-type", "application/json")
+        .body(Body::from(format!("\"{card}\"")));
+    let response = within_limit(app.clone().call(request.unwrap())).await.unwrap();
+
+    let status = response.status().as_u16();
+    let body = within_limit(to_bytes(response.into_body(), usize::MAX)).await.unwrap();
+    (status, String::from_utf8_lossy(&body).into_owned())
+}
+
+#[tokio::test]
+async fn the_layer_charges_once_for_each_user_and_key() {
+    let server = TestServer::start().await;
+    let app = shop(server.client().clone());
+
+    let first = order(&app, "ada", "visa").await;
+    let retry = order(&app, "ada", "visa").await;
+    let other_user = order(&app, "bob", "visa").await;
+
+    assert_eq!(first.0, 201);
+    assert_eq!(retry, first);
+    assert_ne!(other_user, first);
+}
+
+#[tokio::test]
+async fn after_a_timeout_the_retry_gets_the_receipt_that_was_looked_up() {
+    let server = TestServer::start().await;
+    let keys = IdempotencyLayer::new(server.client(), |_| Some("ada".to_owned()));
+    let create_order = async |Json(order): Json<Order>| charge(&order, "").await;
+    let app = Router::new().route("/orders", post(create_order)).layer(with_lookup(keys));
+
+    let first = order(&app, "ada", "timeout").await;
+    let retry = order(&app, "ada", "timeout").await;
+
+    assert_eq!(first.0, 504);
+    assert_eq!(retry, (201, "the receipt that was found".to_owned()));
+}
