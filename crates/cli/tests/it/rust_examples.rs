@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -14,10 +15,10 @@ use axum::response::{IntoResponse as _, Response};
 use axum::{Router, routing::post};
 use tenure_client::testing::TestServer;
 use tenure_client::tower::IdempotencyLayer;
-use tenure_client::{Attempt, Client, Code, Decision, Error, StoredResult};
+use tenure_client::{Attempt, Client, Code, Decision, Error, NewJob, OnUnknown, StoredResult};
 use tonic::codegen::Service as _;
 
-use crate::recipes::root;
+use crate::recipes::{page, root};
 use crate::rust_client::{HOUR, within_limit};
 
 /// These directories quote the project's own code.
@@ -57,6 +58,76 @@ fn every_example_is_in_a_test() {
         }
     }
     assert!(count > 0, "no example was found");
+}
+
+#[test]
+fn the_program_of_the_clients_readme_is_the_one_that_is_tested() {
+    let readme = page("crates/client/README.md");
+    let (_, rest) = readme.split_once("Box<dyn std::error::Error>> {\n").unwrap();
+    let (program, _) = rest.split_once("```").unwrap();
+
+    let program = program.replace("\"127.0.0.1:2379\"", "endpoint");
+    let program = program.replace("tokio::signal::ctrl_c()", "interrupt");
+
+    assert!(page("crates/cli/tests/it/rust_examples.rs").contains(&program), "{program}");
+}
+
+/// The lines that [`readme_program`] has printed.
+static PRINTED: Mutex<Vec<String>> = Mutex::new(Vec::new());
+
+#[rustfmt::skip]
+async fn readme_program(endpoint: &str, interrupt: impl Future) -> Result<(), Box<dyn std::error::Error>> {
+    macro_rules! println {
+        ($($argument:tt)*) => {{
+            let line = format!($($argument)*);
+            PRINTED.lock().unwrap().push(line);
+        }};
+    }
+
+    let client = Client::connect([endpoint]).await?;
+
+    // Charge once. `Retry` is safe if your provider gets the effect key as its idempotency key.
+    let charges = client.idempotent("charges").on_unknown(OnUnknown::Retry);
+    let charge = charges.run("order-1", async |attempt| {
+        println!("charging with key {}", attempt.effect_key());
+        Ok(StoredResult::new("receipt"))
+    });
+    println!("{:?}", charge.await?.result.body);
+
+    // Write under a lock. The server refuses the write if the lock was lost.
+    let session = client.session().await?;
+    let lock = session.lock("jobs/nightly").await?;
+    client.put("report", "done").require_lock(&lock).await?;
+    session.end().await?;
+
+    // Add a job once, and run a worker until Ctrl-C.
+    let mails = client.queue("mails");
+    mails.enqueue(NewJob::new("ada").key("welcome-ada")).await?;
+    let worker = mails.work(async |job| {
+        println!("mail to {}", job.payload_str().ok_or("not text")?);
+        Ok::<(), &str>(())
+    });
+    worker.run_until(async { _ = interrupt.await }).await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_second_run_of_the_readme_prints_the_receipt_without_a_charge_or_a_mail() {
+    let server = TestServer::start().await;
+    let endpoint = server.endpoint();
+    let mail = server.client().queue("mails").job("welcome-ada");
+    let run = async || {
+        let is_sent = async { mail.result().wait(HOUR).await.unwrap() };
+        within_limit(readme_program(endpoint, is_sent)).await.unwrap();
+        std::mem::take(&mut *PRINTED.lock().unwrap())
+    };
+
+    let first = run().await;
+    let second = run().await;
+
+    assert!(first[0].starts_with("charging with key "), "{first:?}");
+    assert_eq!(first[1..], ["b\"receipt\"", "mail to ada"]);
+    assert_eq!(second, ["b\"receipt\""]);
 }
 
 #[tokio::test]
