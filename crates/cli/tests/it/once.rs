@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::common::{
     COMMAND_TIMEOUT, CommandOutput, Server, TENURE, isolated, json, metric, ok, tenure, wait_for,
 };
+use crate::recipes::{blocks, page, section};
 use crate::rust_client::{HOUR, SHORT_LEASE, connect, outlives_its_lease, until, within_limit};
 use crate::supervise::{Process, tenure_at};
 use serde_json::{Value, json};
@@ -26,7 +27,54 @@ fn post(server: &Server, verb: &str, body: &Value) -> (u16, Value) {
     (response.status, serde_json::from_str(&response.body).unwrap_or(Value::Null))
 }
 
+fn end_as_unknown(server: &Server, scope: &str, key: &str, reason: &str) {
+    let (_, begun) = post(server, "begin", &json!({"scope": scope, "key": key}));
+    let failure = json!({
+        "scope": scope,
+        "key": key,
+        "attempt": begun["granted"]["attempt"],
+        "unknown": true,
+        "reason": reason,
+    });
+
+    assert_eq!(post(server, "fail", &failure).0, 200);
+}
+
 // ---- On the command line ----
+
+#[test]
+fn the_commands_of_the_guide_decide_unknown_outcomes() {
+    let guide = page("docs/guides/clients/once.md");
+    let blocks = blocks(section(&guide, "## Decide an unknown outcome"));
+    let commands: Vec<_> = blocks.flat_map(|(_, block)| block.lines()).collect();
+    let [list, get, complete, release, release_all] = commands[..] else { panic!("{commands:?}") };
+
+    let server = Server::start(&[]);
+    end_as_unknown(&server, "", "paid", "timed out");
+    end_as_unknown(&server, "", "unpaid", "timed out");
+    end_as_unknown(&server, "", "outage", "connection refused");
+    let run = |command: &str, key: &str| {
+        let command = command.split('#').next().unwrap().replace("KEY", key);
+        let arguments: Vec<_> = command.split_whitespace().skip(1).collect();
+        tenure(&server.address, &arguments)
+    };
+    let work = |key| once(&server, key, &["--any-command"], "echo ran");
+
+    assert!(run(list, "").out.contains("unpaid"));
+    assert!(run(get, "unpaid").out.contains("timed out"));
+
+    assert_eq!(run(complete, "paid").code, 0);
+    assert_eq!(work("paid").out, "");
+
+    assert_eq!(run(release, "unpaid").code, 0);
+    assert_eq!(work("unpaid").out, "ran\n");
+
+    assert!(run(release_all, "").out.contains("outage"));
+    assert_eq!(work("outage").out, "", "a list must not free the key");
+
+    assert_eq!(run(&format!("{release_all} --yes"), "").code, 0);
+    assert_eq!(work("outage").out, "ran\n");
+}
 
 #[test]
 fn many_unknown_outcomes_are_listed_and_then_decided_by_reason_and_time() {
@@ -34,19 +82,7 @@ fn many_unknown_outcomes_are_listed_and_then_decided_by_reason_and_time() {
     for (scope, key, reason) in
         [("", "a", "refused"), ("shop", "b", "connection refused"), ("", "c", "timed out")]
     {
-        let attempt =
-            &post(&server, "begin", &json!({"scope": scope, "key": key})).1["granted"]["attempt"];
-        post(
-            &server,
-            "fail",
-            &json!({
-                "scope": scope,
-                "key": key,
-                "attempt": attempt,
-                "unknown": true,
-                "reason": reason,
-            }),
-        );
+        end_as_unknown(&server, scope, key, reason);
     }
     let decide = |flags: &[&str]| {
         let output = tenure(
