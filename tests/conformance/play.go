@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"net/http"
 	"net/http/httptest"
 	"os"
 	"regexp"
@@ -50,6 +51,8 @@ type stage struct {
 	open    map[string][]<-chan outcome
 	// Set if the client does not support one of the scenario's calls.
 	lacks atomic.Bool
+	// Closed when the scenario has ended.
+	over chan struct{}
 }
 
 // outcome is the response of a member or of the driver.
@@ -73,6 +76,8 @@ func play(binary string, client client, s scenario, patience time.Duration) erro
 		return err
 	}
 	defer st.cluster.stop()
+	st.over = make(chan struct{})
+	defer close(st.over)
 	st.provider = newProvider()
 	payments := httptest.NewServer(st.provider)
 	defer payments.Close()
@@ -136,6 +141,8 @@ func (st *stage) do(s *step) error {
 		return st.member(s)
 	case s.Cut != "":
 		return os.Truncate(st.fill(s.Cut).(string), s.Bytes)
+	case s.Renew != "":
+		return st.keepAlive(plain(st.fill(s.Renew)))
 	case s.WaitMS != 0:
 		from := time.Now()
 		if s.Since != "" {
@@ -201,6 +208,36 @@ func (st *stage) member(s *step) error {
 			}
 		}
 	}
+	return nil
+}
+
+// keepAlive renews a session of the client at the first member, for the rest of the scenario. The
+// session then never expires, so a scenario can tell whether the client ends it without measuring
+// time.
+func (st *stage) keepAlive(id string) error {
+	body := fmt.Appendf(nil, `{"sessions": [{"id": %q}]}`, id)
+	renew := func() (response, error) {
+		return st.cluster.send(st.cluster.members[0], "POST", "/v1/sessions:renew", body, "")
+	}
+
+	got, err := renew()
+	if err != nil {
+		return err
+	}
+	if got.status != http.StatusOK {
+		return fmt.Errorf("the session was not renewed: %s", got.body)
+	}
+
+	go func() {
+		for {
+			select {
+			case <-st.over:
+				return
+			case <-time.After(500 * time.Millisecond):
+				renew()
+			}
+		}
+	}()
 	return nil
 }
 

@@ -53,6 +53,7 @@ type step struct {
 	Member string `json:"member"` // a verb of cluster.do, and a number or `leader`
 	Cut    string `json:"cut"`    // truncate this file to `bytes`
 	WaitMS int    `json:"wait_ms"`
+	Renew  string `json:"renew"` // keep the session with this id alive, until somebody ends it
 
 	If    map[string]any `json:"if"` // skip the step unless these references have these values
 	On    string         `json:"on"`
@@ -89,6 +90,8 @@ func (s *step) String() string {
 		return "member " + s.Member
 	case s.Cut != "":
 		return "cut " + s.Cut
+	case s.Renew != "":
+		return "renew " + s.Renew
 	}
 	return fmt.Sprintf("wait %d ms", s.WaitMS)
 }
@@ -120,13 +123,13 @@ func (s *scenario) check() error {
 
 func (s *step) check() error {
 	verbs := 0
-	for _, set := range []bool{s.Call != "", s.Ask != "", s.Await != "", s.Net != "", s.Driver != "", s.Member != "", s.Cut != "", s.WaitMS != 0} {
+	for _, set := range []bool{s.Call != "", s.Ask != "", s.Await != "", s.Net != "", s.Driver != "", s.Member != "", s.Cut != "", s.WaitMS != 0, s.Renew != ""} {
 		if set {
 			verbs++
 		}
 	}
 	if verbs != 1 {
-		return errors.New("a step has one of call, ask, await, net, driver, member, cut and wait_ms")
+		return errors.New("a step has one of call, ask, await, net, driver, member, cut, wait_ms and renew")
 	}
 	if s.Gives != nil && s.Fails != nil {
 		return errors.New("a call gives or fails, not both")
