@@ -119,8 +119,9 @@ func (c *Client) lock(ctx context.Context, name string, o options) (*Lock, error
 		TTL          int64  `json:"ttl_ms,string"`
 	}
 	life := context.WithoutCancel(unscoped(ctx))
-	stopRenewals := c.renewPending(life, id, o.ttl)
-	err := c.grant(ctx, life, request{call: "locks:acquire", body: body}, o, &reply, withdraw)
+	acquire := request{call: "locks:acquire", body: body, route: new(route)}
+	stopRenewals := c.renewPending(life, id, o.ttl, acquire.route)
+	err := c.grant(ctx, life, acquire, o, &reply, withdraw)
 	sent := stopRenewals()
 	if errors.Is(err, ErrSessionExpired) {
 		return nil, fmt.Errorf("tenure: %w: the session ended before the lock was granted", ErrLost)
@@ -169,7 +170,7 @@ func (s *Session) lock(ctx context.Context, name string, o options) (*Lock, erro
 	owner := newOwner()
 	body := o.acquire(name, owner)
 	body["session"] = s.id
-	acquire := request{call: "locks:acquire", body: body}
+	acquire := request{call: "locks:acquire", body: body, route: &s.waits}
 	withdraw := func(ctx context.Context, r request) error { return s.withdrawLock(ctx, name, owner, r.id) }
 
 	var reply lockGranted
@@ -252,6 +253,8 @@ func (c *Client) grant(
 		r.maxWait = o.wait
 		r.tryTime = c.waitTry
 		r.isFirstContact = r.body["session_id"] != nil
+	} else {
+		r.route = nil // its tries are short
 	}
 	id, done := ids.begin()
 	r.id = &id

@@ -22,6 +22,7 @@ type Session struct {
 	lose      context.CancelCauseFunc
 	keeper    *time.Timer // starts the renewal loop, keepAlive
 	handler   leaseHolder // noJob, unless the session belongs to a single lock
+	waits     route
 
 	mu    sync.Mutex
 	lease lease
@@ -83,11 +84,13 @@ type sessionCreated struct {
 // renewPending renews a session while the call that creates it is open. Failures prove nothing,
 // because the session may not exist yet: that call decides. stop returns the time from which the
 // lease counts, which is now or the sending of the last successful renewal.
-func (c *Client) renewPending(ctx context.Context, id uint64, ttl time.Duration) (stop func() time.Duration) {
+func (c *Client) renewPending(
+	ctx context.Context, id uint64, ttl time.Duration, wait *route,
+) (stop func() time.Duration) {
 	pending := &workLease{handler: handlerOf(ctx), ttl: ttl, sent: bootTime()}
 	renew := func(timeout time.Duration) (time.Duration, error) {
 		body := Fields{"sessions": []Fields{{"id": id}}}
-		return ttl, c.once(ctx, timeout, c.renewals, "sessions:renew", body, nil)
+		return ttl, c.onceLeading(ctx, wait, timeout, c.renewals, "sessions:renew", body, nil)
 	}
 	stopRenewals := pending.keep(ctx, renew, func(error) {})
 
@@ -218,7 +221,7 @@ func (s *Session) renew() {
 			}
 		}
 		body := Fields{"sessions": []Fields{{"id": s.id, "token": s.token}}}
-		err := s.client.once(s.ctx, min(ttl/6, remaining), s.client.renewals, "sessions:renew", body, &reply)
+		err := s.callOnce(min(ttl/6, remaining), "sessions:renew", body, &reply)
 		if err == nil && len(reply.Renewals) == 1 && reply.Renewals[0].Error != nil {
 			err = reply.Renewals[0].Error
 		}
@@ -245,6 +248,11 @@ func (s *Session) renew() {
 	s.mu.Unlock()
 }
 
+// callOnce makes one try of a call of the renewal loop.
+func (s *Session) callOnce(timeout time.Duration, call string, body Fields, reply any) error {
+	return s.client.onceLeading(s.ctx, &s.waits, timeout, s.client.renewals, call, body, reply)
+}
+
 // ownedObject is something that a session owns, such as a lock.
 type ownedObject struct {
 	Kind, Name string
@@ -269,7 +277,7 @@ func (s *Session) checkLocks() {
 		}
 	}
 	body := Fields{"id": s.id, "owned": true}
-	err := s.client.once(s.ctx, ttl/6, s.client.renewals, "sessions:get", body, &reply)
+	err := s.callOnce(ttl/6, "sessions:get", body, &reply)
 	if err != nil || len(reply.Session.Owned) < reply.Session.OwnedCount {
 		return // no response, or the list of owned objects is incomplete
 	}

@@ -63,6 +63,8 @@ type request struct {
 	// A wait that creates its session is the caller's first contact. Until a member may have
 	// received it, it has the limits of a call that does not wait.
 	isFirstContact bool
+	// If set, the wait follows the renewals of its session from member to member.
+	route *route
 	// If set, a successful call stores the bootTime from which a lease that it grants must count.
 	leaseStart *time.Duration
 }
@@ -123,7 +125,9 @@ func (c *Client) send(ctx context.Context, r *retrier, text []byte, reply any) e
 
 		// Retries are sent alone, in case it was their batch that failed.
 		mayBatch := r.cause == nil && isQuick(r.call, r.body, len(text))
-		sent, err := c.try(ctx, limit, c.poolFor(r.request), mayBatch, c.endpoints[at], r.call, text, reply)
+		trying, endTry := r.route.beginTry(ctx, at, at+1)
+		sent, err := c.try(trying, limit, c.poolFor(r.request), mayBatch, c.endpoints[at], r.call, text, reply)
+		next, wasRerouted := endTry()
 		if err == nil {
 			c.current.Store(int64(at))
 			if r.leaseStart != nil {
@@ -136,11 +140,14 @@ func (c *Client) send(ctx context.Context, r *retrier, text []byte, reply any) e
 			return afterLostTries(r.request, r.wasSent, refused)
 		}
 
+		if wasRerouted && errors.Is(err, context.Canceled) {
+			err = fmt.Errorf("%s: %w", c.endpoints[at], errRerouted)
+		}
 		mustPause := r.tryFailed(bootTime(), sent, err)
 		if len(c.endpoints) == 1 && errors.Is(err, errOtherCluster) {
 			break // no other endpoint is left to try
 		}
-		at = (at + 1) % len(c.endpoints)
+		at = next % len(c.endpoints)
 		if mustPause {
 			sleep(ctx, r.limitPause(bootTime(), pause-rand.N(pause/4)))
 			pause = min(2*pause, pauseMax)
@@ -169,6 +176,14 @@ func (c *Client) poolFor(r request) *http.Transport {
 func (c *Client) once(
 	ctx context.Context, timeout time.Duration, pool *http.Transport, call string, body Fields, reply any,
 ) error {
+	return c.onceLeading(ctx, nil, timeout, pool, call, body, reply)
+}
+
+// onceLeading is like once, and leads the waits of a route to a member that responds.
+func (c *Client) onceLeading(
+	ctx context.Context, waits *route, timeout time.Duration, pool *http.Transport,
+	call string, body Fields, reply any,
+) error {
 	c, body, err := c.redirect(call, body)
 	if err != nil {
 		return err
@@ -177,11 +192,16 @@ func (c *Client) once(
 	if err != nil {
 		return err
 	}
+
 	at := c.current.Load()
 	_, err = c.try(ctx, timeout, pool, false, c.endpoints[at], call, text, reply)
-	if err != nil && finalRefusal(err) == nil {
-		c.current.CompareAndSwap(at, (at+1)%int64(len(c.endpoints)))
+	if err == nil || finalRefusal(err) != nil {
+		waits.confirm(int(at))
+		return err
 	}
+
+	c.current.CompareAndSwap(at, (at+1)%int64(len(c.endpoints)))
+	waits.leave(int(at), int(c.current.Load()))
 	return err
 }
 
