@@ -33,6 +33,9 @@ type Lock struct {
 	work              *begunWork // nil if it was taken outside of begun work
 	wasReleasedInTime atomic.Bool
 
+	lost     chan struct{} // closed when the lock is known to be lost, even by its release
+	lossOnce sync.Once
+
 	life context.Context // ends when the lock is lost or released
 	end  context.CancelCauseFunc
 	ctx  func() context.Context // ends with life, and with the context of the caller
@@ -104,12 +107,14 @@ func (c *Client) lock(ctx context.Context, name string, o options) (*Lock, error
 	body["session_metadata"] = processMetadata()
 
 	// Ending the session also cancels the wait, and releases the lock if it was granted.
-	withdraw := func(ctx context.Context, _ request) error {
-		err := c.Change(ctx, "sessions:end", Fields{"id": id}, nil)
-		if errors.Is(err, ErrSessionExpired) {
+	endSession := func() *cleanup { return c.startCleanup("sessions:end", Fields{"id": id}) }
+	withdraw := func(context.Context, request) error {
+		ending := endSession()
+		<-ending.done
+		if errors.Is(ending.err, ErrSessionExpired) {
 			return ErrNotFound
 		}
-		return err
+		return nil
 	}
 
 	// Wait for the lock, and renew the session in the meantime.
@@ -130,7 +135,7 @@ func (c *Client) lock(ctx context.Context, name string, o options) (*Lock, error
 		// A call that waits creates the session first, and may be refused later.
 		isRefused := errors.As(err, new(*RefusedError)) && !errors.Is(err, ErrUnknown)
 		if o.wait > 0 && isRefused {
-			cleanUpBriefly(func() { withdraw(life, request{}) })
+			endSession().await(cleanupWait)
 		}
 		return nil, withCallName("lock", err)
 	}
@@ -139,11 +144,12 @@ func (c *Client) lock(ctx context.Context, name string, o options) (*Lock, error
 	created := sessionCreated{ID: id, Token: reply.SessionToken, TTL: reply.TTL}
 	sent, err = c.renewIfLate(ctx, created, sent)
 	if err != nil {
-		cleanUpBriefly(func() { withdraw(life, request{}) })
+		endSession().await(cleanupWait)
 		return nil, err
 	}
 	s := c.keepSession(ctx, created, sent, handlerOf(ctx))
 	if lost := s.Check(); lost != nil {
+		s.endAtServer().await(cleanupWait)
 		return nil, lost
 	}
 	return s.hold(ctx, name, owner, reply.lockGranted, dedicatedSession), nil
@@ -163,6 +169,8 @@ func (s *Session) Lock(ctx context.Context, name string, options ...LockOption) 
 }
 
 func (s *Session) lock(ctx context.Context, name string, o options) (*Lock, error) {
+	endAcquire := s.beginAcquire()
+	defer endAcquire()
 	if err := s.Check(); err != nil {
 		return nil, err
 	}
@@ -210,6 +218,7 @@ type lockGranted struct {
 func (s *Session) hold(ctx context.Context, name, owner string, granted lockGranted, use sessionUse) *Lock {
 	l := &Lock{session: s, sessionUse: use, name: name, owner: owner, token: granted.Token, slots: granted.Slots}
 	l.handler = handlerOf(ctx)
+	l.lost = make(chan struct{})
 	l.life, l.end = context.WithCancelCause(s.ctx)
 
 	// This context costs a goroutine when it ends, so it is only created if it is used.
@@ -230,9 +239,26 @@ func (s *Session) hold(ctx context.Context, name, owner string, granted lockGran
 	l.handler.noteLock(l)
 
 	s.mu.Lock()
-	defer s.mu.Unlock()
 	s.locks = append(s.locks, l)
+	lost := s.lease.lost
+	s.mu.Unlock()
+	if lost != nil {
+		l.noteLoss(lost)
+	}
 	return l
+}
+
+// noteLoss ends the lock and logs its loss, unless the program has ended the session itself. A
+// second call waits for the first, so a program that exits after Release has logged the warning.
+func (l *Lock) noteLoss(cause error) {
+	if cause == errEnded {
+		return
+	}
+	l.lossOnce.Do(func() {
+		close(l.lost)
+		l.end(cause)
+		l.session.client.log.Warn("tenure: lost the lock", "lock", l.name, "token", l.token, "reason", cause)
+	})
 }
 
 // grant makes a call that may have to wait in a queue. The queue position belongs to the request
@@ -290,6 +316,9 @@ func (c *Client) grant(
 	return err
 }
 
+// cleanupWait is how long a failed call waits for its cleanup.
+const cleanupWait = 250 * time.Millisecond
+
 // cleanUpBriefly runs the cleanup after a failed call. It waits only briefly, because the caller
 // may be about to exit. A slow cleanup continues in the background.
 func cleanUpBriefly(clean func()) {
@@ -300,7 +329,7 @@ func cleanUpBriefly(clean func()) {
 	}()
 	select {
 	case <-done:
-	case <-time.After(250 * time.Millisecond):
+	case <-time.After(cleanupWait):
 	}
 }
 
@@ -352,7 +381,17 @@ func (l *Lock) wasLost() bool { return l.check() != nil && !l.wasReleasedInTime.
 
 // Release releases the lock, even after ctx has ended, and the next waiter gets it at once. If the
 // lock was lost, Release returns ErrLost. A second Release does nothing.
+//
+// Release a lost lock too, once its work has stopped. After an outage, the server may still keep it
+// for this process, and the next holder would have to wait for the TTL.
 func (l *Lock) Release(ctx context.Context) error {
+	releasing, cancel := l.session.client.releaseContext(ctx)
+	defer cancel()
+	return l.release(releasing)
+}
+
+// release waits for the server's response until ctx ends.
+func (l *Lock) release(ctx context.Context) error {
 	if l.work != nil {
 		l.work.locks.Delete(l)
 	}
@@ -368,8 +407,13 @@ func (l *Lock) Release(ctx context.Context) error {
 	l.wasReleasedInTime.Store(lost == nil)
 	l.end(fmt.Errorf("tenure: %w: %q was released", ErrLost, l.name))
 	if lost != nil {
+		l.noteLoss(lost)
 		if l.sessionUse == dedicatedSession {
-			s.End(ctx) // the session may still be alive although the lock was revoked
+			s.end(errEnded) // the session may still be alive although the lock was revoked
+			s.unregisterLocks()
+			s.endAtServer().await(s.client.releaseTimeout)
+		} else {
+			s.endIfUnused().await(s.client.releaseTimeout)
 		}
 		return lost
 	}
@@ -380,13 +424,19 @@ func (l *Lock) Release(ctx context.Context) error {
 
 	// A shared session lives on and would keep the lock, so retry in the background if necessary.
 	release := func(ctx context.Context) error { return s.release(ctx, l.name, l.owner, l.token) }
-	releasing, cancel := s.client.releaseContext(ctx)
-	defer cancel()
-	err := release(releasing)
+	err := release(ctx)
 	if isRetryable(err) {
 		go retryUntilResponse(s.ctx, func() error { return release(s.ctx) })
 	}
+	if provesLoss(err) {
+		l.noteLoss(err)
+	}
 	return withCallName("release", err)
+}
+
+// provesLoss reports whether the response to a release shows that the lock had been lost.
+func provesLoss(err error) bool {
+	return isAny(err, ErrFenced, ErrSessionExpired) && !errors.Is(err, ErrUnknown)
 }
 
 // forget removes a lock from the session's list, and reports whether it was there.
@@ -409,19 +459,23 @@ func (l *Lock) endSession(ctx context.Context) error {
 	s.keeper.Stop()
 	s.end(errEnded)
 
-	ctx, cancel := s.client.releaseContext(ctx)
-	defer cancel()
-	ending := Fields{"id": s.id, "token": s.token}
 	err := s.client.Change(unscoped(ctx), "txn:run", Fields{
 		"requires": []Fields{{"lock_held": l.required()}},
-		"then":     []Fields{{"session_end": ending}},
+		"then":     []Fields{{"session_end": s.reference()}},
 	}, nil)
-	if errors.Is(err, ErrFenced) {
-		// The lock was taken away, so the transaction has not ended the session.
-		s.client.Change(ctx, "sessions:end", ending, nil)
-		return fmt.Errorf("tenure: %w: %w", ErrLost, err)
+	if err == nil {
+		return nil
 	}
-	return withCallName("release", err)
+
+	// The transaction has not ended the session, or may not have.
+	ending := s.endAtServer()
+	if !provesLoss(err) {
+		return withCallName("release", err)
+	}
+	lost := fmt.Errorf("tenure: %w: %w", ErrLost, err)
+	l.noteLoss(lost)
+	ending.await(s.client.releaseTimeout)
+	return lost
 }
 
 // required returns the condition that makes a change depend on holding this lock.

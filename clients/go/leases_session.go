@@ -15,6 +15,9 @@ var errEnded = fmt.Errorf("tenure: %w: this process has ended the session", ErrL
 
 // Session proves that this process is alive. When it ends, its locks are freed and its keys are
 // deleted. It is renewed until End, even after the context that created it has ended.
+//
+// A server may keep a session that this process has lost, for example after an outage. The client
+// ends it once the program has released all its locks. If it has keys, only End does that.
 type Session struct {
 	client    *Client
 	id, token uint64
@@ -27,7 +30,12 @@ type Session struct {
 	mu    sync.Mutex
 	lease lease
 	due   time.Duration // time of the next renewal, as a bootTime value
-	locks []*Lock
+	locks []*Lock       // those that the program has not released, even if they are lost
+
+	openAcquires int
+	hasAcquired  bool // the server may know a lock or a wait of this session
+	hasKeys      bool
+	ending       *cleanup // ends the session at the server; nil until that has begun
 }
 
 // Session creates a session for several locks, or for keys that end with it. Lock and Leader create
@@ -52,6 +60,7 @@ func (c *Client) Session(ctx context.Context, options ...SessionOption) (*Sessio
 
 	sent, err = c.renewIfLate(ctx, reply, sent)
 	if err != nil {
+		c.startCleanup("sessions:end", Fields{"id": reply.ID, "token": reply.Token})
 		return nil, err
 	}
 	s := c.keepSession(ctx, reply, sent, noJob{})
@@ -132,34 +141,94 @@ func (s *Session) check() error {
 	if s.handler.abandoned() {
 		s.end(errAbandoned)
 	}
+
 	s.mu.Lock()
-	defer s.mu.Unlock()
 	err := s.lease.check(bootTime())
+	s.mu.Unlock()
 	if err != nil {
-		s.lose(err)
+		s.end(err)
 	}
 	return err
 }
 
+// noteKey is like Check, and records that a key will end with the session.
+func (s *Session) noteKey() error {
+	if err := s.Check(); err != nil {
+		return err
+	}
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.hasKeys = true
+	return nil
+}
+
 // End ends the session and frees what it holds, even after ctx has ended. If no server can be
-// reached, the session ends with its TTL. If it was lost before, End returns ErrLost.
+// reached, the client keeps trying in the background. If the session was lost before, End returns
+// ErrLost.
 func (s *Session) End(ctx context.Context) error {
 	lost := s.check()
 	s.keeper.Stop()
 	s.end(errEnded)
 	s.unregisterLocks()
 	if lost != nil {
+		s.endAtServer().await(s.client.releaseTimeout)
 		return lost
 	}
 
 	ctx, cancel := s.client.releaseContext(ctx)
 	defer cancel()
-	body := Fields{"id": s.id, "token": s.token}
-	err := s.client.Change(ctx, "sessions:end", body, nil)
+	err := s.client.Change(ctx, "sessions:end", s.reference(), nil)
 	if errors.Is(err, ErrSessionExpired) {
 		return fmt.Errorf("tenure: %w: the session had ended before", ErrLost)
 	}
+	if isTemporary(err) {
+		s.endAtServer()
+	}
 	return err
+}
+
+func (s *Session) reference() Fields { return Fields{"id": s.id, "token": s.token} }
+
+// endAtServer ends the session in the background. Unlike a release, that keeps a lock's delay.
+func (s *Session) endAtServer() *cleanup {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.ending == nil {
+		s.ending = s.client.startCleanup("sessions:end", s.reference())
+	}
+	return s.ending
+}
+
+// endIfUnused ends a lost session at the server if the program holds nothing under it, and
+// otherwise returns nil. Until then, the old work may still be running.
+func (s *Session) endIfUnused() *cleanup {
+	s.mu.Lock()
+	isLost := s.lease.lost != nil && s.lease.lost != errEnded
+	isInUse := len(s.locks) > 0 || s.openAcquires > 0 || s.hasKeys
+	mayBlockOthers := s.hasAcquired
+	s.mu.Unlock()
+
+	if !isLost || isInUse || !mayBlockOthers {
+		return nil
+	}
+	return s.endAtServer()
+}
+
+// beginAcquire counts the session as used until end is called, so that it is not ended between a
+// grant and the creation of its Lock.
+func (s *Session) beginAcquire() (end func()) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.openAcquires++
+	s.hasAcquired = true
+
+	return func() {
+		s.mu.Lock()
+		s.openAcquires--
+		s.mu.Unlock()
+		s.endIfUnused()
+	}
 }
 
 // unregisterLocks lets the handlers that have taken this session's locks wait again.
@@ -171,13 +240,25 @@ func (s *Session) unregisterLocks() {
 	}
 }
 
+// end ends the session in this process. The first cause stays.
 func (s *Session) end(cause error) {
 	s.mu.Lock()
-	defer s.mu.Unlock()
+	if s.ctx.Err() != nil {
+		s.mu.Unlock()
+		return
+	}
 	if s.lease.lost == nil {
 		s.lease.lost = cause
 	}
-	s.lose(s.lease.lost)
+	cause = s.lease.lost
+	s.lose(cause)
+	locks := slices.Clone(s.locks)
+	s.mu.Unlock()
+
+	for _, lock := range locks {
+		lock.noteLoss(cause)
+	}
+	s.endIfUnused()
 }
 
 // keepAlive renews the session until it is lost.
@@ -220,7 +301,7 @@ func (s *Session) renew() {
 				Error *RefusedError
 			}
 		}
-		body := Fields{"sessions": []Fields{{"id": s.id, "token": s.token}}}
+		body := Fields{"sessions": []Fields{s.reference()}}
 		err := s.callOnce(min(ttl/6, remaining), "sessions:renew", body, &reply)
 		if err == nil && len(reply.Renewals) == 1 && reply.Renewals[0].Error != nil {
 			err = reply.Renewals[0].Error
@@ -283,8 +364,15 @@ func (s *Session) checkLocks() {
 	}
 
 	for _, lock := range locks {
-		if !slices.Contains(reply.Session.Owned, ownedObject{Kind: "LOCK", Name: lock.name, Token: lock.token}) {
-			lock.end(fmt.Errorf("tenure: %w: %q was taken away from its holder", ErrLost, lock.name))
+		isOwned := slices.Contains(reply.Session.Owned, ownedObject{Kind: "LOCK", Name: lock.name, Token: lock.token})
+		if !isOwned && s.holds(lock) { // the program may have released it during the call
+			lock.noteLoss(fmt.Errorf("tenure: %w: %q was taken away from its holder", ErrLost, lock.name))
 		}
 	}
+}
+
+func (s *Session) holds(lock *Lock) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.Contains(s.locks, lock)
 }

@@ -2,6 +2,12 @@ package tenure
 
 import (
 	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"strings"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 )
@@ -55,4 +61,193 @@ func TestAWaitFollowsTheRenewalsOfItsSessionAndKeepsItsPosition(t *testing.T) {
 			awaitWaiters(t, direct, name, 1)
 		})
 	}
+}
+
+// logBook collects the messages of a client.
+type logBook struct {
+	mu   sync.Mutex
+	text strings.Builder
+}
+
+func recordLog(client *Client) *logBook {
+	book := new(logBook)
+	client.log = slog.New(slog.NewTextHandler(book, nil))
+	return book
+}
+
+func (b *logBook) Write(line []byte) (int, error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.text.Write(line)
+}
+
+func (b *logBook) count(text string) int {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return strings.Count(b.text.String(), text)
+}
+
+func (b *logBook) wants(t *testing.T, text string, count int) {
+	t.Helper()
+	if b.count(text) != count {
+		b.mu.Lock()
+		defer b.mu.Unlock()
+		t.Fatalf("wanted %q %d times in:\n%s", text, count, &b.text)
+	}
+}
+
+// connectThroughOutage returns a client whose calls find no quorum while isDown is set.
+func connectThroughOutage(t *testing.T) (client *Client, isDown *atomic.Bool) {
+	isDown = new(atomic.Bool)
+	client = connect(t, startRefusingProxy(t, func(string, string) Code {
+		if isDown.Load() {
+			return ErrNoQuorum
+		}
+		return ""
+	}))
+	client.timeout, client.releaseTimeout = 5*time.Second, releaseTimeout
+	return client, isDown
+}
+
+// loseByClock makes a session's deadline pass in this process, while the server keeps the session.
+func loseByClock(s *Session) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.lease.sent -= 2 * s.lease.ttl
+}
+
+func sessionExists(t *testing.T, s *Session) bool {
+	t.Helper()
+	err := connect(t).Read(t.Context(), "sessions:get", Fields{"id": s.id}, nil)
+	if !errors.Is(err, ErrNotFound) {
+		check(t, err)
+	}
+	return err == nil
+}
+
+func TestALostSessionEndsWithTheReleaseOfItsLastLock(t *testing.T) {
+	t.Parallel()
+	ctx, client := t.Context(), connect(t)
+	log := recordLog(client)
+	session, err := client.Session(ctx, TTL(time.Hour))
+	check(t, err)
+	first, err := session.Lock(ctx, unique())
+	check(t, err)
+	last, err := session.Lock(ctx, unique())
+	check(t, err)
+
+	loseByClock(session)
+	wants(t, first.Release(ctx), ErrLost)
+	if !sessionExists(t, session) {
+		t.Fatal("the session has ended while the program held a lock")
+	}
+	wants(t, last.Release(ctx), ErrLost)
+
+	if sessionExists(t, session) {
+		t.Fatal("the session has outlived its last lock")
+	}
+	log.wants(t, "lost the lock", 2)
+	log.wants(t, fmt.Sprintf("lock=%s token=%d reason=", last.Name(), last.Token()), 1)
+}
+
+func TestALostSessionWithKeysEndsOnlyWithEnd(t *testing.T) {
+	t.Parallel()
+	ctx, client := t.Context(), connect(t)
+	session, err := client.Session(ctx, TTL(time.Hour))
+	check(t, err)
+	lock, err := session.Lock(ctx, unique())
+	check(t, err)
+	_, err = client.Put(ctx, unique(), "here", EndsWith(session))
+	check(t, err)
+
+	loseByClock(session)
+	wants(t, lock.Release(ctx), ErrLost)
+	if !sessionExists(t, session) {
+		t.Fatal("the session has ended while it had a key")
+	}
+	wants(t, session.End(ctx), ErrLost)
+
+	if sessionExists(t, session) {
+		t.Fatal("End has not ended the session")
+	}
+}
+
+func TestASessionThatIsLostWhileItOnlyWaitsLeavesTheQueue(t *testing.T) {
+	t.Parallel()
+	ctx, client, name := t.Context(), connect(t), unique()
+	_, err := client.Lock(ctx, name, TTL(time.Hour))
+	check(t, err)
+	session, err := client.Session(ctx, TTL(time.Hour))
+	check(t, err)
+	go session.Lock(ctx, name, Forever)
+	awaitWaiters(t, client, name, 1)
+
+	loseByClock(session)
+
+	awaitWaiters(t, client, name, 0)
+}
+
+func TestALockThatIsReleasedInAnOutageIsFreedAfterIt(t *testing.T) {
+	t.Parallel()
+	for _, isLost := range []bool{true, false} {
+		t.Run(fmt.Sprint("lost=", isLost), func(t *testing.T) {
+			t.Parallel()
+			client, isDown := connectThroughOutage(t)
+			lock, err := client.Lock(t.Context(), unique(), TTL(time.Hour))
+			check(t, err)
+
+			isDown.Store(true)
+			if isLost {
+				loseByClock(lock.session)
+			}
+			if err := lock.Release(t.Context()); err == nil {
+				t.Fatal("the release has reached a server")
+			}
+			isDown.Store(false)
+
+			eventually(t, "the session has ended", func() bool { return !sessionExists(t, lock.session) })
+		})
+	}
+}
+
+func TestCloseEndsTheRetriesOfASessionsEnd(t *testing.T) {
+	t.Parallel()
+	client, isDown := connectThroughOutage(t)
+	lock, err := client.Lock(t.Context(), unique(), TTL(time.Hour))
+	check(t, err)
+	isDown.Store(true)
+	loseByClock(lock.session)
+	wants(t, lock.Release(t.Context()), ErrLost)
+
+	client.Close()
+
+	<-lock.session.endAtServer().done
+}
+
+func TestOnlyALossIsLogged(t *testing.T) {
+	t.Parallel()
+	ctx, client := t.Context(), connect(t)
+	log := recordLog(client)
+	session, err := client.Session(ctx, TTL(time.Hour))
+	check(t, err)
+	var locks []*Lock
+	for _, take := range []func(context.Context, string, ...LockOption) (*Lock, error){
+		client.Lock, session.Lock, client.Lock, session.Lock, session.Lock,
+	} {
+		lock, err := take(ctx, unique())
+		check(t, err)
+		locks = append(locks, lock)
+	}
+
+	forceRelease(t, client, locks[0])
+	forceRelease(t, client, locks[1])
+	for _, lock := range locks[:4] {
+		lock.Release(ctx)
+	}
+	check(t, session.End(ctx))
+	locks[4].Release(ctx)
+
+	log.wants(t, "lost the lock", 2)
+	log.wants(t, "lock="+locks[0].Name(), 1)
+	log.wants(t, "lock="+locks[1].Name(), 1)
 }

@@ -140,6 +140,6 @@ func expect(field string, number uint64) PutOption {
 func EndsWith(session *Session) PutOption {
 	return func(body Fields) error {
 		body["session"] = session.id
-		return session.Check()
+		return session.noteKey()
 	}
 }

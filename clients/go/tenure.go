@@ -25,6 +25,7 @@ package tenure
 // together.
 
 import (
+	"context"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/base64"
@@ -98,6 +99,7 @@ func New(options Options) (*Client, error) {
 		waits:     transport(resolver, config, 0), // unlimited: the caller's goroutines bound the number of waits
 		renewals:  transport(resolver, config, 0),
 		backlog:   backlog{senders: make(chan struct{}, backlogSenders)},
+		cleanups:  cleanups{senders: make(chan struct{}, backlogSenders)},
 		changeIDs: idAllocator{max: openMax},
 		waitIDs:   idAllocator{max: waitsMax},
 		waitTry:   10 * time.Second,
@@ -106,7 +108,8 @@ func New(options Options) (*Client, error) {
 		givenNamespace:     given.Namespace,
 		hasExplicitTimeout: given.Timeout != 0,
 	}
-	resolver.onMove = c.Close
+	c.life, c.endLife = context.WithCancel(context.Background())
+	resolver.onMove = c.closeIdle
 	for _, text := range options.Endpoints {
 		if strings.TrimSpace(text) == "" {
 			continue

@@ -41,14 +41,25 @@ type Client struct {
 	calls, records, waits, renewals *http.Transport
 	batchers                        map[batchLane]*batcher
 
+	life    context.Context // ends with Close
+	endLife context.CancelFunc
+
 	backlog            backlog
+	cleanups           cleanups
 	changeIDs, waitIDs idAllocator
 	waitTry            time.Duration // timeout of one try of a call that waits in a queue
 	releaseTimeout     time.Duration // equal to the constant releaseTimeout, except in tests
 }
 
-// Close closes idle connections. It does not end sessions or release locks.
+// Close closes idle connections. It does not release locks, or end sessions that the program still
+// uses. If an outage has kept the client from ending a session, Close tries that for a last moment.
 func (c *Client) Close() {
+	c.endLife()
+	c.cleanups.await(releaseTimeout)
+	c.closeIdle()
+}
+
+func (c *Client) closeIdle() {
 	for _, transport := range []*http.Transport{c.calls, c.records, c.waits, c.renewals} {
 		transport.CloseIdleConnections()
 	}
