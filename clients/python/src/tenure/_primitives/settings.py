@@ -5,6 +5,9 @@ that keeps the last known value, or else it is the default. If the settings are 
 refuses a new value, the previous value stays. The file is replaced atomically, and has a checksum.
 
 During an outage the value may be old: see `stale`.
+
+The background thread waits for changes. It also renews leases, so it leaves `parse`, the file and
+`on_change` to other threads.
 """
 
 from __future__ import annotations
@@ -24,9 +27,9 @@ from typing import Any, Callable, Generic, Optional, Tuple, TypeVar, Union, cast
 from .._transport.core import Core, Json, read_payload
 from .._transport.dns import LOOKUP_WAIT_MAX, wait_for_any
 from .._transport.errors import NotFoundError, TenureError
-from .._transport.flows import Flow, HasCore, Pause
+from .._transport.flows import Do, Flow, HasCore, Pause
 from .._transport.retries import PAUSE_MAX, PAUSE_MIN
-from .._transport.threads import in_this_hub
+from .._transport.threads import Notifier, in_thread
 
 log = logging.getLogger("tenure")
 
@@ -57,6 +60,7 @@ class Settings(Generic[T]):
         """The value may be old: no server can be reached, or the settings were deleted."""
         self._core, self._default, self._parse = core, default, parse
         self._file = file
+        self._has_callback = on_change is not None
         self._on_change = functools.partial(_call_on_change, key, on_change)
         self._notify: Callable[[T], None] = self._on_change
         core.followers.add(self)
@@ -66,7 +70,8 @@ class Settings(Generic[T]):
 
     def follow(self) -> None:
         """Follows the changes in the background of this process."""
-        self._notify = in_this_hub(self._on_change)
+        if self._has_callback:
+            self._notify = Notifier(self._on_change).notify
         self._core.background.spawn(_follow(weakref.ref(self), self._core))
 
     def _apply(self, version: int, content: bytes, revision: Optional[int] = None) -> bool:
@@ -123,14 +128,15 @@ def settings(
     parse: converts the text to the value. By default, the text is JSON, or if `default` is a `str`,
     it is used unchanged.
     file: keeps the last known value, so that the program can start during an outage.
-    on_change: called in the background with each new value.
+    on_change: called in the background with each new value, in order. If it is slow, it skips to
+    the newest value.
     """
     if parse is None:
         parse = cast("Callable[[str], T]", str if isinstance(default, str) else json.loads)
     found = Settings(on._core, key, default, parse, file, on_change)
     yield from wait_for_any(on._core.hosts, LOOKUP_WAIT_MAX)
     try:
-        yield from _refresh(found, START_TIMEOUT)
+        found._apply(*(yield from _read(found, START_TIMEOUT)))
     except TenureError as error:
         version, content = _load(file, key)
         is_kept = version > 0 and found._apply(version, content)
@@ -145,8 +151,9 @@ def settings(
     return found
 
 
-def _refresh(settings: Settings[Any], timeout: Optional[float] = None) -> Flow[None]:
-    """Reads the settings for this machine. Raises `NotFoundError` if they do not exist."""
+def _read(settings: Settings[Any], timeout: Optional[float] = None) -> Flow[Tuple[int, bytes, int]]:
+    """Returns the version, content and revision for this machine. Raises `NotFoundError` if the
+    settings do not exist."""
     body = {"key": settings.key, "instance": socket.gethostname()}
     try:
         response = yield from settings._core.read("/v1/configs:get", body, timeout)
@@ -155,8 +162,15 @@ def _refresh(settings: Settings[Any], timeout: Optional[float] = None) -> Flow[N
         raise
     given = response["version"]
     settings.stale = False
-    content = read_payload(given, "content")
-    settings._apply(int(given["version"]), content, int(given["revision"]))
+    return int(given["version"]), read_payload(given, "content"), int(given["revision"])
+
+
+def _refresh(settings: Settings[Any]) -> Flow[None]:
+    """Applies the newest version. Only this flow waits for a slow `parse`."""
+    version, content, revision = yield from _read(settings)
+    if version != settings.version:
+        apply = functools.partial(settings._apply, version, content, revision)
+        yield Do(lambda: in_thread(apply))
 
 
 def _follow(reference: weakref.ref[Settings[Any]], core: Core) -> Flow[None]:

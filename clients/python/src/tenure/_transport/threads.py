@@ -8,13 +8,16 @@ parent. A program may patch at any time, so each function here checks when it is
 from __future__ import annotations
 
 import _thread
+import asyncio
+import contextlib
+import functools
 import os
 import queue
 import select
 import selectors
 import sys
 import threading
-from typing import Any, Callable, Dict, List, Optional, Tuple, TypeVar
+from typing import Any, Callable, Dict, Generic, List, Optional, Tuple, TypeVar
 
 from .errors import InvalidError
 
@@ -67,8 +70,9 @@ class Signal:
     def set(self) -> None:
         self._lock.release()
 
-    def wait(self, timeout: float) -> None:
-        self._lock.acquire(timeout=timeout)
+    def wait(self, timeout: float) -> bool:
+        """Returns true once: for the first wait that finds the signal set."""
+        return bool(self._lock.acquire(timeout=timeout))
 
 
 # The inboxes of the native threads that have no work, by process id.
@@ -114,24 +118,66 @@ def _serve(work: Callable[[], None], ended: Signal) -> None:
     ended.set()
 
 
-def in_this_hub(callback: Callable[[T], None]) -> Callable[[T], None]:
-    """Under gevent, makes calls from any thread run in greenlets of the current thread, one at a
-    time. The program's sockets and queues work only there."""
-    gevent, previous = _gevent(), None
-    if gevent is None:
-        return callback
-    loop = gevent.get_hub().loop
+def in_thread(work: Callable[[], object]) -> asyncio.Future[None]:
+    """Runs `work` in a native daemon thread, for an event loop that must not block. An executor
+    would use greenlets under gevent, and delay the exit of the program."""
+    loop = asyncio.get_running_loop()
+    ended: asyncio.Future[None] = loop.create_future()
 
-    def run(before: Any, value: T) -> None:
-        if before is not None:
-            before.join()
-        callback(value)
+    def resolve() -> None:
+        if not ended.done():
+            ended.set_result(None)
 
-    def spawn(value: T) -> None:
-        nonlocal previous
-        previous = gevent.spawn(run, previous, value)
+    def run() -> None:
+        try:
+            work()
+        finally:
+            with contextlib.suppress(RuntimeError):  # The loop may have been closed.
+                loop.call_soon_threadsafe(resolve)
 
-    return lambda value: loop.run_callback_threadsafe(spawn, value)
+    start(run)
+    return ended
+
+
+class Notifier(Generic[T]):
+    """Passes values to a callback of the user, in order and one at a time, without waiting for it.
+    A slow callback skips to the newest value.
+
+    The callback runs in a native thread. Under gevent, it runs in a greenlet of the thread that
+    created the notifier, because the program's sockets and queues work only there."""
+
+    def __init__(self, callback: Callable[[T], None]) -> None:
+        self._callback = callback
+        self._mutex = mutex()
+        self._pending: List[T] = []
+        self._is_running = False
+
+        self._start: Callable[[Callable[[], None]], object] = start
+        if gevent := _gevent():
+            loop = gevent.get_hub().loop
+            self._start = functools.partial(loop.run_callback_threadsafe, gevent.spawn)
+
+    def notify(self, value: T) -> None:
+        with self._mutex:
+            self._pending = [value]
+            if not self._is_running:
+                self._start(self._run)
+                self._is_running = True
+
+    def _run(self) -> None:
+        while True:
+            with self._mutex:
+                if not self._pending:
+                    self._is_running = False
+                    return
+                value = self._pending.pop()
+
+            try:
+                self._callback(value)
+            except BaseException:
+                # Pass it on, because gevent turns a greenlet's `sys.exit` into the program's.
+                self._start(self._run)
+                raise
 
 
 def selector() -> selectors.BaseSelector:
