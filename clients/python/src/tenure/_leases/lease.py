@@ -29,7 +29,7 @@ from .._transport.errors import (
     TenureError,
 )
 from .._transport.flows import Flow, Pause
-from .._transport.retries import PAUSE_MAX, PAUSE_MIN
+from .._transport.retries import PAUSE_MAX, PAUSE_MIN, Route
 from .._transport.threads import mutex
 
 MARGIN_MIN = 0.2
@@ -62,6 +62,7 @@ class Lease:
         """Locks of the session that a waiter with a higher priority wants."""
         self.on_end: Optional[Callable[[Renewable], object]] = None
         """Called by `end`. It must take no mutex, because the garbage collector can end a lease."""
+        self.route = Route()
         self._pid = os.getpid()
         self._mutex = mutex()
 
@@ -177,7 +178,7 @@ def keep_renewed(
         sent = now()
         timeout = max(lease.ttl / 6, 0.1)
         try:
-            response = yield from core.read(path, body, timeout, one_try=timeout)
+            response = yield from core.renew(path, body, timeout, lease.route)
         except (SessionExpiredError, NotFoundError, FencedError) as error:
             if isinstance(lease, PendingLease):
                 # The session may not exist yet. The call that creates it decides.

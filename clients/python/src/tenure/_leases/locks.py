@@ -326,7 +326,7 @@ def _wait(lock: LockBase, session: SessionBase, owner: Json) -> Flow[Json]:
 
     try:
         response = yield from core.wait(
-            "/v1/locks:acquire", body, request, lock._wait, session._lease
+            "/v1/locks:acquire", body, request, lock._wait, session._lease, session._lease.route
         )
         # This process may have been frozen until after the end of its lease.
         session.check()

@@ -151,7 +151,7 @@ def start_with_lock(
                 core, pending, _RENEW, renewal, functools.partial(_renewed, pending)
             )
             core.background.renew(pending, renewals)
-        grant = yield from core.wait("/v1/locks:acquire", body, request, wait)
+        grant = yield from core.wait("/v1/locks:acquire", body, request, wait, route=pending.route)
     except SessionExpiredError as error:
         raise LostError(f"{label} is lost: it ended before the lock was granted") from error
     except BaseException as error:

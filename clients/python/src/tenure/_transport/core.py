@@ -59,10 +59,10 @@ from .errors import (
     UnknownError,
     is_temporary,
 )
-from .flows import Action, ApiRequest, ApiResponse, Do, Flow, NoResponse, Pause
+from .flows import OBSOLETE, Action, ApiRequest, ApiResponse, Do, Flow, NoResponse, Pause
 from .http import AsyncHttp, Http, host_of
 from .request_ids import CHANGES_SPAN, WAITS_SPAN, IdAllocator, Request
-from .retries import PAUSE_MAX, PAUSE_MIN, RESEND_MAX, THIS_CALL, Retries
+from .retries import PAUSE_MAX, PAUSE_MIN, RESEND_MAX, THIS_CALL, Retries, Route
 
 log = logging.getLogger("tenure")
 
@@ -323,6 +323,11 @@ class Core:
         retries = Retries(self, timeout, one_try, changes=False, tries_max=tries_max)
         return self._call(path, body, retries)
 
+    def renew(self, path: str, body: Json, timeout: float, route: Route) -> Flow[Json]:
+        """Makes one of the regular renewals of a lease. `route` learns which members it leaves."""
+        retries = Retries(self, timeout, timeout, changes=False)
+        return self._call(path, body, retries, leads=route)
+
     def renew_now(self, path: str, body: Json) -> Flow[Tuple[Json, float]]:
         """Renews a lease once. Returns the response, and the time from which the lease counts."""
         retries = Retries(self, changes=False)
@@ -362,15 +367,24 @@ class Core:
         request: Request,
         wait: float,
         lease: Optional[Renewable] = None,
+        route: Optional[Route] = None,
     ) -> Flow[Json]:
         """Makes a change that may have to wait for other clients, for up to `wait` seconds and only
-        while `lease` lasts. If no response comes, the caller must undo it, using the request id."""
+        while `lease` lasts. If no response comes, the caller must undo it, using the request id.
+        The wait is resent when `route` leaves its member."""
         body = {**body, "request": request.meta}
         retries = Retries(self, changes=True, wait=wait, creates_session="session_id" in body)
-        return self._call(path, body, retries, lease)
+        return self._call(path, body, retries, lease, follows=route if wait else None)
 
     def _call(
-        self, path: str, body: Json, retries: Retries, lease: Optional[Renewable] = None
+        self,
+        path: str,
+        body: Json,
+        retries: Retries,
+        lease: Optional[Renewable] = None,
+        *,
+        leads: Optional[Route] = None,
+        follows: Optional[Route] = None,
     ) -> Flow[Json]:
         """Tries one member after another, until one gives a result or a final refusal, or `retries`
         gives up. Raises `LostError` if `lease` is lost before a try."""
@@ -387,6 +401,10 @@ class Core:
                 reply = yield from self._choose(remaining / 2)
 
             member = self.member
+            has_left = None if follows is None else follows.departure_check(member)
+            if leads is not None:
+                leads.use(member)
+
             if reply is None and member in self._foreign:
                 probe_timeout = min(remaining / 2, retries.try_timeout())
                 reason = yield from self._recheck(member, probe_timeout)
@@ -404,7 +422,12 @@ class Core:
                     break
                 retries.begin_try(path)
                 may_batch = not retries.count and may_join(path, body)
-                reply = yield ApiRequest(self.members[member] + path, content, timeout, may_batch)
+                options = (timeout, may_batch, has_left)
+                reply = yield ApiRequest(self.members[member] + path, content, *options)
+
+            if reply is OBSOLETE:
+                retries.record(OBSOLETE)
+                continue
 
             if isinstance(reply, ApiResponse):
                 reply = self._interpret(reply, member, path, retries)
@@ -415,6 +438,8 @@ class Core:
             retries.record(reply)
             host_of(self.members[member]).refresh(RETRY_AFTER)
             self.avoid(member)
+            if leads is not None:
+                leads.leave(member)
             if cluster := self._foreign.get(member):
                 split_reason = self._split_reason(member, cluster)
             if retries.count == retries.tries_max or (split_reason and len(self.members) == 1):

@@ -46,6 +46,8 @@ class ApiRequest:
     timeout: float
     may_join: bool = False
     """Whether the call may be sent in a batch with other calls."""
+    is_obsolete: Optional[Callable[[], bool]] = None
+    """Polled while the member is silent. Once it is true, the try ends with `OBSOLETE`."""
 
 
 @dataclass
@@ -83,6 +85,8 @@ class NoResponse:
     is_outage: bool = True
     """False if waiting will not help, as with an untrusted certificate."""
 
+
+OBSOLETE = NoResponse("the member did not respond", sent=True)
 
 Reply = Union[ApiResponse, NoResponse]
 Action = Union[ApiRequest, Pause, Do]

@@ -37,9 +37,9 @@ from typing import (
 )
 from urllib.parse import quote, urlsplit
 
-from .clock import now
+from .clock import monotonic, now
 from .dns import REFRESH_AFTER, RETRY_AFTER, Host, address_of, host_named
-from .flows import ApiRequest, NoResponse, Reply
+from .flows import OBSOLETE, ApiRequest, NoResponse, Reply
 from .http_messages import BadRequest, BadResponse, ResponseParser, encode_request
 
 T = TypeVar("T")
@@ -50,6 +50,8 @@ IDLE_SECONDS = 5.0
 # The limit on idle connections per member. Connections in use need no limit: each caller has at
 # most one.
 IDLE_MAX = 64
+# How often a waiting request checks whether it is obsolete.
+OBSOLETE_POLL = 0.1
 
 
 class Origin(NamedTuple):
@@ -196,8 +198,12 @@ class Http(Pool[socket.socket]):
             is_written = _write(connection, data)
 
             parser = ResponseParser()
-            while (response := parser.feed(connection.recv(65536))) is None:
-                pass
+            response = None
+            while response is None:
+                received = _receive(connection, request)
+                if received is None:
+                    return OBSOLETE
+                response = parser.feed(received)
             is_reusable = is_written and parser.keeps_alive
             return response
         except OSError as error:
@@ -255,6 +261,24 @@ def _write(connection: socket.socket, request: bytes) -> bool:
     return True
 
 
+def _receive(connection: socket.socket, request: ApiRequest) -> Optional[bytes]:
+    """Returns the next bytes, or `None` if the request has become obsolete. This polls, because
+    under gevent, another thread cannot safely interrupt a read."""
+    if request.is_obsolete is None:
+        return connection.recv(65536)
+
+    deadline = monotonic() + request.timeout
+    connection.settimeout(min(request.timeout, OBSOLETE_POLL))
+    while True:
+        try:
+            return connection.recv(65536)
+        except socket.timeout:
+            if monotonic() >= deadline:
+                raise
+        if request.is_obsolete():
+            return None
+
+
 class Connection(asyncio.Protocol):
     """A connection of an event loop."""
 
@@ -287,6 +311,10 @@ class Connection(asyncio.Protocol):
         transport.write(data)
         self._timer = loop.call_later(request.timeout, check, progress())
         try:
+            while request.is_obsolete is not None and not self._reply.done():
+                await asyncio.wait([self._reply], timeout=OBSOLETE_POLL)
+                if request.is_obsolete():
+                    self._end(OBSOLETE)
             return await self._reply
         finally:
             self._timer.cancel()
@@ -345,7 +373,7 @@ class AsyncHttp(Pool[Connection]):
     async def send_on(self, connection: Connection, request: ApiRequest) -> Reply:
         try:
             reply = await connection.exchange(request, self._headers)
-            if isinstance(reply, NoResponse):
+            if isinstance(reply, NoResponse) and reply is not OBSOLETE:
                 retire_connections(request.url)
             return reply
         finally:

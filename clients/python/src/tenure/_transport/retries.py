@@ -24,7 +24,7 @@ log = logging.getLogger("tenure")
 PAUSE_MIN = 0.02
 PAUSE_MAX = 0.5
 # A long wait is resent with the same request id after this many seconds, and keeps its position in
-# the queue. This bounds the delay that a dead connection can cause.
+# the queue. This bounds the delay that a dead connection can cause if no `Route` reveals it.
 WAIT_TRY = 30.0
 # Half of the time for which the server remembers the response to a request id.
 RESEND_MAX = 300.0
@@ -33,6 +33,31 @@ THIS_CALL = "this call"
 
 # The service can refuse a retry with these codes without knowing whether an earlier try succeeded.
 _INCONCLUSIVE = ("SESSION_EXPIRED", "RATE_LIMITED", "QUOTA", "STORE_UNAVAILABLE")
+
+
+class Route:
+    """Makes the waits of a session follow its renewals. A wait cannot tell a silent member from a
+    lock that is still held, but a renewal can."""
+
+    def __init__(self) -> None:
+        self._departures: Dict[int, int] = {}
+        """How often the renewals have left or bypassed each member that a wait has used."""
+
+    def use(self, member: int) -> None:
+        """A renewal goes to `member`. Another call may have moved the client there, and then no
+        renewal would notice that the previous member is silent."""
+        for other in self._departures.copy():
+            if other != member:
+                self.leave(other)
+
+    def leave(self, member: int) -> None:
+        if member in self._departures:
+            self._departures[member] += 1
+
+    def departure_check(self, member: int) -> Callable[[], bool]:
+        """Returns a function that detects whether the renewals leave `member` from now on."""
+        before = self._departures.setdefault(member, 0)
+        return lambda: self._departures[member] != before
 
 
 class Retries:
