@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import socket
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Iterator
+from typing import Any, Iterator, List
 
 import pytest
 import tenure
-from conftest import Network, Server
+from conftest import Network, Programs, Server
 from patience import LONG, SOON, skip, until
 from tenure._transport.flows import ApiRequest, NoResponse
+from test_locks import force_release, has_ended, has_waiter
 
 
 @pytest.fixture
@@ -60,3 +61,114 @@ def test_a_wait_follows_the_renewals_of_its_session(
 
 def cluster_of(client: tenure.Client) -> str:
     return str(client.read("locks:get", {"name": "-"})["header"]["cluster_id"])
+
+
+def lose(session: Any) -> None:
+    """Lets the lease run out on the client's clock. The session stays alive at the server."""
+    skip(session.ttl)
+    assert session.lost
+
+
+def losses(caplog: pytest.LogCaptureFixture, name: str) -> List[str]:
+    return [text for text in caplog.messages if f"lost the lock `{name}`" in text]
+
+
+def is_ending(client: tenure.Client, session: int) -> bool:
+    """Whether the session has ended, once the client has made all its calls in the background."""
+    until(lambda: not client._core.background._unfinished, "the background calls")
+    return has_ended(client, session)
+
+
+def test_the_release_of_a_lost_lock_ends_its_session_after_the_outage(
+    client: tenure.Client, name: str, network: Network
+) -> None:
+    held = client.lock(name, ttl=LONG).acquire()
+    network.intercept = lambda request: NoResponse("connection refused", sent=False)
+    lose(held._session)
+
+    with pytest.raises(tenure.LostError):
+        held.release()
+    until(lambda: network.calls("sessions:end"), "the first try")
+    network.intercept = lambda request: None
+
+    assert is_ending(client, held.session)
+    assert not network.calls("locks:release", "txn:run")
+
+
+@pytest.mark.parametrize("has_key", [False, True])
+def test_a_lost_session_ends_only_when_it_holds_nothing(
+    client: tenure.Client, name: str, has_key: bool
+) -> None:
+    session = client.session(ttl=LONG)
+    first, last = (client.lock(name + it, session=session).acquire() for it in "ab")
+    if has_key:
+        client.put(name, "", session=session)
+    lose(session)
+
+    for held in (first, last):
+        assert not is_ending(client, session.id)
+        with pytest.raises(tenure.LostError):
+            held.release()
+    assert is_ending(client, session.id) != has_key
+
+    session.end()
+    assert is_ending(client, session.id)
+
+
+def test_a_lost_session_that_only_waited_is_ended(client: tenure.Client, name: str) -> None:
+    session = client.session(ttl=LONG)
+    with ThreadPoolExecutor(1) as thread, client.lock(name, ttl=10 * LONG):
+        waiting = thread.submit(client.lock(name, wait=10 * LONG, session=session).acquire)
+        until(lambda: has_waiter(client, name), "the wait")
+        lose(session)
+
+    assert isinstance(waiting.exception(), tenure.LostError)
+    assert is_ending(client, session.id)
+
+
+def test_a_forked_child_does_not_end_the_session_of_its_parent(
+    programs: Programs, name: str
+) -> None:
+    text = """
+import os, sys, tenure
+with tenure.lock(sys.argv[1], ttl=600) as held:
+    if not os.fork():
+        sys.exit()
+    os.wait()
+    tenure.put(sys.argv[1], "", lock=held)
+"""
+    assert programs.run("-W", "ignore", "-c", text, name) == ""
+
+
+@pytest.mark.parametrize("cause", ["expired", "ended", "taken", "taken unnoticed"])
+def test_a_lost_lock_causes_one_warning(
+    client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture, cause: str
+) -> None:
+    held = client.lock(name, ttl=LONG).acquire()
+    assert not held.wait_lost(0)
+
+    if cause == "ended":
+        client.change("sessions:end", {"id": held.session})
+    elif cause != "expired":
+        force_release(client, held)
+    if cause != "taken unnoticed":
+        skip(LONG if cause == "expired" else LONG / 2)
+        until(lambda: losses(caplog, name), "the warning")
+        assert held.wait_lost()
+    with pytest.raises((tenure.LostError, tenure.FencedError)):
+        held.release()
+
+    [warning] = losses(caplog, name)
+    assert f"token {held.token}" in warning
+
+
+def test_a_release_causes_no_warning(
+    client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    client.lock(name).acquire().release()
+    with client.session() as session:
+        held = client.lock(name, session=session).acquire()
+    with pytest.raises(tenure.LostError):
+        held.release()
+
+    assert not losses(caplog, name)

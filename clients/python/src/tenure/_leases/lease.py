@@ -62,6 +62,8 @@ class Lease:
         """Locks of the session that a waiter with a higher priority wants."""
         self.on_end: Optional[Callable[[Renewable], object]] = None
         """Called by `end`. It must take no mutex, because the garbage collector can end a lease."""
+        self.on_loss: Optional[Callable[[str], object]] = None
+        """Called with the reason when the lease is lost for good, by the thread that notices."""
         self.route = Route()
         self._pid = os.getpid()
         self._mutex = mutex()
@@ -75,24 +77,33 @@ class Lease:
         margin = max(self._ttl / 10, MARGIN_MIN)
         return self._sent + self._ttl * 0.99 - margin - now()
 
+    def is_inherited(self) -> bool:
+        """Whether the lease belongs to the process that forked this one."""
+        return os.getpid() != self._pid
+
     def lost(self) -> Optional[str]:
         """Returns why the lease is lost, or `None` while this process may act."""
         # Check for a fork before taking the mutex, which another thread may have held during the
         # fork.
-        if os.getpid() != self._pid:
+        if self.is_inherited():
             return "it belongs to the process that forked this one"
+
         with self._mutex:
-            reason = self._end_reason
-            if reason is None and self.left() <= 0:
-                reason = f"it was not renewed for {now() - self._sent:.1f} s"
-                if self._ends_at_deadline:
-                    self._end_reason = reason
-            return reason
+            if self._end_reason is not None or self.left() > 0:
+                return self._end_reason
+            reason = f"it was not renewed for {now() - self._sent:.1f} s"
+            if not self._ends_at_deadline:
+                return reason
+            self._end_reason = reason
+
+        if self.on_loss is not None:
+            self.on_loss(reason)
+        return reason
 
     def has_ended(self) -> bool:
         """Whether the lease is lost for good."""
         is_lost = self.lost() is not None
-        return is_lost and (self._end_reason is not None or os.getpid() != self._pid)
+        return is_lost and (self._end_reason is not None or self.is_inherited())
 
     def has_ended_locally(self) -> bool:
         """Whether only this process's clock has ended the lease, so a renewal may revive it."""
@@ -128,6 +139,8 @@ class Lease:
         if not self.has_ended():
             with self._mutex:
                 self._end_reason = reason
+            if self.on_loss is not None:
+                self.on_loss(reason)
 
         if self.on_end is not None:
             self.on_end(self)

@@ -19,15 +19,18 @@ import secrets
 import sys
 import weakref
 from dataclasses import dataclass
-from typing import Any, Callable, Coroutine, Dict, List, Optional, Type, TypeVar
+from typing import Any, Callable, Coroutine, Dict, List, Optional, Tuple, Type, TypeVar
 
+from .._transport.clock import now
 from .._transport.context import add_lock_guard, current_context
 from .._transport.core import Core, Json, milliseconds, read_payload
 from .._transport.errors import (
+    FencedError,
     InvalidError,
     LostError,
     NotFoundError,
     RefusedError,
+    SessionExpiredError,
     TenureError,
     UnavailableError,
     UnknownError,
@@ -38,12 +41,24 @@ from .._transport.traces import Span
 from .django_db import open_transaction, refuse_transaction
 from .lease import Lease
 from .lock_owners import Block, BlockExit, Caller
-from .session import TTL, Holding, SessionBase, abandon, process, reference, start_with_lock
+from .session import (
+    TAKEN,
+    TTL,
+    Holding,
+    SessionBase,
+    abandon,
+    abandon_if_lost_and_unused,
+    process,
+    reference,
+    start_with_lock,
+)
 from .session import end as end_session
 
 log = logging.getLogger("tenure")
 
 RETRY_PAUSE = 0.3
+# How often a wait for a loss checks. No timer would notice that the machine has slept.
+LOSS_POLL = 0.05
 _STALE_READ = "the next holder could read old data"
 
 
@@ -94,11 +109,14 @@ class GrantBase(HasCore):
 
     def check(self) -> None:
         """Raises `LostError` if the lock is lost. Call it before each effect that matters."""
+        self._check_held()
+
+    def _check_held(self) -> None:
         self._lease_owner.check_not_abandoned()
         if self._released:
             raise LostError(f"`{self.name}` is lost: this process has released it")
         if self._holding.is_taken:
-            raise LostError(f"`{self.name}` is lost: it was taken away from this process")
+            raise LostError(f"`{self.name}` is lost: {TAKEN}")
         self._session.check()
 
     def __del__(self) -> None:
@@ -136,22 +154,26 @@ class LockClaim:
         return lambda: grant._has_ended() and not grant._released
 
 
+def wait_lost(held: GrantBase, timeout: Optional[float] = None) -> Flow[bool]:
+    """Waits until `lost` is true, for at most `timeout` seconds. Returns `lost`."""
+    deadline = math.inf if timeout is None else now() + timeout
+    while not held.lost:
+        left = deadline - now()
+        yield Pause(max(min(left, LOSS_POLL), 0))
+        if left <= LOSS_POLL:
+            break
+    return held.lost
+
+
 def release(held: GrantBase) -> Flow[None]:
     """Releases the lock, and the next waiter gets it at once. If no server responds, retries
     continue in the background. Raises `LostError` or `FencedError` if others may have had the lock
     before this call. A second release has no effect, so a block may release its lock before its
     end."""
-    held._claim = None
-    held._holding.is_released = True
     if held._released:
         return
-
-    core = held._core
-    session = held._session
-    if held._holding.is_taken and not held._shares_session:
-        abandon(session)
     # Even an abandoned handler may release a lock that has not expired yet.
-    if held._has_ended():
+    if not begin_release(held):
         held.check()
 
     if not held._allow_transaction and (alias := open_transaction()):
@@ -162,22 +184,60 @@ def release(held: GrantBase) -> Flow[None]:
             _STALE_READ,
         )
 
+    session = held._session
     held._released = True
-    session._holdings.discard(held._holding)
-    body = {"name": held.name, "token": held.token, "session": session.id, **held._owner}
-    if held._shares_session:
-        yield from core.deliver("/v1/locks:release", body)
-        return
-
-    # The session exists only for this lock, so one commit ends both.
-    operations = [{"lock_release": body}, {"session_end": reference(session)}]
     try:
-        yield from core.deliver("/v1/txn:run", {"then": operations})
-    except RefusedError:
-        yield from end_session(session)
+        yield from held._core.deliver(*release_call(held))
+    except RefusedError as error:
+        if shows_loss(error):
+            held._holding.warn_of_loss(error)
+        if not held._shares_session:
+            yield from end_session(session)
         raise
     finally:
-        session._lease.end("its lock is released")
+        if held._shares_session:
+            abandon_if_lost_and_unused(session)
+        else:
+            session._is_end_sent = True
+            session._lease.end("its lock is released")
+
+
+def begin_release(held: GrantBase) -> bool:
+    """Notes that the program no longer uses the lock. Returns whether the caller must release it at
+    the server. A lost lock ends with its session instead."""
+    session, holding = held._session, held._holding
+    loss = TAKEN if holding.is_taken else session._lease.lost()
+    if loss is not None and not session._lease.is_inherited():
+        holding.notice_loss(loss)
+
+    held._claim = None
+    holding.is_released = True
+    session._holdings.discard(holding)
+    if loss is None:
+        return True
+
+    if held._shares_session:
+        abandon_if_lost_and_unused(session)
+    else:
+        abandon(session)
+    return False
+
+
+def release_call(held: GrantBase) -> Tuple[str, Json]:
+    """Returns the path and the body of the call that releases the lock."""
+    session = held._session
+    body = {"name": held.name, "token": held.token, "session": session.id, **held._owner}
+    if held._shares_session:
+        return "/v1/locks:release", body
+
+    # The session exists only for this lock, so one commit ends both.
+    return "/v1/txn:run", {"then": [{"lock_release": body}, {"session_end": reference(session)}]}
+
+
+def shows_loss(refusal: RefusedError) -> bool:
+    """Whether a release was refused because the lock had been lost. If the outcome is unknown, an
+    earlier try of the same release may have ended the session."""
+    return isinstance(refusal, (FencedError, SessionExpiredError)) and refusal.outcome != "unknown"
 
 
 def leave(held: GrantBase, failed: bool) -> Flow[None]:
@@ -196,12 +256,14 @@ class Grant(GrantBase):
     """A held lock: the value of a `with` statement."""
 
     release = blocking(release)
+    wait_lost = blocking(wait_lost)
 
 
 class AsyncGrant(GrantBase):
     """A held lock: the value of an `async with` statement."""
 
     release = awaiting(release)
+    wait_lost = awaiting(wait_lost)
 
 
 H = TypeVar("H", bound=GrantBase)
@@ -310,12 +372,21 @@ def _acquire(lock: LockBase, kind: Type[H]) -> Flow[H]:
     # Each acquire is its own owner, so two parts of a program can share a session and still exclude
     # each other.
     owner = {"owner_id": f"{process()}/{secrets.token_hex(4)}"}
-    if lock._session is not None:
-        response = yield from _wait(lock, lock._session, owner)
-        return kind(lock, lock._session, owner, response)
-    body = {**lock._body, **owner}
-    session, response = yield from start_with_lock(lock._core, body, lock._ttl, lock._wait)
-    return kind(lock, session, owner, response)
+    session = lock._session
+    if session is None:
+        body = {**lock._body, **owner}
+        session, response = yield from start_with_lock(lock._core, body, lock._ttl, lock._wait)
+        return kind(lock, session, owner, response)
+
+    this_acquire = object()
+    try:
+        session._acquires.add(this_acquire)
+        response = yield from _wait(lock, session, owner)
+        return kind(lock, session, owner, response)
+    finally:
+        # After an outage, the server would grant the lock to a lost session that still waits.
+        session._acquires.discard(this_acquire)
+        abandon_if_lost_and_unused(session)
 
 
 def _wait(lock: LockBase, session: SessionBase, owner: Json) -> Flow[Json]:

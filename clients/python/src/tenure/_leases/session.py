@@ -3,19 +3,25 @@
 A session is renewed in the background until it is ended or lost. Its `Lease` detects a loss with
 the local clock. A lost session is never renewed: create a new one.
 
+A lost session may still exist at the server, which starts all leases anew after an outage. So the
+client ends it, but only once the program has released everything that it held. Until then the old
+work may be running. Its locks are not released one by one, which would skip their lock delay.
+
 The client chooses the id of a session. So it can end the session even if no response comes, and
 renew it while the acquire that creates it is waiting.
 """
 
 from __future__ import annotations
 
+import _thread
 import contextlib
 import functools
+import logging
 import os
 import secrets
 import socket
-from dataclasses import dataclass
-from typing import Set, Tuple, Type, TypeVar
+from dataclasses import dataclass, field
+from typing import Any, Set, Tuple, Type, TypeVar
 
 from .._transport.clock import now
 from .._transport.context import current_context
@@ -30,11 +36,16 @@ from .._transport.errors import (
 )
 from .._transport.flows import Flow, HasCore, Pause, awaiting, blocking
 from .._transport.retries import PAUSE_MAX
+from .._transport.threads import original
 from .lease import Lease, PendingLease, is_late, keep_renewed
+
+log = logging.getLogger("tenure")
 
 TTL = 15.0
 # Servers grant at least this ttl.
 TTL_MIN = 1.0
+
+TAKEN = "it was taken away from this process"
 
 _RENEW = "/v1/sessions:renew"
 
@@ -49,6 +60,17 @@ class Holding:
     """The lock was taken away while the session is alive, for example by an operator."""
     is_released: bool = False
     """The program has released the lock or ended its session, or has tried to."""
+    _warning: Any = field(default_factory=lambda: original(_thread, "allocate_lock")())
+    """Several threads may notice the loss. The first one to acquire this logs it."""
+
+    def warn_of_loss(self, reason: object) -> None:
+        if self._warning.acquire(False):
+            log.warning("lost the lock `%s` with token %d: %s", self.name, self.token, reason)
+
+    def notice_loss(self, reason: str) -> None:
+        """Warns, unless the program has released the lock."""
+        if not self.is_released:
+            self.warn_of_loss(reason)
 
 
 class SessionBase(HasCore):
@@ -58,6 +80,13 @@ class SessionBase(HasCore):
         self._core = core
         self._lease = lease
         self._holdings: Set[Holding] = set()
+        self._acquires: Set[object] = set()
+        """A token for each open acquire, which may be about to return a grant."""
+        self._has_keys = False
+        """The program has bound keys to the session, which it holds until it ends the session."""
+        self._is_end_sent = False
+        lease.on_loss = functools.partial(_notice_loss, self._holdings)
+
         self.id = id
         self.token = token
         """Distinguishes this session from earlier and later sessions with the same id."""
@@ -90,6 +119,11 @@ class SessionBase(HasCore):
 
 
 S = TypeVar("S", bound=SessionBase)
+
+
+def _notice_loss(holdings: Set[Holding], reason: str) -> None:
+    for holding in holdings.copy():
+        holding.notice_loss(reason)
 
 
 def process() -> str:
@@ -219,6 +253,9 @@ def _keep(session: S) -> S:
     body = {"sessions": [reference(session)]}
     renewed = functools.partial(_renewed, lease)
     core.background.renew(lease, keep_renewed(core, lease, _RENEW, body, renewed, check))
+
+    if session.lost:
+        abandon(session)
     session.check()
     return session
 
@@ -250,26 +287,49 @@ def _check_holdings(core: Core, id: int, lease: Lease, holdings: Set[Holding]) -
     held = {(one["name"], int(one["token"])) for one in session["owned"] if one["kind"] == "LOCK"}
     for holding in expected:
         if (holding.name, holding.token) not in held:
+            holding.notice_loss(TAKEN)
             holding.is_taken = True
 
 
 def end(session: SessionBase) -> Flow[None]:
     """Ends the session. Everything it holds is released at once, and granted to the next waiters.
     If no server responds, retries continue in the background."""
-    for holding in session._holdings.copy():
-        holding.is_released = True
-
-    if not session.lost:
-        session._lease.end("this process has ended it")
+    if session.lost:
+        abandon(session)
+    elif _end_locally(session):
         with contextlib.suppress(SessionExpiredError):
             yield from session._core.deliver("/v1/sessions:end", reference(session))
 
 
 def abandon(session: SessionBase) -> None:
     """Ends the session in the background."""
-    if not session.lost:
-        session._lease.end("this process has ended it")
+    if _end_locally(session):
         session._core.deliver_later("/v1/sessions:end", reference(session))
+
+
+def abandon_if_lost_and_unused(session: SessionBase) -> None:
+    """Ends a lost session in the background, unless the program still relies on what it held."""
+    # An acquire adds its holding before it closes, so look at the acquires first.
+    if not session.lost or session._acquires or session._has_keys:
+        return
+    if all(holding.is_released for holding in session._holdings.copy()):
+        abandon(session)
+
+
+def _end_locally(session: SessionBase) -> bool:
+    """Stops the renewals. Returns whether the caller must end the session at the server."""
+    is_ours = not session._lease.is_inherited()
+    loss = session._lease.lost()
+    for holding in session._holdings.copy():
+        if is_ours and loss is not None:
+            holding.notice_loss(loss)
+        holding.is_released = True
+
+    if not is_ours or session._is_end_sent:
+        return False
+    session._is_end_sent = True
+    session._lease.end("this process has ended it")
+    return True
 
 
 def leave(session: SessionBase) -> Flow[None]:

@@ -71,7 +71,7 @@ def _record(record: Mapping[str, Any]) -> Record:
 def _required(held: GrantBase) -> Json:
     """Returns the condition that a lock is held. Raises `LostError` if the client has already
     detected its loss."""
-    held.check()
+    held._check_held()
     return {"name": held.name, "token": held.token, "session": held.session}
 
 
@@ -107,6 +107,7 @@ def put(
     body.update(_expect("mod_revision", if_revision) or _expect("version", if_version))
     if session is not None:
         session.check()
+        session._has_keys = True
         body["session"] = session.id
     if lock is not None:
         body["require_locks"] = [_required(lock)]
