@@ -35,6 +35,27 @@ describe("settings", { concurrency: true }, () => {
     await assert.rejects(client.settings("nothing"), NotFoundError);
   });
 
+  test("a slow `onChange` never overlaps itself, and skips to the newest value", async () => {
+    const seen: number[] = [];
+    let finish = () => {};
+    const onChange = (value: number) => {
+      seen.push(value);
+      return new Promise<void>((resolve) => (finish = resolve));
+    };
+    const settings = await client.settings("slow", { default: 0, onChange });
+
+    for (const value of [1, 2, 3]) {
+      await publish("slow", value);
+      await until("it arrives", () => settings.value === value);
+    }
+    assert.deepEqual(seen, [1]);
+    finish();
+
+    await until("the next call", () => seen.length > 1);
+    assert.deepEqual(seen, [1, 3]);
+    settings.close();
+  });
+
   test("an error in `onChange` does not end the process", async () => {
     const warnings: string[] = [];
     const listen = ({ message }: Error) => warnings.push(message);

@@ -27,8 +27,11 @@ export interface SettingsOptions<T> {
    * Converts the published text to the value, or throws. By default, it reads JSON or returns text.
    */
   parse?: ((content: string) => T) | undefined;
-  /** Called after each change, but not for the first value. */
-  onChange?: ((value: T) => void) | undefined;
+  /**
+   * Called after each change, but not for the first value. If it returns a promise, the next call
+   * waits for it, and gets the newest value.
+   */
+  onChange?: ((value: T) => unknown) | undefined;
   /** A stable name of this instance. It decides which instances get a staged version first. */
   instance?: string | undefined;
 }
@@ -58,6 +61,8 @@ export class Settings<T> implements Disposable {
   #value: T | undefined;
   #revision = "";
   #isStale = true;
+  #isNotifying = false;
+  #hasUnseenChange = false;
 
   private constructor(
     calls: Calls,
@@ -157,11 +162,19 @@ export class Settings<T> implements Disposable {
 
   /** All processes get a change at the same time, so an error in `onChange` must not end them. */
   async #notify(): Promise<void> {
-    try {
-      await this.#options.onChange?.(this.value);
-    } catch (error) {
-      warn(`onChange of \`${this.name}\` failed: ${inspect(error)}`);
+    this.#hasUnseenChange = true;
+    if (this.#isNotifying) return;
+
+    this.#isNotifying = true;
+    while (this.#hasUnseenChange && !this.#closed.signal.aborted) {
+      this.#hasUnseenChange = false;
+      try {
+        await this.#options.onChange?.(this.value);
+      } catch (error) {
+        warn(`onChange of \`${this.name}\` failed: ${inspect(error)}`);
+      }
     }
+    this.#isNotifying = false;
   }
 
   /**
