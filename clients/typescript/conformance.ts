@@ -6,6 +6,7 @@ import { createRequire } from "node:module";
 import type { AddressInfo } from "node:net";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
+import { format } from "node:util";
 
 import { context, propagation, trace } from "@opentelemetry/api";
 import * as tenure from "tenure-client";
@@ -28,6 +29,16 @@ const ms = (duration: number | undefined) => (duration === undefined ? undefined
 const handleOf = ({ id, queue, key }: Args) => client.job(id ?? { queue, key });
 const keyed = (key: string | undefined) => (key === undefined ? {} : { key });
 
+/** The client's warnings and errors. Its messages about a recovery are neither. */
+const warnings: string[] = [];
+process.on("warning", ({ message }) => warnings.push(message));
+const printError = console.error;
+console.error = (...parts: unknown[]) => {
+  const message = format(...parts);
+  if (message.startsWith("tenure: ") && !/(campaign|connected) again$/.test(message)) warnings.push(message);
+  printError(...parts);
+};
+
 const calls: Record<string, (args: Args, on: any) => unknown> = {
   session: async ({ ttl_ms }) => {
     const session = await client.session({ ttl: ms(ttl_ms) });
@@ -44,6 +55,7 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
   "lock.state": (_, held: tenure.LockGuard) => ({ lost: held.isLost }),
   "lock.release": (_, held: tenure.LockGuard) => held.release(),
   "lock.put": put,
+  "lock.wait_lost": (_, held: tenure.LockGuard) => aborted(held.signal),
 
   leader: async ({ name, value, ttl_ms, wait_ms }) => {
     const held = await client.leader(name, { value, ttl: ms(ttl_ms), wait: ms(wait_ms) });
@@ -53,10 +65,18 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
   "leader.resign": (_, held: tenure.LockGuard) => held.release(),
   "leader.put": put,
 
+  campaign: (args) => [new Campaign(args), {}],
+  "campaign.state": (_, campaign: Campaign) => campaign.state(),
+  "campaign.finish": (args, campaign: Campaign) => campaign.finish(args),
+  "campaign.stop": (_, campaign: Campaign) => campaign.stop.abort(),
+  "campaign.wait": async (_, campaign: Campaign) => ({ result: (await campaign.done) ?? null }),
+  "log.warnings": ({ contains }) => ({ count: warnings.filter((message) => message.includes(contains)).length }),
+
   issuer: async () => ({ issuer: await client.issuer() }),
-  put: async ({ key, value, timeout_ms, if_revision }) => ({
-    revision: await within(timeout_ms).put(key, value, { ifRevision: if_revision === 0 ? null : if_revision }),
-  }),
+  put: async ({ key, value, timeout_ms, if_revision }) => {
+    const options = if_revision === undefined ? {} : { ifRevision: if_revision === 0 ? null : if_revision };
+    return { revision: await within(timeout_ms).put(key, value, options) };
+  },
   get: async ({ key }) => {
     const entry = await client.get(key);
     return { value: entry?.value ?? null, revision: entry?.revision ?? 0 };
@@ -213,8 +233,9 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
   "register.end": (_, registration: tenure.Registration) => registration.deregister(),
   find: async ({ service, tags }) => ({ instances: await client.registry().find(service, { tags }) }),
 
-  settings: async ({ name, default: otherwise, file }) => {
-    const settings = await client.settings(name, { default: otherwise, file });
+  settings: async ({ name, default: otherwise, file, callback_ms }) => {
+    const onChange = callback_ms && (() => sleep(callback_ms));
+    const settings = await client.settings(name, { default: otherwise, file, onChange });
     return [settings, { value: settings.value }];
   },
   "settings.get": (_, settings: tenure.Settings<unknown>) => ({ value: settings.value }),
@@ -236,6 +257,51 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
 
 async function put({ key, value }: Args, held: tenure.LockGuard): Promise<object> {
   return { revision: await client.put(key, value, { requireLock: held }) };
+}
+
+function aborted(signal: AbortSignal): Promise<void> {
+  return new Promise((resolve) => (signal.aborted ? resolve() : signal.addEventListener("abort", () => resolve())));
+}
+
+/** A call of `runAsLeader`, whose work the scenario controls. */
+class Campaign {
+  readonly stop = new AbortController();
+  readonly done: Promise<string | undefined>;
+  readonly #terms: { token: number; told: boolean; running: boolean }[] = [];
+  #stuck = 0;
+  #hasEnded = false;
+  finish = (_outcome: Args) => {};
+
+  constructor({ name, value, ttl_ms, ...work }: Args) {
+    const options = { value, ttl: ms(ttl_ms), signal: this.stop.signal, onStuck: () => (this.#stuck += 1) };
+    this.done = client.runAsLeader(name, options, (held) => this.#work(held, work));
+    void this.done.catch(() => {}).then(() => (this.#hasEnded = true));
+  }
+
+  state(): object {
+    return { terms: this.#terms, stuck: this.#stuck, ended: this.#hasEnded };
+  }
+
+  async #work(held: tenure.LockGuard, { lingers, writes }: Args): Promise<string | undefined> {
+    const term = { token: held.token, told: false, running: true };
+    this.#terms.push(term);
+
+    const write = () => client.put(writes, `${held.token}`, { requireLock: held }).catch(() => {});
+    const writer = writes && setInterval(write, 100);
+
+    const { result, error } = await new Promise<Args>((finish) => {
+      this.finish = finish;
+      void aborted(held.signal).then(() => {
+        term.told = term.running;
+        if (!lingers) finish({});
+      });
+    });
+
+    clearInterval(writer);
+    term.running = false;
+    if (error !== undefined) throw new WorkError(error);
+    return result;
+  }
 }
 
 class WorkError extends Error {}
@@ -503,7 +569,7 @@ async function run(line: string): Promise<void> {
     if (make === undefined) return { id, error: { kind: "unsupported" } };
     const outcome = await make(args ?? {}, made.get(on));
     if (!Array.isArray(outcome)) return { id, ok: outcome ?? {} };
-    made.set(as, outcome[0]);
+    if (as !== undefined) made.set(as, outcome[0]);
     return { id, ok: outcome[1] };
   };
   const result = await outcomeOf().catch((error: unknown) => ({ id, error: problem(error) }));

@@ -5,10 +5,11 @@ import { Client, stopSignal } from "tenure-client";
 const client = new Client();
 const name = process.argv[2] ?? "unnamed";
 
-await client.leader("scheduler", { value: name, signal: stopSignal() }, async (lead) => {
+await client.runAsLeader("scheduler", { value: name, signal: stopSignal() }, async (term) => {
   appendFileSync("leaders.log", `${name} leads\n`);
-  while (!lead.signal.aborted) {
-    await client.put("plan", `made by ${name}`, { requireLock: lead }); // here you start what is due
+  while (!term.signal.aborted) {
+    // Here you start what is due. An error that escapes would end the call.
+    await client.put("plan", `made by ${name}`, { requireLock: term }).catch(console.error);
     await sleep(500);
   }
 });

@@ -7,9 +7,10 @@ import { type EnqueuedJob, JobHandle } from "./jobs/job-handle.js";
 import { type QueueSettings, wireSettings } from "./jobs/queue-settings.js";
 import { Schedule } from "./jobs/schedule.js";
 import { type Handler, work, type WorkerOptions, type WorkStats } from "./jobs/worker.js";
+import { type CampaignOptions, runAsLeader } from "./leases/campaign.js";
 import { refuseIfAbandoned } from "./leases/lease.js";
 import { lock, type LockGuard, type LockOptions, withLock } from "./leases/lock.js";
-import { Session, type SessionOptions } from "./leases/session.js";
+import { noteBindings, Session, type SessionOptions } from "./leases/session.js";
 import { type Id, type IdempotencyKey, idText, keyText } from "./once/keys.js";
 import { once, type Once, type OnceOptions } from "./once/once.js";
 import type { Attempt } from "./once/record.js";
@@ -75,7 +76,8 @@ export class Client {
 
   /**
    * Waits until this process is the leader, and then runs `work`. The leader is the holder of the
-   * lock `name`, so everything else works as for `lock`.
+   * lock `name`, so everything else works as for `lock`. It leads only once: a service that should
+   * lead again after a loss needs `runAsLeader`.
    */
   leader<T>(name: string, options: LockOptions, work: (held: LockGuard) => T | Promise<T>): Promise<T>;
   leader<T>(name: string, work: (held: LockGuard) => T | Promise<T>): Promise<T>;
@@ -84,6 +86,29 @@ export class Client {
     const [options, work] = split(rest);
     const held = await named("leader", lock(this.#calls, name, { ...options, wait: options.wait ?? Infinity }));
     return work ? withLock(held, work) : held;
+  }
+
+  /**
+   * Runs `work` whenever this process is the leader. If the lock is lost, `term.signal` is aborted.
+   * Once `work` has ended, whatever its outcome, the process campaigns again. If `work` is still
+   * running 30 s after a loss, the process exits with code 1, unless you give `onStuck`.
+   *
+   * If `work` ends while this process leads, this steps down and passes on its result or error.
+   * `signal` or `close()` stops it: it aborts `term.signal`, waits for `work`, steps down, and
+   * returns `undefined`.
+   *
+   * It outlasts outages and refusals. Only until a server has accepted its first campaign, it throws
+   * for an invalid request, an unknown namespace, or a refused login or permission.
+   */
+  runAsLeader<T>(
+    name: string,
+    options: CampaignOptions,
+    work: (term: LockGuard) => T | Promise<T>,
+  ): Promise<T | undefined>;
+  runAsLeader<T>(name: string, work: (term: LockGuard) => T | Promise<T>): Promise<T | undefined>;
+  async runAsLeader<T>(name: string, ...rest: Rest<CampaignOptions, LockGuard, T>): Promise<T | undefined> {
+    const [options, work] = split(rest);
+    return runAsLeader(this.#calls, name, options, required(work));
   }
 
   /** The value that the leader publishes, and its token, which is larger for each new leader. */
@@ -127,6 +152,7 @@ export class Client {
    */
   async put(key: string, value: string | Uint8Array, options: PutOptions & CallOptions = {}): Promise<number> {
     const body = { key, ...content("value", value), session: options.session?.id, ...requirements(options) };
+    noteBindings(body);
     type Put = { header: { revision: string } };
     return Number((await named("put", this.#calls.change<Put>("/v1/kv:put", body, options))).header.revision);
   }
@@ -298,14 +324,17 @@ export class Client {
 
   /** Makes several changes in one step, or none of them. */
   async transaction(transaction: Transaction, options?: CallOptions): Promise<TransactionResult> {
-    return named("transaction", this.#calls.change("/v1/txn:run", wire(transaction), options));
+    const body = wire(transaction);
+    noteBindings(body);
+    return named("transaction", this.#calls.change("/v1/txn:run", body, options));
   }
 
   /**
    * Makes any other call of the HTTP API that changes something, such as
    * `change("locks:force-release", { ... })`. The change happens at most once.
    */
-  change<T = unknown>(call: string, body: Body, options?: CallOptions): Promise<T> {
+  async change<T = unknown>(call: string, body: Body, options?: CallOptions): Promise<T> {
+    noteBindings(body);
     return this.#calls.change(`/v1/${call}`, body, options);
   }
 
@@ -319,7 +348,7 @@ export class Client {
 
   /**
    * Closes all connections. Later calls fail, workers stop, and everything that the client holds
-   * expires with its TTL.
+   * expires with its TTL. Only `runAsLeader` keeps its lock until its work has ended.
    */
   close(): void {
     this.#calls.close();

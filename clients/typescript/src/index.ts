@@ -37,6 +37,7 @@ export { Job } from "./jobs/job.js";
 export { Snooze } from "./jobs/job-failure.js";
 export type { EnqueuedJob, JobHandle, ResultOptions, SendOutcome } from "./jobs/job-handle.js";
 export type { JobState, JobStatus } from "./jobs/job-result.js";
+export type { CampaignOptions } from "./leases/campaign.js";
 export { LockGuard, type LockOptions } from "./leases/lock.js";
 export type { Entry, PutOptions, Requirements } from "./primitives/key-values.js";
 export {

@@ -95,7 +95,8 @@ export async function tenureServer(context?: TestContext): Promise<TestServer> {
     testServer.isRunning = false;
     throw error;
   });
-  const restore = [replaceEnvironment(endpoint), Calls.redirect(endpoint)];
+  const failures: Error[] = [];
+  const restore = [replaceEnvironment(endpoint), Calls.redirect(endpoint, failures)];
   const client = new Client({ endpoints: endpoint });
   const crashes = new StepCrashes(client);
 
@@ -105,7 +106,11 @@ export async function tenureServer(context?: TestContext): Promise<TestServer> {
     for (const undo of restore) undo();
     testServer.isRunning = false;
     crashes.uninstall();
-    return (stopped = kill().then(() => crashes.requireAllHappened()));
+    stopped = kill().then(() => {
+      if (failures.length > 0) throw failures[0];
+      crashes.requireAllHappened();
+    });
+    return stopped;
   };
   if (context && "after" in context) context.after(stop);
   else context?.onTestFinished(stop);

@@ -174,7 +174,8 @@ describe("while the event loop is blocked", { concurrency: true }, () => {
     );
 
     program.resume();
-    await program.says('lost: true true\n{"done":1,');
+    await program.says("lost: true true");
+    await program.says('{"done":1,');
     program.kill("SIGKILL");
   });
 

@@ -8,3 +8,9 @@ mock.method(console, "error", (...parts: unknown[]) => logged.push(format(...par
 
 /** The messages that mention a queue. */
 export const logOf = (queue: string) => logged.filter((message) => message.includes(`\`${queue}\``));
+
+const warnings: string[] = [];
+process.on("warning", ({ message }) => warnings.push(message));
+
+/** The process warnings that mention a name. */
+export const warningsOf = (name: string) => warnings.filter((message) => message.includes(`\`${name}\``));

@@ -277,12 +277,15 @@ describe("recipes", { concurrency: true }, () => {
     await until("eve leads", () => lines("leaders.log").length === 3);
     await until("her plan", async () => (await client.get("plan"))?.value === "made by eve");
     bob.resume();
-    assert.equal(await bob.ended, 1);
-    assert.match(bob.out, /LostError/);
-    eve.kill("SIGTERM");
-    assert.equal(await eve.ended, 0, eve.out);
-    assert.deepEqual(lines("leaders.log"), ["ann leads", "bob leads", "eve leads"]);
+    await bob.says("lost the lock `scheduler`");
+    bob.endPauses();
+    await until("bob waits again", async () => (await lockOf("scheduler")).waiter_count === "1");
     assert.equal((await client.get("plan"))?.value, "made by eve");
+    for (const program of [bob, eve]) {
+      program.kill("SIGTERM");
+      assert.equal(await program.ended, 0, program.out);
+    }
+    assert.deepEqual(lines("leaders.log"), ["ann leads", "bob leads", "eve leads"]);
   });
 
   test("last seat: a decline frees it, and after a kill during the payment, repeats pay nothing", async () => {

@@ -133,6 +133,11 @@ export class Lease {
     return bootTime() - this.#sent > this.#ttlMs / 2;
   }
 
+  /** The time until the deadline. Reads the clock. */
+  get remainingMs(): number {
+    return this.deadline - bootTime();
+  }
+
   /** Aborted with a `LostError` when the lease is lost. A timer aborts it, so this can be late. */
   get signal(): AbortSignal {
     this.catchUp();

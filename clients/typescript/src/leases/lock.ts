@@ -4,22 +4,32 @@
 // A lock is held under a session, with a fencing token. A waiting caller keeps its position in the
 // queue however long it takes, and its session is renewed meanwhile. If it stops waiting, it leaves
 // the queue, and a lock that was granted first is released. A release is sent even if the caller's
-// signal is aborted, and repeated until a server responds or the session has ended.
+// signal is aborted, and repeated until a server responds or the session has ended. A lock of a
+// lost session is not released: the session is ended instead, once it holds nothing else.
 //
 // `check()` only reads the clock, and the lock can be lost between a check and the next effect.
 // Only a check of the token where the effect happens closes that gap.
 
 import { randomInt } from "node:crypto";
 
-import type { Body, Calls } from "../transport/calls.js";
+import type { Body, CallOptions, Calls } from "../transport/calls.js";
 import { currentOwner, currentWork, outsideWork } from "../transport/context.js";
 import { brand } from "../transport/copies.js";
 import { type Wait, waitMillis } from "../transport/duration.js";
-import { LostError, NotFoundError, RefusedError } from "../transport/errors.js";
+import { FencedError, LostError, NotFoundError, RefusedError, SessionExpiredError, warn } from "../transport/errors.js";
 import { alive, idle, link } from "../transport/signals.js";
 import { Span } from "../transport/tracing.js";
+import { RETRY_MAX_MS } from "../transport/tries.js";
 import { ABANDONED, refuseIfAbandoned } from "./lease.js";
-import { type Owned, PROCESS, Session, type SessionOptions } from "./session.js";
+import {
+  ENDED_HERE,
+  type Holder,
+  type Owned,
+  PROCESS,
+  Session,
+  type SessionOptions,
+  type WaitObserver,
+} from "./session.js";
 
 /** The pause between two tries to leave a queue or to release a lock. */
 const RETRY_MS = 300;
@@ -65,6 +75,8 @@ export class LockGuard implements AsyncDisposable {
   readonly token: number;
   /** The indexes of the permits held, starting at 0. */
   readonly slots: readonly number[];
+  /** @internal Called once if the lock is lost. */
+  onLoss: (() => void) | undefined;
   readonly #calls: Calls;
   readonly #release: Body;
   readonly #isOwnSession: boolean;
@@ -75,15 +87,17 @@ export class LockGuard implements AsyncDisposable {
    */
   #over: AbortController | undefined;
   #unlink: (() => void) | undefined;
-  readonly #checkOwned: (owned: readonly Owned[]) => void;
+  readonly #holder: Holder;
   /** Why the lock is no longer held, even if its session is still alive. */
   #ended: string | undefined;
-  #isReleased = false;
+  /** Resolves to the reason if the lock was not held until its release. */
+  #releasing: Promise<string | undefined> | undefined;
+  #hasNotedLoss = false;
   #wasReleasedInTime = false;
   readonly #work = currentWork();
   readonly #owner = currentOwner();
   readonly #abandon = () => {
-    this.#end(ABANDONED);
+    this.#lose(ABANDONED);
     // Other work may share a session that the caller has passed.
     if (this.#isOwnSession) this.session.stopRenewing();
   };
@@ -106,11 +120,12 @@ export class LockGuard implements AsyncDisposable {
     this.#stop = signal;
 
     // Notice if an operator takes the lock away, or if the handler that holds it is abandoned.
-    this.#checkOwned = (owned: readonly Owned[]) => {
+    const checkOwned = (owned: readonly Owned[]) => {
       const isThis = ({ kind, name, token }: Owned) => kind === "LOCK" && name === this.name && token === grant.token;
-      if (!owned.some(isThis)) this.#end("it was taken away");
+      if (!owned.some(isThis)) this.#lose("it was taken away");
     };
-    session.holders.add(this.#checkOwned);
+    this.#holder = { checkOwned, noteLoss: (reason) => this.#noteLoss(reason) };
+    session.holders.add(this.#holder);
     this.#owner?.onAbandon(this.#abandon);
     this.#owner?.noteLock(this);
     this.#work?.noteLock(this);
@@ -159,28 +174,67 @@ export class LockGuard implements AsyncDisposable {
    * Releases the lock. Throws a `LostError` if it was lost before: another caller may have held it.
    */
   async release(): Promise<void> {
-    if (this.#isReleased) return;
-    this.#isReleased = true;
+    if (this.#releasing) return;
 
-    // An abandoned handler that finishes before its session expires has held the lock throughout.
-    const lost = this.#ended === ABANDONED ? this.session.lostReason : this.#lostReason();
-    this.#end(lost ?? "it was released");
-    this.#wasReleasedInTime = lost === undefined;
-    this.#owner?.noteRelease(this);
-    this.#work?.noteRelease(this);
-
-    // An outage does not make a release fail, so there is no need to wait it out.
-    const options = { endsSession: this.#isOwnSession, isStopped: this.#stop?.aborted === true };
-    const send = () => release(this.#calls, this.#release, this.session, options);
-    const refusal = await outsideWork(send);
-
-    const reason = lost ?? refusal;
+    const reason = await this.#releaseOnce({});
     if (reason !== undefined) throw new LostError(`\`${this.name}\``, reason);
+  }
+
+  /**
+   * @internal Releases the lock at the end of a term, and returns whether it was lost before. Only a
+   * server may know that, so this waits for one until the lease's deadline, or until a stop.
+   */
+  async stepDown(): Promise<boolean> {
+    const timeoutMs = Math.min(this.session.remainingMs, RETRY_MAX_MS);
+    await (this.#releasing ?? this.#releaseOnce({ patience: { timeoutMs, signal: this.#stop } }));
+    return this.#hasNotedLoss;
   }
 
   /** Lets `await using` release the lock at the end of its block. */
   [Symbol.asyncDispose](): Promise<void> {
     return this.release();
+  }
+
+  #releaseOnce({ patience }: Pick<ReleaseOptions, "patience">): Promise<string | undefined> {
+    // The listeners of `signal` run during the release, and may release the lock again.
+    this.#releasing = Promise.resolve(undefined);
+
+    // An abandoned handler that finishes before its session expires has held the lock throughout.
+    const lost = this.#ended === ABANDONED ? this.session.lostReason : this.#lostReason();
+    if (lost !== undefined) this.#noteLoss(lost);
+    this.session.holders.delete(this.#holder);
+    this.#end(lost ?? "it was released");
+    this.#wasReleasedInTime = lost === undefined;
+    this.#owner?.noteRelease(this);
+    this.#work?.noteRelease(this);
+
+    // A lost session must outlast any other lock that the program has taken under it.
+    const endsSession = this.#isOwnSession && !(this.session.isLost && this.session.holders.size > 0);
+    if (endsSession && lost !== undefined) this.session.close();
+
+    // An outage does not make a release fail, so there is no need to wait it out.
+    const options = { endsSession, isStopped: this.#stop?.aborted === true, patience };
+    const send = () => release(this.#calls, this.#release, this.session, options);
+    this.#releasing = outsideWork(send).then((refusal) => {
+      if (refusal instanceof FencedError || refusal instanceof SessionExpiredError) this.#noteLoss(refusal.message);
+      return lost ?? refusal?.message;
+    });
+    return this.#releasing;
+  }
+
+  /** Ends the hold although its session may be alive. */
+  #lose(reason: string): void {
+    if (this.#ended !== undefined) return;
+    this.#noteLoss(reason);
+    this.#end(reason);
+  }
+
+  #noteLoss(reason: string): void {
+    if (this.#hasNotedLoss || reason === ENDED_HERE) return;
+    this.#hasNotedLoss = true;
+
+    warn(`this process has lost the lock \`${this.name}\` (token ${this.token}): ${reason}`);
+    this.onLoss?.();
   }
 
   #lostReason(): string | undefined {
@@ -190,7 +244,6 @@ export class LockGuard implements AsyncDisposable {
   #end(reason: string): void {
     this.#unlink?.();
     this.#owner?.offAbandon(this.#abandon);
-    this.session.holders.delete(this.#checkOwned);
     this.#ended ??= reason;
     this.#over?.abort(new LostError(`\`${this.name}\``, this.#ended));
   }
@@ -198,11 +251,11 @@ export class LockGuard implements AsyncDisposable {
 
 brand({ LockGuard });
 
-export function lock(calls: Calls, name: string, options: LockOptions): Promise<LockGuard> {
+export function lock(calls: Calls, name: string, options: LockOptions, observer?: WaitObserver): Promise<LockGuard> {
   const span = new Span("lock", "INTERNAL", { "tenure.lock.name": name });
   return span.endAfter(async () => {
     refuseIfAbandoned();
-    const held = await acquireLock(calls, name, options);
+    const held = await acquireLock(calls, name, options, observer);
     refuseIfAbandoned(() => held.release());
     span.set("tenure.token", held.token);
     return held;
@@ -215,7 +268,12 @@ function modeOf({ permits, shared }: LockOptions): string {
 }
 
 /** Acquires a lock under the caller's session, or else under a new one. */
-async function acquireLock(calls: Calls, name: string, options: LockOptions): Promise<LockGuard> {
+async function acquireLock(
+  calls: Calls,
+  name: string,
+  options: LockOptions,
+  observer?: WaitObserver,
+): Promise<LockGuard> {
   const { permits, priority, value, session, signal } = options;
   const waitMs = waitMillis(options.wait);
   const mode = modeOf(options);
@@ -226,7 +284,7 @@ async function acquireLock(calls: Calls, name: string, options: LockOptions): Pr
 
   if (!session) {
     Object.assign(fields, wait);
-    const created = await Session.createWithLock<Grant>(calls, options, fields, { waits: waitMs > 0 });
+    const created = await Session.createWithLock<Grant>(calls, options, fields, { waits: waitMs > 0, observer });
     const acquire = { name, owner_id, session: created.session.id };
     return new LockGuard(calls, acquire, created.grant, created.session, options);
   }
@@ -240,6 +298,8 @@ async function acquireLock(calls: Calls, name: string, options: LockOptions): Pr
     session.check();
     const body = { ...acquire, ...wait, request: id.meta };
     const grant = await calls.repeat<Grant>("/v1/locks:acquire", body, { signal: stopWaiting.signal });
+    // A session that was lost meanwhile may already be ending, so its grant must not be used.
+    session.check();
     id.close();
     return new LockGuard(calls, acquire, grant, session, options);
   } catch (error) {
@@ -284,45 +344,70 @@ async function cancel(calls: Calls, acquire: Acquire, id: object, session: Sessi
     }
     await idle(RETRY_MS);
   }
+
+  // After an outage, the server would grant the lock to this caller, which no longer waits.
+  await session.endIfUnused();
 }
 
 function releaseOf({ name, session, owner_id }: Acquire, { token }: Grant): Body {
   return { lock_release: { name, session, owner_id, token } };
 }
 
+interface ReleaseOptions {
+  endsSession: boolean;
+  /** If the work was stopped, the release is tried only briefly. */
+  isStopped?: boolean;
+  /** Replaces the timeout of the client, unless the work was stopped. */
+  patience?: CallOptions;
+}
+
 /**
  * Releases a lock, and in the same transaction ends a session that was made for it. Returns the
- * reason if the server refuses the release. If the work was stopped, it tries this only briefly.
+ * error if the server refuses the release.
  */
 async function release(
   calls: Calls,
   change: Body,
   session: Session,
-  { endsSession, isStopped = false }: { endsSession: boolean; isStopped?: boolean },
-): Promise<string | undefined> {
+  { endsSession, isStopped = false, patience }: ReleaseOptions,
+): Promise<RefusedError | undefined> {
+  // The server may still have a lost session, and a release would skip the delay of its lock.
+  if (session.isLost) {
+    await (endsSession ? session.endEventually(isStopped) : session.endIfUnused(isStopped));
+    return undefined;
+  }
+
   const then = endsSession ? [change, { session_end: { id: session.id } }] : [change];
   if (endsSession) session.close();
 
   try {
-    await calls.release("/v1/txn:run", { then }, isStopped);
+    if (patience && !isStopped) await calls.change("/v1/txn:run", { then }, patience);
+    else await calls.release("/v1/txn:run", { then }, isStopped);
     return undefined;
   } catch (error) {
-    if (endsSession) void session.end().catch(() => {});
-    if (error instanceof RefusedError && !error.retryable) return error.message;
-
-    // A session that lives on would keep the lock, so the release must get through eventually.
-    if (!endsSession) void releaseLater(calls, change, session);
-    return undefined;
+    const refusal = error instanceof RefusedError && !error.retryable ? error : undefined;
+    if (endsSession) {
+      // After a stop, the release had too little time to show that no server responds.
+      const wasBrief = isStopped || patience?.signal?.aborted === true;
+      const ending = session.endEventually(wasBrief);
+      if (wasBrief || error instanceof RefusedError) await ending;
+    } else if (!refusal) {
+      // A session that lives on would keep the lock, so the release must get through eventually.
+      void releaseLater(calls, change, session);
+    }
+    return refusal;
   }
 }
 
 async function releaseLater(calls: Calls, change: Body, session: Session): Promise<void> {
+  await idle(RETRY_MS);
   while (!session.isLost) {
-    await idle(RETRY_MS);
     try {
       return await calls.change("/v1/txn:run", { then: [change] });
     } catch (error) {
       if (error instanceof RefusedError && !error.retryable) return;
     }
+    await idle(RETRY_MS);
   }
+  await session.endIfUnused();
 }

@@ -9,19 +9,21 @@
 // renew it while the acquire that creates it is waiting.
 //
 // If an operator ends a session or takes a lock away, this is detected with the next renewal, after
-// 10 s at most. Ending a session when a process stops only saves others some time: if the call does
-// not reach a server, the session ends with its TTL.
+// 10 s at most.
+//
+// After an outage, servers start the TTL of every session anew, even of one that is lost here. So
+// the client ends a lost session as soon as a server responds, but only once the program has
+// released all that it held: until then, the old work may still be running. This only saves others
+// some time. If the process exits first, the session ends with its TTL.
 
 import { randomInt } from "node:crypto";
 import { hostname } from "node:os";
 
 import type { Body, CallOptions, Calls } from "../transport/calls.js";
 import { notAfterNow } from "../transport/clock.js";
-import { outsideWork } from "../transport/context.js";
-import { brand } from "../transport/copies.js";
+import { brand, shared } from "../transport/copies.js";
 import { type Duration, millisOr } from "../transport/duration.js";
 import { LostError, RefusedError, SessionExpiredError, UnavailableError, UnknownError } from "../transport/errors.js";
-import { idle } from "../transport/signals.js";
 import { Lease, PendingLease, renewIfLate } from "./lease.js";
 
 /** The options of `session`, and of the session that a lock creates. */
@@ -49,13 +51,36 @@ export interface Owned {
   token: string;
 }
 
+/** @internal A lock that the program has not released yet. */
+export interface Holder {
+  /** Gets everything that the session owns, after each renewal. */
+  checkOwned(owned: readonly Owned[]): void;
+  noteLoss(reason: string): void;
+}
+
+/** Lets a campaign follow its wait for a lock. */
+export interface WaitObserver {
+  /** A server has renewed the session, so the acquire is queued or granted. */
+  noteRenewal(): void;
+  /** Renewals have been failing for a good part of the TTL. */
+  noteOutage(): void;
+}
+
+/** @internal Why a session is over if it was not lost. */
+export const ENDED_HERE = "this process has ended it";
+
 /** The most owned objects that servers list for one session. */
 const OWNED_MAX = 1000;
-const END_AGAIN_MS = 500;
 const TTL_MS = 15_000;
 /** Servers grant at least this TTL. */
 const TTL_MIN_MS = 1000;
 const RENEW = "/v1/sessions:renew";
+const END = "/v1/sessions:end";
+/** Fields of a request that name a session without binding anything to it, or hold user data. */
+const NOT_BINDING = ["requires", "require_locks", "compares", "headers", "metadata"];
+
+/** The sessions that the program has created, by id, while their bindings matter. */
+const explicitSessions = shared("explicitSessions", new Map<string, Session>());
 
 /** @internal The host and pid that identify this process to operators. */
 export const PROCESS = { host: hostname(), pid: `${process.pid}` };
@@ -68,8 +93,11 @@ export class Session implements AsyncDisposable {
   /** @internal Whether this process has ended it. */
   wasEnded = false;
   #yields: readonly string[] = [];
-  /** @internal Callbacks that get everything that the session owns, after each renewal. */
-  readonly holders = new Set<(owned: readonly Owned[]) => void>();
+  /** @internal */
+  readonly holders = new Set<Holder>();
+  /** @internal Whether keys or other objects may be bound to it. Only `end` releases those. */
+  hasBindings = false;
+  #ending: Promise<void> | undefined;
 
   private constructor(
     calls: Calls,
@@ -81,6 +109,10 @@ export class Session implements AsyncDisposable {
     this.#calls = calls;
     this.#token = token;
     this.#lease = lease;
+    lease.onLoss = (reason) => {
+      if (this.holders.size === 0) explicitSessions.delete(id);
+      for (const holder of [...this.holders]) holder.noteLoss(reason);
+    };
     void lease.keep((tryMs) => this.#renew(tryMs));
   }
 
@@ -98,12 +130,14 @@ export class Session implements AsyncDisposable {
     try {
       created = await calls.change("/v1/sessions:create", body, { signal });
     } catch (error) {
-      undo(calls, id, error);
+      void undo(calls, id, error);
       throw error;
     }
 
     const lease = await confirmedLease(calls, { id, token: created.token }, Number(created.ttl_ms), sent, signal);
-    return new Session(calls, id, created.token, lease);
+    const session = new Session(calls, id, created.token, lease);
+    explicitSessions.set(id, session);
+    return session;
   }
 
   /**
@@ -114,7 +148,7 @@ export class Session implements AsyncDisposable {
     calls: Calls,
     options: SessionOptions & CallOptions,
     acquire: Body,
-    { waits }: { waits: boolean },
+    { waits, observer }: { waits: boolean; observer?: WaitObserver | undefined },
   ): Promise<{ session: Session; grant: G }> {
     const { id, ttl_ms, name, metadata } = describe(options);
     const { signal } = options;
@@ -123,7 +157,7 @@ export class Session implements AsyncDisposable {
     // The wait for the lock may be longer than the TTL, so renew the session in the meantime.
     const label = `session ${id}`;
     const pending = new PendingLease(label, Math.max(ttl_ms, TTL_MIN_MS), notAfterNow());
-    if (waits) void pending.keep((tryMs) => renewPending(calls, id, pending, tryMs));
+    if (waits) void pending.keep((tryMs) => renewPending(calls, id, pending, tryMs, observer));
 
     const body = Object.assign({ session_id: id, ttl_ms, session_name: name, session_metadata: metadata }, acquire);
     let grant: G & { session_token: string; ttl_ms: string };
@@ -132,7 +166,11 @@ export class Session implements AsyncDisposable {
     } catch (error) {
       const cause = error instanceof UnknownError ? error.cause : error;
       if (cause instanceof SessionExpiredError) throw new LostError(label, "it ended before the lock was granted");
-      undo(calls, id, error, { waits });
+
+      // A program may exit as soon as its campaign has ended, and must have left the queue by then.
+      pending.end("the acquire has failed");
+      const undone = undo(calls, id, error, { waits, isStopped: signal?.aborted === true });
+      if (observer && signal?.aborted) await undone;
       throw error;
     } finally {
       pending.end("the acquire has ended");
@@ -159,15 +197,19 @@ export class Session implements AsyncDisposable {
   }
 
   /**
-   * Ends the session and releases what it holds. If no server can be reached, that happens after
-   * its TTL.
+   * Ends the session and releases what it holds. If no server can be reached, the client keeps
+   * trying in the background. This then throws, unless the session was already lost.
    */
   async end(): Promise<void> {
+    if (this.isLost) return this.endEventually();
+
     this.close();
     try {
-      await this.#calls.release("/v1/sessions:end", { id: this.id, token: this.#token });
+      await this.#calls.release(END, { id: this.id, token: this.#token });
     } catch (error) {
-      if (!(error instanceof SessionExpiredError)) throw error;
+      if (error instanceof SessionExpiredError) return;
+      void this.endEventually();
+      throw error;
     }
   }
 
@@ -175,10 +217,29 @@ export class Session implements AsyncDisposable {
     return this.end();
   }
 
+  /** @internal Ends the session as soon as a server responds, but waits only briefly for that. */
+  endEventually(isStopped = false): Promise<void> {
+    this.close();
+    this.#ending ??= this.#calls.releaseEventually(END, { id: this.id, token: this.#token }, { isStopped });
+    return this.#ending;
+  }
+
+  /** @internal Ends the session if it is lost, and the program has released all that it held. */
+  async endIfUnused(isStopped = false): Promise<void> {
+    if (this.wasEnded) return this.#ending;
+    if (this.isLost && this.holders.size === 0 && !this.hasBindings) await this.endEventually(isStopped);
+  }
+
+  /** @internal The time until its deadline. */
+  get remainingMs(): number {
+    return this.#lease.remainingMs;
+  }
+
   /** @internal Stops the renewals, because the session is about to end. */
   close(): void {
     this.wasEnded = true;
-    this.#lease.end("this process has ended it");
+    explicitSessions.delete(this.id);
+    this.#lease.end(ENDED_HERE);
   }
 
   /** @internal Lets the session expire with its TTL. */
@@ -227,11 +288,22 @@ export class Session implements AsyncDisposable {
 
     // A truncated list does not prove that a lock is gone.
     if (owned.length >= OWNED_MAX) return;
-    for (const check of holders) check(owned);
+    for (const holder of holders) holder.checkOwned(owned);
   }
 }
 
 brand({ Session });
+
+/** @internal Marks the sessions to which a request, or one nested in it, may bind something. */
+export function noteBindings(body: unknown): void {
+  if (explicitSessions.size === 0 || typeof body !== "object" || body === null || ArrayBuffer.isView(body)) return;
+
+  for (const [field, value] of Object.entries(body)) {
+    const session = field === "session" ? explicitSessions.get(value) : undefined;
+    if (session) session.hasBindings = true;
+    else if (!NOT_BINDING.includes(field)) noteBindings(value);
+  }
+}
 
 /** The fields of a new session. */
 function describe({ ttl, name, metadata }: SessionOptions) {
@@ -261,31 +333,40 @@ async function confirmedLease(
     lease.check();
     return lease;
   } catch {
-    outsideWork(() => calls.release("/v1/sessions:end", session)).catch(() => {});
+    await calls.releaseEventually(END, session, { isStopped: signal?.aborted === true });
     signal?.throwIfAborted();
     throw new LostError(label, "it was not renewed in time");
   }
 }
 
 /** A refusal proves nothing here, because the session may not exist yet: the acquire decides. */
-function renewPending(calls: Calls, id: string, lease: PendingLease, tryMs: number): Promise<boolean> {
-  return calls.renew<Renewed>(RENEW, { sessions: [{ id }] }, tryMs, lease.signal, (response, _, sent) => {
+async function renewPending(
+  calls: Calls,
+  id: string,
+  lease: PendingLease,
+  tryMs: number,
+  observer: WaitObserver | undefined,
+): Promise<boolean> {
+  const body = { sessions: [{ id }] };
+  const isRenewed = await calls.renew<Renewed>(RENEW, body, tryMs, lease.signal, (response, _, sent) => {
     const renewal = response?.renewals[0];
     if (renewal === undefined || renewal.error) return false;
     lease.renewed(Number(renewal.ttl_ms), sent);
     return true;
   });
+
+  if (lease.hasEnded) return isRenewed;
+  if (isRenewed) observer?.noteRenewal();
+  else if (lease.isStale) observer?.noteOutage();
+  return isRenewed;
 }
 
 /** Ends the session if a call that failed may have created it, or others would wait for its TTL. */
-function undo(calls: Calls, id: string, error: unknown, { waits = false } = {}): void {
+async function undo(calls: Calls, id: string, error: unknown, { waits = false, isStopped = false } = {}) {
   // A call that waits creates the session first, and may be refused later.
-  if ((error instanceof RefusedError && !waits) || error instanceof UnavailableError) return;
+  const isRefused = error instanceof RefusedError;
+  if ((isRefused && !waits) || error instanceof UnavailableError) return;
 
-  const end = () => outsideWork(() => calls.release("/v1/sessions:end", { id }));
   // The call may reach the server after the first end. If it is later still, the TTL applies.
-  const endAgain = () => idle(END_AGAIN_MS).then(end);
-  void end()
-    .catch(endAgain)
-    .catch(() => {});
+  await calls.releaseEventually(END, { id }, { isStopped, mayOvertake: !isRefused });
 }

@@ -22,13 +22,20 @@ interface Report {
 export class Backlog {
   readonly #reports = new Set<Report>();
   #isRunning = false;
+  readonly #warn: (message: string) => void;
 
-  constructor(readonly closed: AbortSignal) {}
+  /** `isQuiet` drops reports without a warning, because they only save time. */
+  constructor(
+    readonly closed: AbortSignal,
+    { isQuiet = false } = {},
+  ) {
+    this.#warn = isQuiet ? () => {} : warn;
+  }
 
   /** Calls `send` until it succeeds. Resolves then, or when the report is dropped. */
   async add(key: string, send: () => Promise<unknown>): Promise<void> {
     if (this.#reports.size >= REPORTS_MAX) {
-      return warn(`the outcome of \`${key}\` will not be reported: ${REPORTS_MAX} reports are already waiting`);
+      return this.#warn(`the outcome of \`${key}\` will not be reported: ${REPORTS_MAX} reports are already waiting`);
     }
     await new Promise<void>((onEnd) => {
       this.#reports.add({ send, onEnd });
@@ -46,7 +53,7 @@ export class Backlog {
       pause = sent.includes(true) ? 0 : Math.min(Math.max(2 * pause, PAUSE_MIN_MS), PAUSE_MAX_MS);
       if (pause > 0) await idle(pause, this.closed).catch(() => {});
     }
-    if (this.#reports.size > 0) warn(`the client was closed with ${this.#reports.size} unreported outcome(s)`);
+    if (this.#reports.size > 0) this.#warn(`the client was closed with ${this.#reports.size} unreported outcome(s)`);
     for (const { onEnd } of this.#reports) onEnd();
     this.#reports.clear();
     this.#isRunning = false;

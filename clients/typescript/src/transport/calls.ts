@@ -25,6 +25,7 @@ import { currentScope, currentWork, withParentJob } from "./context.js";
 import { shared } from "./copies.js";
 import { type Duration, millisOr } from "./duration.js";
 import { InvalidError, isTemporary, type Problem, refused, RefusedError, TenureError } from "./errors.js";
+import { LockWaits, WaitMovedError } from "./lock-waits.js";
 import { IdAllocator, type RequestId } from "./request-ids.js";
 import { idle, isStopping, link, sleep } from "./signals.js";
 import { clearTimeout, requireRealTicks, setTimeout } from "./timers.js";
@@ -71,6 +72,12 @@ const CHANGES_SPAN = 1000;
 const STOP_MS = 400;
 /** The least time for one try of a report in the backlog, for which no caller is waiting. */
 const BACKGROUND_TRY_MS = 5000;
+/** The time for each server in the first round of `releaseEventually`, and in later rounds. */
+const [RELEASE_FIRST_TRY_MS, RELEASE_TRY_MS] = [1000, 2000];
+/** How long the caller of `releaseEventually` waits for that first round. */
+const RELEASE_WAIT_MS = 2000;
+/** The pause before a release is repeated, in case it has overtaken the call that it undoes. */
+const RELEASE_AGAIN_MS = 500;
 /**
  * How long a new client waits for every server to report its cluster id, unless a majority agrees
  * sooner.
@@ -135,6 +142,8 @@ interface Redirection {
   created: Set<Calls>;
   /** The replacement for each `Calls` object that existed before the test. */
   substitutes: Map<Calls, Calls>;
+  /** Errors that fail the test when it ends. */
+  failures?: Error[];
 }
 
 const testing = shared<{ redirection?: Redirection | undefined }>("testing", {});
@@ -151,6 +160,20 @@ export function addressesOf(endpoints: string | readonly string[]): string[] {
   return all.map((address) => address.trim().replace(/^\w+:\/\/|\/$/g, "")).filter((address) => address !== "");
 }
 
+/**
+ * During a test, returns a function that fails it. That function returns false if the test has
+ * ended by then.
+ */
+export function currentTest(): ((error: Error) => boolean) | undefined {
+  const { redirection } = testing;
+  if (redirection === undefined) return undefined;
+
+  return (error) => {
+    redirection.failures?.push(error);
+    return testing.redirection === redirection;
+  };
+}
+
 const testAddresses = () => addressesOf(process.env[TEST_ENDPOINTS] ?? testing.redirection?.endpoint ?? "");
 
 export class Calls {
@@ -163,14 +186,32 @@ export class Calls {
   readonly #waits = new IdAllocator(WAITS_SPAN);
   /** The index of the server that responded last. */
   #current = 0;
-  /** The id of the cluster that this client uses. */
-  #cluster: string | undefined;
+  /** The id of the cluster that this client uses. Its twin uses the same one. */
+  readonly #chosen: { cluster: string | undefined } = { cluster: undefined };
   /** The cluster id in each server's latest response. */
   readonly #reported: (string | undefined)[] = [];
   readonly #closed = new AbortController();
   readonly backlog = new Backlog(this.#closed.signal);
+  readonly #releases = new Backlog(this.#closed.signal, { isQuiet: true });
+  readonly #lockWaits = new LockWaits();
+  /** See `outliveClose`. */
+  #twin: Calls | undefined;
+  #twinUsers = 0;
 
-  constructor(options: ClientOptions) {
+  /** Given another `Calls` object, this creates its twin, which has connections of its own. */
+  constructor(options: ClientOptions | Calls) {
+    if (options instanceof Calls) {
+      this.addresses = options.addresses;
+      this.timeoutMs = options.timeoutMs;
+      this.#explicitTimeout = options.#explicitTimeout;
+      this.#namespace = options.#namespace;
+      this.#servers = options.#servers.map((server) => server.copy());
+      this.#current = options.#current;
+      this.#chosen = options.#chosen;
+      testing.redirection?.created.add(this);
+      return;
+    }
+
     const env = process.env;
     let given = options.endpoints ?? (env.TENURE_ENDPOINTS || "127.0.0.1:2379");
     const allowed = testAddresses();
@@ -191,8 +232,9 @@ export class Calls {
   }
 
   /** Sends the calls of existing clients to a test's server. Returns a function that ends this. */
-  static redirect(endpoint: string): () => void {
-    const { created } = (testing.redirection = { endpoint, created: new Set<Calls>(), substitutes: new Map() });
+  static redirect(endpoint: string, failures: Error[]): () => void {
+    const created = new Set<Calls>();
+    testing.redirection = { endpoint, created, substitutes: new Map(), failures };
     return () => {
       testing.redirection = undefined;
       for (const calls of created) if (calls.addresses[0] === endpoint) calls.close();
@@ -218,6 +260,31 @@ export class Calls {
   /** Aborted by `close`. */
   get closed(): AbortSignal {
     return this.#closed.signal;
+  }
+
+  /** Equal for two clients that have the same endpoints and namespace. */
+  get nameScope(): string {
+    return `${this.addresses.toSorted()}/${this.#namespace ?? ""}`;
+  }
+
+  get #cluster(): string | undefined {
+    return this.#chosen.cluster;
+  }
+
+  set #cluster(cluster: string | undefined) {
+    this.#chosen.cluster = cluster;
+  }
+
+  /** Runs a part of the client whose calls must still work after `close`, until it has returned. */
+  async outliveClose<T>(run: (calls: Calls) => Promise<T>): Promise<T> {
+    this.#twin ??= new Calls(this);
+    this.#twinUsers += 1;
+    try {
+      return await run(this.#twin);
+    } finally {
+      this.#twinUsers -= 1;
+      if (this.#twinUsers === 0 && this.closed.aborted) this.#twin.close();
+    }
   }
 
   /** Begins with the server that responded last. Names come last, in case a server has moved. */
@@ -260,6 +327,37 @@ export class Calls {
   /** Makes a change that releases a resource. The timeout is short if the process is stopping. */
   release<T>(path: string, body: Body, isStopped = false): Promise<T> {
     return this.change(path, body, isStopped || mustHurry() ? { timeoutMs: STOP_MS } : {});
+  }
+
+  /**
+   * Makes a change that releases a resource and is safe to repeat, and retries it in the background
+   * until a server responds or the client is closed. Resolves when each server has had one try, or
+   * after a short time. Never rejects.
+   *
+   * With `mayOvertake`, the call that creates the resource may still be on its way, so only the
+   * second refusal is final.
+   */
+  async releaseEventually(path: string, body: Body, { isStopped = false, mayOvertake = false } = {}): Promise<void> {
+    const send = async (tryMs: number) => {
+      const until = bootTime() + tryMs * this.#servers.length;
+      try {
+        await this.#run(path, body, { changes: true, lane: "calls", until, tryMs, retry: false, isBackground: true });
+      } catch (error) {
+        const isFinal = error instanceof RefusedError && !error.retryable && !isTemporary(error);
+        if (!isFinal) throw error;
+        if (!mayOvertake) return;
+        mayOvertake = false;
+        void idle(RELEASE_AGAIN_MS).then(sendLater);
+      }
+    };
+    const sendLater = (): void => void this.#releases.add(path, () => send(RELEASE_TRY_MS));
+
+    // Only this sleep keeps the process alive.
+    const tried = new AbortController();
+    void send(RELEASE_FIRST_TRY_MS)
+      .catch(sendLater)
+      .finally(() => tried.abort());
+    await sleep(isStopped || mustHurry() ? STOP_MS : RELEASE_WAIT_MS, tried.signal).catch(() => {});
   }
 
   /** Makes a change that already has an id, or that may happen twice. */
@@ -353,9 +451,13 @@ export class Calls {
   ): Promise<boolean> {
     const at = this.#current;
     const sent = notAfterNow();
+    let isLate = false;
     const renewed = this.once<T>("renewals", path, body, RENEWAL_TRIES * tryMs, signal)
       .then(
-        (response) => onRenewal(response, undefined, sent),
+        (response) => {
+          if (!isLate) this.#lockWaits.noteRenewal();
+          return onRenewal(response, undefined, sent);
+        },
         (error: unknown) => onRenewal(undefined, error, sent),
       )
       // A malformed response renews nothing. If its error were not handled, the process would exit.
@@ -363,6 +465,7 @@ export class Calls {
     const responded = new AbortController();
     const late = idle(tryMs, responded.signal).then(
       () => {
+        isLate = true;
         this.#server(at).dropIdle();
         this.#next(at);
         return false;
@@ -424,6 +527,7 @@ export class Calls {
   close(): void {
     this.#closed.abort();
     for (const server of this.#servers) server.close(CLOSED);
+    if (this.#twinUsers === 0) this.#twin?.close();
   }
 
   /** Plans the deadline and the tries of a call. Any wait in `body` is added to the timeout. */
@@ -459,13 +563,17 @@ export class Calls {
     if (!plan.isBackground) currentScope()?.admit(path, body);
 
     const tries = new Tries(path.slice("/v1/".length), plan, this.#servers.length);
+    const isLockWait = plan.lane === "waits" && path.startsWith("/v1/locks:acquire");
     while (!this.closed.aborted) {
       const tryMs = tries.begin();
       if (tryMs <= 0) break;
 
       const at = this.#current;
       try {
-        const result = await this.#send<T>(at, path, this.#plannedRequest(path, body, plan, tries, tryMs));
+        const request = this.#plannedRequest(path, body, plan, tries, tryMs);
+        const result = await (isLockWait
+          ? this.#lockWaits.run(at, plan.signal, (signal) => this.#send<T>(at, path, { ...request, signal }))
+          : this.#send<T>(at, path, request));
         if ("value" in result) return result.value;
 
         const { problem } = result;
@@ -476,6 +584,10 @@ export class Calls {
         }
         tries.noteProblem(problem);
       } catch (error) {
+        if (error instanceof WaitMovedError) {
+          tries.noteStillWaiting();
+          continue;
+        }
         if (!(error instanceof NoResponseError)) throw error;
         tries.noteNoResponse(this.#server(at).address, error);
       }
@@ -606,6 +718,7 @@ export class Calls {
   /** Makes later calls use another server than this one, and checks whether it has moved. */
   #next(at: number): void {
     if (!this.closed.aborted) void this.#server(at).host?.refresh();
+    this.#lockWaits.noteLeft(at);
     if (this.#current === at) this.#current = (at + 1) % this.#servers.length;
   }
 

@@ -184,6 +184,7 @@ export class Server {
   readonly address: string;
   /** `undefined` if the endpoint is an IP address. */
   readonly host: Host | undefined;
+  readonly #url: URL;
   readonly #hostname: string;
   readonly #port: number;
   readonly #tls: TlsOptions | undefined;
@@ -192,6 +193,7 @@ export class Server {
   #acceptsBatches = true;
 
   constructor(url: URL, tls: TlsOptions | undefined, authorization: string | undefined) {
+    this.#url = url;
     this.address = url.host;
     this.#tls = url.protocol === "https:" ? (tls ?? {}) : undefined;
     if (this.#tls) certificates(this.#tls);
@@ -210,6 +212,11 @@ export class Server {
       results: pool("results"),
       renewals: pool("renewals"),
     };
+  }
+
+  /** The same server, with connections of its own. */
+  copy(): Server {
+    return new Server(this.#url, this.#tls, this.#headers.authorization);
   }
 
   /** `address` replaces the server's name, so that a connection does not wait for DNS. */
