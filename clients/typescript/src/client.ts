@@ -15,6 +15,7 @@ import { type Id, type IdempotencyKey, idText, keyText } from "./once/keys.js";
 import { once, type Once, type OnceOptions } from "./once/once.js";
 import type { Attempt } from "./once/record.js";
 import { isPlainObject } from "./once/results.js";
+import { refuseMissingConditions } from "./primitives/conditions.js";
 import { Counter, Pool } from "./primitives/counters-and-pools.js";
 import {
   type Entry,
@@ -334,6 +335,7 @@ export class Client {
    * `change("locks:force-release", { ... })`. The change happens at most once.
    */
   async change<T = unknown>(call: string, body: Body, options?: CallOptions): Promise<T> {
+    refuseMissingConditions(body, call);
     noteBindings(body);
     return this.#calls.change(`/v1/${call}`, body, options);
   }

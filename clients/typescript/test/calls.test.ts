@@ -57,6 +57,33 @@ describe("calls", { concurrency: true }, () => {
     assert.equal(await client.get("closed"), undefined);
   });
 
+  test("a condition without a value is refused, and nothing changes", async () => {
+    const [key, none] = ["unconditional", undefined as any];
+    const then = [{ put: { key, value: "" } }];
+    const changes = [
+      () => client.put(key, "", { ifRevision: Number.NaN }),
+      () => client.put(key, "", { requireLock: none }),
+      () => client.put(key, "", { requireLock: null as any }),
+      () => client.put(key, "", { requireLock: [none] }),
+      () => client.delete(key, { ifRevision: none }),
+      () => client.transaction({ require: none, then }),
+      () => client.transaction({ require: [none], then }),
+      () => client.transaction({ if: none, then }),
+      () => client.transaction({ if: [{ counter: { name: key, min: none } }], then }),
+      () => client.transaction({ then: [{ txn: { compares: none, then } }] }),
+      () => client.transaction({ then: [{ counter_add: { name: key, delta: 1, max: none } }] }),
+      () => client.counter(key).add(1, { max: none }),
+    ];
+
+    for (const change of changes)
+      await assert.rejects(change, /InvalidError: .* would drop the condition/, `${change}`);
+    await assert.rejects(client.put(key, "", { ifRevision: none }), /write `ifRevision: null`/);
+    await assert.rejects(client.transaction({ if: [{ key: { key, mod_revision: none } }], then }), /version: 0/);
+    await assert.rejects(client.change("configs:publish", { key, expect_version: none }), /`expect_version: 0`/);
+
+    assert.deepEqual([await client.get(key), await client.counter(key).get()], [undefined, 0]);
+  });
+
   test("keys are written, compared, listed and deleted", async () => {
     const revision = await client.put("dir/text", "grün");
     await client.put("dir/bytes", new Uint8Array([0, 255]));

@@ -4,6 +4,7 @@ import { type Id, idText } from "../once/keys.js";
 import type { Body, CallOptions, Calls } from "../transport/calls.js";
 import { brand } from "../transport/copies.js";
 import { ConflictError, HeldError, named, NotFoundError } from "../transport/errors.js";
+import { refuseMissingConditions } from "./conditions.js";
 import { type ReserveOptions, take } from "./reservation.js";
 
 /** A number that many clients change. Above 2^53, this client loses its last digits. */
@@ -28,6 +29,7 @@ export class Counter {
    * `min` or above `max`.
    */
   async add(by = 1, bounds: { min?: number; max?: number } & CallOptions = {}): Promise<number> {
+    refuseMissingConditions({ ...bounds }, "counters:add");
     const { min, max, signal } = bounds;
     return this.#change("add", { delta: by, min, max }, { signal });
   }

@@ -4,6 +4,7 @@ import type { LockGuard } from "../leases/lock.js";
 import type { Session } from "../leases/session.js";
 import type { Body, CallOptions, Calls } from "../transport/calls.js";
 import { CompactedError } from "../transport/errors.js";
+import { missingCondition } from "./conditions.js";
 
 const LIST_TRIES = 5;
 
@@ -21,12 +22,15 @@ export interface Entry {
   version: number;
 }
 
-/** What must be true for a change to happen. The server checks it in the same step. */
+/**
+ * What must be true for a change to happen. The server checks it in the same step. A requirement
+ * that is given as `undefined` is refused, so that a missing value cannot drop it.
+ */
 export interface Requirements {
   /** Applies the change only if the server confirms that these locks are still held. */
-  requireLock?: LockGuard | readonly LockGuard[] | undefined;
+  requireLock?: LockGuard | readonly LockGuard[];
   /** Applies the change only if the key is at this revision or, with `null`, does not exist. */
-  ifRevision?: number | null | undefined;
+  ifRevision?: number | null;
 }
 
 /** The options of `put`. */
@@ -84,11 +88,21 @@ export async function list(
 }
 
 /** Converts requirements to request fields. Throws a `LostError` if a lock is known to be lost. */
-export function requirements({ requireLock, ifRevision }: Requirements): Body {
-  const locks = requireLock === undefined ? [] : [requireLock].flat();
+export function requirements(options: Requirements): Body {
+  const { requireLock, ifRevision } = options;
+  if ("ifRevision" in options && (ifRevision === undefined || Number.isNaN(ifRevision))) {
+    throw missingCondition("ifRevision", ifRevision, "write `ifRevision: null`, as in `entry?.revision ?? null`");
+  }
+
+  const locks = "requireLock" in options ? [requireLock].flat() : [];
+  const lockOrThrow = (held: LockGuard | undefined) => {
+    if (!held) throw missingCondition("requireLock", held);
+    return lockHeld(held);
+  };
+
   const expect = ifRevision === null ? { absent: true } : { mod_revision: ifRevision };
   return {
-    require_locks: locks.map(lockHeld),
+    require_locks: locks.map(lockOrThrow),
     ...(ifRevision === undefined ? {} : { expect }),
   };
 }

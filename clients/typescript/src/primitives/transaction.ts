@@ -8,6 +8,7 @@ import { isPlainObject } from "../once/results.js";
 import { content } from "../transport/arguments.js";
 import type { Body } from "../transport/calls.js";
 import { traceFields } from "../transport/tracing.js";
+import { refuseMissingConditions } from "./conditions.js";
 import { lockHeld, type WireRecord } from "./key-values.js";
 
 /**
@@ -80,12 +81,12 @@ export type Change = {
     | "sequence_next"]?: Body;
 };
 
-/** Conditions and changes that are applied in one step. */
+/** Conditions and changes that are applied in one step. A condition without a value is refused. */
 export interface Transaction {
   /** Unless these locks and jobs are still held, nothing happens (`FencedError`). */
-  require?: readonly (LockGuard | Job)[] | undefined;
+  require?: readonly (LockGuard | Job)[];
   /** If all these conditions are true, `then` runs. Otherwise `else` runs. */
-  if?: readonly Condition[] | undefined;
+  if?: readonly Condition[];
   /** The changes to make, in order. If one is refused, none happens. */
   then?: readonly Change[] | undefined;
   /** The changes to make if a condition is false. Default: none. */
@@ -103,6 +104,8 @@ export interface TransactionResult {
 }
 
 export function wire(transaction: Transaction): Body {
+  refuseMissingConditions(transaction);
+
   const { require = [], if: compares = [], then = [], else: otherwise = [] } = transaction;
   const copy = withCheckedKeys({ compares, then: then.map(wireChange), otherwise: otherwise.map(wireChange) }) as Body;
   addTraceFields(copy);
