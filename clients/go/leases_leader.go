@@ -10,7 +10,7 @@ import (
 // former leader, and Release passes leadership to the next candidate.
 //
 // With Wait, Leader returns ErrHeld or ErrTimeoutWaiting if another process still leads after that
-// time.
+// time. Leader suits a program that exits at a loss. Other programs use RunAsLeader.
 func (c *Client) Leader(ctx context.Context, name string, options ...LockOption) (*Lock, error) {
 	return c.Lock(ctx, name, append([]LockOption{Forever}, options...)...)
 }

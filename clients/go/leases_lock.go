@@ -51,7 +51,7 @@ func (c *Client) Lock(ctx context.Context, name string, options ...LockOption) (
 	if err != nil {
 		return nil, err
 	}
-	return c.traceLock(ctx, name, func() (*Lock, error) { return c.lock(ctx, name, o) })
+	return c.traceLock(ctx, name, func() (*Lock, error) { return c.lock(ctx, name, o, nil) })
 }
 
 type lockOption Fields
@@ -75,7 +75,19 @@ func Permits(count, of int) LockOption {
 
 // Value is what the holder of an exclusive lock publishes, such as its address: at most 64 KiB. See
 // GetLeader and Publish.
-func Value(value string) LockOption { return lockOption(Fields{}.set("value", []byte(value))) }
+func Value(value string) ValueOption {
+	return valueOption{lockOption(Fields{}.set("value", []byte(value)))}
+}
+
+// ValueOption is an option of Lock, Leader and RunAsLeader.
+type ValueOption interface {
+	LockOption
+	CampaignOption
+}
+
+type valueOption struct{ lockOption }
+
+func (valueOption) forCampaign() {}
 
 // traceLock runs acquire in a span.
 func (c *Client) traceLock(
@@ -96,8 +108,9 @@ func (c *Client) traceLock(
 }
 
 // lock creates a session and acquires the lock in one call. The client chooses the session's id, so
-// that it can renew the session while the call waits, and end it if no response comes.
-func (c *Client) lock(ctx context.Context, name string, o options) (*Lock, error) {
+// that it can renew the session while the call waits, and end it if no response comes. See
+// renewPending for report.
+func (c *Client) lock(ctx context.Context, name string, o options, report func(error)) (*Lock, error) {
 	id := max(randomID()>>1, 1) // ids are below 2^63
 	owner := newOwner()
 	body := o.acquire(name, owner)
@@ -125,7 +138,7 @@ func (c *Client) lock(ctx context.Context, name string, o options) (*Lock, error
 	}
 	life := context.WithoutCancel(unscoped(ctx))
 	acquire := request{call: "locks:acquire", body: body, route: new(route)}
-	stopRenewals := c.renewPending(life, id, o.ttl, acquire.route)
+	stopRenewals := c.renewPending(life, id, o.ttl, acquire.route, report)
 	err := c.grant(ctx, life, acquire, o, &reply, withdraw)
 	sent := stopRenewals()
 	if errors.Is(err, ErrSessionExpired) {
@@ -408,7 +421,7 @@ func (l *Lock) release(ctx context.Context) error {
 	l.end(fmt.Errorf("tenure: %w: %q was released", ErrLost, l.name))
 	if lost != nil {
 		l.noteLoss(lost)
-		if l.sessionUse == dedicatedSession {
+		if l.sessionUse == dedicatedSession && !s.hasLostLocks() {
 			s.end(errEnded) // the session may still be alive although the lock was revoked
 			s.unregisterLocks()
 			s.endAtServer().await(s.client.releaseTimeout)
@@ -437,6 +450,13 @@ func (l *Lock) release(ctx context.Context) error {
 // provesLoss reports whether the response to a release shows that the lock had been lost.
 func provesLoss(err error) bool {
 	return isAny(err, ErrFenced, ErrSessionExpired) && !errors.Is(err, ErrUnknown)
+}
+
+// hasLostLocks reports whether the session is lost, and has locks that are not released yet.
+func (s *Session) hasLostLocks() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.lease.lost != nil && len(s.locks) > 0
 }
 
 // forget removes a lock from the session's list, and reports whether it was there.

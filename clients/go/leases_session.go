@@ -8,6 +8,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -93,17 +94,28 @@ type sessionCreated struct {
 // renewPending renews a session while the call that creates it is open. Failures prove nothing,
 // because the session may not exist yet: that call decides. stop returns the time from which the
 // lease counts, which is now or the sending of the last successful renewal.
+//
+// Unless report is nil, it gets nil after each successful renewal, and the error of each renewal
+// that finds no server after the lease's deadline.
 func (c *Client) renewPending(
-	ctx context.Context, id uint64, ttl time.Duration, wait *route,
+	ctx context.Context, id uint64, ttl time.Duration, wait *route, report func(error),
 ) (stop func() time.Duration) {
+	var isStopped atomic.Bool
 	pending := &workLease{handler: handlerOf(ctx), ttl: ttl, sent: bootTime()}
 	renew := func(timeout time.Duration) (time.Duration, error) {
 		body := Fields{"sessions": []Fields{{"id": id}}}
-		return ttl, c.onceLeading(ctx, wait, timeout, c.renewals, "sessions:renew", body, nil)
+		err := c.onceLeading(ctx, wait, timeout, c.renewals, "sessions:renew", body, nil)
+
+		isOutage := err != nil && finalRefusal(err) == nil && pending.check() != nil
+		if report != nil && !isStopped.Load() && (err == nil || isOutage) {
+			report(err)
+		}
+		return ttl, err
 	}
 	stopRenewals := pending.keep(ctx, renew, func(error) {})
 
 	return func() time.Duration {
+		isStopped.Store(true)
 		stopRenewals()
 		sent, _ := pending.period()
 		return sent
@@ -149,6 +161,13 @@ func (s *Session) check() error {
 		s.end(err)
 	}
 	return err
+}
+
+// timeLeft returns the time until the lease's deadline.
+func (s *Session) timeLeft() time.Duration {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.lease.left(bootTime())
 }
 
 // noteKey is like Check, and records that a key will end with the session.

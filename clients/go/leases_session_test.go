@@ -150,6 +150,26 @@ func TestALostSessionEndsWithTheReleaseOfItsLastLock(t *testing.T) {
 	log.wants(t, fmt.Sprintf("lock=%s token=%d reason=", last.Name(), last.Token()), 1)
 }
 
+func TestTheLostSessionOfALockWaitsForOtherLocksUnderIt(t *testing.T) {
+	t.Parallel()
+	ctx := t.Context()
+	outer, err := connect(t).Lock(ctx, unique(), TTL(time.Hour))
+	check(t, err)
+	inner, err := outer.Session().Lock(ctx, unique())
+	check(t, err)
+
+	loseByClock(outer.session)
+	wants(t, outer.Release(ctx), ErrLost)
+	if !sessionExists(t, outer.session) {
+		t.Fatal("the session has ended while the program held a lock")
+	}
+	wants(t, inner.Release(ctx), ErrLost)
+
+	if sessionExists(t, outer.session) {
+		t.Fatal("the session has outlived its last lock")
+	}
+}
+
 func TestALostSessionWithKeysEndsOnlyWithEnd(t *testing.T) {
 	t.Parallel()
 	ctx, client := t.Context(), connect(t)

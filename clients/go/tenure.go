@@ -105,6 +105,7 @@ func New(options Options) (*Client, error) {
 		waitTry:   10 * time.Second,
 
 		releaseTimeout:     releaseTimeout,
+		stuckAfter:         stuckAfter,
 		givenNamespace:     given.Namespace,
 		hasExplicitTimeout: given.Timeout != 0,
 	}

@@ -49,10 +49,12 @@ type Client struct {
 	changeIDs, waitIDs idAllocator
 	waitTry            time.Duration // timeout of one try of a call that waits in a queue
 	releaseTimeout     time.Duration // equal to the constant releaseTimeout, except in tests
+	stuckAfter         time.Duration // equal to the constant stuckAfter, except in tests
 }
 
-// Close closes idle connections. It does not release locks, or end sessions that the program still
-// uses. If an outage has kept the client from ending a session, Close tries that for a last moment.
+// Close closes idle connections, and stops each RunAsLeader without waiting for it. It does not
+// release other locks, or end sessions that the program still uses. If an outage has kept the client
+// from ending a session, Close tries that for a last moment.
 func (c *Client) Close() {
 	c.endLife()
 	c.cleanups.await(releaseTimeout)

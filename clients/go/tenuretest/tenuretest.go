@@ -41,6 +41,8 @@ type Server struct {
 // a child process. [Server.Allow] makes an exception. After the test, the calls of these clients
 // fail until the next Start.
 //
+// Work that is stuck in RunAsLeader fails the test, instead of ending the process.
+//
 // A parallel test calls t.Parallel first, and passes Client or Endpoint to its code. A process has
 // only one environment, so calls of other clients fail while such a test runs.
 func Start(t testing.TB) *Server {
@@ -124,7 +126,7 @@ func (r *registry) update(change func()) {
 
 // publish redirects the clients of this process and of its children.
 func (r *registry) publish() {
-	target := new(devserver.Target)
+	target := &devserver.Target{Fail: r.fail}
 	for _, s := range r.servers {
 		target.Servers, target.Allowed = append(target.Servers, s.Endpoint), append(target.Allowed, s.allowed...)
 	}
@@ -135,6 +137,19 @@ func (r *registry) publish() {
 	devserver.Default.Store(target)
 	all := slices.Concat([]string{os.Getenv("TENURE_ENDPOINTS")}, target.Servers, target.Allowed)
 	os.Setenv(devserver.TestEndpoints, strings.Join(all, ","))
+}
+
+// fail holds the mutex, so that no test can end before it has failed.
+func (r *registry) fail(endpoint, message string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	isKnown := slices.ContainsFunc(r.servers, func(s *Server) bool { return s.Endpoint == endpoint })
+	for _, s := range r.servers {
+		if s.Endpoint == endpoint || !isKnown {
+			s.t.Error(message)
+		}
+	}
 }
 
 // ExpireAttempt ends the running attempt for a key, as if its process had died. The key is that of

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"tenure"
+	"tenure/internal/devserver"
 	"tenure/internal/member"
 )
 
@@ -215,5 +216,26 @@ func TestACrashThatNeverHappensFailsTheTest(t *testing.T) {
 	})
 	if !recorder.hasFailed {
 		t.Fatal("the test has passed")
+	}
+}
+
+// errorRecorder is a test that records its errors, instead of failing.
+type errorRecorder struct {
+	testing.TB
+	errors []any
+}
+
+func (r *errorRecorder) Error(message ...any) { r.errors = append(r.errors, message...) }
+
+// The client calls Fail for work that is stuck in RunAsLeader, which takes 30 s.
+func TestAClientCanFailTheTestOfItsServer(t *testing.T) {
+	own, other := &errorRecorder{TB: t}, &errorRecorder{TB: t}
+	server := Start(own)
+	Start(other)
+
+	devserver.Default.Load().Fail(server.Endpoint, "stuck")
+
+	if len(own.errors) != 1 || len(other.errors) != 0 {
+		t.Fatal(own.errors, other.errors)
 	}
 }

@@ -9,12 +9,14 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"net/http"
 	"net/http/httptest"
 	"os"
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"go.opentelemetry.io/otel/propagation"
@@ -85,6 +87,9 @@ type line struct {
 		TenantInFlight                          *int `json:"tenant_in_flight"`
 		Cleanup                                 *string
 		CleanupQueue                            string `json:"cleanup_queue"`
+		Lingers                                 bool
+		Writes, Error, Contains                 string
+		Callback                                ms `json:"callback_ms"`
 		If, Put                                 []struct {
 			Key   string
 			Value *string
@@ -118,6 +123,7 @@ type driver struct {
 var tracer = oteltenure.New(sdktrace.NewTracerProvider())
 
 func main() {
+	slog.SetDefault(slog.New(slog.NewTextHandler(&clientLog, nil)))
 	client, err := tenure.New(tenure.Options{Tracer: tracer})
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
@@ -240,6 +246,24 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 			return nil, err
 		}
 		return nil, lock.Release(ctx)
+	case "lock.wait_lost":
+		lock, err := on[*tenure.Lock](d, l.On)
+		if err != nil {
+			return nil, err
+		}
+		<-lock.Context().Done()
+		return nil, nil
+	case "campaign":
+		d.keep(l.As, startCampaign(c, l))
+		return nil, nil
+	case "campaign.state", "campaign.finish", "campaign.stop", "campaign.wait":
+		campaign, err := on[*campaign](d, l.On)
+		if err != nil {
+			return nil, err
+		}
+		return campaign.call(l)
+	case "log.warnings":
+		return response{"count": clientLog.countWarnings(a.Contains)}, nil
 	case "lock.put", "leader.put":
 		lock, err := on[*tenure.Lock](d, l.On)
 		if err != nil {
@@ -520,10 +544,19 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		if a.File != "" {
 			options = append(options, tenure.LastKnown(a.File))
 		}
+		if a.Callback > 0 {
+			parseTime.Store(int64(a.Callback))
+			settings := tenure.FollowSettings(context.Background(), c, a.Name, slowSetting(a.Default), options...)
+			d.keep(l.As, settings)
+			return response{"value": settings.Get()}, nil
+		}
 		settings := tenure.FollowSettings(context.Background(), c, a.Name, a.Default, options...)
 		d.keep(l.As, settings)
 		return response{"value": settings.Get()}, nil
 	case "settings.get":
+		if settings, err := on[*tenure.Settings[slowSetting]](d, l.On); err == nil {
+			return response{"value": settings.Get()}, nil
+		}
 		settings, err := on[*tenure.Settings[string]](d, l.On)
 		if err != nil {
 			return nil, err
@@ -591,6 +624,17 @@ func (d *driver) lock(ctx context.Context, l line) (*tenure.Lock, error) {
 		return nil, err
 	}
 	return session.Lock(ctx, l.Args.Name, wait)
+}
+
+// slowSetting is a setting whose parser blocks for parseTime, which is in milliseconds.
+type slowSetting string
+
+var parseTime atomic.Int64
+
+func (s *slowSetting) UnmarshalJSON(content []byte) error {
+	time.Sleep(ms(parseTime.Load()).duration())
+	*s = slowSetting(content)
+	return nil
 }
 
 // settleAt returns a function that asks the provider, or nil without a URL.

@@ -26,6 +26,8 @@ type Target struct {
 	Client  any      // a *tenure.Client, or nil while tests run in parallel and have no default
 	Servers []string // the addresses of the running test servers
 	Allowed []string // other addresses that their tests allow
+	// Fail fails the test of a server. For any other address, it fails all running tests.
+	Fail func(server, message string)
 }
 
 // TestEndpoints is the variable that redirects the clients of child processes. It lists the default
