@@ -422,11 +422,13 @@ func TestLeadSafely(t *testing.T) {
 	endLeadership(t, "main")
 	eventually(t, "bob leads", address("bob:5432"))
 	check(t, ann.Process.Signal(syscall.SIGCONT))
-	ann.end(t)
-	// If Ann's process was frozen in the middle of a call, that call is fenced or times out.
-	if !address("bob:5432")() || !regexp.MustCompile("lost|FENCED|deadline exceeded").MatchString(ann.says()) {
+	eventually(t, "ann knows it", func() bool { return strings.Contains(ann.says(), "lost the lock") })
+	if !address("bob:5432")() {
 		t.Fatal(ann.says())
 	}
+
+	endLeadership(t, "main")
+	eventually(t, "ann leads again", address("ann:5432"))
 }
 
 func TestLastSeat(t *testing.T) {
@@ -494,7 +496,7 @@ func TestTheCookbookHasThePrograms(t *testing.T) {
 		}
 		longer := map[string]int{
 			"charge-once": 27, "charge-once-http": 37, "last-seat": 21, "cron-once-postgres": 23, "outbox-postgres": 20,
-			"checkout": 47,
+			"checkout": 47, "one-leader": 17, "lead-safely": 22,
 		}
 		if count > max(15, longer[filepath.Dir(path)]) {
 			t.Errorf("%s has %d lines", path, count)

@@ -16,12 +16,19 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	leader, err := client.Leader(ctx, "main")
-	for err == nil {
-		fmt.Println(os.Args[1], "publishes its address")
-		_, err = client.Transaction().Require(leader).
-			Then(tenure.OpPut("address", os.Args[1]+":5432")).Commit(ctx)
-		time.Sleep(100 * time.Millisecond)
+	publish := func(ctx context.Context, leader *tenure.Lock) error {
+		for ctx.Err() == nil {
+			fmt.Println(os.Args[1], "publishes its address")
+			_, err := client.Transaction().Require(leader).
+				Then(tenure.OpPut("address", os.Args[1]+":5432")).Commit(ctx)
+			if err != nil {
+				log.Print(err) // after a loss, ctx ends too
+			}
+			time.Sleep(100 * time.Millisecond)
+		}
+		return nil
 	}
-	log.Fatal(err)
+	if err := client.RunAsLeader(ctx, "main", publish); err != nil {
+		log.Fatal(err)
+	}
 }

@@ -17,11 +17,15 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	leader, err := client.Leader(ctx, "scheduler", tenure.Value(os.Args[1]))
+	err = client.RunAsLeader(ctx, "scheduler", schedule, tenure.Value(os.Args[1]))
 	if err != nil {
 		log.Fatal(err)
 	}
-	defer leader.Release(ctx)
+}
+
+// schedule runs whenever this process leads. Its context ends at a loss, and at SIGTERM.
+func schedule(ctx context.Context, leader *tenure.Lock) error {
 	fmt.Println(os.Args[1], "leads")
-	<-leader.Context().Done() // do the leader's work here, with this context
+	<-ctx.Done() // do the leader's work here, with this context
+	return nil
 }
