@@ -10,6 +10,7 @@ import contextlib
 import contextvars
 import functools
 import json
+import logging
 import os
 import sys
 import threading
@@ -20,7 +21,7 @@ from concurrent.futures import Future, ThreadPoolExecutor, as_completed
 from dataclasses import asdict
 from datetime import datetime, timezone
 from queue import Queue
-from typing import Any, Callable, Dict, List, Optional, Tuple
+from typing import Any, Callable, Dict, Iterator, List, Optional, Tuple
 
 import tenure
 from opentelemetry import context, trace
@@ -50,6 +51,106 @@ def lock(a: Args) -> Any:
 def lead(a: Args) -> Any:
     ttl, wait = a["ttl_ms"] / 1000, a["wait_ms"] / 1000
     return client.leader(a["name"], a["value"], ttl=ttl, wait=wait).acquire()
+
+
+class Warnings(logging.StreamHandler):  # type: ignore[type-arg]
+    """Prints the client's warnings and errors, and keeps them for `log.warnings`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.messages: List[str] = []
+        self.setLevel(logging.WARNING)
+        logging.getLogger("tenure").addHandler(self)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.messages.append(record.getMessage())
+        super().emit(record)
+
+    def count(self, a: Args) -> Any:
+        return {"count": sum(a["contains"] in message for message in self.messages)}
+
+
+class Campaign:
+    """A call of `run_as_leader` in a thread."""
+
+    def __init__(self, a: Args) -> None:
+        self.a = a
+        self.terms: List[Args] = []
+        self.stuck: List[object] = []
+        self.finishes: Queue[Args] = Queue()
+        self.stop = threading.Event()
+        self.options: Args = {
+            "value": a["value"],
+            "ttl": a["ttl_ms"] / 1000,
+            "stop": self.stop,
+            "on_stuck": self.stuck.append,
+        }
+
+        self.result: Future[Any] = Future()
+        threading.Thread(target=self.run_and_report, daemon=True).start()
+
+    def run_and_report(self) -> None:
+        try:
+            self.result.set_result(self.run())
+        except Exception as error:
+            self.result.set_exception(error)
+
+    def run(self) -> Any:
+        return client.run_as_leader(self.a["name"], self.work, **self.options)
+
+    def work(self, term: tenure.Term) -> Any:
+        with self.recording(term.token) as state:
+            while self.finishes.empty():
+                if "writes" in self.a:
+                    with contextlib.suppress(tenure.TenureError):
+                        client.put(self.a["writes"], str(term.token), lock=term)
+
+                if state["told"]:
+                    time.sleep(0.1)
+                state["told"] = term.wait_lost(0.1)
+                if state["told"] and not self.a.get("lingers"):
+                    return None
+            return self.finish()
+
+    @contextlib.contextmanager
+    def recording(self, token: int) -> Iterator[Args]:
+        state = {"token": token, "told": False, "running": True}
+        self.terms.append(state)
+        try:
+            yield state
+        finally:
+            state["running"] = False
+
+    def finish(self) -> Any:
+        a = self.finishes.get()
+        if "error" in a:
+            raise WorkError(a["error"])
+        return a.get("result")
+
+    def state(self) -> Any:
+        return {"terms": self.terms, "stuck": len(self.stuck), "ended": self.result.done()}
+
+
+class AsyncCampaign(Campaign):
+    """A `Campaign` with asyncio."""
+
+    def run(self) -> Any:
+        self.client = tenure.AsyncClient()
+        return asyncio.run(self.client.run_as_leader(self.a["name"], self.work, **self.options))
+
+    async def work(self, term: Any) -> Any:
+        with self.recording(term.token) as state:
+            while self.finishes.empty():
+                try:
+                    if "writes" in self.a:
+                        with contextlib.suppress(tenure.TenureError):
+                            await self.client.put(self.a["writes"], str(term.token), lock=term)
+                    await asyncio.sleep(0.1)
+                except asyncio.CancelledError:
+                    state["told"] = True
+                    if not self.a.get("lingers"):
+                        raise
+            return self.finish()
 
 
 def timeout(a: Args) -> Optional[float]:
@@ -858,7 +959,16 @@ def put_under(held: Any, a: Args) -> Any:
 
 
 def settings(a: Args) -> Any:
-    return client.settings(a["name"], a["default"], file=a.get("file"))
+    has_started = False
+
+    def on_change(value: object) -> None:
+        # The first value is passed in the thread of this call, and is not a change.
+        if has_started:
+            time.sleep(a.get("callback_ms", 0) / 1000)
+
+    found = client.settings(a["name"], a["default"], file=a.get("file"), on_change=on_change)
+    has_started = True
+    return found
 
 
 def reserve(a: Args) -> Any:
@@ -903,6 +1013,8 @@ CALLS: Dict[str, Callable[[Args], Any]] = {
     "session": session,
     "lock": lock,
     "leader": lead,
+    "campaign": lambda a: AsyncCampaign(a) if a.get("async") else Campaign(a),
+    "log.warnings": Warnings().count,
     "issuer": lambda a: {"issuer": client.issuer()},
     "put": put,
     "get": get,
@@ -945,11 +1057,16 @@ ON: Dict[str, Callable[[Any, Args], Any]] = {
     "session.state": lambda it, a: {"lost": it.lost},
     "session.end": lambda it, a: it.end(),
     "lock.state": lambda it, a: {"lost": it.lost},
+    "lock.wait_lost": lambda it, a: it.wait_lost(),
     "lock.release": lambda it, a: it.release(),
     "lock.put": put_under,
     "leader.state": lambda it, a: {"lost": it.lost},
     "leader.resign": lambda it, a: it.release(),
     "leader.put": put_under,
+    "campaign.state": lambda it, a: it.state(),
+    "campaign.finish": lambda it, a: it.finishes.put(a),
+    "campaign.stop": lambda it, a: it.stop.set(),
+    "campaign.wait": lambda it, a: {"result": it.result.result()},
     "work.done": lambda it, a: {"bodies": it.bodies},
     "work.traces": lambda it, a: {"trace_ids": it.trace_ids},
     "work.errors": lambda it, a: {"messages": it.errors},

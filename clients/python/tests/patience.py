@@ -9,6 +9,7 @@ from typing import Any, Callable, Dict, List, Tuple
 from tenure._jobs import attempt as _attempt
 from tenure._jobs import thread_worker as _thread_worker
 from tenure._jobs import worker as _worker
+from tenure._leases import campaign as _campaign
 from tenure._leases import lease as _lease
 from tenure._primitives import settings as _settings
 from tenure._transport import clock
@@ -34,6 +35,8 @@ LIMITS: List[Tuple[Dict[str, Any], str, float]] = [
     (vars(_thread_worker), "REPORT_TIMEOUT", SOON),
     (vars(_thread_worker), "CLOSE_TIMEOUT", SOON),
     (vars(_worker), "STOP_TIMEOUT", SOON),
+    (vars(_campaign), "STEP_DOWN_TIMEOUT", SOON),
+    (vars(_campaign), "FLUSH_TIMEOUT", SOON),
     (vars(_settings), "START_TIMEOUT", SOON),
     # Check often, so that renewals notice soon when `skip` advances the clock.
     (vars(_lease), "CHECK_EVERY", 0.05),

@@ -55,7 +55,7 @@ if ROLE != "impatient":
         namespace[name] = value
     vars(time)["sleep"] = sleep_or_pause
 
-for name in ("idempotent", "leader", "lock", "once", "reserve", "worker"):
+for name in ("idempotent", "leader", "lock", "once", "reserve", "run_as_leader", "worker"):
     ttl_option = "visibility" if name == "worker" else "ttl"
     vars(tenure)[name] = with_test_ttl(vars(tenure)[name], ttl_option)
 tenure.Job.step = with_test_ttl(tenure.Job.step, "ttl")  # type: ignore[method-assign]

@@ -83,6 +83,35 @@ print(hubs.get() is gevent.get_hub())
     assert run(programs, name, text) == "True\n"
 
 
+def test_greenlets_take_turns_as_leaders(programs: Programs, name: str) -> None:
+    text = """
+import gevent, threading
+led = []
+def lead(candidate, stop):
+    def work(term):
+        led.append(candidate)
+        term.wait_lost()
+    return gevent.spawn(tenure.run_as_leader, name, work, ttl=patience.LONG, stop=stop)
+def lock():
+    return tenure.Client().read("locks:get", {"name": name})["lock"]
+stops = [threading.Event() for _ in range(3)]
+calls = [lead("ann", stops[0])]
+patience.until(lambda: lock()["holders"])
+calls += [lead("bob", stops[1])]
+patience.until(lambda: lock()["waiter_count"] == "1")
+calls += [lead("eve", stops[2])]
+patience.until(lambda: lock()["waiter_count"] == "2")
+stops[1].set()
+patience.until(lambda: lock()["waiter_count"] == "1")
+stops[0].set()
+patience.until(lambda: len(led) == 2)
+stops[2].set()
+gevent.joinall(calls, raise_error=True)
+print(*led, lock()["holders"])
+"""
+    assert run(programs, name, text) == "ann eve []\n"
+
+
 def test_the_background_disturbs_neither_asyncio_nor_subprocess(
     programs: Programs, name: str
 ) -> None:

@@ -269,7 +269,8 @@ def test_a_frozen_process_detects_the_loss_at_its_first_check(
     client: tenure.Client, programs: Programs, name: str
 ) -> None:
     text = """
-import sys, tenure
+import logging, sys, tenure
+logging.disable()
 held = tenure.lock(sys.argv[1], ttl=5).acquire()
 print("held", flush=True)
 sys.stdin.readline()

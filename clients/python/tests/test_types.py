@@ -53,6 +53,13 @@ if TYPE_CHECKING:
         assert_type(await client.once("e", pair), tenure.Once[Tuple[int, str]])
         assert_type(await client.once("f", unstorable), tenure.Once[object])
 
+    async def campaigns(client: tenure.AsyncClient) -> None:
+        async def lead(term: tenure.AsyncTerm) -> bool:
+            return await term.wait_lost()
+
+        assert_type(tenure.run_as_leader("a", lambda term: term.token), Optional[int])
+        assert_type(await client.run_as_leader("b", lead), Optional[bool])
+
     async def decorators(attempt: tenure.Attempt) -> None:
         @tenure.idempotent()
         def pay(cents: int) -> str:

@@ -27,6 +27,7 @@ from ._default import (
     put,
     registry,
     reserve,
+    run_as_leader,
     schedule,
     settings,
     transaction,
@@ -48,6 +49,7 @@ from ._jobs.job import Job
 from ._jobs.outbox import add_to_outbox, add_to_outbox_async
 from ._jobs.queues import AsyncSchedule, Schedule, ScheduleInfo
 from ._jobs.thread_worker import Worker
+from ._leases.campaign import AsyncTerm, Term
 from ._leases.locks import AsyncGrant, Grant, Leader
 from ._leases.session import AsyncSession, Session
 from ._once.foreign_errors import retryable_if_refused
@@ -112,6 +114,7 @@ __all__ = [
     "AsyncReservation",
     "AsyncSchedule",
     "AsyncSession",
+    "AsyncTerm",
     "AsyncWatch",
     "AsyncWorker",
     "Attempt",
@@ -167,6 +170,7 @@ __all__ = [
     "StepOutcome",
     "StoreUnavailableError",
     "TenureError",
+    "Term",
     "Transaction",
     "TransactionResult",
     "UnavailableError",
@@ -198,6 +202,7 @@ __all__ = [
     "registry",
     "reserve",
     "retryable_if_refused",
+    "run_as_leader",
     "schedule",
     "settings",
     "transaction",

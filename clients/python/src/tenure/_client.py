@@ -9,6 +9,7 @@ import ssl
 from typing import (
     TYPE_CHECKING,
     Any,
+    Awaitable,
     Callable,
     Generic,
     Literal,
@@ -31,6 +32,7 @@ from ._jobs.thread_worker import Worker
 from ._jobs.worker import JOB_TIMEOUT, ErrorHook, Handler, WorkerBase
 from ._leases import locks as _locks
 from ._leases import session as _session
+from ._leases.campaign import AsyncTerm, Campaign, StopEvent, Term
 from ._leases.locks import AsyncLock, Lock, LockBase
 from ._leases.session import TTL, AsyncSession, Session, SessionBase
 from ._once import work as _work
@@ -69,6 +71,7 @@ if TYPE_CHECKING:
 # other addresses that the test allows. The command line warns about unknown `TENURE_*` names.
 TEST_ENDPOINTS = "_TENURE_TEST_ENDPOINTS"
 
+T = TypeVar("T")
 L = TypeVar("L", bound=LockBase)
 W = TypeVar("W", bound=WorkerBase)
 
@@ -195,6 +198,9 @@ class ClientBase(Redirectable, Generic[L, W]):
 
             with client.leader("scheduler", "10.0.0.3:80") as lead:
                 client.put("plan", text, lock=lead)
+
+        A loss does not interrupt the block, and the program does not campaign again. For that, use
+        `run_as_leader`.
 
         value: what `get_leader` returns to others, such as an address.
         ttl: how soon another candidate takes over if this process dies. The default is 15 s.
@@ -328,6 +334,44 @@ class Client(ClientBase[Lock, Worker]):
     change = blocking(_kv.change)
     read = blocking(_kv.read)
 
+    def run_as_leader(
+        self,
+        name: str,
+        work: Callable[[Term], T],
+        *,
+        value: Union[str, bytes] = "",
+        ttl: Optional[float] = None,
+        priority: int = 0,
+        stop: Optional[StopEvent] = None,
+        on_stuck: Optional[Callable[[Term], object]] = None,
+        allow_transaction: bool = False,
+    ) -> Optional[T]:
+        """Calls `work` in this thread whenever this process is the leader of `name`:
+
+            def schedule(term):
+                while not term.wait_lost(timeout=1):
+                    write_plan(term.token)
+
+            client.run_as_leader("scheduler", schedule, value="10.0.0.3:80")
+
+        After a loss, the work must return, and this call campaigns again. **If the work is still
+        running 30 s later, the process exits with status 1.** If the work returns or raises while
+        it still leads, this call steps down, and passes on the result or the error. So catch the
+        errors that the work should outlast, such as those of an outage.
+
+        An invalid request, a missing namespace, or a refused login or permission raises until a
+        server has accepted the first campaign. Other refusals and outages are logged and retried.
+
+        value, ttl, priority, allow_transaction: as in `leader`.
+        stop: an event, such as `threading.Event()`. Setting it, or closing the client, asks the
+            work to return. Then this call steps down, and returns `None`. It also steps down after
+            Ctrl-C or `SystemExit`, and passes those on.
+        on_stuck: replaces the exit. It is called with the term, in another thread.
+        """
+        body = {**payload("value", value), "priority": priority}
+        campaign: Campaign[T] = Campaign(self._core, name, work, body, ttl, stop, on_stuck)
+        return campaign.run(allow_transaction)
+
     def counter(self, name: str) -> Counter:
         """Returns the counter `name`, which starts at 0."""
         return Counter(self._core, name)
@@ -414,7 +458,7 @@ class Client(ClientBase[Lock, Worker]):
         return self._core.run(flow, "reserve")
 
     def close(self) -> None:
-        """Closes the connections and stops the background thread."""
+        """Stops `run_as_leader` and the background thread, and closes the connections."""
         self._core.close()
 
     def __enter__(self) -> Client:
@@ -448,6 +492,25 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
     issuer = awaiting(_kv.issuer)
     change = awaiting(_kv.change)
     read = awaiting(_kv.read)
+
+    async def run_as_leader(
+        self,
+        name: str,
+        work: Callable[[AsyncTerm], Awaitable[T]],
+        *,
+        value: Union[str, bytes] = "",
+        ttl: Optional[float] = None,
+        priority: int = 0,
+        stop: Optional[StopEvent] = None,
+        on_stuck: Optional[Callable[[AsyncTerm], object]] = None,
+        allow_transaction: bool = False,
+    ) -> Optional[T]:
+        """Runs `work` in a task whenever this process is the leader of `name`, and cancels that
+        task after a loss or a stop. Cancelling this call is a stop too. See `Client.run_as_leader`.
+        """
+        body = {**payload("value", value), "priority": priority}
+        campaign: Campaign[T] = Campaign(self._core, name, work, body, ttl, stop, on_stuck)
+        return await campaign.run_async(allow_transaction)
 
     def counter(self, name: str) -> AsyncCounter:
         """Returns the counter `name`, which starts at 0."""
@@ -511,7 +574,7 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
         return await self._core.run_async(flow, "reserve")
 
     async def close(self) -> None:
-        """Closes the connections and stops the background thread."""
+        """Stops `run_as_leader` and the background thread, and closes the connections."""
         await self._core.close_async()
 
     async def __aenter__(self) -> AsyncClient:

@@ -9,6 +9,8 @@ During the test, every client uses that server, whatever its `endpoints` are, ev
 process. `Server.allow` makes an exception. Other `TENURE_*` variables are hidden. Afterwards,
 everything is restored.
 
+If the work of `run_as_leader` ignores a loss, the test fails at its end, and the process continues.
+
 Sessions, settings and running workers from before the test are not redirected.
 """
 
@@ -26,6 +28,7 @@ from .__main__ import find_binary
 from ._client import TEST_ENDPOINTS, Client
 from ._default import default
 from ._jobs import steps
+from ._leases import campaign
 from ._once.keys import Key, key_text
 from ._transport import core as _core
 from ._transport.clock import monotonic
@@ -53,6 +56,7 @@ class Server:
         self._allowed = allowed
         self._crashes: List[str] = []
         self._problems: List[str] = []
+        self._stuck_work: List[str] = []
 
     def allow(self, endpoints: Union[str, Sequence[str]]) -> None:
         """Lets clients with these `endpoints` use them for the rest of the test."""
@@ -181,6 +185,10 @@ class Server:
         if problems := self._problems + missed:
             raise AssertionError("a simulated crash did not happen: " + "; ".join(problems))
 
+    def _check_no_work_was_stuck(self) -> None:
+        if self._stuck_work:
+            raise AssertionError("the program would have exited: " + "; ".join(self._stuck_work))
+
     def revoke_lock(self, name: str) -> None:
         """Takes the lock `name` away from its holders. Guarded writes and the end of the block fail
         at once, and `check()` fails after the next renewal."""
@@ -230,10 +238,14 @@ def serve() -> Iterator[Server]:
         server = Server(endpoint, allowed)
         outer_hook = steps.after_work
         steps.after_work = server._crash_if_requested
+        outer_failure = campaign.fail_test
+        campaign.fail_test = server._stuck_work.append
         try:
             yield server
         finally:
             steps.after_work = outer_hook
+            campaign.fail_test = outer_failure
+        server._check_no_work_was_stuck()
         server._check_faults_happened()
 
 

@@ -36,6 +36,9 @@ MARGIN_MIN = 0.2
 # How often a renewal task looks whether its lease has ended.
 CHECK_EVERY = 5.0
 
+# Gets the error if renewals keep failing, and `None` when one succeeds.
+RenewalHook = Callable[[Optional[TenureError]], None]
+
 
 def is_late(sent: float, ttl: float) -> bool:
     """Whether a grant has taken so long that it must be renewed before it is used."""
@@ -135,6 +138,9 @@ class Lease:
                     self._sent = sent
                     self._ttl = ttl
 
+    def not_renewed(self, error: TenureError) -> None:
+        """Records a failed renewal. A lease with a deadline needs no record."""
+
     def end(self, reason: str) -> None:
         if not self.has_ended():
             with self._mutex:
@@ -161,8 +167,24 @@ class PendingLease(Lease):
     """Schedules the renewals of a session while the call that creates it is still open. It permits
     nothing, so it has no deadline."""
 
+    on_renewal: Optional[RenewalHook] = None
+    """A wait gets no response while it is queued, so only its renewals reveal an outage."""
+
     def left(self) -> float:
         return math.inf
+
+    def renewed(self, sent: float, ttl: float) -> None:
+        super().renewed(sent, ttl)
+        self._report(None)
+
+    def not_renewed(self, error: TenureError) -> None:
+        # A single silent member is not an outage, and costs only one try.
+        if now() - self._sent > self._ttl * 0.6:
+            self._report(error)
+
+    def _report(self, error: Optional[TenureError]) -> None:
+        if self.on_renewal is not None and not self.has_ended():
+            self.on_renewal(error)
 
     @property
     def sent(self) -> float:
@@ -195,10 +217,12 @@ def keep_renewed(
         except (SessionExpiredError, NotFoundError, FencedError) as error:
             if isinstance(lease, PendingLease):
                 # The session may not exist yet. The call that creates it decides.
+                lease.not_renewed(error)
                 yield Pause(min(timeout, PAUSE_MAX))
             else:
                 lease.end(str(error))
-        except TenureError:
+        except TenureError as error:
+            lease.not_renewed(error)
             # Retry even after a failed login: an operator may fix it before the lease expires.
             yield Pause(min(timeout, PAUSE_MAX) if lease.lost() else PAUSE_MIN)
         else:

@@ -39,7 +39,7 @@ from .._transport.flows import Flow, HasCore, Pause, Redirectable, awaiting, blo
 from .._transport.request_ids import Request
 from .._transport.traces import Span
 from .django_db import open_transaction, refuse_transaction
-from .lease import Lease
+from .lease import Lease, RenewalHook
 from .lock_owners import Block, BlockExit, Caller
 from .session import (
     TAKEN,
@@ -48,6 +48,7 @@ from .session import (
     SessionBase,
     abandon,
     abandon_if_lost_and_unused,
+    note_ended,
     process,
     reference,
     start_with_lock,
@@ -59,7 +60,7 @@ log = logging.getLogger("tenure")
 RETRY_PAUSE = 0.3
 # How often a wait for a loss checks. No timer would notice that the machine has slept.
 LOSS_POLL = 0.05
-_STALE_READ = "the next holder could read old data"
+STALE_READ = "the next holder could read old data"
 
 
 class GrantBase(HasCore):
@@ -181,7 +182,7 @@ def release(held: GrantBase) -> Flow[None]:
             "`%s` is released before the open transaction of Django's database `%s` ends, so %s",
             held.name,
             alias,
-            _STALE_READ,
+            STALE_READ,
         )
 
     session = held._session
@@ -198,8 +199,7 @@ def release(held: GrantBase) -> Flow[None]:
         if held._shares_session:
             abandon_if_lost_and_unused(session)
         else:
-            session._is_end_sent = True
-            session._lease.end("its lock is released")
+            note_ended(session)
 
 
 def begin_release(held: GrantBase) -> bool:
@@ -294,6 +294,7 @@ class LockBase(Redirectable):
         self._call = call
         self.name = name
         self._allow_transaction = allow_transaction
+        self._on_wait_renewal: Optional[RenewalHook] = None
 
         # The grant of a plain `__enter__()` call, by process id. Each process may have only one,
         # because a plain `__exit__()` call could not choose between two.
@@ -355,7 +356,7 @@ class LockBase(Redirectable):
 def acquire(lock: LockBase, kind: Type[H], claim: LockClaim) -> Flow[H]:
     current_context().check_new_lease()
     if not lock._allow_transaction:
-        refuse_transaction(lock._call, lock.name, _STALE_READ)
+        refuse_transaction(lock._call, lock.name, STALE_READ)
     with Span("lock", {"tenure.lock.name": lock.name}) as span:
         held = yield from _acquire(lock, kind)
         span.set("tenure.token", held.token)
@@ -375,7 +376,9 @@ def _acquire(lock: LockBase, kind: Type[H]) -> Flow[H]:
     session = lock._session
     if session is None:
         body = {**lock._body, **owner}
-        session, response = yield from start_with_lock(lock._core, body, lock._ttl, lock._wait)
+        session, response = yield from start_with_lock(
+            lock._core, body, lock._ttl, lock._wait, lock._on_wait_renewal
+        )
         return kind(lock, session, owner, response)
 
     this_acquire = object()

@@ -21,7 +21,7 @@ import os
 import secrets
 import socket
 from dataclasses import dataclass, field
-from typing import Any, Set, Tuple, Type, TypeVar
+from typing import Any, Optional, Set, Tuple, Type, TypeVar
 
 from .._transport.clock import now
 from .._transport.context import current_context
@@ -37,7 +37,7 @@ from .._transport.errors import (
 from .._transport.flows import Flow, HasCore, Pause, awaiting, blocking
 from .._transport.retries import PAUSE_MAX
 from .._transport.threads import original
-from .lease import Lease, PendingLease, is_late, keep_renewed
+from .lease import Lease, PendingLease, RenewalHook, is_late, keep_renewed
 
 log = logging.getLogger("tenure")
 
@@ -159,7 +159,7 @@ def start(core: Core, kind: Type[S], ttl: float, name: str = "") -> Flow[S]:
 
 
 def start_with_lock(
-    core: Core, acquire: Json, ttl: float, wait: float
+    core: Core, acquire: Json, ttl: float, wait: float, on_renewal: Optional[RenewalHook] = None
 ) -> Flow[Tuple[SessionBase, Json]]:
     """Creates a session and acquires a lock under it, in one call. Returns the session and the
     grant. If the lock is refused, no session remains."""
@@ -176,6 +176,7 @@ def start_with_lock(
     label = f"session {id}"
     owner = current_context().owner
     pending = PendingLease(label, max(ttl, TTL_MIN), now(), owner)
+    pending.on_renewal = on_renewal
 
     request = (core.wait_ids if wait else core.change_ids).request()
     try:
@@ -314,6 +315,12 @@ def abandon_if_lost_and_unused(session: SessionBase) -> None:
         return
     if all(holding.is_released for holding in session._holdings.copy()):
         abandon(session)
+
+
+def note_ended(session: SessionBase) -> None:
+    """Stops the renewals of a session that is ended together with the release of its lock."""
+    session._is_end_sent = True
+    session._lease.end("its lock is released")
 
 
 def _end_locally(session: SessionBase) -> bool:

@@ -192,6 +192,10 @@ class Core:
         self.background = Background(self)
         self.open_result_reads: Set[object] = set()
         """A token for each read that waits for a job's result, on a connection of its own."""
+        self._campaigns: Dict[Callable[[], None], bool] = {}
+        """The function that stops each running `run_as_leader`, and whether `close` has returned
+        without waiting for that call."""
+        self._campaigns_mutex = threads.mutex()
         self.member = random.randrange(len(self.members))
         self._http = Batcher(Http(self._headers, self._tls))
         self._loops: weakref.WeakKeyDictionary[AbstractEventLoop, AsyncBatcher]
@@ -290,13 +294,45 @@ class Core:
     def new_async_http(self) -> AsyncBatcher:
         return AsyncBatcher(AsyncHttp(self._headers, self._tls))
 
+    # Closing.
+
+    def add_campaign(self, stop: Callable[[], None]) -> None:
+        with self._campaigns_mutex:
+            self._campaigns[stop] = False
+
+    def remove_campaign(self, stop: Callable[[], None]) -> bool:
+        """Returns whether the caller must complete a `close` that was left to it."""
+        with self._campaigns_mutex:
+            must_close = self._campaigns.pop(stop, False)
+            return must_close and not self._campaigns
+
+    def _end_background(self) -> None:
+        """Stops the campaigns, and then the background thread. Work that is slow to return still
+        needs its renewals, and may itself be the caller. So it is not awaited for long: the last
+        campaign closes the client again."""
+        stops = list(self._campaigns)
+        for stop in stops:
+            stop()
+
+        deadline = now() + EXIT_TIMEOUT
+        while any(stop in self._campaigns for stop in stops) and now() < deadline:
+            time.sleep(0.005)
+
+        with self._campaigns_mutex:
+            for stop in self._campaigns:
+                stop()
+                self._campaigns[stop] = True
+            if self._campaigns and not _exiting:
+                return
+        self.background.end()
+
     def close(self) -> None:
         """Waits for pending releases in the background thread, and then closes the connections."""
-        self.background.end()
+        self._end_background()
         self._close_http()
 
     async def close_async(self) -> None:
-        await asyncio.get_running_loop().run_in_executor(None, self.background.end)
+        await asyncio.get_running_loop().run_in_executor(None, self._end_background)
         http = self._loops.pop(asyncio.get_running_loop(), None)
         if http is not None:
             await http.close()
@@ -346,7 +382,13 @@ class Core:
             self.member = (member + 1) % len(self.members)
 
     def change(
-        self, path: str, body: Json, timeout: Optional[float] = None, *, retry: bool = True
+        self,
+        path: str,
+        body: Json,
+        timeout: Optional[float] = None,
+        *,
+        retry: bool = True,
+        one_try: Optional[float] = None,
     ) -> Flow[Json]:
         """Makes a change that happens at most once."""
         request = self.change_ids.request()
@@ -355,7 +397,9 @@ class Core:
             body = {**context.work.with_parent_job(path, body), "request": request.meta}
             tries_max = None if retry else len(self.members)
             checks = context.loss_checks(path, body)
-            retries = Retries(self, timeout, changes=True, tries_max=tries_max, loss_checks=checks)
+            retries = Retries(
+                self, timeout, one_try, changes=True, tries_max=tries_max, loss_checks=checks
+            )
             return (yield from self._call(path, body, retries))
         finally:
             request.done()

@@ -1,0 +1,545 @@
+"""Campaigns: `run_as_leader`, which runs the user's work whenever this process leads.
+
+A *term* is the time for which the work holds the lock. Each term has its own session, and passes
+through three stages:
+
+1. **Win.** Wait for the lock, and outlast outages and refusals.
+2. **Work.** Run the work until it returns. A loss or a stop only asks it to return.
+3. **Step down.** Release the lock. If it was lost, the work's outcome does not count, and the next
+   term begins. Otherwise the call ends with that outcome.
+
+The stages never overlap, so neither do the terms. Work that ignores a loss would run beside the
+next leader for good, so a watchdog thread then ends the process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import dataclasses
+import functools
+import inspect
+import logging
+import math
+import os
+import random
+import sys
+from typing import Any, Callable, Generic, NoReturn, Optional, Protocol, Tuple, Type, TypeVar, cast
+
+from .._transport import threads
+from .._transport.clock import now
+from .._transport.context import PROCESS, current_context
+from .._transport.core import Core, Json
+from .._transport.errors import (
+    FencedError,
+    HeldError,
+    InvalidError,
+    LostError,
+    RefusedError,
+    TenureError,
+    log_error,
+)
+from .._transport.flows import (
+    Action,
+    ApiRequest,
+    Do,
+    Flow,
+    Pause,
+    awaiting,
+    blocking,
+    has_run,
+)
+from .._transport.retries import PAUSE_MIN, RESEND_MAX, THIS_CALL
+from .django_db import refuse_transaction
+from .locks import (
+    LOSS_POLL,
+    STALE_READ,
+    GrantBase,
+    LockBase,
+    LockClaim,
+    acquire,
+    begin_release,
+    release_call,
+    shows_loss,
+    wait_lost,
+)
+from .session import abandon, note_ended
+
+log = logging.getLogger("tenure")
+
+T = TypeVar("T")
+
+# The longest pause between two campaigns that have failed.
+BACKOFF_MAX = 1.0
+# How long a stop waits for a server to confirm the release.
+STEP_DOWN_TIMEOUT = 1.0
+# How long work may continue after a loss. The watchdog counts ticks instead of reading a clock, so
+# the time for which the process is frozen does not count.
+STUCK_AFTER = 30.0
+TICK = 0.25
+# How long the watchdog waits for its last message. The stuck work may be blocking the log.
+FLUSH_TIMEOUT = 2.0
+# Limits the search in a chain of exceptions, which can have a cycle.
+CAUSES_MAX = 20
+
+# These refusals end the call until a server has accepted a campaign: they show a mistake.
+_MISTAKES = ("INVALID", "TOO_LARGE", "NOT_FOUND", "UNAUTHENTICATED", "DENIED")
+
+# Replaces the exit for stuck work. `tenure.testing` sets it during a test.
+fail_test: Optional[Callable[[str], object]] = None
+# The terms whose work encloses the calling code.
+_terms: contextvars.ContextVar[Tuple[TermBase, ...]]
+_terms = contextvars.ContextVar("tenure.terms", default=())
+
+
+class StopEvent(Protocol):
+    """An event of `threading`, `asyncio`, `multiprocessing` or gevent."""
+
+    def is_set(self) -> bool: ...
+
+
+class _Stopped(LostError):
+    """The program has stopped the campaign."""
+
+
+class TermBase(GrantBase):
+    """One period of leadership. `lost`, `wait_lost` and `check` also report a stop, so that no loop
+    can miss one."""
+
+    _is_stopping: Callable[[], bool]
+
+    @property
+    def stopping(self) -> bool:
+        """Whether the program has stopped the call. The lock is still renewed until the work
+        returns, so a last write with `lock=term` succeeds."""
+        return self._is_stopping()
+
+    @property
+    def lost(self) -> bool:
+        """Whether the work must return, after a loss or a stop. Reads the clock."""
+        return super().lost or self.stopping
+
+    def check(self) -> None:
+        """Raises `LostError` after a loss or a stop. Call it before each effect that matters."""
+        super().check()
+        if self.stopping:
+            raise _Stopped(f"the term of `{self.name}` is over: the program is stopping")
+
+
+class Term(TermBase):
+    """The held lock that `Client.run_as_leader` passes to its work."""
+
+    wait_lost = blocking(wait_lost)
+
+
+class AsyncTerm(TermBase):
+    """The held lock that `AsyncClient.run_as_leader` passes to its work."""
+
+    wait_lost = awaiting(wait_lost)
+
+
+@dataclasses.dataclass
+class Outcome(Generic[T]):
+    """What the work has returned or raised."""
+
+    result: Optional[T] = None
+    error: Optional[BaseException] = None
+
+    def unwrap(self) -> Optional[T]:
+        if self.error is not None:
+            raise self.error
+        return self.result
+
+
+class Campaign(Generic[T]):
+    """One call of `run_as_leader`."""
+
+    def __init__(
+        self,
+        core: Core,
+        name: str,
+        work: Callable[[Any], object],
+        body: Json,
+        ttl: Optional[float],
+        stop: Optional[StopEvent],
+        on_stuck: Optional[Callable[[Any], object]],
+    ) -> None:
+        if not callable(work):
+            raise InvalidError("the second argument must be the work: pass a value as `value=`")
+        if stop is not None and not hasattr(stop, "is_set"):
+            raise InvalidError("stop must be an event, such as threading.Event()")
+        if inspect.iscoroutinefunction(on_stuck):
+            raise InvalidError("on_stuck runs in a thread, so it cannot be a coroutine function")
+
+        self._core = core
+        self._name = name
+        self._work = work
+        self._stop_event = stop
+        self._on_stuck = on_stuck
+        self._pid = os.getpid()
+
+        lock = functools.partial(
+            LockBase, core, name, body, ttl=ttl, call="run_as_leader", allow_transaction=True
+        )
+        self._lock_without_wait = lock()
+        self._lock = lock(wait=math.inf)
+        self._lock._on_wait_renewal = self._report
+
+        self._is_stopped = False
+        self._interruption: Optional[BaseException] = None
+        """The `SystemExit`, Ctrl-C or cancellation that has stopped the call."""
+        self._is_accepted = False
+        self._problem = ""
+        """The kind of error that was last logged, while the process cannot campaign."""
+
+    def run(self, allow_transaction: bool) -> Optional[T]:
+        if inspect.iscoroutinefunction(self._work):
+            raise InvalidError("the work is a coroutine function: use AsyncClient")
+        self._check_caller(allow_transaction)
+
+        self._core.add_campaign(self._stop)
+        try:
+            outcome = self._core.run(self._lead(Term, self._call_work), "run_as_leader")
+        finally:
+            if self._core.remove_campaign(self._stop):
+                self._core.close()
+        return outcome.unwrap()
+
+    async def run_async(self, allow_transaction: bool) -> Optional[T]:
+        self._check_caller(allow_transaction)
+
+        self._core.add_campaign(self._stop)
+        try:
+            flow = self._lead(AsyncTerm, self._supervise_task)
+            outcome = await self._core.run_async(flow, "run_as_leader")
+        finally:
+            if self._core.remove_campaign(self._stop):
+                await self._core.close_async()
+        return outcome.unwrap()
+
+    def _check_caller(self, allow_transaction: bool) -> None:
+        context = current_context()
+        if context.owner is not PROCESS or context.work.begun_work() + context.request.begun_work():
+            raise InvalidError(
+                "run_as_leader repeats its work without a limit, so it cannot run inside a job, a "
+                "step, a `once` or a protected request. Use `lock` there"
+            )
+
+        here = (self._name, self._core.namespace, self._core.members)
+        for term in _terms.get():
+            is_same_lock = (term.name, term._core.namespace, term._core.members) == here
+            if is_same_lock and not term._holding.is_released:
+                raise InvalidError(
+                    f"run_as_leader is called inside its own work for `{self._name}`, so it would "
+                    "wait for itself. Pass the term to that code instead"
+                )
+
+        if not allow_transaction:
+            refuse_transaction("run_as_leader", self._name, STALE_READ)
+
+    def _stop(self) -> None:
+        self._is_stopped = True
+
+    def _is_stopping(self) -> bool:
+        # A stop is final, even if the program clears its event again.
+        if self._stop_event is not None and self._stop_event.is_set():
+            self._stop()
+        return self._is_stopped
+
+    def _interrupt(self, interruption: BaseException) -> None:
+        self._interruption = self._interruption or interruption
+        self._stop()
+
+    def _lead(self, kind: Type[TermBase], run_work: Callable[[Any], object]) -> Flow[Outcome[T]]:
+        """Runs one term after another. Returns the outcome of the call."""
+        while (term := (yield from self._win(kind))) is not None:
+            try:
+                outcome = yield from self._serve(term, run_work)
+                was_stopped = self._is_stopping()
+                if os.getpid() != self._pid:
+                    # The work has forked. The child must not become another candidate.
+                    return Outcome(outcome.result, outcome.error or self._interruption)
+                was_lost = yield from self._step_down(term)
+            finally:
+                abandon(term._session)
+
+            error = outcome.error
+            if was_lost and error is not None and not isinstance(error, (LostError, FencedError)):
+                log_error(error, "the work of `%s` has failed after its term had ended", self._name)
+
+            if not was_lost and error is not None and not isinstance(error, _Stopped):
+                return outcome
+            if not (was_lost or was_stopped):
+                return outcome
+        return Outcome(error=self._interruption)
+
+    # Stage 1: win.
+
+    def _win(self, kind: Type[TermBase]) -> Flow[Optional[TermBase]]:
+        """Waits for the lock. Returns `None` after a stop."""
+        pause = PAUSE_MIN
+        while not self._is_stopping():
+            try:
+                term = yield from _interruptible(self._acquire(kind), self._is_stopping)
+            except TenureError as error:
+                if self._is_stopping():
+                    break
+                if not self._is_accepted and _is_mistake(error):
+                    raise
+                self._report(error)
+            else:
+                self._report(None)
+                term._is_stopping = self._is_stopping
+                return term
+
+            with contextlib.suppress(_Stopped):
+                yield from _perform(Pause(pause * random.uniform(0.75, 1)), self._is_stopping)
+            pause = min(pause * 2, BACKOFF_MAX)
+        return None
+
+    def _acquire(self, kind: Type[TermBase]) -> Flow[TermBase]:
+        # A wait gets no response while it is queued. So the first acquire does not wait, and its
+        # response shows whether the server accepts the campaign.
+        if not self._is_accepted:
+            with contextlib.suppress(HeldError):
+                term = yield from acquire(self._lock_without_wait, kind, LockClaim())
+                self._is_accepted = True
+                return term
+            self._is_accepted = True
+            self._report(None)
+
+        return (yield from acquire(self._lock, kind, LockClaim()))
+
+    def _report(self, error: Optional[TenureError]) -> None:
+        """Logs when the process cannot campaign, when the reason changes, and when it can again."""
+        problem = _kind_of(error)
+        previous, self._problem = self._problem, problem
+        if problem == previous:
+            return
+
+        if error is None:
+            log.info("can campaign for `%s` again", self._name)
+        else:
+            reason = str(error).replace(THIS_CALL, "the request", 1)
+            log.warning("cannot campaign for `%s`, and keeps trying: %s", self._name, reason)
+
+    # Stage 2: work.
+
+    def _serve(self, term: TermBase, run_work: Callable[[Any], object]) -> Flow[Outcome[T]]:
+        """Runs the work under a watchdog, until it has returned."""
+        if term.lost:
+            return Outcome()
+
+        has_returned = threads.Signal()
+        try:
+            watch = functools.partial(_watch, term, has_returned, self._on_stuck, fail_test)
+            threads.start(watch)
+            return cast("Outcome[T]", (yield Do(lambda: run_work(term))))
+        finally:
+            has_returned.set()
+
+    def _call_work(self, term: Term) -> Outcome[object]:
+        outer_terms = _terms.set((*_terms.get(), term))
+        try:
+            return Outcome(has_run(self._work(term)))
+        except Exception as error:
+            return self._failure(error)
+        except BaseException as interruption:
+            self._interrupt(interruption)
+            return Outcome()
+        finally:
+            _terms.reset(outer_terms)
+
+    async def _supervise_task(self, term: AsyncTerm) -> Outcome[object]:
+        """Runs the work in its own task, so that cancelling it for a loss cannot be mistaken for a
+        cancellation of the caller."""
+        task = asyncio.ensure_future(self._await_work(term))
+        # When a program ends, `asyncio.run` cancels all tasks. This one would be cancelled twice,
+        # which would interrupt its cleanup. See "Extending" in the manual of asyncio.
+        asyncio.tasks._unregister_task(task)
+
+        has_cancelled = False
+        while not task.done():
+            try:
+                await asyncio.wait([task], timeout=LOSS_POLL)
+                if term.lost and not has_cancelled:
+                    has_cancelled = True
+                    task.cancel()
+            except GeneratorExit:
+                raise
+            except BaseException as interruption:
+                # Only a second interruption reaches work that is already cleaning up.
+                if not has_cancelled or self._interruption is not None:
+                    task.cancel()
+                has_cancelled = True
+                self._interrupt(interruption)
+
+        if not task.cancelled():
+            return task.result()
+        if not has_cancelled:
+            return Outcome(error=asyncio.CancelledError())
+        return Outcome()
+
+    async def _await_work(self, term: AsyncTerm) -> Outcome[object]:
+        _terms.set((*_terms.get(), term))
+        try:
+            result = self._work(term)
+            return Outcome(has_run(await result if inspect.isawaitable(result) else result))
+        except Exception as error:
+            return self._failure(error)
+        except (SystemExit, KeyboardInterrupt) as interruption:
+            # These would end the event loop before the campaign has stepped down.
+            self._interrupt(interruption)
+            return Outcome()
+
+    def _failure(self, error: Exception) -> Outcome[object]:
+        """An error in the work's cleanup replaces a `SystemExit` or Ctrl-C, which must still end
+        the call."""
+        cause: Optional[BaseException] = error
+        for _ in range(CAUSES_MAX):
+            cause = None if cause is None else cause.__context__
+            if isinstance(cause, (SystemExit, KeyboardInterrupt)):
+                self._interrupt(cause)
+        return Outcome(error=error)
+
+    # Stage 3: step down.
+
+    def _step_down(self, term: TermBase) -> Flow[bool]:
+        """Releases the lock, and returns whether it had been lost. If no server responds within the
+        lease, the work has still ended in time. The caller then ends the session."""
+        if not begin_release(term):
+            return True
+        term._released = True
+
+        give_up_at = math.inf
+
+        def is_overdue() -> bool:
+            nonlocal give_up_at
+            if self._is_stopping():
+                give_up_at = min(give_up_at, now() + STEP_DOWN_TIMEOUT)
+            return now() >= give_up_at
+
+        # All tries have one request id. Under a second one, a release that had succeeded would be
+        # refused, and the work would run again.
+        timeout = min(max(term._session._lease.left(), 0.1), RESEND_MAX)
+        patience = STEP_DOWN_TIMEOUT if self._is_stopping() else min(timeout, self._core.timeout)
+        release = self._core.change(*release_call(term), timeout, one_try=patience / 2)
+
+        try:
+            yield from _interruptible(release, is_overdue)
+        except TenureError as error:
+            if isinstance(error, RefusedError) and shows_loss(error):
+                term._holding.warn_of_loss(error)
+                return True
+        else:
+            note_ended(term._session)
+        return False
+
+
+def _is_mistake(error: TenureError) -> bool:
+    if isinstance(error, RefusedError):
+        return error.code in _MISTAKES
+    return isinstance(error, InvalidError)
+
+
+def _kind_of(error: Optional[TenureError]) -> str:
+    if error is None:
+        return ""
+    if isinstance(error, RefusedError):
+        return error.code
+    return "lost" if isinstance(error, LostError) else "outage"
+
+
+def _interruptible(flow: Flow[T], must_stop: Callable[[], bool]) -> Flow[T]:
+    """Runs a flow, and raises `_Stopped` inside it once `must_stop` is true. A response that has
+    arrived is still delivered."""
+    try:
+        action = next(flow)
+        while True:
+            try:
+                result = yield from _perform(action, must_stop)
+            except BaseException as error:
+                action = flow.throw(error)
+            else:
+                action = flow.send(result)
+    except StopIteration as end:
+        return cast(T, end.value)
+
+
+def _perform(action: Action, must_stop: Callable[[], bool]) -> Flow[object]:
+    if must_stop():
+        raise _Stopped("the program is stopping")
+
+    if isinstance(action, Pause):
+        slices = max(math.ceil(action.seconds / LOSS_POLL), 1)
+        for _ in range(slices):
+            yield Pause(action.seconds / slices)
+            if must_stop():
+                raise _Stopped("the program is stopping")
+        return None
+
+    if isinstance(action, ApiRequest):
+        is_obsolete = action.is_obsolete or (lambda: False)
+        action = dataclasses.replace(
+            action, may_join=False, is_obsolete=lambda: must_stop() or is_obsolete()
+        )
+    return (yield action)
+
+
+# The watchdog. It has a native thread, because the work may be blocking its own thread, its event
+# loop or gevent's hub.
+
+
+def _watch(
+    term: TermBase,
+    has_returned: threads.Signal,
+    on_stuck: Optional[Callable[[Any], object]],
+    fail_test: Optional[Callable[[str], object]],
+) -> None:
+    since_loss = since_stop = 0.0
+    has_warned = False
+    while since_loss < STUCK_AFTER:
+        is_lost, is_stopping = term._has_ended(), term.stopping
+        if since_stop >= STUCK_AFTER and not (has_warned or is_lost):
+            has_warned = True
+            message = "the work of `%s` is still running %g s after a stop: see `term.wait_lost`"
+            log.warning(message, term.name, STUCK_AFTER)
+
+        if has_returned.wait(TICK):
+            return
+        since_loss += TICK if is_lost else 0
+        since_stop += TICK if is_stopping else 0
+
+    problem = (
+        f"the work of `{term.name}` is still running {STUCK_AFTER:g} s after its term with token "
+        f"{term.token} was lost"
+    )
+    handler = functools.partial(on_stuck, term) if on_stuck is not None else None
+    if handler is None and fail_test is not None:
+        handler = functools.partial(fail_test, problem)
+    if handler is None:
+        _exit(f"{problem}, so this process exits")
+
+    log.error("%s", problem)
+    try:
+        handler()
+    except SystemExit:
+        # In this thread, `sys.exit` would end only the thread.
+        _exit(f"on_stuck of `{term.name}` has called sys.exit, so this process exits")
+    except Exception as error:
+        log_error(error, "on_stuck of `%s` has failed", term.name)
+
+
+def _exit(message: str) -> NoReturn:
+    def log_and_flush() -> None:
+        log.error("%s", message)
+        logging.shutdown()
+        for stream in (sys.stderr, sys.stdout):
+            with contextlib.suppress(Exception):
+                stream.flush()
+
+    try:
+        threads.start(log_and_flush).wait(FLUSH_TIMEOUT)
+    finally:
+        os._exit(1)
