@@ -6,8 +6,8 @@ use std::process::ExitCode;
 use std::str::FromStr as _;
 
 use clap::Args;
-use sqlx::mysql::MySqlConnectOptions;
-use sqlx::postgres::PgConnectOptions;
+use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};
+use sqlx::postgres::{PgConnectOptions, PgSslMode};
 use sqlx::sqlite::SqliteConnectOptions;
 use sqlx::{Connection, MySql, Postgres, Sqlite};
 use tenure_guard::Dialect;
@@ -20,6 +20,7 @@ use crate::supervise::signals;
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   tenure relay --database postgres://shop@db.internal/shop
+  tenure relay --database 'postgres://shop@db.internal/shop?sslmode=verify-full'
   tenure relay --database sqlite:shop.db
 
 `tenure guard sql` creates the table tenure_outbox. Each of its rows becomes one job, when it is \
@@ -41,12 +42,14 @@ pub(crate) async fn run(common: &CommonArgs, args: RelayArgs) -> CommandResult {
     // The URLs of SQLAlchemy also name a driver, as in `postgresql+psycopg:`.
     match url.split([':', '+']).next() {
         Some("postgres" | "postgresql") => {
-            // PgBouncer refuses settings that it does not know.
             let address = PgConnectOptions::from_str(url).map_err(invalid_url)?;
+            check_postgres_url(url, &address)?;
+            // PgBouncer refuses settings that it does not know.
             relay::<Postgres>(common, address.extra_float_digits(None), args.allow).await
         }
         Some("mysql" | "mariadb") => {
             let address = MySqlConnectOptions::from_str(url).map_err(invalid_url)?;
+            check_mysql_url(url, &address)?;
             relay::<MySql>(common, address, args.allow).await
         }
         Some("sqlite") => {
@@ -74,6 +77,127 @@ async fn relay<DB: Dialect>(
 
     let is_conflict = matches!(error, Error::OtherDestination { .. });
     Err(Failure::new(if is_conflict { exit::CONFLICT } else { exit::FAILURE }, error.to_string()))
+}
+
+// ---- URLs ----
+
+/// The parameters that the driver honours in the URLs of one kind of database. It ignores all
+/// others, although they may demand TLS.
+struct UrlRules {
+    /// Separated by spaces.
+    parameters: &'static str,
+    /// The spellings of the parameter that names an authority's certificate.
+    authority: &'static [&'static str],
+    /// How to ask for TLS, with and without a check of the server's certificate.
+    verified_tls: &'static str,
+    unverified_tls: &'static str,
+}
+
+const POSTGRES_URL: UrlRules = UrlRules {
+    parameters: "host hostaddr port dbname user password application_name options sslmode ssl-mode \
+        sslcert ssl-cert sslkey ssl-key",
+    authority: &["sslrootcert", "ssl-root-cert", "ssl-ca"],
+    verified_tls: "sslmode=verify-full",
+    unverified_tls: "sslmode=require",
+};
+
+const MYSQL_URL: UrlRules = UrlRules {
+    parameters: "socket charset collation timezone time-zone ssl-mode sslmode ssl-cert sslcert \
+        ssl-key sslkey",
+    authority: &["ssl-ca", "sslca"],
+    verified_tls: "ssl-mode=verify_identity",
+    unverified_tls: "ssl-mode=required",
+};
+
+/// What the driver checks of the server's certificate.
+#[derive(PartialEq)]
+enum Verification {
+    Nothing,
+    Authority,
+    AuthorityAndName,
+}
+
+fn check_postgres_url(url: &str, address: &PgConnectOptions) -> Result<(), Failure> {
+    // The driver takes a misspelt mode in this variable for `prefer`.
+    if std::env::var("PGSSLMODE").is_ok_and(|mode| mode.parse::<PgSslMode>().is_err()) {
+        return Err(POSTGRES_URL.tls_failure("PGSSLMODE is not a known mode"));
+    }
+
+    let verification = match address.get_ssl_mode() {
+        PgSslMode::VerifyFull => Verification::AuthorityAndName,
+        PgSslMode::VerifyCa => Verification::Authority,
+        _ => Verification::Nothing,
+    };
+    POSTGRES_URL.check(url, verification)
+}
+
+fn check_mysql_url(url: &str, address: &MySqlConnectOptions) -> Result<(), Failure> {
+    let verification = match address.get_ssl_mode() {
+        MySqlSslMode::VerifyIdentity => Verification::AuthorityAndName,
+        MySqlSslMode::VerifyCa => Verification::Authority,
+        _ => Verification::Nothing,
+    };
+    MYSQL_URL.check(url, verification)
+}
+
+impl UrlRules {
+    /// Refuses a URL that asks for anything that the driver would not do.
+    fn check(&self, url: &str, verification: Verification) -> Result<(), Failure> {
+        if url.contains('#') {
+            let failure = Failure::usage("--database has a `#`, after which all would be ignored");
+            return Err(failure.hint("write it as %23"));
+        }
+
+        let query = url.split_once('?').map_or("", |(_, query)| query);
+        for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
+            let name = parameter.split_once('=').map_or(parameter, |(name, _)| name);
+            self.check_parameter(name, &verification)?;
+        }
+
+        // The driver trusts the system's authorities beside the given one.
+        if verification == Verification::Authority {
+            return Err(self.tls_failure(
+                "the relay cannot check a certificate's authority without its name, because it \
+                 would then accept any public certificate",
+            ));
+        }
+        Ok(())
+    }
+
+    fn check_parameter(&self, name: &str, verification: &Verification) -> Result<(), Failure> {
+        if self.parameters.split(' ').any(|known| known == name) {
+            return Ok(());
+        }
+        if self.authority.contains(&name) {
+            if *verification != Verification::Nothing {
+                return Ok(());
+            }
+            let reason = format!("--database has `{name}`, but its mode checks no certificate");
+            return Err(self.tls_failure(&reason));
+        }
+
+        let reason =
+            format!("--database has the parameter `{name}`, which the relay cannot honour");
+        let lower_case = name.to_ascii_lowercase();
+        let is_about_tls = ["ssl", "tls", "cert", "encrypt", "secure", "channel_binding"]
+            .iter()
+            .any(|word| lower_case.contains(word));
+        if is_about_tls {
+            return Err(self.tls_failure(&reason));
+        }
+
+        let known = self.parameters.replace(' ', ", ");
+        let hint = format!("remove it. The relay knows {known} and {}", self.authority[0]);
+        Err(Failure::usage(reason).hint(hint))
+    }
+
+    fn tls_failure(&self, reason: &str) -> Failure {
+        Failure::usage(reason.to_owned()).hint(format!(
+            "for TLS, write `{}` instead, and add `&{}=FILE` for a private authority. Or write only \
+             `{}`, which encrypts, but accepts any certificate",
+            self.verified_tls, self.authority[0], self.unverified_tls
+        ))
+    }
 }
 
 /// Libraries disagree about the slashes in such a URL, and SQLite's own error names no path.

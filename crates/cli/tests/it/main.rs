@@ -44,6 +44,7 @@ mod recipes;
 mod records;
 mod refusals;
 mod rejoin;
+mod relay;
 mod reserve;
 mod rust_client;
 mod rust_examples;
