@@ -628,7 +628,8 @@ impl NewCheck {
         call: &Call,
     ) -> Result<(CheckSpec, CheckResult), ConsulError> {
         if let Some(probe) = self.probe {
-            let caller = call.context.peer.map(|caller| caller.ip().to_canonical());
+            let caller = call.context.peer.filter(|_| !call.is_proxied);
+            let caller = caller.map(|caller| caller.ip().to_canonical());
             let user =
                 if call.is_own() { tenure_machine::SYSTEM } else { call.context.principal.name() }
                     .into();
@@ -715,12 +716,24 @@ fn read_check(mut fields: Fields) -> Result<NewCheck, ConsulError> {
 /// registered on members, unless the target is a loopback address and the members are on different
 /// machines.
 async fn runner_of(call: &Call, probe: &Probe) -> Result<CheckRunner, ConsulError> {
+    let invalid = |reason| ConsulError::bad_request(format!("Invalid check: {reason}"));
+    let is_address = probe.host.parse::<IpAddr>().is_ok() || is_loopback_host(&probe.host);
+    let admit = || call.context.settings.probe_targets.admit(&probe.host, probe.caller);
+
+    // An agent probes any target, because its callers are local. A proxy's callers are not.
     if call.agent.as_ref().is_some_and(|node| !node.eq_ignore_ascii_case(&call.api.node.name)) {
+        if call.is_proxied && !is_address {
+            let reason = "through a proxy, an agent's check must name an address, not a host";
+            return Err(invalid(reason.to_owned()));
+        }
+        if call.is_proxied {
+            admit().map_err(invalid)?;
+        }
         return Ok(CheckRunner::Agent);
     }
-    if !call.is_own() && (probe.host.parse::<IpAddr>().is_ok() || is_loopback_host(&probe.host)) {
-        let admitted = call.context.settings.probe_targets.admit(&probe.host, probe.caller);
-        admitted.map_err(|reason| ConsulError::bad_request(format!("Invalid check: {reason}")))?;
+
+    if !call.is_own() && is_address {
+        admit().map_err(invalid)?;
     }
     let is_local = is_loopback_host(&probe.host)
         && call.query(Consistency::Stale, |view| is_multi_host(view.machine)).await?;

@@ -30,6 +30,8 @@ pub(crate) struct Call {
     pub(crate) body: Bytes,
     /// The node of the `tenure agent` that has forwarded the request.
     pub(crate) agent: Option<Box<str>>,
+    /// Whether the request's headers reveal a proxy between the caller and this member or agent.
+    pub(crate) is_proxied: bool,
     /// Charges what was decoded from the request body to the memory budget until dropped.
     pub(crate) decoded: OnceLock<Option<MemoryPermit>>,
     /// Charges the request body to the memory budget until dropped.
@@ -48,6 +50,7 @@ impl Call {
             params: Params::of(""),
             body: Bytes::new(),
             agent: None,
+            is_proxied: false,
             decoded: OnceLock::new(),
             _permit: None,
         }

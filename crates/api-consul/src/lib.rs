@@ -485,6 +485,7 @@ async fn read_call(
         params,
         body,
         agent: agent.map(Into::into),
+        is_proxied: tenure_runtime::call::has_proxy_header(&head.headers),
         decoded: OnceLock::new(),
         _permit: permit,
     }))

@@ -328,11 +328,7 @@ impl Caller {
         let key = key
             .and_then(|value| value.to_str().ok())
             .map(|key| tenure_http::transcode::unquoted(key).to_owned());
-        Self {
-            idempotency_key: key,
-            deadline: call.deadline,
-            address: call.peer.map(|peer| peer.ip()),
-        }
+        Self { idempotency_key: key, deadline: call.deadline, address: call.direct_address() }
     }
 }
 

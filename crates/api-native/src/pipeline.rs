@@ -199,7 +199,7 @@ async fn stream(
     let open = OpenRequests::new(&context, &call.budget)?;
     let receiver = ResponseReceiver::new(None);
     // The deadline and the idempotency key of the stream do not apply to its requests.
-    let caller = Caller { address: call.peer.map(|peer| peer.ip()), ..Caller::default() };
+    let caller = Caller { address: call.direct_address(), ..Caller::default() };
     drop(call);
     let (pending, to_plan) = mpsc::unbounded_channel();
     let queue = receiver.queue().clone();

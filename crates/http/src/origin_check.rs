@@ -1,14 +1,16 @@
 //! Decides which web pages may call this member from a browser.
 //!
 //! A browser lets every page send requests to all addresses that its machine can reach, even to a
-//! member that only listens on loopback. Two checks prevent this:
+//! member that only listens on loopback. These checks prevent that:
 //!
 //! - Cross-site requests are rejected, based on their `Origin` and `Sec-Fetch-Site` headers.
 //!   Following a link to the member is allowed.
 //! - `Host` must be an IP address or a name that no attacker can own. This stops DNS rebinding,
-//!   where an attacker points their own name at this member. A name is allowed if it has no dot,
-//!   ends in a reserved top-level domain, is known from the member's flags or its host, or is
-//!   listed in `--allowed-hosts`.
+//!   where an attacker points their own name at this member. A name is allowed if it is known from
+//!   the member's flags or its host, is listed in `--allowed-hosts`, or always means this machine.
+//! - Names without a dot, and those in reserved top-level domains, are allowed too, unless the
+//!   listener is on loopback. Anyone in the local network can claim such a name, and a member on
+//!   loopback usually has no other protection.
 //!
 //! gRPC requests are not checked: browsers only send HTTP/2 over TLS, and gRPC clients may put any
 //! name into `:authority`.
@@ -17,11 +19,14 @@ use std::net::{IpAddr, SocketAddr};
 
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{Method, Request};
-use tenure_runtime::advertise::host_of;
+use tenure_runtime::advertise::{host_of, machine_name};
+use tenure_runtime::call::has_proxy_header;
 
 /// Reserved top-level domains (RFC 6761, 6762, 8375; ICANN for `internal`), and `svc`, which
 /// Kubernetes uses for its services. `cluster.local` is covered by `local`.
-const RESERVED_DOMAINS: [&str; 6] = ["localhost", "local", "internal", "home.arpa", "test", "svc"];
+const RESERVED_DOMAINS: [&str; 5] = ["local", "internal", "home.arpa", "test", "svc"];
+/// How a container of Docker Desktop reaches the loopback of its host.
+const DOCKER_HOST: &str = "host.docker.internal";
 
 static FETCH_SITE: http::HeaderName = http::HeaderName::from_static("sec-fetch-site");
 
@@ -44,7 +49,7 @@ impl OriginCheck {
     ///
     /// # Errors
     /// The reason for the rejection, to be sent in the response.
-    pub fn check<B>(&self, request: &Request<B>) -> Result<(), String> {
+    pub fn check<B>(&self, request: &Request<B>, is_loopback_listener: bool) -> Result<(), String> {
         let headers = request.headers();
         let authority = request.uri().authority().map(|authority| authority.as_str());
         // A `Host` that is not text gets a placeholder with a dot, because dotless names are
@@ -53,7 +58,8 @@ impl OriginCheck {
 
         // Stop DNS rebinding. Load balancers may use any name for health checks.
         for host in authority.into_iter().chain(hosts) {
-            if !self.is_allowed_host(host_of(host)) && !is_probe(request.uri().path()) {
+            let is_allowed = self.is_allowed_host(host_of(host), is_loopback_listener);
+            if !is_allowed && !is_probe(request.uri().path()) {
                 let host: String = host_of(host).chars().take(255).collect();
                 return Err(format!(
                     "`{host}` is not a known name of this member: use its address, or start it \
@@ -86,18 +92,39 @@ impl OriginCheck {
         Ok(())
     }
 
-    fn is_allowed_host(&self, host: &str) -> bool {
+    fn is_allowed_host(&self, host: &str, is_loopback_listener: bool) -> bool {
         let host = host.strip_suffix('.').unwrap_or(host);
         let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+
         is_address
-            || !host.contains('.')
-            || self.any
-            || RESERVED_DOMAINS.iter().any(|top| is_subdomain(host, top))
+            || self.is_listed(host)
+            || (!is_loopback_listener && is_private_name(host))
+            || is_name_of_this_machine(host)
+    }
+
+    fn is_listed(&self, host: &str) -> bool {
+        self.any
             || self.names.iter().any(|name| match name.strip_prefix('.') {
                 Some(top) => host.eq_ignore_ascii_case(top) || is_subdomain(host, top),
                 None => host.eq_ignore_ascii_case(name),
             })
     }
+}
+
+/// Whether only the local network can resolve this name.
+fn is_private_name(host: &str) -> bool {
+    !host.contains('.') || RESERVED_DOMAINS.iter().any(|top| is_subdomain(host, top))
+}
+
+fn is_name_of_this_machine(host: &str) -> bool {
+    let is = |name: &str| host.eq_ignore_ascii_case(name);
+    // No browser sends an empty name.
+    if is("") || is("localhost") || is_subdomain(host, "localhost") || is(DOCKER_HOST) {
+        return true;
+    }
+
+    let machine = machine_name();
+    is(&machine) || machine.split_once('.').is_some_and(|(short, _domain)| is(short))
 }
 
 fn is_subdomain(host: &str, top: &str) -> bool {
@@ -127,9 +154,7 @@ pub(crate) fn is_from_this_machine(peer: SocketAddr, headers: &HeaderMap) -> boo
     let is_local = |origin: &HeaderValue| origin.to_str().is_ok_and(tenure_replica::is_loopback);
     peer.ip().to_canonical().is_loopback()
         && headers.get(header::ORIGIN).is_none_or(is_local)
-        && !["forwarded", "x-forwarded-for", "x-real-ip"]
-            .iter()
-            .any(|name| headers.contains_key(*name))
+        && !has_proxy_header(headers)
 }
 
 /// True for the files of the dashboard.
@@ -172,7 +197,7 @@ mod tests {
             request = request.header(*name, *value);
         }
         let names: Vec<String> = allowed.iter().map(|name| (*name).to_owned()).collect();
-        OriginCheck::new(&names).check(&request.body(()).unwrap()).is_ok()
+        OriginCheck::new(&names).check(&request.body(()).unwrap(), false).is_ok()
     }
 
     #[test]
@@ -215,7 +240,25 @@ mod tests {
             .header("host", "localhost")
             .body(())
             .unwrap();
-        assert!(OriginCheck::default().check(&whole).is_err());
+        assert!(OriginCheck::default().check(&whole, false).is_err());
+    }
+
+    #[test]
+    fn a_loopback_listener_trusts_no_name_that_the_local_network_can_claim() {
+        let check = OriginCheck::new(&["proxy.local".to_owned()]);
+        let is_allowed = |host: &str| {
+            let request = Request::get("/v1/kv/a").header("host", host).body(()).unwrap();
+            check.check(&request, true).is_ok()
+        };
+
+        let machine = machine_name();
+        let own = ["[::1]:1", "LOCALHOST:1", "app.localhost", DOCKER_HOST, &machine, "proxy.local"];
+        for host in own {
+            assert!(is_allowed(host), "{host}");
+        }
+        for host in ["wpad", "evil.local:2379", "a.internal", "a.home.arpa", "a.test", "a.svc"] {
+            assert!(!is_allowed(host), "{host}");
+        }
     }
 
     #[test]
@@ -249,7 +292,7 @@ mod tests {
         let module = Request::get("/ui/0123/main.js")
             .header("host", own.1)
             .header("origin", "http://intranet");
-        assert!(OriginCheck::default().check(&module.body(()).unwrap()).is_ok());
+        assert!(OriginCheck::default().check(&module.body(()).unwrap(), false).is_ok());
         let frame = [
             ("sec-fetch-site", "cross-site"),
             ("sec-fetch-mode", "navigate"),

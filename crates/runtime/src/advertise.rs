@@ -103,13 +103,18 @@ pub fn own_names(config: &Config, own_peer: &str) -> Vec<String> {
     names.extend(
         flags.map(|address| host_of(strip_scheme(address).trim_end_matches('/')).to_owned()),
     );
-    let machine = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let machine = machine_name();
     // If `/etc/resolv.conf` is missing, there are no search domains.
     let resolver = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     names.extend(search_domains(&resolver).map(|domain| format!("{machine}.{domain}")));
     names.push(machine);
     names.retain(|name| !name.is_empty());
     names
+}
+
+/// The host name of this machine.
+pub fn machine_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
 /// The resolver's search domains, which complete names without a dot. This machine is in one of

@@ -16,7 +16,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
 use std::future::Future;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
@@ -54,6 +54,8 @@ pub struct RequestMetadata {
     pub metadata: http::HeaderMap,
     /// The client's address. `None` for an in-process call.
     pub peer: Option<SocketAddr>,
+    /// Whether the request's headers reveal that `peer` is a proxy.
+    pub is_proxied: bool,
     /// The common name of the verified TLS client certificate.
     pub client_cn: Option<Arc<str>>,
     /// The connection's memory budget.
@@ -71,6 +73,7 @@ impl RequestMetadata {
         let ClientInfo { address, certified, budget, .. } = client;
         Self {
             encoding,
+            is_proxied: has_proxy_header(&metadata),
             metadata,
             peer: Some(address),
             client_cn: certified,
@@ -86,12 +89,25 @@ impl RequestMetadata {
             encoding,
             metadata: http::HeaderMap::new(),
             peer: None,
+            is_proxied: false,
             client_cn: None,
             budget: ConnectionBudget::unlimited(),
             audit_entry: None,
             deadline: None,
         }
     }
+
+    /// The address of the caller itself. `None` for a call in process, or through a proxy.
+    pub fn direct_address(&self) -> Option<IpAddr> {
+        self.peer.filter(|_| !self.is_proxied).map(|peer| peer.ip())
+    }
+}
+
+/// Whether a request has one of the headers that proxies add. Their values are never trusted.
+pub fn has_proxy_header(headers: &http::HeaderMap) -> bool {
+    headers.keys().map(http::HeaderName::as_str).any(|name| {
+        name.starts_with("x-forwarded-") || matches!(name, "forwarded" | "x-real-ip" | "via")
+    })
 }
 
 /// The gRPC codes, with their numbers.

@@ -311,6 +311,38 @@ fn probes_reach_only_allowed_targets_and_report_only_the_status() {
     assert!(reason("own").contains("a port of a member"), "{}", reason("own"));
 }
 
+#[test]
+fn a_request_through_a_proxy_registers_probes_only_in_the_check_networks() {
+    let mut server = Server::start(&["--consul=127.0.0.1:0"]);
+    let native = json!({"service": "x", "instance": "a", "address": "127.0.0.1", "port": 1, "check": {"tcp": {}}});
+    let consul = json!({"Name": "x", "TCP": "127.0.0.1:1", "Interval": "10s"});
+    let register = |server: &mut Server, header: &str| {
+        let consul_address = server.logged_address("clients of Consul connect to ");
+        let send = |address: &str, method, path, body: Value| {
+            http(address, method, path, header, body.to_string().as_bytes()).unwrap()
+        };
+        let in_transaction = json!({"then": [{"service_register": native}]});
+        [
+            send(&server.address, "POST", "/v1/services:register", native.clone()),
+            send(&server.address, "POST", "/v1/txn:run", in_transaction),
+            send(&consul_address, "PUT", "/v1/agent/check/register", consul.clone()),
+        ]
+    };
+
+    for header in ["x-forwarded-for: 127.0.0.1\r\n", "Forwarded: for=_a\r\n", "x-real-ip: ::1\r\n"]
+    {
+        for response in register(&mut server, header) {
+            assert_eq!(response.status, 400, "{header}{}", response.body);
+            assert!(response.body.contains("--check-networks 127.0.0.1"), "{}", response.body);
+        }
+    }
+
+    let mut server = Server::start(&["--consul=127.0.0.1:0", "--check-networks", "127.0.0.1"]);
+    for response in register(&mut server, "x-forwarded-for: 192.0.2.1\r\n") {
+        assert_eq!(response.status, 200, "{}", response.body);
+    }
+}
+
 /// Lines of a stream of events, each as JSON.
 struct Events(BufReader<TcpStream>);
 

@@ -117,7 +117,7 @@ pub(super) async fn handle_request(
         Some(api) => {
             let admission = match peer.rejection {
                 Some(rejection) => Err(rejection.status().message),
-                None => state.origin_check.check(&request),
+                None => state.origin_check.check(&request, peer.is_loopback_listener),
             };
             match admission {
                 Ok(()) => api.clone().serve(request, peer).await,
@@ -191,7 +191,7 @@ async fn dispatch(
         };
     }
 
-    if let Err(reason) = state.origin_check.check(&request) {
+    if let Err(reason) = state.origin_check.check(&request, peer.is_loopback_listener) {
         if crate::transcode::is_json_path(path) {
             return crate::transcode::refuse(path, &Status::new(Code::PermissionDenied, reason));
         }

@@ -7,6 +7,8 @@
 //!   `--check-networks`. If the caller is on the member's own machine, all addresses of this
 //!   machine are allowed. The address of a host name may change, so names are allowed only with
 //!   `--check-networks`, and are resolved for each probe.
+//! - A request with a proxy's header has no address of its own, because the proxy may share a
+//!   machine with other services. Only `--check-networks` applies to it.
 //! - No probe ever connects to link-local addresses (where clouds serve a machine's credentials),
 //!   or to multicast addresses.
 //! - No probe connects to a port of a member or an agent, which may trust the prober's address.
@@ -87,7 +89,13 @@ impl ProbePolicy {
         if self.permits(target, caller) {
             return Ok(());
         }
-        let caller = caller.map_or_else(|| "unknown".to_owned(), |caller| caller.to_string());
+        let Some(caller) = caller else {
+            return Err(format!(
+                "an instance that is registered through a proxy is only probed in \
+                 --check-networks, and {target} is not: start all members with --check-networks \
+                 {target}, or with its network"
+            ));
+        };
         Err(format!(
             "an instance is probed at the address that registers it, which is {caller}, or in \
              --check-networks: {target} is neither"

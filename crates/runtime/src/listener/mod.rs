@@ -47,6 +47,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug)]
 pub struct ClientInfo {
     pub address: SocketAddr,
+    /// Whether it has reached a listener that only accepts connections from this machine.
+    pub is_loopback_listener: bool,
     /// The common name of the client's certificate, if it presented one.
     pub(crate) certified: Option<Arc<str>>,
     /// The whole subject of that certificate, as in RFC 2253.
@@ -126,6 +128,7 @@ pub async fn serve<P: Protocol>(
     let mut connections = JoinSet::new();
     let mut failures = 0_u32;
     let mut stop = std::pin::pin!(stop);
+    let is_loopback = listener.local_addr()?.ip().to_canonical().is_loopback();
 
     // Reload the certificates in the background, except on a LAN port, where they never change. A
     // change may reject connections that are open.
@@ -144,8 +147,8 @@ pub async fn serve<P: Protocol>(
             && let Some((stream, address)) = waiting.take()
         {
             let usage = Arc::new(ConnectionUsage::default());
-            let task =
-                connections.spawn(connection(protocol.clone(), stream, address, usage.clone()));
+            let serving = connection(protocol.clone(), stream, address, is_loopback, usage.clone());
+            let task = connections.spawn(serving);
             slots.acquire(usage, task);
         }
         if waiting.is_some() {
@@ -245,11 +248,13 @@ async fn connection<P: Protocol>(
     protocol: Arc<P>,
     stream: TcpStream,
     address: SocketAddr,
+    is_loopback_listener: bool,
     usage: Arc<ConnectionUsage>,
 ) {
     let port = protocol.port();
     let mut peer = ClientInfo {
         address,
+        is_loopback_listener,
         certified: None,
         subject: None,
         rejection: None,

@@ -298,9 +298,10 @@ pub(crate) struct ServeArgs {
     cluster_token: String,
     /// More host names under which this member accepts JSON, such as that of a proxy
     ///
-    /// The name comes from the header `Host`. Always allowed are addresses, names without a dot,
-    /// names below .local, .internal and .svc, the name of this machine, and the names in other
-    /// flags. `.example.com` allows all names below it, `*` all names.
+    /// The name comes from the header `Host`. Always allowed are addresses, `localhost` and names
+    /// below it, host.docker.internal, the name of this machine, and the names in other flags. A
+    /// port that is not on loopback also allows names without a dot, and names below .local,
+    /// .internal and .svc. `.example.com` allows all names below it, `*` all names.
     #[arg(long, env = "TENURE_ALLOWED_HOSTS", value_delimiter = ',', value_name = "HOST,...")]
     allowed_hosts: Vec<String>,
     /// Allow plain text to other machines: with clients, and with members that have no secret

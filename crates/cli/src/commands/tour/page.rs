@@ -74,21 +74,23 @@ pub(super) async fn serve(listen: SocketAddr) -> CommandResult {
         // A connection that was closed at once must not end the server.
         let Ok((stream, _)) = accepted else { continue };
 
-        let service = hyper::service::service_fn(|request: Request<Incoming>| async move {
-            Ok::<_, Infallible>(match OriginCheck::default().check(&request) {
-                Ok(()) => {
-                    let may_run_stories = true;
-                    handle(
-                        request.method(),
-                        request.uri().path().trim_start_matches('/'),
-                        may_run_stories,
-                    )
-                }
-                Err(_) => refuse(
-                    StatusCode::FORBIDDEN,
-                    "Open the address that `tenure tour --serve` printed.",
-                ),
-            })
+        let service = hyper::service::service_fn(move |request: Request<Incoming>| async move {
+            Ok::<_, Infallible>(
+                match OriginCheck::default().check(&request, listen.ip().is_loopback()) {
+                    Ok(()) => {
+                        let may_run_stories = true;
+                        handle(
+                            request.method(),
+                            request.uri().path().trim_start_matches('/'),
+                            may_run_stories,
+                        )
+                    }
+                    Err(_) => refuse(
+                        StatusCode::FORBIDDEN,
+                        "Open the address that `tenure tour --serve` printed.",
+                    ),
+                },
+            )
         });
         tokio::spawn(
             hyper::server::conn::http1::Builder::new()

@@ -23,8 +23,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderName};
-use http::{Method, Request, Response, StatusCode};
+use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderName, HeaderValue};
+use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -37,6 +37,7 @@ use tenure_http::body::{Body, full, plain, read_whole};
 use tenure_http::origin_check::OriginCheck;
 use tenure_machine::consul::CheckResult;
 use tenure_runtime::advertise::{listen, source_for, with_default_port};
+use tenure_runtime::call::has_proxy_header;
 use tenure_runtime::config::ConsulFiles;
 use tenure_runtime::config::HttpConfig;
 use tenure_runtime::limits::memory_budget::{ConnectionBudget, MemoryBudget, MemoryUse};
@@ -677,6 +678,7 @@ impl Agent {
 
     /// Accepts HTTP connections, and serves each in its own task, within the memory budget.
     async fn accept(self: Arc<Self>, listener: TcpListener, memory: Arc<MemoryBudget>) {
+        let is_loopback = listener.local_addr().is_ok_and(|own| own.ip().is_loopback());
         loop {
             let budget = memory.connection_budget();
             // Without memory, new connections wait in the kernel's queue.
@@ -695,7 +697,7 @@ impl Agent {
                 let agent = agent.clone();
                 let budget = budget.clone();
                 async move {
-                    let response = agent.respond(request, caller.ip(), &budget).await;
+                    let response = agent.respond(request, caller.ip(), is_loopback, &budget).await;
                     Ok::<_, Infallible>(
                         response.unwrap_or_else(|(status, reason)| plain(status, reason)),
                     )
@@ -721,12 +723,13 @@ impl Agent {
         &self,
         request: Request<Incoming>,
         caller: IpAddr,
+        is_loopback_listener: bool,
         budget: &Arc<ConnectionBudget>,
     ) -> Result<Response<Body>, (StatusCode, String)> {
         // Refuse requests from foreign web pages, and from health probes.
         let hosts = [if self.config.is_open { "*" } else { ".consul" }.to_owned()];
         OriginCheck::new(&hosts)
-            .check(&request)
+            .check(&request, is_loopback_listener)
             .map_err(|reason| (StatusCode::FORBIDDEN, reason))?;
         if request.headers().contains_key(PROBE_HEADER) {
             return Err((StatusCode::FORBIDDEN, NEVER_PROBED.to_owned()));
@@ -835,12 +838,15 @@ impl Agent {
             .clone()
             .map_err(|reason| failed(format!("this agent has not joined yet: {reason}")))?;
 
-        // Of the client's headers, only the credentials are passed on.
+        // Of the client's headers, only the credentials are passed on, and the sign of a proxy.
         let names = [HeaderName::from_static("x-consul-token"), AUTHORIZATION];
-        let headers = names
+        let mut headers: HeaderMap = names
             .into_iter()
             .filter_map(|name| Some((name.clone(), head.headers.get(name)?.clone())))
             .collect();
+        if has_proxy_header(&head.headers) {
+            headers.insert(http::header::FORWARDED, HeaderValue::from_static("for=unknown"));
+        }
 
         // A leave holds the node's lock throughout, so that no renewal registers the node again.
         let action =
