@@ -67,7 +67,7 @@ async fn change(
 
 /// The etcd error for a missing user or role.
 fn not_found_error(refusal: &RuleError) -> Option<EtcdError> {
-    let is_role = refusal.reason.contains("role");
+    let is_role = refusal.facts.iter().any(|(name, value)| (&**name, &**value) == ("kind", "role"));
     match refusal.code {
         RuleErrorCode::NotFound if is_role => Some(errors::ROLE_NOT_FOUND),
         RuleErrorCode::NotFound => Some(errors::USER_NOT_FOUND),

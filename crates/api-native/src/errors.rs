@@ -336,6 +336,9 @@ pub(crate) fn from_request_error(failure: &RequestError, kind: CallKind) -> v1::
         RequestError::Refused(AdmissionError::Memory(overload)) => {
             add_fact(&mut e, "limit", overload.limit)
         }
+        RequestError::Refused(AdmissionError::StatesDiffer) => {
+            add_fact(&mut e, "cause", "states-differ")
+        }
         _ => {}
     }
     e

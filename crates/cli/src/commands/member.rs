@@ -392,6 +392,11 @@ fn status_failure(status: &tonic::Status) -> Failure {
         return denial.into();
     }
 
+    let error = tenure_client::grpc::read_error(status);
+    let needs_store = error.code() == Some(tenure_client::Code::StoreUnavailable);
+    let cause = error.problem().and_then(|problem| problem.facts.get("cause"));
+    let do_states_differ = cause.is_some_and(|cause| cause == "states-differ");
+
     let message = status.message().to_owned();
     match status.code() {
         Code::NotFound => {
@@ -411,12 +416,8 @@ fn status_failure(status: &tonic::Status) -> Failure {
              member with --endpoints",
         ),
         // These two are not caused by absent voters, so the hint below would mislead.
-        Code::Unavailable if message.contains("record store") => {
-            Failure::new(exit::TEMPFAIL, message)
-        }
-        Code::Unavailable if message.contains("tenure member keep") => {
-            Failure::new(exit::UNAVAILABLE, message)
-        }
+        Code::Unavailable if needs_store => Failure::new(exit::TEMPFAIL, message),
+        Code::Unavailable if do_states_differ => Failure::new(exit::UNAVAILABLE, message),
         Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded => {
             Failure::new(exit::UNAVAILABLE, message).hint(
                 "changing members needs a majority of the voters: `tenure status` shows which \

@@ -246,7 +246,8 @@ pub(crate) fn not_found_as_none<T>(read: Result<Option<T>, Error>) -> Result<Opt
 }
 
 /// Converts a gRPC status into the error of a read, for which an unknown outcome does not matter.
-pub(crate) fn read_error(status: &tonic::Status) -> Error {
+#[must_use]
+pub fn read_error(status: &tonic::Status) -> Error {
     if let Some(problem) = problem_of(status) {
         return Error::Refused(Box::new(problem));
     }

@@ -11,7 +11,8 @@ use tonic::transport::Channel;
 use tonic::{Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-use crate::transport::error::{Code, Error, read_error};
+pub use crate::transport::error::read_error;
+use crate::transport::error::{Code, Error};
 
 /// The value of the header `authorization`, if the client has a login.
 pub type AuthToken = Option<AsciiMetadataValue>;

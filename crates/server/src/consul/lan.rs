@@ -47,6 +47,8 @@ use hyper_util::rt::TokioIo;
 use prost::Message as _;
 use serde_json::{Value, json};
 use tenure_api_consul::{ConsulApi, JOIN_LOCALLY, LAN_HEADER, NO_LEADER, NOT_ADMITTED};
+use tenure_api_native::errors::from_auth_error;
+use tenure_api_native::into_status;
 use tenure_certs::lan::LanTls;
 use tenure_http::body::{Body, plain};
 use tenure_http::pages::{CheckFuture, Health};
@@ -54,7 +56,7 @@ use tenure_http::server::{HttpApi, HttpServer};
 use tenure_machine::{MemberId, Op, Txn};
 use tenure_replica::Alarm;
 use tenure_runtime::backup::RestoredCopy;
-use tenure_runtime::call::{Encoding, RequestMetadata, Router};
+use tenure_runtime::call::{Code, Encoding, RequestMetadata, Router, Status};
 use tenure_runtime::config::{AWAITED_FILE, ConsulLan, HttpConfig, PortProtocol};
 use tenure_runtime::driver::disk_fs::{FsDisk, replace_file};
 use tenure_runtime::driver::handle::View;
@@ -393,15 +395,13 @@ impl Lobby {
                     }
                     Greeting::Member { .. } => match self.join(config, address).await? {
                         Ok(()) => return Ok(()),
-                        Err(reason)
-                            if reason.contains("requires a login") && self.lan.login.is_none() =>
-                        {
+                        Err(LanError { reason, needs_login: true }) if self.lan.login.is_none() => {
                             problems.push(format!(
                                 "{address}: {reason}. To join, this server needs TENURE_USER and \
                              TENURE_PASSWORD_FILE of a user who may manage members"
                             ))
                         }
-                        Err(reason) => problems.push(format!("{address}: {reason}")),
+                        Err(error) => problems.push(format!("{address}: {}", error.reason)),
                     },
                     Greeting::Waiting { candidate, known } => {
                         waiting_ids.insert(candidate.id);
@@ -459,7 +459,7 @@ impl Lobby {
         let greeting = call(&self.lan, address, HELLO, None, json!({"Address": self.lan.address}));
         let reply = match timeout(2 * HELLO_TIMEOUT, greeting).await {
             Ok(Ok(reply)) => reply,
-            Ok(Err(reason)) => return Greeting::Absent(reason),
+            Ok(Err(error)) => return Greeting::Absent(error.reason),
             // A slow server may have a cluster, so it keeps this one from founding another.
             Err(_) => return Greeting::Starting,
         };
@@ -518,7 +518,7 @@ impl Lobby {
         &self,
         config: &mut Config,
         member: SocketAddr,
-    ) -> Result<Result<(), String>, StartError> {
+    ) -> Result<Result<(), LanError>, StartError> {
         let request = json!({"Name": config.name, "Peer": advertise::peer_address(config)?});
         // Any admitted node can introduce itself as a member, so only the seeds get the password.
         let is_seed = resolve_seeds(&self.lan).await.contains(&member);
@@ -528,11 +528,11 @@ impl Lobby {
         {
             Ok(Ok(reply)) => reply,
             Ok(Err(reason)) => return Ok(Err(reason)),
-            Err(_) => return Ok(Err("it does not respond".to_owned())),
+            Err(_) => return Ok(Err("it does not respond".into())),
         };
         let text = |value: &Value| value.as_str().map(str::to_owned);
         let Some(name) = text(&reply["Name"]) else {
-            return Ok(Err("its response has no name".to_owned()));
+            return Ok(Err("its response has no name".into()));
         };
 
         // This server was restored from a backup, but so was the founder, whose data it will get.
@@ -557,7 +557,7 @@ impl Lobby {
             let _lock = FsDisk::open(&config.data_dir, config.fsync)?;
             store_peers(config, reply["Cluster"].as_u64().unwrap_or(0), &peers);
             if !has_had_peers(config) {
-                return Ok(Err("the addresses of its members could not be stored".to_owned()));
+                return Ok(Err("the addresses of its members could not be stored".into()));
             }
         }
 
@@ -718,7 +718,10 @@ impl HttpApi for LanApi {
                         reply["Awaited"] = json!(awaited);
                         respond(&reply)
                     }
-                    Err(reason) => plain(StatusCode::CONFLICT, reason),
+                    Err(error) if error.needs_login => {
+                        plain(StatusCode::UNAUTHORIZED, error.reason)
+                    }
+                    Err(error) => plain(StatusCode::CONFLICT, error.reason),
                 };
             }
 
@@ -735,7 +738,7 @@ impl HttpApi for LanApi {
 impl LanApi {
     /// Returns a join token for a new server. For a known server that has lost its data, returns
     /// what it needs to ask for a rejoin. The caller needs the permissions of `tenure member add`.
-    async fn join(&self, call: RequestMetadata, request: Value) -> Result<Value, String> {
+    async fn join(&self, call: RequestMetadata, request: Value) -> Result<Value, LanError> {
         let [name, peer] =
             ["Name", "Peer"].map(|field| request[field].as_str().unwrap_or_default().to_owned());
         self.report_old_servers().await?;
@@ -760,12 +763,13 @@ impl LanApi {
                     "the server at {} has the name {} or this address: each needs its own \
                      `node_name` and `ports.server`",
                     known.peer, known.name
-                ))
+                )
+                .into())
             }
             // A former member has lost its data. No native call checks its permissions here.
             Some(known) => {
                 let admitted = self.context.clone().admit(&call, "/tenure.v1.Members/Add").await;
-                admitted.map_err(|refusal| refusal.message().to_owned())?;
+                admitted.map_err(|refusal| into_status(Box::new(from_auth_error(refusal))))?;
 
                 let secret = self.context.settings.peer_tls.get().and_then(|tls| tls.secrets());
                 let secret = secret
@@ -855,15 +859,39 @@ impl LanApi {
         &self,
         call: &RequestMetadata,
         request: Q,
-    ) -> Result<Q::Reply, String> {
+    ) -> Result<Q::Reply, LanError> {
         let response =
             self.services.unary(Q::PATH, call.clone(), request.encode_to_vec().into()).await;
-        Q::Reply::decode(response.map_err(|status| status.message)?.into_bytes())
-            .map_err(|error| error.to_string())
+        Ok(Q::Reply::decode(response?.into_bytes()).map_err(text)?)
     }
 }
 
 // ---- Requests between servers ----
+
+/// Why a request to another server has failed.
+pub(crate) struct LanError {
+    pub(crate) reason: String,
+    /// Whether the request lacked a valid login.
+    needs_login: bool,
+}
+
+impl From<String> for LanError {
+    fn from(reason: String) -> Self {
+        Self { reason, needs_login: false }
+    }
+}
+
+impl From<&str> for LanError {
+    fn from(reason: &str) -> Self {
+        reason.to_owned().into()
+    }
+}
+
+impl From<Status> for LanError {
+    fn from(status: Status) -> Self {
+        Self { needs_login: status.code == Code::Unauthenticated, reason: status.message }
+    }
+}
 
 fn admits(lan: &ConsulLan, caller: &ClientInfo) -> bool {
     let caller = caller.address.ip().to_canonical();
@@ -950,7 +978,7 @@ pub(crate) async fn call(
     path: &str,
     login: Option<&str>,
     body: Value,
-) -> Result<Value, String> {
+) -> Result<Value, LanError> {
     call_with_key(lan.tls.as_ref(), &lan.datacenter_digest, address, path, login, body).await
 }
 
@@ -962,7 +990,7 @@ pub(crate) async fn call_with_key(
     path: &str,
     login: Option<&str>,
     body: Value,
-) -> Result<Value, String> {
+) -> Result<Value, LanError> {
     let stream = timeout(HELLO_TIMEOUT, TcpStream::connect(address))
         .await
         .map_err(|_| "no response")?
@@ -987,7 +1015,7 @@ fn text(error: impl ToString) -> String {
 async fn exchange(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     request: Request<Full<Bytes>>,
-) -> Result<Value, String> {
+) -> Result<Value, LanError> {
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(text)?;
     let response = async move {
@@ -996,9 +1024,10 @@ async fn exchange(
             .await
             .ok_or("its response is incomplete")?;
         if head.status != StatusCode::OK {
-            return Err(String::from_utf8_lossy(&body).trim().to_owned());
+            let reason = String::from_utf8_lossy(&body).trim().to_owned();
+            return Err(LanError { reason, needs_login: head.status == StatusCode::UNAUTHORIZED });
         }
-        serde_json::from_slice(&body).map_err(text)
+        Ok(serde_json::from_slice(&body).map_err(text)?)
     };
     tokio::join!(response, connection).0
 }

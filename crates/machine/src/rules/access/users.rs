@@ -100,7 +100,7 @@ impl Commit<'_> {
     }
 
     fn role(&self, name: &str) -> Result<Role, RuleError> {
-        self.m.role(name).cloned().ok_or_else(|| RuleError::not_found("role", name))
+        self.m.role(name).cloned().ok_or_else(|| missing_role(name))
     }
 
     fn has_role(&self, name: &str) -> Result<(), RuleError> {
@@ -115,6 +115,11 @@ impl Commit<'_> {
     fn parse_permissions(&self, requested: &v1::Permission) -> Result<Vec<Permission>, RuleError> {
         Permission::read(requested, self.m.namespace(&requested.namespace)?)
     }
+}
+
+/// Some calls name both a user and a role, so the error says which of them is missing.
+fn missing_role(name: &str) -> RuleError {
+    RuleError::not_found("role", name).fact("kind", "role")
 }
 
 /// Checks the name of a user or a role.
@@ -470,10 +475,7 @@ impl Read for v1::UserListRequest {
 
 impl Read for v1::RoleGetRequest {
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::RoleGetReply, RuleError> {
-        let role = view
-            .machine
-            .role(&self.name)
-            .ok_or_else(|| RuleError::not_found("role", &self.name))?;
+        let role = view.machine.role(&self.name).ok_or_else(|| missing_role(&self.name))?;
         Ok(v1::RoleGetReply {
             role: Some(role.to_message(self.name.clone(), view)),
             ..Default::default()
