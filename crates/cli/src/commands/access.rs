@@ -178,6 +178,9 @@ pub(crate) async fn user(common: &CommonArgs, args: UserArgs) -> CommandResult {
             let revoke =
                 v1::UserRevokeRequest { name: name.clone(), role: role.clone(), request: None };
             client.change(revoke).await?;
+
+            let revoked = read_permissions(&client, &role).await.unwrap_or_default();
+            warn_of_cleanups(common, &revoked).await;
             show::<v1::UserRevokeReply>(&name, || out!("user `{name}` no longer has role `{role}`"))
         }
     }
@@ -340,8 +343,9 @@ pub(crate) async fn role(common: &CommonArgs, args: RoleArgs) -> CommandResult {
             show_role(&client, &name).await
         }
         RoleCommand::Revoke { name, permission } => {
+            let revoked = permission.permissions(common);
             let mut results = Vec::new();
-            for old in permission.permissions(common) {
+            for old in revoked.clone() {
                 let revoke = v1::RoleRevokeRequest {
                     name: name.clone(),
                     permission: Some(old),
@@ -358,14 +362,69 @@ pub(crate) async fn role(common: &CommonArgs, args: RoleArgs) -> CommandResult {
             // Succeed if any revocation did: with `all`, the role may have had permissions for only
             // some kinds of objects.
             results.into_iter().reduce(Result::or).transpose()?;
+
+            warn_of_cleanups(common, &revoked).await;
             show_role(&client, &name).await
         }
         RoleCommand::Get { name } => show_role(&client, &name).await,
         RoleCommand::Delete { name } => {
+            let revoked = read_permissions(&client, &name).await.unwrap_or_default();
             let delete = v1::RoleDeleteRequest { name: name.clone(), request: None };
             let reply = optional(client.change(delete).await)?;
+
+            warn_of_cleanups(common, &revoked).await;
             show::<v1::RoleDeleteReply>(name, || print_deleted(reply.is_some()))
         }
+    }
+}
+
+/// Names the queues whose cleanups still add jobs to a queue that `revoked` allowed to write. That
+/// permission is only checked when a cleanup queue is configured.
+async fn warn_of_cleanups(common: &CommonArgs, revoked: &[Permission]) {
+    for permission in revoked.iter().filter(|it| it.kind == "queues" && it.write) {
+        if let Err(failure) = warn_of_cleanups_into(common, permission).await {
+            err!("warning: could not check which queues still have cleanups: {}", failure.message);
+        }
+    }
+}
+
+async fn warn_of_cleanups_into(common: &CommonArgs, lost: &Permission) -> Result<(), Failure> {
+    let is_lost = |queue: &str| match &*lost.name {
+        "" => queue.starts_with(&lost.prefix),
+        name => queue == name,
+    };
+
+    // A role can have permissions in any namespace.
+    let or_default = |name: &str| if name.is_empty() { "default" } else { name }.to_owned();
+    let namespace = or_default(&lost.namespace);
+    let is_current = namespace == or_default(common.identity.namespace.as_deref().unwrap_or(""));
+    let namespace_flag =
+        if is_current { String::new() } else { format!(" -n {}", quoted(&namespace)) };
+
+    let mut common = common.clone();
+    common.identity.namespace = Some(namespace);
+    let client = common.client()?;
+
+    let mut request = v1::QueueListRequest { limit: Some(1_000), ..Default::default() };
+    loop {
+        let page = client.read(request.clone()).await?;
+        for queue in &page.queues {
+            let cleanup = queue.settings.as_ref().and_then(|settings| settings.cleanup.as_ref());
+            let Some(cleanup) = cleanup.filter(|cleanup| is_lost(cleanup)) else { continue };
+            err!(
+                "warning: anyone who may write the queue `{0}` can still add jobs to `{cleanup}`, \
+                 which gets its cleanups. To end those, run `{1} queue configure {2} \
+                 --no-cleanup{namespace_flag}`",
+                queue.name,
+                command_prefix(),
+                quoted(&queue.name)
+            );
+        }
+
+        if page.next.is_empty() {
+            return Ok(());
+        }
+        request.after = page.next;
     }
 }
 

@@ -760,3 +760,64 @@ fn an_empty_variable_counts_as_not_set() {
     let output = run_command(person.command(TENURE).envs(empty).args(["put", "a", "1"]), "");
     assert_eq!((output.code, output.err.as_str()), (0, ""));
 }
+
+#[test]
+fn losing_a_permission_names_the_queues_whose_cleanups_still_lead_there() {
+    let server = Server::start(&[]);
+    let admin = Person::new(&server);
+    admin.ok(&["namespace", "add", "shop"]);
+    admin.ok(&["user", "add", "ann", "--no-password"]);
+    admin.ok(&["queue", "configure", "other", "--cleanup", "refunds", "-n", "shop"]);
+
+    let losses: [&[&str]; 3] = [
+        &["role", "revoke", "team", "write", "queues", "--prefix", "mail", "-n", "shop"],
+        &["user", "revoke", "ann", "team"],
+        &["role", "delete", "team"],
+    ];
+    for loss in losses {
+        admin.ok(&["role", "delete", "team"]);
+        admin.ok(&["role", "add", "team"]);
+        admin.ok(&["role", "grant", "team", "write", "queues", "--prefix", "mail", "-n", "shop"]);
+        admin.ok(&["user", "grant", "ann", "team"]);
+        admin.ok(&["queue", "configure", "team/jobs", "--cleanup", "mails", "-n", "shop"]);
+
+        let warning = admin.run(loss).err;
+        assert!(warning.contains("`team/jobs`") && !warning.contains("other"), "{warning}");
+
+        let hint = warning.split_once("run `tenure ").unwrap().1.split_once('`').unwrap().0;
+        admin.ok(&hint.split(' ').collect::<Vec<_>>());
+        let queue = admin.ok(&["queue", "get", "team/jobs", "-n", "shop", "-o", "json"]);
+        assert!(!queue.contains("mails"), "{queue}");
+    }
+}
+
+#[test]
+fn etcd_clients_learn_whether_the_user_or_the_role_is_missing() {
+    let server = Server::start(&[]);
+    Person::new(&server).ok(&["user", "add", "ann", "--no-password"]);
+
+    let missing_user = server.post("/v3/auth/user/delete", r#"{"name": "ci-role"}"#);
+    let missing_role = server.post("/v3/auth/user/grant", r#"{"user": "ann", "role": "user"}"#);
+
+    assert!(missing_user.body.contains("user name not found"), "{}", missing_user.body);
+    assert!(missing_role.body.contains("role name not found"), "{}", missing_role.body);
+}
+
+#[test]
+fn a_member_on_loopback_refuses_names_of_the_local_network_until_they_are_allowed() {
+    let get = |server: &Server| {
+        let mut stream = std::net::TcpStream::connect(&server.address).unwrap();
+        let request = "GET /v1/status HTTP/1.1\r\nhost: wpad.local\r\nconnection: close\r\n\r\n";
+        stream.write_all(request.as_bytes()).unwrap();
+        std::io::read_to_string(stream).unwrap()
+    };
+
+    let refusal = get(&Server::start(&[]));
+    assert!(
+        refusal.contains(" 403 ") && refusal.contains("--allowed-hosts wpad.local"),
+        "{refusal}"
+    );
+
+    let response = get(&Server::start(&["--allowed-hosts", "wpad.local"]));
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+}
