@@ -67,8 +67,44 @@ def test_a_clone_does_not_hold_a_production_that_has_started_first(lone, backup)
     assert_holds_work(clone)
 
     backup.follow(lone)
-    lone.await_alarm("BACKUP_FORKED")
+    assert "tenure restore" not in lone.await_alarm("BACKUP_FORKED")
     assert "granted" in lone.begin("new")
+
+
+def test_the_alarm_of_a_running_production_offers_no_restore_of_its_clone(lone, backup):
+    clone = clone_of(lone)
+    lone.pay("production")
+    production = backup.await_stored(lone)
+    cloned_backup = boot(clone)
+    cloned_backup.await_stored(clone, other_than=[production])
+
+    backup.follow(lone)
+    alarm = lone.await_alarm("BACKUP_FORKED", "a clone of this cluster's disks")
+    assert "tenure restore" not in alarm
+
+    cloned_backup.kill()
+    lone.tenure(*hinted(alarm, "backup accept-loss"))
+    assert_serves(lone)
+    assert lone.has_paid("production")
+
+
+def test_a_restored_production_is_offered_no_restore_of_an_earlier_clone(lone, backup):
+    clone = clone_of(lone)
+    lone.pay("production")
+    file = lone.save()
+    production = backup.await_stored(lone)
+    lone.cluster.lose_all_machines()
+
+    cloned_backup = boot(clone)
+    clone.tenure(*hinted(clone.await_alarm("ROLLED_BACK"), "backup accept-loss"))
+    for number in range(20):
+        clone.pay(f"staging-{number}")
+    cloned_backup.await_stored(clone, other_than=[production])
+    cloned_backup.kill()
+
+    lone.restore("--accept-loss", source=file)
+    backup.follow(lone.start())
+    assert "tenure restore" not in lone.await_alarm("BACKUP_FORKED")
 
 
 def test_a_clone_that_has_started_first_is_named_in_the_hint(lone, backup):

@@ -251,8 +251,8 @@ def test_the_lost_history_does_not_expire_before_a_decision(lone, backup):
     assert lone.start().has_paid("lost")
 
 
-def test_holding_work_back_needs_the_permission_to_write_backups(lone, backup):
-    lose_a_payment(lone.cluster)
+def test_a_backup_that_may_not_report_keeps_backing_up_and_says_so(lone, backup):
+    lost = lose_a_payment(lone.cluster)
     password = "--password-file", lone.write("password", "secret")
     lone.tenure("role", "add", "backup")
     lone.tenure("role", "grant", "backup", "read", "backups")
@@ -266,12 +266,13 @@ def test_holding_work_back_needs_the_permission_to_write_backups(lone, backup):
         return lone.tenure(*as_root, "status")
 
     backup.follow(lone, flags=as_backup)
-    await_status("BACKUP_FORKED")
+    backup.await_log("no alarm watches this backup")
+    backup.await_log("is verified")
+    assert set(backup.chains()) > {lost}
+    assert "ROLLED_BACK" not in lone.tenure(*as_root, "status", "-o", "json")
     lone.tenure(*as_root, "once", "first", "--", "true")
 
-    backup.await_log("Grant it, and restart")
-    lone.tenure(*as_root, "role", "grant", "backup", *find("permission `(.*?)`", backup.log()).split())
-    backup.follow(lone, flags=as_backup)
+    lone.tenure(*as_root, *hinted(backup.log(), "role grant", ROLE="backup"))
     accept = hinted(await_status("ROLLED_BACK"), "backup accept-loss")
     assert run("--endpoints", lone.endpoint, *as_backup, *accept).returncode == DENIED
     lone.tenure(*as_root, *accept)
@@ -298,6 +299,7 @@ def test_the_chain_of_a_copy_only_warns_production(lone, backup, origin):
     lone.kill()
     backup.follow(lone.start())
     alarm = lone.await_alarm("BACKUP_FORKED")
+    assert "tenure restore" not in alarm
     assert not lone.has_paid("drill")
     revision = lone.status()["revision"]
     lone.tenure(*hinted(alarm, "backup accept-loss"))

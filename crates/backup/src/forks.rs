@@ -6,7 +6,7 @@
 //! two logs can be compared long after the members have dropped their entries.
 
 use tenure_machine::{BACKUP_WAIT_MS, RESTARTS_MAX};
-use tenure_wire::tenure::v1::{ClusterRestart, LogEntry, SnapshotFollowReply};
+use tenure_wire::tenure::v1::{ClusterRestart, LogEntry, RestorePoint, SnapshotFollowReply};
 
 use crate::Error;
 use crate::chain::{Chain, Segment, segments};
@@ -114,6 +114,15 @@ impl<'a> Lineage<'a> {
             return None;
         }
         find_fork(&self.restarts, &other.restarts, self.last.index.min(other.last.index))
+    }
+
+    /// Whether this chain had already left the history from which a cluster was restored.
+    pub(crate) fn has_forked_before(&self, point: &RestorePoint) -> bool {
+        let newest_before = self.restarts.iter().rfind(|restart| restart.index < point.index);
+        let may_have_forgotten = newest_before.is_none() && self.restarts.len() >= RESTARTS_MAX;
+        let is_comparable = self.restored_at == point.restored_at && !may_have_forgotten;
+
+        is_comparable && newest_before.map_or(0, |restart| restart.id) != point.restart_id
     }
 
     /// Where a running cluster parts from this chain, which must be of the same restore.

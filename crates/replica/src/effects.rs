@@ -438,6 +438,26 @@ impl fmt::Display for Alarm {
                  the loss can still reach your provider. Only if you have made sure that no lost \
                  work is retried, run `tenure backup settle-period 0s`"
             ),
+            Self::BackupForked { location, chain, state: BackupForkState::OfClone, .. } => write!(
+                f,
+                "a clone of this cluster's disks has stored its own writes in the backup at \
+                 {location}, as chain {chain}. Do not restore that chain: this cluster would forget \
+                 its own work, and run it again. Stop the clone's backup, or give it another \
+                 location. Then run `tenure backup accept-loss`, which only ends this alarm, and \
+                 lets that chain expire"
+            ),
+            Self::BackupForked {
+                location, chain, state: BackupForkState::OfLaterRestore, ..
+            } => {
+                write!(
+                    f,
+                    "a later restore of this cluster has stored its own writes in the backup at \
+                     {location}, as chain {chain}. If that restore has replaced this cluster, stop \
+                     these members, because they can repeat its work. If it was a drill, stop its \
+                     backup, or give it another location. Then run `tenure backup accept-loss`, \
+                     which only ends this alarm, and lets that chain expire"
+                )
+            }
             Self::BackupForked { location, chain, cluster_token, state, uncompared } => {
                 f.write_str(match state {
                     BackupForkState::HoldsWork => {
@@ -445,11 +465,6 @@ impl fmt::Display for Alarm {
                          again, and new work waits. Either they have started from old copies of \
                          their disks, or a clone of their disks has started first. Either remedy \
                          ends all sessions, with their locks."
-                    }
-                    BackupForkState::RolledBack => {
-                        "the backup has writes that this cluster lacks, and reports a start from \
-                         old disks. Finished work can run again, because a hold needs `write \
-                         backups`. Either remedy ends all sessions."
                     }
                     _ => {
                         "the backup has writes that this cluster lacks, and its log says why. \

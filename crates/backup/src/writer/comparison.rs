@@ -13,11 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use tenure_client::grpc;
 use tenure_wire::tenure::v1::{self, LogEntry, SnapshotFollowReply};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Environment, SILENCE, Writer, brief, lock, response};
+use super::{Environment, Writer, brief, lock};
 use crate::Error;
 use crate::chain::{Chain, any_segment};
 use crate::expiry::Histories;
@@ -75,6 +74,15 @@ impl ForkCause {
                 "they belong to a later restore, which may have been a drill, so it keeps serving"
             }
             Self::Unknown => "no restart explains that, so it keeps serving",
+        }
+    }
+
+    fn to_message(self) -> v1::BackupForkCause {
+        match self {
+            Self::Rollback => v1::BackupForkCause::Rollback,
+            Self::DiskClone => v1::BackupForkCause::DiskClone,
+            Self::LaterRestore => v1::BackupForkCause::LaterRestore,
+            Self::OlderRestore | Self::Unknown => v1::BackupForkCause::MaybeLost,
         }
     }
 }
@@ -215,7 +223,7 @@ impl<E: Environment> Writer<E> {
             let can_offer_choice = cause != ForkCause::OlderRestore && later_chain.is_none();
             let own = chain_to_restore(lineages, can_offer_choice);
             let continued = later_chain.filter(|later| later.last_time_ms > own.last_time_ms);
-            let chain = continued.unwrap_or(&own);
+            let chain = continued.filter(|_| cause != ForkCause::DiskClone).unwrap_or(&own);
 
             let is_accepted = self.report_fork(cluster_id, id, chain, cause).await?;
             cluster.has_open_fork |= !is_accepted;
@@ -257,12 +265,19 @@ impl<E: Environment> Writer<E> {
             return Ok(Some((lineage.restored_at, ForkCause::LaterRestore)));
         }
         if lineage.restored_at < cluster.restored_at {
-            let has_later_writes = cluster.restored_from.as_ref().is_some_and(|point| {
-                lineage.last.index > point.index
-                    && lineage.revision > point.revision
-                    && !point.given_up_chains.contains(&lineage.chain.name)
-            });
-            return Ok(has_later_writes.then_some((cluster.restored_at, ForkCause::OlderRestore)));
+            let Some(point) = &cluster.restored_from else { return Ok(None) };
+            let has_later_writes = lineage.last.index > point.index
+                && lineage.revision > point.revision
+                && !point.given_up_chains.contains(&lineage.chain.name);
+            if !has_later_writes {
+                return Ok(None);
+            }
+
+            return Ok(Some(if lineage.has_forked_before(point) {
+                (id_of_chain(lineage.chain), ForkCause::DiskClone)
+            } else {
+                (cluster.restored_at, ForkCause::OlderRestore)
+            }));
         }
 
         if let Some(fork) = lineage.fork_of_cluster(cluster) {
@@ -273,7 +288,7 @@ impl<E: Environment> Writer<E> {
             return Ok(Some((fork.id, cause)));
         }
 
-        let id = crc32c::crc32c(lineage.chain.name.as_bytes()).into();
+        let id = id_of_chain(lineage.chain);
         Ok(self.lacks_entry(cluster, &lineage.last).await?.then_some((id, ForkCause::Unknown)))
     }
 
@@ -304,37 +319,47 @@ impl<E: Environment> Writer<E> {
         chain: &Chain,
         cause: ForkCause,
     ) -> Result<bool, Error> {
-        let is_rollback = cause == ForkCause::Rollback;
-        let (channel, token) = self.connect().await?;
-        let send = |holds_work| {
-            let request = v1::BackupReportForkRequest {
-                cluster_id,
-                id,
-                location: brief(self.store.location()),
-                chain: chain.name.clone(),
-                last_index: chain.last_index,
-                is_rollback,
-                holds_work,
-                request: None,
-            };
-            response(SILENCE, grpc::call(channel.clone(), &token, request))
+        let request = v1::BackupReportForkRequest {
+            cluster_id,
+            id,
+            location: brief(self.store.location()),
+            chain: chain.name.clone(),
+            last_index: chain.last_index,
+            cause: cause.to_message().into(),
+            request: None,
         };
 
-        let (reply, explanation) = match send(is_rollback).await {
-            Err(Error::Setting(_)) => {
-                let explanation = "the members have started from old disks, but holding new work \
-                    back needs the permission `write backups`. Grant it, and restart this process";
-                (send(false).await?, explanation)
-            }
-            reply => (reply?, cause.explanation()),
+        let Some(reply) = self.send_if_permitted(request.clone()).await? else {
+            tracing::error!(
+                "chain {} has writes that the cluster lacks, so finished work may run again. But \
+                 the cluster raises no alarm until this user has the permission `write backups`",
+                chain.name
+            );
+            lock(&self.report).unreported_forks.insert(id, request);
+            return Ok(false);
         };
+
         if !reply.accepted {
             tracing::error!(
-                "chain {} has writes that the cluster lacks: {explanation}. See `tenure status`",
-                chain.name
+                "chain {} has writes that the cluster lacks: {}. See `tenure status`",
+                chain.name,
+                cause.explanation()
             );
         }
         Ok(reply.accepted)
+    }
+
+    /// Sends the reports that were refused for lack of a permission. Returns whether all have
+    /// arrived.
+    pub(super) async fn report_remaining_forks(&self) -> Result<bool, Error> {
+        let unreported = lock(&self.report).unreported_forks.clone();
+        for (id, request) in unreported {
+            if self.send_if_permitted(request).await?.is_none() {
+                return Ok(false);
+            }
+            lock(&self.report).unreported_forks.remove(&id);
+        }
+        Ok(true)
     }
 }
 
@@ -357,6 +382,11 @@ impl Comparison {
 /// The cluster's newest restart. Without one, all its numbers are zero.
 pub(super) fn newest_restart(cluster: &SnapshotFollowReply) -> v1::ClusterRestart {
     cluster.restarts.last().copied().unwrap_or_default()
+}
+
+/// Identifies a fork that is at none of the cluster's known restarts.
+fn id_of_chain(chain: &Chain) -> u64 {
+    crc32c::crc32c(chain.name.as_bytes()).into()
 }
 
 pub(super) fn forked_at(fork: Fork) -> Error {

@@ -20,7 +20,7 @@
 
 mod comparison;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
@@ -31,6 +31,7 @@ use tenure_client::{AuthToken, grpc};
 use tenure_machine::{BACKUP_WAIT_MS, Batch, SnapshotItem};
 use tenure_runtime::backup::ReadOnlyDisk;
 use tenure_runtime::clock::unix_ms;
+use tenure_wire::Method;
 use tenure_wire::tenure::v1::{self, LogEntry, SnapshotFollowReply, SnapshotFollowRequest};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -71,6 +72,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(600);
 /// How often a part of a base is tried, before the base begins again.
 const PART_ATTEMPTS: u32 = 10;
+/// How often the log repeats that the user may not report.
+const UNWATCHED_WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The longest text of an error in a report.
 const ERROR_BYTES: usize = 500;
 
@@ -165,6 +168,8 @@ struct Report {
     /// The id of the restart after which the histories were last compared, and when that was.
     compared_restart: Option<u64>,
     compared_at: Option<Instant>,
+    /// The forks that the user was not permitted to report, by their ids.
+    unreported_forks: BTreeMap<u64, v1::BackupReportForkRequest>,
 }
 
 /// What `maintain` remembers between its steps.
@@ -386,6 +391,7 @@ impl<E: Environment> Writer<E> {
         let found = self.find_member().await?;
         let cluster = found.cluster_id;
         *lock(&self.progress) = Progress::default();
+        lock(&self.report).unreported_forks.clear();
 
         // The full comparison finds whatever the sample finds, including its errors, only later.
         let sample = async {
@@ -1156,6 +1162,7 @@ impl<E: Environment> Writer<E> {
     async fn send_reports(&self) -> Infallible {
         let mut due_at = Instant::now();
         let mut period_began = Instant::now();
+        let mut warned_at = None;
         loop {
             let is_overdue = lock(&self.report).overdue_at.is_some_and(|at| at <= Instant::now());
             self.set_alarm(
@@ -1176,10 +1183,11 @@ impl<E: Environment> Writer<E> {
                         continue;
                     }
                 };
-                lock(&self.report).has_news |= has_news && result.is_err();
+                let has_arrived = matches!(result, Ok(true));
+                lock(&self.report).has_news |= has_news && !has_arrived;
 
                 // The worst lag covers a whole interval, however many urgent reports it has.
-                if result.is_ok() && period_began.elapsed() >= self.options.report_interval {
+                if has_arrived && period_began.elapsed() >= self.options.report_interval {
                     period_began = Instant::now();
                     lock(&self.report).worst_lag = Duration::ZERO;
                 }
@@ -1188,7 +1196,10 @@ impl<E: Environment> Writer<E> {
                 let may_be_awaited =
                     lock(&self.report).compared_at.is_some_and(|at| at.elapsed() < wait);
                 let pause = match result {
-                    Ok(()) => self.options.report_interval,
+                    Ok(is_permitted) => {
+                        log_permission(is_permitted, &mut warned_at);
+                        self.options.report_interval / if is_permitted { 1 } else { 4 }
+                    }
                     Err(Error::Unavailable(_)) if may_be_awaited => RECONNECT_PAUSE,
                     Err(error) => {
                         tracing::warn!("cannot report to the cluster: {error}");
@@ -1203,15 +1214,21 @@ impl<E: Environment> Writer<E> {
         }
     }
 
-    async fn send_report(&self, has_news: bool) -> Result<(), Error> {
-        let (channel, token) = self.connect().await?;
+    /// Returns whether the user is permitted to report.
+    async fn send_report(&self, has_news: bool) -> Result<bool, Error> {
+        if !self.report_remaining_forks().await? {
+            return Ok(false);
+        }
+
         let request = {
             let report = lock(&self.report);
+            // A comparison lets new work begin, so it must not overtake a rollback.
+            let has_reported_forks = report.unreported_forks.is_empty();
             let alarm = report.alarms.iter().flatten().next().map(|alarm| brief(alarm));
             v1::BackupReportRequest {
                 name: self.options.name.clone(),
                 location: brief(self.store.location()),
-                compared_restart: report.compared_restart,
+                compared_restart: report.compared_restart.filter(|_| has_reported_forks),
                 lag_ms: report.stored_at.map(|at| at.elapsed().as_millis() as u64),
                 worst_lag_ms: report.worst_lag.as_millis() as u64,
                 error: report
@@ -1226,7 +1243,38 @@ impl<E: Environment> Writer<E> {
                 ..Default::default()
             }
         };
-        response(SILENCE, grpc::call(channel, &token, request)).await.map(drop)
+        Ok(self.send_if_permitted(request).await?.is_some())
+    }
+
+    /// Sends a report. Returns `None` if the user lacks the permission `write backups`.
+    async fn send_if_permitted<Q: Method>(&self, request: Q) -> Result<Option<Q::Reply>, Error> {
+        let (channel, token) = self.connect().await?;
+        let call = async {
+            match grpc::call(channel, &token, request).await {
+                Err(status) if status.code() == Code::PermissionDenied => Ok(None),
+                reply => reply.map(Some),
+            }
+        };
+        response(SILENCE, call).await
+    }
+}
+
+/// Warns every hour while the user may not report, and says when that has ended.
+fn log_permission(is_permitted: bool, warned_at: &mut Option<Instant>) {
+    if is_permitted {
+        if warned_at.take().is_some() {
+            tracing::info!("the cluster now watches this backup");
+        }
+        return;
+    }
+
+    if warned_at.is_none_or(|at| at.elapsed() >= UNWATCHED_WARNING_INTERVAL) {
+        *warned_at = Some(Instant::now());
+        tracing::warn!(
+            "no alarm watches this backup, and it cannot protect a start from old disks, because \
+             its user may not report. It keeps backing up. An administrator can allow reports: \
+             `tenure role grant ROLE write backups`"
+        );
     }
 }
 

@@ -359,7 +359,7 @@ fn print_backups(view: &StatusGetReply) {
             let limit = tenure_machine::BACKUP_WAIT_MS / 1_000;
             out!("  new work waits up to {limit} s, until this backup has compared its history");
         } else if !backup.checks_starts {
-            out!("  no start waits for it: it has missed one, or lacks `write backups`");
+            out!("  no start waits for it: it has missed one");
         }
     }
 

@@ -9,7 +9,8 @@
 //! until each backup reports that it has compared its history, but at most `BACKUP_WAIT_MS`. A
 //! backup that misses a start delays no other, until it has compared again.
 //!
-//! Only a backup that may hold the cluster counts, because no other could act on what it finds.
+//! Hints name the locations in reports, and a report can delay or stop new work. So reporting needs
+//! the permission `write backups`.
 
 use tenure_wire::tenure::v1;
 
@@ -93,9 +94,13 @@ pub(super) fn check_text(field: &str, text: &str) -> Result<(), RuleError> {
     ensure(is_valid, field, "the text must have at most 512 bytes, and no control characters")
 }
 
+pub(super) fn check_may_report(caller: &Caller<'_>) -> Result<(), RuleError> {
+    caller.may_in(NamespaceId::DEFAULT, Kind::Backups, Verb::Write, NameSet::Prefix(b""))
+}
+
 impl CheckPermissions for v1::BackupReportRequest {
     fn check_permissions(&self, caller: &Caller<'_>) -> Result<(), RuleError> {
-        caller.may_in(NamespaceId::DEFAULT, Kind::Backups, Verb::Read, NameSet::Prefix(b""))
+        check_may_report(caller)
     }
 }
 
@@ -114,7 +119,6 @@ impl Rule for v1::BackupReportRequest {
         // The end of a wait could not be undone if a later operation were rejected.
         ensure(commit.alone, "request", "this call must be the only one of its transaction")?;
 
-        let may_hold_work = commit.m.may_hold_work(commit.txn);
         let now_ms = commit.m.wall.0;
         let backups = &mut commit.m.backups;
 
@@ -130,7 +134,7 @@ impl Rule for v1::BackupReportRequest {
                 v1::BackupStatus {
                     name: self.name.clone(),
                     stored_unix_ms: now_ms,
-                    checks_starts: may_hold_work,
+                    checks_starts: true,
                     ..Default::default()
                 },
             );
@@ -143,11 +147,8 @@ impl Rule for v1::BackupReportRequest {
         backup.lag_ms = self.lag_ms.map(|ms| ms.max(self.worst_lag_ms));
         backup.error.clone_from(&self.error);
 
-        // Hints name the location, so a user who may only read cannot change it.
-        if may_hold_work || backup.location.is_empty() {
-            let location = if self.location.is_empty() { &self.name } else { &self.location };
-            backup.location.clone_from(location);
-        }
+        let location = if self.location.is_empty() { &self.name } else { &self.location };
+        backup.location.clone_from(location);
 
         // Only a report that follows a verification has this field. It is empty after a success.
         if let Some(error) = &self.verification_error {
@@ -157,7 +158,7 @@ impl Rule for v1::BackupReportRequest {
             }
         }
 
-        if let Some(restart_id) = self.compared_restart.filter(|_| may_hold_work) {
+        if let Some(restart_id) = self.compared_restart {
             commit.m.record_comparison(at, restart_id);
         }
         Ok(v1::BackupReportReply::default())

@@ -7,7 +7,8 @@
 //!
 //! Every fork raises an alarm until an operator restores the backup or accepts the loss. Only a
 //! fork at one of this cluster's own restarts can be a rollback. Any other was made by a copy of
-//! the disks, which must not stop the original.
+//! the disks, which must not stop the original. Restoring a copy's entries would make the original
+//! forget its own work, so the alarm then offers no restore.
 //!
 //! # The hold
 //!
@@ -26,13 +27,13 @@
 
 use std::collections::BTreeSet;
 
-use tenure_wire::tenure::v1;
+use tenure_wire::tenure::v1::{self, BackupForkCause};
 
 use crate::commit::{Commit, sum_event};
 use crate::entry::reply::{ApplyOutput, Rejection};
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure};
 use crate::rules::access::checks::{Caller, CheckPermissions, NameSet};
-use crate::rules::backups::check_text;
+use crate::rules::backups::{check_may_report, check_text};
 use crate::rules::calls::Rule;
 use crate::state::Machine;
 use crate::tables::permissions::Verb;
@@ -60,21 +61,17 @@ impl Machine {
 
     /// Whether the cluster is known to have lost writes, and no operator has accepted that.
     pub fn is_rolled_back(&self) -> bool {
-        self.rollbacks.forks.iter().any(|fork| fork.state >= BackupForkState::RolledBack)
+        self.rollbacks.forks.iter().any(|fork| fork.state == BackupForkState::HoldsWork)
     }
 
     /// Whether new work waits, for the backups or for an operator.
     pub fn holds_work(&self) -> bool {
-        self.awaits_backups() || self.awaits_operator()
-    }
-
-    fn awaits_operator(&self) -> bool {
-        self.rollbacks.forks.iter().any(|fork| fork.state == BackupForkState::HoldsWork)
+        self.awaits_backups() || self.is_rolled_back()
     }
 
     /// Refuses new work during a hold.
     pub(crate) fn check_new_work(&self) -> Result<(), RuleError> {
-        if self.awaits_operator() {
+        if self.is_rolled_back() {
             let reason = "new work waits for an operator, because the cluster has lost writes that \
                 its backup has: see `tenure status`";
             return Err(RuleError::new(RuleErrorCode::RolledBack, reason));
@@ -105,6 +102,8 @@ impl Machine {
             index: self.position.index.0,
             revision: self.revision.0,
             given_up_chains,
+            restored_at: self.restored_at().0,
+            restart_id: self.restarts().last().map_or(0, |restart| restart.id),
         });
     }
 
@@ -209,7 +208,7 @@ impl Rollbacks {
 
         // No flood of reports may displace a hold, or the decision about a rollback.
         let is_minor = |fork: &BackupFork| {
-            fork.state < BackupForkState::RolledBack && !self.has_restart(fork.id)
+            fork.state != BackupForkState::HoldsWork && !self.has_restart(fork.id)
         };
         if self.forks.iter().filter(|fork| is_minor(fork)).count() > FORKS_MAX
             && let Some(oldest) = self.forks.iter().position(is_minor)
@@ -222,10 +221,7 @@ impl Rollbacks {
 
 impl CheckPermissions for v1::BackupReportForkRequest {
     fn check_permissions(&self, caller: &Caller<'_>) -> Result<(), RuleError> {
-        let may =
-            |verb| caller.may_in(NamespaceId::DEFAULT, Kind::Backups, verb, NameSet::Prefix(b""));
-        may(Verb::Read)?;
-        if self.holds_work { may(Verb::Write) } else { Ok(()) }
+        check_may_report(caller)
     }
 }
 
@@ -244,12 +240,11 @@ impl Rule for v1::BackupReportForkRequest {
         ensure(self.cluster_id == machine.cluster, "cluster_id", "this is another cluster")?;
 
         let is_own_restart = machine.rollbacks.has_restart(self.id);
-        let state = if is_own_restart && self.holds_work {
-            BackupForkState::HoldsWork
-        } else if is_own_restart && self.is_rollback {
-            BackupForkState::RolledBack
-        } else {
-            BackupForkState::Reported
+        let state = match self.cause() {
+            BackupForkCause::Rollback if is_own_restart => BackupForkState::HoldsWork,
+            BackupForkCause::Rollback | BackupForkCause::MaybeLost => BackupForkState::MaybeLost,
+            BackupForkCause::DiskClone => BackupForkState::OfClone,
+            BackupForkCause::LaterRestore => BackupForkState::OfLaterRestore,
         };
         let state = machine.rollbacks.add_fork(BackupFork {
             id: self.id,

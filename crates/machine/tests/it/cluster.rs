@@ -374,7 +374,8 @@ fn of_two_members_that_count_on_each_other_only_one_leaves() {
 }
 
 fn report_fork(id: u64, holds_work: bool) -> Op {
-    v1::BackupReportForkRequest { cluster_id: 1, id, holds_work, ..Default::default() }.into()
+    let cause = if holds_work { v1::BackupForkCause::Rollback } else { Default::default() }.into();
+    v1::BackupReportForkRequest { cluster_id: 1, id, cause, ..Default::default() }.into()
 }
 
 impl Log {

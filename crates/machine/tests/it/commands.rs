@@ -348,7 +348,7 @@ fn members(walk: &mut Walk) {
     walk.run(m!(BackupReportRequest, name: "b"));
     walk.run(Op::MajorityRestarted { id: 7, committed: Index(1) });
     walk.run(Op::OldClusterServed);
-    walk.run(m!(BackupReportForkRequest, cluster_id: 1u64, id: 8u64, holds_work: true));
+    walk.run(m!(BackupReportForkRequest, cluster_id: 1u64, id: 8u64, cause: v1::BackupForkCause::Rollback));
     walk.run(v1::BackupAcceptLossRequest::default());
     walk.run(m!(BackupForgetRequest, name: "b"));
     walk.run(m!(RestoreConfigureRequest, voters: Some(1)));

@@ -29,7 +29,7 @@ fn compare(log: &mut Log, name: &str, restart_id: u64) {
 
 fn roll_back(log: &mut Log) {
     restart(log, RESTART);
-    log.run(m!(BackupReportForkRequest, id: RESTART, holds_work: true));
+    log.run(m!(BackupReportForkRequest, id: RESTART, cause: v1::BackupForkCause::Rollback));
     compare(log, "b", RESTART);
 }
 
@@ -205,15 +205,17 @@ fn an_accepted_rollback_issues_no_token_or_number_again() {
 
 #[test]
 fn only_a_warning_about_a_rollback_changes_the_revision_when_it_is_dismissed() {
-    for is_rollback in [false, true] {
+    use v1::BackupForkCause::{DiskClone, LaterRestore, MaybeLost, Rollback};
+
+    for cause in [DiskClone, LaterRestore, MaybeLost, Rollback] {
         let mut log = with_backups(&[]);
         restart(&mut log, RESTART);
-        log.run(m!(BackupReportForkRequest, id: RESTART, is_rollback: is_rollback));
+        log.run(m!(BackupReportForkRequest, id: RESTART, cause: cause));
         let before = log.machine.revision();
 
         log.run(m!(BackupAcceptLossRequest));
 
-        assert_eq!(log.machine.revision() > before, is_rollback);
+        assert_eq!(log.machine.revision() > before, cause == Rollback);
     }
 }
 
@@ -223,7 +225,7 @@ fn the_alarm_names_the_backup_with_the_most_of_the_lost_history() {
     restart(&mut log, RESTART);
 
     for (location, last_index) in [("lagging", 20u64), ("current", 90), ("lagging", 20)] {
-        let fork = m!(BackupReportForkRequest, id: RESTART, holds_work: true, location: location);
+        let fork = m!(BackupReportForkRequest, id: RESTART, cause: v1::BackupForkCause::Rollback, location: location);
         log.run(v1::BackupReportForkRequest { last_index, ..fork });
     }
 
@@ -247,7 +249,7 @@ fn a_tick_stays_due_during_a_hold() {
 }
 
 #[test]
-fn a_user_who_may_only_read_backups_can_neither_cause_nor_end_a_wait() {
+fn a_user_who_may_only_read_backups_cannot_report() {
     let mut log = with_backups(&["b"]);
     log.run(m!(RoleAddRequest, name: "reader"));
     let permission = m!(Permission, kind: "backups", read: true);
@@ -256,15 +258,19 @@ fn a_user_who_may_only_read_backups_can_neither_cause_nor_end_a_wait() {
         log.run(m!(UserAddRequest, name: name, no_password: true, roles: [name.into()]));
     }
     log.run(m!(AccessEnableRequest));
-    let report = |name: &str| {
-        let report = m!(BackupReportRequest, name: name, location: "x", compared_restart: RESTART);
-        Txn { principal: "reader".into(), ..Txn::of(report.into()) }
-    };
-
-    log.submit(report("own")).unwrap();
     log.submit(Txn::of_member(Op::MajorityRestarted { id: RESTART, committed: Index(0) })).unwrap();
-    log.submit(report("b")).unwrap();
 
+    let reports: [Op; 3] = [
+        m!(BackupReportRequest, name: "own", location: "x").into(),
+        m!(BackupReportRequest, name: "b", location: "x", compared_restart: RESTART).into(),
+        m!(BackupReportForkRequest, id: 1u64, location: "x").into(),
+    ];
+    for report in reports {
+        let refusal = log.submit(Txn { principal: "reader".into(), ..Txn::of(report) });
+        assert!(refusal.unwrap_err().to_string().contains("`write backups`"));
+    }
+
+    assert_eq!(log.machine.open_forks().count(), 0);
     let awaited = log.machine.backups().iter().filter(|backup| backup.awaited);
     assert_eq!(awaited.map(|backup| &backup.location).collect::<Vec<_>>(), ["b"]);
 }

@@ -48,7 +48,7 @@ fn next_report(machine: &Machine, stored_index: u64) -> Op {
         let fork = v1::BackupReportForkRequest {
             cluster_id: machine.cluster(),
             id: restart.id,
-            holds_work: true,
+            cause: v1::BackupForkCause::Rollback.into(),
             ..Default::default()
         };
         return fork.into();

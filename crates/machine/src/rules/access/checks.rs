@@ -173,13 +173,6 @@ impl Machine {
         self.caller(principal, NamespaceId::DEFAULT).may(kind, Verb::Manage, NameSet::Prefix(b""))
     }
 
-    /// Whether the sender of a backup's report may hold new work back. Does not count as a denial.
-    pub(crate) fn may_hold_work(&self, txn: &Txn) -> bool {
-        let principal = self.principal_ref(&txn.principal, txn.proof.as_ref());
-        let caller = self.caller(principal, NamespaceId::DEFAULT).without_counting();
-        caller.may(Kind::Backups, Verb::Write, NameSet::Prefix(b"")).is_ok()
-    }
-
     /// Whether the caller may see the metrics of all namespaces. Does not count as a denial.
     pub fn can_read_all_metrics(&self, principal: PrincipalRef<'_>) -> bool {
         let caller = self.caller(principal, NamespaceId::DEFAULT).without_counting();

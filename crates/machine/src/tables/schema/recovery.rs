@@ -59,11 +59,13 @@ coded_enum! {
     pub enum BackupForkState as "the state of a fork in a backup" {
         /// An operator has given up the entries.
         Accepted = 0,
-        /// The cluster raises an alarm.
-        Reported = 1,
-        /// The cluster has lost the entries, but the backup lacks the permission to stop it.
-        RolledBack = 2,
+        /// A clone of the disks has made the entries, so the alarm offers no restore.
+        OfClone = 1,
+        /// A later restore has made the entries, so the alarm offers no restore.
+        OfLaterRestore = 2,
+        /// The cluster may have lost the entries, and raises an alarm.
+        MaybeLost = 3,
         /// The cluster has lost the entries, and begins no new work.
-        HoldsWork = 3,
+        HoldsWork = 4,
     }
 }
