@@ -277,8 +277,14 @@ export const recordLink = (record) => link("once", recordName(record), recordLab
 /** The gate keeps a second record of most requests, to recognise a retry with other credentials. */
 const isSecondRecord = (record) => record.scope.startsWith("gate ") && !record.note;
 
-/** Why the outcome of a record's work is unknown. */
-export const unknownReason = (record) => record.reason || "its process died or lost contact";
+/** Why the outcome of a record's work is unknown, for all its undecided attempts. */
+export function unknownReason(record) {
+  const distinct = new Set([record.reason, ...(record.earlier?.reasons ?? [])]);
+  const reasons = [...distinct].map((reason) => reason || "its process died or lost contact");
+  if (record.earlier?.has_more_reasons) reasons.push("other errors");
+
+  return reasons.join("; another attempt: ");
+}
 
 /** After this many records, or jobs that need no attention, a list continues in another part. */
 const PART_SIZE = 1_000;
@@ -711,7 +717,7 @@ function errorGroups(jobs, route) {
 const nameList = (names) => names.join(", ");
 const unread = (job) => job.unread.length > 0 && h("small", {}, ` unread: ${nameList(job.unread)}`);
 
-const hasSucceededLate = (job) => job.reason.startsWith("it succeeded too late");
+const hasSucceededLate = (job) => job.reason_code === "succeeded-late";
 const isCleanedUp = (job) => job.state === "dead" && job.cleanup?.state === "done" && !hasSucceededLate(job);
 const listedState = (job) => (isCleanedUp(job) ? "cleaned-up" : job.state);
 const cleanupState = ({ cleanup }) => cleanup && [link("job", cleanup.id), " ", jobState(cleanup.state)];

@@ -148,6 +148,18 @@ def test_an_unknown_step_is_named_by_its_job_and_decided_there(member, browser, 
     expect(page.locator("#open .lead")).to_contain_text("ready")
 
 
+def test_a_refused_repeat_does_not_hide_the_attempt_before_it(member, browser, shot):
+    for policy, reason in ("RETRY", "read timed out"), ("ASK", "connection refused"):
+        attempt = member.call("idempotency:begin", key="payout-7", on_unknown="RETRY")["granted"]["attempt"]
+        member.call("idempotency:heartbeat", key="payout-7", attempt=attempt, on_unknown=policy)
+        member.call("idempotency:fail", key="payout-7", attempt=attempt, unknown=True, reason=reason)
+
+    page = browser.open(member.url, "now")
+
+    expect(page.locator(".problems")).to_contain_text("connection refused; another attempt: read timed out")
+    shot(page, "reasons")
+
+
 def test_a_waiting_job_says_what_it_waits_for_and_is_no_problem(member, browser):
     (job,) = enqueue(member, "invoices", {})
     traffic.suspend(member, "invoices", "paid")

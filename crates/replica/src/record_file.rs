@@ -293,7 +293,7 @@ mod tests {
 
     #[test]
     fn golden_bytes_and_any_damage_to_them() {
-        let hex = "54454e55524552460100feff01000100044fae06200000002a000000f588c2ed010a05000000006973006b30060201bf0d00008090fbd30900016e000002bf0d000708c9011a026f6b00";
+        let hex = "54454e55524552460100feff01000100044fae06200000002b000000b0ea0f94010a05000000006973006b30060201bf0d00008090fbd30900016e000002bf0d000708c9011a026f6b0000";
         let bytes: Vec<u8> = (0..hex.len())
             .step_by(2)
             .map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap())

@@ -91,6 +91,7 @@ fn generate(proto: &Path) -> Result<Files> {
     // These fields are rare, and would enlarge the request or the reply of every call.
     for field in [
         "IdempotencyRecord.step",
+        "IdempotencyRecord.earlier",
         "DeliveredJob.ended",
         "Job.ended",
         "StepOutcomeRequest.decision",

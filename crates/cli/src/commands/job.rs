@@ -354,7 +354,7 @@ fn next_action(job: &v1::Job) -> Option<String> {
                 if job.ended.is_some() { "if it had no effect" } else { "to run it again" };
             format!("{hint}: complete, fail, or release {release}")
         }
-        "dead" if job.reason.contains("without reading a value") => format!(
+        "dead" if job.reason_code() == "value-unread" => format!(
             "fix the handler, and run `{tenure} queue redrive --require-read {} {id}`. Or act on \
              the value yourself: `{tenure} job retry {id}` lets the job finish without it",
             quoted(&job.queue)
@@ -383,7 +383,7 @@ fn next_action_after_cleanup(job: &v1::Job, cleanup: &v1::JobCleanup) -> Option<
 }
 
 fn has_succeeded_too_late(job: &v1::Job) -> bool {
-    job.reason.starts_with("it succeeded too late")
+    job.reason_code() == "succeeded-late"
 }
 
 /// A job's id, with its key if it has one.

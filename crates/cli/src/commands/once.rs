@@ -190,8 +190,9 @@ enum OnceCommand {
     },
     /// Decide many unknown outcomes, as after a provider's outage
     ///
-    /// Without --yes, it only lists them. Times are when the attempt began: a duration ago, such as
-    /// 2h, or a time, such as 2026-12-24T09:00Z.
+    /// Without --yes, it only lists them. A key is skipped unless all its attempts with an unknown
+    /// outcome match. Times are when an attempt began: a duration ago, such as 2h, or a time, such
+    /// as 2026-12-24T09:00Z.
     ReconcileAll {
         /// What is known of their work
         decision: DecisionArg,
@@ -222,7 +223,7 @@ enum OnceCommand {
 
 #[derive(Debug, Args)]
 struct UnknownFilter {
-    /// Only if the reason for the unknown outcome contains this text
+    /// Only if the reason of each attempt with an unknown outcome contains this text
     #[arg(long, value_name = "TEXT")]
     contains: Option<String>,
     /// Only attempts since this time
@@ -236,11 +237,56 @@ struct UnknownFilter {
     scope: Option<String>,
 }
 
+/// How many of a record's undecided attempts a filter selects.
+#[derive(PartialEq)]
+enum Selection {
+    None,
+    /// Some of them, or perhaps all. Any of the others may have done the work.
+    Some,
+    All,
+}
+
 impl UnknownFilter {
-    fn matches(&self, record: &v1::IdempotencyRecord) -> bool {
-        (self.since.unwrap_or(0)..=self.until.unwrap_or(u64::MAX)).contains(&record.began_unix_ms())
-            && self.contains.as_ref().is_none_or(|text| unknown_reason(record).contains(text))
-            && self.scope.as_ref().is_none_or(|scope| *scope == record.scope)
+    fn select(&self, record: &v1::IdempotencyRecord) -> Selection {
+        let in_scope = self.scope.as_ref().is_none_or(|scope| *scope == record.scope);
+        let selections = [self.select_by_time(record), self.select_by_text(record)];
+
+        if !in_scope || selections.contains(&Selection::None) {
+            Selection::None
+        } else if selections.contains(&Selection::Some) {
+            Selection::Some
+        } else {
+            Selection::All
+        }
+    }
+
+    fn select_by_time(&self, record: &v1::IdempotencyRecord) -> Selection {
+        let since = self.since.unwrap_or(0);
+        let until = self.until.unwrap_or(u64::MAX);
+        let first = record.earlier.as_ref().map_or(record.began_unix_ms(), |it| it.began_unix_ms);
+        let newest = record.began_unix_ms();
+
+        if [first, newest].iter().all(|began| (since..=until).contains(began)) {
+            Selection::All
+        } else if newest < since || until < first {
+            Selection::None
+        } else {
+            Selection::Some
+        }
+    }
+
+    fn select_by_text(&self, record: &v1::IdempotencyRecord) -> Selection {
+        let Some(text) = &self.contains else { return Selection::All };
+        let reasons = unknown_reasons(record);
+        let matching = reasons.iter().filter(|reason| reason.contains(text)).count();
+
+        if matching == 0 {
+            Selection::None
+        } else if matching < reasons.len() || has_more_reasons(record) {
+            Selection::Some
+        } else {
+            Selection::All
+        }
     }
 }
 
@@ -521,9 +567,15 @@ async fn reconcile_all(
     let mut listing = Listing::new("KEY, SCOPE, BEGAN, REASON", "records", None);
     let mut count = 0;
     let mut decided = 0;
+    let mut skipped = 0;
     let mut newest = Timestamp::UNIX_EPOCH;
     while let Some(mut records) = pages.next().await? {
-        records.retain(|record| filter.matches(record));
+        for record in records.iter().filter(|record| filter.select(record) == Selection::Some) {
+            warn_of_skipped(record);
+            skipped += 1;
+        }
+        records.retain(|record| filter.select(record) == Selection::All);
+
         if yes {
             for record in &records {
                 let decision = for_scope(&record.scope, decision.clone());
@@ -552,6 +604,14 @@ async fn reconcile_all(
     if output_format() == OutputFormat::Table {
         out!("decided {decided} of {count}");
     }
+    if skipped > 0 {
+        err!(
+            "note: skipped {skipped}, because an attempt that does not match may have done the \
+             work. Check each with your provider, and decide it with `{} once reconcile KEY \
+             complete`, `fail` or `release`",
+            command_prefix()
+        );
+    }
     if decided == count {
         return Ok(ExitCode::SUCCESS);
     }
@@ -565,6 +625,16 @@ async fn reconcile_all(
          shows the effect keys"
     );
     Err(Failure::usage("nothing was decided").hint(hint))
+}
+
+fn warn_of_skipped(record: &v1::IdempotencyRecord) {
+    let first_ms = record.earlier.as_ref().map_or(0, |earlier| earlier.began_unix_ms);
+    let first = Timestamp::from_millisecond(first_ms.cast_signed()).unwrap_or_default();
+    err!(
+        "warning: skipped {}, because not all its attempts since {first:.0} match: {}",
+        quoted(&record.key),
+        unknown_reason(record)
+    );
 }
 
 fn print_unknown_page(
@@ -594,8 +664,24 @@ fn print_unknown_page(
     })
 }
 
-fn unknown_reason(record: &v1::IdempotencyRecord) -> &str {
-    if record.reason.is_empty() { "its process died or lost contact" } else { &record.reason }
+/// Why a record's outcome is unknown, for all its undecided attempts.
+fn unknown_reason(record: &v1::IdempotencyRecord) -> String {
+    let more = has_more_reasons(record).then_some("other errors");
+    let reasons: Vec<&str> = unknown_reasons(record).into_iter().chain(more).collect();
+    reasons.join("; another attempt: ")
+}
+
+/// The distinct reasons of a record's undecided attempts, beginning with the newest attempt's.
+fn unknown_reasons(record: &v1::IdempotencyRecord) -> Vec<&str> {
+    let earlier = record.earlier.iter().flat_map(|earlier| &earlier.reasons);
+    let others = earlier.filter(|reason| **reason != record.reason);
+
+    let reasons = std::iter::once(&record.reason).chain(others);
+    reasons.map(|it| if it.is_empty() { "its process died or lost contact" } else { it }).collect()
+}
+
+fn has_more_reasons(record: &v1::IdempotencyRecord) -> bool {
+    record.earlier.as_ref().is_some_and(|earlier| earlier.has_more_reasons)
 }
 
 /// Finds the scope and the key of the record that an operator means. Operators usually know the key

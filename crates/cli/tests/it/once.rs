@@ -28,7 +28,21 @@ fn post(server: &Server, verb: &str, body: &Value) -> (u16, Value) {
 }
 
 fn end_as_unknown(server: &Server, scope: &str, key: &str, reason: &str) {
-    let (_, begun) = post(server, "begin", &json!({"scope": scope, "key": key}));
+    end_with_policy(server, scope, key, reason, "ASK");
+}
+
+/// Runs an attempt for each reason. Only the last one asks for a decision.
+fn end_repeats_as_unknown(server: &Server, key: &str, reasons: &[&str]) {
+    for reason in reasons {
+        end_with_policy(server, "", key, reason, "RETRY");
+    }
+    let asking = json!({"key": key, "on_unknown": "ASK", "has_settle": true});
+    assert_eq!(post(server, "begin", &asking).1["code"], "NEEDS_RECONCILE");
+}
+
+fn end_with_policy(server: &Server, scope: &str, key: &str, reason: &str, on_unknown: &str) {
+    let begin = json!({"scope": scope, "key": key, "on_unknown": on_unknown});
+    let (_, begun) = post(server, "begin", &begin);
     let failure = json!({
         "scope": scope,
         "key": key,
@@ -102,6 +116,50 @@ fn many_unknown_outcomes_are_listed_and_then_decided_by_reason_and_time() {
     let flags = hint.split_once("command with ").unwrap().1.split_once(';').unwrap().0;
     assert_eq!(decide(&flags.split(' ').collect::<Vec<_>>()), "0 c");
     assert_eq!(once(&server, "a", &[], "echo ran").out, "ran\n");
+}
+
+#[test]
+fn a_decision_by_text_skips_a_key_unless_all_its_unknown_attempts_match() {
+    let server = Server::start(&[]);
+    end_repeats_as_unknown(&server, "unpaid", &["refused by a", "refused by b", "refused by a"]);
+    end_repeats_as_unknown(&server, "first", &["timed out", "refused"]);
+    end_repeats_as_unknown(&server, "second", &["refused", "timed out", "refused"]);
+    let many = ["refused 1", "refused 2", "refused 3", "refused 4", "timed out", "refused 5"];
+    end_repeats_as_unknown(&server, "fifth", &many);
+
+    let release = ["once", "reconcile-all", "release", "--contains=refused", "--yes", "-o=name"];
+    let released = tenure(&server.address, &release);
+
+    assert_eq!((released.code, &*released.out), (0, "unpaid\n"));
+    for key in ["first", "second", "fifth"] {
+        assert!(released.err.contains(&format!("skipped {key}")), "{}", released.err);
+    }
+    assert!(ok(&server.address, &["once", "get", "second"]).contains("timed out"));
+
+    // The hint decides a single key, after which its earlier attempts no longer count.
+    assert!(released.err.contains("`tenure once reconcile KEY complete`, `fail` or `release`"));
+    ok(&server.address, &["once", "reconcile", "first", "release"]);
+    end_as_unknown(&server, "", "first", "refused");
+    assert_eq!(ok(&server.address, &release), "first\n");
+}
+
+#[test]
+fn a_decision_by_time_skips_a_key_with_an_unknown_attempt_outside_of_it() {
+    let server = Server::start(&[]);
+    end_with_policy(&server, "", "paid", "timed out", "RETRY");
+    let first_ended = jiff::Timestamp::now();
+    let since = first_ended + jiff::SignedDuration::from_millis(100);
+    wait_for("a later time", || {
+        jiff::Timestamp::now() > since + jiff::SignedDuration::from_millis(100)
+    });
+    end_repeats_as_unknown(&server, "paid", &["timed out"]);
+
+    let since = since.to_string();
+    let release = ["once", "reconcile-all", "release", "--since", &since, "--yes"];
+    let released = tenure(&server.address, &release);
+
+    assert!(released.err.contains("skipped paid"), "{released:?}");
+    assert!(released.out.contains("decided 0 of 0"), "{released:?}");
 }
 
 #[test]

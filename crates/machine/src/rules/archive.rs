@@ -181,6 +181,7 @@ impl RecordSlot {
             fingerprint: fingerprint.unwrap_or_default().encode_to_vec().into(),
             decided_by: None,
             state: RecordState::Done(DoneRecord {
+                job: None,
                 at: self.at,
                 failed: self.has(FAILED),
                 result: result.encode_to_vec().into(),

@@ -28,7 +28,8 @@
 //! that nothing ran.
 //!
 //! Each later grant says that it comes after an unknown outcome, until someone decides that
-//! outcome. An attempt that did nothing neither raises that doubt nor ends it.
+//! outcome. An attempt that did nothing neither raises that doubt nor ends it. The record keeps the
+//! reasons of all undecided attempts, because a refused repeat says nothing about the one before.
 //!
 //! # Corrections
 //!
@@ -92,8 +93,8 @@ use crate::tables::locks::OwnerKey;
 use crate::tables::memory::Tier;
 use crate::tables::record_index::{fingerprint_hash, split_name};
 use crate::tables::schema::{
-    AttemptPhase, DoneRecord, IdempotencyRecord, ObjectKey, OpenRecord, PreviousAttempt,
-    RESULT_RESERVED_BYTES, RecordState, RecordTombstone, Stored, Tracked, is_step,
+    AttemptPhase, DoneRecord, EarlierAttempts, IdempotencyRecord, ObjectKey, OpenRecord,
+    PreviousAttempt, RESULT_RESERVED_BYTES, RecordState, RecordTombstone, Stored, Tracked, is_step,
 };
 use crate::tables::waits::{Waiter, WaiterNumber};
 use crate::types::*;
@@ -717,6 +718,7 @@ impl Rule for v1::IdempotencyReconcileRequest {
                     waiter: Box::default(),
                     is_settled: true,
                     follows_unknown: false,
+                    earlier: None,
                     ..open
                 };
                 commit.stop_attempt(&key, record, open, AttemptPhase::Released)?;
@@ -941,10 +943,14 @@ impl IdempotencyRecord {
             given_up: replaced(&before.given_up),
             ..before
         });
+        let mut earlier = open.earlier_or_empty();
+        earlier.add_reason(texts::ATTEMPT_RESTORED);
+
         let open = OpenRecord {
             given_up: replaced(&open.given_up),
             is_settled: false,
             follows_unknown: true,
+            earlier: Some(earlier),
             before,
             ..(**open).clone()
         };
@@ -1135,6 +1141,35 @@ impl IdempotencyRecord {
         open.phase != AttemptPhase::Released || open.follows_unknown
     }
 
+    /// The attempts so far that may have done the work, as the next attempt remembers them.
+    fn undecided_attempts(&self) -> Option<Box<EarlierAttempts>> {
+        let RecordState::Open(open) = &self.state else { return None };
+        if open.phase == AttemptPhase::Released {
+            return open.earlier.clone().filter(|_| open.follows_unknown);
+        }
+
+        let mut attempts = open.earlier_or_empty();
+        attempts.add_reason(self.unknown_reason().unwrap_or_default());
+        Some(attempts)
+    }
+
+    fn earlier_message(&self) -> Option<v1::EarlierAttempts> {
+        let RecordState::Open(open) = &self.state else { return None };
+        let earlier = open.earlier.as_ref()?;
+        Some(v1::EarlierAttempts {
+            began_unix_ms: earlier.began_wall.0,
+            reasons: earlier.reasons.iter().map(|reason| reason.to_string()).collect(),
+            has_more_reasons: earlier.has_more_reasons,
+        })
+    }
+
+    /// Whether an earlier attempt has an unknown outcome for another reason than the newest one.
+    fn has_other_reasons(&self) -> bool {
+        let newest = self.unknown_reason().unwrap_or_default();
+        let differs = |earlier: v1::EarlierAttempts| earlier.reasons.iter().any(|it| it != newest);
+        self.earlier_message().is_some_and(differs)
+    }
+
     /// What the next attempt must remember of this one, to restore it if nothing runs.
     fn as_previous_attempt(&self) -> Option<PreviousAttempt> {
         let RecordState::Open(open) = &self.state else { return None };
@@ -1201,6 +1236,7 @@ impl IdempotencyRecord {
                 _ => None,
             },
             reason: self.unknown_reason().unwrap_or_default().to_owned(),
+            earlier: self.earlier_message().map(Box::new),
             step: self.step_message(scope, key).map(Box::new),
             ..Default::default()
         }
@@ -1213,6 +1249,19 @@ impl IdempotencyRecord {
         let refusal = refusal.fact("attempt", self.attempt).fact("attempt_no", self.number);
         let is_open_step = matches!(&self.state, RecordState::Open(open) if open.job.is_some());
         if is_open_step { refusal.fact("step", step_name(key)) } else { refusal }
+    }
+}
+
+impl OpenRecord {
+    /// A copy of `earlier`, or an empty list that begins with this attempt.
+    fn earlier_or_empty(&self) -> Box<EarlierAttempts> {
+        self.earlier.clone().unwrap_or_else(|| {
+            Box::new(EarlierAttempts {
+                began_wall: self.began_wall,
+                reasons: Vec::new(),
+                has_more_reasons: false,
+            })
+        })
     }
 }
 
@@ -1463,6 +1512,7 @@ impl Commit<'_> {
             job: JobId::parse(&begin.job_id).map(|id| Box::new(self.step_owner(id))),
             is_settled: was_settled || will_settle,
             follows_unknown,
+            earlier: previous.and_then(IdempotencyRecord::undecided_attempts),
         };
         let record =
             IdempotencyRecord { generation, ..self.next_record(previous, begin, attempt, open) };
@@ -1630,8 +1680,9 @@ impl Commit<'_> {
     ) -> u64 {
         let now = self.m.stamp;
         self.wake_job_of_step(key);
-        let done =
-            DoneRecord { at: now, failed: outcome == Outcome::Failed, result, archived: None };
+        let failed = outcome == Outcome::Failed;
+        let job = record.job_id().map(Box::new);
+        let done = DoneRecord { at: now, failed, result, archived: None, job };
         let has_fingerprint = !record.fingerprint.is_empty();
         self.set_record(
             key,
@@ -2024,9 +2075,13 @@ fn needs_reconcile(key: &str, record: &IdempotencyRecord, now: LogTime) -> Rejec
     let cause = record
         .unknown_reason()
         .map_or("died or lost contact,".to_owned(), |reason| format!("failed ({reason}),"));
+    let doubt = if record.has_other_reasons() {
+        "it or an earlier attempt, which ended differently, may have done the work"
+    } else {
+        "may have done its work"
+    };
     let message = format!(
-        "attempt {} of {} {cause} and may have done its work: check whether it did, then \
-         decide with reconcile",
+        "attempt {} of {} {cause} and {doubt}: check whether it did, then decide with reconcile",
         record.number,
         record.title(key)
     );

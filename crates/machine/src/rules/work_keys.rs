@@ -241,7 +241,13 @@ impl Commit<'_> {
             note: Box::default(),
             fingerprint: fingerprint.encode_to_vec().into(),
             decided_by: None,
-            state: RecordState::Done(DoneRecord { at: now, failed: false, result, archived: None }),
+            state: RecordState::Done(DoneRecord {
+                at: now,
+                failed: false,
+                result,
+                archived: None,
+                job: None,
+            }),
         };
         self.set_record(&record_key, Some(record));
     }

@@ -327,10 +327,33 @@ fn a_late_step_is_reported_whatever_has_happened_to_it_since() {
             frozen.wake_and_pay(&mut log);
 
             let reported = read(&log).unwrap();
-            assert!(reported.reason.contains("too late"), "{decision:?}, {repeat:?}");
+            assert_eq!(reported.reason_code(), "succeeded-late", "{decision:?}, {repeat:?}");
             assert_eq!(reported.steps[0].state, "completed");
         }
     }
+}
+
+#[test]
+fn no_note_makes_a_record_the_step_of_a_job() {
+    let (mut log, job) = running_job();
+    cancel(&mut log);
+    log.apply(LEASES_MS, Vec::new());
+    let note = format!("a step of job {}", job.id);
+    let begin = |log: &mut Log| {
+        log.run(m!(IdempotencyBeginRequest, key: "mail", note: &note));
+        log.machine.revision().0
+    };
+
+    let first = begin(&mut log);
+    log.run(m!(IdempotencyFailRequest, key: "mail", attempt: first, how: How::Retryable(true)));
+    let second = begin(&mut log);
+    let declined = How::Final(Default::default());
+    log.run(m!(IdempotencyFailRequest, key: "mail", attempt: second, how: declined));
+    let late = call(&mut log, m!(IdempotencyCompleteRequest, key: "mail", attempt: first));
+
+    assert!(late.unwrap_err().contains("Fenced"));
+    assert_eq!(read(&log).unwrap().state, "cancelled");
+    only_cleanup(&mut log);
 }
 
 /// The handler may have caught the failure, and refunded by itself.

@@ -2603,6 +2603,10 @@ pub struct Job {
     /// Preview. If this job is a cleanup: the job that it cleans up after.
     #[prost(message, optional, boxed, tag = "38")]
     pub ended: ::core::option::Option<::prost::alloc::boxed::Box<EndedJob>>,
+    /// For programs, if a dead job needs more than a retry: `value-unread` (its handler returned
+    /// without reading a value), or `succeeded-late` (too late to stop its cleanup).
+    #[prost(string, optional, tag = "39")]
+    pub reason_code: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PastAttempt {
@@ -3440,8 +3444,9 @@ pub struct IdempotencyRecord {
     /// if the record was never reconciled.
     #[prost(string, optional, tag = "17")]
     pub decided_by: ::core::option::Option<::prost::alloc::string::String>,
-    /// Why the outcome is unknown, as the worker has reported it. Empty if the lease has expired
-    /// instead, because the worker died or lost contact.
+    /// Why the outcome of the newest attempt is unknown, as its worker has reported it. Empty if the
+    /// lease has expired instead, because the worker died or lost contact. Before you decide by this
+    /// text, read `earlier` too.
     #[prost(string, tag = "18")]
     pub reason: ::prost::alloc::string::String,
     /// If the record needs a decision: when its attempt began, in milliseconds since 1970 by the
@@ -3451,6 +3456,22 @@ pub struct IdempotencyRecord {
     /// Present if the record is a step of a job, and has no result yet.
     #[prost(message, optional, boxed, tag = "20")]
     pub step: ::core::option::Option<::prost::alloc::boxed::Box<StepOfJob>>,
+    /// Present if attempts before the newest one have unknown outcomes that nobody has decided.
+    #[prost(message, optional, boxed, tag = "21")]
+    pub earlier: ::core::option::Option<::prost::alloc::boxed::Box<EarlierAttempts>>,
+}
+/// The undecided attempts of a record, before its newest one. Any of them may have done the work.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EarlierAttempts {
+    /// When the first of them began, in milliseconds since 1970 by the leader's clock.
+    #[prost(uint64, tag = "1")]
+    pub began_unix_ms: u64,
+    /// Up to four distinct reasons, oldest first. An empty one stands for an expired lease.
+    #[prost(string, repeated, tag = "2")]
+    pub reasons: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// There were further reasons, which are not kept.
+    #[prost(bool, tag = "3")]
+    pub has_more_reasons: bool,
 }
 /// Names a step as people know it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6915,6 +6936,12 @@ pub struct RestorePoint {
     /// The chains whose later writes the operator has given up.
     #[prost(string, repeated, tag = "3")]
     pub given_up_chains: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// `restored_at` of the cluster that was backed up.
+    #[prost(uint64, tag = "4")]
+    pub restored_at: u64,
+    /// The id of that cluster's newest restart before this point, or 0.
+    #[prost(fixed64, tag = "5")]
+    pub restart_id: u64,
 }
 /// A point in the log at which a majority of the voters started from their disks. If those were old
 /// copies, the cluster's history forks here.
@@ -6983,8 +7010,8 @@ pub struct BackupStatus {
     /// The directory or URL to restore from.
     #[prost(string, tag = "7")]
     pub location: ::prost::alloc::string::String,
-    /// After the next start of a majority, new work will wait for this backup. False if it lacks the
-    /// permission `write backups`, or has not connected since it missed a start.
+    /// After the next start of a majority, new work will wait for this backup. False if it has not
+    /// connected since it missed a start.
     #[prost(bool, tag = "8")]
     pub checks_starts: bool,
     /// New work is waiting until this backup has compared its history with the cluster's.
@@ -7016,8 +7043,8 @@ pub struct BackupReportRequest {
     #[prost(string, tag = "6")]
     pub location: ::prost::alloc::string::String,
     /// The backup has compared its history after the restart with this id, and has reported any
-    /// rollback. 0 stands for a cluster without restarts. This only counts for the newest restart, and
-    /// with the permission `write backups`. Default: no comparison.
+    /// rollback. 0 stands for a cluster without restarts. This only counts for the newest restart.
+    /// Default: no comparison.
     #[prost(fixed64, optional, tag = "7")]
     pub compared_restart: ::core::option::Option<u64>,
     #[prost(message, optional, tag = "15")]
@@ -7044,13 +7071,9 @@ pub struct BackupReportForkRequest {
     /// several histories have such entries.
     #[prost(string, tag = "4")]
     pub chain: ::prost::alloc::string::String,
-    /// Hold new work back until an operator decides. This has no effect unless `id` is one of the
-    /// cluster's own restarts.
-    #[prost(bool, tag = "5")]
-    pub holds_work: bool,
-    /// The cluster has lost those entries: no copy of it has made them. `holds_work` implies this.
-    #[prost(bool, tag = "6")]
-    pub is_rollback: bool,
+    /// Who has made those entries.
+    #[prost(enumeration = "BackupForkCause", tag = "5")]
+    pub cause: i32,
     /// The index of the chain's last entry. Of several backups, the alarm names the longest.
     #[prost(uint64, tag = "7")]
     pub last_index: u64,
@@ -7120,6 +7143,44 @@ pub struct RestoreConfigureReply {
     /// How many more voters must start before the cluster accepts writes.
     #[prost(uint32, tag = "2")]
     pub missing_voters: u32,
+}
+/// Why a backup has entries that the cluster lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum BackupForkCause {
+    /// This cluster may have lost them. Its alarm offers to restore them.
+    MaybeLost = 0,
+    /// This cluster has lost them, so new work waits until an operator decides. This counts as
+    /// MAYBE_LOST unless the fork's `id` is one of the cluster's own restarts.
+    Rollback = 1,
+    /// A clone of the cluster's disks has made them.
+    DiskClone = 2,
+    /// A later restore of this cluster has made them.
+    LaterRestore = 3,
+}
+impl BackupForkCause {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::MaybeLost => "MAYBE_LOST",
+            Self::Rollback => "ROLLBACK",
+            Self::DiskClone => "DISK_CLONE",
+            Self::LaterRestore => "LATER_RESTORE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "MAYBE_LOST" => Some(Self::MaybeLost),
+            "ROLLBACK" => Some(Self::Rollback),
+            "DISK_CLONE" => Some(Self::DiskClone),
+            "LATER_RESTORE" => Some(Self::LaterRestore),
+            _ => None,
+        }
+    }
 }
 method!(SnapshotSaveRequest, "/tenure.v1.Snapshots/Save", SnapshotSaveReply);
 reply!(SnapshotSaveReply, "tenure.v1", "SnapshotSaveReply");

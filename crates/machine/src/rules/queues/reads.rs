@@ -4,6 +4,7 @@ use tenure_wire::tenure::v1;
 
 use crate::entry::command::JobId;
 use crate::entry::rule_error::{RuleError, ensure, text, text_or_bytes};
+use crate::entry::texts;
 use crate::rules::access::checks::CheckPermissions as _;
 use crate::rules::pages::{matches_search, page, page_limit};
 use crate::rules::queues::job::{PAYLOAD_START_BYTES, after_job, check_queue_name, state_index};
@@ -269,11 +270,22 @@ fn add_state_details(message: &mut v1::Job, job: &Job, view: &QueryContext<'_>) 
                 message.run_ms = Some(end.at.0 - since.0);
             }
             message.reason = end.reason.to_string();
+            message.reason_code = reason_code(&job.state).map(str::to_owned);
             (message.result, message.result_bytes) = text_or_bytes(&end.result);
             if job.open_cleanup().is_none() {
                 message.remaining_ms = end.remove_at.0.saturating_sub(now);
             }
         }
+    }
+}
+
+/// Names the deaths that need more than a retry. Only the server chooses a dead job's reason.
+fn reason_code(state: &JobState) -> Option<&'static str> {
+    let JobState::Dead(end) = state else { return None };
+    match &*end.reason {
+        texts::VALUE_UNREAD => Some("value-unread"),
+        texts::SUCCEEDED_TOO_LATE => Some("succeeded-late"),
+        _ => None,
     }
 }
 

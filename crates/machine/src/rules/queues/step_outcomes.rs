@@ -202,6 +202,7 @@ impl Commit<'_> {
             corrects: None,
             is_settled: false,
             follows_unknown: false,
+            earlier: None,
             job: None,
         }
     }

@@ -32,7 +32,8 @@ use crate::types::{LogTime, Revision};
 
 /// The retention of a step that belongs to a job: the longest that a record can have.
 pub(super) const KEPT_WITH_JOB_MS: u64 = *RETENTION_MS.end();
-/// The note of a step's record, up to the id of its job.
+/// The note of a step's record, up to the id of its job. It is only for people: anyone can write
+/// such a note.
 pub(super) const NOTE_START: &str = "a step of job ";
 /// The limit for a job's steps, waits and sleeps together.
 const NAMES_MAX: usize = 100;
@@ -223,13 +224,16 @@ impl Machine {
 
 impl IdempotencyRecord {
     /// The job of which this record is a step.
-    pub(super) fn job_id(&self) -> Option<JobId> {
-        self.note.strip_prefix(NOTE_START).and_then(JobId::parse)
+    pub(in crate::rules) fn job_id(&self) -> Option<JobId> {
+        match &self.state {
+            RecordState::Open(open) => open.job.as_ref().map(|owner| owner.id),
+            RecordState::Done(done) => done.job.as_deref().copied(),
+        }
     }
 
     /// How an error names this record. People know a step by its name and its job, not by its key.
     pub(in crate::rules) fn title(&self, key: &str) -> String {
-        match self.note.strip_prefix(NOTE_START) {
+        match self.job_id() {
             Some(id) => format!("step `{}` of job {id}", step_name(key)),
             None => format!("`{key}`"),
         }
@@ -305,6 +309,7 @@ impl Commit<'_> {
         let name = step_name(&begin.key);
         let record_name = RecordName::new(&begin.scope, &begin.key);
         let record_key = self.object_key::<IdempotencyRecord>(&record_name.object_name());
+        let note = format!("{NOTE_START}{id}");
 
         if job.has_step(name) {
             // The job runs again, so the step's policy applies again.
@@ -318,7 +323,7 @@ impl Commit<'_> {
             // but its result is not this job's.
             if let Some(orphan) = self.orphaned_step(&record_key) {
                 if is_unresolved(orphan) {
-                    return Ok(Begin { retention_ms: None, ..begin.clone() });
+                    return Ok(Begin { note, retention_ms: None, ..begin.clone() });
                 }
                 self.remove_object(&record_key);
             }
@@ -329,7 +334,7 @@ impl Commit<'_> {
 
         // The job deletes its steps when it ends, so they must not expire before that.
         Ok(Begin {
-            note: format!("{NOTE_START}{id}"),
+            note,
             retention_ms: Some(KEPT_WITH_JOB_MS),
             key_retention_ms: 0,
             ..begin.clone()

@@ -87,8 +87,47 @@ coded_struct! {
         pub(crate) is_settled: bool,
         /// Whether an attempt before this one has an unknown outcome that nobody has decided.
         pub(crate) follows_unknown: bool,
+        /// What a person must know about those attempts before deciding.
+        pub(crate) earlier: Option<Box<EarlierAttempts>>,
         /// The job of which this work is a step.
         pub(crate) job: Option<Box<StepOwner>>,
+    }
+}
+
+coded_struct! {
+    /// The undecided attempts before the newest one. Any of them may have done the work.
+    pub(crate) struct EarlierAttempts as "the earlier attempts of a record" {
+        /// When the first of them began.
+        pub(crate) began_wall: WallTime,
+        /// Their distinct reasons, oldest first. An empty one stands for an expired lease.
+        pub(crate) reasons: Vec<Box<str>>,
+        /// Whether there were more reasons than the list can hold.
+        pub(crate) has_more_reasons: bool,
+    }
+}
+
+impl EarlierAttempts {
+    /// Together with two more reasons, these fit into what a running attempt has reserved.
+    const REASONS_MAX: usize = 4;
+    /// The accounted size of the list, and of each reason without its text.
+    const BYTES: usize = 64;
+    const REASON_BYTES: usize = 32;
+
+    pub(crate) fn add_reason(&mut self, reason: &str) {
+        if self.reasons.iter().any(|known| **known == *reason) {
+            return;
+        }
+
+        if self.reasons.len() < Self::REASONS_MAX {
+            self.reasons.push(reason.into());
+        } else {
+            self.has_more_reasons = true;
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        let reasons = self.reasons.iter().map(|reason| Self::REASON_BYTES + reason.len());
+        Self::BYTES + reasons.sum::<usize>()
     }
 }
 
@@ -138,6 +177,8 @@ coded_struct! {
         pub(crate) result: Arc<[u8]>,
         /// Set in the stub of an archived record, whose `result` has no headers and no body.
         pub(crate) archived: Option<Box<ArchivedResult>>,
+        /// The job of which this work was a step.
+        pub(crate) job: Option<Box<JobId>>,
     }
 }
 
@@ -284,9 +325,10 @@ impl Tracked for IdempotencyRecord {
                     .given_up
                     .iter()
                     .chain(open.before.iter().flat_map(|before| &before.given_up));
+                let earlier = open.earlier.as_ref().map_or(0, |earlier| earlier.bytes());
                 let rest = match open.phase {
                     AttemptPhase::Running => RESULT_RESERVED_BYTES + END_RESERVED_BYTES,
-                    _ => reasons.map(|reason| reason.len()).sum(),
+                    _ => earlier + reasons.map(|reason| reason.len()).sum::<usize>(),
                 };
                 let job_key = open.job.as_ref().map_or(0, |job| job.key.len());
                 OPEN_BYTES + open.waiter.len() + job_key + corrected + rest
