@@ -91,7 +91,7 @@ def lead(candidate, stop):
     def work(term):
         led.append(candidate)
         term.wait_lost()
-    return gevent.spawn(tenure.run_as_leader, name, work, ttl=patience.LONG, stop=stop)
+    return gevent.spawn(lambda: tenure.run_as_leader(name, work, ttl=patience.LONG, stop=stop))
 def lock():
     return tenure.Client().read("locks:get", {"name": name})["lock"]
 stops = [threading.Event() for _ in range(3)]
