@@ -6,11 +6,12 @@ import asyncio
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Iterator, List
+from unittest.mock import Mock
 
 import pytest
 import tenure
 from conftest import Network, Programs, Server
-from patience import LONG, SOON, skip, until
+from patience import LONG, SOON, renew, skip, until
 from tenure._transport.flows import ApiRequest, NoResponse
 from test_locks import force_release, has_ended, has_waiter
 
@@ -160,6 +161,18 @@ def test_a_lost_lock_causes_one_warning(
 
     [warning] = losses(caplog, name)
     assert f"token {held.token}" in warning
+
+
+def test_the_lock_of_an_abandoned_handler_causes_a_warning(
+    client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    held = client.lock(name, ttl=LONG).acquire()
+    renew(held._session._lease)
+
+    held._session._lease.owner = Mock(is_abandoned=True)
+    skip(LONG)
+
+    until(lambda: losses(caplog, name), "the warning")
 
 
 def test_a_release_causes_no_warning(

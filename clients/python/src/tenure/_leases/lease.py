@@ -231,6 +231,14 @@ def keep_renewed(
                 yield from then()
 
 
+def until_ended(lease: Lease, renewals: Flow[None]) -> Flow[None]:
+    """Runs `renewals`, and then waits for the end of the lease, so that `on_loss` is called even if
+    the renewals have stopped early for an abandoned handler."""
+    yield from renewals
+    while not lease.has_ended():
+        yield Pause(min(max(lease.left(), 0), CHECK_EVERY))
+
+
 def revive(
     core: Core, lease: Lease, path: str, body: Json, ttl: Callable[[Json], int]
 ) -> Flow[None]:

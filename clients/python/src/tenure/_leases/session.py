@@ -37,7 +37,7 @@ from .._transport.errors import (
 from .._transport.flows import Flow, HasCore, Pause, awaiting, blocking
 from .._transport.retries import PAUSE_MAX
 from .._transport.threads import original
-from .lease import Lease, PendingLease, RenewalHook, is_late, keep_renewed
+from .lease import Lease, PendingLease, RenewalHook, is_late, keep_renewed, until_ended
 
 log = logging.getLogger("tenure")
 
@@ -253,7 +253,8 @@ def _keep(session: S) -> S:
     check = functools.partial(_check_holdings, core, session.id, lease, session._holdings)
     body = {"sessions": [reference(session)]}
     renewed = functools.partial(_renewed, lease)
-    core.background.renew(lease, keep_renewed(core, lease, _RENEW, body, renewed, check))
+    renewals = keep_renewed(core, lease, _RENEW, body, renewed, check)
+    core.background.renew(lease, until_ended(lease, renewals))
 
     if session.lost:
         abandon(session)
