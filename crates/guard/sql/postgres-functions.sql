@@ -9,6 +9,10 @@
 --   with done as (update page set body = 'new', version = 8 where id = 1 and version = 7 returning 1)
 --     select tenure_changed(count(*)) from done;   an error if no row was changed
 --
+--   select tenure_protect('report', 'reports/nightly');   from now on, each write needs that fence
+--   select tenure_bypass('reports/nightly');       lets this transaction write without a token
+--   select tenure_unprotect('report');             removes the protection
+--
 -- Some proxies send each `select` to a replica. A write can call the fence itself:
 --   update stock set left_over = 4 where id = 7 and tenure_fence('reports/nightly', 34) = 34;
 --
@@ -16,8 +20,9 @@
 --   TN001   stop: the token is stale, or of another issuer
 --   TN002   the key was first used for another request
 --   TN003   no row was changed: read it again
+--   TN004   the table is protected, and this transaction has not passed its fence
 --   40001   start over: PostgreSQL reports this under REPEATABLE READ and above
---   55P03   another transaction blocks this one: the hint names its session
+--   55P03   another transaction blocks this one: the message names its session
 --
 -- A rollback to a savepoint would undo the refusal of a fence, and the write of a stale worker
 -- would land. So a fence that does not pass inside a savepoint also ends the session. It does not
@@ -64,9 +69,12 @@ begin
     exception
       when lock_not_available then
         code := sqlstate;
-        problem := format('"%s" is in use by another transaction: token %s waited for %s', $1, $2,
-          current_setting('lock_timeout'));
-        advice := tenure_blocker('tenure_fence', (select f.xmax from tenure_fence f where f.resource = $1)) || '.';
+        -- Some drivers do not print the hint, so the session belongs in the message.
+        problem := format('"%s" is in use by another transaction: token %s waited for %s, and %s', $1, $2,
+          current_setting('lock_timeout'),
+          tenure_blocker('tenure_fence', (select f.xmax from tenure_fence f where f.resource = $1)));
+        advice := 'Try again. To end frozen sessions automatically, give the writers an '
+          'idle_in_transaction_session_timeout below this wait.';
       when serialization_failure or deadlock_detected then
         code := sqlstate;
         problem := sqlerrm;
@@ -114,8 +122,8 @@ begin
   return found;
 exception when lock_not_available then
   raise exception using errcode = 'lock_not_available',
-    message = format('another transaction is doing "%s": this one waited for %s', $1, current_setting('lock_timeout')),
-    hint = tenure_blocker('tenure_once', null);
+    message = format('another transaction is doing "%s": this one waited for %s, and %s', $1,
+      current_setting('lock_timeout'), tenure_blocker('tenure_once', null));
 end $$;
 
 create or replace function tenure_idem(idem_key text, request text) returns text
@@ -137,16 +145,111 @@ begin
   return stored.answer;
 exception when lock_not_available then
   raise exception using errcode = 'lock_not_available',
-    message = format('another transaction is answering "%s": this one waited for %s', $1,
-      current_setting('lock_timeout')),
-    hint = tenure_blocker('tenure_idem', null);
+    message = format('another transaction is answering "%s": this one waited for %s, and %s', $1,
+      current_setting('lock_timeout'), tenure_blocker('tenure_idem', null));
+end $$;
+
+-- The trigger of a protected table. A transaction has passed a fence if it has written the row of
+-- that resource in tenure_fence. A commit or a rollback ends that together with the row's lock, so
+-- nothing can remain in the session. It runs as its owner, because a cascading foreign key writes
+-- as the owner of the table, who may have no access to tenure_fence.
+create or replace function tenure_require_fence() returns trigger language plpgsql security definer as $$
+declare
+  own bigint := pg_current_xact_id()::text::bigint;
+  distance bigint;
+  is_observed boolean;
+  has_passed boolean;
+  problem text;
+begin
+  -- A row stores only the low 32 bits of its writer's id.
+  select (f.xmin::text::bigint - own) & 4294967295, f.observe into distance, is_observed
+    from tenure_fence f where f.resource = tg_argv[0];
+  has_passed := distance = 0;
+
+  -- A savepoint writes under a later id. If we see the row of an unfinished writer, it is ours.
+  if distance between 1 and 2147483647 then
+    begin
+      has_passed := pg_xact_status((own + distance)::text::xid8) = 'in progress';
+    exception when invalid_parameter_value then
+      null; -- The row is so old that its id seems to be in the future.
+    end;
+  end if;
+
+  if has_passed is not true then
+    problem := format('table "%s" is protected: run `select tenure_fence(%L, TOKEN)` first, in the same '
+      'transaction as the write', tg_table_name, tg_argv[0]);
+    if is_observed is not true then
+      raise exception using errcode = 'TN004', message = problem,
+        hint = format('A fence ends with a commit, with a rollback to an earlier savepoint, and at once under '
+          'autocommit. A migration or a person runs `select tenure_bypass(%L)` instead, after `begin`.', tg_argv[0]);
+    end if;
+    raise warning using errcode = 'TN004', message = problem;
+  end if;
+
+  if tg_op = 'DELETE' then return old; end if;
+  return new;
+end $$;
+
+create or replace function tenure_protect(target regclass, resource text) returns void
+language plpgsql set lock_timeout = '5s' as $$
+declare
+  kind "char" := (select relkind from pg_class where oid = $1);
+  part regclass;
+begin
+  if kind is null or kind not in ('r', 'p') or coalesce($2, '') = '' then
+    raise exception 'tenure_protect needs a table and a resource, such as tenure_protect(''prices'', ''pricing'')';
+  end if;
+  if kind = 'r' and exists (select from pg_inherits where inhparent = $1) then
+    raise exception 'cannot protect %: other tables inherit from it, and would not inherit the protection', $1;
+  end if;
+  if exists (select from pg_trigger where tgname = 'tenure_protect'
+      and tgrelid in (select $1 union select relid from pg_partition_tree($1))
+      and tgargs <> convert_to($2, getdatabaseencoding()) || decode('00', 'hex')) then
+    raise exception 'cannot protect %: it has the fence of another resource. Call tenure_unprotect first', $1;
+  end if;
+
+  -- PostgreSQL copies a row trigger to all partitions, even to later ones, but no statement trigger.
+  execute format('create or replace trigger tenure_protect before insert or update or delete on %s
+    for each row execute function tenure_require_fence(%L)', $1, $2);
+  for part in select $1 union select relid from pg_partition_tree($1) loop
+    execute format('create or replace trigger tenure_protect_truncate before truncate on %s
+      execute function tenure_require_fence(%L)', part, $2);
+  end loop;
+end $$;
+
+create or replace function tenure_unprotect(target regclass) returns void
+language plpgsql set lock_timeout = '5s' set client_min_messages = warning as $$
+declare
+  part regclass;
+begin
+  -- The parent comes first, because its row trigger takes the copies with it.
+  for part in select $1 union all select relid from pg_partition_tree($1) where level > 0 loop
+    execute format('drop trigger if exists tenure_protect on %1$s;
+      drop trigger if exists tenure_protect_truncate on %1$s', part);
+  end loop;
+end $$;
+
+-- Writes the row of the resource without changing it. So the holder keeps its token, and its next
+-- fence waits for this transaction.
+create or replace function tenure_bypass(resource text) returns void language plpgsql set lock_timeout = '5s' as $$
+begin
+  insert into tenure_fence as f (resource, token) values ($1, 0)
+  on conflict on constraint tenure_fence_pkey do update set token = f.token;
+exception when lock_not_available then
+  raise exception using errcode = 'lock_not_available',
+    message = format('"%s" is in use by another transaction: this one waited for %s, and %s', $1,
+      current_setting('lock_timeout'),
+      tenure_blocker('tenure_fence', (select f.xmax from tenure_fence f where f.resource = $1)));
 end $$;
 
 -- The functions always use the tables in their own schema, not in the search path of the caller.
 -- With a schema for each customer, they could otherwise use the fence of another one.
 execute format('alter function tenure_fence set search_path = %1$I, pg_temp;
   alter function tenure_once set search_path = %1$I, pg_temp;
-  alter function tenure_idem set search_path = %1$I, pg_temp', current_schema());
+  alter function tenure_idem set search_path = %1$I, pg_temp;
+  alter function tenure_require_fence set search_path = %1$I, pg_temp;
+  alter function tenure_protect set search_path = %1$I, pg_temp;
+  alter function tenure_bypass set search_path = %1$I, pg_temp', current_schema());
 
 create or replace function tenure_changed(changed bigint) returns bigint language plpgsql as $$
 begin

@@ -8,6 +8,7 @@ mod fences;
 mod install;
 mod jobs;
 mod outbox;
+mod protection;
 mod servers;
 mod transactions;
 #[path = "../worker/mod.rs"]
