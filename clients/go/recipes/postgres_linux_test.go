@@ -119,11 +119,71 @@ func TestOutboxPostgres(t *testing.T) {
 	})
 }
 
-func TestCronOncePostgres(t *testing.T) {
+func TestFencesInPostgres(t *testing.T) {
 	t.Parallel()
-	query, directory := startPostgres(t), t.TempDir()
+	query := startPostgres(t)
+
+	t.Run("cron once", func(t *testing.T) { testCronOnce(t, query) })
+	t.Run("leader", func(t *testing.T) { testLeader(t, query) })
+}
+
+func testLeader(t *testing.T, query func(string) string) {
+	buildModule(t, "leader-postgres")
+	query(`create table prices (cents int); insert into prices values (0);
+		select tenure_protect('prices', 'pricing');
+		create role pricer login; grant select, insert, update on prices, tenure_fence to pricer`)
+	owner := os.Getenv("DATABASE_URL")
+	os.Setenv("DATABASE_URL", strings.Replace(owner, "postgres@", "pricer@", 1))
+	if text, err := exec.Command("go", "test", "-C", "leader-postgres", "-count=1", "-vet=off", ".").CombinedOutput(); err != nil {
+		t.Fatalf("%v: %s", err, text)
+	}
+	awaitWrite := func() {
+		t.Helper()
+		before := query("select xmin from prices")
+		eventually(t, "the leader writes", func() bool { return query("select xmin from prices") != before })
+	}
+	awaitLog := func(p *program, text string) {
+		t.Helper()
+		eventually(t, text, func() bool { return strings.Contains(p.says(), text) })
+	}
+
+	// Ann hangs inside her transaction, and loses the lock.
+	directory := t.TempDir()
+	ann := startPaused(t, directory, "leader-postgres")
+	begun(t, directory, "counts.log")
+	var reply struct {
+		Lock struct{ Holders []struct{ Session string } }
+	}
+	check(t, client.Read(t.Context(), "locks:get", tenure.Fields{"name": "pricing"}, &reply))
+	check(t, client.Change(t.Context(), "sessions:end", tenure.Fields{"id": reply.Lock.Holders[0].Session}, nil))
+	bob := start(t, t.TempDir(), "leader-postgres")
+	awaitWrite()
+	ann.release()
+	awaitLog(ann, "lost the lock")
+	ann.terminate(t)
+
+	// A person leaves a transaction open.
+	query("alter function tenure_fence set lock_timeout = '10ms'")
+	person := exec.Command("psql", owner, "-c", "select from tenure_fence for update; select pg_sleep(600)")
+	person.Env = append(os.Environ(), "PGAPPNAME=person")
+	check(t, person.Start())
+	go person.Wait()
+	awaitLog(bob, "is in use by another transaction")
+	query("select pg_terminate_backend(pid) from pg_stat_activity where application_name = 'person'")
+	awaitWrite()
+
+	// The database drops its connections, and refuses new ones.
+	query("alter role pricer nologin; select pg_terminate_backend(pid) from pg_stat_activity where usename = 'pricer'")
+	awaitLog(bob, "not permitted to log in")
+	query("alter role pricer login")
+	awaitWrite()
+	bob.terminate(t)
+}
+
+func testCronOnce(t *testing.T, query func(string) string) {
+	directory := t.TempDir()
 	buildModule(t, "cron-once-postgres")
-	query("create table report (day text, sold int)")
+	query("create table report (day text, sold int); select tenure_protect('report', 'report')")
 	sales := filepath.Join(directory, "sales.log")
 	check(t, os.WriteFile(sales, []byte("a book\n"), 0o644))
 

@@ -496,7 +496,7 @@ func TestTheCookbookHasThePrograms(t *testing.T) {
 		}
 		longer := map[string]int{
 			"charge-once": 27, "charge-once-http": 37, "last-seat": 21, "cron-once-postgres": 23, "outbox-postgres": 20,
-			"checkout": 47, "one-leader": 17, "lead-safely": 22,
+			"checkout": 47, "one-leader": 17, "lead-safely": 22, "leader-postgres": 43,
 		}
 		if count > max(15, longer[filepath.Dir(path)]) {
 			t.Errorf("%s has %d lines", path, count)
