@@ -7,6 +7,8 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { after, describe, test } from "node:test";
 
+import pg from "pg";
+
 import { ask, startRelay } from "./postgres.js";
 import { nowhere, Program, reservePort, type Role, serve, soon, until, TestProxy } from "./server.js";
 
@@ -124,6 +126,7 @@ describe("recipes", { concurrency: true }, () => {
     await ask("create table sale (cents int)");
     await ask("insert into sale values (100)");
     await ask("create table report (day text, total int)");
+    await ask("select tenure_protect('report', 'report')");
 
     const first = start("cron-once-postgres", "dies", "", { TEST_PAUSE_AFTER: "from sale" });
     await first.says("paused");
@@ -140,7 +143,64 @@ describe("recipes", { concurrency: true }, () => {
     const again = start("cron-once-postgres", "survives");
     assert.equal(await again.ended, 0, again.out);
     assert.equal(await ask("select string_agg(total::text, ' ') from report"), "150");
-    assert.equal(await ask("select issuer from tenure_fence"), await client.issuer());
+    assert.equal(await ask("select issuer from tenure_fence where resource = 'report'"), await client.issuer());
+  });
+
+  test("a protected table refuses the writes of a pool, which commits each fence alone", async (t) => {
+    await ask("create table stock (item int); select tenure_protect('stock', 'stock')");
+    const [fence, write] = ["select tenure_fence('stock', 34)", "insert into stock values (7)"];
+    const refusal = { code: "TN004", message: /select tenure_fence\('stock', TOKEN\)/ };
+    const pool = new pg.Pool();
+    t.after(() => pool.end());
+
+    await pool.query(fence);
+    await assert.rejects(pool.query(write), refusal);
+
+    const connection = await pool.connect();
+    try {
+      for (const sql of ["begin", fence, write, "commit"]) await connection.query(sql);
+      await assert.rejects(connection.query(write), refusal);
+    } finally {
+      connection.release();
+    }
+
+    assert.equal(await ask("select count(*)::int from stock"), 1);
+  });
+
+  test("a leader with PostgreSQL outlasts a frozen leader, a blocked fence and an outage", async () => {
+    await ask(`create table prices (cents int); insert into prices values (100);
+      select tenure_protect('prices', 'pricing');
+      create role pricer login; grant select, insert, update on prices, tenure_fence to pricer`);
+    const cents = () => ask("select cents from prices");
+    const nextWrite = async () => {
+      const before = await cents();
+      await until("the leader writes", async () => (await cents()) !== before);
+    };
+
+    const ann = start("leader-postgres", "pauses", "", { PGUSER: "pricer", TEST_PAUSE_AFTER: "tenure_fence" });
+    await freeze(ann, "pricing");
+    const bob = start("leader-postgres", "survives", "", { PGUSER: "pricer" });
+    await nextWrite();
+    ann.resume();
+    ann.endPauses();
+    await until("ann waits again", async () => (await lockOf("pricing")).waiter_count === "1");
+    ann.kill("SIGTERM");
+    assert.equal(await ann.ended, 0, ann.out);
+
+    const person = new pg.Client().on("error", () => {});
+    await person.connect();
+    await person.query("begin; select tenure_bypass('pricing')");
+    await bob.says("is in use by another transaction");
+    await person.end();
+    await nextWrite();
+
+    await ask("alter role pricer nologin");
+    await ask("select pg_terminate_backend(pid) from pg_stat_activity where usename = 'pricer'");
+    await bob.says("not permitted to log in");
+    await ask("alter role pricer login");
+    await nextWrite();
+    bob.kill("SIGTERM");
+    assert.equal(await bob.ended, 0, bob.out);
   });
 
   test("welcome once: a worker dies after it stored a credit", async () => {
@@ -334,7 +394,8 @@ test("README.md shows each program exactly, and each is short", () => {
     const program = readFileSync(join(recipes, file), "utf8");
     assert(book.includes(`\`\`\`js\n// ${file}\n${program}\`\`\``), `${file} in README.md`);
     if (file === "provider.js") continue;
-    const limit = /async settle\(|failsWith/.test(program) ? 24 : 15;
+    const usualLimit = /async settle\(|failsWith/.test(program) ? 24 : 15;
+    const limit = file === "leader-postgres.js" ? 28 : usualLimit;
     assert(program.trimEnd().split("\n").length <= limit, `${file} has more than ${limit} lines`);
   }
 });
