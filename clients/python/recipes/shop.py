@@ -56,6 +56,11 @@ def compute_report(author: str) -> str:
     return f"made by {author}"
 
 
+def compute_price() -> int:
+    _do("prices.log", "price")
+    return 120
+
+
 def do_a_step(leader: str) -> None:
     """A small step. The leader checks between the steps whether it still leads."""
     with open("leaders.log", "a", encoding="utf-8") as log:

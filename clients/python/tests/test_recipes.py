@@ -165,7 +165,7 @@ def test_cron_once_postgres(postgres: None, programs: Programs, client: tenure.C
     with psycopg.connect(autocommit=True) as db:
         db.execute(guard_sql("postgres"))
         db.execute("create table sold (cents int); insert into sold values (100)")
-        db.execute("create table report (total int)")
+        db.execute("create table report (total int); select tenure_protect('report', 'report')")
         # The recipe pauses until the test releases an advisory lock, whose id is the number of
         # sales.
         pause = "select pg_advisory_xact_lock_shared(count(*)) from sold"
@@ -327,6 +327,51 @@ def test_one_leader(programs: Programs, client: tenure.Client) -> None:
     eve.send_signal(signal.SIGTERM)
     log = programs.lines("leaders.log")
     assert log == sorted(log, key=["ann", "bob", "eve"].index)
+
+
+def test_leader_postgres(postgres: None, programs: Programs, client: tenure.Client) -> None:
+    with psycopg.connect(autocommit=True) as db:
+        db.execute(guard_sql("postgres"))
+        db.execute("create table prices (cents int); insert into prices values (100)")
+        db.execute("select tenure_protect('prices', 'pricing')")
+        db.execute("create role pricer login; grant all on prices, tenure_fence to pricer")
+        db.execute("grant usage on schema public to pricer")
+        programs.environment["PGUSER"] = "pricer"
+
+        def await_write() -> None:
+            writer = "select xmin from prices"
+            before = db.execute(writer).fetchall()
+            until(lambda: db.execute(writer).fetchall() != before, "the leader's write")
+
+        def await_log(program: Any, text: str) -> None:
+            assert any(text in line for line in program.stdout), f"it ended before `{text}`"
+
+        # Ann hangs inside her transaction, and loses the lock.
+        ann = programs.start(recipe("leader_postgres"), role="pauses")
+        until(lambda: programs.lines("prices.log"), "the first transaction")
+        end_holder(client, "pricing")
+        bob = programs.start(recipe("leader_postgres"))
+        await_write()
+        programs.resume(ann)
+        await_log(ann, "lost the lock")
+        ann.terminate()
+        assert ann.wait(SOON) == 128 + signal.SIGTERM
+
+        # A person leaves a transaction open.
+        db.execute("alter function tenure_fence set lock_timeout = '10ms'")
+        with db.transaction():
+            db.execute("select tenure_bypass('pricing')")
+            await_log(bob, f"pg_terminate_backend({db.info.backend_pid})")
+        await_write()
+
+        # The database drops its connections, and refuses new ones.
+        db.execute("alter role pricer nologin")
+        db.execute(
+            "select pg_terminate_backend(pid) from pg_stat_activity where usename = 'pricer'"
+        )
+        await_log(bob, "not permitted to log in")
+        db.execute("alter role pricer login")
+        await_write()
 
 
 def test_lead_safely(programs: Programs, client: tenure.Client) -> None:
