@@ -78,6 +78,28 @@ def test_a_lost_response_to_the_release_does_not_repeat_the_work(
     assert len(terms) == 1
 
 
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_an_error_in_an_outage_ends_only_the_term_unless_the_call_is_stopped(
+    client: tenure.Client, name: str, network: Network, is_stopped: bool
+) -> None:
+    stop = threading.Event()
+    tokens: List[int] = []
+
+    def refuse_release(request: ApiRequest) -> Optional[NoResponse]:
+        if not request.url.endswith("txn:run") or len(tokens) > 1:
+            return None
+        stop.set() if is_stopped else skip(LONG)
+        return REFUSED
+
+    def work(term: tenure.Term) -> None:
+        tokens.append(term.token)
+        raise KeyError(len(tokens))
+
+    network.intercept = refuse_release
+    with pytest.raises(KeyError, match="1" if is_stopped else "2"):
+        client.run_as_leader(name, work, ttl=LONG, stop=stop)
+
+
 @pytest.mark.parametrize("loop", ["wait_lost", "lost", "check"])
 @pytest.mark.parametrize("how", ["event", "close"])
 def test_a_stop_ends_every_loop_and_keeps_the_lock_until_then(

@@ -356,8 +356,8 @@ class Client(ClientBase[Lock, Worker]):
 
         After a loss, the work must return, and this call campaigns again. **If the work is still
         running 30 s later, the process exits with status 1.** If the work returns or raises while
-        it still leads, this call steps down, and passes on the result or the error. So catch the
-        errors that the work should outlast, such as those of an outage.
+        it still leads, this call steps down, and passes on the result or the error. But an error
+        ends only the term if no server confirms the step-down while the lease lasts.
 
         An invalid request, a missing namespace, or a refused login or permission raises until a
         server has accepted the first campaign. Other refusals and outages are logged and retried.

@@ -6,7 +6,8 @@ through three stages:
 1. **Win.** Wait for the lock, and outlast outages and refusals.
 2. **Work.** Run the work until it returns. A loss or a stop only asks it to return.
 3. **Step down.** Release the lock. If it was lost, the work's outcome does not count, and the next
-   term begins. Otherwise the call ends with that outcome.
+   term begins. Neither does an error count if no server confirms the release, because the outage
+   has probably caused it. Otherwise the call ends with that outcome.
 
 The stages never overlap, so neither do the terms. Work that ignores a loss would run beside the
 next leader for good, so a watchdog thread then ends the process.
@@ -18,6 +19,7 @@ import asyncio
 import contextlib
 import contextvars
 import dataclasses
+import enum
 import functools
 import inspect
 import logging
@@ -152,6 +154,14 @@ class Outcome(Generic[T]):
         return self.result
 
 
+class Release(enum.Enum):
+    """What stepping down has shown."""
+
+    CONFIRMED = enum.auto()
+    UNCONFIRMED = enum.auto()
+    LOST = enum.auto()
+
+
 class Campaign(Generic[T]):
     """One call of `run_as_leader`."""
 
@@ -260,17 +270,22 @@ class Campaign(Generic[T]):
                 if os.getpid() != self._pid:
                     # The work has forked. The child must not become another candidate.
                     return Outcome(outcome.result, outcome.error or self._interruption)
-                was_lost = yield from self._step_down(term)
+                release = yield from self._step_down(term)
             finally:
                 abandon(term._session)
 
             error = outcome.error
-            if was_lost and error is not None and not isinstance(error, (LostError, FencedError)):
-                log_error(error, "the work of `%s` has failed after its term had ended", self._name)
-
-            if not was_lost and error is not None and not isinstance(error, _Stopped):
-                return outcome
-            if not (was_lost or was_stopped):
+            if release is Release.LOST:
+                if error is not None and not isinstance(error, (LostError, FencedError)):
+                    message = "the work of `%s` has failed after its term had ended"
+                    log_error(error, message, self._name)
+            elif error is None or isinstance(error, _Stopped):
+                if not was_stopped:
+                    return outcome
+            elif release is Release.UNCONFIRMED and not self._is_stopping():
+                message = "the work of `%s` has failed in an outage, so only its term ends"
+                log_error(error, message, self._name)
+            else:
                 return outcome
         return Outcome(error=self._interruption)
 
@@ -405,11 +420,11 @@ class Campaign(Generic[T]):
 
     # Stage 3: step down.
 
-    def _step_down(self, term: TermBase) -> Flow[bool]:
-        """Releases the lock, and returns whether it had been lost. If no server responds within the
-        lease, the work has still ended in time. The caller then ends the session."""
+    def _step_down(self, term: TermBase) -> Flow[Release]:
+        """Releases the lock. Only a server may know of a loss, so this waits for one while the
+        lease lasts. The caller then ends the session."""
         if not begin_release(term):
-            return True
+            return Release.LOST
         term._released = True
 
         give_up_at = math.inf
@@ -431,10 +446,11 @@ class Campaign(Generic[T]):
         except TenureError as error:
             if isinstance(error, RefusedError) and shows_loss(error):
                 term._holding.warn_of_loss(error)
-                return True
-        else:
-            note_ended(term._session)
-        return False
+                return Release.LOST
+            return Release.UNCONFIRMED
+
+        note_ended(term._session)
+        return Release.CONFIRMED
 
 
 def _is_mistake(error: TenureError) -> bool:
