@@ -50,7 +50,8 @@ func (OnStuck) forCampaign()         {}
 // the loss, the client logs an error and ends the process with exit code 1: see OnStuck.
 //
 // If the work returns by itself, RunAsLeader steps down and returns the work's error, unless
-// stepping down shows that the lock had been lost. If the work panics, it steps down too.
+// stepping down shows that the lock had been lost. An error also ends only the term if no server
+// confirms the step-down while the lease lasts. If the work panics, it steps down too.
 //
 // RunAsLeader logs outages and refusals, and outlasts them. But until a server has accepted its
 // first campaign, it returns the error for an invalid request, a missing namespace, or a refused
@@ -213,6 +214,13 @@ func (p *campaign) runTerm(ctx context.Context, lock *Lock) (isOver bool, _ erro
 
 	if isStopped && isCancellation {
 		return true, nil
+	}
+
+	// An outage has probably caused this error, and must not leave the service without a leader.
+	if err != nil && !isStopped && !lock.wasReleaseConfirmed.Load() {
+		p.client.log.Error("tenure: the work of a leader has failed in an outage, so only its term ends",
+			"lock", p.name, "token", lock.token, "error", err)
+		return false, nil
 	}
 	return true, err
 }

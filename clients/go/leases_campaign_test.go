@@ -146,16 +146,32 @@ func TestALossThatOnlySteppingDownShowsEndsOnlyTheTerm(t *testing.T) {
 	ann.nextTerm(t)
 }
 
-func TestWorkThatEndsInAnOutageDoesNotRunAgain(t *testing.T) {
+func TestWorkThatReturnsInAnOutageDoesNotRunAgain(t *testing.T) {
 	t.Parallel()
 	client, isDown := connectThroughOutage(t)
 	ann := startCandidate(t, client, unique(), TTL(renewedTTL))
 	first := ann.nextTerm(t)
 
 	isDown.Store(true)
-	first.finish <- errNoPrices
+	first.finish <- nil
 
-	wants(t, ann.result(t), errNoPrices)
+	check(t, ann.result(t))
+}
+
+func TestWorkThatFailsInAnOutageEndsOnlyTheTerm(t *testing.T) {
+	t.Parallel()
+	client, isDown := connectThroughOutage(t)
+	log := recordLog(client)
+	ann := startCandidate(t, client, unique(), TTL(renewedTTL))
+	first := ann.nextTerm(t)
+
+	isDown.Store(true)
+	first.finish <- errNoPrices
+	eventually(t, "it logs the error", func() bool { return log.count("has failed") > 0 })
+	isDown.Store(false)
+
+	ann.nextTerm(t).finish <- nil
+	check(t, ann.result(t))
 }
 
 func TestAStopKeepsTheLockUntilTheWorkReturns(t *testing.T) {

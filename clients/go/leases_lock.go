@@ -30,8 +30,9 @@ type Lock struct {
 	token       uint64
 	slots       []int
 
-	work              *begunWork // nil if it was taken outside of begun work
-	wasReleasedInTime atomic.Bool
+	work                *begunWork // nil if it was taken outside of begun work
+	wasReleasedInTime   atomic.Bool
+	wasReleaseConfirmed atomic.Bool // a server has ended its dedicated session in time
 
 	lost     chan struct{} // closed when the lock is known to be lost, even by its release
 	lossOnce sync.Once
@@ -484,6 +485,7 @@ func (l *Lock) endSession(ctx context.Context) error {
 		"then":     []Fields{{"session_end": s.reference()}},
 	}, nil)
 	if err == nil {
+		l.wasReleaseConfirmed.Store(true)
 		return nil
 	}
 
