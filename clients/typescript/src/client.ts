@@ -94,7 +94,8 @@ export class Client {
    * Once `work` has ended, whatever its outcome, the process campaigns again. If `work` is still
    * running 30 s after a loss, the process exits with code 1, unless you give `onStuck`.
    *
-   * If `work` ends while this process leads, this steps down and passes on its result or error.
+   * If `work` ends while this process leads, this steps down and passes on its result or error. But
+   * an error ends only the term if no server confirms the step-down while the lease lasts.
    * `signal` or `close()` stops it: it aborts `term.signal`, waits for `work`, steps down, and
    * returns `undefined`.
    *

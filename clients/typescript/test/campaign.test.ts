@@ -66,7 +66,7 @@ test("if only the release shows a loss, the error of the work ends only its term
   assert.doesNotMatch(logOf("fenced").join(), /has failed/);
 });
 
-test("work that ends during an outage passes on its result at the deadline, and does not run again", async () => {
+test("work that returns during an outage passes on its result at the deadline, and does not run again", async () => {
   const proxy = await TestProxy.to(address);
   const { terms, term, done } = campaign("unheard", {}, new Client({ endpoints: proxy.address }));
   const first = await term(0);
@@ -82,6 +82,24 @@ test("work that ends during an outage passes on its result at the deadline, and 
 
   await until("the lock is free", async () => (await lockOf("unheard")).holders.length === 0);
   assert.equal(terms.length, 1);
+});
+
+test("work that fails during an outage ends only its term", async () => {
+  const proxy = await TestProxy.to(address);
+  const { term, done } = campaign("failed", {}, new Client({ endpoints: proxy.address }));
+  const first = await term(0);
+  proxy.isDown = true;
+  proxy.cut();
+
+  const { connections } = proxy;
+  first.fail(new RangeError("mine"));
+  await until("it tries to step down", () => proxy.connections > connections);
+  skip(LONG_MS);
+  await until("it logs the error", () => logOf("failed").join().includes("RangeError: mine"));
+  proxy.isDown = false;
+
+  (await term(1)).finish("result");
+  assert.equal(await done, "result");
 });
 
 test("a stop is no error, unless the work has one of its own", async () => {

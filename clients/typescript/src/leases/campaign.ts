@@ -5,7 +5,8 @@
 // of the queue, so the terms of one call never overlap.
 //
 // A resource can refuse the token before the client knows of the loss. So the error of the work
-// does not decide whether the call ends: the response to the release does.
+// does not decide whether the call ends: the response to the release does. Without a response, an
+// outage has probably caused the error, and must not leave the service without a leader.
 //
 // Node.js cannot stop work that ignores a loss, so the process exits instead. That needs a turn of
 // the event loop, as does the signal that reports the loss.
@@ -203,8 +204,12 @@ class Campaign implements WaitObserver {
     const wasStopped = this.#stop.aborted;
     const hasOwnError = "error" in outcome && !this.#isCancellation(outcome.error, signal);
 
-    const wasLost = await held.stepDown();
-    if (!wasLost) return wasStopped && !hasOwnError ? undefined : outcome;
+    const release = await held.stepDown();
+    if (release === "unconfirmed" && hasOwnError && !this.#stop.aborted) {
+      log(`the work of the leader of \`${this.#name}\` has failed in an outage, so only its term ends:`, outcome.error);
+      return undefined;
+    }
+    if (release !== "lost") return wasStopped && !hasOwnError ? undefined : outcome;
 
     if (hasOwnError && !isLoss(outcome.error)) {
       log(`the work of the leader of \`${this.#name}\` has failed after the loss of its lock:`, outcome.error);

@@ -94,6 +94,7 @@ export class LockGuard implements AsyncDisposable {
   #releasing: Promise<string | undefined> | undefined;
   #hasNotedLoss = false;
   #wasReleasedInTime = false;
+  #wasReleaseConfirmed = false;
   readonly #work = currentWork();
   readonly #owner = currentOwner();
   readonly #abandon = () => {
@@ -181,13 +182,15 @@ export class LockGuard implements AsyncDisposable {
   }
 
   /**
-   * @internal Releases the lock at the end of a term, and returns whether it was lost before. Only a
-   * server may know that, so this waits for one until the lease's deadline, or until a stop.
+   * @internal Releases the lock at the end of a term, and says what that has shown. Only a server
+   * may know of a loss, so this waits for one until the lease's deadline, or until a stop.
    */
-  async stepDown(): Promise<boolean> {
+  async stepDown(): Promise<"confirmed" | "unconfirmed" | "lost"> {
     const timeoutMs = Math.min(this.session.remainingMs, RETRY_MAX_MS);
     await (this.#releasing ?? this.#releaseOnce({ patience: { timeoutMs, signal: this.#stop } }));
-    return this.#hasNotedLoss;
+
+    if (this.#hasNotedLoss) return "lost";
+    return this.#wasReleaseConfirmed ? "confirmed" : "unconfirmed";
   }
 
   /** Lets `await using` release the lock at the end of its block. */
@@ -215,7 +218,8 @@ export class LockGuard implements AsyncDisposable {
     // An outage does not make a release fail, so there is no need to wait it out.
     const options = { endsSession, isStopped: this.#stop?.aborted === true, patience };
     const send = () => release(this.#calls, this.#release, this.session, options);
-    this.#releasing = outsideWork(send).then((refusal) => {
+    this.#releasing = outsideWork(send).then(({ isConfirmed, refusal }) => {
+      this.#wasReleaseConfirmed = isConfirmed;
       if (refusal instanceof FencedError || refusal instanceof SessionExpiredError) this.#noteLoss(refusal.message);
       return lost ?? refusal?.message;
     });
@@ -362,19 +366,19 @@ interface ReleaseOptions {
 }
 
 /**
- * Releases a lock, and in the same transaction ends a session that was made for it. Returns the
- * error if the server refuses the release.
+ * Releases a lock, and in the same transaction ends a session that was made for it. Without a
+ * response, the release is neither confirmed nor refused.
  */
 async function release(
   calls: Calls,
   change: Body,
   session: Session,
   { endsSession, isStopped = false, patience }: ReleaseOptions,
-): Promise<RefusedError | undefined> {
+): Promise<{ isConfirmed: boolean; refusal?: RefusedError | undefined }> {
   // The server may still have a lost session, and a release would skip the delay of its lock.
   if (session.isLost) {
     await (endsSession ? session.endEventually(isStopped) : session.endIfUnused(isStopped));
-    return undefined;
+    return { isConfirmed: false };
   }
 
   const then = endsSession ? [change, { session_end: { id: session.id } }] : [change];
@@ -383,7 +387,7 @@ async function release(
   try {
     if (patience && !isStopped) await calls.change("/v1/txn:run", { then }, patience);
     else await calls.release("/v1/txn:run", { then }, isStopped);
-    return undefined;
+    return { isConfirmed: true };
   } catch (error) {
     const refusal = error instanceof RefusedError && !error.retryable ? error : undefined;
     if (endsSession) {
@@ -395,7 +399,7 @@ async function release(
       // A session that lives on would keep the lock, so the release must get through eventually.
       void releaseLater(calls, change, session);
     }
-    return refusal;
+    return { isConfirmed: false, refusal };
   }
 }
 
