@@ -128,7 +128,7 @@ type cleanupHistory struct {
 // readJob returns a job with the whole status of its cleanup, and whether both are at rest.
 func (t *trial) readJob(id string) (_ jobStatus, isAtRest bool, _ error) {
 	var first, second struct{ Job jobStatus }
-	err := t.call("jobs/"+id, nil, &first)
+	err := t.cluster.call("jobs/"+id, nil, &first)
 	job := first.Job
 	if err != nil || job.Cleanup == nil {
 		return job, job.isAtRest(), err
@@ -138,7 +138,7 @@ func (t *trial) readJob(id string) (_ jobStatus, isAtRest bool, _ error) {
 	if !job.Cleanup.isCleanupAtRest() {
 		return job, false, nil
 	}
-	err = t.call("jobs/"+job.Cleanup.ID, nil, &second)
+	err = t.cluster.call("jobs/"+job.Cleanup.ID, nil, &second)
 	job.Cleanup = &second.Job
 	return job, job.isAtRest() && job.Cleanup.isCleanupAtRest(), err
 }
@@ -150,7 +150,7 @@ func (j jobStatus) isCleanupAtRest() bool {
 // collectCleanups completes the histories. It comes last, because it redrives the dead jobs.
 func (t *trial) collectCleanups(histories []history) error {
 	var listed struct{ Jobs []jobStatus }
-	if err := t.call("jobs?state=all&brief=true&limit=1000&queue="+cleanupQueue, nil, &listed); err != nil {
+	if err := t.cluster.call("jobs?state=all&brief=true&limit=1000&queue="+cleanupQueue, nil, &listed); err != nil {
 		return err
 	}
 	counts := map[string]int{}
@@ -191,10 +191,10 @@ func (t *trial) redriveAll(histories []history) error {
 	if err := t.configure(generatedQueue, object{"paused": true}); err != nil {
 		return err
 	}
-	if err := t.call("queues:redrive", object{"queue": generatedQueue}, nil); err != nil {
+	if err := t.cluster.call("queues:redrive", object{"queue": generatedQueue}, nil); err != nil {
 		return err
 	}
-	return t.call("queues:redrive", object{"queue": generatedQueue, "ids": ids}, nil)
+	return t.cluster.call("queues:redrive", object{"queue": generatedQueue, "ids": ids}, nil)
 }
 
 // addCleanup also marks the steps that the cleanup had to settle as unknown again. The other

@@ -193,6 +193,27 @@ type response struct {
 	body   []byte
 }
 
+type object = map[string]any
+
+var errRefused = errors.New("refused")
+
+// call is like ask, but decodes the response. Without a body, it sends a GET.
+func (c *cluster) call(path string, body object, reply any) error {
+	method, content, id := "GET", "", ""
+	if body != nil {
+		method, content, id = "POST", show(body), uuid.NewString()
+	}
+
+	got, err := c.ask(method, "/v1/"+path, []byte(content), id)
+	if err != nil {
+		return err
+	}
+	if got.status != http.StatusOK {
+		return fmt.Errorf("%s was %w: %s", path, errRefused, got.body)
+	}
+	return json.Unmarshal(got.body, &reply)
+}
+
 // ask calls the HTTP API of any member that can respond, bypassing the client under test.
 func (c *cluster) ask(method, path string, body []byte, id string) (got response, err error) {
 	err = launch.Until(launch.Timeout, func() error {

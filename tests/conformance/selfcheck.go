@@ -181,6 +181,62 @@ func selfcheckGenerated(o options) (bool, error) {
 	return failed == 0, nil
 }
 
+// replicaBugs show after forced releases. Each has a part of the error that it must cause.
+var replicaBugs = []struct {
+	bug
+	finding string
+}{
+	{bug{description: "a write does not require its lock", file: "_primitives/kv.py",
+		from: "session.id\n    if lock is not None:", to: "session.id\n    if False:"},
+		"a stale write was accepted"},
+	{bug{description: "a campaign ends at its first loss", file: "_leases/campaign.py",
+		from: "if release is Release.LOST:", to: "if False:"},
+		"has ended by itself"},
+	{bug{description: "a campaign does not wait for its old work", file: "_leases/campaign.py",
+		from: "if term.lost and not has_cancelled:", to: "if term.lost and (task.cancel() or True): return Outcome()\n                if False:"},
+		"two terms overlap"},
+	{bug{description: "a campaign hangs after a loss", file: "_leases/campaign.py",
+		from: "if release is Release.LOST:", to: "if release is Release.LOST and not (yield Pause(600)):"},
+		"do not form a queue"},
+}
+
+// selfcheckReplicas runs the replicas with each bug.
+func selfcheckReplicas(o options) (bool, error) {
+	python, err := o.python()
+	if err != nil {
+		return false, err
+	}
+	faults, err := chooseReplicaFaults("force-release,cut-off")
+	if err != nil {
+		return false, err
+	}
+
+	failed := 0
+	for _, b := range replicaBugs {
+		directory, err := os.MkdirTemp("", "conformance-bug")
+		if err != nil {
+			return false, err
+		}
+		defer os.RemoveAll(directory)
+		spoiled, err := b.plant(python, directory)
+		if err != nil {
+			return false, err
+		}
+
+		// Use a shorter time limit, because a planted bug may show as a wait that never ends.
+		_, err = runService(o.binary, spoiled, faults, 20*time.Second)
+		finding, _, _ := strings.Cut(fmt.Sprint(err), "\n")
+		if strings.Contains(finding, b.finding) {
+			fmt.Printf("found %s: %s\n", b.description, finding)
+		} else {
+			fmt.Printf("FAIL %s\nrepeat: -replicas -selfcheck\n  wanted %q, got %v\n", b.description, b.finding, err)
+			failed++
+		}
+	}
+	fmt.Printf("%d passed, %d failed\n", len(replicaBugs)-failed, failed)
+	return failed == 0, nil
+}
+
 func (o options) python() (client, error) {
 	at := slices.IndexFunc(o.clients, func(c client) bool { return c.Name == "Python" })
 	if at < 0 {

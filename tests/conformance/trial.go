@@ -96,25 +96,6 @@ func (t *trial) newDirectory() (string, error) {
 	return directory, err
 }
 
-type object = map[string]any
-
-// call calls the member directly. Without a body, it sends a GET.
-func (t *trial) call(path string, body object, reply any) error {
-	method, content, id := "GET", "", ""
-	if body != nil {
-		method, content, id = "POST", show(body), uuid.NewString()
-	}
-
-	got, err := t.cluster.ask(method, "/v1/"+path, []byte(content), id)
-	if err != nil {
-		return err
-	}
-	if got.status != http.StatusOK {
-		return fmt.Errorf("%s: %s", path, got.body)
-	}
-	return json.Unmarshal(got.body, &reply)
-}
-
 // ---- Setup ----
 
 // storeWindow is the smallest number of records that a member can keep for itself.
@@ -163,7 +144,7 @@ func (t *trial) createQueues() error {
 }
 
 func (t *trial) configure(queue string, settings object) error {
-	return t.call("queues:configure", object{"queue": queue, "settings": settings}, nil)
+	return t.cluster.call("queues:configure", object{"queue": queue, "settings": settings}, nil)
 }
 
 // startStore uses a real database, so that its outage reaches a client over any protocol.
@@ -191,7 +172,7 @@ func (t *trial) fillWindow() error {
 		for range batch {
 			operations = append(operations, object{"once": object{"record": object{"key": uuid.NewString()}}})
 		}
-		if err := t.call("txn:run", object{"then": operations}, nil); err != nil {
+		if err := t.cluster.call("txn:run", object{"then": operations}, nil); err != nil {
 			return err
 		}
 	}
@@ -200,7 +181,7 @@ func (t *trial) fillWindow() error {
 		var status struct {
 			Records int `json:"member_records,string"`
 		}
-		err := t.call("record-store", nil, &status)
+		err := t.cluster.call("record-store", nil, &status)
 		if err == nil && status.Records >= records {
 			return errors.New("no records have left the member")
 		}
@@ -243,7 +224,7 @@ func (t *trial) startWorkers(client client) error {
 	t.providerURL = provider.URL
 	t.onClose(func() { provider.Config.Close() })
 
-	t.watchForStalls(allWorkers, func() { _ = t.call("queues/"+generatedQueue, nil, nil) })
+	t.watchForStalls(allWorkers, func() { _ = t.cluster.call("queues/"+generatedQueue, nil, nil) })
 	return t.putToWork(0)
 }
 
@@ -291,7 +272,7 @@ func (t *trial) enqueue() (ids []string, _ error) {
 	const batchMax = 100
 	for batch := range slices.Chunk(jobs, batchMax) {
 		var reply struct{ Jobs []struct{ ID string } }
-		if err := t.call("queues:enqueue", object{"queue": generatedQueue, "jobs": batch}, &reply); err != nil {
+		if err := t.cluster.call("queues:enqueue", object{"queue": generatedQueue, "jobs": batch}, &reply); err != nil {
 			return nil, err
 		}
 		for _, job := range reply.Jobs {

@@ -107,7 +107,7 @@ func (t *trial) send(id string, index, step int, planned plannedSend) error {
 
 	var reply struct{ Outcome string }
 	body := object{"id": id, "name": strconv.Itoa(step), "value": show(planned.Value)}
-	err := launch.Until(launch.Timeout, func() error { return t.call("jobs:send", body, &reply) })
+	err := launch.Until(launch.Timeout, func() error { return t.cluster.call("jobs:send", body, &reply) })
 
 	t.recorder.record(index, &event{kind: sendEvent, step: step, response: reply.Outcome, value: planned.Value})
 	return err

@@ -1,0 +1,21 @@
+package main
+
+import "testing"
+
+// Most of the bugs are planted only in long runs, but any change of the client can break them.
+func TestEveryBugFitsThePythonClient(t *testing.T) {
+	all := bugs
+	for _, b := range generatedBugs {
+		all = append(all, b.bug)
+	}
+	for _, b := range replicaBugs {
+		all = append(all, b.bug)
+	}
+	python := client{Command: []string{"../../clients/python/conformance.py"}}
+
+	for _, b := range all {
+		if _, err := b.plant(python, t.TempDir()); err != nil {
+			t.Error(err)
+		}
+	}
+}
