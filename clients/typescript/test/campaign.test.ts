@@ -166,6 +166,23 @@ test("a candidate warns once in an outage, says when it is over, and leaves the 
   await held.release();
 });
 
+test("the calls of the work avoid a server that the campaign has left", async () => {
+  const proxy = await TestProxy.to(address);
+  const candidate = new Client({ endpoints: [proxy.address, address] });
+  await candidate.get("moved");
+  proxy.isDown = true;
+  proxy.cut();
+  const { term, done } = campaign("moved", {}, candidate);
+  const first = await term(0);
+
+  const { connections } = proxy;
+  await candidate.put("moved", "mine", { requireLock: first.held });
+
+  assert.equal(proxy.connections, connections);
+  first.finish();
+  await done;
+});
+
 test("a mistake ends the first campaign, but other refusals are outlasted", async () => {
   const work = () => "led";
   await assert.rejects(client.runAsLeader("", work), { code: "INVALID" });

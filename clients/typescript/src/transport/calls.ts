@@ -184,16 +184,18 @@ export class Calls {
   readonly #namespace: string | undefined;
   readonly #changes = new IdAllocator(CHANGES_SPAN);
   readonly #waits = new IdAllocator(WAITS_SPAN);
-  /** The index of the server that responded last. */
-  #current = 0;
-  /** The id of the cluster that this client uses. Its twin uses the same one. */
-  readonly #chosen: { cluster: string | undefined } = { cluster: undefined };
+  /**
+   * The id of the cluster that this client uses, and the index of the server that responded last.
+   * Its twin shares them, so that only one of the two has to wait for a silent server.
+   */
+  readonly #chosen: { cluster: string | undefined; server: number } = { cluster: undefined, server: 0 };
   /** The cluster id in each server's latest response. */
   readonly #reported: (string | undefined)[] = [];
   readonly #closed = new AbortController();
   readonly backlog = new Backlog(this.#closed.signal);
   readonly #releases = new Backlog(this.#closed.signal, { isQuiet: true });
-  readonly #lockWaits = new LockWaits();
+  /** Shared with the twin, because either of them can leave a server. */
+  readonly #lockWaits: LockWaits = new LockWaits();
   /** See `outliveClose`. */
   #twin: Calls | undefined;
   #twinUsers = 0;
@@ -206,8 +208,8 @@ export class Calls {
       this.#explicitTimeout = options.#explicitTimeout;
       this.#namespace = options.#namespace;
       this.#servers = options.#servers.map((server) => server.copy());
-      this.#current = options.#current;
       this.#chosen = options.#chosen;
+      this.#lockWaits = options.#lockWaits;
       testing.redirection?.created.add(this);
       return;
     }
@@ -273,6 +275,14 @@ export class Calls {
 
   set #cluster(cluster: string | undefined) {
     this.#chosen.cluster = cluster;
+  }
+
+  get #current(): number {
+    return this.#chosen.server;
+  }
+
+  set #current(server: number) {
+    this.#chosen.server = server;
   }
 
   /** Runs a part of the client whose calls must still work after `close`, until it has returned. */
