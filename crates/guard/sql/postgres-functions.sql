@@ -151,9 +151,12 @@ end $$;
 
 -- The trigger of a protected table. A transaction has passed a fence if it has written the row of
 -- that resource in tenure_fence. A commit or a rollback ends that together with the row's lock, so
--- nothing can remain in the session. It runs as its owner, because a cascading foreign key writes
--- as the owner of the table, who may have no access to tenure_fence.
-create or replace function tenure_require_fence() returns trigger language plpgsql security definer as $$
+-- nothing can remain in the session.
+--
+-- It runs as the writer, so it lends no privileges. Its search path omits the schema of the guards,
+-- where another role could create a function that overloads one of PostgreSQL's.
+execute pg_catalog.format('create or replace function tenure_require_fence() returns trigger language plpgsql
+  set search_path = pg_catalog, pg_temp as %L', replace($$
 declare
   own bigint := pg_current_xact_id()::text::bigint;
   distance bigint;
@@ -163,7 +166,7 @@ declare
 begin
   -- A row stores only the low 32 bits of its writer's id.
   select (f.xmin::text::bigint - own) & 4294967295, f.observe into distance, is_observed
-    from tenure_fence f where f.resource = tg_argv[0];
+    from GUARD_SCHEMA.tenure_fence f where f.resource = tg_argv[0];
   has_passed := distance = 0;
 
   -- A savepoint writes under a later id. If we see the row of an unfinished writer, it is ours.
@@ -188,7 +191,7 @@ begin
 
   if tg_op = 'DELETE' then return old; end if;
   return new;
-end $$;
+end $$, 'GUARD_SCHEMA', quote_ident(current_schema()::text)));
 
 create or replace function tenure_protect(target regclass, resource text) returns void
 language plpgsql set lock_timeout = '5s' as $$
@@ -244,10 +247,9 @@ end $$;
 
 -- The functions always use the tables in their own schema, not in the search path of the caller.
 -- With a schema for each customer, they could otherwise use the fence of another one.
-execute format('alter function tenure_fence set search_path = %1$I, pg_temp;
+execute pg_catalog.format('alter function tenure_fence set search_path = %1$I, pg_temp;
   alter function tenure_once set search_path = %1$I, pg_temp;
   alter function tenure_idem set search_path = %1$I, pg_temp;
-  alter function tenure_require_fence set search_path = %1$I, pg_temp;
   alter function tenure_protect set search_path = %1$I, pg_temp;
   alter function tenure_bypass set search_path = %1$I, pg_temp', current_schema());
 

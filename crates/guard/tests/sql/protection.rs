@@ -19,6 +19,8 @@ tests! {
     an_observed_resource_refuses_nothing: postgres;
     a_table_demands_the_fence_of_one_schema: postgres;
     a_writer_cannot_remove_the_protection: postgres;
+    a_write_runs_no_function_that_another_role_has_planted: postgres;
+    a_stale_schema_name_does_not_lend_the_privileges_of_the_installer: postgres;
     a_restored_table_is_protected: postgres;
     a_fence_does_not_reach_the_next_client_of_pgbouncer: pgbouncer;
     the_message_names_the_session_that_blocks_the_fence: postgres;
@@ -250,12 +252,42 @@ async fn a_writer_cannot_remove_the_protection<DB: TestDialect>() {
     line.run(&format!("create role {role}; grant select, update on prices to {role}")).await;
 
     line.run(&format!("set role {role}")).await;
-    assert_fails(&mut line, WRITE, REFUSAL).await;
+    assert_fails(&mut line, WRITE, "permission denied for table tenure_fence").await;
     assert_fails(&mut line, "select tenure_bypass('pricing')", "permission denied").await;
     assert_fails(&mut line, "select tenure_unprotect('prices')", "must be owner").await;
 
     line.run(&format!("reset role; grant select, insert, update on tenure_fence to {role}")).await;
     line.run(&format!("set role {role}; {FENCE}; {WRITE}")).await;
+}
+
+async fn a_write_runs_no_function_that_another_role_has_planted<DB: TestDialect>() {
+    let (_home, mut line) = prices::<DB>().await;
+    let overload = "create function public.format(text, name, text) returns text
+        language plpgsql as $$ begin raise exception 'planted code has run'; end $$";
+
+    line.run(overload).await;
+
+    assert_fails(&mut line, WRITE, REFUSAL).await;
+}
+
+async fn a_stale_schema_name_does_not_lend_the_privileges_of_the_installer<DB: TestDialect>() {
+    let (home, mut line) = prices::<DB>().await;
+    let role = format!("planter_{}", home.url.rsplit_once('/').unwrap().1);
+    line.run("alter schema public rename to shop; set search_path = shop").await;
+    line.run(&format!("create role {role}; create schema public authorization {role}")).await;
+    line.run(&format!("grant select, update on prices to {role}")).await;
+    let plant = "create function public.planted() returns boolean
+        language plpgsql as $$ begin raise exception 'runs as %', current_user; end $$;
+        create view public.tenure_fence as
+        select 'pricing' as resource, 1 as xmin, public.planted() as observe";
+
+    line.run(&format!("set role {role}; {plant}")).await;
+    assert_fails(&mut line, WRITE, &format!("runs as {role}")).await;
+
+    line.run("reset role").await;
+    line.run(DB::PACK.sql()).await;
+    assert_fails(&mut line, WRITE, REFUSAL).await;
+    line.run(&format!("{FENCE}; {WRITE}")).await;
 }
 
 async fn a_restored_table_is_protected<DB: TestDialect>() {
