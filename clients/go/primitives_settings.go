@@ -150,13 +150,15 @@ func (s *Settings[T]) listen(ctx context.Context, at int, resume *string) error 
 	}
 	// A stream ends only after a failure, so the next one needs a new connection.
 	defer client.dropIdle(endpoint, true)
+	sentLogin := client.login.header()
 	response, err := client.open(ctx, client.waits, endpoint, "configs:watch", body)
 	if err != nil {
 		return err
 	}
 	defer response.Body.Close()
 	if response.StatusCode != 200 {
-		*resume = "" // the revision to resume from may have been compacted
+		client.login.reload(sentLogin) // a program that only follows settings makes no other call
+		*resume = ""                   // the revision to resume from may have been compacted
 		return fmt.Errorf("%s: %s", endpoint, response.Status)
 	}
 	lines := json.NewDecoder(response.Body)

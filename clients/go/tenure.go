@@ -28,7 +28,6 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
-	"encoding/base64"
 	"fmt"
 	"log/slog"
 	"os"
@@ -80,7 +79,9 @@ func New(options Options) (*Client, error) {
 				Namespace: given.Namespace, Timeout: given.Timeout, Logger: given.Logger}
 		}
 	}
-	if err := fromEnvironment(&options); err != nil {
+	fromEnvironment(&options)
+	login, err := newLogin(options)
+	if err != nil {
 		return nil, err
 	}
 	config, err := tlsConfig(options.TLS)
@@ -90,6 +91,7 @@ func New(options Options) (*Client, error) {
 	resolver := newResolver()
 	c := &Client{
 		resolver:  resolver,
+		login:     login,
 		namespace: options.Namespace,
 		timeout:   options.Timeout,
 		log:       options.Logger,
@@ -129,16 +131,6 @@ func New(options Options) (*Client, error) {
 		c.wasInTest.Store(true)
 		c.isPinned = len(given.Endpoints) > 0 && devserver.Allows(test.Servers, c.endpoints)
 	}
-	switch {
-	case options.Token != "":
-		c.login = "Bearer " + options.Token
-	case options.User != "":
-		pair := options.User + ":" + options.Password
-		c.login = "Basic " + base64.StdEncoding.EncodeToString([]byte(pair))
-	}
-	if strings.ContainsFunc(c.login, unicode.IsControl) {
-		return nil, invalid("Token contains a control character, such as a line break")
-	}
 	c.batchers = map[batchLane]*batcher{}
 	for _, endpoint := range c.endpoints {
 		c.batchers[batchLane{endpoint, false}] = newBatcher(resolver, endpoint, c.login, config)
@@ -159,30 +151,34 @@ func New(options Options) (*Client, error) {
 	return c, nil
 }
 
-func fromEnvironment(o *Options) error {
+func fromEnvironment(o *Options) {
 	if len(o.Endpoints) == 0 {
 		o.Endpoints = strings.Split(or(os.Getenv("TENURE_ENDPOINTS"), "127.0.0.1:2379"), ",")
 	}
 	o.Namespace = or(o.Namespace, os.Getenv("TENURE_NAMESPACE"))
-	if o.Token != "" {
-		return nil
-	}
 	o.User = or(o.User, os.Getenv("TENURE_USER"))
-	if o.User == "" || o.Password != "" {
-		return nil
+	o.Password = or(o.Password, os.Getenv("TENURE_PASSWORD"))
+}
+
+func newLogin(o Options) (*login, error) {
+	if strings.ContainsFunc(o.Token, unicode.IsControl) {
+		return nil, invalid("Token contains a control character, such as a line break")
 	}
-	o.Password = os.Getenv("TENURE_PASSWORD")
-	if file := os.Getenv("TENURE_PASSWORD_FILE"); o.Password == "" && file != "" {
-		text, err := os.ReadFile(file)
-		if err != nil {
-			return fmt.Errorf("tenure: TENURE_PASSWORD_FILE: %w", err)
+
+	l := &login{user: o.User}
+	switch {
+	case o.Token != "":
+		l.value = "Bearer " + o.Token
+	case o.User == "":
+	case o.Password != "":
+		l.setPassword(o.Password)
+	default:
+		if l.file = os.Getenv("TENURE_PASSWORD_FILE"); l.file == "" {
+			return nil, noPassword(o.User)
 		}
-		o.Password = strings.TrimRight(string(text), "\r\n")
+		return l, l.readFile()
 	}
-	if o.Password == "" {
-		return invalid("user %s has no password: set Password or TENURE_PASSWORD_FILE", o.User)
-	}
-	return nil
+	return l, nil
 }
 
 // tlsConfig returns the given configuration, or else one built from the environment. nil means no

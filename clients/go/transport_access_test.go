@@ -98,3 +98,31 @@ func TestCertificatesPasswordsAndTokens(t *testing.T) {
 	awaitRenewal(t, lock) // renewals are authenticated too
 	check(t, lock.Release(t.Context()))
 }
+
+func TestARefusedPasswordIsReadAgainFromItsFile(t *testing.T) {
+	address, stop, err := member.Start()
+	check(t, err)
+	defer stop()
+
+	file := filepath.Join(t.TempDir(), "password")
+	check(t, os.WriteFile(file, []byte("old secret\n"), 0o600))
+	t.Setenv("TENURE_PASSWORD_FILE", file)
+	client, err := New(Options{Endpoints: []string{address}, User: "root", Timeout: member.Timeout})
+	check(t, err)
+	defer client.Close()
+	put := func() error {
+		_, err := client.Put(t.Context(), "access", "1")
+		return err
+	}
+
+	add := Fields{"name": "root", "password": "old secret", "roles": []string{"root"}}
+	check(t, client.Change(t.Context(), "users:add", add, nil))
+	check(t, client.Change(t.Context(), "access:enable", nil, nil))
+	check(t, client.Change(t.Context(), "users:set-password", Fields{"name": "root", "password": "new secret"}, nil))
+	wants(t, put(), ErrUnauthenticated)
+	check(t, os.Remove(file))
+	wants(t, put(), ErrUnauthenticated)
+
+	check(t, os.WriteFile(file, []byte("new secret\n"), 0o600))
+	check(t, put())
+}

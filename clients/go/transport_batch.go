@@ -72,6 +72,7 @@ type batchLane struct {
 
 // batcher sends the quick calls of one lane.
 type batcher struct {
+	login      *login
 	resolver   *resolver
 	address    string
 	tls        *tls.Config // nil without TLS
@@ -111,9 +112,9 @@ type connection struct {
 	flight *flight  // nil while the connection is idle
 }
 
-func newBatcher(resolver *resolver, endpoint, login string, config *tls.Config) *batcher {
+func newBatcher(resolver *resolver, endpoint string, login *login, config *tls.Config) *batcher {
 	at, _ := url.Parse(endpoint) // parseEndpoint has validated the endpoint
-	b := &batcher{resolver: resolver, address: at.Host, hold: holdMax}
+	b := &batcher{resolver: resolver, address: at.Host, login: login, hold: holdMax}
 	if at.Scheme == "https" {
 		if b.tls = config.Clone(); config == nil {
 			b.tls = &tls.Config{}
@@ -121,10 +122,6 @@ func newBatcher(resolver *resolver, endpoint, login string, config *tls.Config) 
 		b.tls.ServerName, b.tls.NextProtos = or(b.tls.ServerName, at.Hostname()), nil
 	}
 	b.headers = " HTTP/1.1\r\nHost: " + at.Host + "\r\nContent-Type: application/json\r\n"
-	if login != "" {
-		b.headers += "Authorization: " + login + "\r\n"
-	}
-	b.headers += "Content-Length: "
 	return b
 }
 
@@ -261,7 +258,11 @@ func (b *batcher) send(f *flight, conn *connection) {
 		}
 		body = append(body[:len(body)-1], "]}"...)
 	}
-	head := "POST /v1/" + call + b.headers + strconv.Itoa(len(body)) + "\r\n\r\n"
+	headers := b.headers
+	if login := b.login.header(); login != "" {
+		headers += "Authorization: " + login + "\r\n"
+	}
+	head := "POST /v1/" + call + headers + "Content-Length: " + strconv.Itoa(len(body)) + "\r\n\r\n"
 	write := func() {
 		conn.SetDeadline(time.Now().Add(idleMax))
 		if _, err := conn.Write(slices.Concat([]byte(head), body)); err != nil {

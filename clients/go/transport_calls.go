@@ -305,6 +305,7 @@ func (c *Client) try(
 		}
 		c.foreign.Delete(endpoint)
 	}
+	sentLogin := c.login.header()
 	var got rawResponse
 	err = errNoBatches
 	if b := c.batchers[batchLane{endpoint, usesRecords(call)}]; mayBatch && !b.isDisabled.Load() {
@@ -322,8 +323,12 @@ func (c *Client) try(
 	}
 
 	err = c.read(endpoint, call, got, reply)
-	if err != nil && !errors.As(err, new(*RefusedError)) {
+	var refused *RefusedError
+	if err != nil && !errors.As(err, &refused) {
 		c.dropIdle(endpoint, false) // these connections may lead to the server's old address
+	}
+	if refused != nil && refused.Code == ErrUnauthenticated && c.login.reload(sentLogin) {
+		return refused.outcome == "unknown", fmt.Errorf("%s: %w", endpoint, errPasswordChanged)
 	}
 	return true, err // even a member of another cluster has applied the call
 }
@@ -403,8 +408,8 @@ func (c *Client) open(
 	if !c.isReceive(pool, call) {
 		req.Header["Idempotency-Key"] = nil
 	}
-	if c.login != "" {
-		req.Header.Set("Authorization", c.login)
+	if login := c.login.header(); login != "" {
+		req.Header.Set("Authorization", login)
 	}
 	return pool.RoundTrip(req)
 }

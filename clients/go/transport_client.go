@@ -23,7 +23,7 @@ type Client struct {
 	current   atomic.Int64  // index of the endpoint that responded last
 	cluster   atomic.Uint64 // id of the only cluster whose responses are accepted; 0 until known
 	foreign   sync.Map      // the error of each endpoint that last responded as another cluster
-	login     string
+	login     *login
 	namespace string
 	timeout   time.Duration
 	log       *slog.Logger

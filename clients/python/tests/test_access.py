@@ -87,6 +87,28 @@ def test_a_user_with_a_password(own_server: Server) -> None:
         assert again.get("a")
 
 
+def test_a_refused_password_is_read_again_from_its_file(
+    own_server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = tmp_path / "password"
+    file.write_text("old secret\n")
+    monkeypatch.setenv("TENURE_PASSWORD_FILE", str(file))
+    with tenure.Client(own_server.address) as client:
+        client.change("users:add", {"name": "root", "password": "old secret", "roles": ["root"]})
+        client.change("access:enable")
+
+    with tenure.Client(own_server.address, user="root") as root:
+        root.change("users:set-password", {"name": "root", "password": "new secret"})
+        with pytest.raises(tenure.DeniedError):
+            root.put("a", "b")
+        file.unlink()
+        with pytest.raises(tenure.DeniedError):
+            root.put("a", "b")
+
+        file.write_text("new secret\n")
+        root.put("a", "b")
+
+
 def test_the_next_endpoint_is_tried_if_one_is_down(
     server: Server, name: str, reserved: str
 ) -> None:

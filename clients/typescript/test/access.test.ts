@@ -2,6 +2,8 @@
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
+import { rmSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
 import { test } from "node:test";
 import { promisify } from "node:util";
 
@@ -53,4 +55,24 @@ test("users, passwords, namespaces and TLS", async () => {
   });
   await assert.rejects(ann.lock("other"), { code: "DENIED" });
   await known.change("users:set-password", { name: "root", password });
+});
+
+test("a refused password is read again from its file", async () => {
+  const { address, directory, client } = await serve();
+  await client.change("users:add", { name: "root", password: "old secret", roles: ["root"] });
+  await client.change("access:enable", {});
+
+  const file = join(directory, "password");
+  writeFileSync(file, "old secret\n");
+  process.env.TENURE_PASSWORD_FILE = file;
+  const root = new Client({ endpoints: address, user: "root" });
+  delete process.env.TENURE_PASSWORD_FILE;
+
+  await root.change("users:set-password", { name: "root", password: "new secret" });
+  await assert.rejects(root.put("colour", "red"), { code: "UNAUTHENTICATED" });
+  rmSync(file);
+  await assert.rejects(root.put("colour", "red"), { code: "UNAUTHENTICATED" });
+
+  writeFileSync(file, "new secret\n");
+  await root.put("colour", "red");
 });

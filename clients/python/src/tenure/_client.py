@@ -53,7 +53,7 @@ from ._transport.core import Core, payload
 from ._transport.endpoints import (
     addresses,
     is_allowed,
-    login_headers,
+    login_source,
     member_url,
     split_endpoints,
     tls_context,
@@ -134,9 +134,8 @@ class ClientBase(Redirectable, Generic[L, W]):
         tls = (
             tls_context(cacert, cert, key) if is_secure else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         )
-        headers = {"content-type": "application/json", **login_headers(user, password, token)}
         namespace = namespace or env.get("TENURE_NAMESPACE", "")
-        self._core = Core(members, headers, tls, timeout, namespace)
+        self._core = Core(members, login_source(user, password, token), tls, timeout, namespace)
 
     def __reduce__(self) -> Tuple[Any, ...]:
         """Lets `multiprocessing` pass a client to a process, which creates its own."""

@@ -7,7 +7,6 @@
 //
 // A caller that repeats a failed call makes a new request with a new id.
 
-import { readFileSync } from "node:fs";
 import { PassThrough } from "node:stream";
 
 import { Backlog } from "./backlog.js";
@@ -26,6 +25,7 @@ import { shared } from "./copies.js";
 import { type Duration, millisOr } from "./duration.js";
 import { InvalidError, isTemporary, type Problem, refused, RefusedError, TenureError } from "./errors.js";
 import { LockWaits, WaitMovedError } from "./lock-waits.js";
+import { Login } from "./login.js";
 import { IdAllocator, type RequestId } from "./request-ids.js";
 import { idle, isStopping, link, sleep } from "./signals.js";
 import { clearTimeout, requireRealTicks, setTimeout } from "./timers.js";
@@ -86,6 +86,7 @@ const CHOOSE_MS = 1000;
 /** A read that every member serves at once. Its response contains the id of the cluster. */
 const [PROBE_PATH, PROBE_BODY] = ["/v1/locks:get", { name: "-", stale: true }];
 const CLOSED = "this client is closed";
+const PASSWORD_CHANGED = "the password has changed";
 /** Calls about the whole cluster, which have no namespace. */
 const CLUSTER_WIDE = /^\/v1\/(access|members|namespaces|roles|status|users)\b/;
 /** Calls that may be part of a batch, which is as slow as its slowest call. */
@@ -225,7 +226,7 @@ export class Calls {
     const tls = options.tls ?? tlsOf(env);
     const endpoints = (typeof given === "string" ? given.split(",") : given).filter((address) => address.trim() !== "");
     if (endpoints.length === 0) throw new InvalidError("endpoints: name at least one server");
-    const login = authorization(options, env);
+    const login = new Login(options, env);
     this.#servers = endpoints.map((endpoint) => new Server(urlOf(endpoint, tls !== undefined), tls, login));
     this.timeoutMs = Math.min(millisOr(options.timeout, "timeout", 5000), RETRY_MAX_MS);
     this.#explicitTimeout = options.timeout;
@@ -489,6 +490,8 @@ export class Calls {
   /** A stream of JSON, one object per line. It ends when the caller stops reading. */
   async *lines<T>(path: string, body: Body, silenceMs: number, signal: AbortSignal): AsyncGenerator<T> {
     const at = this.#current;
+    const { login } = this.#server(at);
+    const sentLogin = login?.header;
     const over = new AbortController();
     const onSilence = () => over.abort(new NoResponseError("the stream is silent", true));
     const silenceTimer = setTimeout(onSilence, silenceMs).unref();
@@ -524,6 +527,10 @@ export class Calls {
     } catch (error) {
       if (signal.aborted) throw signal.reason;
       const broken = error instanceof TenureError ? error : new NoResponseError((error as Error).message, true);
+      // A program that only watches makes no other call that would find a new password.
+      if (error instanceof RefusedError && error.code === "UNAUTHENTICATED" && login?.reload(sentLogin)) {
+        throw new NoResponseError(PASSWORD_CHANGED, false);
+      }
       this.#leave(at, broken);
       throw broken;
     } finally {
@@ -636,11 +643,18 @@ export class Calls {
       await this.#recheck(at, request);
     }
     if (request.lane === "waits") request.headers ??= timeoutHeader(request.timeoutMs);
+
+    const { login } = this.#server(at);
+    const sentLogin = login?.header;
     const result = read<T>(path, await this.#server(at).exchange(request));
     this.#cluster ??= clusterOf(result);
     this.#reported[at] = clusterOf(result) ?? this.#reported[at];
     // The call counts as sent, because the other cluster may have applied it.
     this.#check(at, true);
+
+    if ("problem" in result && result.problem.code === "UNAUTHENTICATED" && login?.reload(sentLogin)) {
+      throw new NoResponseError(PASSWORD_CHANGED, result.problem.outcome === "unknown");
+    }
     return result;
   }
 
@@ -800,24 +814,4 @@ function tlsOf(env: NodeJS.ProcessEnv): TlsOptions | undefined {
   const files = { ca: env.TENURE_CACERT, cert: env.TENURE_CERT, key: env.TENURE_CERT_KEY };
   const given = Object.entries(files).filter(([, file]) => file);
   return given.length > 0 ? Object.fromEntries(given) : undefined;
-}
-
-function authorization(options: ClientOptions, env: NodeJS.ProcessEnv): string | undefined {
-  if (/[^ -~]/.test(options.token ?? "")) throw new InvalidError("token: it has a line break or an invalid character");
-  // `TENURE_TOKEN` is not read here, because it is a fencing token and not a login token.
-  if (options.token !== undefined) return `Bearer ${options.token}`;
-  const user = options.user ?? env.TENURE_USER;
-  if (!user) return undefined;
-  const file = env.TENURE_PASSWORD_FILE;
-  const read = () => {
-    if (!file) return undefined;
-    try {
-      return readFileSync(file, "utf8").replace(/[\r\n]+$/, "");
-    } catch (error) {
-      throw new InvalidError(`TENURE_PASSWORD_FILE cannot be read: ${(error as Error).message}`);
-    }
-  };
-  const password = options.password ?? (env.TENURE_PASSWORD || read());
-  if (password === undefined) throw new InvalidError(`password: user "${user}" needs one, or TENURE_PASSWORD_FILE`);
-  return `Basic ${Buffer.from(`${user}:${password}`).toString("base64")}`;
 }

@@ -21,6 +21,7 @@ import tls from "node:tls";
 
 import { InvalidError } from "./errors.js";
 import { Host } from "./hosts.js";
+import type { Login } from "./login.js";
 import { onAbort } from "./signals.js";
 import { clearTimeout, nextTick, setImmediate, setTimeout, type Timer } from "./timers.js";
 
@@ -184,15 +185,15 @@ export class Server {
   readonly address: string;
   /** `undefined` if the endpoint is an IP address. */
   readonly host: Host | undefined;
+  readonly login: Login | undefined;
   readonly #url: URL;
   readonly #hostname: string;
   readonly #port: number;
   readonly #tls: TlsOptions | undefined;
-  readonly #headers: Record<string, string>;
   readonly #pools: Record<Lane, Pool>;
   #acceptsBatches = true;
 
-  constructor(url: URL, tls: TlsOptions | undefined, authorization: string | undefined) {
+  constructor(url: URL, tls: TlsOptions | undefined, login: Login | undefined) {
     this.#url = url;
     this.address = url.host;
     this.#tls = url.protocol === "https:" ? (tls ?? {}) : undefined;
@@ -201,7 +202,7 @@ export class Server {
     this.#hostname = url.hostname.replace(/^\[|\]$/g, "");
     this.host = Host.named(this.#hostname);
     this.#port = Number(url.port || (this.#tls ? 443 : 80));
-    this.#headers = { host: url.host, "content-type": "application/json", ...(authorization && { authorization }) };
+    this.login = login;
     const pool = (lane: Lane): Pool => {
       return { max: CONNECTIONS_MAX[lane], sockets: new Set(), idle: [], waiting: [], batch: [], batchCharacters: 0 };
     };
@@ -214,9 +215,14 @@ export class Server {
     };
   }
 
+  get #headers(): Record<string, string> {
+    const authorization = this.login?.header;
+    return { host: this.address, "content-type": "application/json", ...(authorization && { authorization }) };
+  }
+
   /** The same server, with connections of its own. */
   copy(): Server {
-    return new Server(this.#url, this.#tls, this.#headers.authorization);
+    return new Server(this.#url, this.#tls, this.login);
   }
 
   /** `address` replaces the server's name, so that a connection does not wait for DNS. */

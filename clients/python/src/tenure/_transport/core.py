@@ -158,7 +158,7 @@ class Core:
     def __init__(
         self,
         members: List[str],
-        headers: Dict[str, str],
+        read_login: Callable[[], Dict[str, str]],
         tls: ssl.SSLContext,
         timeout: Optional[float],
         namespace: str,
@@ -168,7 +168,9 @@ class Core:
         self.namespace = namespace
         self.timeout = TIMEOUT if timeout is None else timeout
         self.has_explicit_timeout = timeout is not None
-        self._headers = headers
+        self._read_login = read_login
+        self._headers = {"content-type": "application/json", **read_login()}
+        """Shared with all connections, so that they send a new password at once."""
         self._tls = tls
 
         self.cluster = ""
@@ -461,6 +463,7 @@ class Core:
                 timeout = min(timeout, max(lease.left(), 1.0))
 
             # Send the request. Only its first try may be part of a batch.
+            login = self._headers.get("authorization")
             if reply is None:
                 if timeout <= 0:
                     break
@@ -474,7 +477,7 @@ class Core:
                 continue
 
             if isinstance(reply, ApiResponse):
-                reply = self._interpret(reply, member, path, retries)
+                reply = self._interpret(reply, member, path, retries, login)
             if not isinstance(reply, NoResponse):
                 return cast(Json, reply)
 
@@ -508,7 +511,7 @@ class Core:
         return f"{path}?{urlencode(query, doseq=True)}", b""
 
     def _interpret(
-        self, reply: ApiResponse, member: int, path: str, retries: Retries
+        self, reply: ApiResponse, member: int, path: str, retries: Retries, login: Optional[str]
     ) -> Union[Json, NoResponse]:
         """Returns the call's result, or the reason for another try. Raises a final refusal."""
         response = reply.json()
@@ -532,11 +535,18 @@ class Core:
             reason = f"{source} responded with HTTP {reply.status}, but not as Tenure does"
             return NoResponse(reason, sent=True, is_outage=reply.status >= 500)
 
-        if response["code"] not in _OUTAGES:
+        has_new_password = response["code"] == "UNAUTHENTICATED" and self._reload_login() != login
+        if response["code"] not in _OUTAGES and not has_new_password:
             raise retries.refusal(response)
         if response["code"] == "STORE_UNAVAILABLE":
             retries.store_refusal = response
         return NoResponse(response.get("detail", ""), sent=response.get("outcome") == "unknown")
+
+    def _reload_login(self) -> Optional[str]:
+        """Reads the password file again, and returns the login for the next try."""
+        with contextlib.suppress(InvalidError):  # The file may be missing while it is replaced.
+            self._headers.update(self._read_login())
+        return self._headers.get("authorization")
 
     def _recheck(self, member: int, timeout: float) -> Flow[str]:
         """Asks a member of another cluster whether it is ours again, and returns the error text if

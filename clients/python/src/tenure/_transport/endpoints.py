@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import base64
+import functools
 import os
 import re
 import ssl
-from typing import Dict, Iterator, List, Optional, Sequence, Union
+from typing import Callable, Dict, Iterator, List, Optional, Sequence, Union
 
 from .errors import InvalidError
 from .http import locate
@@ -38,10 +39,17 @@ def member_url(endpoint: str, scheme: str) -> str:
     return url.rstrip("/")
 
 
-def login_headers(
+def login_source(
     user: Optional[str], password: Optional[str], token: Optional[str]
+) -> Callable[[], Dict[str, str]]:
+    """Returns a function that makes the headers of the login. Each call reads the password file."""
+    env = {name: value for name, value in os.environ.items() if name.startswith("TENURE_")}
+    return functools.partial(_login_headers, user, password, token, env)
+
+
+def _login_headers(
+    user: Optional[str], password: Optional[str], token: Optional[str], env: Dict[str, str]
 ) -> Dict[str, str]:
-    env = os.environ
     if not token:
         user = user or env.get("TENURE_USER")
     if token:
@@ -57,7 +65,7 @@ def login_headers(
         try:
             with open(file, encoding="utf-8") as text:
                 password = text.read().rstrip("\r\n")
-        except OSError as error:
+        except (OSError, UnicodeError) as error:
             raise InvalidError(f"TENURE_PASSWORD_FILE cannot be read: {error}") from None
     if password is None:
         raise InvalidError(

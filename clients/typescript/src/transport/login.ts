@@ -1,0 +1,58 @@
+// The credentials that every request carries.
+
+import { readFileSync } from "node:fs";
+
+import { InvalidError } from "./errors.js";
+
+interface Credentials {
+  user?: string | undefined;
+  password?: string | undefined;
+  token?: string | undefined;
+}
+
+/** Shared by all connections of a client, so that they send a new password at once. */
+export class Login {
+  #header: string | undefined;
+  readonly #read: () => string | undefined;
+
+  constructor({ user, password, token }: Credentials, env: NodeJS.ProcessEnv) {
+    const { TENURE_USER, TENURE_PASSWORD, TENURE_PASSWORD_FILE } = env;
+    const credentials = { user: user ?? TENURE_USER, password: password ?? (TENURE_PASSWORD || undefined), token };
+    this.#read = () => authorization(credentials, TENURE_PASSWORD_FILE);
+    this.#header = this.#read();
+  }
+
+  /** The value of the header `authorization`. */
+  get header(): string | undefined {
+    return this.#header;
+  }
+
+  /** Reads the password file again. Returns whether the login now differs from the refused one. */
+  reload(refused: string | undefined): boolean {
+    try {
+      this.#header = this.#read();
+    } catch {
+      // The file may be missing while it is replaced.
+    }
+    return this.#header !== refused;
+  }
+}
+
+function authorization({ user, password, token }: Credentials, file: string | undefined): string | undefined {
+  if (/[^ -~]/.test(token ?? "")) throw new InvalidError("token: it has a line break or an invalid character");
+  // `TENURE_TOKEN` is not read here, because it is a fencing token and not a login token.
+  if (token !== undefined) return `Bearer ${token}`;
+  if (!user) return undefined;
+
+  if (password === undefined && file) password = readPassword(file);
+  if (password === undefined) throw new InvalidError(`password: user "${user}" needs one, or TENURE_PASSWORD_FILE`);
+  return `Basic ${Buffer.from(`${user}:${password}`).toString("base64")}`;
+}
+
+function readPassword(file: string): string {
+  try {
+    return readFileSync(file, "utf8").replace(/[\r\n]+$/, "");
+  } catch (error) {
+    throw new InvalidError(`TENURE_PASSWORD_FILE cannot be read: ${(error as Error).message}`);
+  }
+}
