@@ -260,6 +260,50 @@ def test_a_cancellation_ends_the_call_even_if_the_work_swallows_it(
     run(test())
 
 
+def test_a_standby_whose_loop_is_blocked_leaves_the_queue_and_returns(
+    server: Server, client: tenure.Client, name: str
+) -> None:
+    async def work(term: tenure.AsyncTerm) -> str:
+        return "led"
+
+    async def test() -> None:
+        async with tenure.AsyncClient(server.address) as own:
+            with client.lock(name, ttl=LONG):
+                call = asyncio.ensure_future(own.run_as_leader(name, work, ttl=1))
+                await until_waiters(own, name, 1)
+
+                until(lambda: not has_waiter(client, name), "the end of the blocked session")
+
+            assert await call == "led"
+
+    run(test())
+
+
+def test_a_loop_that_is_blocked_between_the_grant_and_the_work_loses_the_lock(
+    server: Server, client: tenure.Client, name: str, limits: pytest.MonkeyPatch, soon_stuck: None
+) -> None:
+    await_work = campaign.Campaign._await_work
+    stuck: List[tenure.AsyncTerm] = []
+
+    async def block_once(self: Any, term: tenure.AsyncTerm) -> Any:
+        limits.setattr(campaign.Campaign, "_await_work", await_work)
+        until(lambda: client.get_leader(name) is None, "the end of the blocked session")
+        return await await_work(self, term)
+
+    async def work(term: tenure.AsyncTerm) -> None:
+        terms.append(term)
+
+    async def test() -> None:
+        async with tenure.AsyncClient(server.address) as own:
+            await own.run_as_leader(name, work, ttl=2, on_stuck=stuck.append)
+
+    terms: List[tenure.AsyncTerm] = []
+    limits.setattr(campaign.Campaign, "_await_work", block_once)
+    run(test())
+
+    assert (len(terms), stuck) == (1, [])
+
+
 SLEEPERS = {
     "threads": """
 def work(term):
@@ -269,6 +313,27 @@ def work(term):
     finally:
         tenure.put(name, "last", lock=term)
 tenure.run_as_leader(name, work, ttl=600)
+""",
+    "own threads": """
+from concurrent.futures import ThreadPoolExecutor
+def lead(term):
+    term.wait_lost()
+    tenure.put(name, "last", lock=term)
+def work(term):
+    with ThreadPoolExecutor() as pool:
+        leading = pool.submit(lead, term)
+        print("leads", flush=True)
+        leading.result()
+tenure.run_as_leader(name, work, ttl=600)
+""",
+    "another thread": """
+import threading
+def work(term):
+    print("leads", flush=True)
+    term.wait_lost()
+    tenure.put(name, "last", lock=term)
+threading.Thread(target=lambda: tenure.run_as_leader(name, work, ttl=600)).start()
+time.sleep(600)
 """,
     "asyncio": """
 async def work(term):
@@ -295,6 +360,23 @@ def test_sigterm_steps_down_after_the_cleanup(
 
     assert program.wait(SOON) == 128 + signal.SIGTERM
     assert client.get(name) and client.get_leader(name) is None
+
+
+def test_a_campaign_after_sigterm_leads_only_if_the_program_continues(
+    programs: Programs, name: str
+) -> None:
+    text = """
+import contextlib, signal, threading
+def late():
+    threading.main_thread().join()
+    print(tenure.run_as_leader(name, lambda term: "led late"))
+tenure.exit_on_sigterm()
+with contextlib.suppress(SystemExit):
+    signal.raise_signal(signal.SIGTERM)
+print(tenure.run_as_leader(name, lambda term: "led"))
+threading.Thread(target=late).start()
+"""
+    assert programs.run("-c", START + text, name) == "led\nNone\n"
 
 
 @pytest.mark.parametrize("kind", ["threads", "asyncio", "gevent"])

@@ -83,7 +83,7 @@ def exit_on_sigterm() -> None:
     your own handler, do not use the client in it: the client may be in the middle of a call.
 
     Running asyncio workers get their grace period first, and the program exits when they have
-    stopped. A second SIGTERM ends that wait.
+    stopped. A second SIGTERM ends that wait. The exit stops every `run_as_leader`, in any thread.
     """
     try:
         signal.signal(signal.SIGTERM, sigterm.handle)

@@ -3,6 +3,9 @@
 `SystemExit` is enough for a worker with threads, whose `run` catches it and waits for its jobs. But
 it ends an event loop at once. So if asyncio workers are running, the signal only stops them, and
 the last one to end sends it again.
+
+Campaigns are stopped just before the exit. `SystemExit` alone would not reach a campaign in another
+thread, or one whose work waits for its own threads.
 """
 
 from __future__ import annotations
@@ -15,6 +18,8 @@ import sys
 import threading
 from typing import Callable, Dict, Iterator
 
+from .._leases import campaign
+
 # The function that stops each running asyncio worker, with its event loop.
 _workers: Dict[Callable[[], None], asyncio.AbstractEventLoop] = {}
 # The signal has arrived, and the exit waits for those workers.
@@ -26,6 +31,7 @@ def handle(number: int, frame: object) -> None:
     running = [stop for stop, loop in _workers.copy().items() if loop.is_running()]
     if is_pending or not running:
         is_pending = False
+        campaign.stop_all()
         sys.exit(128 + number)
 
     is_pending = True

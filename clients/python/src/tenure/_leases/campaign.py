@@ -11,6 +11,9 @@ through three stages:
 
 The stages never overlap, so neither do the terms. Work that ignores a loss would run beside the
 next leader for good, so a watchdog thread then ends the process.
+
+A thread renews the session, but only the event loop can start asynchronous work. So until that work
+has started, a blocked loop loses its session, and another candidate leads.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ import math
 import os
 import random
 import sys
+import threading
 from typing import Any, Callable, Generic, NoReturn, Optional, Protocol, Tuple, Type, TypeVar, cast
 
 from .._transport import threads
@@ -93,6 +97,15 @@ fail_test: Optional[Callable[[str], object]] = None
 # The terms whose work encloses the calling code.
 _terms: contextvars.ContextVar[Tuple[TermBase, ...]]
 _terms = contextvars.ContextVar("tenure.terms", default=())
+# How often `stop_all` has been called.
+_stop_count = 0
+
+
+def stop_all() -> None:
+    """Stops all campaigns of this process. A signal handler may call this, because it takes no
+    lock."""
+    global _stop_count
+    _stop_count += 1
 
 
 class StopEvent(Protocol):
@@ -110,6 +123,8 @@ class TermBase(GrantBase):
     can miss one."""
 
     _is_stopping: Callable[[], bool]
+    _has_started = False
+    """Whether the work has been called."""
 
     @property
     def stopping(self) -> bool:
@@ -162,6 +177,30 @@ class Release(enum.Enum):
     LOST = enum.auto()
 
 
+class _LoopProbe:
+    """Lets another thread find out whether the current event loop is running its callbacks."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._is_sent = False
+        self._has_response = False
+
+    def has_responded(self) -> bool:
+        """Sends a probe, unless one is open. Returns true once for each response."""
+        if self._has_response:
+            self._is_sent = self._has_response = False
+            return True
+
+        if not self._is_sent:
+            self._is_sent = True
+            with contextlib.suppress(RuntimeError):  # The loop may have been closed.
+                self._loop.call_soon_threadsafe(self._respond)
+        return False
+
+    def _respond(self) -> None:
+        self._has_response = True
+
+
 class Campaign(Generic[T]):
     """One call of `run_as_leader`."""
 
@@ -197,6 +236,7 @@ class Campaign(Generic[T]):
         self._lock._on_wait_renewal = self._report
 
         self._is_stopped = False
+        self._earlier_stops = _stop_count
         self._interruption: Optional[BaseException] = None
         """The `SystemExit`, Ctrl-C or cancellation that has stopped the call."""
         self._is_accepted = False
@@ -218,6 +258,7 @@ class Campaign(Generic[T]):
 
     async def run_async(self, allow_transaction: bool) -> Optional[T]:
         self._check_caller(allow_transaction)
+        self._lock._may_renew_wait = _LoopProbe().has_responded
 
         self._core.add_campaign(self._stop)
         try:
@@ -255,7 +296,10 @@ class Campaign(Generic[T]):
         # A stop is final, even if the program clears its event again.
         if self._stop_event is not None and self._stop_event.is_set():
             self._stop()
-        return self._is_stopped
+        # A thread may begin its campaign after SIGTERM, and must not keep the process alive. But a
+        # program that has caught the `SystemExit`, such as a test, may campaign again.
+        is_exiting = _stop_count > 0 and not threading.main_thread().is_alive()
+        return self._is_stopped or _stop_count > self._earlier_stops or is_exiting
 
     def _interrupt(self, interruption: BaseException) -> None:
         self._interruption = self._interruption or interruption
@@ -355,6 +399,7 @@ class Campaign(Generic[T]):
             has_returned.set()
 
     def _call_work(self, term: Term) -> Outcome[object]:
+        term._has_started = True
         outer_terms = _terms.set((*_terms.get(), term))
         try:
             return Outcome(has_run(self._work(term)))
@@ -369,6 +414,8 @@ class Campaign(Generic[T]):
     async def _supervise_task(self, term: AsyncTerm) -> Outcome[object]:
         """Runs the work in its own task, so that cancelling it for a loss cannot be mistaken for a
         cancellation of the caller."""
+        # Another task may block the loop before this one starts.
+        term._session._lease.may_renew = lambda: term._has_started
         task = asyncio.ensure_future(self._await_work(term))
         # When a program ends, `asyncio.run` cancels all tasks. This one would be cancelled twice,
         # which would interrupt its cleanup. See "Extending" in the manual of asyncio.
@@ -397,6 +444,10 @@ class Campaign(Generic[T]):
         return Outcome()
 
     async def _await_work(self, term: AsyncTerm) -> Outcome[object]:
+        if term.lost:
+            return Outcome()
+
+        term._has_started = True
         _terms.set((*_terms.get(), term))
         try:
             result = self._work(term)
@@ -516,7 +567,8 @@ def _watch(
     since_loss = since_stop = 0.0
     has_warned = False
     while since_loss < STUCK_AFTER:
-        is_lost, is_stopping = term._has_ended(), term.stopping
+        is_lost = term._has_started and term._has_ended()
+        is_stopping = term._has_started and term.stopping
         if since_stop >= STUCK_AFTER and not (has_warned or is_lost):
             has_warned = True
             message = "the work of `%s` is still running %g s after a stop: see `term.wait_lost`"

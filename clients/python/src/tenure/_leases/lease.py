@@ -67,6 +67,8 @@ class Lease:
         """Called by `end`. It must take no mutex, because the garbage collector can end a lease."""
         self.on_loss: Optional[Callable[[str], object]] = None
         """Called with the reason when the lease is lost for good, by the thread that notices."""
+        self.may_renew: Optional[Callable[[], bool]] = None
+        """A renewal that is due waits until this returns true."""
         self.route = Route()
         self._pid = os.getpid()
         self._mutex = mutex()
@@ -208,6 +210,9 @@ def keep_renewed(
         if pause > 0:
             # Wake up regularly, because the lease may be ended long before its next renewal.
             yield Pause(min(pause, CHECK_EVERY))
+            continue
+        if lease.may_renew is not None and not lease.may_renew():
+            yield Pause(PAUSE_MIN)
             continue
 
         sent = now()

@@ -295,6 +295,7 @@ class LockBase(Redirectable):
         self.name = name
         self._allow_transaction = allow_transaction
         self._on_wait_renewal: Optional[RenewalHook] = None
+        self._may_renew_wait: Optional[Callable[[], bool]] = None
 
         # The grant of a plain `__enter__()` call, by process id. Each process may have only one,
         # because a plain `__exit__()` call could not choose between two.
@@ -377,7 +378,7 @@ def _acquire(lock: LockBase, kind: Type[H]) -> Flow[H]:
     if session is None:
         body = {**lock._body, **owner}
         session, response = yield from start_with_lock(
-            lock._core, body, lock._ttl, lock._wait, lock._on_wait_renewal
+            lock._core, body, lock._ttl, lock._wait, lock._on_wait_renewal, lock._may_renew_wait
         )
         return kind(lock, session, owner, response)
 

@@ -21,7 +21,7 @@ import os
 import secrets
 import socket
 from dataclasses import dataclass, field
-from typing import Any, Optional, Set, Tuple, Type, TypeVar
+from typing import Any, Callable, Optional, Set, Tuple, Type, TypeVar
 
 from .._transport.clock import now
 from .._transport.context import current_context
@@ -159,10 +159,15 @@ def start(core: Core, kind: Type[S], ttl: float, name: str = "") -> Flow[S]:
 
 
 def start_with_lock(
-    core: Core, acquire: Json, ttl: float, wait: float, on_renewal: Optional[RenewalHook] = None
+    core: Core,
+    acquire: Json,
+    ttl: float,
+    wait: float,
+    on_renewal: Optional[RenewalHook] = None,
+    may_renew: Optional[Callable[[], bool]] = None,
 ) -> Flow[Tuple[SessionBase, Json]]:
     """Creates a session and acquires a lock under it, in one call. Returns the session and the
-    grant. If the lock is refused, no session remains."""
+    grant. If the lock is refused, no session remains. The two hooks apply only to the wait."""
     id = _new_id()
     body = {
         **acquire,
@@ -177,6 +182,7 @@ def start_with_lock(
     owner = current_context().owner
     pending = PendingLease(label, max(ttl, TTL_MIN), now(), owner)
     pending.on_renewal = on_renewal
+    pending.may_renew = may_renew
 
     request = (core.wait_ids if wait else core.change_ids).request()
     try:
