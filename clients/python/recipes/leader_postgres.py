@@ -10,6 +10,7 @@ def set_prices(term: tenure.Term) -> None:
         try:
             with psycopg.connect(connect_timeout=5, tcp_user_timeout=10_000) as db:  # a transaction
                 db.execute("set local idle_in_transaction_session_timeout = '3s'")
+                db.execute("set local statement_timeout = '10s'")
                 db.execute("select tenure_fence('pricing', %s)", [term.token])
                 db.execute("update prices set cents = %s", [compute_price()])
         except psycopg.Error as error:

@@ -364,6 +364,15 @@ def test_leader_postgres(postgres: None, programs: Programs, client: tenure.Clie
             await_log(bob, f"pg_terminate_backend({db.info.backend_pid})")
         await_write()
 
+        # A migration locks the table.
+        with db.transaction():
+            db.execute("lock table prices")
+            blocked = "select virtualtransaction from pg_locks where not granted"
+            first = until(lambda: db.execute(blocked).fetchall(), "the blocked write")
+            until(lambda: db.execute(blocked).fetchall() != first, "the end of its wait")
+        await_log(bob, "statement timeout")
+        await_write()
+
         # The database drops its connections, and refuses new ones.
         db.execute("alter role pricer nologin")
         db.execute(
