@@ -11,7 +11,7 @@ import { Client } from "tenure-client";
 import { internal, skip, SOON_MS } from "./patience.js";
 import { serve, soon, TestProxy, until } from "./server.js";
 
-const { address } = await serve();
+const { address } = await serve("--allowed-hosts=.test");
 const portOf = (endpoint: string) => Number(endpoint.split(":")[1]);
 const port = portOf(address);
 

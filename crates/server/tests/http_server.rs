@@ -362,7 +362,7 @@ async fn http1(
     let mut stream = TcpStream::connect(address).await.unwrap();
     let len = body.len();
     let text = format!(
-        "{verb} {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\
+        "{verb} {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\
          {headers}content-length: {len}\r\n\r\n{body}"
     );
     stream.write_all(text.as_bytes()).await.unwrap();
@@ -670,7 +670,7 @@ async fn a_stop_lets_calls_finish_and_ends_streams() {
     let mut line = TcpStream::connect(server.address).await.unwrap();
     let body = r#"{"create_request":{"key":"YQ=="}}"#;
     let request = format!(
-        "POST /v3/watch HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}",
+        "POST /v3/watch HTTP/1.1\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()
     );
     line.write_all(request.as_bytes()).await.unwrap();
@@ -747,7 +747,7 @@ async fn etcd_json_streams() {
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     let body = r#"{"create_request":{"key":"bGF0ZXI="}}"#;
     let request = format!(
-        "POST /v3/watch HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}",
+        "POST /v3/watch HTTP/1.1\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()
     );
     stream.write_all(request.as_bytes()).await.unwrap();
@@ -1130,7 +1130,8 @@ async fn a_request_must_be_complete_in_time() {
         ("/v3/watch", ""),
     ] {
         let mut stream = TcpStream::connect(server.address).await.unwrap();
-        let head = format!("POST {path} HTTP/1.1\r\nhost: x\r\ncontent-length: 9\r\n\r\n{{");
+        let head =
+            format!("POST {path} HTTP/1.1\r\nhost: localhost\r\ncontent-length: 9\r\n\r\n{{");
         stream.write_all(head.as_bytes()).await.unwrap();
         let mut reply = String::new();
         stream.read_to_string(&mut reply).await.unwrap();

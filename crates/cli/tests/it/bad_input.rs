@@ -405,10 +405,10 @@ fn stalled_connections_are_closed_and_others_are_served() {
         let cases: [(&str, &[u8], u64); 5] = [
             ("silence", b"", 14),
             ("half of a preface", b"PRI * HT", 14),
-            ("half of a head", b"POST /v1/kv:put HTTP/1.1\r\nhost: x\r\ncontent-", 14),
+            ("half of a head", b"POST /v1/kv:put HTTP/1.1\r\nhost: localhost\r\ncontent-", 14),
             (
                 "half of a body",
-                b"POST /v1/kv:put HTTP/1.1\r\nhost: x\r\ncontent-length: 100\r\n\r\n{\"key\":",
+                b"POST /v1/kv:put HTTP/1.1\r\nhost: localhost\r\ncontent-length: 100\r\n\r\n{\"key\":",
                 35,
             ),
             ("nonsense", b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", 14),
@@ -484,8 +484,7 @@ fn dns_rebinding_is_refused() {
     for host in [
         server.address.as_str(),
         "localhost",
-        "tenure:2379",
-        "tenure.default.svc.cluster.local:2379",
+        "host.docker.internal:2379",
         "proxy.example.com",
         "a.corp.example",
     ] {

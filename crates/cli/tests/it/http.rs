@@ -627,7 +627,7 @@ impl Claims<'_> {
         self.called.insert((verb.to_owned(), path.split('?').next().unwrap().to_owned()));
         let length = body.len();
         let head = format!(
-            "{verb} {path} HTTP/1.0\r\nhost: x\r\ncontent-length: {length}\r\n{headers}\r\n{body}"
+            "{verb} {path} HTTP/1.0\r\nhost: localhost\r\ncontent-length: {length}\r\n{headers}\r\n{body}"
         );
         let mut stream = std::net::TcpStream::connect(&self.server.address).unwrap();
         move |count| {
@@ -719,7 +719,7 @@ fn exchange(
     let mut stream = std::net::TcpStream::connect(&server.address).unwrap();
     let length = body.len();
     let head = format!(
-        "{verb} {path} HTTP/1.0\r\nhost: x\r\ncontent-length: {length}\r\n{headers}\r\n{body}"
+        "{verb} {path} HTTP/1.0\r\nhost: localhost\r\ncontent-length: {length}\r\n{headers}\r\n{body}"
     );
     stream.set_read_timeout(Some(LIMIT)).unwrap();
     stream.write_all(head.as_bytes()).unwrap();

@@ -98,7 +98,7 @@ async fn send(
 async fn raw(address: &str, headers: &str, body: &str) -> String {
     use std::io::{Read as _, Write as _};
     let head = format!(
-        "POST /orders HTTP/1.1\r\nhost: x\r\nx-user: alice\r\nconnection: close\r\n\
+        "POST /orders HTTP/1.1\r\nhost: localhost\r\nx-user: alice\r\nconnection: close\r\n\
          content-length: {}",
         body.len()
     );

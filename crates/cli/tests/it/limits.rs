@@ -120,7 +120,7 @@ mod arriving {
     fn put(stream: &mut TcpStream, value: &str) {
         let body = format!(r#"{{"key":"k","value":"{value}"}}"#);
         let head = format!(
-            "POST /v1/kv:put HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n",
+            "POST /v1/kv:put HTTP/1.1\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n",
             body.len()
         );
         stream.write_all((head + &body).as_bytes()).unwrap();
@@ -163,7 +163,7 @@ mod arriving {
         let server = Server::start(&[]);
         let large = format!(r#"{{"key":"{}"}}"#, "A".repeat(2 << 20));
         let head = format!(
-            "POST /v3/kv/put HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n",
+            "POST /v3/kv/put HTTP/1.1\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n",
             large.len()
         );
         let (most, last) = large.split_at(large.len() - 1);
@@ -186,9 +186,8 @@ mod arriving {
     #[test]
     fn unfinished_requests_do_not_delay_shutdown() {
         let mut server = Server::start(&[]);
-        let begin = "POST /v1/kv:put HTTP/1.1\r\nhost: x\r\ncontent-length: 100\r\n\r\n{";
-        let watch =
-            "GET /v1/configs:watch?key=a HTTP/1.1\r\nhost: x\r\naccept: text/event-stream\r\n\r\n";
+        let begin = "POST /v1/kv:put HTTP/1.1\r\nhost: localhost\r\ncontent-length: 100\r\n\r\n{";
+        let watch = "GET /v1/configs:watch?key=a HTTP/1.1\r\nhost: localhost\r\naccept: text/event-stream\r\n\r\n";
         let open: Vec<_> = [begin, watch, "GET /", ""]
             .iter()
             .cycle()
@@ -274,7 +273,7 @@ mod leaving {
         let before = server.resident_bytes();
         let body = r#"{"key":"aw==","range_end":"bA=="}"#;
         let request = format!(
-            "POST /v3/kv/range HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}",
+            "POST /v3/kv/range HTTP/1.1\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n{body}",
             body.len()
         );
         let ask = |_| {
@@ -645,7 +644,7 @@ mod work {
         // Callers that do not wait for the response leave no work behind either.
         for _ in 0..8 {
             let head = format!(
-                "POST /v1/configs:set-schema HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n",
+                "POST /v1/configs:set-schema HTTP/1.1\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n",
                 set.len()
             );
             let mut gone = std::net::TcpStream::connect(&server.address).unwrap();

@@ -271,7 +271,7 @@ fn every_api_of_a_cut_off_member_reports_an_error() {
     let length = create.len();
     write!(
         patient,
-        "POST /v3/watch HTTP/1.1\r\nhost: x\r\ncontent-length: {length}\r\n\r\n{create}"
+        "POST /v3/watch HTTP/1.1\r\nhost: localhost\r\ncontent-length: {length}\r\n\r\n{create}"
     )
     .unwrap();
     patient.set_read_timeout(Some(LIMIT)).unwrap();

@@ -89,7 +89,7 @@ async fn every_api_logs_the_caller_and_the_call() {
     // Calls over JSON and on a pipeline are logged too.
     let body = r#"{"key":"app/f","value":"hidden"}"#;
     let post = format!(
-        "POST /v1/kv:put HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\
+        "POST /v1/kv:put HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\
          authorization: Bearer {bob}\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\
          \r\n{body}",
         body.len()

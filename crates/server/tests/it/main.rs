@@ -74,7 +74,8 @@ impl Fixture {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
         let mut stream = tokio::net::TcpStream::connect(self.server.address()).await.unwrap();
-        let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
+        let request =
+            format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
 
         let mut response = String::new();

@@ -188,8 +188,10 @@ async fn a_large_range_arrives_whole_while_others_write() {
 async fn http1(fixture: &Fixture, path: &str, body: &str) -> (String, String) {
     let mut stream = TcpStream::connect(fixture.server.address()).await.unwrap();
     // HTTP/1.0 has no chunks, so the body ends with the connection.
-    let request =
-        format!("POST {path} HTTP/1.0\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    let request = format!(
+        "POST {path} HTTP/1.0\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n{body}",
+        body.len()
+    );
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).await.unwrap();
@@ -264,7 +266,7 @@ async fn a_client_that_reads_nothing_is_disconnected() {
     fill(&fixture, 400, 100_000).await;
     let body = r#"{"key":"aw==","range_end":"bA=="}"#;
     let request = format!(
-        "POST /v3/kv/range HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}",
+        "POST /v3/kv/range HTTP/1.1\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()
     );
     let mut streams = Vec::new();

@@ -676,7 +676,9 @@ impl Lines {
     async fn get(fixture: &Fixture, path: &str, headers: &str) -> (u16, Self) {
         let mut socket = TcpStream::connect(fixture.server.address()).await.unwrap();
         socket
-            .write_all(format!("GET {path} HTTP/1.0\r\nhost: x\r\n{headers}\r\n").as_bytes())
+            .write_all(
+                format!("GET {path} HTTP/1.0\r\nhost: localhost\r\n{headers}\r\n").as_bytes(),
+            )
             .await
             .unwrap();
         let mut lines = Self(BufReader::new(socket));

@@ -95,7 +95,7 @@ func TestSilentAndNonsenseConnections(t *testing.T) {
 		case 2:
 			_, _ = conn.Write([]byte("\x00\xff nonsense \r\n\r\n"))
 		case 3:
-			_, _ = conn.Write([]byte("POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\n{")) // half a body
+			_, _ = conn.Write([]byte("POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nContent-Length: 100\r\n\r\n{")) // half a body
 		}
 	}
 	put(t, ctx, client, prefix+"k", "v")
