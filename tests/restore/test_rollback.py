@@ -191,7 +191,58 @@ def test_after_an_accepted_loss_the_restore_of_an_old_file_leads_to_the_newest_h
     lone.restore("--accept-loss", source=file)
     backup.follow(lone.start())
 
-    assert f"--chain {newest} " in lone.await_alarm("BACKUP_FORKED")
+    # The newest history could as well be that of a clone, so the operator chooses.
+    alarm = lone.await_alarm("BACKUP_FORKED", "--chain CHAIN ")
+    assert newest in tenure(*hinted(alarm, "backup list"))
+
+    lone.cluster.lose_all_machines()
+    tenure(*hinted(alarm, "restore", CHAIN=newest, DIR=lone.data, NAME=lone.name), "--accept-loss")
+    assert lone.start().has_paid("later")
+
+
+def test_the_restore_of_a_file_from_old_disks_leads_to_the_lost_history(lone, backup):
+    lost = lose_a_payment(lone.cluster)
+    lone.call("kv:put", key="tick", value="")
+    lone.restore("--accept-loss", source=lone.save())
+
+    backup.follow(lone.start())
+
+    assert f"--chain {lost} " in lone.await_alarm("BACKUP_FORKED")
+
+
+def test_a_release_by_text_skips_a_key_that_may_have_run_in_the_lost_period(lone, backup):
+    lose_a_payment(lone.cluster)
+    backup.follow(lone)
+    lone.tenure(*hinted(lone.await_alarm("ROLLED_BACK"), "backup accept-loss"))
+    attempt = lone.begin("lost")["granted"]["attempt"]
+    lone.call("idempotency:fail", key="lost", attempt=attempt, unknown=True, reason="refused")
+
+    assert "decided 0 of 0" in lone.tenure("once", "reconcile-all", "release", "--contains=refused", "--yes")
+
+
+def test_after_a_rollback_no_hint_chooses_a_drill_that_has_run_beside_production(lone, backup):
+    drill = lone.cluster.spare(lone.name)
+    drill.restore(source=lone.save())
+    production = backup.await_stored(lone)
+    drill_backup = lone.cluster.spare_backup(backup.data)
+    drill_backup.follow(drill.start())
+    drill_backup.await_log("is verified")
+
+    take_images(lone.cluster)
+    lone.pay("lost")
+    backup.await_stored(lone, other_than=set(backup.chains()) - {production})
+    backup.kill()
+    drill.pay("drill")
+    of_drill = drill_backup.await_stored(drill, other_than=[production])
+    drill_backup.kill()
+    roll_back(lone.cluster)
+
+    backup.follow(lone)
+    alarm = lone.await_alarm("ROLLED_BACK", f"--chain {production.split('/')[0]} ")
+    lone.cluster.lose_all_machines()
+
+    assert of_drill in refusal(*hinted(alarm, "restore", DIR=lone.data, NAME=lone.name))
+    assert "has kept running beside this one" in refusal(*lone.restore_command("--chain", of_drill))
 
 
 def test_accepting_the_loss_makes_watchers_start_again(lone, backup):

@@ -431,7 +431,7 @@ pub fn choose<'a>(chains: &'a [Chain], prefix: &str, until: Until) -> Result<&'a
     if let Some(names) = rival_histories(&reaching().collect::<Vec<_>>(), clocks) {
         return refuse(&format!(
             "different histories ran at the same time. From the oldest history to the newest, they \
-             end in the chains {}: choose one with --chain NAME",
+             end in the chains {}: choose one with --chain NAME. The newest may be that of a drill",
             names.join(" and ")
         ));
     }

@@ -17,7 +17,7 @@ use crate::replay::{decode_segment, digest_of};
 #[derive(Clone, Debug)]
 pub struct Lineage<'a> {
     pub chain: &'a Chain,
-    pub(crate) restored_at: u64,
+    pub restored_at: u64,
     pub(crate) restarts: Vec<ClusterRestart>,
     /// Whether the cluster had itself lost writes, and was waiting for a decision.
     pub is_rolled_back: bool,
@@ -116,13 +116,21 @@ impl<'a> Lineage<'a> {
         find_fork(&self.restarts, &other.restarts, self.last.index.min(other.last.index))
     }
 
-    /// Whether this chain had already left the history from which a cluster was restored.
+    /// Whether this chain has restarted before `point`, while the history that was restored kept
+    /// running. If that history has restarted too, either of them may be the original.
     pub(crate) fn has_forked_before(&self, point: &RestorePoint) -> bool {
-        let newest_before = self.restarts.iter().rfind(|restart| restart.index < point.index);
-        let may_have_forgotten = newest_before.is_none() && self.restarts.len() >= RESTARTS_MAX;
-        let is_comparable = self.restored_at == point.restored_at && !may_have_forgotten;
+        let has_restart = self.restarts.iter().position(|restart| restart.id == point.restart_id);
+        let shared = match has_restart {
+            Some(at) => at + 1,
+            None if point.restart_id == 0 => 0,
+            None => return false,
+        };
 
-        is_comparable && newest_before.map_or(0, |restart| restart.id) != point.restart_id
+        // A restart's own entry is empty, and the state lists it only after the next one.
+        let is_before = |restart: &ClusterRestart| {
+            (restart.index, restart.revision) < (point.index, point.revision)
+        };
+        self.restored_at == point.restored_at && self.restarts.get(shared).is_some_and(is_before)
     }
 
     /// Where a running cluster parts from this chain, which must be of the same restore.

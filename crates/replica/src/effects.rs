@@ -474,6 +474,15 @@ impl fmt::Display for Alarm {
                 if let Some(other) = uncompared {
                     write!(f, " First start the backup to {other}, which may have even more.")?;
                 }
+                if chain.is_empty() {
+                    write!(
+                        f,
+                        " Several histories have such writes, and one may be a clone's. `tenure \
+                         backup list {}` shows them: as CHAIN, choose the one that ends when \
+                         production lost its data.",
+                        shell_word(location)
+                    )?;
+                }
 
                 write!(
                     f,
@@ -484,7 +493,7 @@ impl fmt::Display for Alarm {
                      backup accept-loss`. If a clone has made them, stop its backup, and give them \
                      up",
                     shell_word(location),
-                    shell_word(chain),
+                    shell_word(if chain.is_empty() { "CHAIN" } else { chain }),
                     shell_word(cluster_token)
                 )
             }

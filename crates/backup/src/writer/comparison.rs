@@ -213,18 +213,12 @@ impl<E: Environment> Writer<E> {
             }
         }
 
-        // A later restore that has run for longer takes the place of a fork's own chain.
         let of_later_restore =
             lineages.iter().filter(|lineage| lineage.restored_at > cluster.restored_at);
         let later_chain =
             of_later_restore.map(|lineage| lineage.chain).max_by_key(|chain| chain.last_index);
         for ((cause, id), lineages) in forks {
-            // A restore only lists the histories since the newest restore.
-            let can_offer_choice = cause != ForkCause::OlderRestore && later_chain.is_none();
-            let own = chain_to_restore(lineages, can_offer_choice);
-            let continued = later_chain.filter(|later| later.last_time_ms > own.last_time_ms);
-            let chain = continued.filter(|_| cause != ForkCause::DiskClone).unwrap_or(&own);
-
+            let chain = &chain_to_name(cause, lineages, later_chain);
             let is_accepted = self.report_fork(cluster_id, id, chain, cause).await?;
             cluster.has_open_fork |= !is_accepted;
         }
@@ -329,11 +323,14 @@ impl<E: Environment> Writer<E> {
             request: None,
         };
 
+        let subject = match &*chain.name {
+            "" => "more than one chain".to_owned(),
+            name => format!("chain {name}"),
+        };
         let Some(reply) = self.send_if_permitted(request.clone()).await? else {
             tracing::error!(
-                "chain {} has writes that the cluster lacks, so finished work may run again. But \
-                 the cluster raises no alarm until this user has the permission `write backups`",
-                chain.name
+                "{subject} has writes that the cluster lacks, so finished work may run again. But \
+                 the cluster raises no alarm until this user has the permission `write backups`"
             );
             lock(&self.report).unreported_forks.insert(id, request);
             return Ok(false);
@@ -341,8 +338,7 @@ impl<E: Environment> Writer<E> {
 
         if !reply.accepted {
             tracing::error!(
-                "chain {} has writes that the cluster lacks: {}. See `tenure status`",
-                chain.name,
+                "{subject} has writes that the cluster lacks: {}. See `tenure status`",
                 cause.explanation()
             );
         }
@@ -393,10 +389,16 @@ pub(super) fn forked_at(fork: Fork) -> Error {
     Error::Damaged(format!("the cluster now has another entry {}", fork.index))
 }
 
-/// The chain that the alarm about a fork names: the one in which its history ends. If there are
-/// several histories, one may be a clone's. The name is then only that of the cluster, for which a
-/// restore lists the choices.
-fn chain_to_restore(mut lineages: Vec<Lineage<'_>>, can_offer_choice: bool) -> Chain {
+/// The chain that the alarm about a fork names: the one in which its history ends.
+///
+/// If several histories could be the lost one, one of them may be a clone's or a drill's, so the
+/// operator must choose. The name is then that of the cluster, if a restore would list the choices
+/// for it, and otherwise empty. `later_chain` is the longest chain of a later restore.
+fn chain_to_name(
+    cause: ForkCause,
+    mut lineages: Vec<Lineage<'_>>,
+    later_chain: Option<&Chain>,
+) -> Chain {
     // A history that ended in a hold is that of a clone, or of an earlier try of the same disks.
     let is_usable = |it: &Lineage<'_>| !it.is_rolled_back && !it.chain.bases.is_empty();
     if lineages.iter().any(is_usable) {
@@ -405,6 +407,22 @@ fn chain_to_restore(mut lineages: Vec<Lineage<'_>>, can_offer_choice: bool) -> C
 
     let heads = heads(&lineages);
     let newest = *heads.iter().max_by_key(|chain| chain.last_time_ms).expect("a fork has a chain");
-    let name = if heads.len() > 1 && can_offer_choice { newest.cluster() } else { &newest.name };
+    if matches!(cause, ForkCause::DiskClone | ForkCause::LaterRestore) {
+        return newest.clone();
+    }
+
+    // A later restore that has run for longer may have continued this history. A restore takes it,
+    // unless the two ran side by side.
+    if let Some(later) = later_chain.filter(|later| later.last_time_ms > newest.last_time_ms) {
+        return Chain { name: later.cluster().to_owned(), ..later.clone() };
+    }
+
+    // A restore only lists the histories since the newest restore.
+    let is_of_newest_restore = cause != ForkCause::OlderRestore && later_chain.is_none();
+    let name = match heads.len() {
+        1 => &newest.name,
+        _ if is_of_newest_restore => newest.cluster(),
+        _ => "",
+    };
     Chain { name: name.to_owned(), ..newest.clone() }
 }

@@ -708,6 +708,24 @@ async fn check_forgotten_writes(
         }
     }
 
+    // Indexes skip ahead at a restore, so only the times show that the cluster from before it has
+    // kept running. The chosen chain may then be a drill's.
+    if let Some(own) = lineage {
+        let of_same_restore = lineages.iter().filter(|it| it.restored_at == own.restored_at);
+        let first_bases = of_same_restore.filter_map(|it| it.chain.bases.first());
+        let restored_ms = first_bases.map(|base| base.time_ms).min().unwrap_or(u64::MAX);
+
+        let older = lineages.iter().filter(|other| other.restored_at < own.restored_at);
+        for other in older.filter(|other| other.chain.last_time_ms > restored_ms) {
+            losses.push(format!(
+                "chain {} has kept running beside this one until {}, and this restore forgets its \
+                 writes",
+                other.chain.name,
+                exact_time(other.chain.last_time_ms)
+            ));
+        }
+    }
+
     // The other chains lose their writes after the point that is restored.
     let index = state.machine.position().index.0;
     if same_history.iter().any(|chain| chain.last_index > index) {

@@ -7067,8 +7067,8 @@ pub struct BackupReportForkRequest {
     /// Where the backup is, up to 512 bytes.
     #[prost(string, tag = "3")]
     pub location: ::prost::alloc::string::String,
-    /// The chain with the entries that the cluster lacks, up to 512 bytes. Only the cluster's id if
-    /// several histories have such entries.
+    /// The chain with the entries that the cluster lacks, up to 512 bytes. If several histories have
+    /// such entries, it is the cluster's id, or empty if a restore would not list them.
     #[prost(string, tag = "4")]
     pub chain: ::prost::alloc::string::String,
     /// Who has made those entries.
