@@ -279,7 +279,8 @@ const isSecondRecord = (record) => record.scope.startsWith("gate ") && !record.n
 
 /** Why the outcome of a record's work is unknown, for all its undecided attempts. */
 export function unknownReason(record) {
-  const distinct = new Set([record.reason, ...(record.earlier?.reasons ?? [])]);
+  const newest = UNKNOWN.includes(record.state) ? [record.reason] : [];
+  const distinct = new Set([...newest, ...(record.earlier?.reasons ?? [])]);
   const reasons = [...distinct].map((reason) => reason || "its process died or lost contact");
   if (record.earlier?.has_more_reasons) reasons.push("other errors");
 
@@ -533,7 +534,7 @@ const once = {
       decisions(record, { mayForget: true }),
 
       facts([
-        ["Unknown because", UNKNOWN.includes(record.state) ? unknownReason(record) : ""],
+        [UNKNOWN.includes(record.state) ? "Unknown because" : "Earlier outcome unknown", unknownReason(record)],
         ["Step of", job && [jobLink(job), " in ", link("queue", job.queue)]],
         ["Scope", record.scope],
         ["Note", record.note],

@@ -666,9 +666,16 @@ fn print_unknown_page(
 
 /// Why a record's outcome is unknown, for all its undecided attempts.
 fn unknown_reason(record: &v1::IdempotencyRecord) -> String {
-    let more = has_more_reasons(record).then_some("other errors");
-    let reasons: Vec<&str> = unknown_reasons(record).into_iter().chain(more).collect();
+    join_reasons(unknown_reasons(record), record)
+}
+
+fn join_reasons(mut reasons: Vec<&str>, record: &v1::IdempotencyRecord) -> String {
+    reasons.extend(has_more_reasons(record).then_some("other errors"));
     reasons.join("; another attempt: ")
+}
+
+fn reason_text(reason: &str) -> &str {
+    if reason.is_empty() { "its process died or lost contact" } else { reason }
 }
 
 /// The distinct reasons of a record's undecided attempts, beginning with the newest attempt's.
@@ -677,7 +684,7 @@ fn unknown_reasons(record: &v1::IdempotencyRecord) -> Vec<&str> {
     let others = earlier.filter(|reason| **reason != record.reason);
 
     let reasons = std::iter::once(&record.reason).chain(others);
-    reasons.map(|it| if it.is_empty() { "its process died or lost contact" } else { it }).collect()
+    reasons.map(|reason| reason_text(reason)).collect()
 }
 
 fn has_more_reasons(record: &v1::IdempotencyRecord) -> bool {
@@ -800,6 +807,9 @@ pub(crate) fn print_record(record: &v1::IdempotencyRecord) {
     print_table(HEADINGS, [row(record)]);
     if ["needs-reconcile", "abandoned", "skipped"].contains(&&*record.state) {
         out!("outcome unknown: {}", unknown_reason(record));
+    } else if let Some(earlier) = &record.earlier {
+        let reasons = earlier.reasons.iter().map(|reason| reason_text(reason)).collect();
+        out!("an earlier attempt may have done the work: {}", join_reasons(reasons, record));
     }
     out!("key for other systems: {}", record.effect_key);
     if let Some(user) = &record.decided_by {

@@ -144,6 +144,19 @@ fn a_decision_by_text_skips_a_key_unless_all_its_unknown_attempts_match() {
 }
 
 #[test]
+fn a_repeat_that_did_nothing_does_not_hide_the_attempt_before_it() {
+    let server = Server::start(&[]);
+    end_with_policy(&server, "", "paid", "timed out", "RETRY");
+
+    let (_, begun) = post(&server, "begin", &json!({"key": "paid", "on_unknown": "RETRY"}));
+    let refused = json!({"key": "paid", "attempt": begun["granted"]["attempt"], "retryable": true});
+    post(&server, "fail", &refused);
+
+    let shown = ok(&server.address, &["once", "get", "paid"]);
+    assert!(shown.contains("an earlier attempt may have done the work: timed out"), "{shown}");
+}
+
+#[test]
 fn a_decision_by_time_skips_a_key_with_an_unknown_attempt_outside_of_it() {
     let server = Server::start(&[]);
     end_with_policy(&server, "", "paid", "timed out", "RETRY");
@@ -501,7 +514,7 @@ fn a_caller_that_hangs_up_while_it_waits_is_granted_nothing() {
     let body = r#"{"key":"k","wait_ms":"600000"}"#;
     write!(
         gone,
-        "POST /v1/idempotency:begin HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}",
+        "POST /v1/idempotency:begin HTTP/1.1\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()
     )
     .unwrap();

@@ -1255,13 +1255,7 @@ impl IdempotencyRecord {
 impl OpenRecord {
     /// A copy of `earlier`, or an empty list that begins with this attempt.
     fn earlier_or_empty(&self) -> Box<EarlierAttempts> {
-        self.earlier.clone().unwrap_or_else(|| {
-            Box::new(EarlierAttempts {
-                began_wall: self.began_wall,
-                reasons: Vec::new(),
-                has_more_reasons: false,
-            })
-        })
+        self.earlier.clone().unwrap_or_else(|| EarlierAttempts::since(self.began_wall))
     }
 }
 
@@ -1496,6 +1490,13 @@ impl Commit<'_> {
         let follows_unknown =
             previous.is_some_and(IdempotencyRecord::has_unknown_outcome) && !will_settle;
 
+        let mut earlier = previous.and_then(IdempotencyRecord::undecided_attempts);
+        if may_have_run && !will_settle {
+            let lost_since = self.m.recovery.backup_wall;
+            let lost = earlier.get_or_insert_with(|| EarlierAttempts::since(lost_since));
+            lost.add_reason(texts::ATTEMPT_RESTORED);
+        }
+
         let now = self.m.stamp;
         let lease_ms = begin.attempt_ttl_ms.unwrap_or(LEASE_DEFAULT_MS);
         let open = OpenRecord {
@@ -1512,7 +1513,7 @@ impl Commit<'_> {
             job: JobId::parse(&begin.job_id).map(|id| Box::new(self.step_owner(id))),
             is_settled: was_settled || will_settle,
             follows_unknown,
-            earlier: previous.and_then(IdempotencyRecord::undecided_attempts),
+            earlier,
         };
         let record =
             IdempotencyRecord { generation, ..self.next_record(previous, begin, attempt, open) };

@@ -113,6 +113,10 @@ impl EarlierAttempts {
     const BYTES: usize = 64;
     const REASON_BYTES: usize = 32;
 
+    pub(crate) fn since(began_wall: WallTime) -> Box<Self> {
+        Box::new(Self { began_wall, reasons: Vec::new(), has_more_reasons: false })
+    }
+
     pub(crate) fn add_reason(&mut self, reason: &str) {
         if self.reasons.iter().any(|known| **known == *reason) {
             return;
