@@ -128,6 +128,26 @@ fn check_postgres_url(url: &str, address: &PgConnectOptions) -> Result<(), Failu
         PgSslMode::VerifyCa => Verification::Authority,
         _ => Verification::Nothing,
     };
+
+    // psql would honour these variables, but the driver does not.
+    let variable = |name| std::env::var(name).unwrap_or_default();
+    let may_be_plain =
+        matches!(address.get_ssl_mode(), PgSslMode::Disable | PgSslMode::Allow | PgSslMode::Prefer);
+    let ignored = [
+        ("PGREQUIRESSL", variable("PGREQUIRESSL") == "1" && may_be_plain),
+        ("PGCHANNELBINDING", variable("PGCHANNELBINDING") == "require"),
+        ("PGGSSENCMODE", variable("PGGSSENCMODE") == "require"),
+        (
+            "PGSSLROOTCERT",
+            !variable("PGSSLROOTCERT").is_empty() && verification == Verification::Nothing,
+        ),
+    ];
+    if let Some((name, _)) = ignored.into_iter().find(|(_, is_ignored)| *is_ignored) {
+        return Err(
+            POSTGRES_URL.tls_failure(&format!("the relay cannot honour {name}, so unset it"))
+        );
+    }
+
     POSTGRES_URL.check(url, verification)
 }
 
@@ -149,6 +169,10 @@ impl UrlRules {
         }
 
         let query = url.split_once('?').map_or("", |(_, query)| query);
+        if query.contains('?') {
+            let failure = Failure::usage("--database has a second `?`, which starts no parameter");
+            return Err(failure.hint("join parameters with `&`, or write it as %3F"));
+        }
         for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
             let name = parameter.split_once('=').map_or(parameter, |(name, _)| name);
             self.check_parameter(name, &verification)?;

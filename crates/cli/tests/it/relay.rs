@@ -20,6 +20,7 @@ fn a_parameter_that_the_driver_would_ignore_is_refused() {
         ("postgres", "sslmode=verify-ca&sslrootcert=ca.crt", "any public certificate"),
         ("postgres", "target_session_attrs=read-write", "remove it"),
         ("postgres", "user=a#&sslmode=require", "%23"),
+        ("postgres", "user=a?sslmode=require", "join parameters with `&`"),
         ("mysql+pymysql", "ssl_verify_cert=true", "ssl-mode=verify_identity"),
         ("mysql", "tls=true", "ssl-mode=verify_identity"),
         ("mysql", "ssl-ca=ca.crt", "checks no certificate"),
@@ -33,6 +34,25 @@ fn a_parameter_that_the_driver_would_ignore_is_refused() {
         assert_eq!(refusal.code, 64, "{url}: {refusal:?}");
         assert!(refusal.err.contains(advice), "{url}: {}", refusal.err);
         assert!(!refusal.err.contains("swordfish"), "{}", refusal.err);
+    }
+}
+
+#[test]
+fn a_variable_that_the_driver_would_ignore_is_refused() {
+    let variables = [
+        ("PGSSLMODE", "required"),
+        ("PGREQUIRESSL", "1"),
+        ("PGCHANNELBINDING", "require"),
+        ("PGSSLROOTCERT", "system"),
+    ];
+
+    for (name, value) in variables {
+        let mut command = tenure_at("127.0.0.1:1");
+        command.env(name, value).args(["relay", "--database", "postgres://shop@127.0.0.1:1"]);
+        let mut relay = Process::start(&mut command);
+
+        assert_eq!(relay.wait(), Some(64));
+        assert!(relay.stderr().contains(name), "{}", relay.stderr());
     }
 }
 
