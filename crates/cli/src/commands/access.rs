@@ -179,7 +179,7 @@ pub(crate) async fn user(common: &CommonArgs, args: UserArgs) -> CommandResult {
                 v1::UserRevokeRequest { name: name.clone(), role: role.clone(), request: None };
             client.change(revoke).await?;
 
-            let revoked = read_permissions(&client, &role).await.unwrap_or_default();
+            let revoked = permissions_of(&client, &role).await.unwrap_or_default();
             warn_of_cleanups(common, &revoked).await;
             show::<v1::UserRevokeReply>(&name, || out!("user `{name}` no longer has role `{role}`"))
         }
@@ -376,6 +376,24 @@ pub(crate) async fn role(common: &CommonArgs, args: RoleArgs) -> CommandResult {
             show::<v1::RoleDeleteReply>(name, || print_deleted(reply.is_some()))
         }
     }
+}
+
+/// A role's permissions. `root` has no list, so it gets `write queues` in each namespace.
+async fn permissions_of(client: &Client, role: &str) -> Result<Vec<Permission>, Failure> {
+    if role != ROOT {
+        return read_permissions(client, role).await;
+    }
+
+    let page =
+        |after, limit| v1::NamespaceListRequest { after, limit: Some(limit), ..Default::default() };
+    let namespaces = client.list(usize::MAX, page, |reply| (reply.namespaces, reply.next)).await?;
+    let write_queues = |namespace: v1::Namespace| Permission {
+        kind: "queues".to_owned(),
+        write: true,
+        namespace: namespace.name,
+        ..Default::default()
+    };
+    Ok(namespaces.into_iter().map(write_queues).collect())
 }
 
 /// Names the queues whose cleanups still add jobs to a queue that `revoked` allowed to write. That

@@ -769,6 +769,10 @@ fn losing_a_permission_names_the_queues_whose_cleanups_still_lead_there() {
     admin.ok(&["user", "add", "ann", "--no-password"]);
     admin.ok(&["queue", "configure", "other", "--cleanup", "refunds", "-n", "shop"]);
 
+    admin.ok(&["user", "grant", "ann", "root"]);
+    admin.ok(&["queue", "configure", "team/jobs", "--cleanup", "mails", "-n", "shop"]);
+    assert!(admin.run(&["user", "revoke", "ann", "root"]).err.contains("`team/jobs`"));
+
     let losses: [&[&str]; 3] = [
         &["role", "revoke", "team", "write", "queues", "--prefix", "mail", "-n", "shop"],
         &["user", "revoke", "ann", "team"],
