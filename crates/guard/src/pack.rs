@@ -37,9 +37,10 @@ impl Pack {
                 // the schema, they still use the old name.
                 "  if (select count(*) from pg_proc\n",
                 "    where pronamespace = to_regnamespace(quote_ident(current_schema()))\n",
-                "    and proname in ('tenure_fence', 'tenure_once', 'tenure_idem')\n",
-                "    and format('search_path=%I, pg_temp', current_schema()) = any(proconfig)) >= \
-                 3\n",
+                "    and proname in\n",
+                "      ('tenure_fence', 'tenure_protect', 'tenure_once', 'tenure_idem')\n",
+                "    and pg_catalog.format('search_path=%I, pg_temp', current_schema())\n",
+                "      = any(proconfig)) >= 4\n",
                 "  then return; end if;\n",
                 // The search path may start with the role's own schema. Do not install the guard
                 // tables there again: the copy would lack the stored tokens and idempotency keys.
