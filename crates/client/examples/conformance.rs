@@ -27,14 +27,16 @@ use tenure_client::{
     Attempt, Check, Client, ClientOptions, Config, Decision, Delivery, Error, EventKind,
     Fingerprint, Idempotent, JobHandle, JobResultError, LeaseState, LockGuard, MergeScope, NewJob,
     OnDuplicate, OnUnknown, Record, Registration, Reservation, RetryableError, RunError,
-    SendOutcome, ServiceCheck, Session, Settlement, Snooze, Step, StepOutcome, StoredResult,
+    SendOutcome, ServiceCheck, Session, Settlement, Snooze, Step, StepOutcome, StoredResult, Term,
     TlsOptions, UnknownOutcome, Watch, v1,
 };
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 use tower_service::Service as _;
+use tracing::{Event, Level, Metadata, span};
 
 /// The error for a call that this client does not have.
 const UNSUPPORTED: &str = "unsupported";
@@ -51,6 +53,7 @@ enum Handle {
     /// With the existing keys that it has not reported yet.
     Watch(std::vec::IntoIter<Record>, Box<Watch>),
     Registration(Registration),
+    Campaign(Arc<Campaign>),
 }
 
 struct Worker {
@@ -69,6 +72,7 @@ struct Driver {
 #[tokio::main]
 async fn main() -> Result<(), Failure> {
     opentelemetry::global::set_tracer_provider(SdkTracerProvider::builder().build());
+    tracing::subscriber::set_global_default(WarningLog)?;
     let driver =
         Arc::new(Driver { client: client(ClientOptions::default())?, made: Mutex::default() });
     // This thread only reads input; the calls run on tokio's threads.
@@ -171,6 +175,26 @@ impl Driver {
                 Ok(json!({"token": token}))
             }
             "lock.state" | "leader.state" => lost(self.lock(call)?.state()),
+            "lock.wait_lost" => {
+                self.lock(call)?.lost().await;
+                Ok(json!({}))
+            }
+            "log.warnings" => {
+                let warnings = WARNINGS.lock().expect("no panic");
+                let count = warnings.iter().filter(|line| line.contains(&text("contains"))).count();
+                Ok(json!({"count": count}))
+            }
+            "campaign" => {
+                self.keep(call, Handle::Campaign(Campaign::start(client, args)));
+                Ok(json!({}))
+            }
+            verb if verb.starts_with("campaign.") => {
+                let campaign = match self.made.lock().expect("no panic").get(name(&call["on"])) {
+                    Some(Handle::Campaign(campaign)) => campaign.clone(),
+                    _ => return Err("no campaign has this name".into()),
+                };
+                campaign.run(verb, args).await
+            }
             "lock.put" | "leader.put" => {
                 let guard = self.lock(call)?;
                 guard.check()?;
@@ -346,8 +370,15 @@ impl Driver {
                 if let Some(file) = args["file"].as_str() {
                     settings = settings.cache(file);
                 }
-                let settings =
-                    settings.open(|content| String::from_utf8(content.to_vec()).ok()).await?;
+                let delay = time("callback_ms");
+                let default = text("default");
+                let parse = move |content: &[u8]| {
+                    if content != default.as_bytes() {
+                        std::thread::sleep(delay);
+                    }
+                    String::from_utf8(content.to_vec()).ok()
+                };
+                let settings = settings.open(parse).await?;
                 let value = settings.get();
                 self.keep(call, Handle::Settings(settings));
                 Ok(json!({"value": *value}))
@@ -1180,4 +1211,157 @@ async fn pay(client: &Client, args: &Value) -> Result<Value, Failure> {
     let replayed = response.headers().contains_key(IDEMPOTENT_REPLAYED);
     let body = to_bytes(response.into_body(), 1 << 20).await?;
     Ok(json!({"status": status, "body": String::from_utf8_lossy(&body), "replayed": replayed}))
+}
+
+// ---- Campaigns ----
+
+/// A campaign in the background, and what its work has seen.
+#[derive(Default)]
+struct Campaign {
+    state: Mutex<CampaignState>,
+    stop: CancellationToken,
+    /// The arguments of `campaign.finish` for the running work.
+    finish: watch::Sender<Option<Value>>,
+    outcome: watch::Sender<Option<Result<Value, Error>>>,
+}
+
+#[derive(Default)]
+struct CampaignState {
+    terms: Vec<Value>,
+    stuck: u32,
+}
+
+impl Campaign {
+    fn start(client: Client, args: &Value) -> Arc<Self> {
+        let campaign = Arc::<Self>::default();
+        let stuck = campaign.clone();
+        let candidate = client
+            .candidate(name(&args["name"]))
+            .value(name(&args["value"]).to_owned())
+            .ttl(Duration::from_millis(args["ttl_ms"].as_u64().unwrap_or_default()))
+            .on_stuck(move || stuck.state.lock().expect("no panic").stuck += 1);
+
+        let running = campaign.clone();
+        let args = args.clone();
+        tokio::spawn(async move {
+            let work = |term| running.clone().spawn_work(client.clone(), term, args.clone());
+            let outcome = candidate.run_as_leader(running.stop.cancelled(), work).await;
+            running.outcome.send_replace(Some(outcome.map(Option::unwrap_or_default)));
+        });
+        campaign
+    }
+
+    /// Runs the work in a task, which outlives the campaign's future if it lingers.
+    fn spawn_work(
+        self: Arc<Self>,
+        client: Client,
+        term: Term,
+        args: Value,
+    ) -> impl Future<Output = Result<Value, Error>> {
+        self.finish.send_replace(None);
+        let entry = json!({"token": term.token(), "told": false, "running": true});
+        self.state.lock().expect("no panic").terms.push(entry);
+
+        let task = tokio::spawn(async move {
+            let finish = self.work(&client, &term, &args).await;
+            self.note("running", false);
+            finish
+        });
+
+        // `Protocol` stands for an error of the work itself.
+        task.map(|finish| {
+            let finish = finish.expect("no panic");
+            let error = finish["error"].as_str().map(|message| Error::Protocol(message.to_owned()));
+            error.map_or(Ok(finish), Err)
+        })
+    }
+
+    /// Returns the arguments of `campaign.finish`, or `null` if the term has ended first.
+    async fn work(&self, client: &Client, term: &Term, args: &Value) -> Value {
+        let writing = async {
+            while let Some(key) = args["writes"].as_str() {
+                let _ =
+                    client.put(key.to_owned(), term.token().to_string()).require_lock(term).await;
+                sleep(Duration::from_millis(100)).await;
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            finish = self.finished() => return finish,
+            () = term.ended() => self.note("told", true),
+            never = writing => return never,
+        }
+
+        if args["lingers"] == true { self.finished().await } else { Value::Null }
+    }
+
+    async fn finished(&self) -> Value {
+        let mut finish = self.finish.subscribe();
+        let finish = finish.wait_for(Option::is_some).await.expect("the sender is a field");
+        finish.clone().unwrap_or_default()
+    }
+
+    fn note(&self, field: &str, value: bool) {
+        let mut state = self.state.lock().expect("no panic");
+        state.terms.last_mut().expect("a term has begun")[field] = value.into();
+    }
+
+    async fn run(&self, verb: &str, args: &Value) -> Result<Value, Failure> {
+        match verb {
+            "campaign.state" => {
+                let state = self.state.lock().expect("no panic");
+                let ended = self.outcome.borrow().is_some();
+                return Ok(json!({"terms": state.terms, "stuck": state.stuck, "ended": ended}));
+            }
+            "campaign.finish" => drop(self.finish.send_replace(Some(args.clone()))),
+            "campaign.stop" => self.stop.cancel(),
+            "campaign.wait" => return self.result().await,
+            _ => return Err(UNSUPPORTED.into()),
+        }
+        Ok(json!({}))
+    }
+
+    async fn result(&self) -> Result<Value, Failure> {
+        let mut outcome = self.outcome.subscribe();
+        let outcome = outcome.wait_for(Option::is_some).await?.clone();
+
+        match outcome.expect("it has just been set") {
+            Ok(finish) => Ok(json!({"result": finish["result"]})),
+            Err(Error::Protocol(message)) => Err(RunError::Work(message.into()).into()),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+/// The client's warnings and errors.
+static WARNINGS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+
+struct WarningLog;
+
+impl tracing::Subscriber for WarningLog {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        metadata.is_event() && *metadata.level() <= Level::WARN
+    }
+
+    fn event(&self, event: &Event<'_>) {
+        let mut line = String::new();
+        event.record(&mut |_: &tracing::field::Field, value: &dyn std::fmt::Debug| {
+            line += &format!("{value:?} ");
+        });
+
+        eprintln!("{line}");
+        WARNINGS.lock().expect("no panic").push(line);
+    }
+
+    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+        span::Id::from_u64(1)
+    }
+
+    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+
+    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+
+    fn enter(&self, _: &span::Id) {}
+
+    fn exit(&self, _: &span::Id) {}
 }

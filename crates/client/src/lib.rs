@@ -73,6 +73,7 @@ pub use jobs::queue::{NewJob, Queue, Receive};
 pub use jobs::schedule::{PutSchedule, Schedule};
 pub use jobs::step::JobStep;
 pub use jobs::worker::{Work, WorkStats};
+pub use leases::campaign::{Candidate, Term};
 pub use leases::lease;
 pub use leases::lease::{LeaseState, LeaseTiming, LostReason};
 pub use leases::lock::{Acquire, LockGuard};

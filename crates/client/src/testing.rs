@@ -22,6 +22,7 @@ use tenure_wire::tenure::v1;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
 use crate::once::planned_crash::{
     POLL_EVERY, TIMEOUT, expire_lease, plan_crash, step_name, take_unused_crashes,
@@ -82,7 +83,9 @@ impl TestServer {
             );
         };
 
-        let client = Client::with_options([&endpoint], ClientOptions::default().timeout(TIMEOUT));
+        let mut options = ClientOptions::default().timeout(TIMEOUT);
+        options.stuck_work_in_test = Some(CancellationToken::new());
+        let client = Client::with_options([&endpoint], options);
         let client = client.expect("the server prints its address");
         let issuer = client.issuer().await.expect("the server responds");
         Self { client, issuer, endpoint, _process: process }
@@ -243,6 +246,13 @@ impl Drop for TestServer {
         assert!(
             unused.is_empty() || std::thread::panicking(),
             "`crash_step` has named steps that never ran: {unused:?}"
+        );
+
+        // The campaign's own panic may have ended only a task.
+        let is_stuck = self.client.stuck_work_in_test().is_some_and(|it| it.is_cancelled());
+        assert!(
+            !is_stuck || std::thread::panicking(),
+            "a leader's work was still running 30 s after a loss, which would end the process"
         );
     }
 }

@@ -161,7 +161,8 @@ impl Stage {
 }
 
 fn client(member: &Server) -> Result<Client> {
-    let options = ClientOptions::default().timeout(Duration::from_secs(60));
+    let options =
+        ClientOptions::default().timeout(Duration::from_secs(60)).without_renewal_thread();
     Ok(Client::with_options([member.address().to_string()], options)?)
 }
 

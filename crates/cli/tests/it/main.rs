@@ -48,6 +48,7 @@ mod relay;
 mod reserve;
 mod rust_client;
 mod rust_examples;
+mod rust_leases;
 mod rust_once;
 mod rust_steps;
 mod rust_testing;

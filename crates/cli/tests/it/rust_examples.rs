@@ -15,11 +15,13 @@ use axum::response::{IntoResponse as _, Response};
 use axum::{Router, routing::post};
 use tenure_client::testing::TestServer;
 use tenure_client::tower::IdempotencyLayer;
-use tenure_client::{Attempt, Client, Code, Decision, Error, NewJob, OnUnknown, StoredResult};
+use tenure_client::{
+    Attempt, Client, Code, Decision, Error, NewJob, OnUnknown, StoredResult, Term,
+};
 use tonic::codegen::Service as _;
 
 use crate::recipes::{page, root};
-use crate::rust_client::{HOUR, within_limit};
+use crate::rust_client::{HOUR, until, within_limit};
 
 /// These directories quote the project's own code.
 const FOR_CONTRIBUTORS: [&str; 2] = ["contributing", "design"];
@@ -70,6 +72,37 @@ fn the_program_of_the_clients_readme_is_the_one_that_is_tested() {
     let program = program.replace("tokio::signal::ctrl_c()", "interrupt");
 
     assert!(page("crates/cli/tests/it/rust_examples.rs").contains(&program), "{program}");
+}
+
+#[rustfmt::skip]
+async fn lead(client: &Client, stop: impl Future<Output = ()>) -> Result<(), Error> {
+    let plan = async |term: Term| {
+        while term.check().is_ok() {
+            if let Err(error) = client.put("plan", "mine").require_lock(&term).await {
+                eprintln!("the plan was not written: {error}");
+            }
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        Ok::<(), Error>(())
+    };
+    client.candidate("planner").value("10.0.0.7:8080").run_as_leader(stop, plan).await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_leader_of_the_clients_readme_writes_and_steps_down_at_its_stop() {
+    let readme = page("crates/client/README.md");
+    let example = &readme[readme.find("async fn lead(").unwrap()..];
+    let (example, _) = example.split_once("```").unwrap();
+    assert!(page("crates/cli/tests/it/rust_examples.rs").contains(example), "{example}");
+
+    let server = TestServer::start().await;
+    let client = server.client();
+    let has_written = until("it has written", async || client.get("plan").await.unwrap().is_some());
+    lead(client, has_written).await.unwrap();
+
+    let is_free = async || client.lock_info("planner").await.unwrap().holders.is_empty();
+    until("it has stepped down", is_free).await;
 }
 
 /// The lines that [`readme_program`] has printed.

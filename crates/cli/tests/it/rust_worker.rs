@@ -172,7 +172,8 @@ async fn a_backlog_is_worked_off_with_few_calls() {
     server.stop().await;
 }
 
-/// This runtime has one thread, so the first handler keeps the second from starting.
+/// This runtime has one thread, so the first handler keeps the second from starting. Both jobs
+/// expire after the time limit.
 #[tokio::test]
 async fn a_handler_does_not_start_after_its_job_has_gone_to_another_worker() {
     let server = Arc::new(Server::start(&[]));
@@ -195,6 +196,7 @@ async fn a_handler_does_not_start_after_its_job_has_gone_to_another_worker() {
     });
     let one_has_run = async { drop(within_limit(started.recv()).await) };
     let work = work.concurrency(2).visibility(Duration::from_secs(1));
+    let work = work.job_timeout(Duration::from_secs(1));
     work.run_until(one_has_run).await.unwrap();
 
     assert!(started.is_empty());

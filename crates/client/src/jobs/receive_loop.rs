@@ -25,6 +25,7 @@ use crate::jobs::worker::{SlotOutcome, StopSignal, Work, WorkStats, keep_alive, 
 use crate::transport::client::Client;
 use crate::transport::clock::millis;
 use crate::transport::error::{Code, Error};
+use crate::transport::renewal_thread;
 use crate::transport::requests::random_name;
 
 /// The most jobs that the server acknowledges, or delivers, in one call.
@@ -188,6 +189,8 @@ struct Slots {
     /// Jobs that have succeeded, and wait for the next call.
     unacknowledged: VecDeque<Arc<Delivery>>,
     stats: WorkStats,
+    /// The renewal thread keeps the jobs for as long as this exists.
+    lease_owner: Arc<()>,
 }
 
 impl Slots {
@@ -198,6 +201,7 @@ impl Slots {
             tasks: JoinSet::new(),
             unacknowledged: VecDeque::new(),
             stats: WorkStats::default(),
+            lease_owner: Arc::new(()),
         }
     }
 
@@ -206,9 +210,14 @@ impl Slots {
     }
 
     fn start(&mut self, job: Delivery) {
+        // The job's task may never run, if another handler blocks the runtime.
+        let job = Arc::new(job);
+        job.abandonment.set_time_limit(self.work.job_timeout);
+        renewal_thread::watch(&job, &self.lease_owner);
+
         let work = self.work.clone();
         let mut stopped = self.stopped.clone();
-        self.tasks.spawn(async move { work.process(Arc::new(job), &mut stopped).await });
+        self.tasks.spawn(async move { work.process(job, &mut stopped).await });
     }
 
     /// Waits until the next call can ask for a job, and collects all tasks that have ended.

@@ -34,10 +34,11 @@ use crate::jobs::receive_loop::ReceiveLoop;
 use crate::leases::job_lease::Supervision;
 use crate::leases::lease::LostReason;
 use crate::once::foreign_errors::unless_panic;
-use crate::transport::client::retry_until_response;
+use crate::transport::client::{Client, retry_until_response};
 use crate::transport::clock::{BootTime, millis};
 use crate::transport::declare::setters;
 use crate::transport::error::{Code, Error, Problem};
+use crate::transport::renewal_thread::Renewable;
 use crate::transport::requests::jitter;
 use crate::transport::trace::Span;
 
@@ -129,7 +130,7 @@ pub struct Work {
     on_error: ErrorHook,
     pub(crate) concurrency: usize,
     grace: Duration,
-    job_timeout: Option<Duration>,
+    pub(crate) job_timeout: Option<Duration>,
     stop_time: Duration,
 }
 
@@ -371,6 +372,7 @@ impl Work {
     async fn attempt(&self, job: &Arc<Delivery>, stopped: &mut StopSignal) -> JobOutcome {
         let span = Span::process(job.message());
         job.lease.set_supervision(Supervision::Running);
+        job.abandonment.set_time_limit(self.job_timeout);
         job.on_error.get_or_init(|| self.on_error.clone());
 
         let outcome = tokio::select! {
@@ -544,6 +546,7 @@ async fn handle(
     // A panic is a failed attempt, and does not end the worker. It may even happen before the
     // handler returns a future.
     let running = AssertUnwindSafe(async { handler(job.clone()).await }).catch_unwind();
+    let running = running.inspect(|_| job.abandonment.set_time_limit(None));
     let running = running.map(|ended| match ended {
         Ok(outcome) => outcome.map_err(JobFailure::classified),
         Err(panic) => Err(JobFailure::retry(format!("the handler panicked: {}", message(&*panic)))),
@@ -768,6 +771,24 @@ async fn renew(job: &Delivery) -> bool {
         Err(_) => job.client.suspect(sent),
     }
     true
+}
+
+impl Renewable for Delivery {
+    fn client(&self) -> &Client {
+        &self.client
+    }
+
+    fn last_renewal(&self) -> Option<(BootTime, Duration)> {
+        let is_kept = self.lease.check_ignoring_deadline().is_ok() && !self.abandonment.is_due();
+        is_kept.then(|| (self.lease.renewed_at(), self.lease.timing().ttl()))
+    }
+
+    fn renew(&self) -> BoxFuture<'_, bool> {
+        let is_current = |result: Result<(), Error>| {
+            !result.is_err_and(|error| error.code() == Some(Code::Fenced))
+        };
+        self.heartbeat("").map(is_current).boxed()
+    }
 }
 
 /// Stops waiting for a handler that blocks its thread. If it succeeds after all, the job is done.

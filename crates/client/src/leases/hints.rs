@@ -1,11 +1,10 @@
 //! Detects at once that a session has ended, or that a lock was taken away.
 //!
-//! A renewal would detect the end of a session only after up to a third of its TTL, and does not
-//! detect that an operator released a lock by force. So the client watches its sessions and locks,
-//! except very short ones. Each change is only a hint to read the current state.
+//! A session finds out both by itself, but only after up to a third of its TTL. So the client
+//! watches its sessions and locks, except very short ones. Each change is only a hint to read the
+//! current state.
 //!
-//! A client watches only a limited number of sessions and locks ([`Client::watch_permit`]). It
-//! notices the loss of an unwatched one at the next renewal, or when it releases it.
+//! A client watches only a limited number of sessions and locks ([`Client::watch_permit`]).
 
 use std::time::Duration;
 

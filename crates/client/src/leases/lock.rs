@@ -12,6 +12,7 @@ use std::fmt;
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,13 +25,14 @@ use tokio::time::sleep;
 
 use crate::leases::hints::Hints;
 use crate::leases::lease::{LeaseState, LostReason};
-use crate::leases::session::{Session, SessionCore};
+use crate::leases::session::{OwnedLocks, Session, SessionCore, SessionUse};
 use crate::transport::abandoned::undo_if_lost;
 use crate::transport::client::{Client, retry_until_response};
 use crate::transport::clock::{BootTime, millis};
 use crate::transport::context::{self, HeldLock};
 use crate::transport::declare::{awaitable, setters};
 use crate::transport::error::{Code, Error, Outcome};
+use crate::transport::renewal_thread::release_in_background;
 use crate::transport::requests::{RequestId, random_name};
 use crate::transport::trace::Span;
 
@@ -145,7 +147,8 @@ setters! { impl Acquire<'_>;
 
 impl<'a> Acquire<'a> {
     /// Runs `work` as the only leader: acquires the lock, runs the work, and releases the lock. The
-    /// next leader starts only after the work has ended.
+    /// next leader starts only after the work has ended. This is for programs that exit at a loss.
+    /// To lead again afterwards, use [`Client::candidate`].
     ///
     /// If the lock is lost, the work is dropped at its next `.await`, so it needs to reach one
     /// often, or call [`LockGuard::check`]. Work that is paused does not notice the loss: pass
@@ -219,7 +222,9 @@ impl<'a> Acquire<'a> {
         request.request = Some(id.meta());
 
         // If the caller never gets the response, leave the queue, or release what was granted.
-        let waiter = Arc::new(Waiter { core: Arc::clone(session.core()), names, request, _id: id });
+        let core = Arc::clone(session.core());
+        let waiter =
+            Arc::new(Waiter { _use: SessionUse::of(&core), core, names, request, _id: id });
         let waiting = Arc::clone(&waiter);
         let acquiring = async move {
             tokio::select! {
@@ -249,6 +254,7 @@ struct Waiter {
     request: v1::LockAcquireRequest,
     /// The request id, held until the last retry so that the server keeps remembering its response.
     _id: RequestId,
+    _use: SessionUse,
 }
 
 /// Acquires one lock, or all of them together.
@@ -448,18 +454,94 @@ impl PendingRelease {
 
 /// A granted lock.
 ///
-/// If a guard is dropped, the lock is released in the background, with retries. If no server can be
-/// reached, the lock stays held until the session ends. Use [`LockGuard::release`] to be certain.
+/// If a guard is dropped, the lock is released in the background, with retries. A runtime that
+/// shuts down waits up to 2 s for that. If no server can be reached, the lock stays held until the
+/// session ends. Use [`LockGuard::release`] to be certain.
+#[must_use = "the lock is released as soon as its guard is dropped"]
 pub struct LockGuard {
     session: Session,
-    names: Vec<String>,
     grant: v1::LockAcquireReply,
     release: PendingRelease,
-    /// Becomes true when an operator has released one of the locks by force.
-    is_revoked: watch::Receiver<bool>,
+    loss: Arc<LockLoss>,
+    _use: SessionUse,
     /// The tasks that watch each lock until the guard is dropped.
-    _watchers: JoinSet<()>,
+    watchers: JoinSet<()>,
     _held_in_context: Option<Arc<Session>>,
+}
+
+/// Whether a grant is lost. Unlike its guard, this does not keep the lock.
+pub(crate) struct LockLoss {
+    core: Arc<SessionCore>,
+    names: Vec<String>,
+    token: u64,
+    /// Becomes true when a watch shows that an operator has released one of the locks by force.
+    is_revoked: watch::Sender<bool>,
+    /// Once this process releases the locks, their absence proves nothing.
+    is_releasing: AtomicBool,
+    has_warned: AtomicBool,
+}
+
+impl LockLoss {
+    fn check(&self) -> Result<(), LostReason> {
+        self.core.check()?;
+
+        let is_taken =
+            *self.is_revoked.borrow() || self.is_unlisted(&self.core.owned_locks.borrow());
+        if is_taken { Err(LostReason::TakenAway) } else { Ok(()) }
+    }
+
+    fn is_unlisted(&self, owned: &OwnedLocks) -> bool {
+        !self.is_releasing.load(Ordering::SeqCst)
+            && self.names.iter().any(|name| owned.lacks(name, self.token))
+    }
+
+    pub(crate) async fn wait(&self) -> LostReason {
+        let mut is_revoked = self.is_revoked.subscribe();
+        let mut owned = self.core.owned_locks.subscribe();
+        tokio::select! {
+            biased;
+            reason = self.core.lost() => reason,
+            Ok(_) = owned.wait_for(|owned| self.is_unlisted(owned)) => LostReason::TakenAway,
+            Ok(_) = is_revoked.wait_for(|is_revoked| *is_revoked) => LostReason::TakenAway,
+        }
+    }
+
+    /// Logs the loss once, unless the program has ended the session itself.
+    fn warn(&self, reason: &LostReason) {
+        if *reason != LostReason::Closed && !self.has_warned.swap(true, Ordering::Relaxed) {
+            let names = self.names.join("`, `");
+            tracing::warn!("lost the lock `{names}` (token {}): {reason}", self.token);
+        }
+    }
+
+    /// Watches one of the locks until the grant is lost.
+    async fn watch(self: Arc<Self>, name: String) {
+        let client = &self.core.client;
+        let taken_away = async {
+            let mut hints = Hints::of(client, "lock", &*name);
+            loop {
+                hints.next().await;
+                if !is_held(client, &name, self.token, self.core.id).await {
+                    self.is_revoked.send_replace(true);
+                    return LostReason::TakenAway;
+                }
+            }
+        };
+
+        let reason = tokio::select! {
+            reason = self.wait() => reason,
+            reason = taken_away => reason,
+        };
+        self.warn(&reason);
+    }
+}
+
+/// What a leader has learnt by giving up its lock.
+pub(crate) enum StepDown {
+    Released,
+    WasLost,
+    /// The lease was valid by this process's clock, but no server has confirmed the release.
+    Unconfirmed,
 }
 
 impl fmt::Debug for LockGuard {
@@ -474,48 +556,45 @@ impl fmt::Debug for LockGuard {
 
 impl LockGuard {
     fn new(session: &Session, waiter: &Waiter, grant: v1::LockAcquireReply) -> Self {
-        let (revoked, is_revoked) = watch::channel(false);
-        let mut watchers = JoinSet::new();
-        for name in waiter.names.clone() {
-            // Do not clone the session into the task: the session must end when its last owner is
-            // dropped.
-            let client = session.client().clone();
-            let session = session.id();
-            let token = grant.token;
-            let revoked = revoked.clone();
+        let loss = Arc::new(LockLoss {
+            core: Arc::clone(session.core()),
+            names: waiter.names.clone(),
+            is_releasing: AtomicBool::new(false),
+            token: grant.token,
+            is_revoked: watch::Sender::new(false),
+            has_warned: AtomicBool::new(false),
+        });
 
-            watchers.spawn(async move {
-                let mut hints = Hints::of(&client, "lock", &*name);
-                loop {
-                    hints.next().await;
-                    if !is_held(&client, &name, token, session).await {
-                        revoked.send_replace(true);
-                    }
-                }
-            });
+        let mut watchers = JoinSet::new();
+        for name in &waiter.names {
+            watchers.spawn(loss.clone().watch(name.clone()));
         }
 
         Self {
             session: session.clone(),
-            names: waiter.names.clone(),
             release: PendingRelease::of(waiter, grant.token),
             grant,
-            is_revoked,
-            _watchers: watchers,
+            loss,
+            _use: SessionUse::of(session.core()),
+            watchers,
             _held_in_context: track_in_context(session),
         }
+    }
+
+    pub(crate) fn loss(&self) -> Arc<LockLoss> {
+        self.loss.clone()
     }
 
     /// The name of the lock.
     #[must_use]
     pub fn name(&self) -> &str {
-        self.names.first().map_or("", String::as_str)
+        self.names().first().map_or("", String::as_str)
     }
 
     /// All names, if several locks were acquired together.
     #[must_use]
     pub fn names(&self) -> &[String] {
-        &self.names
+        &self.loss.names
     }
 
     /// The numbers of the held permits, starting at 0. For fencing, each permit is a separate
@@ -563,24 +642,18 @@ impl LockGuard {
     /// # Errors
     /// [`Error::Lost`] if the session is lost or the lock was taken away by force.
     pub fn check(&self) -> Result<(), Error> {
-        self.session.check()?;
-        if *self.is_revoked.borrow() { Err(Error::Lost(LostReason::TakenAway)) } else { Ok(()) }
+        self.loss.check().map_err(Error::Lost)
     }
 
     /// Returns the state of the lock. Reads the clock.
     #[must_use]
     pub fn state(&self) -> LeaseState {
-        if *self.is_revoked.borrow() { LeaseState::Lost } else { self.session.state() }
+        if self.check().is_err() { LeaseState::Lost } else { self.session.state() }
     }
 
     /// Waits until the session is lost or the lock is taken away by force, and returns the reason.
     pub async fn lost(&self) -> LostReason {
-        let mut is_revoked = self.is_revoked.clone();
-        tokio::select! {
-            biased;
-            reason = self.session.lost() => reason,
-            Ok(_) = is_revoked.wait_for(|is_revoked| *is_revoked) => LostReason::TakenAway,
-        }
+        self.loss.wait().await
     }
 
     /// Replaces the published value. Returns whether a waiter has a higher priority.
@@ -613,20 +686,101 @@ impl LockGuard {
     /// both cases, there may have been another owner before this call.
     pub async fn release(mut self) -> Result<(), Error> {
         self.check()?;
-        self.release.try_release(self.session.core()).await
+        self.try_release().await
+    }
+
+    /// Releases the lock, with retries for as long as its lease lasts.
+    pub(crate) async fn step_down(mut self) -> StepDown {
+        if self.check().is_err() {
+            return StepDown::WasLost;
+        }
+
+        let loss = self.loss();
+        let releasing = async {
+            loop {
+                match self.try_release().await {
+                    Ok(()) => return StepDown::Released,
+                    Err(error) if loss_shown_by(&error).is_some() => return StepDown::WasLost,
+                    Err(error) if error.retryable() => sleep(RETRY_DELAY).await,
+                    Err(_) => return StepDown::Unconfirmed,
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            step_down = releasing => step_down,
+            reason = loss.core.lost() => match reason {
+                LostReason::EndedByServer => StepDown::WasLost,
+                _ => StepDown::Unconfirmed,
+            },
+        }
+    }
+
+    async fn try_release(&mut self) -> Result<(), Error> {
+        // The watchers would take this release for an operator's.
+        self.watchers.abort_all();
+        self.loss.is_releasing.store(true, Ordering::SeqCst);
+
+        let result = self.release.try_release(self.session.core()).await;
+        if let Some(reason) = result.as_ref().err().and_then(loss_shown_by) {
+            self.loss.warn(&reason);
+        }
+        result
     }
 }
 
 impl Drop for LockGuard {
     fn drop(&mut self) {
-        if self.release.remaining.is_empty() || self.state() == LeaseState::Lost {
+        if self.release.remaining.is_empty() {
             return;
         }
+        // A lost lock is not released, because that would skip its lock delay.
+        if let Err(reason) = self.loss.check() {
+            return self.loss.warn(&reason);
+        }
 
-        let release = std::mem::take(&mut self.release);
-        // The clone keeps the session alive until the lock is released.
-        let session = self.session.clone();
-        self.session.client().spawn(async move { release.finish(session.core()).await });
+        let dropped = Arc::new(DroppedLock {
+            release: tokio::sync::Mutex::new(std::mem::take(&mut self.release)),
+            _use: SessionUse::of(self.session.core()),
+            session: self.session.clone(),
+        });
+        release_in_background(self.session.client(), move || dropped.clone().try_release());
+    }
+}
+
+/// A lock that is being released in the background. It keeps its session alive until then.
+struct DroppedLock {
+    release: tokio::sync::Mutex<PendingRelease>,
+    _use: SessionUse,
+    session: Session,
+}
+
+impl DroppedLock {
+    async fn try_release(self: Arc<Self>) -> Result<(), Error> {
+        self.session.check()?;
+
+        let mut release = self.release.lock().await;
+        let result = tokio::select! {
+            result = release.try_release(self.session.core()) => result,
+            reason = self.session.lost() => return Err(Error::Lost(reason)),
+        };
+
+        // One of several locks may have been refused for good, while another needs a retry.
+        match result {
+            Err(error) if !release.remaining.is_empty() => {
+                Err(Error::Unavailable { reason: error.to_string() })
+            }
+            result => result,
+        }
+    }
+}
+
+/// The loss that the refusal of a release proves, if any.
+fn loss_shown_by(error: &Error) -> Option<LostReason> {
+    match error.code().filter(|_| error.outcome() == Outcome::NotApplied)? {
+        Code::Fenced => Some(LostReason::TakenAway),
+        Code::SessionExpired | Code::NotFound => Some(LostReason::EndedByServer),
+        _ => None,
     }
 }
 

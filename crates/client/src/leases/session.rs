@@ -5,26 +5,32 @@
 //! [`Session::lost`] completes even if no server can be reached. A lost session is never renewed
 //! again. If another process ends the session, this one notices it within a second (`hints.rs`).
 //!
-//! A session that is dropped is ended in the background, so that waiters continue sooner. If that
-//! message is lost, the session ends with its TTL.
+//! A session that is dropped is ended in the background, so that waiters continue sooner. So is a
+//! lost session, once its last lock is released: after an outage, the server would keep it for
+//! another TTL. It is never ended earlier, because the work under its locks may still be running.
 
+use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use tenure_wire::tenure::v1;
+use tenure_wire::tenure::v1::owned::Kind;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::leases::hints::Hints;
 use crate::leases::lease::{Lease, LeaseState, LeaseTiming, LostReason};
-use crate::transport::client::{Client, wrong_response_type};
+use crate::transport::client::{Client, retry_until_response, wrong_response_type};
 use crate::transport::clock::{BootTime, millis};
 use crate::transport::context;
 use crate::transport::declare::{awaitable, setters};
 use crate::transport::error::{Code, Error};
+use crate::transport::renewal_thread::{Renewable, release_in_background, spawn_keep_alive};
 use crate::transport::requests::jitter;
 
 /// The longest sleep between checks of the deadline. Timers stop while the machine is suspended, so
@@ -116,7 +122,6 @@ pub struct Session {
 struct SessionOwner {
     core: Arc<SessionCore>,
     _keep_alive_task: AbortOnDropHandle<()>,
-    end_on_drop: AtomicBool,
 }
 
 /// The state that the clones and the background task share.
@@ -132,6 +137,50 @@ pub(crate) struct SessionCore {
     /// The locks for which a waiter has a higher priority than this session, as of the last
     /// renewal.
     yields: watch::Sender<Vec<String>>,
+    /// The locks that the server has last listed for this session.
+    pub(crate) owned_locks: watch::Sender<OwnedLocks>,
+    /// Set while a campaign only waits. If its runtime is blocked, it must not win.
+    pub(crate) is_standby: AtomicBool,
+    /// The number of [`SessionUse`]s.
+    uses: AtomicUsize,
+    /// False once the program has ended the session itself, or has left it to its TTL.
+    ends_automatically: AtomicBool,
+}
+
+/// All locks of a session, by name and token, at one revision.
+#[derive(Default)]
+pub(crate) struct OwnedLocks {
+    revision: u64,
+    locks: BTreeSet<(u64, String)>,
+}
+
+impl OwnedLocks {
+    /// Whether a grant has ended. Its token is the revision at which it began.
+    pub(crate) fn lacks(&self, name: &str, token: u64) -> bool {
+        (1..=self.revision).contains(&token) && !self.locks.contains(&(token, name.to_owned()))
+    }
+}
+
+/// A lock or a wait under a session, until it is released or cancelled.
+pub(crate) struct SessionUse(Arc<SessionCore>);
+
+impl SessionUse {
+    pub(crate) fn of(core: &Arc<SessionCore>) -> Self {
+        core.uses.fetch_add(1, Ordering::SeqCst);
+        Self(core.clone())
+    }
+}
+
+impl Drop for SessionUse {
+    fn drop(&mut self) {
+        let core = &self.0;
+        let is_last = core.uses.fetch_sub(1, Ordering::SeqCst) == 1;
+        let has_run_out = || matches!(core.check(), Err(LostReason::DeadlinePassed { .. }));
+
+        if is_last && has_run_out() && core.ends_automatically.load(Ordering::Relaxed) {
+            core.client.spawn(core.clone().end_unless_it_owns_more());
+        }
+    }
 }
 
 impl fmt::Debug for Session {
@@ -154,15 +203,14 @@ impl Session {
             state: watch::Sender::new(LeaseState::Safe),
             renew_now: Notify::new(),
             yields: watch::Sender::default(),
+            owned_locks: watch::Sender::default(),
+            is_standby: AtomicBool::new(false),
+            uses: AtomicUsize::new(0),
+            ends_automatically: AtomicBool::new(true),
         });
-        let _keep_alive_task = AbortOnDropHandle::new(tokio::spawn(keep_alive(Arc::clone(&core))));
-        let session = Self {
-            owner: Arc::new(SessionOwner {
-                core,
-                _keep_alive_task,
-                end_on_drop: AtomicBool::new(true),
-            }),
-        };
+        let _keep_alive_task = spawn_keep_alive(&core, keep_alive(Arc::clone(&core)));
+        let session = Self { owner: Arc::new(SessionOwner { core, _keep_alive_task }) };
+
         // If the response took longer than the TTL, the session is already over.
         session.check().map(|()| session.clone())
     }
@@ -203,10 +251,7 @@ impl Session {
     /// # Errors
     /// [`Error::Lost`] if the session is lost. It stays lost.
     pub fn check(&self) -> Result<(), Error> {
-        match self.state() {
-            LeaseState::Lost => Err(Error::Lost(self.core().reason())),
-            LeaseState::Safe | LeaseState::AtRisk => Ok(()),
-        }
+        self.core().check().map_err(Error::Lost)
     }
 
     /// Returns the state of the session. Reads the clock.
@@ -231,13 +276,18 @@ impl Session {
     /// session has already ended.
     ///
     /// # Errors
-    /// If the outcome is unknown. The session then ends with its TTL.
+    /// If the outcome is unknown. The client then keeps trying in the background.
     pub async fn end(self) -> Result<(), Error> {
-        let core = Arc::clone(self.core());
-        self.owner.end_on_drop.store(false, Ordering::Relaxed);
+        let core = self.core();
+        core.ends_automatically.store(false, Ordering::Relaxed);
         core.end(LostReason::Closed);
+
         match core.end_at_service().await {
             Err(error) if error.code() == Some(Code::SessionExpired) => Ok(()),
+            Err(error) if error.retryable() => {
+                core.end_in_background();
+                Err(error)
+            }
             result => result,
         }
     }
@@ -245,7 +295,7 @@ impl Session {
     /// When the last clone is dropped, stops the renewals, but lets the session live until its TTL
     /// ends.
     pub fn leave_on_drop(&self) {
-        self.owner.end_on_drop.store(false, Ordering::Relaxed);
+        self.core().ends_automatically.store(false, Ordering::Relaxed);
     }
 
     pub(crate) fn core(&self) -> &Arc<SessionCore> {
@@ -255,21 +305,10 @@ impl Session {
 
 impl Drop for SessionOwner {
     fn drop(&mut self) {
-        let core = Arc::clone(&self.core);
-        core.end(LostReason::Closed);
-        if !self.end_on_drop.load(Ordering::Relaxed) {
-            return;
+        self.core.end(LostReason::Closed);
+        if self.core.ends_automatically.swap(false, Ordering::Relaxed) {
+            self.core.end_in_background();
         }
-        // If the process ends first, the session ends with its TTL.
-        self.core.client.spawn(async move {
-            if let Err(error) = core.end_at_service().await {
-                tracing::debug!(
-                    session = core.id,
-                    %error,
-                    "could not end a dropped session: its TTL will end it"
-                );
-            }
-        });
     }
 }
 
@@ -300,6 +339,68 @@ impl SessionCore {
         let request =
             v1::SessionEndRequest { id: self.id, token: Some(self.token), ..Default::default() };
         self.client.change(request).await.map(drop)
+    }
+
+    fn end_in_background(self: &Arc<Self>) {
+        let core = self.clone();
+        release_in_background(&self.client, move || {
+            let core = core.clone();
+            async move { core.end_at_service().await }
+        });
+    }
+
+    /// Ends a lost session whose locks are released. Keys, holds and instances are not released one
+    /// by one, so work may rely on them until the program drops the session.
+    async fn end_unless_it_owns_more(self: Arc<Self>) {
+        let reply = retry_until_response(|| self.read_owned()).await;
+        let Some(session) = reply.ok().and_then(|reply| reply.session) else { return };
+
+        let is_lock = |owned: &v1::Owned| matches!(owned.kind(), Kind::Lock | Kind::LockWait);
+        let is_complete = session.owned.len() as u64 >= session.owned_count;
+        let has_only_locks = is_complete && session.owned.iter().all(is_lock);
+        if has_only_locks && self.ends_automatically.swap(false, Ordering::Relaxed) {
+            self.end_in_background();
+        }
+    }
+
+    async fn read_owned(&self) -> Result<v1::SessionGetReply, Error> {
+        let request = v1::SessionGetRequest { id: self.id, owned: true, ..Default::default() };
+        self.client.for_this_thread().read_quietly(request, Duration::ZERO).await
+    }
+
+    /// Finds out whether an operator has taken a lock away. Unlike a watch, this needs no
+    /// permission to read the lock.
+    async fn update_owned_locks(&self) {
+        if self.uses.load(Ordering::SeqCst) == 0 || self.is_standby.load(Ordering::Relaxed) {
+            return;
+        }
+        let Ok(reply) = self.read_owned().await else { return };
+        let Some((header, session)) = reply.header.zip(reply.session) else { return };
+
+        // A long list is cut off, but keys come last.
+        let is_complete = session.owned.len() as u64 >= session.owned_count
+            || session.owned.iter().any(|owned| owned.kind() == Kind::Key);
+        if !is_complete || session.token != self.token {
+            return;
+        }
+
+        let locks = session.owned.into_iter().filter(|owned| owned.kind() == Kind::Lock);
+        let locks = locks.map(|lock| (lock.token, lock.name)).collect();
+        self.owned_locks.send_if_modified(|known| {
+            let is_newer = header.revision > known.revision;
+            if is_newer {
+                *known = OwnedLocks { revision: header.revision, locks };
+            }
+            is_newer
+        });
+    }
+
+    /// Why the session is lost, if it is. Reads the clock.
+    pub(crate) fn check(&self) -> Result<(), LostReason> {
+        match self.update_state(BootTime::now()) {
+            LeaseState::Lost => Err(self.reason()),
+            LeaseState::Safe | LeaseState::AtRisk => Ok(()),
+        }
     }
 
     pub(crate) fn end(&self, reason: LostReason) {
@@ -333,12 +434,58 @@ impl SessionCore {
     }
 }
 
+impl Renewable for SessionCore {
+    fn client(&self) -> &Client {
+        &self.client
+    }
+
+    fn last_renewal(&self) -> Option<(BootTime, Duration)> {
+        self.check().ok()?;
+        let lease = self.lease();
+        Some((lease.renewed_at(), lease.timing().ttl()))
+    }
+
+    fn renew(&self) -> BoxFuture<'_, bool> {
+        async {
+            if self.is_standby.load(Ordering::Relaxed) {
+                return true;
+            }
+
+            let sent = BootTime::now();
+            match renew_once(self).await {
+                Ok(renewal) => {
+                    self.renewed(sent, renewal);
+                    self.update_owned_locks().await;
+                }
+                Err(error) if has_ended(&error) => self.end(LostReason::EndedByServer),
+                Err(_) => {}
+            }
+            self.check().is_ok()
+        }
+        .boxed()
+    }
+}
+
+/// Whether a renewal was refused because the session no longer exists.
+fn has_ended(error: &Error) -> bool {
+    matches!(error.code(), Some(Code::SessionExpired | Code::NotFound))
+}
+
 /// Keeps a session alive until it is lost.
 async fn keep_alive(core: Arc<SessionCore>) {
     tokio::select! {
         () = watch_time(&core) => {}
         () = renew_forever(&core) => {}
         () = listen(&core) => {}
+        () = poll_owned_locks(&core) => {}
+    }
+}
+
+async fn poll_owned_locks(core: &SessionCore) {
+    loop {
+        let interval = core.lease().timing().renew_every(jitter());
+        sleep(interval).await;
+        core.update_owned_locks().await;
     }
 }
 
@@ -391,11 +538,7 @@ async fn renew_forever(core: &SessionCore) {
                 core.renewed(sent, renewal);
                 spread = jitter();
             }
-            Ok(Err(error))
-                if matches!(error.code(), Some(Code::SessionExpired | Code::NotFound)) =>
-            {
-                return core.end(LostReason::EndedByServer);
-            }
+            Ok(Err(error)) if has_ended(&error) => return core.end(LostReason::EndedByServer),
             // Retry even if the login was refused: it may work again before the session expires.
             Ok(Err(error)) => {
                 tracing::debug!(session = core.id, %error, "renewal failed");

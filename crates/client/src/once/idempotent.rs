@@ -38,6 +38,7 @@ use crate::transport::client::{CallPlan, Client, retry_until_response, wrong_res
 use crate::transport::clock::{BootTime, millis};
 use crate::transport::declare::{FromWire, either, mirror, setters, unless_zero};
 use crate::transport::error::{Code, Error, Outcome, Problem};
+use crate::transport::renewal_thread::{Renewable, spawn_keep_alive};
 use crate::transport::requests::{RequestId, random_name};
 use crate::transport::trace::Span;
 
@@ -964,8 +965,7 @@ impl Idempotent {
             ..self.inner(key, granted.attempt)
         });
 
-        let heartbeat_task =
-            Arc::new(AbortOnDropHandle::new(tokio::spawn(keep_alive(inner.clone(), ttl))));
+        let heartbeat_task = Arc::new(spawn_keep_alive(&inner, keep_alive(inner.clone(), ttl)));
         let attempt = Attempt { inner, heartbeat_task: Some(heartbeat_task) };
 
         // The lease began when the attempt was granted, at an unknown time during the wait. Send a
@@ -1627,6 +1627,24 @@ impl AttemptInner {
                 on_unknown.map_or(state.may_repeat, |on_unknown| on_unknown == OnUnknown::Retry);
         });
         Ok(ttl)
+    }
+}
+
+impl Renewable for AttemptInner {
+    fn client(&self) -> &Client {
+        &self.client
+    }
+
+    fn last_renewal(&self) -> Option<(BootTime, Duration)> {
+        let (sent, ttl) = self.state.borrow().last_heartbeat?;
+        (!self.abandonment.is_due()).then_some((sent, ttl.max(TTL_MIN)))
+    }
+
+    fn renew(&self) -> BoxFuture<'_, bool> {
+        let is_current = |result: Result<Duration, Error>| {
+            !result.is_err_and(|error| error.code() == Some(Code::Fenced))
+        };
+        self.heartbeat(None, None).map(is_current).boxed()
     }
 }
 

@@ -28,6 +28,7 @@ use tokio::time::Instant;
 use crate::leases::job_lease::{JobLease, Supervision};
 use crate::leases::lease::LostReason;
 use crate::transport::client::Client;
+use crate::transport::clock::BootTime;
 use crate::transport::context::{self, CallContext, HeldLock};
 use crate::transport::error::{Code, Error, Problem};
 
@@ -425,7 +426,14 @@ impl Drop for RunGuard {
 /// Whether a worker has abandoned a handler. The attempts and holds that the handler has begun are
 /// then left to expire: it may still be running, so they must not be released.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Abandonment(Arc<AtomicBool>);
+pub(crate) struct Abandonment(Arc<AbandonmentState>);
+
+#[derive(Debug, Default)]
+struct AbandonmentState {
+    is_abandoned: AtomicBool,
+    /// When the handler's time is up. A worker whose runtime is blocked cannot act on that.
+    time_limit: Mutex<Option<BootTime>>,
+}
 
 impl Abandonment {
     /// That of the handler which runs in this task. Outside of a handler, it never happens.
@@ -439,11 +447,24 @@ impl Abandonment {
     }
 
     pub(crate) fn abandon(&self) {
-        self.0.store(true, Ordering::Relaxed);
+        self.0.is_abandoned.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn check(&self) -> Result<(), Error> {
-        if self.0.load(Ordering::Relaxed) { Err(Error::Lost(LostReason::TimedOut)) } else { Ok(()) }
+        let is_abandoned = self.0.is_abandoned.load(Ordering::Relaxed);
+        if is_abandoned { Err(Error::Lost(LostReason::TimedOut)) } else { Ok(()) }
+    }
+
+    /// Sets the handler's time limit, counted from now.
+    pub(crate) fn set_time_limit(&self, limit: Option<Duration>) {
+        let end = limit.map(|limit| BootTime::now().plus(limit));
+        *self.0.time_limit.lock().unwrap_or_else(PoisonError::into_inner) = end;
+    }
+
+    /// Whether the handler is abandoned, or would be if its worker could run.
+    pub(crate) fn is_due(&self) -> bool {
+        let time_limit = *self.0.time_limit.lock().unwrap_or_else(PoisonError::into_inner);
+        self.check().is_err() || time_limit.is_some_and(|end| BootTime::now() >= end)
     }
 }
 

@@ -11,6 +11,7 @@ use tenure_wire::tenure::v1;
 use tenure_wire::tenure::v1::expect::Fact;
 use tokio::time::sleep;
 
+use crate::leases::campaign::Term;
 use crate::leases::lock::LockGuard;
 use crate::transport::client::Client;
 use crate::transport::declare::{awaitable, mirror, setters};
@@ -36,6 +37,12 @@ pub struct LockProof {
 impl From<&LockGuard> for LockProof {
     fn from(guard: &LockGuard) -> Self {
         Self { name: guard.name().to_owned(), token: guard.token(), session: guard.session().id() }
+    }
+}
+
+impl From<&Term> for LockProof {
+    fn from(term: &Term) -> Self {
+        term.lock().into()
     }
 }
 

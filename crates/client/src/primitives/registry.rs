@@ -15,6 +15,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use tenure_wire::tenure::v1::{self, Health};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -22,9 +24,10 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::leases::session::Session;
 use crate::transport::client::{Client, RETRY_MAX, hides_earlier_tries};
-use crate::transport::clock::millis;
+use crate::transport::clock::{BootTime, millis};
 use crate::transport::declare::{FromWire, awaitable, mirror, setters};
 use crate::transport::error::{Code, Error, Outcome};
+use crate::transport::renewal_thread::{Renewable, release_in_background, spawn_keep_alive};
 use crate::transport::requests::RequestId;
 use crate::transport::stream::ResumableStream;
 
@@ -347,6 +350,7 @@ impl RegisterInstance<'_> {
             request.check = Some(ServiceCheck::ttl(TTL_DEFAULT).0);
         }
 
+        let sent = BootTime::now();
         let reply = client.change(request.clone()).await?;
         // Only the first registration may replace another process's, so clear the token for
         // re-registrations.
@@ -363,6 +367,8 @@ impl RegisterInstance<'_> {
             health: watch::Sender::new((Health::Passing, String::new())),
             replaced: watch::Sender::new(false),
             pending_request: Mutex::new(None),
+            ttl,
+            last_heartbeat: watch::Sender::new(sent),
         });
 
         // A TTL needs heartbeats. With another check, the task only verifies that the registration
@@ -373,7 +379,7 @@ impl RegisterInstance<'_> {
             None => None,
         };
         let heartbeat_task = interval.map(|interval| {
-            AbortOnDropHandle::new(tokio::spawn(keep_alive(core.clone(), interval, ttl.is_some())))
+            spawn_keep_alive(&core, keep_alive(core.clone(), interval, ttl.is_some()))
         });
         Ok(Registration { core, heartbeat_task, leave_on_drop: AtomicBool::new(false) })
     }
@@ -382,7 +388,8 @@ impl RegisterInstance<'_> {
 awaitable!(RegisterInstance<'a> => Result<Registration, Error>);
 
 /// A registered instance of this process. If it is dropped, the registration is removed in the
-/// background.
+/// background. A runtime that shuts down waits up to 2 s for that.
+#[must_use = "the instance is deregistered as soon as its registration is dropped"]
 pub struct Registration {
     core: Arc<RegistrationCore>,
     heartbeat_task: Option<AbortOnDropHandle<()>>,
@@ -400,6 +407,10 @@ struct RegistrationCore {
     /// with this id gets the original response. Without it, our own registration would appear to
     /// belong to another process.
     pending_request: Mutex<Option<(Arc<RequestId>, Instant)>>,
+    /// `None` if the instance needs no heartbeats.
+    ttl: Option<Duration>,
+    /// When the last accepted heartbeat was sent.
+    last_heartbeat: watch::Sender<BootTime>,
 }
 
 impl fmt::Debug for Registration {
@@ -491,9 +502,22 @@ impl Drop for Registration {
         if self.leave_on_drop.load(Ordering::Relaxed) {
             return;
         }
+
+        // A later retry could remove a successor at the same address, which has the same token.
         let core = self.core.clone();
-        // If the process ends first, the check or the session ends the registration.
-        self.core.client.spawn(async move { drop(core.deregister().await) });
+        let has_tried = Arc::new(AtomicBool::new(false));
+        release_in_background(&self.core.client, move || {
+            let core = core.clone();
+            let has_tried = has_tried.clone();
+            async move {
+                if has_tried.load(Ordering::Relaxed) {
+                    return Ok(());
+                }
+                let result = core.deregister().await;
+                has_tried.store(true, Ordering::Relaxed);
+                result
+            }
+        });
     }
 }
 
@@ -513,7 +537,11 @@ impl RegistrationCore {
             reason,
             ..Default::default()
         };
-        self.client.change(request).await.map(drop)
+
+        let sent = BootTime::now();
+        self.client.change(request).await?;
+        self.last_heartbeat.send_replace(sent);
+        Ok(())
     }
 
     /// Sends one heartbeat, and registers again if the registration was removed. Returns false if
@@ -618,6 +646,22 @@ impl RegistrationCore {
         let request =
             v1::ServiceDeregisterRequest { service, instance, token, ..Default::default() };
         self.client.change(request).await.map(drop)
+    }
+}
+
+impl Renewable for RegistrationCore {
+    fn client(&self) -> &Client {
+        &self.client
+    }
+
+    fn last_renewal(&self) -> Option<(BootTime, Duration)> {
+        Some((*self.last_heartbeat.borrow(), self.ttl?))
+    }
+
+    /// Only the registration's own task registers again, so a refusal does not end the renewals.
+    fn renew(&self) -> BoxFuture<'_, bool> {
+        let (health, reason) = self.health.borrow().clone();
+        self.heartbeat(health, reason).map(|_| true).boxed()
     }
 }
 

@@ -9,6 +9,8 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use tenure_wire::tenure::v1;
 use tenure_wire::tenure::v1::reserve_request::Wait;
 use tokio::time::{Instant, sleep};
@@ -24,6 +26,7 @@ use crate::transport::client::{Client, retry_until_response};
 use crate::transport::clock::{BootTime, millis};
 use crate::transport::declare::{awaitable, setters};
 use crate::transport::error::{Code, Error, Problem};
+use crate::transport::renewal_thread::{Renewable, spawn_keep_alive};
 
 /// The longest wait that the service accepts.
 const WAIT_MAX: Duration = Duration::from_secs(86_400);
@@ -258,8 +261,8 @@ impl<'a> Reserve<'a> {
         });
 
         // A grant that is already confirmed does not expire, so it needs no further care.
-        let renewals = (renew && !resolved)
-            .then(|| AbortOnDropHandle::new(tokio::spawn(keep_alive(hold.clone()))));
+        let renewals =
+            (renew && !resolved).then(|| spawn_keep_alive(&hold, keep_alive(hold.clone())));
         let open_in_scope = Scope::of_call().filter(|_| !resolved).map(|scope| scope.track_hold());
         let reservation =
             Reservation { hold, key, resolved, is_confirmed: resolved, renewals, open_in_scope };
@@ -364,6 +367,25 @@ impl Hold {
         let mut state = self.state();
         state.deadline = state.deadline.max(sent.plus(hold));
         Ok(())
+    }
+}
+
+impl Renewable for Hold {
+    fn client(&self) -> &Client {
+        &self.client
+    }
+
+    fn last_renewal(&self) -> Option<(BootTime, Duration)> {
+        let length = Duration::from_millis(self.grant.hold_ms);
+        let renewed_at = self.state().deadline.minus(length);
+        (!self.abandonment.is_due()).then_some((renewed_at, length))
+    }
+
+    fn renew(&self) -> BoxFuture<'_, bool> {
+        let is_held = |result: Result<(), Error>| {
+            !result.is_err_and(|error| matches!(error.code(), Some(Code::Fenced | Code::NotFound)))
+        };
+        self.extend(Duration::from_millis(self.grant.hold_ms)).map(is_held).boxed()
     }
 }
 

@@ -11,11 +11,12 @@
 //! A call usually ends at the client's timeout. Inside begun work (`scope.rs`), each failed try
 //! moves that deadline, so that the call outlasts an outage.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::future::Future;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -28,6 +29,7 @@ use tenure_wire::{Method, Plain, ReplyMessage as _};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::time::{Instant, sleep, timeout_at};
+use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 use crate::transport::clock::BootTime;
@@ -42,6 +44,7 @@ use crate::transport::pipeline::{
     Call, CallResponse, InProcess, Pipeline, SendError, wrong_cluster,
 };
 use crate::transport::remote::{Remote, TlsOptions};
+use crate::transport::renewal_thread;
 use crate::transport::requests::{OPEN_MAX, RequestId, RequestIds, WAITS_SPAN, jitter};
 
 /// The longest time for which a request id is used.
@@ -80,6 +83,9 @@ pub struct ClientOptions {
     on_outage: Option<fn(Option<&str>)>,
     login: LoginOptions,
     in_process: Option<InProcess>,
+    uses_renewal_thread: bool,
+    /// In a test, a leader's stuck work cancels this token instead of ending the process.
+    pub(crate) stuck_work_in_test: Option<CancellationToken>,
 }
 
 impl Default for ClientOptions {
@@ -95,6 +101,8 @@ impl Default for ClientOptions {
             on_outage: None,
             login: LoginOptions::default(),
             in_process: None,
+            uses_renewal_thread: true,
+            stuck_work_in_test: None,
         }
     }
 }
@@ -166,6 +174,13 @@ impl ClientOptions {
     ) -> Self {
         Self { in_process: Some(InProcess(Arc::new(member))), ..self }
     }
+
+    /// Lets the client stop with its runtime, so that one thread can play a frozen or dead process.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_renewal_thread(self) -> Self {
+        Self { uses_renewal_thread: false, ..self }
+    }
 }
 
 /// A connection to a Tenure service. Clones share it, and it combines the calls of all tasks.
@@ -203,6 +218,10 @@ struct ClientInner {
     returning: watch::Sender<()>,
     /// The runtime on which the connections run.
     runtime: Handle,
+    /// The client for calls on the renewal thread, and the login that it was created with.
+    for_renewal_thread: Mutex<Option<(Option<String>, Client)>>,
+    /// Whether a release has got no response while the runtime was shutting down.
+    has_failed_at_shutdown: AtomicBool,
 }
 
 impl fmt::Debug for Client {
@@ -260,7 +279,11 @@ impl Client {
         for host_name in remotes.iter().filter_map(Remote::host_name) {
             host_name.refresh();
         }
+        Self::start(remotes, options)
+    }
 
+    /// Starts the tasks of a client on the current runtime.
+    fn start(remotes: Vec<Remote>, options: ClientOptions) -> Result<Self, Error> {
         let members: Vec<_> =
             remotes.iter().map(|remote| (remote.clone(), remote.connect_lazy())).collect();
         let credentials = Credentials::new(&options.login, members.clone())?;
@@ -282,8 +305,59 @@ impl Client {
             credentials,
             returning: watch::Sender::new(()),
             runtime: Handle::current(),
+            for_renewal_thread: Mutex::new(None),
+            has_failed_at_shutdown: AtomicBool::new(false),
         };
         Ok(Self { inner: Arc::new(inner) })
+    }
+
+    /// The client whose connections serve the caller. On the renewal thread, that is a second one,
+    /// because this client's runtime may be blocked or gone.
+    pub(crate) fn for_this_thread(&self) -> Cow<'_, Self> {
+        if !renewal_thread::is_current() {
+            return Cow::Borrowed(self);
+        }
+
+        let token = self.inner.credentials.token();
+        let second = self.inner.for_renewal_thread.lock();
+        let mut second = second.unwrap_or_else(PoisonError::into_inner);
+        second.take_if(|(known_token, _)| *known_token != token);
+
+        let (_, client) = second.get_or_insert_with(|| (token.clone(), self.second_client(token)));
+        Cow::Owned(client.clone())
+    }
+
+    /// A client of the same cluster and user on the current runtime. It calls no listener.
+    fn second_client(&self, token: Option<String>) -> Self {
+        let options = &self.inner.options;
+        let options = ClientOptions {
+            login: LoginOptions { token, ..options.login.clone() },
+            fail_fast: true,
+            on_response: None,
+            on_outage: None,
+            ..options.clone()
+        };
+        let remotes = self.inner.members.iter().map(|(remote, _)| remote.clone()).collect();
+
+        let second = Self::start(remotes, options).expect("the token is already in use");
+        second.inner.pipeline.require_cluster(self.inner.pipeline.cluster());
+        second
+    }
+
+    pub(crate) fn uses_renewal_thread(&self) -> bool {
+        self.inner.options.uses_renewal_thread
+    }
+
+    pub(crate) fn has_failed_at_shutdown(&self) -> bool {
+        self.inner.has_failed_at_shutdown.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn record_failure_at_shutdown(&self) {
+        self.inner.has_failed_at_shutdown.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn stuck_work_in_test(&self) -> Option<&CancellationToken> {
+        self.inner.options.stuck_work_in_test.as_ref()
     }
 
     /// Waits until all reservations and attempts that never reached their callers have been undone.
@@ -419,21 +493,22 @@ impl Client {
 
     /// Closes the shared pipeline connection, unless it has received something since `sent`.
     pub(crate) fn suspect(&self, sent: Instant) {
-        self.inner.pipeline.suspect(sent);
+        self.for_this_thread().inner.pipeline.suspect(sent);
     }
 
     /// Sends a request over the pipeline once, for callers that do their own retries.
     pub(crate) async fn send_once<Q: Method>(&self, request: Q) -> Result<Q::Reply, Error> {
-        self.inner.credentials.ensure_login().await?;
+        let client = self.for_this_thread();
+        client.inner.credentials.ensure_login().await?;
         let body = self.with_namespace(request).to_bytes().into();
         let CallResponse { result, link } =
-            self.send(Call { path: Q::PATH, body, waits: false }).await?;
+            client.send(Call { path: Q::PATH, body, waits: false }).await?;
         match result {
             Ok(message) => Ok(Q::Reply::from_bytes(message)?),
             Err(error) => {
                 let problem = Problem::from(error);
                 if problem.code == Code::NoQuorum {
-                    self.inner.pipeline.disconnect(link);
+                    client.inner.pipeline.disconnect(link);
                 }
                 Err(Error::Refused(Box::new(problem)))
             }
@@ -804,8 +879,9 @@ impl Client {
     }
 
     async fn by_path<Q: Method>(&self, plan: CallPlan, body: Vec<u8>) -> Result<Q::Reply, Error> {
-        let response = Q::Reply::from_bytes(self.call(plan, Q::PATH, body.into()).await?)?;
-        self.report_response(&response);
+        let client = self.for_this_thread();
+        let response = Q::Reply::from_bytes(client.call(plan, Q::PATH, body.into()).await?)?;
+        client.report_response(&response);
         Ok(response)
     }
 
@@ -859,6 +935,17 @@ impl Client {
         request: Q,
         wait: Duration,
     ) -> Result<Q::Reply, Error> {
+        let response = self.read_quietly(request, wait).await?;
+        self.report_response(&response);
+        Ok(response)
+    }
+
+    /// Like `long_poll`, but not for [`ClientOptions::on_response`].
+    pub(crate) async fn read_quietly<Q: Method>(
+        &self,
+        request: Q,
+        wait: Duration,
+    ) -> Result<Q::Reply, Error> {
         let request = Bytes::from(self.with_namespace(request).to_bytes());
         let attempt = |channel| {
             let request = request.clone();
@@ -871,9 +958,7 @@ impl Client {
                 }
             }
         };
-        let response = self.first_response(wait, attempt).await?;
-        self.report_response(&response);
-        Ok(response)
+        self.first_response(wait, attempt).await
     }
 
     /// Makes a call by the path of its method, such as `/tenure.v1.Queues/Nack`, with encoded

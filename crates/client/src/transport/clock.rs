@@ -37,6 +37,10 @@ impl BootTime {
         Self(self.0.saturating_add(by))
     }
 
+    pub(crate) fn minus(self, by: Duration) -> Self {
+        Self(self.0.saturating_sub(by))
+    }
+
     /// This moment in milliseconds since 1970, converted with the current wall clock. For display,
     /// and for other processes on this machine.
     #[must_use]

@@ -128,6 +128,12 @@ impl Credentials {
         self.0.state.borrow().login.clone()
     }
 
+    /// The token of the current login, as [`LoginOptions`] takes it.
+    pub(crate) fn token(&self) -> Option<String> {
+        let header = self.current().auth_token?;
+        header.to_str().ok()?.strip_prefix("Bearer ").map(str::to_owned)
+    }
+
     /// The current login. Logs in first if necessary.
     pub(crate) async fn ensure_login(&self) -> Result<Login, Error> {
         let (login, is_ready, is_due) = {

@@ -17,6 +17,7 @@ pub(crate) mod outage;
 pub(crate) mod pipeline;
 pub(crate) mod record;
 pub(crate) mod remote;
+pub(crate) mod renewal_thread;
 pub(crate) mod requests;
 pub(crate) mod stream;
 pub(crate) mod trace;

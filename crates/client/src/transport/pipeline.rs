@@ -183,6 +183,11 @@ impl Pipeline {
         self.info.cluster.load(Ordering::Relaxed)
     }
 
+    /// Accepts only members of this cluster, unless it is 0.
+    pub(crate) fn require_cluster(&self, cluster: u64) {
+        self.info.cluster.store(cluster, Ordering::Relaxed);
+    }
+
     /// The current connection epoch, to pass to [`Self::was_disconnected_since`] later.
     pub(crate) fn epoch(&self) -> u64 {
         self.info.epoch.load(Ordering::SeqCst)
