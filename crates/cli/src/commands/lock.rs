@@ -18,7 +18,7 @@ use std::time::Duration;
 use clap::builder::TypedValueParser;
 use clap::{Args, Subcommand};
 use rustix::process::Signal;
-use tenure_client::{Acquire, Client, Code, Error, LockGuard, Session};
+use tenure_client::{Acquire, Client, Code, Error, LockGuard, Session, retry_until_response};
 use tenure_wire::tenure::v1;
 use tokio::time::timeout;
 
@@ -71,12 +71,12 @@ pub(crate) struct LockArgs {
     /// Name of the lock
     #[arg(required = true, add = ZeroIsAValue)]
     name: Option<String>,
-    /// Wait at most this long for the lock
+    /// Wait at most this long for the lock, or `forever`, which also outlasts any outage
     #[arg(long, short = 'w', visible_alias = "timeout", conflicts_with = "nonblock")]
     #[arg(
         default_value = "30s",
         value_name = "DURATION",
-        value_parser = duration,
+        value_parser = wait_limit,
         add = ZeroIsAValue
     )]
     wait: Duration,
@@ -260,7 +260,7 @@ pub(crate) async fn run(common: &CommonArgs, mut args: LockArgs) -> CommandResul
     let locked = LockedCommand {
         name: args.name(),
         hold: &args.hold,
-        wait: Some(args.wait),
+        wait: Some(args.wait).filter(|wait| *wait != Duration::MAX),
         leftovers: if args.close { Leftovers::Leave } else { Leftovers::Await },
         yields: false,
         command: &args.command,
@@ -284,8 +284,8 @@ An election is a lock with a value: `tenure elect list` lists both, and writes a
 `--`.
 
 Exit code: the command's own, or 128 + the signal that ended it; 1 (-E) there is another leader, \
-and the wait is over; 76 (--lost-code) the lock was lost while the command ran; 69 no server; 64 \
-invalid arguments; 126, 127 the command cannot be started.
+and the wait is over; 76 (--lost-code) the lock was lost while the command ran; 69 no server, \
+with --wait or -n; 64 invalid arguments; 126, 127 the command cannot be started.
 
 The command gets the variables TENURE_LOCK, TENURE_TOKEN, TENURE_ISSUER, TENURE_SESSION, \
 TENURE_DEADLINE_MS and TENURE_ENDPOINTS.
@@ -462,18 +462,14 @@ impl LockedCommand<'_> {
         let mut signals = Signals::catch()?;
 
         let client = common.client()?;
-        let session = client
-            .session()
-            .ttl(self.hold.ttl)
-            .name(format!("tenure lock {}", self.name))
-            .metadata("command", redacted_command(self.command))
-            .metadata("host", hostname())
-            .metadata("pid", std::process::id().to_string())
-            .metadata("user", login_name())
-            .await?;
+        let mut session = if self.has_no_limit() {
+            signals.or_terminate(self.await_session(&client)).await??
+        } else {
+            self.create_session(&client).await?
+        };
 
         let work = async {
-            let guard = signals.or_terminate(self.take(acquire(&session), &session)).await??;
+            let guard = signals.or_terminate(self.take(&mut session, acquire)).await??;
             self.run_under(common, guard, &mut signals).await
         };
         let result = work.await;
@@ -483,8 +479,72 @@ impl LockedCommand<'_> {
         result
     }
 
-    /// Acquires the lock, waiting as long as the flags allow, and shows what it waits for.
-    async fn take(&self, acquire: Acquire<'_>, session: &Session) -> Result<LockGuard, Failure> {
+    fn has_no_limit(&self) -> bool {
+        self.wait.is_none() && !self.hold.nonblock
+    }
+
+    async fn create_session(&self, client: &Client) -> Result<Session, Error> {
+        client
+            .session()
+            .ttl(self.hold.ttl)
+            .name(format!("tenure lock {}", self.name))
+            .metadata("command", redacted_command(self.command))
+            .metadata("host", hostname())
+            .metadata("pid", std::process::id().to_string())
+            .metadata("user", login_name())
+            .await
+    }
+
+    /// Acquires the lock, waiting as long as the flags allow. A wait without a limit outlasts any
+    /// outage, and replaces `session` whenever that is lost.
+    async fn take(
+        &self,
+        session: &mut Session,
+        acquire: impl for<'s> Fn(&'s Session) -> Acquire<'s>,
+    ) -> Result<LockGuard, Failure> {
+        let client = session.client().clone();
+
+        let error = loop {
+            match self.wait_for_lock(acquire(session), session).await {
+                Ok(guard) => return Ok(guard),
+                Err(error) if self.has_no_limit() && is_session_lost(&error) => {
+                    err!("warning: the wait for lock `{}` begins again: {error}", self.name);
+                    *session = self.await_session(&client).await?;
+                }
+                Err(error) => break error,
+            }
+        };
+
+        if matches!(error.code(), Some(Code::Held | Code::TimeoutWaiting)) {
+            return Err(self.held_failure(&client, &error).await);
+        }
+
+        // If the refusal says that the lock is a semaphore, suggest the matching flags.
+        let of = error
+            .problem()
+            .and_then(|problem| problem.number("permits"))
+            .filter(|permits| *permits > 0);
+        let hint = of.map(|of| format!("--permits 1 --of {of} takes one of its permits"));
+        Err(Failure::from(error).hint_if(hint))
+    }
+
+    /// Creates a session as soon as a server responds.
+    async fn await_session(&self, client: &Client) -> Result<Session, Error> {
+        loop {
+            match retry_until_response(|| self.create_session(client)).await {
+                // The outage has used up the new session's TTL.
+                Err(error) if is_session_lost(&error) => {}
+                created => return created,
+            }
+        }
+    }
+
+    /// Makes one request for the lock, and shows what it waits for.
+    async fn wait_for_lock(
+        &self,
+        acquire: Acquire<'_>,
+        session: &Session,
+    ) -> Result<LockGuard, Error> {
         let acquire = match self.wait {
             // Send the request without a wait time: the server then responds immediately, so the
             // client can quickly fail over to another member.
@@ -494,24 +554,9 @@ impl LockedCommand<'_> {
             None => acquire.wait_for_ever(),
         };
 
-        let client = session.client();
         let label = format!("lock `{}`", self.name);
-        let status = || wait_status(client, self.name, session.id());
-        match with_wait_status(&label, async { acquire.await }, status).await {
-            Ok(guard) => Ok(guard),
-            Err(error) if matches!(error.code(), Some(Code::Held | Code::TimeoutWaiting)) => {
-                Err(self.held_failure(client, &error).await)
-            }
-            Err(error) => {
-                // If the refusal says that the lock is a semaphore, suggest the matching flags.
-                let of = error
-                    .problem()
-                    .and_then(|problem| problem.number("permits"))
-                    .filter(|permits| *permits > 0);
-                let hint = of.map(|of| format!("--permits 1 --of {of} takes one of its permits"));
-                Err(Failure::from(error).hint_if(hint))
-            }
-        }
+        let status = || wait_status(session.client(), self.name, session.id());
+        with_wait_status(&label, async { acquire.await }, status).await
     }
 
     async fn held_failure(&self, client: &Client, error: &Error) -> Failure {
@@ -586,6 +631,15 @@ impl LockedCommand<'_> {
             Arc::into_inner(guard).expect("the supervisor of the command has ended with it");
         release_after_command(common, guard, self.hold.lost_code, ended).await
     }
+}
+
+/// Parses a duration, or `forever` as [`Duration::MAX`].
+fn wait_limit(text: &str) -> Result<Duration, tenure_client::units::ParseError> {
+    if text == "forever" { Ok(Duration::MAX) } else { duration(text) }
+}
+
+fn is_session_lost(error: &Error) -> bool {
+    matches!(error, Error::Lost(_)) || error.code() == Some(Code::SessionExpired)
 }
 
 /// The holder of a lock, and the position of this session in its queue.

@@ -41,6 +41,26 @@ fn a_command_runs_while_elected() {
 }
 
 #[test]
+fn a_waiting_candidate_outlasts_an_outage_that_ends_the_leader() {
+    let mut server = Server::start(&[]);
+    let mut first = elect(&server, &["e", "--value", "one", "--ttl", "5s", "--", "sleep", "600"]);
+    wait_for("the first to lead", || value(&server) == "one");
+    let second = elect(&server, &["e", "--value", "two", "--ttl", "5s", "--", "sleep", "600"]);
+    wait_for("a waiter", || json(&server.address, &["elect", "e"])["lock"]["waiter_count"] == "1");
+
+    server.kill();
+    assert_ne!(first.wait(), Some(0));
+    second.await_stderr("the wait for lock `e` begins again");
+    let locking = ["lock", "other", "--wait", "forever", "--", "true"];
+    let mut late = Process::start(tenure_at(&server.address).args(locking));
+    wait_for("a report of the outage", || !late.stderr().is_empty());
+    server.start_again(&[]);
+
+    wait_for("the second to lead", || value(&server) == "two");
+    assert_eq!(late.wait(), Some(0));
+}
+
+#[test]
 fn a_leader_that_should_yield_is_asked_to_stop() {
     let server = Server::start(&[]);
     // The leader learns of the waiter with its next renewal, after a third of the TTL.

@@ -48,7 +48,7 @@ fn a_missing_server_is_reported_at_once() {
         &["kv", "list"],
         &["lock", "l", "true"],
         &["lock", "list"],
-        &["elect", "e", "true"],
+        &["elect", "e", "--wait", "1h", "true"],
         &["queue", "put", "q", "x"],
         &["call", "queues:receive", r#"{"queues":["q"]}"#],
         &["counter", "add", "c"],
