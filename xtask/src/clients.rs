@@ -66,6 +66,16 @@ pub(crate) const HANDLERS: Suite = suite(
 pub(crate) const HANDLERS_PROOF: Suite =
     HANDLERS.named("handlers").with_args("-seeds 20 -parallel 3");
 
+pub(crate) const REPLICAS: Suite =
+    suite("own-clients/replicas", &[GO, PYTHON, NODE], "", |t, args| {
+        conformance(t, &[&["-replicas"], args].concat())
+    });
+
+pub(crate) const REPLICAS_PROOF: Suite = REPLICAS
+    .named("replicas")
+    .with_args("-rounds 5")
+    .with_environment(&[("TENURE_TIME_LIMITS", "1")]);
+
 pub(crate) const PYTHON_CLIENT: Suite =
     suite("own-clients/python", &[PYTHON, POSTGRESQL, CURL], "", |t, args| {
         let path = format!("{}/bin:{}", tools::own_python(t)?, search_path());
@@ -125,6 +135,7 @@ pub(crate) const OWN: &[Suite] = &[
     GO_CLIENT,
     CONFORMANCE,
     HANDLERS,
+    REPLICAS,
     MISHAPS,
     DEPLOY,
     BILLING,

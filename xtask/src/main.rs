@@ -98,6 +98,7 @@ Proofs:
   rejoin            damages every kind of file of a real member, and times the rejoin of a wiped one with 100 MiB
   backup            what a continuous backup costs, and how much is lost with all members
   handlers          2,000 generated handlers in each client, under deployments, outages and crashes: `-seed 20 -seeds 20`
+  replicas          three leaders in each client, under kills, freezes, deployments and outages, with the time until one leads
   payments          payments with default settings, under faults and a restore, with none charged twice or lost: `-seed 17`
   payments-long     the same for half an hour, with optimised builds
   dbos              the same checkout on Tenure and on DBOS: CPU time, latency, recovery and double charges
@@ -168,7 +169,13 @@ fn proofs() -> Vec<Suite> {
     let of_protocols = [etcd::PROOFS, zookeeper::PROOFS, consul::PROOFS].concat();
     [
         rust::PROOFS,
-        &[clients::PAGE_PROOF, clients::HANDLERS_PROOF, fuzz::PROOF, frozen::PROOF],
+        &[
+            clients::PAGE_PROOF,
+            clients::HANDLERS_PROOF,
+            clients::REPLICAS_PROOF,
+            fuzz::PROOF,
+            frozen::PROOF,
+        ],
         &latency,
         bench::PROOFS,
         dist::PROOFS,

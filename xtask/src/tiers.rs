@@ -39,9 +39,10 @@ const SLOW_RUST_TESTS: &[&str] = &[
     "unread::",
     "a_watcher_that_does_not_read_costs_little",
     "no_request_grows_a_full_state",
-    // These wait for a minute or more.
+    // These wait for half a minute or more.
     "divergence::",
     "the_key_outlives_its_response",
+    "rust_leases::stuck_work",
     // This tries many time zones.
     "clocks_change_as_for_cronie",
     // These restore a backup hundreds of times.
@@ -123,6 +124,7 @@ impl Tier {
             &[
                 clients::PYTHON_FRAMEWORKS,
                 clients::HANDLERS.with_args("-seed 2 -seeds 2 -parallel 2"),
+                clients::REPLICAS,
                 clients::CONFORMANCE
                     .with_args("-tier second -selfcheck -table ../docs/reference/conformance.md"),
             ],
