@@ -175,6 +175,20 @@ describe("the guides to locks and reservations", () => {
     assert.equal((await client.get("report"))?.value, "fresh");
   });
 
+  const lead = example("docs/guides/clients/locks.md", "client.runAsLeader");
+  test("the leader writes again in its next term", async (t) => {
+    const { names, server } = await setUp(t);
+    const tokens: number[] = [];
+    const writePrices = async (token: number) => {
+      tokens.push(token);
+      if (tokens.length === 1) await server.revokeLock("pricing");
+      else if (token !== tokens[0]) throw new Error("the second term has begun");
+    };
+    const sleep = () => new Promise((resolve) => setTimeout(resolve, 20));
+
+    await assert.rejects(run(lead, { ...names, writePrices, sleep }), /the second term has begun/);
+  });
+
   const reserve = example("docs/guides/clients/reservations.md", "client.reserve");
   test("a seat stays taken after a timeout, and the repeated order pays with the same effect key", async (t) => {
     const { names, client } = await setUp(t);
