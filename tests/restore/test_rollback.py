@@ -239,9 +239,12 @@ def test_after_a_rollback_no_hint_chooses_a_drill_that_has_run_beside_production
 
     backup.follow(lone)
     alarm = lone.await_alarm("ROLLED_BACK", f"--chain {production.split('/')[0]} ")
+    backup.await_stored(lone, other_than=[production, of_drill])
     lone.cluster.lose_all_machines()
 
-    assert of_drill in refusal(*hinted(alarm, "restore", DIR=lone.data, NAME=lone.name))
+    choices = refusal(*hinted(alarm, "restore", DIR=lone.data, NAME=lone.name))
+    assert find(r"--chain (\S+)  \(until [^;)]*\)", choices) == production
+    assert find(r"--chain (\S+)  .*may have been a drill", choices) == of_drill
     assert "has kept running beside this one" in refusal(*lone.restore_command("--chain", of_drill))
 
 

@@ -452,6 +452,16 @@ pub fn choose<'a>(chains: &'a [Chain], prefix: &str, until: Until) -> Result<&'a
     Ok(furthest)
 }
 
+/// The chains from before the restore `restored_at` that have kept running beside it, as production
+/// does beside a drill. `chains` are those of one cluster, oldest first.
+pub fn older_rivals(chains: &[Chain], restored_at: u64) -> Vec<&Chain> {
+    let clocks = Clocks::with_log_at(chains.last().map_or(0, |newest| newest.last_time_ms));
+    let restored = || chains.iter().filter(|chain| chain.restored_at() == Some(restored_at));
+
+    let older = chains.iter().filter(|chain| chain.restored_at() < Some(restored_at));
+    older.filter(|chain| restored().any(|later| chain.is_rival_of(later, clocks))).collect()
+}
+
 /// If two of these chains, oldest first, ran side by side: the names from which to choose.
 fn rival_histories<'a>(chains: &[&'a Chain], clocks: Clocks) -> Option<Vec<&'a str>> {
     let mut pairs = chains.iter().flat_map(|a| chains.iter().map(move |b| (*a, *b)));

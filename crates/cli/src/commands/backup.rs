@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use jiff::Timestamp;
 use serde_json::json;
 use tenure_backup::Error;
-use tenure_backup::chain::{Chain, Until, choose};
+use tenure_backup::chain::{Chain, Until, choose, older_rivals};
 use tenure_backup::forks::{Lineage, heads};
 use tenure_backup::object_storage::{Key, Store};
 use tenure_backup::replay::{Event, LaterWork, Replayed, Replayer};
@@ -621,19 +621,34 @@ async fn check_one_history(
     }
 
     let lineages = Lineage::read_all(store, &candidates).await?;
-    let heads = heads(&lineages);
-    if heads.len() < 2 {
+    let newest_restore = lineages.iter().map(|it| it.restored_at).max().unwrap_or(0);
+    let mut choices = heads(&lineages);
+
+    // If the newest restore may be a drill, the histories from before it are choices too.
+    let mut older = lineages.clone();
+    older.retain(|lineage| lineage.restored_at < newest_restore);
+    let has_drill = !older_rivals(&candidates, newest_restore).is_empty();
+    if has_drill {
+        choices.splice(0..0, heads(&older));
+    }
+    if choices.len() < 2 {
         return Ok(());
     }
 
     let choice = |chain: &&Chain| {
-        let is_held = lineages.iter().any(|it| it.chain == *chain && it.is_rolled_back);
-        let remark = if is_held { "; it lacks writes of another" } else { "" };
+        let lineage = lineages.iter().find(|it| it.chain == *chain).expect("each head has one");
+        let remark = if lineage.is_rolled_back {
+            "; it lacks writes of another"
+        } else if has_drill && lineage.restored_at == newest_restore {
+            "; it began with a restore, which may have been a drill"
+        } else {
+            ""
+        };
         format!("\n  --chain {}  (until {}{remark})", chain.name, exact_time(chain.last_time_ms))
     };
-    let choices: String = heads.iter().map(choice).collect();
-    let reason =
-        "the backup has different histories, because members have started from old or copied disks";
+    let choices: String = choices.iter().map(choice).collect();
+    let reason = "the backup has different histories, because members have started from old or \
+        copied data";
     Err(Failure::usage(reason).hint(format!(
         "choose one, usually the one that ends when production lost its disks:{choices}"
     )))
@@ -710,20 +725,12 @@ async fn check_forgotten_writes(
 
     // Indexes skip ahead at a restore, so only the times show that the cluster from before it has
     // kept running. The chosen chain may then be a drill's.
-    if let Some(own) = lineage {
-        let of_same_restore = lineages.iter().filter(|it| it.restored_at == own.restored_at);
-        let first_bases = of_same_restore.filter_map(|it| it.chain.bases.first());
-        let restored_ms = first_bases.map(|base| base.time_ms).min().unwrap_or(u64::MAX);
-
-        let older = lineages.iter().filter(|other| other.restored_at < own.restored_at);
-        for other in older.filter(|other| other.chain.last_time_ms > restored_ms) {
-            losses.push(format!(
-                "chain {} has kept running beside this one until {}, and this restore forgets its \
-                 writes",
-                other.chain.name,
-                exact_time(other.chain.last_time_ms)
-            ));
-        }
+    for other in lineage.map_or(Vec::new(), |own| older_rivals(related, own.restored_at)) {
+        losses.push(format!(
+            "chain {} has kept running beside this one until {}, and this restore forgets its writes",
+            other.name,
+            exact_time(other.last_time_ms)
+        ));
     }
 
     // The other chains lose their writes after the point that is restored.
