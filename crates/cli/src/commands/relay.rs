@@ -168,7 +168,12 @@ impl UrlRules {
             return Err(failure.hint("write it as %23"));
         }
 
-        let query = url.split_once('?').map_or("", |(_, query)| query);
+        let (address, query) = url.split_once('?').unwrap_or((url, ""));
+        let database = address.rsplit_once('@').map_or(address, |(_login, rest)| rest);
+        if database.contains('=') {
+            let failure = Failure::usage("--database has a parameter before the first `?`");
+            return Err(failure.hint("write HOST/NAME?FIRST=VALUE&SECOND=VALUE"));
+        }
         if query.contains('?') {
             let failure = Failure::usage("--database has a second `?`, which starts no parameter");
             return Err(failure.hint("join parameters with `&`, or write it as %3F"));

@@ -38,6 +38,15 @@ fn a_parameter_that_the_driver_would_ignore_is_refused() {
 }
 
 #[test]
+fn a_parameter_without_its_question_mark_is_refused() {
+    let url = "postgres://shop:c2VjcmV0==@127.0.0.1:1/shop&sslmode=require";
+
+    let refusal = tenure("127.0.0.1:1", &["relay", "--database", url]);
+
+    assert!(refusal.code == 64 && refusal.err.contains("before the first `?`"), "{refusal:?}");
+}
+
+#[test]
 fn a_variable_that_the_driver_would_ignore_is_refused() {
     let variables = [
         ("PGSSLMODE", "required"),
