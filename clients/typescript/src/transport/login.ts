@@ -15,7 +15,7 @@ export class Login {
   #header: string | undefined;
   readonly #read: () => string | undefined;
 
-  constructor({ user, password, token }: Credentials, env: NodeJS.ProcessEnv) {
+  constructor({ user, password, token }: Credentials, env: Record<string, string | undefined>) {
     const { TENURE_USER, TENURE_PASSWORD, TENURE_PASSWORD_FILE } = env;
     const credentials = { user: user ?? TENURE_USER, password: password ?? (TENURE_PASSWORD || undefined), token };
     this.#read = () => authorization(credentials, TENURE_PASSWORD_FILE);
