@@ -30,6 +30,14 @@ def answers(name: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[queue.Queue[
     answers.put([])
 
 
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+    """A member that responds to the host names which these tests make up."""
+    server = Server(tmp_path_factory.mktemp("named"), "--allowed-hosts", "*")
+    yield server
+    server.stop()
+
+
 @pytest.fixture
 def url(server: Server, name: str) -> str:
     return "http://" + server.address.replace("127.0.0.1", name)
