@@ -88,13 +88,8 @@ def test_the_alarm_of_a_running_production_offers_no_restore_of_its_clone(lone, 
     assert lone.has_paid("production")
 
 
-def test_a_restored_production_is_offered_no_restore_of_an_earlier_clone(lone, backup):
-    clone = clone_of(lone)
-    lone.pay("production")
-    file = lone.save()
-    production = backup.await_stored(lone)
-    lone.cluster.lose_all_machines()
-
+def run_as_staging(clone, production):
+    """Lets the clone store a chain that is longer than the chain `production`."""
     cloned_backup = boot(clone)
     clone.tenure(*hinted(clone.await_alarm("ROLLED_BACK"), "backup accept-loss"))
     for number in range(20):
@@ -102,9 +97,33 @@ def test_a_restored_production_is_offered_no_restore_of_an_earlier_clone(lone, b
     cloned_backup.await_stored(clone, other_than=[production])
     cloned_backup.kill()
 
-    lone.restore("--accept-loss", source=file)
+
+def test_a_restored_production_is_offered_no_restore_of_an_earlier_clone(lone, backup):
+    clone = clone_of(lone)
+    lone.pay("production")
+    production = backup.await_stored(lone)
+    backup.kill()
+    complete_file = lone.save()
+    lone.destroy()
+    run_as_staging(clone, production)
+
+    lone.restore("--accept-loss", source=complete_file)
     backup.follow(lone.start())
     assert "tenure restore" not in lone.await_alarm("BACKUP_FORKED")
+
+
+def test_a_production_that_is_restored_too_far_back_is_offered_its_own_chain_beside_a_clones(lone, backup):
+    clone = clone_of(lone)
+    lone.pay("saved")
+    old_file = lone.save()
+    lone.pay("lost")
+    production = backup.await_stored(lone)
+    lone.cluster.lose_all_machines()
+    run_as_staging(clone, production)
+
+    lone.restore("--accept-loss", source=old_file)
+    backup.follow(lone.start())
+    assert f"--chain {production} " in lone.await_alarm("BACKUP_FORKED", "tenure restore")
 
 
 def test_a_clone_that_has_started_first_is_named_in_the_hint(lone, backup):
