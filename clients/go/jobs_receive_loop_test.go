@@ -221,7 +221,7 @@ func TestACancelledJobDoesNotCostItsNeighboursTheirAcks(t *testing.T) {
 	t.Parallel()
 	c, direct, queue := connectWatched(t, nil), connect(t), unique()
 	ids := enqueueMany(t, queue, 4)
-	log := captureLog(c.Client)
+	log := recordLog(c.Client)
 
 	finishTogether(t, c, queue, ids, func(_ context.Context, job *Job) error {
 		if job.ID != ids[2] {
@@ -328,7 +328,7 @@ func TestAHandlerWaitsForTheRenewalOfAStaleLease(t *testing.T) {
 func TestAHandlerDoesNotStartIfItsLeaseIsRefused(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
-	log := captureLog(client)
+	log := recordLog(client)
 
 	hasRun, _ := startStale(t.Context(), t, client, func(job *Job) {
 		check(t, client.Change(t.Context(), "queues:release", job.receipt(), nil))

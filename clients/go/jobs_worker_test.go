@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
-	"log/slog"
 	"net"
 	"net/http"
 	"os"
@@ -242,36 +241,12 @@ func TestJobsOfAGroupKeepTheirOrder(t *testing.T) {
 	})
 }
 
-// logBuffer is the log of a client.
-type logBuffer struct {
-	mu   sync.Mutex
-	text strings.Builder
-}
-
-func captureLog(client *Client) *logBuffer {
-	log := new(logBuffer)
-	client.log = slog.New(slog.NewTextHandler(log, nil))
-	return log
-}
-
-func (l *logBuffer) Write(line []byte) (int, error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.text.Write(line)
-}
-
-func (l *logBuffer) count(part string) int {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return strings.Count(l.text.String(), part)
-}
-
 func addressOf(order map[string]*string) string { return *order["customer"] }
 
 func TestErrorsAndPanicsOfAHandlerAreLoggedAndReported(t *testing.T) {
 	t.Parallel()
 	client, noRoute := connect(t), errors.New("no route")
-	log, reports := captureLog(client), make(chan error, 10)
+	log, reports := recordLog(client), make(chan error, 10)
 	settings := Fields{"max_attempts": 1}
 	check(t, client.Change(t.Context(), "queues:configure", Fields{"queue": "bugs", "settings": settings}, nil))
 	startWorker(t, client.Worker("bugs", func(_ context.Context, job *Job) error {
@@ -320,7 +295,7 @@ func TestAWorkerLogsAnOutageOnceAndItsEnd(t *testing.T) {
 		}
 	}()
 	client := connect(t, listener.Addr().String())
-	log := captureLog(client)
+	log := recordLog(client)
 	startWorker(t, client.Worker("outage", func(context.Context, *Job) error { return nil }, Concurrency(concurrency)))
 	eventually(t, "it is back", func() bool { return log.count("can receive jobs again") > 0 })
 	if log.count("cannot receive jobs") != 1 || log.count(listener.Addr().String()) == 0 {
@@ -456,7 +431,7 @@ func TestAWorkerContinuesAfterARefusedAck(t *testing.T) {
 	check(t, err)
 	next, err := client.Enqueue(t.Context(), queue, []byte("b"))
 	check(t, err)
-	log := captureLog(client)
+	log := recordLog(client)
 	startWorker(t, client.Worker(queue, func(ctx context.Context, job *Job) error {
 		if job.ID != stale.ID {
 			return nil
@@ -521,7 +496,7 @@ func TestAnErrorAfterTheTimeoutIsATimeoutUnlessItIsADecision(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			client := connect(t)
-			queue, log, reported := withLongBackoff(t, client), captureLog(client), error(nil)
+			queue, log, reported := withLongBackoff(t, client), recordLog(client), error(nil)
 			worker := client.Worker(queue, func(ctx context.Context, job *Job) error {
 				<-ctx.Done()
 				if _, ok := ctx.Deadline(); !ok || !errors.Is(context.Cause(ctx), ErrJobTimeout) {
@@ -573,7 +548,7 @@ func TestAHandlerKeepsItsJobWhileItEndsAfterItsTimeout(t *testing.T) {
 func TestAHandlerThatIgnoresItsTimeoutIsAbandoned(t *testing.T) {
 	t.Parallel()
 	client, hanging, reports := connect(t), make(chan *Job, 1), make(chan error, 1)
-	queue, log := withLongBackoff(t, client), captureLog(client)
+	queue, log := withLongBackoff(t, client), recordLog(client)
 	worker := client.Worker(queue, func(_ context.Context, job *Job) error {
 		hanging <- job
 		<-t.Context().Done()

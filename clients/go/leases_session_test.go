@@ -4,9 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
-	"strings"
-	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -63,39 +60,6 @@ func TestAWaitFollowsTheRenewalsOfItsSessionAndKeepsItsPosition(t *testing.T) {
 	}
 }
 
-// logBook collects the messages of a client.
-type logBook struct {
-	mu   sync.Mutex
-	text strings.Builder
-}
-
-func recordLog(client *Client) *logBook {
-	book := new(logBook)
-	client.log = slog.New(slog.NewTextHandler(book, nil))
-	return book
-}
-
-func (b *logBook) Write(line []byte) (int, error) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.text.Write(line)
-}
-
-func (b *logBook) count(text string) int {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return strings.Count(b.text.String(), text)
-}
-
-func (b *logBook) wants(t *testing.T, text string, count int) {
-	t.Helper()
-	if b.count(text) != count {
-		b.mu.Lock()
-		defer b.mu.Unlock()
-		t.Fatalf("wanted %q %d times in:\n%s", text, count, &b.text)
-	}
-}
-
 // connectThroughOutage returns a client whose calls find no quorum while isDown is set.
 func connectThroughOutage(t *testing.T) (client *Client, isDown *atomic.Bool) {
 	isDown = new(atomic.Bool)
@@ -125,6 +89,15 @@ func sessionExists(t *testing.T, s *Session) bool {
 	return err == nil
 }
 
+// releaseAndKeepSession releases a lost lock whose session must outlive it.
+func releaseAndKeepSession(t *testing.T, lock *Lock) {
+	t.Helper()
+	wants(t, lock.Release(t.Context()), ErrLost)
+	if !sessionExists(t, lock.session) {
+		t.Fatal("the session has ended while the program still used it")
+	}
+}
+
 func TestALostSessionEndsWithTheReleaseOfItsLastLock(t *testing.T) {
 	t.Parallel()
 	ctx, client := t.Context(), connect(t)
@@ -137,10 +110,7 @@ func TestALostSessionEndsWithTheReleaseOfItsLastLock(t *testing.T) {
 	check(t, err)
 
 	loseByClock(session)
-	wants(t, first.Release(ctx), ErrLost)
-	if !sessionExists(t, session) {
-		t.Fatal("the session has ended while the program held a lock")
-	}
+	releaseAndKeepSession(t, first)
 	wants(t, last.Release(ctx), ErrLost)
 
 	if sessionExists(t, session) {
@@ -159,10 +129,7 @@ func TestTheLostSessionOfALockWaitsForOtherLocksUnderIt(t *testing.T) {
 	check(t, err)
 
 	loseByClock(outer.session)
-	wants(t, outer.Release(ctx), ErrLost)
-	if !sessionExists(t, outer.session) {
-		t.Fatal("the session has ended while the program held a lock")
-	}
+	releaseAndKeepSession(t, outer)
 	wants(t, inner.Release(ctx), ErrLost)
 
 	if sessionExists(t, outer.session) {
@@ -181,10 +148,7 @@ func TestALostSessionWithKeysEndsOnlyWithEnd(t *testing.T) {
 	check(t, err)
 
 	loseByClock(session)
-	wants(t, lock.Release(ctx), ErrLost)
-	if !sessionExists(t, session) {
-		t.Fatal("the session has ended while it had a key")
-	}
+	releaseAndKeepSession(t, lock)
 	wants(t, session.End(ctx), ErrLost)
 
 	if sessionExists(t, session) {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"net"
 	"net/http"
 	"net/http/httptest"
@@ -12,6 +13,7 @@ import (
 	"net/url"
 	"os"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -143,6 +145,39 @@ func eventually(t *testing.T, description string, happened func() bool) {
 		}
 	}
 	t.Fatalf("not in %v: %s", member.Timeout, description)
+}
+
+// logBook collects the messages of a client.
+type logBook struct {
+	mu   sync.Mutex
+	text strings.Builder
+}
+
+func recordLog(client *Client) *logBook {
+	book := new(logBook)
+	client.log = slog.New(slog.NewTextHandler(book, nil))
+	return book
+}
+
+func (b *logBook) Write(line []byte) (int, error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.text.Write(line)
+}
+
+func (b *logBook) count(text string) int {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return strings.Count(b.text.String(), text)
+}
+
+func (b *logBook) wants(t *testing.T, text string, count int) {
+	t.Helper()
+	if b.count(text) != count {
+		b.mu.Lock()
+		defer b.mu.Unlock()
+		t.Fatalf("wanted %q %d times in:\n%s", text, count, &b.text)
+	}
 }
 
 // proxy forwards connections to the server, and can lose responses.
