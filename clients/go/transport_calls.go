@@ -33,6 +33,8 @@ const (
 	chooseTime = time.Second
 	// How long a program that is shutting down waits for the server when it releases a resource.
 	releaseTimeout = 700 * time.Millisecond
+	// How long the server lets watch:poll wait if it has no wait_ms.
+	defaultPollTime = 20 * time.Second
 )
 
 // Fields is the JSON body of a call, as described in docs/guides/http.md.
@@ -40,16 +42,49 @@ type Fields map[string]any
 
 // Change makes any call of docs/guides/http.md that changes something, such as "locks:acquire-many". It
 // has a request id, and is retried like every other change. The response is decoded into reply,
-// unless that is nil.
+// unless that is nil. Like Read, it adds wait_ms to the client's Timeout.
 func (c *Client) Change(ctx context.Context, call string, body Fields, reply any) error {
-	id, done := c.changeIDs.begin()
-	defer done()
-	return c.do(ctx, request{call: call, body: withParentJob(ctx, call, body), id: &id}, reply)
+	r := request{call: call, body: withParentJob(ctx, call, body), pollTime: pollTimeOf(call, body)}
+	return c.change(ctx, r, reply)
 }
 
 // Read makes any call of docs/guides/http.md that changes nothing, such as "locks:get" or "queues".
+//
+// A long poll gets its time: wait_ms in the body is added to the client's Timeout. A deadline of ctx
+// still ends the call.
 func (c *Client) Read(ctx context.Context, call string, body Fields, reply any) error {
-	return c.do(ctx, request{call: call, body: body}, reply)
+	return c.do(ctx, request{call: call, body: body, pollTime: pollTimeOf(call, body)}, reply)
+}
+
+// change makes a call under a new request id.
+func (c *Client) change(ctx context.Context, r request, reply any) error {
+	ids := &c.changeIDs
+	if r.pollTime > 0 {
+		ids = &c.waitIDs
+	}
+	id, done := ids.begin()
+	defer done()
+
+	r.id = &id
+	return c.do(ctx, r, reply)
+}
+
+// pollTimeOf returns how long a call asks the server to hold back its response.
+func pollTimeOf(call string, body Fields) time.Duration {
+	if wait := body["wait_ms"]; wait != nil {
+		// It may be a string or any type of number. The server refuses everything else.
+		text, _ := json.Marshal(wait)
+		ms, _ := strconv.ParseInt(strings.Trim(string(text), `"`), 10, 64)
+		return millis(min(max(ms, 0), waitMax.Milliseconds()))
+	}
+
+	if call != "watch:poll" {
+		return 0
+	}
+	if resume := body["resume"]; resume != nil && resume != "" || body["revision"] != nil {
+		return defaultPollTime
+	}
+	return 0
 }
 
 // request is a call with all of its tries.
@@ -57,6 +92,8 @@ type request struct {
 	call string
 	body Fields
 	id   *requestID // set for a change; nil for a read
+	// For a long poll: the time added to the call's timeout, and to the limit of each try.
+	pollTime time.Duration
 	// For calls that wait in a queue: the time added to the call's timeout, and the timeout of one
 	// try.
 	maxWait, tryTime time.Duration
@@ -163,7 +200,7 @@ func (c *Client) send(ctx context.Context, r *retrier, text []byte, reply any) e
 
 func (c *Client) poolFor(r request) *http.Transport {
 	switch {
-	case r.waits():
+	case r.waits(), r.pollTime > 0:
 		return c.waits
 	case usesRecords(r.call):
 		return c.records

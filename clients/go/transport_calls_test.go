@@ -201,3 +201,40 @@ func TestTheDeadlineStartsWhenTheRenewalIsSent(t *testing.T) {
 	l.renewed(18*time.Second, 15*time.Second, 19*time.Second) // the response arrives after the deadline
 	wants(t, l.check(0), ErrLost)
 }
+
+func TestALongPollIsRecognisedByItsBody(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		call string
+		body Fields
+		want time.Duration
+	}{
+		{"services:get", nil, 0},
+		{"services:get", Fields{"wait_ms": 8000}, 8 * time.Second},
+		{"services:get", Fields{"wait_ms": "8000"}, 8 * time.Second},
+		{"services:get", Fields{"wait_ms": 8e6}, 8000 * time.Second},
+		{"services:get", Fields{"wait_ms": uint64(1 << 63)}, waitMax},
+		{"services:get", Fields{"wait_ms": -1}, 0},
+		{"services:get", Fields{"wait_ms": "soon"}, 0},
+		{"kv:get", Fields{"revision": 7}, 0},
+		{"watch:poll", Fields{"resume": ""}, 0},
+		{"watch:poll", Fields{"resume": "7"}, defaultPollTime},
+		{"watch:poll", Fields{"revision": 7}, defaultPollTime},
+		{"watch:poll", Fields{"revision": 7, "wait_ms": 0}, 0},
+	} {
+		if got := pollTimeOf(c.call, c.body); got != c.want {
+			t.Errorf("%s %v waits for %v, not %v", c.call, c.body, got, c.want)
+		}
+	}
+}
+
+func TestALongPollOutlastsTheClientsTimeout(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	var start pollReply
+	check(t, client.Read(t.Context(), "watch:poll", Fields{"key": unique()}, &start))
+	client.timeout = 5 * time.Second
+
+	body := Fields{"key": unique(), "resume": start.Resume, "wait_ms": 5500}
+	check(t, client.Read(t.Context(), "watch:poll", body, nil))
+}

@@ -42,11 +42,11 @@ type retrier struct {
 }
 
 func (c *Client) newRetrier(ctx context.Context, r request, work *begunWork, now time.Duration) retrier {
-	timeout := c.timeout
+	timeout := c.timeout + r.pollTime
 	if deadline, ok := ctx.Deadline(); ok && deadline != callContextOf(ctx).jobDeadline {
-		timeout = min(time.Until(deadline), retryMax)
+		timeout = min(time.Until(deadline), retryMax+r.pollTime)
 	}
-	shortTry := min(max(timeout/3, tryMin), tryMax)
+	shortTry := r.pollTime + min(max((timeout-r.pollTime)/3, tryMin), tryMax)
 
 	queuedTimeout := c.timeout + min(r.maxWait, 100*365*24*time.Hour)
 	if r.waits() {
@@ -85,7 +85,7 @@ func (r *retrier) beginTry(now time.Duration) time.Duration {
 	if r.mayBeQueued() {
 		limit = r.tryTime
 	} else if r.left(now) <= 0 {
-		limit = tryMax // a member may need this long to report that its store is silent
+		limit = r.pollTime + tryMax // a member may need this long to report that its store is silent
 	}
 	if !r.waitsOutOutage(now) {
 		return min(limit, r.left(now))

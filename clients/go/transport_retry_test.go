@@ -226,3 +226,21 @@ func TestAWorkerEndsOnlyIfItsLoginIsRefusedTwice(t *testing.T) {
 		t.Fatal("the worker did not try again")
 	}
 }
+
+func TestALongPollAddsItsTimeToTheTimeoutAndToEachTry(t *testing.T) {
+	t.Parallel()
+	client, poll := unreachableClient(t), request{pollTime: 20 * time.Second}
+	hurried, cancel := context.WithTimeout(t.Context(), time.Second)
+	defer cancel()
+
+	plain := client.newRetrier(t.Context(), request{}, nil, 0)
+	long := client.newRetrier(t.Context(), poll, nil, 0)
+	limited := client.newRetrier(hurried, poll, nil, 0)
+
+	if long.left(0) != plain.left(0)+poll.pollTime || long.beginTry(0) != plain.beginTry(0)+poll.pollTime {
+		t.Error("the call has", long.left(0), "and its try has", long.beginTry(0))
+	}
+	if limit := limited.beginTry(0); limit > time.Second {
+		t.Error("a try outlasts the caller's deadline:", limit)
+	}
+}
