@@ -220,6 +220,26 @@ test("a response that is not from a member does not count", async () => {
   proxy.close();
 });
 
+test("a long poll outlasts the client's timeout, and the server is not asked to cut it short", async (t) => {
+  const polls: http.ServerResponse[] = [];
+  const server = http.createServer(({ url }, response) => url !== "/v1/kv:get" && polls.push(response));
+  await new Promise<void>((ready) => server.listen(0, "127.0.0.1", ready));
+  const hasty = new Client({ endpoints: `127.0.0.1:${(server.address() as AddressInfo).port}`, timeout: "500ms" });
+  t.after(() => [hasty.close(), server.close()]);
+
+  const polling = Promise.all([
+    hasty.read("services:get", { service: "a", after: 1, wait_ms: "20000" }),
+    hasty.read("watch:poll", { key: "a", resume: "1" }),
+  ]);
+  await until("both polls", () => polls.length === 2);
+  await assert.rejects(hasty.get("a"), UnavailableError);
+  for (const response of polls) response.end('{"header": {}}');
+
+  await polling;
+  const limits = polls.map(({ req }) => req.headers["grpc-timeout"]);
+  assert.deepEqual(limits, [undefined, undefined]);
+});
+
 test("a process that was busy while it connected keeps the connection", async () => {
   const proxy = await TestProxy.to(address);
   const reading = new Client({ endpoints: proxy.address }).read("status", {});

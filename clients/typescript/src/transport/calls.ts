@@ -60,6 +60,8 @@ const LOOKUP_MAX_MS = 30_000;
 const OUTAGE_CODES = ["NO_QUORUM", "TIMEOUT", "STORE_UNAVAILABLE"];
 /** The length of the short calls that a wait consists of. */
 const WAIT_CALL_MS = 20_000;
+/** How long servers let `watch:poll` wait if it has no `wait_ms`. */
+const POLL_DEFAULT_MS = 20_000;
 /** How many tries of a renewal can be open at once. */
 const RENEWAL_TRIES = 4;
 /**
@@ -308,12 +310,12 @@ export class Calls {
 
   /** Makes a call that only reads. */
   read<T>(path: string, body: Body, options: CallOptions = {}): Promise<T> {
-    return this.#run(path, body, this.#plan(false, body, options));
+    return this.#run(path, body, this.#plan(false, path, body, options));
   }
 
   /** Makes a call that changes something. The change happens at most once. */
   async change<T>(path: string, body: Body, options: CallOptions = {}): Promise<T> {
-    const id = waitMs(body) > 0 ? this.waitId() : this.changeId();
+    const id = waitMs(path, body) > 0 ? this.waitId() : this.changeId();
     try {
       // Use `Object.assign`, because adding a field after a spread takes twice as long.
       return await this.repeat(path, Object.assign({}, body, { request: id.meta }), options);
@@ -373,7 +375,7 @@ export class Calls {
 
   /** Makes a change that already has an id, or that may happen twice. */
   repeat<T>(path: string, body: Body, options: CallOptions = {}): Promise<T> {
-    return this.#run(path, withParentJob(path, body), this.#plan(true, body, options));
+    return this.#run(path, withParentJob(path, body), this.#plan(true, path, body, options));
   }
 
   /**
@@ -548,16 +550,16 @@ export class Calls {
   }
 
   /** Plans the deadline and the tries of a call. Any wait in `body` is added to the timeout. */
-  #plan(changes: boolean, body: Body, { signal, retry, timeoutMs }: CallOptions): Plan {
+  #plan(changes: boolean, path: string, body: Body, { signal, retry, timeoutMs }: CallOptions): Plan {
     const until = notAfterNow() + (timeoutMs ?? this.timeoutMs);
     // Leave time for three tries, so that one unresponsive server does not use up the timeout.
     const plan: Plan = { changes, lane: "calls", until, tryMs: Math.max(this.timeoutMs / 3, 300), signal, retry };
 
-    const wait = waitMs(body);
+    const wait = waitMs(path, body);
     if (wait > 0) {
       plan.lane = "waits";
       plan.until += wait;
-      plan.tryMs = WAIT_CALL_MS + this.timeoutMs;
+      plan.tryMs = changes ? WAIT_CALL_MS + this.timeoutMs : plan.tryMs + wait;
       if ("session_id" in body) plan.reachBy = until;
     }
     if (timeoutMs !== undefined) return plan;
@@ -627,6 +629,9 @@ export class Calls {
       // The server ends this try before the client would, so that the connection is kept.
       request.timeoutMs = Math.min(tryMs, Math.max((this.timeoutMs * 2) / 3, 600));
       request.headers = timeoutHeader(request.timeoutMs / 2);
+    } else if (!plan.changes) {
+      // A long poll has no position to keep. If the server cut it short, it would begin anew.
+      request.headers = {};
     }
     return request;
   }
@@ -773,8 +778,12 @@ function timeoutHeader(ms: number): Record<string, string> {
   return { "grpc-timeout": `${Math.min(WAIT_CALL_MS, Math.ceil(ms))}m` };
 }
 
-function waitMs({ wait_ms, forever }: Body): number {
-  return forever === true ? Infinity : Number(wait_ms ?? 0);
+/** How long a call asks the server to wait. */
+function waitMs(path: string, { wait_ms, forever, resume, revision }: Body): number {
+  if (forever === true) return Infinity;
+
+  const waitsByDefault = path === "/v1/watch:poll" && Boolean(resume || revision !== undefined);
+  return Number(wait_ms ?? (waitsByDefault ? POLL_DEFAULT_MS : 0));
 }
 
 /** The id of the cluster that sent a response, if it contains one. */
