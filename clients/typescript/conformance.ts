@@ -29,7 +29,7 @@ const ms = (duration: number | undefined) => (duration === undefined ? undefined
 const handleOf = ({ id, queue, key }: Args) => client.job(id ?? { queue, key });
 const keyed = (key: string | undefined) => (key === undefined ? {} : { key });
 
-/** The client's warnings and errors. Its messages about a recovery are neither. */
+/** The client's warnings and errors, and what followers and registrations say about a recovery. */
 const warnings: string[] = [];
 process.on("warning", ({ message }) => warnings.push(message));
 const printError = console.error;
@@ -229,16 +229,24 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     await client.registry().register(service, address, port, { instance, tags, ttl: ms(ttl_ms) }),
     {},
   ],
-  "register.drain": (_, registration: tenure.Registration) => registration.drain(),
+  "register.health": ({ health, reason }, registration: tenure.Registration) => registration.setHealth(health, reason),
   "register.end": (_, registration: tenure.Registration) => registration.deregister(),
   find: async ({ service, tags }) => ({ instances: await client.registry().find(service, { tags }) }),
 
-  settings: async ({ name, default: otherwise, file, callback_ms }) => {
-    const onChange = callback_ms && (() => sleep(callback_ms));
-    const settings = await client.settings(name, { default: otherwise, file, onChange });
-    return [settings, { value: settings.value }];
+  settings: ({ name, default: otherwise, file, callback_ms, namespace, max, instance }) => {
+    const own = namespace === undefined ? client : new tenure.Client({ namespace });
+    const parse = max === undefined ? undefined : (content: string) => requireAtMost(max, content);
+    return follow(
+      (onChange) => own.settings(name, { default: otherwise, file, instance, parse, onChange }),
+      callback_ms,
+    );
   },
-  "settings.get": (_, settings: tenure.Settings<unknown>) => ({ value: settings.value }),
+  "follow.service": ({ service, tags }) => follow((onChange) => client.registry().follow(service, { tags, onChange })),
+  "follow.leader": ({ name }) => follow((onChange) => client.followLeader(name, { onChange })),
+  "follow.get": (_, { follower }: Followed) => stateOf(follower),
+  "follow.wait": async (_, { follower }: Followed) => ({ value: (await follower.changed()) ?? null }),
+  "follow.seen": (_, { values }: Followed) => ({ values }),
+  read: ({ path, body }) => client.read(path, body),
 
   pool: ({ name, size }) => client.pool(name).create(size),
   "pool.take": async ({ pool, key, amount }) => ({ taken: await client.pool(pool).take(key, { quantity: amount }) }),
@@ -261,6 +269,32 @@ async function put({ key, value }: Args, held: tenure.LockGuard): Promise<object
 
 function aborted(signal: AbortSignal): Promise<void> {
   return new Promise((resolve) => (signal.aborted ? resolve() : signal.addEventListener("abort", () => resolve())));
+}
+
+/** A follower, and the values that its callback has got. */
+interface Followed {
+  follower: tenure.Follower<unknown>;
+  values: unknown[];
+}
+
+type OpenFollower = (onChange: (value: unknown) => unknown) => Promise<tenure.Follower<unknown>>;
+
+async function follow(open: OpenFollower, callbackMs?: number): Promise<[Followed, object]> {
+  const values: unknown[] = [];
+  const follower = await open(async (value) => {
+    values.push(value ?? null);
+    if (callbackMs && values.length > 1) await sleep(callbackMs);
+  });
+  return [{ follower, values }, stateOf(follower)];
+}
+
+function stateOf({ value, isStale }: tenure.Follower<unknown>): object {
+  return { value: value ?? null, stale: isStale };
+}
+
+function requireAtMost(max: number, content: string): string {
+  if (!/^-?\d+$/.test(content) || Number(content) > max) throw new Error(`expected an integer of at most ${max}`);
+  return content;
 }
 
 /** A call of `runAsLeader`, whose work the scenario controls. */
@@ -558,7 +592,7 @@ function problem(error: unknown): object {
   if (error instanceof tenure.JobFailedError)
     return { kind: "job_failed", state: error.state, detail: error.lastError };
   if (error instanceof tenure.LostError) return { kind: "lost" };
-  if (error instanceof tenure.InvalidError) return { kind: "invalid" };
+  if (error instanceof tenure.InvalidError) return { kind: "invalid", message: error.message };
   throw error;
 }
 

@@ -17,6 +17,7 @@ import type { Attempt } from "./once/record.js";
 import { isPlainObject } from "./once/results.js";
 import { refuseMissingConditions } from "./primitives/conditions.js";
 import { Counter, Pool } from "./primitives/counters-and-pools.js";
+import type { Follower, FollowOptions } from "./primitives/follower.js";
 import {
   type Entry,
   entry,
@@ -26,9 +27,10 @@ import {
   requirements,
   type WireRecord,
 } from "./primitives/key-values.js";
+import { followLeader, type Leader, readLeader } from "./primitives/leader.js";
 import { Registry } from "./primitives/registry.js";
 import { type Reservation, reserve, type ReserveOptions } from "./primitives/reservation.js";
-import { Settings, type SettingsOptions } from "./primitives/settings.js";
+import { followSettings, type Settings, type SettingsOptions } from "./primitives/settings.js";
 import { type Transaction, type TransactionResult, wire } from "./primitives/transaction.js";
 import { type Watch, watch, type WatchOptions } from "./primitives/watch.js";
 import { content, required, type Rest, split } from "./transport/arguments.js";
@@ -114,13 +116,16 @@ export class Client {
   }
 
   /** The value that the leader publishes, and its token, which is larger for each new leader. */
-  async getLeader(name: string, options?: CallOptions): Promise<{ value: string; token: number } | undefined> {
-    type Got = { lock: { holders: { value: string; token: string; depth: number }[] } };
-    const body = { name, waiters_limit: 1, events_limit: 0 };
-    const { holders } = (await this.#calls.read<Got>("/v1/locks:get", body, options)).lock;
-    // A holder with depth 0 no longer holds the lock, although the lock is not free yet.
-    const leader = holders.find(({ depth }) => depth > 0);
-    return leader && { value: leader.value, token: Number(leader.token) };
+  getLeader(name: string, options?: CallOptions): Promise<Leader | undefined> {
+    return readLeader((path, body) => this.#calls.read(path, body, options), name);
+  }
+
+  /**
+   * Follows what `getLeader` returns. Throws if the first read fails. The leader may have changed a
+   * moment ago, so use it as a hint for forwarding: only its token protects data.
+   */
+  followLeader(name: string, options: FollowOptions<Leader | undefined> = {}): Promise<Follower<Leader | undefined>> {
+    return followLeader(this.#calls, name, options);
   }
 
   /**
@@ -271,11 +276,15 @@ export class Client {
   }
 
   /**
-   * Follows published settings. `SettingsOptions` describes what happens while no server responds.
+   * Follows published settings. If a version is refused, the key is deleted or no server responds,
+   * the program keeps its value, which is then stale. At the start, that is the value in `file`.
+   *
+   * Without such a value, it uses `default` if nothing is published or no server responds. It never
+   * does so for a refused version, login or permission, or an unknown namespace: then this throws.
    */
   // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
   settings<T = any>(name: string, options: SettingsOptions<T> = {}): Promise<Settings<T>> {
-    return Settings.open(this.#calls, name, options);
+    return followSettings(this.#calls, name, options);
   }
 
   /** Returns a schedule, which enqueues jobs by a calendar. Its `put` creates it. */
@@ -343,15 +352,15 @@ export class Client {
 
   /**
    * Makes any other call of the HTTP API that only reads, such as `read("locks:get", { name })` or
-   * `read("queues")`.
+   * `read("queues")`. The `wait_ms` of a long poll is added to the timeout.
    */
   read<T = unknown>(call: string, body: Body = {}, options?: CallOptions): Promise<T> {
     return this.#calls.read(`/v1/${call}`, body, options);
   }
 
   /**
-   * Closes all connections. Later calls fail, workers stop, and everything that the client holds
-   * expires with its TTL. Only `runAsLeader` keeps its lock until its work has ended.
+   * Closes all connections. Later calls fail, workers and followers stop, and everything that the
+   * client holds expires with its TTL. Only `runAsLeader` keeps its lock until its work has ended.
    */
   close(): void {
     this.#calls.close();

@@ -33,11 +33,13 @@ export {
   UnknownError,
 } from "./transport/errors.js";
 export type { FailsWith } from "./once/failures.js";
+export { Follower, type FollowOptions } from "./primitives/follower.js";
 export { Job } from "./jobs/job.js";
 export { Snooze } from "./jobs/job-failure.js";
 export type { EnqueuedJob, JobHandle, ResultOptions, SendOutcome } from "./jobs/job-handle.js";
 export type { JobState, JobStatus } from "./jobs/job-result.js";
 export type { CampaignOptions } from "./leases/campaign.js";
+export type { Leader } from "./primitives/leader.js";
 export { LockGuard, type LockOptions } from "./leases/lock.js";
 export type { Entry, PutOptions, Requirements } from "./primitives/key-values.js";
 export {
@@ -59,7 +61,8 @@ export {
 } from "./jobs/outbox.js";
 export { retryableIfRefused } from "./once/outcome.js";
 export type { QueueSettings } from "./jobs/queue-settings.js";
-export type { RegisterOptions, Registration, Registry, ServiceInstance } from "./primitives/registry.js";
+export type { Health, Registration } from "./primitives/registration.js";
+export { pickInstance, type RegisterOptions, type Registry, type ServiceInstance } from "./primitives/registry.js";
 export { Reservation, type ReserveOptions } from "./primitives/reservation.js";
 export type { Schedule, ScheduleInfo, ScheduleOptions } from "./jobs/schedule.js";
 export { Session, type SessionOptions } from "./leases/session.js";

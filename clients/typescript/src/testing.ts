@@ -5,7 +5,7 @@
 // process. `allow` makes an exception. Other `TENURE_*` variables are hidden. Afterwards,
 // everything is restored, and the calls, renewals and workers that the test began are ended.
 //
-// Sessions, settings and running workers from before the test are not redirected. The redirection
+// Sessions, followers and running workers from before the test are not redirected. The redirection
 // applies to the whole process, so tests of one file that use it cannot run concurrently.
 
 import { spawn } from "node:child_process";

@@ -1,14 +1,15 @@
-// Settings: there is always a value, changes arrive soon, and the last value survives an outage.
+// Settings: a bad version does no harm, and the last good value survives a restart.
 
 import assert from "node:assert/strict";
 import fs, { mkdtempSync, readFileSync, rmSync, truncateSync, writeFileSync } from "node:fs";
-import { tmpdir } from "node:os";
+import { hostname, tmpdir } from "node:os";
 import { join } from "node:path";
 import { after, describe, test } from "node:test";
 
-import { Client, NotFoundError, UnavailableError } from "tenure-client";
+import { Client, InvalidError, NotFoundError, UnavailableError } from "tenure-client";
 
-import { nowhere, serve, until, TestProxy } from "./server.js";
+import { logOf } from "./logs.js";
+import { nowhere, serve, soon, until, TestProxy } from "./server.js";
 
 const { client, address } = await serve();
 const directory = mkdtempSync(join(tmpdir(), "tenure-settings-"));
@@ -24,60 +25,24 @@ describe("settings", { concurrency: true }, () => {
     const seen: number[] = [];
     const onChange = ({ rate }: { rate: number }) => seen.push(rate);
     const limits = await client.settings("limits", { default: { rate: 1 }, onChange });
-    assert.equal(limits.value.rate, 1);
+    assert.deepEqual([limits.value.rate, limits.version, limits.isStale, logOf("limits")], [1, 0, false, []]);
     await publish("limits", { rate: 100 });
     await until("the first version", () => limits.value.rate === 100);
     assert(!limits.isStale);
     await publish("limits", { rate: 200 });
     await until("the second version", () => limits.value.rate === 200);
-    assert.deepEqual(seen, [100, 200]);
+    assert.deepEqual([seen, limits.version], [[1, 100, 200], 2]);
     limits.close();
     await assert.rejects(client.settings("nothing"), NotFoundError);
-  });
-
-  test("a slow `onChange` never overlaps itself, and skips to the newest value", async () => {
-    const seen: number[] = [];
-    let finish = () => {};
-    const onChange = (value: number) => {
-      seen.push(value);
-      return new Promise<void>((resolve) => (finish = resolve));
-    };
-    const settings = await client.settings("slow", { default: 0, onChange });
-
-    for (const value of [1, 2, 3]) {
-      await publish("slow", value);
-      await until("it arrives", () => settings.value === value);
-    }
-    assert.deepEqual(seen, [1]);
-    finish();
-
-    await until("the next call", () => seen.length > 1);
-    assert.deepEqual(seen, [1, 3]);
-    settings.close();
-  });
-
-  test("an error in `onChange` does not end the process", async () => {
-    const warnings: string[] = [];
-    const listen = ({ message }: Error) => warnings.push(message);
-    process.on("warning", listen);
-    const fails = async () => Promise.reject(new Error("a bug"));
-    const settings = await client.settings("notified", { default: 1, onChange: fails });
-    await publish("notified", 2);
-    const failure = "onChange of `notified` failed: Error: a bug";
-    await until("the warning", () => warnings.some((it) => it.startsWith(failure)));
-    process.removeListener("warning", listen);
-    assert.equal(settings.value, 2);
-    settings.close();
   });
 
   test("they survive an outage, even if a program starts during it, and follow again", async () => {
     const proxy = await TestProxy.to(address);
     const file = join(directory, "kept");
     await publish("kept", { rate: 50 });
-    const there = await new Client({ endpoints: proxy.address }).settings("kept", { file });
+    const there = await new Client({ endpoints: proxy.address, timeout: "5s" }).settings("kept", { file });
     await publish("kept", { rate: 100 });
     await until("it follows", () => there.value.rate === 100);
-    assert.equal(proxy.count(), 2, "a read and a stream");
     proxy.isFrozen = true;
     proxy.cut();
     await until("it is known to be stale", () => there.isStale);
@@ -147,19 +112,177 @@ describe("settings", { concurrency: true }, () => {
     assert.deepEqual([uid, gid], [65534, 65534]);
   });
 
-  test("an invalid version is ignored", async () => {
-    const parse = (content: string) => {
-      const { rate } = JSON.parse(content);
-      if (typeof rate !== "number") throw new Error("rate is not a number");
-      return rate as number;
-    };
-    await publish("checked", { rate: 1 });
-    const rate = await client.settings("checked", { parse });
-    await publish("checked", { rate: "fast" });
-    await until("it is in doubt", () => rate.isStale);
-    assert.equal(rate.value, 1);
-    await publish("checked", { rate: 3 });
-    await until("the next one is taken", () => rate.value === 3);
-    rate.close();
+  test("a start with the default during an outage is stale, and logs an error", async () => {
+    using limits = await away().settings("unreachable", { default: 1 });
+
+    assert.deepEqual([limits.value, limits.isStale], [1, true]);
+    assert.match(logOf("unreachable").join(), /cannot follow .* starts with its default/);
+  });
+
+  test("a purge is noticed, even if the next version has the same number", async () => {
+    await publish("purged", 1);
+    const settings = await client.settings("purged");
+
+    await client.change("configs:delete", { key: "purged", purge_version: 1 });
+    await publish("purged", 2);
+
+    assert.deepEqual([await soon("the change", settings.changed()), settings.version], [2, 1]);
+  });
+
+  test("a candidate reaches a program by its host name or its labels", async () => {
+    const proxy = await TestProxy.to(address);
+    await publish("staged", 1);
+    await client.change("configs:publish", {
+      key: "staged",
+      content: "2",
+      rollout: { share: 10_000, labels: { zone: "a" } },
+    });
+
+    const inZone = await new Client({ endpoints: proxy.address }).settings("staged", { labels: { zone: "a" } });
+    const elsewhere = await client.settings("staged", { labels: { zone: "b" } });
+
+    assert.deepEqual([inZone.value, elsewhere.value], [2, 1]);
+    assert(proxy.count(`"instance":"${hostname()}"`) > 0);
+  });
+});
+
+describe("a bad version", { concurrency: true }, () => {
+  function parse(content: string): number {
+    if (!/^\d+$/.test(content)) throw new Error("not a number");
+    return Number(content);
+  }
+
+  test("a running program keeps its value and its file, and logs the version once", async () => {
+    const proxy = await TestProxy.to(address);
+    const file = join(directory, "checked");
+    await publish("checked", 1);
+    const rate = await new Client({ endpoints: proxy.address }).settings("checked", { parse, file });
+
+    await publish("checked", "fast");
+    await until("it is stale", () => rate.isStale);
+    const waits = proxy.count("wait_ms");
+    proxy.cut();
+    await until("it has read the version again", () => proxy.count("wait_ms") > waits + 1);
+
+    assert.deepEqual([rate.value, rate.version, readFileSync(file, "utf8").at(-1)], [1, 1, "1"]);
+    assert.deepEqual(logOf("checked"), [
+      "tenure: version 2 of setting `checked` is refused: not a number. Withdraw it with " +
+        "`tenure config rollback checked --if-version 2`. Meanwhile, the program uses its last good value, from version 1",
+    ]);
+    await publish("checked", 3);
+    assert.deepEqual([await soon("the next version", rate.changed()), rate.isStale], [3, false]);
+  });
+
+  test("a start uses the file, and without one it fails instead of using the default", async () => {
+    const options = { default: 0, parse, file: join(directory, "restarted") };
+    await publish("restarted", 1);
+    (await client.settings("restarted", options)).close();
+    await publish("restarted", "fast");
+
+    const withFile = await client.settings("restarted", options);
+    const withoutFile = client.settings("restarted", { default: 0, parse });
+
+    assert.deepEqual([withFile.value, withFile.isStale], [1, true]);
+    await assert.rejects(withoutFile, {
+      name: "InvalidError",
+      message: /^version 2 of setting `restarted` is refused/,
+    });
+  });
+
+  test("the command to withdraw it fits a first version, a namespace and an odd key", async () => {
+    await client.change("namespaces:create", { name: "team" });
+    const team = new Client({ endpoints: address, namespace: "team" });
+    await team.change("configs:publish", { key: "my key", content: "fast" });
+
+    const starting = team.settings("my key", { parse });
+
+    await assert.rejects(starting, /`tenure config delete 'my key' --if-version 1 --namespace team`/);
+  });
+
+  test("an aborted candidate ends the staleness, and is not a change", async () => {
+    const seen: number[] = [];
+    await publish("tried", 1);
+    const rate = await client.settings("tried", { parse, onChange: (value) => seen.push(value) });
+    await client.change("configs:publish", { key: "tried", content: "fast", rollout: { share: 10_000 } });
+    await until("it is stale", () => rate.isStale);
+    assert.match(`${rate.error}`, /`tenure config abort tried --if-version 2`/);
+
+    await client.change("configs:abort", { key: "tried", version: 2 });
+
+    await until("it is current", () => !rate.isStale);
+    assert.deepEqual(seen, [1]);
+  });
+
+  test("a deleted key keeps its value, even after a restart", async () => {
+    const options = { default: 0, file: join(directory, "deleted") };
+    await publish("deleted", 1);
+    const running = await client.settings("deleted", options);
+
+    await client.change("configs:delete", { key: "deleted" });
+    await until("it is stale", () => running.isStale);
+    const restarted = await client.settings("deleted", options);
+
+    assert.deepEqual([running.value, restarted.value, restarted.isStale], [1, 1, true]);
+    assert.equal(logOf("deleted").filter((it) => /was deleted.*remove the file/.test(it)).length, 2);
+  });
+
+  test("an unknown namespace is not mistaken for a missing key", async () => {
+    const file = join(directory, "misplaced");
+    await publish("misplaced", 1);
+    (await client.settings("misplaced", { file })).close();
+    const lost = new Client({ endpoints: address, namespace: "unknown" });
+
+    using withFile = await lost.settings("misplaced", { default: 0, file });
+
+    assert.deepEqual([withFile.value, withFile.isStale], [1, true]);
+    await assert.rejects(lost.settings("misplaced", { default: 0 }), /unknown namespace/);
+  });
+
+  test("content that is not UTF-8 is refused", async () => {
+    await client.change("configs:publish", { key: "binary", content_bytes: "/w==" });
+
+    await assert.rejects(client.settings("binary", { default: "" }), /is refused: it is not valid UTF-8/);
+  });
+
+  test("`parse` cannot be async", async () => {
+    await publish("promised", 1);
+
+    await assert.rejects(client.settings("unpublished", { default: 0, parse: (async () => 1) as never }), InvalidError);
+    await assert.rejects(client.settings("promised", { parse: () => Promise.reject(new Error()) }), /not a promise/);
+  });
+});
+
+describe("without `parse`, the default is a rough schema", () => {
+  let keys = 0;
+  async function read(example: unknown, content: string): Promise<unknown> {
+    const key = `rough/${keys++}`;
+    await client.change("configs:publish", { key, content });
+    using settings = await client.settings(key, { default: example });
+    return settings.value;
+  }
+
+  test("a value of another kind is refused", async () => {
+    for (const content of ["null", "[]", "1", "true", "fast"]) {
+      await assert.rejects(read({ rate: 1 }, content), /but the default is an object .*`parse`/);
+    }
+    assert.equal(await read(1, "2.5"), 2.5);
+    assert.deepEqual(await read(null, "[1]"), [1]);
+  });
+
+  test("a string gets the text, even if that is JSON", async () => {
+    assert.equal(await read("1.0", "1.10"), "1.10");
+  });
+
+  test("a key within two edits of a missing one is refused, at any depth", async () => {
+    for (const key of ["margn", "marign", "Margins", "rgin", "margin_2"]) {
+      const reading = read({ eu: { margin: 1 } }, `{"eu": {"${key}": 2}}`);
+      await assert.rejects(reading, new RegExp(`\`eu.${key}\` looks like a misspelt \`eu.margin\``));
+    }
+  });
+
+  test("other unknown keys pass, and nothing is merged", async () => {
+    for (const value of [{ mar: 2 }, { margin: 2, margins: 3 }, { uk: 2 }]) {
+      assert.deepEqual(await read({ margin: 1, us: 1 }, JSON.stringify(value)), value);
+    }
   });
 });

@@ -130,10 +130,12 @@ test("a response that arrives while the event loop is blocked outlasts the timeo
   assert.deepEqual([await next, sockets.length], [HELLO, 1]);
 });
 
-test("a stream arrives before its end, and an abort closes its connection", async (t) => {
-  const { call, sockets } = await rawServer(t, (socket) => socket.write(`${CHUNKED}5\r\nfirst\r\n`));
+test("an abort closes the connection, even in the middle of a response", async (t) => {
   const stop = new AbortController();
-  await assert.rejects(call({ signal: stop.signal, onStream: (part) => stop.abort(new Error(`${part}`)) }), /first/);
+  const { call, sockets } = await rawServer(t, (socket) => {
+    socket.write(`${CHUNKED}5\r\nfirst\r\n`, () => stop.abort(new Error("enough")));
+  });
+  await assert.rejects(call({ signal: stop.signal }), /enough/);
   await until("the client closes it", () => sockets.every(({ closed }) => closed));
 });
 

@@ -9,6 +9,7 @@ import { isUnproven, truncate, UNPROVEN } from "../once/failures.js";
 import { hasEscaped } from "../once/outcome.js";
 import { isUndecided } from "../once/settle.js";
 import type { Body } from "../transport/calls.js";
+import { shellWord } from "../transport/commands.js";
 import { brand, shared } from "../transport/copies.js";
 import type { Duration } from "../transport/duration.js";
 import {
@@ -140,9 +141,4 @@ function originOf(error: unknown): string {
   const stack = types.isNativeError(error) ? String(error.stack) : "";
   const location = /^ +at (?!.*node:).*[/\\]([^/\\]{1,200}:\d+):\d+\)?$/m.exec(stack)?.[1];
   return location === undefined ? "" : ` (at ${location})`;
-}
-
-/** @internal Quotes an argument of a command, if a shell needs that. */
-export function shellWord(text: string): string {
-  return /^[\w@%+=:,./-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
 }

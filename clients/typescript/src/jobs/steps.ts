@@ -25,7 +25,7 @@ import { nextTurn } from "../transport/timers.js";
 import { type AttemptState, type HandlerCall, Handover, labelOf } from "./attempt.js";
 import { HeldErrors } from "./held-errors.js";
 import type { Job } from "./job.js";
-import { shellWord } from "./job-failure.js";
+import { shellWord } from "../transport/commands.js";
 import { placeholder } from "./placeholder.js";
 import { WorkScope } from "./work-scope.js";
 

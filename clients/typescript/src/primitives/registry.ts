@@ -1,16 +1,15 @@
-/// <reference lib="esnext.disposable" preserve="true" />
 // The registry of services: register an instance of this process, and find the instances of others.
 //
-// A registration has heartbeats instead of a session, so it recovers by itself after any outage. An
-// instance that is found was alive at its last heartbeat. Callers still need timeouts, and another
-// instance to try.
+// An instance that is found was alive at its last heartbeat. Callers still need timeouts, and
+// another instance to try.
 
 import { PROCESS } from "../leases/session.js";
-import type { Body, CallOptions, Calls } from "../transport/calls.js";
+import type { CallOptions, Calls } from "../transport/calls.js";
+import { awakeTime } from "../transport/clock.js";
 import { type Duration, millisOr } from "../transport/duration.js";
-import { FencedError, NotFoundError, warn } from "../transport/errors.js";
 import { idle } from "../transport/signals.js";
-import { describeError } from "../transport/thrown.js";
+import { Follower, type FollowOptions, type Read, type Source } from "./follower.js";
+import { type Health, Registration } from "./registration.js";
 
 /** What callers learn about an instance, and how soon they notice its death. */
 export interface RegisterOptions extends CallOptions {
@@ -34,6 +33,8 @@ export interface ServiceInstance {
   address: string;
   /** 0 if the address needs none. */
   port: number;
+  /** `address:port`, with brackets around an IPv6 address. If the port is 0, only the address. */
+  authority: string;
   /** Labels that `find` can filter by. */
   tags: string[];
   /** Further details, such as a version. */
@@ -41,10 +42,18 @@ export interface ServiceInstance {
   /** Its share of the traffic, relative to the other instances. */
   weight: number;
   /** `passing` or `warning`; `critical` only if a guard keeps it. */
-  health: string;
+  health: Health;
+  /** Why it has this health, or empty. */
+  reason: string;
 }
 
-const REGISTER = "/v1/services:register";
+/** Selects the instances that have all of these tags. */
+interface Filter {
+  tags?: readonly string[] | undefined;
+}
+
+/** How long after an outage a follower distrusts an empty list, and how often it reads it again. */
+const [RETURN_MS, RETURN_CHECK_MS] = [5000, 250];
 
 /** Knows the instances of services. */
 export class Registry {
@@ -66,107 +75,96 @@ export class Registry {
     const { instance = `${address}:${port}`, tags, meta, weight } = options;
     const ttl_ms = millisOr(options.ttl, "ttl", 15_000);
     const body = { service, instance, address, port, tags, meta, weight, host: PROCESS.host, check: { ttl_ms } };
-    const calls = this.#calls.active;
-    const { token } = await calls.change<{ token: string }>(REGISTER, body, options);
-    return new Registration(calls, body, token, ttl_ms);
+    return Registration.create(this.#calls.active, body, options);
   }
 
   /**
    * Returns the instances of a service that accept callers and have all of `tags`, sorted by id. An
-   * unknown service has none.
+   * unknown service has none. This fails in an outage, so a long-running caller should `follow`.
    */
-  async find(service: string, options: { tags?: readonly string[] } & CallOptions = {}): Promise<ServiceInstance[]> {
-    type Got = { instances: ServiceInstance[] };
-    const got = await this.#calls.active.read<Got>("/v1/services:get", { service, tags: options.tags }, options);
-    return got.instances.map(({ instance, address, port, tags, meta, weight, health }) => {
-      return { instance, address, port, tags, meta, weight, health: health.toLowerCase() };
-    });
+  find(service: string, options: Filter & CallOptions = {}): Promise<ServiceInstance[]> {
+    return readInstances((path, body) => this.#calls.active.read(path, body, options), service, options);
+  }
+
+  /**
+   * Follows what `find` returns, and keeps the last list during an outage. Throws if the first read
+   * fails.
+   */
+  follow(
+    service: string,
+    options: Filter & FollowOptions<readonly ServiceInstance[]> = {},
+  ): Promise<Follower<readonly ServiceInstance[]>> {
+    return new Follower(this.#calls.active, new ServiceSource(service, options), options).start();
   }
 }
 
-/** An instance that this process keeps registered. It does not keep the process alive. */
-export class Registration implements AsyncDisposable {
-  readonly #calls: Calls;
-  readonly #body: Body;
-  readonly #stop = new AbortController();
-  #token: string;
-  #isMissing = false;
-  #isDraining = false;
+/** Picks a random instance by weight. Returns `undefined` if none has a weight above 0. */
+export function pickInstance(instances: readonly ServiceInstance[]): ServiceInstance | undefined {
+  const total = instances.reduce((sum, { weight }) => sum + weight, 0);
 
-  /** @internal */
-  constructor(calls: Calls, body: Body, token: string, ttlMs: number) {
-    this.#calls = calls;
-    this.#body = body;
-    this.#token = token;
-    void this.#keepAlive(ttlMs);
+  let rest = Math.floor(Math.random() * total);
+  for (const instance of instances) {
+    if (rest < instance.weight) return instance;
+    rest -= instance.weight;
+  }
+  return undefined;
+}
+
+/**
+ * If an outage was in the network, all instances have missed their heartbeats, and are about to
+ * return. So for a few seconds after a failure, an empty list does not replace the last one.
+ */
+class ServiceSource implements Source<readonly ServiceInstance[]> {
+  readonly kind = "service-index";
+  readonly label: string;
+  value: readonly ServiceInstance[] = [];
+  readonly #filter: Filter;
+  /** The list as it was read. The program may have modified `value`. */
+  #json = "[]";
+  #hasFailed = false;
+  #distrustUntil = 0;
+
+  constructor(
+    readonly name: string,
+    { tags }: Filter,
+  ) {
+    this.label = `service \`${name}\``;
+    this.#filter = { tags };
   }
 
-  /** Hides the instance from `find`, so that it can finish its requests before `deregister`. */
-  drain(): Promise<void> {
-    this.#isDraining = true;
-    return this.#withdraw("/v1/services:drain");
+  noteFailure(): void {
+    this.#hasFailed = true;
   }
 
-  /** Removes the instance. After an error, `find` stops returning it when its TTL ends. */
-  deregister(): Promise<void> {
-    this.#stop.abort();
-    return this.#withdraw("/v1/services:deregister");
-  }
+  async refresh(read: Read, signal: AbortSignal): Promise<boolean> {
+    let instances = await readInstances(read, this.name, this.#filter);
+    if (this.#hasFailed) this.#distrustUntil = awakeTime() + RETURN_MS;
+    this.#hasFailed = false;
 
-  [Symbol.asyncDispose](): Promise<void> {
-    return this.deregister();
-  }
-
-  get #name(): Body {
-    return { service: this.#body.service, instance: this.#body.instance, token: this.#token };
-  }
-
-  get #label(): string {
-    return `instance \`${this.#body.instance}\` of \`${this.#body.service}\``;
-  }
-
-  async #withdraw(path: string): Promise<void> {
-    try {
-      await this.#calls.release(path, this.#name);
-    } catch (error) {
-      if (!isGone(error)) throw error;
+    while (instances.length === 0 && this.value.length > 0 && awakeTime() < this.#distrustUntil) {
+      await idle(RETURN_CHECK_MS, signal);
+      instances = await readInstances(read, this.name, this.#filter);
     }
-  }
 
-  async #keepAlive(ttlMs: number): Promise<void> {
-    const { signal } = this.#stop;
-    for (let failures = 0; !signal.aborted && !this.#calls.closed.aborted; ) {
-      try {
-        await idle(ttlMs / (failures > 0 ? 30 : 3), signal);
-        await this.#renew(ttlMs / 6);
-        failures = 0;
-      } catch (error) {
-        if (++failures !== this.#calls.addresses.length + 1) continue;
-        warn(`${this.#label} cannot be renewed, and the client keeps trying: ${describeError(error)}`);
-      }
-    }
-  }
-
-  async #renew(tryMs: number): Promise<void> {
-    const send = <T>(path: string, body: Body) => this.#calls.once<T>("renewals", path, body, tryMs, this.#stop.signal);
-    try {
-      // After a lost response, only a repeat of the registration returns its token.
-      if (!this.#isMissing) return await send("/v1/services:heartbeat", this.#name);
-    } catch (error) {
-      if (!isGone(error)) throw error;
-      // A restore can bring back an older registration, which does not count.
-      if (Number(error.facts.token) > Number(this.#token)) {
-        warn(`another process has replaced ${this.#label}`);
-        return this.#stop.abort();
-      }
-    }
-    if (this.#isDraining) return this.#stop.abort();
-    this.#isMissing = true;
-    this.#token = (await send<{ token: string }>(REGISTER, this.#body)).token;
-    this.#isMissing = false;
+    const json = JSON.stringify(instances);
+    if (json === this.#json) return false;
+    [this.value, this.#json] = [instances, json];
+    return true;
   }
 }
 
-function isGone(error: unknown): error is FencedError | NotFoundError {
-  return error instanceof FencedError || error instanceof NotFoundError;
+async function readInstances(read: Read, service: string, { tags }: Filter): Promise<ServiceInstance[]> {
+  type Got = { instances: (Omit<ServiceInstance, "authority" | "health"> & { health: string })[] };
+  const { instances } = await read<Got>("/v1/services:get", { service, tags });
+
+  return instances.map(({ instance, address, port, tags, meta, weight, health, reason }) => {
+    const authority = authorityOf(address, port);
+    return { instance, address, port, authority, tags, meta, weight, health: health.toLowerCase() as Health, reason };
+  });
+}
+
+function authorityOf(address: string, port: number): string {
+  if (port === 0) return address;
+  const isBareIpv6 = address.includes(":") && !address.startsWith("[");
+  return isBareIpv6 ? `[${address}]:${port}` : `${address}:${port}`;
 }

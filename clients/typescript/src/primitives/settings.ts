@@ -1,273 +1,246 @@
-/// <reference lib="esnext.disposable" preserve="true" />
-// Settings that follow published changes, and survive an outage.
+// Settings: a follower whose value the program must accept, and that can start without a server.
 //
-// There is always a value. At the start it comes from the service, or from the file if no server
-// can be reached, or else it is the default. If `parse` throws for a new version, the old value
-// stays. `isStale` reports whether the value may be outdated.
+// A bad version never becomes a default. If the program refuses a version, or the key is deleted,
+// the last good value stays, and is stale. The last known file extends that rule over a restart: a
+// program begins with the value in its file, as if it had been running all along.
 //
-// The file is replaced atomically, and has a checksum. All clients of Tenure use the same format.
+// A program without such a value uses its default only if the key has no current version, or the
+// cluster does not serve. Anything else fails its start, as a broken configuration file would.
 
-import { createHash, randomUUID } from "node:crypto";
-import { open, readFile, realpath, rename, stat } from "node:fs/promises";
-import { inspect } from "node:util";
+import { types } from "node:util";
 
-import type { Body, Calls } from "../transport/calls.js";
-import { outsideWork } from "../transport/context.js";
+import { PROCESS } from "../leases/session.js";
+import type { Calls } from "../transport/calls.js";
+import { tenureCommand } from "../transport/commands.js";
 import { brand } from "../transport/copies.js";
-import { NotFoundError, RefusedError, UnavailableError, warn } from "../transport/errors.js";
-import { idle } from "../transport/signals.js";
+import { InvalidError, log, NotFoundError, warn } from "../transport/errors.js";
+import { messageOf } from "../transport/thrown.js";
+import { Follower, type FollowOptions, isOutage, type Read, type Source } from "./follower.js";
+import { readLastKnown, type Version, writeLastKnown } from "./settings-file.js";
+import { parseLike } from "./settings-parse.js";
 
 /** The options of `settings`, for values of the type `T`. */
-export interface SettingsOptions<T> {
-  /** The value if nothing is published, or if neither a server nor the file can be read. */
+export interface SettingsOptions<T> extends FollowOptions<T> {
+  /** The starting value if `file` has none, and nothing is published or no server responds. */
   default?: T | undefined;
-  /** The file that stores the last value for the next start. */
+  /** The file that stores the last good version for the next start. */
   file?: string | undefined;
   /**
-   * Converts the published text to the value, or throws. By default, it reads JSON or returns text.
+   * Converts the published text to the value, and throws to refuse it. It cannot be async:
+   * `parse: (text) => Limits.parse(JSON.parse(text))` validates with a schema of Zod.
+   *
+   * Without it, the value is the text if `default` is a string, and otherwise JSON. A version is
+   * then refused if it is of another kind than `default`, or seems to misspell one of its keys.
    */
   parse?: ((content: string) => T) | undefined;
-  /**
-   * Called after each change, but not for the first value. If it returns a promise, the next call
-   * waits for it, and gets the newest value.
-   */
-  onChange?: ((value: T) => unknown) | undefined;
-  /** A stable name of this instance. It decides which instances get a staged version first. */
+  /** A stable name, which decides whether this process gets a candidate. Default: the host name. */
   instance?: string | undefined;
+  /** The labels of this process, for roll-outs that select by label. */
+  labels?: Record<string, string> | undefined;
 }
 
-interface Version {
-  version: string;
-  revision: string;
-  content: string;
+/** A version in the JSON of the API. */
+interface PublishedVersion extends Version {
+  /** Set instead of `content` if that is not UTF-8. */
+  content_bytes?: string;
+  candidate?: boolean;
 }
 
-interface Event {
-  type: "PUT" | "DELETED" | "SYNCED" | "BOOKMARK" | "RESET";
-  version?: Version;
-}
+const ASYNC_PARSE = "`parse` must return the value, and not a promise";
 
-/** Servers send an event at least every 5 s. After this much silence, the stream is reopened. */
-const SILENCE_MS = 12_000;
-const [PAUSE_MIN_MS, PAUSE_MAX_MS] = [100, 2000];
-/** The second line of the file, after its checksum. */
-const MAGIC = "tenure-config 1";
-
-/** Settings that follow their published versions, and keep their value during an outage. */
-export class Settings<T> implements Disposable {
-  readonly #calls: Calls;
-  readonly #options: SettingsOptions<T>;
-  readonly #closed = new AbortController();
-  #value: T | undefined;
-  #revision = "";
-  #isStale = true;
-  #isNotifying = false;
-  #hasUnseenChange = false;
-
-  private constructor(
-    calls: Calls,
-    /** The name under which the settings are published. */
-    readonly name: string,
-    options: SettingsOptions<T>,
-  ) {
-    this.#calls = calls;
-    this.#options = options;
-  }
+/** Settings that follow their published versions, and keep their last good value. */
+export class Settings<T> extends Follower<T> {
+  /** The key under which the settings are published. */
+  readonly name: string;
+  readonly #source: SettingSource<T>;
 
   /** @internal */
-  static async open<T>(calls: Calls, name: string, options: SettingsOptions<T>): Promise<Settings<T>> {
-    const settings = new Settings<T>(calls, name, options);
-    const start = () => settings.#start();
-    const hasFallback = "default" in options || options.file !== undefined;
-    await (hasFallback ? outsideWork(start) : start());
-
-    void outsideWork(() => settings.#follow());
-    return settings;
+  constructor(calls: Calls, source: SettingSource<T>, options: FollowOptions<T>) {
+    super(calls, source, options);
+    this.name = source.name;
+    this.#source = source;
   }
 
-  /** The current value. */
-  get value(): T {
-    return this.#value as T;
-  }
-
-  /** Whether the value may be outdated: no server can be reached, or the settings were deleted. */
-  get isStale(): boolean {
-    return this.#isStale;
-  }
-
-  /** Stops following changes. The value stays. */
-  close(): void {
-    this.#closed.abort();
-  }
-
-  [Symbol.dispose](): void {
-    this.close();
-  }
-
-  async #start(): Promise<void> {
-    let reason: unknown;
-    try {
-      const { version } = await this.#calls.read<{ version: Version }>("/v1/configs:get", this.#request);
-      if (await this.#take(version)) return;
-      reason = new UnavailableError("settings", `version ${version.version} of \`${this.name}\` cannot be read`);
-    } catch (error) {
-      reason = error;
-    }
-    const kept = await this.#load();
-    if (kept !== undefined && this.#use(kept, this.#parse(kept))) return;
-    if (!("default" in this.#options)) throw reason;
-    this.#value = this.#options.default;
-    if (!(reason instanceof NotFoundError)) {
-      warn(`\`${this.name}\` starts with its default: ${(reason as Error).message}`);
-    }
-  }
-
-  get #request(): Body {
-    return { key: this.name, instance: this.#options.instance };
-  }
-
-  async #follow(): Promise<void> {
-    const { signal } = this.#closed;
-    let [pause, refusal] = [PAUSE_MIN_MS, ""];
-    while (!signal.aborted) {
-      try {
-        let isGiven = false;
-        for await (const event of this.#calls.lines<Event>("/v1/configs:watch", this.#request, SILENCE_MS, signal)) {
-          pause = PAUSE_MIN_MS;
-          if (event.type === "PUT" && event.version) isGiven = await this.#change(event.version);
-          if (event.type === "DELETED" || event.type === "RESET") isGiven = false;
-          this.#isStale = !isGiven;
-        }
-      } catch (error) {
-        // The refusal may be lifted later, so keep retrying, but warn only once.
-        const { message } = error as Error;
-        if (error instanceof RefusedError && !error.retryable && message !== refusal) {
-          warn(`\`${this.name}\` cannot be followed: ${message}`);
-          refusal = message;
-        }
-      }
-      this.#isStale = true;
-      await idle(pause, signal).catch(() => {});
-      pause = Math.min(pause * 2, PAUSE_MAX_MS);
-    }
-  }
-
-  /** Returns whether this version is now the current one. */
-  async #change(version: Version): Promise<boolean> {
-    if (version.revision === this.#revision) return true;
-    const isTaken = await this.#take(version);
-    if (isTaken) void this.#notify();
-    return isTaken;
-  }
-
-  /** All processes get a change at the same time, so an error in `onChange` must not end them. */
-  async #notify(): Promise<void> {
-    this.#hasUnseenChange = true;
-    if (this.#isNotifying) return;
-
-    this.#isNotifying = true;
-    while (this.#hasUnseenChange && !this.#closed.signal.aborted) {
-      this.#hasUnseenChange = false;
-      try {
-        await this.#options.onChange?.(this.value);
-      } catch (error) {
-        warn(`onChange of \`${this.name}\` failed: ${inspect(error)}`);
-      }
-    }
-    this.#isNotifying = false;
-  }
-
-  /**
-   * Writes the version to the file before using it, so that a restarted program never has older
-   * settings than before.
-   */
-  async #take(version: Version): Promise<boolean> {
-    const parsed = this.#parse(version);
-    if (parsed === undefined) return false;
-    const { file } = this.#options;
-    if (file !== undefined) {
-      await write(file, this.name, version).catch((error: Error) =>
-        warn(`${file} cannot be written: ${error.message}`),
-      );
-    }
-    this.#isStale = false;
-    return this.#use(version, parsed);
-  }
-
-  #use({ revision }: Version, parsed: [T] | undefined): boolean {
-    if (parsed === undefined) return false;
-    [this.#value, this.#revision] = [parsed[0], revision];
-    return true;
-  }
-
-  #parse({ version, content }: Version): [T] | undefined {
-    try {
-      return [(this.#options.parse ?? jsonOrText<T>)(content)];
-    } catch (error) {
-      warn(`version ${version} of \`${this.name}\` is ignored: ${(error as Error).message}`);
-      return undefined;
-    }
-  }
-
-  async #load(): Promise<Version | undefined> {
-    const { file } = this.#options;
-    if (file === undefined) return undefined;
-    let text: string;
-    try {
-      text = await readFile(file, "utf8");
-    } catch (error) {
-      const { code, message } = error as NodeJS.ErrnoException;
-      // A missing file is normal before the first start.
-      if (code !== "ENOENT") warn(`${file} cannot be read: ${message}`);
-      return undefined;
-    }
-    const [sum, magic, version, revision, name, ...content] = text.split("\n");
-    const isWhole = sum === digest(text.slice(text.indexOf("\n") + 1)) && magic === MAGIC;
-    if (!isWhole || name !== this.name || version === undefined || revision === undefined) {
-      warn(`${file} is ignored: it is damaged, or belongs to other settings`);
-      return undefined;
-    }
-    return { version, revision, content: content.join("\n") };
+  /** The version of `value`, or 0 for the default. */
+  get version(): number {
+    return this.#source.version;
   }
 }
 
 brand({ Settings });
 
-/** Replaces the file, or the target of a link. It keeps its mode and, if allowed, its owner. */
-async function write(path: string, name: string, { version, revision, content }: Version): Promise<void> {
-  const text = [MAGIC, version, revision, name, content].join("\n");
-  const file = await realpath(path).catch(() => path);
-  const before = await stat(file).catch(() => undefined);
-  // The pid would not be unique: each bundle of an application may follow the same settings.
-  const beside = `${file}.${randomUUID()}.part`;
-  // Create the file as private, because settings may contain secrets.
-  const handle = await open(beside, "w", 0o600);
-  try {
-    await handle.writeFile(`${digest(text)}\n${text}`);
-    if (before !== undefined) {
-      // Set group and owner separately, because a user may be allowed to set only the group.
-      await handle.chown(-1, before.gid).catch(() => {});
-      await handle.chown(before.uid, -1).catch(() => {});
-      await handle.chmod(before.mode & 0o7777);
+/** @internal */
+export async function followSettings<T>(calls: Calls, key: string, options: SettingsOptions<T>): Promise<Settings<T>> {
+  if (types.isAsyncFunction(options.parse)) throw new InvalidError(ASYNC_PARSE);
+
+  const source = new SettingSource(calls, key, options);
+  await source.loadFile();
+  return new Settings(calls, source, options).start();
+}
+
+class SettingSource<T> implements Source<T> {
+  readonly kind = "config";
+  readonly label: string;
+  problem: Error | undefined;
+  readonly #calls: Calls;
+  readonly #options: SettingsOptions<T>;
+  /** The value in use, with its version unless it is the default. Unset only during the start. */
+  #current: { value: T; version?: Version } | undefined;
+  /** What `problem` is about, so that it is logged only once. */
+  #cause: Version | "deleted" | undefined;
+
+  constructor(
+    calls: Calls,
+    readonly name: string,
+    options: SettingsOptions<T>,
+  ) {
+    this.label = `setting \`${name}\``;
+    this.#calls = calls;
+    this.#options = options;
+  }
+
+  get value(): T {
+    return this.#current?.value as T;
+  }
+
+  get version(): number {
+    return Number(this.#current?.version?.version ?? 0);
+  }
+
+  async loadFile(): Promise<void> {
+    const { file } = this.#options;
+    const version = file === undefined ? undefined : await readLastKnown(file, this.name);
+    if (version === undefined) return;
+
+    try {
+      this.#current = { value: this.#parse(version), version };
+    } catch (error) {
+      warn(`${file} is ignored, because the program no longer accepts its content: ${messageOf(error)}`);
     }
-    await handle.sync();
-  } finally {
-    await handle.close();
   }
-  await rename(beside, file);
+
+  fallBack(error: unknown): string | undefined {
+    if (isOutage(error)) this.#useDefaultIfUnset();
+    return this.#current && this.#inUse;
+  }
+
+  async refresh(read: Read): Promise<boolean> {
+    const { instance = PROCESS.host, labels = {} } = this.#options;
+    const body = { key: this.name, instance, labels: Object.entries(labels).map((label) => label.join("=")) };
+
+    let version: PublishedVersion;
+    try {
+      ({ version } = await read<{ version: PublishedVersion }>("/v1/configs:get", body));
+    } catch (error) {
+      const isKeyMissing = error instanceof NotFoundError && error.facts.namespace === undefined;
+      if (!isKeyMissing) throw error;
+      this.#noteMissing(error);
+      return false;
+    }
+    return this.#apply(version);
+  }
+
+  /** Returns whether the value has changed. */
+  async #apply(version: PublishedVersion): Promise<boolean> {
+    if (isSame(version, this.#cause)) return false;
+    if (isSame(version, this.#current?.version)) {
+      this.#clearProblem();
+      return false;
+    }
+
+    let value: T;
+    try {
+      value = this.#parse(version);
+    } catch (error) {
+      this.#noteRefused(version, error);
+      return false;
+    }
+
+    // The file comes first, so that a restarted program never has older settings than before.
+    await this.#store(version);
+    this.#current = { value, version };
+    this.#clearProblem();
+    return true;
+  }
+
+  #parse({ content, content_bytes }: PublishedVersion): T {
+    if (content_bytes) throw new Error("it is not valid UTF-8");
+
+    const { parse, default: example } = this.#options;
+    if (parse === undefined) return parseLike(example, content) as T;
+
+    const value = parse(content);
+    if (types.isPromise(value)) {
+      // An unhandled rejection would end the process.
+      value.catch(() => {});
+      throw new Error(ASYNC_PARSE);
+    }
+    return value;
+  }
+
+  async #store(version: Version): Promise<void> {
+    const { file } = this.#options;
+    try {
+      if (file !== undefined) await writeLastKnown(file, this.name, version);
+    } catch (error) {
+      warn(`${file} cannot be written: ${messageOf(error)}`);
+    }
+  }
+
+  /** Throws if the program has no value to keep. */
+  #noteRefused(version: PublishedVersion, reason: unknown): void {
+    const command = tenureCommand(
+      this.#calls,
+      "config",
+      withdrawal(version),
+      this.name,
+      "--if-version",
+      version.version,
+    );
+    const refusal = `version ${version.version} of ${this.label} is refused: ${messageOf(reason)}`;
+    const error = new InvalidError(`${refusal}. Withdraw it with \`${command}\``);
+    if (this.#current === undefined) throw error;
+
+    [this.problem, this.#cause] = [error, version];
+    log(`${error.message}. Meanwhile, the program uses ${this.#inUse}`);
+  }
+
+  /** Throws if the program has neither a value to keep nor a default. */
+  #noteMissing(error: NotFoundError): void {
+    this.#useDefaultIfUnset();
+    if (this.#current === undefined) throw error;
+    if (this.#current.version === undefined) {
+      this.#clearProblem();
+      return;
+    }
+    if (this.#cause === "deleted") return;
+
+    [this.problem, this.#cause] = [error, "deleted"];
+    const { file } = this.#options;
+    const steps = file === undefined ? "restart it" : `remove the file ${file}, and restart it`;
+    const advice = "default" in this.#options ? `. To use its default instead, ${steps}` : "";
+    log(`${this.label} was deleted, or does not exist in this cluster. The program keeps ${this.#inUse}${advice}`);
+  }
+
+  #useDefaultIfUnset(): void {
+    if ("default" in this.#options) this.#current ??= { value: this.#options.default as T };
+  }
+
+  #clearProblem(): void {
+    [this.problem, this.#cause] = [undefined, undefined];
+  }
+
+  get #inUse(): string {
+    return this.version === 0 ? "its default" : `its last good value, from version ${this.version}`;
+  }
 }
 
-/**
- * Parses JSON, and falls back to text. The server has already validated settings that must be JSON.
- */
-function jsonOrText<T>(content: string): T {
-  try {
-    return JSON.parse(content) as T;
-  } catch {
-    return content as T;
-  }
+function isSame(a: Version, b: Version | "deleted" | undefined): boolean {
+  return typeof b === "object" && a.version === b.version && a.revision === b.revision && a.content === b.content;
 }
 
-function digest(text: string): string {
-  return createHash("sha256").update(text).digest("hex");
+/** The command of `tenure config` that withdraws a version. */
+function withdrawal({ version, candidate }: PublishedVersion): string {
+  if (candidate) return "abort";
+  return version === "1" ? "delete" : "rollback";
 }

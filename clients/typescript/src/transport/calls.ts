@@ -7,8 +7,6 @@
 //
 // A caller that repeats a failed call makes a new request with a new id.
 
-import { PassThrough } from "node:stream";
-
 import { Backlog } from "./backlog.js";
 import { bootTime, notAfterNow } from "./clock.js";
 import {
@@ -23,12 +21,12 @@ import {
 import { currentScope, currentWork, withParentJob } from "./context.js";
 import { shared } from "./copies.js";
 import { type Duration, millisOr } from "./duration.js";
-import { InvalidError, isTemporary, type Problem, refused, RefusedError, TenureError } from "./errors.js";
+import { InvalidError, isTemporary, type Problem, refused, RefusedError } from "./errors.js";
 import { LockWaits, WaitMovedError } from "./lock-waits.js";
 import { Login } from "./login.js";
 import { IdAllocator, type RequestId } from "./request-ids.js";
-import { idle, isStopping, link, sleep } from "./signals.js";
-import { clearTimeout, requireRealTicks, setTimeout } from "./timers.js";
+import { idle, isStopping, sleep } from "./signals.js";
+import { requireRealTicks } from "./timers.js";
 import { PAUSE_MAX_MS, type Plan, RETRY_MAX_MS, Tries, WrongClusterError } from "./tries.js";
 
 /** The endpoints and credentials of a client. Missing options are read from the environment. */
@@ -184,7 +182,7 @@ export class Calls {
   readonly #explicitTimeout: Duration | undefined;
   readonly #servers: Server[];
   readonly addresses: string[];
-  readonly #namespace: string | undefined;
+  readonly namespace: string | undefined;
   readonly #changes = new IdAllocator(CHANGES_SPAN);
   readonly #waits = new IdAllocator(WAITS_SPAN);
   /**
@@ -209,7 +207,7 @@ export class Calls {
       this.addresses = options.addresses;
       this.timeoutMs = options.timeoutMs;
       this.#explicitTimeout = options.#explicitTimeout;
-      this.#namespace = options.#namespace;
+      this.namespace = options.namespace;
       this.#servers = options.#servers.map((server) => server.copy());
       this.#chosen = options.#chosen;
       this.#lockWaits = options.#lockWaits;
@@ -232,7 +230,7 @@ export class Calls {
     this.#servers = endpoints.map((endpoint) => new Server(urlOf(endpoint, tls !== undefined), tls, login));
     this.timeoutMs = Math.min(millisOr(options.timeout, "timeout", 5000), RETRY_MAX_MS);
     this.#explicitTimeout = options.timeout;
-    this.#namespace = options.namespace ?? env.TENURE_NAMESPACE;
+    this.namespace = options.namespace ?? env.TENURE_NAMESPACE;
     testing.redirection?.created.add(this);
   }
 
@@ -269,7 +267,7 @@ export class Calls {
 
   /** Equal for two clients that have the same endpoints and namespace. */
   get nameScope(): string {
-    return `${this.addresses.toSorted()}/${this.#namespace ?? ""}`;
+    return `${this.addresses.toSorted()}/${this.namespace ?? ""}`;
   }
 
   get #cluster(): string | undefined {
@@ -305,12 +303,21 @@ export class Calls {
     const servers = [...this.#servers.slice(this.#current), ...this.#servers.slice(0, this.#current)];
     const byAddress = servers.map((server) => server.target(server.host?.preferredAddress));
     const byName = servers.filter(({ host }) => host).map((server) => server.target());
-    return { targets: [...byAddress, ...byName], namespace: this.#namespace || undefined, cluster: this.#cluster };
+    return { targets: [...byAddress, ...byName], namespace: this.namespace || undefined, cluster: this.#cluster };
   }
 
   /** Makes a call that only reads. */
   read<T>(path: string, body: Body, options: CallOptions = {}): Promise<T> {
     return this.#run(path, body, this.#plan(false, path, body, options));
+  }
+
+  /**
+   * Like `read`, but for a follower: it neither delays other calls nor keeps the process alive.
+   * The first server gets at most `firstTryMs`, however long the client's timeout is.
+   */
+  readInBackground<T>(path: string, body: Body, firstTryMs: number, signal: AbortSignal): Promise<T> {
+    const plan = this.#plan(false, path, body, { signal });
+    return this.#run(path, body, { ...plan, lane: "followers", isBackground: true, firstTryMs });
   }
 
   /** Makes a call that changes something. The change happens at most once. */
@@ -440,7 +447,7 @@ export class Calls {
     const at = this.#current;
     try {
       const request = this.#request(lane, path, body, timeoutMs, signal);
-      request.isBackground = lane === "renewals";
+      request.isBackground = lane === "renewals" || lane === "followers";
       const result = await this.#send<T>(at, path, request);
       if ("problem" in result) throw refused(result.problem);
       return result.value;
@@ -487,60 +494,6 @@ export class Calls {
     );
     void renewed.finally(() => responded.abort());
     return late;
-  }
-
-  /** A stream of JSON, one object per line. It ends when the caller stops reading. */
-  async *lines<T>(path: string, body: Body, silenceMs: number, signal: AbortSignal): AsyncGenerator<T> {
-    const at = this.#current;
-    const { login } = this.#server(at);
-    const sentLogin = login?.header;
-    const over = new AbortController();
-    const onSilence = () => over.abort(new NoResponseError("the stream is silent", true));
-    const silenceTimer = setTimeout(onSilence, silenceMs).unref();
-    const unlink = link(over, signal);
-    try {
-      // A stream does not contain its cluster's id, so check the id with a separate read. A single
-      // endpoint needs no check.
-      if (this.#servers.length > 1) {
-        await this.#send(at, PROBE_PATH, this.#request("calls", PROBE_PATH, PROBE_BODY, CHOOSE_MS, over.signal));
-      }
-      const stream = new PassThrough({ encoding: "utf8" });
-      const exchange = this.#request("waits", path, body, Infinity, over.signal);
-      const response = this.#server(at).exchange({ ...exchange, onStream: (part) => stream.write(part) });
-      const end = () => stream.end();
-      response.then(end, end);
-      let rest = "";
-      for await (const text of stream as AsyncIterable<string>) {
-        over.signal.throwIfAborted();
-        silenceTimer.refresh();
-        const lines = (rest + text).split("\n");
-        rest = lines.pop() ?? "";
-        for (const line of lines) {
-          if (line.trim() === "") continue;
-          const message = JSON.parse(line) as { result: T } | { error: Problem } | Problem;
-          if ("result" in message) yield message.result;
-          else throw refused("error" in message ? message.error : message);
-        }
-      }
-      if ((await response).status !== 200) {
-        const result = read(path, await response);
-        if ("problem" in result) throw refused(result.problem);
-      }
-    } catch (error) {
-      if (signal.aborted) throw signal.reason;
-      const broken = error instanceof TenureError ? error : new NoResponseError((error as Error).message, true);
-      // A program that only watches makes no other call that would find a new password.
-      if (error instanceof RefusedError && error.code === "UNAUTHENTICATED" && login?.reload(sentLogin)) {
-        throw new NoResponseError(PASSWORD_CHANGED, false);
-      }
-      this.#leave(at, broken);
-      throw broken;
-    } finally {
-      clearTimeout(silenceTimer);
-      unlink();
-      // Close the stream, even if the caller stopped reading early.
-      over.abort();
-    }
   }
 
   close(): void {
@@ -614,7 +567,7 @@ export class Calls {
 
       const pauseMs = tries.nextPauseMs(this.timeoutMs / 10);
       if (pauseMs === undefined) break;
-      if (pauseMs > 0) await sleep(pauseMs, plan.signal);
+      if (pauseMs > 0) await (plan.isBackground ? idle : sleep)(pauseMs, plan.signal);
     }
     throw tries.failure(this.closed.aborted ? CLOSED : undefined);
   }
@@ -728,7 +681,7 @@ export class Calls {
   #request(lane: Lane, path: string, body: Body, timeoutMs: number, signal: AbortSignal | undefined): Exchange {
     if (this.closed.aborted) throw new NoResponseError(CLOSED, false);
     if (/[^!-~]/.test(path)) throw new InvalidError(`${JSON.stringify(path)}: use encodeURIComponent for names`);
-    const named = this.#namespace && !CLUSTER_WIDE.test(path) ? { ...body, namespace: this.#namespace } : body;
+    const named = this.namespace && !CLUSTER_WIDE.test(path) ? { ...body, namespace: this.namespace } : body;
     if (path.includes(":")) return { lane, path, body: JSON.stringify(named), timeoutMs, signal, mayBatch: false };
     // List and get paths use GET, which has no body.
     const query = new URLSearchParams();

@@ -1,8 +1,9 @@
 // The connections to one server, and the requests on them.
 //
-// Renewals, waits for a job's result, other waits, calls that may need the record store, and all
-// other calls use separate connections. So a renewal never waits behind other calls, a worker never
-// behind callers that need its results, and a release never behind waiters or a slow database.
+// Renewals, followers, waits for a job's result, other waits, calls that may need the record store,
+// and all other calls use separate connections. So a renewal never waits behind other calls, a
+// worker never behind callers that need its results, and a release never behind waiters or a slow
+// database.
 //
 // Quick calls that are made in the same iteration of the event loop share a request, in which the
 // server responds to each call separately. A caller that gives up does not affect the others, and
@@ -30,10 +31,18 @@ import { clearTimeout, nextTick, setImmediate, setTimeout, type Timer } from "./
 const { ClientRequest } = http;
 
 /** Which connections a call uses. */
-export type Lane = "calls" | "records" | "waits" | "results" | "renewals";
+export type Lane = "calls" | "records" | "waits" | "results" | "renewals" | "followers";
 
 /** The maximum number of connections to one server. Further calls wait until one is free. */
-const CONNECTIONS_MAX: Record<Lane, number> = { calls: 64, records: 64, waits: 1000, results: 1000, renewals: 16 };
+const CONNECTIONS_MAX: Record<Lane, number> = {
+  calls: 64,
+  records: 64,
+  waits: 1000,
+  results: 1000,
+  renewals: 16,
+  // Each follower needs exactly one, and would mistake a delay here for a silent server.
+  followers: Infinity,
+};
 /** An idle connection is closed after this time. So a client does not have to be closed. */
 const IDLE_MS = 60_000;
 /** How long a server may take to accept a connection, once its address is known. */
@@ -101,8 +110,6 @@ export interface Exchange {
   isBackground?: boolean | undefined;
   /** Extra headers for the request. */
   headers?: Record<string, string>;
-  /** Gets the body of a response with status 200 as it arrives. Then the response has no `json`. */
-  onStream?: (part: Uint8Array) => void;
 }
 
 export interface ApiResponse {
@@ -212,6 +219,7 @@ export class Server {
       waits: pool("waits"),
       results: pool("results"),
       renewals: pool("renewals"),
+      followers: pool("followers"),
     };
   }
 
@@ -375,7 +383,7 @@ export class Server {
         outgoing.on("error", onError).on("response", (incoming) => {
           incoming.on("error", onError);
           // The agent takes the socket back one tick after the end of the response.
-          readBody(incoming, next.calls[0]?.exchange.onStream, (response) => nextTick(() => finish(next, response)));
+          readBody(incoming, (response) => nextTick(() => finish(next, response)));
         });
         // The agent calls `ref` on a socket that it reuses.
         socket.unref();
@@ -451,16 +459,11 @@ export class Server {
 }
 
 /** Calls `onEnd` only if the body is complete. Otherwise, `incoming` emits an error. */
-function readBody(
-  incoming: http.IncomingMessage,
-  onStream: Exchange["onStream"],
-  onEnd: (response: ApiResponse) => void,
-): void {
+function readBody(incoming: http.IncomingMessage, onEnd: (response: ApiResponse) => void): void {
   const status = incoming.statusCode as number;
   const parts: Buffer[] = [];
   let size = 0;
   incoming.on("data", (part: Buffer) => {
-    if (onStream && status === 200) return onStream(part);
     parts.push(part);
     size += part.length;
     if (size > RESPONSE_BYTES_MAX) incoming.destroy(new Error("the response is too long"));

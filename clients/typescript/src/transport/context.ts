@@ -127,6 +127,11 @@ export function outsideWork<T>(run: () => T): T {
   return storage.getStore()?.work ? withContext({ work: undefined }, run) : run();
 }
 
+/** Runs background work, which must not depend on the handler or the work that has started it. */
+export function outsideContext<T>(run: () => T): T {
+  return storage.getStore() ? storage.run(NO_CONTEXT, run) : run();
+}
+
 /** Runs a part of the client that must continue even if the current scope ends. */
 export function outsideScope<T>(run: () => T): T {
   return currentScope() ? withContext({ scope: undefined }, run) : run();

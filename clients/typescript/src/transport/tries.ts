@@ -39,6 +39,8 @@ export interface Plan {
   until: number;
   /** How long one server may take before the next one is tried. */
   tryMs: number;
+  /** A further limit for the first try. */
+  firstTryMs?: number;
   signal?: AbortSignal | undefined;
   /** With `false`, each server is tried only once. */
   retry?: boolean | undefined;
@@ -103,7 +105,8 @@ export class Tries {
       this.#isInOvertime = true;
       log(`${this.#call} keeps trying past its timeout, because its work has begun: ${this.#reason}`);
     }
-    return Math.min(remainingMs, this.#plan.tryMs);
+    const { tryMs, firstTryMs = tryMs } = this.#plan;
+    return Math.min(remainingMs, tryMs, isFirst ? firstTryMs : tryMs);
   }
 
   /** Records that one of the short calls of a long wait has ended without a grant. */

@@ -1,0 +1,71 @@
+// The file that stores the last known version of a setting for the program's next start.
+//
+// It is replaced atomically, and has a checksum. All clients of Tenure use the same format.
+
+import { createHash, randomUUID } from "node:crypto";
+import { open, readFile, realpath, rename, stat } from "node:fs/promises";
+
+import { warn } from "../transport/errors.js";
+
+/** One version of a setting. After a purge or a restore, its numbers can have other content. */
+export interface Version {
+  version: string;
+  revision: string;
+  content: string;
+}
+
+/** The second line of the file, after its checksum. */
+const MAGIC = "tenure-config 1";
+
+/** Returns `undefined` if the file is missing, and also warns if it is unusable. */
+export async function readLastKnown(path: string, key: string): Promise<Version | undefined> {
+  let text: string;
+  try {
+    text = await readFile(path, "utf8");
+  } catch (error) {
+    const { code, message } = error as NodeJS.ErrnoException;
+    // A missing file is normal before the first start.
+    if (code !== "ENOENT") warn(`${path} cannot be read: ${message}`);
+    return undefined;
+  }
+
+  const [sum, magic, version, revision, storedKey, ...content] = text.split("\n");
+  const isWhole = sum === digest(text.slice(text.indexOf("\n") + 1)) && magic === MAGIC;
+  if (!isWhole || storedKey !== key || version === undefined || revision === undefined) {
+    warn(`${path} is ignored: it is damaged, or belongs to other settings`);
+    return undefined;
+  }
+  return { version, revision, content: content.join("\n") };
+}
+
+/** Replaces the file, or the target of a link. It keeps its mode and, if allowed, its owner. */
+export async function writeLastKnown(
+  path: string,
+  key: string,
+  { version, revision, content }: Version,
+): Promise<void> {
+  const text = [MAGIC, version, revision, key, content].join("\n");
+  const file = await realpath(path).catch(() => path);
+  const before = await stat(file).catch(() => undefined);
+  // The pid would not be unique: each bundle of an application may follow the same settings.
+  const beside = `${file}.${randomUUID()}.part`;
+  // Create the file as private, because settings may contain secrets.
+  const handle = await open(beside, "w", 0o600);
+  try {
+    await handle.writeFile(`${digest(text)}\n${text}`);
+    if (before !== undefined) {
+      // Set group and owner separately, because a user may be allowed to set only the group.
+      await handle.chown(-1, before.gid).catch(() => {});
+      await handle.chown(before.uid, -1).catch(() => {});
+      await handle.chmod(before.mode & 0o7777);
+    }
+    await handle.sync();
+  } finally {
+    await handle.close();
+  }
+  await rename(beside, file);
+}
+
+function digest(text: string): string {
+  return createHash("sha256").update(text).digest("hex");
+}
