@@ -386,6 +386,28 @@ describe("recipes", { concurrency: true }, () => {
     second.kill("SIGTERM");
     assert.equal(await second.ended, 0, second.out);
   });
+
+  test("a front end finds an instance, which serves until its callers have dropped it", async () => {
+    const port = `${await reservePort()}`;
+    const page = () =>
+      fetch(`http://127.0.0.1:${port}`).then(
+        (it) => it.text(),
+        () => "",
+      );
+    const front = start("front-end", "survives", "", { PORT: port });
+    await until("an empty list", async () => (await page()) === "Error: no instance");
+    const instance = start("service-instance", "pauses", "", { PORT: `${await reservePort()}` });
+    await until("a price", async () => (await page()) === "the price is 42.00");
+    const [found] = await client.registry().find("prices");
+
+    instance.kill("SIGTERM");
+    await until("it is dropped", async () => (await page()) === "Error: no instance");
+
+    assert.equal(await (await fetch(`http://${found?.authority}`)).text(), "42.00");
+    instance.endPauses();
+    assert.equal(await instance.ended, 0, instance.out);
+    front.kill("SIGKILL");
+  });
 });
 
 test("README.md shows each program exactly, and each is short", () => {

@@ -1,0 +1,15 @@
+import { createServer } from "node:http";
+import { Client, pickInstance } from "tenure-client";
+
+const prices = await new Client().registry().follow("prices");
+
+createServer(async (_, response) => {
+  try {
+    const instance = pickInstance(prices.value);
+    if (!instance) throw new Error("no instance");
+    const price = await fetch(`http://${instance.authority}`, { signal: AbortSignal.timeout(2000) });
+    response.end(`the price is ${await price.text()}`);
+  } catch (error) {
+    response.writeHead(503).end(`${error}`);
+  }
+}).listen(process.env.PORT ?? 8000);
