@@ -43,6 +43,10 @@ if TYPE_CHECKING:
 Value = Union[str, bytes]
 
 LIST_TRIES, UPDATE_TRIES = 5, 100
+# How long the server lets a `watch:poll` without `wait_ms` wait.
+WATCH_POLL_DEFAULT = 20.0
+# The timeout of a socket must fit into 31 bits.
+POLL_MS_MAX = 2_000_000_000
 
 
 @dataclass(frozen=True)
@@ -322,10 +326,11 @@ def change(
 
     call, body: the path after `/v1/`, and the request: see docs/guides/http.md. Numbers of 64 bits
     are text in the response.
-    timeout: seconds for this call, instead of the client's timeout.
+    timeout: seconds for this call. The default is the client's timeout, plus the body's `wait_ms`.
     """
+    body = body or {}
     try:
-        return (yield from on._core.change(f"/v1/{call}", body or {}, timeout))
+        return (yield from on._core.change(f"/v1/{call}", body, timeout, poll=_poll(call, body)))
     except (UnavailableError, UnknownError) as error:
         named(error, call)
         raise
@@ -337,8 +342,22 @@ def read(
     """Makes any other reading call, such as `client.read("locks:get", {"name": "a"})`,
     `client.read("queues/mails")` or `client.read("queues")`. `call`, `body` and `timeout` are as in
     `change`."""
+    body = body or {}
     try:
-        return (yield from on._core.read(f"/v1/{call}", body or {}, timeout))
+        return (yield from on._core.read(f"/v1/{call}", body, timeout, poll=_poll(call, body)))
     except (UnavailableError, UnknownError) as error:
         named(error, call)
         raise
+
+
+def _poll(call: str, body: Json) -> float:
+    """For how many seconds a plain call asks the server to wait."""
+    wait_ms = body.get("wait_ms", body.get("waitMs"))
+    if wait_ms is None:
+        has_position = body.get("resume") or body.get("revision") is not None
+        return WATCH_POLL_DEFAULT if call == "watch:poll" and has_position else 0
+
+    try:
+        return min(max(int(wait_ms), 0), POLL_MS_MAX) / 1000
+    except (TypeError, ValueError, OverflowError):
+        return 0  # The server explains what is wrong with it.

@@ -354,11 +354,12 @@ class Core:
         one_try: Optional[float] = None,
         *,
         retry: bool = True,
+        poll: float = 0,
     ) -> Flow[Json]:
         """Makes a call that only reads, or that may happen twice. Without `retry`, each member is
-        tried only once."""
+        tried only once. `poll` is the time for which a long poll asks the member to wait."""
         tries_max = None if retry else len(self.members)
-        retries = Retries(self, timeout, one_try, changes=False, tries_max=tries_max)
+        retries = Retries(self, timeout, one_try, changes=False, tries_max=tries_max, poll=poll)
         return self._call(path, body, retries)
 
     def renew(self, path: str, body: Json, timeout: float, route: Route) -> Flow[Json]:
@@ -391,6 +392,7 @@ class Core:
         *,
         retry: bool = True,
         one_try: Optional[float] = None,
+        poll: float = 0,
     ) -> Flow[Json]:
         """Makes a change that happens at most once."""
         request = self.change_ids.request()
@@ -400,7 +402,13 @@ class Core:
             tries_max = None if retry else len(self.members)
             checks = context.loss_checks(path, body)
             retries = Retries(
-                self, timeout, one_try, changes=True, tries_max=tries_max, loss_checks=checks
+                self,
+                timeout,
+                one_try,
+                changes=True,
+                tries_max=tries_max,
+                poll=poll,
+                loss_checks=checks,
             )
             return (yield from self._call(path, body, retries))
         finally:

@@ -72,6 +72,7 @@ class Retries:
         changes: bool,
         tries_max: Optional[int] = None,
         wait: float = 0,
+        poll: float = 0,
         creates_session: bool = False,
         loss_checks: Sequence[Callable[[], bool]] = (),
     ) -> None:
@@ -83,6 +84,11 @@ class Retries:
 
         # The timeout is enough for three tries, so a silent member does not use it up.
         self._one_try = one_try or max(self._timeout / 3, 0.3)
+
+        # A healthy member is silent during a long poll. The caller's own timeout still applies.
+        self._one_try += poll
+        self._poll = 0 if self._has_own_timeout else poll
+
         self._changes = changes
         self.tries_max = tries_max
         self._wait = wait
@@ -192,7 +198,7 @@ class Retries:
 
     def _deadline(self) -> float:
         wait = self._wait if self._is_queued() else 0
-        return self._began + self._lookup_time + wait + self._timeout
+        return self._began + self._lookup_time + wait + self._poll + self._timeout
 
     def _extend_for_lookup(self) -> None:
         if not self._has_own_timeout:
