@@ -20,7 +20,7 @@ import pytest
 import tenure
 from patience import LIMITS, SOON, until
 from tenure._transport.batch import AsyncBatcher, Batcher
-from tenure._transport.flows import ApiRequest, Reply
+from tenure._transport.flows import ApiRequest, ApiResponse, Reply
 
 HERE = Path(__file__).parent
 
@@ -192,6 +192,20 @@ def postgres(postgres_socket: str, monkeypatch: pytest.MonkeyPatch) -> None:
 def guard_sql(database: str) -> str:
     """The SQL that creates the guards and the outbox."""
     return subprocess.check_output([TENURE, "guard", "sql", database], text=True)
+
+
+def publish(client: tenure.Client, key: str, content: str, **fields: object) -> None:
+    client.change("configs:publish", {"key": key, "content": content, **fields})
+
+
+def logged(caplog: pytest.LogCaptureFixture, text: str) -> List[str]:
+    """The level of each message that contains `text`."""
+    return [record.levelname for record in caplog.records if text in record.getMessage()]
+
+
+def refusal(code: str) -> Reply:
+    """A reply for `Network.intercept`."""
+    return ApiResponse(400, {"code": code})
 
 
 class Network:

@@ -11,7 +11,8 @@ from tenure._jobs import thread_worker as _thread_worker
 from tenure._jobs import worker as _worker
 from tenure._leases import campaign as _campaign
 from tenure._leases import lease as _lease
-from tenure._primitives import settings as _settings
+from tenure._primitives import follower as _follower
+from tenure._primitives import registry as _registry
 from tenure._transport import clock
 from tenure._transport import core as _core
 from tenure._transport import http as _http
@@ -37,7 +38,8 @@ LIMITS: List[Tuple[Dict[str, Any], str, float]] = [
     (vars(_worker), "STOP_TIMEOUT", SOON),
     (vars(_campaign), "STEP_DOWN_TIMEOUT", SOON),
     (vars(_campaign), "FLUSH_TIMEOUT", SOON),
-    (vars(_settings), "START_TIMEOUT", SOON),
+    (vars(_follower), "TRY_TIMEOUT", SOON),
+    (vars(_registry), "HEARTBEAT_TRY_MIN", SOON),
     # Check often, so that renewals notice soon when `skip` advances the clock.
     (vars(_lease), "CHECK_EVERY", 0.05),
 ]

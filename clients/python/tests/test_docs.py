@@ -220,8 +220,8 @@ def test_every_public_function_and_parameter_is_described() -> None:
     missing = []
     for name, item in public_items():
         text = item.__doc__ or ""
-        if reference := re.search(r"See `Client\.(\w+)`", text):
-            text = getattr(tenure.Client, reference[1]).__doc__
+        if reference := re.search(r"See `(Client|Registry)\.(\w+)`", text):
+            text = getattr(getattr(tenure, reference[1]), reference[2]).__doc__
         parameters = [] if inspect.isclass(item) else list(inspect.signature(item).parameters)
         if name == "enqueue":
             parameters += JobOptions.__annotations__

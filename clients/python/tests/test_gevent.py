@@ -65,7 +65,7 @@ if child:
     tenure.Client().change("configs:publish", {"key": name, "content": "1"})
 patience.until(lambda: settings.value == 1)
 time.sleep = patched
-os.write(1, b"%r" % patience.until(lambda: seen))
+os.write(1, b"%r" % patience.until(lambda: seen[1:]))
 if child:
     os.waitpid(child, 0)
 """
@@ -78,9 +78,19 @@ import gevent.queue
 hubs = gevent.queue.Queue()
 settings = tenure.settings(name, 0, on_change=lambda _: hubs.put(gevent.get_hub()))
 tenure.Client().change("configs:publish", {"key": name, "content": "1"})
-print(hubs.get() is gevent.get_hub())
+print(hubs.get() is hubs.get() is gevent.get_hub())
 """
     assert run(programs, name, text) == "True\n"
+
+
+def test_a_wait_for_a_change_lets_other_greenlets_run(programs: Programs, name: str) -> None:
+    text = """
+import gevent
+settings = tenure.settings(name, 0)
+gevent.spawn(tenure.Client().change, "configs:publish", {"key": name, "content": "1"})
+print(settings.wait_changed(), settings.value)
+"""
+    assert run(programs, name, text) == "True 1\n"
 
 
 def test_greenlets_take_turns_as_leaders(programs: Programs, name: str) -> None:

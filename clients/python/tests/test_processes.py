@@ -10,13 +10,12 @@ import shutil
 import signal
 import threading
 from pathlib import Path
-from typing import Callable, List
+from typing import Callable
 
 import pytest
 import tenure
-from conftest import HERE, Programs, Server
+from conftest import HERE, Programs, Server, publish
 from patience import LONG, SOON, outlive, until
-from tenure._primitives import settings as _settings
 
 
 def fork(work: Callable[[], object]) -> int:
@@ -98,10 +97,6 @@ os.write(1, b"new\\n")
     assert [program.stdout.readline() for _ in range(2)] == ["follows\n"] * 2
     publish(client, name, "new")
     assert program.stdout.read() == "new\nnew\n"
-
-
-def publish(client: tenure.Client, key: str, content: str) -> None:
-    client.change("configs:publish", {"key": key, "content": content})
 
 
 def test_a_fork_keeps_the_lock_of_its_parent(client: tenure.Client, name: str) -> None:
@@ -289,80 +284,3 @@ print(held.lost, flush=True)
 def test_it_needs_only_h11(programs: Programs, name: str) -> None:
     text = f"import tenure; print(tenure.counter('{name}').add(timeout={SOON}))"
     assert programs.run_bare("-c", text) == "1\n"
-
-
-def test_settings_survive_an_outage(own_server: Server, name: str) -> None:
-    file = own_server.directory / "last"
-    with tenure.Client(own_server.address) as client:
-        publish(client, name, '{"rate": 100}')
-        client.settings(name, {"rate": 1}, file=file)
-        own_server.stop()
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(_settings, "START_TIMEOUT", 0.1)
-            again = client.settings(name, {"rate": 1}, file=file)
-        assert (again.value, again.stale) == ({"rate": 100}, True)
-        own_server.start()
-        publish(client, name, '{"rate": 200}')
-        until(lambda: again.value == {"rate": 200} and not again.stale, "the new value")
-        client.change("configs:delete", {"key": name})
-        until(lambda: again.stale, "the deletion")
-        # Programs keep their last value, even after a restart.
-        assert again.value == client.settings(name, {"rate": 1}, file=file).value == {"rate": 200}
-        assert client.settings(name, {"rate": 1}).value == {"rate": 1}
-
-
-def test_a_value_is_stored_before_the_program_sees_it(
-    client: tenure.Client, tmp_path: Path, name: str
-) -> None:
-    """The file must be written before a new value is used. Otherwise a program that is killed in
-    between restarts with older settings."""
-    file = tmp_path / "last"
-    stored: List[str] = []
-
-    def note(value: int) -> None:
-        stored.append(file.read_text().splitlines()[-1])
-
-    publish(client, name, "100")
-    settings = client.settings(name, 1, file=file, on_change=note)
-    publish(client, name, "300")
-    until(lambda: settings.value == 300, "the next value")
-    until(lambda: len(stored) == 2, "both calls")
-    assert stored == ["100", "300"]
-
-
-@pytest.mark.parametrize("damage", [b"", b"half of it", None])
-def test_a_damaged_file_of_settings_is_the_default_with_a_warning(
-    server: Server,
-    tmp_path: object,
-    name: str,
-    damage: object,
-    caplog: pytest.LogCaptureFixture,
-    reserved: str,
-    limits: pytest.MonkeyPatch,
-) -> None:
-    file = f"{tmp_path}/last"
-    with tenure.Client(server.address) as client:
-        publish(client, name, "100")
-        client.settings(name, 1, file=file)
-    with open(file, "r+b") as stored:
-        whole = stored.read()
-        stored.seek(0)
-        stored.truncate()
-        stored.write(damage if isinstance(damage, bytes) else whole[:-1])
-    limits.setattr(_settings, "START_TIMEOUT", 0.1)
-    with tenure.Client(reserved) as away:
-        assert away.settings(name, 1, file=file).value == 1
-    assert "the default is used" in caplog.text
-
-
-def test_a_value_that_cannot_be_read_is_never_taken(
-    client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    publish(client, name, "100")
-    values: List[int] = []
-    settings = client.settings(name, 1, parse=int, on_change=values.append)
-    publish(client, name, "a lot")
-    until(lambda: f"{name}: version 2 cannot be parsed" in caplog.text, "the warning")
-    publish(client, name, "300")
-    until(lambda: 300 in values, "the next valid value")
-    assert (settings.value, values) == (300, [100, 300])

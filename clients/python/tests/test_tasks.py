@@ -1,4 +1,4 @@
-"""Lists, updates, watches, job options, schedules and services."""
+"""Lists, updates, watches, job options and schedules."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any, List, Optional
 import pytest
 import tenure
 from conftest import Network, Server
-from patience import LONG, until
+from patience import LONG
 from tenure._transport.flows import ApiRequest, ApiResponse, NoResponse, Reply
 
 
@@ -127,35 +127,3 @@ def test_counters_and_pools_can_be_read(client: tenure.Client, name: str) -> Non
     pool.create(3)
     with client.reserve(name, ttl=LONG):
         assert pool.available() == 2
-
-
-def test_an_instance_is_found_until_it_drains(server: Server, name: str) -> None:
-    async def test() -> None:
-        async with tenure.AsyncClient(server.address) as client:
-            registry = client.registry()
-            async with await registry.register(name, "a", 80, tags=["eu"], ttl=LONG) as own:
-                found = tenure.ServiceInstance("a:80", "a", 80, ["eu"], {}, 1, "passing")
-                assert await registry.find(name, ["eu"]) == [found]
-                assert await registry.find(name, ["us"]) == []
-                await own.drain()
-                assert await registry.find(name) == []
-            left = await client.read("services:get", {"service": name, "all": True})
-            assert left["instances"] == []
-
-    asyncio.run(test())
-
-
-def test_a_registration_yields_only_to_a_newer_one(
-    own_server: Server, caplog: pytest.LogCaptureFixture
-) -> None:
-    with tenure.Client(own_server.address) as client:
-        registry = client.registry()
-        with registry.register("web", "a", 1, instance="one", ttl=1):
-            backup = own_server.save()
-            registry.register("web", "a", 2, instance="one", ttl=3)
-            until(lambda: "was replaced" in caplog.text)
-        until(lambda: [one.port for one in registry.find("web")] == [2])
-        client.change("services:deregister", {"service": "web", "instance": "one"})
-        until(lambda: [one.port for one in registry.find("web")] == [2])
-        own_server.restore(backup)
-        until(lambda: [one.port for one in registry.find("web")] == [2])

@@ -60,6 +60,14 @@ if TYPE_CHECKING:
         assert_type(tenure.run_as_leader("a", lambda term: term.token), Optional[int])
         assert_type(await client.run_as_leader("b", lead), Optional[bool])
 
+    async def followers(client: tenure.AsyncClient) -> None:
+        with tenure.settings("a", 1) as limit:
+            assert_type(limit, tenure.Settings[int])
+            assert_type(limit.wait_changed(), bool)
+        async with await client.follow_leader("b") as leader:
+            assert_type(leader.value, Optional[tenure.Leader])
+            assert_type(await leader.wait_changed(), bool)
+
     async def decorators(attempt: tenure.Attempt) -> None:
         @tenure.idempotent()
         def pay(cents: int) -> str:

@@ -15,6 +15,7 @@ from ._default import (
     counter,
     enqueue,
     exit_on_sigterm,
+    follow_leader,
     get,
     get_leader,
     idempotent,
@@ -56,6 +57,7 @@ from ._once.foreign_errors import retryable_if_refused
 from ._once.settle import Decision, Done, Failed, NotDone, Undecided, UnknownAttempt
 from ._once.work import Attempt, Once
 from ._primitives.counters import AsyncCounter, Counter
+from ._primitives.follower import AsyncFollower, Follower
 from ._primitives.kv import Record, Transaction, TransactionResult
 from ._primitives.registry import (
     AsyncRegistration,
@@ -63,9 +65,10 @@ from ._primitives.registry import (
     Registration,
     Registry,
     ServiceInstance,
+    pick,
 )
 from ._primitives.reservations import AsyncPool, AsyncReservation, Pool, Reservation
-from ._primitives.settings import Settings
+from ._primitives.settings import AsyncSettings, Settings
 from ._primitives.watch import AsyncWatch, Watch, WatchEvent
 from ._transport.errors import (
     AttemptEnded,
@@ -106,6 +109,7 @@ __all__ = [
     "AsyncClient",
     "AsyncCounter",
     "AsyncEnqueuedJob",
+    "AsyncFollower",
     "AsyncGrant",
     "AsyncJobHandle",
     "AsyncPool",
@@ -114,6 +118,7 @@ __all__ = [
     "AsyncReservation",
     "AsyncSchedule",
     "AsyncSession",
+    "AsyncSettings",
     "AsyncTerm",
     "AsyncWatch",
     "AsyncWorker",
@@ -133,6 +138,7 @@ __all__ = [
     "Failed",
     "FailedError",
     "FencedError",
+    "Follower",
     "Grant",
     "HeldError",
     "InFlightError",
@@ -189,6 +195,7 @@ __all__ = [
     "effect_key",
     "enqueue",
     "exit_on_sigterm",
+    "follow_leader",
     "get",
     "get_leader",
     "idempotent",
@@ -197,6 +204,7 @@ __all__ = [
     "leader",
     "lock",
     "once",
+    "pick",
     "pool",
     "put",
     "registry",

@@ -33,7 +33,7 @@ from ._jobs.worker import JOB_TIMEOUT, ErrorHook, Handler, WorkerBase
 from ._leases import locks as _locks
 from ._leases import session as _session
 from ._leases.campaign import AsyncTerm, Campaign, StopEvent, Term
-from ._leases.locks import AsyncLock, Lock, LockBase
+from ._leases.locks import AsyncLock, Leader, Lock, LockBase
 from ._leases.session import TTL, AsyncSession, Session, SessionBase
 from ._once import work as _work
 from ._once.keys import Id, key_fields
@@ -42,11 +42,12 @@ from ._once.signatures import AwaitingOnce, BlockingOnce
 from ._primitives import counters as _counters
 from ._primitives import kv as _kv
 from ._primitives import reservations as _reservations
-from ._primitives import settings as _settings
 from ._primitives import watch as _watch
 from ._primitives.counters import AsyncCounter, Counter
+from ._primitives.follower import AsyncFollower, Callback, Follower, LeaderSubscription
 from ._primitives.registry import AsyncRegistry, Registry
 from ._primitives.reservations import HOLD, AsyncPool, AsyncReservation, Pool, Reservation
+from ._primitives.settings import AsyncSettings, Settings, SettingsSubscription
 from ._primitives.watch import AsyncWatch, Watch
 from ._transport import core as _core
 from ._transport.core import Core, payload
@@ -328,7 +329,6 @@ class Client(ClientBase[Lock, Worker]):
     once = cast(BlockingOnce, blocking(_work.once))
     enqueue = blocking(_queues.enqueue)
     configure_queue = blocking(_queues.configure_queue)
-    settings = blocking(_settings.settings)
     issuer = blocking(_kv.issuer)
     change = blocking(_kv.change)
     read = blocking(_kv.read)
@@ -390,8 +390,62 @@ class Client(ClientBase[Lock, Worker]):
         return Schedule(self._core, name)
 
     def registry(self) -> Registry:
-        """Returns the registry, to register and find the instances of services."""
+        """Returns the registry, to register, find and follow the instances of services."""
         return Registry(self._core)
+
+    def settings(
+        self,
+        key: str,
+        default: T,
+        *,
+        parse: Optional[Callable[[str], T]] = None,
+        file: Union[str, os.PathLike[str], None] = None,
+        on_change: Optional[Callable[[T], object]] = None,
+        instance: Optional[str] = None,
+        labels: Optional[Mapping[str, str]] = None,
+    ) -> Settings[T]:
+        """Returns settings that follow their changes: `limit.value` is always the current value.
+
+            def parse_limit(text):
+                if not 0 < int(text) <= 1000:
+                    raise ValueError("the limit must be 1 to 1000")
+                return int(text)
+
+            limit = client.settings("app/limit", 10, parse=parse_limit, file="limit.last")
+
+        If `parse` refuses a version, or the key is deleted, a running program keeps its value, logs
+        an error, and is `stale`. A starting program uses its file. **Without a valid file, a
+        refused version raises `InvalidError`**, and a refused login or permission, or a missing
+        namespace, raises its own error.
+
+        key: the name under which `tenure config` publishes them.
+        default: the value if the key has no current version or no server can be reached, and there
+            is no valid file.
+        parse: converts and validates the text, and raises to refuse it. Without it, the text is
+            used unchanged if `default` is a `str`. Otherwise it must be JSON of the same kind as
+            `default`, and no key may look like a misspelling of a missing one.
+        file: keeps the last known value, so that the program can start during an outage.
+        on_change: called with the starting value before this call returns, and then in the
+            background with each change, in order. If it is slow, it skips to the newest value. It
+            is called until the settings or the client are closed, even if you drop the result.
+        instance: decides whether this program gets a candidate. The default is the host name.
+        labels: for roll-outs that select instances by label.
+        """
+        subscription = SettingsSubscription(self._core, key, default, parse, file, instance, labels)
+        return self._core.run(subscription.start(Settings, on_change), "settings")
+
+    def follow_leader(
+        self, name: str, *, on_change: Optional[Callback[Optional[Leader]]] = None
+    ) -> Follower[Optional[Leader]]:
+        """Follows what `get_leader` returns for `name`, so that a lookup needs no call. This raises
+        if the first read fails. During a later outage, the last value stays.
+
+        The value is a hint for forwarding requests. Only the leader's token protects data.
+
+        on_change: as in `settings`.
+        """
+        flow = LeaderSubscription(self._core, name).start(Follower, on_change)
+        return self._core.run(flow, "follow_leader")
 
     def watch(
         self, prefix: str, *, existing: bool = False, from_revision: Optional[int] = None
@@ -457,7 +511,7 @@ class Client(ClientBase[Lock, Worker]):
         return self._core.run(flow, "reserve")
 
     def close(self) -> None:
-        """Stops `run_as_leader` and the background thread, and closes the connections."""
+        """Stops followers, `run_as_leader` and the background thread, and closes connections."""
         self._core.close()
 
     def __enter__(self) -> Client:
@@ -487,7 +541,6 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
     get_leader = awaiting(_locks.get_leader)
     once = cast(AwaitingOnce, awaiting(_work.once))
     configure_queue = awaiting(_queues.configure_queue)
-    settings = awaiting(_settings.settings)
     issuer = awaiting(_kv.issuer)
     change = awaiting(_kv.change)
     read = awaiting(_kv.read)
@@ -530,8 +583,31 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
         return AsyncSchedule(self._core, name)
 
     def registry(self) -> AsyncRegistry:
-        """Returns the registry, to register and find the instances of services."""
+        """Returns the registry, to register, find and follow the instances of services."""
         return AsyncRegistry(self._core)
+
+    async def settings(
+        self,
+        key: str,
+        default: T,
+        *,
+        parse: Optional[Callable[[str], T]] = None,
+        file: Union[str, os.PathLike[str], None] = None,
+        on_change: Optional[Callable[[T], object]] = None,
+        instance: Optional[str] = None,
+        labels: Optional[Mapping[str, str]] = None,
+    ) -> AsyncSettings[T]:
+        """Returns settings that follow their changes. See `Client.settings`. `on_change` runs on
+        this event loop, and may be async."""
+        subscription = SettingsSubscription(self._core, key, default, parse, file, instance, labels)
+        return await self._core.run_async(subscription.start(AsyncSettings, on_change), "settings")
+
+    async def follow_leader(
+        self, name: str, *, on_change: Optional[Callback[Optional[Leader]]] = None
+    ) -> AsyncFollower[Optional[Leader]]:
+        """Follows the leader of `name`. See `Client.follow_leader`."""
+        flow = LeaderSubscription(self._core, name).start(AsyncFollower, on_change)
+        return await self._core.run_async(flow, "follow_leader")
 
     async def enqueue(
         self, queue: str, payload: object, **options: Unpack[JobOptions]
@@ -573,7 +649,7 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
         return await self._core.run_async(flow, "reserve")
 
     async def close(self) -> None:
-        """Stops `run_as_leader` and the background thread, and closes the connections."""
+        """Stops followers, `run_as_leader` and the background thread, and closes connections."""
         await self._core.close_async()
 
     async def __aenter__(self) -> AsyncClient:

@@ -54,6 +54,7 @@ def _of_default(
 configure_queue = _of_default(Client.configure_queue)
 counter = _of_default(Client.counter)
 enqueue = _of_default(Client.enqueue)
+follow_leader = _of_default(Client.follow_leader)
 get = _of_default(Client.get)
 get_leader = _of_default(Client.get_leader)
 idempotent = _of_default(Client.idempotent, _CurrentDefault)

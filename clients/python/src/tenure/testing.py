@@ -11,7 +11,7 @@ everything is restored.
 
 If the work of `run_as_leader` ignores a loss, the test fails at its end, and the process continues.
 
-Sessions, settings and running workers from before the test are not redirected.
+Sessions, followers and running workers from before the test are not redirected.
 """
 
 from __future__ import annotations

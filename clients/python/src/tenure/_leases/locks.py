@@ -525,8 +525,15 @@ class Leader:
 
 def get_leader(on: HasCore, name: str) -> Flow[Optional[Leader]]:
     """Returns the current leader of `name`, or `None`."""
-    body = {"name": name, "waiters_limit": 1, "events_limit": 0}
-    response = yield from on._core.read("/v1/locks:get", body)
+    return leader_in((yield from on._core.read("/v1/locks:get", leader_query(name))))
+
+
+def leader_query(name: str) -> Json:
+    """The body of a `locks:get` for `leader_in`."""
+    return {"name": name, "waiters_limit": 1, "events_limit": 0}
+
+
+def leader_in(response: Json) -> Optional[Leader]:
     for holder in response["lock"]["holders"]:
         # A depth of 0 means that the holder's session has ended, but the lock delay has not.
         if holder["depth"]:

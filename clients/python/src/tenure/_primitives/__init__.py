@@ -1,4 +1,5 @@
 """Part 6: the other primitives.
 
-These are keys and transactions, watches, counters, settings, the registry, and reservations.
+These are keys and transactions, watches, counters, followers, settings, the registry, and
+reservations.
 """

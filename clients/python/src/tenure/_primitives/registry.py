@@ -3,6 +3,8 @@
 A registration has heartbeats instead of a session, so no outage ends it for good. If the service
 has forgotten it, the background thread registers it again. Only a newer registration of the same
 instance takes it over.
+
+A caller either asks for the instances with `find`, or follows them: see `follower.py`.
 """
 
 from __future__ import annotations
@@ -10,26 +12,52 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import random
+import secrets
 import socket
 from dataclasses import dataclass, fields
-from typing import Dict, Generic, List, Mapping, Optional, Sequence, Type, TypeVar
+from typing import (
+    Dict,
+    Generic,
+    Iterable,
+    List,
+    Literal,
+    Mapping,
+    Optional,
+    Sequence,
+    Type,
+    TypeVar,
+)
 
 from .._leases.session import TTL
+from .._transport.clock import now
 from .._transport.core import Core, Json, milliseconds
 from .._transport.errors import (
     FencedError,
     InvalidError,
     NotFoundError,
-    TenureError,
     UnavailableError,
     UnknownError,
+    command_line,
+    is_missing_namespace,
+    is_temporary,
 )
 from .._transport.flows import Flow, HasCore, Pause, Redirectable, awaiting, blocking
 from .._transport.retries import PAUSE_MAX
+from .follower import AsyncFollower, Callback, Follower, Read, Subscription
 
 log = logging.getLogger("tenure")
 
-_DRAIN, _DEREGISTER = "/v1/services:drain", "/v1/services:deregister"
+# A try of a heartbeat gets a sixth of the ttl, within these limits.
+HEARTBEAT_TRY_MIN = 0.5
+HEARTBEAT_TRY_MAX = 2.0
+REASON_BYTES_MAX = 512
+# For how long after an outage a follower distrusts an empty list, and how often it reads meanwhile.
+RETURN_GRACE = 5.0
+RETURN_POLL = 0.25
+
+_DEREGISTER = "/v1/services:deregister"
+_GET = "/v1/services:get"
 
 
 @dataclass(frozen=True)
@@ -44,65 +72,196 @@ class ServiceInstance:
     weight: int
     health: str
     """`passing` or `warning`, or `critical` if the service's guard keeps the instance."""
+    reason: str = ""
+    """The reason for its health, if it has one."""
+
+    @property
+    def authority(self) -> str:
+        """`host:port` for a URL, with brackets around an IPv6 address. Without a port, only the
+        address."""
+        if not self.port:
+            return self.address
+
+        is_bare_ipv6 = ":" in self.address and not self.address.startswith("[")
+        return f"[{self.address}]:{self.port}" if is_bare_ipv6 else f"{self.address}:{self.port}"
+
+
+def pick(instances: Iterable[ServiceInstance]) -> Optional[ServiceInstance]:
+    """Returns a random one of `instances`, by weight, or `None` if none has a weight above 0."""
+    usable = [one for one in instances if one.weight > 0]
+    if not usable:
+        return None
+    return random.choices(usable, [one.weight for one in usable])[0]
 
 
 class RegistrationBase(HasCore):
-    def __init__(self, core: Core, body: Json) -> None:
-        self._core, self._body, self._pid = core, body, os.getpid()
+    def __init__(self, core: Core, body: Json, ttl: float) -> None:
         self.service: str = body["service"]
         self.instance: str = body["instance"]
+        self._core = core
+        self._body = body
+        self._ttl = ttl
+        self._pid = os.getpid()
+        self._label = f"instance `{self.instance}` of service `{self.service}`"
+        self._one_try = max(min(ttl / 6, HEARTBEAT_TRY_MAX), HEARTBEAT_TRY_MIN)
+
         self._token = 0
-        self._is_drained = self._has_ended = False
+        self._health = {"health": "PASSING", "reason": ""}
+        self._is_due = False
+        """`set_health` has left its report to the next heartbeat, which must not wait its turn."""
+        self._is_missing = False
+        """The instance must register again. Its token may be outdated until then."""
+        self._is_drained = False
+        self._has_ended = False
 
     def _name(self) -> Json:
         return {"service": self.service, "instance": self.instance, "token": self._token}
 
-    def _register(self) -> Flow[None]:
-        response = yield from self._core.change("/v1/services:register", self._body)
+    def _deregistration(self) -> Json:
+        # A successor at the same address has the same token, but another `owner_id`.
+        return {**self._name(), "owner_id": self._body["owner_id"]}
+
+    def _register(self, one_try: Optional[float] = None) -> Flow[None]:
+        path = "/v1/services:register"
+        response = yield from self._core.change(path, self._body, one_try=one_try)
         self._token = int(response["token"])
-        if self._has_ended or self._is_drained:
+        self._is_missing = False
+        self._report_drain(response["health"])
+
+        if self._has_ended:
             # The program's own call came in between, with the old token.
-            self._core.deliver_later(_DEREGISTER if self._has_ended else _DRAIN, self._name())
+            self._core.deliver_later(_DEREGISTER, self._deregistration())
 
-    def _keep(self, ttl: float) -> Flow[None]:
-        label, is_missing, is_failing = f"`{self.instance}` of `{self.service}`", False, False
-        while True:
-            yield Pause(min(ttl / 6, PAUSE_MAX) if is_missing or is_failing else ttl / 3)
-            if self._has_ended or (is_missing and self._is_drained):
-                return
+    def _heartbeat(self) -> Flow[None]:
+        """Reports the health, and tries each member once. Raises `FencedError` only if a newer
+        registration has replaced this one."""
+        timeout = self._one_try * (len(self._core.members) + 1)
+        sent = None
+
+        # If the health has changed meanwhile, this report may have overtaken the newer one.
+        while sent is not self._health and not (self._is_missing or self._has_ended):
+            sent = self._health
+            token = self._token
+            body = {**self._name(), **sent}
             try:
-                if is_missing:
-                    # After a lost response, a heartbeat would mistake our new token for a rival's.
-                    yield from self._register()
-                else:
-                    yield from self._core.read("/v1/services:heartbeat", self._name(), ttl / 3)
-                is_missing = is_failing = False
+                response = yield from self._core.read(
+                    "/v1/services:heartbeat", body, timeout, self._one_try, retry=False
+                )
             except (NotFoundError, FencedError) as error:
+                if self._is_missing or token != self._token:
+                    return  # The background thread has noticed first, and reports the health.
+
                 # A smaller token is an earlier registration, which a restore has brought back.
-                if error.number("token") > self._token:
-                    log.warning("%s was replaced by a newer registration", label)
-                    return
-                is_missing = True
-            except TenureError as error:
-                if not is_failing:
-                    log.warning("%s cannot be renewed, and keeps trying: %s", label, error)
-                is_failing = True
+                if error.number("token") > token or is_missing_namespace(error):
+                    raise
+                self._is_missing = True
+            else:
+                self._report_drain(response["health"])
+
+    def _report_drain(self, health: str) -> None:
+        # A critical instance may or may not be drained.
+        is_drained = health == "DRAINING"
+        if health == "CRITICAL" or is_drained == self._is_drained:
+            return
+
+        self._is_drained = is_drained
+        if is_drained:
+            words = ("service", "drain", self.service, self.instance, "--undo")
+            message = "%s is drained, so it gets no callers. Undo that with `%s`"
+            log.warning(message, self._label, command_line(self._core.namespace, *words))
+        else:
+            log.warning("%s gets callers again", self._label)
+
+    def _keep(self) -> Flow[None]:
+        """Renews the registration until it has ended or is replaced."""
+        interval = self._ttl / 3
+        failing_since: Optional[float] = None
+        has_warned = False
+
+        while True:
+            yield from self._pause(interval if failing_since is None else 0)
+            if self._has_ended:
+                return
+
+            try:
+                yield from self._renew()
+            except FencedError:
+                log.warning("%s was replaced by a newer registration", self._label)
+                return
+            except Exception as error:
+                # A member's restart or an election is not worth a warning.
+                failing_since = failing_since or now()
+                has_lasted = now() - failing_since >= min(interval, self._core.timeout)
+                if not has_warned and (has_lasted or not is_temporary(error)):
+                    log.warning("%s cannot be renewed, and keeps trying: %s", self._label, error)
+                    has_warned = True
+            else:
+                if has_warned and not self._has_ended:
+                    log.warning("%s can be renewed again", self._label)
+                failing_since = None
+                has_warned = False
+
+    def _pause(self, seconds: float) -> Flow[None]:
+        """Waits for one short step, and for the rest of `seconds` unless something is urgent."""
+        step = min(self._ttl / 6, PAUSE_MAX)
+        end = now() + max(seconds, step)
+
+        while (left := end - now()) > 0:
+            yield Pause(min(left, step))
+            if self._is_due or self._is_missing or self._has_ended:
+                break
+        self._is_due = False
+
+    def _renew(self) -> Flow[None]:
+        yield from self._heartbeat()
+
+        # No heartbeat is sent until this has succeeded. After a lost response, it would mistake our
+        # new token for a rival's.
+        if self._is_missing and not self._has_ended:
+            yield from self._register(self._one_try)
+            yield from self._heartbeat()
 
 
-def drain(registration: RegistrationBase) -> Flow[None]:
-    """Hides the instance from `find`, so that it can finish its requests. If no server responds,
-    this raises, and retries continue in the background."""
-    registration._is_drained = True
-    with contextlib.suppress(NotFoundError, FencedError):
-        yield from registration._core.deliver(_DRAIN, registration._name())
+def set_health(
+    registration: RegistrationBase,
+    health: Literal["passing", "warning", "critical"],
+    reason: str = "",
+) -> Flow[None]:
+    """Reports the `health` of the instance, now and with all later heartbeats. Callers do not get
+    a critical instance. An outage does not make this raise, because those heartbeats deliver the
+    report. After `deregister`, it has no effect.
+
+    reason: for callers and operators. It is cut to 512 bytes.
+    """
+    if health not in ("passing", "warning", "critical"):
+        raise InvalidError(f"health is {health!r}: use 'passing', 'warning' or 'critical'")
+    if registration._pid != os.getpid():
+        raise InvalidError(
+            "only the process that has registered can set the health, because its heartbeats "
+            "would overwrite the report of a forked child"
+        )
+
+    cut = str(reason).encode(errors="replace")[:REASON_BYTES_MAX].decode(errors="ignore")
+    registration._health = {"health": health.upper(), "reason": cut}
+
+    try:
+        yield from registration._heartbeat()
+    except BaseException as error:
+        registration._is_due = True
+        if not is_temporary(error):
+            raise
 
 
 def deregister(registration: RegistrationBase) -> Flow[None]:
     """Removes the instance, unless a newer registration has replaced it. If no server responds,
-    this raises, and retries continue in the background."""
+    this raises, and retries continue in the background.
+
+    For a clean shutdown, call this first. Then keep serving for a few seconds, until all callers
+    have the new list, and finish the open requests.
+    """
     registration._has_ended = True
     with contextlib.suppress(FencedError):
-        yield from registration._core.deliver(_DEREGISTER, registration._name())
+        yield from registration._core.deliver(_DEREGISTER, registration._deregistration())
 
 
 def leave(registration: RegistrationBase) -> Flow[None]:
@@ -115,7 +274,7 @@ def leave(registration: RegistrationBase) -> Flow[None]:
 class Registration(RegistrationBase):
     """A registered instance. Leaving its `with` block deregisters it."""
 
-    drain = blocking(drain)
+    set_health = blocking(set_health)
     deregister = blocking(deregister)
 
     def __enter__(self) -> Registration:
@@ -128,7 +287,7 @@ class Registration(RegistrationBase):
 class AsyncRegistration(RegistrationBase):
     """A registered instance. Leaving its `async with` block deregisters it."""
 
-    drain = awaiting(drain)
+    set_health = awaiting(set_health)
     deregister = awaiting(deregister)
 
     async def __aenter__(self) -> AsyncRegistration:
@@ -180,10 +339,12 @@ def register(
         "weight": weight,
         "check": {"ttl_ms": milliseconds(ttl, "ttl")},
         "host": socket.gethostname(),
+        "owner_id": secrets.token_hex(16),
     }
-    registration = registry._registration(registry._core, body)
+
+    registration = registry._registration(registry._core, body, ttl)
     yield from registration._register()
-    registration._core.background.spawn(registration._keep(ttl))
+    registration._core.background.spawn(registration._keep())
     return registration
 
 
@@ -191,7 +352,38 @@ def find(on: HasCore, service: str, tags: Sequence[str] = ()) -> Flow[List[Servi
     """Returns the usable instances of `service` that have all of the `tags`, sorted by id. An
     instance may have died since its last heartbeat, so be ready to try another one."""
     body = {"service": service, "tags": _tags(tags)}
-    response = yield from on._core.read("/v1/services:get", body)
+    return _instances_in((yield from on._core.read(_GET, body)))
+
+
+class ServiceSubscription(Subscription[List[ServiceInstance]]):
+    kind = "service-index"
+    noun = "service"
+
+    def __init__(self, core: Core, service: str, tags: Sequence[str]) -> None:
+        super().__init__(core, service, [])
+        self._query = {"service": service, "tags": _tags(tags)}
+        self._was_interrupted = False
+        self._grace_end = 0.0
+
+    def note_interruption(self) -> None:
+        self._was_interrupted = True
+
+    def refresh(self, read: Read) -> Flow[None]:
+        instances = _instances_in((yield from read(_GET, self._query)))
+        if self._was_interrupted:
+            self._was_interrupted = False
+            self._grace_end = now() + RETURN_GRACE
+
+        # If the network was down, all instances have missed their heartbeats, and will soon return.
+        while self.current.value and not instances and now() < self._grace_end:
+            yield Pause(RETURN_POLL)
+            instances = _instances_in((yield from read(_GET, self._query)))
+
+        if instances != self.current.value:
+            self.change(instances)
+
+
+def _instances_in(response: Json) -> List[ServiceInstance]:
     return [_instance({**one, "health": one["health"].lower()}) for one in response["instances"]]
 
 
@@ -212,6 +404,26 @@ class Registry(RegistryBase[Registration]):
     register = blocking(register)
     find = blocking(find)
 
+    def follow(
+        self,
+        service: str,
+        tags: Sequence[str] = (),
+        *,
+        on_change: Optional[Callback[List[ServiceInstance]]] = None,
+    ) -> Follower[List[ServiceInstance]]:
+        """Follows what `find` returns for `service` and `tags`, so that a lookup needs no call:
+
+            pricing = client.registry().follow("pricing")
+            instance = tenure.pick(pricing.value)
+
+        This raises if the first read fails. During a later outage, the last list stays. For 5 s
+        afterwards, an empty list does not replace it, because the instances need time to return.
+
+        on_change: as in `Client.settings`.
+        """
+        flow = ServiceSubscription(self._core, service, tags).start(Follower, on_change)
+        return self._core.run(flow, "follow")
+
 
 class AsyncRegistry(RegistryBase[AsyncRegistration]):
     """A `Registry` for asyncio."""
@@ -219,3 +431,14 @@ class AsyncRegistry(RegistryBase[AsyncRegistration]):
     _registration = AsyncRegistration
     register = awaiting(register)
     find = awaiting(find)
+
+    async def follow(
+        self,
+        service: str,
+        tags: Sequence[str] = (),
+        *,
+        on_change: Optional[Callback[List[ServiceInstance]]] = None,
+    ) -> AsyncFollower[List[ServiceInstance]]:
+        """Follows the instances of a service. See `Registry.follow`."""
+        flow = ServiceSubscription(self._core, service, tags).start(AsyncFollower, on_change)
+        return await self._core.run_async(flow, "follow")

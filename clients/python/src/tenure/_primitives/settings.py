@@ -1,216 +1,335 @@
-"""Settings that follow their changes, and survive an outage.
+"""Settings: a follower of one configuration key, which a bad version cannot harm.
 
-There is always a value. It comes from the service, or if no server can be reached, from the file
-that keeps the last known value, or else it is the default. If the settings are deleted, or `parse`
-refuses a new value, the previous value stays. The file is replaced atomically, and has a checksum.
+The program *refuses* a version if `parse` raises. A running program then keeps its value, logs an
+error and is stale. The same happens if the key is deleted.
 
-During an outage the value may be old: see `stale`.
+A starting program has no value to keep, so it takes the last known one from its file. Without that,
+a refusal fails the start, like a broken configuration file would. The default is only for a key
+without a current version, or for a cluster that does not serve.
 
-The background thread waits for changes. It also renews leases, so it leaves `parse`, the file and
-`on_change` to other threads.
+The file only ever holds an accepted version. It is replaced atomically, and has a checksum.
 """
 
 from __future__ import annotations
 
 import contextlib
-import functools
 import hashlib
+import inspect
 import json
 import logging
 import os
 import socket
 import stat
 import tempfile
-import weakref
-from typing import Any, Callable, Generic, Optional, Tuple, TypeVar, Union, cast
+from dataclasses import dataclass, field
+from typing import Any, Callable, Mapping, Optional, TypeVar, Union, cast
 
 from .._transport.core import Core, Json, read_payload
-from .._transport.dns import LOOKUP_WAIT_MAX, wait_for_any
-from .._transport.errors import NotFoundError, TenureError
-from .._transport.flows import Do, Flow, HasCore, Pause
-from .._transport.retries import PAUSE_MAX, PAUSE_MIN
-from .._transport.threads import Notifier, in_thread
+from .._transport.errors import (
+    InvalidError,
+    NotFoundError,
+    RefusedError,
+    UnavailableError,
+    command_line,
+    describe,
+    is_missing_namespace,
+    is_temporary,
+)
+from .._transport.flows import Do, Flow
+from .._transport.threads import in_thread
+from .follower import AsyncFollower, Follower, FollowerBase, Read, Subscription, discard_awaitable
 
 log = logging.getLogger("tenure")
 
 T = TypeVar("T")
+File = Union[str, "os.PathLike[str]"]
 
 MAGIC = b"tenure-config 1\n"
-POLL_WAIT = 10.0
-START_TIMEOUT = 2.0
+# An unknown key is misspelt if at most this many edits turn it into a missing one. Shorter keys
+# than `MISSPELT_LENGTH_MIN` are too alike for that.
+MISSPELT_EDITS_MAX = 2
+MISSPELT_LENGTH_MIN = 4
+
+_SYNCHRONOUS = "`parse` must return the value itself, and cannot be async"
 
 
-class Settings(Generic[T]):
-    """The current settings of one key. Read `value` each time that you need it."""
+class SettingsBase(FollowerBase[T]):
+    @property
+    def key(self) -> str:
+        """The name under which `tenure config` publishes the settings."""
+        return self._subscription.name
+
+    @property
+    def version(self) -> int:
+        """The version of `value`, or 0 for the default."""
+        return self._subscription.current.version
+
+
+class Settings(SettingsBase[T], Follower[T]):
+    """A `Follower` of the settings under one key."""
+
+
+class AsyncSettings(SettingsBase[T], AsyncFollower[T]):
+    """`Settings` for asyncio."""
+
+
+@dataclass(frozen=True)
+class Version:
+    """A published version. Its number does not identify it: a purge or a restore reuses numbers."""
+
+    number: int
+    revision: int
+    content: bytes
+    is_candidate: bool = field(default=False, compare=False)
+
+
+@dataclass(frozen=True)
+class Refusal:
+    """A version that the program cannot use, with the error of `parse`."""
+
+    version: Version
+    cause: BaseException
+
+
+class SettingsSubscription(Subscription[T]):
+    kind = "config"
+    noun = "setting"
 
     def __init__(
         self,
         core: Core,
         key: str,
         default: T,
-        parse: Callable[[str], T],
-        file: Union[str, os.PathLike[str], None],
-        on_change: Optional[Callable[[T], object]],
+        parse: Optional[Callable[[str], T]],
+        file: Optional[File],
+        instance: Optional[str],
+        labels: Optional[Mapping[str, str]],
     ) -> None:
-        self.key = key
-        self.value = default
-        self.version = 0
-        """The version in the service, or 0 for the default."""
-        self.stale = True
-        """The value may be old: no server can be reached, or the settings were deleted."""
-        self._core, self._default, self._parse = core, default, parse
+        if inspect.iscoroutinefunction(parse):
+            raise InvalidError(_SYNCHRONOUS)
+
+        super().__init__(core, key, default)
+        self._parse = parse or _default_parser(default)
         self._file = file
-        self._has_callback = on_change is not None
-        self._on_change = functools.partial(_call_on_change, key, on_change)
-        self._notify: Callable[[T], None] = self._on_change
-        core.followers.add(self)
+        self._query: Json = {
+            "key": key,
+            "instance": instance or socket.gethostname(),
+            "labels": [f"{name}={value}" for name, value in (labels or {}).items()],
+        }
 
-    def __repr__(self) -> str:
-        return f"<Settings {self.key} version={self.version}{' stale' if self.stale else ''}>"
+        self._is_starting = True
+        self._in_use: Optional[Version] = None
+        """`None` while the program has only its default."""
+        self._refusal: Optional[Refusal] = None
+        """Set while the server has a version that the program has refused."""
 
-    def follow(self) -> None:
-        """Follows the changes in the background of this process."""
-        if self._has_callback:
-            self._notify = Notifier(self._on_change).notify
-        self._core.background.spawn(_follow(weakref.ref(self), self._core))
-
-    def _apply(self, version: int, content: bytes, revision: Optional[int] = None) -> bool:
-        """Uses a new content if it can be parsed. Returns whether the value has changed.
-
-        Content from the server has a revision. It is written to the file before it is used, so a
-        restarted program never has older settings than before.
-        """
-        if version == self.version:
-            return False
+    def first_sync(self) -> Flow[None]:
         try:
-            value = self._parse(content.decode())
-        except Exception as error:
-            log.warning(
-                "settings %s: version %d cannot be parsed, so version %d stays: %r",
-                self.key,
-                version,
-                self.version,
-                error,
-            )
-            return False
-        if revision is not None and self._file is not None:
+            yield from self.sync()
+        except (RefusedError, UnavailableError) as error:
+            self._use_last_known()
+            is_outage = is_temporary(error)
+            if self._in_use is None and not is_outage:
+                raise
+
+            is_harmless = is_outage and self._in_use is not None
+            level = logging.WARNING if is_harmless else logging.ERROR
+            self.report_failure(error, self._what_is_used(), level)
+        self._is_starting = False
+
+    def refresh(self, read: Read) -> Flow[None]:
+        try:
+            response = yield from read("/v1/configs:get", self._query)
+        except NotFoundError as error:
+            if is_missing_namespace(error):
+                raise
+            return self._handle_deletion(error)
+
+        version = _version_in(response)
+        if version == self._in_use:
+            self.problem = self._refusal = None
+        elif self._refusal is not None and version == self._refusal.version:
+            # A promotion changes the command that withdraws the version.
+            self.problem = self._refusal_error(Refusal(version, self._refusal.cause))
+        elif self._is_starting:
+            self._apply(version)
+        else:
+            yield Do(lambda: in_thread(lambda: self._apply(version)))
+
+    def _apply(self, version: Version) -> None:
+        """Uses a new version, or refuses it. The file is written first, so that a restarted program
+        never has older settings than before."""
+        try:
+            value = self._value_of(version)
+        except BaseException as error:
+            # In the program's own thread, Ctrl-C and `SystemExit` may come from a signal.
+            if self._is_starting and not isinstance(error, Exception):
+                raise
+            return self._refuse(Refusal(version, error))
+
+        if self._file is not None and not self.is_closed:
             try:
-                _store(self._file, f"{version}\n{revision}\n{self.key}\n".encode() + content)
+                _store(self._file, self.name, version)
             except OSError as error:
-                log.warning("settings %s: the file cannot be written: %s", self.key, error)
-        self.value, self.version = value, version
-        self._notify(value)
-        return True
+                log.warning("the last known value of %s cannot be stored: %s", self.label, error)
 
+        self.problem = self._refusal = None
+        self._use(version, value)
 
-def _call_on_change(key: str, on_change: Optional[Callable[[Any], object]], value: object) -> None:
-    if on_change is not None:
-        try:
-            on_change(value)
-        except Exception:
-            log.exception("settings %s: on_change has failed", key)
+    def _value_of(self, version: Version) -> T:
+        value = self._parse(version.content.decode())
+        if discard_awaitable(value):
+            raise InvalidError(_SYNCHRONOUS)
+        return value
 
+    def _use(self, version: Version, value: T) -> None:
+        self.change(value, version.number)
+        self._in_use = version
 
-def settings(
-    on: HasCore,
-    key: str,
-    default: T,
-    *,
-    parse: Optional[Callable[[str], T]] = None,
-    file: Union[str, os.PathLike[str], None] = None,
-    on_change: Optional[Callable[[T], object]] = None,
-) -> Flow[Settings[T]]:
-    """Returns settings that follow their changes: `limits.value` is always the current value.
+    def _use_last_known(self) -> None:
+        """Takes the value from the file, if that is valid and the program accepts it."""
+        version = None if self._file is None else _load(self._file, self.name)
+        if version is not None:
+            with contextlib.suppress(Exception):
+                self._use(version, self._value_of(version))
 
-    key: the name under which `tenure config` publishes them.
-    default: the value if nothing was published, or if no server can be reached and the file does
-    not exist.
-    parse: converts the text to the value. By default, the text is JSON, or if `default` is a `str`,
-    it is used unchanged.
-    file: keeps the last known value, so that the program can start during an outage.
-    on_change: called in the background with each new value, in order. If it is slow, it skips to
-    the newest value.
-    """
-    if parse is None:
-        parse = cast("Callable[[str], T]", str if isinstance(default, str) else json.loads)
-    found = Settings(on._core, key, default, parse, file, on_change)
-    yield from wait_for_any(on._core.hosts, LOOKUP_WAIT_MAX)
-    try:
-        found._apply(*(yield from _read(found, START_TIMEOUT)))
-    except TenureError as error:
-        version, content = _load(file, key)
-        is_kept = version > 0 and found._apply(version, content)
-        if not is_kept and not isinstance(error, NotFoundError):
-            log.warning(
-                "settings %s: no server can be reached, and no valid file exists, so the default is"
-                " used: %s",
-                key,
-                error,
-            )
-    found.follow()
-    return found
+    def _refuse(self, refusal: Refusal) -> None:
+        if self._is_starting:
+            self._use_last_known()
 
+        error = self._refusal_error(refusal)
+        if self._is_starting and self._in_use is None:
+            raise error
 
-def _read(settings: Settings[Any], timeout: Optional[float] = None) -> Flow[Tuple[int, bytes, int]]:
-    """Returns the version, content and revision for this machine. Raises `NotFoundError` if the
-    settings do not exist."""
-    body = {"key": settings.key, "instance": socket.gethostname()}
-    try:
-        response = yield from settings._core.read("/v1/configs:get", body, timeout)
-    except NotFoundError:
-        settings.stale = settings.version > 0
-        raise
-    given = response["version"]
-    settings.stale = False
-    return int(given["version"]), read_payload(given, "content"), int(given["revision"])
+        log.error("%s", error)
+        self.problem = error
+        self._refusal = refusal
 
+    def _refusal_error(self, refusal: Refusal) -> InvalidError:
+        version = refusal.version
+        if version.is_candidate:
+            action = "abort"
+        else:
+            action = "delete" if version.number == 1 else "rollback"
+        words = ("config", action, self.name, "--if-version", str(version.number))
 
-def _refresh(settings: Settings[Any]) -> Flow[None]:
-    """Applies the newest version. Only this flow waits for a slow `parse`."""
-    version, content, revision = yield from _read(settings)
-    if version != settings.version:
-        apply = functools.partial(settings._apply, version, content, revision)
-        yield Do(lambda: in_thread(apply))
+        if self._is_starting and self._in_use is None:
+            consequence = "The program has no last known value to start with"
+        else:
+            consequence = f"Meanwhile, {self._what_is_used()}"
 
+        error = InvalidError(
+            f"version {version.number} of {self.label} is refused: {describe(refusal.cause, 512)}. "
+            f"Withdraw it with `{command_line(self.core.namespace, *words)}`. {consequence}"
+        )
+        error.__cause__ = refusal.cause
+        return error
 
-def _follow(reference: weakref.ref[Settings[Any]], core: Core) -> Flow[None]:
-    """Waits for changes, as long as the program refers to the settings."""
-    cursor, pause = "", PAUSE_MIN
-    while True:
-        settings = reference()
-        if settings is None:
+    def _handle_deletion(self, error: NotFoundError) -> None:
+        if self._is_starting:
+            self._use_last_known()
+
+        self._refusal = None
+        if self._in_use is None:
+            self.problem = None
             return
-        body: Json = {"kind": "config", "name": settings.key, "resume": cursor}
-        body["wait_ms"] = int(POLL_WAIT * 1000)
-        try:
-            if not cursor:
-                # A poll without a cursor returns at once with a resume token, so no later change is
-                # missed.
-                cursor = (yield from core.read("/v1/watch:poll", body))["resume"]
-                with contextlib.suppress(NotFoundError):
-                    yield from _refresh(settings)
-            del settings
-            timeout = POLL_WAIT + core.timeout
-            response = yield from core.read(
-                "/v1/watch:poll", {**body, "resume": cursor}, timeout, timeout
-            )
-            settings = reference()
-            if response["events"] and settings is not None:
-                with contextlib.suppress(NotFoundError):
-                    yield from _refresh(settings)
-            cursor, pause = response["resume"], PAUSE_MIN
-        except TenureError:
-            settings, cursor = reference(), ""
-            if settings is not None:
-                settings.stale = True
-            del settings
-            yield Pause(pause)
-            pause = min(pause * 2, PAUSE_MAX)
+
+        if not isinstance(self.problem, NotFoundError):
+            remedy = "restart" if self._file is None else f"remove {self._file} and restart"
+            message = "%s was deleted or does not exist, so %s. For the default, %s the program"
+            log.error(message, self.label, self._what_is_used(), remedy)
+        self.problem = error
+
+    def _what_is_used(self) -> str:
+        if self._in_use is None:
+            return "the program uses its default"
+        return f"the program uses its last known value (version {self._in_use.number})"
 
 
-def _store(file: Union[str, os.PathLike[str]], fields: bytes) -> None:
-    """Replaces the file atomically. The Rust client reads and writes the same format."""
-    text = MAGIC + fields
+def _version_in(response: Json) -> Version:
+    found = response["version"]
+    content = read_payload(found, "content")
+    return Version(int(found["version"]), int(found["revision"]), content, found["candidate"])
+
+
+# Checks for programs without `parse`.
+
+
+def _default_parser(default: T) -> Callable[[str], T]:
+    def parse_json(text: str) -> object:
+        value = json.loads(text, parse_constant=_refuse_constant)
+        if mismatch := _kind_mismatch(value, default) or _misspelt_key(value, default):
+            raise ValueError(f"{mismatch} (pass `parse` to replace these checks)")
+        return value
+
+    return cast("Callable[[str], T]", str if isinstance(default, str) else parse_json)
+
+
+def _refuse_constant(name: str) -> None:
+    raise ValueError(f"{name} is not valid JSON")
+
+
+def _kind_mismatch(value: object, default: object) -> Optional[str]:
+    expected = _json_kind(default)
+    found = _json_kind(value)
+    if default is None or expected in (None, found):
+        return None
+    return f"expected {expected} like the default, found {found}"
+
+
+def _json_kind(value: object) -> Optional[str]:
+    if value is None:
+        return "null"
+    if isinstance(value, bool):
+        return "a boolean"
+    if isinstance(value, (int, float)):
+        return "a number"
+    if isinstance(value, str):
+        return "a string"
+    if isinstance(value, (list, tuple)):
+        return "an array"
+    return "an object" if isinstance(value, Mapping) else None
+
+
+def _misspelt_key(value: Any, default: Any, path: str = "") -> Optional[str]:
+    """Other unknown keys pass: the object may be a map, or newer programs may need the key."""
+    if not (isinstance(value, Mapping) and isinstance(default, Mapping)):
+        return None
+
+    missing = [key for key in default if isinstance(key, str) and key not in value]
+    for key in value:
+        if key in default:
+            if problem := _misspelt_key(value[key], default[key], f"{path}{key}."):
+                return problem
+        elif meant := next((other for other in missing if _is_misspelling(key, other)), None):
+            return f"`{path}{key}` looks like a misspelling of `{path}{meant}`, which is missing"
+    return None
+
+
+def _is_misspelling(key: str, meant: str) -> bool:
+    if len(meant) < MISSPELT_LENGTH_MIN or abs(len(key) - len(meant)) > MISSPELT_EDITS_MAX:
+        return False
+    return _edit_distance(key, meant) <= MISSPELT_EDITS_MAX
+
+
+def _edit_distance(left: str, right: str) -> int:
+    """The Levenshtein distance."""
+    previous = list(range(len(right) + 1))
+    for row, left_letter in enumerate(left, 1):
+        current = [row]
+        for column, right_letter in enumerate(right):
+            replace = previous[column] + (left_letter != right_letter)
+            current.append(min(replace, previous[column + 1] + 1, current[column] + 1))
+        previous = current
+    return previous[-1]
+
+
+# The file with the last known value. All clients use the same format.
+
+
+def _store(file: File, key: str, version: Version) -> None:
+    """Replaces the file atomically."""
+    text = MAGIC + f"{version.number}\n{version.revision}\n{key}\n".encode() + version.content
     path = os.path.realpath(file)
     handle, beside = tempfile.mkstemp(
         dir=os.path.dirname(path), prefix=os.path.basename(path) + "."
@@ -242,16 +361,18 @@ def _copy_permissions(old: str, new: str) -> None:
     os.chmod(new, stat.S_IMODE(before.st_mode))
 
 
-def _load(file: Union[str, os.PathLike[str], None], key: str) -> Tuple[int, bytes]:
-    """Returns version and content. The version is 0 if no valid file of this key exists."""
-    if file is None:
-        return 0, b""
+def _load(file: File, key: str) -> Optional[Version]:
+    """Returns `None` unless the file is intact, and belongs to this key."""
     try:
         with open(file, "rb") as stored:
             checksum, _, text = stored.read().partition(b"\n")
     except OSError:
-        return 0, b""
+        return None
     if checksum != hashlib.sha256(text).hexdigest().encode() or not text.startswith(MAGIC):
-        return 0, b""
-    version, _, stored_key, content = text[len(MAGIC) :].split(b"\n", 3)
-    return (int(version), content) if stored_key == key.encode() else (0, b"")
+        return None
+
+    number, revision, rest = text[len(MAGIC) :].split(b"\n", 2)
+    key_line = key.encode() + b"\n"
+    if not rest.startswith(key_line):
+        return None
+    return Version(int(number), int(revision), rest[len(key_line) :])

@@ -43,7 +43,7 @@ _ALWAYS_ALLOWED = re.compile(
     r"""
     [^:]* | .*:(get|range|history|watch|poll)    # Reads.
     | .*:(heartbeat|renew|extend|cancel-wait)    # Keeping a lease, or giving it up.
-    | /v1/(locks:release|sessions:end|reservations:cancel|services:(drain|deregister))
+    | /v1/(locks:release|sessions:end|reservations:cancel|services:deregister)
     | /v1/idempotency:(complete|fail)            # Reports of work that has begun.
     """,
     re.VERBOSE,

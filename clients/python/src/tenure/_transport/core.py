@@ -152,6 +152,13 @@ class Renewable(Protocol):
     def end(self, reason: str) -> None: ...
 
 
+class Following(Protocol):
+    """The background work of a follower. It continues after a fork, and ends with its client."""
+
+    def restart_in_child(self) -> None: ...
+    def close(self) -> None: ...
+
+
 class Core:
     """The shared state of a client. Threads, event loops and forked children may use it."""
 
@@ -181,8 +188,7 @@ class Core:
         self._foreign: Dict[int, str] = {}
         """The members that last responded as another cluster, with the id of that cluster."""
 
-        # Objects whose background work restarts in a forked child, such as `Settings`.
-        self.followers: weakref.WeakSet[Any] = weakref.WeakSet()
+        self.followers: Set[Following] = set()
         self.begin()
         _cores.add(self)
 
@@ -309,9 +315,14 @@ class Core:
             return must_close and not self._campaigns
 
     def _end_background(self) -> None:
-        """Stops the campaigns, and then the background thread. Work that is slow to return still
-        needs its renewals, and may itself be the caller. So it is not awaited for long: the last
-        campaign closes the client again."""
+        """Stops the followers and campaigns, and then the background thread. Work that is slow to
+        return still needs its renewals, and may itself be the caller. So it is not awaited for
+        long: the last campaign closes the client again."""
+        # At exit, a daemon thread that waits for a change would only print a traceback.
+        if not _exiting:
+            for follower in list(self.followers):
+                follower.close()
+
         stops = list(self._campaigns)
         for stop in stops:
             stop()
@@ -917,7 +928,7 @@ def _in_child() -> None:
         core.begin()
         if not will_exec:
             for follower in list(core.followers):
-                follower.follow()
+                follower.restart_in_child()
 
 
 if hasattr(os, "register_at_fork"):

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import shlex
 from typing import Any, Mapping, Optional
 
 log = logging.getLogger("tenure")
@@ -295,6 +296,11 @@ def is_temporary(error: BaseException) -> bool:
     return isinstance(error, (UnavailableError, UnknownError))
 
 
+def is_missing_namespace(error: BaseException) -> bool:
+    """Whether a call has found no namespace. That says nothing about the object that it names."""
+    return isinstance(error, NotFoundError) and "namespace" in error.facts
+
+
 def describe(error: BaseException, limit: int = 256) -> str:
     """Describes any error, even if its text cannot be created or encoded."""
     text = f"{type(error).__name__}: {message_of(error)}".removesuffix(": ")
@@ -304,6 +310,12 @@ def describe(error: BaseException, limit: int = 256) -> str:
 def describe_job(id: str, key: Optional[str]) -> str:
     """Names a job in logs and errors. People search for its key."""
     return f"job {id} (key `{key}`)" if key else f"job {id}"
+
+
+def command_line(namespace: str, *words: str) -> str:
+    """A command of `tenure` for logs and errors, which people paste into a shell."""
+    option = ["--namespace", namespace] if namespace else []
+    return shlex.join(["tenure", *words, *option])
 
 
 def log_error(

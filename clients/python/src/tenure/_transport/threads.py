@@ -10,6 +10,7 @@ from __future__ import annotations
 import _thread
 import asyncio
 import contextlib
+import contextvars
 import functools
 import os
 import queue
@@ -17,7 +18,7 @@ import select
 import selectors
 import sys
 import threading
-from typing import Any, Callable, Dict, Generic, List, Optional, Tuple, TypeVar
+from typing import Any, Callable, Coroutine, Dict, Generic, List, Optional, Tuple, TypeVar
 
 from .errors import InvalidError
 
@@ -124,16 +125,23 @@ def in_thread(work: Callable[[], object]) -> asyncio.Future[None]:
     loop = asyncio.get_running_loop()
     ended: asyncio.Future[None] = loop.create_future()
 
-    def resolve() -> None:
-        if not ended.done():
+    def resolve(failure: Optional[Exception]) -> None:
+        if ended.done():
+            return
+        if failure is None:
             ended.set_result(None)
+        else:
+            ended.set_exception(failure)
 
     def run() -> None:
+        failure = None
         try:
             work()
+        except Exception as error:
+            failure = error
         finally:
             with contextlib.suppress(RuntimeError):  # The loop may have been closed.
-                loop.call_soon_threadsafe(resolve)
+                loop.call_soon_threadsafe(resolve, failure)
 
     start(run)
     return ended
@@ -178,6 +186,38 @@ class Notifier(Generic[T]):
                 # Pass it on, because gevent turns a greenlet's `sys.exit` into the program's.
                 self._start(self._run)
                 raise
+
+
+class LoopNotifier(Generic[T]):
+    """Like `Notifier`, but each call is a task of the event loop that created the notifier. Once
+    that loop is closed, the values go to `fallback`."""
+
+    def __init__(
+        self, callback: Callable[[T], Coroutine[Any, Any, None]], fallback: Notifier[T]
+    ) -> None:
+        self._callback = callback
+        self._fallback = fallback
+        self._loop = asyncio.get_running_loop()
+        self._pending: List[T] = []
+        self._task: Optional[asyncio.Task[None]] = None
+
+    def notify(self, value: T) -> None:
+        try:
+            # The callback is no part of the work that has caused this call, so it gets no context.
+            self._loop.call_soon_threadsafe(self._add, value, context=contextvars.Context())
+        except RuntimeError:
+            self._fallback.notify(value)
+
+    def _add(self, value: T) -> None:
+        self._pending = [value]
+        if self._task is None:
+            self._start_next()
+
+    def _start_next(self, ended: object = None) -> None:
+        self._task = None
+        if self._pending:
+            self._task = self._loop.create_task(self._callback(self._pending.pop()))
+            self._task.add_done_callback(self._start_next)
 
 
 def selector() -> selectors.BaseSelector:

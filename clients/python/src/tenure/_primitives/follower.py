@@ -1,0 +1,377 @@
+"""Followers: a local copy of a setting, of a service's instances, or of an election's leader.
+
+All three share one loop, which runs in the background thread and has two steps:
+
+- A *sync* gets a position in the history, and then reads the value. In that order, no change is
+  missed. These are ordinary reads, which try all members.
+- A *wait* asks one member for the changes after that position, and reads the value if there are
+  any. It is short, so a silent member is soon noticed. After any failure, a sync follows.
+
+Only a failed sync makes a follower stale, so a member's restart or an election logs nothing. The
+last value then stays, and the loop keeps trying, whatever the error is.
+
+The program holds a `Follower`, and the loop belongs to its `Subscription`. So the loop can end when
+the program drops the follower, unless a callback needs it. The background thread also renews
+leases, so it never runs code of the user.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import math
+import weakref
+from dataclasses import dataclass
+from typing import Any, Callable, ClassVar, Generic, Optional, Type, TypeVar, Union
+
+from .._leases.locks import Leader, leader_in, leader_query
+from .._transport.clock import now
+from .._transport.context import outside_of_work
+from .._transport.core import Core, Json
+from .._transport.errors import InvalidError, RefusedError, describe, is_temporary, log_error
+from .._transport.flows import Do, Flow, HasCore, Pause, awaiting, blocking
+from .._transport.threads import LoopNotifier, Notifier
+
+log = logging.getLogger("tenure")
+
+T = TypeVar("T")
+Callback = Callable[[T], object]
+# Makes a reading call, with the limits of a sync or of a wait.
+Read = Callable[[str, Json], Flow[Json]]
+
+POLL_WAIT = 2.0
+# How long a member may be silent during one try, whatever the client's timeout is.
+TRY_TIMEOUT = 3.5
+# The pause between two failed rounds doubles, within these limits.
+BACKOFF_MIN = 0.1
+BACKOFF_MAX = 2.0
+# How often `wait_changed` checks. Polling works alike in threads, greenlets, tasks and forks.
+CHANGE_POLL = 0.02
+
+_POLL = "/v1/watch:poll"
+_NOT_AWAITED = "use AsyncClient for an async `on_change`, and keep its event loop running"
+
+
+@dataclass(frozen=True, eq=False)
+class Snapshot(Generic[T]):
+    """One value of a follower. Each change is a new object, even if its value is equal."""
+
+    value: T
+    version: int = 0
+
+
+class Subscription(Generic[T]):
+    """The state and the loop of one follower. A subclass reads and judges the value."""
+
+    kind: ClassVar[str]
+    """The kind of object, for `watch:poll`."""
+    noun: ClassVar[str]
+    """What logs put before its name."""
+
+    def __init__(self, core: Core, name: str, initial: T) -> None:
+        self.core = core
+        self.name = name
+        self.label = f"{self.noun} `{name}`"
+        self.current = Snapshot(initial)
+        self.is_closed = False
+        self.failure: Optional[Exception] = None
+        """Why the last sync has failed."""
+        self.problem: Optional[Exception] = None
+        """Why the value is not the one that the server has."""
+
+        self._cursor = ""
+        self._is_wanted: Callable[[], object] = lambda: True
+        self._dispatcher: Optional[Dispatcher[T]] = None
+
+    # What subclasses provide.
+
+    def refresh(self, read: Read) -> Flow[None]:
+        """Reads the value, and calls `change` if it is new."""
+        raise NotImplementedError
+
+    def first_sync(self) -> Flow[None]:
+        """Gets the starting value, or raises."""
+        return self.sync()
+
+    def note_interruption(self) -> None:
+        """A wait or a sync has failed."""
+
+    # Starting and ending.
+
+    def start(self, kind: Type[F], on_change: Optional[Callback[T]]) -> Flow[F]:
+        """Gets the starting value, passes it to `on_change`, and begins to follow."""
+        dispatcher = None if on_change is None else Dispatcher(self, on_change, kind._is_async)
+
+        with outside_of_work():
+            yield from self.first_sync()
+            if dispatcher is not None:
+                yield from dispatcher.start()
+
+        follower = kind(self)
+        self._dispatcher = dispatcher
+        if dispatcher is None:
+            self._is_wanted = weakref.ref(follower)
+
+        self.core.followers.add(self)
+        self.core.background.spawn(self._follow())
+        return follower
+
+    def restart_in_child(self) -> None:
+        if self._dispatcher is not None:
+            self._dispatcher.restart_in_child()
+        self.core.background.spawn(self._follow())
+
+    def close(self) -> None:
+        self.is_closed = True
+        self.core.followers.discard(self)
+
+    @property
+    def error(self) -> Optional[Exception]:
+        if self.is_closed:
+            return InvalidError(f"the follower of {self.label} is closed")
+        return self.failure or self.problem
+
+    def change(self, value: T, version: int = 0) -> None:
+        if self.is_closed:
+            return
+
+        self.current = Snapshot(value, version)
+        if self._dispatcher is not None:
+            self._dispatcher.notify()
+
+    # The loop.
+
+    def _follow(self) -> Flow[None]:
+        pause = 0.0
+        while self._is_wanted() and not self.is_closed:
+            began = now()
+            is_synced = bool(self._cursor)
+            try:
+                if is_synced:
+                    yield from self._wait()
+                    pause = 0.0
+                else:
+                    yield from self.sync()
+            except Exception as error:
+                self._cursor = ""
+                self.note_interruption()
+                if not is_synced:
+                    self.report_failure(error, "the last value stays")
+
+                # Only a successful wait resets the pause. So if a proxy refuses all long polls, the
+                # loop slows down to polling. The time that a silent member has taken counts.
+                yield Pause(max(began + pause - now(), 0))
+                pause = min(max(pause * 2, BACKOFF_MIN), BACKOFF_MAX)
+        self.close()
+
+    def sync(self) -> Flow[None]:
+        start = yield from self._read_at_any_member(_POLL, self._poll_body())
+        yield from self.refresh(self._read_at_any_member)
+        self._cursor = start["resume"]
+
+        had_failed = self.failure is not None
+        self.failure = None
+        if had_failed and not self.is_closed:
+            log.warning("can follow %s again", self.label)
+
+    def _wait(self) -> Flow[None]:
+        body = {**self._poll_body(), "resume": self._cursor, "wait_ms": int(POLL_WAIT * 1000)}
+        response = yield from self._read_at_one_member(_POLL, body)
+
+        if response["events"] and not self.is_closed:
+            yield from self.refresh(self._read_at_one_member)
+        self._cursor = response["resume"]
+
+    def _poll_body(self) -> Json:
+        return {"kind": self.kind, "name": self.name, "brief": True}
+
+    def _read_at_any_member(self, path: str, body: Json) -> Flow[Json]:
+        has_long_tries = self.core.timeout / 3 > TRY_TIMEOUT
+        return self.core.read(path, body, one_try=TRY_TIMEOUT if has_long_tries else None)
+
+    def _read_at_one_member(self, path: str, body: Json) -> Flow[Json]:
+        return self.core.try_once(path, body, TRY_TIMEOUT)
+
+    def report_failure(
+        self, error: Exception, meanwhile: str, level: int = logging.WARNING
+    ) -> None:
+        """Makes the follower stale. Logs that once, and again only for another kind of reason."""
+        previous = self.failure
+        self.failure = error
+
+        is_news = previous is None or _kind_of(previous) != _kind_of(error)
+        if is_news and not self.is_closed:
+            message = "cannot follow %s, so %s while the client keeps trying: %s"
+            log.log(level, message, self.label, meanwhile, describe(error, limit=1024))
+
+
+def _kind_of(error: Exception) -> str:
+    if is_temporary(error):
+        return "outage"
+    return error.code if isinstance(error, RefusedError) else type(error).__name__
+
+
+class Dispatcher(Generic[T]):
+    """Passes the values of a subscription to `on_change`: on the program's event loop for
+    `AsyncClient`, and otherwise in a thread."""
+
+    def __init__(self, source: Subscription[T], on_change: Callback[T], is_async: bool) -> None:
+        if inspect.iscoroutinefunction(on_change) and not is_async:
+            raise InvalidError(f"`on_change` is a coroutine function: {_NOT_AWAITED}")
+
+        self._source = source
+        self._on_change = on_change
+        self._is_async = is_async
+        self._delivered: Optional[Snapshot[T]] = None
+        self._notifier: Union[Notifier[Snapshot[T]], LoopNotifier[Snapshot[T]]]
+        self._notifier = Notifier(self._call_in_thread)
+
+    def start(self) -> Flow[None]:
+        """Passes the starting value, in the caller's thread or task."""
+        snapshot = self._source.current
+        if self._is_async:
+            yield Do(lambda: self._call_on_loop(snapshot))
+            self._notifier = LoopNotifier(self._call_on_loop, Notifier(self._call_in_thread))
+        elif discard_awaitable(self._call(snapshot)):
+            raise InvalidError(f"`on_change` has returned an awaitable: {_NOT_AWAITED}")
+
+    def notify(self) -> None:
+        self._notifier.notify(self._source.current)
+
+    def restart_in_child(self) -> None:
+        """A forked child has neither the parent's threads nor its running event loop."""
+        self._notifier = Notifier(self._call_in_thread)
+        if self._delivered is not self._source.current:
+            self.notify()
+
+    def _call(self, snapshot: Snapshot[T]) -> object:
+        result = None
+        try:
+            if not self._source.is_closed:
+                result = self._on_change(snapshot.value)
+        except Exception as error:
+            self._log(error)
+
+        self._delivered = snapshot
+        return result
+
+    def _call_in_thread(self, snapshot: Snapshot[T]) -> None:
+        if discard_awaitable(self._call(snapshot)):
+            log.error("`on_change` of %s cannot be awaited: %s", self._source.label, _NOT_AWAITED)
+
+    async def _call_on_loop(self, snapshot: Snapshot[T]) -> None:
+        result = self._call(snapshot)
+        if inspect.isawaitable(result):
+            try:
+                await result
+            except Exception as error:
+                self._log(error)
+
+    def _log(self, error: Exception) -> None:
+        log_error(error, "`on_change` of %s has failed", self._source.label)
+
+
+def discard_awaitable(result: object) -> bool:
+    """Returns whether a result is awaitable. A coroutine is closed, or Python would warn too."""
+    if inspect.iscoroutine(result):
+        result.close()
+    return inspect.isawaitable(result)
+
+
+class FollowerBase(HasCore, Generic[T]):
+    _is_async: ClassVar[bool]
+
+    def __init__(self, subscription: Subscription[T]) -> None:
+        self._core = subscription.core
+        self._subscription = subscription
+        self._awaited = subscription.current
+        """The value with which the last wait has ended."""
+
+    def __repr__(self) -> str:
+        state = ", stale" if self.stale else ""
+        return f"<{type(self).__name__} of {self._subscription.label}{state}>"
+
+    @property
+    def value(self) -> T:
+        """The current value. Reading it makes no call, so read it each time that you need it."""
+        return self._subscription.current.value
+
+    @property
+    def stale(self) -> bool:
+        """Whether the value may not be the newest. `error` has the reason."""
+        return self.error is not None
+
+    @property
+    def error(self) -> Optional[Exception]:
+        """Why the value is stale, or `None`."""
+        return self._subscription.error
+
+    def close(self) -> None:
+        """Stops following. The last value stays, and counts as stale."""
+        self._subscription.close()
+
+
+F = TypeVar("F", bound=FollowerBase[Any])
+
+
+def wait_changed(follower: FollowerBase[Any], timeout: Optional[float] = None) -> Flow[bool]:
+    """Waits until `value` has changed, for at most `timeout` seconds, and returns whether it has.
+
+    It returns at once if there was a change since the last wait, or since the start. So a loop that
+    reads `value` and then waits misses nothing. Raises `InvalidError` once the follower or its
+    client is closed.
+    """
+    subscription = follower._subscription
+    known = follower._awaited
+    deadline = math.inf if timeout is None else now() + timeout
+
+    while not subscription.is_closed:
+        if subscription.current is not known:
+            follower._awaited = subscription.current
+            return True
+
+        left = deadline - now()
+        if left <= 0:
+            return False
+        yield Pause(min(left, CHANGE_POLL))
+    raise InvalidError(f"the follower of {subscription.label} is closed")
+
+
+class Follower(FollowerBase[T]):
+    """A value that follows its changes in the background. During an outage, the last value stays.
+    Leaving its `with` block closes it."""
+
+    _is_async = False
+    wait_changed = blocking(wait_changed)
+
+    def __enter__(self: F) -> F:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+
+class AsyncFollower(FollowerBase[T]):
+    """A `Follower` for asyncio. Leaving its `async with` block closes it."""
+
+    _is_async = True
+    wait_changed = awaiting(wait_changed)
+
+    async def __aenter__(self: F) -> F:
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        self.close()
+
+
+class LeaderSubscription(Subscription[Optional[Leader]]):
+    kind = "lock"
+    noun = "the leader of"
+
+    def __init__(self, core: Core, name: str) -> None:
+        super().__init__(core, name, None)
+
+    def refresh(self, read: Read) -> Flow[None]:
+        leader = leader_in((yield from read("/v1/locks:get", leader_query(self.name))))
+        if leader != self.current.value:
+            self.change(leader)

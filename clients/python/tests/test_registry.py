@@ -1,0 +1,221 @@
+"""Registrations, their health, and the followers of a service."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from dataclasses import replace
+from typing import Any, List, Optional, Tuple
+
+import pytest
+import tenure
+from conftest import Network, Server, logged, refusal
+from patience import LONG, SOON, skip, until
+from tenure._primitives import follower as _follower
+from tenure._primitives import registry as _registry
+from tenure._transport.flows import ApiRequest, NoResponse, Reply
+
+INSTANCE = tenure.ServiceInstance("a:80", "a", 80, ["eu"], {}, 1, "passing")
+
+
+def healths(client: tenure.Client, service: str) -> List[Tuple[str, str]]:
+    found = client.read("services:get", {"service": service, "all": True})
+    return [(one["health"], one["reason"]) for one in found["instances"]]
+
+
+def is_heartbeat(request: ApiRequest, service: str) -> bool:
+    return request.url.endswith(":heartbeat") and json.loads(request.body)["service"] == service
+
+
+def test_an_instance_is_found_and_followed_until_it_deregisters(server: Server, name: str) -> None:
+    async def test() -> None:
+        async with tenure.AsyncClient(server.address) as client:
+            registry = client.registry()
+            follower = await registry.follow(name, ["eu"])
+            await registry.register(name, "b", 80, ttl=LONG)
+
+            async with await registry.register(name, "a", 80, tags=["eu"], ttl=LONG) as own:
+                assert await follower.wait_changed(SOON)
+                assert follower.value == await registry.find(name, ["eu"]) == [INSTANCE]
+
+                await own.set_health("warning", "slow disk")
+                assert await follower.wait_changed(SOON)
+                assert follower.value == [replace(INSTANCE, health="warning", reason="slow disk")]
+
+            assert await follower.wait_changed(SOON)
+            assert follower.value == []
+
+    asyncio.run(test())
+
+
+def test_a_registration_yields_only_to_a_newer_one(
+    own_server: Server, caplog: pytest.LogCaptureFixture
+) -> None:
+    with tenure.Client(own_server.address) as client:
+        registry = client.registry()
+        with registry.register("web", "a", 1, instance="one", ttl=1):
+            backup = own_server.save()
+            registry.register("web", "a", 2, instance="one", ttl=3)
+            until(lambda: "was replaced" in caplog.text)
+        until(lambda: [one.port for one in registry.find("web")] == [2])
+        client.change("services:deregister", {"service": "web", "instance": "one"})
+        until(lambda: [one.port for one in registry.find("web")] == [2])
+        own_server.restore(backup)
+        until(lambda: [one.port for one in registry.find("web")] == [2])
+
+
+def test_an_old_process_leaves_its_successor_alone(client: tenure.Client, name: str) -> None:
+    old = client.registry().register(name, "a", 80, ttl=LONG)
+    client.registry().register(name, "a", 80, ttl=LONG)
+
+    old.deregister()
+    old.set_health("critical", "stopping")
+
+    assert healths(client, name) == [("PASSING", "")]
+
+
+def test_a_health_is_checked_and_its_reason_is_cut(client: tenure.Client, name: str) -> None:
+    own: Any = client.registry().register(name, "a", ttl=LONG)
+
+    own.set_health("critical", "x" + "ä" * 300)
+    with pytest.raises(tenure.InvalidError, match="passing"):
+        own.set_health("draining")
+
+    assert healths(client, name) == [("CRITICAL", "x" + "ä" * 255)]
+
+
+def test_a_missing_instance_registers_again_with_its_health(
+    client: tenure.Client, name: str
+) -> None:
+    own = client.registry().register(name, "a", ttl=LONG)
+    client.change("services:deregister", {"service": name, "instance": own.instance})
+
+    own.set_health("warning", "slow disk")
+
+    until(lambda: healths(client, name) == [("WARNING", "slow disk")])
+
+
+def test_a_health_arrives_right_after_an_outage(
+    client: tenure.Client, name: str, network: Network
+) -> None:
+    own = client.registry().register(name, "a", ttl=LONG)
+
+    network.intercept = lambda request: NoResponse("refused", sent=False)
+    own.set_health("warning", "slow disk")
+    network.intercept = lambda request: None
+
+    until(lambda: healths(client, name) == [("WARNING", "slow disk")])
+
+
+def test_a_refused_report_raises(client: tenure.Client, name: str, network: Network) -> None:
+    own = client.registry().register(name, "a", ttl=LONG)
+    network.intercept = lambda request: refusal("DENIED") if is_heartbeat(request, name) else None
+
+    with pytest.raises(tenure.DeniedError):
+        own.set_health("critical")
+
+
+def test_an_older_report_does_not_overwrite_a_newer_one(
+    client: tenure.Client, name: str, network: Network
+) -> None:
+    own = client.registry().register(name, "a", ttl=LONG)
+
+    def overtake(request: ApiRequest) -> None:
+        if is_heartbeat(request, name):
+            network.intercept = lambda request: None
+            own.set_health("critical", "newer")
+
+    network.intercept = overtake
+    own.set_health("warning", "older")
+
+    assert healths(client, name) == [("CRITICAL", "newer")]
+
+
+def test_a_drain_and_its_end_are_logged_once(
+    client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    own = client.registry().register(name, "a", instance="rack 1", ttl=LONG)
+    drain = {"service": name, "instance": "rack 1"}
+
+    client.change("services:drain", drain)
+    own.set_health("passing")
+    own.set_health("critical")
+    own.set_health("passing")
+    assert logged(caplog, f"`tenure service drain {name} 'rack 1' --undo`") == ["WARNING"]
+    assert not logged(caplog, "gets callers again")
+
+    client.change("services:drain", {**drain, "undo": True})
+    own.set_health("passing")
+    own.set_health("passing")
+    assert logged(caplog, "gets callers again") == ["WARNING"]
+
+
+def test_a_lasting_outage_and_its_end_are_logged_once(
+    client: tenure.Client, name: str, network: Network, caplog: pytest.LogCaptureFixture
+) -> None:
+    failures: List[ApiRequest] = []
+
+    def fail(request: ApiRequest) -> Optional[Reply]:
+        if not is_heartbeat(request, name):
+            return None
+        failures.append(request)
+        return NoResponse("refused", sent=False)
+
+    own = client.registry().register(name, "a", ttl=LONG)
+    network.intercept = fail
+    own.set_health("passing")
+    until(lambda: len(failures) >= 3)
+    assert not logged(caplog, "cannot be renewed")
+
+    skip(SOON)
+    until(lambda: len(failures) >= 7)
+    network.intercept = lambda request: None
+
+    until(lambda: logged(caplog, "can be renewed again"))
+    assert logged(caplog, "cannot be renewed") == ["WARNING"]
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_after_an_interruption_an_empty_list_waits_for_the_instances(
+    client: tenure.Client, name: str, network: Network, limits: pytest.MonkeyPatch, returns: bool
+) -> None:
+    limits.setattr(_follower, "POLL_WAIT", 0.1)
+    limits.setattr(_registry, "RETURN_GRACE", SOON / 2)
+    own = client.registry().register(name, "a", 80, ttl=LONG)
+    sizes: List[int] = []
+    follower = client.registry().follow(name, on_change=lambda found: sizes.append(len(found)))
+
+    network.intercept = lambda request: refusal("DENIED") if "watch" in request.url else None
+    until(lambda: follower.stale)
+    own.set_health("critical")
+    network.requests.clear()
+    network.intercept = lambda request: None
+    until(lambda: len(network.calls("services:get")) >= 3)
+    assert len(follower.value) == 1
+
+    if returns:
+        own.set_health("warning")
+    else:
+        skip(SOON / 2)
+
+    until(lambda: len(sizes) == 2 and not follower.stale)
+    assert sizes == [1, int(returns)]
+
+
+def test_an_instance_is_picked_by_weight() -> None:
+    idle = replace(INSTANCE, weight=0)
+    heavy = replace(INSTANCE, weight=65535)
+
+    picks = [tenure.pick([idle, INSTANCE, heavy]) for _ in range(100)]
+
+    assert picks.count(heavy) > 90
+    assert idle not in picks
+    assert tenure.pick([]) is tenure.pick([idle]) is None
+
+
+@pytest.mark.parametrize(
+    ("address", "port", "expected"),
+    [("a", 80, "a:80"), ("::1", 80, "[::1]:80"), ("[::1]", 80, "[::1]:80"), ("a", 0, "a")],
+)
+def test_host_and_port_fit_into_a_url(address: str, port: int, expected: str) -> None:
+    assert replace(INSTANCE, address=address, port=port).authority == expected
