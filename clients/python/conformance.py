@@ -958,17 +958,62 @@ def put_under(held: Any, a: Args) -> Any:
     return {"revision": client.put(a["key"], a["value"], lock=held)}
 
 
-def settings(a: Args) -> Any:
-    has_started = False
+class Following:
+    """A follower, with the values that its callback has got."""
 
-    def on_change(value: object) -> None:
-        # The first value is passed in the thread of this call, and is not a change.
-        if has_started:
-            time.sleep(a.get("callback_ms", 0) / 1000)
+    def __init__(self, a: Args, start: Callable[..., Any], to_json: Callable[[Any], Any]) -> None:
+        self.a = a
+        self.to_json = to_json
+        self.seen: List[Any] = []
+        self.follower = start(on_change=self.on_change)
 
-    found = client.settings(a["name"], a["default"], file=a.get("file"), on_change=on_change)
-    has_started = True
-    return found
+    def on_change(self, value: object) -> None:
+        self.seen.append(self.to_json(value))
+
+        # The starting value is not a change.
+        if len(self.seen) > 1:
+            time.sleep(self.a.get("callback_ms", 0) / 1000)
+
+    def get(self) -> Any:
+        return {"value": self.to_json(self.follower.value), "stale": self.follower.stale}
+
+    def wait(self) -> Any:
+        self.follower.wait_changed()
+        return {"value": self.to_json(self.follower.value)}
+
+
+def settings(a: Args) -> Following:
+    def at_most_max(text: str) -> str:
+        if int(text) > a["max"]:
+            raise ValueError(f"{text} is more than {a['max']}")
+        return text
+
+    source = tenure.Client(namespace=a["namespace"]) if "namespace" in a else client
+    start = functools.partial(
+        source.settings,
+        a["name"],
+        a["default"],
+        parse=at_most_max if "max" in a else None,
+        file=a.get("file"),
+        instance=a.get("instance"),
+    )
+    return Following(a, start, str)
+
+
+def follow_service(a: Args) -> Following:
+    def to_json(instances: List[tenure.ServiceInstance]) -> Any:
+        names = ("instance", "address", "port", "health", "reason")
+        return [{name: getattr(one, name) for name in names} for one in instances]
+
+    start = functools.partial(client.registry().follow, a["service"], a.get("tags", ()))
+    return Following(a, start, to_json)
+
+
+def follow_leader(a: Args) -> Following:
+    def to_json(leader: Optional[tenure.Leader]) -> Any:
+        return leader and {"value": leader.text, "token": leader.token}
+
+    return Following(a, functools.partial(client.follow_leader, a["name"]), to_json)
 
 
 def reserve(a: Args) -> Any:
@@ -1028,6 +1073,9 @@ CALLS: Dict[str, Callable[[Args], Any]] = {
     "work": lambda a: AsyncWork(a) if uses_asyncio(a) else Work(a),
     "work.generated": work_generated,
     "settings": settings,
+    "follow.service": follow_service,
+    "follow.leader": follow_leader,
+    "read": lambda a: client.read(a["path"], a["body"]),
     "pool": lambda a: client.pool(a["name"]).create(a["size"]),
     "pool.take": lambda a: {"taken": client.pool(a["pool"]).take(a["key"], a.get("amount", 1))},
     "pool.restock": lambda a: client.pool(a["pool"]).restock(a["amount"]),
@@ -1071,12 +1119,14 @@ ON: Dict[str, Callable[[Any, Args], Any]] = {
     "work.traces": lambda it, a: {"trace_ids": it.trace_ids},
     "work.errors": lambda it, a: {"messages": it.errors},
     "work.stop": lambda it, a: {"bodies": it.stop()},
-    "settings.get": lambda it, a: {"value": it.value},
+    "follow.get": lambda it, a: it.get(),
+    "follow.wait": lambda it, a: it.wait(),
+    "follow.seen": lambda it, a: {"values": it.seen},
     "reserve.confirm": lambda it, a: it.confirm(),
     "reserve.release": lambda it, a: it.cancel(),
     "reserve.give_back": lambda it, a: it.give_back(),
     "watch.next": next_event,
-    "register.drain": lambda it, a: it.drain(),
+    "register.health": lambda it, a: it.set_health(**a),
     "register.end": lambda it, a: it.deregister(),
 }
 
@@ -1090,8 +1140,8 @@ def reported_fields(result: Any) -> Any:
         return fields
     if hasattr(result, "token"):
         return {"token": result.token, "id": str(getattr(result, "id", ""))}
-    if isinstance(result, tenure.Settings):
-        return {"value": result.value}
+    if isinstance(result, Following):
+        return result.get()
     return result if isinstance(result, dict) else {}
 
 
@@ -1116,7 +1166,7 @@ def run(call: Args) -> Any:
         return {"error": {"kind": "failed", "status": error.status, "output": output}}
     except tenure.TenureError as error:
         kind = type(error).__name__.removesuffix("Error").lower()
-        return {"error": {"kind": kind, "detail": str(error)}}
+        return {"error": {"kind": kind, "message": str(error), "detail": str(error)}}
     if "as" in call:
         made[call["as"]] = result
     return {"ok": reported_fields(result)}
