@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
-import { mkdtempSync, rmSync } from "node:fs";
+import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
 import { tmpdir } from "node:os";
@@ -367,6 +367,24 @@ describe("while the event loop is blocked", { concurrency: true }, () => {
     const { options, login, root } = await serveGuarded();
     const { id, program } = await blockOnJob("known", { clientOptions: { ...options, ...login } }, root);
 
+    await outlastLease(id, root);
+
+    await assertDone(program);
+  });
+
+  test("the renewals read a refused password again from its file", async () => {
+    const { options, login, root } = await serveGuarded();
+    const file = join(directory, "password");
+    await root.change("users:add", { name: "ann", password: login.password, roles: ["root"] });
+    writeFileSync(file, `${login.password}\n`);
+    const clientOptions = { ...options, user: "ann" };
+    const { id } = await root.enqueue("rotated", "");
+    const words = ["-e", source("rotated", { clientOptions })];
+    const program = new Program(words, "impatient", { TENURE_PASSWORD_FILE: file }, import.meta.dirname);
+    await program.says("blocked");
+
+    writeFileSync(file, "a new secret\n");
+    await root.change("users:set-password", { name: "ann", password: "a new secret" });
     await outlastLease(id, root);
 
     await assertDone(program);

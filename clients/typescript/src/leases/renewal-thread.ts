@@ -342,6 +342,7 @@ async function send(lease, path, fields) {
   openRequests += 1;
   const response = await post(target, path, body, (ttlMs * 2) / 3).catch(() => undefined);
   openRequests -= 1;
+  reloadIfRefused(route, response);
   if (!leases.has(id)) return;
 
   // A server of another cluster knows nothing about this lease.
@@ -396,8 +397,22 @@ async function giveUp(receive) {
   const tries = { receiver, sequence: givenUp + 1, last_received: Number(Atomics.load(cells, LAST_RECEIVED)) };
   const body = { ...tries, namespace: route.namespace };
   openRequests += 1;
-  await post(target, "/v1/queues:cancel-wait", body, GIVE_UP_TIMEOUT_MS).catch(() => {});
+  const response = await post(target, "/v1/queues:cancel-wait", body, GIVE_UP_TIMEOUT_MS).catch(() => undefined);
   openRequests -= 1;
+  reloadIfRefused(route, response);
+}
+
+// The blocked main thread cannot pass on a new password, so the next try gets it from the file.
+function reloadIfRefused({ passwordFile, targets }, response) {
+  if (response?.code !== "UNAUTHENTICATED" || !passwordFile) return;
+
+  try {
+    const password = readFileSync(passwordFile.path, "utf8").replace(/[\\r\\n]+$/, "");
+    const authorization = "Basic " + Buffer.from(passwordFile.user + ":" + password).toString("base64");
+    for (const { headers } of targets) headers.authorization = authorization;
+  } catch {
+    // The file may be missing while it is replaced.
+  }
 }
 
 function post({ tls, ...target }, path, body, timeoutMs) {

@@ -23,7 +23,7 @@ import { shared } from "./copies.js";
 import { type Duration, millisOr } from "./duration.js";
 import { InvalidError, isTemporary, type Problem, refused, RefusedError } from "./errors.js";
 import { LockWaits, WaitMovedError } from "./lock-waits.js";
-import { Login } from "./login.js";
+import { Login, type PasswordFile } from "./login.js";
 import { IdAllocator, type RequestId } from "./request-ids.js";
 import { idle, isStopping, sleep } from "./signals.js";
 import { requireRealTicks } from "./timers.js";
@@ -128,6 +128,7 @@ export interface Route {
   targets: Target[];
   namespace: string | undefined;
   cluster: string | undefined;
+  passwordFile: PasswordFile | undefined;
 }
 
 /**
@@ -303,7 +304,12 @@ export class Calls {
     const servers = [...this.#servers.slice(this.#current), ...this.#servers.slice(0, this.#current)];
     const byAddress = servers.map((server) => server.target(server.host?.preferredAddress));
     const byName = servers.filter(({ host }) => host).map((server) => server.target());
-    return { targets: [...byAddress, ...byName], namespace: this.namespace || undefined, cluster: this.#cluster };
+    return {
+      targets: [...byAddress, ...byName],
+      namespace: this.namespace || undefined,
+      cluster: this.#cluster,
+      passwordFile: this.#server(0).login?.passwordFile,
+    };
   }
 
   /** Makes a call that only reads. */

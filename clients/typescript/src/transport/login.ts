@@ -10,8 +10,16 @@ interface Credentials {
   token?: string | undefined;
 }
 
+/** The file from which a user's password is read. */
+export interface PasswordFile {
+  user: string;
+  path: string;
+}
+
 /** Shared by all connections of a client, so that they send a new password at once. */
 export class Login {
+  /** Set if the login comes from a file, and may therefore change. */
+  readonly passwordFile: PasswordFile | undefined;
   #header: string | undefined;
   readonly #read: () => string | undefined;
 
@@ -20,6 +28,11 @@ export class Login {
     const credentials = { user: user ?? TENURE_USER, password: password ?? (TENURE_PASSWORD || undefined), token };
     this.#read = () => authorization(credentials, TENURE_PASSWORD_FILE);
     this.#header = this.#read();
+
+    const hasOtherSecret = token !== undefined || credentials.password !== undefined;
+    if (credentials.user && TENURE_PASSWORD_FILE && !hasOtherSecret) {
+      this.passwordFile = { user: credentials.user, path: TENURE_PASSWORD_FILE };
+    }
   }
 
   /** The value of the header `authorization`. */
