@@ -141,11 +141,8 @@ func run(o options, only string, list bool) (bool, error) {
 		}
 	}
 
-	if o.replicas && o.selfcheck {
-		return selfcheckReplicas(o)
-	}
 	if o.replicas {
-		return runReplicas(o)
+		return replicasMode.run(o)
 	}
 	if o.generate.isOn && o.selfcheck {
 		return selfcheckGenerated(o)

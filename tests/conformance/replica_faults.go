@@ -4,21 +4,13 @@ package main
 
 import (
 	"errors"
-	"fmt"
-	"slices"
-	"strings"
 	"syscall"
 	"time"
 
 	"tenure.dev/tests/launch"
 )
 
-type replicaFault struct {
-	kind string
-	run  func(*service) error
-}
-
-var replicaFaults = []replicaFault{
+var replicaFaults = []fleetFault[*service]{
 	{"force-release", (*service).forceReleases},
 	{"kill", (*service).killLeader},
 	{"freeze", func(s *service) error { return s.freezeLeader(nil) }},
@@ -29,22 +21,6 @@ var replicaFaults = []replicaFault{
 	{"restart", func(s *service) error { return s.outage("kill", "start", 0) }},
 	{"long-outage", func(s *service) error { return s.outage("kill", "start", 2*electionTTL) }},
 	{"silent-outage", func(s *service) error { return s.outage("freeze", "continue", 2*electionTTL) }},
-}
-
-// chooseReplicaFaults returns the faults in a list with commas, or all if it is empty.
-func chooseReplicaFaults(kinds string) (chosen []replicaFault, _ error) {
-	if kinds == "" {
-		return replicaFaults, nil
-	}
-
-	for kind := range strings.SplitSeq(kinds, ",") {
-		at := slices.IndexFunc(replicaFaults, func(f replicaFault) bool { return f.kind == kind })
-		if at < 0 {
-			return nil, fmt.Errorf("unknown fault %q: README.md lists those of -replicas", kind)
-		}
-		chosen = append(chosen, replicaFaults[at])
-	}
-	return chosen, nil
 }
 
 // forceReleases takes the lock from three leaders in a row, while the work of the first one keeps
@@ -147,13 +123,6 @@ func (s *service) cutOffLeader() error {
 	return s.settle()
 }
 
-func (r *replica) setNetwork(phrase string) (err error) {
-	for _, p := range r.proxies {
-		err = errors.Join(err, setNetwork(p, phrase))
-	}
-	return err
-}
-
 // deploy replaces three leaders in a row.
 func (s *service) deploy() error {
 	for range replicaCount {
@@ -172,40 +141,14 @@ func (s *service) deploy() error {
 	return nil
 }
 
-// outage applies one verb of cluster.do to all members, and another one after some time.
 func (s *service) outage(begin, end string, length time.Duration) error {
-	if err := s.doToMembers(begin); err != nil {
-		return err
-	}
-	if err := s.pause(length); err != nil {
-		return err
-	}
-	if err := s.doToMembers(end); err != nil {
-		return err
-	}
-
-	after, err := s.awaitCluster()
+	after, err := s.interruptMembers(begin, end, length)
 	if err != nil {
 		return err
 	}
+
 	if err := s.awaitLeader(time.Now(), after, 0); err != nil {
 		return err
 	}
 	return s.settle()
-}
-
-func (s *service) doToMembers(verb string) (err error) {
-	for i := range s.cluster.members {
-		err = errors.Join(err, s.cluster.do(verb, i))
-	}
-
-	// The address of a killed member refuses connections.
-	network := "well"
-	if verb == "kill" {
-		network = "down"
-	}
-	for _, r := range s.replicas {
-		err = errors.Join(err, r.setNetwork(network))
-	}
-	return err
 }

@@ -10,19 +10,12 @@ package main
 // same time, and an overlap within a process lasts long enough to be seen.
 
 import (
-	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
-	"math/rand/v2"
-	"os"
 	"slices"
 	"strings"
-	"sync"
 	"time"
-
-	"tenure.dev/tests/launch"
-	"tenure.dev/tests/proxy"
 )
 
 const (
@@ -34,27 +27,30 @@ const (
 	takeoverLimit = electionTTL + 2*time.Second
 )
 
-// service is the replicas of one client, and their cluster.
+var replicasMode = fleetMode[*service]{
+	flag:      "-replicas",
+	create:    func(f *fleet) *service { return &service{fleet: f} },
+	faults:    replicaFaults,
+	limit:     takeoverLimit,
+	bugs:      replicaBugs,
+	bugFaults: "force-release,cut-off",
+}
+
+// service is the replicas of one client.
 type service struct {
-	client   client
-	cluster  *cluster
+	*fleet
 	replicas []*replica
-	patience time.Duration // the limit of every wait
-	started  int           // the number of processes so far
 
 	// The current term, as of the last awaitLeader or settle.
 	leader *replica
 	token  uint64
 
-	history   writeHistory
-	takeovers []time.Duration // of the current fault
+	history writeHistory
 }
 
-// replica is a process of the service. It has a proxy for each member.
+// replica is a process of the service.
 type replica struct {
-	*driver
-	name    string
-	proxies []*proxy.Proxy
+	*process
 
 	state     campaignState
 	finished  int  // the number of terms whose work has been allowed to return
@@ -74,123 +70,9 @@ type termState struct {
 	Told, Running bool
 }
 
-// runReplicas runs the rounds for every client, each with its own cluster.
-func runReplicas(o options) (bool, error) {
-	faults, err := chooseReplicaFaults(o.generate.faults)
-	if err != nil {
-		return false, err
-	}
-
-	var (
-		mu     sync.Mutex
-		group  sync.WaitGroup
-		failed int
-	)
-	slots := make(chan struct{}, cmp.Or(o.parallel, len(o.clients)))
-	for _, client := range o.clients {
-		slots <- struct{}{}
-		group.Go(func() {
-			defer func() { <-slots }()
-			takeovers, err := runService(o.binary, client, schedule(faults, o.rounds), launch.Timeout)
-
-			mu.Lock()
-			defer mu.Unlock()
-			if !reportService(client.Name, faults, takeovers, err) {
-				failed++
-			}
-		})
-	}
-	group.Wait()
-
-	fmt.Printf("%d passed, %d failed\n", len(o.clients)-failed, failed)
-	return failed == 0, nil
-}
-
-// schedule repeats the faults. Later rounds have other orders, which are the same in every run.
-func schedule(faults []replicaFault, rounds int) []replicaFault {
-	all := slices.Clone(faults)
-	for round := 1; round < rounds; round++ {
-		for _, i := range rand.New(rand.NewPCG(uint64(round), 0)).Perm(len(faults)) {
-			all = append(all, faults[i])
-		}
-	}
-	return all
-}
-
-// reportService prints the times for each kind of fault, and returns whether the client has passed.
-func reportService(client string, faults []replicaFault, takeovers map[string][]time.Duration, err error) bool {
-	for _, f := range faults {
-		times := slices.Sorted(slices.Values(takeovers[f.kind]))
-		if len(times) == 0 {
-			continue
-		}
-
-		word, longest := "ok", times[len(times)-1]
-		if longest > takeoverLimit {
-			word = "slow"
-		}
-		if longest > launch.Limit(takeoverLimit) {
-			err = errors.Join(err, fmt.Errorf("%s: nobody led within %v", f.kind, takeoverLimit))
-		}
-		fmt.Printf("%-5s %-10s %-14s led after %3.1f to %3.1f s (n=%d)\n",
-			word, client, f.kind, times[0].Seconds(), longest.Seconds(), len(times))
-	}
-
-	if err != nil {
-		fmt.Printf("FAIL  %s\nrepeat: -replicas\n      %s\n", client, strings.ReplaceAll(err.Error(), "\n", "\n      "))
-	}
-	return err == nil
-}
-
-// runService injects the faults, and returns the times until someone led for each kind.
-func runService(binary string, client client, faults []replicaFault, patience time.Duration) (map[string][]time.Duration, error) {
-	directory, err := os.MkdirTemp("", "conformance")
-	if err != nil {
-		return nil, err
-	}
-	defer os.RemoveAll(directory)
-
-	s := &service{client: client, cluster: newCluster(binary, directory, 3, ""), patience: patience}
-	defer s.close()
-	if err := s.start(); err != nil {
-		return nil, s.explain("the start", err)
-	}
-
-	takeovers := map[string][]time.Duration{}
-	for _, f := range faults {
-		s.takeovers = nil
-		err := f.run(s)
-		takeovers[f.kind] = append(takeovers[f.kind], s.takeovers...)
-		if err != nil {
-			return takeovers, s.explain(f.kind, err)
-		}
-	}
-
-	if err := s.retireAll(); err != nil {
-		return takeovers, s.explain("the end", err)
-	}
-	return takeovers, nil
-}
-
-func (s *service) explain(stage string, err error) error {
-	err = fmt.Errorf("%s: %w", stage, err)
-	for _, r := range s.replicas {
-		err = fmt.Errorf("%w\n%s has the terms %+v; its last words:\n%s", err, r.name, r.state.Terms, r.lastWords())
-	}
-	return err
-}
-
 // ---- Processes ----
 
 func (s *service) start() error {
-	// A proxy keeps its member's address after a kill, so the port must be reserved.
-	for _, m := range s.cluster.members {
-		m.Port = launch.Reserve()
-	}
-	if err := s.cluster.members.Start(); err != nil {
-		return err
-	}
-
 	for range replicaCount {
 		if err := s.addReplica(); err != nil {
 			return err
@@ -200,22 +82,13 @@ func (s *service) start() error {
 }
 
 // addReplica starts a process, and waits until it campaigns.
-func (s *service) addReplica() (err error) {
-	r := &replica{name: fmt.Sprint("replica-", s.started)}
+func (s *service) addReplica() error {
 	isAsync := s.started%2 == 0
-	s.started++
-
-	var endpoints []string
-	for _, m := range s.cluster.members {
-		p, err := proxy.Start(m.Addr())
-		if err != nil {
-			return err
-		}
-		r.proxies, endpoints = append(r.proxies, p), append(endpoints, p.Addr())
-	}
-	if r.driver, err = startDriver(s.client, endpoints); err != nil {
+	p, err := s.startProcess("replica")
+	if err != nil {
 		return err
 	}
+	r := &replica{process: p}
 	s.replicas = append(s.replicas, r)
 
 	args := object{"name": electionName, "value": r.name, "ttl_ms": electionTTL.Milliseconds(),
@@ -227,18 +100,8 @@ func (s *service) addReplica() (err error) {
 }
 
 func (s *service) removeReplica(r *replica) {
-	r.kill()
-	for _, p := range r.proxies {
-		p.Close()
-	}
+	s.killProcess(r.process)
 	s.replicas = slices.DeleteFunc(s.replicas, func(other *replica) bool { return other == r })
-}
-
-func (s *service) close() {
-	for len(s.replicas) > 0 {
-		s.removeReplica(s.replicas[0])
-	}
-	s.cluster.stop()
 }
 
 // retireLeader stops the leader's campaign, and ends its process once the call has returned.
@@ -260,8 +123,8 @@ func (s *service) retireLeader() error {
 	return nil
 }
 
-// retireAll shows that every replica is still campaigning: each one must lead in its turn.
-func (s *service) retireAll() error {
+// finish shows that every replica is still campaigning: each one must lead in its turn.
+func (s *service) finish() error {
 	for len(s.replicas) > 0 {
 		if err := s.settle(); err != nil {
 			return err
@@ -278,27 +141,27 @@ func (r *replica) tell(call string, result any) error {
 	return r.request(object{"call": call, "on": "campaign", "args": object{}}, result)
 }
 
-func (r *replica) request(call object, result any) error {
-	replies, err := r.call(call)
-	if err != nil {
-		return fmt.Errorf("%s: %w", r.name, err)
-	}
+// ---- Observations ----
 
-	select {
-	case reply, ok := <-replies:
-		if !ok {
-			return fmt.Errorf("%s has exited", r.name)
+func (s *service) observe() error {
+	for _, r := range s.replicas {
+		if r.isFrozen {
+			continue
 		}
-		if reply.Error != nil {
-			return fmt.Errorf("%s: %s: %s", r.name, call["call"], excerpt(reply.Error))
+		if err := r.observe(); err != nil {
+			return err
 		}
-		return json.Unmarshal([]byte(show(reply.OK)), &result)
-	case <-time.After(launch.Timeout):
-		return fmt.Errorf("%s does not respond to %s", r.name, call["call"])
 	}
+	return nil
 }
 
-// ---- Observations ----
+func (s *service) describe() string {
+	var lines []string
+	for _, r := range s.replicas {
+		lines = append(lines, fmt.Sprintf("%s has the terms %+v", r.name, r.state.Terms))
+	}
+	return strings.Join(lines, "\n")
+}
 
 // observe reads and checks the state of the replica, and lets work return that has been told to.
 func (r *replica) observe() error {
@@ -331,45 +194,6 @@ func (r *replica) leads(token uint64) bool {
 	return !r.isFrozen && slices.Contains(r.state.Terms, current)
 }
 
-// await observes the replicas until a condition holds. An error ends the wait at once.
-func (s *service) await(problem string, condition func() (bool, error)) error {
-	for deadline := time.Now().Add(s.patience); time.Now().Before(deadline); time.Sleep(50 * time.Millisecond) {
-		for _, r := range s.replicas {
-			if r.isFrozen {
-				continue
-			}
-			if err := r.observe(); err != nil {
-				return err
-			}
-		}
-		if holds, err := condition(); holds || err != nil {
-			return err
-		}
-	}
-	return fmt.Errorf("%s within %v", problem, s.patience)
-}
-
-// pause lets time pass, and keeps observing the replicas.
-func (s *service) pause(length time.Duration) error {
-	end := time.Now().Add(length)
-	return s.await("a pause does not end", func() (bool, error) { return time.Now().After(end), nil })
-}
-
-// awaitCluster waits until the cluster commits a write, and returns the revision of that write.
-func (s *service) awaitCluster() (uint64, error) {
-	if _, err := s.cluster.leader(); err != nil {
-		return 0, err
-	}
-
-	var reply struct {
-		Header struct {
-			Revision uint64 `json:",string"`
-		}
-	}
-	err := s.cluster.call("kv:put", object{"key": "probe"}, &reply)
-	return reply.Header.Revision, err
-}
-
 // findLeader reports whether a current term has written after a revision. The write of a term that
 // has ended in its own process does not count, even if the server has rightly accepted it.
 func (s *service) findLeader(after, minToken uint64) (bool, error) {
@@ -390,7 +214,7 @@ func (s *service) findLeader(after, minToken uint64) (bool, error) {
 func (s *service) awaitLeader(since time.Time, after, minToken uint64) error {
 	err := s.await("nobody leads", func() (bool, error) { return s.findLeader(after, minToken) })
 	if err == nil {
-		s.takeovers = append(s.takeovers, time.Since(since))
+		s.noteRecovery("led", since)
 	}
 	return err
 }

@@ -181,11 +181,14 @@ func selfcheckGenerated(o options) (bool, error) {
 	return failed == 0, nil
 }
 
-// replicaBugs show after forced releases. Each has a part of the error that it must cause.
-var replicaBugs = []struct {
+// expectedBug is a bug with a part of the error that it must cause.
+type expectedBug struct {
 	bug
 	finding string
-}{
+}
+
+// replicaBugs show after forced releases.
+var replicaBugs = []expectedBug{
 	{bug{description: "a write does not require its lock", file: "_primitives/kv.py",
 		from: "session.id\n    if lock is not None:", to: "session.id\n    if False:"},
 		"a stale write was accepted"},
@@ -200,19 +203,19 @@ var replicaBugs = []struct {
 		"do not form a queue"},
 }
 
-// selfcheckReplicas runs the replicas with each bug.
-func selfcheckReplicas(o options) (bool, error) {
+// selfcheck runs the application with each bug.
+func (m fleetMode[A]) selfcheck(o options) (bool, error) {
 	python, err := o.python()
 	if err != nil {
 		return false, err
 	}
-	faults, err := chooseReplicaFaults("force-release,cut-off")
+	faults, err := m.chooseFaults(m.bugFaults)
 	if err != nil {
 		return false, err
 	}
 
 	failed := 0
-	for _, b := range replicaBugs {
+	for _, b := range m.bugs {
 		directory, err := os.MkdirTemp("", "conformance-bug")
 		if err != nil {
 			return false, err
@@ -224,17 +227,26 @@ func selfcheckReplicas(o options) (bool, error) {
 		}
 
 		// Use a shorter time limit, because a planted bug may show as a wait that never ends.
-		_, err = runService(o.binary, spoiled, faults, 20*time.Second)
-		finding, _, _ := strings.Cut(fmt.Sprint(err), "\n")
-		if strings.Contains(finding, b.finding) {
-			fmt.Printf("found %s: %s\n", b.description, finding)
+		result, err := m.runClient(o.binary, spoiled, faults, 20*time.Second)
+		findings := append(result.unsure, err)
+		if at := slices.IndexFunc(findings, b.isFoundBy); at >= 0 {
+			fmt.Printf("found %s: %s\n", b.description, firstLine(findings[at]))
 		} else {
-			fmt.Printf("FAIL %s\nrepeat: -replicas -selfcheck\n  wanted %q, got %v\n", b.description, b.finding, err)
+			fmt.Printf("FAIL %s\nrepeat: %s -selfcheck\n  wanted %q, got %v\n", b.description, m.flag, b.finding, findings)
 			failed++
 		}
 	}
-	fmt.Printf("%d passed, %d failed\n", len(replicaBugs)-failed, failed)
+	fmt.Printf("%d passed, %d failed\n", len(m.bugs)-failed, failed)
 	return failed == 0, nil
+}
+
+func (b expectedBug) isFoundBy(err error) bool {
+	return strings.Contains(firstLine(err), b.finding)
+}
+
+func firstLine(err error) string {
+	line, _, _ := strings.Cut(fmt.Sprint(err), "\n")
+	return line
 }
 
 func (o options) python() (client, error) {
