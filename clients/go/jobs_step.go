@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"regexp"
 	"strings"
 )
 
@@ -162,13 +161,4 @@ func rejectIfFailed(err error, job *Job) error {
 	rejected := rejection(err)
 	rejected.how["reason"] = truncate(err.Error(), max(reasonMax-len(hint), 0)) + hint
 	return rejected
-}
-
-var plainShellWord = regexp.MustCompile(`^[\w@%+=:,./-]+$`)
-
-func shellWord(text string) string {
-	if plainShellWord.MatchString(text) {
-		return text
-	}
-	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
 }

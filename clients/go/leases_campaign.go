@@ -173,12 +173,7 @@ func (p *campaign) acquire(ctx context.Context) (*Lock, error) {
 // noteObstacle logs why the campaign is held up, unless the reason is the same as before. nil means
 // that it is no longer held up.
 func (p *campaign) noteObstacle(err error) {
-	var obstacle Code
-	if refused := finalRefusal(err); refused != nil {
-		obstacle = refused.Code
-	} else if err != nil {
-		obstacle = ErrNoQuorum // all outages are one reason
-	}
+	obstacle := obstacleOf(err)
 
 	p.mu.Lock()
 	defer p.mu.Unlock()

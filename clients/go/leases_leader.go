@@ -23,9 +23,27 @@ func (l *Lock) Publish(ctx context.Context, value string) error {
 	return l.session.client.Change(ctx, "locks:publish", l.required().set("value", []byte(value)), nil)
 }
 
+// LeaderInfo describes the leader of an election.
+type LeaderInfo struct {
+	Value string // what the leader publishes, such as its address
+	Token uint64 // its fencing token
+}
+
 // GetLeader returns the value that the leader publishes, and its token. It returns ErrNotFound if
 // there is no leader.
 func (c *Client) GetLeader(ctx context.Context, name string) (value string, token uint64, err error) {
+	leader, err := readLeader(ctx, c.Read, name)
+	if err != nil {
+		return "", 0, err
+	}
+	if leader == nil {
+		return "", 0, fmt.Errorf("tenure: %q has no leader (%w)", name, ErrNotFound)
+	}
+	return leader.Value, leader.Token, nil
+}
+
+// readLeader returns nil if there is no leader.
+func readLeader(ctx context.Context, read readFunc, name string) (*LeaderInfo, error) {
 	var reply struct {
 		Lock struct {
 			Holders []struct {
@@ -37,13 +55,14 @@ func (c *Client) GetLeader(ctx context.Context, name string) (value string, toke
 		}
 	}
 	body := Fields{"name": name, "waiters_limit": 1, "events_limit": 0}
-	if err := c.Read(ctx, "locks:get", body, &reply); err != nil {
-		return "", 0, err
+	if err := read(ctx, "locks:get", body, &reply); err != nil && !isMissingObject(err) {
+		return nil, err
 	}
+
 	for _, holder := range reply.Lock.Holders {
 		if holder.Depth > 0 {
-			return either(holder.Value, holder.ValueBytes), holder.Token, nil
+			return &LeaderInfo{either(holder.Value, holder.ValueBytes), holder.Token}, nil
 		}
 	}
-	return "", 0, fmt.Errorf("tenure: %q has no leader (%w)", name, ErrNotFound)
+	return nil, nil
 }

@@ -50,11 +50,14 @@ func (c *Client) Change(ctx context.Context, call string, body Fields, reply any
 
 // Read makes any call of docs/guides/http.md that changes nothing, such as "locks:get" or "queues".
 //
-// A long poll gets its time: wait_ms in the body is added to the client's Timeout. A deadline of ctx
-// still ends the call.
+// A long poll gets its time: wait_ms in the body is added to the client's Timeout. A deadline of
+// ctx still ends the call.
 func (c *Client) Read(ctx context.Context, call string, body Fields, reply any) error {
 	return c.do(ctx, request{call: call, body: body, pollTime: pollTimeOf(call, body)}, reply)
 }
+
+// readFunc makes a call that changes nothing, such as Client.Read.
+type readFunc func(ctx context.Context, call string, body Fields, reply any) error
 
 // change makes a call under a new request id.
 func (c *Client) change(ctx context.Context, r request, reply any) error {
@@ -94,6 +97,8 @@ type request struct {
 	id   *requestID // set for a change; nil for a read
 	// For a long poll: the time added to the call's timeout, and to the limit of each try.
 	pollTime time.Duration
+	// If set, a try ends after this time at the latest, however long the client's timeout is.
+	tryLimit time.Duration
 	// For calls that wait in a queue: the time added to the call's timeout, and the timeout of one
 	// try.
 	maxWait, tryTime time.Duration
@@ -235,6 +240,9 @@ func (c *Client) onceLeading(
 	if err == nil || finalRefusal(err) != nil {
 		waits.confirm(int(at))
 		return err
+	}
+	if errors.Is(err, context.Canceled) && call == "watch:poll" {
+		return err // a watch or a follower has ended, which says nothing about the member
 	}
 
 	c.current.CompareAndSwap(at, (at+1)%int64(len(c.endpoints)))

@@ -52,9 +52,9 @@ type Client struct {
 	stuckAfter         time.Duration // equal to the constant stuckAfter, except in tests
 }
 
-// Close closes idle connections, and stops each RunAsLeader without waiting for it. It does not
-// release other locks, or end sessions that the program still uses. If an outage has kept the client
-// from ending a session, Close tries that for a last moment.
+// Close closes idle connections, and stops each Follower and RunAsLeader without waiting for it. It
+// does not release other locks, or end registrations and sessions that the program still uses. If
+// an outage has kept the client from ending a session, Close tries that for a last moment.
 func (c *Client) Close() {
 	c.endLife()
 	c.cleanups.await(releaseTimeout)

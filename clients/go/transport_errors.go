@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -183,6 +184,28 @@ func jobName(id, key string) string {
 	return fmt.Sprintf("job %s (key `%s`)", id, key)
 }
 
+// operatorCommand returns a command line for a message, in the client's namespace.
+func (c *Client) operatorCommand(words ...string) string {
+	if c.namespace != "" {
+		words = append(words, "--namespace", c.namespace)
+	}
+
+	command := "tenure"
+	for _, word := range words {
+		command += " " + shellWord(word)
+	}
+	return command
+}
+
+var plainShellWord = regexp.MustCompile(`^[\w@%+=:,./-]+$`)
+
+func shellWord(text string) string {
+	if plainShellWord.MatchString(text) {
+		return text
+	}
+	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
+}
+
 // invalid returns the error for a call that is rejected before it is sent.
 func invalid(format string, args ...any) error {
 	return fmt.Errorf("tenure: %s (%w)", fmt.Sprintf(format, args...), ErrInvalid)
@@ -195,6 +218,24 @@ func isRetryable(err error) bool {
 		return refused.Retryable
 	}
 	return errors.Is(err, ErrUnknown) || errors.Is(err, ErrUnavailable)
+}
+
+// obstacleOf returns the kind of reason that holds up a background loop, or "" for nil. A loop logs
+// only when that changes.
+func obstacleOf(err error) Code {
+	if refused := finalRefusal(err); refused != nil {
+		return refused.Code
+	}
+	if err != nil {
+		return ErrNoQuorum // all outages are one reason
+	}
+	return ""
+}
+
+// isMissingObject reports whether the object of a call does not exist, although its namespace does.
+func isMissingObject(err error) bool {
+	refused := finalRefusal(err)
+	return refused != nil && refused.Code == ErrNotFound && refused.Facts["namespace"] == ""
 }
 
 func isAny(err error, codes ...Code) bool {

@@ -47,6 +47,9 @@ func (c *Client) newRetrier(ctx context.Context, r request, work *begunWork, now
 		timeout = min(time.Until(deadline), retryMax+r.pollTime)
 	}
 	shortTry := r.pollTime + min(max((timeout-r.pollTime)/3, tryMin), tryMax)
+	if r.tryLimit > 0 {
+		shortTry = min(shortTry, r.tryLimit)
+	}
 
 	queuedTimeout := c.timeout + min(r.maxWait, 100*365*24*time.Hour)
 	if r.waits() {
