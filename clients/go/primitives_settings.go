@@ -1,249 +1,308 @@
 package tenure
 
+// Settings: a follower of one key of the configuration.
+//
+// A bad version must never become a default or a zero. So the program keeps what it uses until a
+// version arrives that it accepts, and only such a version reaches the last known file. A program
+// that has nothing to keep does not start, which halts a deployment.
+
 import (
 	"context"
-	"crypto/sha256"
-	"encoding/hex"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
+	"log/slog"
 	"os"
-	"path/filepath"
-	"sync"
-	"time"
+	"slices"
+	"strconv"
 )
 
-// silenceMax is how long a stream may be silent. The server sends something every 5 s.
-const silenceMax = 15 * time.Second
+// Settings follow a key of the configuration. Their value is the newest version that the program
+// has accepted.
+type Settings[T any] struct{ *Follower[T] }
 
-// Settings follow a key of the configuration. Get returns the newest version that could be decoded.
-type Settings[T any] struct {
-	client *Client
-	key    string
-	file   string
-
-	mu      sync.Mutex
-	value   T
-	version configVersion
-	changed chan struct{}
+// Version returns the version of the current value, or 0 for the initial value.
+func (s *Settings[T]) Version() uint64 {
+	current, _ := s.snapshot()
+	return current.version
 }
 
-type configVersion struct {
-	Key      string `json:"key"`
-	Version  uint64 `json:"version,string"`
-	Revision uint64 `json:"revision,string"`
-	Content  string `json:"content"`
-	Bytes    []byte `json:"content_bytes,omitempty"`
-	Digest   string `json:"digest"`
+// SettingsOption is an option of FollowSettings for the type T: Validate, LastKnown, InstanceName
+// or InstanceLabels.
+type SettingsOption[T any] func(*settingsOptions)
+
+// AnySettingsOption is a SettingsOption for any type.
+type AnySettingsOption = func(*settingsOptions)
+
+type settingsOptions struct {
+	file       string
+	instance   string
+	labels     []string
+	validators []any // each is a func(T) error
 }
 
-// SettingsOption is an option of FollowSettings.
-type SettingsOption func(*settingsOptions)
-
-type settingsOptions struct{ file string }
-
-// LastKnown stores the newest version in a file. The program uses it if it starts while no server
-// can be reached.
-func LastKnown(file string) SettingsOption { return func(o *settingsOptions) { o.file = file } }
-
-// FollowSettings reads a key of the configuration, and follows it until ctx ends.
+// Validate refuses each version for which check returns an error, or panics. The initial value is
+// not checked.
 //
-//	limits := tenure.FollowSettings(ctx, client, "app/limits", Limits{Rate: 100},
-//		tenure.LastKnown("limits.json"))
+//	tenure.Validate(func(l Limits) error {
+//		if l.Rate <= 0 {
+//			return errors.New("the rate must be positive")
+//		}
+//		return nil
+//	})
+func Validate[T any](check func(T) error) SettingsOption[T] {
+	return func(o *settingsOptions) { o.validators = append(o.validators, check) }
+}
+
+// LastKnown stores each accepted version in a file. The program starts with that version if the
+// server cannot provide an acceptable one.
+func LastKnown(file string) AnySettingsOption { return func(o *settingsOptions) { o.file = file } }
+
+// InstanceName decides whether this program is in the share that gets a candidate version. The name
+// should survive a restart. By default, it is the host name.
+func InstanceName(name string) AnySettingsOption {
+	return func(o *settingsOptions) { o.instance = name }
+}
+
+// InstanceLabels let a roll-out select this program for a candidate version, such as by its region.
+func InstanceLabels(labels map[string]string) AnySettingsOption {
+	var pairs []string
+	for name, value := range labels {
+		pairs = append(pairs, name+"="+value)
+	}
+	slices.Sort(pairs)
+	return func(o *settingsOptions) { o.labels = pairs }
+}
+
+// FollowSettings reads a key of the configuration, and follows it until ctx ends or the client is
+// closed.
+//
+//	limits, err := tenure.FollowSettings(ctx, client, "app/limits", Limits{Rate: 100},
+//		tenure.LastKnown("limits.last"))
 //	limits.Get().Rate
 //
-// It starts with the version of the server, or else with the last known version, or else with
-// initial. If no server responds, this takes as long as the Timeout of the client. A version is
-// decoded as JSON, unless T is string. If that fails, the error is logged, and the previous version
-// remains.
-func FollowSettings[T any](ctx context.Context, c *Client, key string, initial T, options ...SettingsOption) *Settings[T] {
-	var o settingsOptions
+// A version is decoded as JSON, unless T is string:
+//   - A missing struct field keeps its value from initial. A map or a slice is replaced as a whole.
+//   - An unknown field is logged as a warning. But if it is within two letters of a missing field,
+//     the version is refused as misspelt.
+//   - A bare null is refused, and so is a null for anything that cannot be nil.
+//
+// If a version is refused, or the key is deleted, the settings keep their value, log an error, and
+// are stale. [Validate] adds the program's own checks.
+//
+// The program starts with the server's version, or else with its [LastKnown] version. Without
+// either, it starts with initial only if the key has no version, or if the cluster does not serve
+// within the client's Timeout. In all other cases, FollowSettings fails: with ErrInvalid for a
+// refused version, or with the server's error, such as ErrDenied.
+func FollowSettings[T any](
+	ctx context.Context, c *Client, key string, initial T, options ...SettingsOption[T],
+) (*Settings[T], error) {
+	initial, err := deepCopy(initial) // the caller may modify its own
+	if err != nil {
+		return nil, invalid("the initial value of setting `%s` cannot be used: %v", key, err)
+	}
+	source := &settingsSource[T]{client: c, key: key, initial: initial}
 	for _, option := range options {
-		option(&o)
+		option(&source.settingsOptions)
 	}
-	s := &Settings[T]{client: c, key: key, file: o.file, value: initial, changed: make(chan struct{})}
-	s.load()
-	starting, cancel := context.WithTimeout(ctx, c.timeout)
-	defer cancel()
-	var reply struct{ Version configVersion }
-	if err := c.Read(starting, "configs:get", Fields{"key": key}, &reply); err == nil {
-		s.apply(reply.Version)
-	} else if !errors.Is(err, ErrNotFound) || s.version.Version > 0 { // a key that was never published needs no warning
-		c.log.Warn("tenure: starting without the settings of the server", "key", key,
-			"version", s.version.Version, "error", err)
+
+	loop := newFollowLoop(ctx, c, subject{"config", "setting", key}, source)
+	loop.follower.update(source.fallback())
+	if err := source.start(loop); err != nil {
+		loop.end()
+		return nil, err
 	}
-	go s.follow(ctx)
-	return s
+
+	go loop.run()
+	return &Settings[T]{loop.follower}, nil
 }
 
-// Get returns the current settings.
-func (s *Settings[T]) Get() T {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.value
+type settingsSource[T any] struct {
+	settingsOptions
+	client  *Client
+	key     string
+	initial T
+
+	hasStarted bool
+	inUse      configVersion // zero while the program uses the initial value
+
+	// The problem that was logged last, for as long as it lasts:
+	refused   configVersion
+	refusal   error // the reason for refusing it
+	isDeleted bool
 }
 
-// Changed returns a channel that is closed at the next change.
-func (s *Settings[T]) Changed() <-chan struct{} {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.changed
-}
-
-func (s *Settings[T]) apply(version configVersion) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if version.Revision == s.version.Revision && version.Version == s.version.Version {
-		return
-	}
-	value, err := decode[T](version)
-	if err != nil {
-		s.client.log.Warn("tenure: settings cannot be read, so the previous version remains",
-			"key", s.key, "version", version.Version, "error", err)
-		return
-	}
-	s.value, s.version = value, version
-	close(s.changed)
-	s.changed = make(chan struct{})
-	if err := s.store(); err != nil {
-		s.client.log.Warn("tenure: could not store the last known settings", "file", s.file, "error", err)
-	}
-}
-
-func decode[T any](version configVersion) (value T, err error) {
-	content := either(version.Content, version.Bytes)
-	if text, ok := any(&value).(*string); ok {
-		*text = content
-		return value, nil
-	}
-	return value, json.Unmarshal([]byte(content), &value)
-}
-
-// follow keeps a watch stream open, and moves to the next member when the stream fails.
-func (s *Settings[T]) follow(ctx context.Context) {
-	resume, at := "", int(s.client.current.Load())
-	for ctx.Err() == nil {
-		if err := s.listen(ctx, at, &resume); err != nil {
-			at++
-		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(pauseMax):
-		}
-	}
-}
-
-func (s *Settings[T]) listen(ctx context.Context, at int, resume *string) error {
-	client, fields, err := s.client.redirect("configs:watch", Fields{"key": s.key, "resume": *resume})
-	if err != nil {
-		return err
-	}
-	endpoint := client.endpoints[at%len(client.endpoints)]
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	silence := time.AfterFunc(silenceMax, cancel)
-	defer silence.Stop()
-	body, err := client.encode("configs:watch", fields, nil)
-	if err != nil {
-		return err
-	}
-	// A stream ends only after a failure, so the next one needs a new connection.
-	defer client.dropIdle(endpoint, true)
-	sentLogin := client.login.header()
-	response, err := client.open(ctx, client.waits, endpoint, "configs:watch", body)
-	if err != nil {
-		return err
-	}
-	defer response.Body.Close()
-	if response.StatusCode != 200 {
-		client.login.reload(sentLogin) // a program that only follows settings makes no other call
-		*resume = ""                   // the revision to resume from may have been compacted
-		return fmt.Errorf("%s: %s", endpoint, response.Status)
-	}
-	lines := json.NewDecoder(response.Body)
-	for {
-		var line struct {
-			Result *struct {
-				Type    string
-				Version configVersion
-				Resume  string
-			}
-		}
-		if err := lines.Decode(&line); err != nil {
-			if err == io.EOF {
-				return nil
-			}
-			return err
-		}
-		if line.Result == nil {
-			return errors.New("the member has ended the stream")
-		}
-		silence.Reset(silenceMax)
-		// If the key is deleted, the program keeps its settings.
-		if line.Result.Type == "PUT" {
-			s.apply(line.Result.Version)
-		}
-		if line.Result.Resume != "" {
-			*resume = line.Result.Resume
-		}
-	}
-}
-
-// store replaces the file in one step, so a crash leaves either the old file or the new one. The
-// file keeps its mode and owner, and a symbolic link to it stays a link.
-func (s *Settings[T]) store() error {
+// fallback returns the value to use until the server provides one: the last known or the initial
+// one.
+func (s *settingsSource[T]) fallback() reading[T] {
+	initial := reading[T]{isChange: true, value: s.initial}
 	if s.file == "" {
+		return initial
+	}
+
+	var value T
+	version, err := loadLastKnown(s.file, s.key)
+	if err == nil {
+		value, err = s.parse(version)
+	}
+	if err != nil {
+		if !errors.Is(err, os.ErrNotExist) {
+			s.client.log.Warn("tenure: the last known settings cannot be read", "file", s.file, "error", err)
+		}
+		return initial
+	}
+
+	s.inUse = version
+	return reading[T]{isChange: true, value: value, version: version.number}
+}
+
+// start makes the first sync, and returns an error if the program must not start.
+func (s *settingsSource[T]) start(loop *followLoop[T]) error {
+	err := loop.sync()
+	s.hasStarted = true
+	isOutage := errors.Is(err, ErrUnavailable) || isTemporary(err)
+
+	switch {
+	case loop.follower.life.Err() != nil:
+		return loop.follower.Err()
+	case err == nil && !s.hasVersion():
+		return loop.follower.Err() // a refused version, or nil
+	case err == nil:
+	case isOutage && s.hasVersion():
+		loop.markStale(err, slog.LevelWarn, s.describeInUse())
+	case isOutage || s.hasVersion():
+		loop.markStale(err, slog.LevelError, s.describeInUse())
+	default:
+		return err
+	}
+	return nil
+}
+
+func (s *settingsSource[T]) fetch(ctx context.Context, read readFunc, _ bool) (reading[T], error) {
+	var reply struct {
+		Version struct {
+			Number      uint64 `json:"version,string"`
+			Revision    uint64 `json:"revision,string"`
+			Content     string `json:"content"`
+			Bytes       []byte `json:"content_bytes"`
+			IsCandidate bool   `json:"candidate"`
+		}
+	}
+	body := Fields{"key": s.key, "instance": or(s.instance, hostname()), "labels": s.labels}
+	err := read(ctx, "configs:get", body, &reply)
+	if isMissingObject(err) {
+		return reading[T]{staleness: s.noteDeletion()}, nil
+	}
+	if err != nil {
+		return reading[T]{}, err
+	}
+
+	got := reply.Version
+	return s.consider(configVersion{got.Number, got.Revision, either(got.Content, got.Bytes)}, got.IsCandidate), nil
+}
+
+// consider accepts or refuses the version that the server has for this program.
+func (s *settingsSource[T]) consider(version configVersion, isCandidate bool) reading[T] {
+	s.isDeleted = false
+	if version == s.refused {
+		return reading[T]{staleness: s.refusedError(isCandidate)}
+	}
+	s.refused = configVersion{}
+	if version == s.inUse {
+		return reading[T]{}
+	}
+
+	value, err := s.parse(version)
+	if err != nil {
+		s.refused, s.refusal = version, err
+		err = s.refusedError(isCandidate)
+		if s.canContinue() {
+			s.client.log.Error(err.Error())
+		}
+		return reading[T]{staleness: err}
+	}
+
+	// The file comes first, so that a restart never goes back to an older version.
+	if s.file != "" {
+		if err := storeLastKnown(s.file, s.key, version); err != nil {
+			s.client.log.Warn("tenure: could not store the last known settings", "file", s.file, "error", err)
+		}
+	}
+	s.inUse = version
+	return reading[T]{isChange: true, value: value, version: version.number}
+}
+
+// parse decodes and validates a version. Both can run code of the program.
+func (s *settingsSource[T]) parse(version configVersion) (value T, err error) {
+	defer func() {
+		if cause := recover(); cause != nil {
+			err = fmt.Errorf("panic: %v", cause)
+		}
+	}()
+
+	value, unknownFields, err := decodeSettings(version.content, s.initial)
+	if err != nil {
+		return value, err
+	}
+	for _, check := range s.validators {
+		if err := check.(func(T) error)(value); err != nil {
+			return value, err
+		}
+	}
+
+	if len(unknownFields) > 0 {
+		message := fmt.Sprintf("tenure: version %d of setting `%s` has unknown fields", version.number, s.key)
+		s.client.log.Warn(message, "fields", unknownFields)
+	}
+	return value, nil
+}
+
+func (s *settingsSource[T]) refusedError(isCandidate bool) error {
+	verb := "rollback"
+	if isCandidate {
+		verb = "abort"
+	} else if s.refused.number == 1 {
+		verb = "delete"
+	}
+	number := strconv.FormatUint(s.refused.number, 10)
+	command := s.client.operatorCommand("config", verb, s.key, "--if-version", number)
+
+	meanwhile := "The program has no last known version to start with"
+	if s.canContinue() {
+		meanwhile = "Meanwhile, the program uses " + s.describeInUse()
+	}
+	return fmt.Errorf("tenure: version %s of setting `%s` is refused: %w. Withdraw it with `%s`. %s (%w)",
+		number, s.key, s.refusal, command, meanwhile, ErrInvalid)
+}
+
+// noteDeletion handles a key without a current version, and returns why that makes the value stale.
+func (s *settingsSource[T]) noteDeletion() error {
+	s.refused = configVersion{}
+	if !s.hasVersion() {
 		return nil
 	}
-	text, err := json.MarshalIndent(s.version, "", "  ")
-	if err != nil {
-		return err
+
+	remedy := "restart the program"
+	if s.file != "" {
+		remedy = fmt.Sprintf("remove the file `%s`, and restart the program", s.file)
 	}
-	path := s.file
-	if target, err := filepath.EvalSymlinks(path); err == nil {
-		path = target
+	err := fmt.Errorf("tenure: setting `%s` was deleted, so the program keeps %s. To use the default, %s (%w)",
+		s.key, s.describeInUse(), remedy, ErrNotFound)
+
+	if !s.isDeleted {
+		s.isDeleted = true
+		s.client.log.Error(err.Error())
 	}
-	file, err := os.CreateTemp(filepath.Dir(path), filepath.Base(path)+".*.tmp")
-	if err != nil {
-		return err
-	}
-	defer os.Remove(file.Name())
-	if old, missing := os.Stat(path); missing == nil {
-		copyOwner(file, old)
-		err = file.Chmod(old.Mode())
-	}
-	_, unwritten := file.Write(append(text, '\n'))
-	if err := errors.Join(err, unwritten, file.Sync(), file.Close()); err != nil {
-		return err
-	}
-	return os.Rename(file.Name(), path)
+	return err
 }
 
-// load reads the last known version. It ignores a file that is truncated or belongs to another key.
-func (s *Settings[T]) load() {
-	if s.file == "" {
-		return
+func (s *settingsSource[T]) hasVersion() bool { return s.inUse.number > 0 }
+
+// canContinue reports whether the program runs even if it refuses the server's version.
+func (s *settingsSource[T]) canContinue() bool { return s.hasStarted || s.hasVersion() }
+
+func (s *settingsSource[T]) describeInUse() string {
+	if s.hasVersion() {
+		return fmt.Sprint("version ", s.inUse.number)
 	}
-	text, err := os.ReadFile(s.file)
-	if errors.Is(err, os.ErrNotExist) {
-		return
-	}
-	var version configVersion
-	if err == nil {
-		err = json.Unmarshal(text, &version)
-	}
-	sum := sha256.Sum256([]byte(either(version.Content, version.Bytes)))
-	if err == nil && (version.Key != s.key || version.Digest != hex.EncodeToString(sum[:])) {
-		err = errors.New("the file is damaged, or belongs to another key")
-	}
-	var value T
-	if err == nil {
-		value, err = decode[T](version)
-	}
-	if err != nil {
-		s.client.log.Warn("tenure: the last known settings cannot be read", "file", s.file, "error", err)
-		return
-	}
-	s.value, s.version = value, version
+	return "the default"
 }

@@ -22,7 +22,7 @@ func TestTheSettingsFileKeepsItsModeOwnerAndLink(t *testing.T) {
 	}
 	check(t, os.Chown(file, user, group))
 	publish(t, client, "owned/limits", `{"rate": 100}`)
-	FollowSettings(t.Context(), client, "owned/limits", limits{}, LastKnown(file+".link"))
+	followLimits(t, client, "owned/limits", LastKnown(file+".link"))
 	text, err := os.ReadFile(file)
 	check(t, err)
 	info, err := os.Stat(file)

@@ -1,76 +1,10 @@
 package tenure
 
 import (
-	"bytes"
 	"context"
-	"log/slog"
-	"os"
-	"path/filepath"
-	"strings"
 	"testing"
 	"time"
 )
-
-type limits struct{ Rate int }
-
-func publish(t *testing.T, client *Client, key, content string) {
-	t.Helper()
-	check(t, client.Change(t.Context(), "configs:publish", Fields{"key": key, "content": content}, nil))
-}
-
-func TestSettingsFollowChangesAndKeepWhatCanBeRead(t *testing.T) {
-	t.Parallel()
-	client := connect(t)
-	settings := FollowSettings(t.Context(), client, "follow/limits", limits{Rate: 1})
-	if settings.Get().Rate != 1 {
-		t.Fatal("without a key the initial settings hold")
-	}
-	changed := settings.Changed()
-	publish(t, client, "follow/limits", `{"rate": 100}`)
-	<-changed
-	publish(t, client, "follow/limits", `{"rate": "many"}`) // cannot be decoded: the rate is not a number
-	publish(t, client, "follow/limits", `{"rate": 300}`)
-	eventually(t, "the newest one holds", func() bool { return settings.Get().Rate == 300 })
-}
-
-func TestAProgramStartsWithTheLastKnownSettings(t *testing.T) {
-	t.Parallel()
-	client, file := connect(t), filepath.Join(t.TempDir(), "limits.json")
-	publish(t, client, "outage/limits", `{"rate": 100}`)
-	if rate := FollowSettings(t.Context(), client, "outage/limits", limits{}, LastKnown(file)).Get().Rate; rate != 100 {
-		t.Fatal(rate)
-	}
-	// Log to a file: unlike a buffer, it is safe to share with goroutines left over from earlier
-	// starts.
-	log, err := os.Create(file + ".log")
-	check(t, err)
-	defer log.Close()
-	away, err := New(Options{Endpoints: []string{nowhere}, Timeout: 200 * time.Millisecond,
-		Logger: slog.New(slog.NewTextHandler(log, nil))})
-	check(t, err)
-	start := func(key string) int {
-		ctx, cancel := context.WithCancel(t.Context())
-		defer cancel()
-		return FollowSettings(ctx, away, key, limits{Rate: 7}, LastKnown(file)).Get().Rate
-	}
-	if rate := start("outage/limits"); rate != 100 {
-		t.Fatalf("the last known settings are not used: %d", rate)
-	}
-	if rate := start("another/key"); rate != 7 {
-		t.Fatalf("the file of another key is used: %d", rate)
-	}
-	whole, err := os.ReadFile(file)
-	check(t, err)
-	for _, damaged := range [][]byte{nil, whole[:len(whole)/2], bytes.Replace(whole, []byte("100}"), []byte("900}"), 1)} {
-		check(t, os.WriteFile(file, damaged, 0o600))
-		before, _ := os.ReadFile(log.Name())
-		rate := start("outage/limits")
-		after, _ := os.ReadFile(log.Name())
-		if warnings := string(after[len(before):]); rate != 7 || !strings.Contains(warnings, "cannot be read") {
-			t.Fatalf("%q gives %d, with the warnings %s", damaged, rate, warnings)
-		}
-	}
-}
 
 func TestCountersAndSequences(t *testing.T) {
 	t.Parallel()

@@ -378,7 +378,8 @@ func TestLiveSettings(t *testing.T) {
 	eventually(t, "the first rate", func() bool { return strings.Contains(app.says(), "the rate is 100\n") })
 	publish(`{"rate": 200}`)
 	eventually(t, "the second rate", func() bool { return strings.Contains(app.says(), "the rate is 200\n") })
-	eventually(t, "it is kept", func() bool { return strings.Contains(fmt.Sprint(lines(directory, "limits.json")), "200") })
+	publish(`{"rate": 0}`)
+	eventually(t, "the third is refused", func() bool { return strings.Contains(app.says(), "is refused") })
 	app.kill(t)
 
 	away := &program{Cmd: exec.Command(filepath.Join(binaries, "live-settings")), ended: make(chan error, 1)}
@@ -496,7 +497,7 @@ func TestTheCookbookHasThePrograms(t *testing.T) {
 		}
 		longer := map[string]int{
 			"charge-once": 27, "charge-once-http": 37, "last-seat": 21, "cron-once-postgres": 23, "outbox-postgres": 20,
-			"checkout": 47, "one-leader": 17, "lead-safely": 22, "leader-postgres": 43,
+			"checkout": 47, "one-leader": 17, "lead-safely": 22, "leader-postgres": 43, "live-settings": 22,
 		}
 		if count > max(15, longer[filepath.Dir(path)]) {
 			t.Errorf("%s has %d lines", path, count)

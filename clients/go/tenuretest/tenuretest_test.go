@@ -55,10 +55,14 @@ func TestEachTestHasAnEmptyServerThatIsTheDefault(t *testing.T) {
 					t.Fatal(i, count, err)
 				}
 			}
-			settings := tenure.FollowSettings(t.Context(), early, "limits", "")
-			changed := settings.Changed()
+			settings, err := tenure.FollowSettings(t.Context(), early, "limits", "")
+			s.check(err)
+			changes := settings.Changes(t.Context())
+			<-changes
 			s.check(s.Client.Change(t.Context(), "configs:publish", tenure.Fields{"key": "limits", "content": "7"}, nil))
-			<-changed
+			if value := <-changes; value != "7" {
+				t.Fatal("the settings are", value)
+			}
 			s.check(exec.Command(os.Getenv("TENURE_BINARY"), "put", "child", "1").Run())
 			_, err = s.Client.Get(t.Context(), "child")
 			s.check(err)

@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log"
 
@@ -10,16 +11,25 @@ import (
 
 type Limits struct{ Rate int }
 
+func checkLimits(limits Limits) error {
+	if limits.Rate <= 0 {
+		return errors.New("the rate must be positive")
+	}
+	return nil
+}
+
 func main() {
+	ctx := context.Background()
 	client, err := tenure.New(tenure.Options{})
 	if err != nil {
 		log.Fatal(err)
 	}
-	limits := tenure.FollowSettings(context.Background(), client, "app/limits", Limits{Rate: 10},
-		tenure.LastKnown("limits.json"))
-	for {
-		changed := limits.Changed()
-		fmt.Println("the rate is", limits.Get().Rate)
-		<-changed
+	settings, err := tenure.FollowSettings(ctx, client, "app/limits", Limits{Rate: 10},
+		tenure.Validate(checkLimits), tenure.LastKnown("limits.last"))
+	if err != nil {
+		log.Fatal(err)
+	}
+	for limits := range settings.Changes(ctx) {
+		fmt.Println("the rate is", limits.Rate)
 	}
 }

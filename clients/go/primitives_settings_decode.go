@@ -1,0 +1,370 @@
+package tenure
+
+// Decoding a version of a setting, so that a slip never becomes a zero.
+//
+// encoding/json does the decoding, into a deep copy of the initial value, so a missing field keeps
+// that value. But encoding/json would also merge maps, reuse the elements of slices, and ignore
+// nulls and unknown fields. So a first pass walks the document beside the copy. It clears what the
+// document replaces, and finds what the decoder would ignore.
+
+import (
+	"cmp"
+	"encoding"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"reflect"
+	"slices"
+	"strings"
+	"unicode/utf8"
+)
+
+// typoEditsMax is the largest edit distance at which an unknown field counts as misspelt.
+const typoEditsMax = 2
+
+// decodeSettings returns the value of a version, and the paths of its unknown fields.
+func decodeSettings[T any](content string, initial T) (value T, unknownFields []string, err error) {
+	if !utf8.ValidString(content) {
+		return value, nil, errors.New("it is not valid UTF-8")
+	}
+	if text, isText := any(&value).(*string); isText {
+		*text = content
+		return value, nil, nil
+	}
+
+	var document any
+	decoder := json.NewDecoder(strings.NewReader(content))
+	decoder.UseNumber() // a float64 cannot hold every number
+	if err := decoder.Decode(&document); err != nil {
+		return value, nil, fmt.Errorf("it is not valid JSON: %v", err)
+	}
+	if document == nil {
+		return value, nil, errors.New("it is null")
+	}
+
+	if value, err = deepCopy(initial); err != nil {
+		return value, nil, err
+	}
+	var pass firstPass
+	if err := pass.visit(reflect.ValueOf(&value).Elem(), document, ""); err != nil {
+		return value, nil, err
+	}
+	err = json.Unmarshal([]byte(content), &value) // this also refuses trailing data
+	return value, pass.unknownFields, err
+}
+
+// firstPass prepares a value for json.Unmarshal. It leaves wrong types for that to report.
+type firstPass struct{ unknownFields []string }
+
+// visit prepares target for the part of the document at path.
+func (p *firstPass) visit(target reflect.Value, part any, path string) error {
+	if part == nil {
+		if !canBeNil(target.Kind()) {
+			return fmt.Errorf("`%s` cannot be null", path)
+		}
+		target.SetZero()
+		return nil
+	}
+	if decodesItself(target.Type()) {
+		return isolate(target)
+	}
+
+	switch target.Kind() {
+	case reflect.Pointer:
+		if target.IsNil() {
+			target.Set(reflect.New(target.Type().Elem()))
+		}
+		return p.visit(target.Elem(), part, path)
+	case reflect.Interface:
+		if held := target.Elem(); held.Kind() == reflect.Pointer && !held.IsNil() {
+			return p.visit(held.Elem(), part, path) // the decoder follows such a pointer
+		}
+	case reflect.Struct:
+		object, _ := part.(map[string]any)
+		return p.visitStruct(target, object, path)
+	case reflect.Map, reflect.Slice, reflect.Array:
+		target.SetZero()
+		return p.visitElements(target.Type(), part, path)
+	}
+	return nil
+}
+
+func (p *firstPass) visitStruct(target reflect.Value, object map[string]any, path string) error {
+	fields := jsonFieldsOf(target.Type())
+	missing := slices.Clone(fields)
+	var unknown []string
+
+	for _, key := range slices.Sorted(maps.Keys(object)) {
+		field, isKnown := fieldForKey(fields, key)
+		if !isKnown {
+			unknown = append(unknown, key)
+			continue
+		}
+		missing = slices.DeleteFunc(missing, func(other jsonField) bool { return other.name == field.name })
+		if err := p.visit(field.in(target), object[key], childPath(path, key)); err != nil {
+			return err
+		}
+	}
+
+	for _, key := range unknown {
+		for _, field := range missing {
+			if isTypoOf(key, field.name) {
+				return fmt.Errorf("`%s` looks like a misspelt `%s`", childPath(path, key), field.name)
+			}
+		}
+		p.unknownFields = append(p.unknownFields, childPath(path, key))
+	}
+	return nil
+}
+
+// visitElements only checks the elements, because they have no initial values.
+func (p *firstPass) visitElements(container reflect.Type, part any, path string) error {
+	check := func(element any, path string) error {
+		return p.visit(reflect.New(container.Elem()).Elem(), element, path)
+	}
+
+	switch part := part.(type) {
+	case map[string]any:
+		for _, key := range slices.Sorted(maps.Keys(part)) {
+			if err := check(part[key], childPath(path, key)); err != nil {
+				return err
+			}
+		}
+	case []any:
+		// The decoder would pad an array with zeros, or drop the rest.
+		if container.Kind() == reflect.Array && len(part) != container.Len() {
+			return fmt.Errorf("`%s` must have %d elements, not %d", or(path, "."), container.Len(), len(part))
+		}
+		for i, element := range part {
+			if err := check(element, fmt.Sprintf("%s[%d]", path, i)); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func childPath(path, key string) string {
+	if path == "" {
+		return key
+	}
+	return path + "." + key
+}
+
+// isTypoOf reports whether the Levenshtein distance of two names is small, ignoring case.
+func isTypoOf(key, name string) bool {
+	a, b := []rune(strings.ToLower(key)), []rune(strings.ToLower(name))
+
+	var isWithin func(a, b []rune, edits int) bool
+	isWithin = func(a, b []rune, edits int) bool {
+		for len(a) > 0 && len(b) > 0 && a[0] == b[0] {
+			a, b = a[1:], b[1:]
+		}
+		if len(a) == 0 || len(b) == 0 {
+			return len(a)+len(b) <= edits
+		}
+		return edits > 0 &&
+			(isWithin(a[1:], b[1:], edits-1) || isWithin(a[1:], b, edits-1) || isWithin(a, b[1:], edits-1))
+	}
+	return isWithin(a, b, typoEditsMax)
+}
+
+// jsonField is a field of a struct as encoding/json sees it. It may be in an embedded struct.
+type jsonField struct {
+	name     string
+	index    []int
+	isTagged bool
+}
+
+// jsonFieldsOf follows the rules of encoding/json: of several fields with one name, the least
+// nested one wins, and then a tagged one. A tie hides them all.
+func jsonFieldsOf(t reflect.Type) []jsonField {
+	all := candidateFields(t, nil, nil)
+	rank := func(field jsonField) int {
+		if field.isTagged {
+			return 2 * len(field.index)
+		}
+		return 2*len(field.index) + 1
+	}
+
+	return slices.DeleteFunc(slices.Clone(all), func(field jsonField) bool {
+		return slices.ContainsFunc(all, func(rival jsonField) bool {
+			return rival.name == field.name && !slices.Equal(rival.index, field.index) && rank(rival) <= rank(field)
+		})
+	})
+}
+
+// candidateFields lists the fields of t, which is embedded in the types outer at index.
+func candidateFields(t reflect.Type, index []int, outer []reflect.Type) (fields []jsonField) {
+	if slices.Contains(outer, t) {
+		return nil
+	}
+
+	for i := range t.NumField() {
+		field := t.Field(i)
+		if !isDecoded(field) {
+			continue
+		}
+		fieldIndex := append(slices.Clone(index), i)
+		tagName, _, _ := strings.Cut(field.Tag.Get("json"), ",")
+		if embedded := embeddedStruct(field); embedded != nil && tagName == "" {
+			fields = append(fields, candidateFields(embedded, fieldIndex, append(outer, t))...)
+		} else {
+			fields = append(fields, jsonField{cmp.Or(tagName, field.Name), fieldIndex, tagName != ""})
+		}
+	}
+	return fields
+}
+
+// fieldForKey prefers an exact match to one that ignores case.
+func fieldForKey(fields []jsonField, key string) (_ jsonField, isKnown bool) {
+	at := slices.IndexFunc(fields, func(field jsonField) bool { return field.name == key })
+	if at < 0 {
+		at = slices.IndexFunc(fields, func(field jsonField) bool { return strings.EqualFold(field.name, key) })
+	}
+	if at < 0 {
+		return jsonField{}, false
+	}
+	return fields[at], true
+}
+
+// in returns this field of a struct, and allocates the embedded structs that lead to it.
+func (f jsonField) in(value reflect.Value) reflect.Value {
+	for _, i := range f.index {
+		if value.Kind() == reflect.Pointer && value.IsNil() {
+			value.Set(reflect.New(value.Type().Elem()))
+		}
+		value = settableField(reflect.Indirect(value), i)
+	}
+	return value
+}
+
+// deepCopy returns a copy that the decoder can write to without changing the original. What the
+// decoder cannot reach stays shared, such as a logger in an unexported field.
+func deepCopy[T any](value T) (T, error) {
+	err := unshare(reflect.ValueOf(&value).Elem(), 0)
+	return value, err
+}
+
+// unshare replaces the pointers, maps and slices in a value with copies.
+func unshare(value reflect.Value, depth int) error {
+	if depth > depthMax {
+		return errors.New("it contains itself, or is nested too deeply")
+	}
+	if canBeNil(value.Kind()) && value.IsNil() {
+		return nil
+	}
+	var err error
+	descend := func(inner reflect.Value) {
+		if err == nil {
+			err = unshare(inner, depth+1)
+		}
+	}
+	copyOf := func(inner reflect.Value) reflect.Value {
+		fresh := reflect.New(inner.Type()).Elem()
+		fresh.Set(inner)
+		descend(fresh)
+		return fresh
+	}
+
+	switch value.Kind() {
+	case reflect.Pointer:
+		if !isOpaque(value.Type().Elem()) {
+			value.Set(copyOf(value.Elem()).Addr())
+		}
+	case reflect.Interface:
+		value.Set(copyOf(value.Elem()))
+	case reflect.Struct:
+		for i := range value.NumField() {
+			// A type that decodes itself may reuse its private buffers, as big.Int does.
+			field := value.Type().Field(i)
+			isBuffer := field.Type.Kind() == reflect.Slice || field.Type.Kind() == reflect.Map
+			if isDecoded(field) || isBuffer && decodesItself(value.Type()) {
+				descend(settableField(value, i))
+			}
+		}
+	case reflect.Map:
+		fresh := reflect.MakeMap(value.Type())
+		for key, element := range value.Seq2() {
+			fresh.SetMapIndex(key, copyOf(element))
+		}
+		value.Set(fresh)
+	case reflect.Slice:
+		value.Set(reflect.AppendSlice(reflect.MakeSlice(value.Type(), 0, value.Len()), value))
+		fallthrough
+	case reflect.Array:
+		for i := range value.Len() {
+			descend(value.Index(i))
+		}
+	}
+	return err
+}
+
+// isolate prepares a value that decodes itself, and so can write to what deepCopy has left shared.
+// A struct keeps its exported and its scalar fields, because its method may rely on them as
+// defaults.
+func isolate(value reflect.Value) error {
+	if value.Kind() != reflect.Struct {
+		value.SetZero()
+		return nil
+	}
+
+	var errs []error
+	for i := range value.NumField() {
+		field, inner := value.Type().Field(i), settableField(value, i)
+		switch {
+		case embeddedStruct(field) != nil && isDecoded(field): // the method may be this struct's
+			if embedded := reflect.Indirect(inner); embedded.IsValid() && !isOpaque(embedded.Type()) {
+				errs = append(errs, isolate(embedded))
+			}
+		case field.IsExported():
+			errs = append(errs, unshare(inner, 0))
+		case !isScalar(inner.Kind()):
+			inner.SetZero()
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// settableField returns a field even if it is unexported. The decoder writes through an embedded
+// pointer to an unexported struct, so that must be replaced too.
+func settableField(value reflect.Value, i int) reflect.Value {
+	field := value.Field(i)
+	return reflect.NewAt(field.Type(), field.Addr().UnsafePointer()).Elem()
+}
+
+// isDecoded reports whether encoding/json can write to a field, or to the fields that it embeds.
+func isDecoded(field reflect.StructField) bool {
+	return (field.IsExported() || embeddedStruct(field) != nil) && field.Tag.Get("json") != "-"
+}
+
+// embeddedStruct returns the struct that a field embeds, directly or by a pointer, or nil.
+func embeddedStruct(field reflect.StructField) reflect.Type {
+	t := field.Type
+	if t.Kind() == reflect.Pointer {
+		t = t.Elem()
+	}
+	if !field.Anonymous || t.Kind() != reflect.Struct {
+		return nil
+	}
+	return t
+}
+
+// isOpaque reports whether t is a struct that encoding/json cannot write to, such as time.Location.
+// Its address may be its identity, so it is not copied.
+func isOpaque(t reflect.Type) bool {
+	return t.Kind() == reflect.Struct && !decodesItself(t) && len(candidateFields(t, nil, nil)) == 0
+}
+
+func decodesItself(t reflect.Type) bool {
+	pointer := reflect.PointerTo(t)
+	return pointer.Implements(reflect.TypeFor[json.Unmarshaler]()) ||
+		pointer.Implements(reflect.TypeFor[encoding.TextUnmarshaler]())
+}
+
+func canBeNil(kind reflect.Kind) bool {
+	return kind == reflect.Pointer || kind == reflect.Interface || kind == reflect.Map || kind == reflect.Slice
+}
+
+func isScalar(kind reflect.Kind) bool { return kind <= reflect.Complex128 || kind == reflect.String }

@@ -1,0 +1,74 @@
+package tenure
+
+// The last known file of a setting. All clients use the same format: one line each for the SHA-256
+// of the rest, the format's name, the version, the revision and the key, and then the content.
+
+import (
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+)
+
+const lastKnownFormat = "tenure-config 1"
+
+// configVersion is a version of a setting. The numbers alone do not identify it, because they can
+// repeat after a purge or a restore.
+type configVersion struct {
+	number, revision uint64
+	content          string
+}
+
+func storeLastKnown(path, key string, version configVersion) error {
+	return replaceFile(path, []byte(lastKnownText(key, version)))
+}
+
+// loadLastKnown refuses a file that is damaged, or belongs to another key.
+func loadLastKnown(path, key string) (version configVersion, err error) {
+	text, err := os.ReadFile(path)
+	if err != nil {
+		return version, err
+	}
+
+	// Writing the version again checks the checksum, the format and the key.
+	if lines := strings.SplitN(string(text), "\n", 5); len(lines) == 5 {
+		fmt.Sscan(lines[2], &version.number)
+		fmt.Sscan(lines[3], &version.revision)
+		version.content = strings.TrimPrefix(lines[4], key+"\n")
+	}
+	if lastKnownText(key, version) != string(text) {
+		return configVersion{}, errors.New("the file is damaged, or belongs to another key")
+	}
+	return version, nil
+}
+
+func lastKnownText(key string, version configVersion) string {
+	rest := fmt.Sprintf("%s\n%d\n%d\n%s\n%s", lastKnownFormat, version.number, version.revision, key, version.content)
+	return fmt.Sprintf("%x\n%s", sha256.Sum256([]byte(rest)), rest)
+}
+
+// replaceFile replaces a file in one step, so a crash leaves either the old file or the new one.
+// The file keeps its mode and owner, and a symbolic link to it stays a link.
+func replaceFile(path string, text []byte) error {
+	if target, err := filepath.EvalSymlinks(path); err == nil {
+		path = target
+	}
+
+	file, err := os.CreateTemp(filepath.Dir(path), filepath.Base(path)+".*.tmp")
+	if err != nil {
+		return err
+	}
+	defer os.Remove(file.Name())
+
+	if old, missing := os.Stat(path); missing == nil {
+		copyOwner(file, old)
+		err = file.Chmod(old.Mode())
+	}
+	_, unwritten := file.Write(text)
+	if err := errors.Join(err, unwritten, file.Sync(), file.Close()); err != nil {
+		return err
+	}
+	return os.Rename(file.Name(), path)
+}

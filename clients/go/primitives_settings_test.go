@@ -1,0 +1,243 @@
+package tenure
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+)
+
+type limits struct{ Rate int }
+
+var defaultLimits = limits{Rate: 7}
+
+func publish(t *testing.T, client *Client, key, content string) {
+	t.Helper()
+	check(t, client.Change(t.Context(), "configs:publish", Fields{"key": key, "content": content}, nil))
+}
+
+func followLimits(t *testing.T, client *Client, key string, options ...SettingsOption[limits]) *Settings[limits] {
+	t.Helper()
+	settings, err := FollowSettings(t.Context(), client, key, defaultLimits, options...)
+	check(t, err)
+	return settings
+}
+
+// awaitLimits waits until the settings have this rate and this staleness.
+func awaitLimits(t *testing.T, settings *Settings[limits], rate int, staleness error) {
+	t.Helper()
+	eventually(t, fmt.Sprint("the rate is ", rate, " with the error ", staleness), func() bool {
+		return settings.Get().Rate == rate && errors.Is(settings.Err(), staleness)
+	})
+}
+
+func TestAMissingFieldHasItsInitialValueAndNotThePreviousOne(t *testing.T) {
+	t.Parallel()
+	client, key := connect(t), unique()
+	log := recordLog(client)
+	publish(t, client, key, `{"rate": 100}`)
+	settings := followLimits(t, client, key)
+
+	publish(t, client, key, `{"burst": 1}`)
+
+	awaitLimits(t, settings, defaultLimits.Rate, nil)
+	if settings.Version() != 2 {
+		t.Fatal("the version is", settings.Version())
+	}
+	log.wants(t, "burst", 1)
+}
+
+func TestARunningProgramKeepsItsValueUntilAVersionIsAcceptable(t *testing.T) {
+	t.Parallel()
+	errNegative := errors.New("the rate is negative")
+	validate := Validate(func(l limits) error {
+		if 100/l.Rate < 0 { // panics for 0
+			return errNegative
+		}
+		return nil
+	})
+
+	for content, staleness := range map[string]error{
+		`{"rate": "many"}`: ErrInvalid, `{"rate": 0}`: ErrInvalid, `{"rate": -1}`: errNegative,
+	} {
+		t.Run(content, func(t *testing.T) {
+			client, key, file := connect(t), unique(), filepath.Join(t.TempDir(), "limits")
+			log := recordLog(client)
+			publish(t, client, key, `{"rate": 100}`)
+			settings := followLimits(t, client, key, validate, LastKnown(file))
+
+			publish(t, client, key, content)
+			awaitLimits(t, settings, 100, staleness)
+			if stored, err := loadLastKnown(file, key); stored.number != 1 {
+				t.Fatal("the file has", stored, err)
+			}
+			publish(t, client, key, `{"rate": 50}`)
+
+			awaitLimits(t, settings, 50, nil)
+			log.wants(t, "level=ERROR", 1)
+			log.wants(t, "Withdraw it with `tenure config rollback "+key+" --if-version 2`", 1)
+		})
+	}
+}
+
+func TestADeletedKeyKeepsItsValueAndAPurgeIsNoticed(t *testing.T) {
+	t.Parallel()
+	client, key := connect(t), unique()
+	log := recordLog(client)
+	publish(t, client, key, `{"rate": 100}`)
+	settings := followLimits(t, client, key)
+
+	check(t, client.Change(t.Context(), "configs:delete", Fields{"key": key}, nil))
+	awaitLimits(t, settings, 100, ErrNotFound)
+	check(t, client.Change(t.Context(), "configs:delete", Fields{"key": key, "purge_version": 2}, nil))
+	publish(t, client, key, `{"rate": 200}`)
+
+	awaitLimits(t, settings, 200, nil)
+	log.wants(t, "was deleted", 1)
+}
+
+func TestARefusedVersionIsLoggedOnceAndItsWithdrawalIsNoChange(t *testing.T) {
+	t.Parallel()
+	client := unreachableClient(t)
+	client.namespace = "shop"
+	log := recordLog(client)
+	source := &settingsSource[limits]{client: client, key: "ann's limits"}
+	good, bad := configVersion{1, 10, `{}`}, configVersion{2, 11, `[]`}
+	source.consider(good, false)
+
+	source.consider(bad, true)
+	promoted := source.consider(bad, false)
+	withdrawn := source.consider(good, false)
+
+	log.wants(t, "is refused", 1)
+	log.wants(t, "tenure config abort", 1)
+	command := `tenure config rollback 'ann'\''s limits' --if-version 2 --namespace shop`
+	if !strings.Contains(promoted.staleness.Error(), command) || withdrawn.isChange || withdrawn.staleness != nil {
+		t.Fatal(promoted, withdrawn)
+	}
+}
+
+func TestTheStartDependsOnTheServerAndTheFile(t *testing.T) {
+	t.Parallel()
+	has := func(content string) func(*testing.T, string) *Client {
+		return func(t *testing.T, key string) *Client {
+			publish(t, connect(t), key, content)
+			return connect(t)
+		}
+	}
+	hasNoVersion := func(t *testing.T, _ string) *Client { return connect(t) }
+	hasNoNamespace := func(t *testing.T, _ string) *Client {
+		client := connect(t)
+		client.namespace = "missing"
+		return client
+	}
+	isDown := func(t *testing.T, _ string) *Client {
+		client := connect(t, nowhere)
+		client.timeout = 200 * time.Millisecond
+		return client
+	}
+
+	const fails, fromFile = -1, 100
+	for name, c := range map[string]struct {
+		server  func(t *testing.T, key string) *Client
+		hasFile bool
+		rate    int
+		err     error  // of the call, or else of the settings
+		logs    string // in the only message
+	}{
+		"acceptable, file":   {has(`{"rate": 1}`), true, 1, nil, ""},
+		"refused, file":      {has(`null`), true, fromFile, ErrInvalid, "the program uses version 9"},
+		"refused":            {has(`null`), false, fails, ErrInvalid, ""},
+		"no namespace, file": {hasNoNamespace, true, fromFile, ErrNotFound, `ERROR msg="tenure: cannot follow`},
+		"no namespace":       {hasNoNamespace, false, fails, ErrNotFound, ""},
+		"no version, file":   {hasNoVersion, true, fromFile, ErrNotFound, "To use the default, remove the file"},
+		"no version":         {hasNoVersion, false, defaultLimits.Rate, nil, ""},
+		"outage, file":       {isDown, true, fromFile, ErrUnavailable, `WARN msg="tenure: cannot follow`},
+		"outage":             {isDown, false, defaultLimits.Rate, ErrUnavailable, "the program uses the default"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			key, file := unique(), filepath.Join(t.TempDir(), "limits")
+			client := c.server(t, key)
+			log := recordLog(client)
+			if c.hasFile {
+				check(t, storeLastKnown(file, key, configVersion{9, 9, `{"rate": 100}`}))
+			}
+
+			settings, err := FollowSettings(t.Context(), client, key, defaultLimits, LastKnown(file))
+
+			rate := fails
+			if err == nil {
+				rate, err = settings.Get().Rate, settings.Err()
+			}
+			if rate != c.rate || !errors.Is(err, c.err) {
+				t.Fatal("got", rate, err)
+			}
+			if c.logs == "" {
+				log.wants(t, "level=", 0)
+			} else {
+				log.wants(t, "level=", 1)
+				log.wants(t, c.logs, 1)
+			}
+		})
+	}
+}
+
+func TestACandidateReachesItsShareAndItsLabels(t *testing.T) {
+	t.Parallel()
+	client, key := connect(t), unique()
+	for _, c := range []struct {
+		key    string
+		labels map[string]string
+	}{{key, nil}, {key + "/labelled", map[string]string{"region": "eu"}}} {
+		publish(t, client, c.key, `{"rate": 100}`)
+		rollout := Fields{"share": 10_000, "labels": c.labels}
+		check(t, client.Change(t.Context(), "configs:publish",
+			Fields{"key": c.key, "content": `{"rate": 200}`, "rollout": rollout}, nil))
+	}
+
+	awaitLimits(t, followLimits(t, client, key), 200, nil)
+	awaitLimits(t, followLimits(t, client, key+"/labelled"), 100, nil)
+	awaitLimits(t, followLimits(t, client, key+"/labelled", InstanceLabels(map[string]string{"region": "eu"})), 200, nil)
+}
+
+func TestTheLastKnownFileHasTheFormatOfAllClients(t *testing.T) {
+	t.Parallel()
+	file, version := filepath.Join(t.TempDir(), "app"), configVersion{3, 9, "a\nb\n\xff"}
+	want := "38ec4b70aee5d4284507dd9bb69af32090ce7db73bb9f987e82ecfdb96fb6d3e\ntenure-config 1\n3\n9\napp\na\nb\n\xff"
+
+	check(t, storeLastKnown(file, "app", version))
+
+	if text, err := os.ReadFile(file); string(text) != want {
+		t.Fatalf("the file has %q: %v", text, err)
+	}
+	if loaded, err := loadLastKnown(file, "app"); loaded != version {
+		t.Fatal(loaded, err)
+	}
+}
+
+func TestAnUnusableLastKnownFileIsIgnoredWithAWarning(t *testing.T) {
+	t.Parallel()
+	key := unique()
+	whole := lastKnownText(key, configVersion{1, 1, `{"rate": 100}`})
+	for name, text := range map[string]string{
+		"empty":       "",
+		"truncated":   whole[:len(whole)-1],
+		"changed":     strings.Replace(whole, "100}", "900}", 1),
+		"another key": lastKnownText("another", configVersion{1, 1, `{"rate": 100}`}),
+		"refused":     lastKnownText(key, configVersion{1, 1, `{"rte": 100}`}),
+	} {
+		t.Run(name, func(t *testing.T) {
+			client, file := connect(t), filepath.Join(t.TempDir(), "limits")
+			log := recordLog(client)
+			check(t, os.WriteFile(file, []byte(text), 0o600))
+
+			settings := followLimits(t, client, key, LastKnown(file))
+
+			awaitLimits(t, settings, defaultLimits.Rate, nil)
+			log.wants(t, "cannot be read", 1)
+		})
+	}
+}
