@@ -197,18 +197,19 @@ func ExampleSchedule() {
 
 func ExampleRegistry() {
 	ctx, client := context.Background(), connect()
+	defer client.Close()
 	registration, err := client.Registry().Register(ctx, "billing", "10.0.0.7", 8080, tenure.TTL(time.Minute))
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer registration.Deregister(ctx)
 
-	instances, err := client.Registry().Find(ctx, "billing")
+	billing, err := client.Registry().Follow(ctx, "billing")
 	if err != nil {
 		log.Fatal(err)
 	}
-	for _, one := range instances {
-		fmt.Println(one.Address, one.Port, one.Health)
+	if instance, ok := tenure.Pick(billing.Get()); ok {
+		fmt.Println(instance.HostPort(), instance.Health)
 	}
-	// Output: 10.0.0.7 8080 passing
+	// Output: 10.0.0.7:8080 passing
 }

@@ -3,13 +3,26 @@ package tenure
 import (
 	"context"
 	"errors"
+	"fmt"
 	"maps"
+	"math/rand/v2"
 	"net"
+	"reflect"
 	"slices"
 	"strconv"
 	"strings"
 	"sync/atomic"
 	"time"
+)
+
+const (
+	// After an outage, a follower doubts an empty list for this long, and reads it again and again.
+	emptyGrace = 5 * time.Second
+	emptyPause = 250 * time.Millisecond
+
+	heartbeatTryMin = 500 * time.Millisecond
+	heartbeatTryMax = 2 * time.Second
+	healthReasonMax = 512 // bytes
 )
 
 // Registry knows the instances of services. An instance that it returns was alive at its last
@@ -19,6 +32,16 @@ type Registry struct{ client *Client }
 // Registry returns the service registry.
 func (c *Client) Registry() Registry { return Registry{c} }
 
+// Health says whether an instance should get callers.
+type Health string
+
+// The states of health.
+const (
+	HealthPassing  Health = "passing"  // the instance works
+	HealthWarning  Health = "warning"  // it needs attention, but still gets callers
+	HealthCritical Health = "critical" // it gets no callers, unless the service's guard keeps it
+)
+
 // ServiceInstance is one instance of a service.
 type ServiceInstance struct {
 	Instance string            // its id within the service
@@ -27,18 +50,96 @@ type ServiceInstance struct {
 	Tags     []string          // labels that Find can filter by
 	Meta     map[string]string // further details, such as a version
 	Weight   int               // its share of the traffic, relative to the other instances
-	Health   string            // passing or warning; critical only if a guard keeps it
+	Health   Health            // passing or warning; critical only if a guard keeps it
+	Reason   string            // why it has this health, or empty
+}
+
+// HostPort returns host:port, with brackets around an IPv6 address. Without a port, it returns only
+// the address.
+func (s ServiceInstance) HostPort() string {
+	if s.Port == 0 {
+		return s.Address
+	}
+	return net.JoinHostPort(strings.Trim(s.Address, "[]"), strconv.Itoa(s.Port))
+}
+
+// Pick returns a random instance, in proportion to the weights. ok is false if there is no
+// instance, or if all weights are 0.
+func Pick(instances []ServiceInstance) (picked ServiceInstance, ok bool) {
+	total := 0
+	for _, one := range instances {
+		if one.Weight <= 0 {
+			continue
+		}
+		total += one.Weight
+		if rand.N(total) < one.Weight {
+			picked = one
+		}
+	}
+	return picked, total > 0
 }
 
 // Find returns the instances of a service that accept callers and have all of these tags, sorted by
-// id. An unknown service has none.
+// id. An unknown service has none. Find fails in an outage, so a program that calls a service
+// regularly should use Follow.
 func (r Registry) Find(ctx context.Context, service string, tags ...string) ([]ServiceInstance, error) {
+	return readInstances(ctx, r.client.Read, service, tags)
+}
+
+// Follow follows the instances that Find would return, until ctx ends or the client is closed. If
+// the first read fails, Follow returns its error.
+//
+//	billing, err := client.Registry().Follow(ctx, "billing")
+//	instance, ok := tenure.Pick(billing.Get())
+//
+// In an outage, the last list stays. Afterwards, an empty list replaces it only after 5 s, because
+// the instances may need a moment to send their next heartbeats.
+func (r Registry) Follow(ctx context.Context, service string, tags ...string) (*Follower[[]ServiceInstance], error) {
+	source := &instancesSource{service: service, tags: slices.Clone(tags)}
+	return follow(ctx, r.client, subject{"service-index", "service", service}, source)
+}
+
+func readInstances(ctx context.Context, read readFunc, service string, tags []string) ([]ServiceInstance, error) {
 	var reply struct{ Instances []ServiceInstance }
-	err := r.client.Read(ctx, "services:get", Fields{"service": service, "tags": tags}, &reply)
-	for i, one := range reply.Instances {
-		reply.Instances[i].Health = strings.ToLower(one.Health)
+	if err := read(ctx, "services:get", Fields{"service": service, "tags": tags}, &reply); err != nil {
+		return nil, err
 	}
-	return reply.Instances, err
+
+	for i, one := range reply.Instances {
+		reply.Instances[i].Health = Health(strings.ToLower(string(one.Health)))
+	}
+	return reply.Instances, nil
+}
+
+type instancesSource struct {
+	service string
+	tags    []string
+
+	hasRead  bool
+	last     []ServiceInstance
+	graceEnd time.Duration // the bootTime until which an empty list is doubted
+}
+
+func (s *instancesSource) fetch(
+	ctx context.Context, read readFunc, isSync bool,
+) (reading[[]ServiceInstance], error) {
+	instances, err := readInstances(ctx, read, s.service, s.tags)
+	if isAfterFailure := isSync && s.hasRead; isAfterFailure {
+		s.graceEnd = bootTime() + emptyGrace
+	}
+
+	// If the network was down, all instances have missed their heartbeats, and are about to return.
+	for err == nil && len(instances) == 0 && len(s.last) > 0 && bootTime() < s.graceEnd {
+		sleep(ctx, emptyPause)
+		instances, err = readInstances(ctx, read, s.service, s.tags)
+	}
+	if err != nil {
+		return reading[[]ServiceInstance]{}, err
+	}
+
+	isChange := !reflect.DeepEqual(instances, s.last)
+	s.last, s.hasRead = instances, true
+	return reading[[]ServiceInstance]{isChange: isChange, value: instances}, nil
 }
 
 // RegisterOption is an option of Register: TTL, Instance, Tags, Meta or Weight.
@@ -66,13 +167,29 @@ func Meta(meta map[string]string) RegisterOption { return registerOption{"meta":
 // Weight is the instance's share of the traffic, from 0 to 65,535, by default 1.
 func Weight(weight int) RegisterOption { return registerOption{"weight": weight} }
 
-// Registration is an instance that this process keeps registered.
+// Registration is an instance that this process keeps registered. Goroutines can share it.
 type Registration struct {
-	client     *Client
-	body       Fields
-	stop       context.CancelFunc
-	token      atomic.Uint64
-	isDraining atomic.Bool
+	client            *Client
+	service, instance string
+	ownerID           string // processes at one address share a token, but not this
+	body              Fields // of services:register
+	ttl               time.Duration
+	health            atomic.Pointer[healthReport]
+
+	// One goroutine sends all heartbeats, so that an older health does not overtake a newer one.
+	life     context.Context
+	stop     context.CancelCauseFunc
+	stopped  chan struct{}
+	renewNow chan chan<- error // requests a heartbeat, and receives its result
+
+	// Only that goroutine uses these, until it has stopped:
+	token                uint64
+	isMissing, isDrained bool
+}
+
+type healthReport struct {
+	health Health
+	reason string
 }
 
 // Register adds an instance to a service, and sends heartbeats until Deregister, even after ctx has
@@ -88,85 +205,186 @@ func (r Registry) Register(
 	if err != nil {
 		return nil, err
 	}
+
+	ownerID := strconv.FormatUint(randomID(), 16)
 	body := Fields{
 		"service": service, "instance": net.JoinHostPort(address, strconv.Itoa(port)),
-		"address": address, "port": port, "host": hostname(), "check": Fields{"ttl_ms": o.ttl.Milliseconds()},
+		"address": address, "port": port, "host": hostname(), "owner_id": ownerID,
+		"check": Fields{"ttl_ms": o.ttl.Milliseconds()},
+	}.with(o.fields)
+	registration := &Registration{
+		client: r.client, service: service, instance: body["instance"].(string), ownerID: ownerID,
+		body: body, ttl: o.ttl, stopped: make(chan struct{}), renewNow: make(chan chan<- error),
 	}
-	registration := &Registration{client: r.client, body: body.with(o.fields)}
-	if err := registration.register(ctx); err != nil {
+	registration.health.Store(&healthReport{health: HealthPassing})
+	if err := registration.register(ctx, 0); err != nil {
 		return nil, err
 	}
-	ctx, registration.stop = context.WithCancel(context.Background())
-	go registration.keepAlive(ctx, o.ttl)
+
+	registration.life, registration.stop = context.WithCancelCause(context.Background())
+	go registration.keepAlive()
 	return registration, nil
 }
 
-// Drain hides the instance from Find, so that it can finish its requests before Deregister.
-func (r *Registration) Drain(ctx context.Context) error {
-	r.isDraining.Store(true)
-	return r.withdraw(ctx, "services:drain")
+// SetHealth reports the instance's health at once, and with all later heartbeats. The reason is for
+// people, and is cut to 512 bytes. A new reason wakes all followers, so leave out changing figures.
+//
+// An outage is not an error, because a later heartbeat delivers the health. That also holds if ctx
+// ends first. SetHealth returns ErrFenced if another process has replaced the instance.
+func (r *Registration) SetHealth(ctx context.Context, health Health, reason string) error {
+	if !slices.Contains([]Health{HealthPassing, HealthWarning, HealthCritical}, health) {
+		return invalid("a health must be passing, warning or critical, not %q", health)
+	}
+	r.health.Store(&healthReport{health, truncate(reason, healthReasonMax)})
+
+	result := make(chan error, 1)
+	go func() {
+		select {
+		case r.renewNow <- result:
+		case <-r.life.Done():
+			result <- nil
+		}
+	}()
+
+	select {
+	case err := <-result:
+		if isAny(err, ErrInvalid, ErrDenied, ErrUnauthenticated) {
+			return err
+		}
+		return context.Cause(r.life)
+	case <-unobserved(ctx).Done():
+		return ctx.Err()
+	}
 }
 
 // Deregister removes the instance, even after ctx has ended. After an error, Find stops returning
-// it when its TTL ends.
+// it when its TTL ends. If another process has registered the instance since, it stays.
+//
+// For a clean shutdown, keep serving until the callers have noticed:
+//
+//	registration.Deregister(ctx)
+//	time.Sleep(5 * time.Second)
+//	server.Shutdown(context.Background()) // finishes the open requests
 func (r *Registration) Deregister(ctx context.Context) error {
-	r.stop()
-	return r.withdraw(ctx, "services:deregister")
-}
+	r.stop(invalid("%s was deregistered", r.name()))
+	<-r.stopped
 
-// withdraw makes a call that has nothing to do if the instance was removed or replaced.
-func (r *Registration) withdraw(ctx context.Context, call string) error {
 	ctx, cancel := r.client.releaseContext(ctx)
 	defer cancel()
-	if err := r.client.Change(ctx, call, r.ref(), nil); !isAny(err, ErrNotFound, ErrFenced) {
-		return err
-	}
-	return nil
-}
-
-func (r *Registration) ref() Fields {
-	return Fields{"service": r.body["service"], "instance": r.body["instance"], "token": r.token.Load()}
-}
-
-func (r *Registration) register(ctx context.Context) error {
-	var reply struct {
-		Token uint64 `json:"token,string"`
-	}
-	err := r.client.Change(ctx, "services:register", r.body, &reply)
-	if err == nil {
-		r.token.Store(reply.Token)
+	err := r.client.Change(ctx, "services:deregister", r.ref().with(Fields{"owner_id": r.ownerID}), nil)
+	if isAny(err, ErrNotFound, ErrFenced) { // the instance was removed or replaced
+		return nil
 	}
 	return err
 }
 
-func (r *Registration) keepAlive(ctx context.Context, ttl time.Duration) {
-	c := r.client
-	log := c.log.With("service", r.body["service"], "instance", r.body["instance"])
-	isMissing, failures := false, 0
-	for pause := ttl / 3; sleep(ctx, pause); {
-		var err error
-		if !isMissing {
-			err = c.once(ctx, ttl/6, c.renewals, "services:heartbeat", r.ref(), nil)
-			if r.isReplaced(err) {
-				log.Warn("tenure: another process has replaced a registration")
-				return
-			}
-			isMissing = isAny(err, ErrNotFound, ErrFenced)
-		}
-		if isMissing && r.isDraining.Load() {
+func (r *Registration) name() string {
+	return fmt.Sprintf("instance `%s` of service `%s`", r.instance, r.service)
+}
+
+func (r *Registration) ref() Fields {
+	return Fields{"service": r.service, "instance": r.instance, "token": r.token}
+}
+
+func (r *Registration) keepAlive() {
+	defer close(r.stopped)
+	log := r.client.log
+	// A round over all members may fail in an election, which deserves no warning.
+	failures, failuresToWarn := 0, len(r.client.endpoints)+1
+
+	for pause := r.ttl / 3; r.life.Err() == nil; {
+		var result chan<- error
+		select {
+		case <-r.life.Done():
 			return
+		case <-time.After(pause):
+		case result = <-r.renewNow:
 		}
-		// After a lost response, only a repeat of the registration returns its token.
-		if isMissing {
-			err = r.register(ctx)
-			isMissing = err != nil
+
+		err := r.renew()
+		switch {
+		case r.life.Err() != nil:
+		case err == nil:
+			if failures >= failuresToWarn {
+				log.Warn(fmt.Sprintf("tenure: can renew %s again", r.name()))
+			}
+			pause, failures = r.ttl/3, 0
+		default:
+			pause, failures = min(r.ttl/30, pauseMax), failures+1
+			if failures == failuresToWarn {
+				log.Warn(fmt.Sprintf("tenure: cannot renew %s, and keeps trying", r.name()), "error", err)
+			}
 		}
-		if err == nil {
-			pause, failures = ttl/3, 0
-		} else if pause, failures = ttl/30, failures+1; failures == len(c.endpoints)+1 {
-			log.Warn("tenure: a registration cannot be renewed, and the client keeps trying", "error", err)
+		if result != nil {
+			result <- err
 		}
 	}
+}
+
+// renew sends a heartbeat, and registers the instance again if it is missing.
+func (r *Registration) renew() error {
+	tryLimit := min(max(r.ttl/6, heartbeatTryMin), heartbeatTryMax)
+	if !r.isMissing {
+		if err := r.heartbeat(tryLimit); !r.isMissing {
+			return err
+		}
+	}
+
+	// isMissing stays set after a lost response, because only a repeat returns the token.
+	if err := r.register(r.life, tryLimit); err != nil {
+		return err
+	}
+	return r.heartbeat(tryLimit) // registering has reset the health
+}
+
+func (r *Registration) register(ctx context.Context, tryLimit time.Duration) error {
+	var reply struct {
+		Token  uint64 `json:"token,string"`
+		Health string
+	}
+	call := request{call: "services:register", body: r.body, tryLimit: tryLimit}
+	if err := r.client.change(ctx, call, &reply); err != nil {
+		return err
+	}
+
+	r.token, r.isMissing = reply.Token, false
+	r.noteDrain(reply.Health)
+	return nil
+}
+
+func (r *Registration) heartbeat(tryLimit time.Duration) error {
+	report := r.health.Load()
+	body := r.ref().with(Fields{"health": strings.ToUpper(string(report.health)), "reason": report.reason})
+	var reply struct{ Health string }
+	err := r.client.once(r.life, tryLimit, r.client.renewals, "services:heartbeat", body, &reply)
+
+	switch {
+	case err == nil:
+		r.noteDrain(reply.Health)
+	case r.isReplaced(err):
+		r.client.log.Warn("tenure: another process has replaced a registration",
+			"service", r.service, "instance", r.instance)
+		r.stop(err)
+	case isAny(err, ErrNotFound, ErrFenced):
+		r.isMissing = true
+	}
+	return err
+}
+
+// noteDrain logs the start and the end of an operator's drain, given the health in a response.
+func (r *Registration) noteDrain(health string) {
+	isDrained := health == "DRAINING"
+	if health == "CRITICAL" || isDrained == r.isDrained { // CRITICAL hides a drain
+		return
+	}
+	r.isDrained = isDrained
+
+	if !isDrained {
+		r.client.log.Warn(fmt.Sprintf("tenure: %s gets callers again", r.name()))
+		return
+	}
+	command := r.client.operatorCommand("service", "drain", r.service, r.instance, "--undo")
+	r.client.log.Warn(fmt.Sprintf("tenure: %s is drained, so it gets no callers. Undo that with `%s`", r.name(), command))
 }
 
 // isReplaced reports whether a heartbeat has met a newer registration. A restore can bring back an
@@ -177,5 +395,5 @@ func (r *Registration) isReplaced(err error) bool {
 		return false
 	}
 	current, _ := strconv.ParseUint(refused.Facts["token"], 10, 64)
-	return current > r.token.Load()
+	return current > r.token
 }

@@ -1,0 +1,203 @@
+package tenure
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+)
+
+// register adds an instance whose TTL is so long that it sends no regular heartbeat in a test.
+func register(t *testing.T, client *Client, service string, options ...RegisterOption) *Registration {
+	t.Helper()
+	options = append([]RegisterOption{Instance("ann"), TTL(time.Hour)}, options...)
+	registration, err := client.Registry().Register(t.Context(), service, "10.0.0.7", 8080, options...)
+	check(t, err)
+	t.Cleanup(func() { registration.Deregister(t.Context()) })
+	return registration
+}
+
+func find(t *testing.T, service string) []ServiceInstance {
+	t.Helper()
+	instances, err := connect(t).Registry().Find(t.Context(), service)
+	check(t, err)
+	return instances
+}
+
+func TestInstancesAreFollowedByTheirTags(t *testing.T) {
+	t.Parallel()
+	ctx, client, service := t.Context(), connect(t), unique()
+	follower, err := client.Registry().Follow(ctx, service, "blue")
+	check(t, err)
+	changes := follower.Changes(ctx)
+	expect := func(want string) {
+		t.Helper()
+		instances, _ := nextValue(t, changes)
+		got := ""
+		for _, one := range instances {
+			got += fmt.Sprintf("%s %s %s;", one.Instance, one.Health, one.Reason)
+		}
+		if got != want {
+			t.Fatalf("got %q, not %q", got, want)
+		}
+	}
+	expect("")
+
+	register(t, client, service, Instance("bob")) // not a change, because it lacks the tag
+	ann := register(t, client, service, Tags("blue"))
+	expect("ann passing ;")
+
+	check(t, ann.SetHealth(ctx, HealthWarning, "slow disk"))
+	expect("ann warning slow disk;")
+
+	check(t, ann.Deregister(ctx))
+	expect("")
+}
+
+func TestAnEmptyListIsDoubtedOnlyAfterAFailure(t *testing.T) {
+	t.Parallel()
+	const none, one = `{"instances": []}`, `{"instances": [{"instance": "ann"}]}`
+	source := new(instancesSource)
+	fetch := func(isSync bool, responses ...string) reading[[]ServiceInstance] {
+		t.Helper()
+		got, err := source.fetch(t.Context(), func(_ context.Context, _ string, _ Fields, reply any) error {
+			response := responses[0]
+			responses = responses[1:]
+			return json.Unmarshal([]byte(response), reply)
+		}, isSync)
+		check(t, err)
+		return got
+	}
+
+	fetch(true, one)
+	if !fetch(false, none).isChange {
+		t.Error("an empty list is doubted without a failure")
+	}
+
+	fetch(false, one)
+	if fetch(true, none, one).isChange || fetch(false, none, one).isChange {
+		t.Error("an empty list is trusted after a failure")
+	}
+
+	source.graceEnd -= emptyGrace
+	if !fetch(false, none).isChange {
+		t.Error("an empty list is doubted after the grace period")
+	}
+}
+
+func TestPickFollowsTheWeights(t *testing.T) {
+	t.Parallel()
+	instances := []ServiceInstance{{Instance: "idle"}, {Instance: "big", Weight: 9}, {Instance: "small", Weight: 1}}
+
+	counts := map[string]int{}
+	for range 10_000 {
+		picked, _ := Pick(instances)
+		counts[picked.Instance]++
+	}
+
+	if len(counts) != 2 || counts["small"] < 700 || counts["small"] > 1300 { // ten standard deviations
+		t.Error(counts)
+	}
+	for _, none := range [][]ServiceInstance{nil, instances[:1]} {
+		if picked, ok := Pick(none); ok {
+			t.Error("picked", picked)
+		}
+	}
+}
+
+func TestHostPortCanBeDialled(t *testing.T) {
+	t.Parallel()
+	for _, c := range []struct {
+		address string
+		port    int
+		want    string
+	}{{"db", 80, "db:80"}, {"::1", 80, "[::1]:80"}, {"[::1]", 80, "[::1]:80"}, {"db", 0, "db"}} {
+		if got := (ServiceInstance{Address: c.address, Port: c.port}).HostPort(); got != c.want {
+			t.Errorf("got %s, not %s", got, c.want)
+		}
+	}
+}
+
+func TestAnOldProcessDoesNotDeregisterItsSuccessor(t *testing.T) {
+	t.Parallel()
+	service := unique()
+	old, successor := register(t, connect(t), service), register(t, connect(t), service)
+
+	check(t, old.Deregister(t.Context()))
+	if len(find(t, service)) != 1 {
+		t.Fatal("the successor is gone")
+	}
+
+	check(t, successor.Deregister(t.Context()))
+	if len(find(t, service)) != 0 {
+		t.Fatal("the successor is still there")
+	}
+}
+
+func TestHealthSurvivesARemovalAndALongReason(t *testing.T) {
+	t.Parallel()
+	ctx, client, service := t.Context(), connect(t), unique()
+	registration := register(t, client, service)
+	check(t, client.Change(ctx, "services:deregister", Fields{"service": service, "instance": "ann"}, nil))
+
+	check(t, registration.SetHealth(ctx, HealthWarning, strings.Repeat("€", 200)))
+
+	got := find(t, service)
+	if len(got) != 1 || got[0].Health != HealthWarning || got[0].Reason != strings.Repeat("€", 170) {
+		t.Fatal(got)
+	}
+}
+
+func TestHealthFromAnOutageArrivesAfterIt(t *testing.T) {
+	t.Parallel()
+	client, isDown := connectThroughOutage(t)
+	log, service := recordLog(client), unique()
+	registration := register(t, client, service)
+
+	isDown.Store(true)
+	for range 4 {
+		check(t, registration.SetHealth(t.Context(), HealthCritical, "no database"))
+	}
+	isDown.Store(false)
+
+	eventually(t, "it recovers", func() bool { return log.count("can renew") == 1 })
+	if got := find(t, service); len(got) != 0 {
+		t.Fatal(got)
+	}
+	log.wants(t, "cannot renew", 1)
+}
+
+func TestSetHealthFailsIfNoHeartbeatCanDeliverIt(t *testing.T) {
+	t.Parallel()
+	ctx, client, service := t.Context(), connect(t), unique()
+	recordLog(client)
+	old := register(t, client, service)
+	successor := register(t, client, service, Tags("new"))
+
+	wants(t, successor.SetHealth(ctx, "draining", ""), ErrInvalid)
+	wants(t, old.SetHealth(ctx, HealthCritical, ""), ErrFenced)
+	check(t, successor.Deregister(ctx))
+	wants(t, successor.SetHealth(ctx, HealthPassing, ""), ErrInvalid)
+}
+
+func TestADrainAndItsEndAreLoggedOnce(t *testing.T) {
+	t.Parallel()
+	ctx, client, service := t.Context(), connect(t), unique()
+	log, registration := recordLog(client), register(t, client, service)
+	drain := Fields{"service": service, "instance": "ann"}
+
+	check(t, client.Change(ctx, "services:drain", drain, nil))
+	for _, health := range []Health{HealthPassing, HealthCritical, HealthPassing} {
+		check(t, registration.SetHealth(ctx, health, ""))
+	}
+	log.wants(t, "is drained, so it gets no callers. Undo that with `tenure service drain "+service+" ann --undo`", 1)
+	log.wants(t, "gets callers again", 0)
+
+	check(t, client.Change(ctx, "services:drain", drain.with(Fields{"undo": true}), nil))
+	for range 2 {
+		check(t, registration.SetHealth(ctx, HealthPassing, ""))
+	}
+	log.wants(t, "gets callers again", 1)
+}
