@@ -16,7 +16,6 @@ import (
 	"strconv"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"go.opentelemetry.io/otel/propagation"
@@ -63,6 +62,9 @@ type line struct {
 
 		Prefix, Append, Calendar, Group, Tenant string
 		Service, Instance, Address              string
+		Namespace, Path                         string
+		Health                                  tenure.Health
+		Max                                     *int
 		Port, Priority, Concurrency             int
 		Tags                                    []string
 		Headers                                 map[string]string
@@ -188,7 +190,7 @@ func errorOf(err error) response {
 	case errors.Is(err, errUnsupported):
 		return response{"kind": "unsupported"}
 	default:
-		return response{"kind": "invalid", "detail": err.Error()}
+		return response{"kind": "invalid", "detail": err.Error(), "message": err.Error()}
 	}
 }
 
@@ -340,22 +342,18 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 			tenure.Instance(a.Instance), tenure.Tags(a.Tags...), tenure.TTL(a.TTL.duration()))
 		d.keep(l.As, registration)
 		return nil, err
-	case "register.drain", "register.end":
+	case "register.health", "register.end":
 		registration, err := on[*tenure.Registration](d, l.On)
 		if err != nil {
 			return nil, err
 		}
-		if l.Call == "register.drain" {
-			return nil, registration.Drain(ctx)
+		if l.Call == "register.health" {
+			return nil, registration.SetHealth(ctx, a.Health, a.Reason)
 		}
 		return nil, registration.Deregister(ctx)
 	case "find":
 		all, err := c.Registry().Find(ctx, a.Service, a.Tags...)
-		instances := []response{}
-		for _, one := range all {
-			instances = append(instances, response{"instance": one.Instance, "address": one.Address, "port": one.Port})
-		}
-		return response{"instances": instances}, err
+		return response{"instances": describeInstances(all)}, err
 	case "issuer":
 		issuer, err := c.Issuer(ctx)
 		return response{"issuer": issuer}, err
@@ -539,29 +537,30 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		return response{"trace_ids": append([]string{}, w.traces...)}, nil
-	case "settings":
-		var options []tenure.SettingsOption
-		if a.File != "" {
-			options = append(options, tenure.LastKnown(a.File))
-		}
-		if a.Callback > 0 {
-			parseTime.Store(int64(a.Callback))
-			settings := tenure.FollowSettings(context.Background(), c, a.Name, slowSetting(a.Default), options...)
-			d.keep(l.As, settings)
-			return response{"value": settings.Get()}, nil
-		}
-		settings := tenure.FollowSettings(context.Background(), c, a.Name, a.Default, options...)
-		d.keep(l.As, settings)
-		return response{"value": settings.Get()}, nil
-	case "settings.get":
-		if settings, err := on[*tenure.Settings[slowSetting]](d, l.On); err == nil {
-			return response{"value": settings.Get()}, nil
-		}
-		settings, err := on[*tenure.Settings[string]](d, l.On)
+	case "settings", "follow.service", "follow.leader":
+		follower, err := startFollower(c, l)
 		if err != nil {
 			return nil, err
 		}
-		return response{"value": settings.Get()}, nil
+		d.keep(l.As, follower)
+		return follower.state(), nil
+	case "follow.get", "follow.wait", "follow.seen":
+		follower, err := on[follower](d, l.On)
+		if err != nil {
+			return nil, err
+		}
+		switch l.Call {
+		case "follow.wait":
+			return follower.wait(ctx)
+		case "follow.seen":
+			return follower.seen(), nil
+		}
+		return follower.state(), nil
+	case "read":
+		var reply response
+		body, _ := a.Body.(map[string]any)
+		err := c.Read(ctx, a.Path, body, &reply)
+		return reply, err
 	case "pool":
 		return nil, c.Pool(a.Name).Create(ctx, a.Size)
 	case "pool.restock":
@@ -624,17 +623,6 @@ func (d *driver) lock(ctx context.Context, l line) (*tenure.Lock, error) {
 		return nil, err
 	}
 	return session.Lock(ctx, l.Args.Name, wait)
-}
-
-// slowSetting is a setting whose parser blocks for parseTime, which is in milliseconds.
-type slowSetting string
-
-var parseTime atomic.Int64
-
-func (s *slowSetting) UnmarshalJSON(content []byte) error {
-	time.Sleep(ms(parseTime.Load()).duration())
-	*s = slowSetting(content)
-	return nil
 }
 
 // settleAt returns a function that asks the provider, or nil without a URL.
