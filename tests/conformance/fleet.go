@@ -55,6 +55,7 @@ type fleet struct {
 	app       application
 	patience  time.Duration // the limit of every wait
 	started   int           // the number of processes so far
+	closed    chan struct{}
 
 	stage      string // the kind of the current fault, "the start" or "the end"
 	stageBegan time.Time
@@ -155,7 +156,7 @@ func (m fleetMode[A]) runClient(binary string, client client, faults []fleetFaul
 
 	f := &fleet{client: client, cluster: newCluster(binary, directory, 3, ""), patience: patience}
 	defer f.close()
-	f.result.recoveries = map[string]recoveries{}
+	f.closed, f.result.recoveries = make(chan struct{}), map[string]recoveries{}
 	app := m.create(f)
 	f.app = app
 
@@ -256,6 +257,7 @@ func (f *fleet) killProcess(p *process) {
 }
 
 func (f *fleet) close() {
+	close(f.closed)
 	for len(f.processes) > 0 {
 		f.killProcess(f.processes[0])
 	}

@@ -5,6 +5,7 @@
 //	conformance [-client NAME=COMMAND]... -generate [-seed N] [-seeds N] [-faults KINDS] [-selfcheck]
 //	conformance [-client NAME=COMMAND]... -replay FILE
 //	conformance [-client NAME=COMMAND]... -replicas [-rounds N] [-faults KINDS] [-selfcheck]
+//	conformance [-client NAME=COMMAND]... -discovery [-rounds N] [-faults KINDS] [-selfcheck]
 //
 // Each scenario has its own members, proxies that inject network faults, and one process of the
 // client (its driver). The program checks the responses of the client, and asks the members
@@ -56,10 +57,11 @@ func main() {
 	flag.BoolVar(&o.generate.isOn, "generate", false, "run generated handlers and faults instead of the written scenarios")
 	flag.Uint64Var(&o.generate.seed, "seed", 0, "with -generate, start at this seed")
 	flag.Uint64Var(&o.generate.seeds, "seeds", 1, "with -generate, run this number of seeds")
-	flag.StringVar(&o.generate.faults, "faults", "", "with -generate or -replicas, use only these `kinds`, separated by commas; for -generate: "+strings.Join(faultKinds, ","))
+	flag.StringVar(&o.generate.faults, "faults", "", "with -generate, -replicas or -discovery, use only these `kinds`, separated by commas; for -generate: "+strings.Join(faultKinds, ","))
 	flag.StringVar(&o.generate.replay, "replay", "", "run the generated scenario in this `file`")
 	flag.BoolVar(&o.replicas, "replicas", false, "run three replicas that elect a leader under faults, instead of the written scenarios")
-	flag.IntVar(&o.rounds, "rounds", 1, "with -replicas, inject each fault this number of times")
+	flag.BoolVar(&o.discovery, "discovery", false, "run a front end that follows three instances under faults, instead of the written scenarios")
+	flag.IntVar(&o.rounds, "rounds", 1, "with -replicas or -discovery, inject each fault this number of times")
 	flag.Parse()
 	ok, err := run(o, *only, *list)
 	if err != nil {
@@ -80,6 +82,7 @@ type options struct {
 	binary    string
 	generate  generateOptions
 	replicas  bool
+	discovery bool
 	rounds    int
 }
 
@@ -143,6 +146,9 @@ func run(o options, only string, list bool) (bool, error) {
 
 	if o.replicas {
 		return replicasMode.run(o)
+	}
+	if o.discovery {
+		return discoveryMode.run(o)
 	}
 	if o.generate.isOn && o.selfcheck {
 		return selfcheckGenerated(o)

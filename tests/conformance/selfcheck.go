@@ -203,6 +203,16 @@ var replicaBugs = []expectedBug{
 		"do not form a queue"},
 }
 
+// discoveryBugs show in a deployment at the same address, or after an outage of the network.
+var discoveryBugs = []expectedBug{
+	{bug{description: "a deregistration does not name its owner", file: "_primitives/registry.py",
+		from: `{**self._name(), "owner_id": self._body["owner_id"]}`, to: "self._name()"},
+		"has deregistered its successor"},
+	{bug{description: "a follower trusts an empty list after an outage", file: "_primitives/registry.py",
+		from: "RETURN_GRACE = 5.0", to: "RETURN_GRACE = 0.0"},
+		"list was empty"},
+}
+
 // selfcheck runs the application with each bug.
 func (m fleetMode[A]) selfcheck(o options) (bool, error) {
 	python, err := o.python()

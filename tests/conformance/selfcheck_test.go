@@ -1,6 +1,9 @@
 package main
 
-import "testing"
+import (
+	"slices"
+	"testing"
+)
 
 // Most of the bugs are planted only in long runs, but any change of the client can break them.
 func TestEveryBugFitsThePythonClient(t *testing.T) {
@@ -8,7 +11,7 @@ func TestEveryBugFitsThePythonClient(t *testing.T) {
 	for _, b := range generatedBugs {
 		all = append(all, b.bug)
 	}
-	for _, b := range replicaBugs {
+	for _, b := range slices.Concat(replicaBugs, discoveryBugs) {
 		all = append(all, b.bug)
 	}
 	python := client{Command: []string{"../../clients/python/conformance.py"}}
