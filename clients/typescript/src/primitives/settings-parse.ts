@@ -10,7 +10,7 @@ const MISSPELLING_EDITS_MAX = 2;
 const MISSPELLING_LETTERS_MIN = 4;
 const HINT = "the option `parse` replaces this check";
 
-/** Reads content in the form of `example`, or throws. Without one, it returns JSON, or else text. */
+/** Reads content in the form of `example`, or throws. Without one, it returns JSON or text. */
 export function parseLike(example: unknown, content: string): unknown {
   if (typeof example === "string") return content;
 
