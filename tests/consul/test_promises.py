@@ -874,6 +874,17 @@ def test_filter_expressions_select_instances(member):
         assert response.status == 400 and response.text, bad
 
 
+def test_empty_metadata_is_null_only_in_the_health_of_a_service(member):
+    register(member, "basket")
+    until(lambda: member.get("/v1/health/service/basket").json)
+
+    (found,) = member.get("/v1/health/service/basket").json
+
+    assert found["Service"]["Meta"] is None
+    assert member.get("/v1/agent/services").json["basket"]["Meta"] == {}
+    assert member.get("/v1/catalog/service/basket").json[0]["ServiceMeta"] == {}
+
+
 def test_an_instance_of_tenure_service_is_in_the_catalog_and_in_dns(cluster, member):
     wait = Wait(member, "/v1/health/service/web?passing")
     flags = "--address=10.0.0.7", "--port=8080", "--tag=blue", "--meta=zone=east"

@@ -480,9 +480,16 @@ pub(crate) fn check_with_secrets(check: &CatalogCheck) -> Value {
 
 pub(crate) fn health(listed: &ServiceEntry, datacenter: &str) -> Value {
     let checks: Vec<_> = listed.checks.iter().map(|entry| check(entry)).collect();
+
+    // Go reads `null` as a nil map and `{}` as an empty one, and programs compare them.
+    let mut service = service(&listed.service);
+    if listed.service.spec.meta.is_empty() {
+        service["Meta"] = Value::Null;
+    }
+
     json!({
         "Node": node(&listed.node, datacenter),
-        "Service": service(&listed.service),
+        "Service": service,
         "Checks": checks,
     })
 }

@@ -400,7 +400,8 @@ fn serving_instances<'a>(
         visible.flat_map(|(name, _)| machine.instances(NamespaceId::DEFAULT, name))
     {
         budget.check_time()?;
-        let is_serving = !instance.draining && (instance.checked != Health::Critical || is_kept);
+        let is_serving =
+            instance.drain.is_none() && (instance.checked != Health::Critical || is_kept);
         let has_tag = || instance.spec.tags.iter().any(|other| other.eq_ignore_ascii_case(tag));
         if is_serving && (tag.is_empty() || has_tag()) {
             specs.push(&*instance.spec);

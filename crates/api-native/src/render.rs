@@ -203,13 +203,13 @@ impl FactMap {
 
 #[cfg(test)]
 mod tests {
-    use tenure_machine::{Health, LogTime, Revision};
+    use tenure_machine::{Drain, Health, LogTime, Revision};
 
     use super::*;
 
     #[test]
     fn a_draining_instance_is_still_reported_as_critical() {
-        let check = |checked, draining, expected: &str| {
+        let check = |checked, drain, expected: &str| {
             let instance = Instance {
                 spec: Box::default(),
                 token: Revision(2),
@@ -219,16 +219,17 @@ mod tests {
                 reason: "".into(),
                 since: LogTime(0),
                 was_up: false,
-                draining,
+                drain,
                 deregister_at: None,
                 user: Box::default(),
+                owner_id: Box::default(),
             };
             let mut facts = FactMap::default();
             render_object(&Object::Instance(std::sync::Arc::new(instance)), &mut facts);
             assert_eq!(facts.0["health"], expected);
         };
-        check(Health::Passing, false, "passing");
-        check(Health::Passing, true, "draining");
-        check(Health::Critical, true, "critical");
+        check(Health::Passing, None, "passing");
+        check(Health::Passing, Some(Drain::Own), "draining");
+        check(Health::Critical, Some(Drain::Own), "critical");
     }
 }

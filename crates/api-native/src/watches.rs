@@ -677,7 +677,13 @@ async fn poll(
     let mut spec = WatchSpec::read(&context, &request)?;
     // The first bookmark ends the poll, so its interval acts as the timeout.
     spec.bookmark_interval = Duration::from_millis(wait);
-    let _slot = context.acquire_stream_permit(None).map_err(errors::no_stream_permit)?;
+
+    // Asking only for the position takes no permit. So if there are too many polls, a follower can
+    // still read its value from time to time.
+    let needs_permit = spec.after.is_some() || spec.snapshot;
+    let permit = needs_permit.then(|| context.acquire_stream_permit(None));
+    let _permit = permit.transpose().map_err(errors::no_stream_permit)?;
+
     let refused =
         |status: Status| status.problem.unwrap_or_else(|| invalid_field("watch", status.message));
     let (mut events, after) = poll_events(&context, &spec).await.map_err(refused)?;
@@ -779,8 +785,12 @@ async fn poll_events(
                     return Ok((events, last));
                 }
             }
-            // The wait has ended without a change.
+            // The wait has ended without a change. A member that was cut off meanwhile cannot know
+            // that, so it must not say so.
             SubscriptionEvent::Progress(revision) => {
+                if !spec.bookmark_interval.is_zero() {
+                    context.query(Consistency::Linearizable, |_| ()).await.map_err(failed)?;
+                }
                 return Ok((Vec::new(), after.max(Position::end_of(revision))));
             }
             // After a compaction, send a new snapshot if the client accepts one. Otherwise a watch

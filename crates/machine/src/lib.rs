@@ -85,9 +85,9 @@ pub use tables::permissions::{PermissionSet, UserAuth, Verb};
 pub use tables::requests::{forgotten_with_session, too_many_retries};
 pub use tables::schema::{
     Access, AccessMode, BackupFork, BackupForkState, CheckDeadline, Config, ConfigCandidate,
-    ConfigSchema, ConfigVersion, Counter, Health, Hold, HoldState, IdempotencyRecord, Instance,
-    JOB_STATES, Job, Kind, LOCKS, LockEvent, LockEventKind, LockEvents, NameHash, Namespace,
-    Object, Permission, Pool, Queue, ROOT, RecordFile, RecordState, Role, SESSIONS,
+    ConfigSchema, ConfigVersion, Counter, Drain, Health, Hold, HoldState, IdempotencyRecord,
+    Instance, JOB_STATES, Job, Kind, LOCKS, LockEvent, LockEventKind, LockEvents, NameHash,
+    Namespace, Object, Permission, Pool, Queue, ROOT, RecordFile, RecordState, Role, SESSIONS,
     STEP_SCOPE_PREFIX, Schedule, Sequence, Service, Stored, TickFailure, User, is_busy, kind_of,
 };
 pub use tables::sessions::{ResourceKind, SessionInfo, SessionResource};

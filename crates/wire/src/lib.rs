@@ -55,7 +55,7 @@ macro_rules! plain {
 }
 
 /// A request message, with the path and reply type of its gRPC method.
-pub trait Method: Plain {
+pub trait Method: Plain + 'static {
     /// The gRPC path, `/package.Service/Method`. If two methods share a request type, this is the
     /// first method's path.
     const PATH: &'static str;

@@ -131,6 +131,7 @@ impl Config {
             revision: version.revision.0,
             schema: version.schema,
             copy_of: version.copy_of,
+            previous: version.previous,
             deleted: version.deleted,
             candidate: version.number == self.candidate_number(),
         }
@@ -429,6 +430,7 @@ impl Commit<'_> {
             comment: info.comment.into(),
             time_ms: self.m.wall.0,
             schema: config.schema_number(),
+            previous: config.current_number(),
             ..ConfigVersion::default()
         })
     }

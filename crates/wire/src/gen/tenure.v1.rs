@@ -952,6 +952,9 @@ pub struct ConfigVersion {
     /// This version is being rolled out, and only some instances get it.
     #[prost(bool, tag = "16")]
     pub candidate: bool,
+    /// The version that was current when this one was published, or 0 if there was none.
+    #[prost(uint64, tag = "17")]
+    pub previous: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfigGetRequest {
@@ -6153,6 +6156,10 @@ pub struct ServiceRegisterRequest {
     /// current registration.
     #[prost(string, tag = "12")]
     pub host: ::prost::alloc::string::String,
+    /// Identifies the calling process, at most 64 bytes. Processes that register in the same way
+    /// share a token, so Deregister needs this to tell a process from its successor.
+    #[prost(string, tag = "13")]
+    pub owner_id: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -6185,6 +6192,10 @@ pub struct ServiceDeregisterRequest {
     /// token. Default: any registration.
     #[prost(uint64, optional, tag = "3")]
     pub token: ::core::option::Option<u64>,
+    /// The `owner_id` that was passed to Register. If the latest Register had another one, the
+    /// instance stays. Default: any owner.
+    #[prost(string, tag = "4")]
+    pub owner_id: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -6194,7 +6205,7 @@ pub struct ServiceDeregisterRequest {
 pub struct ServiceDeregisterReply {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// The instance existed.
+    /// The call has removed the instance.
     #[prost(bool, tag = "2")]
     pub deregistered: bool,
 }
@@ -6214,8 +6225,8 @@ pub struct ServiceHeartbeatRequest {
     /// PASSING.
     #[prost(enumeration = "Health", tag = "4")]
     pub health: i32,
-    /// A human-readable reason for the health: at most 512 bytes. It is stored only when the
-    /// health changes.
+    /// A human-readable reason for the health: at most 512 bytes. A new reason wakes all
+    /// watchers of the service, so leave out figures that change with each heartbeat.
     #[prost(string, tag = "5")]
     pub reason: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
@@ -6240,7 +6251,7 @@ pub struct ServiceDrainRequest {
     #[prost(string, tag = "2")]
     pub instance: ::prost::alloc::string::String,
     /// The token that Register returned. The call is FENCED if the registration now has a different
-    /// token. Default: any registration.
+    /// token. Default: any registration, and the drain is an operator's.
     #[prost(uint64, optional, tag = "3")]
     pub token: ::core::option::Option<u64>,
     /// Stop draining, so that the instance gets new callers again.

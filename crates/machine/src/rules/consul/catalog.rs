@@ -31,7 +31,7 @@ use crate::state::Machine;
 use crate::tables::counts::Delta;
 use crate::tables::memory::Tier;
 use crate::tables::schema::{
-    Health, Instance, ObjectKey, STATUS_TEXT_BYTES, Stored, instance_name,
+    Drain, Health, Instance, ObjectKey, STATUS_TEXT_BYTES, Stored, instance_name,
 };
 use crate::types::*;
 
@@ -307,9 +307,10 @@ impl Commit<'_> {
             // The guard against mass failure only counts critical instances that were once up.
             was_up: checked == Health::Critical
                 && old.is_some_and(|old| old.checked != Health::Critical || old.was_up),
-            draining: checks().any(|check| check.is_maintenance()),
+            drain: checks().any(|check| check.is_maintenance()).then_some(Drain::Operator),
             deregister_at: None,
             user: Box::default(),
+            owner_id: Box::default(),
         };
         self.put_object(&key, instance);
         self.touch_service(&key);

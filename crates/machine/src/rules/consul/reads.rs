@@ -173,7 +173,7 @@ impl Machine {
         };
         let status = if is_kept { Health::Passing } else { instance.checked };
         let mut checks = vec![check("service:", format!("Service '{name}' check"), status)];
-        if instance.draining {
+        if instance.drain.is_some() {
             checks.push(check(
                 SERVICE_MAINTENANCE,
                 "Service Maintenance Mode".into(),

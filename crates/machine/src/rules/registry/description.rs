@@ -42,7 +42,12 @@ pub(super) fn check(request: &v1::ServiceRegisterRequest) -> Result<(), RuleErro
         DEREGISTER_RANGE_MS,
     )?;
     check_token("replace_token", request.replace_token)?;
+    check_owner_id(&request.owner_id)?;
     InstanceRef::new(&request.service, &request.instance, None).check()
+}
+
+pub(super) fn check_owner_id(owner_id: &str) -> Result<(), RuleError> {
+    ensure(owner_id.len() <= 64, "owner_id", "an owner id can have at most 64 bytes")
 }
 
 fn check_location(request: &v1::ServiceRegisterRequest) -> Result<(), RuleError> {

@@ -6,17 +6,20 @@
 //! A call that names an older token is refused with FENCED and changes nothing. While an instance
 //! is up, only its owner can change the registration; others are refused with HELD.
 //!
+//! Processes that register in the same way share a token, as in a restart at the same address. The
+//! instance remembers the `owner_id` of the latest one, so that an earlier one cannot remove it.
+//!
 //! # Health
 //!
 //! An instance sends heartbeats, or the leader probes it and proposes changes of its health
 //! ([`ProbeResult`]). If a TTL ends without a heartbeat, the instance becomes critical in a commit
 //! of its own. It is deregistered when its session ends, or when it was critical for too long. A
-//! heartbeat that does not change the health only moves a [`CheckDeadline`], and watchers do not
-//! see it.
+//! heartbeat that changes neither the health nor its reason only moves a [`CheckDeadline`], and
+//! watchers do not see it.
 //!
-//! Draining is an operator's decision, so it survives health changes and eviction: an instance that
-//! registers again is still drained. Only `undo`, or a call that deregisters the instance, ends the
-//! draining.
+//! A drain with the instance's token is its own, and ends when the instance registers again or is
+//! removed. So a process that is killed while it drains does not hide its successor. A drain without
+//! the token is an operator's. It survives all of that, and only an operator's `undo` ends it.
 //!
 //! # Services
 //!
@@ -41,8 +44,8 @@ use crate::rules::calls::Rule;
 use crate::rules::registry::description::instance_spec;
 use crate::rules::registry::names::{InstanceRef, check_label};
 use crate::tables::schema::{
-    CheckDeadline, Instance, ObjectKey, Service, Stored, instance_name, instance_parts, is_probed,
-    service_key, ttl_of,
+    CheckDeadline, Drain, Instance, ObjectKey, Service, Stored, instance_name, instance_parts,
+    is_probed, service_key, ttl_of,
 };
 use crate::types::*;
 
@@ -55,7 +58,7 @@ const REASON_BYTES_MAX: usize = 512;
 const INSTANCES_MAX: u64 = 10_000;
 /// The time window within which instance failures count towards a mass failure.
 const GUARD_WINDOW_MS: u64 = 60_000;
-/// How long a service remembers that an evicted instance was drained.
+/// How long a service remembers that an operator has drained a removed instance.
 const DRAINED_KEPT_MS: u64 = 30 * 86_400_000;
 const DRAINED_MAX: usize = 1_000;
 /// How long the index of a service without instances is kept, so that readers learn that it is
@@ -86,16 +89,20 @@ impl Rule for v1::ServiceRegisterRequest {
         if let Some(old) = &old
             && *old.spec == spec
         {
-            let health = commit.register_again(&key, old.clone());
+            let health = commit.register_again(&key, old.clone(), &self.owner_id);
             return Ok(v1::ServiceRegisterReply { unchanged: true, ..reply(old.token, health) });
         }
 
-        // An instance that an operator has drained stays drained, even if it was evicted since.
+        // An instance that an operator has drained stays drained, even if it was removed since.
         let token = commit.issue_token(&key)?;
         let ttl_ms = ttl_of(&spec);
-        let was_drained = commit.take_drained(&key);
-        let mut instance = commit.registered(spec, token, old);
-        instance.draining |= was_drained;
+        let is_drained = commit.take_drained(&key)
+            || old.as_ref().is_some_and(|old| old.drain == Some(Drain::Operator));
+        let instance = Instance {
+            drain: is_drained.then_some(Drain::Operator),
+            owner_id: self.owner_id.as_str().into(),
+            ..commit.registered(spec, token, old)
+        };
 
         let health = instance.health();
         commit.put_object(&key, instance);
@@ -109,15 +116,21 @@ impl Rule for v1::ServiceDeregisterRequest {
     const ONLY_FINALIZES: bool = true;
 
     fn check(&self) -> Result<(), RuleError> {
+        description::check_owner_id(&self.owner_id)?;
         InstanceRef::new(&self.service, &self.instance, self.token).check()
     }
 
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ServiceDeregisterReply, Rejection> {
         let (key, found) =
             commit.find(InstanceRef::new(&self.service, &self.instance, self.token))?;
-        commit.remove_instance(&key);
-        commit.take_drained(&key);
-        Ok(v1::ServiceDeregisterReply { deregistered: found.is_some(), ..Default::default() })
+        let is_callers =
+            |instance: Instance| self.owner_id.is_empty() || *instance.owner_id == self.owner_id;
+
+        let deregistered = found.is_some_and(is_callers);
+        if deregistered {
+            commit.evict_instance(&key);
+        }
+        Ok(v1::ServiceDeregisterReply { deregistered, ..Default::default() })
     }
 }
 
@@ -175,13 +188,20 @@ impl Rule for v1::ServiceDrainRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ServiceDrainReply, Rejection> {
         let of = InstanceRef::new(&self.service, &self.instance, self.token);
         let (key, found) = commit.find(of)?;
-        if found.is_none() && self.undo && commit.take_drained(&key) {
+        let by = if self.token.is_some() { Drain::Own } else { Drain::Operator };
+        if found.is_none() && self.undo && by == Drain::Operator && commit.take_drained(&key) {
             return Ok(v1::ServiceDrainReply::default());
         }
         let instance = found.ok_or_else(|| of.missing())?;
-        let drained = Instance { draining: !self.undo, revision: commit.at, ..instance };
+
+        // An instance can neither replace nor undo an operator's drain.
+        let old = instance.drain;
+        let is_overruled = by == Drain::Own && old == Some(Drain::Operator);
+        let drain = if is_overruled { old } else { (!self.undo).then_some(by) };
+
+        let drained = Instance { drain, revision: commit.at, ..instance };
         let health = drained.health();
-        if instance.draining == self.undo {
+        if drain != old {
             commit.put_object(&key, drained);
             commit.touch_service(&key);
         }
@@ -259,18 +279,26 @@ impl Commit<'_> {
 
     /// Handles a repeat of an identical registration. With a TTL check, it counts as a heartbeat.
     /// For a probed instance that is critical, it restarts the time until deregistration.
-    fn register_again(&mut self, key: &ObjectKey, instance: Instance) -> Health {
-        if let Some(ttl_ms) = ttl_of(&instance.spec) {
-            self.restart_ttl(key, Some(ttl_ms));
+    fn register_again(&mut self, key: &ObjectKey, old: Instance, owner_id: &str) -> Health {
+        let mut instance = Instance { owner_id: owner_id.into(), ..old.clone() };
+        let ttl_ms = ttl_of(&instance.spec);
+        if ttl_ms.is_none() && instance.deregister_at.is_some() {
+            let after_ms = instance.spec.deregister_critical_after_ms;
+            instance.deregister_at = Some(self.m.stamp.plus(after_ms));
+        }
+
+        // Callers see the end of a drain, but not the owner or the deadline.
+        if instance.drain == Some(Drain::Own) {
+            instance = Instance { drain: None, revision: self.at, ..instance };
+            self.put_object(key, instance.clone());
+            self.touch_service(key);
+        } else if instance != old {
+            self.set_object_silently(key, Some(instance.clone().into_object()));
+        }
+
+        if ttl_ms.is_some() {
+            self.restart_ttl(key, ttl_ms);
             self.set_health(key, instance, Health::Passing, "");
-        } else if instance.deregister_at.is_some() {
-            let deregister_at = Some(self.m.stamp.plus(instance.spec.deregister_critical_after_ms));
-            // The new deadline is not visible to callers, so storing it does not advance the
-            // revision.
-            self.set_object_silently(
-                key,
-                Some(Instance { deregister_at, ..instance }.into_object()),
-            );
         }
         self.object::<Instance>(key).map_or(Health::Critical, Instance::health)
     }
@@ -286,7 +314,6 @@ impl Commit<'_> {
         let stamp = self.m.stamp;
         let deregister_after_ms = spec.deregister_critical_after_ms;
         let is_probed = is_probed(&spec);
-        let draining = old.as_ref().is_some_and(|old| old.draining);
         let user = if is_probed { self.txn.principal.clone() } else { Box::default() };
 
         // An orphan has lost its session and has no check to compare, so its address suffices.
@@ -316,9 +343,10 @@ impl Commit<'_> {
             reason: if is_probed { NOT_CHECKED.into() } else { "".into() },
             since: stamp,
             was_up: false,
-            draining,
+            drain: None,
             deregister_at: is_probed.then(|| stamp.plus(deregister_after_ms)),
             user,
+            owner_id: Box::default(),
         }
     }
 
@@ -354,7 +382,7 @@ impl Commit<'_> {
         let Some(instance) = self.object::<Instance>(key) else { return };
         let service = self.object::<Service>(&service_key(key));
         let is_guarded = service.is_some_and(|service| service.guard_percent > 0);
-        if !is_guarded || instance.draining {
+        if !is_guarded || instance.drain.is_some() {
             return self.evict_instance(key);
         }
         // Many sessions may end together because the network has failed. So a service with a
@@ -368,12 +396,11 @@ impl Commit<'_> {
         self.set_health(key, instance, Health::Critical, texts::SESSION_ENDED);
     }
 
-    /// Removes an instance whose session has ended, or that was critical for too long. Remembers if
-    /// it was drained.
+    /// Removes an instance, and remembers if an operator has drained it.
     pub(crate) fn evict_instance(&mut self, key: &ObjectKey) {
         let Some(instance) = self.object::<Instance>(key) else { return };
-        let drained =
-            instance_parts(key.name()).filter(|_| instance.draining).map(|(_, id)| id.into());
+        let is_drained = instance.drain == Some(Drain::Operator);
+        let drained = instance_parts(key.name()).filter(|_| is_drained).map(|(_, id)| id.into());
         self.remove_object(&key.sibling::<CheckDeadline>());
         self.remove_object(key);
         self.instances_changed(&service_key(key), Vec::from_iter(drained));
@@ -414,10 +441,15 @@ impl Commit<'_> {
         }
     }
 
-    /// Stores an instance's health, unless it is unchanged.
+    /// Stores an instance's health, unless it is unchanged. A probe's reason does not count as a
+    /// change, but one that the instance reports does.
     fn set_health(&mut self, key: &ObjectKey, instance: Instance, health: Health, reason: &str) {
         let is_same = |now: &Instance| {
-            now.checked == health && now.spec == instance.spec && &*now.reason != NOT_CHECKED
+            let has_new_reason = match is_probed(&now.spec) {
+                true => &*now.reason == NOT_CHECKED,
+                false => &*now.reason != reason,
+            };
+            now.checked == health && now.spec == instance.spec && !has_new_reason
         };
         if self.object::<Instance>(key).is_some_and(is_same) {
             return;

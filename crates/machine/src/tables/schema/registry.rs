@@ -5,8 +5,19 @@ use tenure_wire::tenure::v1;
 use tenure_wire::tenure::v1::service_check::Kind as CheckKind;
 
 use super::{Health, ObjectKey, Tracked};
-use crate::entry::coded::coded_struct;
+use crate::entry::coded::{coded_enum, coded_struct};
 use crate::types::*;
+
+coded_enum! {
+    /// Who has drained an instance, which decides when the drain ends.
+    #[derive(Copy, Eq)]
+    pub enum Drain as "a drain" {
+        /// Lasts until an operator undoes it.
+        Operator = 1,
+        /// Ends with the process, when the instance registers again or is removed.
+        Own = 2,
+    }
+}
 
 coded_struct! {
     /// One registered instance.
@@ -28,12 +39,14 @@ coded_struct! {
         /// Whether the instance was up before it became critical. Only then does it count towards
         /// the service's mass-failure guard.
         pub was_up: bool,
-        pub draining: bool,
+        pub drain: Option<Drain>,
         /// When the instance will be deregistered.
         pub deregister_at: Option<LogTime>,
         /// The user whose share of the probe slots the instance uses. Empty without a login, and
         /// for an instance that is not probed.
         pub user: Box<str>,
+        /// The process that has registered the instance most recently. Empty if unknown.
+        pub owner_id: Box<str>,
     }
 }
 
@@ -50,8 +63,8 @@ coded_struct! {
         pub guarded: Option<(LogTime, LogTime)>,
         /// When a service without instances is forgotten.
         pub remove_at: Option<LogTime>,
-        /// Instances that were drained when their session or their TTL ended, oldest first, each
-        /// with the time when the entry expires. If they register again, they are still drained.
+        /// Removed instances that an operator had drained, oldest first, each with the time when
+        /// the entry expires. If they register again, they are still drained.
         pub drained: Vec<(Box<str>, LogTime)>,
     }
 }
@@ -82,7 +95,7 @@ pub(crate) fn service_key(instance: &ObjectKey) -> ObjectKey {
 
 impl Instance {
     pub fn health(&self) -> Health {
-        if self.draining && self.checked != Health::Critical {
+        if self.drain.is_some() && self.checked != Health::Critical {
             Health::Draining
         } else {
             self.checked
@@ -122,7 +135,8 @@ impl Tracked for Instance {
             + spec.encoded_len()
             + parts
             + self.reason.len().max(STATUS_TEXT_BYTES)
-            + self.user.len()) as u64
+            + self.user.len()
+            + self.owner_id.len()) as u64
     }
 
     fn deadline(&self) -> Option<LogTime> {

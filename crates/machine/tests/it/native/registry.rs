@@ -16,7 +16,15 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
         "register" => register(line, named()?).into(),
         "deregister" => {
             let (service, instance) = named()?;
-            v1::ServiceDeregisterRequest { service, instance, token, ..Default::default() }.into()
+            let owner_id = line.option("owner").unwrap_or_default().into();
+            v1::ServiceDeregisterRequest {
+                service,
+                instance,
+                token,
+                owner_id,
+                ..Default::default()
+            }
+            .into()
         }
         "heartbeat" => {
             let ((service, instance), health, reason) =
@@ -96,6 +104,7 @@ fn register(
         address: line.option("address").unwrap_or("10.0.0.1").into(),
         port: or("port", 80) as u32,
         host: line.option("host").unwrap_or_default().into(),
+        owner_id: line.option("owner").unwrap_or_default().into(),
         tags: line
             .option("tags")
             .map_or(Vec::new(), |tags| tags.split(',').map(Into::into).collect()),
