@@ -24,11 +24,11 @@ use opentelemetry_sdk::trace::SdkTracerProvider;
 use serde_json::{Value, json};
 use tenure_client::tower::{IDEMPOTENCY_KEY, IDEMPOTENT_REPLAYED, IdempotencyLayer};
 use tenure_client::{
-    Attempt, Check, Client, ClientOptions, Config, Decision, Delivery, Error, EventKind,
-    Fingerprint, Idempotent, JobHandle, JobResultError, LeaseState, LockGuard, MergeScope, NewJob,
-    OnDuplicate, OnUnknown, Record, Registration, Reservation, RetryableError, RunError,
-    SendOutcome, ServiceCheck, Session, Settlement, Snooze, Step, StepOutcome, StoredResult, Term,
-    TlsOptions, UnknownOutcome, Watch, v1,
+    Attempt, Check, Client, ClientOptions, Decision, Delivery, Error, EventKind, Fingerprint,
+    Follower, Health, Idempotent, JobHandle, JobResultError, Leader, LeaseState, LockGuard,
+    MergeScope, NewJob, OnDuplicate, OnUnknown, Record, Registration, Reservation, RetryableError,
+    RunError, SendOutcome, ServiceCheck, ServiceInstances, Session, Settlement, Snooze, Step,
+    StepOutcome, StoredResult, Term, TlsOptions, UnknownOutcome, Watch, v1,
 };
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{oneshot, watch};
@@ -48,7 +48,7 @@ enum Handle {
     Session(Session),
     Lock(Arc<LockGuard>),
     Work(Worker),
-    Settings(Config<String>),
+    Follower(Arc<dyn Followed>),
     Reservation(Reservation),
     /// With the existing keys that it has not reported yet.
     Watch(std::vec::IntoIter<Record>, Box<Watch>),
@@ -132,7 +132,7 @@ fn describe(failure: &(dyn std::error::Error + Send + Sync + 'static)) -> Value 
         None if failure.to_string() == UNSUPPORTED => UNSUPPORTED,
         Some(Error::Invalid(_)) | None => "invalid",
     };
-    json!({"kind": kind, "detail": failure.to_string()})
+    json!({"kind": kind, "detail": failure.to_string(), "message": failure.to_string()})
 }
 
 impl Driver {
@@ -366,27 +366,22 @@ impl Driver {
                 Ok(json!({"bodies": *worker.bodies.lock().expect("no panic")}))
             }
             "settings" => {
-                let mut settings = client.settings(text("name")).default(text("default"));
-                if let Some(file) = args["file"].as_str() {
-                    settings = settings.cache(file);
-                }
-                let delay = time("callback_ms");
-                let default = text("default");
-                let parse = move |content: &[u8]| {
-                    if content != default.as_bytes() {
-                        std::thread::sleep(delay);
-                    }
-                    String::from_utf8(content.to_vec()).ok()
-                };
-                let settings = settings.open(parse).await?;
-                let value = settings.get();
-                self.keep(call, Handle::Settings(settings));
-                Ok(json!({"value": *value}))
+                Ok(self.keep_follower(call, settings(&client, args).await?, |text| json!(text)))
             }
-            "settings.get" => match self.made.lock().expect("no panic").get(name(&call["on"])) {
-                Some(Handle::Settings(settings)) => Ok(json!({"value": *settings.get()})),
-                _ => Err("no settings have this name".into()),
-            },
+            "follow.service" => {
+                let registry = client.registry();
+                let follow =
+                    tags(args).fold(registry.follow(text("service")), |it, tag| it.tag(tag));
+                Ok(self.keep_follower(call, follow.await?, describe_instances))
+            }
+            "follow.leader" => {
+                let follower = client.follow_leader(text("name")).await?;
+                Ok(self.keep_follower(call, follower, describe_leader))
+            }
+            "follow.get" => Ok(self.follower(call)?.get()),
+            "follow.wait" => Ok(json!({"value": self.follower(call)?.changed().await})),
+            "follow.seen" => Ok(json!({"values": self.follower(call)?.seen()})),
+            "read" => read(&client, args).await,
             "pool" => {
                 client.pool(text("name")).create(number("size")).await?;
                 Ok(json!({}))
@@ -550,16 +545,18 @@ impl Driver {
                 self.keep(call, Handle::Registration(register.await?));
                 Ok(json!({}))
             }
-            verb @ ("register.drain" | "register.end") => {
+            verb @ ("register.health" | "register.end") => {
                 let Handle::Registration(registered) = self.take(call)? else {
                     return Err("it is not a registration".into());
                 };
                 if verb == "register.end" {
                     return done(registered.deregister().await);
                 }
-                let drained = registered.drain().await;
+
+                let health = Health::from_str_name(&text("health").to_uppercase());
+                let sent = registered.set_health(health.unwrap_or_default(), text("reason")).await;
                 self.keep(&json!({"as": call["on"]}), Handle::Registration(registered));
-                done(drained)
+                done(sent)
             }
             "find" => {
                 let registry = client.registry();
@@ -577,6 +574,25 @@ impl Driver {
     fn keep(&self, call: &Value, made: Handle) {
         if let Some(name) = call["as"].as_str() {
             self.made.lock().expect("no panic").insert(name.to_owned(), made);
+        }
+    }
+
+    fn keep_follower<T: Send + Sync + 'static>(
+        &self,
+        call: &Value,
+        follower: Follower<T>,
+        describe: fn(&T) -> Value,
+    ) -> Value {
+        let followed = Arc::new(Following::start(follower, describe));
+        let first = followed.get();
+        self.keep(call, Handle::Follower(followed));
+        first
+    }
+
+    fn follower(&self, call: &Value) -> Result<Arc<dyn Followed>, Failure> {
+        match self.made.lock().expect("no panic").get(name(&call["on"])) {
+            Some(Handle::Follower(followed)) => Ok(Arc::clone(followed)),
+            _ => Err(format!("no follower is named {}", call["on"]).into()),
         }
     }
 
@@ -1333,14 +1349,127 @@ impl Campaign {
     }
 }
 
-/// The client's warnings and errors.
+// ---- Followers ----
+
+/// A follower whose values are JSON.
+trait Followed: Send + Sync {
+    fn get(&self) -> Value;
+    fn changed(&self) -> BoxFuture<'_, Value>;
+    fn seen(&self) -> Vec<Value>;
+}
+
+struct Following<T> {
+    follower: Follower<T>,
+    /// The clone that `follow.wait` uses.
+    waiter: tokio::sync::Mutex<Follower<T>>,
+    seen: Arc<Mutex<Vec<Value>>>,
+    describe: fn(&T) -> Value,
+}
+
+impl<T: Send + Sync + 'static> Following<T> {
+    fn start(follower: Follower<T>, describe: fn(&T) -> Value) -> Self {
+        let seen = Arc::new(Mutex::new(vec![describe(&follower.get())]));
+
+        let mut observer = follower.clone();
+        let values = Arc::clone(&seen);
+        tokio::spawn(async move {
+            loop {
+                let value = observer.changed().await;
+                values.lock().expect("no panic").push(describe(&value));
+            }
+        });
+
+        Self { waiter: follower.clone().into(), follower, seen, describe }
+    }
+}
+
+impl<T: Send + Sync> Followed for Following<T> {
+    fn get(&self) -> Value {
+        json!({"value": (self.describe)(&self.follower.get()), "stale": self.follower.is_stale()})
+    }
+
+    fn changed(&self) -> BoxFuture<'_, Value> {
+        async {
+            let value = self.waiter.lock().await.changed().await;
+            (self.describe)(&value)
+        }
+        .boxed()
+    }
+
+    fn seen(&self) -> Vec<Value> {
+        self.seen.lock().expect("no panic").clone()
+    }
+}
+
+async fn settings(shared: &Client, args: &Value) -> Result<Follower<String>, Error> {
+    let client = match args["namespace"].as_str() {
+        Some(namespace) => client(ClientOptions::default().namespace(namespace))?,
+        None => shared.clone(),
+    };
+    let default = name(&args["default"]).to_owned();
+    let mut settings = client.settings(name(&args["name"])).default(default.clone());
+    if let Some(file) = args["file"].as_str() {
+        settings = settings.cache(file);
+    }
+
+    let delay = Duration::from_millis(args["callback_ms"].as_u64().unwrap_or(0));
+    let max = args["max"].as_u64();
+    let opening = settings.open(move |content| {
+        let text = String::from_utf8(content.to_vec())?;
+        if text != default {
+            std::thread::sleep(delay);
+        }
+        match max {
+            Some(max) if text.parse::<u64>()? > max => Err(format!("it is above {max}").into()),
+            _ => Ok(text),
+        }
+    });
+    opening.await
+}
+
+fn describe_instances(found: &ServiceInstances) -> Value {
+    let described = found.instances.iter().map(|it| {
+        let health = it.health.as_str_name().to_lowercase();
+        json!({"instance": it.instance, "address": it.address, "port": it.port, "health": health,
+            "reason": it.reason})
+    });
+    described.collect()
+}
+
+fn describe_leader(leader: &Option<Leader>) -> Value {
+    let described = |it: &Leader| json!({"value": it.value, "token": it.token});
+    leader.as_ref().map_or(Value::Null, described)
+}
+
+/// The plain call takes a typed request, so the driver knows only the one that the scenarios use.
+async fn read(client: &Client, args: &Value) -> Result<Value, Failure> {
+    if args["path"] != "services:get" {
+        return Err(UNSUPPORTED.into());
+    }
+
+    let body = &args["body"];
+    let request = v1::ServiceGetRequest {
+        service: name(&body["service"]).to_owned(),
+        after: body["after"].to_string().trim_matches('"').parse()?,
+        wait_ms: body["wait_ms"].as_u64().unwrap_or(0),
+        ..Default::default()
+    };
+    let found = client.read(request).await?.into();
+    Ok(json!({"instances": describe_instances(&found)}))
+}
+
+// ---- The log ----
+
+/// The client's warnings and errors, and the notices of a follower's or an instance's recovery.
 static WARNINGS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 struct WarningLog;
 
 impl tracing::Subscriber for WarningLog {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        metadata.is_event() && *metadata.level() <= Level::WARN
+        let is_primitive = metadata.target().starts_with("tenure_client::primitives");
+        let lowest = if is_primitive { Level::INFO } else { Level::WARN };
+        metadata.is_event() && *metadata.level() <= lowest
     }
 
     fn event(&self, event: &Event<'_>) {

@@ -87,16 +87,17 @@ pub use once::idempotent::{
 pub use once::key::check_once_key;
 #[doc(hidden)]
 pub use once::scope::as_begun_work;
-pub use primitives::config::{
-    Config, ConfigEvent, ConfigVersion, ConfigWatch, FollowConfig, WatchConfig,
-};
+pub use primitives::config::{ConfigEvent, ConfigVersion, ConfigWatch, FollowConfig, WatchConfig};
 pub use primitives::counter::{Counter, CounterAdd, Sequence};
 #[doc(hidden)]
 pub use primitives::file;
+#[doc(hidden)]
+pub use primitives::follower::quoted;
+pub use primitives::follower::{Follower, Leader};
 pub use primitives::kv::{Delete, DeleteReply, Get, LockProof, Put, PutReply, Range, RangeReply};
 pub use primitives::registry::{
-    FindInstances, FollowInstances, RegisterInstance, Registration, Registry, ServiceCache,
-    ServiceCheck, ServiceInstance, ServiceInstances,
+    FindInstances, FollowInstances, RegisterInstance, Registration, Registry, ServiceCheck,
+    ServiceInstance, ServiceInstances,
 };
 pub use primitives::reservation::{Pool, Reservation, Reserve};
 pub use primitives::txn::{Check, Step, Transaction};

@@ -241,9 +241,8 @@ fn live(path: &str) -> Option<Bytes> {
         "/tenure.v1.Watches/Watch" => {
             frame(&v1::WatchReply { resume: "7".to_owned(), ..Default::default() })
         }
-        "/tenure.v1.Services/Watch" => {
-            frame(&v1::ServiceWatchReply { whole: true, index: 7, ..Default::default() })
-        }
+        "/tenure.v1.Watches/Poll" => frame(&v1::WatchPollReply::default()),
+        "/tenure.v1.Services/Get" => frame(&v1::ServiceGetReply { index: 7, ..Default::default() }),
         "/tenure.v1.Queues/Get" => frame(&v1::QueueGetReply::default()),
         other => panic!("{other}"),
     })
@@ -438,7 +437,6 @@ async fn a_call_to_an_unreachable_service_is_not_applied() {
     assert!(matches!(error, Error::Unavailable { .. }), "{error}");
     let error = failing_fast(unreachable).put("k", "v").await.unwrap_err();
     assert!(error.to_string().contains(&unreachable.to_string()), "{error}");
-    assert!(Client::connect([unreachable.to_string()]).await.is_err());
 }
 
 #[tokio::test]
@@ -798,14 +796,14 @@ async fn reads_skip_a_frozen_member_and_then_avoid_it() {
 }
 
 #[tokio::test]
-async fn a_watch_and_a_cache_skip_a_frozen_member() {
+async fn a_watch_and_a_follower_skip_a_frozen_member() {
     let ((stopped, _held), live) = (frozen().await, serve_paths(live).await);
     let (watcher, registry) =
         (client(&[stopped, live], RETRY_MS), client(&[stopped, live], RETRY_MS).registry());
     let (watch, followed) =
         tokio::join!(watcher.watch("k").into_future(), registry.follow("web").into_future());
     watch.unwrap();
-    assert_eq!(followed.unwrap().now().index, 7);
+    assert_eq!(followed.unwrap().get().index, 7);
 }
 
 #[tokio::test]
@@ -819,8 +817,9 @@ async fn a_read_is_retried_after_a_broken_connection() {
 #[tokio::test]
 async fn config_starts_with_its_default_if_no_value_is_available() {
     let (address, _reserved) = unreachable();
-    let settings = client(&[address], 300).settings("limit").default("10");
-    let settings = settings.open(|content| Some(content.to_vec())).await.unwrap();
+    let client = Client::connect([address.to_string()]).await.unwrap();
+    let settings = client.settings("limit").default("10").startup_timeout(Duration::ZERO);
+    let settings = settings.open(|content| Ok(content.to_vec())).await.unwrap();
     assert_eq!((settings.get().as_slice(), settings.is_stale()), (b"10".as_slice(), true));
 }
 

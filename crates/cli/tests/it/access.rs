@@ -657,6 +657,24 @@ fn the_public_metrics_name_no_queue_once_access_control_is_on() {
 
 /// The password changes while the lock is held, which ends the login.
 #[tokio::test(flavor = "multi_thread")]
+async fn a_follower_catches_up_when_its_password_file_does() {
+    let server = Server::start(&[CHEAP_HASHES]);
+    let admin = Person::new(&server);
+    admin.enable_access_control();
+    let (client, file) = admin.worker();
+    let settings = client.settings("limit").default("none");
+    let mut limit = settings.open(|content| Ok(content.to_vec())).await.unwrap();
+
+    let new_file = admin.file("new", "second");
+    admin.ok(&["user", "password", "worker", "--password-file", &new_file]);
+    crate::rust_client::until("it is stale", async || limit.is_stale()).await;
+    admin.ok(&["config", "put", "limit", "10"]);
+    fs::write(&file, "second").unwrap();
+
+    assert_eq!(*timeout(LIMIT, limit.changed()).await.unwrap(), b"10");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_lock_is_kept_over_a_new_login() {
     let server = Server::start(&[CHEAP_HASHES]);
     let admin = Person::new(&server);

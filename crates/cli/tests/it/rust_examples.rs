@@ -203,7 +203,7 @@ async fn a_caller_picks_a_registered_instance() -> Result<(), Error> {
     let _instance = registry.register("invoices", "first", "10.0.0.7", 8080).await?;
 
     let invoices = client.registry().follow("invoices").await?;
-    let server = invoices.now().pick().map(|server| server.authority());
+    let server = invoices.get().pick().map(|server| server.authority());
 
     assert_eq!(server.as_deref(), Some("10.0.0.7:8080"));
     Ok(())

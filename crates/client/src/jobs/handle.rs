@@ -257,7 +257,7 @@ impl ReadJobResult<'_> {
 
     async fn read(&self, wait: Duration) -> Result<Bytes, JobResultError> {
         let request = v1::JobGetRequest { wait_ms: millis(wait), ..self.job.name.clone() };
-        let reply = self.job.client.long_poll(request, wait).await?;
+        let reply = self.job.client.read(request).await?;
         result_of(reply.job.unwrap_or_default())
     }
 }

@@ -365,7 +365,7 @@ impl SessionCore {
 
     async fn read_owned(&self) -> Result<v1::SessionGetReply, Error> {
         let request = v1::SessionGetRequest { id: self.id, owned: true, ..Default::default() };
-        self.client.for_this_thread().read_quietly(request, Duration::ZERO).await
+        self.client.for_this_thread().read_quietly(request).await
     }
 
     /// Finds out whether an operator has taken a lock away. Unlike a watch, this needs no

@@ -3,10 +3,10 @@
 //! Versions are published and rolled out with the command line or another administrative tool, or
 //! with the messages of [`v1`], such as [`v1::ConfigPublishRequest`].
 //!
-//! A [`Config`] always has a value. If the service is unavailable when the application starts, the
-//! value comes from a file with the last good version, or from a default, and is marked as stale.
-//! If the application cannot read a new version, it keeps the old value. The file is written
-//! atomically, and has a checksum.
+//! A [`Follower`] of a setting never replaces a good value with a bad one or with its default. If
+//! the program refuses a version, or the key is deleted, the value stays and is stale. The last
+//! good version can be kept in a file for the next start. That file is written atomically, and has
+//! a checksum.
 //!
 //! Changes take a moment to arrive, so a value is not always the newest.
 
@@ -21,20 +21,18 @@ use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 use tenure_wire::tenure::v1;
 use tenure_wire::tenure::v1::config_watch_reply::Type;
-use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
-use tokio_util::task::AbortOnDropHandle;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
 use crate::primitives::file::NewFile;
+use crate::primitives::follower::{
+    Follower, FollowerState, Reader, Source, Update, command_line, follow, is_outage,
+};
 use crate::transport::client::{Client, wrong_response_type};
 use crate::transport::declare::{either, mirror, setters};
-#[cfg(doc)]
-use crate::transport::error::Code;
-use crate::transport::error::{Error, not_found_as_none};
+use crate::transport::error::{Code, Error, Problem};
 use crate::transport::stream::ResumableStream;
 
-/// Pause before a refused stream is opened again.
-const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The first line of a configuration cache file.
 const MAGIC: &str = "tenure-config 1";
 
@@ -78,37 +76,42 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// If no member responds.
+    /// If no member responds, or the namespace does not exist.
     pub async fn read_config(
         &self,
         key: impl Into<String>,
     ) -> Result<Option<ConfigVersion>, Error> {
         let reply = self.read(v1::ConfigGetRequest { key: key.into(), ..Default::default() }).await;
-        not_found_as_none(reply.map(|reply| reply.version.map(ConfigVersion::from)))
+        match reply {
+            Err(error) if is_missing_key(&error) => Ok(None),
+            reply => Ok(reply?.version.map(ConfigVersion::from)),
+        }
     }
 
-    /// Loads the configuration of an application and keeps it up to date. The last good value is
-    /// stored on disk.
+    /// Follows a setting: see [`FollowConfig::open`].
     ///
     /// ```no_run
-    /// # async fn example(client: tenure_client::Client)
-    /// #     -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
     /// let limit = client
     ///     .settings("app/limit")
-    ///     .instance("web-7")
+    ///     .default("100")
     ///     .cache("/var/lib/app/limit.config")
-    ///     .open(|content| std::str::from_utf8(content).ok()?.trim().parse::<u32>().ok())
+    ///     .open(|content| match std::str::from_utf8(content)?.trim().parse::<u32>()? {
+    ///         0 => Err("the limit must be positive".into()),
+    ///         limit => Ok(limit),
+    ///     })
     ///     .await?;
     /// println!("{} (stale: {})", limit.get(), limit.is_stale());
     /// # Ok(()) }
     /// ```
     #[must_use = "nothing is followed before .open()"]
     pub fn settings(&self, key: impl Into<String>) -> FollowConfig {
-        let request = v1::ConfigWatchRequest { key: key.into(), ..Default::default() };
+        let instance = rustix::system::uname().nodename().to_string_lossy().into_owned();
         FollowConfig {
             client: self.clone(),
-            request,
+            request: v1::ConfigGetRequest { key: key.into(), instance, ..Default::default() },
             cache: None,
+            last_known: None,
             default: None,
             startup_timeout: Duration::from_secs(5),
         }
@@ -203,27 +206,26 @@ impl ConfigWatch {
         }
     }
 
-    /// Processes the next message, and returns its type. `None` if the stream was lost or opened.
-    async fn advance(&mut self) -> Result<Option<Type>, Error> {
+    /// Processes the next message, or opens the stream.
+    async fn advance(&mut self) -> Result<(), Error> {
         let was_lost = self.stream.is_lost();
         let reply = self.stream.advance().await?;
-        if reply.is_none()
-            && was_lost
-            && !self.stream.is_lost()
-            && self.stream.request.resume.is_empty()
-        {
-            self.start_resync();
+
+        let is_reopened = was_lost && !self.stream.is_lost();
+        match reply {
+            Some(reply) => self.handle_reply(reply),
+            None if is_reopened && self.stream.request.resume.is_empty() => self.start_resync(),
+            None => {}
         }
-        Ok(reply.map(|reply| self.handle_reply(reply)))
+        Ok(())
     }
 
     fn start_resync(&mut self) {
         self.unconfirmed = self.known.keys().cloned().collect();
     }
 
-    fn handle_reply(&mut self, reply: v1::ConfigWatchReply) -> Type {
-        let kind = reply.r#type();
-        match (kind, reply.version) {
+    fn handle_reply(&mut self, reply: v1::ConfigWatchReply) {
+        match (reply.r#type(), reply.version) {
             (Type::Put, Some(version)) => {
                 let version = ConfigVersion::from(version);
                 let now = (version.version, version.revision);
@@ -239,7 +241,6 @@ impl ConfigWatch {
                 .for_each(|key| self.handle_delete(key)),
             _ => {}
         }
-        kind
     }
 
     fn handle_delete(&mut self, key: String) {
@@ -250,219 +251,274 @@ impl ConfigWatch {
     }
 }
 
-/// The settings of a [`Config`]; see [`Client::settings`].
+// ---- Following one setting ----
+
+/// Why a program refuses a version.
+type ParseError = Box<dyn std::error::Error + Send + Sync>;
+type Parser<T> = dyn Fn(&[u8]) -> Result<T, ParseError> + Send + Sync;
+
+/// A call that follows a setting; see [`Client::settings`].
 #[derive(Clone, Debug)]
 pub struct FollowConfig {
     client: Client,
-    request: v1::ConfigWatchRequest,
+    request: v1::ConfigGetRequest,
     cache: Option<PathBuf>,
+    last_known: Option<Bytes>,
     default: Option<Bytes>,
     startup_timeout: Duration,
 }
 
 setters! { impl FollowConfig;
-    /// The name of this instance. The name determines whether the instance gets a candidate
-    /// version, so it must be stable.
+    /// The name of this instance, which decides whether it gets a candidate version. It should
+    /// survive a restart. Default: the host's name.
     fn instance(it, instance: impl Into<String>) { it.request.instance = instance.into() }
 
     /// A label of this instance, for roll-outs by label.
     fn label(it, name: &str, value: &str) { it.request.labels.push(format!("{name}={value}")) }
 
-    /// Stores the last good value in this file.
+    /// Stores the last good version in this file, for the next start.
     fn cache(it, file: impl Into<PathBuf>) { it.cache = Some(file.into()) }
 
-    /// Starts with this content, marked as stale, if neither the service nor the disk has a value.
+    /// The last good content, for a program that stores it by itself.
+    #[doc(hidden)]
+    fn last_known(it, content: impl Into<Bytes>) { it.last_known = Some(content.into()) }
+
+    /// The content for a key without a current version, and for a start in an outage.
     fn default(it, content: impl Into<Bytes>) { it.default = Some(content.into()) }
 
-    /// How long to wait for the service at the start before using the stored value: 5 s by default.
+    /// How long the start waits for the server if it has a stored value or a default: 5 s by
+    /// default.
     fn startup_timeout(it, startup_timeout: Duration) { it.startup_timeout = startup_timeout }
 }
 
 impl FollowConfig {
-    /// Loads the value from the service, or from the disk if the service does not respond in time.
-    /// `read` converts the content into the application's own type, or returns `None` if it is not
-    /// valid.
+    /// Reads the setting, and follows it. `parse` converts and validates the content of each
+    /// version, on a thread that may block. If it fails or panics, the version is refused: the
+    /// client logs an error, and the value stays and is stale.
+    ///
+    /// If the start gets no acceptable version from the server, it uses the one in the
+    /// [`cache`](Self::cache). Without that, it uses the [`default`](Self::default), but only if
+    /// the key has no current version or the cluster does not serve.
     ///
     /// # Errors
-    /// Without a default: [`Error::Unavailable`] if neither has a value, [`Error::Refused`] with
-    /// [`Code::NotFound`] if the service does not have the key and nothing is stored.
-    pub async fn open<T, R>(self, read: R) -> Result<Config<T>, Error>
+    /// If neither applies. [`Error::Invalid`] names a refused version, and the command that
+    /// withdraws it. Other errors are those of the read, such as a refused login.
+    pub async fn open<T, P>(self, parse: P) -> Result<Follower<T>, Error>
     where
         T: Send + Sync + 'static,
-        R: Fn(&[u8]) -> Option<T> + Send + Sync + 'static,
+        P: Fn(&[u8]) -> Result<T, ParseError> + Send + Sync + 'static,
     {
-        let Self { client, request, cache, default, startup_timeout } = self;
-
-        // The fallback is the last good version on the disk, or else the default.
-        let parse = |version: ConfigVersion| Some((read(&version.content)?, version));
-        let cached = cache.as_deref().and_then(|file| load(file, &request.key));
-        let fallback = cached.and_then(parse).or_else(|| {
-            let content = default?;
-            parse(ConfigVersion { key: request.key.clone(), content, ..Default::default() })
-        });
-
-        let get = v1::ConfigGetRequest {
-            key: request.key.clone(),
-            instance: request.instance.clone(),
-            labels: request.labels.clone(),
-            ..Default::default()
-        };
-        let version = match timeout(startup_timeout, client.read(get)).await {
-            Ok(reply) => reply
-                .and_then(|reply| reply.version.ok_or_else(|| wrong_response_type("get config"))),
-            Err(_) => Err(Error::Unavailable {
-                reason: format!("no response within {startup_timeout:?}"),
-            }),
-        };
-        let current =
-            version.map(ConfigVersion::from).map(|version| (read(&version.content), version));
-
-        // Prefer the service's version, if it arrived and the application can read it.
-        let (value, version, stale) = match (current, fallback) {
-            (Ok((Some(value), version)), _) => {
-                store(cache.as_deref(), &version);
-                (value, version, false)
-            }
-            (_, Some((value, version))) => (value, version, true),
-            (Ok((None, version)), None) => {
-                return Err(Error::Protocol(format!(
-                    "version {} of `{}` is not valid for this program, and no older one is stored",
-                    version.version, version.key
-                )));
-            }
-            (Err(error), None) => return Err(error),
+        let Self { client, request, cache, last_known, default, startup_timeout } = self;
+        let stored = cache.as_deref().and_then(|file| load(file, &request.key));
+        let stored =
+            stored.or(last_known.map(|content| ConfigVersion { content, ..Default::default() }));
+        let mut setting = Setting {
+            client: client.clone(),
+            request,
+            parse: Arc::new(parse),
+            cache,
+            newest: None,
+            accepted: None,
         };
 
-        let (sender, receiver) = watch::channel(ConfigState {
-            value: Arc::new(value),
-            version: Arc::new(version),
-            stale,
-        });
-        let keeper = keep_updated(WatchConfig { client, request }.open(), read, cache, sender);
-        Ok(Config { receiver, _keeper: Arc::new(AbortOnDropHandle::new(tokio::spawn(keeper))) })
+        let reading = setting.read(Reader::first(&client));
+        let reply = if stored.is_some() || default.is_some() {
+            let reason = format!("no response within {startup_timeout:?}");
+            timeout(startup_timeout, reading).await.unwrap_or(Err(Error::Unavailable { reason }))
+        } else {
+            reading.await
+        };
+
+        let state = setting.start(reply, stored, default).await?;
+        Ok(follow(&client, setting, state))
     }
 }
 
-struct ConfigState<T> {
-    value: Arc<T>,
-    version: Arc<ConfigVersion>,
-    stale: bool,
+/// What the server has for a key.
+#[derive(PartialEq)]
+enum Published {
+    Version(ConfigVersion),
+    Nothing,
 }
 
-/// A configuration value that is kept up to date. Clones share it. Updates end when the last clone
-/// is dropped.
-pub struct Config<T> {
-    receiver: watch::Receiver<ConfigState<T>>,
-    _keeper: Arc<AbortOnDropHandle<()>>,
-}
-
-impl<T> Clone for Config<T> {
-    fn clone(&self) -> Self {
-        Self { receiver: self.receiver.clone(), _keeper: Arc::clone(&self._keeper) }
+impl Published {
+    /// A promotion only clears the flag `candidate`, so that flag does not count.
+    fn is(&self, other: &ConfigVersion) -> bool {
+        let Self::Version(own) = self else { return false };
+        (own.version, own.revision, &own.content) == (other.version, other.revision, &other.content)
     }
 }
 
-impl<T> std::fmt::Debug for Config<T> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let current = self.receiver.borrow();
-        f.debug_struct("Config")
-            .field("key", &current.version.key)
-            .field("version", &current.version.version)
-            .field("stale", &current.stale)
-            .finish()
-    }
-}
-
-impl<T> Config<T> {
-    /// The current value.
-    #[must_use]
-    pub fn get(&self) -> Arc<T> {
-        Arc::clone(&self.receiver.borrow().value)
-    }
-
-    /// The version of the current value.
-    #[must_use]
-    pub fn version(&self) -> Arc<ConfigVersion> {
-        Arc::clone(&self.receiver.borrow().version)
-    }
-
-    /// Whether the value may be outdated: it was loaded from the disk, the service is unavailable,
-    /// or the key was deleted.
-    #[must_use]
-    pub fn is_stale(&self) -> bool {
-        self.receiver.borrow().stale
-    }
-
-    /// Waits for a new value, or for a change of [`is_stale`](Self::is_stale).
-    pub async fn changed(&mut self) {
-        if self.receiver.changed().await.is_err() {
-            // The update task has ended, so the value will never change again.
-            std::future::pending().await
-        }
-    }
-}
-
-/// Updates the value until the task is aborted.
-async fn keep_updated<T, R>(
-    mut watch: ConfigWatch,
-    read: R,
+/// The source of a setting's follower.
+struct Setting<T> {
+    client: Client,
+    request: v1::ConfigGetRequest,
+    parse: Arc<Parser<T>>,
     cache: Option<PathBuf>,
-    sender: watch::Sender<ConfigState<T>>,
-) where
-    R: Fn(&[u8]) -> Option<T>,
-{
-    // Whether the application can read the newest version.
-    let mut is_valid = true;
-    loop {
-        let progress = watch.advance().await;
+    /// The result of the last read, so that each version is parsed and logged once.
+    newest: Option<Published>,
+    /// The version of the current value. `None` for the default.
+    accepted: Option<ConfigVersion>,
+}
 
-        // The application keeps its value when the key is deleted.
-        while let Some(event) = watch.events.pop_front() {
-            let ConfigEvent::Put(version) = event else { continue };
-            let value = read(&version.content);
-            is_valid = value.is_some();
-            let Some(value) = value else {
-                tracing::warn!(
-                    key = version.key,
-                    version = version.version,
-                    "a new version is not valid for this program, which keeps the old one"
-                );
-                continue;
-            };
+impl<T: Send + Sync + 'static> Setting<T> {
+    /// Chooses the first value: the server's version, the stored one or the default.
+    async fn start(
+        &mut self,
+        reply: Result<Published, Error>,
+        stored: Option<ConfigVersion>,
+        default: Option<Bytes>,
+    ) -> Result<FollowerState<T>, Error> {
+        let key = self.request.key.clone();
 
-            let known = sender.borrow().version.clone();
-            if (known.version, known.revision) != (version.version, version.revision) {
-                store(cache.as_deref(), &version);
-                sender.send_replace(ConfigState {
-                    value: Arc::new(value),
-                    version: Arc::new(version),
-                    stale: false,
-                });
-            }
-        }
-
-        // The value is stale if the stream is lost, or its newest version is deleted or invalid.
-        let stale = match &progress {
-            // After a reset, the stream reports the current state again, so wait for that.
-            Ok(Some(Type::Reset)) => continue,
-            Ok(None) if !watch.stream.is_lost() => continue,
-            Ok(Some(_)) => watch.known.is_empty() || !is_valid,
-            Ok(None) | Err(_) => true,
+        // The cause is the reason why the server's version cannot be used.
+        let cause = match &reply {
+            Ok(Published::Version(version)) => match self.accept(version).await {
+                Ok(value) => {
+                    let state = FollowerState::new(value, version.version);
+                    self.newest = reply.ok();
+                    return Ok(state);
+                }
+                Err(refusal) => refusal,
+            },
+            Ok(Published::Nothing) => missing_key(&key),
+            Err(error) => error.clone(),
         };
-        sender.send_if_modified(|current| std::mem::replace(&mut current.stale, stale) != stale);
+        let is_missing = matches!(reply, Ok(Published::Nothing));
+        let may_use_default = is_missing || is_outage(&cause);
 
-        if let Err(error) = progress {
-            // Keep retrying, because the key may exist again later.
-            tracing::warn!(%error, key = watch.stream.request.key, "cannot watch a configuration");
-            sleep(RETRY_DELAY).await;
+        let (mut state, fallback) = match (self.restore(stored).await, default) {
+            (Some(state), _) => (state, "its last known value"),
+            (None, Some(default)) if may_use_default => {
+                let value = self.parse(default).await.map_err(|reason| {
+                    Error::Invalid(format!("the default of setting `{key}` is not valid: {reason}"))
+                })?;
+                (FollowerState::new(value, 0), "its default")
+            }
+            (None, _) => return Err(cause),
+        };
+
+        if reply.is_err() {
+            tracing::error!(
+                "cannot follow setting `{key}`: {cause}. The program starts with {fallback}, and                  the client keeps trying"
+            );
+            state.failure = Some(cause);
+        } else if !is_missing || self.accepted.is_some() {
+            tracing::error!("{cause}. The program starts with {fallback}");
+            state.refusal = Some(cause);
         }
+        self.newest = reply.ok();
+        Ok(state)
     }
+
+    /// Returns the stored version's value, unless the program now refuses it.
+    async fn restore(&mut self, stored: Option<ConfigVersion>) -> Option<FollowerState<T>> {
+        let stored = stored?;
+        let value = self.parse(stored.content.clone()).await.inspect_err(|reason| {
+            let key = &self.request.key;
+            tracing::warn!("the last known value of setting `{key}` is not valid: {reason}");
+        });
+
+        let state = FollowerState::new(value.ok()?, stored.version);
+        self.accepted = Some(stored);
+        Some(state)
+    }
+
+    /// Parses a version. It is stored before it is used, so a restart never goes back to an older
+    /// one.
+    async fn accept(&mut self, version: &ConfigVersion) -> Result<T, Error> {
+        let parsed = self.parse(version.content.clone()).await;
+        let value = parsed.map_err(|reason| self.refusal(version, &reason))?;
+
+        if let Some(file) = self.cache.clone() {
+            let version = version.clone();
+            // This fails only if the runtime is shutting down.
+            let _ = spawn_blocking(move || store(&file, &version)).await;
+        }
+        self.accepted = Some(version.clone());
+        Ok(value)
+    }
+
+    async fn parse(&self, content: Bytes) -> Result<T, ParseError> {
+        let parse = Arc::clone(&self.parse);
+        spawn_blocking(move || parse(&content)).await?
+    }
+
+    fn refusal(&self, version: &ConfigVersion, reason: &ParseError) -> Error {
+        let key = &self.request.key;
+        let number = version.version.to_string();
+        let verb = match version {
+            ConfigVersion { candidate: true, .. } => "abort",
+            ConfigVersion { version: 1, .. } => "delete",
+            _ => "rollback",
+        };
+
+        let command = command_line(&self.client, &["config", verb, key, "--if-version", &number]);
+        Error::Invalid(format!(
+            "version {number} of setting `{key}` is refused: {reason}. Withdraw it with `{command}`"
+        ))
+    }
+}
+
+impl<T: Send + Sync + 'static> Source for Setting<T> {
+    type Value = T;
+    type Reply = Published;
+
+    const KIND: &'static str = "config";
+    const NOUN: &'static str = "setting";
+
+    fn name(&self) -> &str {
+        &self.request.key
+    }
+
+    async fn read(&self, reader: Reader<'_>) -> Result<Published, Error> {
+        let version = match reader.read(self.request.clone()).await {
+            Err(error) if is_missing_key(&error) => return Ok(Published::Nothing),
+            reply => reply?.version.ok_or_else(|| wrong_response_type("get config"))?,
+        };
+        Ok(Published::Version(version.into()))
+    }
+
+    async fn update(&mut self, published: Published, _: &T) -> Update<T> {
+        if self.newest.as_ref() == Some(&published) {
+            return Update::Unchanged;
+        }
+
+        let update = match (&published, &self.accepted) {
+            (_, Some(accepted)) if published.is(accepted) => Update::Kept { refusal: None },
+            (Published::Nothing, None) => Update::Kept { refusal: None },
+            (Published::Nothing, Some(_)) => {
+                let key = &self.request.key;
+                tracing::error!("setting `{key}` was deleted. The program keeps its value");
+                Update::Kept { refusal: Some(missing_key(key)) }
+            }
+            (Published::Version(version), _) => match self.accept(version).await {
+                Ok(value) => Update::Changed { value, version: version.version },
+                Err(refusal) => {
+                    tracing::error!("{refusal}. The program keeps its value");
+                    Update::Kept { refusal: Some(refusal) }
+                }
+            },
+        };
+        self.newest = Some(published);
+        update
+    }
+}
+
+/// A missing namespace has the same code as a missing key, but is a mistake in the program's setup.
+fn is_missing_key(error: &Error) -> bool {
+    let problem = error.problem().filter(|problem| problem.code == Code::NotFound);
+    problem.is_some_and(|problem| !problem.facts.contains_key("namespace"))
+}
+
+fn missing_key(key: &str) -> Error {
+    let message = format!("setting `{key}` was deleted, or has never been published");
+    Error::Refused(Box::new(Problem { code: Code::NotFound, message, ..Problem::default() }))
 }
 
 // ---- The last good value on disk ----
 
-fn store(cache: Option<&Path>, version: &ConfigVersion) {
-    let Some(file) = cache else { return };
+fn store(file: &Path, version: &ConfigVersion) {
     if let Err(error) = write(file, version) {
         tracing::warn!(file = %file.display(), %error, "could not store the last good value");
     }

@@ -3,6 +3,7 @@
 pub(crate) mod config;
 pub(crate) mod counter;
 pub mod file;
+pub(crate) mod follower;
 pub(crate) mod kv;
 pub(crate) mod registry;
 pub(crate) mod reservation;

@@ -1,10 +1,9 @@
-//! The registry of services: register an instance of this process, find instances, and keep them in
-//! a local cache.
+//! The registry of services: register an instance of this process, find instances, and follow
+//! them.
 //!
 //! A registration is kept alive by heartbeats, which are sent every third of the TTL. If an
 //! operator removes it, it is created again, unless another process has replaced it
-//! ([`Registration::replaced`]). If a cache loses its stream, it keeps its instances, reconnects
-//! and catches up.
+//! ([`Registration::replaced`]).
 //!
 //! An instance that is passing may still fail. So callers need timeouts, and another instance to
 //! try.
@@ -23,20 +22,27 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::leases::session::Session;
+use crate::primitives::follower::{
+    Follower, FollowerState, ReadMode, Reader, Source, Update, command_line, follow, is_outage,
+};
 use crate::transport::client::{Client, RETRY_MAX, hides_earlier_tries};
 use crate::transport::clock::{BootTime, millis};
 use crate::transport::declare::{FromWire, awaitable, mirror, setters};
 use crate::transport::error::{Code, Error, Outcome};
 use crate::transport::renewal_thread::{Renewable, release_in_background, spawn_keep_alive};
 use crate::transport::requests::RequestId;
-use crate::transport::stream::ResumableStream;
 
 /// The default TTL of a registration.
 const TTL_DEFAULT: Duration = Duration::from_secs(15);
 /// How often to check that a registration without heartbeats still exists.
 const CHECK_EVERY: Duration = Duration::from_secs(30);
-/// The longest pause between attempts to reach a member.
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// The longest pause after a failed heartbeat.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The server's limit for the reason of an instance's health.
+const REASON_BYTES_MAX: usize = 512;
+/// How long after an outage a follower waits for instances to return, and how often it looks.
+const RETURN_WAIT: Duration = Duration::from_secs(5);
+const RETURN_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How the service checks the health of an instance. The members of the cluster connect to the
 /// registered address.
@@ -199,18 +205,11 @@ impl ServiceInstances {
         self.at(getrandom::u64().unwrap_or(0).checked_rem(all)?, wanted)
     }
 
-    /// Applies one watch message to the instance list.
-    fn update(&mut self, response: v1::ServiceWatchReply) {
-        let is_old = |one: &ServiceInstance| {
-            response.whole
-                || response.removed.contains(&one.instance)
-                || response.instances.iter().any(|new| new.instance == one.instance)
-        };
-        self.instances.retain(|one| !is_old(one));
-        self.instances.extend(response.instances.into_iter().map(ServiceInstance::from));
-        self.instances.sort_by(|a, b| a.instance.cmp(&b.instance));
-        self.index = response.index;
-        self.guarded = response.guarded;
+    /// Whether both have the same instances, apart from their revisions.
+    fn is_like(&self, other: &Self) -> bool {
+        let comparable = |one: &ServiceInstance| ServiceInstance { revision: 0, ..one.clone() };
+        let others = other.instances.iter().map(comparable);
+        self.guarded == other.guarded && self.instances.iter().map(comparable).eq(others)
     }
 
     fn at(
@@ -240,13 +239,17 @@ impl Client {
     /// let registry = client.registry();
     /// let registered =
     ///     registry.register("billing", "billing-1", "10.0.0.7", 8080).tag("blue").await?;
-    /// // In another program: a cache that is kept up to date, and a random instance.
+    ///
+    /// // In another program:
     /// let billing = registry.follow("billing").await?;
-    /// if let Some(instance) = billing.now().pick() {
+    /// if let Some(instance) = billing.get().pick() {
     ///     println!("call {}", instance.authority());
     /// }
-    /// registered.drain().await?; // no new callers
-    /// registered.deregister().await
+    ///
+    /// // At a shutdown, serve until all callers have heard, and then finish the open requests.
+    /// registered.deregister().await?;
+    /// tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+    /// # Ok(())
     /// # }
     /// ```
     #[must_use]
@@ -295,11 +298,11 @@ impl Registry {
         FindInstances { client: &self.client, request }
     }
 
-    /// Keeps the instances of a service in a local cache that is updated with every change. Waits
-    /// until it is filled.
+    /// Follows the instances of a service. By default, only instances that accept callers. Fails if
+    /// the first read does.
     #[must_use = "nothing is followed before .await"]
     pub fn follow(&self, service: impl Into<String>) -> FollowInstances<'_> {
-        let request = v1::ServiceWatchRequest { service: service.into(), ..Default::default() };
+        let request = v1::ServiceGetRequest { service: service.into(), ..Default::default() };
         FollowInstances { client: &self.client, request }
     }
 }
@@ -350,6 +353,10 @@ impl RegisterInstance<'_> {
             request.check = Some(ServiceCheck::ttl(TTL_DEFAULT).0);
         }
 
+        let random = getrandom::u64();
+        let random = random.map_err(|error| Error::Invalid(format!("no random id: {error}")))?;
+        request.owner_id = format!("{random:016x}");
+
         let sent = BootTime::now();
         let reply = client.change(request.clone()).await?;
         // Only the first registration may replace another process's, so clear the token for
@@ -366,21 +373,14 @@ impl RegisterInstance<'_> {
             token: watch::Sender::new(reply.token),
             health: watch::Sender::new((Health::Passing, String::new())),
             replaced: watch::Sender::new(false),
+            is_drained: AtomicBool::new(false),
             pending_request: Mutex::new(None),
             ttl,
             last_heartbeat: watch::Sender::new(sent),
         });
+        core.report_drain(reply.health());
 
-        // A TTL needs heartbeats. With another check, the task only verifies that the registration
-        // still exists. A registration with only a session needs no task.
-        let interval = match ttl {
-            Some(ttl) => Some(ttl / 3),
-            None if core.request.check.is_some() => Some(CHECK_EVERY),
-            None => None,
-        };
-        let heartbeat_task = interval.map(|interval| {
-            spawn_keep_alive(&core, keep_alive(core.clone(), interval, ttl.is_some()))
-        });
+        let heartbeat_task = Some(spawn_keep_alive(&core, keep_alive(core.clone())));
         Ok(Registration { core, heartbeat_task, leave_on_drop: AtomicBool::new(false) })
     }
 }
@@ -403,6 +403,8 @@ struct RegistrationCore {
     /// The health status that heartbeats report.
     health: watch::Sender<(Health, String)>,
     replaced: watch::Sender<bool>,
+    /// Whether a drain has been logged, but not yet its end.
+    is_drained: AtomicBool,
     /// The request id and send time of a re-registration that has not received a response. A retry
     /// with this id gets the original response. Without it, our own registration would appear to
     /// belong to another process.
@@ -442,31 +444,39 @@ impl Registration {
         *self.core.token.borrow()
     }
 
-    /// Sets the health that heartbeats send, and sends the first one at once. For a registration
-    /// with a TTL.
+    /// Reports this instance's health, at once and with each later heartbeat. Callers still get an
+    /// instance with a warning, but not a critical one. The reason is cut to 512 bytes.
+    ///
+    /// In an outage, this returns after the client's timeout, and a later heartbeat delivers it.
     ///
     /// # Errors
-    /// If the heartbeat is refused or its outcome is unknown. Later heartbeats send the same
-    /// health.
+    /// [`Error::Invalid`] unless the health is passing, warning or critical, and the registration
+    /// has a TTL. [`Error::Refused`] if the client may not send the heartbeat.
     pub async fn set_health(&self, health: Health, reason: impl Into<String>) -> Result<(), Error> {
-        let reason = reason.into();
-        self.core.health.send_replace((health, reason.clone()));
-        self.core.heartbeat(health, reason).await
-    }
+        if ![Health::Passing, Health::Warning, Health::Critical].contains(&health) {
+            return Err(Error::Invalid("health must be passing, warning or critical".to_owned()));
+        }
+        if self.core.ttl.is_none() {
+            let reason = "only an instance with a TTL check can report its own health";
+            return Err(Error::Invalid(reason.to_owned()));
+        }
 
-    /// Marks the instance as draining, so it gets no new callers.
-    ///
-    /// # Errors
-    /// If the call is refused or its outcome is unknown.
-    pub async fn drain(&self) -> Result<(), Error> {
-        let (service, instance, token) = self.core.identity();
-        let request = v1::ServiceDrainRequest { service, instance, token, ..Default::default() };
-        self.core.client.change(request).await.map(drop)
+        let mut reason = reason.into();
+        while reason.len() > REASON_BYTES_MAX {
+            reason.pop();
+        }
+        self.core.health.send_replace((health, reason));
+
+        // The registration's own task handles an outage, a removal and a replacement.
+        match self.core.heartbeat().await {
+            Err(error) if is_outage(&error) => Ok(()),
+            Err(error) if matches!(error.code(), Some(Code::NotFound | Code::Fenced)) => Ok(()),
+            result => result.map(drop),
+        }
     }
 
     /// Waits until another process has replaced this registration, after which this client stops
-    /// maintaining it. A registration that has a session but no health check never detects a
-    /// replacement.
+    /// maintaining it.
     pub async fn replaced(&self) {
         let mut replaced = self.core.replaced.subscribe();
         if replaced.wait_for(|replaced| *replaced).await.is_err() {
@@ -503,20 +513,10 @@ impl Drop for Registration {
             return;
         }
 
-        // A later retry could remove a successor at the same address, which has the same token.
         let core = self.core.clone();
-        let has_tried = Arc::new(AtomicBool::new(false));
         release_in_background(&self.core.client, move || {
             let core = core.clone();
-            let has_tried = has_tried.clone();
-            async move {
-                if has_tried.load(Ordering::Relaxed) {
-                    return Ok(());
-                }
-                let result = core.deregister().await;
-                has_tried.store(true, Ordering::Relaxed);
-                result
-            }
+            async move { core.deregister().await }
         });
     }
 }
@@ -527,29 +527,39 @@ impl RegistrationCore {
         (self.request.service.clone(), self.request.instance.clone(), Some(*self.token.borrow()))
     }
 
-    async fn heartbeat(&self, health: Health, reason: String) -> Result<(), Error> {
-        let (service, instance, token) = self.identity();
-        let request = v1::ServiceHeartbeatRequest {
-            service,
-            instance,
-            token,
-            health: health.into(),
-            reason,
-            ..Default::default()
-        };
+    /// Sends the instance's health, and returns the health that callers see.
+    async fn heartbeat(&self) -> Result<Health, Error> {
+        loop {
+            let (service, instance, token) = self.identity();
+            let report = self.health.borrow().clone();
+            let request = v1::ServiceHeartbeatRequest {
+                service,
+                instance,
+                token,
+                health: report.0.into(),
+                reason: report.1.clone(),
+                ..Default::default()
+            };
 
-        let sent = BootTime::now();
-        self.client.change(request).await?;
-        self.last_heartbeat.send_replace(sent);
-        Ok(())
+            let sent = BootTime::now();
+            let reply = self.client.change(request).await?;
+            self.last_heartbeat.send_replace(sent);
+
+            // This heartbeat may have overtaken one with a newer health.
+            if *self.health.borrow() == report {
+                return Ok(reply.health());
+            }
+        }
     }
 
     /// Sends one heartbeat, and registers again if the registration was removed. Returns false if
     /// another process has replaced it.
     async fn send_heartbeat(&self) -> Result<bool, Error> {
-        let (health, reason) = self.health.borrow().clone();
-        match self.heartbeat(health, reason.clone()).await {
-            Ok(()) => return Ok(true),
+        match self.heartbeat().await {
+            Ok(health) => {
+                self.report_drain(health);
+                return Ok(true);
+            }
             Err(error) if error.code() == Some(Code::NotFound) => {}
             Err(Error::Refused(problem)) if problem.code == Code::Fenced => {
                 // An older registration is back after a restore, and has replaced nothing.
@@ -559,9 +569,12 @@ impl RegistrationCore {
             }
             Err(error) => return Err(error),
         }
+
+        // A new registration is passing, and has no reason.
         let is_ours = self.reregister().await?;
-        if is_ours && health != Health::Passing {
-            self.heartbeat(health, reason).await?;
+        let has_report = *self.health.borrow() != (Health::Passing, String::new());
+        if is_ours && has_report {
+            self.heartbeat().await?;
         }
         Ok(is_ours)
     }
@@ -572,8 +585,32 @@ impl RegistrationCore {
         let found = self.client.registry().find(&self.request.service).all().await?;
         let own = *self.token.borrow();
         match found.instances.iter().find(|one| one.instance == self.request.instance) {
-            Some(one) if one.token >= own => Ok(one.token == own),
+            Some(one) if one.token > own => Ok(false),
+            Some(one) if one.token == own => {
+                self.report_drain(one.health);
+                Ok(true)
+            }
             _ => self.reregister().await,
+        }
+    }
+
+    /// Logs when a drain begins and ends. `health` is the one that callers see.
+    fn report_drain(&self, health: Health) {
+        // A critical instance does not show whether it is drained.
+        let is_drained = health == Health::Draining;
+        if health == Health::Critical
+            || self.is_drained.swap(is_drained, Ordering::Relaxed) == is_drained
+        {
+            return;
+        }
+
+        let v1::ServiceRegisterRequest { service, instance, .. } = &self.request;
+        if is_drained {
+            let undo =
+                command_line(&self.client, &["service", "drain", service, instance, "--undo"]);
+            tracing::warn!("{self} is drained, so it gets no callers. Undo that with `{undo}`");
+        } else {
+            tracing::info!("{self} gets callers again");
         }
     }
 
@@ -643,9 +680,21 @@ impl RegistrationCore {
             _ => {}
         }
         let (service, instance, token) = self.identity();
-        let request =
-            v1::ServiceDeregisterRequest { service, instance, token, ..Default::default() };
+        let owner_id = self.request.owner_id.clone();
+        let request = v1::ServiceDeregisterRequest {
+            service,
+            instance,
+            token,
+            owner_id,
+            ..Default::default()
+        };
         self.client.change(request).await.map(drop)
+    }
+}
+
+impl fmt::Display for RegistrationCore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "instance `{}` of service `{}`", self.request.instance, self.request.service)
     }
 }
 
@@ -660,40 +709,49 @@ impl Renewable for RegistrationCore {
 
     /// Only the registration's own task registers again, so a refusal does not end the renewals.
     fn renew(&self) -> BoxFuture<'_, bool> {
-        let (health, reason) = self.health.borrow().clone();
-        self.heartbeat(health, reason).map(|_| true).boxed()
+        self.heartbeat().map(|_| true).boxed()
     }
 }
 
-/// Keeps a registration until this task is aborted or another process replaces it.
-async fn keep_alive(core: Arc<RegistrationCore>, every: Duration, beats: bool) {
+/// Keeps a registration until this task is aborted, its session ends or another process replaces it.
+/// Without a TTL, it only checks that the registration still exists.
+async fn keep_alive(core: Arc<RegistrationCore>) {
+    let interval = core.ttl.map_or(CHECK_EVERY, |ttl| ttl / 3);
+    let mut failures = 0_u64;
     loop {
-        sleep(every).await;
+        sleep(if failures == 0 { interval } else { PAUSE_MAX.min(interval / 2) }).await;
+
         let keeping = async {
             let is_ours = core.resolve_pending().await?;
-            if !is_ours {
-                return Ok(false);
+            match core.ttl {
+                _ if !is_ours => Ok(false),
+                Some(_) => core.send_heartbeat().await,
+                None => core.check_registration().await,
             }
-            if beats { core.send_heartbeat().await } else { core.check_registration().await }
         };
-        match timeout(every, keeping).await {
-            Ok(Ok(true)) => {}
-            Ok(Ok(false)) => {
+        let timed_out = |_| Err(Error::Unavailable { reason: "no response in time".to_owned() });
+
+        // One failure, as in an election, is not worth a warning.
+        match timeout(interval, keeping).await.unwrap_or_else(timed_out) {
+            Ok(true) => {
+                if std::mem::take(&mut failures) >= 2 {
+                    tracing::info!("{core} can be renewed again");
+                }
+            }
+            Ok(false) => {
+                tracing::warn!("another process has registered {core}");
                 core.replaced.send_replace(true);
                 return;
             }
-            Ok(Err(error)) => {
-                tracing::warn!(
-                    %error,
-                    instance = core.request.instance,
-                    "could not keep a registration"
-                )
+            Err(error) if error.code() == Some(Code::SessionExpired) => {
+                tracing::warn!("{core} is no longer registered, because its session has ended");
+                return;
             }
-            Err(_) => {
-                tracing::warn!(
-                    instance = core.request.instance,
-                    "could not keep a registration: no response in time"
-                )
+            Err(error) => {
+                failures += 1;
+                if failures == 2 {
+                    tracing::warn!("{core} cannot be renewed: {error}. The client keeps trying");
+                }
             }
         }
     }
@@ -727,6 +785,11 @@ pub struct FindInstances<'a> {
 
 filters!(FindInstances);
 
+setters! { impl FindInstances<'_>;
+    /// Reads from any member, even without a majority. The result may be outdated.
+    fn stale(it) { it.request.stale = true }
+}
+
 impl FindInstances<'_> {
     async fn run(self) -> Result<ServiceInstances, Error> {
         self.client.read(self.request).await.map(ServiceInstances::from)
@@ -735,91 +798,66 @@ impl FindInstances<'_> {
 
 awaitable!(FindInstances<'a> => Result<ServiceInstances, Error>);
 
-/// A call that creates a cache; see [`Registry::follow`].
+/// A call that follows a service; see [`Registry::follow`].
 #[derive(Clone, Debug)]
 pub struct FollowInstances<'a> {
     client: &'a Client,
-    request: v1::ServiceWatchRequest,
+    request: v1::ServiceGetRequest,
 }
 
 filters!(FollowInstances);
 
 impl FollowInstances<'_> {
-    async fn run(self) -> Result<ServiceCache, Error> {
-        let mut stream = ResumableStream::new(self.client, self.request);
-        let mut first = ServiceInstances::default();
-        first.update(stream.start().await?);
+    async fn run(self) -> Result<Follower<ServiceInstances>, Error> {
+        let mut service = Service { request: self.request, has_instances: false };
+        let first = service.read(Reader::first(self.client)).await?;
+        service.has_instances = !first.instances.is_empty();
 
-        let (sender, now) = watch::channel(Arc::new(first));
-        Ok(ServiceCache {
-            now,
-            _follower: AbortOnDropHandle::new(tokio::spawn(follow(stream, sender))),
-        })
+        let index = first.index;
+        Ok(follow(self.client, service, FollowerState::new(first, index)))
     }
 }
 
-awaitable!(FollowInstances<'a> => Result<ServiceCache, Error>);
+awaitable!(FollowInstances<'a> => Result<Follower<ServiceInstances>, Error>);
 
-/// The instances of a service, which a task keeps up to date until this is dropped.
-///
-/// ```no_run
-/// # async fn example(registry: tenure_client::Registry) -> Result<(), tenure_client::Error> {
-/// let mut billing = registry.follow("billing").await?;
-/// loop {
-///     println!("{} instances", billing.now().instances.len());
-///     billing.changed().await;
-/// }
-/// # }
-/// ```
-#[derive(Debug)]
-pub struct ServiceCache {
-    now: watch::Receiver<Arc<ServiceInstances>>,
-    _follower: AbortOnDropHandle<()>,
+/// The source of a service's follower.
+struct Service {
+    request: v1::ServiceGetRequest,
+    has_instances: bool,
 }
 
-impl ServiceCache {
-    /// The cached instances. They may be outdated if no member can be reached.
-    #[must_use]
-    pub fn now(&self) -> Arc<ServiceInstances> {
-        self.now.borrow().clone()
+impl Source for Service {
+    type Value = ServiceInstances;
+    type Reply = ServiceInstances;
+
+    const KIND: &'static str = "service-index";
+    const NOUN: &'static str = "service";
+
+    fn name(&self) -> &str {
+        &self.request.service
     }
 
-    /// Waits for a change since the last call of this function.
-    pub async fn changed(&mut self) {
-        if self.now.changed().await.is_err() {
-            // The update task only ends when this cache is dropped.
-            std::future::pending().await
-        }
-    }
-}
+    async fn read(&self, reader: Reader<'_>) -> Result<ServiceInstances, Error> {
+        let mut reply = reader.read(self.request.clone()).await?;
 
-/// Keeps a cache up to date.
-async fn follow(
-    mut stream: ResumableStream<v1::ServiceWatchRequest>,
-    now: watch::Sender<Arc<ServiceInstances>>,
-) {
-    loop {
-        match stream.advance().await {
-            // After a reconnect, the server resends all instances.
-            Ok(Some(response)) => drop(now.send_if_modified(|known| {
-                let mut new = ServiceInstances::clone(known);
-                new.update(response);
-                let is_changed = (known.guarded, &known.instances) != (new.guarded, &new.instances);
-                *known = Arc::new(new);
-                is_changed
-            })),
-            Ok(None) => {}
-            // The server accepted the same watch request earlier, so treat this refusal as
-            // temporary.
-            Err(error) => {
-                tracing::warn!(
-                    %error,
-                    service = stream.request.service,
-                    "cannot watch the instances of a service"
-                );
-                sleep(PAUSE_MAX).await;
+        // If the network was down, all instances have missed their heartbeats, and are about to
+        // return. Until then, the old list is better than an empty one.
+        if reader.mode == ReadMode::Recovering && self.has_instances {
+            let until = Instant::now() + RETURN_WAIT;
+            while reply.instances.is_empty() && Instant::now() < until {
+                sleep(RETURN_INTERVAL).await;
+                reply = reader.read(self.request.clone()).await?;
             }
         }
+        Ok(reply.into())
+    }
+
+    async fn update(&mut self, found: Self::Reply, current: &Self::Value) -> Update<Self::Value> {
+        self.has_instances = !found.instances.is_empty();
+        if found.is_like(current) {
+            return Update::Unchanged;
+        }
+        Update::Changed { version: found.index, value: found }
     }
 }
 
@@ -833,43 +871,12 @@ mod tests {
 
     #[test]
     fn instances_are_picked_in_proportion_to_their_weight() {
-        let mut cache = ServiceInstances::default();
         let instances = vec![instance("a", 1), instance("b", 3)];
-        cache.update(v1::ServiceWatchReply { whole: true, instances, ..Default::default() });
+        let cache = ServiceInstances::from(v1::ServiceGetReply { instances, ..Default::default() });
         let at = |offset| cache.at(offset, |_| true).map(|one| one.instance.as_str());
         assert_eq!([at(0), at(1), at(3), at(4)], [Some("a"), Some("b"), Some("b"), None]);
         assert_eq!(cache.pick_where(|one| one.instance != "b").unwrap().instance, "a");
         assert_eq!(cache.pick_where(|_| false), None);
         assert_eq!(ServiceInstances::default().pick(), None);
-    }
-
-    #[test]
-    fn a_full_response_replaces_the_cached_instances() {
-        let mut state = ServiceInstances::default();
-        let ids = |state: &ServiceInstances| {
-            state.instances.iter().map(|one| one.instance.as_str()).collect::<Vec<_>>().join(" ")
-        };
-        let instances = vec![instance("a", 1), instance("b", 1)];
-        state.update(v1::ServiceWatchReply {
-            whole: true,
-            index: 5,
-            instances,
-            ..Default::default()
-        });
-        let removed = vec!["a".to_owned()];
-        state.update(v1::ServiceWatchReply {
-            index: 6,
-            removed,
-            instances: vec![instance("c", 1)],
-            ..Default::default()
-        });
-        assert_eq!(ids(&state), "b c");
-        state.update(v1::ServiceWatchReply {
-            whole: true,
-            index: 9,
-            instances: vec![instance("d", 1)],
-            ..Default::default()
-        });
-        assert_eq!((ids(&state).as_str(), state.index), ("d", 9));
     }
 }

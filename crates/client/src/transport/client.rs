@@ -11,6 +11,7 @@
 //! A call usually ends at the client's timeout. Inside begun work (`scope.rs`), each failed try
 //! moves that deadline, so that the call outlasts an outage.
 
+use std::any::Any;
 use std::borrow::Cow;
 use std::fmt;
 use std::future::Future;
@@ -28,7 +29,7 @@ use tenure_wire::tenure::v1;
 use tenure_wire::{Method, Plain, ReplyMessage as _};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
@@ -204,9 +205,7 @@ struct ClientInner {
     request_ids: RequestIds,
     /// Request ids for calls that may block, such as waiting for a lock.
     wait_ids: RequestIds,
-    /// The endpoints, each with a lazily connected channel for calls that do not use the shared
-    /// pipeline connection, such as lists and watches.
-    members: Vec<(Remote, Channel)>,
+    members: Vec<Member>,
     /// The index of the member that responded last.
     last_member: AtomicUsize,
     /// Whether any call has received a response yet.
@@ -224,6 +223,34 @@ struct ClientInner {
     has_failed_at_shutdown: AtomicBool,
 }
 
+/// An endpoint, with a lazily connected channel for calls that do not use the shared pipeline
+/// connection, such as lists and watches.
+pub(crate) struct Member {
+    pub(crate) remote: Remote,
+    /// The channel, and when it was created.
+    channel: Mutex<(Channel, Instant)>,
+}
+
+impl Member {
+    fn new(remote: Remote) -> Self {
+        let channel = Mutex::new((remote.connect_lazy(), Instant::now()));
+        Self { remote, channel }
+    }
+
+    pub(crate) fn channel(&self) -> Channel {
+        self.channel.lock().unwrap_or_else(PoisonError::into_inner).0.clone()
+    }
+
+    /// Gives later calls a new connection, unless they have got one since `sent`. Behind a load
+    /// balancer, it may lead to another member. Running calls keep the old one.
+    fn reconnect(&self, sent: Instant) {
+        let mut channel = self.channel.lock().unwrap_or_else(PoisonError::into_inner);
+        if channel.1 <= sent {
+            *channel = (self.remote.connect_lazy(), Instant::now());
+        }
+    }
+}
+
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Client")
@@ -237,23 +264,24 @@ impl Client {
     /// Connects to one of `endpoints` (`host:port`, optionally after `http://` or `https://`), with
     /// default settings.
     ///
+    /// If none can be reached, this logs a warning, and each call tries again. So a program can
+    /// start in an outage, with its last known settings.
+    ///
     /// # Errors
-    /// [`Error::Invalid`] for an endpoint that is malformed, [`Error::Unavailable`] if none can be
-    /// reached.
+    /// [`Error::Invalid`] for an endpoint that is malformed.
     pub async fn connect<E: AsRef<str>>(
         endpoints: impl IntoIterator<Item = E>,
     ) -> Result<Self, Error> {
         let client = Self::with_options(endpoints, ClientOptions::default())?;
         client.await_dns().await;
-        match tokio::time::timeout(client.inner.options.timeout, client.inner.pipeline.probe())
-            .await
-        {
-            Ok(Ok(())) => Ok(client),
-            Ok(Err(undelivered)) => Err(undelivered.into()),
-            Err(_) => Err(Error::Unavailable {
-                reason: format!("no connection within {:?}", client.inner.options.timeout),
-            }),
-        }
+
+        let error = match timeout(client.timeout(), client.inner.pipeline.probe()).await {
+            Ok(Ok(())) => return Ok(client),
+            Ok(Err(undelivered)) => undelivered.into(),
+            Err(_) => Error::Unavailable { reason: client.connect_timeout_reason() },
+        };
+        tracing::warn!(%error, "the client starts without a connection");
+        Ok(client)
     }
 
     /// Creates a client that connects when it is first used. Must be called inside a tokio
@@ -284,9 +312,9 @@ impl Client {
 
     /// Starts the tasks of a client on the current runtime.
     fn start(remotes: Vec<Remote>, options: ClientOptions) -> Result<Self, Error> {
-        let members: Vec<_> =
-            remotes.iter().map(|remote| (remote.clone(), remote.connect_lazy())).collect();
-        let credentials = Credentials::new(&options.login, members.clone())?;
+        let members: Vec<_> = remotes.iter().cloned().map(Member::new).collect();
+        let channels = members.iter().map(|member| (member.remote.clone(), member.channel()));
+        let credentials = Credentials::new(&options.login, channels.collect())?;
         let inner = ClientInner {
             pipeline: Pipeline::start(
                 remotes,
@@ -337,7 +365,7 @@ impl Client {
             on_outage: None,
             ..options.clone()
         };
-        let remotes = self.inner.members.iter().map(|(remote, _)| remote.clone()).collect();
+        let remotes = self.inner.members.iter().map(|member| member.remote.clone()).collect();
 
         let second = Self::start(remotes, options).expect("the token is already in use");
         second.inner.pipeline.require_cluster(self.inner.pipeline.cluster());
@@ -406,7 +434,7 @@ impl Client {
     /// Waits until the address of one member is known, or all first lookups have failed. Returns
     /// the time that this took. One silent name server would otherwise use up the default timeout.
     pub(crate) async fn await_dns(&self) -> Duration {
-        let names = || self.inner.members.iter().map(|(remote, _)| remote.host_name());
+        let names = || self.inner.members.iter().map(|member| member.remote.host_name());
         let has_address = || names().any(|name| name.is_none_or(HostName::has_address));
         if self.has_explicit_timeout() || has_address() {
             return Duration::ZERO;
@@ -422,13 +450,13 @@ impl Client {
     /// The reason for a try that has timed out without a connection.
     fn connect_timeout_reason(&self) -> String {
         let dns_problem =
-            self.inner.members.iter().find_map(|(remote, _)| remote.host_name()?.problem());
+            self.inner.members.iter().find_map(|member| member.remote.host_name()?.problem());
         let detail = dns_problem.map(|problem| format!(" ({problem})")).unwrap_or_default();
         format!("timed out connecting to a member{detail}")
     }
 
     /// All members with their indexes, starting with the member that responded last.
-    pub(crate) fn members_in_order(&self) -> impl Iterator<Item = (usize, &(Remote, Channel))> {
+    pub(crate) fn members_in_order(&self) -> impl Iterator<Item = (usize, &Member)> {
         let first = self.inner.last_member.load(Ordering::Relaxed);
         let members = &self.inner.members;
         (first..first + members.len())
@@ -803,9 +831,9 @@ impl Client {
             return None;
         }
 
-        for (number, (_, channel)) in self.members_in_order() {
+        for (number, member) in self.members_in_order() {
             // A failed call does not show whether it was sent, so skip members that are down.
-            if !self.is_live_member(channel.clone()).await {
+            if !self.is_live_member(member.channel()).await {
                 continue;
             }
             let has_time = tries.may_resend(BootTime::now())
@@ -814,7 +842,7 @@ impl Client {
                 break;
             }
 
-            let calling = self.call_member(channel.clone(), call.path, call.body.clone());
+            let calling = self.call_member(member.channel(), call.path, call.body.clone());
             match timeout_at(tries.begin_try(), calling).await {
                 Ok(Ok(response)) => {
                     self.set_last_member(number);
@@ -845,12 +873,17 @@ impl Client {
     }
 
     /// Makes any call of the API that changes something, with a new request id. [`v1`] has the
-    /// requests.
+    /// requests. A wait that the request asks for is added to the timeout.
     ///
     /// # Errors
     /// [`Error::Unknown`] if the change may have been applied, and the refusals of the call.
     pub async fn change<Q: Method>(&self, request: Q) -> Result<Q::Reply, Error> {
-        self.change_as(&self.request_id()?, self.plan::<Q>(), request).await
+        let wait = requested_wait(&request);
+        if wait.is_zero() {
+            self.change_as(&self.request_id()?, self.plan::<Q>(), request).await
+        } else {
+            self.change_as(&self.wait_id()?, self.waiting_plan::<Q>(wait), request).await
+        }
     }
 
     /// Like `change`, but with a request id from the caller, which must keep the id until the call
@@ -921,44 +954,75 @@ impl Client {
         }
     }
 
-    /// Makes any call of the API that only reads. Tries each endpoint until one responds.
+    /// Makes any call of the API that only reads. Tries each endpoint until one responds. The wait
+    /// of a long poll is added to the timeout.
     ///
     /// # Errors
     /// [`Error::Unavailable`] if no endpoint responds, and the refusals of the call.
     pub async fn read<Q: Method>(&self, request: Q) -> Result<Q::Reply, Error> {
-        self.long_poll(request, Duration::ZERO).await
-    }
-
-    /// Makes a read whose response the server may hold back for `wait`.
-    pub(crate) async fn long_poll<Q: Method>(
-        &self,
-        request: Q,
-        wait: Duration,
-    ) -> Result<Q::Reply, Error> {
-        let response = self.read_quietly(request, wait).await?;
+        let response = self.read_quietly(request).await?;
         self.report_response(&response);
         Ok(response)
     }
 
-    /// Like `long_poll`, but not for [`ClientOptions::on_response`].
-    pub(crate) async fn read_quietly<Q: Method>(
+    /// Like `read`, but not for [`ClientOptions::on_response`].
+    pub(crate) async fn read_quietly<Q: Method>(&self, request: Q) -> Result<Q::Reply, Error> {
+        let wait = requested_wait(&request);
+        let request = Bytes::from(self.with_namespace(request).to_bytes());
+        self.first_response(wait, |channel| self.read_member::<Q>(channel, request.clone())).await
+    }
+
+    /// Reads once from the member that has responded last. If it fails to respond within `limit`,
+    /// later reads begin with the next member.
+    pub(crate) async fn read_once<Q: Method>(
         &self,
         request: Q,
-        wait: Duration,
+        limit: Duration,
     ) -> Result<Q::Reply, Error> {
         let request = Bytes::from(self.with_namespace(request).to_bytes());
-        let attempt = |channel| {
-            let request = request.clone();
-            async move {
-                let response =
-                    Q::Reply::from_bytes(self.call_member(channel, Q::PATH, request).await?)?;
-                match wrong_cluster(response.cluster_id(), self.inner.pipeline.cluster()) {
-                    Some(reason) => Err(Error::Unavailable { reason }),
-                    None => Ok(response),
-                }
-            }
+        let (number, member) = self.members_in_order().next().expect("there is an endpoint");
+        let sent = Instant::now();
+
+        let reading = async {
+            self.inner.credentials.ensure_login().await?;
+            self.read_member::<Q>(member.channel(), request).await
         };
-        self.first_response(wait, attempt).await
+        let error = match timeout(limit, reading).await {
+            Ok(Err(error)) if is_unavailable(&error) => error,
+            Ok(response) => {
+                self.record_response();
+                return response;
+            }
+            Err(_) => Error::Unavailable { reason: "no response in time".to_owned() },
+        };
+
+        let _runtime = self.inner.runtime.enter();
+        member.reconnect(sent);
+
+        // Another call may have found a better member meanwhile.
+        if self.members_in_order().next().is_some_and(|(first, _)| first == number) {
+            self.set_last_member(number + 1);
+        }
+
+        if let Error::Unavailable { reason } = error {
+            let reason = member.remote.failure(reason);
+            self.record_outage(&reason);
+            return Err(Error::Unavailable { reason });
+        }
+        Err(error)
+    }
+
+    /// Reads from one member, which must belong to this client's cluster.
+    async fn read_member<Q: Method>(
+        &self,
+        channel: Channel,
+        request: Bytes,
+    ) -> Result<Q::Reply, Error> {
+        let response = Q::Reply::from_bytes(self.call_member(channel, Q::PATH, request).await?)?;
+        match wrong_cluster(response.cluster_id(), self.inner.pipeline.cluster()) {
+            Some(reason) => Err(Error::Unavailable { reason }),
+            None => Ok(response),
+        }
     }
 
     /// Makes a call by the path of its method, such as `/tenure.v1.Queues/Nack`, with encoded
@@ -1051,16 +1115,16 @@ impl Client {
         let mut reasons = Vec::new();
         let mut last_error = timed_out();
 
-        for (number, (remote, channel)) in self.members_in_order() {
+        for (number, member) in self.members_in_order() {
             let sent = Instant::now();
             let deadline = until.min(sent + self.member_timeout()) + wait;
-            let response = timeout_at(deadline, attempt(channel.clone())).await;
+            let response = timeout_at(deadline, attempt(member.channel())).await;
             until += sent.elapsed().min(wait);
 
             last_error = match response.unwrap_or_else(|_| Err(timed_out())) {
                 // The error lists every member that could not be reached.
                 Err(Error::Unavailable { reason }) => {
-                    reasons.push(remote.failure(reason));
+                    reasons.push(member.remote.failure(reason));
                     Error::Unavailable { reason: reasons.join("; ") }
                 }
                 Err(error) if is_unavailable(&error) => error,
@@ -1165,6 +1229,49 @@ where
             reply => return reply,
         }
     }
+}
+
+/// How long the server may hold back its response to a request.
+fn requested_wait(request: &dyn Any) -> Duration {
+    use v1::lock_acquire_many_request::Wait as ManyWait;
+    use v1::lock_acquire_request::Wait as LockWait;
+    use v1::reserve_request::Wait as ReserveWait;
+
+    /// The server's limit for a read that waits.
+    const POLL_MAX_MS: u64 = 20_000;
+
+    let ms = if let Some(get) = request.downcast_ref::<v1::ServiceGetRequest>() {
+        get.wait_ms.min(POLL_MAX_MS)
+    } else if let Some(poll) = request.downcast_ref::<v1::WatchPollRequest>() {
+        poll.wait_ms.map_or(POLL_MAX_MS, |ms| ms.min(POLL_MAX_MS))
+    } else if let Some(get) = request.downcast_ref::<v1::JobGetRequest>() {
+        get.wait_ms.min(u32::MAX.into())
+    } else if let Some(receive) = request.downcast_ref::<v1::ReceiveRequest>() {
+        receive.wait_ms
+    } else if let Some(begin) = request.downcast_ref::<v1::IdempotencyBeginRequest>() {
+        begin.wait_ms
+    } else if let Some(acquire) = request.downcast_ref::<v1::LockAcquireRequest>() {
+        match acquire.wait {
+            Some(LockWait::WaitMs(ms)) => ms,
+            Some(LockWait::Forever(true)) => u64::MAX,
+            _ => 0,
+        }
+    } else if let Some(acquire) = request.downcast_ref::<v1::LockAcquireManyRequest>() {
+        match acquire.wait {
+            Some(ManyWait::WaitMs(ms)) => ms,
+            Some(ManyWait::Forever(true)) => u64::MAX,
+            _ => 0,
+        }
+    } else if let Some(reserve) = request.downcast_ref::<v1::ReserveRequest>() {
+        match reserve.wait {
+            Some(ReserveWait::WaitMs(ms)) => ms,
+            Some(ReserveWait::Forever(true)) => u64::MAX,
+            _ => 0,
+        }
+    } else {
+        0
+    };
+    Duration::from_millis(ms)
 }
 
 /// A third of the timeout, so that one unresponsive member cannot use up the whole timeout.

@@ -19,7 +19,7 @@ use crate::transport::grpc;
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// How long one member may take to open a stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a stream of changes may be silent before it is considered lost. Such streams send a
+/// How long a stream may be silent before it is considered lost. The server sends a
 /// keep-alive message every 5 s.
 const SILENCE_MAX: Duration = Duration::from_secs(12);
 
@@ -28,20 +28,12 @@ pub(crate) trait ResumableRequest: Method + Clone + 'static {
     /// Whether the server sends this stream's first message immediately. If so, a silent member is
     /// skipped for another one.
     const RESPONDS_IMMEDIATELY: bool = true;
-    /// Whether the messages are changes rather than the current state. Such a stream regularly
-    /// sends keep-alive messages.
-    const SENDS_CHANGES: bool = false;
 
-    /// Makes the next stream continue after this message. By default, it starts with the current
-    /// state.
-    fn continue_after(&mut self, _reply: &Self::Reply) {}
+    /// Makes the next stream continue after this message.
+    fn continue_after(&mut self, reply: &Self::Reply);
 }
 
-impl ResumableRequest for v1::ServiceWatchRequest {}
-
 impl ResumableRequest for v1::WatchRequest {
-    const SENDS_CHANGES: bool = true;
-
     fn continue_after(&mut self, reply: &v1::WatchReply) {
         if !reply.resume.is_empty() {
             self.resume.clone_from(&reply.resume);
@@ -53,7 +45,6 @@ impl ResumableRequest for v1::WatchRequest {
 
 impl ResumableRequest for v1::ConfigWatchRequest {
     const RESPONDS_IMMEDIATELY: bool = false;
-    const SENDS_CHANGES: bool = true;
 
     fn continue_after(&mut self, reply: &v1::ConfigWatchReply) {
         if reply.r#type() == v1::config_watch_reply::Type::Reset {
@@ -135,8 +126,7 @@ impl<Q: ResumableRequest> ResumableStream<Q> {
             };
         };
 
-        let silence_max = if Q::SENDS_CHANGES { SILENCE_MAX } else { Duration::MAX };
-        let reason = match timeout(silence_max, responses.message()).await {
+        let reason = match timeout(SILENCE_MAX, responses.message()).await {
             Ok(Ok(Some(reply))) => return Ok(Some(self.record_message(reply))),
             Ok(Ok(None)) => "the server closed the stream".to_owned(),
             Ok(Err(status)) => {
@@ -175,7 +165,9 @@ impl<Q: ResumableRequest> ResumableStream<Q> {
         members.rotate_left(offset);
 
         let mut reason = String::new();
-        for (number, (remote, channel)) in members {
+        for (number, member) in members {
+            let channel = member.channel();
+
             // Open the stream, and check at the same time that the member serves our cluster.
             let request = self.request.clone();
             let auth_token = self.login.auth_token.clone();
@@ -208,7 +200,7 @@ impl<Q: ResumableRequest> ResumableStream<Q> {
                 },
                 Err(_) => format!("no response within {limit:?}"),
             };
-            reason = remote.failure(failure);
+            reason = member.remote.failure(failure);
         }
 
         self.client.record_outage(&reason);
@@ -241,9 +233,7 @@ impl<Q: ResumableRequest> ResumableStream<Q> {
         if std::mem::take(&mut self.tries) > 0 {
             self.client.record_response();
         }
-        if Q::SENDS_CHANGES {
-            self.client.report_response(&reply);
-        }
+        self.client.report_response(&reply);
         self.request.continue_after(&reply);
         reply
     }

@@ -68,8 +68,8 @@ async fn follow(stage: Stage) -> Result<Ending> {
         .number("all tills knew it after, ms", all_know.as_millis()))
 }
 
-fn parse(content: &[u8]) -> Option<u64> {
-    std::str::from_utf8(content).ok()?.parse().ok()
+fn parse(content: &[u8]) -> Result<u64, Box<dyn std::error::Error + Send + Sync>> {
+    Ok(std::str::from_utf8(content)?.parse()?)
 }
 
 async fn read(client: &Client) -> Result<u64> {

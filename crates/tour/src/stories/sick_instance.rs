@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use tenure_client::{ServiceCache, ServiceCheck};
+use tenure_client::{Follower, ServiceCheck, ServiceInstances};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
@@ -64,12 +64,12 @@ async fn registry(stage: Stage) -> Result<Ending> {
     shop.mark(Tone::Done, "learns: one is sick");
 
     let addresses: Vec<String> =
-        list.now().instances.iter().map(|server| server.authority()).collect();
+        list.get().instances.iter().map(|server| server.authority()).collect();
     Ok(order_all(&stage, &addresses).await?.number("noticed after, ms", noticed.as_millis()))
 }
 
-async fn until_there_are(count: usize, list: &mut ServiceCache) -> Result<()> {
-    while list.now().instances.len() != count {
+async fn until_there_are(count: usize, list: &mut Follower<ServiceInstances>) -> Result<()> {
+    while list.get().instances.len() != count {
         timeout(Duration::from_secs(20), list.changed())
             .await
             .context("the registry notices nothing")?;
