@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+pub(crate) use tenure_client::quoted;
 pub(crate) use tenure_client::units::duration;
 
 use crate::error::{Failure, exit, print_failure};
@@ -162,16 +163,6 @@ pub(crate) fn default_holder_name() -> String {
 pub(crate) fn quoted_bytes(word: &[u8]) -> String {
     std::str::from_utf8(word)
         .map_or_else(|_| format!("$'{}'", readable(word, &[]).replace('\'', "\\'")), quoted)
-}
-
-/// Quotes a string for a shell, in commands that people copy.
-pub(crate) fn quoted(word: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "_-./:,=@%+".contains(c);
-    if !word.is_empty() && word.chars().all(plain) {
-        word.to_owned()
-    } else {
-        format!("'{}'", word.replace('\'', "'\\''"))
-    }
 }
 
 pub(crate) fn parse_pair(text: &str) -> Result<(String, String), String> {

@@ -510,6 +510,12 @@ impl CommonArgs {
         Ok(Client::with_options(&self.endpoints, options)?)
     }
 
+    /// Returns a client for a follower, which reports outages by itself. Its first request fails
+    /// quickly, so that a command can start with its last known settings.
+    pub(crate) fn following_client(&self) -> Result<Client, Failure> {
+        Ok(Client::with_options(&self.endpoints, self.options()?.fail_fast())?)
+    }
+
     /// Returns a client for a process that serves other programs. It does not report outages,
     /// because those programs see them in their responses.
     pub(crate) fn quiet_client(&self, endpoints: &[String]) -> Result<Client, Failure> {

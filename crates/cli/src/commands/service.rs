@@ -44,10 +44,18 @@ pub(crate) enum ServiceCommand {
     List(LimitArg),
     /// Show the instances of a service that can be called
     #[command(visible_alias = "find")]
-    Get(InstanceFilter),
+    Get {
+        #[command(flatten)]
+        filter: InstanceFilter,
+        /// Read from any member, even without a majority; the list may be outdated
+        #[arg(long)]
+        stale: bool,
+    },
     /// Show the instances of a service, now and after every change
     Watch(InstanceFilter),
     /// Stop sending new callers to an instance
+    ///
+    /// The instance stays drained until --undo, even if its program restarts.
     Drain {
         service: String,
         instance: String,
@@ -195,7 +203,7 @@ pub(crate) async fn run(common: &CommonArgs, command: ServiceCommand) -> Command
             row![entry.service, entry.passing, entry.warning, entry.critical, entry.draining, guard]
                         })
         }
-        ServiceCommand::Get(filter) => show_instances(&registry, filter).await,
+        ServiceCommand::Get { filter, stale } => show_instances(&registry, filter, stale).await,
         ServiceCommand::Watch(filter) => {
             if filter.is_default() && output_format() == OutputFormat::Table {
                 err!("note: critical and draining instances are left out; --all includes them");
@@ -230,14 +238,17 @@ pub(crate) async fn run(common: &CommonArgs, command: ServiceCommand) -> Command
 }
 
 /// Prints the matching instances, with a note if the default filter hides some.
-async fn show_instances(registry: &Registry, filter: InstanceFilter) -> CommandResult {
-    let found =
-        filter.find(registry).await.map_err(|error| service_failure(&filter.service, error))?;
+async fn show_instances(registry: &Registry, filter: InstanceFilter, stale: bool) -> CommandResult {
+    let found = filter
+        .find(registry, stale)
+        .await
+        .map_err(|error| service_failure(&filter.service, error))?;
     let names: Vec<&str> = found.instances.iter().map(|entry| entry.instance.as_str()).collect();
     let exit_code = list_names::<v1::ServiceGetReply>(&names, || print_instances(&found))?;
 
     if filter.is_default() {
-        let all = InstanceFilter { all: true, ..filter }.find(registry).await?.instances.len();
+        let all =
+            InstanceFilter { all: true, ..filter }.find(registry, stale).await?.instances.len();
         if all > names.len() {
             err!(
                 "note: {} of {all} instances are critical or draining; --all includes them",
@@ -261,6 +272,8 @@ async fn register_and_run(
 ) -> CommandResult {
     let registry = client.registry();
     let check = spec.check();
+    supervise::client_log::print();
+
     // A missing port is allowed, because the address may be complete without one. But
     // usually the user forgot `--port`, so warn.
     if spec.port == 0 {
@@ -369,10 +382,10 @@ impl InstanceFilter {
         !self.all && self.health.is_empty()
     }
 
-    async fn find(&self, registry: &Registry) -> Result<ServiceInstances, Error> {
+    async fn find(&self, registry: &Registry, stale: bool) -> Result<ServiceInstances, Error> {
         let finding = registry.find(&self.service).with(&self.tags, |query, tag| query.tag(tag));
         let finding = finding.with(&self.health, |query, health| query.health(*health));
-        finding.set_if(self.all, FindInstances::all).await
+        finding.set_if(self.all, FindInstances::all).set_if(stale, FindInstances::stale).await
     }
 }
 
@@ -414,10 +427,10 @@ async fn watch(registry: &Registry, filter: &InstanceFilter) -> CommandResult {
     loop {
         if output_format() != OutputFormat::Table {
             // Machine-readable formats print a complete response, so query the service again.
-            open_with_retries(|| filter.find(registry)).await?;
+            open_with_retries(|| filter.find(registry, false)).await?;
         }
         show_change(&filter.service, take_response::<v1::ServiceGetReply>, || {
-            print_instances(&cache.now())
+            print_instances(&cache.get())
         })?;
         cache.changed().await;
         if output_format() == OutputFormat::Table {
@@ -472,7 +485,7 @@ async fn run_registered(
             // Another process has registered the same instance, so it is no longer ours to remove.
             () = replaced(registration.as_ref()) => {
                 if let Some(old) = registration.take() {
-                    warn_replaced(registry, &old).await;
+                    describe_replacement(registry, &old).await;
                 }
             }
         }
@@ -532,19 +545,15 @@ async fn replaced(registration: Option<&Registration>) {
     }
 }
 
-/// Warns that callers now get another instance. The command continues.
-async fn warn_replaced(registry: &Registry, registration: &Registration) {
-    let service = registration.service();
-    let instance = registration.instance();
-    let found = registry.find(service).all().await.ok();
-    let other =
-        found.and_then(|found| found.instances.into_iter().find(|one| one.instance == instance));
-    let by = other.map_or_else(String::new, |one| {
-        format!(": by host `{}`, at {}", one.host, one.authority())
-    });
-    err!(
-        "warning: another process has registered instance `{instance}` of service `{service}`{by}"
-    );
+/// Says where the instance is now. The client has already warned that it was replaced.
+async fn describe_replacement(registry: &Registry, registration: &Registration) {
+    let found = registry.find(registration.service()).all().await.unwrap_or_default();
+    if let Some(other) = found.instances.iter().find(|one| one.instance == registration.instance())
+    {
+        let address = other.authority();
+        let note = format!("note: callers now get host `{}`, at {address}", other.host);
+        supervise::print_nonblocking(note);
+    }
 }
 
 fn spawn_deregister(registration: Registration) -> tokio::task::JoinHandle<()> {

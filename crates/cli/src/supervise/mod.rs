@@ -32,6 +32,7 @@
 //!
 //! Because of these limits, writes should carry the fencing token.
 
+pub(crate) mod client_log;
 mod keeper;
 pub(crate) mod protection;
 pub(crate) mod signals;

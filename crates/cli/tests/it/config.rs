@@ -1,9 +1,10 @@
 //! Configuration on the command line, over HTTP and with the Rust client, against a real server.
 
+use std::fs;
 use std::time::Duration;
 
 use crate::common::{LIMIT, Server, json, ok, tenure, tenure_with_input, wait_for};
-use crate::rust_client::connect;
+use crate::rust_client::{connect, until, within_limit};
 use crate::supervise::{Process, tenure_at};
 use serde_json::{Value, json};
 use tenure_client::{Error, v1};
@@ -50,7 +51,7 @@ fn versions_are_published_compared_and_rolled_back() {
         (&"1".into(), &"why".into(), &"ann".into())
     );
     assert_eq!(history[0]["digest"], history[2]["digest"]);
-    assert!(ok(at, &["config", "history", "app"]).contains("copy of 1"));
+    assert!(ok(at, &["config", "history", "app"]).contains("current, copy of 1"));
     assert_eq!(tenure(at, &["config", "rollback", "app", "9"]).code, 19);
     assert_eq!(call(at, "delete", &json!({ "key": "app", "expect_version": 2 })), 10);
     assert_eq!(call(at, "delete", &json!({ "key": "app", "expect_version": 3 })), 0);
@@ -64,6 +65,38 @@ fn versions_are_published_compared_and_rolled_back() {
     );
     assert_eq!(json(at, &["config", "list"])["configs"][0]["version"], "5");
     assert_eq!(tenure(at, &["config", "put", "app"]).code, 64);
+}
+
+#[test]
+fn a_rollback_without_a_version_skips_an_aborted_candidate() {
+    let server = Server::start(&[]);
+    let at = server.address.as_str();
+    ok(at, &["config", "put", "app", "good"]);
+    ok(at, &["config", "put", "app", "aborted", "--candidate", "10"]);
+    ok(at, &["config", "abort", "app"]);
+    ok(at, &["config", "put", "app", "bad"]);
+
+    let outdated = tenure(at, &["config", "rollback", "app", "--if-version", "1"]);
+    ok(at, &["config", "rollback", "app", "--if-version", "3"]);
+
+    assert_eq!(outdated.code, 10, "{}", outdated.err);
+    assert_eq!(ok(at, &["config", "get", "app"]), "good");
+}
+
+#[test]
+fn a_rollback_without_a_version_never_guesses() {
+    let server = Server::start(&[]);
+    let at = server.address.as_str();
+    ok(at, &["config", "put", "app", "good"]);
+
+    let first = tenure(at, &["config", "rollback", "app"]);
+    ok(at, &["config", "put", "app", "bad"]);
+    ok(at, &["config", "rollback", "app"]);
+    let repeated = tenure(at, &["config", "rollback", "app"]);
+
+    assert!(first.code == 10 && first.err.contains("delete app --if-version 1"), "{}", first.err);
+    assert!(repeated.code == 10 && repeated.err.contains("withdrew version 2"), "{}", repeated.err);
+    assert_eq!(ok(at, &["config", "get", "app"]), "good");
 }
 
 #[test]
@@ -173,14 +206,13 @@ async fn the_client_runs_on_the_last_known_good() {
     let mut server = Server::start(&[]);
     let client = connect(&server);
     let file = server.directory.path().join("limit.config");
-    let read = |content: &[u8]| std::str::from_utf8(content).ok()?.parse::<u32>().ok();
     let open = async |key: &str, patience| {
         client
             .settings(key)
             .instance("web-1")
             .cache(&file)
             .startup_timeout(patience)
-            .open(read)
+            .open(|content| Ok(std::str::from_utf8(content)?.parse::<u32>()?))
             .await
     };
     assert!(
@@ -195,44 +227,150 @@ async fn the_client_runs_on_the_last_known_good() {
             .unwrap();
     };
     publish("10", None).await;
-    let mut limit = open("limit", LIMIT).await.unwrap();
-    assert_eq!((*limit.get(), limit.is_stale(), limit.version().version), (10, false, 1));
-    let until = async |limit: &mut tenure_client::Config<u32>, value: u32, is_stale: bool| {
-        let reached = async {
-            while (*limit.get(), limit.is_stale()) != (value, is_stale) {
-                limit.changed().await;
-            }
-        };
-        let reached = tokio::time::timeout(LIMIT, reached).await;
-        assert!(reached.is_ok(), "{limit:?} does not become {value}, stale: {is_stale}");
+    let limit = open("limit", LIMIT).await.unwrap();
+    assert_eq!((*limit.get(), limit.is_stale(), limit.version()), (10, false, 1));
+    let reaches = async |limit: &tenure_client::Follower<u32>, value: u32, is_stale: bool| {
+        let is_reached = async || (*limit.get(), limit.is_stale()) == (value, is_stale);
+        until(&format!("{value}, stale: {is_stale}"), is_reached).await;
     };
     publish("20", Some(v1::ConfigRollout { share: 10_000, ..Default::default() })).await;
-    until(&mut limit, 20, false).await;
+    reaches(&limit, 20, false).await;
     let promote =
         v1::ConfigPromoteRequest { key: "limit".to_owned(), version: 2, ..Default::default() };
     client.change(promote).await.unwrap();
     // The client never adopts a version that it cannot parse.
     publish("none", None).await;
-    until(&mut limit, 20, true).await;
+    reaches(&limit, 20, true).await;
     publish("30", None).await;
-    until(&mut limit, 30, false).await;
+    reaches(&limit, 30, false).await;
     server.kill();
-    until(&mut limit, 30, true).await;
+    reaches(&limit, 30, true).await;
     // The application restarts during an outage, with and without its cached configuration file.
     let patience = Duration::from_millis(100);
-    let mut alone = open("limit", patience).await.unwrap();
-    assert_eq!((*alone.get(), alone.is_stale(), alone.version().version), (30, true, 4));
+    let alone = open("limit", patience).await.unwrap();
+    assert_eq!((*alone.get(), alone.is_stale(), alone.version()), (30, true, 4));
     assert!(open("another", patience).await.is_err(), "the file belongs to one key");
     server.start_again(&[]);
-    until(&mut alone, 30, false).await;
+    reaches(&alone, 30, false).await;
     publish("40", None).await;
-    until(&mut alone, 40, false).await;
-    until(&mut limit, 40, false).await;
+    reaches(&alone, 40, false).await;
+    reaches(&limit, 40, false).await;
     client
         .change(v1::ConfigDeleteRequest { key: "limit".to_owned(), ..Default::default() })
         .await
         .unwrap();
-    until(&mut limit, 40, true).await;
+    reaches(&limit, 40, true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_parser_that_panics_refuses_only_its_version() {
+    let server = Server::start(&[]);
+    let at = server.address.as_str();
+    ok(at, &["config", "put", "limit", "1"]);
+    let settings = connect(&server).settings("limit");
+    let opening =
+        settings.open(|content| Ok(std::str::from_utf8(content)?.parse::<u32>().unwrap()));
+    let mut limit = opening.await.unwrap();
+
+    ok(at, &["config", "put", "limit", "many"]);
+    until("it is stale", async || limit.is_stale()).await;
+    let error = limit.error().unwrap().to_string();
+    ok(at, &["config", "put", "limit", "3"]);
+
+    assert!(error.contains("version 2") && error.contains("panicked"), "{error}");
+    assert_eq!(*within_limit(limit.changed()).await, 3);
+    assert!(!limit.is_stale());
+}
+
+/// A program under `tenure config run app`, whose check refuses the content `bad`. It prints its
+/// settings at each start.
+fn run_program(server: &Server, flags: &[&str]) -> Process {
+    let mut command = tenure_at(&server.address);
+    command.current_dir(server.directory.path());
+    command.args(["config", "run", "app", "--file", "app.conf"]).args(flags);
+    command.args(["--check", r#"! grep -q bad "$TENURE_FILE""#]);
+    Process::start(command.args(["sh", "-c", "cat app.conf; echo; exec sleep 600"]))
+}
+
+fn await_starts(program: &Process, starts: &str) {
+    wait_for(&format!("the starts {starts:?}"), || program.stdout() == starts);
+}
+
+/// Runs the command that a refusal suggests.
+fn withdraw(server: &Server, refusal: &str) {
+    let (_, rest) = refusal.split_once("Withdraw it with `tenure ").unwrap();
+    let (command, _) = rest.split_once('`').unwrap();
+    ok(&server.address, &command.split(' ').collect::<Vec<_>>());
+}
+
+#[test]
+fn a_version_that_fails_the_check_never_reaches_the_program() {
+    let server = Server::start(&[]);
+    let at = server.address.as_str();
+    ok(at, &["config", "put", "app", "first"]);
+    let running = run_program(&server, &[]);
+    await_starts(&running, "first\n");
+
+    ok(at, &["config", "put", "app", "bad"]);
+    running.await_stderr("error: version 2 of setting `app` is refused: the check has failed");
+    let restarted = run_program(&server, &[]);
+    await_starts(&restarted, "first\n");
+    restarted.await_stderr("starts with its last known value");
+    drop(restarted);
+
+    ok(at, &["config", "put", "app", "second"]);
+    await_starts(&running, "first\nsecond\n");
+}
+
+#[test]
+fn a_start_without_a_good_version_fails_and_says_how_to_withdraw_the_bad_one() {
+    let server = Server::start(&[]);
+    ok(&server.address, &["config", "put", "app", "good"]);
+    ok(&server.address, &["config", "put", "app", "bad"]);
+
+    let mut refused = run_program(&server, &[]);
+
+    assert_eq!(refused.wait(), Some(1));
+    assert!(!server.directory.path().join("app.conf").exists());
+    withdraw(&server, &refused.stderr());
+    await_starts(&run_program(&server, &[]), "good\n");
+}
+
+#[test]
+fn a_check_that_ignores_the_new_version_is_refused() {
+    let run = ["config", "run", "app", "--file", "app.conf", "--check", "lint app.conf", "true"];
+
+    let refused = tenure("127.0.0.1:1", &run);
+
+    assert!(refused.code == 64 && refused.err.contains("$TENURE_FILE"), "{}", refused.err);
+}
+
+#[test]
+fn a_program_without_an_instance_name_gets_a_candidate() {
+    let server = Server::start(&[]);
+    ok(&server.address, &["config", "put", "app", "current"]);
+    let program = run_program(&server, &[]);
+    await_starts(&program, "current\n");
+
+    ok(&server.address, &["config", "put", "app", "candidate", "--candidate", "100"]);
+
+    await_starts(&program, "current\ncandidate\n");
+}
+
+#[test]
+fn a_program_that_is_refused_keeps_trying() {
+    let server = Server::start(&[]);
+    let at = server.address.as_str();
+    fs::write(server.directory.path().join("app.conf"), "old").unwrap();
+    let program = run_program(&server, &["--namespace", "late"]);
+    await_starts(&program, "old\n");
+    program.await_stderr("cannot follow setting `app`: unknown namespace `late`");
+
+    ok(at, &["namespace", "create", "late"]);
+    ok(at, &["config", "put", "app", "new", "--namespace", "late"]);
+
+    await_starts(&program, "old\nnew\n");
+    program.await_stderr("can follow setting `app` again");
 }
 
 #[test]

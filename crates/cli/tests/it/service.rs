@@ -516,6 +516,40 @@ fn a_registered_command() {
     assert_eq!(health(at, "job", "j"), "absent");
 }
 
+#[test]
+fn a_drained_command_stays_drained_after_a_restart_and_says_how_to_undo_that() {
+    let server = Server::start(&[]);
+    let at = server.address.as_str();
+    let mut old = run_job(at, "exec sleep 600");
+    wait_for_health(at, "job", "j", "passing");
+
+    ok(at, &["service", "drain", "job", "j"]);
+    old.signal(Signal::TERM);
+    old.wait();
+    let new = run_job(at, "exec sleep 600");
+
+    new.await_stderr("Undo that with `tenure service drain job j --undo`");
+    assert_eq!(health(at, "job", "j"), "draining");
+    ok(at, &["service", "drain", "job", "j", "--undo"]);
+    new.await_stderr("gets callers again");
+}
+
+#[test]
+fn a_command_that_is_killed_while_it_stops_does_not_hide_its_successor() {
+    let server = Server::start(&[]);
+    let at = server.address.as_str();
+    let mut old = run_job(at, "trap '' TERM; echo started >&2; exec sleep 600");
+    old.await_stderr("started");
+
+    old.signal(Signal::TERM);
+    wait_for_health(at, "job", "j", "absent");
+    old.signal(Signal::KILL);
+    old.wait();
+    let _new = run_job(at, "exec sleep 600");
+
+    wait_for_health(at, "job", "j", "passing");
+}
+
 /// An instance without a port would seem healthy, but no caller could reach it.
 #[test]
 fn a_command_without_a_port_is_registered_with_a_warning() {
@@ -624,7 +658,7 @@ fn both_hosts_learn_that_they_have_registered_the_same_id() {
     let token = held["facts"]["token"].clone();
     assert_eq!(elsewhere(json!({ "replace_token": token })).0, 200);
     long.await_stderr("host `elsewhere`, at 10.0.0.9:9");
-    assert!(long.stderr().starts_with("warning"));
+    long.await_stderr("warning: another process has registered instance `j` of service `job`");
 }
 
 #[test]
@@ -666,11 +700,14 @@ fn another_member_takes_the_probes_over() {
 }
 
 /// The instances of a cache, with their tokens.
-fn known(cache: &tenure_client::ServiceCache) -> Vec<(String, u64)> {
-    cache.now().instances.iter().map(|one| (one.instance.clone(), one.token)).collect()
+fn known(cache: &tenure_client::Follower<tenure_client::ServiceInstances>) -> Vec<(String, u64)> {
+    cache.get().instances.iter().map(|one| (one.instance.clone(), one.token)).collect()
 }
 
-async fn until(cache: &mut tenure_client::ServiceCache, expected: &[(&str, u64)]) {
+async fn until(
+    cache: &mut tenure_client::Follower<tenure_client::ServiceInstances>,
+    expected: &[(&str, u64)],
+) {
     let waiting = async {
         loop {
             let now = known(cache);

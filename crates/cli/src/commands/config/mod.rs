@@ -3,29 +3,19 @@
 //! The content comes from an argument, a file (`--file`) or standard input (`-`). It is printed
 //! byte for byte as published.
 //!
-//! `tenure config run KEY --file FILE -- command` keeps the settings of a program in a file. The
-//! newest published version is written before the command starts. After a change the file is
-//! replaced atomically, and the command gets a signal or is restarted. If no server responds at the
-//! start, the command starts with the existing file, which has the last known good settings.
-//! Instances do not all change at the same moment.
+//! [`run`](mod@run) has `tenure config run`.
 
 use std::ffi::OsString;
-use std::io::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::{Args, Subcommand};
 use prost::Message as _;
-use rustix::process::Signal;
-use tenure_client::file::NewFile;
-use tenure_client::{Client, Code, ConfigEvent, ConfigWatch, Error, WatchConfig};
+use tenure_client::{Client, Code, ConfigEvent, Error, WatchConfig};
 use tenure_wire::tenure::v1;
 use v1::config_watch_reply::Type;
 
 use crate::arguments::zero::ZeroIsAValue;
-use crate::commands::lock::signal;
 use crate::common::{
     BuilderExt as _, parse_pair, payload, print_deleted, print_raw, print_value, quoted, read_file,
     text_or_bytes,
@@ -36,7 +26,8 @@ use crate::output::{
     ListArgs, format_timestamp, list, show, show_change, single_line, take_latest_response,
     value_of,
 };
-use crate::supervise::{self, CommandExit, LeaseStatus, Signals, print_nonblocking};
+
+mod run;
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tenure config put app/limits --file limits.json     publishes a version
@@ -91,7 +82,8 @@ pub(crate) enum ConfigCommand {
     #[command(disable_version_flag = true)]
     Rollback {
         key: String,
-        version: u64,
+        /// The version to copy [default: the one before the current version]
+        version: Option<u64>,
         #[command(flatten)]
         expect: VersionCondition,
         #[command(flatten)]
@@ -131,7 +123,7 @@ pub(crate) enum ConfigCommand {
         limit: Option<u64>,
     },
     /// Run a command with its settings in a file that is updated
-    Run(RunArgs),
+    Run(run::RunArgs),
     /// List keys with their current versions
     List {
         #[command(flatten)]
@@ -245,9 +237,9 @@ pub(crate) struct ChangeNote {
 /// Identifies the reading instance, which determines whether it gets the candidate version.
 #[derive(Debug, Args)]
 pub(crate) struct Instance {
-    /// Print the version for this instance; use any text that identifies it
-    #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
-    instance: String,
+    /// Use the version for this instance, which may be a candidate; `run` defaults to the host name
+    #[arg(long, value_name = "ID")]
+    instance: Option<String>,
     /// A label of this instance; repeatable
     #[arg(long = "label", value_name = "NAME=VALUE", value_parser = parse_pair)]
     labels: Vec<(String, String)>,
@@ -266,17 +258,20 @@ impl Instance {
         let request = v1::ConfigGetRequest {
             key: key.to_owned(),
             version,
-            instance: self.instance.clone(),
+            instance: self.instance.clone().unwrap_or_default(),
             labels,
             ..Default::default()
         };
-        Ok(optional(client.read(request).await)?.and_then(|reply| reply.version))
+        match client.read(request).await {
+            Err(error) if is_missing_key(&error) => Ok(None),
+            reply => Ok(reply?.version),
+        }
     }
 
     fn watch(&self, client: &Client, key: &str) -> WatchConfig {
         client
             .watch_config(key)
-            .instance(&self.instance)
+            .with(self.instance.as_ref(), WatchConfig::instance)
             .with(&self.labels, |watch, (name, value)| watch.label(name, value))
     }
 }
@@ -316,18 +311,28 @@ pub(crate) async fn run(common: &CommonArgs, command: ConfigCommand) -> CommandR
             })
         }
         ConfigCommand::History { key } => {
-            let versions =
-                history(&client, &key).await.map_err(|error| config_failure(&key, error))?.versions;
+            let history =
+                history(&client, &key).await.map_err(|error| config_failure(&key, error))?;
             let headings = "VERSION, STATE, PUBLISHED, DIGEST, AUTHOR, COMMENT";
-            list::<v1::ConfigHistoryReply, _>(&versions, headings, history_row)
+            list::<v1::ConfigHistoryReply, _>(&history.versions, headings, |version| {
+                history_row(version, history.current_version)
+            })
         }
         ConfigCommand::Rollback { key, version, expect, note } => {
+            let (version, expect_version) = match version {
+                Some(version) => (version, expect.version()),
+                None => {
+                    let current = version_to_withdraw(&client, &key, expect.version()).await?;
+                    (current.previous, Some(current.version))
+                }
+            };
+
             let request = v1::ConfigRollbackRequest {
                 key: key.clone(),
                 version,
                 author: note.by,
                 comment: note.reason,
-                expect_version: expect.version(),
+                expect_version,
                 ..Default::default()
             };
             show_change_result("rolled back", &key, client.change(request).await)
@@ -379,9 +384,49 @@ pub(crate) async fn run(common: &CommonArgs, command: ConfigCommand) -> CommandR
                 .set_if(prefix, WatchConfig::prefix);
             watch(watching, &key, limit).await
         }
-        ConfigCommand::Run(args) => run_command(common, args).await,
+        ConfigCommand::Run(args) => run::run(common, args).await,
         ConfigCommand::List { of, all } => list_keys(&client, &of, all).await,
     }
+}
+
+/// Returns the current version, unless going back to its predecessor would be a guess.
+async fn version_to_withdraw(
+    client: &Client,
+    key: &str,
+    expected: Option<u64>,
+) -> Result<v1::ConfigVersion, Failure> {
+    let request = v1::ConfigGetRequest { key: key.to_owned(), ..Default::default() };
+    let current = client.read(request).await?.version.unwrap_or_default();
+
+    let number = current.version;
+    let config = format!("{} config", command_prefix());
+    let word = quoted(key);
+    let choose = format!(
+        "`{config} history {word}` lists the versions, and `{config} rollback {word} VERSION` \
+         restores one"
+    );
+
+    let (problem, hint) = if expected.is_some_and(|expected| expected != number) {
+        (format!("the current version of `{key}` is {number}"), choose)
+    } else if current.copy_of > 0 {
+        let withdrawn = current.previous;
+        (
+            format!("version {number} is itself a rollback, which withdrew version {withdrawn}"),
+            choose,
+        )
+    } else if current.previous == 0 {
+        let delete = format!("`{config} delete {word} --if-version {number}` withdraws it");
+        (format!("`{key}` had no current version before version {number}"), delete)
+    } else {
+        return Ok(current);
+    };
+    Err(Failure::new(exit::CONFLICT, problem).hint(hint))
+}
+
+/// Whether the key or the version does not exist, as opposed to the namespace.
+fn is_missing_key(error: &Error) -> bool {
+    let problem = error.problem().filter(|problem| problem.code == Code::NotFound);
+    problem.is_some_and(|problem| !problem.facts.contains_key("namespace"))
 }
 
 /// Deletes a key together with its history. The request has to name the newest version.
@@ -406,15 +451,15 @@ async fn delete(client: &Client, key: String, request: v1::ConfigDeleteRequest) 
     show::<v1::ConfigChangeReply>(key, || print_deleted(reply.is_some()))
 }
 
-fn history_row(config: &v1::ConfigVersion) -> Vec<String> {
-    let state = if config.deleted {
-        "deleted".to_owned()
-    } else if config.candidate {
-        "candidate".to_owned()
-    } else if config.copy_of > 0 {
-        format!("copy of {}", config.copy_of)
-    } else {
-        "-".to_owned()
+fn history_row(config: &v1::ConfigVersion, current: u64) -> Vec<String> {
+    let is_current = config.version == current;
+    let state = match config.copy_of {
+        _ if config.deleted => "deleted".to_owned(),
+        _ if config.candidate => "candidate".to_owned(),
+        0 if is_current => "current".to_owned(),
+        0 => "-".to_owned(),
+        original if is_current => format!("current, copy of {original}"),
+        original => format!("copy of {original}"),
     };
     let digest = config.digest.get(..12).unwrap_or("-");
     let time = format_timestamp(config.time_ms);
@@ -581,155 +626,4 @@ fn parse_percentage(text: &str) -> Result<u32, String> {
     // The range is limited, so the cast never truncates.
     let share = percent.map(|percent| (percent * 100.0).round() as u32);
     share.ok_or_else(|| format!("`{text}` is not a percentage from 0 to 100"))
-}
-
-// ---- A command with its settings in a file ----
-
-#[derive(Debug, Args)]
-#[command(
-    after_help = "Example: tenure config run app/limits --file limits.json --signal hup ./app"
-)]
-pub(crate) struct RunArgs {
-    key: String,
-    /// File for the settings; the command also finds its path in TENURE_FILE
-    ///
-    /// A file that exists keeps its mode and owner. A new one has mode 600.
-    #[arg(long, short = 'f', value_name = "FILE")]
-    file: PathBuf,
-    /// After a change, send the command this signal [default: restart it]
-    #[arg(long, value_parser = signal(), value_name = "SIGNAL")]
-    signal: Option<Signal>,
-    #[command(flatten)]
-    instance: Instance,
-    /// The command and its arguments, including all flags after it
-    #[arg(required = true, trailing_var_arg = true, value_name = "COMMAND")]
-    command: Vec<OsString>,
-}
-
-async fn run_command(common: &CommonArgs, args: RunArgs) -> CommandResult {
-    let mut signals = Signals::catch()?;
-    signals.or_terminate(write_initial_settings(&common.client()?, &args)).await??;
-    let mut changes = args.instance.watch(&common.retrying_client()?, &args.key).open();
-    loop {
-        if let Some(ended) = run_once(common, &args, &mut changes, &mut signals).await? {
-            return ended.exit_result();
-        }
-    }
-}
-
-/// Writes the settings to the file before the command starts.
-async fn write_initial_settings(client: &Client, args: &RunArgs) -> Result<(), Failure> {
-    let file = args.file.display();
-    match args.instance.read(client, &args.key, None).await {
-        Ok(Some(it)) => store(&args.file, text_or_bytes(&it.content, &it.content_bytes)).map(drop),
-        Ok(None) => Err(not_found(&args.key, None).hint(format!(
-            "publish it: {} config put {} --file {}",
-            command_prefix(),
-            quoted(&args.key),
-            quoted(&file.to_string())
-        ))),
-        Err(
-            error @ (Error::Unavailable { .. } | Error::Unknown { .. } | Error::NotApplied { .. }),
-        ) if args.file.is_file() => {
-            err!("warning: {error}; the command starts with the existing {file}");
-            Ok(())
-        }
-        Err(error) => Err(config_failure(&args.key, error)),
-    }
-}
-
-/// Runs the command until it ends, and meanwhile writes each new version of its settings to its
-/// file. Returns `None` if the command was stopped so that it can restart with those settings.
-async fn run_once(
-    common: &CommonArgs,
-    args: &RunArgs,
-    changes: &mut ConfigWatch,
-    signals: &mut Signals,
-) -> Result<Option<CommandExit>, Failure> {
-    // The supervisor stops the command for a restart once this flag is set.
-    let outdated = Arc::new(AtomicBool::new(false));
-    let is_outdated = Arc::clone(&outdated);
-    let command = supervise::Command::new(common, &args.command)
-        .env("TENURE_FILE", &args.file)
-        .with_lease(move || {
-            if is_outdated.load(Ordering::Relaxed) {
-                LeaseStatus::StopRequested("the settings have changed".to_owned())
-            } else {
-                LeaseStatus::Unlimited
-            }
-        });
-    let mut running = std::pin::pin!(command.run());
-
-    // After a signal to terminate, the command is not restarted, even if its settings are outdated.
-    let mut is_ending = false;
-    let mut is_watching = true;
-    loop {
-        let event = tokio::select! {
-            // Poll the command first, because its first poll opens the socket through which signals
-            // are forwarded to it.
-            biased;
-            ended = &mut running => {
-                let ended = ended?;
-                let must_restart = !is_ending && outdated.load(Ordering::Relaxed);
-                return Ok(if must_restart { None } else { Some(ended) });
-            }
-            signal = signals.next() => {
-                is_ending |= [Signal::TERM, Signal::INT, Signal::QUIT].contains(&signal);
-                supervise::forward_signal(signal);
-                continue;
-            }
-            event = changes.next(), if is_watching => event,
-        };
-
-        match event {
-            Ok(event) => apply_change(args, event, &outdated),
-            // The watch retries during outages, so an error means that the server refused it. Keep
-            // the command running.
-            Err(error) => {
-                print_nonblocking(format!(
-                    "warning: {error}; the command continues, but gets no further changes"
-                ));
-                is_watching = false;
-            }
-        }
-    }
-}
-
-/// Writes a new version to the running command's settings file. If the content has changed, it
-/// sends the reload signal or, without one, sets `outdated` to request a restart.
-fn apply_change(args: &RunArgs, event: ConfigEvent, outdated: &AtomicBool) {
-    let ConfigEvent::Put(version) = event else {
-        print_nonblocking(format!(
-            "warning: `{}` was deleted; the command continues with its current settings",
-            args.key
-        ));
-        return;
-    };
-
-    match store(&args.file, &version.content) {
-        Ok(false) => {}
-        Ok(true) => match args.signal {
-            Some(signal) => supervise::signal_reload(signal),
-            None => outdated.store(true, Ordering::Relaxed),
-        },
-        // The command continues with the old settings.
-        Err(failure) => {
-            print_nonblocking(format!("warning: version {}: {}", version.version, failure.message))
-        }
-    }
-}
-
-/// Writes the file unless it already has this content. Returns whether it was written.
-fn store(path: &Path, content: &[u8]) -> Result<bool, Failure> {
-    if std::fs::read(path).is_ok_and(|now| now == content) {
-        return Ok(false);
-    }
-    let written = NewFile::create(path).and_then(|mut file| {
-        file.write_all(content)?;
-        file.commit()
-    });
-    written.map_err(|error| {
-        Failure::new(exit::FAILURE, format!("cannot write {}: {error}", path.display()))
-    })?;
-    Ok(true)
 }
