@@ -76,6 +76,16 @@ pub(crate) const REPLICAS_PROOF: Suite = REPLICAS
     .with_args("-rounds 5")
     .with_environment(&[("TENURE_TIME_LIMITS", "1")]);
 
+pub(crate) const DISCOVERY: Suite =
+    suite("own-clients/discovery", &[GO, PYTHON, NODE], "", |t, args| {
+        conformance(t, &[&["-discovery"], args].concat())
+    });
+
+pub(crate) const DISCOVERY_PROOF: Suite = DISCOVERY
+    .named("discovery")
+    .with_args("-rounds 5")
+    .with_environment(&[("TENURE_TIME_LIMITS", "1")]);
+
 pub(crate) const PYTHON_CLIENT: Suite =
     suite("own-clients/python", &[PYTHON, POSTGRESQL, CURL], "", |t, args| {
         let path = format!("{}/bin:{}", tools::own_python(t)?, search_path());

@@ -99,6 +99,7 @@ Proofs:
   backup            what a continuous backup costs, and how much is lost with all members
   handlers          2,000 generated handlers in each client, under deployments, outages and crashes: `-seed 20 -seeds 20`
   replicas          three leaders in each client, under kills, freezes, deployments and outages, with the time until one leads
+  discovery         a front end in each client follows three instances under kills, deployments and outages
   payments          payments with default settings, under faults and a restore, with none charged twice or lost: `-seed 17`
   payments-long     the same for half an hour, with optimised builds
   dbos              the same checkout on Tenure and on DBOS: CPU time, latency, recovery and double charges
@@ -173,6 +174,7 @@ fn proofs() -> Vec<Suite> {
             clients::PAGE_PROOF,
             clients::HANDLERS_PROOF,
             clients::REPLICAS_PROOF,
+            clients::DISCOVERY_PROOF,
             fuzz::PROOF,
             frozen::PROOF,
         ],

@@ -125,6 +125,7 @@ impl Tier {
                 clients::PYTHON_FRAMEWORKS,
                 clients::HANDLERS.with_args("-seed 2 -seeds 2 -parallel 2"),
                 clients::REPLICAS,
+                clients::DISCOVERY,
                 clients::CONFORMANCE
                     .with_args("-tier second -selfcheck -table ../docs/reference/conformance.md"),
             ],
