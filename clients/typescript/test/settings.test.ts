@@ -269,6 +269,14 @@ describe("without `parse`, the default is a rough schema", () => {
     assert.deepEqual(await read(null, "[1]"), [1]);
   });
 
+  test("a field of another kind is refused, unless its default is null", async () => {
+    for (const margin of ["null", '"0,30"']) {
+      const reading = read({ eu: { margin: 0.1 } }, `{"eu": {"margin": ${margin}}}`);
+      await assert.rejects(reading, /`eu.margin` is .*, but the default is a number/);
+    }
+    assert.deepEqual(await read({ limit: null }, '{"limit": 2}'), { limit: 2 });
+  });
+
   test("a string gets the text, even if that is JSON", async () => {
     assert.equal(await read("1.0", "1.10"), "1.10");
   });

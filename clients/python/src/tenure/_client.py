@@ -423,7 +423,7 @@ class Client(ClientBase[Lock, Worker]):
             is no valid file.
         parse: converts and validates the text, and raises to refuse it. Without it, the text is
             used unchanged if `default` is a `str`. Otherwise it must be JSON of the same kind as
-            `default`, and no key may look like a misspelling of a missing one.
+            `default`, in each field too, and no key may look like a misspelling of a missing one.
         file: keeps the last known value, so that the program can start during an outage.
         on_change: called with the starting value before this call returns, and then in the
             background with each change, in order. If it is slow, it skips to the newest value. It

@@ -15,12 +15,7 @@ export function parseLike(example: unknown, content: string): unknown {
   if (typeof example === "string") return content;
 
   const value = jsonOrText(content);
-  if (example === undefined || example === null) return value;
-
-  if (kindOf(value) !== kindOf(example)) {
-    throw new Error(`it is ${kindOf(value)}, but the default is ${kindOf(example)} (${HINT})`);
-  }
-  refuseMisspelling(value, example, "");
+  refuseMismatch(value, example, "");
   return value;
 }
 
@@ -42,14 +37,20 @@ function isObject(value: unknown): value is JsonObject {
   return kindOf(value) === "an object";
 }
 
-/** Throws if an unknown key resembles a missing one, at any depth. */
-function refuseMisspelling(value: unknown, example: unknown, path: string): void {
+/** Throws if a value is of another kind, or an unknown key resembles a missing one, at any depth. */
+function refuseMismatch(value: unknown, example: unknown, path: string): void {
+  if (example === undefined || example === null) return;
+  if (kindOf(value) !== kindOf(example)) {
+    const subject = path === "" ? "it" : `\`${path.slice(0, -1)}\``;
+    throw new Error(`${subject} is ${kindOf(value)}, but the default is ${kindOf(example)} (${HINT})`);
+  }
   if (!isObject(value) || !isObject(example)) return;
+
   const missing = Object.keys(example).filter((key) => !Object.hasOwn(value, key));
 
   for (const key of Object.keys(value)) {
     if (Object.hasOwn(example, key)) {
-      refuseMisspelling(value[key], example[key], `${path}${key}.`);
+      refuseMismatch(value[key], example[key], `${path}${key}.`);
       continue;
     }
 

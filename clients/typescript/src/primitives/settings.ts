@@ -30,7 +30,7 @@ export interface SettingsOptions<T> extends FollowOptions<T> {
    * `parse: (text) => Limits.parse(JSON.parse(text))` validates with a schema of Zod.
    *
    * Without it, the value is the text if `default` is a string, and otherwise JSON. A version is
-   * then refused if it is of another kind than `default`, or seems to misspell one of its keys.
+   * then refused if it or a field is of another kind than in `default`, or a key seems misspelt.
    */
   parse?: ((content: string) => T) | undefined;
   /** A stable name, which decides whether this process gets a candidate. Default: the host name. */

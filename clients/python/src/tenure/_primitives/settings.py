@@ -258,7 +258,7 @@ def _version_in(response: Json) -> Version:
 def _default_parser(default: T) -> Callable[[str], T]:
     def parse_json(text: str) -> object:
         value = json.loads(text, parse_constant=_refuse_constant)
-        if mismatch := _kind_mismatch(value, default) or _misspelt_key(value, default):
+        if mismatch := _mismatch(value, default):
             raise ValueError(f"{mismatch} (pass `parse` to replace these checks)")
         return value
 
@@ -267,14 +267,6 @@ def _default_parser(default: T) -> Callable[[str], T]:
 
 def _refuse_constant(name: str) -> None:
     raise ValueError(f"{name} is not valid JSON")
-
-
-def _kind_mismatch(value: object, default: object) -> Optional[str]:
-    expected = _json_kind(default)
-    found = _json_kind(value)
-    if default is None or expected in (None, found):
-        return None
-    return f"expected {expected} like the default, found {found}"
 
 
 def _json_kind(value: object) -> Optional[str]:
@@ -291,15 +283,23 @@ def _json_kind(value: object) -> Optional[str]:
     return "an object" if isinstance(value, Mapping) else None
 
 
-def _misspelt_key(value: Any, default: Any, path: str = "") -> Optional[str]:
-    """Other unknown keys pass: the object may be a map, or newer programs may need the key."""
-    if not (isinstance(value, Mapping) and isinstance(default, Mapping)):
+def _mismatch(value: Any, default: Any, path: str = "") -> Optional[str]:
+    """Describes a value of another kind than the default's, or a misspelt key, at any depth.
+
+    Other unknown keys pass: the object may be a map, or newer programs may need the key.
+    """
+    expected = _json_kind(default)
+    found = _json_kind(value)
+    if default is not None and expected not in (None, found):
+        where = f" for `{path[:-1]}`" if path else ""
+        return f"expected {expected}{where} like the default, found {found}"
+    if not isinstance(default, Mapping):
         return None
 
     missing = [key for key in default if isinstance(key, str) and key not in value]
     for key in value:
         if key in default:
-            if problem := _misspelt_key(value[key], default[key], f"{path}{key}."):
+            if problem := _mismatch(value[key], default[key], f"{path}{key}."):
                 return problem
         elif meant := next((other for other in missing if _is_misspelling(key, other)), None):
             return f"`{path}{key}` looks like a misspelling of `{path}{meant}`, which is missing"
