@@ -11,6 +11,7 @@ package tenure
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"sync"
@@ -207,6 +208,12 @@ func (l *followLoop[T]) run() {
 			l.syncUntilSuccess()
 		}
 		roundTime = longerPause(roundTime)
+	}
+
+	// A cancellation is on purpose, but a deadline may have been meant only for the first read.
+	if errors.Is(context.Cause(life), context.DeadlineExceeded) {
+		l.client.log.Warn(fmt.Sprintf("tenure: %v gets no more changes, because the deadline of its "+
+			"context has passed. Follow it with a context that has no timeout", l.subject))
 	}
 }
 

@@ -68,6 +68,19 @@ func TestAChannelEndsWithItsContextItsFollowerOrItsClient(t *testing.T) {
 	}
 }
 
+func TestAFollowerWarnsIfADeadlineEndsIt(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	log := recordLog(client)
+	ctx, expire := expiringContext(t)
+	_, err := FollowSettings(ctx, client, unique(), defaultLimits)
+	check(t, err)
+
+	expire()
+
+	eventually(t, "the warning", func() bool { return log.count("gets no more changes") == 1 })
+}
+
 func TestAFollowerDoesNotStartWithAnEndedContext(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithCancel(t.Context())
