@@ -661,8 +661,7 @@ fn both_hosts_learn_that_they_have_registered_the_same_id() {
     long.await_stderr("warning: another process has registered instance `j` of service `job`");
 }
 
-#[test]
-fn another_member_takes_the_probes_over() {
+fn three_members() -> Vec<Server> {
     let peers: Vec<String> = (0..3).map(|_| free_address()).collect();
     let cluster: Vec<String> =
         peers.iter().enumerate().map(|(n, peer)| format!("n{n}={peer}")).collect();
@@ -677,8 +676,51 @@ fn another_member_takes_the_probes_over() {
             &cluster,
         ])
     };
+
     let mut members: Vec<Server> = (0..3).map(begin).collect();
     members.iter_mut().for_each(Server::await_ready);
+    members
+}
+
+#[test]
+fn a_stale_lookup_needs_no_majority() {
+    let mut members = three_members();
+    let at = members[0].address.clone();
+    let check = json!({ "ttl_ms": 3_600_000 });
+    let instance = json!({ "service": "web", "instance": "a", "address": "a", "check": check });
+    let register = || members[0].post("/v1/services:register", instance.to_string());
+    wait_for("a registration", || register().status == 200);
+
+    members[1..].iter_mut().for_each(Server::kill);
+
+    assert_eq!(ok(&at, &["service", "get", "web", "--stale", "-o", "name"]), "a\n");
+}
+
+/// Otherwise a follower would stay with that member for another poll.
+#[test]
+#[ignore = "needs time"]
+fn a_member_that_is_cut_off_during_a_poll_does_not_claim_that_nothing_has_changed() {
+    let members = three_members();
+    let poll = |resume: &str| {
+        let request = json!({ "kind": "service-index", "name": "web", "resume": resume });
+        members[0].post("/v1/watch:poll", request.to_string())
+    };
+    wait_for("a leader", || poll("").status == 200);
+
+    let response = std::thread::scope(|scope| {
+        let polling = scope.spawn(|| poll("1"));
+        let is_polling = || metric(&members[0].address, "tenure_watch_streams") == 1.0;
+        wait_for("the poll", || is_polling() || polling.is_finished());
+        members[1..].iter().for_each(Server::freeze);
+        polling.join().unwrap()
+    });
+
+    assert!(response.body.contains("NO_QUORUM"), "{}", response.body);
+}
+
+#[test]
+fn another_member_takes_the_probes_over() {
+    let mut members = three_members();
     let all = members.iter().map(|member| member.address.as_str()).collect::<Vec<_>>().join(",");
     let web = Web::start();
     // On a busy machine an election may come at any time, and then requests are refused.

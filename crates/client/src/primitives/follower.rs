@@ -87,8 +87,8 @@ impl<T> Follower<T> {
         state.failure.as_ref().or(state.refusal.as_ref()).cloned()
     }
 
-    /// Waits for a change, and returns the new value. Returns at once if the value has changed since
-    /// the start or the last call. Several quick changes may count as one.
+    /// Waits for a change, and returns the new value. Returns at once if the value has changed
+    /// since the start or the last call. Several quick changes may count as one.
     ///
     /// It may be dropped and called again at any time.
     pub async fn changed(&mut self) -> Arc<T> {

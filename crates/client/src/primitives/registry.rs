@@ -713,8 +713,8 @@ impl Renewable for RegistrationCore {
     }
 }
 
-/// Keeps a registration until this task is aborted, its session ends or another process replaces it.
-/// Without a TTL, it only checks that the registration still exists.
+/// Keeps a registration until this task is aborted, its session ends or another process replaces
+/// it. Without a TTL, it only checks that the registration still exists.
 async fn keep_alive(core: Arc<RegistrationCore>) {
     let interval = core.ttl.map_or(CHECK_EVERY, |ttl| ttl / 3);
     let mut failures = 0_u64;

@@ -45,8 +45,8 @@ pub(crate) struct RunArgs {
     key: String,
     /// File for the settings; the command also finds its path in TENURE_FILE
     ///
-    /// A file that exists keeps its mode and owner. A new one has mode 600. If no acceptable version
-    /// can be read at the start, the command starts with the existing file.
+    /// A file that exists keeps its mode and owner. A new one has mode 600. If no acceptable
+    /// version can be read at the start, the command starts with the existing file.
     #[arg(long, short = 'f', value_name = "FILE")]
     file: PathBuf,
     /// Use a version only if this shell command accepts the file in $TENURE_FILE
@@ -253,7 +253,7 @@ impl Check {
         Err("the check has not ended in time".to_owned())
     }
 
-    /// The copy has the file's directory and extension, because includes and formats depend on them.
+    /// The copy has the file's directory and extension, on which includes and formats depend.
     fn write_copy(&self, content: &[u8]) -> std::io::Result<tempfile::NamedTempFile> {
         let file = std::path::absolute(&self.file)?;
         let directory = file.parent().unwrap_or(&file);

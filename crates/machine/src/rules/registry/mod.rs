@@ -18,8 +18,8 @@
 //! watchers do not see it.
 //!
 //! A drain with the instance's token is its own, and ends when the instance registers again or is
-//! removed. So a process that is killed while it drains does not hide its successor. A drain without
-//! the token is an operator's. It survives all of that, and only an operator's `undo` ends it.
+//! removed. So a process that is killed while it drains does not hide its successor. A drain
+//! without the token is an operator's. It survives all that, and only an operator's `undo` ends it.
 //!
 //! # Services
 //!
