@@ -1,8 +1,14 @@
+import json
 import time
 
 import tenure
 
-limits = tenure.settings("app/limits", {"rate": 10}, file="limits.last")
+
+def parse_rate(text: str) -> int:
+    return int(json.loads(text)["rate"])  # any error refuses the version
+
+
+rate = tenure.settings("app/limits", 10, parse=parse_rate, file="limits.last")
 while True:
-    print("the rate is", limits.value["rate"], flush=True)
+    print("the rate is", rate.value, flush=True)
     time.sleep(0.2)

@@ -306,6 +306,10 @@ def test_live_settings(programs: Programs, client: tenure.Client, reserved: str)
     expect(10)
     publish(100)
     expect(100)
+    for bad in ("{}", '{"limit": 100}'):
+        client.change("configs:publish", {"key": "app/limits", "content": bad})
+        until(lambda: program.stdout and "is refused" in program.stdout.readline(), "the refusal")
+        expect(100)
     program.kill()
     # No server can be reached when the program restarts.
     programs.environment["TENURE_ENDPOINTS"] = reserved
