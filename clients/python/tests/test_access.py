@@ -9,11 +9,12 @@ import subprocess
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
+from typing import Any, Dict
 from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
 import tenure
-from conftest import Server
+from conftest import Server, publish
 from patience import SOON, skip
 from tenure._transport.flows import Action, ApiRequest, NoResponse
 
@@ -31,12 +32,19 @@ def hurried(endpoint: str) -> tenure.Client:
     return client
 
 
+def make_certificate(directory: Path) -> Dict[str, Any]:
+    """Returns the TLS options for a client of the member in `directory`."""
+    make = [os.environ.get("TENURE", "tenure"), "certs", "client", "admin"]
+    subprocess.run([*make, "--data-dir", "data"], cwd=directory, check=True, capture_output=True)
+
+    files = {"cacert": "ca.crt", "cert": "admin.crt", "key": "admin.key"}
+    return {option: str(directory / file) for option, file in files.items()}
+
+
 def test_a_client_with_a_certificate(tmp_path: Path) -> None:
     server = Server(tmp_path, "--auto-tls", "--client-cert-auth")
     try:
-        make = [os.environ.get("TENURE", "tenure"), "certs", "client", "admin"]
-        subprocess.run([*make, "--data-dir", "data"], cwd=tmp_path, check=True, capture_output=True)
-        ca, cert, key = (str(tmp_path / file) for file in ("ca.crt", "admin.crt", "admin.key"))
+        ca, cert, key = make_certificate(tmp_path).values()
         with tenure.Client(server.address, cacert=ca, cert=cert, key=key) as client:
             with client.lock("a") as held:
                 client.put("a", "b", lock=held)
@@ -62,6 +70,45 @@ def test_a_client_with_a_certificate(tmp_path: Path) -> None:
         asyncio.run(with_asyncio())
         with pytest.raises(tenure.InvalidError, match="cacert"):
             tenure.Client(server.address, cacert="nowhere")
+    finally:
+        server.stop()
+
+
+@pytest.mark.parametrize("refused", ["server", "client"])
+def test_settings_do_not_start_with_their_default_if_a_certificate_is_refused(
+    tmp_path: Path, reserved: str, refused: str
+) -> None:
+    other = tmp_path / "other"
+    other.mkdir()
+    Server(other, "--auto-tls").stop()
+    server = Server(tmp_path, "--auto-tls", "--client-cert-auth")
+    try:
+        own = make_certificate(tmp_path)
+        file = tmp_path / "last"
+        with tenure.Client(server.address, **own) as client:
+            publish(client, "limit", "100")
+            client.settings("limit", 1, file=file).close()
+
+        foreign = make_certificate(other)
+        if refused == "server":
+            files = {**own, "cacert": foreign["cacert"]}
+        else:
+            files = {**foreign, "cacert": own["cacert"]}
+
+        # The member that is down does not hide the refusal.
+        members = [server.address, reserved]
+        with tenure.Client(members, timeout=2, **files) as stranger:
+            with pytest.raises(tenure.UnavailableError, match="Check the certificates"):
+                stranger.settings("limit", 1)
+            settings = stranger.settings("limit", 1, file=file)
+            assert (settings.value, settings.stale) == (100, True)
+
+        async def with_asyncio() -> None:
+            async with tenure.AsyncClient(members, timeout=2, **files) as stranger:
+                await stranger.settings("limit", 1)
+
+        with pytest.raises(tenure.UnavailableError, match="Check the certificates"):
+            asyncio.run(with_asyncio())
     finally:
         server.stop()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import gc
 import os
 import threading
@@ -345,3 +346,17 @@ def test_a_follower_reads_the_password_file_again(
 
         file.write_text("new secret")
         until(lambda: not settings.stale, "the login")
+
+
+def test_the_password_file_is_read_again_even_if_no_login_is_refused(
+    reserved: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = tmp_path / "password"
+    file.write_text("old secret")
+    monkeypatch.setenv("TENURE_PASSWORD_FILE", str(file))
+    login = "Basic " + base64.b64encode(b"ann:new secret").decode()
+
+    with tenure.Client(reserved, user="ann", timeout=0.1) as away, away.settings("limit", 0):
+        file.write_text("new secret")
+
+        until(lambda: away._core._headers["authorization"] == login, "the new password")

@@ -7,8 +7,10 @@ import os
 import socket
 import sys
 import threading
+from decimal import Decimal
 from pathlib import Path
 from typing import Any, Dict, List, Tuple
+from urllib.parse import urlsplit
 
 import pytest
 import tenure
@@ -294,6 +296,18 @@ def test_an_async_parse_is_refused(client: tenure.Client, name: str, is_wrapped:
 
 
 @pytest.mark.parametrize(
+    "default", [Decimal(1), {1}, {"tiers": [Decimal(1)]}, {1: 2}, urlsplit("//named-tuple")]
+)
+def test_a_default_that_is_not_json_needs_parse(
+    client: tenure.Client, name: str, default: object
+) -> None:
+    with pytest.raises(tenure.InvalidError, match="pass `parse`"):
+        client.settings(name, default)
+
+    assert client.settings(name, default, parse=str).value == default
+
+
+@pytest.mark.parametrize(
     ("default", "content", "problem"),
     [
         (1, "null", "expected a number like the default, found null"),
@@ -305,6 +319,9 @@ def test_an_async_parse_is_refused(client: tenure.Client, name: str, is_wrapped:
         ({"eu": {"rate": 1}}, '{"eu": {"rate": null}}', "for `eu.rate` .* found null"),
         ({"margin": 1}, '{"margni": 2}', "`margni` looks like a misspelling of `margin`"),
         ({"eu": {"rate": 1}}, '{"eu": {"Rates": 2}}', "`eu.Rates` .* `eu.rate`.*pass `parse`"),
+        ({"margin": 1}, '{"MARGIN": 2}', "`MARGIN` looks like a misspelling of `margin`"),
+        ({"tiers": [{"rate": 1}]}, '{"tiers": [{"rate": 2}, {"rtae": 3}]}', r"`tiers\[1\].rtae`"),
+        ([{"rate": 1}], "[null]", r"expected an object for `\[0\]`"),
     ],
 )
 def test_without_parse_a_value_must_resemble_the_default(
@@ -322,6 +339,8 @@ def test_without_parse_a_value_must_resemble_the_default(
         (1, 0.5),
         (None, [1]),
         ((), [1]),
+        ([1], ["one"]),
+        ([{"rate": 1}], [{"rate": 2}, {}]),
         ({"limit": None}, {"limit": 2}),
         ({"margin": 1}, {"margin": 2, "margins": 3}),
         ({"margin": 1}, {"marginals": 2}),

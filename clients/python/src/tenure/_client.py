@@ -415,8 +415,8 @@ class Client(ClientBase[Lock, Worker]):
 
         If `parse` refuses a version, or the key is deleted, a running program keeps its value, logs
         an error, and is `stale`. A starting program uses its file. **Without a valid file, a
-        refused version raises `InvalidError`**, and a refused login or permission, or a missing
-        namespace, raises its own error.
+        refused version raises `InvalidError`**, and a refused login, certificate or permission, or
+        a missing namespace, raises its own error.
 
         key: the name under which `tenure config` publishes them.
         default: the value if the key has no current version or no server can be reached, and there
@@ -424,6 +424,7 @@ class Client(ClientBase[Lock, Worker]):
         parse: converts and validates the text, and raises to refuse it. Without it, the text is
             used unchanged if `default` is a `str`. Otherwise it must be JSON of the same kind as
             `default`, in each field too, and no key may look like a misspelling of a missing one.
+            A `default` that is not a JSON value, such as a dataclass, needs `parse`.
         file: keeps the last known value, so that the program can start during an outage.
         on_change: called with the starting value before this call returns, and then in the
             background with each change, in order. If it is slow, it skips to the newest value. It

@@ -28,7 +28,14 @@ from .._leases.locks import Leader, leader_in, leader_query
 from .._transport.clock import now
 from .._transport.context import outside_of_work
 from .._transport.core import Core, Json
-from .._transport.errors import InvalidError, RefusedError, describe, is_temporary, log_error
+from .._transport.errors import (
+    InvalidError,
+    RefusedError,
+    TlsRefusedError,
+    describe,
+    is_temporary,
+    log_error,
+)
 from .._transport.flows import Do, Flow, HasCore, Pause, awaiting, blocking
 from .._transport.threads import LoopNotifier, Notifier
 
@@ -157,6 +164,7 @@ class Subscription(Generic[T]):
                 self.note_interruption()
                 if not is_synced:
                     self.report_failure(error, "the last value stays")
+                    self.core.refresh_login()
 
                 # Only a successful wait resets the pause. So if a proxy refuses all long polls, the
                 # loop slows down to polling. The time that a silent member has taken counts.
@@ -205,8 +213,13 @@ class Subscription(Generic[T]):
             log.log(level, message, self.label, meanwhile, describe(error, limit=1024))
 
 
+def may_pass(error: Exception) -> bool:
+    """Whether a failure may end without anyone changing a login, a permission or a certificate."""
+    return is_temporary(error) and not isinstance(error, TlsRefusedError)
+
+
 def _kind_of(error: Exception) -> str:
-    if is_temporary(error):
+    if may_pass(error):
         return "outage"
     return error.code if isinstance(error, RefusedError) else type(error).__name__
 

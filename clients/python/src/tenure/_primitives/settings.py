@@ -33,11 +33,18 @@ from .._transport.errors import (
     command_line,
     describe,
     is_missing_namespace,
-    is_temporary,
 )
 from .._transport.flows import Do, Flow
 from .._transport.threads import in_thread
-from .follower import AsyncFollower, Follower, FollowerBase, Read, Subscription, discard_awaitable
+from .follower import (
+    AsyncFollower,
+    Follower,
+    FollowerBase,
+    Read,
+    Subscription,
+    discard_awaitable,
+    may_pass,
+)
 
 log = logging.getLogger("tenure")
 
@@ -45,8 +52,8 @@ T = TypeVar("T")
 File = Union[str, "os.PathLike[str]"]
 
 MAGIC = b"tenure-config 1\n"
-# An unknown key is misspelt if at most this many edits turn it into a missing one. Shorter keys
-# than `MISSPELT_LENGTH_MIN` are too alike for that.
+# An unknown key is misspelt if at most this many edits turn it into a missing one, ignoring case.
+# Shorter keys than `MISSPELT_LENGTH_MIN` are too alike for that.
 MISSPELT_EDITS_MAX = 2
 MISSPELT_LENGTH_MIN = 4
 
@@ -128,7 +135,7 @@ class SettingsSubscription(Subscription[T]):
             yield from self.sync()
         except (RefusedError, UnavailableError) as error:
             self._use_last_known()
-            is_outage = is_temporary(error)
+            is_outage = may_pass(error)
             if self._in_use is None and not is_outage:
                 raise
 
@@ -256,6 +263,12 @@ def _version_in(response: Json) -> Version:
 
 
 def _default_parser(default: T) -> Callable[[str], T]:
+    if not _is_json(default):
+        raise InvalidError(
+            "the default is not a JSON value, so a published version would have another type: "
+            "pass `parse` to convert the text"
+        )
+
     def parse_json(text: str) -> object:
         value = json.loads(text, parse_constant=_refuse_constant)
         if mismatch := _mismatch(value, default):
@@ -269,7 +282,16 @@ def _refuse_constant(name: str) -> None:
     raise ValueError(f"{name} is not valid JSON")
 
 
-def _json_kind(value: object) -> Optional[str]:
+def _is_json(value: object) -> bool:
+    if isinstance(value, Mapping):
+        return all(isinstance(key, str) and _is_json(one) for key, one in value.items())
+    if isinstance(value, (list, tuple)):
+        is_named_tuple = hasattr(value, "_fields")
+        return not is_named_tuple and all(_is_json(one) for one in value)
+    return value is None or isinstance(value, (str, int, float))
+
+
+def _json_kind(value: object) -> str:
     if value is None:
         return "null"
     if isinstance(value, bool):
@@ -278,9 +300,7 @@ def _json_kind(value: object) -> Optional[str]:
         return "a number"
     if isinstance(value, str):
         return "a string"
-    if isinstance(value, (list, tuple)):
-        return "an array"
-    return "an object" if isinstance(value, Mapping) else None
+    return "an object" if isinstance(value, Mapping) else "an array"
 
 
 def _mismatch(value: Any, default: Any, path: str = "") -> Optional[str]:
@@ -290,13 +310,18 @@ def _mismatch(value: Any, default: Any, path: str = "") -> Optional[str]:
     """
     expected = _json_kind(default)
     found = _json_kind(value)
-    if default is not None and expected not in (None, found):
+    if default is not None and found != expected:
         where = f" for `{path[:-1]}`" if path else ""
         return f"expected {expected}{where} like the default, found {found}"
+
+    if expected == "an array" and default and isinstance(default[0], Mapping):
+        for index, element in enumerate(value):
+            if problem := _mismatch(element, default[0], f"{path[:-1]}[{index}]."):
+                return problem
     if not isinstance(default, Mapping):
         return None
 
-    missing = [key for key in default if isinstance(key, str) and key not in value]
+    missing = [key for key in default if key not in value]
     for key in value:
         if key in default:
             if problem := _mismatch(value[key], default[key], f"{path}{key}."):
@@ -309,7 +334,7 @@ def _mismatch(value: Any, default: Any, path: str = "") -> Optional[str]:
 def _is_misspelling(key: str, meant: str) -> bool:
     if len(meant) < MISSPELT_LENGTH_MIN or abs(len(key) - len(meant)) > MISSPELT_EDITS_MAX:
         return False
-    return _edit_distance(key, meant) <= MISSPELT_EDITS_MAX
+    return _edit_distance(key.lower(), meant.lower()) <= MISSPELT_EDITS_MAX
 
 
 def _edit_distance(left: str, right: str) -> int:

@@ -88,6 +88,8 @@ FORK_TIMEOUT = 2.0
 # How many reports and releases may wait for a server, and how many of them try at the same time.
 BACKLOG_MAX = 10_000
 BACKLOG_SLOTS = 32
+# How often failing followers read the password file again.
+LOGIN_REFRESH = 2.0
 # A hundred years, the longest retention that the service accepts.
 FOREVER_MS = 3_155_760_000_000
 
@@ -178,6 +180,7 @@ class Core:
         self._read_login = read_login
         self._headers = {"content-type": "application/json", **read_login()}
         """Shared with all connections, so that they send a new password at once."""
+        self._login_refresh_due = 0.0
         self._tls = tls
 
         self.cluster = ""
@@ -560,6 +563,13 @@ class Core:
         if response["code"] == "STORE_UNAVAILABLE":
             retries.store_refusal = response
         return NoResponse(response.get("detail", ""), sent=response.get("outcome") == "unknown")
+
+    def refresh_login(self) -> None:
+        """Reads the password file again, unless that was just done. If logins are so slow that
+        they time out, no refusal reveals that the password is outdated."""
+        if now() >= self._login_refresh_due:
+            self._login_refresh_due = now() + LOGIN_REFRESH
+            self._reload_login()
 
     def _reload_login(self) -> Optional[str]:
         """Reads the password file again, and returns the login for the next try."""

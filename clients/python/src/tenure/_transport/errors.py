@@ -31,6 +31,10 @@ class UnavailableError(TenureError, ConnectionError):
     """No server accepted the call. Nothing has changed."""
 
 
+class TlsRefusedError(UnavailableError):
+    """No server accepted the call, and at least one try has failed because of a certificate."""
+
+
 class UnknownError(TenureError, TimeoutError):
     """The call was sent, and no response came. It may have happened."""
 

@@ -84,6 +84,8 @@ class NoResponse:
     """The member may have received the request."""
     is_outage: bool = True
     """False if waiting will not help, as with an untrusted certificate."""
+    is_tls_refusal: bool = False
+    """One side has refused the certificate of the other."""
 
 
 OBSOLETE = NoResponse("the member did not respond", sent=True)

@@ -176,7 +176,18 @@ def _no_response(error: BaseException, sent: bool) -> NoResponse:
     # OpenSSL can also report a connection that was cut as an error of the protocol.
     is_tls_error = isinstance(error, ssl.SSLError) and error.errno == ssl.SSL_ERROR_SSL
     is_rejected = is_tls_error and "EOF" not in str(error)
-    return NoResponse(str(error) or type(error).__name__, sent, is_outage=not is_rejected)
+    reason = str(error) or type(error).__name__
+    return NoResponse(reason, sent, not is_rejected, is_tls_refusal=_is_tls_refusal(error))
+
+
+def _is_tls_refusal(error: BaseException) -> bool:
+    if not isinstance(error, ssl.SSLError):
+        return False
+
+    # OpenSSL has a code for each alert of the server, such as `TLSV1_ALERT_UNKNOWN_CA`.
+    code = getattr(error, "reason", None) or ""
+    is_alert = "_ALERT_" in code and code != "TLSV1_ALERT_INTERNAL_ERROR"
+    return is_alert or isinstance(error, ssl.SSLCertVerificationError)
 
 
 class Http(Pool[socket.socket]):

@@ -13,7 +13,14 @@ from typing import TYPE_CHECKING, Any, Callable, Dict, List, Optional, Sequence
 from .clock import now
 from .context import BegunWork, current_context, wait_left
 from .dns import LOOKUP_WAIT_MAX, wait_for_any
-from .errors import InvalidError, TenureError, UnavailableError, UnknownError, refused
+from .errors import (
+    InvalidError,
+    TenureError,
+    TlsRefusedError,
+    UnavailableError,
+    UnknownError,
+    refused,
+)
 from .flows import Flow, NoResponse, Pause
 
 if TYPE_CHECKING:
@@ -108,6 +115,7 @@ class Retries:
         self._tries_since_outage = math.inf
         self.reason = "the timeout was over before the first try"
         self.store_refusal: Optional[Dict[str, Any]] = None
+        self._tls_refusal = ""
 
     def wait_for_lookup(self) -> Flow[None]:
         hosts = self._core.hosts
@@ -148,6 +156,8 @@ class Retries:
     def record(self, failure: NoResponse) -> None:
         self.count += 1
         self.reason = failure.reason
+        if failure.is_tls_refusal:
+            self._tls_refusal = failure.reason
         self._tries_since_outage = 0 if failure.is_outage else self._tries_since_outage + 1
         if failure.sent and self._first_sent is None:
             self._first_sent = self.try_began
@@ -180,6 +190,11 @@ class Retries:
             )
 
         where = ", ".join(self._core.members)
+        if self._tls_refusal:
+            return TlsRefusedError(
+                f"no server at {where} accepted {THIS_CALL}. Check the certificates (cacert, cert, "
+                f"key): {self._tls_refusal}"
+            )
         return UnavailableError(
             f"no server accepted {THIS_CALL}. Is Tenure running at {where}? {self.reason}"
         )
