@@ -81,7 +81,9 @@ func InstanceLabels(labels map[string]string) AnySettingsOption {
 //	limits.Get().Rate
 //
 // A version is decoded as JSON, unless T is string:
-//   - A missing struct field keeps its value from initial. A map or a slice is replaced as a whole.
+//   - A missing struct field keeps its value from initial.
+//   - A map has exactly the published keys. A struct in it starts from the element of initial with
+//     the same key, or else from zero. The elements of a slice always start from zero.
 //   - An unknown field is logged as a warning. But if it is within two letters of a missing field,
 //     the version is refused as misspelt.
 //   - A bare null is refused, and so is a null for anything that cannot be nil.

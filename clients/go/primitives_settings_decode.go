@@ -6,6 +6,9 @@ package tenure
 // that value. But encoding/json would also merge maps, reuse the elements of slices, and ignore
 // nulls and unknown fields. So a first pass walks the document beside the copy. It clears what the
 // document replaces, and finds what the decoder would ignore.
+//
+// The decoder also starts each element of a map from zero. So an element whose key is in the
+// initial map is decoded once more at the end, into its initial value.
 
 import (
 	"cmp"
@@ -33,13 +36,11 @@ func decodeSettings[T any](content string, initial T) (value T, unknownFields []
 		return value, nil, nil
 	}
 
-	var document any
-	decoder := json.NewDecoder(strings.NewReader(content))
-	decoder.UseNumber() // a float64 cannot hold every number
-	if err := decoder.Decode(&document); err != nil {
+	var document json.RawMessage
+	if err := json.NewDecoder(strings.NewReader(content)).Decode(&document); err != nil {
 		return value, nil, fmt.Errorf("it is not valid JSON: %v", err)
 	}
-	if document == nil {
+	if string(document) == "null" {
 		return value, nil, errors.New("it is null")
 	}
 
@@ -50,16 +51,27 @@ func decodeSettings[T any](content string, initial T) (value T, unknownFields []
 	if err := pass.visit(reflect.ValueOf(&value).Elem(), document, ""); err != nil {
 		return value, nil, err
 	}
-	err = json.Unmarshal([]byte(content), &value) // this also refuses trailing data
-	return value, pass.unknownFields, err
+	if err := json.Unmarshal([]byte(content), &value); err != nil { // this also refuses trailing data
+		return value, nil, err
+	}
+
+	for _, step := range pass.finalSteps {
+		if err := step(); err != nil {
+			return value, nil, err
+		}
+	}
+	return value, pass.unknownFields, nil
 }
 
 // firstPass prepares a value for json.Unmarshal. It leaves wrong types for that to report.
-type firstPass struct{ unknownFields []string }
+type firstPass struct {
+	unknownFields []string
+	finalSteps    []func() error // to run after json.Unmarshal, in this order
+}
 
 // visit prepares target for the part of the document at path.
-func (p *firstPass) visit(target reflect.Value, part any, path string) error {
-	if part == nil {
+func (p *firstPass) visit(target reflect.Value, part json.RawMessage, path string) error {
+	if string(part) == "null" {
 		if !canBeNil(target.Kind()) {
 			return fmt.Errorf("`%s` cannot be null", path)
 		}
@@ -81,16 +93,21 @@ func (p *firstPass) visit(target reflect.Value, part any, path string) error {
 			return p.visit(held.Elem(), part, path) // the decoder follows such a pointer
 		}
 	case reflect.Struct:
-		object, _ := part.(map[string]any)
-		return p.visitStruct(target, object, path)
-	case reflect.Map, reflect.Slice, reflect.Array:
-		target.SetZero()
-		return p.visitElements(target.Type(), part, path)
+		return p.visitStruct(target, part, path)
+	case reflect.Map:
+		return p.visitMap(target, part, path)
+	case reflect.Slice, reflect.Array:
+		return p.visitList(target, part, path)
 	}
 	return nil
 }
 
-func (p *firstPass) visitStruct(target reflect.Value, object map[string]any, path string) error {
+func (p *firstPass) visitStruct(target reflect.Value, part json.RawMessage, path string) error {
+	var object map[string]json.RawMessage
+	if json.Unmarshal(part, &object) != nil {
+		return nil
+	}
+
 	fields := jsonFieldsOf(target.Type())
 	missing := slices.Clone(fields)
 	var unknown []string
@@ -118,28 +135,58 @@ func (p *firstPass) visitStruct(target reflect.Value, object map[string]any, pat
 	return nil
 }
 
-// visitElements only checks the elements, because they have no initial values.
-func (p *firstPass) visitElements(container reflect.Type, part any, path string) error {
-	check := func(element any, path string) error {
-		return p.visit(reflect.New(container.Elem()).Elem(), element, path)
+// visitMap clears a map, but keeps the initial elements of the keys that the document has.
+func (p *firstPass) visitMap(target reflect.Value, part json.RawMessage, path string) error {
+	initial := reflect.ValueOf(target.Interface())
+	target.SetZero()
+
+	// The keys may be numbers, or decode themselves.
+	object := reflect.New(reflect.MapOf(target.Type().Key(), reflect.TypeFor[json.RawMessage]())).Elem()
+	if json.Unmarshal(part, object.Addr().Interface()) != nil {
+		return nil
+	}
+	keys := object.MapKeys()
+	slices.SortFunc(keys, func(a, b reflect.Value) int { return cmp.Compare(fmt.Sprint(a), fmt.Sprint(b)) })
+
+	for _, key := range keys {
+		element := reflect.New(target.Type().Elem()).Elem()
+		text := object.MapIndex(key).Bytes()
+		hasInitial := initial.MapIndex(key).IsValid()
+		if hasInitial {
+			element.Set(initial.MapIndex(key))
+			p.finalSteps = append(p.finalSteps, func() error { return json.Unmarshal(text, element.Addr().Interface()) })
+		}
+
+		// This adds the steps for the maps in the element, which must come before it is stored.
+		if err := p.visit(element, text, childPath(path, fmt.Sprint(key))); err != nil {
+			return err
+		}
+		if hasInitial {
+			p.finalSteps = append(p.finalSteps, func() error {
+				target.SetMapIndex(key, element)
+				return nil
+			})
+		}
+	}
+	return nil
+}
+
+// visitList clears a slice or an array. It only checks the elements, which start from zero.
+func (p *firstPass) visitList(target reflect.Value, part json.RawMessage, path string) error {
+	target.SetZero()
+	var elements []json.RawMessage
+	if json.Unmarshal(part, &elements) != nil {
+		return nil
 	}
 
-	switch part := part.(type) {
-	case map[string]any:
-		for _, key := range slices.Sorted(maps.Keys(part)) {
-			if err := check(part[key], childPath(path, key)); err != nil {
-				return err
-			}
-		}
-	case []any:
-		// The decoder would pad an array with zeros, or drop the rest.
-		if container.Kind() == reflect.Array && len(part) != container.Len() {
-			return fmt.Errorf("`%s` must have %d elements, not %d", or(path, "."), container.Len(), len(part))
-		}
-		for i, element := range part {
-			if err := check(element, fmt.Sprintf("%s[%d]", path, i)); err != nil {
-				return err
-			}
+	// The decoder would pad an array with zeros, or drop the rest.
+	if target.Kind() == reflect.Array && len(elements) != target.Len() {
+		return fmt.Errorf("`%s` must have %d elements, not %d", or(path, "."), target.Len(), len(elements))
+	}
+	for i, text := range elements {
+		element := reflect.New(target.Type().Elem()).Elem()
+		if err := p.visit(element, text, fmt.Sprintf("%s[%d]", path, i)); err != nil {
+			return err
 		}
 	}
 	return nil

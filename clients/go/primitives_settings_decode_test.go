@@ -89,7 +89,7 @@ func TestAVersionChangesOnlyWhatItNames(t *testing.T) {
 
 		`{"byName": {}}`:                    func(p *pricing) { p.ByName = map[string]tier{} },
 		`{"byName": {"new": {"price": 2}}}`: func(p *pricing) { p.ByName = map[string]tier{"new": {Price: 2}} },
-		`{"byName": {"old": {"price": 2}}}`: func(p *pricing) { p.ByName = map[string]tier{"old": {Price: 2}} },
+		`{"byName": {"old": {"price": 2}}}`: func(p *pricing) { p.ByName = map[string]tier{"old": {2, 0.5}} },
 		`{"ladder": [{"price": 3}]}`:        func(p *pricing) { p.Ladder = []tier{{Price: 3}} },
 		`{"window": [0, 24]}`:               func(p *pricing) { p.Window = [2]int{0, 24} },
 		`{"extra": {"new": null}}`:          func(p *pricing) { p.Extra = map[string]any{"new": nil} },
@@ -252,6 +252,32 @@ func TestSettingsNeedNotBeAStruct(t *testing.T) {
 	decodesTo(t, `{"price": 2}`, &tier{1, 0.5}, &tier{2, 0.5})
 	decodesTo(t, `{"price": 2}`, (*tier)(nil), &tier{Price: 2})
 	decodesTo[any](t, `[true]`, nil, []any{true})
+}
+
+func TestAStructInAMapStartsFromTheInitialOneWithItsKey(t *testing.T) {
+	t.Parallel()
+	type shop struct {
+		Margin float64
+		Tiers  map[int]*tier
+		Raw    json.RawMessage
+	}
+	initial := func() map[string]shop {
+		return map[string]shop{
+			"eu": {Margin: 0.2, Tiers: map[int]*tier{1: {1, 0.1}, 2: {2, 0.2}, 3: {3, 0.3}}},
+			"us": {Margin: 0.3},
+		}
+	}
+	given := initial()
+
+	content := `{"eu": {"tiers": {"1": {"price": 5}, "2": null, "4": {"price": 4}}, "raw": {"b": 1, "a": 2}}, "uk": {}}`
+	decodesTo(t, content, given, map[string]shop{
+		"eu": {0.2, map[int]*tier{1: {5, 0.1}, 2: nil, 4: {Price: 4}}, json.RawMessage(`{"b": 1, "a": 2}`)},
+		"uk": {},
+	})
+
+	if !reflect.DeepEqual(given, initial()) {
+		t.Errorf("the initial value has changed to %+v", given)
+	}
 }
 
 func decodesTo[T any](t *testing.T, content string, initial, want T) {
