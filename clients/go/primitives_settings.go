@@ -94,7 +94,8 @@ func InstanceLabels(labels map[string]string) AnySettingsOption {
 // The program starts with the server's version, or else with its [LastKnown] version. Without
 // either, it starts with initial only if the key has no version, or if the cluster does not serve
 // within the client's Timeout. In all other cases, FollowSettings fails: with ErrInvalid for a
-// refused version, or with the server's error, such as ErrDenied.
+// refused version, with the server's error, such as ErrDenied, or with the TLS error if either side
+// refuses the other's certificate.
 func FollowSettings[T any](
 	ctx context.Context, c *Client, key string, initial T, options ...SettingsOption[T],
 ) (*Settings[T], error) {
@@ -161,7 +162,7 @@ func (s *settingsSource[T]) fallback() reading[T] {
 func (s *settingsSource[T]) start(loop *followLoop[T]) error {
 	err := loop.sync()
 	s.hasStarted = true
-	isOutage := errors.Is(err, ErrUnavailable) || isTemporary(err)
+	isOutage := (errors.Is(err, ErrUnavailable) || isTemporary(err)) && !isTLSRefusal(err)
 
 	switch {
 	case loop.follower.life.Err() != nil:

@@ -1,8 +1,12 @@
 package tenure
 
 import (
+	"crypto/tls"
 	"errors"
 	"fmt"
+	"io"
+	"log"
+	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"strings"
@@ -181,6 +185,34 @@ func TestTheStartDependsOnTheServerAndTheFile(t *testing.T) {
 				log.wants(t, "level=", 1)
 				log.wants(t, c.logs, 1)
 			}
+		})
+	}
+}
+
+func TestARefusedCertificateIsNotAnOutageAtTheStart(t *testing.T) {
+	t.Parallel()
+	server := httptest.NewUnstartedServer(nil)
+	server.TLS = &tls.Config{ClientAuth: tls.RequireAnyClientCert}
+	server.Config.ErrorLog = log.New(io.Discard, "", 0)
+	server.StartTLS()
+	t.Cleanup(server.Close)
+
+	for name, config := range map[string]*tls.Config{"the server's": {}, "the client's": {InsecureSkipVerify: true}} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			// The member that is down gets the last try of each round.
+			client, err := New(Options{Endpoints: []string{server.URL, nowhere}, TLS: config, Timeout: 3 * time.Second})
+			check(t, err)
+			defer client.Close()
+			log, file := recordLog(client), filepath.Join(t.TempDir(), "limits")
+
+			if _, err := FollowSettings(t.Context(), client, "limits", defaultLimits); !isTLSRefusal(err) {
+				t.Fatal("without a file, the start returns", err)
+			}
+
+			check(t, storeLastKnown(file, "limits", configVersion{9, 9, `{"rate": 100}`}))
+			awaitLimits(t, followLimits(t, client, "limits", LastKnown(file)), 100, ErrUnavailable)
+			log.wants(t, `ERROR msg="tenure: cannot follow`, 1)
 		})
 	}
 }

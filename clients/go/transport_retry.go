@@ -189,8 +189,10 @@ func (r *retrier) giveUp(now time.Duration, ended error) error {
 func weightOf(err error) int {
 	switch {
 	case errors.Is(err, errOtherCluster):
-		return 3
+		return 4
 	case errors.Is(err, ErrStoreUnavailable):
+		return 3
+	case isTLSRefusal(err):
 		return 2
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, errLookupPending):
 		return 0
@@ -214,9 +216,13 @@ func isOutage(err error) bool {
 		return unexpected.status >= http.StatusInternalServerError
 	}
 
-	var operation *net.OpError
-	isTLSAlert := errors.As(err, &operation) && operation.Op == "remote error"
-	isUntrusted := errors.As(err, new(*tls.CertificateVerificationError))
 	isPlainText := errors.As(err, new(tls.RecordHeaderError))
-	return !isTLSAlert && !isUntrusted && !isPlainText && !errors.Is(err, errOtherCluster)
+	return !isTLSRefusal(err) && !isPlainText && !errors.Is(err, errOtherCluster)
+}
+
+// isTLSRefusal reports whether the client or the server has refused the other's certificate.
+func isTLSRefusal(err error) bool {
+	var operation *net.OpError
+	isAlert := errors.As(err, &operation) && operation.Op == "remote error"
+	return isAlert || errors.As(err, new(*tls.CertificateVerificationError))
 }
