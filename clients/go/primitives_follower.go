@@ -247,6 +247,7 @@ func (l *followLoop[T]) sync() error {
 		return context.Cause(life)
 	}
 	if err != nil {
+		l.client.login.refresh()
 		return err
 	}
 

@@ -221,3 +221,19 @@ func TestAFollowerReadsItsPasswordFileAgain(t *testing.T) {
 
 	awaitLimits(t, settings, defaultLimits.Rate, nil)
 }
+
+func TestAFollowerReadsItsPasswordFileAgainWithoutARefusal(t *testing.T) {
+	file := filepath.Join(t.TempDir(), "password")
+	check(t, os.WriteFile(file, []byte("old secret\n"), 0o600))
+	t.Setenv("TENURE_PASSWORD_FILE", file)
+	client, err := New(Options{Endpoints: []string{nowhere}, User: "root", Timeout: 200 * time.Millisecond})
+	check(t, err)
+	defer client.Close()
+	recordLog(client)
+	followLimits(t, client, "limits")
+	old := client.login.header()
+
+	check(t, os.WriteFile(file, []byte("new secret\n"), 0o600))
+
+	eventually(t, "it has the new password", func() bool { return client.login.header() != old })
+}

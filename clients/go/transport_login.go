@@ -7,7 +7,11 @@ import (
 	"os"
 	"strings"
 	"sync"
+	"time"
 )
+
+// passwordRefreshPause is the least time between two refreshes of the password.
+const passwordRefreshPause = 2 * time.Second
 
 var errPasswordChanged = errors.New("the password has changed")
 
@@ -17,8 +21,9 @@ type login struct {
 	user string
 	file string // empty unless the password comes from a file
 
-	mu    sync.Mutex
-	value string
+	mu          sync.Mutex
+	value       string
+	nextRefresh time.Duration // a bootTime
 }
 
 // header returns the value of the header Authorization, or "" if there is no login.
@@ -55,6 +60,21 @@ func (l *login) reload(refused string) bool {
 		l.readFile() // on an error, the old password stays: the file may be being replaced
 	}
 	return l.header() != refused
+}
+
+// refresh reads the password file again, unless it has just done so. It is for failures other than
+// a refusal: a server that is busy with wrong passwords may not refuse this one in time.
+func (l *login) refresh() {
+	l.mu.Lock()
+	isDue := l.file != "" && bootTime() >= l.nextRefresh
+	if isDue {
+		l.nextRefresh = bootTime() + passwordRefreshPause
+	}
+	l.mu.Unlock()
+
+	if isDue {
+		l.readFile() // on an error, the old password stays
+	}
 }
 
 func noPassword(user string) error {
