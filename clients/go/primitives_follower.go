@@ -115,8 +115,8 @@ func (f *Follower[T]) update(next reading[T]) {
 
 // source reads one kind of value, and decides whether it has changed.
 type source[T any] interface {
-	// fetch reads the value. isSync is true at the start, and after a failure.
-	fetch(ctx context.Context, read readFunc, isSync bool) (reading[T], error)
+	// fetch reads the value. isAfterOutage is true from an outage until a sync has succeeded.
+	fetch(ctx context.Context, read readFunc, isAfterOutage bool) (reading[T], error)
 }
 
 // reading is what a source has found.
@@ -144,8 +144,9 @@ type followLoop[T any] struct {
 	follower *Follower[T]
 	end      func()
 
-	cursor   string
-	obstacle Code // why the last sync has failed, or ""
+	cursor        string
+	obstacle      Code // why the last sync has failed, or ""
+	isAfterOutage bool // a call has met an outage since the last successful sync
 }
 
 // newFollowLoop returns a loop that has not begun. Call either run or end.
@@ -199,11 +200,13 @@ func (l *followLoop[T]) run() {
 	var roundTime time.Duration
 	for life.Err() == nil {
 		began := bootTime()
-		if l.wait() == nil {
+		err := l.wait()
+		if err == nil {
 			roundTime = 0
 			continue
 		}
 
+		l.noteFailure(err)
 		if sleep(life, roundTime-(bootTime()-began)) {
 			l.syncUntilSuccess()
 		}
@@ -241,12 +244,13 @@ func (l *followLoop[T]) sync() error {
 	var next reading[T]
 	err := l.readWithFailover(life, "watch:poll", l.pollBody(), &start)
 	if err == nil {
-		next, err = l.source.fetch(life, l.readWithFailover, true)
+		next, err = l.source.fetch(life, l.readWithFailover, l.isAfterOutage)
 	}
 	if life.Err() != nil {
 		return context.Cause(life)
 	}
 	if err != nil {
+		l.noteFailure(err)
 		l.client.login.refresh()
 		return err
 	}
@@ -256,7 +260,7 @@ func (l *followLoop[T]) sync() error {
 		// This is a warning so that it appears in every log that shows the outage.
 		l.client.log.Warn(fmt.Sprintf("tenure: can follow %v again", l.subject))
 	}
-	l.cursor = start.Resume
+	l.cursor, l.isAfterOutage = start.Resume, false
 	l.follower.update(next)
 	return nil
 }
@@ -279,6 +283,13 @@ func (l *followLoop[T]) wait() error {
 	}
 	l.cursor = poll.Resume
 	return nil
+}
+
+// noteFailure remembers an outage. A refusal is not one, even if it comes from a proxy.
+func (l *followLoop[T]) noteFailure(err error) {
+	if finalRefusal(err) == nil && isOutage(err) {
+		l.isAfterOutage = true
+	}
 }
 
 // markStale records a failed sync, and logs it unless the last one failed for the same reason.

@@ -199,6 +199,37 @@ func TestAFollowerPollsIfItsWaitsAreRefused(t *testing.T) {
 	log.wants(t, "level=", 0)
 }
 
+// outageSource has a new value for each read: whether it came after an outage.
+type outageSource struct{}
+
+func (outageSource) fetch(_ context.Context, _ readFunc, isAfterOutage bool) (reading[bool], error) {
+	return reading[bool]{isChange: true, value: isAfterOutage}, nil
+}
+
+func TestARefusedWaitIsNotAnOutage(t *testing.T) {
+	t.Parallel()
+	for code, want := range map[Code]bool{ErrQuota: false, ErrNoQuorum: true} {
+		t.Run(string(code), func(t *testing.T) {
+			var waits atomic.Int64
+			client := connect(t, startRefusingProxy(t, func(_, body string) Code {
+				if !strings.Contains(body, "wait_ms") {
+					return ""
+				}
+				waits.Add(1)
+				return code
+			}))
+
+			follower, err := follow(t.Context(), client, subject{"service-index", "service", unique()}, outageSource{})
+			check(t, err)
+
+			eventually(t, "it has synced after a wait", func() bool { return waits.Load() >= 2 })
+			if got := follower.Get(); got != want {
+				t.Fatal("isAfterOutage is", got)
+			}
+		})
+	}
+}
+
 func TestAFollowerReadsItsPasswordFileAgain(t *testing.T) {
 	address, stop, err := member.Start()
 	check(t, err)

@@ -115,16 +115,15 @@ type instancesSource struct {
 	service string
 	tags    []string
 
-	hasRead  bool
 	last     []ServiceInstance
 	graceEnd time.Duration // the bootTime until which an empty list is doubted
 }
 
 func (s *instancesSource) fetch(
-	ctx context.Context, read readFunc, isSync bool,
+	ctx context.Context, read readFunc, isAfterOutage bool,
 ) (reading[[]ServiceInstance], error) {
 	instances, err := readInstances(ctx, read, s.service, s.tags)
-	if isAfterFailure := isSync && s.hasRead; isAfterFailure {
+	if isAfterOutage {
 		s.graceEnd = bootTime() + emptyGrace
 	}
 
@@ -138,7 +137,7 @@ func (s *instancesSource) fetch(
 	}
 
 	isChange := !reflect.DeepEqual(instances, s.last)
-	s.last, s.hasRead = instances, true
+	s.last = instances
 	return reading[[]ServiceInstance]{isChange: isChange, value: instances}, nil
 }
 

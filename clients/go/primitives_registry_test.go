@@ -56,29 +56,29 @@ func TestInstancesAreFollowedByTheirTags(t *testing.T) {
 	expect("")
 }
 
-func TestAnEmptyListIsDoubtedOnlyAfterAFailure(t *testing.T) {
+func TestAnEmptyListIsDoubtedOnlyAfterAnOutage(t *testing.T) {
 	t.Parallel()
 	const none, one = `{"instances": []}`, `{"instances": [{"instance": "ann"}]}`
 	source := new(instancesSource)
-	fetch := func(isSync bool, responses ...string) reading[[]ServiceInstance] {
+	fetch := func(isAfterOutage bool, responses ...string) reading[[]ServiceInstance] {
 		t.Helper()
 		got, err := source.fetch(t.Context(), func(_ context.Context, _ string, _ Fields, reply any) error {
 			response := responses[0]
 			responses = responses[1:]
 			return json.Unmarshal([]byte(response), reply)
-		}, isSync)
+		}, isAfterOutage)
 		check(t, err)
 		return got
 	}
 
-	fetch(true, one)
+	fetch(false, one)
 	if !fetch(false, none).isChange {
-		t.Error("an empty list is doubted without a failure")
+		t.Error("an empty list is doubted without an outage")
 	}
 
 	fetch(false, one)
 	if fetch(true, none, one).isChange || fetch(false, none, one).isChange {
-		t.Error("an empty list is trusted after a failure")
+		t.Error("an empty list is trusted after an outage")
 	}
 
 	source.graceEnd -= emptyGrace
