@@ -22,8 +22,11 @@ const (
 
 	heartbeatTryMin = 500 * time.Millisecond
 	heartbeatTryMax = 2 * time.Second
+	standbyPauseMax = time.Second
 	healthReasonMax = 512 // bytes
 )
+
+var errReplaced = fmt.Errorf("tenure: another process has replaced this registration (%w)", ErrFenced)
 
 // Registry knows the instances of services. An instance that it returns was alive at its last
 // heartbeat, so callers still need timeouts, and another instance to try.
@@ -182,8 +185,10 @@ type Registration struct {
 	renewNow chan chan<- error // requests a heartbeat, and receives its result
 
 	// Only that goroutine uses these, until it has stopped:
-	token                uint64
-	isMissing, isDrained bool
+	token           uint64
+	mayHaveNewToken bool // the response to a register call was lost
+	isStandingBy    bool // another process has replaced the instance
+	isDrained       bool
 }
 
 type healthReport struct {
@@ -195,8 +200,9 @@ type healthReport struct {
 // ended. If the process dies, Find stops returning the instance after the TTL, by default 15 s.
 //
 // If a long outage, a restore or an operator removes the instance, it is registered again. If
-// another process replaces it, a warning is logged, and the heartbeats end. Register returns
-// ErrHeld if a live instance on another machine has the same id.
+// another process replaces it, it logs a warning and stands by: it is registered again when that
+// process has deregistered, or has missed its TTL. Register returns ErrHeld if a live instance on
+// another machine has the same id.
 func (r Registry) Register(
 	ctx context.Context, service, address string, port int, options ...RegisterOption,
 ) (*Registration, error) {
@@ -229,7 +235,8 @@ func (r Registry) Register(
 // people, and is cut to 512 bytes. A new reason wakes all followers, so leave out changing figures.
 //
 // An outage is not an error, because a later heartbeat delivers the health. That also holds if ctx
-// ends first. SetHealth returns ErrFenced if another process has replaced the instance.
+// ends first. SetHealth returns ErrFenced while another process has replaced the instance. The
+// health then applies when the instance is registered again.
 func (r *Registration) SetHealth(ctx context.Context, health Health, reason string) error {
 	if !slices.Contains([]Health{HealthPassing, HealthWarning, HealthCritical}, health) {
 		return invalid("a health must be passing, warning or critical, not %q", health)
@@ -247,7 +254,7 @@ func (r *Registration) SetHealth(ctx context.Context, health Health, reason stri
 
 	select {
 	case err := <-result:
-		if isAny(err, ErrInvalid, ErrDenied, ErrUnauthenticated) {
+		if err == errReplaced || isAny(err, ErrInvalid, ErrDenied, ErrUnauthenticated) {
 			return err
 		}
 		return context.Cause(r.life)
@@ -304,10 +311,18 @@ func (r *Registration) keepAlive() {
 		switch {
 		case r.life.Err() != nil:
 		case err == nil:
-			if failures >= failuresToWarn {
+			if r.isStandingBy {
+				log.Warn(fmt.Sprintf("tenure: %s is registered again", r.name()))
+			} else if failures >= failuresToWarn {
 				log.Warn(fmt.Sprintf("tenure: can renew %s again", r.name()))
 			}
-			pause, failures = r.ttl/3, 0
+			pause, failures, r.isStandingBy = r.ttl/3, 0, false
+		case err == errReplaced, r.isStandingBy && finalRefusal(err) == nil: // a standby ignores outages
+			if !r.isStandingBy {
+				log.Warn("tenure: another process has replaced a registration, which returns if that process ends",
+					"service", r.service, "instance", r.instance)
+			}
+			pause, failures, r.isStandingBy = min(r.ttl/3, standbyPauseMax), 0, true
 		default:
 			pause, failures = min(r.ttl/30, pauseMax), failures+1
 			if failures == failuresToWarn {
@@ -320,17 +335,27 @@ func (r *Registration) keepAlive() {
 	}
 }
 
-// renew sends a heartbeat, and registers the instance again if it is missing.
+// renew sends a heartbeat, and registers the instance again if it is missing. Registering can
+// displace a live process, so the heartbeat comes first. The exception is a register call whose
+// response was lost, because only a repeat returns its token.
 func (r *Registration) renew() error {
 	tryLimit := min(max(r.ttl/6, heartbeatTryMin), heartbeatTryMax)
-	if !r.isMissing {
-		if err := r.heartbeat(tryLimit); !r.isMissing {
+	if !r.mayHaveNewToken {
+		err := r.heartbeat(tryLimit)
+		if isMissing := err != errReplaced && isAny(err, ErrNotFound, ErrFenced); !isMissing {
 			return err
 		}
 	}
 
-	// isMissing stays set after a lost response, because only a repeat returns the token.
-	if err := r.register(r.life, tryLimit); err != nil {
+	err := r.register(r.life, tryLimit)
+	switch {
+	case errors.Is(err, ErrHeld):
+		r.mayHaveNewToken = false
+		return errReplaced
+	case errors.Is(err, ErrUnknown):
+		r.mayHaveNewToken = true
+		return err
+	case err != nil:
 		return err
 	}
 	return r.heartbeat(tryLimit) // registering has reset the health
@@ -346,7 +371,7 @@ func (r *Registration) register(ctx context.Context, tryLimit time.Duration) err
 		return err
 	}
 
-	r.token, r.isMissing = reply.Token, false
+	r.token, r.mayHaveNewToken = reply.Token, false
 	r.noteDrain(reply.Health)
 	return nil
 }
@@ -357,15 +382,11 @@ func (r *Registration) heartbeat(tryLimit time.Duration) error {
 	var reply struct{ Health string }
 	err := r.client.once(r.life, tryLimit, r.client.renewals, "services:heartbeat", body, &reply)
 
-	switch {
-	case err == nil:
+	if r.isReplaced(err) {
+		return errReplaced
+	}
+	if err == nil {
 		r.noteDrain(reply.Health)
-	case r.isReplaced(err):
-		r.client.log.Warn("tenure: another process has replaced a registration",
-			"service", r.service, "instance", r.instance)
-		r.stop(err)
-	case isAny(err, ErrNotFound, ErrFenced):
-		r.isMissing = true
 	}
 	return err
 }

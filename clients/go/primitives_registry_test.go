@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 )
@@ -180,6 +181,67 @@ func TestSetHealthFailsIfNoHeartbeatCanDeliverIt(t *testing.T) {
 	wants(t, old.SetHealth(ctx, HealthCritical, ""), ErrFenced)
 	check(t, successor.Deregister(ctx))
 	wants(t, successor.SetHealth(ctx, HealthPassing, ""), ErrInvalid)
+}
+
+func TestAReplacedInstanceReturnsWhenItsSuccessorEnds(t *testing.T) {
+	t.Parallel()
+	for _, ending := range []string{"deregisters", "dies"} {
+		t.Run(ending, func(t *testing.T) {
+			ctx, client, service := t.Context(), connect(t), unique()
+			log, old := recordLog(client), register(t, client, service)
+			successor := register(t, connect(t), service, Tags("new"), TTL(renewedTTL))
+			for range 3 {
+				wants(t, old.SetHealth(ctx, HealthWarning, ""), ErrFenced)
+			}
+
+			if ending == "dies" {
+				successor.stop(nil)
+			} else {
+				check(t, successor.Deregister(ctx))
+			}
+
+			eventually(t, "it returns", func() bool { return log.count("is registered again") == 1 })
+			if got := find(t, service); len(got) != 1 || len(got[0].Tags) != 0 || got[0].Health != HealthWarning {
+				t.Fatal(got)
+			}
+			check(t, old.SetHealth(ctx, HealthPassing, ""))
+			log.wants(t, "has replaced", 1)
+			log.wants(t, "level=", 2)
+		})
+	}
+}
+
+func TestARefusedRegistrationDoesNotDisplaceALaterProcess(t *testing.T) {
+	t.Parallel()
+	for _, code := range []Code{ErrHeld, ErrRateLimited} {
+		t.Run(string(code), func(t *testing.T) {
+			var isRefusing atomic.Bool
+			client := connect(t, startRefusingProxy(t, func(call, _ string) Code {
+				if call == "services:register" && isRefusing.Load() {
+					return code
+				}
+				return ""
+			}))
+			recordLog(client)
+			ctx, service := t.Context(), unique()
+			old := register(t, client, service)
+			isRefusing.Store(true)
+			check(t, client.Change(ctx, "services:deregister", Fields{"service": service, "instance": "ann"}, nil))
+			if err := old.SetHealth(ctx, HealthPassing, ""); (err == errReplaced) != (code == ErrHeld) {
+				t.Fatal(err)
+			}
+
+			register(t, connect(t), service, Tags("new"))
+			old.SetHealth(ctx, HealthPassing, "") // waits for a try that began before the successor
+			isRefusing.Store(false)
+			wants(t, old.SetHealth(ctx, HealthPassing, ""), ErrFenced)
+			check(t, old.Deregister(ctx))
+
+			if got := find(t, service); len(got) != 1 || len(got[0].Tags) != 1 {
+				t.Fatal(got)
+			}
+		})
+	}
 }
 
 func TestADrainAndItsEndAreLoggedOnce(t *testing.T) {
