@@ -27,6 +27,20 @@ def is_heartbeat(request: ApiRequest, service: str) -> bool:
     return request.url.endswith(":heartbeat") and json.loads(request.body)["service"] == service
 
 
+def fail_waits(network: Network, reply: Reply) -> None:
+    """Makes all long polls fail, and returns after the first one has."""
+    failures: List[ApiRequest] = []
+
+    def fail(request: ApiRequest) -> Optional[Reply]:
+        if b"wait_ms" not in request.body:
+            return None
+        failures.append(request)
+        return reply
+
+    network.intercept = fail
+    until(lambda: failures)
+
+
 def test_an_instance_is_found_and_followed_until_it_deregisters(server: Server, name: str) -> None:
     async def test() -> None:
         async with tenure.AsyncClient(server.address) as client:
@@ -72,6 +86,64 @@ def test_an_old_process_leaves_its_successor_alone(client: tenure.Client, name: 
     old.set_health("critical", "stopping")
 
     assert healths(client, name) == [("PASSING", "")]
+
+
+def test_the_health_of_an_old_process_does_not_hide_its_successor(
+    client: tenure.Client, name: str
+) -> None:
+    old = client.registry().register(name, "a", 80, ttl=LONG)
+    client.registry().register(name, "a", 80, ttl=LONG)
+
+    old.set_health("critical", "stopping")
+
+    assert healths(client, name) == [("PASSING", "")]
+
+
+@pytest.mark.parametrize("ending", ["deregisters", "dies"])
+def test_a_replaced_registration_returns_when_the_newer_one_ends(
+    client: tenure.Client,
+    name: str,
+    network: Network,
+    caplog: pytest.LogCaptureFixture,
+    ending: str,
+) -> None:
+    registry = client.registry()
+    registry.register(name, "a", 80, meta={"version": "1"}, ttl=1)
+    instance = {"service": name, "instance": "a:80"}
+    newer = {**instance, "address": "a", "port": 80, "meta": {"version": "2"}}
+    client.change("services:register", {**newer, "check": {"ttl_ms": int(LONG * 1000)}})
+    until(lambda: logged(caplog, "was replaced"))
+
+    network.requests.clear()
+    until(lambda: len(network.calls("services:heartbeat")) >= 3)
+    assert not network.calls("services:register")
+
+    if ending == "deregisters":
+        client.change("services:deregister", instance)
+    else:
+        client.change("services:register", {**newer, "check": {"ttl_ms": 1000}})
+
+    until(lambda: logged(caplog, "is registered again"))
+    until(lambda: [one.meta for one in registry.find(name)] == [{"version": "1"}])
+    assert logged(caplog, name) == ["WARNING"] * 2
+
+
+@pytest.mark.parametrize("code", ["HELD", "RATE_LIMITED"])
+def test_a_standby_asks_again_before_it_repeats_a_registration(
+    client: tenure.Client, name: str, network: Network, caplog: pytest.LogCaptureFixture, code: str
+) -> None:
+    client.registry().register(name, "a", 80, ttl=1)
+    newer = client.registry().register(name, "a", 80, tags=["new"], ttl=LONG)
+    until(lambda: logged(caplog, "was replaced"))
+
+    network.intercept = lambda request: refusal(code) if ":register" in request.url else None
+    network.requests.clear()
+    newer.deregister()
+    until(lambda: len(network.calls("services:register")) >= 3)
+
+    calls = network.calls("services:register", "services:heartbeat")
+    assert ("services:register",) * 2 not in zip(calls, calls[1:])
+    assert logged(caplog, name) == ["WARNING"]
 
 
 def test_a_health_is_checked_and_its_reason_is_cut(client: tenure.Client, name: str) -> None:
@@ -176,7 +248,7 @@ def test_a_lasting_outage_and_its_end_are_logged_once(
 
 
 @pytest.mark.parametrize("returns", [True, False])
-def test_after_an_interruption_an_empty_list_waits_for_the_instances(
+def test_after_an_outage_an_empty_list_waits_for_the_instances(
     client: tenure.Client, name: str, network: Network, limits: pytest.MonkeyPatch, returns: bool
 ) -> None:
     limits.setattr(_follower, "POLL_WAIT", 0.1)
@@ -185,11 +257,9 @@ def test_after_an_interruption_an_empty_list_waits_for_the_instances(
     sizes: List[int] = []
     follower = client.registry().follow(name, on_change=lambda found: sizes.append(len(found)))
 
-    network.intercept = lambda request: refusal("DENIED") if "watch" in request.url else None
-    until(lambda: follower.stale)
+    fail_waits(network, NoResponse("timed out", sent=True))
     own.set_health("critical")
     network.requests.clear()
-    network.intercept = lambda request: None
     until(lambda: len(network.calls("services:get")) >= 3)
     assert len(follower.value) == 1
 
@@ -198,8 +268,22 @@ def test_after_an_interruption_an_empty_list_waits_for_the_instances(
     else:
         skip(SOON / 2)
 
-    until(lambda: len(sizes) == 2 and not follower.stale)
+    until(lambda: len(sizes) == 2)
     assert sizes == [1, int(returns)]
+
+
+def test_after_a_refusal_an_empty_list_is_not_held_back(
+    client: tenure.Client, name: str, network: Network, limits: pytest.MonkeyPatch
+) -> None:
+    limits.setattr(_follower, "POLL_WAIT", 0.1)
+    limits.setattr(_registry, "RETURN_GRACE", LONG)
+    own = client.registry().register(name, "a", 80, ttl=LONG)
+    follower = client.registry().follow(name)
+
+    fail_waits(network, refusal("QUOTA"))
+    own.deregister()
+
+    until(lambda: follower.value == [])
 
 
 def test_an_instance_is_picked_by_weight() -> None:

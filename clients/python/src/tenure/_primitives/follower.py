@@ -32,6 +32,7 @@ from .._transport.errors import (
     InvalidError,
     RefusedError,
     TlsRefusedError,
+    UnavailableError,
     describe,
     is_temporary,
     log_error,
@@ -100,8 +101,8 @@ class Subscription(Generic[T]):
         """Gets the starting value, or raises."""
         return self.sync()
 
-    def note_interruption(self) -> None:
-        """A wait or a sync has failed."""
+    def note_outage(self) -> None:
+        """A wait or a sync has found no member that serves."""
 
     # Starting and ending.
 
@@ -161,7 +162,8 @@ class Subscription(Generic[T]):
                     yield from self.sync()
             except Exception as error:
                 self._cursor = ""
-                self.note_interruption()
+                if isinstance(error, UnavailableError):
+                    self.note_outage()
                 if not is_synced:
                     self.report_failure(error, "the last value stays")
                     self.core.refresh_login()

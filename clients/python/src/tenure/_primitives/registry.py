@@ -1,8 +1,9 @@
 """Service discovery: instances register their addresses, and callers find the healthy ones.
 
 A registration has heartbeats instead of a session, so no outage ends it for good. If the service
-has forgotten it, the background thread registers it again. Only a newer registration of the same
-instance takes it over.
+has forgotten it, the background thread registers it again. If a newer registration of the same
+instance replaces it, it *stands by*: it keeps sending heartbeats with its old token, and registers
+again once they show that the other one has ended.
 
 A caller either asks for the instances with `find`, or follows them: see `follower.py`.
 """
@@ -34,6 +35,7 @@ from .._transport.clock import now
 from .._transport.core import Core, Json, milliseconds
 from .._transport.errors import (
     FencedError,
+    HeldError,
     InvalidError,
     NotFoundError,
     UnavailableError,
@@ -51,6 +53,8 @@ log = logging.getLogger("tenure")
 # A try of a heartbeat gets a sixth of the ttl, within these limits.
 HEARTBEAT_TRY_MIN = 0.5
 HEARTBEAT_TRY_MAX = 2.0
+# The longest pause between the heartbeats of a registration that stands by.
+STANDBY_POLL = 1.0
 REASON_BYTES_MAX = 512
 # For how long after an outage a follower distrusts an empty list, and how often it reads meanwhile.
 RETURN_GRACE = 5.0
@@ -111,6 +115,7 @@ class RegistrationBase(HasCore):
         """`set_health` has left its report to the next heartbeat, which must not wait its turn."""
         self._is_missing = False
         """The instance must register again. Its token may be outdated until then."""
+        self._is_standing_by = False
         self._is_drained = False
         self._has_ended = False
 
@@ -142,7 +147,7 @@ class RegistrationBase(HasCore):
         while sent is not self._health and not (self._is_missing or self._has_ended):
             sent = self._health
             token = self._token
-            body = {**self._name(), **sent}
+            body = {**self._name(), **sent, "owner_id": self._body["owner_id"]}
             try:
                 response = yield from self._core.read(
                     "/v1/services:heartbeat", body, timeout, self._one_try, retry=False
@@ -173,22 +178,27 @@ class RegistrationBase(HasCore):
             log.warning("%s gets callers again", self._label)
 
     def _keep(self) -> Flow[None]:
-        """Renews the registration until it has ended or is replaced."""
+        """Renews the registration until it has ended."""
         interval = self._ttl / 3
         failing_since: Optional[float] = None
         has_warned = False
 
         while True:
-            yield from self._pause(interval if failing_since is None else 0)
+            pause = min(interval, STANDBY_POLL) if self._is_standing_by else interval
+            yield from self._pause(pause if failing_since is None else 0)
             if self._has_ended:
                 return
 
             try:
                 yield from self._renew()
-            except FencedError:
-                log.warning("%s was replaced by a newer registration", self._label)
-                return
+            except (FencedError, HeldError):
+                self._stand_by()
+                failing_since = None
+                has_warned = False
             except Exception as error:
+                if self._is_standing_by and is_temporary(error):
+                    continue
+
                 # A member's restart or an election is not worth a warning.
                 failing_since = failing_since or now()
                 has_lasted = now() - failing_since >= min(interval, self._core.timeout)
@@ -196,10 +206,22 @@ class RegistrationBase(HasCore):
                     log.warning("%s cannot be renewed, and keeps trying: %s", self._label, error)
                     has_warned = True
             else:
-                if has_warned and not self._has_ended:
+                if self._has_ended:
+                    return
+
+                if self._is_standing_by:
+                    log.warning("%s is registered again", self._label)
+                elif has_warned:
                     log.warning("%s can be renewed again", self._label)
+                self._is_standing_by = False
                 failing_since = None
                 has_warned = False
+
+    def _stand_by(self) -> None:
+        if not (self._is_standing_by or self._has_ended):
+            message = "%s was replaced by a newer registration, and returns if that process ends"
+            log.warning(message, self._label)
+        self._is_standing_by = True
 
     def _pause(self, seconds: float) -> Flow[None]:
         """Waits for one short step, and for the rest of `seconds` unless something is urgent."""
@@ -215,11 +237,19 @@ class RegistrationBase(HasCore):
     def _renew(self) -> Flow[None]:
         yield from self._heartbeat()
 
-        # No heartbeat is sent until this has succeeded. After a lost response, it would mistake our
-        # new token for a rival's.
-        if self._is_missing and not self._has_ended:
+        if not self._is_missing or self._has_ended:
+            return
+
+        try:
             yield from self._register(self._one_try)
-            yield from self._heartbeat()
+        except Exception as error:
+            # If there is a rival, a blind retry could displace it, so a heartbeat must ask first.
+            # Otherwise none is sent: after a lost response, it would take our new token for a
+            # rival's.
+            if self._is_standing_by or isinstance(error, HeldError):
+                self._is_missing = False
+            raise
+        yield from self._heartbeat()
 
 
 def set_health(
@@ -229,7 +259,8 @@ def set_health(
 ) -> Flow[None]:
     """Reports the `health` of the instance, now and with all later heartbeats. Callers do not get
     a critical instance. An outage does not make this raise, because those heartbeats deliver the
-    report. After `deregister`, it has no effect.
+    report. After `deregister`, it has no effect. While a newer registration has replaced this one,
+    it raises `FencedError`, and the health applies if this one returns.
 
     reason: for callers and operators. It is cut to 512 bytes.
     """
@@ -322,6 +353,9 @@ def register(
     """Registers an instance of `service`, and keeps it registered until `deregister()` or until the
     client is closed. Raises `HeldError` if another machine uses the same instance id.
 
+    If a newer registration with other details replaces this one, the client warns and stands by.
+    It registers again when the other process has deregistered, or has missed its ttl.
+
     address, port: where callers connect.
     instance: its id within the service. The default is `ADDRESS:PORT`.
     tags: up to 64 labels, by which `find` can filter.
@@ -362,16 +396,16 @@ class ServiceSubscription(Subscription[List[ServiceInstance]]):
     def __init__(self, core: Core, service: str, tags: Sequence[str]) -> None:
         super().__init__(core, service, [])
         self._query = {"service": service, "tags": _tags(tags)}
-        self._was_interrupted = False
+        self._had_outage = False
         self._grace_end = 0.0
 
-    def note_interruption(self) -> None:
-        self._was_interrupted = True
+    def note_outage(self) -> None:
+        self._had_outage = True
 
     def refresh(self, read: Read) -> Flow[None]:
         instances = _instances_in((yield from read(_GET, self._query)))
-        if self._was_interrupted:
-            self._was_interrupted = False
+        if self._had_outage:
+            self._had_outage = False
             self._grace_end = now() + RETURN_GRACE
 
         # If the network was down, all instances have missed their heartbeats, and will soon return.
