@@ -277,7 +277,7 @@ func (r *Registration) Deregister(ctx context.Context) error {
 
 	ctx, cancel := r.client.releaseContext(ctx)
 	defer cancel()
-	err := r.client.Change(ctx, "services:deregister", r.ref().with(Fields{"owner_id": r.ownerID}), nil)
+	err := r.client.Change(ctx, "services:deregister", r.ref(), nil)
 	if isAny(err, ErrNotFound, ErrFenced) { // the instance was removed or replaced
 		return nil
 	}
@@ -289,7 +289,7 @@ func (r *Registration) name() string {
 }
 
 func (r *Registration) ref() Fields {
-	return Fields{"service": r.service, "instance": r.instance, "token": r.token}
+	return Fields{"service": r.service, "instance": r.instance, "token": r.token, "owner_id": r.ownerID}
 }
 
 func (r *Registration) keepAlive() {

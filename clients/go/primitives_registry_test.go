@@ -137,6 +137,19 @@ func TestAnOldProcessDoesNotDeregisterItsSuccessor(t *testing.T) {
 	}
 }
 
+func TestAnOldProcessDoesNotHideItsSuccessor(t *testing.T) {
+	t.Parallel()
+	service := unique()
+	old := register(t, connect(t), service)
+	register(t, connect(t), service)
+
+	check(t, old.SetHealth(t.Context(), HealthCritical, "shutting down"))
+
+	if got := find(t, service); len(got) != 1 || got[0].Health != HealthPassing {
+		t.Fatal(got)
+	}
+}
+
 func TestHealthSurvivesARemovalAndALongReason(t *testing.T) {
 	t.Parallel()
 	ctx, client, service := t.Context(), connect(t), unique()
