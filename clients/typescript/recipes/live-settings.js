@@ -1,13 +1,15 @@
 import { createServer } from "node:http";
 import { Client } from "tenure-client";
 
-const limits = await new Client().settings("app/limits", {
-  default: { rate: 10 },
+const limit = await new Client().settings("app/limits", {
+  default: 10,
+  parse(text) {
+    const { rate } = JSON.parse(text);
+    return typeof rate === "number" ? rate : Number.NaN; // NaN refuses this version
+  },
   file: "limits.kept",
-  onChange: ({ rate }) => console.log(`the rate is ${rate} now`),
+  onChange: (rate) => console.log(`the rate is ${rate} now`),
 });
 
-const server = createServer((_, response) => {
-  response.end(`rate ${limits.value.rate}\n`);
-}).listen(process.env.PORT ?? 8000);
+const server = createServer((_, response) => response.end(`rate ${limit.value}\n`)).listen(process.env.PORT ?? 8000);
 process.once("SIGTERM", () => server.close());

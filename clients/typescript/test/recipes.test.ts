@@ -379,6 +379,11 @@ describe("recipes", { concurrency: true }, () => {
     await publish(100);
     await first.says("the rate is 100 now");
     await until("it is kept", () => lines("limits.kept").at(-1) === '{"rate": 100}');
+    for (const content of ["{}", '{"limit": 100}']) {
+      const { version } = await client.change<any>("configs:publish", { key: "app/limits", content });
+      await first.says(`version ${version} of setting \`app/limits\` is refused`);
+    }
+    assert.equal(await rate(), "rate 100\n");
     first.kill("SIGKILL");
     await first.ended;
     const second = start("live-settings", "impatient", "", { PORT: port, TENURE_ENDPOINTS: nowhere });

@@ -244,6 +244,13 @@ describe("a bad version", { concurrency: true }, () => {
     await assert.rejects(client.settings("binary", { default: "" }), /is refused: it is not valid UTF-8/);
   });
 
+  test("`parse` cannot return `undefined` or `NaN`", async () => {
+    await publish("hollow", {});
+
+    await assert.rejects(client.settings("hollow", { parse: (text) => JSON.parse(text).rate }), /returned undefined/);
+    await assert.rejects(client.settings("hollow", { parse: Number }), /is refused: `parse` has returned NaN/);
+  });
+
   test("`parse` cannot be async", async () => {
     await publish("promised", 1);
 
@@ -277,12 +284,25 @@ describe("without `parse`, the default is a rough schema", () => {
     assert.deepEqual(await read({ limit: null }, '{"limit": 2}'), { limit: 2 });
   });
 
+  test("a bare null is refused, unless the default is null", async () => {
+    await assert.rejects(read(undefined, "null"), /is refused: it is null/);
+    assert.equal(await read(null, "null"), null);
+  });
+
+  test("the elements of an array are compared with the default's first one, if that is an object", async () => {
+    const example = { tiers: [{ margin: 1 }] };
+
+    await assert.rejects(read(example, '{"tiers": [{"margin": 2}, {"margn": 2}]}'), /`tiers.1.margn` looks like/);
+    await assert.rejects(read(example, '{"tiers": [null]}'), /`tiers.0` is null/);
+    assert.deepEqual(await read([1], '["one"]'), ["one"]);
+  });
+
   test("a string gets the text, even if that is JSON", async () => {
     assert.equal(await read("1.0", "1.10"), "1.10");
   });
 
   test("a key within two edits of a missing one is refused, at any depth", async () => {
-    for (const key of ["margn", "marign", "Margins", "rgin", "margin_2"]) {
+    for (const key of ["margn", "marign", "Margins", "MARGIN", "rgin", "margin_2"]) {
       const reading = read({ eu: { margin: 1 } }, `{"eu": {"${key}": 2}}`);
       await assert.rejects(reading, new RegExp(`\`eu.${key}\` looks like a misspelt \`eu.margin\``));
     }

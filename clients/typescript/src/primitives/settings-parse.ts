@@ -15,6 +15,7 @@ export function parseLike(example: unknown, content: string): unknown {
   if (typeof example === "string") return content;
 
   const value = jsonOrText(content);
+  if (value === null && example === undefined) throw new Error(`it is null (${HINT})`);
   refuseMismatch(value, example, "");
   return value;
 }
@@ -44,6 +45,10 @@ function refuseMismatch(value: unknown, example: unknown, path: string): void {
     const subject = path === "" ? "it" : `\`${path.slice(0, -1)}\``;
     throw new Error(`${subject} is ${kindOf(value)}, but the default is ${kindOf(example)} (${HINT})`);
   }
+
+  if (Array.isArray(value) && Array.isArray(example) && isObject(example[0])) {
+    for (const [index, element] of value.entries()) refuseMismatch(element, example[0], `${path}${index}.`);
+  }
   if (!isObject(value) || !isObject(example)) return;
 
   const missing = Object.keys(example).filter((key) => !Object.hasOwn(value, key));
@@ -54,7 +59,7 @@ function refuseMismatch(value: unknown, example: unknown, path: string): void {
       continue;
     }
 
-    const intended = missing.find((other) => isMisspelling(key, other));
+    const intended = missing.find((other) => isMisspelling(key.toLowerCase(), other.toLowerCase()));
     if (intended) throw new Error(`\`${path}${key}\` looks like a misspelt \`${path}${intended}\` (${HINT})`);
   }
 }

@@ -26,11 +26,13 @@ export interface SettingsOptions<T> extends FollowOptions<T> {
   /** The file that stores the last good version for the next start. */
   file?: string | undefined;
   /**
-   * Converts the published text to the value, and throws to refuse it. It cannot be async:
+   * Converts the published text to the value, and throws to refuse it. A result of `undefined` or
+   * `NaN` refuses it too. It cannot be async. For example,
    * `parse: (text) => Limits.parse(JSON.parse(text))` validates with a schema of Zod.
    *
    * Without it, the value is the text if `default` is a string, and otherwise JSON. A version is
    * then refused if it or a field is of another kind than in `default`, or a key seems misspelt.
+   * A bare `null` needs a `default` of `null`. Missing keys are neither refused nor filled in.
    */
   parse?: ((content: string) => T) | undefined;
   /** A stable name, which decides whether this process gets a candidate. Default: the host name. */
@@ -175,6 +177,7 @@ class SettingSource<T> implements Source<T> {
       value.catch(() => {});
       throw new Error(ASYNC_PARSE);
     }
+    if (value === undefined || Number.isNaN(value)) throw new Error(`\`parse\` has returned ${value}`);
     return value;
   }
 
