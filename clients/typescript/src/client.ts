@@ -279,8 +279,8 @@ export class Client {
    * Follows published settings. If a version is refused, the key is deleted or no server responds,
    * the program keeps its value, which is then stale. At the start, that is the value in `file`.
    *
-   * Without such a value, it uses `default` if nothing is published or no server responds. It never
-   * does so for a refused version, login or permission, or an unknown namespace: then this throws.
+   * Without such a value, it uses `default` if nothing is published or no server responds. It
+   * throws for a refused version, login, certificate or permission, or an unknown namespace.
    */
   // biome-ignore lint/suspicious/noExplicitAny: parsed JSON, as from `JSON.parse`
   settings<T = any>(name: string, options: SettingsOptions<T> = {}): Promise<Settings<T>> {

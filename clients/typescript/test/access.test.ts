@@ -10,7 +10,7 @@ import { promisify } from "node:util";
 import { Client, UnavailableError } from "tenure-client";
 
 import { skip, SOON_MS } from "./patience.js";
-import { serve, until } from "./server.js";
+import { nowhere, serve, until } from "./server.js";
 
 const run = promisify(execFile);
 
@@ -55,6 +55,23 @@ test("users, passwords, namespaces and TLS", async () => {
   });
   await assert.rejects(ann.lock("other"), { code: "DENIED" });
   await known.change("users:set-password", { name: "root", password });
+});
+
+test("settings never start with their default after a refused certificate, but with their file", async () => {
+  const { address, directory, client } = await serve("--auto-tls");
+  const file = join(directory, "last-known");
+  await client.change("configs:publish", { key: "rate", content: "1" });
+  (await client.settings("rate", { file })).close();
+  const stranger = new Client({ endpoints: [`https://${address}`, `https://${nowhere}`], timeout: "1s" });
+
+  // Retry, because a busy server may miss the handshake, which is an outage.
+  await until("a failed start", async () => {
+    const error = await stranger.settings("rate", { default: 0 }).then((it) => it.close(), String);
+    return error?.includes("certificate");
+  });
+
+  using withFile = await stranger.settings("rate", { default: 0, file });
+  assert.deepEqual([withFile.value, withFile.isStale], [1, true]);
 });
 
 test("a refused password is read again from its file", async () => {

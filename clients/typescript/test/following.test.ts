@@ -229,6 +229,26 @@ describe("faults", { concurrency: true }, () => {
 
     await until("it follows again", () => settings.value === 1 && !settings.isStale);
   });
+
+  test("it also does so if logins with the old password never get a response", async () => {
+    const { address, directory, client: admin } = await serve();
+    await publish("unanswered", 1, admin);
+    await admin.change("users:add", { name: "root", password: "new secret", roles: ["root"] });
+    await admin.change("access:enable", {});
+    const proxy = await TestProxy.to(address);
+    proxy.drops = (request) => request.includes(btoa("root:old secret"));
+
+    const file = join(directory, "password");
+    writeFileSync(file, "old secret\n");
+    process.env.TENURE_PASSWORD_FILE = file;
+    const root = new Client({ endpoints: proxy.address, user: "root", timeout: "3s" });
+    delete process.env.TENURE_PASSWORD_FILE;
+    using settings = await root.settings("unanswered", { default: 0 });
+
+    writeFileSync(file, "new secret\n");
+
+    await until("it follows", () => settings.value === 1);
+  });
 });
 
 test("a leader is followed from before its election until after its resignation", async () => {

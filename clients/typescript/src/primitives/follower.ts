@@ -9,10 +9,18 @@
 // Only a failed sync makes the follower stale, so an election or one member's restart logs nothing.
 // The loop never gives up, and never waits for the program's callback.
 
-import type { Body, Calls } from "../transport/calls.js";
+import { type Body, type Calls, isDisruption } from "../transport/calls.js";
 import { outsideContext } from "../transport/context.js";
 import { brand } from "../transport/copies.js";
-import { InvalidError, isTemporary, log, RefusedError, TenureError, warn } from "../transport/errors.js";
+import {
+  InvalidError,
+  isTemporary,
+  log,
+  RefusedError,
+  TenureError,
+  UnavailableError,
+  warn,
+} from "../transport/errors.js";
 import { alive, idle, onAbort } from "../transport/signals.js";
 import { describeError, isError, messageOf } from "../transport/thrown.js";
 
@@ -43,8 +51,8 @@ export interface Source<T> {
   refresh(read: Read, signal: AbortSignal): Promise<boolean>;
   /** Called if the first sync fails. Returns which value it uses instead, if it has one. */
   fallBack?(error: unknown): string | undefined;
-  /** Called after each later failure of a wait or a sync. */
-  noteFailure?(): void;
+  /** Called after a later wait or sync has failed, unless the call was refused. */
+  noteOutage?(): void;
 }
 
 interface Poll {
@@ -159,8 +167,8 @@ export class Follower<T> implements Disposable {
       try {
         cursor = await this.#wait(cursor ?? (await this.#syncUntilSuccess()));
         pauseMs = 0;
-      } catch {
-        this.#source.noteFailure?.();
+      } catch (error) {
+        if (isDisruption(error)) this.#source.noteOutage?.();
         cursor = undefined;
 
         // If only waits fail, as behind a proxy that refuses long polls, this becomes polling.
@@ -219,7 +227,10 @@ export class Follower<T> implements Disposable {
     if (isNewKind) warn(`cannot follow ${this.#source.label}, so its last value stays: ${describeError(error)}`);
 
     this.#failure = error;
-    this.#source.noteFailure?.();
+    if (isDisruption(error)) this.#source.noteOutage?.();
+
+    // Logins with an old password may be so slow that they are never refused.
+    this.#calls.refreshLogin();
   }
 
   #noteRecovery(): void {
@@ -269,6 +280,7 @@ brand({ Follower });
 
 /** @internal Whether the cluster does not serve at the moment, as opposed to refusing the call. */
 export function isOutage(error: unknown): boolean {
+  if (error instanceof UnavailableError && error.isTlsRefusal) return false;
   return isTemporary(error) || (error instanceof RefusedError && error.retryable);
 }
 

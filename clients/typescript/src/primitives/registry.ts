@@ -69,7 +69,7 @@ export class Registry {
    * a live instance on another machine has the same id.
    *
    * If a long outage, a restore or an operator removes the instance, it is registered again. If
-   * another process replaces it, a process warning says so, and the heartbeats end.
+   * another process replaces it, a process warning says so, and it returns when that process ends.
    */
   async register(service: string, address: string, port: number, options: RegisterOptions = {}): Promise<Registration> {
     const { instance = `${address}:${port}`, tags, meta, weight } = options;
@@ -112,7 +112,7 @@ export function pickInstance(instances: readonly ServiceInstance[]): ServiceInst
 
 /**
  * If an outage was in the network, all instances have missed their heartbeats, and are about to
- * return. So for a few seconds after a failure, an empty list does not replace the last one.
+ * return. So for a few seconds after an outage, an empty list does not replace the last one.
  */
 class ServiceSource implements Source<readonly ServiceInstance[]> {
   readonly kind = "service-index";
@@ -121,7 +121,7 @@ class ServiceSource implements Source<readonly ServiceInstance[]> {
   readonly #filter: Filter;
   /** The list as it was read. The program may have modified `value`. */
   #json = "[]";
-  #hasFailed = false;
+  #hadOutage = false;
   #distrustUntil = 0;
 
   constructor(
@@ -132,14 +132,14 @@ class ServiceSource implements Source<readonly ServiceInstance[]> {
     this.#filter = { tags };
   }
 
-  noteFailure(): void {
-    this.#hasFailed = true;
+  noteOutage(): void {
+    this.#hadOutage = true;
   }
 
   async refresh(read: Read, signal: AbortSignal): Promise<boolean> {
     let instances = await readInstances(read, this.name, this.#filter);
-    if (this.#hasFailed) this.#distrustUntil = awakeTime() + RETURN_MS;
-    this.#hasFailed = false;
+    if (this.#hadOutage) this.#distrustUntil = awakeTime() + RETURN_MS;
+    this.#hadOutage = false;
 
     while (instances.length === 0 && this.value.length > 0 && awakeTime() < this.#distrustUntil) {
       await idle(RETURN_CHECK_MS, signal);

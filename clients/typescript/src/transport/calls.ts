@@ -21,7 +21,7 @@ import {
 import { currentScope, currentWork, withParentJob } from "./context.js";
 import { shared } from "./copies.js";
 import { type Duration, millisOr } from "./duration.js";
-import { InvalidError, isTemporary, type Problem, refused, RefusedError } from "./errors.js";
+import { InvalidError, isTemporary, type Problem, refused, RefusedError, UnavailableError } from "./errors.js";
 import { LockWaits, WaitMovedError } from "./lock-waits.js";
 import { Login, type PasswordFile } from "./login.js";
 import { IdAllocator, type RequestId } from "./request-ids.js";
@@ -502,6 +502,11 @@ export class Calls {
     return late;
   }
 
+  /** Reads the password file again, if there is one. */
+  refreshLogin(): void {
+    this.#server(0).login?.refresh();
+  }
+
   close(): void {
     this.#closed.abort();
     for (const server of this.#servers) server.close(CLOSED);
@@ -715,6 +720,12 @@ export class Calls {
     const cannotServe = error instanceof NoResponseError || code === "NO_QUORUM" || code === "STORE_UNAVAILABLE";
     if (cannotServe) this.#next(at);
   }
+}
+
+/** Whether a read or a single try has met a timeout, a broken connection, or no quorum. */
+export function isDisruption(error: unknown): boolean {
+  if (error instanceof NoResponseError) return error.isOutage;
+  return error instanceof UnavailableError || (error instanceof RefusedError && OUTAGE_CODES.includes(error.code));
 }
 
 function laneOf(path: string, { lane }: Plan): Lane {

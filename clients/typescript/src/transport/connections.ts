@@ -97,6 +97,9 @@ export class NoResponseError extends Error {
   }
 }
 
+/** The server's certificate is not trusted, or the server has refused this client with an alert. */
+export class TlsRefusedError extends NoResponseError {}
+
 export interface Exchange {
   lane: Lane;
   path: string;
@@ -146,11 +149,11 @@ class Call {
     this.resolve(response);
   }
 
-  fail(reason: string, isOutage = true): void {
+  fail(reason: string, isOutage = true, Failure = NoResponseError): void {
     if (this.isOver) return;
     this.#end();
     const { signal } = this.exchange;
-    this.reject(signal?.aborted ? signal.reason : new NoResponseError(reason, this.isSent, isOutage));
+    this.reject(signal?.aborted ? signal.reason : new Failure(reason, this.isSent, isOutage));
     // Close the connection once all of its calls have ended. This also ends a wait on the server.
     if (this.request?.calls.every(({ isOver }) => isOver)) this.request.socket?.destroy();
   }
@@ -401,14 +404,16 @@ export class Server {
       this.#dispatch(pool);
     };
     const onError = (error: NodeJS.ErrnoException) => {
-      const isTlsRefusal = (socket as tls.TLSSocket).authorizationError || error.code?.startsWith("ERR_SSL_");
-      drop(error.message || error.code || "no connection", !isTlsRefusal);
+      const { message, code = "" } = error;
+      const isRefusal = (socket as tls.TLSSocket).authorizationError || /^ERR_SSL_.*_ALERT_/.test(code);
+      if (isRefusal) drop(message, false, TlsRefusedError);
+      else drop(message || code || "no connection", !code.startsWith("ERR_SSL_"));
     };
-    const drop = (reason: string, isOutage = true) => {
+    const drop = (reason: string, isOutage = true, Failure = NoResponseError) => {
       if (!pool.sockets.delete(socket)) return;
       socket.destroy();
       pool.idle = pool.idle.filter((other) => other.send !== send);
-      for (const call of request?.calls ?? []) call.fail(reason, isOutage);
+      for (const call of request?.calls ?? []) call.fail(reason, isOutage, Failure);
       this.#dispatch(pool);
     };
 

@@ -37,6 +37,8 @@ export class InvalidError extends TenureError {
 export class UnavailableError extends TenureError {
   /** @internal */
   readonly call: string;
+  /** @internal Set if a try has failed because one side did not accept the other's certificate. */
+  isTlsRefusal = false;
 
   constructor(subject: string, reason: string) {
     super("UNAVAILABLE", `${subject} was not carried out: ${reason}`);

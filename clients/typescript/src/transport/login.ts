@@ -2,7 +2,10 @@
 
 import { readFileSync } from "node:fs";
 
+import { awakeTime } from "./clock.js";
 import { InvalidError } from "./errors.js";
+
+const REFRESH_PAUSE_MS = 2000;
 
 interface Credentials {
   user?: string | undefined;
@@ -21,6 +24,7 @@ export class Login {
   /** Set if the login comes from a file, and may therefore change. */
   readonly passwordFile: PasswordFile | undefined;
   #header: string | undefined;
+  #nextRefresh = 0;
   readonly #read: () => string | undefined;
 
   constructor({ user, password, token }: Credentials, env: Record<string, string | undefined>) {
@@ -48,6 +52,14 @@ export class Login {
       // The file may be missing while it is replaced.
     }
     return this.#header !== refused;
+  }
+
+  /** Like `reload`, but many followers can call it without causing many reads. */
+  refresh(): void {
+    if (awakeTime() < this.#nextRefresh) return;
+
+    this.#nextRefresh = awakeTime() + REFRESH_PAUSE_MS;
+    this.reload(this.#header);
   }
 }
 

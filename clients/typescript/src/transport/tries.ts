@@ -7,7 +7,7 @@
 import { randomInt } from "node:crypto";
 
 import { bootTime, notAfterNow } from "./clock.js";
-import { type Lane, NoResponseError } from "./connections.js";
+import { type Lane, NoResponseError, TlsRefusedError } from "./connections.js";
 import type { HeldLock, OutageLimit, RunningWork } from "./context.js";
 import { log, type Problem, refused, type TenureError, UnavailableError, UnknownError } from "./errors.js";
 
@@ -72,6 +72,7 @@ export class Tries {
   #lastingFailures = 0;
   #reason = "no response in time";
   #isWrongCluster = false;
+  #isTlsRefusal = false;
   #storeProblem: Problem | undefined;
   #backoffMs = PAUSE_MIN_MS;
   #retryAfterMs = 0;
@@ -126,6 +127,7 @@ export class Tries {
     this.#noteFailure(`${address}: ${error.message}`, error.sent, error.isOutage);
     this.#retryAfterMs = 0;
     this.#isWrongCluster ||= error instanceof WrongClusterError;
+    this.#isTlsRefusal ||= error instanceof TlsRefusedError;
   }
 
   /** The pause before the next try, or `undefined` if the call must give up. */
@@ -157,7 +159,8 @@ export class Tries {
   /** The error of a call that gives up. */
   failure(reason = this.#reason): TenureError {
     if (this.#storeProblem) return this.refusal(this.#storeProblem);
-    return this.#mayBeApplied ? new UnknownError(this.#call, reason) : new UnavailableError(this.#call, reason);
+    if (this.#mayBeApplied) return new UnknownError(this.#call, reason);
+    return Object.assign(new UnavailableError(this.#call, reason), { isTlsRefusal: this.#isTlsRefusal });
   }
 
   #noteFailure(reason: string, isSent: boolean, isOutage: boolean): void {
@@ -166,8 +169,8 @@ export class Tries {
     this.#limit?.noteFailure?.(this.#failingSince);
 
     if (isSent) this.#firstSent ??= this.#tryStart;
-    // Keep an earlier wrong-cluster error, which is more useful than a missing response.
-    if (!this.#isWrongCluster) this.#reason = reason;
+    // Keep an earlier wrong cluster or refused certificate, which says more than silence.
+    if (!this.#isWrongCluster && !(this.#isTlsRefusal && isOutage)) this.#reason = reason;
   }
 
   #remainingMs(now: number): number {
