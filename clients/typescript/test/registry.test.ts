@@ -6,7 +6,7 @@ import { describe, test } from "node:test";
 import { Client, InvalidError, pickInstance, type ServiceInstance } from "tenure-client";
 
 import { logOf } from "./logs.js";
-import { LONG } from "./patience.js";
+import { internal, LONG, LONG_MS } from "./patience.js";
 import { serve, soon, TestProxy, until } from "./server.js";
 
 const { client, address } = await serve();
@@ -34,6 +34,52 @@ describe("a registration", { concurrency: true }, () => {
 
     await successor.deregister();
     assert.deepEqual(await registry.find("deployed"), []);
+  });
+
+  test("its health does not hide its successor at the same address", async () => {
+    const old = await register("succeeded", "a");
+    await register("succeeded", "a");
+
+    await old.setHealth("critical", "stopping");
+
+    assert.deepEqual(await healthOf("succeeded"), ["PASSING", ""]);
+  });
+
+  const rival = (service: string, address: string) =>
+    client.change("services:register", { service, instance: "a", address, port: 90, check: { ttl_ms: LONG_MS } });
+  const portsOf = async (service: string) => (await registry.find(service)).map(({ port }) => port);
+
+  test("once replaced, it stands by, and returns with its health when the other process ends", async () => {
+    const proxy = await TestProxy.to(address);
+    const registration = await register("replaced", "a", new Client({ endpoints: proxy.address }));
+    await rival("replaced", "10.0.0.7");
+
+    await registration.setHealth("warning", "slow");
+    await until("further heartbeats", () => proxy.count("services:heartbeat") > 2);
+    assert.deepEqual(await portsOf("replaced"), [90]);
+    await client.change("services:deregister", { service: "replaced", instance: "a" });
+
+    await until("it is back", async () => `${await healthOf("replaced")}` === "WARNING,slow");
+    assert.deepEqual([countOf("replaced", "has replaced"), countOf("replaced", "is registered again")], [1, 1]);
+  });
+
+  test("if another machine is quicker to register, it stands by instead of trying again", async () => {
+    const proxy = await TestProxy.to(address);
+    const registration = await register("beaten", "a", new Client({ endpoints: proxy.address }));
+    await client.change("services:deregister", { service: "beaten", instance: "a" });
+    proxy.drops = (request) => request.includes("services:register");
+    void registration.setHealth("passing");
+    await until("it tries to register", () => proxy.count("services:register") > 1);
+
+    await rival("beaten", "10.0.0.8");
+    proxy.drops = () => false;
+    await until("the warning", () => countOf("beaten", "has replaced") > 0);
+    const [registers, heartbeats] = [proxy.count("services:register"), proxy.count("services:heartbeat")];
+    await until("further heartbeats", () => proxy.count("services:heartbeat") > heartbeats + 1);
+    await registration.deregister();
+
+    assert.equal(proxy.count("services:register"), registers);
+    assert.deepEqual(await portsOf("beaten"), [90]);
   });
 
   test("it reports its health at once, and cuts a long reason between two characters", async () => {
@@ -132,6 +178,28 @@ describe("following a service", { concurrency: true }, () => {
     await register("returning", "new");
 
     assert.deepEqual(idsOf(await soon("the change", follower.changed())), ["new"]);
+  });
+
+  test("after a refused long poll, it believes an empty list at once", async () => {
+    const { Registry } = internal("primitives/registry");
+    const quota = internal("transport/errors").refused({ code: "QUOTA", facts: {}, retryable: true });
+    const lists = [
+      [{ instance: "old", port: 0, health: "PASSING" }],
+      [],
+      [{ instance: "new", port: 0, health: "PASSING" }],
+    ];
+    const calls = {
+      closed: new AbortController().signal,
+      once: () => Promise.reject(quota),
+      readInBackground: async (path: string) =>
+        path === "/v1/services:get" ? { instances: lists.shift() ?? [] } : { resume: "cursor" },
+    };
+    const seen: string[][] = [];
+
+    using _ = await new Registry({ active: calls }).follow("limited", { onChange: (it: []) => seen.push(idsOf(it)) });
+
+    await until("the second instance", () => seen.flat().includes("new"));
+    assert.deepEqual(seen.slice(0, 3), [["old"], [], ["new"]]);
   });
 
   test("if none returns, the list becomes empty", async () => {

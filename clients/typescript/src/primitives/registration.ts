@@ -5,14 +5,18 @@
 // registers again. One loop sends all heartbeats, one at a time, each with the newest health.
 //
 // Processes that register the same instance in the same way share a token. So each registration
-// also has an owner id, which keeps an old process from deregistering its successor.
+// also has an owner id, which keeps an old process from hiding or deregistering its successor.
+//
+// If another process has replaced the registration, this one stands by: it keeps sending heartbeats
+// with its old token. They are refused until the other process has ended, and then find nothing.
 
 import { randomUUID } from "node:crypto";
 
 import { truncate } from "../once/failures.js";
-import type { Body, CallOptions, Calls } from "../transport/calls.js";
+import { type Body, type CallOptions, type Calls, isDisruption } from "../transport/calls.js";
 import { tenureCommand } from "../transport/commands.js";
-import { FencedError, InvalidError, log, NotFoundError, RefusedError, warn } from "../transport/errors.js";
+import { NoResponseError } from "../transport/connections.js";
+import { FencedError, HeldError, InvalidError, log, NotFoundError, RefusedError, warn } from "../transport/errors.js";
 import { alive, idle, link, onAbort } from "../transport/signals.js";
 import { describeError } from "../transport/thrown.js";
 import { isOutage } from "./follower.js";
@@ -33,6 +37,7 @@ const HEALTHS: readonly Health[] = ["passing", "warning", "critical"];
 /** Servers refuse a heartbeat with a longer reason. */
 const REASON_BYTES_MAX = 512;
 const [TRY_MIN_MS, TRY_MAX_MS] = [500, 2000];
+/** The longest pause while the instance may be without a live registration. */
 const RETRY_PAUSE_MAX_MS = 1000;
 
 /** An instance that this process keeps registered. It does not keep the process alive. */
@@ -42,6 +47,9 @@ export class Registration implements AsyncDisposable {
   readonly #stop = new AbortController();
   #token: string;
   #isMissing = false;
+  /** Whether a register call may have been applied, although it has failed. */
+  #mayHaveRegistered = false;
+  #isStandingBy = false;
   #isDrained = false;
   #failures = 0;
   /** The health that heartbeats report, once the program has set one. */
@@ -68,7 +76,8 @@ export class Registration implements AsyncDisposable {
   /**
    * Reports the instance's health at once, and with every later heartbeat. So an outage only delays
    * the report, and causes no error. `reason` is cut to 512 bytes. Each new one wakes all followers
-   * of the service, so leave out figures that change all the time.
+   * of the service, so leave out figures that change all the time. While another process has
+   * taken over the instance, reports have no effect.
    */
   async setHealth(health: Health, reason = ""): Promise<void> {
     if (!HEALTHS.includes(health)) throw new InvalidError('health: use "passing", "warning" or "critical"');
@@ -91,7 +100,7 @@ export class Registration implements AsyncDisposable {
   async deregister(): Promise<void> {
     this.#stop.abort();
     try {
-      await this.#calls.release("/v1/services:deregister", { ...this.#name, owner_id: this.#body.owner_id });
+      await this.#calls.release("/v1/services:deregister", this.#name);
     } catch (error) {
       if (!isGone(error)) throw error;
     }
@@ -102,7 +111,8 @@ export class Registration implements AsyncDisposable {
   }
 
   get #name(): Body {
-    return { service: this.#body.service, instance: this.#body.instance, token: this.#token };
+    const { service, instance, owner_id } = this.#body;
+    return { service, instance, owner_id, token: this.#token };
   }
 
   get #label(): string {
@@ -129,30 +139,43 @@ export class Registration implements AsyncDisposable {
 
   async #pause(): Promise<void> {
     const ttlMs = this.#body.check.ttl_ms;
-    const pauseMs = this.#failures > 0 ? Math.min(ttlMs / 30, RETRY_PAUSE_MAX_MS) : ttlMs / 3;
+    let pauseMs = this.#failures > 0 ? ttlMs / 30 : ttlMs / 3;
+    if (this.#failures > 0 || this.#isStandingBy) pauseMs = Math.min(pauseMs, RETRY_PAUSE_MAX_MS);
 
     this.#wake = new AbortController();
     await idle(pauseMs, this.#wake.signal).catch(() => {});
   }
 
   async #renew(): Promise<void> {
+    // After a lost response, only a repeat of the registration returns its token.
+    if (this.#mayHaveRegistered) return this.#registerAgain();
+
     try {
-      // After a lost response, only a repeat of the registration returns its token.
-      if (!this.#isMissing) return await this.#sendHeartbeat();
+      await this.#sendHeartbeat();
     } catch (error) {
       if (!isGone(error)) throw error;
-      // A restore can bring back an older registration, which does not count.
-      if (Number(error.facts.token) > Number(this.#token)) {
-        warn(`another process has replaced ${this.#label}`);
-        return this.#stop.abort();
-      }
-    }
 
+      // A restore can bring back an older registration, which does not count.
+      const isReplaced = error instanceof FencedError && Number(error.facts.token) > Number(this.#token);
+      if (isReplaced) this.#standBy();
+      else await this.#registerAgain();
+    }
+  }
+
+  async #registerAgain(): Promise<void> {
     this.#isMissing = true;
-    const { token, health } = await this.#send<RegisterResponse>(REGISTER, this.#body);
-    this.#token = token;
-    this.#isMissing = false;
-    this.#noteHealth(health);
+    try {
+      const { token, health } = await this.#send<RegisterResponse>(REGISTER, this.#body);
+      [this.#token, this.#mayHaveRegistered] = [token, false];
+      this.#noteRegistered(health);
+    } catch (error) {
+      // If it has had no effect, a heartbeat comes first: a repeat could displace a live process.
+      if (error instanceof NoResponseError) this.#mayHaveRegistered ||= error.sent;
+      else this.#mayHaveRegistered = isDisruption(error);
+
+      if (error instanceof HeldError) return this.#standBy();
+      throw error;
+    }
 
     // A new registration is passing, whatever the program has reported.
     if (this.#report) await this.#sendHeartbeat();
@@ -161,7 +184,7 @@ export class Registration implements AsyncDisposable {
   async #sendHeartbeat(): Promise<void> {
     const body = { ...this.#name, ...this.#report };
     const { health } = await this.#send<{ health: string }>("/v1/services:heartbeat", body);
-    this.#noteHealth(health);
+    this.#noteRegistered(health);
   }
 
   /** Makes one try, which is short enough to leave time for other members within the TTL. */
@@ -170,8 +193,22 @@ export class Registration implements AsyncDisposable {
     return this.#calls.once<T>("renewals", path, body, tryMs, this.#stop.signal);
   }
 
+  #standBy(): void {
+    const message = `another process has replaced ${this.#label}. This one registers again if that process ends`;
+    if (!this.#isStandingBy) warn(message);
+    [this.#isStandingBy, this.#failures] = [true, 0];
+  }
+
+  #noteRegistered(health: string): void {
+    if (this.#isStandingBy) log(`${this.#label} is registered again`);
+    [this.#isStandingBy, this.#isMissing] = [false, false];
+    this.#noteHealth(health);
+  }
+
   /** Warns once every member has failed, and one of them twice. */
   #noteOutcome(error: unknown): void {
+    if (this.#isStandingBy) return;
+
     const warnAt = this.#calls.addresses.length + 1;
     if (error === undefined) {
       if (this.#failures >= warnAt) log(`${this.#label} can be renewed again`);
