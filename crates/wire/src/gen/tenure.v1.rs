@@ -6142,8 +6142,8 @@ pub struct ServiceRegisterRequest {
     /// A heartbeat or probe that determines the instance's health. Required unless `session` is set.
     #[prost(message, optional, tag = "9")]
     pub check: ::core::option::Option<ServiceCheck>,
-    /// Remove the instance after it has been critical for this long: 60,000 to 2,592,000,000 ms (30
-    /// days). Default: 600,000 (10 minutes).
+    /// Remove the instance after it has been critical for this long, without a heartbeat: 60,000 to
+    /// 2,592,000,000 ms (30 days). Default: 600,000 (10 minutes).
     #[prost(uint64, optional, tag = "10")]
     pub deregister_critical_after_ms: ::core::option::Option<u64>,
     /// Replace the registration that has this token, even if another session or host owns it.
@@ -6157,7 +6157,8 @@ pub struct ServiceRegisterRequest {
     #[prost(string, tag = "12")]
     pub host: ::prost::alloc::string::String,
     /// Identifies the calling process, at most 64 bytes. Processes that register in the same way
-    /// share a token, so Deregister needs this to tell a process from its successor.
+    /// share a token, so later calls need this to tell a process from its successor. The process that
+    /// has registered last is the instance's owner.
     #[prost(string, tag = "13")]
     pub owner_id: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
@@ -6192,8 +6193,8 @@ pub struct ServiceDeregisterRequest {
     /// token. Default: any registration.
     #[prost(uint64, optional, tag = "3")]
     pub token: ::core::option::Option<u64>,
-    /// The `owner_id` that was passed to Register. If the latest Register had another one, the
-    /// instance stays. Default: any owner.
+    /// The `owner_id` that was passed to Register. If the instance has another owner, it stays.
+    /// Default: any owner.
     #[prost(string, tag = "4")]
     pub owner_id: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
@@ -6229,6 +6230,11 @@ pub struct ServiceHeartbeatRequest {
     /// watchers of the service, so leave out figures that change with each heartbeat.
     #[prost(string, tag = "5")]
     pub reason: ::prost::alloc::string::String,
+    /// The `owner_id` that was passed to Register. If the instance has another owner, the heartbeat is
+    /// ignored, unless that owner has sent none for half of the TTL. Then the caller becomes the
+    /// owner. Default: any owner.
+    #[prost(string, tag = "6")]
+    pub owner_id: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]
@@ -6257,6 +6263,10 @@ pub struct ServiceDrainRequest {
     /// Stop draining, so that the instance gets new callers again.
     #[prost(bool, tag = "4")]
     pub undo: bool,
+    /// The `owner_id` that was passed to Register. If the instance has another owner, nothing changes.
+    /// Default: any owner.
+    #[prost(string, tag = "5")]
+    pub owner_id: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]

@@ -7,13 +7,15 @@
 //! is up, only its owner can change the registration; others are refused with HELD.
 //!
 //! Processes that register in the same way share a token, as in a restart at the same address. The
-//! instance remembers the `owner_id` of the latest one, so that an earlier one cannot remove it.
+//! instance remembers the `owner_id` of the latest one, so that an earlier one cannot remove or
+//! hide it. If the latest process dies, as in a failed deployment, an earlier one can take over
+//! again.
 //!
 //! # Health
 //!
 //! An instance sends heartbeats, or the leader probes it and proposes changes of its health
 //! ([`ProbeResult`]). If a TTL ends without a heartbeat, the instance becomes critical in a commit
-//! of its own. It is deregistered when its session ends, or when it was critical for too long. A
+//! of its own. It is deregistered when its session ends, or was critical and silent too long. A
 //! heartbeat that changes neither the health nor its reason only moves a [`CheckDeadline`], and
 //! watchers do not see it.
 //!
@@ -123,12 +125,13 @@ impl Rule for v1::ServiceDeregisterRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ServiceDeregisterReply, Rejection> {
         let (key, found) =
             commit.find(InstanceRef::new(&self.service, &self.instance, self.token))?;
-        let is_callers =
-            |instance: Instance| self.owner_id.is_empty() || *instance.owner_id == self.owner_id;
 
-        let deregistered = found.is_some_and(is_callers);
+        let deregistered = found.is_some_and(|instance| instance.has_owner(&self.owner_id));
         if deregistered {
             commit.evict_instance(&key);
+        } else {
+            // The drain may be the caller's, and must not outlast it.
+            commit.end_own_drain(&key);
         }
         Ok(v1::ServiceDeregisterReply { deregistered, ..Default::default() })
     }
@@ -143,6 +146,7 @@ impl Rule for v1::ServiceHeartbeatRequest {
         let drains = self.health == Health::Draining as i32;
         ensure(!drains, "health", "a heartbeat cannot report DRAINING: use the call `Drain`")?;
         InstanceRef::new(&self.service, &self.instance, self.token).check()?;
+        description::check_owner_id(&self.owner_id)?;
         ensure(
             self.reason.len() <= REASON_BYTES_MAX,
             "reason",
@@ -153,8 +157,17 @@ impl Rule for v1::ServiceHeartbeatRequest {
     /// Restarts the TTL of an instance's check, and stores the health that the instance reports.
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::ServiceHeartbeatReply, Rejection> {
         let target = InstanceRef::new(&self.service, &self.instance, self.token);
-        let (key, found) = commit.find(target)?;
-        let instance = found.ok_or_else(|| target.missing())?;
+        let (key, found) = commit.find(InstanceRef::new(&self.service, &self.instance, None))?;
+        let mut instance = found.ok_or_else(|| target.missing())?;
+
+        // A registration whose TTL has ended no longer keeps an older one from returning.
+        let deadline = commit.object::<CheckDeadline>(&key.sibling::<CheckDeadline>());
+        let ttl_left_ms = deadline.map(|it| it.until.0.saturating_sub(commit.m.stamp.0));
+        if let Err(fenced) = target.check_token(instance.token) {
+            let has_expired = ttl_of(&instance.spec).is_some() && ttl_left_ms.is_none();
+            return Err(if has_expired { target.missing() } else { fenced }.into());
+        }
+
         if instance.is_orphaned() {
             return Err(target.session_ended(instance.token).into());
         }
@@ -165,12 +178,24 @@ impl Rule for v1::ServiceHeartbeatRequest {
             )));
         };
 
+        // Clients renew after a third of the TTL, so an owner that has missed half is probably
+        // dead.
+        if !instance.has_owner(&self.owner_id) {
+            if ttl_left_ms.is_some_and(|left_ms| left_ms > ttl_ms / 2) {
+                let health = instance.health().into();
+                return Ok(v1::ServiceHeartbeatReply { health, ..Default::default() });
+            }
+            instance.owner_id = self.owner_id.as_str().into();
+            commit.set_object_silently(&key, Some(instance.clone().into_object()));
+        }
+
         let health = match self.health() {
             Health::Unspecified => Health::Passing,
             health => health,
         };
         commit.restart_ttl(&key, Some(ttl_ms));
         commit.set_health(&key, instance, health, &self.reason);
+        commit.postpone_eviction(&key);
 
         // The reply has the health as readers see it, which may be draining.
         let health = commit.object::<Instance>(&key).map_or(health, Instance::health);
@@ -182,6 +207,7 @@ impl Rule for v1::ServiceDrainRequest {
     const ONLY_FINALIZES: bool = true;
 
     fn check(&self) -> Result<(), RuleError> {
+        description::check_owner_id(&self.owner_id)?;
         InstanceRef::new(&self.service, &self.instance, self.token).check()
     }
 
@@ -194,9 +220,10 @@ impl Rule for v1::ServiceDrainRequest {
         }
         let instance = found.ok_or_else(|| of.missing())?;
 
-        // An instance can neither replace nor undo an operator's drain.
+        // A process cannot change an operator's drain, or drain its successor.
         let old = instance.drain;
-        let is_overruled = by == Drain::Own && old == Some(Drain::Operator);
+        let is_overruled = (by == Drain::Own && old == Some(Drain::Operator))
+            || !instance.has_owner(&self.owner_id);
         let drain = if is_overruled { old } else { (!self.undo).then_some(by) };
 
         let drained = Instance { drain, revision: commit.at, ..instance };
@@ -280,27 +307,38 @@ impl Commit<'_> {
     /// Handles a repeat of an identical registration. With a TTL check, it counts as a heartbeat.
     /// For a probed instance that is critical, it restarts the time until deregistration.
     fn register_again(&mut self, key: &ObjectKey, old: Instance, owner_id: &str) -> Health {
-        let mut instance = Instance { owner_id: owner_id.into(), ..old.clone() };
-        let ttl_ms = ttl_of(&instance.spec);
-        if ttl_ms.is_none() && instance.deregister_at.is_some() {
-            let after_ms = instance.spec.deregister_critical_after_ms;
-            instance.deregister_at = Some(self.m.stamp.plus(after_ms));
-        }
-
-        // Callers see the end of a drain, but not the owner or the deadline.
-        if instance.drain == Some(Drain::Own) {
-            instance = Instance { drain: None, revision: self.at, ..instance };
-            self.put_object(key, instance.clone());
-            self.touch_service(key);
-        } else if instance != old {
+        let instance = Instance { owner_id: owner_id.into(), ..old.clone() };
+        if instance != old {
             self.set_object_silently(key, Some(instance.clone().into_object()));
         }
 
-        if ttl_ms.is_some() {
-            self.restart_ttl(key, ttl_ms);
+        if let Some(ttl_ms) = ttl_of(&instance.spec) {
+            self.restart_ttl(key, Some(ttl_ms));
             self.set_health(key, instance, Health::Passing, "");
         }
+        self.postpone_eviction(key);
+        self.end_own_drain(key);
         self.object::<Instance>(key).map_or(Health::Critical, Instance::health)
+    }
+
+    /// Restarts the time until a critical instance is removed, because its process is alive. It
+    /// would only register again, and get callers for a moment.
+    fn postpone_eviction(&mut self, key: &ObjectKey) {
+        let critical = self.object::<Instance>(key).filter(|it| it.deregister_at.is_some());
+        let Some(mut instance) = critical.cloned() else { return };
+
+        // Callers do not see the deadline, so it does not advance the revision.
+        let after_ms = instance.spec.deregister_critical_after_ms;
+        instance.deregister_at = Some(self.m.stamp.plus(after_ms));
+        self.set_object_silently(key, Some(instance.into_object()));
+    }
+
+    fn end_own_drain(&mut self, key: &ObjectKey) {
+        let drained = self.object::<Instance>(key).filter(|it| it.drain == Some(Drain::Own));
+        let Some(instance) = drained.cloned() else { return };
+
+        self.put_object(key, Instance { drain: None, revision: self.at, ..instance });
+        self.touch_service(key);
     }
 
     /// The instance after a registration. It keeps its health if it is probed at the same address
@@ -458,8 +496,9 @@ impl Commit<'_> {
         let is_critical = health == Health::Critical;
         let was_up = is_critical && (instance.checked != Health::Critical || instance.was_up);
         let since = if instance.checked == health { instance.since } else { self.m.stamp };
-        let deregister_at =
-            is_critical.then(|| since.plus(instance.spec.deregister_critical_after_ms));
+        // Heartbeats may have postponed the eviction of an instance that was critical before.
+        let earliest = since.plus(instance.spec.deregister_critical_after_ms);
+        let deregister_at = is_critical.then(|| instance.deregister_at.unwrap_or(earliest));
         let instance = Instance {
             checked: health,
             reason: reason.into(),
@@ -574,6 +613,11 @@ fn held_by_other(request: &v1::ServiceRegisterRequest, old: &Instance, now: LogT
 // ---- Stored objects ----
 
 impl Instance {
+    /// Whether the process with this id has registered last. An empty id stands for any process.
+    fn has_owner(&self, owner_id: &str) -> bool {
+        owner_id.is_empty() || *self.owner_id == *owner_id
+    }
+
     /// Whether the instance belongs to another session or, if it has no session, is up on another
     /// machine.
     fn is_owned_by_another(&self, other: &v1::ServiceRegisterRequest) -> bool {

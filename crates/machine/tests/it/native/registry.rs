@@ -12,11 +12,11 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
         Some((service.to_owned(), instance.to_owned()))
     };
     let (token, reason) = (line.optional("token"), line.option("reason").unwrap_or_default());
+    let owner_id = line.option("owner").unwrap_or_default().to_owned();
     Some(match line.verb {
         "register" => register(line, named()?).into(),
         "deregister" => {
             let (service, instance) = named()?;
-            let owner_id = line.option("owner").unwrap_or_default().into();
             v1::ServiceDeregisterRequest {
                 service,
                 instance,
@@ -35,13 +35,22 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
                 token,
                 health,
                 reason,
+                owner_id,
                 ..Default::default()
             }
             .into()
         }
         "drain" | "undrain" => {
             let ((service, instance), undo) = (named()?, line.verb == "undrain");
-            v1::ServiceDrainRequest { service, instance, token, undo, ..Default::default() }.into()
+            v1::ServiceDrainRequest {
+                service,
+                instance,
+                token,
+                undo,
+                owner_id,
+                ..Default::default()
+            }
+            .into()
         }
         "probed" => {
             let (service, instance) = named()?;
