@@ -2,7 +2,8 @@
 //!
 //! Passwords are checked sequentially on a dedicated low-priority thread. A verified password is
 //! cached as a digest under a per-process key, so that basic authentication does not pay for bcrypt
-//! on every call.
+//! on every call. So is a wrong one, because after a password change, a whole fleet repeats the old
+//! password, and would otherwise fill the queue.
 //!
 //! A caller that sends many passwords mainly delays itself, because connections are served round
 //! robin. Within each pass, user names with few failed attempts come first, then networks with few
@@ -14,7 +15,7 @@
 //! A login may be slow while wrong passwords for the same name come from the same network, each
 //! over a new connection.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,7 +36,8 @@ use crate::lock;
 
 /// The maximum number of queued password checks: about ten seconds of work.
 const WAITING_MAX: usize = 200;
-const VERIFIED_MAX: usize = 10_000;
+/// The maximum number of right passwords in the cache, and of wrong ones.
+const CACHED_MAX: usize = 10_000;
 /// The nice value of the password thread, which gives it a quarter of a CPU when it competes with a
 /// busy thread. At the lowest priority, logins would starve on a busy machine.
 const NICE: i32 = 5;
@@ -66,6 +68,8 @@ pub(crate) struct Passwords {
     /// The cache of verified passwords: a digest of name and password, and the revision that set
     /// the password.
     verified: Arc<Mutex<HashMap<Vec<u8>, u64>>>,
+    /// The cache of wrong passwords: see [`Self::rejection_digest`].
+    rejected: Arc<Mutex<HashSet<Vec<u8>>>>,
     key: hmac::Key,
 }
 
@@ -80,6 +84,7 @@ impl Passwords {
             waiting: Arc::default(),
             took: AtomicU64::new(0),
             verified: Arc::default(),
+            rejected: Arc::default(),
             key: hmac::Key::new(hmac::HMAC_SHA256, &key),
         }
     }
@@ -88,6 +93,13 @@ impl Passwords {
         hmac::sign(&self.key, format!("{}.{name}{password}", name.len()).as_bytes())
             .as_ref()
             .to_vec()
+    }
+
+    /// Identifies an attempt against a stored hash. It includes the caller's network, so that a
+    /// quick refusal does not reveal what others have tried.
+    fn rejection_digest(&self, attempt: LoginAttempt<'_>, hash: &str, password: &str) -> Vec<u8> {
+        let network = attempt.peer.map(|peer| network(peer.ip()));
+        self.digest(attempt.name, &format!("{network:?} {hash} {password}"))
     }
 
     /// The revision that set this password, if the password is in the cache of verified ones.
@@ -109,18 +121,28 @@ impl Passwords {
             return Ok(since);
         }
 
-        // Run bcrypt on the password thread. All unknown names count as one in its queue.
+        // Unknown names are cached too, so a quick refusal does not reveal that a user exists.
         let is_user = user.is_some();
-        let attempt = if is_user { attempt } else { LoginAttempt { name: NO_USER, ..attempt } };
         let hash = user.filter(|user| !user.no_password).map(|user| user.password);
+        let rejection = self.rejection_digest(attempt, hash.as_deref().unwrap_or(""), password);
+        if lock(&self.rejected).contains(&rejection) {
+            return Err(AuthError::Password);
+        }
+
+        // Run bcrypt on the password thread. All unknown names count as one in its queue.
+        let attempt = if is_user { attempt } else { LoginAttempt { name: NO_USER, ..attempt } };
         let password = password.to_owned();
         let cost = self.cost;
         let digest = self.digest(name, &password);
         let verified = self.verified.clone();
+        let rejected = self.rejected.clone();
         let check = self.run(attempt, move || {
             // After a start, many clients of one user log in at once. Only the first needs bcrypt.
             if hash.is_some() && lock(&verified).get(&digest) == Some(&since) {
                 return (true, None);
+            }
+            if lock(&rejected).contains(&rejection) {
+                return (false, None);
             }
 
             let started = Instant::now();
@@ -136,10 +158,16 @@ impl Passwords {
             // Cache the digest, so that the next call with this password skips bcrypt.
             if is_right {
                 let mut verified = lock(&verified);
-                if verified.len() >= VERIFIED_MAX {
+                if verified.len() >= CACHED_MAX {
                     verified.clear();
                 }
                 verified.insert(digest, since);
+            } else {
+                let mut rejected = lock(&rejected);
+                if rejected.len() >= CACHED_MAX {
+                    rejected.clear();
+                }
+                rejected.insert(rejection);
             }
             (is_right, Some(started.elapsed()))
         });
@@ -313,6 +341,25 @@ mod tests {
         let eve = LoginAttempt { peer: None, name: "eve" };
         let result = Passwords::new(invalid_cost).check(eve, None, "secret").await;
         assert!(matches!(result, Err(AuthError::Password)));
+    }
+
+    #[tokio::test]
+    async fn a_wrong_password_is_refused_without_bcrypt_until_it_becomes_right() {
+        let passwords = Passwords::new(4);
+        let bob = LoginAttempt { peer: None, name: "bob" };
+        let user = async |password: &str| {
+            let password = passwords.hash(password.to_owned(), [7; 16]).await.unwrap().into();
+            Some(User { password, no_password: false, roles: Vec::new(), since: 3 })
+        };
+        let before = user("old").await;
+        passwords.check(bob, before.clone(), "new").await.unwrap_err();
+        passwords.took.store(0, Ordering::Relaxed);
+
+        let repeated = passwords.check(bob, before, "new").await;
+
+        assert!(matches!(repeated, Err(AuthError::Password)));
+        assert_eq!(passwords.took.load(Ordering::Relaxed), 0);
+        assert_eq!(passwords.check(bob, user("new").await, "new").await.unwrap(), 3);
     }
 
     #[tokio::test]
