@@ -674,6 +674,7 @@ async fn poll(
         namespace: request.namespace,
     };
 
+    let watched_namespace = namespace(&context, &request.namespace)?;
     let mut spec = WatchSpec::read(&context, &request)?;
     // The first bookmark ends the poll, so its interval acts as the timeout.
     spec.bookmark_interval = Duration::from_millis(wait);
@@ -688,6 +689,12 @@ async fn poll(
         |status: Status| status.problem.unwrap_or_else(|| invalid_field("watch", status.message));
     let (mut events, after) = poll_events(&context, &spec).await.map_err(refused)?;
     add_commit_times(&context, &mut events).await?;
+
+    // The new position would skip the changes of a namespace that was created again meanwhile.
+    if namespace(&context, &request.namespace)? != watched_namespace {
+        let reason = "the namespace was deleted and created again: ask without `resume`";
+        return Err(invalid_field("resume", reason));
+    }
 
     if brief {
         events.iter_mut().for_each(omit_values);
