@@ -76,16 +76,18 @@ function instanceButtons(service, { instance, token, health }) {
       ...options,
     });
 
+  // With the token, a drain would count as the instance's own, and end at its next restart.
   return [
     health === "DRAINING"
       ? action("Undrain", {
           description: "New clients get this instance again.",
           call: "services:drain",
-          message: () => ({ service, instance, token, undo: true }),
+          message: () => ({ service, instance, undo: true }),
         })
       : action("Drain", {
-          description: "New clients do not get this instance. Existing connections stay open.",
+          description: "New clients do not get this instance, even after it restarts. Existing connections stay open.",
           call: "services:drain",
+          message: () => ({ service, instance }),
         }),
     action("Remove", {
       harmful: true,

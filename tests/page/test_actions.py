@@ -356,6 +356,12 @@ def instance_is_drained(shop, name):
     yield instance(shop, name)
     assert health(shop, name) == ["DRAINING"]
 
+    # It is an operator's drain, which a restart does not end.
+    check = {"ttl_ms": 600_000}
+    shop.call("services:deregister", service=name, instance="one")
+    shop.call("services:register", service=name, instance="one", address="10.0.0.7", check=check)
+    assert health(shop, name) == ["DRAINING"]
+
 
 @action("Undrain")
 def instance_is_undrained(shop, name):
