@@ -87,6 +87,8 @@ pub use once::idempotent::{
 pub use once::key::check_once_key;
 #[doc(hidden)]
 pub use once::scope::as_begun_work;
+#[doc(hidden)]
+pub use primitives::config::Unchecked;
 pub use primitives::config::{ConfigEvent, ConfigVersion, ConfigWatch, FollowConfig, WatchConfig};
 pub use primitives::counter::{Counter, CounterAdd, Sequence};
 #[doc(hidden)]

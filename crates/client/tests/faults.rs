@@ -241,6 +241,10 @@ fn live(path: &str) -> Option<Bytes> {
         "/tenure.v1.Watches/Watch" => {
             frame(&v1::WatchReply { resume: "7".to_owned(), ..Default::default() })
         }
+        "/tenure.v1.Status/Get" => {
+            frame(&v1::StatusGetReply { cluster_id: 1, ..Default::default() })
+        }
+        "/tenure.v1.Pipeline/Stream" => Bytes::new(),
         "/tenure.v1.Watches/Poll" => frame(&v1::WatchPollReply::default()),
         "/tenure.v1.Services/Get" => frame(&v1::ServiceGetReply { index: 7, ..Default::default() }),
         "/tenure.v1.Queues/Get" => frame(&v1::QueueGetReply::default()),

@@ -454,6 +454,7 @@ async fn run_registered(
     let mut register = std::pin::pin!(register_later(register, &is_in_flight));
     let mut must_register = registration.is_none();
     let mut deregistration = None;
+    let mut was_replaced = false;
 
     let ended = loop {
         tokio::select! {
@@ -482,10 +483,11 @@ async fn run_registered(
                     }
                 }
             }
-            // Another process has registered the same instance, so it is no longer ours to remove.
-            () = replaced(registration.as_ref()) => {
-                if let Some(old) = registration.take() {
-                    describe_replacement(registry, &old).await;
+            // The registration stays, because it returns if the other process ends.
+            () = replaced(registration.as_ref()), if !was_replaced => {
+                was_replaced = true;
+                if let Some(old) = &registration {
+                    describe_replacement(registry, old).await;
                 }
             }
         }

@@ -658,7 +658,12 @@ fn both_hosts_learn_that_they_have_registered_the_same_id() {
     let token = held["facts"]["token"].clone();
     assert_eq!(elsewhere(json!({ "replace_token": token })).0, 200);
     long.await_stderr("host `elsewhere`, at 10.0.0.9:9");
-    long.await_stderr("warning: another process has registered instance `j` of service `job`");
+    long.await_stderr("warning: instance `j` of service `job` was replaced");
+
+    // The command returns when the other registration ends.
+    post(&server, "deregister", &json!({ "service": "job", "instance": "j" }));
+    long.await_stderr("is registered again");
+    assert_eq!(health(at, "job", "j"), "passing");
 }
 
 fn three_members() -> Vec<Server> {

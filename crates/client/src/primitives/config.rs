@@ -22,7 +22,7 @@ use sha2::{Digest as _, Sha256};
 use tenure_wire::tenure::v1;
 use tenure_wire::tenure::v1::config_watch_reply::Type;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::primitives::file::NewFile;
 use crate::primitives::follower::{
@@ -33,6 +33,11 @@ use crate::transport::declare::{either, mirror, setters};
 use crate::transport::error::{Code, Error, Problem};
 use crate::transport::stream::ResumableStream;
 
+/// How long a start waits for the server if it could use another value.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause before a refused version is parsed again. It doubles up to the limit.
+const RECHECK_PAUSE_MIN: Duration = Duration::from_secs(1);
+const RECHECK_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// The first line of a configuration cache file.
 const MAGIC: &str = "tenure-config 1";
 
@@ -113,7 +118,8 @@ impl Client {
             cache: None,
             last_known: None,
             default: None,
-            startup_timeout: Duration::from_secs(5),
+            startup_timeout: None,
+            rechecks: false,
         }
     }
 
@@ -257,6 +263,12 @@ impl ConfigWatch {
 type ParseError = Box<dyn std::error::Error + Send + Sync>;
 type Parser<T> = dyn Fn(&[u8]) -> Result<T, ParseError> + Send + Sync;
 
+/// The error of a parser that could not judge a version, so nobody should withdraw it.
+#[doc(hidden)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Unchecked(pub String);
+
 /// A call that follows a setting; see [`Client::settings`].
 #[derive(Clone, Debug)]
 pub struct FollowConfig {
@@ -265,7 +277,8 @@ pub struct FollowConfig {
     cache: Option<PathBuf>,
     last_known: Option<Bytes>,
     default: Option<Bytes>,
-    startup_timeout: Duration,
+    startup_timeout: Option<Duration>,
+    rechecks: bool,
 }
 
 setters! { impl FollowConfig;
@@ -283,12 +296,17 @@ setters! { impl FollowConfig;
     #[doc(hidden)]
     fn last_known(it, content: impl Into<Bytes>) { it.last_known = Some(content.into()) }
 
+    /// Parses a refused version again from time to time, for a parser that depends on more than the
+    /// content.
+    #[doc(hidden)]
+    fn rechecks(it) { it.rechecks = true }
+
     /// The content for a key without a current version, and for a start in an outage.
     fn default(it, content: impl Into<Bytes>) { it.default = Some(content.into()) }
 
-    /// How long the start waits for the server if it has a stored value or a default: 5 s by
-    /// default.
-    fn startup_timeout(it, startup_timeout: Duration) { it.startup_timeout = startup_timeout }
+    /// How long the start waits for the server. Default: 5 s if it has a stored value or a default,
+    /// and otherwise as long as any call.
+    fn startup_timeout(it, limit: Duration) { it.startup_timeout = Some(limit) }
 }
 
 impl FollowConfig {
@@ -308,7 +326,7 @@ impl FollowConfig {
         T: Send + Sync + 'static,
         P: Fn(&[u8]) -> Result<T, ParseError> + Send + Sync + 'static,
     {
-        let Self { client, request, cache, last_known, default, startup_timeout } = self;
+        let Self { client, request, cache, last_known, default, startup_timeout, rechecks } = self;
         let stored = cache.as_deref().and_then(|file| load(file, &request.key));
         let stored =
             stored.or(last_known.map(|content| ConfigVersion { content, ..Default::default() }));
@@ -319,12 +337,16 @@ impl FollowConfig {
             cache,
             newest: None,
             accepted: None,
+            rechecks,
+            recheck: None,
         };
 
+        let has_fallback = stored.is_some() || default.is_some();
+        let limit = startup_timeout.or(has_fallback.then_some(STARTUP_TIMEOUT));
         let reading = setting.read(Reader::first(&client));
-        let reply = if stored.is_some() || default.is_some() {
-            let reason = format!("no response within {startup_timeout:?}");
-            timeout(startup_timeout, reading).await.unwrap_or(Err(Error::Unavailable { reason }))
+        let reply = if let Some(limit) = limit {
+            let reason = format!("no response within {limit:?}");
+            timeout(limit, reading).await.unwrap_or(Err(Error::Unavailable { reason }))
         } else {
             reading.await
         };
@@ -359,6 +381,9 @@ struct Setting<T> {
     newest: Option<Published>,
     /// The version of the current value. `None` for the default.
     accepted: Option<ConfigVersion>,
+    rechecks: bool,
+    /// When to parse a refused version again, and the pause before that.
+    recheck: Option<(Instant, Duration)>,
 }
 
 impl<T: Send + Sync + 'static> Setting<T> {
@@ -385,7 +410,8 @@ impl<T: Send + Sync + 'static> Setting<T> {
             Err(error) => error.clone(),
         };
         let is_missing = matches!(reply, Ok(Published::Nothing));
-        let may_use_default = is_missing || is_outage(&cause);
+        let is_down = is_outage(&cause) && !self.client.has_certificate_problem();
+        let may_use_default = is_missing || is_down;
 
         let (mut state, fallback) = match (self.restore(stored).await, default) {
             (Some(state), _) => (state, "its last known value"),
@@ -400,7 +426,8 @@ impl<T: Send + Sync + 'static> Setting<T> {
 
         if reply.is_err() {
             tracing::error!(
-                "cannot follow setting `{key}`: {cause}. The program starts with {fallback}, and                  the client keeps trying"
+                "cannot follow setting `{key}`: {cause}. The program starts with {fallback}, and \
+                 the client keeps trying"
             );
             state.failure = Some(cause);
         } else if !is_missing || self.accepted.is_some() {
@@ -428,6 +455,12 @@ impl<T: Send + Sync + 'static> Setting<T> {
     /// one.
     async fn accept(&mut self, version: &ConfigVersion) -> Result<T, Error> {
         let parsed = self.parse(version.content.clone()).await;
+        let previous = self.recheck.take();
+        if parsed.is_err() && self.rechecks {
+            let pause =
+                previous.map_or(RECHECK_PAUSE_MIN, |(_, pause)| RECHECK_PAUSE_MAX.min(pause * 2));
+            self.recheck = Some((Instant::now() + pause, pause));
+        }
         let value = parsed.map_err(|reason| self.refusal(version, &reason))?;
 
         if let Some(file) = self.cache.clone() {
@@ -447,6 +480,12 @@ impl<T: Send + Sync + 'static> Setting<T> {
     fn refusal(&self, version: &ConfigVersion, reason: &ParseError) -> Error {
         let key = &self.request.key;
         let number = version.version.to_string();
+        if reason.is::<Unchecked>() {
+            return Error::Invalid(format!(
+                "cannot check version {number} of setting `{key}`: {reason}"
+            ));
+        }
+
         let verb = match version {
             ConfigVersion { candidate: true, .. } => "abort",
             ConfigVersion { version: 1, .. } => "delete",
@@ -471,6 +510,10 @@ impl<T: Send + Sync + 'static> Source for Setting<T> {
         &self.request.key
     }
 
+    fn is_due(&self) -> bool {
+        self.recheck.is_some_and(|(at, _)| at <= Instant::now())
+    }
+
     async fn read(&self, reader: Reader<'_>) -> Result<Published, Error> {
         let version = match reader.read(self.request.clone()).await {
             Err(error) if is_missing_key(&error) => return Ok(Published::Nothing),
@@ -480,7 +523,10 @@ impl<T: Send + Sync + 'static> Source for Setting<T> {
     }
 
     async fn update(&mut self, published: Published, _: &T) -> Update<T> {
-        if self.newest.as_ref() == Some(&published) {
+        let is_new = self.newest.as_ref() != Some(&published);
+        if is_new {
+            self.recheck = None;
+        } else if !self.is_due() {
             return Update::Unchanged;
         }
 
@@ -493,9 +539,17 @@ impl<T: Send + Sync + 'static> Source for Setting<T> {
                 Update::Kept { refusal: Some(missing_key(key)) }
             }
             (Published::Version(version), _) => match self.accept(version).await {
-                Ok(value) => Update::Changed { value, version: version.version },
+                Ok(value) => {
+                    if !is_new {
+                        let (number, key) = (version.version, &version.key);
+                        tracing::info!("version {number} of setting `{key}` is accepted now");
+                    }
+                    Update::Changed { value, version: version.version }
+                }
                 Err(refusal) => {
-                    tracing::error!("{refusal}. The program keeps its value");
+                    if is_new {
+                        tracing::error!("{refusal}. The program keeps its value");
+                    }
                     Update::Kept { refusal: Some(refusal) }
                 }
             },

@@ -159,6 +159,11 @@ pub(crate) trait Source: Send + Sync + 'static {
 
     fn name(&self) -> &str;
 
+    /// Whether to read the object again, although it has not changed.
+    fn is_due(&self) -> bool {
+        false
+    }
+
     /// Reads the object from the server.
     fn read(&self, reader: Reader<'_>) -> impl Future<Output = Result<Self::Reply, Error>> + Send;
 
@@ -194,6 +199,7 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) async fn read<Q: Method + Clone>(self, request: Q) -> Result<Q::Reply, Error> {
+        self.client.choose_cluster().await?;
         match self.mode {
             ReadMode::Starting => self.client.read_quietly(request).await,
             ReadMode::Following => self.client.read_once(request, POLL_TIMEOUT).await,
@@ -276,7 +282,8 @@ impl<S: Source> FollowLoop<S> {
         loop {
             let Ok(reply) = self.reader().read(self.poll_request(position)).await else { return };
 
-            if !reply.events.is_empty() && self.refresh().await.is_err() {
+            let must_read = !reply.events.is_empty() || self.source.is_due();
+            if must_read && self.refresh().await.is_err() {
                 return;
             }
             position = reply.resume;

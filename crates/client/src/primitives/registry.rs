@@ -2,8 +2,8 @@
 //! them.
 //!
 //! A registration is kept alive by heartbeats, which are sent every third of the TTL. If an
-//! operator removes it, it is created again, unless another process has replaced it
-//! ([`Registration::replaced`]).
+//! operator removes it, it is created again. If another process replaces it, it stands by, and
+//! returns when that process has ended, as after a failed deployment.
 //!
 //! An instance that is passing may still fail. So callers need timeouts, and another instance to
 //! try.
@@ -475,8 +475,8 @@ impl Registration {
         }
     }
 
-    /// Waits until another process has replaced this registration, after which this client stops
-    /// maintaining it.
+    /// Waits until another process has replaced this registration. It is registered again if that
+    /// process ends.
     pub async fn replaced(&self) {
         let mut replaced = self.core.replaced.subscribe();
         if replaced.wait_for(|replaced| *replaced).await.is_err() {
@@ -538,6 +538,7 @@ impl RegistrationCore {
                 token,
                 health: report.0.into(),
                 reason: report.1.clone(),
+                owner_id: self.request.owner_id.clone(),
                 ..Default::default()
             };
 
@@ -549,6 +550,36 @@ impl RegistrationCore {
             if *self.health.borrow() == report {
                 return Ok(reply.health());
             }
+        }
+    }
+
+    /// Renews or checks the registration within `limit`. Returns false if another process has it.
+    async fn keep(&self, limit: Duration) -> Result<bool, Error> {
+        let keeping = async {
+            let is_ours = self.resolve_pending().await?;
+            match self.ttl {
+                _ if !is_ours => Ok(false),
+                Some(_) => self.send_heartbeat().await,
+                None => self.check_registration().await,
+            }
+        };
+
+        let sent = Instant::now();
+        timeout(limit, keeping).await.unwrap_or_else(|_| {
+            self.client.suspect(sent);
+            Err(Error::Unavailable { reason: "no response in time".to_owned() })
+        })
+    }
+
+    fn report_replacement(&self, is_replaced: bool) {
+        match (self.replaced.send_replace(is_replaced), is_replaced) {
+            (false, true) => {
+                tracing::warn!(
+                    "{self} was replaced by another process, and returns if that one ends"
+                )
+            }
+            (true, false) => tracing::info!("{self} is registered again"),
+            _ => {}
         }
     }
 
@@ -704,7 +735,11 @@ impl Renewable for RegistrationCore {
     }
 
     fn last_renewal(&self) -> Option<(BootTime, Duration)> {
-        Some((*self.last_heartbeat.borrow(), self.ttl?))
+        let ttl = self.ttl?;
+
+        // A standby has nothing to renew, but must still be watched when it returns.
+        let is_standby = *self.replaced.borrow();
+        Some((if is_standby { BootTime::now() } else { *self.last_heartbeat.borrow() }, ttl))
     }
 
     /// Only the registration's own task registers again, so a refusal does not end the renewals.
@@ -713,35 +748,22 @@ impl Renewable for RegistrationCore {
     }
 }
 
-/// Keeps a registration until this task is aborted, its session ends or another process replaces
-/// it. Without a TTL, it only checks that the registration still exists.
+/// Keeps a registration until this task is aborted or its session ends. Without a TTL, it only
+/// checks that the registration still exists.
 async fn keep_alive(core: Arc<RegistrationCore>) {
     let interval = core.ttl.map_or(CHECK_EVERY, |ttl| ttl / 3);
     let mut failures = 0_u64;
     loop {
-        sleep(if failures == 0 { interval } else { PAUSE_MAX.min(interval / 2) }).await;
-
-        let keeping = async {
-            let is_ours = core.resolve_pending().await?;
-            match core.ttl {
-                _ if !is_ours => Ok(false),
-                Some(_) => core.send_heartbeat().await,
-                None => core.check_registration().await,
-            }
-        };
-        let timed_out = |_| Err(Error::Unavailable { reason: "no response in time".to_owned() });
+        let is_urgent = failures > 0 || *core.replaced.borrow();
+        sleep(if is_urgent { PAUSE_MAX.min(interval / 2) } else { interval }).await;
 
         // One failure, as in an election, is not worth a warning.
-        match timeout(interval, keeping).await.unwrap_or_else(timed_out) {
-            Ok(true) => {
+        match core.keep(interval).await {
+            Ok(is_ours) => {
                 if std::mem::take(&mut failures) >= 2 {
                     tracing::info!("{core} can be renewed again");
                 }
-            }
-            Ok(false) => {
-                tracing::warn!("another process has registered {core}");
-                core.replaced.send_replace(true);
-                return;
+                core.report_replacement(!is_ours);
             }
             Err(error) if error.code() == Some(Code::SessionExpired) => {
                 tracing::warn!("{core} is no longer registered, because its session has ended");

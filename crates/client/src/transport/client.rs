@@ -240,15 +240,6 @@ impl Member {
     pub(crate) fn channel(&self) -> Channel {
         self.channel.lock().unwrap_or_else(PoisonError::into_inner).0.clone()
     }
-
-    /// Gives later calls a new connection, unless they have got one since `sent`. Behind a load
-    /// balancer, it may lead to another member. Running calls keep the old one.
-    fn reconnect(&self, sent: Instant) {
-        let mut channel = self.channel.lock().unwrap_or_else(PoisonError::into_inner);
-        if channel.1 <= sent {
-            *channel = (self.remote.connect_lazy(), Instant::now());
-        }
-    }
 }
 
 impl fmt::Debug for Client {
@@ -462,6 +453,16 @@ impl Client {
         (first..first + members.len())
             .map(|number| number % members.len())
             .map(|number| (number, &members[number]))
+    }
+
+    /// Gives later calls to a member a new connection, unless they have got one since `sent`.
+    /// Behind a load balancer, it may lead to another member. Running calls keep the old one.
+    fn reconnect(&self, member: &Member, sent: Instant) {
+        let _runtime = self.inner.runtime.enter();
+        let mut channel = member.channel.lock().unwrap_or_else(PoisonError::into_inner);
+        if channel.1 <= sent {
+            *channel = (member.remote.connect_lazy(), Instant::now());
+        }
     }
 
     /// Records that this member responded, so that the next call tries it first.
@@ -996,8 +997,7 @@ impl Client {
             Err(_) => Error::Unavailable { reason: "no response in time".to_owned() },
         };
 
-        let _runtime = self.inner.runtime.enter();
-        member.reconnect(sent);
+        self.reconnect(member, sent);
 
         // Another call may have found a better member meanwhile.
         if self.members_in_order().next().is_some_and(|(first, _)| first == number) {
@@ -1010,6 +1010,33 @@ impl Client {
             return Err(Error::Unavailable { reason });
         }
         Err(error)
+    }
+
+    /// Chooses this client's cluster, unless a change has done that. Until then, a read accepts any
+    /// cluster, even that of a member that has lost its data. Like a read, this retries in an
+    /// outage.
+    pub(crate) async fn choose_cluster(&self) -> Result<(), Error> {
+        if self.inner.pipeline.cluster() != 0 {
+            return Ok(());
+        }
+
+        self.await_dns().await;
+        let until = Instant::now() + self.timeout();
+        self.log_in(until).await?;
+        let probe = |until| async move {
+            match timeout_at(until, self.inner.pipeline.probe()).await {
+                // The read that follows renews an expired login, or reports the refusal.
+                Ok(Ok(()) | Err(SendError::Refused(_))) => Ok(()),
+                Ok(Err(undelivered)) => Err(undelivered.into()),
+                Err(_) => Err(Error::Unavailable { reason: self.connect_timeout_reason() }),
+            }
+        };
+        self.while_unavailable(until, probe).await
+    }
+
+    /// Whether the last TLS handshake with a member has failed because of a certificate.
+    pub(crate) fn has_certificate_problem(&self) -> bool {
+        self.inner.members.iter().any(|member| member.remote.has_certificate_problem())
     }
 
     /// Reads from one member, which must belong to this client's cluster.
@@ -1120,6 +1147,9 @@ impl Client {
             let deadline = until.min(sent + self.member_timeout()) + wait;
             let response = timeout_at(deadline, attempt(member.channel())).await;
             until += sent.elapsed().min(wait);
+            if response.is_err() {
+                self.reconnect(member, sent);
+            }
 
             last_error = match response.unwrap_or_else(|_| Err(timed_out())) {
                 // The error lists every member that could not be reached.

@@ -9,6 +9,7 @@ use std::future::Future;
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll, ready};
 
@@ -86,6 +87,8 @@ struct Tls {
     /// The TLS error that ended the last connection, if any. With TLS 1.3, a server rejects a
     /// client certificate only after the client has sent data.
     last_error: Arc<Mutex<Option<String>>>,
+    /// Whether either side has refused the other's certificate, since the last handshake.
+    has_certificate_problem: Arc<AtomicBool>,
 }
 
 impl Remote {
@@ -133,7 +136,12 @@ impl Remote {
         let options = tls.cloned().unwrap_or_default();
         let name = options.server_name.as_deref().unwrap_or(host).to_owned();
         let name = ServerName::try_from(name).map_err(|error| invalid(&error))?;
-        let tls = Tls { options, name, last_error: Arc::default() };
+        let tls = Tls {
+            options,
+            name,
+            last_error: Arc::default(),
+            has_certificate_problem: Arc::default(),
+        };
         Ok(Self { endpoint: endpoint.origin(origin), host_name, tls: Some(tls) })
     }
 
@@ -150,6 +158,10 @@ impl Remote {
 
     pub(crate) fn host_name(&self) -> Option<&HostName> {
         self.host_name.as_ref()
+    }
+
+    pub(crate) fn has_certificate_problem(&self) -> bool {
+        self.tls.as_ref().is_some_and(|tls| tls.has_certificate_problem.load(Ordering::Relaxed))
     }
 
     fn tcp_connector(&self) -> HttpConnector<Resolver> {
@@ -235,7 +247,8 @@ impl Service<Uri> for Connector {
         let tls = self.tls.clone();
         Box::pin(async move {
             *lock(&tls.last_error) = None;
-            let config = tls.config().map_err(io::Error::other)?;
+            let config = tls.config().inspect_err(|_| tls.set_certificate_problem(true));
+            let config = config.map_err(io::Error::other)?;
             let stream = tcp
                 .call(uri)
                 .await
@@ -243,7 +256,8 @@ impl Service<Uri> for Connector {
                 .into_inner();
             let stream =
                 TlsConnector::from(Arc::new(config)).connect(tls.name.clone(), stream).await;
-            let stream = stream.map_err(|error| io::Error::other(tls.describe_error(&error)))?;
+            let stream = stream.map_err(|error| io::Error::other(tls.record_error(&error)))?;
+            tls.set_certificate_problem(false);
             Ok(TokioIo::new(ErrorRecordingStream { stream, tls }))
         })
     }
@@ -276,6 +290,19 @@ impl Tls {
         };
         config.alpn_protocols = vec![b"h2".to_vec()];
         Ok(config)
+    }
+
+    fn set_certificate_problem(&self, has_problem: bool) {
+        self.has_certificate_problem.store(has_problem, Ordering::Relaxed);
+    }
+
+    /// Notes whether a certificate has caused an error, and returns its description.
+    fn record_error(&self, error: &io::Error) -> String {
+        let cause = error.get_ref().and_then(|error| error.downcast_ref::<TlsError>());
+        if matches!(cause, Some(TlsError::InvalidCertificate(_) | TlsError::AlertReceived(_))) {
+            self.set_certificate_problem(true);
+        }
+        self.describe_error(error)
     }
 
     /// Explains why TLS failed, and what to do.
@@ -375,7 +402,7 @@ impl ErrorRecordingStream {
     fn record_error<T>(&self, done: io::Result<T>) -> Poll<io::Result<T>> {
         Poll::Ready(done.inspect_err(|error| {
             if error.get_ref().is_some_and(|error| error.is::<TlsError>()) {
-                *lock(&self.tls.last_error) = Some(self.tls.describe_error(error));
+                *lock(&self.tls.last_error) = Some(self.tls.record_error(error));
             }
         }))
     }
