@@ -3,11 +3,11 @@
 use std::fs;
 use std::time::Duration;
 
-use crate::common::{LIMIT, Server, json, ok, tenure, tenure_with_input, wait_for};
+use crate::common::{LIMIT, Server, json, metric, ok, tenure, tenure_with_input, wait_for};
 use crate::rust_client::{connect, until, within_limit};
 use crate::supervise::{Process, tenure_at};
 use serde_json::{Value, json};
-use tenure_client::{Error, v1};
+use tenure_client::{Client, ClientOptions, Error, v1};
 
 const SCHEMA: &str = r#"{"type": "object", "required": ["rate"], "properties": {"rate": {"type": "integer", "maximum": 100}}}"#;
 
@@ -334,6 +334,85 @@ fn a_start_without_a_good_version_fails_and_says_how_to_withdraw_the_bad_one() {
     assert!(!server.directory.path().join("app.conf").exists());
     withdraw(&server, &refused.stderr());
     await_starts(&run_program(&server, &[]), "good\n");
+}
+
+#[test]
+fn a_check_that_cannot_run_blames_no_version_and_is_repeated() {
+    let server = Server::start(&[]);
+    let at = server.address.as_str();
+    let lint = server.directory.path().join("lint");
+    fs::write(&lint, "true").unwrap();
+    ok(at, &["config", "put", "app", "first"]);
+    let mut command = tenure_at(at);
+    command.current_dir(server.directory.path());
+    command.args(["config", "run", "app", "--file", "app.conf"]);
+    command.args(["--check", r#"$(cat lint) "$TENURE_FILE""#]);
+    let program = Process::start(command.args(["sh", "-c", "cat app.conf; echo; exec sleep 600"]));
+    await_starts(&program, "first\n");
+
+    fs::write(&lint, "not-installed").unwrap();
+    ok(at, &["config", "put", "app", "second"]);
+    program.await_stderr("cannot check version 2");
+    fs::write(&lint, "true").unwrap();
+
+    await_starts(&program, "first\nsecond\n");
+    assert!(!program.stderr().contains("Withdraw"), "{}", program.stderr());
+}
+
+#[test]
+fn a_program_that_dies_of_its_reload_signal_is_restarted() {
+    let server = Server::start(&[]);
+    ok(&server.address, &["config", "put", "app", "first"]);
+    let program = run_program(&server, &["--signal", "hup"]);
+    await_starts(&program, "first\n");
+
+    ok(&server.address, &["config", "put", "app", "second"]);
+
+    await_starts(&program, "first\nsecond\n");
+}
+
+#[test]
+fn a_program_keeps_its_settings_if_its_server_returns_as_another_cluster() {
+    let mut server = Server::start(&[]);
+    ok(&server.address, &["config", "put", "app", "first"]);
+    let program = run_program(&server, &[]);
+    await_starts(&program, "first\n");
+
+    server.kill();
+    fs::remove_dir_all(&server.data).unwrap();
+    server.start_again(&[]);
+    ok(&server.address, &["config", "put", "app", "other"]);
+
+    program.await_stderr("cannot follow setting `app`");
+    assert_eq!(program.stdout(), "first\n");
+}
+
+#[tokio::test]
+async fn a_refused_certificate_fails_the_start_instead_of_giving_the_default() {
+    let server = Server::start(&["--auto-tls"]);
+    let untrusted = format!("https://{}", server.address.trim_start_matches("https://"));
+    let client = Client::with_options([untrusted], ClientOptions::default().fail_fast()).unwrap();
+    let settings = client.settings("app").default("10").startup_timeout(LIMIT);
+
+    let error = settings.open(|content| Ok(content.to_vec())).await.unwrap_err();
+
+    assert!(error.to_string().contains("certificate"), "{error}");
+}
+
+#[test]
+fn a_poll_does_not_skip_the_changes_of_a_recreated_namespace() {
+    let server = Server::start(&[]);
+    let at = server.address.as_str();
+    ok(at, &["namespace", "create", "shop"]);
+    fs::write(server.directory.path().join("app.conf"), "old").unwrap();
+    let program = run_program(&server, &["--namespace", "shop"]);
+    wait_for("a poll", || metric(at, "tenure_watch_streams") == 1.0);
+
+    ok(at, &["namespace", "delete", "shop"]);
+    ok(at, &["namespace", "create", "shop"]);
+    ok(at, &["config", "put", "app", "new", "--namespace", "shop"]);
+
+    wait_for("the new version", || program.stdout().ends_with("new\n"));
 }
 
 #[test]

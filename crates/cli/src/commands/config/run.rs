@@ -11,7 +11,7 @@ use std::ffi::OsString;
 use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tenure_client::file::NewFile;
-use tenure_client::{Error, FollowConfig, Follower};
+use tenure_client::{Error, FollowConfig, Follower, Unchecked};
 use tokio::time::sleep;
 
 use crate::commands::config::{Instance, is_missing_key};
@@ -52,7 +52,8 @@ pub(crate) struct RunArgs {
     /// Use a version only if this shell command accepts the file in $TENURE_FILE
     ///
     /// The check gets a temporary file in the same directory, and must exit with 0 within 30 s.
-    /// Use single quotes, so that your shell leaves $TENURE_FILE alone.
+    /// A refused version is checked again, up to a minute apart, in case the check had a bad
+    /// moment. Use single quotes, so that your shell leaves $TENURE_FILE alone.
     #[arg(long, value_name = "COMMAND", value_parser = parse_check)]
     check: Option<String>,
     /// After a change, send the command this signal [default: restart it]
@@ -91,13 +92,15 @@ pub(super) async fn run(common: &CommonArgs, args: RunArgs) -> CommandResult {
 
 async fn follow(common: &CommonArgs, args: &RunArgs) -> Result<Follower<Vec<u8>>, Failure> {
     let existing = args.file.is_file().then(|| std::fs::read(&args.file).ok()).flatten();
+    let patience = existing.is_some().then(|| common.scale_timeout(Duration::from_secs(5)));
     let following = common
         .following_client()?
         .settings(&args.key)
         .with(args.instance.instance.as_ref(), FollowConfig::instance)
         .with(&args.instance.labels, |settings, (name, value)| settings.label(name, value))
         .with(existing, FollowConfig::last_known)
-        .startup_timeout(common.scale_timeout(Duration::from_secs(5)));
+        .with(patience, FollowConfig::startup_timeout)
+        .rechecks();
 
     let check = args.check.clone().map(|command| Check { command, file: args.file.clone() });
     let opening = following.open(move |content| {
@@ -144,6 +147,8 @@ async fn run_once(
 
     // After a signal to terminate, the command is not restarted, even if its settings are outdated.
     let mut is_ending = false;
+    // The exit code of a command that the last reload has killed, as before it sets its handler.
+    let mut code_of_reload = None;
     loop {
         tokio::select! {
             // Poll the command first, because its first poll opens the socket through which signals
@@ -151,15 +156,24 @@ async fn run_once(
             biased;
             ended = &mut running => {
                 let ended = ended?;
-                let must_restart = !is_ending && outdated.load(Ordering::Relaxed);
+                let died_of_reload = code_of_reload == Some(ended.code());
+                if died_of_reload {
+                    print_nonblocking("warning: the signal has ended the command, so it restarts".into());
+                }
+
+                let must_restart = !is_ending && (died_of_reload || outdated.load(Ordering::Relaxed));
                 return Ok(if must_restart { None } else { Some(ended) });
             }
             signal = signals.next() => {
                 is_ending |= [Signal::TERM, Signal::INT, Signal::QUIT].contains(&signal);
+                code_of_reload = None;
                 supervise::forward_signal(signal);
             }
             () = file.replaced() => match args.signal {
-                Some(signal) => supervise::signal_reload(signal),
+                Some(signal) => {
+                    code_of_reload = Some(supervise::signal_exit_code(signal.as_raw()));
+                    supervise::signal_reload(signal);
+                }
                 None => outdated.store(true, Ordering::Relaxed),
             },
         }
@@ -227,22 +241,30 @@ struct Check {
 
 impl Check {
     /// Runs the check on a temporary copy of `content`. Its output goes to standard error.
-    fn run(&self, content: &[u8]) -> Result<(), String> {
+    fn run(&self, content: &[u8]) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        let status = self.status(content).map_err(Unchecked)?;
+        match status.code() {
+            Some(0) => Ok(()),
+            // These come from the shell or a signal, and say nothing about the content.
+            Some(126..) | None => Err(Unchecked(format!("the check cannot run ({status})")).into()),
+            Some(_) => Err(format!("the check has failed ({status})").into()),
+        }
+    }
+
+    fn status(&self, content: &[u8]) -> Result<ExitStatus, String> {
         let copy = self.write_copy(content).map_err(|error| {
-            format!("cannot write a copy beside {} for the check: {error}", self.file.display())
+            format!("cannot write a copy beside {}: {error}", self.file.display())
         })?;
 
         let mut shell = std::process::Command::new("sh");
         shell.args(["-c", &self.command]).env("TENURE_FILE", copy.path());
         shell.stdin(Stdio::null()).stdout(std::io::stderr()).process_group(0);
-        let mut child =
-            shell.spawn().map_err(|error| format!("cannot start the check: {error}"))?;
+        let mut child = shell.spawn().map_err(|error| format!("cannot start sh: {error}"))?;
 
         let deadline = Instant::now() + CHECK_TIMEOUT;
         while Instant::now() < deadline && !HAS_STOP_SIGNAL.load(Ordering::Relaxed) {
-            match child.try_wait().map_err(|error| format!("cannot wait for the check: {error}"))? {
-                Some(status) if status.success() => return Ok(()),
-                Some(status) => return Err(format!("the check has failed ({status})")),
+            match child.try_wait().map_err(|error| format!("cannot wait for sh: {error}"))? {
+                Some(status) => return Ok(status),
                 None => std::thread::sleep(CHECK_INTERVAL),
             }
         }
@@ -250,7 +272,7 @@ impl Check {
         // The check may have ended just now, so these calls can fail.
         let _ = kill_process_group(Pid::from_child(&child), Signal::KILL);
         let _ = child.wait();
-        Err("the check has not ended in time".to_owned())
+        Err("the check was stopped before it had ended".to_owned())
     }
 
     /// The copy has the file's directory and extension, on which includes and formats depend.
