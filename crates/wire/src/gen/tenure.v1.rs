@@ -6231,8 +6231,8 @@ pub struct ServiceHeartbeatRequest {
     #[prost(string, tag = "5")]
     pub reason: ::prost::alloc::string::String,
     /// The `owner_id` that was passed to Register. If the instance has another owner, the heartbeat is
-    /// ignored, unless that owner has sent none for half of the TTL. Then the caller becomes the
-    /// owner. Default: any owner.
+    /// ignored. But if that owner is critical or has sent none for half of the TTL, a caller that is
+    /// not critical becomes the owner. Default: any owner.
     #[prost(string, tag = "6")]
     pub owner_id: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]

@@ -160,12 +160,16 @@ impl Rule for v1::ServiceHeartbeatRequest {
         let (key, found) = commit.find(InstanceRef::new(&self.service, &self.instance, None))?;
         let mut instance = found.ok_or_else(|| target.missing())?;
 
-        // A registration whose TTL has ended no longer keeps an older one from returning.
-        let deadline = commit.object::<CheckDeadline>(&key.sibling::<CheckDeadline>());
-        let ttl_left_ms = deadline.map(|it| it.until.0.saturating_sub(commit.m.stamp.0));
+        let health = match self.health() {
+            Health::Unspecified => Health::Passing,
+            health => health,
+        };
+
+        // A process that can serve may take the place of one that cannot.
+        let can_serve = health != Health::Critical;
+        let is_down = instance.checked == Health::Critical && &*instance.reason != NOT_CHECKED;
         if let Err(fenced) = target.check_token(instance.token) {
-            let has_expired = ttl_of(&instance.spec).is_some() && ttl_left_ms.is_none();
-            return Err(if has_expired { target.missing() } else { fenced }.into());
+            return Err(if can_serve && is_down { target.missing() } else { fenced }.into());
         }
 
         if instance.is_orphaned() {
@@ -178,10 +182,12 @@ impl Rule for v1::ServiceHeartbeatRequest {
             )));
         };
 
-        // Clients renew after a third of the TTL, so an owner that has missed half is probably
-        // dead.
+        // Clients renew after a third of the TTL, so an owner that misses half is probably dead.
         if !instance.has_owner(&self.owner_id) {
-            if ttl_left_ms.is_some_and(|left_ms| left_ms > ttl_ms / 2) {
+            let deadline = commit.object::<CheckDeadline>(&key.sibling::<CheckDeadline>());
+            let is_overdue = deadline.is_none_or(|it| it.until <= commit.m.stamp.plus(ttl_ms / 2));
+            let takes_over = can_serve && (is_down || is_overdue);
+            if !takes_over {
                 let health = instance.health().into();
                 return Ok(v1::ServiceHeartbeatReply { health, ..Default::default() });
             }
@@ -189,10 +195,6 @@ impl Rule for v1::ServiceHeartbeatRequest {
             commit.set_object_silently(&key, Some(instance.clone().into_object()));
         }
 
-        let health = match self.health() {
-            Health::Unspecified => Health::Passing,
-            health => health,
-        };
         commit.restart_ttl(&key, Some(ttl_ms));
         commit.set_health(&key, instance, health, &self.reason);
         commit.postpone_eviction(&key);
