@@ -121,12 +121,12 @@ impl Passwords {
             return Ok(since);
         }
 
-        // Unknown names are cached too, so a quick refusal does not reveal that a user exists.
+        // Unknown names are cached too, so the cache does not reveal that a user exists.
         let is_user = user.is_some();
         let hash = user.filter(|user| !user.no_password).map(|user| user.password);
         let rejection = self.rejection_digest(attempt, hash.as_deref().unwrap_or(""), password);
         if lock(&self.rejected).contains(&rejection) {
-            return Err(AuthError::Password);
+            return Err(self.refuse_slowly().await);
         }
 
         // Run bcrypt on the password thread. All unknown names count as one in its queue.
@@ -175,11 +175,7 @@ impl Passwords {
         let (is_right, duration) = match check.await {
             // Checks for unknown users are dropped from the queue first, so returning `Busy` would
             // reveal that the user does not exist.
-            Err(AuthError::Busy) if !is_user => {
-                let last_duration = Duration::from_micros(self.took.load(Ordering::Relaxed));
-                tokio::time::sleep(last_duration).await;
-                return Err(AuthError::Password);
-            }
+            Err(AuthError::Busy) if !is_user => return Err(self.refuse_slowly().await),
             result => result?,
         };
         if let Some(duration) = duration {
@@ -190,6 +186,13 @@ impl Passwords {
             return Err(AuthError::Password);
         }
         Ok(since)
+    }
+
+    /// Takes as long as a check, without its CPU time, so that the delay reveals nothing.
+    async fn refuse_slowly(&self) -> AuthError {
+        let last_duration = Duration::from_micros(self.took.load(Ordering::Relaxed));
+        tokio::time::sleep(last_duration).await;
+        AuthError::Password
     }
 
     /// Hashes a password in etcd's format. The same `seed` gives the same hash, so that a retried
