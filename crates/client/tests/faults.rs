@@ -444,6 +444,25 @@ async fn a_call_to_an_unreachable_service_is_not_applied() {
 }
 
 #[tokio::test]
+async fn a_dead_connection_does_not_use_up_a_long_connect_timeout() {
+    let live = serve(|_| Action::Respond(put_reply(7, false))).await;
+    let (address, listener) = frozen().await;
+    tokio::spawn(async move {
+        let _dead = listener.accept().await.unwrap();
+        while let Ok((mut caller, _)) = listener.accept().await {
+            let mut member = TcpStream::connect(live).await.unwrap();
+            tokio::spawn(
+                async move { tokio::io::copy_bidirectional(&mut caller, &mut member).await },
+            );
+        }
+    });
+
+    let put = failing_fast(address).put("k", "v").await.unwrap();
+
+    assert_eq!(put.revision, 7);
+}
+
+#[tokio::test]
 async fn a_call_is_not_applied_if_all_members_are_frozen() {
     let members = [frozen().await, frozen().await, frozen().await];
     let addresses: Vec<SocketAddr> = members.iter().map(|(address, _)| *address).collect();

@@ -387,6 +387,21 @@ fn a_program_keeps_its_settings_if_its_server_returns_as_another_cluster() {
     assert_eq!(program.stdout(), "first\n");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_has_lost_its_data_does_not_make_a_key_look_unpublished() {
+    let stray = Server::start(&[]);
+    let server = Server::start(&[]);
+    ok(&server.address, &["config", "put", "app", "published"]);
+    let endpoints = [&stray.address, &server.address, &server.address];
+    let options = ClientOptions::default().timeout(LIMIT).connect_timeout(LIMIT);
+    let client = Client::with_options(endpoints, options).unwrap();
+
+    let settings = client.settings("app").default("default").startup_timeout(LIMIT);
+    let app = settings.open(|content| Ok(content.to_vec())).await.unwrap();
+
+    assert_eq!(*app.get(), b"published");
+}
+
 #[tokio::test]
 async fn a_refused_certificate_fails_the_start_instead_of_giving_the_default() {
     let server = Server::start(&["--auto-tls"]);

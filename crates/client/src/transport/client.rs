@@ -1045,10 +1045,18 @@ impl Client {
         channel: Channel,
         request: Bytes,
     ) -> Result<Q::Reply, Error> {
-        let response = Q::Reply::from_bytes(self.call_member(channel, Q::PATH, request).await?)?;
-        match wrong_cluster(response.cluster_id(), self.inner.pipeline.cluster()) {
+        let response = self.call_member(channel.clone(), Q::PATH, request).await;
+        let response = response.and_then(|bytes| Ok(Q::Reply::from_bytes(bytes)?));
+
+        // A member that has lost its data finds nothing, and a refusal does not name its cluster.
+        let mismatch = match &response {
+            Ok(reply) => wrong_cluster(reply.cluster_id(), self.inner.pipeline.cluster()),
+            Err(error) if error.code() == Some(Code::NotFound) => self.wrong_cluster(channel).await,
+            Err(_) => None,
+        };
+        match mismatch {
             Some(reason) => Err(Error::Unavailable { reason }),
-            None => Ok(response),
+            None => response,
         }
     }
 

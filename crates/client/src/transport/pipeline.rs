@@ -43,6 +43,9 @@ const MESSAGE_BYTES: usize = 1 << 20;
 const MESSAGE_REQUESTS: usize = 1_024;
 /// The longest time to wait for an endpoint, as a multiple of the connect timeout.
 const CONNECT_TIMEOUT_FACTOR_MAX: u32 = 8;
+/// How many attempts to connect to one endpoint may be pending, and the delay between their starts.
+const HEDGED_ATTEMPTS: u32 = 4;
+const HEDGE_DELAY: Duration = Duration::from_secs(2);
 
 /// The explanation and advice that are added to the error if two endpoints serve different
 /// clusters.
@@ -359,7 +362,7 @@ impl Dispatcher {
         for _ in 0..self.remotes.len() {
             let remote = &self.remotes[self.next % self.remotes.len()];
             let endpoint = remote.authority();
-            match timeout(self.current_timeout, open(remote, &self.credentials)).await {
+            match timeout(self.current_timeout, open_hedged(remote, &self.credentials)).await {
                 Ok(Ok(link)) => {
                     if let Err(reason) = self.adopt(&link.identity, cluster) {
                         failures.push(format!("{endpoint}: {reason}"));
@@ -639,6 +642,20 @@ async fn choose_cluster(
             Vec::from_iter(votes.into_keys())
         )),
     }
+}
+
+/// Like [`open`], but starts further attempts while the first is pending. A connection from during
+/// an outage may never respond, and the connect timeout has grown long by then.
+async fn open_hedged(remote: &Remote, credentials: &Credentials) -> Result<Link, Error> {
+    let attempt = |number: u32| async move {
+        if number > 0 {
+            tokio::time::sleep(HEDGE_DELAY * number).await;
+        }
+        open(remote, credentials).await
+    };
+
+    let mut attempts: FuturesUnordered<_> = (0..HEDGED_ATTEMPTS).map(attempt).collect();
+    attempts.next().await.expect("there is an attempt")
 }
 
 /// Connects to a member, opens the stream of requests, and learns which cluster the member serves.
