@@ -9,7 +9,7 @@
 
 use std::ffi::OsString;
 use std::io::Write as _;
-use std::os::unix::process::CommandExt as _;
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
@@ -147,8 +147,8 @@ async fn run_once(
 
     // After a signal to terminate, the command is not restarted, even if its settings are outdated.
     let mut is_ending = false;
-    // The exit code of a command that the last reload has killed, as before it sets its handler.
-    let mut code_of_reload = None;
+    // A reload kills a command that has not set its handler yet.
+    let mut sent_reload = None;
     loop {
         tokio::select! {
             // Poll the command first, because its first poll opens the socket through which signals
@@ -156,22 +156,27 @@ async fn run_once(
             biased;
             ended = &mut running => {
                 let ended = ended?;
-                let died_of_reload = code_of_reload == Some(ended.code());
-                if died_of_reload {
-                    print_nonblocking("warning: the signal has ended the command, so it restarts".into());
+                if is_ending {
+                    return Ok(Some(ended));
                 }
 
-                let must_restart = !is_ending && (died_of_reload || outdated.load(Ordering::Relaxed));
+                let died_of_reload = sent_reload.is_some() && ended.status.signal() == sent_reload;
+                if died_of_reload {
+                    let warning = "warning: the signal has ended the command, so it restarts";
+                    print_nonblocking(warning.to_owned());
+                }
+
+                let must_restart = died_of_reload || outdated.load(Ordering::Relaxed);
                 return Ok(if must_restart { None } else { Some(ended) });
             }
             signal = signals.next() => {
                 is_ending |= [Signal::TERM, Signal::INT, Signal::QUIT].contains(&signal);
-                code_of_reload = None;
+                sent_reload = None;
                 supervise::forward_signal(signal);
             }
             () = file.replaced() => match args.signal {
                 Some(signal) => {
-                    code_of_reload = Some(supervise::signal_exit_code(signal.as_raw()));
+                    sent_reload = Some(signal.as_raw());
                     supervise::signal_reload(signal);
                 }
                 None => outdated.store(true, Ordering::Relaxed),
@@ -246,7 +251,9 @@ impl Check {
         match status.code() {
             Some(0) => Ok(()),
             // These come from the shell or a signal, and say nothing about the content.
-            Some(126..) | None => Err(Unchecked(format!("the check cannot run ({status})")).into()),
+            Some(126..=192) | None => {
+                Err(Unchecked(format!("the check cannot run ({status})")).into())
+            }
             Some(_) => Err(format!("the check has failed ({status})").into()),
         }
     }
