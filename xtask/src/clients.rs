@@ -146,6 +146,7 @@ pub(crate) const OWN: &[Suite] = &[
     CONFORMANCE,
     HANDLERS,
     REPLICAS,
+    DISCOVERY,
     MISHAPS,
     DEPLOY,
     BILLING,
