@@ -243,7 +243,7 @@ RECIPES = [
 ]
 EXCLUDED = {
     "python/shop|typescript/provider|shell/README": "is not a recipe",
-    ".*/live.settings": "only reads",
+    ".*/(live.settings|front.end)": "only reads",
     ".*/(one.leader|leader.postgres|lead.safely|nightly-job)": "promises one holder at a time, and may run again",
     ".*/wiki.page": "writes only to Tenure, and a repeat is a new edit",
     "python/fan_out": "charges as charge_queue does, and examples/payouts runs its join under faults",
