@@ -244,6 +244,7 @@ RECIPES = [
 EXCLUDED = {
     "python/shop|typescript/provider|shell/README": "is not a recipe",
     ".*/(live.settings|front.end)": "only reads",
+    ".*/service.instance": "only registers itself, which may be repeated",
     ".*/(one.leader|leader.postgres|lead.safely|nightly-job)": "promises one holder at a time, and may run again",
     ".*/wiki.page": "writes only to Tenure, and a repeat is a new edit",
     "python/fan_out": "charges as charge_queue does, and examples/payouts runs its join under faults",
