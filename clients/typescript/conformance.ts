@@ -475,9 +475,10 @@ async function runStep(client: tenure.Client, job: tenure.Job, step: Args, onBeg
   try {
     if ("wait_ms" in step || "sleep_ms" in step) {
       onBegin();
-      return await runWait(client, job, step);
+      return await callInside(client, job, step, () => runWait(job, step));
     }
-    return (await job.step<unknown>(step.name, options, work))?.valueOf() ?? null;
+    const call = async () => (await job.step<unknown>(step.name, options, work))?.valueOf() ?? null;
+    return await callInside(client, job, step, call);
   } catch (error) {
     if (!step.catch) throw error;
     if (error instanceof tenure.FailedError) return { type: error.type, message: error.message, code: error.code };
@@ -486,16 +487,16 @@ async function runStep(client: tenure.Client, job: tenure.Job, step: Args, onBeg
   }
 }
 
-async function runWait(client: tenure.Client, job: tenure.Job, step: Args): Promise<unknown> {
-  const wait = async () => {
-    if ("wait_ms" in step) return (await job.wait(step.name, { ms: step.wait_ms })) ?? "timed-out";
-    await job.sleep(step.name, { ms: step.sleep_ms });
-    return "slept";
-  };
+async function runWait(job: tenure.Job, step: Args): Promise<unknown> {
+  if ("wait_ms" in step) return (await job.wait(step.name, { ms: step.wait_ms })) ?? "timed-out";
+  await job.sleep(step.name, { ms: step.sleep_ms });
+  return "slept";
+}
 
-  if (step.inside === "step") return job.step("outer", { ttl: "600s" }, wait);
-  if (step.inside === "once") return (await client.once("outer", { ttl: "600s" }, wait)).result;
-  return wait();
+async function callInside(client: tenure.Client, job: tenure.Job, { inside }: Args, call: () => Promise<unknown>) {
+  if (inside === "step") return job.step("outer", { ttl: "600s" }, call);
+  if (inside === "once") return (await client.once("outer", { ttl: "600s" }, call)).result;
+  return call();
 }
 
 async function doStep(client: tenure.Client, step: Args, effectKey: string, signal?: AbortSignal): Promise<unknown> {

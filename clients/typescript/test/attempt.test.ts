@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { AttemptState, Handover, StopState } from "../src/jobs/attempt.js";
+import { AttemptState, StopState } from "../src/jobs/attempt.js";
 import { LostError } from "../src/transport/errors.js";
 
 const charge = { kind: "step", name: "charge" } as const;
@@ -55,15 +55,12 @@ test("changes are refused until the handler has returned and the job is reported
   }
 });
 
-test("a suspension yields to a handover, that to a step's error, and that to a mistake", () => {
+test("a suspension yields to a step's error, and that to a mistake", () => {
   const attempt = newAttempt();
   const mistake = new Error("an invalid name");
 
   const thrown = attempt.suspend(approval);
   assert.deepEqual(attempt.outcomeOf(thrown), { release: { suspend: true } });
-
-  attempt.end(mail, { error: new Handover(), isPermanent: false });
-  assert.deepEqual(attempt.outcomeOf(thrown), { release: { stopping: true } });
 
   attempt.end(charge, lostResponse);
   assert.deepEqual(attempt.outcomeOf(thrown), { error: lostResponse.error });

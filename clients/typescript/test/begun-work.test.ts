@@ -242,7 +242,7 @@ describe("a lease that ends on the worker's clock", () => {
         outer.check();
         reconnect();
       };
-      return job.step("outer", retry, (outer) => job.step("inner", ask, () => inner(outer)));
+      return job.step("outer", retry, async (outer) => void (await inOnce(() => inner(outer))));
     });
     assert.deepEqual([errors, state], [[], "done"]);
   });
@@ -255,7 +255,7 @@ describe("a lease that ends on the worker's clock", () => {
         job.signal.throwIfAborted();
         reconnect();
       };
-      return job.step("outer", ask, () => job.step("inner", retry, inner));
+      return job.step("outer", ask, async () => void (await client.once(names++, retry, inner)));
     });
     assert.deepEqual([errors, state], [[], "done"]);
   });
@@ -301,7 +301,7 @@ describe("a lease that ends on the worker's clock", () => {
     assert.deepEqual([state, errors[0].code], ["backoff", "UNAVAILABLE"]);
   });
 
-  test("cancels only that step beside protected work, and delays its error", async () => {
+  test("cancels only that step beside protected work", async () => {
     const events: unknown[] = [];
     await attempt(async (job) => {
       const { signal } = job;
@@ -309,22 +309,18 @@ describe("a lease that ends on the worker's clock", () => {
         await once(job.signal, "abort");
         throw job.signal.reason;
       });
-      const charge = async () => {
-        await until("the other step runs", () => mail.mock.callCount());
+      const mailing = codeOf(job.step("mail", retry, mail));
+
+      await inOnce(async () => {
+        await until("the step runs", () => mail.mock.callCount());
         cutOff(job);
         reconnect();
-        await until("the other step is reported", async () => {
-          const { steps } = (await client.read<any>("jobs:get", { id: job.id })).job;
-          return steps.some(({ state }: any) => state === "abandoned");
-        });
+        events.push(await mailing);
         await put();
         events.push(signal.aborted);
-      };
-
-      const mailing = codeOf(job.step("mail", retry, mail)).then((code) => events.push(code));
-      await Promise.all([mailing, job.step("charge", ask, charge)]);
+      });
     });
-    assert.deepEqual(events, [false, "ATTEMPT_ENDED"]);
+    assert.deepEqual(events, ["ATTEMPT_ENDED", false]);
   });
 
   test("stays lost once the handler has noticed, even if a step is being granted", async () => {
@@ -360,7 +356,7 @@ describe("in the second half of the grace period", () => {
     Reflect.get(job, "attemptState").requestHandover(internal("transport/clock").bootTime() + LONG_MS / 2);
   };
 
-  test("a job is handed over after a stored step, but never from inside one", async (t) => {
+  test("a job is handed over after a stored step", async (t) => {
     const signals = internal("transport/signals");
     const { idle } = signals;
     t.mock.method(signals, "idle", (ms: number, signal: AbortSignal) =>
@@ -368,20 +364,21 @@ describe("in the second half of the grace period", () => {
     );
 
     const job = await attempt(async (job) => {
-      await job.step("outer", () => job.step("a", nothing).then(() => job.step("b", nothing)));
-      await Promise.allSettled([job.step("c", nothing), job.step("d", nothing)]);
+      await job.step("first", nothing);
+      await job.step("second", nothing);
     });
-    assert.deepEqual([job.state, job.attempt, job.steps.length, job.errors], ["ready", 0, 3, []]);
+    assert.deepEqual([job.state, job.attempt, job.steps.length, job.errors], ["ready", 0, 1, []]);
   });
 
-  test("a step waits for the work beside it, and then hands over, even if the handler has returned", async () => {
+  test("a step waits for the `once` beside it, and then hands over", async () => {
+    const events: string[] = [];
     const job = await attempt(async (job) => {
       await job.step("first", nothing);
-      void inOnce(() => job.step("nested", nothing));
+      void inOnce(() => put().then(() => events.push("once")));
       passHalfTime(job);
-      void job.step("postponed", nothing);
+      await job.step("second", nothing).finally(() => events.push("step"));
     });
-    assert.deepEqual([job.state, job.attempt, job.steps.length, job.errors], ["ready", 0, 2, []]);
+    assert.deepEqual([job.state, job.attempt, job.steps.length, events], ["ready", 0, 1, ["once", "step"]]);
   });
 
   test("a job is not handed over while it has an open hold", async () => {

@@ -76,6 +76,7 @@ test("a mistake starts no cleanup, even inside a Reject", async () => {
     (job) => job.json(),
     () => client.once("key", { failsWith: Error }, () => {}),
     async (job) => (await job.step("transfer", () => new Map())).size,
+    (job) => Promise.all([job.step("transfer", () => {}), job.step("fee", () => {})]).catch(decline),
     (job) => (job.step("transfer", () => ({ ok: true })) as any).ok ?? decline(),
   ];
 
@@ -91,6 +92,8 @@ test("a slip in reading an outcome never leads to the refund, even if it is caug
     [async (job) => (await job.ended.outcome("transfer")).done, /only the fields isDone/],
     [async (job) => (await job.ended.outcome("transfer")).value.id, /value was not stored/],
     [async (job) => job.ended.outcome("transfer", () => {}), /\{ settle \}/],
+    [(job) => Promise.all([job.ended.outcome("transfer"), job.ended.outcome("fee")]), /one at a time/],
+    [(job) => job.step("ask", () => job.ended.outcome("transfer")), /one at a time/],
   ];
 
   for (const [slip, message] of slips) {

@@ -628,12 +628,12 @@ describe("steps and results", () => {
 
   test("a snooze clears only the innermost work, and is not logged", async (t) => {
     const busy = () => Promise.reject(new Error("busy", { cause: new Snooze("2h") }));
-    startWorker(t, { snoozed: (job) => job.step("outer", () => job.step("inner", busy)) });
+    startWorker(t, { snoozed: (job) => job.step("outer", () => client.once("snoozed", busy)) });
     const id = await add("snoozed", "");
     await until("it is snoozed", async () => (await jobOf(id)).state === "snoozed");
     const { attempt, remaining_ms, steps } = await jobOf(id);
-    const unknown = steps.map(({ state }: any) => state === "needs-reconcile");
-    assert.deepEqual([attempt, remaining_ms > 3_600_000, unknown], [0, true, [true, false]]);
+    assert.deepEqual([attempt, remaining_ms > 3_600_000, steps[0].state], [0, true, "needs-reconcile"]);
+    assert((await client.once("snoozed", () => {})).ran);
     assert.doesNotMatch(logOf("snoozed").join(), /has failed/);
   });
 

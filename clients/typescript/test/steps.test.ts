@@ -13,6 +13,7 @@ import { inspect, promisify } from "node:util";
 import nodemailer from "nodemailer";
 import Stripe from "stripe";
 import {
+  type Attempt,
   AttemptEndedError,
   Client,
   FailedError,
@@ -61,15 +62,6 @@ async function attempt(handler: Handler, queue = `steps-${queues++}`) {
   const { job } = await client.read<any>("jobs:get", { id });
   const steps = Object.fromEntries(job.steps.map(({ name, state }: any) => [name, state]));
   return { ...job, steps, errors, reason: job.attempts.at(-1)?.error };
-}
-
-/** Waits until the server has stored how a step has ended. */
-async function reported({ id }: Job, step: string): Promise<void> {
-  const ends = ["failed", "released", "needs-reconcile"];
-  for (;;) {
-    const { job } = await client.read<any>("jobs:get", { id });
-    if (job.steps.some(({ name, state }: any) => name === step && ends.includes(state))) return;
-  }
 }
 
 async function listen(t: TestContext, server: net.Server): Promise<number> {
@@ -126,20 +118,6 @@ describe("a declared failure", { concurrency: true }, () => {
     assert.match(reason, /no funds; later steps .* instead of retrying this one$/);
   });
 
-  test("is thrown only after a branch of two steps has ended", async () => {
-    const { result } = await attempt(async (job) => {
-      let isBooked = false;
-      const book = async () => {
-        await job.step("hotel", () => reported(job, "charge"));
-        isBooked = await job.step("flight", () => true);
-      };
-
-      await caught(Promise.all([job.step("charge", declared, decline), job.step("fee", declared, decline), book()]));
-      return isBooked;
-    });
-    assert.equal(result, "true");
-  });
-
   test("counts after an unknown outcome only if it cannot be about the repeat alone", async () => {
     class UniqueConstraintViolationException extends Error {}
     const options = { ...declared, onUnknown: "retry" } as const;
@@ -178,7 +156,6 @@ describe("a declared failure", { concurrency: true }, () => {
 
   test("of a nested call neither fails the outer step nor ends the job", async () => {
     const nested: Handler[] = [
-      (job) => job.step("inner", declared, decline),
       (job) => client.once(job.id, declared, decline),
       (job) => client.once(job.id, decline),
       (job) => client.once(job.id, () => Promise.reject(new Reject("no"))),
@@ -347,35 +324,6 @@ describe("any other error of a step", { concurrency: true }, () => {
     assert.match(logged.join(), /invalid delay/);
   });
 
-  test("leaves the enclosing step unknown, and lets a step beside it finish", async () => {
-    const { steps, errors } = await attempt((job) => {
-      const outer = job.step("outer", () => job.step("inner", lose).catch(() => "declined"));
-      const beside = job.step("beside", () => reported(job, "outer").then(() => client.put("beside", "")));
-      return Promise.all([outer, beside]);
-    });
-    assert.deepEqual(
-      [steps, errors],
-      [{ outer: "needs-reconcile", inner: "needs-reconcile", beside: "completed" }, [lost]],
-    );
-  });
-
-  test("beats an earlier snooze, unless it is the program's cancellation", async () => {
-    const snooze = () => Promise.reject(new Snooze("1h"));
-    const cancel = () => AbortSignal.abort().throwIfAborted();
-    for (const [first, second, expected] of [
-      [snooze, lose, ["backoff", 1]],
-      [snooze, cancel, ["snoozed", 0]],
-      [decline, cancel, ["dead", 1]],
-    ] as const) {
-      const job = await attempt((job) => {
-        const step = job.step("first", declared, first);
-        const beside = job.step("second", () => reported(job, "first").then<unknown>(second));
-        return caught(beside).then(() => step);
-      });
-      assert.deepEqual([job.state, job.attempt], expected);
-    }
-  });
-
   test("does not end the process from a branch that nothing awaits, but other errors still do", async () => {
     await client.enqueue("branches", "");
     const code = `
@@ -454,22 +402,124 @@ test("a handler that returns during a step makes its job dead, however the step 
   }
 });
 
-test("a handler that returns while a failure is held makes its job dead", async () => {
-  const { state, reason } = await attempt((job) =>
-    Promise.race([job.step("charge", declared, decline), job.step("book", () => reported(job, "charge"))]),
-  );
-  assert.equal(state, "dead");
-  assert.match(reason, /`charge` was running, and may have acted on a guess/);
-});
+describe("steps run one at a time", { concurrency: true }, () => {
+  test("so a step beside another is refused, and the work of neither begins", async () => {
+    const work = mock.fn();
 
-test("a handler may return during a step if its attempt has already ended", async () => {
-  const { state, errors } = await attempt(
-    (job) =>
-      new Promise<void>((end) => {
-        void job.step("outer", () => job.step("charge", lose).catch(() => end()));
-      }),
-  );
-  assert.deepEqual([state, errors], ["backoff", [lost]]);
+    const { state, reason, steps } = await attempt((job) =>
+      Promise.all([job.step("charge", work), caught(job.step("mail", work))]),
+    );
+
+    assert.deepEqual([state, work.mock.callCount(), steps.mail], ["dead", 0, undefined]);
+    assert.notEqual(steps.charge, "needs-reconcile");
+    assert.match(reason, /^the step `mail` runs beside the step `charge`: .* one at a time.* its own `once`/);
+  });
+
+  test("so a step is refused at once, and the running one is still stored", async () => {
+    const events = new EventTarget();
+    const charge = async () => {
+      events.dispatchEvent(new Event("begun"));
+      await once(events, "refused");
+      await client.put("beside", "");
+    };
+
+    const { state, steps } = await attempt(async (job) => {
+      void job.step("charge", charge);
+      await once(events, "begun");
+      await caught(job.step("mail", () => {}));
+      events.dispatchEvent(new Event("refused"));
+    });
+
+    assert.deepEqual([state, steps], ["dead", { charge: "completed" }]);
+  });
+
+  test("so a step is refused even if its outcome is stored", async () => {
+    const { queue } = await attempt((job) => job.step("mail", () => {}).then(lose));
+
+    const { state } = await attempt((job) => job.step("outer", () => job.step("mail", () => {})), queue);
+
+    assert.equal(state, "dead");
+  });
+
+  test("so work that swallows the refusal of a nested step neither stores a value nor frees its key", async () => {
+    for (const next of [() => "declined", () => Promise.reject(new RetryableError("nothing was done"))]) {
+      const work = mock.fn();
+      const swallow = (job: Job) => job.step("inner", work).catch<string>(next);
+
+      const inStep = await attempt((job) => job.step("outer", () => swallow(job)));
+      const inOnce = await attempt((job) => client.once(job.id, () => swallow(job)));
+
+      assert.deepEqual([inStep.state, inStep.steps], ["dead", { outer: "needs-reconcile" }]);
+      assert.match(inStep.reason, /^the step `inner` is inside the step `outer`: .* one at a time/);
+      assert.match(inOnce.reason, /^the step `inner` is inside a `once`: .* one at a time/);
+      await assert.rejects(client.once(inOnce.id, work), { code: "NEEDS_RECONCILE" });
+      assert.equal(work.mock.callCount(), 0);
+    }
+  });
+
+  test("so a settle function that swallows the refusal of a step has not decided", async () => {
+    const handler = (job: Job) => {
+      const settle = () => caught(job.step("ask", () => {})).then(() => ({ outcome: "not-done" }) as const);
+      return job.step("charge", { settle }, lose);
+    };
+    const { queue } = await attempt(handler);
+
+    const { state, steps, reason } = await attempt(handler, queue);
+
+    assert.deepEqual([state, steps], ["dead", { charge: "needs-reconcile" }]);
+    assert.match(reason, /`ask` is inside the step `charge`/);
+  });
+
+  test("but a step may run beside a `once`, or in the context of finished work", async () => {
+    const events = new EventTarget();
+
+    const { state, reason } = await attempt(async (job) => {
+      const charged = once(events, "charged");
+      const beside = client.once(job.id, async () => void (await charged));
+
+      let mail = () => job.step("mail", () => {});
+      await job.step("charge", () => {
+        mail = AsyncResource.bind(mail);
+      });
+      events.dispatchEvent(new Event("charged"));
+      await Promise.all([mail(), beside]);
+    });
+
+    assert.equal(state, "done", reason);
+  });
+
+  test("but a `once` for each seller pays each exactly once, even if one must be retried", async () => {
+    const paid: string[] = [];
+    const events = new EventTarget();
+    const stepEnded = once(events, "ended");
+    let isBusy = true;
+
+    const pay = async (job: Job, seller: string) => {
+      if (seller === "bob" && isBusy) throw new RetryableError("busy");
+
+      // The others are still at work when the first error leaves the handler.
+      await stepEnded;
+      for (const _ of [1, 2, 3]) await client.put(`payouts/${seller}`, "");
+      job.signal.throwIfAborted();
+      paid.push(seller);
+    };
+    const handler = (job: Job) => {
+      const payAll = async ({ effectKey }: Attempt) => {
+        const payOnce = (seller: string) => client.once(`${effectKey}-${seller}`, () => pay(job, seller));
+        await Promise.all(["ann", "bob", "eve"].map(payOnce));
+      };
+      return job
+        .step("payouts", { onUnknown: "retry" }, payAll)
+        .finally(() => events.dispatchEvent(new Event("ended")));
+    };
+
+    const first = await attempt(handler);
+    assert.deepEqual([first.state, paid.toSorted()], ["backoff", ["ann", "eve"]]);
+
+    isBusy = false;
+    const second = await attempt(handler, first.queue);
+    assert.deepEqual([second.state, paid.toSorted()], ["done", ["ann", "bob", "eve"]]);
+  });
 });
 
 test("a request to cancel stops the job only if the handler sees it outside of its work", async () => {

@@ -108,8 +108,7 @@ describe("a wait", { concurrency: true }, () => {
   }
 
   const preludes: Record<string, Handler> = {
-    "parallel steps that have both failed": (job) =>
-      Promise.all([job.step("a", decline), job.step("b", decline)]).catch(nothing),
+    "a step that has failed": (job) => job.step("a", decline).catch(nothing),
     "the block of a lock": async (job) => {
       await using _held = await client.lock(job.id, { ttl: LONG });
     },
@@ -170,7 +169,7 @@ describe("a wait", { concurrency: true }, () => {
     );
 
     assert.equal(state, "dead");
-    assert.match(`${lastError}`, /move the wait out/);
+    assert.match(`${lastError}`, /the wait `paid` is inside the step `charge`: .* one at a time/);
     assert.deepEqual(await stepStates(handle), ["needs-reconcile"]);
   });
 

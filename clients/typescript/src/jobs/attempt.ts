@@ -5,12 +5,12 @@
 //        |                       ^
 //        +-----------------------+
 //
-// - running: the handler may begin steps and make changes.
+// - running: the handler may make changes, and begin steps and waits, one at a time.
 // - ended: a step without a stored outcome, a pending wait, a handover or a mistake has ended the
 //   attempt. That cause is reported whatever the handler returns. New steps and changes are
-//   refused, and running steps finish.
-// - draining: the handler has returned or thrown, but promises outlive their caller, so steps may
-//   still be running. They finish, and can still give the attempt a cause.
+//   refused, and running work finishes.
+// - draining: the handler has returned or thrown, but promises outlive their caller, so a step may
+//   still be running. It finishes, and can still give the attempt a cause.
 // - closed: the handler and all its steps have returned. Nothing more begins.
 //
 // A second state says how firmly the handler has been asked to stop. It may skip levels:
@@ -23,7 +23,6 @@
 //   may still complete the job, so the attempt closes only then.
 
 import { isUnproven } from "../once/failures.js";
-import { isAbortError } from "../once/foreign-errors.js";
 import type { Body } from "../transport/calls.js";
 import type { HeldLock, LeaseOwner } from "../transport/context.js";
 import {
@@ -37,6 +36,9 @@ import {
 import { describeError, findCause, isInstance, withCauses } from "../transport/thrown.js";
 import { isUsageError, releaseForStep, Snooze, uncaughtFailure } from "./job-failure.js";
 
+const PARALLEL_HINT =
+  "To work in parallel, enqueue a job for each item, or give each item its own `once` inside one step";
+
 export type Phase = "running" | "ended" | "draining" | "closed";
 export type StopLevel = "none" | "requested" | "stopped" | "abandoned";
 
@@ -46,8 +48,6 @@ export interface HandlerCall {
   readonly name: string;
   /** Not set for a `once`, which may outlive the handler. */
   promise?: { readonly isAwaited: boolean; readonly ended: Promise<void> };
-  /** Whether it is waiting for a handover, and has not begun. */
-  isPostponed?: boolean;
   failure?: FailedError;
 }
 
@@ -170,19 +170,18 @@ export class AttemptState implements LeaseOwner {
   /** The report of an abandoned handler can come in any phase. */
   #isReported = false;
 
-  // Why the attempt has ended. A mistake overrides all endings, which override a suspension.
+  // Why the attempt has ended. A mistake overrides an ending, which overrides a suspension.
   #endedBy: AttemptEndedError | undefined;
   #mistake: Ending | undefined;
-  /** In the order in which they happened, by the error that the handler got for each. */
-  readonly #endings = new Map<unknown, Ending>();
+  #ending: Ending | undefined;
   #suspendedFor: string | undefined;
 
   // What the handler has called.
   /** The steps and waits, by name. */
   readonly #begun = new Map<string, HandlerCall>();
-  readonly #running = new Set<HandlerCall>();
-  /** The failed steps whose errors have reached the handler, and how many had begun by then. */
-  readonly #begunBeforeFailure = new Map<string, number>();
+  /** The step, wait or read of an outcome that is in progress. */
+  #currentStep: HandlerCall | undefined;
+  readonly #runningOnces = new Set<HandlerCall>();
   /** The first call with a key outside of steps. No wait may follow it. */
   #keyedCall: string | undefined;
 
@@ -235,12 +234,10 @@ export class AttemptState implements LeaseOwner {
   /** Ends the attempt because a call has no stored outcome. Returns the error for the handler. */
   end(call: HandlerCall, ending: Ending): Error {
     const cause = ending.error;
-    // This call, or a nested step, has already ended it.
-    if (this.#endings.has(cause)) return cause as Error;
+    if (this.#endedBy && cause === this.#endedBy) return this.#endedBy;
 
-    const error = this.#endWith(`${labelOf(call)} has ended this attempt: ${describeError(cause)}`, { cause });
-    this.#endings.set(error, ending);
-    return error;
+    this.#ending ??= ending;
+    return this.#endWith(`${labelOf(call)} has ended this attempt: ${describeError(cause)}`, { cause });
   }
 
   /** Like `end`, for a mistake that no retry can cure. The job becomes a dead letter. */
@@ -282,21 +279,48 @@ export class AttemptState implements LeaseOwner {
 
   // The calls of the handler.
 
-  /** In the order in which they began. */
-  get runningCalls(): HandlerCall[] {
-    return [...this.#running];
+  get currentStep(): HandlerCall | undefined {
+    return this.#currentStep;
   }
 
-  noteCallBegun(call: HandlerCall): void {
-    this.#running.add(call);
+  /**
+   * Begins a step, a wait or a read of an outcome, or throws if the handler must not call it now.
+   * `enclosingWork` is the label of the step or `once` that has made the call, if any.
+   */
+  beginStep(call: HandlerCall, enclosingWork?: string): void {
+    if (enclosingWork) {
+      const advice = "steps and waits run one at a time, so move it out into the handler";
+      throw this.endForMistake(call, `${labelOf(call)} is inside ${enclosingWork}: ${advice}`);
+    }
+
+    const refusal = this.refusalOf(call);
+    if (refusal) throw refusal;
+
+    if (this.#currentStep) {
+      const advice = `steps and waits run one at a time, so await each before you call the next. ${PARALLEL_HINT}`;
+      throw this.endForMistake(call, `${labelOf(call)} runs beside ${labelOf(this.#currentStep)}: ${advice}`);
+    }
+
+    if (isWait(call)) this.#requireSuspendable(call);
+    if (call.kind === "step") this.#requireWaitsAwaited();
+    this.#currentStep = call;
   }
 
-  noteCallEnded(call: HandlerCall): void {
-    this.#running.delete(call);
+  noteStepEnded(): void {
+    this.#currentStep = undefined;
   }
 
-  noteFailureThrown(step: HandlerCall): void {
-    this.#begunBeforeFailure.set(step.name, this.#begun.size);
+  /** Begins a `once` outside of steps, or throws if it would overlap a wait. */
+  beginOnce(once: HandlerCall): void {
+    const step = this.#currentStep;
+    if (step && isWait(step) && !this.#endedBy) throw this.endForMistake(once, overlapMistake(labelOf(step), once));
+
+    this.noteKeyedCall("once");
+    this.#runningOnces.add(once);
+  }
+
+  noteOnceEnded(once: HandlerCall): void {
+    this.#runningOnces.delete(once);
   }
 
   noteKeyedCall(method: string | undefined): void {
@@ -336,28 +360,6 @@ export class AttemptState implements LeaseOwner {
   // suspension would end. This applies even if the value is already there, so that the first test
   // shows a mistake. A branch that is busy with other IO is invisible, until it calls a step.
 
-  /** Throws if this step or `once` would overlap a wait, or if a step follows a forgotten wait. */
-  admitWork(call: HandlerCall, { isNested }: { isNested: boolean }): void {
-    // A wait that is running after the attempt has ended is only about to be refused.
-    const wait = this.#endedBy ? undefined : this.runningCalls.find(isWait);
-    if (wait) throw this.endForMistake(call, overlapMistake(labelOf(wait), labelOf(call)));
-
-    if (call.kind === "step" && !isNested) this.#requireWaitsAwaited();
-  }
-
-  /** Throws unless this wait stands alone. */
-  admitWait(wait: HandlerCall, { isNested }: { isNested: boolean }): void {
-    const label = labelOf(wait);
-    if (isNested) {
-      const problem = "is inside a step or `once`, which cannot be suspended: move the wait out of it";
-      throw this.endForMistake(wait, `${label} ${problem}`);
-    }
-
-    const other = this.runningCalls.find((call) => call !== wait);
-    if (other) throw this.endForMistake(wait, overlapMistake(label, labelOf(other)));
-    this.#requireSuspendable(wait);
-  }
-
   /** Throws if another branch has ended the attempt, or taken a lock, during a wait's request. */
   recheckWait(wait: HandlerCall): void {
     if (this.hasHandlerReturned) this.#endWith(`${labelOf(wait)} has outlived its handler: await it`);
@@ -372,6 +374,9 @@ export class AttemptState implements LeaseOwner {
 
   /** Describes what a suspension would break, if anything. */
   #suspensionMistake(wait: string): string | undefined {
+    const [once] = this.#runningOnces;
+    if (once) return overlapMistake(wait, once);
+
     if (this.#holds.size > 0) {
       return `${wait} would cancel an unconfirmed reservation: move the wait out of it, or confirm first`;
     }
@@ -476,7 +481,7 @@ export class AttemptState implements LeaseOwner {
 
   /** No result counts if the handler has stopped waiting for a step, as in `Promise.race`. */
   requireNoneRunning(wasLeaseLost: () => boolean): void {
-    const call = this.runningCalls.find(({ kind, isPostponed }) => kind !== "once" && !isPostponed);
+    const call = this.#currentStep;
     if (!call) return;
 
     const error = new InvalidError(
@@ -511,7 +516,7 @@ export class AttemptState implements LeaseOwner {
 
     // A step's error overrides what the handler has thrown. But the report of an abandoned
     // handler must say that it is still running.
-    const ending = isHandlerRunning ? undefined : this.#decisiveEnding(thrown);
+    const ending = isHandlerRunning ? undefined : this.#decisiveEnding;
     const error = ending ? ending.error : thrown;
 
     // A suspension, a handover or a snooze does not use an attempt.
@@ -545,14 +550,14 @@ export class AttemptState implements LeaseOwner {
 
   /** Whether an error makes the job a dead letter at once. */
   isPermanent(error: unknown): boolean {
-    const ending = this.#decisiveEnding(error);
+    const ending = this.#decisiveEnding;
     if (ending) return ending.isPermanent && ending.error === error;
     return (isInstance(error, Reject) && !isUnproven(error)) || uncaughtFailure(error) !== undefined;
   }
 
   /** Whether an error is the handler's own `Reject` or an uncaught failure, without any mistake. */
   isRejection(error: unknown): boolean {
-    if (this.#decisiveEnding(error) || isUsageError(error)) return false;
+    if (this.#decisiveEnding || isUsageError(error)) return false;
     if (uncaughtFailure(error)) return true;
 
     // A handler that has forgotten an `await` may have rejected the job because of that.
@@ -562,25 +567,13 @@ export class AttemptState implements LeaseOwner {
 
   /** Whether any step has begun since this one threw its failure. */
   hasStepsAfterFailure(name: string): boolean {
-    const begunBefore = this.#begunBeforeFailure.get(name);
-    return begunBefore !== undefined && this.#begun.size > begunBefore;
+    const step = this.#begun.get(name);
+    return step?.failure !== undefined && step !== [...this.#begun.values()].at(-1);
   }
 
-  /**
-   * The step's error that is reported instead of what the handler has thrown: the first that uses
-   * an attempt, or else the first that makes the job wait, or else a handover. A step that the
-   * program has aborted comes last, because the usual reason for that is the error of another step.
-   */
-  #decisiveEnding(thrown: unknown): Ending | undefined {
-    if (this.#mistake) return this.#mistake;
-
-    const endings = [...this.#endings.values()];
-    const withoutAborts = endings.filter(({ error }) => !withCauses(error).some(isAbortError));
-    if (withoutAborts.length === 0) return uncaughtFailure(thrown) ? undefined : endings[0];
-
-    const withoutHandovers = withoutAborts.filter(({ error }) => !findCause(error, Handover));
-    const usesAttempt = ({ error }: Ending) => !findCause(error, Snooze) && !releaseForStep(error);
-    return withoutHandovers.find(usesAttempt) ?? withoutHandovers[0] ?? withoutAborts[0];
+  /** The error that is reported instead of what the handler has thrown. */
+  get #decisiveEnding(): Ending | undefined {
+    return this.#mistake ?? this.#ending;
   }
 }
 
@@ -594,10 +587,10 @@ export function labelOf({ kind, name }: HandlerCall): string {
   return typeof name === "string" ? `the ${kind} \`${name}\`` : `a ${kind}`;
 }
 
-/** Describes the mistake of a wait that overlaps another call. The arguments are their labels. */
-function overlapMistake(wait: string, other: string): string {
+/** Describes the mistake of a wait, given by its label, that overlaps a `once`. */
+function overlapMistake(wait: string, once: HandlerCall): string {
   return (
-    `${wait} runs beside ${other}: a wait must stand alone, so finish the steps first, and then wait. ` +
+    `${wait} runs beside ${labelOf(once)}: a wait must stand alone, so finish the \`once\` first, and then wait. ` +
     "A value that arrives early is kept"
   );
 }

@@ -9,9 +9,10 @@
 //
 // - Protected work continues. That is a step or `once` that no other worker can begin, so
 //   interrupting it would only leave its outcome to a person.
-// - The work of any other step is cancelled, unless it encloses protected work or is inside it.
+// - The work of any other step or `once` is cancelled, unless it encloses protected work or is
+//   inside it.
 // - The handler is cancelled once no protected work is running. A step that is only waiting for
-//   Tenure also defers that, unless another step's work needs the cancellation.
+//   Tenure also defers that, unless the work of a `once` needs the cancellation.
 //
 // A handler that has noticed a local end stays cancelled. Otherwise, the next heartbeat revives
 // its lease.
@@ -40,8 +41,6 @@ export class Effect extends Execution {
   attempt: Attempt | undefined;
   /** Behind `job.signal` inside the work, if the work has taken that. */
   controller: AbortController | undefined;
-  /** Whether the work has ended with a lost lease. */
-  wasInterrupted: boolean | undefined;
   readonly #job: Job;
 
   constructor(calls: Calls, options: OnceOptions, job: Job) {
@@ -61,9 +60,6 @@ export class Effect extends Execution {
       await job.confirmLease(this.signal);
       return outcome;
     } catch (error) {
-      // The handler might react to this error by aborting the work beside it.
-      if (this.wasInterrupted) await job.cancellation.waitForProtectedWork(this.work);
-
       const hasGivenUp = orElse(false, () => isTemporary(error));
       if (!hasGivenUp) await job.confirmLease(this.signal);
       throw error;
@@ -177,7 +173,6 @@ export class Cancellation {
     try {
       return await work();
     } finally {
-      effect.wasInterrupted = attempt.lease.wasFoundLost || effect.controller?.signal.aborted;
       effect.attempt = undefined;
       if (effect.controller?.signal.aborted) this.#stop.noteSignalTaken("job");
 
@@ -200,10 +195,9 @@ export class Cancellation {
     }
   }
 
-  /** Waits until the job is stopped, or no protected work is running beside `caller`. */
-  async waitForProtectedWork(caller: BegunWork): Promise<void> {
-    const isBeside = ({ isProtected, work }: Effect) => isProtected && !caller.isWithin(work);
-    while (!this.#stop.isStopped && this.#running().some(isBeside)) {
+  /** Waits until the job is stopped, or no protected work is running. */
+  async waitForProtectedWork(): Promise<void> {
+    while (!this.#stop.isStopped && this.#running().some((effect) => effect.isProtected)) {
       await new Promise<void>((wake) => this.#waiters.push(wake));
     }
   }

@@ -211,13 +211,17 @@ export class Job {
    *
    * Steps are found by name, so a deployment may add or reorder them. A name has 1 to 128 bytes,
    * without commas or control characters, and a job has at most 100. An attempt can use each name
-   * only once. Await every step. The job is dead if its handler breaks one of these rules, or
-   * returns while a step is running.
+   * only once.
+   *
+   * Steps and waits run one at a time: await each before you call the next, and call none inside a
+   * step, a `once` or a `settle` function. To work in parallel, enqueue a job for each item, or
+   * give each item its own `once` inside one step. The job is dead if its handler breaks one of
+   * these rules, or returns while a step is running.
    *
    * A result that would not come back from JSON with its type, such as a `Response` or a `Date`, is
    * replaced by a placeholder. Reading from that ends the attempt, and makes the job a dead letter.
    *
-   * A step throws one of two errors, once the steps beside it have ended, or after 30 s:
+   * A step throws one of two errors:
    * - A `FailedError` is a stored failure: see `failsWith`. If the handler does not catch it, the
    *   job becomes a dead letter.
    * - An `AttemptEndedError` wraps any other error. A `catch` still runs, but the client refuses

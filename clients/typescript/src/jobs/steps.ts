@@ -1,4 +1,5 @@
-// The steps and waits of a handler, which continues only with a stored outcome.
+// The steps and waits of a handler, which calls one at a time, and continues only with a stored
+// outcome.
 //
 // A step is a `once` under a key of its job. It returns its stored value, or throws its stored
 // failure. Any other error ends the attempt.
@@ -8,7 +9,6 @@
 //
 // This file makes the calls. `attempt.ts` decides whether they may begin, and what is reported.
 
-import { BegunWork } from "../once/begun-work.js";
 import { type OnceOptions, runOnce, type StoredOutcome } from "../once/once.js";
 import type { Attempt } from "../once/record.js";
 import { jsonOrText } from "../once/results.js";
@@ -23,7 +23,6 @@ import { InvalidError, log, refused, RefusedError } from "../transport/errors.js
 import { isInstance } from "../transport/thrown.js";
 import { nextTurn } from "../transport/timers.js";
 import { type AttemptState, type HandlerCall, Handover, labelOf } from "./attempt.js";
-import { HeldErrors } from "./held-errors.js";
 import type { Job } from "./job.js";
 import { shellWord } from "../transport/commands.js";
 import { placeholder } from "./placeholder.js";
@@ -75,7 +74,6 @@ export class Steps {
   readonly #recordScope: string;
   readonly #attempt: AttemptState;
   readonly #handlerScope: WorkScope;
-  readonly #heldErrors: HeldErrors;
 
   constructor(calls: Calls, job: Job, recordScope: string) {
     this.#calls = calls;
@@ -83,10 +81,9 @@ export class Steps {
     this.#recordScope = recordScope;
     this.#attempt = job.attemptState;
     this.#handlerScope = new WorkScope(this.#attempt);
-    this.#heldErrors = new HeldErrors(this.#attempt);
   }
 
-  /** Calls the handler, and waits for its steps. Throws if the attempt has ended. */
+  /** Calls the handler, and waits for its last step. Throws if the attempt has ended. */
   async runHandler(handler: () => unknown): Promise<unknown> {
     let result: unknown;
     try {
@@ -94,12 +91,7 @@ export class Steps {
       this.#attempt.requireNoneRunning(() => this.#job.wasLeaseLost);
     } finally {
       this.#attempt.noteHandlerReturned();
-      await this.#waitForRunning();
-
-      // The report would abort a `once` that the end of the lease, or a cancellation, has spared.
-      const { cancellation, work } = this.#job;
-      if (this.#attempt.stop.noticedLoss) await cancellation.waitForProtectedWork(work);
-      if (this.#attempt.stop.isRequested) await cancellation.waitForEffects();
+      await this.#drain();
     }
 
     this.#attempt.requireSuccess();
@@ -123,9 +115,8 @@ export class Steps {
   /** Runs a request under the rules of a step, but does not claim its name. */
   startWithoutWork<T>(call: HandlerCall, request: () => Promise<T>): Promise<T> {
     const run = async () => {
-      this.#attempt.admitWork(call, { isNested: this.#isNested });
       try {
-        return await withContext({ work: this.#currentWork() }, () => this.#currentScope().runNested(request));
+        return await this.#handlerScope.runNested(labelOf(call), request);
       } catch (error) {
         this.#noteRefusal(call, error);
         throw error;
@@ -143,42 +134,41 @@ export class Steps {
     if (currentScope() !== this.#handlerScope) return run();
 
     const call: HandlerCall = { kind: "once", name: key };
-    this.#attempt.admitWork(call, { isNested: false });
-    this.#attempt.noteKeyedCall("once");
-
-    this.#attempt.noteCallBegun(call);
+    this.#attempt.beginOnce(call);
     try {
       return await run();
     } finally {
-      this.#noteEnded(call);
+      this.#attempt.noteOnceEnded(call);
     }
   }
 
-  /** Runs a step or a wait. Outside of other work, its error waits for the calls beside it. */
+  /** Runs a step or a wait, if it may begin. Any error but a stored failure ends the attempt. */
   async #track<T>(call: HandlerCall, run: () => Promise<T>): Promise<T> {
-    const isTopLevel = !this.#isNested;
-    this.#attempt.noteCallBegun(call);
+    this.#begin(call);
     try {
-      this.#refuseIfEnded(call);
-      return await run().catch((error: unknown) => {
-        throw call.failure ?? this.#attempt.end(call, { error, isPermanent: false });
-      });
+      // The caller may have no context, or that of another job.
+      return await withContext({ scope: this.#handlerScope, work: this.#job.work }, run);
     } catch (error) {
-      if (isTopLevel) await this.#heldErrors.hold(call);
-      if (call.failure) this.#attempt.noteFailureThrown(call);
-      throw error;
+      throw call.failure ?? this.#attempt.end(call, { error, isPermanent: false });
     } finally {
-      this.#noteEnded(call);
+      this.#attempt.noteStepEnded();
+    }
+  }
+
+  #begin(call: HandlerCall): void {
+    const attempt = this.#attempt;
+    try {
+      attempt.beginStep(call, WorkScope.ofCaller(attempt)?.label);
+    } catch (refusal) {
+      if (attempt.hasHandlerReturned && attempt.isSuspended) this.onLateCall?.(refusal as Error);
+      throw refusal;
     }
   }
 
   /** Returns a step's stored value, or throws its stored failure. Other errors end the attempt. */
   async #step<T>(call: HandlerCall, rest: Rest<StepOptions<T>, Attempt, T>): Promise<T> {
     const outcome = await this.#track(call, async () => {
-      this.#attempt.admitWork(call, { isNested: this.#isNested });
-
-      const context = { scope: this.#currentScope(), work: this.#currentWork() };
-      const stored = await withContext(context, () => this.#runOrReplay(call, rest));
+      const stored = await this.#runOrReplay(call, rest);
       this.#attempt.noteStoredOutcome();
       if (!("failure" in stored)) return stored;
 
@@ -197,19 +187,22 @@ export class Steps {
     const [{ onUnknown, failsWith, settle, ttl }, work] = split(rest);
     this.#attempt.claimName(call);
 
-    // A job is handed over only between steps, and never inside other work.
+    // A job is handed over only between steps, and when no `once` is running.
     const job = this.#job;
     job.refuseIfCancelled();
-    const isTopLevel = this.#currentWork() === job.work;
-    if (this.#attempt.isHandoverDue(bootTime) && isTopLevel) await this.#handOverWhenIdle(call);
+    if (this.#attempt.isHandoverDue(bootTime)) {
+      await job.cancellation.waitForEffects();
+      job.refuseIfCancelled();
+      this.#handOverIfDue(call);
+    }
 
     const key = this.#keyOf(name);
     const start = bootTime();
     let hasRun = false;
     const beforeWork = () => {
-      // The handover may have become due during the begin call.
-      const isOnlyEffect = job.cancellation.effectsInProgress === 1;
-      if (this.#attempt.isHandoverDue(bootTime) && isOnlyEffect) throw this.#handOver(call);
+      // During the begin call, another step may have been refused, or a handover have become due.
+      if (this.#attempt.endedBy) throw this.#attempt.endedBy;
+      if (job.cancellation.effectsInProgress === 1) this.#handOverIfDue(call);
     };
     const afterWork = async () => {
       hasRun = true;
@@ -232,9 +225,8 @@ export class Steps {
   /** Returns the stored outcome of a wait, or suspends the job. */
   async #wait(call: HandlerCall, fields: () => Body): Promise<unknown> {
     const { state, value } = await this.#track(call, async () => {
-      this.#attempt.admitWait(call, { isNested: this.#isNested });
       this.#attempt.claimName(call);
-      return withContext({ scope: this.#handlerScope, work: this.#job.work }, () => this.#requestWait(call, fields));
+      return this.#requestWait(call, fields);
     });
 
     this.#attempt.recheckWait(call);
@@ -255,21 +247,6 @@ export class Steps {
     }
   }
 
-  #refuseIfEnded(call: HandlerCall): void {
-    const attempt = this.#attempt;
-    const refusal = this.#isNested ? this.#currentScope().endedBy : attempt.refusalOf(call);
-    if (!refusal) return;
-
-    const isAfterSuspension = attempt.hasHandlerReturned && attempt.isSuspended;
-    if (isAfterSuspension && !this.#isNested) this.onLateCall?.(refusal);
-    throw refusal;
-  }
-
-  #noteEnded(call: HandlerCall): void {
-    this.#attempt.noteCallEnded(call);
-    this.#heldErrors.releaseIfIdle();
-  }
-
   /** Learns from the error of a call that could not begin. Throws if the job must end. */
   #noteRefusal(call: HandlerCall, error: unknown): void {
     const isMalformed = isInstance(error, RefusedError) && ["INVALID", "TOO_LARGE"].includes(error.code);
@@ -277,22 +254,14 @@ export class Steps {
     if (isInstance(error, RefusedError)) this.#job.noteRefusedStep(call.name, error);
   }
 
-  /** Parallel branches may never be idle by themselves. Returns if it is no longer due by then. */
-  async #handOverWhenIdle(call: HandlerCall): Promise<void> {
-    call.isPostponed = true;
-    await this.#job.cancellation.waitForEffects();
+  #handOverIfDue(call: HandlerCall): void {
+    if (!this.#attempt.isHandoverDue(bootTime)) return;
 
-    this.#job.refuseIfCancelled();
-    if (this.#attempt.isHandoverDue(bootTime) || this.#attempt.hasHandlerReturned) throw this.#handOver(call);
-    call.isPostponed = false;
-  }
-
-  #handOver(call: HandlerCall): Error {
     const { label } = this.#job;
-    if (this.#attempt.holdsLock && !this.#attempt.endedBy) {
+    if (this.#attempt.holdsLock) {
       log(`${label} is handed over before ${labelOf(call)}, so its lock is released between two steps`);
     }
-    return this.#attempt.end(call, { error: new Handover(), isPermanent: false });
+    throw this.#attempt.end(call, { error: new Handover(), isPermanent: false });
   }
 
   /** Replaces a value that the job `ownerId` has not stored. Reading it makes this job dead. */
@@ -313,26 +282,19 @@ export class Steps {
     });
   }
 
-  /** Whether the caller is in the work of a step or `once`. */
-  get #isNested(): boolean {
-    return this.#currentScope() !== this.#handlerScope;
-  }
-
-  #currentScope(): WorkScope {
-    return WorkScope.ofCaller(this.#attempt) ?? this.#handlerScope;
-  }
-
-  #currentWork(): BegunWork {
-    const work = BegunWork.current();
-    return work?.job === this.#job ? work : this.#job.work;
-  }
-
-  async #waitForRunning(): Promise<void> {
-    while (this.#attempt.runningCalls.some(({ promise }) => promise)) {
-      await Promise.all(this.#attempt.runningCalls.map(({ promise }) => promise?.ended));
-      // Let the code that has awaited these steps continue, because it may call another.
+  /** Waits for what the handler has left running, and the report must not interrupt. */
+  async #drain(): Promise<void> {
+    const { currentStep, stop } = this.#attempt;
+    if (currentStep) {
+      await currentStep.promise?.ended;
+      // Let the code that has awaited this step continue, because it may call another.
       await nextTurn();
     }
+
+    // The report would abort a `once` that has outlasted a lost lease, a cancellation or a step.
+    const { cancellation } = this.#job;
+    if (stop.noticedLoss) await cancellation.waitForProtectedWork();
+    if (stop.isRequested || this.#attempt.endedBy) await cancellation.waitForEffects();
   }
 
   #keyOf(name: string): string {

@@ -4,8 +4,8 @@
 // order that was paid, so the client refuses its changes instead.
 //
 // The handler, and each step or `once` that it runs, are nested scopes, which calls find by their
-// asynchronous context. A step's error ends the scopes that enclose the step. Work beside it is not
-// affected, because interrupting that would cause another unknown outcome.
+// asynchronous context. A mistake, such as a step inside other work, ends the scopes that enclose
+// it. Work beside it is not affected, because interrupting that would cause an unknown outcome.
 //
 // A context can outlive its work: a shared limiter starts the next job's task in the context of the
 // previous one. So a scope closes when its work returns, and then refuses nothing. The handler's
@@ -34,13 +34,15 @@ const rejections = shared("rejections", { listener: onUnhandledRejection });
 
 export class WorkScope implements CallScope {
   readonly attempt: AttemptState;
-  /** Not set for the scope of the handler. */
+  /** Names the work in messages. Like `#parent`, it is not set for the scope of the handler. */
+  readonly label: string | undefined;
   readonly #parent: WorkScope | undefined;
   #endedBy: Error | undefined;
   #isClosed = false;
 
-  constructor(attempt: AttemptState, parent?: WorkScope) {
+  constructor(attempt: AttemptState, parent?: WorkScope, label?: string) {
     this.attempt = attempt;
+    this.label = label;
     this.#parent = parent;
   }
 
@@ -69,10 +71,10 @@ export class WorkScope implements CallScope {
     throw new AttemptEndedError(`the call is refused, because ${this.endedBy?.message}. ${hint}`);
   }
 
-  async runNested<T>(work: () => Promise<T>): Promise<T> {
+  async runNested<T>(label: string, work: () => Promise<T>): Promise<T> {
     this.refuseIfEnded();
 
-    const scope = new WorkScope(this.attempt, this);
+    const scope = new WorkScope(this.attempt, this, label);
     try {
       return await scope.run(work);
     } finally {

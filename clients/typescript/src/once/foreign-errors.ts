@@ -11,7 +11,7 @@
 // present, never to be absent, and no doubt depends on a message alone.
 
 import { TenureError } from "../transport/errors.js";
-import { ERRORS_MAX, errorType, isError } from "../transport/thrown.js";
+import { ERRORS_MAX, isError } from "../transport/thrown.js";
 
 const CONNECT_CALLS = ["connect", "getaddrinfo"];
 const CONNECT_CODES = /^(ECONNREFUSED|ENOTFOUND|EAI_AGAIN|UND_ERR_CONNECT_TIMEOUT|ERR_SOCKET_CONNECTION_TIMEOUT)$/;
@@ -135,11 +135,6 @@ export function isOwnRefusal(error: any): boolean {
     // The value is not an object, or its causes form a cycle.
     return false;
   }
-}
-
-/** Whether the program has aborted a call of `fetch`, axios or a similar library. */
-export function isAbortError(error: Error): boolean {
-  return /(Abort|^Canceled)Error$/.test(errorType(error) ?? "");
 }
 
 /** Why this error, without its causes, cannot prove that work has failed. */

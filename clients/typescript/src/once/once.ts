@@ -159,7 +159,8 @@ export async function runOnce<T>(
     const call = () => runOrReplay(calls, target, options, execution, workInSpan);
 
     const scope = currentScope();
-    const outcome = await (scope ? scope.runNested(() => execution.run(call)) : execution.run(call));
+    const label = step ? `the step \`${step.name}\`` : "a `once`";
+    const outcome = await (scope ? scope.runNested(label, () => execution.run(call)) : execution.run(call));
     if ("failure" in outcome) span.fail(outcome.failure);
     return outcome;
   }, isExpected);
@@ -207,7 +208,7 @@ async function runOrReplay<T>(
     result = await execution.runWork(attempt, () => alive(() => work(attempt))).finally(step?.afterWork);
     currentScope()?.refuseIfEnded();
   } catch (thrown) {
-    // After a nested step has ended the attempt, nothing that the work returns or throws counts.
+    // After a mistake in the work, such as a nested step, nothing that it returns or throws counts.
     const error = currentScope()?.endedBy ?? thrown;
     const verdict = isAbortReason(error, signal) ? "unknown" : judge(target, attempt, error, run, isDeclared);
     if (verdict === "failed") return storeFailure(target, attempt, error);

@@ -27,8 +27,8 @@ export interface CallScope {
   /** Throws if this call must not be sent. Notes its key, if it has one. */
   admit(path: string, body: Body): void;
   refuseIfEnded(): void;
-  /** Runs work in a new scope inside this one. */
-  runNested<T>(work: () => Promise<T>): Promise<T>;
+  /** Runs work in a new scope inside this one. `label` names the work in messages. */
+  runNested<T>(label: string, work: () => Promise<T>): Promise<T>;
 }
 
 /** Work that would be repeated, or left to a person, if one of its calls failed. */
