@@ -3,14 +3,14 @@ package tenure
 // The rules of one attempt of a handler: what may begin, when the job is handed over, and what the
 // worker reports. Other files report events and ask for decisions. Nothing here waits or does IO.
 //
-//	running ──(a step without a stored outcome, a pending wait, a handover)──▶ ended
-//	   │                                                                         │
-//	   └────────────▶ closed ◀────(the handler and all its steps have returned)──┘
+// Steps and waits run one at a time, directly in the handler's own goroutine. So none is running
+// when the handler returns. Only Once may run in parallel.
 //
-// A handler continues only with stored outcomes. Go cannot stop one that ignores a step's error, so
-// an ended attempt refuses further steps and changes, and reports its cause whatever the handler
-// returns. The handler and each running work are nested scopes. A step's error ends only the scopes
-// that enclose the step, so work that runs beside it can finish.
+// A handler continues only with stored outcomes. A step without one, a pending wait, a handover or
+// a mistake ends the attempt. Go cannot stop a handler that ignores a step's error, so an ended
+// attempt refuses further steps and changes, and reports its cause whatever the handler returns.
+// The handler and each running work are nested scopes. A step's error ends only its own scope and
+// the handler's, so a Once that is still running can finish.
 //
 // A context may outlive its work, and then serve other jobs. So it refuses changes only until the
 // work has returned or, for a handler, until the attempt has been reported too.
@@ -33,39 +33,25 @@ import (
 	"time"
 )
 
-type attemptPhase int
-
-const (
-	phaseRunning attemptPhase = iota // the handler may begin steps and make changes
-	phaseEnded                       // root.err is the cause; running steps may finish
-	phaseClosed                      // no step is running, and none can begin
-)
-
 // jobAttempt is the state of one attempt of a job.
 type jobAttempt struct {
-	job                *Job
-	ctx                context.Context // the handler's
-	root               *workScope
-	closed             chan struct{} // announces phaseClosed
-	report             func(error)   // logs an error, and passes it to OnError
-	errorWait, stepGap time.Duration // equal to the constants, except in tests
+	job    *Job
+	ctx    context.Context // the handler's
+	root   *workScope      // its err is the cause of the attempt's end
+	report func(error)     // logs an error, and passes it to OnError
 
 	// Only this file uses the remaining fields.
-	reported atomic.Bool // not a phase: an abandoned handler is reported while it still runs
-	history  stepHistory
+	reported atomic.Bool // an abandoned handler is reported while it still runs
 
-	mu           sync.Mutex // also guards the scopes
-	phase        attemptPhase
-	names        map[string]bool // every name that the attempt has used
-	running      []*workScope    // each step, Once and wait in progress, the oldest first
-	changed      chan struct{}   // closed and replaced when running changes
-	hasOverlap   bool            // two calls have run at the same time
-	keyedCall    string          // a call outside of steps that has used a key
-	suspendedFor string          // the name of the pending wait
+	mu        sync.Mutex      // also guards the scopes
+	names     map[string]bool // every name that the attempt has used
+	running   []*workScope    // each step, Once and wait in progress, the oldest first
+	keyedCall string          // a call outside of steps that has used a key
+	failures  map[string]int  // for each step that has failed, how many had begun by then
 
-	failures           map[string]int // for each step that has failed, how many had begun by then
-	failedStep         string         // the last step with a stored failure, unless it is nested
-	hasReceivedFailure bool           // such a failure has reached the handler
+	// A handover depends on these.
+	hasStoredStep bool
+	longestStep   time.Duration
 }
 
 type scopeKind string
@@ -90,10 +76,9 @@ type workScope struct {
 	parent *workScope
 	kind   scopeKind
 	name   string
-	ctx    context.Context // the caller's
-	task   *task           // nil unless it is supervised
+	task   *task // nil unless it is supervised
 
-	err         error // the step's error that has ended this scope
+	err         error // the error that has ended this scope
 	hasReturned bool
 }
 
@@ -101,25 +86,25 @@ func (s *workScope) String() string { return fmt.Sprintf("the %s `%s`", s.kind, 
 
 func newJobAttempt(ctx context.Context, job *Job, report func(error)) *jobAttempt {
 	a := &jobAttempt{
-		ctx:       ctx,
-		job:       job,
-		report:    report,
-		errorWait: errorWait,
-		stepGap:   stepGap,
-		names:     map[string]bool{},
-		failures:  map[string]int{},
-		changed:   make(chan struct{}),
-		closed:    make(chan struct{}),
+		ctx:      ctx,
+		job:      job,
+		report:   report,
+		names:    map[string]bool{},
+		failures: map[string]int{},
 	}
 	a.root = &workScope{attempt: a}
 	return a
 }
 
 // admit adds a scope to the running ones, or returns why it must not begin.
-func (a *jobAttempt) admit(scope *workScope) error {
+func (a *jobAttempt) admit(scope *workScope, stack callStack) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 
+	// This comes first, so that the job dies even if another error has already ended the attempt.
+	if err := a.checkCaller(scope, stack); err != nil {
+		return a.refuseMisplaced(scope, err)
+	}
 	if err := a.refusal(scope); err != nil {
 		return err
 	}
@@ -136,28 +121,82 @@ func (a *jobAttempt) admit(scope *workScope) error {
 	}
 	scope.parent = scope.parent.active()
 	a.running = append(a.running, scope)
-	a.hasOverlap = a.hasOverlap || len(a.running) > 1
-	a.announceChange()
 	return nil
 }
+
+// checkCaller returns an error unless a step or wait comes directly from the handler's own
+// goroutine. The caller holds the mutex.
+func (a *jobAttempt) checkCaller(call *workScope, stack callStack) error {
+	if call.kind == onceKind {
+		return nil
+	}
+
+	caller := call.parent.active()
+	step := a.runningStep()
+
+	// All handlers look alike on a stack, but ours cannot call during its step or after its return.
+	isOwnGoroutine := stack.isInHandler && step == nil && !a.root.hasReturned
+
+	switch {
+	case stack.isInOnce || caller.kind == onceKind:
+		return insideError(call, "a Once")
+	case step != nil && (stack.isInStep || caller == step):
+		return insideError(call, step.String())
+	case !isOwnGoroutine:
+		return invalid("%v is outside of the handler's own goroutine: "+
+			"steps and waits run one at a time, so call it in the handler itself. "+
+			"To work in parallel, enqueue a job for each item, "+
+			"or give each item its own Once inside one step", call)
+	}
+	return nil
+}
+
+func insideError(call *workScope, work string) error {
+	return invalid("%v is inside %s: "+
+		"steps and waits run one at a time, so move it out into the handler", call, work)
+}
+
+// runningStep returns the step or wait in progress, or nil. The caller holds the mutex.
+func (a *jobAttempt) runningStep() *workScope {
+	for _, scope := range a.running {
+		if scope.kind != onceKind {
+			return scope
+		}
+	}
+	return nil
+}
+
+// refuseMisplaced ends the attempt with an error of checkCaller. The caller holds the mutex.
+func (a *jobAttempt) refuseMisplaced(call *workScope, err error) error {
+	fatal := mistake(err)
+	isTooLate := a.root.hasReturned && !isRejection(a.root.err)
+
+	// A closure can use any context, so all running work may have made the call and ignored its
+	// error. None of it may report an outcome.
+	call.endLocked(fatal)
+	for _, work := range a.running {
+		work.endLocked(fatal)
+	}
+
+	if isTooLate {
+		return lateCallError{fatal}
+	}
+	return fatal
+}
+
+// lateCallError refuses a step or a wait after its handler has returned. That is too late to make
+// the job a dead letter, so it must be reported separately.
+type lateCallError struct{ error }
+
+func (e lateCallError) Unwrap() error { return e.error }
 
 // refusal returns ErrAttemptEnded if it is too late for a call. The caller holds the mutex.
 func (a *jobAttempt) refusal(call *workScope) error {
 	if call.kind == onceKind {
 		return call.parent.changeRefusal("once")
 	}
-
-	// The handler's own goroutine may still call a step in its error branch, or in a deferred call.
-	if a.root.err == errSuspended && !isOnStack(handlerFrame) {
-		return lateCallError{call.String(), a.suspendedFor}
-	}
-
-	caller := call.parent.active()
-	if err := caller.endedByLocked(); err != nil {
-		return refusedAfter(err, call.String())
-	}
-	if caller.hasReturned || a.phase == phaseClosed {
-		return fmt.Errorf("tenure: %w: its handler returned before %v began", ErrAttemptEnded, call)
+	if a.root.err != nil {
+		return refusedAfter(a.root.err, call.String())
 	}
 	return nil
 }
@@ -171,31 +210,17 @@ func (a *jobAttempt) mistakeIn(call *workScope) error {
 	if call.kind == waitKind {
 		return a.checkMayWait(call)
 	}
-	if len(a.running) > 0 && a.running[0].kind == waitKind { // a wait is always the only one
-		return notAloneError(a.running[0], call)
+	if step := a.runningStep(); step != nil && step.kind == waitKind {
+		return notAloneError(step, call)
 	}
 	return nil
 }
 
 // checkMayWait returns why the job could not be suspended here. The caller holds the mutex.
 func (a *jobAttempt) checkMayWait(wait *workScope) error {
-	inside := invalid("the wait or sleep `%s` is inside a step or Once, "+
-		"which cannot be suspended: move it out, into the handler", wait.name)
 	handler := a.job.handler
 
 	switch {
-	case wait.parent.active() != a.root:
-		return inside
-	case isOnStack(workFrame):
-		// The context does not show which work is calling, so none may report an outcome.
-		for _, work := range a.running {
-			work.endLocked(mistake(inside))
-		}
-		return inside
-	case !isOnStack(handlerFrame):
-		return invalid("%v is outside of the handler's own goroutine: a wait must stand alone, "+
-			"so call it directly in the handler, after its steps. "+
-			"For an independent timer, enqueue another job", wait)
 	case len(a.running) > 0:
 		return notAloneError(wait, a.running[0])
 	case handler.holdsLock():
@@ -225,7 +250,7 @@ func (s *workScope) noteKeyedCall(call string) {
 			return
 		}
 	}
-	if !isOnStack(stepFrame) {
+	if !readCallStack().isInStep {
 		s.attempt.keyedCall = call
 	}
 }
@@ -237,60 +262,13 @@ func (s *workScope) finish() {
 
 	s.hasReturned = true
 	a.running = slices.DeleteFunc(a.running, func(other *workScope) bool { return other == s })
-	a.announceChange()
-	a.closeIfIdle()
-}
-
-// closeIfIdle closes the attempt once the handler and all its steps have returned. The caller holds
-// the mutex.
-func (a *jobAttempt) closeIfIdle() {
-	if a.phase != phaseClosed && a.root.hasReturned && len(a.runningSteps()) == 0 {
-		a.phase = phaseClosed
-		close(a.closed)
-	}
-}
-
-func (a *jobAttempt) runningSteps() (names []string) {
-	for _, scope := range a.running {
-		if scope.kind.isStep() {
-			names = append(names, scope.name)
-		}
-	}
-	return names
-}
-
-func (a *jobAttempt) announceChange() {
-	close(a.changed)
-	a.changed = make(chan struct{})
-}
-
-// activity reports whether a call is running, and whether another goroutine may begin one. The
-// channel announces the next change.
-func (a *jobAttempt) activity() (isBusy, mayBegin bool, changed <-chan struct{}) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	return len(a.running) > 0, a.hasOverlap && a.root.err == nil, a.changed
-}
-
-func (a *jobAttempt) noteHeldFailure(name string) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	a.failedStep = name
 }
 
 // noteFailure records that a step is about to return its stored failure.
-func (a *jobAttempt) noteFailure(name string, reachesHandler bool) {
+func (a *jobAttempt) noteFailure(name string) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-
 	a.failures[name] = len(a.names)
-	a.hasReceivedFailure = a.hasReceivedFailure || reachesHandler
-}
-
-// isCancelledBranch reports whether the caller is a goroutine whose outcome is no longer wanted.
-func (a *jobAttempt) isCancelledBranch(ctx context.Context) bool {
-	isTimeout := unobserved(ctx).Err() == context.DeadlineExceeded
-	return a.isCancelledByProgram(ctx) && !isTimeout && !isOnStack(handlerFrame)
 }
 
 // hasStepsAfterFailure reports whether any step has begun since this one returned its failure.
@@ -302,11 +280,6 @@ func (a *jobAttempt) hasStepsAfterFailure(name string) bool {
 	return hasFailed && len(a.names) > begunBefore
 }
 
-// isCancelledByProgram reports whether a step's context has ended, but the handler's has not.
-func (a *jobAttempt) isCancelledByProgram(ctx context.Context) bool {
-	return a.ctx.Err() == nil && unobserved(ctx).Err() != nil
-}
-
 // active skips the scopes of work that has returned, whose context may still be in use.
 func (s *workScope) active() *workScope {
 	for s.hasReturned && s.parent != nil {
@@ -315,28 +288,14 @@ func (s *workScope) active() *workScope {
 	return s
 }
 
-// isNested reports whether a call from this scope, in this goroutine, is inside a step or Once.
-func (s *workScope) isNested() bool {
-	s.attempt.mu.Lock()
-	defer s.attempt.mu.Unlock()
-	return s.active() != s.attempt.root || isOnStack(workFrame)
-}
-
 // endAttempt ends the scopes around a step or a wait, and returns the error for its caller.
 func (s *workScope) endAttempt(err error) error {
 	a := s.attempt
 	a.mu.Lock()
 	defer a.mu.Unlock()
 
-	// A program usually cancels a step because of another error, which should decide instead.
-	if a.isCancelledByProgram(s.ctx) && rankOf(err) == rankFails {
-		s.endLocked(cancelledStepError{err})
-	} else {
-		s.endLocked(err)
-	}
-
+	s.endLocked(err)
 	if err == errSuspended {
-		a.suspendedFor = s.name
 		return fmt.Errorf("tenure: %w: the job is suspended for `%s`", ErrAttemptEnded, s.name)
 	}
 	return s.attemptEndedBy(err)
@@ -346,68 +305,20 @@ func (s *workScope) attemptEndedBy(err error) error {
 	return fmt.Errorf("tenure: %w at %v: %w", ErrAttemptEnded, s, err)
 }
 
-// endLocked ends this scope and all around it. The first error of the highest rank stays.
+// endLocked ends this scope and all around it. The first error stays, unless a mistake follows.
 func (s *workScope) endLocked(err error) {
-	if s.attempt.phase == phaseRunning {
-		s.attempt.phase = phaseEnded
-	}
-
 	for ; s != nil; s = s.parent {
-		if s.err == nil || rankOf(err) > rankOf(s.err) {
+		if s.err == nil || isRejection(err) && !isRejection(s.err) {
 			s.err = err
 		}
 	}
 }
 
-// The ranks of the errors of steps. A cancellation is usually the result of another step's error,
-// as in an errgroup. A job that keeps failing must use its attempts, even if another step snoozes.
-const (
-	rankCancelled = iota
-	rankSuspended
-	rankHandover
-	rankWaits
-	rankFails
-	rankMistake
-)
-
-func rankOf(err error) int {
-	_, isCancelled := err.(cancelledStepError)
-	switch {
-	case isCancelled:
-		return rankCancelled
-	case err == errSuspended:
-		return rankSuspended
-	case errors.Is(err, errHandover):
-		return rankHandover
-	case isSnooze(err) || waitForStep(err) != nil:
-		return rankWaits
-	case isRejection(err):
-		return rankMistake
-	}
-	return rankFails
-}
-
-// cancelledStepError is the error of a step that the program has cancelled.
-type cancelledStepError struct{ error }
-
-func (e cancelledStepError) Unwrap() error { return e.error }
-
 // endedBy returns the error that has ended this scope, or nil.
 func (s *workScope) endedBy() error {
 	s.attempt.mu.Lock()
 	defer s.attempt.mu.Unlock()
-	return s.active().endedByLocked()
-}
-
-func (s *workScope) endedByLocked() error {
-	// A program that cancels a step in another goroutine may continue before that has returned.
-	for _, call := range s.attempt.running {
-		if call.kind.isStep() && call.parent == s && s.attempt.isCancelledByProgram(call.ctx) {
-			err := fmt.Errorf("%v was cancelled while it ran: %w", call, call.ctx.Err())
-			s.endLocked(cancelledStepError{err})
-		}
-	}
-	return s.err
+	return s.active().err
 }
 
 // refusedAfter returns ErrAttemptEnded. It does not wrap the error that has ended the attempt,
@@ -423,8 +334,8 @@ func (s *workScope) changeRefusal(call string) error {
 	if isOver := s.hasReturned && (s.parent != nil || s.attempt.isReported()); isOver {
 		return nil
 	}
-	if ended := s.endedByLocked(); ended != nil {
-		return refusedAfter(ended, call)
+	if s.err != nil {
+		return refusedAfter(s.err, call)
 	}
 	return nil
 }
@@ -452,21 +363,12 @@ func (h *handover) makeDue(left time.Duration) {
 	h.graceEnd.Store(&end)
 }
 
-// stepHistory is what a handover depends on. It has its own mutex, because the supervisor asks
-// while it is locked, and a look at a context under the attempt's mutex may lock the supervisor.
-type stepHistory struct {
-	mu          sync.Mutex
-	hasOutcome  bool // a step has returned a stored outcome
-	longestStep time.Duration
-	postponed   map[string]bool // the steps that have waited for a handover instead of beginning
-}
-
 func (a *jobAttempt) noteStoredStep(took time.Duration) {
-	a.history.mu.Lock()
-	defer a.history.mu.Unlock()
+	a.mu.Lock()
+	defer a.mu.Unlock()
 
-	a.history.hasOutcome = true
-	a.history.longestStep = max(a.history.longestStep, took)
+	a.hasStoredStep = true
+	a.longestStep = max(a.longestStep, took)
 }
 
 // isHandoverDue reports whether no further step should begin. A handover restarts the handler,
@@ -479,91 +381,22 @@ func (a *jobAttempt) isHandoverDue(worker *handover) bool {
 		return false
 	}
 
-	a.history.mu.Lock()
-	defer a.history.mu.Unlock()
-
-	// A lock should outlast its steps, but the end of the grace period must not interrupt one.
-	hasTimeForStep := time.Until(*graceEnd) > a.history.longestStep
-	keepsLock := handler.holdsLock() && hasTimeForStep
-	return a.history.hasOutcome && !keepsLock
-}
-
-func (a *jobAttempt) setPostponed(step string, isPostponed bool) {
-	a.history.mu.Lock()
-	defer a.history.mu.Unlock()
-
-	if a.history.postponed == nil {
-		a.history.postponed = map[string]bool{}
-	}
-	a.history.postponed[step] = isPostponed
-}
-
-func (a *jobAttempt) isPostponed(step string) bool {
-	a.history.mu.Lock()
-	defer a.history.mu.Unlock()
-	return a.history.postponed[step]
-}
-
-// handlerReturn is what a handler has returned, with the state of its attempt at that moment.
-type handlerReturn struct {
-	err           error
-	phase         attemptPhase
-	wasStopped    bool
-	running       []string // the steps that it has left running
-	missedFailure string   // a failed step, if the handler has received no failure
-}
-
-// handlerReturned lets only running work begin further steps.
-func (a *jobAttempt) handlerReturned(err error) handlerReturn {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 
-	returned := handlerReturn{err: err, phase: a.phase, wasStopped: a.ctx.Err() != nil, running: a.runningSteps()}
-	if !a.hasReceivedFailure {
-		returned.missedFailure = a.failedStep
-	}
+	// A lock should outlast its steps, but the end of the grace period must not interrupt one.
+	hasTimeForStep := time.Until(*graceEnd) > a.longestStep
+	keepsLock := handler.holdsLock() && hasTimeForStep
+	return a.hasStoredStep && !keepsLock
+}
+
+// handlerReturned returns the outcome of the attempt, whose cause overrides the handler's error.
+func (a *jobAttempt) handlerReturned(err error) error {
+	a.mu.Lock()
+	defer a.mu.Unlock()
 
 	a.root.hasReturned = true
-	a.closeIfIdle()
-	return returned
-}
-
-// outcome returns the outcome of the attempt, after the worker has waited for its steps.
-func (a *jobAttempt) outcome(returned handlerReturn) error {
-	err := returned.err
-	if err == nil && returned.phase == phaseRunning {
-		err = a.checkSuccess(returned)
-
-		// A retry would get the step's real outcome, and keep what the handler has done without it.
-		if err != nil && !returned.wasStopped {
-			return mistake(err)
-		}
-	}
-
-	ended := a.root.endedBy()
-	if ended == nil {
-		return err
-	}
-	if rankOf(ended) == rankCancelled && uncaughtFailure(err) != nil {
-		return err
-	}
-	return ended
-}
-
-// checkSuccess returns an error if a handler has returned nil without the outcome of a step. A step
-// that has only waited for a handover does not count.
-func (a *jobAttempt) checkSuccess(returned handlerReturn) error {
-	const advice = "and may have acted on a guess: wait for every step, and put timeouts inside its work"
-
-	for _, step := range returned.running {
-		if !a.isPostponed(step) {
-			return invalid("the handler returned while the step `%s` was running, %s", step, advice)
-		}
-	}
-	if step := returned.missedFailure; step != "" {
-		return invalid("the handler returned without the failure of the step `%s`, %s", step, advice)
-	}
-	return nil
+	return cmp.Or(a.root.err, err)
 }
 
 type handlerResult struct {

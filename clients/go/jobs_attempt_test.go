@@ -15,46 +15,41 @@ func offlineAttempt(t *testing.T) *jobAttempt {
 	return newJobAttempt(ctx, job, func(error) {})
 }
 
-func admitStep(a *jobAttempt, name string) (*workScope, error) {
-	step := &workScope{attempt: a, parent: a.root, kind: stepKind, name: name, ctx: a.ctx}
-	return step, a.admit(step)
-}
-
-func wantsPhase(t *testing.T, a *jobAttempt, want attemptPhase) {
-	t.Helper()
-	if a.phase != want {
-		t.Fatalf("the phase is %d, not %d", a.phase, want)
-	}
-}
-
-func TestAnEndedAttemptLetsOnlyRunningStepsContinueAndReportsItsCause(t *testing.T) {
+func TestAnEndedAttemptLetsOnlyARunningOnceContinueAndReportsItsCause(t *testing.T) {
 	a := offlineAttempt(t)
-	charge, _ := admitStep(a, "charge")
-	mail, _ := admitStep(a, "mail")
+	inHandler := callStack{isInHandler: true}
+	charge, _ := a.root.begin(stepKind, "charge", inHandler)
+	mail, _ := a.root.begin(onceKind, "mail", callStack{})
 
 	charge.endAttempt(io.EOF)
 	charge.finish()
 
-	wantsPhase(t, a, phaseEnded)
-	_, refused := admitStep(a, "ship")
+	_, refused := a.root.begin(stepKind, "ship", inHandler)
 	wants(t, refused, ErrAttemptEnded)
 	wants(t, a.root.admitChange("kv:put", nil), ErrAttemptEnded)
 	check(t, mail.admitChange("kv:put", nil))
-	wants(t, a.outcome(a.handlerReturned(nil)), io.EOF)
+	wants(t, a.handlerReturned(nil), io.EOF)
 }
 
-func TestAnAttemptClosesWhenItsHandlerAndItsStepsHaveReturned(t *testing.T) {
+func TestAMisplacedStepOverridesAnEarlierCause(t *testing.T) {
 	a := offlineAttempt(t)
-	charge, _ := admitStep(a, "charge")
+	pause, _ := a.root.begin(waitKind, "pause", callStack{isInHandler: true})
+	pause.endAttempt(errSuspended)
+	pause.finish()
 
-	returned := a.handlerReturned(nil)
-	wantsPhase(t, a, phaseRunning)
-	charge.finish()
+	a.root.begin(stepKind, "mail", callStack{})
 
-	wantsPhase(t, a, phaseClosed)
-	_, refused := admitStep(a, "ship")
-	wants(t, refused, ErrAttemptEnded)
-	wants(t, a.outcome(returned), ErrInvalid)
+	wants(t, a.handlerReturned(nil), ErrInvalid)
+}
+
+func TestAnotherJobsHandlerCannotRunAStepBesideOurs(t *testing.T) {
+	a := offlineAttempt(t)
+	inHandler := callStack{isInHandler: true}
+	a.root.begin(stepKind, "charge", inHandler)
+
+	_, refused := a.root.begin(stepKind, "mail", inHandler)
+
+	wants(t, refused, ErrInvalid)
 }
 
 func TestAHandoverNeedsAStoredStepAndNoOpenHold(t *testing.T) {

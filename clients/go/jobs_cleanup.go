@@ -82,7 +82,8 @@ func (o StepOutcome[T]) checked() StepOutcome[T] {
 // An unknown outcome is never guessed. If settle is nil, the cleanup waits for a person's decision.
 // Otherwise its verdict is stored, and NotDone means that the step has had no effect.
 //
-// Every error ends the attempt, as in [Step]. A stored failure is an outcome, and not an error.
+// As with [Step], call it in the handler's own goroutine, outside of other work. Every error ends
+// the attempt. A stored failure is an outcome, and not an error.
 func OutcomeOf[T any](
 	ctx context.Context, job *Job, step string, settle Settle,
 ) (outcome StepOutcome[T], _ error) {

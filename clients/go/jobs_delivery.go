@@ -113,7 +113,7 @@ func (j *Job) UnmarshalJSON(text []byte) error {
 // each effect on other systems. After an error, returning nil no longer completes the job.
 //
 // While the work of a step or Once without Retry or Settle runs in any goroutine, Check does not
-// fail merely because no server has responded. So in parallel steps, use [Attempt.Check].
+// fail merely because no server has responded. So if Once runs in parallel, use [Attempt.Check].
 func (j *Job) Check() error {
 	if j.handler == nil {
 		return j.lease.check()

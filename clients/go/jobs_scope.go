@@ -1,10 +1,7 @@
 package tenure
 
 // How steps, waits and calls reach their attempt. A workScope is the callScope and the onceScope of
-// a handler's context. It asks jobs_attempt.go for each decision, and does the waiting.
-//
-// An errgroup would cancel parallel work at the first error, and leave its outcome unknown. So
-// errors are held back until that work has finished.
+// a handler's context. It asks jobs_attempt.go for each decision.
 
 import (
 	"context"
@@ -12,14 +9,6 @@ import (
 	"reflect"
 	"runtime"
 	"strings"
-	"time"
-)
-
-const (
-	// errorWait is how long an error waits for other steps, which may be waiting for it.
-	errorWait = 30 * time.Second
-	// stepGap is how long a stored failure allows for another goroutine to begin its next step.
-	stepGap = 50 * time.Millisecond
 )
 
 // callerOf returns the scope that calls a step, even if ctx does not come from the handler.
@@ -34,39 +23,30 @@ func (a *jobAttempt) callerOf(ctx context.Context) *workScope {
 func (a *jobAttempt) run(
 	ctx context.Context, kind scopeKind, name string, body func(*workScope) error,
 ) error {
-	scope, err := a.callerOf(ctx).begin(ctx, kind, name)
+	scope, err := a.callerOf(ctx).begin(kind, name, readCallStack())
 	if err != nil {
 		return err
 	}
+	defer scope.finish()
 
-	err = recovering(func() error { return body(scope) })
-	_, isStored := err.(*FailedError)
-	if err != nil && !isStored {
-		err = scope.endAttempt(err)
-	}
-
-	// Note the failure while its step still runs, so that the handler cannot return in between.
-	isForHandler := isStored && !scope.parent.isNested()
-	if isForHandler {
-		a.noteHeldFailure(name)
-	}
-	scope.finish()
-
-	if err != nil {
-		scope.holdError()
-	}
-	if isStored {
-		a.noteFailure(name, isForHandler && !a.isCancelledBranch(ctx))
+	err = recovering(func() error { return callStep(scope, body) })
+	if _, isStored := err.(*FailedError); isStored {
+		a.noteFailure(name)
+	} else if err != nil {
+		return scope.endAttempt(err)
 	}
 	return err
 }
 
-// begin returns the scope of a new step, Once or wait, which counts as running until finish.
-func (s *workScope) begin(ctx context.Context, kind scopeKind, name string) (*workScope, error) {
-	a := s.attempt
-	scope := &workScope{attempt: a, parent: s, kind: kind, name: name, ctx: unobserved(ctx)}
+// callStep marks the goroutine of a step or a wait for readCallStack.
+func callStep(scope *workScope, body func(*workScope) error) error { return body(scope) }
 
-	err := a.admit(scope)
+// begin returns the scope of a new step, Once or wait, which counts as running until finish.
+func (s *workScope) begin(kind scopeKind, name string, stack callStack) (*workScope, error) {
+	a := s.attempt
+	scope := &workScope{attempt: a, parent: s, kind: kind, name: name}
+
+	err := a.admit(scope, stack)
 	if err == nil {
 		return scope, nil
 	}
@@ -77,12 +57,11 @@ func (s *workScope) begin(ctx context.Context, kind scopeKind, name string) (*wo
 	if isRejection(err) {
 		err = scope.attemptEndedBy(err)
 	}
-	s.holdError()
 	return nil, err
 }
 
-func (s *workScope) beginOnce(ctx context.Context, key string) (onceScope, error) {
-	return s.begin(ctx, onceKind, key)
+func (s *workScope) beginOnce(key string) (onceScope, error) {
+	return s.begin(onceKind, key, callStack{}) // any goroutine may call Once
 }
 
 func (s *workScope) supervise(ctx context.Context, o workOptions) (supervisedTask, error) {
@@ -101,39 +80,6 @@ func (s *workScope) outageEnded(ctx context.Context) {
 	}
 }
 
-// holdError delays an error on its way to the handler until no step or Once is running. An error
-// inside other work must not wait, because that work is waiting for it.
-func (s *workScope) holdError() {
-	a := s.attempt
-	if s.isNested() {
-		return
-	}
-
-	limit := time.After(a.errorWait)
-	for {
-		isBusy, mayBegin, changed := a.activity()
-		if !isBusy && !mayBegin {
-			return
-		}
-
-		// A stored failure lets the attempt continue, so another goroutine may be between two
-		// steps. An errgroup would cancel the second in every attempt, and the job could never end.
-		var quiet <-chan time.Time
-		if !isBusy {
-			quiet = time.After(a.stepGap)
-		}
-
-		select {
-		case <-changed:
-			continue
-		case <-quiet:
-		case <-limit:
-		case <-a.ctx.Done():
-		}
-		return
-	}
-}
-
 // admitCall refuses a call from a scope that has ended, unless it is a read, renews or releases a
 // lease, or reports on work that has begun.
 func (s *workScope) admitCall(call string, body Fields) error {
@@ -146,12 +92,7 @@ func (s *workScope) admitCall(call string, body Fields) error {
 		"services:drain", "services:deregister", "idempotency:complete", "idempotency:fail":
 		return nil
 	}
-
-	err := s.admitChange(call, body)
-	if err != nil {
-		s.holdError()
-	}
-	return err
+	return s.admitChange(call, body)
 }
 
 // keyedCallIn names the call that uses a key in a request, or in a part of a transaction. If there
@@ -191,31 +132,38 @@ func keyedCallIn(call string, body Fields) string {
 	return ""
 }
 
-// The functions that show what a goroutine is running. Its context cannot: goroutines share one,
-// and a closure can easily use the handler's context instead of the work's.
-const (
-	handlerFrame = "callHandler"
-	stepFrame    = "runStep[...]"
-	workFrame    = "runOnce[...]" // a step or Once
+// callStack says what a goroutine is running. Its context cannot: goroutines share one, and a
+// closure can easily use the handler's context instead of the work's.
+type callStack struct{ isInHandler, isInStep, isInOnce bool }
+
+// The functions that mark a stack. A step runs in a new goroutine, but Once runs in its caller's.
+var (
+	packagePath  = reflect.TypeFor[Job]().PkgPath()
+	handlerFrame = packagePath + ".callHandler"
+	stepFrame    = packagePath + ".callStep"
+	onceFrame    = packagePath + ".OnceJSON[...]"
 )
 
-// isOnStack reports whether this goroutine is inside a function of this package.
-func isOnStack(function string) bool {
+// readCallStack looks at every frame of this goroutine, however many there are.
+func readCallStack() (stack callStack) {
 	callers := make([]uintptr, 64)
-	count := runtime.Callers(0, callers)
+	count := runtime.Callers(2, callers)
 	for count == len(callers) {
 		callers = make([]uintptr, 2*count)
-		count = runtime.Callers(0, callers)
+		count = runtime.Callers(2, callers)
 	}
 
-	function = reflect.TypeFor[Job]().PkgPath() + "." + function
-	frames := runtime.CallersFrames(callers[:count])
-	for more := true; more; {
-		var frame runtime.Frame
-		frame, more = frames.Next()
-		if frame.Function == function {
-			return true
+	// Callers has an entry for each inlined call too. CallersFrames would also look up files and
+	// lines, which takes longer.
+	for _, returnAddress := range callers[:count] {
+		switch runtime.FuncForPC(returnAddress - 1).Name() {
+		case handlerFrame:
+			stack.isInHandler = true
+		case stepFrame:
+			stack.isInStep = true
+		case onceFrame:
+			stack.isInOnce = true
 		}
 	}
-	return false
+	return stack
 }

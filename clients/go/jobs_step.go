@@ -14,6 +14,11 @@ import (
 // without commas or control characters, and a job has at most 100. An invalid name or option, or
 // a name that is used twice in one attempt, is ErrInvalid, and makes the job a dead letter.
 //
+// Steps run one at a time. Call Step in the handler's own goroutine, and not inside a step, Once or
+// Settle. Otherwise its work does not begin, and the job becomes a dead letter, even if the step
+// has a stored outcome. Any work that is running then has an unknown outcome. To work in parallel,
+// enqueue a job for each item, or give each item its own Once inside one step.
+//
 // If the work returns Reject, or an error that [FailsWith] declares, that failure is stored, and
 // every attempt gets the same *FailedError. The handler may then continue. If it returns that
 // error, wrapped or not, the job becomes a dead letter.
@@ -34,12 +39,6 @@ import (
 //
 // If the job's lease ends during an outage, only work with Retry or Settle is cancelled, because
 // another worker could begin it. Other work continues, and so does its handler afterwards.
-//
-// Steps in other goroutines continue, and the worker waits for them. If the handler returns nil
-// while a step is running, the job becomes a dead letter, unless the attempt had already ended.
-// So it does if a step has failed, and the handler has not received any step's failure.
-// A step that is not nested in other work returns any error only when no other step or Once is
-// running, or after 30 s, so that an errgroup does not cancel them.
 func Step[T any](
 	ctx context.Context, job *Job, name string, work func(context.Context, Attempt) (T, error),
 	options ...StepOption,
@@ -55,7 +54,7 @@ func Step[T any](
 	return value, err
 }
 
-// runStep runs or replays a step as a Once that belongs to the job. stepFrame has its name.
+// runStep runs or replays a step as a Once that belongs to the job.
 func runStep[T any](
 	ctx context.Context, job *Job, scope *workScope, work func(context.Context, Attempt) (T, error),
 	options []StepOption,

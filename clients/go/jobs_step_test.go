@@ -8,7 +8,6 @@ import (
 	"math"
 	"os/exec"
 	"regexp"
-	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -50,34 +49,6 @@ func wantsSteps(t *testing.T, added EnqueuedJob, states string) {
 	if got := fmt.Sprint(reply.Job.Steps); got != states {
 		t.Fatalf("the steps are %s, not %s", got, states)
 	}
-}
-
-// stepBeside starts a step in a goroutine, and returns when its work has begun.
-func stepBeside(ctx context.Context, job *Job, work func(context.Context) error) {
-	begun := make(chan struct{})
-	go Step(ctx, job, "beside", func(ctx context.Context, _ Attempt) (struct{}, error) {
-		close(begun)
-		return struct{}{}, work(ctx)
-	}, Retry)
-	<-begun
-}
-
-// awaitReturn waits until the handler of a job has returned.
-func awaitReturn(t *testing.T, job *Job) {
-	eventually(t, "the handler has returned", func() bool {
-		job.attempt.mu.Lock()
-		defer job.attempt.mu.Unlock()
-		return job.attempt.root.hasReturned
-	})
-}
-
-// awaitEnd waits until a step has ended, although it may still hold back its error.
-func awaitEnd(t *testing.T, job *Job, name string) {
-	eventually(t, "the step has ended", func() bool {
-		job.attempt.mu.Lock()
-		defer job.attempt.mu.Unlock()
-		return job.attempt.names[name] && !slices.Contains(job.attempt.runningSteps(), name)
-	})
 }
 
 func TestAfterAStepsErrorAHandlerCanOnlyReadAndRelease(t *testing.T) {
@@ -151,208 +122,39 @@ func TestTheHintOfAFailedStepRunsItAgain(t *testing.T) {
 	check(t, added.Result(t.Context(), nil, Forever))
 }
 
-func TestANestedCallDecidesNothingAboutItsStep(t *testing.T) {
+func TestTheFailureOfANestedOnceDecidesNothingAboutItsStep(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
-	for states, nested := range map[string]func(context.Context, *Job) (string, error){
-		"[{needs-reconcile} {failed}]": func(ctx context.Context, job *Job) (string, error) {
-			_, err := Step(ctx, job, "inner", failing(Reject(errDeclined)))
-			return "", Reject(err)
-		},
-		"[{needs-reconcile} {needs-reconcile}]": func(ctx context.Context, job *Job) (string, error) {
-			Step(ctx, job, "inner", failing(errDeclined), Retry)
-			return "ignored", nil
-		},
-		"[{needs-reconcile}]": func(ctx context.Context, _ *Job) (string, error) {
-			_, err := client.Once(ctx, unique(), failing(Reject(errDeclined)))
-			return "", err
-		},
-	} {
-		added := startJob(t, client, func(ctx context.Context, job *Job) error {
-			work := func(ctx context.Context, _ Attempt) (string, error) { return nested(ctx, job) }
-			_, err := Step(ctx, job, "outer", work, Retry)
-			if isRejection(err) || errors.As(err, new(*FailedError)) {
-				t.Error(states, err)
-			}
-			return nil
-		})
-		wantsDead(t, added, "declined")
-		wantsSteps(t, added, states)
-	}
-}
-
-func TestAnErrorBesideASnoozeUsesAnAttempt(t *testing.T) {
-	t.Parallel()
-	added := startJob(t, connect(t), func(ctx context.Context, job *Job) error {
-		stepBeside(ctx, job, func(context.Context) error {
-			awaitEnd(t, job, "charge")
-			panic("a bug")
-		})
-		_, err := Step(ctx, job, "charge", failing(Snooze(time.Hour)))
-		return err
-	})
-	wantsDead(t, added, "a bug")
-}
-
-func TestACancelledStepDoesNotOverrideTheStepThatCausedIt(t *testing.T) {
-	t.Parallel()
-	client := connect(t)
-	groupWith := func(cause error) EnqueuedJob {
-		return startJob(t, client, func(ctx context.Context, job *Job) error {
-			job.attempt.errorWait = 0
-			ctx, cancel := context.WithCancel(ctx)
-			defer cancel()
-			stepBeside(ctx, job, func(ctx context.Context) error {
-				<-ctx.Done()
-				return ctx.Err()
-			})
-			_, err := Step(ctx, job, "charge", failing(cause))
-			return err
-		})
-	}
-
-	awaitState(t, client, groupWith(Snooze(time.Hour)).ID, "snoozed")
-	wantsDead(t, groupWith(Reject(errDeclined)), "under a new effect key, use `tenure once delete")
-}
-
-func TestAHandlerCannotUndoAStepThatItHasCancelled(t *testing.T) {
-	t.Parallel()
-	added := startJob(t, connect(t), func(ctx context.Context, job *Job) error {
-		job.attempt.errorWait = 0
-		limited, cancel := context.WithCancel(ctx)
-		stepBeside(limited, job, func(context.Context) error {
-			awaitReturn(t, job)
-			return nil
-		})
-		cancel()
-		Step(ctx, job, "restock", returning(""))
-		return nil
-	})
-	wantsDead(t, added, "was cancelled")
-	wantsSteps(t, added, "[{completed}]")
-}
-
-func TestAHandlerThatReturnsDuringAStepMakesItsJobDead(t *testing.T) {
-	t.Parallel()
-	for states, workErr := range map[string]error{"[{completed}]": nil, "[{released}]": Snooze(time.Hour)} {
-		added := startJobWithAttempts(t, connect(t), 2, func(ctx context.Context, job *Job) error {
-			ctx, cancel := context.WithCancel(ctx)
-			defer cancel()
-			stepBeside(ctx, job, func(context.Context) error {
-				awaitReturn(t, job)
-				return workErr
-			})
-			return nil
-		})
-		wantsDead(t, added, "`beside` was running, and may have acted on a guess")
-		wantsSteps(t, added, states)
-	}
-}
-
-func TestAFailureWaitsForABranchOfTwoSteps(t *testing.T) {
-	t.Parallel()
-	charged := make(chan error, 1)
-	added := startJob(t, connect(t), func(ctx context.Context, job *Job) error {
-		// After one failure, the handler may return while another is held.
-		Step(ctx, job, "voucher", failing(Reject(errDeclined)))
-
-		job.attempt.errorWait, job.attempt.stepGap = time.Hour, time.Hour
-		charge := func() {
-			_, err := Step(ctx, job, "charge", failing(Reject(errDeclined)))
-			charged <- err
+	for _, wrap := range []func(error) error{Reject, func(err error) error { return err }} {
+		work := func(ctx context.Context, _ Attempt) (string, error) {
+			_, err := client.Once(ctx, unique(), failing(errDeclined), FailsWith(errDeclined))
+			return "", wrap(err)
 		}
-
-		Step(ctx, job, "hotel", func(context.Context, Attempt) (string, error) {
-			go charge()
-			awaitEnd(t, job, "charge")
-			return "", nil
-		})
-		Step(ctx, job, "flight", returning(""))
-		if len(charged) > 0 {
-			t.Error("the failure has not waited")
-		}
-		return nil
-	})
-	wantsDone(t, added)
-}
-
-func TestAHandlerThatReturnsWithoutAHeldFailureMakesItsJobDead(t *testing.T) {
-	t.Parallel()
-	for _, cancels := range []bool{false, true} {
-		added := startJobWithAttempts(t, connect(t), 2, func(ctx context.Context, job *Job) error {
-			branch, cancel := context.WithCancel(ctx)
-			defer cancel()
-			if !cancels {
-				job.attempt.errorWait, job.attempt.stepGap = time.Hour, time.Hour
-			}
-
-			charged := make(chan struct{})
-			charge := func() {
-				defer close(charged)
-				Step(branch, job, "charge", failing(Reject(errDeclined)))
-			}
-			Step(ctx, job, "hotel", func(ctx context.Context, _ Attempt) (string, error) {
-				go charge()
-				awaitEnd(t, job, "charge")
-				Step(ctx, job, "nested", failing(Reject(errDeclined)))
-				if cancels {
-					cancel()
-				}
-				return "", nil
-			})
-
-			if cancels {
-				<-charged
-			}
-			return nil
-		})
-		wantsDead(t, added, "without the failure of the step `charge`")
+		wantsUnknownStep(t, client, work)
 	}
 }
 
-func TestNoErrorCancelsTheStepBesideIt(t *testing.T) {
+func TestTheRejectionOfANestedOnceDecidesNothingAboutItsStep(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
+	wantsUnknownStep(t, client, func(ctx context.Context, _ Attempt) (string, error) {
+		_, err := client.Once(ctx, unique(), failing(Reject(errDeclined)))
+		return "", err
+	})
+}
+
+// wantsUnknownStep checks that work which fails with errDeclined has no stored failure.
+func wantsUnknownStep(t *testing.T, client *Client, work stepWork) {
 	added := startJob(t, client, func(ctx context.Context, job *Job) error {
-		group, cancel := context.WithCancel(ctx)
-		defer cancel()
-
-		payout := func(working context.Context, _ Attempt) (string, error) {
-			go func() {
-				defer cancel()
-				expired, expire := context.WithCancel(group)
-				expire()
-				Step(expired, job, "fee", returning(""))
-			}()
-			awaitEnd(t, job, "fee")
-
-			go func() {
-				defer cancel()
-				client.Put(group, unique(), "")
-			}()
-			_, err := client.Put(working, unique(), "")
-			return "", err
+		_, err := Step(ctx, job, "outer", work, Retry)
+		if isRejection(err) || errors.As(err, new(*FailedError)) {
+			t.Error(err)
 		}
-		_, err := Step(group, job, "payout", payout)
-		return err
-	})
-
-	wantsDead(t, added, "")
-	wantsSteps(t, added, "[{completed}]")
-}
-
-func TestFailuresDoNotWaitForEachOther(t *testing.T) {
-	t.Parallel()
-	added := startJob(t, connect(t), func(ctx context.Context, job *Job) error {
-		job.attempt.errorWait = time.Hour
-		stepBeside(ctx, job, func(context.Context) error {
-			awaitEnd(t, job, "charge")
-			return Reject(errDeclined)
-		})
-		Step(ctx, job, "charge", failing(Reject(errDeclined)))
 		return nil
 	})
-	check(t, added.Result(t.Context(), nil, Wait(time.Minute)))
+
+	wantsDead(t, added, "declined")
+	wantsSteps(t, added, "[{needs-reconcile}]")
 }
 
 func TestAFailureThatLaterStepsHaveActedOnNeedsANewJob(t *testing.T) {
@@ -555,10 +357,12 @@ func TestAFencedStepStopsItsHandler(t *testing.T) {
 
 func TestASnoozeClearsOnlyTheInnermostWork(t *testing.T) {
 	t.Parallel()
-	client := connect(t)
+	client, key := connect(t), unique()
 	added := startJob(t, client, func(ctx context.Context, job *Job) error {
 		_, err := Step(ctx, job, "outer", func(ctx context.Context, _ Attempt) (string, error) {
-			return Step(ctx, job, "inner", failing(fmt.Errorf("busy: %w", Snooze(2*time.Hour))))
+			busy := fmt.Errorf("busy: %w", Snooze(2*time.Hour))
+			_, err := client.Once(ctx, key, failing(busy))
+			return "", err
 		})
 		return err
 	})
@@ -571,9 +375,11 @@ func TestASnoozeClearsOnlyTheInnermostWork(t *testing.T) {
 	}
 	check(t, client.Read(t.Context(), "jobs:get", Fields{"id": added.ID}, &reply))
 	steps := reply.Job.Steps
-	if millis(reply.Job.Remaining) < time.Hour || steps[0].State != "needs-reconcile" || steps[1] == steps[0] {
+	if millis(reply.Job.Remaining) < time.Hour || steps[0].State != "needs-reconcile" {
 		t.Fatal(reply)
 	}
+	_, err := client.Once(t.Context(), key, returning(""))
+	check(t, err)
 }
 
 func TestResultsThatCannotBeEncodedAreDroppedWithOneWarning(t *testing.T) {

@@ -31,10 +31,9 @@ type supervisor struct {
 	isCancelRequested atomic.Bool
 	lockWarning       sync.Once
 
-	mu      sync.Mutex
-	tasks   map[*task]bool
-	changed chan struct{} // closed and replaced when a task or its work ends
-	lost    error         // set when the handler is stopped because of its lease
+	mu    sync.Mutex
+	tasks map[*task]bool
+	lost  error // set when the handler is stopped because of its lease
 }
 
 // task is a step or Once in a handler, from before its begin until it returns. It implements
@@ -53,12 +52,7 @@ type task struct {
 }
 
 func newSupervisor(job *Job, handover *handover) *supervisor {
-	return &supervisor{
-		job:      job,
-		handover: handover,
-		tasks:    map[*task]bool{},
-		changed:  make(chan struct{}),
-	}
+	return &supervisor{job: job, handover: handover, tasks: map[*task]bool{}}
 }
 
 // awareness says whether a handler is about to learn if its context has ended.
@@ -170,13 +164,6 @@ func (s *supervisor) enter(ctx context.Context, o workOptions) (supervisedTask, 
 		return unsupervised{}, nil
 	}
 
-	// A job is handed over only between steps, and never inside other work.
-	if t.isStep && s.job.attempt.isHandoverDue(s.handover) && !t.parent.isInProgress() {
-		if err := s.handOverWhenIdle(o.step); err != nil {
-			return nil, err
-		}
-	}
-
 	t.began = time.Now()
 	s.tasks[t] = true
 	if err := t.refusal(); err != nil {
@@ -186,8 +173,12 @@ func (s *supervisor) enter(ctx context.Context, o workOptions) (supervisedTask, 
 	return t, nil
 }
 
-// handOver returns the error that hands the job over.
+// handOver returns the error that hands the job over, unless its handler is already stopped.
 func (s *supervisor) handOver() error {
+	if stopped := context.Cause(s.job.attempt.ctx); stopped != nil {
+		return stopped
+	}
+
 	if s.job.handler.holdsLock() {
 		s.lockWarning.Do(func() {
 			s.job.client.log.Warn("tenure: a job is handed over while its handler holds a lock, "+
@@ -197,32 +188,6 @@ func (s *supervisor) handOver() error {
 	return errHandover
 }
 
-// handOverWhenIdle waits for all tasks, because parallel branches may never be idle by themselves.
-// It returns nil if the handover is put off by then. The caller holds the mutex.
-func (s *supervisor) handOverWhenIdle(step string) error {
-	s.job.attempt.setPostponed(step, true)
-
-	handling := s.job.attempt.ctx
-	for len(s.tasks) > 0 && handling.Err() == nil {
-		changed := s.changed
-		s.mu.Unlock()
-		select {
-		case <-changed:
-		case <-handling.Done():
-		}
-		s.mu.Lock()
-	}
-
-	if handling.Err() != nil {
-		return context.Cause(handling)
-	}
-	if s.job.attempt.isHandoverDue(s.handover) {
-		return s.handOver()
-	}
-	s.job.attempt.setPostponed(step, false)
-	return nil
-}
-
 // refusal returns why the work must not start, or nil.
 func (t *task) refusal() error {
 	s := t.supervisor
@@ -230,6 +195,7 @@ func (t *task) refusal() error {
 		return s.lost
 	}
 
+	// A handover would interrupt a Once that runs in another goroutine.
 	if t.isStep && len(s.tasks) == 1 && s.job.attempt.isHandoverDue(s.handover) {
 		return s.handOver()
 	}
@@ -262,14 +228,7 @@ func (t *task) endWork() {
 	s := t.supervisor
 	s.mu.Lock()
 	defer s.mu.Unlock()
-
 	t.cancel = nil
-	s.announceChange()
-}
-
-func (s *supervisor) announceChange() {
-	close(s.changed)
-	s.changed = make(chan struct{})
 }
 
 // leave removes the task, just before it returns err to the handler.
@@ -282,7 +241,6 @@ func (t *task) leave(ctx context.Context, err error) {
 	handler := handlerUnaware
 	if hasGivenUp {
 		handler = handlerWillNotice
-		t.awaitProtectedWork(ctx)
 	} else {
 		s.confirmLease(ctx)
 	}
@@ -293,30 +251,9 @@ func (t *task) leave(ctx context.Context, err error) {
 		s.job.attempt.noteStoredStep(time.Since(t.began))
 	}
 	s.stopIfCancelled()
-	s.announceChange()
 	s.mu.Unlock()
 
 	s.enforce(handler)
-}
-
-// awaitProtectedWork delays the error of interrupted work, or an errgroup would cancel the rest.
-func (t *task) awaitProtectedWork(ctx context.Context) {
-	s := t.supervisor
-	for {
-		s.mu.Lock()
-		mustWait := s.hasProtectedWork(nil) && !t.isInProtectedWork()
-		changed := s.changed
-		s.mu.Unlock()
-		if !mustWait {
-			return
-		}
-
-		select {
-		case <-changed:
-		case <-ctx.Done():
-			return
-		}
-	}
 }
 
 // enforce cancels running work that another worker could begin.
@@ -325,11 +262,11 @@ func (t *task) enforce(jobLost error) {
 		return
 	}
 
-	switch {
-	case !t.isInProtectedWork():
-		t.interrupted = cmp.Or(jobLost, t.lease.check())
-	case !t.isStep: // unlike a nested step, its key can be reached without the enclosing work
+	// No other worker can begin protected work, but any client can begin a Once that is inside it.
+	if t.isInProtectedWork() {
 		t.interrupted = t.lease.check()
+	} else {
+		t.interrupted = cmp.Or(jobLost, t.lease.check())
 	}
 	if t.interrupted != nil {
 		t.cancel(t.interrupted)
@@ -351,11 +288,6 @@ func (t *task) interruption() error {
 	t.supervisor.mu.Lock()
 	defer t.supervisor.mu.Unlock()
 	return t.interrupted
-}
-
-// isInProgress reports whether this task, or one that encloses it, has yet to return.
-func (t *task) isInProgress() bool {
-	return t != nil && (t.supervisor.tasks[t] || t.parent.isInProgress())
 }
 
 func (t *task) runsProtectedWork() bool { return t.cancel != nil && !t.mayRepeat }

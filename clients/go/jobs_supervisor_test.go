@@ -32,11 +32,16 @@ func TestALocalEndDoesNotCancelProtectedWorkOrWhatIsNestedWithIt(t *testing.T) {
 		wantsDone(t, startJob(t, connect(t), func(handling context.Context, job *Job) error {
 			handling.Done()
 			inner := func(ctx context.Context, a Attempt) (string, error) {
-				endLocally(job, a.lease)
+				if policies[1] == Retry { // another caller could begin it if its own lease ended
+					endLocally(job)
+				} else {
+					endLocally(job, a.lease)
+				}
 				return "", errors.Join(ctx.Err(), handling.Err(), a.Check(), job.Check())
 			}
 			outer := func(ctx context.Context, _ Attempt) (string, error) {
-				return Step(ctx, job, "inner", inner, policies[1], TTL(time.Hour))
+				done, err := job.client.Once(ctx, unique(), inner, policies[1], TTL(time.Hour))
+				return done.Result, err
 			}
 
 			_, err := Step(handling, job, "outer", outer, policies[0], TTL(time.Hour))
@@ -102,32 +107,29 @@ func TestALocalEndCancelsOnlyTheWorkThatMayRepeat(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
 	added := startJob(t, client, func(ctx context.Context, job *Job) error {
-		group, cancel := context.WithCancel(ctx)
-		begun := make(chan struct{})
+		begun, stocked := make(chan struct{}), make(chan error)
+		stock := func(ctx context.Context, _ Attempt) (string, error) {
+			close(begun)
+			<-ctx.Done()
+			return "", ctx.Err()
+		}
 		go func() {
-			defer cancel()
-			Step(group, job, "stock", func(ctx context.Context, _ Attempt) (string, error) {
-				close(begun)
-				<-ctx.Done()
-				return "", ctx.Err()
-			}, Retry)
+			_, err := client.Once(ctx, unique(), stock, Retry)
+			stocked <- err
 		}()
 		<-begun
 
-		_, err := Step(group, job, "charge", func(ctx context.Context, _ Attempt) (string, error) {
+		var interrupted error
+		_, err := Step(ctx, job, "charge", func(ctx context.Context, _ Attempt) (string, error) {
 			endLocally(job)
-			eventually(t, "the other step has given up", func() bool {
-				var reply struct{ Record struct{ State string } }
-				client.Read(t.Context(), "idempotency:get", Fields{"scope": job.stepScope, "key": "stock@" + job.EffectKey}, &reply)
-				return reply.Record.State == "abandoned"
-			})
-			_, err := client.Put(ctx, unique(), "")
-			return "", err
+			interrupted = <-stocked
+			return "", ctx.Err()
 		})
-		return err
+		return errors.Join(err, interrupted)
 	})
-	wantsDead(t, added, "")
-	wantsSteps(t, added, "[{needs-reconcile} {completed}]")
+
+	wantsDead(t, added, "context canceled")
+	wantsSteps(t, added, "[{completed}]")
 }
 
 func TestARefusedHeartbeatCancelsProtectedWork(t *testing.T) {
@@ -174,38 +176,36 @@ func TestAStoppingWorkerHandsOverBetweenSteps(t *testing.T) {
 	t.Parallel()
 	handle := func(ctx context.Context, job *Job) error {
 		job.supervisor.handover.makeDue(time.Hour)
-		Step(ctx, job, "order", func(ctx context.Context, _ Attempt) (string, error) {
-			Step(ctx, job, "stock", returning(""))
-			return Step(ctx, job, "charge", returning(""))
-		})
+		Step(ctx, job, "charge", returning(""))
 		Step(ctx, job, "mail", returning(""))
 		return nil
 	}
 
 	added := runOnStoppingWorker(t, connect(t), 2, time.Hour, handle)
 	wantsReady(t, added, 0)
-	wantsSteps(t, added, "[{completed} {completed} {completed}]")
+	wantsSteps(t, added, "[{completed}]")
 
 	wantsDone(t, runOnStoppingWorker(t, connect(t), 1, time.Hour, handle))
 }
 
-func TestAHandoverWaitsForRunningWorkEvenIfTheHandlerReturns(t *testing.T) {
+func TestAJobIsNotHandedOverWhileAOnceRuns(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
-	added := runOnStoppingWorker(t, client, 2, time.Hour, func(ctx context.Context, job *Job) error {
-		s := job.supervisor
-		s.handover.makeDue(time.Hour)
+	handle := func(ctx context.Context, job *Job) error {
+		job.supervisor.handover.makeDue(time.Hour)
 		Step(ctx, job, "charge", returning(""))
 
-		nested := make(chan error)
-		go client.Once(ctx, unique(), func(working context.Context, _ Attempt) (string, error) {
-			defer close(nested)
-			go Step(ctx, job, "mail", returning(""))
-			eventually(t, "the step waits", func() bool { return job.attempt.isPostponed("mail") })
-			return Step(working, job, "stock", returning(""))
-		})
-		return <-nested
-	})
+		finish := onceInBackground(ctx, client, unique())
+		Step(ctx, job, "stock", returning(""))
+		if err := finish(); err != nil {
+			t.Error(err)
+		}
+
+		Step(ctx, job, "mail", returning(""))
+		return nil
+	}
+
+	added := runOnStoppingWorker(t, client, 2, time.Hour, handle)
 
 	wantsReady(t, added, 0)
 	wantsSteps(t, added, "[{completed} {completed}]")

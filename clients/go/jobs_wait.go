@@ -31,7 +31,7 @@ var errSuspended = &snoozeError{Fields{"suspend": true}}
 // in [Step]. Cancelling ctx does not end a wait.
 //
 // A wait must stand alone. The job becomes a dead letter, even if the value has arrived, if:
-//   - WaitFor is called outside of the handler's own goroutine, or beside a running step or Once.
+//   - WaitFor is called outside of the handler's own goroutine, or beside a running Once.
 //   - It is called inside a step, Once or Settle. The outcome of that work is then unknown.
 //   - The handler holds a Lock or an unconfirmed Reservation.
 //   - The handler has called Once, or Enqueue, Take or Reserve with a key, outside of a step.
@@ -68,7 +68,7 @@ func (j *Job) wait(ctx context.Context, name string, details Fields, decode func
 			return j.handleBeginError(name, err)
 		}
 
-		// Another goroutine may have begun a step during the request.
+		// Another goroutine may have called a step or Once during the request.
 		if ended := scope.parent.endedBy(); ended != nil {
 			return ended
 		}
@@ -101,19 +101,8 @@ func (j *Job) sendWait(name string, details Fields) (reply waitResponse, err err
 	return reply, err
 }
 
-const standAloneHint = "a wait must stand alone, so finish the steps first, and then wait. " +
-	"A value that arrives early is kept"
-
-func notAloneError(wait, other *workScope) error {
-	return invalid("%v runs beside %v: %s", wait, other, standAloneHint)
+func notAloneError(wait, once *workScope) error {
+	return invalid("%v runs beside %v: a wait must stand alone, "+
+		"so finish the other work first, and then wait. "+
+		"A value that arrives early is kept", wait, once)
 }
-
-// lateCallError refuses a step or a wait that another goroutine calls after the suspension.
-type lateCallError struct{ call, wait string }
-
-func (e lateCallError) Error() string {
-	return fmt.Sprintf("tenure: %s was called after its job was suspended for `%s`, "+
-		"and has not run: %s", e.call, e.wait, standAloneHint)
-}
-
-func (lateCallError) Unwrap() error { return ErrAttemptEnded }

@@ -56,25 +56,25 @@ func TestAWaitInAnotherGoroutineMakesTheJobDead(t *testing.T) {
 	wantsDead(t, added, "outside of the handler's own goroutine")
 }
 
-func TestAStepThatBeginsDuringAWaitMakesTheJobDead(t *testing.T) {
+func TestAOnceThatBeginsDuringAWaitMakesTheJobDead(t *testing.T) {
 	t.Parallel()
-	var running atomic.Pointer[Job]
+	var handling atomic.Pointer[context.Context]
+	other := connect(t)
 	client := connect(t, startRefusingProxy(t, func(call, _ string) Code {
 		if call == "jobs:wait" {
-			Step(t.Context(), running.Load(), "charge", returning("paid"))
+			other.Once(*handling.Load(), "charge", returning("paid"))
 		}
 		return ""
 	}))
 
 	added := startJobWithAttempts(t, client, 5, func(ctx context.Context, job *Job) error {
-		job.attempt.errorWait = 0
-		running.Store(job)
+		handling.Store(&ctx)
 		if Sleep(ctx, job, "pause", 0) == nil {
 			t.Error("the sleep has succeeded")
 		}
 		return nil
 	})
-	wantsDead(t, added, "the wait `pause` runs beside the step `charge`")
+	wantsDead(t, added, "the wait `pause` runs beside the Once `charge`")
 }
 
 func TestAKeyInATransactionMustNotPrecedeAWait(t *testing.T) {

@@ -126,7 +126,7 @@ func (jobTimeoutError) Unwrap() []error { return []error{ErrJobTimeout, context.
 
 // OnError calls report for each error of the handler and for each timeout, for example to send it
 // to an error tracker. After a panic, the error is a *PanicError. A panic of report is only logged.
-// It also gets the error of a step or wait that a goroutine calls after its job was suspended.
+// It also gets the error of a step or wait that a goroutine calls after the handler has returned.
 func OnError(report func(err error, job *Job)) WorkerOption {
 	return workerOption(func(w *Worker) { w.onError = report })
 }
@@ -295,7 +295,8 @@ func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, lat
 
 	returned := make(chan handlerResult, 1)
 	go func() {
-		err := w.handleAndAwaitSteps(ctx, job)
+		err := recovering(func() error { return callHandler(ctx, job, w.handlers[job.Queue]) })
+		err = job.attempt.handlerReturned(err)
 
 		// A socket with the same deadline may time out just before the context does.
 		if w.jobTimeout > 0 && !time.Now().Before(deadline) {
@@ -320,33 +321,10 @@ func (w *Worker) runHandler(ctx context.Context, job *Job) (_ handlerResult, lat
 	}
 }
 
-// handleAndAwaitSteps calls the handler, and waits for the steps that it leaves running. A step's
-// error overrides what the handler returns.
-func (w *Worker) handleAndAwaitSteps(ctx context.Context, job *Job) error {
-	err := recovering(func() error { return callHandler(ctx, job, w.handlers[job.Queue]) })
-
-	returned := job.attempt.handlerReturned(err)
-	if len(returned.running) > 0 {
-		w.awaitSteps(ctx, job)
-	}
-	return job.attempt.outcome(returned)
-}
-
-// callHandler marks the handler's own goroutine. handlerFrame has its name.
+// callHandler marks the handler's own goroutine for readCallStack.
 func callHandler(ctx context.Context, job *Job, handle func(context.Context, *Job) error) error {
 	err := handle(job.handler.observe(ctx), job)
 	return rejectIfFailed(readable(err), job)
-}
-
-func (w *Worker) awaitSteps(ctx context.Context, job *Job) {
-	select {
-	case <-job.attempt.closed:
-	case <-ctx.Done():
-	}
-	select {
-	case <-job.attempt.closed:
-	case <-time.After(w.stopLimit()): // a cancelled step needs a moment for its report
-	}
 }
 
 // sendLateOutcome waits for an abandoned handler. Its attempt has already failed, so another

@@ -52,6 +52,7 @@ func (c *Client) Once(
 func OnceJSON[T any](
 	ctx context.Context, c *Client, key Key, work func(context.Context, Attempt) (T, error), options ...OnceOption,
 ) (Done[T], error) {
+	// readCallStack knows this function by its name.
 	o, err := collectWorkOptions(options)
 	if err != nil {
 		return Done[T]{}, err
@@ -64,7 +65,7 @@ func OnceJSON[T any](
 		return Done[T]{}, invalid("the work of %s is nil", name)
 	}
 
-	scope, err := onceScopeOf(ctx).beginOnce(ctx, name)
+	scope, err := onceScopeOf(ctx).beginOnce(name)
 	if err != nil {
 		return Done[T]{}, err
 	}
@@ -156,7 +157,6 @@ func workName(key, step string) string {
 var errPanicked = errors.New("the work has panicked or ended its goroutine")
 
 // runOnce begins the key, and then either runs the work or returns an earlier attempt's outcome.
-// workFrame has its name.
 func runOnce[T any](
 	ctx context.Context, c *Client, name string, o workOptions,
 	work func(context.Context, Attempt) (T, error),
@@ -197,7 +197,13 @@ func runWork[T any](
 	defer returned()
 	defer a.release()
 
-	if err := a.task.startWork(working, a.lease, a.cancelWork); err != nil {
+	// If the scope has ended during the begin, the outcome of the work could not be stored.
+	scope := onceScopeOf(ctx)
+	err := scope.endedBy()
+	if err == nil {
+		err = a.task.startWork(working, a.lease, a.cancelWork)
+	}
+	if err != nil {
 		a.end(ctx, "fail", Fields{"nothing_ran": true})
 		return Done[T]{}, fmt.Errorf("tenure: the work has not begun: %w", err)
 	}
@@ -215,8 +221,8 @@ func runWork[T any](
 
 	result, err := work(working, a.Attempt)
 
-	// Work that has continued without the outcome of a step inside it proves nothing.
-	if ended := onceScopeOf(ctx).endedBy(); ended != nil {
+	// Work that has continued after the refusal of a step inside it proves nothing.
+	if ended := scope.endedBy(); ended != nil {
 		reason = reasonOf(ended)
 		return Done[T]{}, fmt.Errorf("tenure: %w inside %s: %w", ErrAttemptEnded, workName(name, o.step), ended)
 	}

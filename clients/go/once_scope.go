@@ -11,10 +11,10 @@ import (
 type onceScope interface {
 	callScope
 	// beginOnce returns the scope of a nested Once, which counts as running until its finish.
-	beginOnce(ctx context.Context, key string) (onceScope, error)
+	beginOnce(key string) (onceScope, error)
 	// supervise is called before the record is begun. It may refuse a step for a handover.
 	supervise(ctx context.Context, o workOptions) (supervisedTask, error)
-	// endedBy returns the error of a nested step that has no stored outcome, or nil.
+	// endedBy returns the refusal of a step or wait that the work may have called, or nil.
 	endedBy() error
 	finish()
 }
@@ -34,7 +34,7 @@ type supervisedTask interface {
 
 func onceScopeOf(ctx context.Context) onceScope { return callContextOf(ctx).scope.(onceScope) }
 
-func (n noJob) beginOnce(context.Context, string) (onceScope, error) { return n, nil }
+func (n noJob) beginOnce(string) (onceScope, error) { return n, nil }
 
 func (noJob) supervise(context.Context, workOptions) (supervisedTask, error) {
 	return unsupervised{}, nil

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"os"
 	"os/signal"
+	"slices"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -154,6 +156,55 @@ func TestAStoredDeclineRestocksEvenAfterACrash(t *testing.T) {
 	// The crash repeats the restock, but the stored decline keeps the first charge from repeating.
 	wantsEqual(t, []string{declined, paid}, []string{"declined", "paid"})
 	wantsEqual(t, done.all(), []string{"restock", "restock"})
+}
+
+func TestParallelPayoutsPayEachSellerOnce(t *testing.T) {
+	ctx, client, server := start(t)
+	sellers := []string{"ada", "bob", "eve"}
+	paid, isBusy := make(chan string, 2*len(sellers)), atomic.Bool{}
+	isBusy.Store(true)
+	pay := func(seller string) func(context.Context, tenure.Attempt) (string, error) {
+		return func(context.Context, tenure.Attempt) (string, error) {
+			if seller == "bob" && isBusy.Swap(false) {
+				return "", tenure.ErrRetryable
+			}
+			paid <- seller
+			return "paid", nil
+		}
+	}
+	payOut := func(ctx context.Context, job *tenure.Job) error {
+		payAll := func(ctx context.Context, step tenure.Attempt) (struct{}, error) {
+			errs := make(chan error)
+			for _, seller := range sellers {
+				go func() {
+					_, err := client.Once(ctx, step.EffectKey+"-"+seller, pay(seller))
+					errs <- err
+				}()
+			}
+
+			var err error
+			for range sellers {
+				err = errors.Join(err, <-errs)
+			}
+			return struct{}{}, err
+		}
+		_, err := tenure.Step(ctx, job, "payouts", payAll, tenure.Retry)
+		return err
+	}
+	check(t, client.ConfigureQueue(ctx, "payouts", tenure.Backoff(time.Hour, time.Hour)))
+	inBackground(t, ctx, client.Worker("payouts", payOut).Run)
+
+	job := enqueue(t, client, "payouts")
+	server.SkipBackoff("payouts")
+	check(t, job.Result(ctx, nil, tenure.Forever))
+
+	close(paid)
+	var payments []string
+	for seller := range paid {
+		payments = append(payments, seller)
+	}
+	slices.Sort(payments)
+	wantsEqual(t, payments, sellers)
 }
 
 // The placeholders of fulfil. The provider always reports that a payment was cancelled.

@@ -226,7 +226,9 @@ func (s step) runUncaught(
 	switch {
 	case s.Wait != nil || s.Sleep != nil:
 		begun()
-		return s.runWait(ctx, c, job)
+		return s.runInside(ctx, c, job, func(ctx context.Context) (any, error) {
+			return s.wait(ctx, job)
+		})
 	case s.Ended:
 		return describeEnded(job.Ended), nil
 	case s.Join != nil:
@@ -243,7 +245,9 @@ func (s step) runUncaught(
 		time.Sleep(s.Pause.duration())
 		return nil, nil
 	}
-	return s.runStep(ctx, c, job, begun)
+	return s.runInside(ctx, c, job, func(ctx context.Context) (any, error) {
+		return s.runStep(ctx, c, job, begun)
+	})
 }
 
 func describeEnded(ended *tenure.EndedJob) any {
@@ -375,8 +379,11 @@ func (s step) runStep(ctx context.Context, c *tenure.Client, job *tenure.Job, be
 	return tenure.Step(ctx, job, s.Name, work, options...)
 }
 
-func (s step) runWait(ctx context.Context, c *tenure.Client, job *tenure.Job) (any, error) {
-	work := func(ctx context.Context, _ tenure.Attempt) (any, error) { return s.wait(ctx, job) }
+// runInside makes a call in the work that `inside` names, or else directly.
+func (s step) runInside(
+	ctx context.Context, c *tenure.Client, job *tenure.Job, call func(context.Context) (any, error),
+) (any, error) {
+	work := func(ctx context.Context, _ tenure.Attempt) (any, error) { return call(ctx) }
 	switch s.Inside {
 	case "step":
 		return tenure.Step(ctx, job, "outer", work, longTTL)
@@ -384,7 +391,7 @@ func (s step) runWait(ctx context.Context, c *tenure.Client, job *tenure.Job) (a
 		done, err := tenure.OnceJSON(ctx, c, "outer", work, longTTL)
 		return done.Result, err
 	}
-	return s.wait(ctx, job)
+	return call(ctx)
 }
 
 func (s step) wait(ctx context.Context, job *tenure.Job) (any, error) {
