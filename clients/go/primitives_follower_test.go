@@ -175,16 +175,22 @@ func TestAFollowerLeavesASilentMemberWithoutAWarning(t *testing.T) {
 	log.wants(t, "level=", 0)
 }
 
-func TestAFollowerPollsIfItsWaitsAreRefused(t *testing.T) {
-	t.Parallel()
-	var waits atomic.Int64
-	client := connect(t, startRefusingProxy(t, func(_, body string) Code {
+// refusingWaits returns a client for which every long poll is refused, and the number of those.
+func refusingWaits(t *testing.T, code Code) (*Client, *atomic.Int64) {
+	waits := new(atomic.Int64)
+	refuse := func(_, body string) Code {
 		if !strings.Contains(body, "wait_ms") {
 			return ""
 		}
 		waits.Add(1)
-		return ErrRateLimited
-	}))
+		return code
+	}
+	return connect(t, startRefusingProxy(t, refuse)), waits
+}
+
+func TestAFollowerPollsIfItsWaitsAreRefused(t *testing.T) {
+	t.Parallel()
+	client, waits := refusingWaits(t, ErrRateLimited)
 	log, key := recordLog(client), unique()
 	settings := followLimits(t, client, key)
 
@@ -210,14 +216,7 @@ func TestARefusedWaitIsNotAnOutage(t *testing.T) {
 	t.Parallel()
 	for code, want := range map[Code]bool{ErrQuota: false, ErrNoQuorum: true} {
 		t.Run(string(code), func(t *testing.T) {
-			var waits atomic.Int64
-			client := connect(t, startRefusingProxy(t, func(_, body string) Code {
-				if !strings.Contains(body, "wait_ms") {
-					return ""
-				}
-				waits.Add(1)
-				return code
-			}))
+			client, waits := refusingWaits(t, code)
 
 			follower, err := follow(t.Context(), client, subject{"service-index", "service", unique()}, outageSource{})
 			check(t, err)
@@ -231,19 +230,8 @@ func TestARefusedWaitIsNotAnOutage(t *testing.T) {
 }
 
 func TestAFollowerReadsItsPasswordFileAgain(t *testing.T) {
-	address, stop, err := member.Start()
-	check(t, err)
-	defer stop()
-	file := filepath.Join(t.TempDir(), "password")
-	check(t, os.WriteFile(file, []byte("old secret\n"), 0o600))
-	t.Setenv("TENURE_PASSWORD_FILE", file)
-	client, err := New(Options{Endpoints: []string{address}, User: "root", Timeout: member.Timeout})
-	check(t, err)
-	defer client.Close()
+	client, file := connectWithPasswordFile(t, "old secret")
 	recordLog(client)
-	add := Fields{"name": "root", "password": "old secret", "roles": []string{"root"}}
-	check(t, client.Change(t.Context(), "users:add", add, nil))
-	check(t, client.Change(t.Context(), "access:enable", nil, nil))
 	settings := followLimits(t, client, "limits")
 
 	check(t, client.Change(t.Context(), "users:set-password", Fields{"name": "root", "password": "new secret"}, nil))

@@ -99,25 +99,33 @@ func TestCertificatesPasswordsAndTokens(t *testing.T) {
 	check(t, lock.Release(t.Context()))
 }
 
-func TestARefusedPasswordIsReadAgainFromItsFile(t *testing.T) {
+// connectWithPasswordFile starts a server with access control. It returns a client of the user
+// root, and the file from which that client reads its password.
+func connectWithPasswordFile(t *testing.T, password string) (_ *Client, file string) {
 	address, stop, err := member.Start()
 	check(t, err)
-	defer stop()
+	t.Cleanup(stop)
 
-	file := filepath.Join(t.TempDir(), "password")
-	check(t, os.WriteFile(file, []byte("old secret\n"), 0o600))
+	file = filepath.Join(t.TempDir(), "password")
+	check(t, os.WriteFile(file, []byte(password+"\n"), 0o600))
 	t.Setenv("TENURE_PASSWORD_FILE", file)
 	client, err := New(Options{Endpoints: []string{address}, User: "root", Timeout: member.Timeout})
 	check(t, err)
-	defer client.Close()
+	t.Cleanup(client.Close)
+
+	add := Fields{"name": "root", "password": password, "roles": []string{"root"}}
+	check(t, client.Change(t.Context(), "users:add", add, nil))
+	check(t, client.Change(t.Context(), "access:enable", nil, nil))
+	return client, file
+}
+
+func TestARefusedPasswordIsReadAgainFromItsFile(t *testing.T) {
+	client, file := connectWithPasswordFile(t, "old secret")
 	put := func() error {
 		_, err := client.Put(t.Context(), "access", "1")
 		return err
 	}
 
-	add := Fields{"name": "root", "password": "old secret", "roles": []string{"root"}}
-	check(t, client.Change(t.Context(), "users:add", add, nil))
-	check(t, client.Change(t.Context(), "access:enable", nil, nil))
 	check(t, client.Change(t.Context(), "users:set-password", Fields{"name": "root", "password": "new secret"}, nil))
 	wants(t, put(), ErrUnauthenticated)
 	check(t, os.Remove(file))
