@@ -39,7 +39,7 @@ os.uptime = () => uptime() + skippedMs / 1000;
  */
 export function skip(ms: number): void {
   skippedMs += ms;
-  internal("transport/clock").bootTime();
+  internal("transport/clock").measureSuspensions();
 }
 
 /**
