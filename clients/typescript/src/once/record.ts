@@ -107,6 +107,8 @@ export async function begin(
     if ("granted" in response) {
       const { granted } = response;
       const attempt = await accept(calls, name, granted, sent, signal);
+      // After the `await`, all the grants of one batch share a message to the thread.
+      renewalThread.flush();
       refuseIfAbandoned(() => attempt.fail({ nothing_ran: true }));
       if (!hook || !granted.may_have_run) return attempt;
 
@@ -245,7 +247,6 @@ export class Attempt {
     const keepUntil = BegunWork.current()?.job?.keepUntil;
     const grantedMs = (beat: { attempt_ttl_ms: string }) => beat.attempt_ttl_ms;
     this.#lease.keepUntilRefused(calls, "/v1/idempotency:heartbeat", this.#name, grantedMs, keepUntil);
-    renewalThread.flush();
   }
 
   /** @internal */
