@@ -203,7 +203,8 @@ export class Lease {
 
   /** Renews the lease now if its heartbeats are overdue. Never throws, so check it afterwards. */
   async confirm(signal?: AbortSignal): Promise<void> {
-    this.catchUp();
+    if (!this.isStale) return;
+
     await renewIfLate(this.#sent, this.#ttlMs, async (sent) => {
       if (this.#isRenewing) await this.#renewNow?.(sent, signal);
     }).catch((error: unknown) => this.#endIfRefused(error));
