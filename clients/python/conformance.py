@@ -364,14 +364,16 @@ class Step:
         if "keyed" in a:
             return self.call_keyed()
 
-        if is_wait(self.a):
+        if is_wait(a):
             self.begun.set()
-            if self.a.get("inside") == "step":
-                return self.job.step("outer", self.wait, ttl=600)
-            if self.a.get("inside") == "once":
-                return self.client.once("outer", self.wait, ttl=600).result
-            return self.wait()
+        call = self.wait if is_wait(a) else self.step
+        if a.get("inside") == "step":
+            return self.job.step("outer", call, ttl=600)
+        if a.get("inside") == "once":
+            return self.client.once("outer", call, ttl=600).result
+        return call()
 
+    def step(self, attempt: object = None) -> Any:
         value = self.job.step(self.a["name"], self.work, **step_options(self.a))
         bool(value)  # A placeholder raises here.
         return value
@@ -500,14 +502,16 @@ class AsyncStep:
         if "keyed" in a:
             return await self.call_keyed()
 
-        if is_wait(self.a):
+        if is_wait(a):
             self.begun.set()
-            if self.a.get("inside") == "step":
-                return await self.job.step("outer", self.wait, ttl=600)
-            if self.a.get("inside") == "once":
-                return (await self.client.once("outer", self.wait, ttl=600)).result
-            return await self.wait()
+        call = self.wait if is_wait(a) else self.step
+        if a.get("inside") == "step":
+            return await self.job.step("outer", call, ttl=600)
+        if a.get("inside") == "once":
+            return (await self.client.once("outer", call, ttl=600)).result
+        return await call()
 
+    async def step(self, attempt: object = None) -> Any:
         options = step_options(self.a)
         if settle := options["settle"]:
             options["settle"] = functools.partial(in_thread, settle)

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 import tenure
 from patience import LONG
-from tenure._jobs.attempt import GracePeriod, Handover, JobAttempt, Phase, StopReason
+from tenure._jobs.attempt import GracePeriod, Handover, JobAttempt, StopReason
 from tenure._jobs.steps import StepWork
 from tenure._leases.lease import WorkLease
 from tenure._once.scope import WorkScope
@@ -31,40 +31,31 @@ def attempt(grace: GracePeriod) -> Iterator[JobAttempt]:
 
 def begin_step(attempt: JobAttempt, name: str) -> StepWork:
     step = StepWork(Mock(), name, {"key": name}, lambda step: None, None, None)
-    attempt.admit_step(step)
+    step.scope = attempt.new_step_scope()
+    attempt.admit(step)
     return step
 
 
 def test_an_ended_attempt_refuses_steps_and_reports_its_cause(attempt: JobAttempt) -> None:
     cause = TimeoutError()
+    step = begin_step(attempt, "charge")
 
-    attempt.record(begin_step(attempt, "charge"), cause)
+    attempt.record(step, cause)
+    attempt.note_finished(step)
 
-    assert attempt._phase is Phase.ENDED
-    assert attempt.error_to_report(ValueError(), only_waits=lambda error: False) is cause
+    assert attempt.error_to_report(ValueError()) is cause
     with pytest.raises(tenure.AttemptEnded):
         begin_step(attempt, "refund")
 
 
-def test_an_attempt_closes_after_its_last_step(attempt: JobAttempt) -> None:
-    step = begin_step(attempt, "charge")
-    assert not attempt.try_close()
+def test_no_step_begins_after_its_handler() -> None:
+    attempt = JobAttempt("1", WorkLease("job 1", LONG, now()), WorkScope(), LONG, max_attempts=3)
 
-    attempt.note_finished(step)
+    with attempt:
+        pass
 
-    assert attempt.try_close()
     with pytest.raises(tenure.LostError, match="its handler has ended"):
         begin_step(attempt, "mail")
-
-
-def test_a_late_error_does_not_reopen_an_abandoned_attempt(attempt: JobAttempt) -> None:
-    step = begin_step(attempt, "charge")
-    attempt.abandon("it has timed out")
-    assert attempt.try_close()
-
-    attempt.record(step, TimeoutError())
-
-    assert attempt._phase is Phase.CLOSED
 
 
 def test_a_result_counts_until_the_handler_has_seen_its_stop(attempt: JobAttempt) -> None:

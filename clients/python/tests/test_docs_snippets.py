@@ -196,20 +196,6 @@ def test_the_report_is_refused_after_a_lost_lock(tenure_server: Server) -> None:
     assert tenure.get("report") is None
 
 
-def test_the_leader_writes_again_in_its_next_term(tenure_server: Server) -> None:
-    tokens: list[int] = []
-
-    def write_prices(token: int) -> None:
-        tokens.append(token)
-        if len(tokens) == 1:
-            tenure_server.revoke_lock("pricing")
-        elif token > tokens[0]:
-            raise CardError
-
-    with pytest.raises(CardError):
-        run_example(LOCKS, "write_prices", write_prices=write_prices)
-
-
 def test_an_asyncio_program_writes_only_if_it_gets_the_lock() -> None:
     main = function_of("async def function()", example(GUIDE, "AsyncClient"))
     with tenure.lock("jobs/nightly", ttl=LONG), pytest.raises(tenure.HeldError):

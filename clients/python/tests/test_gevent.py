@@ -170,20 +170,12 @@ print(ids[0] == ids[1])
 
 def test_a_timeout_of_gevent_ends_the_attempt(programs: Programs, name: str) -> None:
     text = """
-import gevent, gevent.event, logging
+import gevent, logging
 logging.disable()
-began, left = gevent.event.Event(), gevent.event.Event()
-def book(step):
-    began.set()
-    left.wait()
-    tenure.put(name, "booked")
 def handle(job):
     worker.stop()
-    gevent.spawn(lambda: job.step("book", book))
-    began.wait()
     with gevent.Timeout(0.05, False):
         job.step("charge", lambda step: time.sleep(patience.LONG), on_unknown="retry")
-    left.set()
     return "declined"
 job = tenure.enqueue(name, "", max_attempts=1)
 worker = tenure.worker(name, handle)
@@ -191,6 +183,6 @@ worker.run()
 try:
     job.result()
 except tenure.JobFailedError as error:
-    print(tenure.get(name).text, "interrupted by Timeout" in error.last_error)
+    print("interrupted by Timeout" in error.last_error)
 """
-    assert run(programs, name, text) == "booked True\n"
+    assert run(programs, name, text) == "True\n"

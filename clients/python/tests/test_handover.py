@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
+import contextvars
 import math
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -24,8 +24,7 @@ from test_queue import read_job
         ("first half", False),
         ("first step", False),
         ("one attempt", False),
-        ("inside once", False),
-        ("thread inside once", False),
+        ("beside once", False),
         ("open hold", False),
         ("confirmed hold", True),
         ("lock", False),
@@ -47,12 +46,11 @@ def test_when_a_job_is_handed_over(
         elif case != "first half":
             skip(SOON)
 
-        if case == "inside once":
-            client.once(name, lambda attempt: job.step("mail", mail, ttl=LONG), ttl=LONG)
-        elif case == "thread inside once":
-            step: Any = job.step
+        if case == "beside once":
             with ThreadPoolExecutor() as pool:
-                client.once(name, lambda _: pool.submit(step, "mail", mail).result(SOON), ttl=LONG)
+                pool.submit(contextvars.copy_context().run, client.once, name, await_mail, ttl=LONG)
+                until(job._attempt.in_progress.all)
+                job.step("mail", mail, ttl=LONG)
         elif case.endswith("hold"):
             client.pool(name).create(1)
             with client.reserve(name, ttl=LONG) as hold:
@@ -65,6 +63,9 @@ def test_when_a_job_is_handed_over(
         else:
             job.step("mail", mail, ttl=LONG)
 
+    def await_mail(attempt: tenure.Attempt) -> None:
+        until(lambda: mail.called)
+
     mail: Any = Mock(return_value=None)
     on_error = Mock()
     id = client.enqueue(name, "", max_attempts=1 if case == "one attempt" else 2).id
@@ -75,51 +76,6 @@ def test_when_a_job_is_handed_over(
     assert read_job(client, id)["state"] == ("ready" if is_handed_over else "done")
     assert not network.calls("queues:nack") and not on_error.called
     assert bool(network.calls("idempotency:fail")) == (case == "slow begin")
-
-
-@pytest.mark.parametrize("case", ["threads", "awaited", "not awaited", "cancelled"])
-def test_a_handover_waits_for_running_steps(
-    client: tenure.Client, name: str, network: Network, case: str
-) -> None:
-    def charge(job: Any) -> None:
-        worker.stop()
-        skip(SOON)
-        until(lambda: job._attempt._waiting or mail.called, "the call of the next step")
-
-    def handle(job: Any) -> None:
-        job.step("order", lambda step: None, ttl=LONG)
-        with ThreadPoolExecutor() as pool:
-            pool.submit(job.step, "charge", lambda step: charge(job), ttl=LONG)
-            until(job._attempt._grace.is_half_over)
-            pool.submit(job.step, "mail", mail, ttl=LONG).result()
-
-    async def send_mail(job: Any) -> None:
-        await asyncio.to_thread(until, job._attempt._grace.is_half_over)
-        await job.step("mail", mail, ttl=LONG)
-
-    async def handle_async(job: Any) -> None:
-        await job.step("order", lambda step: None, ttl=LONG)
-        mailing = asyncio.gather(send_mail(job), return_exceptions=True)
-        await job.step("charge", lambda step: asyncio.to_thread(charge, job), ttl=LONG)
-        if case == "cancelled":
-            mailing.cancel()
-        if case != "not awaited":
-            await mailing
-
-    mail = Mock(return_value=None)
-    id = client.enqueue(name, "").id
-    worker: Any
-    if case == "threads":
-        worker = client.worker(name, handle, visibility=LONG, grace=2 * SOON)
-        worker.run()
-    else:
-        worker = tenure.AsyncClient().worker(name, handle_async, visibility=LONG, grace=2 * SOON)
-        asyncio.run(worker.run())
-
-    job = read_job(client, id)
-    assert (job["state"], job["attempt"]) == ("ready", 0)
-    assert len(network.calls("idempotency:complete")) == 2
-    assert not mail.called
 
 
 @pytest.mark.parametrize("has_run", [False, True])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import contextvars
 import sys
 from typing import Any, List, Optional
@@ -226,12 +225,14 @@ def test_only_unprotected_work_is_cancelled(
             finally:
                 events.append("cancelled")
 
-        # Like a task group, this cancels the charge as soon as the mail raises.
-        with contextlib.ExitStack() as group:
-            if has_protected:
-                group.callback(asyncio.ensure_future(job.step("charge", charge, ttl=LONG)).cancel)
-                await is_charging.wait()
+        charges = []
+        if has_protected:
+            charges.append(asyncio.ensure_future(tenure.AsyncClient().once(name, charge, ttl=LONG)))
+            await is_charging.wait()
+        try:
             await job.step("mail", mail, on_unknown="retry", ttl=LONG)
+        finally:
+            await asyncio.gather(*charges)
 
     assert deliver(client, name, handle, is_async=True)["state"] == "dead"
     assert events == (["cancelled", "charged"] if has_protected else ["cancelled"])
@@ -246,11 +247,18 @@ def test_unprotected_work_is_cancelled_in_a_task_that_is_not_awaited_yet(
         await asyncio.sleep(LONG)
 
     async def handle(job: tenure.Job) -> None:
-        task = asyncio.ensure_future(job.step("mail", mail, on_unknown="retry", ttl=LONG))
-        await asyncio.sleep(LONG)
-        await task
+        mailing = tenure.AsyncClient().once(name, mail, on_unknown="retry", ttl=LONG)
+        task = asyncio.ensure_future(mailing)
+        try:
+            await asyncio.sleep(LONG)
+        finally:
+            with pytest.raises(tenure.LostError):
+                await task
+            events.append("cancelled")
 
+    events: List[str] = []
     assert deliver(client, name, handle, is_async=True)["state"] == "dead"
+    assert events == ["cancelled"]
 
 
 def test_a_worker_survives_the_start_of_access_control(

@@ -11,22 +11,17 @@ import logging
 import re
 import shlex
 import subprocess
-import sys
-import threading
 from collections import OrderedDict
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Callable, List
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pytest
 import tenure
 from conftest import TENURE, Network, Server
-from patience import LONG, SOON, skip, until
-from tenure._jobs.steps import STEP_GAP
-from tenure._transport.flows import Pause
+from patience import LONG, SOON, until
 from test_causes import throw
 from test_queue import read_job, working
-from test_steps import both_workers, needs_task_group, outcome
+from test_steps import both_workers, outcome
 
 DAY = 86400
 
@@ -151,56 +146,19 @@ def test_an_uncaught_failure_of_once_is_final_unless_nested(
     assert "job retry" not in job["error"]
 
 
-@pytest.mark.parametrize("ending", ["paid", TimeoutError, tenure.Snooze])
-def test_returning_while_a_step_runs_makes_the_job_dead(
-    client: tenure.Client, name: str, ending: object
-) -> None:
-    def handle(job: tenure.Job) -> None:
-        began = threading.Event()
-
-        def charge(step: tenure.Attempt) -> object:
-            began.set()
-            until(lambda: job._attempt.has_cause)
-            return Mock(side_effect=[ending])()
-
-        ThreadPoolExecutor().submit(lambda: job.step("charge", charge))
-        began.wait(SOON)
-
-    job = first_failure(client, name, handle)
-    assert job["state"] == "dead"
-    assert "`charge` was running, and may have acted on a guess" in job["error"]
-    assert (states(job).get("charge") == "completed") == (ending == "paid")
-
-
-@pytest.mark.parametrize("call", ["step", "once"])
 @pytest.mark.parametrize("kind", [tenure.Reject, CardError])
 def test_a_nested_failure_says_nothing_about_its_step(
-    client: tenure.Client, name: str, call: str, kind: Any
+    client: tenure.Client, name: str, kind: Any
 ) -> None:
     def handle(job: tenure.Job) -> None:
-        nested: Any = job.step if call == "step" else client.once
-
         def work(step: tenure.Attempt) -> None:
-            nested(name, raises(kind()), on_unknown="retry")
+            client.once(name, raises(kind()), on_unknown="retry")
 
         job.step("outer", work, on_unknown="retry", fails_with=CardError)
 
     job = death(client, name, handle, attempts=2)
     assert job["attempt"] == 2
     assert states(job)["outer"] != "failed"
-
-
-def test_work_that_hides_a_nested_error_is_not_stored(client: tenure.Client, name: str) -> None:
-    def handle(job: tenure.Job) -> None:
-        def work(step: tenure.Attempt) -> None:
-            with contextlib.suppress(BaseException):
-                job.step("inner", raises(TimeoutError()))
-
-        job.step("outer", lambda step: client.once(name, work))
-
-    assert states(first_failure(client, name, handle))["outer"] == "needs-reconcile"
-    with pytest.raises(tenure.NeedsReconcileError):
-        client.once(name, print)
 
 
 def test_misuse_makes_the_job_dead_before_the_step_begins(client: tenure.Client, name: str) -> None:
@@ -216,23 +174,6 @@ def test_misuse_makes_the_job_dead_before_the_step_begins(client: tenure.Client,
         for number in range(len(mistakes)):
             job = await_failure(client, client.enqueue(name, number).id)
             assert (job["state"], job["attempt"], job["steps"]) == ("dead", 1, [])
-
-
-@needs_task_group
-def test_misuse_leaves_a_task_group_nothing_to_cancel(client: tenure.Client, name: str) -> None:
-    async def handle(job: tenure.Job) -> None:
-        began = asyncio.Event()
-
-        async def book(step: tenure.Attempt) -> None:
-            began.set()
-            await await_held_errors(job, 1)
-
-        async with asyncio.TaskGroup() as group:
-            group.create_task(job.step("book", book))
-            await began.wait()
-            await job.step("charge", AsyncMock(), fails_with=Exception)
-
-    assert states(death(client, name, handle, is_async=True)) == {"book": "completed"}
 
 
 def test_an_ended_handler_can_only_read_and_release(
@@ -258,7 +199,7 @@ def test_an_ended_handler_can_only_read_and_release(
                 lambda: client.once(name, print),
                 lambda: client.read("kv:put", {"key": name}),
                 lambda: client.transaction(tenure.Transaction().put(name, "")),
-                lambda: ThreadPoolExecutor().submit(lambda: job.step("undo", print)).result(),
+                lambda: job.step("undo", print),
             ]
             for change in changes:
                 with pytest.raises(tenure.AttemptEnded):
@@ -318,251 +259,19 @@ def test_the_hook_and_the_log_get_the_original_error(
 
 
 def test_a_step_that_the_program_cancels_ends_the_attempt(client: tenure.Client, name: str) -> None:
+    async def charge(step: tenure.Attempt) -> None:
+        handler: Any = asyncio.current_task()
+        handler.cancel()  # As `asyncio.timeout` does.
+        await asyncio.sleep(LONG)
+
     async def handle(job: tenure.Job) -> None:
         try:
-            await asyncio.wait_for(job.step("charge", lambda step: asyncio.sleep(LONG)), 0.05)
-        except asyncio.TimeoutError:
+            await job.step("charge", charge)
+        except asyncio.CancelledError:
             client.put(name, "declined")
 
     assert "`charge` was interrupted" in first_failure(client, name, handle, is_async=True)["error"]
     assert client.get(name) is None
-
-
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="needs Task.cancelling")
-@pytest.mark.parametrize("has_begun", [False, True])
-def test_nothing_is_undone_right_after_a_cancellation(
-    client: tenure.Client, name: str, has_begun: bool
-) -> None:
-    async def handle(job: tenure.Job) -> None:
-        began = asyncio.Event()
-
-        async def charge(step: tenure.Attempt) -> None:
-            began.set()
-            await asyncio.sleep(LONG)
-
-        task = asyncio.create_task(job.step("charge", charge))
-        if has_begun:
-            await began.wait()
-        task.cancel()
-        if not has_begun:
-            await asyncio.wait([task])
-        await job.step("restock", lambda step: asyncio.sleep(0))
-
-    assert "restock" not in states(first_failure(client, name, handle, is_async=True))
-
-
-@pytest.mark.parametrize("kind", [TimeoutError, tenure.Reject])
-def test_the_steps_that_gather_leaves_behind_are_stored(
-    client: tenure.Client, name: str, kind: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("tenure._jobs.steps.HOLD_ERROR_MAX", 0)
-
-    async def handle(job: tenure.Job) -> None:
-        left = asyncio.Event()
-
-        async def book(step: tenure.Attempt) -> None:
-            await left.wait()
-            await job.step("nested", lambda step: asyncio.to_thread(client.put, name, "booked"))
-
-        charge = job.step("charge", lambda step: asyncio.to_thread(throw, kind()))
-        try:
-            await asyncio.gather(charge, job.step("book", book))
-        finally:
-            left.set()
-
-    assert states(first_failure(client, name, handle, is_async=True))["book"] == "completed"
-
-
-def test_a_failed_attempt_outranks_an_earlier_snooze(client: tenure.Client, name: str) -> None:
-    def handle(job: tenure.Job) -> None:
-        began = threading.Event()
-
-        def charge(step: tenure.Attempt) -> None:
-            began.set()
-            until(lambda: job._attempt.has_cause)
-            raise TimeoutError
-
-        ThreadPoolExecutor().submit(lambda: job.step("charge", charge))
-        began.wait(SOON)
-        job.step("mail", raises(tenure.Snooze(LONG)))
-
-    assert first_failure(client, name, handle)["error"].startswith("TimeoutError")
-
-
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="needs TaskGroup")
-def test_a_task_group_reports_the_cause_of_its_cancellations(
-    client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("tenure._jobs.steps.HOLD_ERROR_MAX", 0)
-    errors = [tenure.Snooze(0), tenure.Reject("no funds")]
-
-    async def handle(job: tenure.Job) -> None:
-        began = asyncio.Event()
-
-        async def book(step: tenure.Attempt) -> None:
-            began.set()
-            await asyncio.sleep(LONG)
-
-        async def charge(step: tenure.Attempt) -> None:
-            await began.wait()
-            raise errors.pop(0)
-
-        async with asyncio.TaskGroup() as group:
-            group.create_task(job.step("book", book, on_unknown="retry"))
-            group.create_task(job.step("charge", charge))
-
-    job = death(client, name, handle, is_async=True, attempts=5)
-    assert job["attempt"] == 1
-    assert "no funds" in job["error"]
-
-
-async def await_held_errors(job: tenure.Job, count: int) -> None:
-    await asyncio.to_thread(until, lambda: len(job._attempt._waiting) == count)
-
-
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="needs TaskGroup")
-def test_a_failure_leaves_a_task_group_nothing_to_cancel(client: tenure.Client, name: str) -> None:
-    async def handle(job: tenure.Job) -> None:
-        async def book() -> None:
-            await job.step("quote", lambda step: await_held_errors(job, 2))
-            await job.step("book", lambda step: asyncio.sleep(0))
-
-        with pytest.raises(Exception, match="TaskGroup"):
-            async with asyncio.TaskGroup() as group:
-                group.create_task(book())
-                for card in ("visa", "amex"):
-                    group.create_task(job.step(card, AsyncMock(side_effect=tenure.Reject)))
-        await job.step("restock", lambda step: asyncio.sleep(0))
-
-    outcome(client, name, handle, is_async=True)
-
-
-def on_step_gap(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object]) -> None:
-    """Runs the action whenever a failure allows for another branch's next step."""
-
-    def pause(seconds: float) -> Pause:
-        if seconds == STEP_GAP:
-            action()
-        return Pause(seconds)
-
-    monkeypatch.setattr("tenure._jobs.steps.Pause", pause)
-
-
-def test_a_failure_waits_for_a_branch_between_two_steps(
-    client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    gaps = threading.Semaphore(0)
-    booked = threading.Semaphore(0)
-
-    def book_during_gap() -> None:
-        gaps.release()
-        assert booked.acquire(timeout=SOON)
-
-    def handle(job: tenure.Job) -> None:
-        began = threading.Event()
-
-        def quote(step: tenure.Attempt) -> None:
-            began.set()
-            until(lambda: job._attempt._waiting)
-
-        def book() -> None:
-            job.step("quote", quote)
-            for part in ("hotel", "flight"):
-                assert gaps.acquire(timeout=SOON)
-                job.step(part, lambda step: None)
-                booked.release()
-            booked.release()
-
-        ThreadPoolExecutor().submit(book)
-        began.wait(SOON)
-        with pytest.raises(tenure.FailedError):
-            job.step("charge", raises(tenure.Reject()))
-        assert "flight" in states(read_job(client, job.id))
-
-    on_step_gap(monkeypatch, book_during_gap)
-    outcome(client, name, handle)
-
-
-def test_a_sequential_handler_gets_its_failure_at_once(
-    client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def handle(job: tenure.Job) -> None:
-        job.step("outer", lambda step: job.step("inner", lambda step: None))
-        with pytest.raises(tenure.FailedError):
-            job.step("charge", raises(tenure.Reject()))
-
-    gap = Mock()
-    on_step_gap(monkeypatch, gap)
-    outcome(client, name, handle)
-    gap.assert_not_called()
-
-
-@pytest.mark.parametrize("tries_again", [False, True])
-def test_a_handler_with_one_failure_may_return_while_another_is_held(
-    client: tenure.Client, name: str, tries_again: bool
-) -> None:
-    charge = Mock()
-    branches = []
-
-    async def pay(job: tenure.Job) -> None:
-        with contextlib.suppress(tenure.FailedError):
-            await job.step("visa", AsyncMock(side_effect=tenure.Reject))
-        if tries_again:
-            await job.step("amex", charge)
-
-    async def handle(job: tenure.Job) -> None:
-        with contextlib.suppress(tenure.FailedError):
-            await job.step("voucher", AsyncMock(side_effect=tenure.Reject))
-        branches.append(asyncio.ensure_future(pay(job)))
-        await job.step("stock", lambda step: await_held_errors(job, 1))
-
-    # The branch's next step must neither run nor go unnoticed.
-    refusal = pytest.raises(tenure.JobFailedError, match="`amex` cannot begin")
-    with refusal if tries_again else contextlib.nullcontext():
-        outcome(client, name, handle, is_async=True)
-    charge.assert_not_called()
-
-
-@pytest.mark.parametrize("cancels", [False, True])
-def test_returning_without_a_held_failure_makes_the_job_dead(
-    client: tenure.Client, name: str, cancels: bool
-) -> None:
-    async def handle(job: tenure.Job) -> None:
-        charge = asyncio.create_task(job.step("charge", AsyncMock(side_effect=tenure.Reject)))
-        charge.add_done_callback(asyncio.Task.exception)
-
-        async def book(step: tenure.Attempt) -> None:
-            await await_held_errors(job, 1)
-            with contextlib.suppress(tenure.FailedError):
-                await job.step("nested", AsyncMock(side_effect=tenure.Reject))
-            if cancels:
-                charge.cancel()
-                await asyncio.wait([charge])
-
-        await job.step("book", book)
-
-    job = death(client, name, handle, is_async=True, attempts=2)
-    assert job["attempt"] == 1
-    assert "without the failure of the step `charge`" in job["error"]
-
-
-def test_a_cancellation_delivers_a_held_failure(client: tenure.Client, name: str) -> None:
-    async def handle(job: tenure.Job) -> None:
-        handler: Any = asyncio.current_task()
-        received = asyncio.Event()
-
-        async def cancel(step: tenure.Attempt) -> None:
-            await await_held_errors(job, 1)
-            handler.cancel()
-            await received.wait()
-
-        beside = asyncio.create_task(job.step("cancel", cancel))
-        with pytest.raises(tenure.FailedError):
-            await job.step("charge", AsyncMock(side_effect=tenure.Reject))
-        received.set()
-        await beside
-
-    outcome(client, name, handle, is_async=True)
 
 
 @both_workers
@@ -579,29 +288,6 @@ def test_a_last_step_that_sees_a_cancellation_completes_its_job(
         return job.step("charge", lambda step: asyncio.to_thread(charge) if is_async else charge())
 
     assert outcome(client, name, handle, is_async) is False
-
-
-def test_the_time_limit_ends_the_wait_for_other_steps(
-    client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("tenure._jobs.steps.HOLD_ERROR_MAX", 0)
-    hanging = []
-
-    async def hang(step: tenure.Attempt) -> None:
-        hanging.append(step)
-        await asyncio.sleep(LONG)
-
-    async def handle(job: tenure.Job) -> None:
-        charge = job.step("charge", lambda step: asyncio.to_thread(throw, CardError()))
-        try:
-            await asyncio.gather(charge, job.step("book", hang, ttl=LONG))
-        finally:
-            await asyncio.to_thread(until, lambda: hanging)
-            skip(SOON / 2)
-
-    job = first_failure(client, name, handle, is_async=True, job_timeout=SOON / 2)
-    assert job["error"].startswith("CardError")
-    assert states(job)["book"] == "needs-reconcile"
 
 
 @both_workers

@@ -66,18 +66,6 @@ def test_a_name_stays_used_after_a_failure(client: tenure.Client, name: str) -> 
         outcome(client, name, handle)
 
 
-def test_a_step_that_is_still_running_fails_the_job(client: tenure.Client, name: str) -> None:
-    tasks = []
-
-    async def handle(job: tenure.Job) -> None:
-        mail = job.step("mail", lambda step: asyncio.sleep(0), on_unknown="retry")
-        tasks.append(asyncio.ensure_future(mail))
-        await asyncio.sleep(0)
-
-    with pytest.raises(tenure.JobFailedError, match="while the step `mail` was running"):
-        outcome(client, name, handle, is_async=True)
-
-
 @pytest.mark.parametrize("code", ["QUOTA", "RATE_LIMITED"])
 def test_a_limit_at_the_begin_of_a_step_uses_no_attempt(
     client: tenure.Client, name: str, code: str, monkeypatch: pytest.MonkeyPatch

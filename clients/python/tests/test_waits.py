@@ -115,22 +115,18 @@ def test_a_keyed_job_in_a_transaction_counts_before_a_wait(
         outcome(client, name, handle)
 
 
-@pytest.mark.parametrize("call", ["step", "once"])
-def test_work_cannot_begin_during_the_request_of_a_wait(
-    client: tenure.Client, name: str, call: str
-) -> None:
+def test_a_once_cannot_begin_during_the_request_of_a_wait(client: tenure.Client, name: str) -> None:
     ask = Mock()
 
     async def handle(job: tenure.Job) -> None:
-        begin: Any = job.step if call == "step" else tenure.AsyncClient().once
-        asking = asyncio.ensure_future(begin(name, ask))
+        asking = asyncio.ensure_future(tenure.AsyncClient().once(name, ask))
         try:
             await job.wait("approval", 0)
             ask()
         finally:
             await asking
 
-    with pytest.raises(tenure.JobFailedError, match=f"`approval` runs beside the `?{call}"):
+    with pytest.raises(tenure.JobFailedError, match="`approval` runs beside the `once`"):
         outcome(client, name, handle, is_async=True)
     ask.assert_not_called()
 
@@ -142,13 +138,15 @@ def test_only_another_branch_is_reported_after_a_suspension(
         try:
             job.wait("paid", LONG)
         finally:
-            with contextlib.suppress(tenure.AttemptEnded):
-                job.step("cleanup", print)
-            in_thread(lambda: job.step("ask", print))
+            jobs.append(job)
+            job.step("cleanup", print)
 
+    jobs: List[tenure.Job] = []
     errors: List[str] = []
     with working(name, handle, False, on_error=lambda error, job: errors.append(str(error))):
         await_state(client, client.enqueue(name, "").id, "waiting")
+        with pytest.raises(tenure.AttemptEnded):
+            jobs[0].step("ask", print)
 
     [error] = errors
     assert "`ask` was called after its job was suspended for the wait `paid`" in error
@@ -178,18 +176,6 @@ def test_a_forgotten_await_is_found_before_the_next_effect(
     assert (dead["attempt"], dead["steps"], ship.called) == (1, [], False)
 
 
-@pytest.mark.parametrize("order", [1, -1])
-def test_a_wait_cannot_be_gathered_with_a_step(
-    client: tenure.Client, name: str, order: int
-) -> None:
-    def handle(job: tenure.Job) -> Any:
-        calls = [job.step("mail", Mock(return_value="sent"), ttl=LONG), job.wait("paid", 0)]
-        return asyncio.gather(*calls[::order])
-
-    with pytest.raises(tenure.JobFailedError, match="stand alone"):
-        outcome(client, name, handle, is_async=True)
-
-
 def test_a_wait_in_another_task_is_refused_with_a_hint(client: tenure.Client, name: str) -> None:
     with pytest.raises(tenure.JobFailedError, match=r"own task.*`asyncio.timeout` in place of"):
         outcome(client, name, lambda job: asyncio.create_task(job.wait("paid", 0)), is_async=True)
@@ -214,7 +200,7 @@ def test_a_wait_inside_a_step_never_frees_its_key(
             call(lambda: job.wait("paid", LONG))
         raise tenure.RetryableError
 
-    with pytest.raises(tenure.JobFailedError, match="move it out") as failure:
+    with pytest.raises(tenure.JobFailedError, match="one at a time") as failure:
         outcome(client, name, lambda job: job.step("a", lambda step: work(job)), attempts=5)
 
     dead = read_job(client, failure.value.id)

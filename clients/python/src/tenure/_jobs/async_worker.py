@@ -29,7 +29,6 @@ from .job import Job
 from .local_end import POLL_PAUSE
 from .worker import (
     CANCEL_WAIT,
-    EXITS,
     RUNNING_POLL,
     STOPPING_POLL,
     Receiver,
@@ -242,24 +241,17 @@ class AsyncWorker(WorkerBase):
             raise RuntimeError("the handler has awaited something that was cancelled") from error
 
     async def _run(self, job: Job, ready_at: float) -> None:
-        """Calls the handler, and waits for its remaining steps unless the program is exiting."""
+        """Calls the handler in this task."""
         await self._start_gate.wait(ready_at)
         await self._core.run_async(self._admit(job))
 
         try:
             with job._attempt.in_task():
-                try:
-                    result = self._handlers[job.queue](job)
-                    if inspect.isawaitable(result):
-                        result = await result
-                    has_run(result)
-                    job._attempt.check_awaited()
-                except EXITS:
-                    raise
-                except BaseException:
-                    await job._steps.wait_async()
-                    raise
-                await job._steps.wait_async()
+                result = self._handlers[job.queue](job)
+                if inspect.isawaitable(result):
+                    result = await result
+                has_run(result)
+                job._attempt.check_awaited()
             self._set_result(job, result)
         except SystemExit as error:
             # On `SystemExit`, asyncio ends the program, and `_process` only sees a cancelled task.

@@ -2,20 +2,15 @@
 
 The steps and the worker report events to a `JobAttempt`, and ask it for decisions. It does no I/O.
 
-    RUNNING --- a step without a stored outcome, ---> ENDED
-       |        a pending wait, or a handover           |
-       |                                                |
-       +-------------------> CLOSED <-------------------+
-         the handler and its steps have returned, or the worker has given up on them
+Steps and waits run one at a time, in the handler's own task or thread. The first one without a
+stored outcome ends the attempt, as does a handover.
 
-An ended attempt keeps its cause, which is reported whatever the handler returns. Its running steps
-finish, but the handler's scope refuses new steps and changes: see `_once/scope.py`. A mistake that
-no retry can cure also makes the job dead, even if it only shows when the attempt closes.
+An ended attempt keeps its cause, which is reported whatever the handler returns. The handler's
+scope refuses new steps and changes: see `_once/scope.py`. A mistake that no retry can cure also
+makes the job dead.
 
-In any phase, the handler may be asked to stop. If it returns without having seen that, its job is
+At any time, the handler may be asked to stop. If it returns without having seen that, its job is
 still done. A lost lease and the time limit need no event, because `check` reads the clock.
-
-    NOT_ASKED --- a `StopReason` ---> ASKED --- `check` raises, or a task is cancelled ---> SEEN
 
 A suspension restarts the whole handler, so a wait must stand alone: nothing may run beside it, and
 the handler may hold nothing that the restart would lose.
@@ -29,7 +24,7 @@ import enum
 import math
 import shlex
 import threading
-from typing import TYPE_CHECKING, Any, Callable, Coroutine, Dict, List, NoReturn, Optional, Set
+from typing import TYPE_CHECKING, Any, Callable, List, NoReturn, Optional, Set
 
 from .._leases.lease import Lease
 from .._once.foreign_errors import ended_other_work, with_causes
@@ -53,32 +48,24 @@ from .._transport.threads import mutex
 from .local_end import WorkInProgress
 
 if TYPE_CHECKING:
-    from .steps import StepWork, Wait
+    from .steps import StepWork
 
 GRACE = 30.0
 # How long a handler may take to end after its attempt has timed out, or its task was cancelled
 # at the end of the grace period.
 ABANDON_AFTER = 5.0
 
-_FINISH_STEPS_FIRST = (
-    "a wait must stand alone, so finish the steps first, and then wait. "
+_ONE_AT_A_TIME = "steps and waits run one at a time"
+_WORK_IN_PARALLEL = (
+    "To work in parallel, enqueue a job for each item, "
+    "or give each item its own `once` inside one step"
+)
+_WAIT_ALONE = (
+    "a wait must stand alone, so finish the other work first, and then wait. "
     "A value that arrives early is kept"
 )
 # Before Python 3.12, `wait_for` runs its argument in another task.
 _USE_ASYNCIO_TIMEOUT = ". For a time limit, use `asyncio.timeout` in place of `asyncio.wait_for`"
-
-
-class Phase(enum.Enum):
-    RUNNING = enum.auto()
-    ENDED = enum.auto()
-    CLOSED = enum.auto()
-
-
-class Stop(enum.Enum):
-    NOT_ASKED = enum.auto()
-    ASKED = enum.auto()
-    SEEN = enum.auto()
-    """The handler may have given up halfway, so returning does not complete its job."""
 
 
 class StopReason(enum.IntEnum):
@@ -99,8 +86,6 @@ class HandlerState(enum.Enum):
 
     QUEUED = enum.auto()
     CALLED = enum.auto()
-    RETURNED = enum.auto()
-    """It has returned or raised, and the worker waits for its remaining steps."""
     EXITED = enum.auto()
 
 
@@ -138,7 +123,7 @@ class GracePeriod:
 
 
 class JobAttempt(LeaseOwner):
-    """The state of one attempt. Its steps may run in several threads or tasks."""
+    """The state of one attempt. Its `once` calls may run in several threads or tasks."""
 
     def __init__(
         self, job_id: str, lease: Lease, scope: WorkScope, timeout: float, max_attempts: int
@@ -150,12 +135,8 @@ class JobAttempt(LeaseOwner):
         self._max_attempts = max_attempts
         self._mutex = mutex()
 
-        # The phase, and why the attempt has ended.
-        self._phase = Phase.RUNNING
-        self._errors: List[Exception] = []
-        """The errors that have ended the attempt, oldest first."""
-        self._interruptions: List[Exception] = []
-        self._missing_values: List[Exception] = []
+        # The handler's mistakes. The error that has ended the attempt is in its scope.
+        self._missing_value: Optional[Exception] = None
         self._fatal_error: Optional[Exception] = None
 
         # The handler, and what can stop it.
@@ -169,15 +150,11 @@ class JobAttempt(LeaseOwner):
         self._deadline = now() + timeout
 
         # Its steps, waits and `once` calls.
-        self._unstarted: Dict[StepWork, Coroutine[Any, Any, Any]] = {}
-        self._running: Dict[Work, Optional[asyncio.Task[Any]]] = {}
-        self._waiting: Dict[Work, Optional[asyncio.Task[Any]]] = {}
-        """The calls that wait for a handover, or hold back an error. They are not in progress."""
+        self._unstarted: List[StepWork] = []
+        self._step: Optional[StepWork] = None
+        """The step or wait that is running."""
         self._in_progress = WorkInProgress()
         self._used: Set[str] = set()
-        self._calls_begun = 0
-        self._has_overlap = False
-        """Two steps or `once` calls have run side by side."""
 
         # Their stored outcomes.
         self._has_stored_outcome = False
@@ -185,9 +162,6 @@ class JobAttempt(LeaseOwner):
         self._failures: List[FailedError] = []
         self._acted_on: Set[FailedError] = set()
         """The failures after which the handler has called another step."""
-        self._failed_step: Optional[StepWork] = None
-        """The last step with a stored failure, unless that is for the work around it."""
-        self._has_received_failure = False
 
         # What a restart of the handler would lose or repeat.
         self._holds: List[Callable[[], bool]] = []
@@ -232,81 +206,65 @@ class JobAttempt(LeaseOwner):
     def has_exited(self) -> bool:
         return self._handler_state is HandlerState.EXITED
 
-    def is_handler_calling(self) -> bool:
-        return self._caller() is self._handler
-
     def _caller(self) -> object:
         return _current_task() if self._is_async else threading.current_thread()
 
+    def new_step_scope(self) -> WorkScope:
+        return WorkScope(self._scope)
+
     def calling_scope(self) -> WorkScope:
-        """A thread that has lost the handler's context counts as the handler."""
+        """The innermost running work around the caller, or else the handler. A thread that has lost
+        the handler's context counts as the handler."""
         handler = self._scope
         current = current_work()
-        return current if handler in current.enclosing() else handler
+        if current is handler or handler not in current.enclosing():
+            return handler
+        return next((scope for scope in current.enclosing() if not scope.is_over), handler)
 
     # Steps begin and finish.
 
-    def note_unstarted(self, step: StepWork, coroutine: Coroutine[Any, Any, Any]) -> None:
+    def note_unstarted(self, step: StepWork) -> None:
         """An async handler has called a step or wait, which runs only when it is awaited."""
-        self._unstarted[step] = coroutine
+        self._unstarted.append(step)
 
-    def note_started(self, step: StepWork) -> None:
-        self._unstarted.pop(step, None)
+    def admit(self, step: StepWork) -> None:
+        """Registers the step or wait as running, or raises if it may not begin."""
+        if self._is_async:
+            self._unstarted.remove(step)
 
-    def admit_step(self, step: StepWork) -> None:
-        """Registers the step as running, or raises if it may not begin."""
-        self._check_caller()
-        with self._mutex:
-            self._hand_over_if_due(step)
-            self._refuse_if_closed(step)
-            self._refuse_if_beside_wait(step)
-            self._refuse_if_after_unawaited_wait(step)
-            self._register(step)
-
-    def admit_wait(self, wait: Wait) -> None:
-        """Like `admit_step`, for a wait or a sleep."""
-        self._check_caller()
-        with self._mutex:
-            self._refuse_if_closed(wait)
-            self._refuse_if_misplaced(wait)
-            self._register(wait)
-
-    def admit_once(self, work: Work) -> None:
-        self._refuse_if_beside_wait(work)
-        self._note_begin(work)
-
-    def check_start(self, step: StepWork) -> None:
-        """Raises if the step's work must not start, although the server has granted it."""
-        self._check_before_step()
-        self._hand_over_if_due(step)
-
-    def _check_caller(self) -> None:
-        scope = self.calling_scope()
-        scope.check_step()
+        if self.has_exited:
+            self._scope.check_step()
+            raise LostError(f"{step} cannot begin: its handler has ended")
+        self._refuse_if_misplaced(step)
+        self._scope.check_step()
 
         # The server checks the lease, which may have survived an outage.
-        if self._stop is not Stop.NOT_ASKED or not self.is_wanted():
-            with scope.current():
-                self._check_before_step()
+        if self._has_seen_stop or self._stop_reasons or not self.is_wanted():
+            self._check_before_step()
 
-    def _refuse_if_closed(self, step: StepWork) -> None:
-        if self._phase is Phase.CLOSED:
-            raise LostError(f"{step} cannot begin: its handler has ended")
+        if step.is_wait:
+            self._refuse_unless_alone(step)
+        else:
+            self._hand_over_if_due(step)
+            self._refuse_if_after_unawaited_wait(step)
 
-    def _register(self, step: StepWork) -> None:
         if step.needs_unique_name:
             if step.name in self._used:
                 self.refuse(f"{step} is used twice: give each {step.kind} its own name")
             self._used.add(step.name)
 
-        self._note_begin(step)
         self._acted_on.update(self._failures)
-        self._running[step] = asyncio.current_task() if self._is_async else None
+        self._step = step
 
-    def _note_begin(self, work: Work) -> None:
-        self._calls_begun += 1
-        if self._other_work(work) and not self.may_be_nested(work):
-            self._has_overlap = True
+    def admit_once(self, work: Work) -> None:
+        step = self._step
+        if step is not None and step.is_wait:
+            self.refuse(f"{step} runs beside {work}: {_WAIT_ALONE}")
+
+    def check_start(self, step: StepWork) -> None:
+        """Raises if the step's work must not start, although the server has granted it."""
+        self._check_before_step()
+        self._hand_over_if_due(step)
 
     @property
     def in_progress(self) -> WorkInProgress:
@@ -317,82 +275,55 @@ class JobAttempt(LeaseOwner):
         self._longest_step = max(self._longest_step, duration)
         self._has_stored_outcome = True
 
-    def note_finished(self, work: Work) -> None:
-        self._running.pop(work, None)
-        self._waiting.pop(work, None)
-
-    def unstarted_steps(self) -> Dict[StepWork, Coroutine[Any, Any, Any]]:
-        return self._unstarted.copy()
-
-    def running_steps(self) -> Dict[Work, Optional[asyncio.Task[Any]]]:
-        return self._running.copy()
-
-    def unfinished_calls(self) -> Dict[Work, Optional[asyncio.Task[Any]]]:
-        return self._running | self._waiting
-
-    def _other_work(self, work: Work) -> Set[Work]:
-        return self._in_progress.all().union(self._running.copy()) - {work}
-
-    def may_be_nested(self, work: Work) -> bool:
-        """Whether the work may be inside other running work, which it must not wait for."""
-        if work.has_context:
-            *scopes, _handler = self.calling_scope().enclosing()
-            return not all(scope.is_over for scope in scopes)
-
-        # Any running work may have started this thread. Only steps in other threads without the
-        # context count as its siblings, as in `pool.map`.
-        siblings = {other.scope for other in self._running.copy() if not other.has_context}
-        return any(siblings.isdisjoint(other.scope.enclosing()) for other in self._other_work(work))
-
-    # Errors and stored failures wait for the work beside them.
-
-    def note_error_held(self, work: Work) -> None:
-        """The work no longer counts as running, so that errors do not wait for each other."""
-        with self._mutex:
-            self._waiting[work] = self._running.pop(work, None)
-
-    def idle_mark(self, work: Work) -> Optional[int]:
-        """Returns a mark for `has_begun_work_since`, or `None` while other work is running."""
-        with self._mutex:
-            mark = self._calls_begun
-            return None if self._other_work(work) else mark
-
-    def has_begun_work_since(self, mark: int) -> bool:
-        return self._calls_begun != mark
-
-    def may_be_between_steps(self) -> bool:
-        """A stored failure lets the attempt continue, so another branch may begin a step soon."""
-        return self._has_overlap and not self._errors
-
-    def note_failure_held(self, step: StepWork) -> None:
-        self._failed_step = step
-
-    def note_failure_released(self, was_cancelled: bool) -> None:
-        # A handler that cancels a branch does not expect an outcome from it.
-        if self.is_handler_calling() or not was_cancelled:
-            self._has_received_failure = True
+    def note_finished(self, step: StepWork) -> None:
+        if self._step is step:
+            self._step = None
 
     def note_failure_raised(self, failure: FailedError) -> None:
         self._failures.append(failure)
 
-    # A wait must stand alone.
+    # Steps run one at a time.
 
-    def _refuse_if_misplaced(self, wait: Wait) -> None:
-        """Applies even if the value has arrived, so that the handler's first test shows it."""
-        if self.may_be_nested(wait):
-            self._refuse_nested(wait)
+    def _refuse_if_misplaced(self, step: StepWork) -> None:
+        """Applies even to a lone step in another task, and to a step with a stored outcome, so that
+        the handler's first test shows the mistake."""
+        scope = self.calling_scope()
+        if scope is not self._scope:
+            works = (work for work in self._in_progress.all() if work.scope is scope)
+            outer = next(works, "a `settle` function")
+            self.refuse(
+                f"{step} is inside {outer}: {_ONE_AT_A_TIME}, so move it out into the handler"
+            )
 
-        if other := next(iter(self._other_work(wait)), None):
-            self.refuse(f"{wait} runs beside {other}: {_FINISH_STEPS_FIRST}")
-
-        if not self.is_handler_calling() or not wait.has_context:
+        if self._caller() is not self._handler:
             branch = "task" if self._is_async else "thread"
             hint = _USE_ASYNCIO_TIMEOUT if self._is_async else ""
-            self.refuse(
-                f"{wait} is outside of the handler's own {branch}: a wait must stand alone, so "
-                "call it directly in the handler, after its steps. "
-                f"For an independent timer, enqueue another job{hint}"
+            self._refuse_stray_call(
+                f"{step} is outside of the handler's own {branch}: {_ONE_AT_A_TIME}, "
+                f"so call it in the handler itself. {_WORK_IN_PARALLEL}{hint}"
             )
+
+        # The running step has called this one in another context.
+        if self._step is not None:
+            self._refuse_stray_call(
+                f"{step} is inside {self._step}: {_ONE_AT_A_TIME}, so move it out into the handler"
+            )
+
+    def _refuse_stray_call(self, message: str) -> NoReturn:
+        """Unless it has the handler's own context, the call may come from any running work. That
+        work must not act on the error."""
+        mistake = InvalidError(message)
+        if current_work() is not self._scope:
+            for work in self._in_progress.all():
+                work.scope.end(mistake)
+        self._end_job(mistake)
+
+    # A wait must stand alone.
+
+    def _refuse_unless_alone(self, wait: StepWork) -> None:
+        """Applies even if the value has arrived, so that the handler's first test shows it."""
+        if other := next(iter(self._in_progress.all()), None):
+            self.refuse(f"{wait} runs beside {other}: {_WAIT_ALONE}")
 
         if self.holds_lock():
             self.refuse(
@@ -413,31 +344,12 @@ class JobAttempt(LeaseOwner):
                 "Move the call into a step"
             )
 
-    def _refuse_nested(self, wait: Wait) -> NoReturn:
-        """A suspension would interrupt the work around the wait."""
-        if wait.has_context:
-            self.refuse(f"{wait} is inside a step or a `once`: move it out to the handler")
-
-        # Any running work may have started this thread, and must not act on the error.
-        mistake = InvalidError(
-            f"{wait} is outside of the handler's own thread, perhaps inside a step: "
-            "a wait must stand alone, so move it out to the handler"
-        )
-        for work in self._in_progress.all():
-            work.scope.end(mistake)
-        self._end_job(mistake)
-
-    def _refuse_if_beside_wait(self, work: Work) -> None:
-        for other in self._running.copy():
-            if other.is_wait:
-                self.refuse(f"{other} runs beside {work}: {_FINISH_STEPS_FIRST}")
-
     def _refuse_if_after_unawaited_wait(self, step: StepWork) -> None:
         """The `await` was forgotten, or the wait is about to start in another task."""
         for other in self._unstarted.copy():
             if other.is_wait:
                 self.refuse(
-                    f"{other} has not run before {step}: a wait must stand alone, so await it "
+                    f"{other} has not run before {step}: {_ONE_AT_A_TIME}, so await it "
                     "where its outcome is needed. A value that arrives early is kept"
                 )
 
@@ -445,16 +357,15 @@ class JobAttempt(LeaseOwner):
         self.refuse(f"{step} has not run: await it where its outcome is needed")
 
     def late_call_error(self, step: StepWork) -> Optional[InvalidError]:
-        """The error for a branch that a suspension has left behind. The handler's own `finally`
-        blocks may call steps too, which is not a mistake."""
+        """The error for a branch that a suspension has left behind. It is too late to make the job
+        dead."""
         cause = self._scope.error
-        is_in_handler = step.is_from_handler and self._handler_state is HandlerState.CALLED
-        if is_in_handler or not isinstance(cause, Suspension):
+        if not (self.has_exited and isinstance(cause, Suspension)):
             return None
 
         return InvalidError(
             f"{step} was called after its job was suspended for {cause.args[0]}, and has not run: "
-            f"{_FINISH_STEPS_FIRST}"
+            f"{_ONE_AT_A_TIME}, so call it in the handler itself"
         )
 
     # What a restart of the handler would lose or repeat.
@@ -494,38 +405,12 @@ class JobAttempt(LeaseOwner):
         return not self._has_open_hold()
 
     def _hand_over_if_due(self, step: StepWork) -> None:
-        if self._is_handover_due() and not self._other_work(step):
+        """A handover would leave a running `once` behind."""
+        if self._is_handover_due() and self._in_progress.all() <= {step}:
             raise Handover(step.name)
 
-    def queue_for_handover(self, step: StepWork) -> Optional[float]:
-        """If the step must let the other work end first, returns the deadline for that. Parallel
-        chains of steps would otherwise never be idle."""
-        if not self._is_handover_due() or self.may_be_nested(step):
-            return None
-        self.calling_scope().check_step()
-
-        self._waiting[step] = asyncio.current_task() if self._is_async else None
-        # The other work may be waiting for this step, and `stop()` never interrupts it.
-        return now() + self._grace.seconds
-
-    def is_handover_blocked(self, step: StepWork) -> bool:
-        return self._expects_handover() and bool(self._other_work(step))
-
-    def is_handover_ready(self, step: StepWork) -> bool:
-        return self._expects_handover() and not (self._errors or self._other_work(step))
-
-    def _expects_handover(self) -> bool:
-        return self._is_handover_due() and self.is_wanted() and not self.has_seen_stop
-
-    # Asking the handler to stop.
-
-    @property
-    def _stop(self) -> Stop:
-        """Derived from facts that never revert, so that no mutex is needed: a forked child may call
-        `check`, and another thread may have held the mutex during the fork."""
-        if self._has_seen_stop:
-            return Stop.SEEN
-        return Stop.ASKED if self._stop_reasons else Stop.NOT_ASKED
+    # Asking the handler to stop. This takes no mutex: a forked child may call `check`, and another
+    # thread may have held the mutex during the fork.
 
     def ask_to_stop(self, reason: StopReason) -> None:
         self._stop_reasons.add(reason)
@@ -636,30 +521,26 @@ class JobAttempt(LeaseOwner):
         timeout.__cause__ = error
         return timeout
 
-    # From RUNNING to ENDED.
+    # Ending the attempt.
 
     def record(self, step: StepWork, error: BaseException) -> None:
         """Ends the attempt, because this error has left the step without a stored outcome."""
-        # The cause is already recorded, for example by a nested step.
-        if isinstance(error, AttemptEnded) and self._errors:
-            step.scope.end(self._errors[0])
-            return
-
-        if isinstance(error, Exception):
-            reported = self.as_reported(error)
+        cause = self._scope.error
+        if isinstance(error, AttemptEnded) and cause is not None:
+            step.scope.end(cause)
+        elif isinstance(error, Exception):
+            step.scope.end(self.as_reported(error))
         else:
-            reported = self.as_reported(self._interruption(step, error))
-            self._interruptions.append(reported)
-        self._end(step.scope, reported)
+            step.scope.end(self.as_reported(self._interruption(step, error)))
 
-    def record_wrong_arguments(self, mistake: Exception) -> None:
+    def refuse_arguments(self, mistake: Exception) -> NoReturn:
         # After an earlier error, the arguments may only be wrong because of that error.
-        if not self._errors:
-            self._fatal_error = mistake
-        self._end(self.calling_scope(), mistake)
+        if not self.has_cause:
+            self.note_mistake(mistake)
+        self._end_caller(mistake)
 
     def refuse_missing_value(self, error: Exception) -> NoReturn:
-        self._missing_values.append(error)
+        self._missing_value = self._missing_value or error
         self._end_caller(error)
 
     def note_mistake(self, mistake: Exception) -> None:
@@ -675,15 +556,8 @@ class JobAttempt(LeaseOwner):
         self._end_caller(mistake)
 
     def _end_caller(self, error: Exception) -> NoReturn:
-        self._end(self.calling_scope(), error)
+        self.calling_scope().end(error)
         raise AttemptEnded(describe(error)) from error
-
-    def _end(self, scope: WorkScope, cause: Exception) -> None:
-        with self._mutex:
-            self._errors.append(cause)
-            scope.end(cause)
-            if self._phase is Phase.RUNNING:
-                self._phase = Phase.ENDED
 
     def _interruption(self, step: StepWork, cause: BaseException) -> Exception:
         kind = LostError if self.has_seen_stop else RuntimeError
@@ -691,50 +565,17 @@ class JobAttempt(LeaseOwner):
         error.__cause__ = cause
         return error
 
-    # From RUNNING or ENDED to CLOSED.
-
     def check_awaited(self) -> None:
-        """Raises if the handler has returned without the outcome of a step."""
-        # The handler's result does not count anyway.
-        if self._phase is Phase.ENDED or self._stop is Stop.SEEN:
-            return
-
-        with self._mutex:
-            running = next(iter(self._running), None)
-            if running is None:
-                self._phase = Phase.CLOSED
-        if running is not None:
-            self.refuse(
-                f"the handler returned while {running} was running, and may have "
-                "acted on a guess: wait for every step, and put timeouts inside its work"
-            )
-
-        if self._failed_step is not None and not self._has_received_failure:
-            self.refuse(
-                f"the handler returned without the failure of {self._failed_step}, and may have "
-                "acted on a guess: wait for every step, and put timeouts inside its work"
-            )
-
-        if unstarted := next(iter(self._unstarted.copy()), None):
-            self.refuse_unawaited(unstarted)
-
-    def try_close(self) -> bool:
-        """Called after the handler, until it returns true: there is nothing left to wait for."""
-        with self._mutex:
-            self._handler_state = HandlerState.RETURNED
-            has_steps = self._running or self._waiting
-            if has_steps and not (self.is_interrupted or self.is_abandoned):
-                return False
-
-            self._phase = Phase.CLOSED
-            return True
+        """Raises if the handler has returned without awaiting a step."""
+        if self._unstarted and self.result_counts():
+            self.refuse_unawaited(self._unstarted[0])
 
     # What is reported.
 
     @property
     def has_cause(self) -> bool:
-        """Whether something has ended the attempt. This stays true after it has closed."""
-        return bool(self._errors)
+        """Whether something has ended the attempt."""
+        return self._scope.error is not None
 
     @property
     def fatal_error(self) -> Optional[Exception]:
@@ -743,40 +584,26 @@ class JobAttempt(LeaseOwner):
 
     def result_counts(self) -> bool:
         """Whether a handler that returns completes its job."""
-        return not self._errors and self._fatal_error is None and not self._has_seen_stop
+        return not self.has_cause and self._fatal_error is None and not self._has_seen_stop
 
-    def error_to_report(
-        self, raised: Optional[Exception], only_waits: Callable[[Exception], object]
-    ) -> Optional[Exception]:
-        """Chooses between the errors of the steps and the one that the handler has `raised`."""
+    def error_to_report(self, raised: Optional[Exception]) -> Optional[Exception]:
+        """The error that the handler has `raised` counts only if nothing has ended the attempt."""
         if self._fatal_error is not None:
             return self._fatal_error
-
-        # A failure outranks a wait, or it could repeat forever beside a step that snoozes.
-        step_errors = [error for error in self._errors if not _is_among(error, self._interruptions)]
-        for error in step_errors:
-            if not only_waits(error):
-                return error
-        if step_errors:
-            return step_errors[0]
-
-        # Interruptions come next, because a task group cancels its steps when one of them fails.
-        if raised is not None and self._uncaught_failure(raised):
-            return raised
-        return self._errors[0] if self._errors else raised
+        return self._scope.error if self.has_cause else raised
 
     def is_final(self, error: Exception) -> bool:
         """Whether no attempt can get past the error that this one reports."""
         if error is self._fatal_error:
             return True
-        if _is_among(error, self._errors):
-            return _is_among(error, self._missing_values)
+        if error is self._scope.error:
+            return error is self._missing_value
         return isinstance(error, Reject) or self._uncaught_failure(error) is not None
 
     def may_start_cleanup(self, error: Exception) -> bool:
         """Only the handler's own `Reject` or an uncaught stored failure may. Any other final error
         is a mistake, whose job must stay retryable."""
-        if self._fatal_error is not None or _is_among(error, self._errors):
+        if self._fatal_error is not None or error is self._scope.error:
             return False
         if any(_is_misuse(cause) for cause in with_causes(error)):
             return False
@@ -842,8 +669,3 @@ def _is_misuse(error: BaseException) -> bool:
     if isinstance(error, RefusedError):
         return error.code in ("INVALID", "TOO_LARGE", "RESULT_NOT_RETAINED")
     return isinstance(error, InvalidError)
-
-
-def _is_among(error: Exception, errors: List[Exception]) -> bool:
-    """`in` would call the error's `__eq__`."""
-    return any(error is one for one in errors)

@@ -52,6 +52,8 @@ class EndedJob:
         name: the step's name. A misspelled name is a step that never began.
         settle: looks up an unknown outcome, as for a step. `NotDone()` means that it had no effect.
 
+        Like steps, these calls run one at a time, in the handler's own task or thread.
+
         An outcome that stays unknown ends the attempt with `AttemptEnded`, and so does any error.
         Without `settle`, the cleanup then waits for a person's decision.
         """

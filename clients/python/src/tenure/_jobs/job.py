@@ -215,6 +215,9 @@ class Job:
         again. `skip`: after a crash, the step returns `None`.
         settle, ttl, allow_transaction: as in `once`.
 
+        Steps run one at a time. Call this in the handler's own task or thread, and not inside a
+        step, a `once` or a `settle` function, or the job is dead.
+
         Every error but a stored failure ends the attempt with `AttemptEnded`. If the step runs
         elsewhere, needs a decision or meets a full server, the job waits without using an attempt.
         """
@@ -281,7 +284,7 @@ class Job:
 
         An outage does not make it raise inside a step or `once` that has neither `retry` nor
         `settle`, because no other worker can begin that work. A cancellation makes it raise only
-        after the running steps and `once` calls have ended: see `cancel_requested`."""
+        after the running step and `once` calls have ended: see `cancel_requested`."""
         self._attempt.check()
 
     def _request_cancel(self) -> None:

@@ -122,9 +122,6 @@ async def add_to_outbox_async(
             f"tx is a {_type_name(tx)}, which is not for asyncio: use `tenure.add_to_outbox(...)`"
         )
 
-    if preparation := current_work().before_async_call():
-        await preparation
-
     with _new_row(queue, payload, options) as row:
         await _insert_async(tx, row)
 

@@ -11,25 +11,19 @@ this, each for the handlers that get past the previous one:
 A wait or a sleep is a step without work, whose outcome the server decides. If it has none yet, it
 ends the attempt in the same way, and the worker suspends the job instead of reporting an error.
 
-An error or a stored failure leaves its step only after the work beside it has ended, because a task
-group would cancel that work.
-
-This module makes the calls and does the waiting. `attempt.py` has the state, and decides.
+This module makes the calls. `attempt.py` has the state, and decides.
 """
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import inspect
 import logging
 import shlex
-import time
 import traceback
 from typing import (
     TYPE_CHECKING,
     Any,
-    Awaitable,
     Callable,
     Coroutine,
     Generator,
@@ -40,11 +34,11 @@ from typing import (
     cast,
 )
 
-from .._once.foreign_errors import readable, with_causes
+from .._once.foreign_errors import readable
 from .._once.results import NO_VALUE, encode_exactly, json_or_text, lacks_value
-from .._once.scope import WorkScope, current_work
+from .._once.scope import WorkScope
 from .._once.settle import Done
-from .._once.work import Once, Work, count_cancellations, run_once
+from .._once.work import Once, Work, run_once
 from .._transport.clock import now
 from .._transport.context import BegunWork, outside_of_work
 from .._transport.core import Core, Json, named
@@ -59,10 +53,9 @@ from .._transport.errors import (
     RetryableError,
     UnavailableError,
     UnknownError,
-    describe,
     refused,
 )
-from .._transport.flows import Flow, Pause
+from .._transport.flows import Flow
 from .attempt import Handover, JobAttempt, Suspension
 from .parent_job import ParentJob, with_parent_job
 
@@ -73,14 +66,6 @@ if TYPE_CHECKING:
 log = logging.getLogger("tenure")
 
 F = TypeVar("F", bound=Callable[..., Any])
-
-# How often a worker checks on steps that have outlived their handler.
-POLL_PAUSE = 0.01
-# How long an error or a stored failure waits for other work, which may be waiting for its caller.
-HOLD_ERROR_MAX = 30.0
-# How long a stored failure allows for another branch to begin its next step.
-STEP_GAP = 0.05
-
 
 # Called between the work of a step and its report. `tenure.testing` sets it during a test.
 after_work: Optional[Callable[[StepWork], None]] = None
@@ -99,34 +84,25 @@ class JobSteps:
     def run(self, step: StepWork) -> Any:
         """Returns the step's value, or a coroutine in an async worker."""
         core = self._job._core
-        step.scope = WorkScope(self.attempt.calling_scope())
-        step.is_from_handler = self.attempt.is_handler_calling()
+        step.scope = self.attempt.new_step_scope()
         flow = self._run_wait(step) if isinstance(step, Wait) else self._run(step)
         if not self.attempt.is_async:
             return core.run(flow, step.kind)
 
-        coroutine = core.run_async(flow, step.kind)
-        self.attempt.note_unstarted(step, coroutine)
-        return step.guard(coroutine)
+        self.attempt.note_unstarted(step)
+        return step.guard(core.run_async(flow, step.kind))
 
     def _run(self, step: StepWork) -> Flow[Any]:
         """Runs or replays a step. Returns its stored value, or raises its stored failure. Any other
         error ends the attempt."""
-        self.attempt.note_started(step)
-        step.has_context = self.attempt.calling_scope() is current_work()
-
         try:
-            yield from self._wait_for_handover(step)
-            self.attempt.admit_step(step)
+            self.attempt.admit(step)
 
             began = now()
-            # The caller may be a shared task, with the context of another job.
+            # The handler may have switched to another context, such as that of another job.
             with self.attempt.calling_scope().current():
                 outcome = yield from step.run(self._job._core)
             self.attempt.note_stored(duration=now() - began)
-
-            if isinstance(outcome, FailedError):
-                yield from self._hold_failure(step)
         except BaseException as error:
             yield from self._end_with(step, error)
             raise
@@ -145,73 +121,15 @@ class JobSteps:
         step.end_attempt(error)
         if issubclass(type(error), AttemptEnded):
             yield from self._report_if_late(step)
-        if issubclass(type(error), (Exception, AttemptEnded)):
-            yield from self._hold_error(step)
         if issubclass(type(error), Exception):
             step.scope.check_step()
-
-    def hold_error_of_once(self, work: Work, error: BaseException) -> Flow[None]:
-        """Holds back the error of a `once` if the attempt is ending. The handler may catch any
-        other error, and continue."""
-        is_lost = any(issubclass(type(cause), LostError) for cause in with_causes(error))
-        if is_lost or not self.attempt.result_counts():
-            yield from self._hold_error(work)
-
-    def _hold_failure(self, step: StepWork) -> Flow[None]:
-        """Holds back a stored failure, and notes whether it then reaches the handler."""
-        if step.has_context and self.attempt.may_be_nested(step):
-            return
-
-        self.attempt.note_failure_held(step)
-        was_cancelled = yield from self._hold_error(step)
-
-        self.attempt.note_failure_released(was_cancelled)
-
-    def _hold_error(self, work: Work) -> Flow[bool]:
-        """Waits for the other work. A task group would cancel it when it gets the error, and so
-        leave its outcome unknown. Returns whether the program has cancelled the wait."""
-        job = self._job
-        if self.attempt.may_be_nested(work):
-            return False
-
-        self.attempt.note_error_held(work)
-        deadline = now() + HOLD_ERROR_MAX
-        try:
-            while self.attempt.is_wanted() and now() < deadline:
-                if (yield from self._stays_idle(work)):
-                    break
-                yield Pause(POLL_PAUSE)
-                if job._lease.has_ended_locally():
-                    # The other work cannot be stored during an outage.
-                    deadline = now() + HOLD_ERROR_MAX
-        except asyncio.CancelledError:
-            # The work has ended, so the program's own cancellation only ends the wait.
-            if self.attempt.has_seen_stop:
-                raise
-            return True
-        finally:
-            self.attempt.note_finished(work)
-        return False
-
-    def _stays_idle(self, work: Work) -> Flow[bool]:
-        """Whether no other work is running, or about to begin."""
-        mark = self.attempt.idle_mark(work)
-        if mark is None:
-            return False
-
-        if self.attempt.may_be_between_steps():
-            yield Pause(STEP_GAP)
-        return not self.attempt.has_begun_work_since(mark)
 
     # Waits and sleeps.
 
     def _run_wait(self, wait: Wait) -> Flow[Any]:
         """Returns the stored outcome of a wait, or else ends the attempt."""
-        self.attempt.note_started(wait)
-        wait.has_context = self.attempt.calling_scope() is current_work()
-
         try:
-            self.attempt.admit_wait(wait)
+            self.attempt.admit(wait)
             outcome = yield from self._read_outcome(wait)
 
             # Another branch may have made a mistake during the request.
@@ -271,31 +189,11 @@ class JobSteps:
     def note_keyed_call(self, call: str) -> None:
         self.attempt.note_keyed_call(call)
 
-    def before_async_call(self) -> Optional[Awaitable[None]]:
-        return self._await_cancellations() if self.attempt.is_async else None
-
     def note_lock(self, is_released: Callable[[], bool]) -> None:
         self.attempt.note_lock(is_released)
 
     def note_hold(self, has_ended: Callable[[], bool]) -> None:
         self.attempt.note_hold(has_ended)
-
-    # Handing the job over.
-
-    def _wait_for_handover(self, step: StepWork) -> Flow[None]:
-        """If a handover is due, lets the other work end first."""
-        deadline = self.attempt.queue_for_handover(step)
-        if deadline is None:
-            return
-
-        try:
-            while self.attempt.is_handover_blocked(step) and now() < deadline:
-                yield Pause(POLL_PAUSE)
-        except asyncio.CancelledError:
-            # A task group does this if the last step has stored a failure.
-            if self.attempt.is_handover_ready(step):
-                step.end_attempt(Handover(step.name))
-            raise
 
     # Ending the attempt.
 
@@ -312,17 +210,6 @@ class JobSteps:
             log.warning(message, self._job._label, self._job.queue, error)
 
         self.attempt.record(step, error)
-
-    async def _await_cancellations(self) -> None:
-        """`task.cancel()` returns before its step notices. The handler must not undo that step in
-        the meantime, so its next call waits here."""
-        while any(_is_being_cancelled(*call) for call in self.attempt.unfinished_calls().items()):
-            await asyncio.sleep(POLL_PAUSE)
-
-        # A step that is cancelled before its first line never notices.
-        for step, coroutine in self.attempt.unstarted_steps().items():
-            if inspect.getcoroutinestate(coroutine) == inspect.CORO_CLOSED:
-                step.end_attempt(asyncio.CancelledError())
 
     def _interpret_refusal(self, step: StepWork, error: RefusedError) -> Exception:
         """Applies the refusal of a begin to the job, and returns the error to report."""
@@ -352,48 +239,6 @@ class JobSteps:
         error = refused({"code": "RESULT_NOT_RETAINED", "detail": detail})
         self.attempt.refuse_missing_value(error)
 
-    def refuse_arguments(self, mistake: Exception) -> Any:
-        """Like `run`, for a call whose arguments are wrong. The attempt ends at once, but the
-        caller gets the error only after the other work has ended."""
-        call = Work({"key": ""}, lambda attempt: None, None, None)
-        call.has_context = self.attempt.calling_scope() is current_work()
-        self.attempt.record_wrong_arguments(mistake)
-        self.attempt.calling_scope().end(mistake)
-
-        def refuse() -> Flow[None]:
-            yield from self._hold_error(call)
-            raise AttemptEnded(describe(mistake)) from mistake
-
-        core = self._job._core
-        return core.run_async(refuse()) if self.attempt.is_async else core.run(refuse())
-
-    # After the handler.
-
-    def wait(self) -> None:
-        """Waits until the running steps are stored, or the worker gives up the job."""
-        while not self.attempt.try_close():
-            time.sleep(POLL_PAUSE)
-
-    async def wait_async(self) -> None:
-        """Like `wait`. If the worker cancels the handler, its remaining steps are cancelled."""
-        try:
-            while not self.attempt.try_close():
-                await asyncio.sleep(POLL_PAUSE)
-        except asyncio.CancelledError:
-            for task in filter(None, self.attempt.running_steps().values()):
-                task.get_loop().call_soon_threadsafe(task.cancel)
-            await self.wait_async()
-            raise
-
-
-def _is_being_cancelled(work: Work, task: Optional[asyncio.Task[Any]]) -> bool:
-    """Whether a cancellation may be about to end the caller's scope. It may also be a timeout
-    inside the work, which the work handles itself."""
-    _, *around = work.scope.enclosing()
-    if current_work() not in around or task is asyncio.current_task():
-        return False
-    return count_cancellations(task) > 0
-
 
 def ends_attempt_if_misused(step: F) -> F:
     """Keeps a handler from taking a wrong argument of a step or wait for its outcome."""
@@ -405,7 +250,7 @@ def ends_attempt_if_misused(step: F) -> F:
         except FailedError:
             raise
         except Exception as error:
-            return job._steps.refuse_arguments(error)
+            job._steps.attempt.refuse_arguments(error)
 
     return cast(F, checked)
 
@@ -423,8 +268,6 @@ class StepWork(Work):
         self.label = f"the step `{name}` of {steps.job_label}"
         self.unstorable: Optional[str] = None
         """Why the value could not be stored, if this attempt has tried."""
-        self.is_from_handler = False
-        """The handler's own task or thread has made the call."""
 
     def __str__(self) -> str:
         return f"the {self.kind} `{self.name}`"

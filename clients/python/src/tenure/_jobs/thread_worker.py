@@ -55,11 +55,7 @@ class Worker(WorkerBase):
             django_db.close_broken()
             self._core.run(self._admit(job))
             with job._attempt:
-                try:
-                    result = has_run(self._handlers[job.queue](job))
-                    job._attempt.check_awaited()
-                finally:
-                    job._steps.wait()
+                result = has_run(self._handlers[job.queue](job))
                 self._set_result(job, result)
             is_done = job._attempt.result_counts()
         except SystemExit as error:

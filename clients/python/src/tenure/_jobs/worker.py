@@ -574,7 +574,7 @@ class WorkerBase(HasCore):
         self._running.add(job)
         try:
             raised = yield from _error_of(job, call)
-            error = job._attempt.error_to_report(raised, lambda one: reports.release(one, job))
+            error = job._attempt.error_to_report(raised)
             if error is not None:
                 yield from self._publish_error(error, job)
             return error

@@ -1,7 +1,7 @@
 """Nested work: a job's handler, and the steps and `once` calls inside it.
 
 The handler and the work of each step or `once` are nested scopes. A step's error ends the scopes
-that enclose it, and the client then refuses their changes. Work beside that step can still finish.
+that enclose it, and the client then refuses their changes. A running `once` can still finish.
 
 A task can outlive the scope that started it, and serve other jobs. So changes are refused only
 until the work has returned, or the handler's attempt is reported. New steps stay refused.
@@ -9,7 +9,7 @@ until the work has returned, or the handler's attempt is reported. New steps sta
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Awaitable, Callable, Iterator, List, Optional, Protocol
+from typing import TYPE_CHECKING, Callable, Iterator, List, Optional, Protocol
 
 from .._transport.context import BegunWork, Binding, RunningWork, current_context
 from .._transport.core import Json
@@ -35,16 +35,12 @@ class EnclosingJob(Protocol):
     def revive(self) -> Flow[None]:
         """Renews the job's lease at once if it has only ended on this worker's clock."""
 
-    def hold_error_of_once(self, work: Work, error: BaseException) -> Flow[None]:
-        """Returns when the caller of a `once` may get its error."""
-
     def note_keyed_call(self, call: str) -> None:
         """The handler has made a call with a key, which a wait would make it repeat."""
 
     # A scope passes these on from the call context: see `RunningWork`.
 
     def with_parent_job(self, path: str, body: Json) -> Json: ...
-    def before_async_call(self) -> Optional[Awaitable[None]]: ...
     def note_lock(self, is_released: Callable[[], bool]) -> None: ...
     def note_hold(self, has_ended: Callable[[], bool]) -> None: ...
 
@@ -99,13 +95,9 @@ class WorkScope(RunningWork):
             self.check_step()
 
     def check_step(self) -> None:
-        """Raises `AttemptEnded` if code in this scope may no longer run a step."""
-        for scope in self.enclosing():
-            if scope.error is not None:
-                raise AttemptEnded(describe(scope.error)) from scope.error
-            # A task that outlives its work belongs to the scope around it.
-            if not scope.is_over:
-                return
+        """Raises `AttemptEnded` if this scope has ended, even if its work is over."""
+        if self.error is not None:
+            raise AttemptEnded(describe(self.error)) from self.error
 
     def begun_work(self) -> List[BegunWork]:
         return [begun for scope in self.enclosing() if (begun := scope.begun)]
@@ -113,9 +105,6 @@ class WorkScope(RunningWork):
     def with_parent_job(self, path: str, body: Json) -> Json:
         job = self.running_job()
         return body if job is None else job.with_parent_job(path, body)
-
-    def before_async_call(self) -> Optional[Awaitable[None]]:
-        return None if self._job is None else self._job.before_async_call()
 
     def note_lock(self, is_released: Callable[[], bool]) -> None:
         if job := self.running_job():

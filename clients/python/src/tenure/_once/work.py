@@ -27,7 +27,6 @@ from .._transport.clock import now
 from .._transport.context import BegunWork, current_context
 from .._transport.core import Core, Json, milliseconds, retention_ms
 from .._transport.errors import (
-    AttemptEnded,
     FailedError,
     FencedError,
     InFlightError,
@@ -184,8 +183,6 @@ class Work:
         self.settle = settle
         self.fails_with = declaration(fails_with)
         self.scope = WorkScope(current_work())
-        self.has_context = True
-        """False if its caller has lost the handler's context."""
         self.has_begun = False
         """This distinguishes the errors of the work from those of its record."""
         self._task: Optional[asyncio.Task[Any]] = None
@@ -232,7 +229,12 @@ class Work:
             scope.begun = BegunWork(core, call_wait_max=ONCE_WAIT_MAX)
             try:
                 with scope.current():
-                    return has_run((yield Do(lambda: settle(attempt))))
+                    decision = has_run((yield Do(lambda: settle(attempt))))
+                # After a refused step inside the function, its decision is a guess. A
+                # thread without a context can only have ended the scope of the work.
+                scope.check()
+                self.scope.check()
+                return decision
             finally:
                 scope.finish()
 
@@ -552,16 +554,10 @@ def once(
         body["fingerprint"] = fingerprint_of(fingerprint)
 
     call = Work(body, work, settle, fails_with)
-    job = call.scope.running_job()
-    try:
-        if job is not None:
-            job.admit_once(call)
-        outcome = yield from run_once(core, call, until)
-    except (Exception, AttemptEnded) as error:
-        if job is not None:
-            yield from job.hold_error_of_once(call, error)
-        raise
+    if job := call.scope.running_job():
+        job.admit_once(call)
 
+    outcome = yield from run_once(core, call, until)
     if isinstance(outcome, FailedError):
         raise outcome
     return outcome
@@ -653,9 +649,7 @@ def _prepare_in_job(work: Work, attempt: Attempt) -> Flow[None]:
     if job is None:
         return
 
-    # Only this job can reach a nested step, but any process may begin a nested `once`.
-    scope = work.scope
-    attempt._is_protected = scope.is_in_protected_work() if work.name else scope.is_protected
+    attempt._is_protected = work.scope.is_protected
 
     try:
         yield from job.revive()
@@ -722,8 +716,8 @@ def _run_work(work: Work, attempt: Attempt) -> Flow[Union[Once, FailedError]]:
 
 
 def _call_in_scope(work: Work, attempt: Attempt) -> Flow[object]:
-    """Calls the work. If a step inside it has ended the job's attempt, whatever the work returns or
-    raises is a guess, and `AttemptEnded` replaces it."""
+    """Calls the work. If a step inside it was refused, whatever the work returns or raises is a
+    guess, and `AttemptEnded` replaces it."""
     work.has_begun = True
     is_wanted = attempt._lease.needs_renewal
     work.scope.begun = BegunWork(attempt._core, is_wanted, call_wait_max=ONCE_WAIT_MAX)

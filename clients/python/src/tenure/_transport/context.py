@@ -21,7 +21,6 @@ from contextvars import ContextVar
 from typing import (
     TYPE_CHECKING,
     Any,
-    Awaitable,
     Callable,
     Dict,
     List,
@@ -66,10 +65,6 @@ class RunningWork:
         """Names the work's job in a change. Call this only once for a request id, because a repeat
         must have the same body."""
         return body
-
-    def before_async_call(self) -> Optional[Awaitable[None]]:
-        """Returns what an async call of the program must wait for first, if anything."""
-        return None
 
     def note_lock(self, is_released: Callable[[], bool]) -> None:
         """The work has acquired a lock."""

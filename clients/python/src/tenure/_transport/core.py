@@ -249,9 +249,6 @@ class Core:
         that slot again after each pause, so that endless retries cannot starve other flows."""
         threads.refuse_eventlet()
         http = http or self.active._async_http()
-        # Cleanup and background work have no name, and never wait.
-        if call and (preparation := current_context().work.before_async_call()):
-            await preparation
 
         try:
             action = next(flow)
