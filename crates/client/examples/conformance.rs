@@ -818,23 +818,8 @@ impl Handler {
     fn run<'a>(&'a self, steps: &'a Value) -> BoxFuture<'a, Result<Vec<Value>, Failure>> {
         Box::pin(async move {
             let mut values = Vec::new();
-            let mut background = Vec::new();
             for step in steps.as_array().into_iter().flatten() {
-                if step["beside"] != true {
-                    values.push(self.run_entry(step).await?);
-                    continue;
-                }
-
-                let (begun, has_begun) = oneshot::channel();
-                let Self { client, job } = self.clone();
-                let running = tokio::spawn(run_and_report(client, job, step.clone(), begun));
-                background.push((values.len(), running));
-                values.push(Value::Null);
-                let _ = has_begun.await;
-            }
-
-            for (index, running) in background {
-                values[index] = running.await??;
+                values.push(self.run_entry(step).await?);
             }
             Ok(values)
         })
@@ -864,8 +849,7 @@ impl Handler {
         } else if entry["keyed"].is_string() {
             self.run_keyed(entry).boxed().await?;
         } else {
-            let Self { client, job } = self.clone();
-            return run_and_report(client, job, entry.clone(), oneshot::channel().0).boxed().await;
+            return run_and_report(&self.client, &self.job, entry).boxed().await;
         }
         Ok(Value::Null)
     }
@@ -957,19 +941,9 @@ impl Handler {
 }
 
 /// Runs a step, and tells the provider what the handler has got, if the scenario asks for that.
-async fn run_and_report(
-    client: Client,
-    job: Arc<Delivery>,
-    args: Value,
-    begun: oneshot::Sender<()>,
-) -> Result<Value, Failure> {
-    let outcome = if args["wait_ms"].is_null() && args["sleep_ms"].is_null() {
-        run_step(&client, &job, &args, begun).await.map(Value::from)
-    } else {
-        drop(begun);
-        run_wait(&client, &job, &args).await
-    };
-    let value = catch(&client, &args, outcome).await?;
+async fn run_and_report(client: &Client, job: &Delivery, args: &Value) -> Result<Value, Failure> {
+    let outcome = run_in_its_place(client, job, args).await;
+    let value = catch(client, args, outcome).await?;
 
     if let Some(url) = args["seen"].as_str() {
         let outcome = if value.is_object() { "failed" } else { name(&value) };
@@ -997,20 +971,34 @@ async fn catch(
     }
 }
 
-async fn run_wait(client: &Client, job: &Delivery, args: &Value) -> Result<Value, RunError> {
-    let waiting = async {
-        let wait_name = name(&args["name"]);
-        if let Some(ms) = args["sleep_ms"].as_u64() {
-            job.sleep(wait_name, Duration::from_millis(ms)).await?;
-            return Ok(json!("slept"));
-        }
-        let timeout = Duration::from_millis(args["wait_ms"].as_u64().unwrap_or_default());
-        Ok(job.wait_json(wait_name, timeout).await?.unwrap_or(json!("timed-out")))
-    };
-    let Some(inside) = args["inside"].as_str() else { return waiting.await };
+async fn run_step_or_wait(
+    client: &Client,
+    job: &Delivery,
+    args: &Value,
+) -> Result<Value, RunError> {
+    let step_name = name(&args["name"]);
+    if let Some(ms) = args["sleep_ms"].as_u64() {
+        job.sleep(step_name, Duration::from_millis(ms)).await?;
+        return Ok(json!("slept"));
+    }
+    if let Some(ms) = args["wait_ms"].as_u64() {
+        let value = job.wait_json(step_name, Duration::from_millis(ms)).await?;
+        return Ok(value.unwrap_or(json!("timed-out")));
+    }
+    run_step(client, job, args).await.map(Value::from)
+}
+
+/// Runs a step directly, or inside other work.
+async fn run_in_its_place(
+    client: &Client,
+    job: &Delivery,
+    args: &Value,
+) -> Result<Value, RunError> {
+    let running = run_step_or_wait(client, job, args).boxed();
+    let Some(inside) = args["inside"].as_str() else { return running.await };
 
     let ttl = Duration::from_secs(600);
-    let work = |_| async { Ok(waiting.await?) };
+    let work = |_| async { Ok(running.await?) };
     if inside == "step" {
         job.step("outer").attempt_ttl(ttl).run_json(work).await
     } else {
@@ -1022,7 +1010,6 @@ async fn run_step(
     client: &Client,
     job: &Delivery,
     args: &Value,
-    begun: oneshot::Sender<()>,
 ) -> Result<Option<String>, RunError> {
     let ttl = Duration::from_millis(args["ttl_ms"].as_u64().unwrap_or(600_000));
     let mut step = job.step(name(&args["name"])).attempt_ttl(ttl).on_unknown(on_unknown(args));
@@ -1038,7 +1025,6 @@ async fn run_step(
     }
 
     let work = |attempt: Attempt| async move {
-        let _ = begun.send(());
         while args["awaits_cancel"] == true && !job.is_cancel_requested() {
             sleep(Duration::from_millis(20)).await;
         }

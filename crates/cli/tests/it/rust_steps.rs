@@ -1,5 +1,5 @@
 //! Steps in the Rust client, where Rust differs from the scenarios that all clients share: dropped
-//! futures, nested work, the test kit, and hints that are followed on the command line.
+//! futures, spawned tasks, the test kit, and hints that are followed on the command line.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -7,11 +7,11 @@ use std::time::Duration;
 use tenure_client::testing::TestServer;
 use tenure_client::{
     Attempt, Client, ClientOptions, Delivery, Error, Failure, NewJob, OnUnknown, RetryableError,
-    RunError, v1,
+    RunError, StoredResult, v1,
 };
 
-use crate::common::{LIMIT, Server};
-use crate::rust_client::{connect, until, within_limit};
+use crate::common::LIMIT;
+use crate::rust_client::{until, within_limit};
 
 #[derive(Debug)]
 struct CardError;
@@ -26,6 +26,10 @@ impl std::error::Error for CardError {}
 
 async fn time_out(_: Attempt) -> Result<(), Failure> {
     Err(std::io::Error::from(std::io::ErrorKind::TimedOut).into())
+}
+
+async fn panics(_: Attempt) -> Result<StoredResult, Failure> {
+    panic!("this work must not begin")
 }
 
 async fn start_with_job(max_attempts: u32) -> TestServer {
@@ -47,7 +51,7 @@ async fn read_job(server: &TestServer) -> v1::Job {
 /// Runs a worker until the job is done or dead.
 async fn run_job<Fut>(
     server: &TestServer,
-    handler: impl Fn(Arc<Delivery>) -> Fut + Send + Sync + 'static,
+    handler: impl FnOnce(Arc<Delivery>) -> Fut + Clone + Send + Sync + 'static,
 ) -> v1::Job
 where
     Fut: Future<Output = Result<(), RunError>> + Send + 'static,
@@ -154,48 +158,126 @@ async fn a_dropped_step_ends_the_attempt() {
     );
 }
 
-#[tokio::test]
-async fn a_spawned_task_cannot_compensate_for_its_step() {
-    let server = start_with_job(1).await;
-    let client = server.client().clone();
-    let handler = move |job: Arc<Delivery>| {
-        let client = client.clone();
-        let branch = tokio::spawn(async move {
-            let _ = job.step("charge").on_unknown(OnUnknown::Retry).run_json(time_out).await;
-            let _ = client.put("declined", "").await;
-            Ok(())
-        });
-        async { branch.await.unwrap() }
-    };
+/// Checks that the job has died of a misplaced step, and returns the states of its steps.
+fn steps_after_refusal<'a>(job: &'a v1::Job, mistake: &str) -> Vec<&'a str> {
+    assert_eq!((&*job.state, job.attempt), ("dead", 1));
+    let error = &job.attempts[0].error;
+    assert!(error.contains(mistake) && error.contains("one at a time"), "{error}");
 
-    assert_eq!(run_job(&server, handler).await.state, "dead");
-    assert_eq!(server.client().get("declined").await.unwrap(), None);
+    job.steps.iter().map(|step| &*step.state).collect()
 }
 
 #[tokio::test]
-async fn a_failure_cancels_no_step_and_is_not_offered_for_a_retry_once_it_is_compensated() {
+async fn even_a_single_step_is_refused_in_a_spawned_task() {
     async fn handler(job: Arc<Delivery>) -> Result<(), RunError> {
-        let succeed = |name| job.step(name).run_json(|_| async { Ok(()) });
-        let decline = |_| async { Err(CardError.into()) };
-        let charge =
-            job.step("charge").fails_with(|_: &CardError| Some(String::new())).run(decline);
-        let branch = async {
-            succeed("stock").await?;
-            succeed("label").await
-        };
+        let _ = tokio::spawn(async move { job.step("charge").run_json(time_out).await }).await;
+        Ok(())
+    }
 
-        let declined = tokio::try_join!(charge, branch).unwrap_err();
-        succeed("restock").await?;
+    let job = run_job(&start_with_job(5).await, handler).await;
+
+    assert!(steps_after_refusal(&job, "`charge` is outside of the handler's own task").is_empty());
+}
+
+#[tokio::test]
+async fn of_two_joined_steps_neither_begins_its_work() {
+    async fn handler(job: Arc<Delivery>) -> Result<(), RunError> {
+        let step = |name| job.step(name).run_json(time_out);
+        let _ = tokio::join!(step("stock"), step("charge"));
+        Ok(())
+    }
+
+    let job = run_job(&start_with_job(5).await, handler).await;
+
+    assert_eq!(steps_after_refusal(&job, "`charge` runs beside the step `stock`"), ["released"]);
+}
+
+#[tokio::test]
+async fn work_that_swallows_the_refusal_of_its_task_does_not_free_its_key() {
+    async fn handler(job: Arc<Delivery>) -> Result<(), RunError> {
+        let branch = job.clone();
+        let work = async |_| {
+            let _ = tokio::spawn(async move { branch.step("inner").run(panics).await }).await;
+            Err::<(), _>(RetryableError::new("nothing was done").into())
+        };
+        job.step("outer").run_json(work).await
+    }
+
+    let job = run_job(&start_with_job(5).await, handler).await;
+
+    assert_eq!(steps_after_refusal(&job, "`inner` is outside"), ["needs-reconcile"]);
+}
+
+#[tokio::test]
+async fn a_step_is_refused_in_the_settle_function_of_a_once() {
+    let server = start_with_job(5).await;
+    let records = server.client().idempotent("");
+    records.run_json("k", time_out).await.unwrap_err();
+
+    let handler = async move |job: Arc<Delivery>| {
+        let settle = move |_| {
+            let job = job.clone();
+            async move { Ok(job.step("look").run_json(time_out).await.map(|()| None)?) }
+        };
+        records.settle(settle).run("k", panics).await.map(drop)
+    };
+    let job = run_job(&server, handler).await;
+
+    assert!(steps_after_refusal(&job, "`look` is inside a step or a `once`").is_empty());
+}
+
+#[tokio::test]
+async fn a_once_for_each_seller_pays_each_once_although_one_is_busy() {
+    let server = start_with_job(5).await;
+    let payouts = server.client().idempotent("payouts").on_unknown(OnUnknown::Retry);
+    let paid = Arc::new(Mutex::new(Vec::new()));
+    let ledger = paid.clone();
+
+    let handler = async move |job: Arc<Delivery>| {
+        let pay = async |seller: &'static str, attempt: Attempt| {
+            if seller == "ann" && attempt.number() == 1 {
+                return Err(RetryableError::new("busy").delay(Duration::ZERO).into());
+            }
+            ledger.lock().unwrap().push(seller);
+            Ok(())
+        };
+        let pay_all = |step: Attempt| async move {
+            let calls = ["ann", "bob", "cy"].map(|seller| {
+                let key = format!("{}-{seller}", step.effect_key());
+                payouts.run_json(key, move |attempt| pay(seller, attempt))
+            });
+            for outcome in futures_util::future::join_all(calls).await {
+                outcome?;
+            }
+            Ok(())
+        };
+        job.step("payouts").on_unknown(OnUnknown::Retry).run_json(pay_all).await
+    };
+    let job = run_job(&server, handler).await;
+
+    assert_eq!((&*job.state, job.attempt), ("done", 2));
+    paid.lock().unwrap().sort_unstable();
+    assert_eq!(*paid.lock().unwrap(), ["ann", "bob", "cy"]);
+}
+
+#[tokio::test]
+async fn a_failure_is_not_offered_for_a_retry_once_it_is_compensated() {
+    async fn handler(job: Arc<Delivery>) -> Result<(), RunError> {
+        let decline = |_| async { Err(CardError.into()) };
+        let charge = job.step("charge").fails_with(|_: &CardError| Some(String::new()));
+
+        let declined = charge.run(decline).await.unwrap_err();
+        job.step("restock").run_json(|_| async { Ok(()) }).await?;
         Err(declined)
     }
 
     let job = run_job(&start_with_job(1).await, handler).await;
-    assert_eq!(job.steps.iter().filter(|step| step.state == "completed").count(), 3);
+
     assert!(job.attempts[0].error.contains("enqueue a new job"), "{job:?}");
 }
 
 #[tokio::test]
-async fn a_handler_that_stops_waiting_for_a_step_is_not_retried() {
+async fn a_handler_that_leaves_its_running_step_to_another_task_is_not_retried() {
     async fn handler(job: Arc<Delivery>) -> Result<(), RunError> {
         let (begun, has_begun) = tokio::sync::oneshot::channel();
         let (_returning, has_returned) = tokio::sync::oneshot::channel::<()>();
@@ -203,60 +285,36 @@ async fn a_handler_that_stops_waiting_for_a_step_is_not_retried() {
             begun.send(()).unwrap();
             Ok(has_returned.await.is_err())
         };
-        tokio::spawn(async move { job.step("charge").run_json(pay).await });
-        let _ = has_begun.await;
+
+        let mut charge = Box::pin(async move { job.step("charge").run_json(pay).await });
+        tokio::select! {
+            _ = &mut charge => unreachable!("the step waits for the handler"),
+            _ = has_begun => tokio::spawn(charge),
+        };
         Ok(())
     }
 
     let job = run_job(&start_with_job(5).await, handler).await;
+
     assert_eq!((&*job.state, job.attempt, &*job.steps[0].state), ("dead", 1, "completed"));
 }
 
 #[tokio::test]
-async fn a_handler_that_races_two_steps_cannot_miss_the_failure_of_one() {
-    let server = start_with_job(5).await;
-    let client = server.client().clone();
-    let handler = move |job: Arc<Delivery>| {
-        let client = client.clone();
-        async move {
-            let charge = job.step("charge").fails_with(|_: &CardError| Some(String::new()));
-            let decline = async |_| Err::<(), _>(CardError.into());
-            let request = v1::JobGetRequest { id: job.id().to_owned(), ..Default::default() };
-            let has_failed = async || {
-                let steps = client.read(request.clone()).await.unwrap().job.unwrap().steps;
-                steps.iter().any(|step| step.state == "failed")
-            };
-            let pack = job.step("pack").run_json(async |_| {
-                while !has_failed().await {}
-                Ok(())
-            });
+async fn a_step_that_comes_after_its_handler_is_reported() {
+    let server = start_with_job(1).await;
+    let queue = server.client().queue("q");
+    let (deliveries, mut delivered) = tokio::sync::mpsc::unbounded_channel();
+    let (errors, mut reported) = tokio::sync::mpsc::unbounded_channel();
+    let work = queue.work(async move |job| deliveries.send(job).map_err(|_| "the test has ended"));
+    let work = work.on_error(move |error, _| errors.send(error.to_string()).unwrap());
+    let is_done = async || read_job(&server).await.state == "done";
+    work.run_until(until("the job is done", is_done)).await.unwrap();
 
-            tokio::select! {
-                biased;
-                packed = pack => packed,
-                charged = charge.run_json(decline) => charged,
-            }
-        }
-    };
+    let job = delivered.recv().await.unwrap();
+    job.step("mail").run(panics).await.unwrap_err();
 
-    let job = run_job(&server, handler).await;
-
-    assert_eq!(job.state, "dead", "{job:?}");
-}
-
-#[tokio::test]
-async fn a_step_stores_nothing_if_a_step_inside_it_has_no_outcome() {
-    async fn handler(job: Arc<Delivery>) -> Result<(), RunError> {
-        let step = |name| job.step(name).on_unknown(OnUnknown::Retry);
-        let is_paid = |_| async { Ok(step("inner").run_json(time_out).await.is_ok()) };
-        step("outer").run_json(is_paid).await.map(drop)
-    }
-
-    let job = run_job(&start_with_job(1).await, handler).await;
-    assert_eq!(
-        [&job.steps[0].state, &job.steps[1].state, &job.attempts[0].error],
-        ["needs-reconcile", "needs-reconcile", "timed out"]
-    );
+    let error = reported.try_recv().unwrap();
+    assert!(error.contains("the step `mail` was called after its handler had returned"), "{error}");
 }
 
 #[tokio::test]
@@ -296,9 +354,7 @@ async fn a_stopping_worker_hands_a_job_over_between_steps_unless_it_has_one_atte
                     while !job.must_stop() {
                         tokio::task::yield_now().await;
                     }
-                    // A handover here would leave the outer step unknown.
-                    job.step("first part").run_json(|_| async { Ok(()) }).await?;
-                    Ok(job.step("second part").run_json(|_| async { Ok(()) }).await?)
+                    Ok(())
                 };
                 job.step("charge").run_json(charge).await?;
                 job.step("mail").run_json(time_out).await
@@ -308,7 +364,7 @@ async fn a_stopping_worker_hands_a_job_over_between_steps_unless_it_has_one_atte
 
         let job = read_job(&server).await;
         assert_eq!((&*job.state, job.attempt), expected);
-        assert_eq!(job.steps.iter().filter(|step| step.state == "completed").count(), 3);
+        assert_eq!(job.steps.iter().filter(|step| step.state == "completed").count(), 1);
     }
 }
 
@@ -324,45 +380,8 @@ async fn a_separate_client_with_a_timeout_limits_a_call_in_a_handler() {
     assert_eq!(run_job(&start_with_job(1).await, handler).await.state, "done");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn an_outage_cancels_a_retry_step_but_not_the_default_step_beside_it() {
-    let mut server = Server::start(&[]);
-    let client = connect(&server);
-    client.queue("q").enqueue(NewJob::new("").max_attempts(1)).await.unwrap();
-
-    let (events, mut received) = tokio::sync::mpsc::unbounded_channel();
-    let handler = move |job: Arc<Delivery>| {
-        let events = events.clone();
-        async move {
-            let (is_alive, dropped) = tokio::sync::oneshot::channel::<()>();
-            let stock = job.step("stock").on_unknown(OnUnknown::Retry).run(async |_| {
-                let _is_alive = is_alive;
-                events.send("begun").unwrap();
-                std::future::pending().await
-            });
-            let charge = job.step("charge").run_json(async |_| {
-                events.send("begun").unwrap();
-                dropped.await.unwrap_err();
-                // Give the worker and `try_join!` a chance to drop this work.
-                tokio::time::sleep(Duration::from_millis(100)).await;
-                job.check()?;
-                Ok(events.send("charged")?)
-            });
-            tokio::try_join!(stock, charge).map(drop)
-        }
-    };
-    let work = client.queue("q").work(handler).visibility(Duration::from_secs(9));
-    tokio::spawn(work.run_until(std::future::pending()));
-
-    for _ in 0..2 {
-        assert_eq!(within_limit(received.recv()).await, Some("begun"));
-    }
-    server.kill();
-    assert_eq!(within_limit(received.recv()).await, Some("charged"));
-}
-
 #[tokio::test]
-async fn a_handover_waits_for_running_steps_and_for_an_open_hold() {
+async fn a_handover_waits_for_an_open_hold() {
     for has_hold in [false, true] {
         let server = start_with_job(2).await;
         run_command(&server, "tenure pool create seats 1").await;
@@ -374,22 +393,16 @@ async fn a_handover_waits_for_running_steps_and_for_an_open_hold() {
             let stop = stop.clone();
             async move {
                 let _hold = if has_hold { Some(client.reserve("seats", 1).await?) } else { None };
-                job.step("charge").run_json(|_| async { Ok(()) }).await?;
-
-                let stopping = tokio::sync::Notify::new();
                 let ticket = job.step("ticket").run_json(|_| async {
                     stop.send_replace(Some(tokio::time::Instant::now()));
                     while !job.must_stop() {
                         tokio::task::yield_now().await;
                     }
-                    stopping.notify_one();
                     Ok(())
                 });
-                let mail = async {
-                    stopping.notified().await;
-                    job.step("mail").run_json(time_out).await
-                };
-                tokio::try_join!(ticket, mail).map(drop)
+
+                ticket.await?;
+                job.step("mail").run_json(time_out).await
             }
         };
         let done = server

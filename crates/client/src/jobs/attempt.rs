@@ -3,12 +3,13 @@
 //! ```text
 //! Running ──(a step without a stored outcome, a pending wait, a handover)──▶ Ended
 //!    │                                                                         │
-//!    └────────────▶ Closed ◀────(the handler and all its steps have returned)──┘
+//!    └────────────────▶ Closed ◀────────(the handler has returned)─────────────┘
 //! ```
 //!
-//! A handler goes on only with a stored outcome, which is a value or a declared failure. Anything
-//! else *ends* the attempt. Steps that are running can finish, but new steps and changes are
-//! refused, and the worker reports the cause in place of what the handler returns.
+//! Steps and waits run one at a time, in the handler's own task. A handler goes on only with a
+//! stored outcome, which is a value or a declared failure. Anything else *ends* the attempt: new
+//! steps and changes are refused, and the worker reports the cause in place of what the handler
+//! returns.
 //!
 //! A stopping worker ends the attempt in the same way, between two steps. After this *handover*,
 //! another worker continues the job, so no step is interrupted at the end of the grace period.
@@ -24,12 +25,14 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::jobs::job_failure::{JobAction, JobFailure};
-use crate::once::scope::Scope;
+use crate::once::scope::{self, Scope};
 use crate::transport::error::Error;
 
-pub(crate) const STAND_ALONE: &str = "a wait must stand alone";
+pub(crate) const ONE_AT_A_TIME: &str = "steps and waits run one at a time";
+const IN_PARALLEL: &str = "To work in parallel, enqueue a job for each item, or give each item \
+    its own `once` inside one step";
 
-/// One attempt of a handler, shared by all its tasks.
+/// One attempt of a handler.
 #[derive(Debug)]
 pub(crate) struct JobAttempt {
     /// The context of the handler's calls. It refuses their changes once the attempt has ended.
@@ -76,11 +79,10 @@ struct Stop {
 #[derive(Debug, Default)]
 struct StepLog {
     used_names: BTreeSet<String>,
-    running: Vec<(String, StepKind)>,
-    stored_values: usize,
-    stored_failures: usize,
-    /// The stored failures that the handler has received, and how many names were used by then.
-    received_failures: BTreeMap<String, usize>,
+    running: Option<(StepKind, String)>,
+    has_stored_outcome: bool,
+    /// The steps with a stored failure, and how many names were used by then.
+    failures: BTreeMap<String, usize>,
     longest: Duration,
 }
 
@@ -108,8 +110,6 @@ pub(crate) enum StepEnd {
     StoredFailure,
     /// It has no stored outcome, and this is what should happen to the job.
     NoOutcome(JobFailure),
-    /// It was not even sent, because another step had ended the attempt, and recorded the cause.
-    NotSent,
     Dropped,
 }
 
@@ -124,17 +124,9 @@ impl Phase {
         }
     }
 
+    /// The first cause counts, because later ones follow from it.
     fn end(&mut self, cause: EndCause) {
-        let counts = match (&*self, &cause) {
-            (Self::Running | Self::Ended(EndCause::DroppedStep(_)), _) => true,
-            // The first failure counts, unless it is only a release: a snooze must not let another
-            // step fail for ever without using up the attempts.
-            (Self::Ended(EndCause::Failure(first)), EndCause::Failure(next)) => {
-                first.is_release() && !next.is_release()
-            }
-            _ => false,
-        };
-        if counts {
+        if matches!(self, Self::Running) {
             *self = Self::Ended(cause);
         }
     }
@@ -157,6 +149,16 @@ impl JobAttempt {
         matches!(self.state.borrow().phase, Phase::Closed(_))
     }
 
+    /// Whether the handler may still call steps.
+    pub(crate) fn is_open(&self) -> bool {
+        matches!(self.state.borrow().phase, Phase::Running)
+    }
+
+    /// Whether a step's error has ended the attempt, so that the job does not count as done.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.state.borrow().phase.cause().is_some() && !self.is_suspended()
+    }
+
     /// Whether a pending wait has ended the attempt.
     pub(crate) fn is_suspended(&self) -> bool {
         match self.state.borrow().phase.cause() {
@@ -165,36 +167,27 @@ impl JobAttempt {
         }
     }
 
-    /// Ends the attempt because of a step that was called in the scope `caller`.
-    pub(crate) fn end(&self, caller: &Scope, failure: JobFailure) {
-        self.refuse_changes(caller);
-        self.state.send_modify(|state| state.phase.end(EndCause::Failure(failure)));
-    }
-
-    fn refuse_changes(&self, caller: &Scope) {
-        caller.end();
-        // In a spawned task, the caller's scope may not be inside the handler's.
-        self.scope.end();
-    }
-
-    /// Closes the attempt of a handler that has `returned`, once the steps in its other tasks have
-    /// ended too. Returns the outcome to report.
-    pub(crate) async fn close(&self, returned: Result<(), JobFailure>) -> Result<(), JobFailure> {
-        // A handler that succeeds while a step is still running has guessed that step's outcome.
-        let had_to_stop = self.scope.check().is_err() || self.has_seen_stop();
-        let has_guessed =
-            returned.is_ok() && !had_to_stop && self.state.borrow().steps.has_unawaited_step();
-
-        let close_if_idle = |state: &mut JobAttemptState| {
-            let is_idle = state.steps.running.is_empty();
-            if is_idle {
-                state.phase.close();
-            }
-            is_idle
-        };
-        while !self.state.send_if_modified(close_if_idle) {
-            self.wait_for_steps().await;
+    /// Ends the attempt because a step was refused.
+    pub(crate) fn refuse(&self, mistake: JobFailure) {
+        // The work that has called the step must not act on its error. Another task may have been
+        // spawned by any work.
+        match Scope::current().filter(|caller| caller.is_within(&self.scope)) {
+            Some(caller) => caller.end(),
+            None => self.scope.end_with_all_work(),
         }
+        self.state.send_modify(|state| state.phase.end(EndCause::Failure(mistake)));
+    }
+
+    /// Closes the attempt of a handler that has `returned`, and returns the outcome to report.
+    pub(crate) async fn close(&self, returned: Result<(), JobFailure>) -> Result<(), JobFailure> {
+        // A handler can move a running step into another task. If it then succeeds, it has guessed
+        // that step's outcome.
+        let had_to_stop = !self.is_open() || self.has_seen_stop();
+        let is_step_running = self.state.borrow().steps.running.is_some();
+        let has_guessed = returned.is_ok() && !had_to_stop && is_step_running;
+
+        self.wait_for_step().await;
+        self.state.send_modify(|state| state.phase.close());
 
         // A retry would get the step's value, although the handler may have compensated for it.
         if has_guessed {
@@ -204,7 +197,7 @@ impl JobAttempt {
             ));
         }
 
-        // A handler that fails drops its running steps, so its own error comes before theirs. But a
+        // A handler that fails drops its running step, so its own error comes first. But a
         // dropped step overrides a success, or an explicit choice like a snooze.
         let has_own_error = returned
             .as_ref()
@@ -222,73 +215,57 @@ impl JobAttempt {
 // ---- Steps and waits ----
 
 impl JobAttempt {
-    /// Whether code in the scope `caller` may still call steps.
-    pub(crate) fn is_open_to(&self, caller: &Scope) -> bool {
-        caller.check().is_ok() && !self.is_closed()
-    }
-
-    /// Counts a step as running, unless calling it is a mistake.
-    pub(crate) fn begin_step<'a>(
-        &'a self,
-        caller: &'a Scope,
+    /// Counts a step as running, unless calling it is a mistake. None of the mistakes depends on
+    /// timing, except for two branches of one task, which only show when their steps overlap.
+    pub(crate) fn begin_step(
+        &self,
         kind: StepKind,
-        name: &'a str,
-    ) -> Result<RunningStep<'a>, Error> {
-        let is_top_level = caller.is_same(&self.scope);
+        name: &str,
+        is_in_other_task: bool,
+    ) -> Result<RunningStep<'_>, Error> {
         let mut admission = Ok(());
-        self.state.send_modify(|state| admission = state.steps.admit(kind, name, is_top_level));
-        admission?;
+        self.state.send_modify(|state| admission = state.steps.admit(kind, name, is_in_other_task));
+        admission.map_err(|mistake| Error::Invalid(format!("{} {mistake}", kind.title(name))))?;
 
-        Ok(RunningStep {
-            attempt: self,
-            caller,
-            name,
-            began: Instant::now(),
-            end: StepEnd::Dropped,
-        })
+        Ok(RunningStep { attempt: self, began: Instant::now(), end: StepEnd::Dropped })
     }
 
     /// The step stops counting as running in the same moment in which its end is recorded, so that
     /// the worker cannot miss its error.
     fn end_step(&self, step: &RunningStep<'_>) {
         if !matches!(step.end, StepEnd::StoredValue | StepEnd::StoredFailure) {
-            self.refuse_changes(step.caller);
+            self.scope.end();
         }
 
         self.state.send_modify(|JobAttemptState { phase, steps, .. }| {
-            if let Some(at) = steps.running.iter().position(|(name, _)| name == step.name) {
-                steps.running.remove(at);
-            }
+            let (_, name) = steps.running.take().expect("only the running step can end");
             steps.longest = steps.longest.max(step.began.elapsed());
 
             match &step.end {
-                StepEnd::StoredValue => steps.stored_values += 1,
-                StepEnd::StoredFailure => steps.stored_failures += 1,
+                StepEnd::StoredValue => steps.has_stored_outcome = true,
+                StepEnd::StoredFailure => {
+                    steps.has_stored_outcome = true;
+                    steps.failures.insert(name, steps.used_names.len());
+                }
                 StepEnd::NoOutcome(failure) => phase.end(EndCause::Failure(failure.clone())),
-                StepEnd::Dropped => phase.end(EndCause::DroppedStep(step.name.to_owned())),
-                StepEnd::NotSent => {}
+                StepEnd::Dropped => phase.end(EndCause::DroppedStep(name)),
             }
-        });
-    }
-
-    /// Notes that the handler now receives the stored failure of this step.
-    pub(crate) fn note_received_failure(&self, step: &str) {
-        self.state.send_modify(|JobAttemptState { steps, .. }| {
-            steps.received_failures.insert(step.to_owned(), steps.used_names.len());
         });
     }
 
     /// Whether the handler has called further steps since it received the failure of this one.
     pub(crate) fn has_acted_on_failure(&self, step: &str) -> bool {
         let steps = &self.state.borrow().steps;
-        steps.received_failures.get(step).is_some_and(|used| *used < steps.used_names.len())
+        steps.failures.get(step).is_some_and(|used| *used < steps.used_names.len())
     }
 
     /// Says what the handler has begun that would not survive a suspension, if anything.
     pub(crate) fn unfinished_business(&self) -> Option<String> {
         let scope = &self.scope;
         if !scope.is_idle() {
-            return Some(format!("runs beside a `once`: {STAND_ALONE}, so finish that call first"));
+            let mistake =
+                "runs beside a `once`: a wait must stand alone, so finish that call first";
+            return Some(mistake.to_owned());
         }
         if scope.holds_lock() {
             let mistake = "begins while the handler holds a lock, which a suspension would \
@@ -311,7 +288,7 @@ impl JobAttempt {
     /// Completes when no step, wait or `once` is running.
     pub(crate) async fn wait_until_idle(&self) {
         loop {
-            self.wait_for_steps().await;
+            self.wait_for_step().await;
             if self.scope.is_idle() {
                 return;
             }
@@ -319,48 +296,47 @@ impl JobAttempt {
         }
     }
 
-    async fn wait_for_steps(&self) {
+    async fn wait_for_step(&self) {
         // `self` has the sender, so this cannot fail.
-        let _ = self.state.subscribe().wait_for(|state| state.steps.running.is_empty()).await;
+        let _ = self.state.subscribe().wait_for(|state| state.steps.running.is_none()).await;
     }
 }
 
 impl StepLog {
-    fn admit(&mut self, kind: StepKind, name: &str, is_top_level: bool) -> Result<(), Error> {
+    /// Returns the mistake, as the rest of a sentence about the step.
+    fn admit(&mut self, kind: StepKind, name: &str, is_in_other_task: bool) -> Result<(), String> {
+        if scope::is_in_work() {
+            return Err(format!(
+                "is inside a step or a `once`: {ONE_AT_A_TIME}, so move it out into the handler"
+            ));
+        }
+        if is_in_other_task {
+            return Err(format!(
+                "is outside of the handler's own task: {ONE_AT_A_TIME}, so call it in the handler \
+                 itself. {IN_PARALLEL}"
+            ));
+        }
+        if let Some((other_kind, other_name)) = &self.running {
+            return Err(format!(
+                "runs beside {}: {ONE_AT_A_TIME}, so await each before you call the next. \
+                 {IN_PARALLEL}",
+                other_kind.title(other_name)
+            ));
+        }
+
         // A loop would otherwise skip its work.
         if kind != StepKind::Outcome && !self.used_names.insert(name.to_owned()) {
-            let mistake = "is used twice: in a loop, add the item to its name";
-            return Err(Error::Invalid(format!("{} {mistake}", kind.title(name))));
+            return Err("is used twice: in a loop, add the item to its name".to_owned());
         }
 
-        // A wait inside a step gets a better message from `wait.rs`.
-        let conflicts = |other: StepKind| other == StepKind::Wait || kind == StepKind::Wait;
-        let neighbour = self.running.iter().find(|(_, other)| is_top_level && conflicts(*other));
-        if let Some((other_name, other_kind)) = neighbour {
-            return Err(Error::Invalid(format!(
-                "{} runs beside {}: {STAND_ALONE}, so finish the steps first, and then wait. A \
-                 value that arrives early is kept",
-                kind.title(name),
-                other_kind.title(other_name)
-            )));
-        }
-
-        self.running.push((name.to_owned(), kind));
+        self.running = Some((kind, name.to_owned()));
         Ok(())
-    }
-
-    /// A failure that still waits for the steps beside it counts too, unless the handler has
-    /// received another one.
-    fn has_unawaited_step(&self) -> bool {
-        !self.running.is_empty() || (self.stored_failures > 0 && self.received_failures.is_empty())
     }
 }
 
 /// Counts a step as running, and ends the attempt if it is dropped before [`RunningStep::finish`].
 pub(crate) struct RunningStep<'a> {
     attempt: &'a JobAttempt,
-    caller: &'a Scope,
-    name: &'a str,
     began: Instant,
     end: StepEnd,
 }
@@ -396,7 +372,7 @@ impl JobAttempt {
         let keeps_lock = self.scope.holds_lock() && period.end - now > steps.longest;
 
         now >= period.start
-            && steps.stored_values + steps.stored_failures > 0
+            && steps.has_stored_outcome
             && max_attempts > 1
             && !self.scope.has_open_hold()
             && !keeps_lock
@@ -440,8 +416,8 @@ mod tests {
         JobAttempt::new(Scope::repeatable_work(&unconnected))
     }
 
-    fn begin<'a>(attempt: &'a JobAttempt, name: &'a str) -> RunningStep<'a> {
-        attempt.begin_step(attempt.scope(), StepKind::Work, name).unwrap()
+    fn begin<'a>(attempt: &'a JobAttempt, name: &str) -> RunningStep<'a> {
+        attempt.begin_step(StepKind::Work, name, false).unwrap()
     }
 
     #[tokio::test]
@@ -450,25 +426,11 @@ mod tests {
 
         begin(&attempt, "reserve").finish(StepEnd::StoredValue);
         begin(&attempt, "charge").finish(StepEnd::StoredFailure);
-        assert!(attempt.is_open_to(attempt.scope()));
+        assert!(attempt.is_open());
 
         begin(&attempt, "mail").finish(StepEnd::NoOutcome(JobFailure::retry("timed out")));
-        assert!(!attempt.is_open_to(attempt.scope()));
+        assert!(!attempt.is_open());
         assert_eq!(attempt.close(Ok(())).await.unwrap_err().reason(), "timed out");
-    }
-
-    #[tokio::test]
-    async fn the_first_real_failure_outranks_releases_and_dropped_steps() {
-        let attempt = running_attempt();
-        let [a, b, c, d, e] = ["a", "b", "c", "d", "e"].map(|name| begin(&attempt, name));
-
-        drop(a);
-        b.finish(StepEnd::NoOutcome(JobFailure::release()));
-        c.finish(StepEnd::NoOutcome(JobFailure::retry("first")));
-        d.finish(StepEnd::NoOutcome(JobFailure::retry("second")));
-        drop(e);
-
-        assert_eq!(attempt.close(Ok(())).await.unwrap_err().reason(), "first");
     }
 
     #[tokio::test]
@@ -481,6 +443,6 @@ mod tests {
         charge.finish(StepEnd::StoredValue);
 
         assert_eq!(closing.await.unwrap_err().action, JobAction::Mistake);
-        assert!(!attempt.is_open_to(attempt.scope()));
+        assert!(!attempt.is_open());
     }
 }

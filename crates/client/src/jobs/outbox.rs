@@ -41,7 +41,7 @@ impl OutboxRow {
     /// key, `on_duplicate`, or a key retention under 7 days. [`Error::AttemptEnded`] in a handler
     /// that may make no more changes.
     pub fn new(queue: &str, job: impl Into<NewJob>) -> Result<Self, Error> {
-        if let Some(scope) = Scope::of_call() {
+        if let Some(scope) = Scope::current() {
             scope.check()?;
         }
         let mut job = job.into().into_wire();

@@ -2,9 +2,6 @@
 //!
 //! A step is an idempotency record (`once/idempotent.rs`) that belongs to its job. This file runs
 //! it, and reports its begin and its end to the handler's attempt (`attempt.rs`).
-//!
-//! Every error reaches the handler only after the steps beside it have ended. Otherwise `try_join!`
-//! would drop them, and leave their outcomes unknown.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +9,7 @@ use std::time::Duration;
 use futures_util::TryFutureExt as _;
 use tenure_wire::tenure::v1::OnUnknown;
 
-use crate::jobs::attempt::{STAND_ALONE, StepEnd, StepKind};
+use crate::jobs::attempt::{ONE_AT_A_TIME, StepEnd, StepKind};
 use crate::jobs::delivery::Delivery;
 use crate::jobs::job_failure::{JobAction, JobFailure};
 use crate::leases::job_lease::Supervision;
@@ -21,9 +18,6 @@ use crate::once::idempotent::{
 };
 use crate::once::scope::Scope;
 use crate::transport::error::Error;
-
-/// How long an error waits for the steps beside it. The handler may not be polling them.
-const ERROR_WAIT: Duration = Duration::from_secs(30);
 
 /// The error that ends an attempt between two steps, without counting it.
 #[derive(Debug, thiserror::Error)]
@@ -34,14 +28,16 @@ impl Delivery {
     /// Returns the step with this name, of 1 to 128 bytes without a comma. A job can have 100. They
     /// are found by name, so a new release of the handler may add or reorder them.
     ///
+    /// **Steps run one at a time.** Await each in the handler's own task, and not inside another
+    /// step or a `once`, or the job is dead. That includes `join!` and `select!`, although the
+    /// client only notices their branches when two steps overlap.
+    ///
     /// A step has two errors. [`RunError::Failed`] is a stored outcome, which the handler may
     /// handle; if it returns that error, the job is dead. After [`RunError::AttemptEnded`], the
     /// worker ignores what the handler returns, and the client refuses changes from the handler's
-    /// task, and from spawned tasks that have run a step. The handler's code still runs, so undo
-    /// effects in steps, which are refused too.
+    /// task. The handler's code still runs, so undo effects in steps, which are refused too.
     ///
-    /// Dropping a running step also ends the attempt, and leaves its outcome unknown. So either
-    /// error first waits for up to 30 s for the steps beside it, which `try_join!` would drop.
+    /// Dropping a running step also ends the attempt, and leaves its outcome unknown.
     ///
     /// ```no_run
     /// # #[derive(Debug, thiserror::Error)] #[error("declined")] struct CardError { code: String }
@@ -72,8 +68,7 @@ impl Delivery {
         JobStep { kind, ..self.step(name) }
     }
 
-    /// Runs a handler, waits for the steps that it has left running in other tasks, and returns
-    /// how the attempt ends.
+    /// Runs a handler, and returns how its attempt ends.
     pub(crate) async fn run_handler(
         &self,
         handler: impl Future<Output = Result<(), JobFailure>>,
@@ -88,8 +83,10 @@ impl Delivery {
     }
 
     /// Whether a worker runs the handler, and the caller is in another task.
-    pub(crate) fn is_in_spawned_task(&self) -> bool {
-        self.lease.supervision() != Supervision::Manual && Scope::current().is_none()
+    fn is_in_other_task(&self) -> bool {
+        let is_in_handler =
+            Scope::current().is_some_and(|scope| scope.is_within(self.attempt.scope()));
+        self.lease.supervision() != Supervision::Manual && !is_in_handler
     }
 
     /// How an operator can continue a job that the stored failure of this step has ended.
@@ -108,17 +105,6 @@ impl Delivery {
             shell_word(&self.step_key(step)),
             self.id()
         )
-    }
-
-    fn scope_of_caller(&self) -> Arc<Scope> {
-        if let Some(scope) = Scope::current().filter(|scope| scope.can_end()) {
-            return scope;
-        }
-        // Without a worker, the caller's task must still report this job, and receive the next.
-        if self.lease.supervision() != Supervision::Manual {
-            self.attempt.scope().adopt_task();
-        }
-        self.attempt.scope().clone()
     }
 
     fn step_key(&self, name: &str) -> String {
@@ -211,18 +197,18 @@ impl JobStep<'_> {
         self.track(run.map_ok(|outcome| outcome.result)).await
     }
 
-    /// Starts the work of a granted step, unless the worker has begun to stop since the step was
-    /// called. Its begin may have waited out an outage.
+    /// Starts the work of a granted step, unless the attempt has ended or the worker has begun to
+    /// stop since the step was called. Its begin may have waited out an outage.
     async fn unless_stopping<T, Fut>(&self, work: impl FnOnce() -> Fut) -> Result<T, Failure>
     where
         Fut: Future<Output = Result<T, Failure>>,
     {
-        let handler = self.job.attempt.scope();
-        let is_outermost = Scope::current().is_some_and(|own| own.is_child_of(handler));
-        if is_outermost && handler.runs_in_progress() == 1 && self.is_handover_due() {
+        // A handover would drop a `once` that runs beside this step.
+        let attempt = &self.job.attempt;
+        if attempt.scope().runs_in_progress() == 1 && self.is_handover_due() {
             return Err(Failure::retryable(self.hand_over()));
         }
-        if is_outermost && self.job.must_stop() {
+        if !attempt.is_open() || self.job.must_stop() {
             return Err(Failure::retryable("the handler must stop, and begins no step"));
         }
         work().await
@@ -255,51 +241,25 @@ impl JobStep<'_> {
         run: impl Future<Output = Result<T, RunError>> + Unpin,
     ) -> Result<T, RunError> {
         let attempt = &self.job.attempt;
-        let caller = self.job.scope_of_caller();
-        let mut outcome = self.run_in(&caller, run).await;
-
-        // A nested step cannot wait for the others, because the step around it is one of them.
-        if outcome.is_err() && caller.is_same(attempt.scope()) {
-            let _ = tokio::time::timeout(ERROR_WAIT, attempt.wait_until_idle()).await;
-        }
-
-        if let Err(RunError::Failed(failure)) = &mut outcome {
-            attempt.note_received_failure(&self.name);
-            failure.step = Some(self.name.clone());
-        }
-        outcome
-    }
-
-    async fn run_in<T>(
-        &self,
-        caller: &Arc<Scope>,
-        run: impl Future<Output = Result<T, RunError>> + Unpin,
-    ) -> Result<T, RunError> {
-        let attempt = &self.job.attempt;
-
-        // A stopping worker hands the job over to another one between two steps. Wait for the
-        // running steps, because overlapping ones would never leave a moment for that.
-        if caller.is_same(attempt.scope()) && self.is_handover_due() {
-            caller.wait_until_idle().await;
-        }
-
-        if !attempt.is_open_to(caller) {
+        if !attempt.is_open() {
             self.report_if_stray();
             return Err(RunError::AttemptEnded(Arc::new(Error::AttemptEnded.into())));
         }
-        let running = match attempt.begin_step(caller, self.kind, &self.name) {
+
+        let running = match attempt.begin_step(self.kind, &self.name, self.job.is_in_other_task()) {
             Ok(running) => running,
             Err(mistake) => {
                 let mistake = Arc::new(mistake.into());
-                attempt.end(caller, self.job_failure(&mistake));
+                attempt.refuse(self.job_failure(&mistake));
                 return Err(RunError::AttemptEnded(mistake));
             }
         };
 
+        // A stopping worker hands the job over to another one between two steps.
         let outcome = if attempt.scope().is_idle() && self.is_handover_due() {
             Err(RunError::Work(self.hand_over().into()))
         } else {
-            caller.around_step(run).await
+            attempt.scope().around_step(run).await
         };
 
         let (end, outcome) = self.classify(outcome);
@@ -311,7 +271,10 @@ impl JobStep<'_> {
     fn classify<T>(&self, outcome: Result<T, RunError>) -> (StepEnd, Result<T, RunError>) {
         let mut error = match outcome {
             Ok(_) => return (StepEnd::StoredValue, outcome),
-            Err(RunError::Failed(_)) => return (StepEnd::StoredFailure, outcome),
+            Err(RunError::Failed(mut failure)) => {
+                failure.step = Some(self.name.clone());
+                return (StepEnd::StoredFailure, Err(RunError::Failed(failure)));
+            }
             Err(error) => error,
         };
         if let RunError::Service(Error::Refused(problem)) = &mut error {
@@ -319,25 +282,22 @@ impl JobStep<'_> {
         }
 
         let error = Arc::new(error);
-        let end = match *error {
-            RunError::Service(Error::AttemptEnded) => StepEnd::NotSent,
-            _ => StepEnd::NoOutcome(self.job_failure(&error)),
-        };
-        (end, Err(RunError::AttemptEnded(error)))
+        (StepEnd::NoOutcome(self.job_failure(&error)), Err(RunError::AttemptEnded(error)))
     }
 
-    /// Reports a call from a branch that a suspension has left behind. Nobody else would notice
-    /// that it has not run. The error branch of the wait itself makes no such mistake.
+    /// Reports a call from a task that has outlived its handler. Nobody else would notice that it
+    /// has not run, unless the attempt has failed anyway.
     fn report_if_stray(&self) {
         let attempt = &self.job.attempt;
-        let is_other_branch = attempt.is_closed() || self.job.is_in_spawned_task();
-        if !attempt.is_suspended() || !is_other_branch {
+        let is_other_branch = attempt.is_closed() || self.job.is_in_other_task();
+        if attempt.has_failed() || !is_other_branch {
             return;
         }
 
+        let end = if attempt.is_suspended() { "job was suspended" } else { "handler had returned" };
         let error = Error::Invalid(format!(
-            "{} was called after its job was suspended, and has not run: {STAND_ALONE}, so finish \
-             the steps first, and then wait",
+            "{} was called after its {end}, and has not run: {ONE_AT_A_TIME}, so call it in the \
+             handler itself",
             self.kind.title(&self.name)
         ));
         tracing::error!(

@@ -11,10 +11,9 @@ use std::time::Duration;
 
 use tenure_wire::tenure::v1;
 
-use crate::jobs::attempt::{STAND_ALONE, StepKind};
+use crate::jobs::attempt::StepKind;
 use crate::jobs::delivery::Delivery;
 use crate::once::idempotent::RunError;
-use crate::once::scope::Scope;
 use crate::transport::clock::millis;
 use crate::transport::error::Error;
 
@@ -97,11 +96,10 @@ impl Delivery {
         decode: impl FnOnce(String) -> Result<T, RunError>,
     ) -> Result<Option<T>, RunError> {
         let name = request.name.clone();
-        let misplacement = self.misplacement();
 
         let waiting = Box::pin(async {
             let refuse = |mistake| Error::Invalid(format!("the wait `{name}` {mistake}"));
-            if let Some(mistake) = misplacement.or_else(|| self.attempt.unfinished_business()) {
+            if let Some(mistake) = self.attempt.unfinished_business() {
                 return Err(refuse(mistake).into());
             }
 
@@ -119,20 +117,5 @@ impl Delivery {
             }
         });
         self.step_without_work(StepKind::Wait, &name).track(waiting).await
-    }
-
-    /// Says why the calling code cannot be suspended, unless it is the handler itself.
-    fn misplacement(&self) -> Option<String> {
-        if Scope::current().is_some_and(|scope| scope.is_work()) {
-            let mistake = "is inside a step or a `once`, whose work cannot be suspended: move the \
-                wait out of it";
-            return Some(mistake.to_owned());
-        }
-        self.is_in_spawned_task().then(|| {
-            format!(
-                "is outside of the handler's own task: {STAND_ALONE}, so call it directly in the \
-                 handler, after its steps. For an independent timer, enqueue another job"
-            )
-        })
     }
 }

@@ -57,7 +57,10 @@ impl Queue {
     /// error or a panic means another attempt, and is logged with `tracing`. The delivery is
     /// extended while the handler runs. If the delivery is lost, the job is cancelled or
     /// [`Work::job_timeout`] has passed, the handler is dropped at its next `.await`. A
-    /// cancellation first lets running steps and `once` calls finish.
+    /// cancellation first lets a running step and `once` calls finish.
+    ///
+    /// Each job gets its own clone of `handler`, so it can be an `async move` closure that captures
+    /// a connection pool or a client. Put anything that the jobs share into an [`Arc`].
     ///
     /// Calls in the handler wait out an outage, unless they are made in a spawned task. If the
     /// delivery's deadline passes meanwhile, the handler is dropped too, except during a step or a
@@ -67,7 +70,7 @@ impl Queue {
     /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
     /// use tokio::signal::unix::{SignalKind, signal};
     ///
-    /// let work = client.queue("mail").work(|job| async move {
+    /// let work = client.queue("mail").work(async move |job| {
     ///     println!("sending {}", job.payload_str().ok_or("not text")?);
     ///     Ok::<(), &'static str>(())
     /// });
@@ -80,13 +83,13 @@ impl Queue {
     #[must_use = "a worker does nothing before it runs"]
     pub fn work<F, R, T, E>(&self, handler: F) -> Work
     where
-        F: Fn(Arc<Delivery>) -> R + Send + Sync + 'static,
+        F: FnOnce(Arc<Delivery>) -> R + Clone + Send + Sync + 'static,
         R: Future<Output = Result<T, E>> + Send + 'static,
         T: JobResult,
         E: Into<JobFailure> + Send + 'static,
     {
         let handler: Handler = Arc::new(move |job| {
-            let running = handler(job.clone());
+            let running = handler.clone()(job.clone());
             Box::pin(async move {
                 let result = running.await.map_err(Into::<JobFailure>::into)?;
                 let _ = job.result.set(result.into_bytes());

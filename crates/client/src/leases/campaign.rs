@@ -216,7 +216,7 @@ impl Candidate {
 
     /// The elections that the work leads. Fails where a campaign would wait for ever.
     fn elections_of_work(&self) -> Result<Vec<String>, Error> {
-        if context::of_call().is_some() {
+        if context::current().is_some() {
             let reason = "a campaign has no end, so it cannot run inside a job, a step or `once`: \
                 take a lock there instead";
             return Err(Error::Invalid(reason.to_owned()));

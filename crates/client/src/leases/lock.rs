@@ -823,7 +823,7 @@ impl Client {
 
 /// Counts a lock under this session as held by the caller's work, for as long as the result lives.
 fn track_in_context(session: &Session) -> Option<Arc<Session>> {
-    let context = context::of_call()?;
+    let context = context::current()?;
     let held = Arc::new(session.clone());
     context.track_lock(Arc::<Session>::downgrade(&held));
     Some(held)

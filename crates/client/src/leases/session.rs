@@ -95,7 +95,7 @@ impl CreateSession<'_> {
 
         // If the call has waited out an outage, the session may look expired already. It holds
         // nothing yet, so a new one can replace it.
-        if context::of_call().is_some()
+        if context::current().is_some()
             && millis(BootTime::now().since(first_sent)) > reply.ttl_ms / 2
         {
             first_sent = BootTime::now();

@@ -32,7 +32,9 @@ use crate::leases::lease::{LeaseTiming, LostReason};
 use crate::once::failure::{Declaration, RetryableError, Snooze, StoredFailure};
 use crate::once::foreign_errors::{chain, describe, did_nothing};
 use crate::once::key::check_once_key;
-use crate::once::scope::{Abandonment, RunGuard, Scope, note_keyed_call, parent_job};
+use crate::once::scope::{
+    Abandonment, RunGuard, Scope, around_settle, note_keyed_call, parent_job,
+};
 use crate::transport::abandoned::{finish_if_dropped, undo, undo_if_lost, undo_persistently};
 use crate::transport::client::{CallPlan, Client, retry_until_response, wrong_response_type};
 use crate::transport::clock::{BootTime, millis};
@@ -322,7 +324,7 @@ impl SettleHook {
     where
         Fut: Future<Output = Settlement> + Send + 'static,
     {
-        Self(Arc::new(move |unknown| settle(unknown).boxed()))
+        Self(Arc::new(move |unknown| around_settle(settle(unknown)).boxed()))
     }
 }
 
@@ -1031,8 +1033,8 @@ impl Idempotent {
             work(attempt)
         };
 
-        let mut run = RunGuard::new();
-        let outcome = span.around(self.begin_and_run(&key, &mut run, work)).await;
+        let run = RunGuard::new();
+        let outcome = span.around(self.begin_and_run(&key, &run, work)).await;
         // The caller would be cancelled at once if the run ended while its job's lease is in doubt.
         let _ = run.confirm_lease().await;
 
@@ -1052,7 +1054,7 @@ impl Idempotent {
     async fn begin_and_run<F, Fut>(
         &self,
         key: &str,
-        run: &mut RunGuard,
+        run: &RunGuard,
         work: F,
     ) -> Result<RunOutcome, RunError>
     where
@@ -1077,11 +1079,7 @@ impl Idempotent {
         // Inside a job, the work begins only while the job's lease holds. Until then, the attempt
         // can be undone.
         let mut unused = UndoOnDrop(Some(attempt.clone()));
-        if let Err(lost) = run.confirm_lease().await {
-            drop(unused);
-            run.end_and_await_others().await;
-            return Err(lost.into());
-        }
+        run.confirm_lease().await?;
         unused.0 = None;
 
         // If an unknown outcome can be retried or settled, the work is cancelled when its job loses
@@ -1106,9 +1104,6 @@ impl Idempotent {
             Ok(Ok(outcome)) => outcome,
             Err(reason) => {
                 attempt.abandon_in_background("the job's lease ran out while the work ran");
-                // Wait for concurrent runs first. If the caller combines them with `try_join!`,
-                // this error would drop their protected work.
-                run.end_and_await_others().await;
                 return Err(Error::Lost(reason).into());
             }
             Ok(Err(panic)) => {
@@ -1117,11 +1112,11 @@ impl Idempotent {
             }
         };
 
-        // If a step inside the work has no outcome, then whatever the work made of that is a guess.
+        // If the work has called a step, then whatever it made of the refusal is a guess.
         if let Err(ended) = scope.check() {
             log_unreported(
                 key,
-                retry_until_response(|| attempt.abandon("a step inside it has no outcome")).await,
+                retry_until_response(|| attempt.abandon("a step was called inside it")).await,
             );
             return Err(ended.into());
         }

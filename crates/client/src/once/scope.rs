@@ -3,8 +3,8 @@
 //!
 //! - **Whether a call waits out an outage.** Inside a scope it does, because its error would repeat
 //!   the work or leave its outcome unknown.
-//! - **Whether a change is still allowed.** A step without a stored outcome ends all scopes around
-//!   it, because their code would continue on a guess. Work beside that step can finish.
+//! - **Whether a change is still allowed.** A step without a stored outcome ends its handler's scope,
+//!   because that code would continue on a guess. A `once` beside that step can finish.
 //! - **What stops if a job's lease runs out on this machine's clock.** Work that no other worker
 //!   can begin is *protected*, and continues. Any other scope is cancelled, but only once no step
 //!   or `once` is in progress inside it, because dropping it would drop those too.
@@ -12,8 +12,7 @@
 //! A handler's scope also knows what would not survive a suspension: its locks, its holds, and its
 //! keyed calls outside of steps.
 //!
-//! A scope is the context of its calls (`transport/context.rs`). A task that the handler has
-//! spawned joins the handler's scope when it runs a step.
+//! A scope is the context of its calls (`transport/context.rs`).
 
 use std::any::Any;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -60,6 +59,7 @@ tokio::task_local! {
     static ABANDONMENT: Abandonment;
     /// Set during a whole step, which includes its `settle` function.
     static IN_STEP: ();
+    static IN_SETTLE: ();
 }
 
 /// A piece of begun work.
@@ -70,6 +70,8 @@ pub(crate) struct Scope {
     /// The client that has begun the work, unless another process has.
     client: Option<Client>,
     has_ended: AtomicBool,
+    /// Whether all scopes inside this one have ended too. It is only used in the outermost scope.
+    has_all_work_ended: AtomicBool,
     /// The number of steps and `once` calls in progress directly inside this scope.
     runs: watch::Sender<usize>,
     /// Each unconfirmed hold has a clone. Like `locks`, it is only used in the outermost scope.
@@ -102,6 +104,7 @@ impl Scope {
             parent,
             client: client.cloned(),
             has_ended: AtomicBool::new(false),
+            has_all_work_ended: AtomicBool::new(false),
             runs: watch::Sender::new(0),
             open_holds: Arc::default(),
             locks: Mutex::default(),
@@ -128,16 +131,8 @@ impl Scope {
     }
 
     pub(crate) fn current() -> Option<Arc<Self>> {
-        context::current().and_then(Self::from_context)
-    }
-
-    /// The current scope, or else the scope that this task has joined.
-    pub(crate) fn of_call() -> Option<Arc<Self>> {
-        context::of_call().and_then(Self::from_context)
-    }
-
-    fn from_context(context: Arc<dyn CallContext>) -> Option<Arc<Self>> {
-        (context as Arc<dyn Any + Send + Sync>).downcast().ok()
+        let context: Arc<dyn Any + Send + Sync> = context::current()?;
+        context.downcast().ok()
     }
 
     /// This scope, and then the scopes around it.
@@ -153,12 +148,9 @@ impl Scope {
         &self.root().kind
     }
 
-    pub(crate) fn is_same(&self, other: &Self) -> bool {
-        std::ptr::eq(self, other)
-    }
-
-    pub(crate) fn is_child_of(&self, other: &Self) -> bool {
-        self.parent.as_ref().is_some_and(|parent| parent.is_same(other))
+    /// Whether this is `other`, or a scope inside it.
+    pub(crate) fn is_within(&self, other: &Self) -> bool {
+        self.enclosing().any(|scope| std::ptr::eq(scope, other))
     }
 
     /// Runs `future` in this scope.
@@ -177,16 +169,6 @@ impl Scope {
         IN_STEP.scope((), self.around(step))
     }
 
-    /// Makes this the scope of the current task, which has none of its own.
-    pub(crate) fn adopt_task(self: &Arc<Self>) {
-        context::adopt_task(Arc::<Self>::downgrade(self));
-    }
-
-    /// Whether a step's error ends this scope. A request that receives a job must still report it.
-    pub(crate) fn can_end(&self) -> bool {
-        !matches!(self.kind, ScopeKind::Request(_) | ScopeKind::Command { .. })
-    }
-
     /// Whether this is the work of a step or a `once`.
     pub(crate) fn is_work(&self) -> bool {
         matches!(self.kind, ScopeKind::RepeatableWork | ScopeKind::ProtectedWork)
@@ -194,19 +176,36 @@ impl Scope {
 
     /// Ends this scope, and all scopes around it.
     pub(crate) fn end(&self) {
-        for scope in self.enclosing().filter(|scope| scope.can_end()) {
+        for scope in self.enclosing() {
             scope.has_ended.store(true, Ordering::Relaxed);
         }
     }
 
-    pub(crate) fn check(&self) -> Result<(), Error> {
-        if self.has_ended.load(Ordering::Relaxed) { Err(Error::AttemptEnded) } else { Ok(()) }
+    /// Ends this outermost scope, and all scopes inside it.
+    pub(crate) fn end_with_all_work(&self) {
+        self.has_all_work_ended.store(true, Ordering::Relaxed);
     }
+
+    pub(crate) fn check(&self) -> Result<(), Error> {
+        let has_ended = self.has_ended.load(Ordering::Relaxed)
+            || self.root().has_all_work_ended.load(Ordering::Relaxed);
+        if has_ended { Err(Error::AttemptEnded) } else { Ok(()) }
+    }
+}
+
+/// Runs a `settle` function, which belongs to its step or `once` although it has no scope.
+pub(crate) fn around_settle<F: Future>(settle: F) -> impl Future<Output = F::Output> {
+    IN_SETTLE.scope((), settle)
+}
+
+/// Whether the caller is the work of a step or a `once`, or its `settle` function.
+pub(crate) fn is_in_work() -> bool {
+    Scope::current().is_some_and(|scope| scope.is_work()) || IN_SETTLE.try_with(|()| ()).is_ok()
 }
 
 /// The id of the job that the caller works for, or else an empty string.
 pub(crate) fn parent_job() -> String {
-    match Scope::of_call().as_deref().map(Scope::root_kind) {
+    match Scope::current().as_deref().map(Scope::root_kind) {
         Some(ScopeKind::Handler(lease)) => lease.job_id().to_owned(),
         Some(ScopeKind::Command { job_id, .. }) => job_id.clone(),
         _ => String::new(),
@@ -228,7 +227,7 @@ pub fn as_begun_work<F: Future>(
 /// Notes a call with an idempotency key. Outside of a step, a restarted handler would repeat it.
 pub(crate) fn note_keyed_call(description: &'static str) {
     let is_in_step = IN_STEP.try_with(|()| ()).is_ok();
-    if let Some(scope) = Scope::of_call().filter(|_| !is_in_step) {
+    if let Some(scope) = Scope::current().filter(|_| !is_in_step) {
         scope.root().keyed_call.get_or_init(|| description);
     }
 }
@@ -404,22 +403,13 @@ impl RunGuard {
         lease.resolve_doubt().await;
         lease.check().map_err(Error::Lost)
     }
-
-    /// Ends this run, and waits for the runs beside it.
-    pub(crate) async fn end_and_await_others(&mut self) {
-        if let Some(caller) = self.end() {
-            caller.wait_until_idle().await;
-        }
-    }
-
-    fn end(&mut self) -> Option<Arc<Scope>> {
-        self.caller.take().inspect(|caller| caller.runs.send_modify(|runs| *runs -= 1))
-    }
 }
 
 impl Drop for RunGuard {
     fn drop(&mut self) {
-        self.end();
+        if let Some(caller) = &self.caller {
+            caller.runs.send_modify(|runs| *runs -= 1);
+        }
     }
 }
 

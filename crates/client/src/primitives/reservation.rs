@@ -263,14 +263,14 @@ impl<'a> Reserve<'a> {
         // A grant that is already confirmed does not expire, so it needs no further care.
         let renewals =
             (renew && !resolved).then(|| spawn_keep_alive(&hold, keep_alive(hold.clone())));
-        let open_in_scope = Scope::of_call().filter(|_| !resolved).map(|scope| scope.track_hold());
+        let open_in_scope = Scope::current().filter(|_| !resolved).map(|scope| scope.track_hold());
         let reservation =
             Reservation { hold, key, resolved, is_confirmed: resolved, renewals, open_in_scope };
 
         // Inside begun work, such as a job, the call may have waited out an outage. A deadline that
         // counts from the first try is then far too early, so extend the hold to get a new one.
         let length = Duration::from_millis(reservation.hold.grant.hold_ms);
-        if !resolved && Scope::of_call().is_some() && deadline.since(BootTime::now()) < length / 2 {
+        if !resolved && Scope::current().is_some() && deadline.since(BootTime::now()) < length / 2 {
             reservation.hold.extend(length).await?;
         }
         Ok(reservation)

@@ -696,7 +696,7 @@ impl Client {
     /// `tries` remembers whether one may have arrived, which decides the kind of error.
     async fn call(&self, plan: CallPlan, path: &'static str, body: Bytes) -> Result<Bytes, Error> {
         if plan.changes
-            && let Some(context) = context::of_call()
+            && let Some(context) = context::current()
         {
             context.check_change(path)?;
         }
@@ -784,7 +784,7 @@ impl Client {
             sleep(tries.next_pause()).await;
             // The process may have been frozen during the pause, until the server forgot the
             // request id or the caller lost its lock.
-            let is_still_allowed = context::of_call().is_none_or(|work| work.may_resend(path));
+            let is_still_allowed = context::current().is_none_or(|work| work.may_resend(path));
             if !tries.may_resend(BootTime::now()) || !is_still_allowed {
                 return Err(tries.failed());
             }
@@ -792,7 +792,7 @@ impl Client {
     }
 
     fn outage_wait_left(&self, failing_since: Instant) -> Option<Duration> {
-        context::of_call()?.outage_wait_left(self, failing_since)
+        context::current()?.outage_wait_left(self, failing_since)
     }
 
     /// Whether another try fits after the next pause. Inside begun work, this moves the deadline.

@@ -6,11 +6,9 @@
 //! A context follows `.await`, but not `tokio::spawn`. So the client's background tasks have none.
 
 use std::any::Any;
-use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tokio::task;
 use tokio::time::Instant;
 
 use crate::transport::client::Client;
@@ -41,9 +39,6 @@ tokio::task_local! {
     static CURRENT: Arc<dyn CallContext>;
 }
 
-/// The contexts that spawned tasks have joined. An entry counts for as long as its context lives.
-static SPAWNED: RwLock<BTreeMap<task::Id, Weak<dyn CallContext>>> = RwLock::new(BTreeMap::new());
-
 /// Runs `future` in this context.
 pub(crate) fn around<F: Future>(
     context: Arc<dyn CallContext>,
@@ -52,24 +47,7 @@ pub(crate) fn around<F: Future>(
     CURRENT.scope(context, future)
 }
 
-/// Gives a context to the rest of the current task, which has none of its own.
-pub(crate) fn adopt_task(context: Weak<dyn CallContext>) {
-    let Some(task) = task::try_id() else { return };
-
-    let mut spawned = SPAWNED.write().unwrap_or_else(PoisonError::into_inner);
-    spawned.retain(|_, context| context.strong_count() > 0);
-    spawned.insert(task, context);
-}
-
 /// The innermost context that the caller runs in.
 pub(crate) fn current() -> Option<Arc<dyn CallContext>> {
     CURRENT.try_with(Arc::clone).ok()
-}
-
-/// The current context, or else the context that has adopted this task.
-pub(crate) fn of_call() -> Option<Arc<dyn CallContext>> {
-    current().or_else(|| {
-        let spawned = SPAWNED.read().unwrap_or_else(PoisonError::into_inner);
-        spawned.get(&task::try_id()?)?.upgrade()
-    })
 }
