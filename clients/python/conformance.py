@@ -306,18 +306,6 @@ class Step:
         self.client = client
         self.job = job
         self.a = a
-        self.begun = threading.Event()
-
-    def start(self) -> Callable[[], Any]:
-        """Returns a function that collects the step's value."""
-        if not self.a.get("beside"):
-            value = self.run_and_report()
-            return lambda: value
-
-        running = start_thread(self.run_and_report)
-        running.add_done_callback(lambda _: self.begun.set())
-        self.begun.wait()
-        return running.result
 
     def run_and_report(self) -> Any:
         value = self.run_and_catch()
@@ -364,8 +352,6 @@ class Step:
         if "keyed" in a:
             return self.call_keyed()
 
-        if is_wait(a):
-            self.begun.set()
         call = self.wait if is_wait(a) else self.step
         if a.get("inside") == "step":
             return self.job.step("outer", call, ttl=600)
@@ -416,7 +402,6 @@ class Step:
 
     def work(self, attempt: tenure.Attempt) -> object:
         a = self.a
-        self.begun.set()
         if "gate" in a:
             self.await_key(a["gate"])
             self.client.put(a["gate"] + "/passed", "yes")
@@ -442,21 +427,6 @@ class AsyncStep:
         self.client = client
         self.job = job
         self.a = a
-        self.begun = asyncio.Event()
-
-    async def start(self) -> asyncio.Future[Any]:
-        """Returns the future of the step's value."""
-        if not self.a.get("beside"):
-            finished = asyncio.get_running_loop().create_future()
-            finished.set_result(await self.run_and_report())
-            return finished
-
-        task = asyncio.ensure_future(self.run_and_report())
-        task.add_done_callback(lambda _: self.begun.set())
-        # If another step raises first, the handler never collects this one's error.
-        task.add_done_callback(lambda _: task.cancelled() or task.exception())
-        await self.begun.wait()
-        return task
 
     async def run_and_report(self) -> Any:
         value = await (self.run_and_catch() if self.a.get("catch") else self.run())
@@ -502,8 +472,6 @@ class AsyncStep:
         if "keyed" in a:
             return await self.call_keyed()
 
-        if is_wait(a):
-            self.begun.set()
         call = self.wait if is_wait(a) else self.step
         if a.get("inside") == "step":
             return await self.job.step("outer", call, ttl=600)
@@ -563,7 +531,6 @@ class AsyncStep:
 
     async def work(self, attempt: tenure.Attempt) -> object:
         a = self.a
-        self.begun.set()
         if "gate" in a:
             await self.await_key(a["gate"])
             await self.client.put(a["gate"] + "/passed", "yes")
@@ -728,15 +695,13 @@ def report_seen(a: Args, value: Any) -> None:
 
 
 def run_steps(job: tenure.Job, steps: List[Args], client: tenure.Client) -> List[Any]:
-    started = [Step(job, step, client).start() for step in steps]
-    return [collect() for collect in started]
+    return [Step(job, step, client).run_and_report() for step in steps]
 
 
 async def run_steps_async(
     job: tenure.Job, steps: List[Args], client: tenure.AsyncClient
 ) -> List[Any]:
-    started = [await AsyncStep(job, step, client).start() for step in steps]
-    return [await value for value in started]
+    return [await AsyncStep(job, step, client).run_and_report() for step in steps]
 
 
 def declining(handle: Callable[[tenure.Job], Any]) -> Callable[[tenure.Job], Any]:

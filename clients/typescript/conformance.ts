@@ -377,17 +377,12 @@ async function runHandler(client: tenure.Client, job: tenure.Job, steps: Args[])
 }
 
 async function runSteps(client: tenure.Client, job: tenure.Job, steps: Args[]): Promise<unknown[]> {
-  const values: Promise<unknown>[] = [];
+  const values = [];
   for (const step of steps) {
-    await new Promise<unknown>((next, fail) => {
-      const value = runEntry(client, job, step, () => step.beside && next(undefined)).then((it) =>
-        reportSeen(step, it),
-      );
-      values.push(value);
-      value.then(next, step.beside ? next : fail);
-    });
+    const value = await runEntry(client, job, step);
+    values.push(await reportSeen(step, value));
   }
-  return Promise.all(values);
+  return values;
 }
 
 async function reportSeen({ seen }: Args, value: unknown): Promise<unknown> {
@@ -396,7 +391,7 @@ async function reportSeen({ seen }: Args, value: unknown): Promise<unknown> {
   return value;
 }
 
-async function runEntry(client: tenure.Client, job: tenure.Job, entry: Args, onBegin: () => void): Promise<unknown> {
+async function runEntry(client: tenure.Client, job: tenure.Job, entry: Args): Promise<unknown> {
   const run = (steps: Args[]) => runSteps(client, job, steps);
   if (entry.join) return Promise.all(entry.join.map(run));
   if (entry.ended) return describeEnded(job);
@@ -421,7 +416,7 @@ async function runEntry(client: tenure.Client, job: tenure.Job, entry: Args, onB
     const call = () => callWithKey(client, entry);
     await (entry.inside === "step" ? job.step(entry.name, { ttl: "600s", onUnknown: "retry" }, call) : call());
   } else {
-    return runStep(client, job, entry, onBegin);
+    return runStep(client, job, entry);
   }
   return null;
 }
@@ -455,7 +450,7 @@ async function callWithKey(client: tenure.Client, { keyed, name: key }: Args): P
   if (keyed === "reserve") await client.reserve("stock", { key, ttl: "600s" }, () => {});
 }
 
-async function runStep(client: tenure.Client, job: tenure.Job, step: Args, onBegin: () => void): Promise<unknown> {
+async function runStep(client: tenure.Client, job: tenure.Job, step: Args): Promise<unknown> {
   const options = {
     ttl: ms(step.ttl_ms ?? 600_000),
     onUnknown: step.on_unknown,
@@ -463,7 +458,6 @@ async function runStep(client: tenure.Client, job: tenure.Job, step: Args, onBeg
     settle: settleAt(step.settle, String),
   };
   const work = async (attempt: tenure.Attempt) => {
-    onBegin();
     while (step.awaits_cancel && !job.isCancelled) await sleep(20);
 
     const signal = step.cancellable ? AbortSignal.any([job.signal, attempt.signal]) : undefined;
@@ -474,7 +468,6 @@ async function runStep(client: tenure.Client, job: tenure.Job, step: Args, onBeg
 
   try {
     if ("wait_ms" in step || "sleep_ms" in step) {
-      onBegin();
       return await callInside(client, job, step, () => runWait(job, step));
     }
     const call = async () => (await job.step<unknown>(step.name, options, work))?.valueOf() ?? null;

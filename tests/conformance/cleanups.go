@@ -23,9 +23,10 @@ const (
 
 // question reads the outcome of one step of the ended job.
 type question struct {
-	Step    int  `json:"step"`
-	Settles bool `json:"settles,omitempty"`
-	Then    work `json:"then"` // of the step that books or refunds
+	Step      int  `json:"step"`
+	Settles   bool `json:"settles,omitempty"`
+	Undecided int  `json:"undecided,omitempty"` // as for a step
+	Then      work `json:"then"`                // of the step that books or refunds
 }
 
 // The positions of a question's steps in the cleanup. They share their names with the job's steps.
@@ -35,7 +36,7 @@ func refundStep(question int) int { return 2*question + 1 }
 func (h handler) cleanupHandler() handler {
 	cleanup := handler{Name: "the cleanup of " + h.Name, MaxAttempts: cleanupAttempts}
 	for _, q := range h.Questions {
-		step := handlerStep{work: q.Then, Policy: "retry"}
+		step := handlerStep{work: q.Then, Policy: "retry", Undecided: q.Undecided}
 		cleanup.Steps = append(cleanup.Steps, step, step)
 	}
 	return cleanup
@@ -84,7 +85,7 @@ func (g generator) withCleanups() plan {
 		h := &g.Handlers[i]
 		for step, s := range h.Steps {
 			if s.Wait == nil && s.Policy != "skip" && len(h.Questions) < 5 {
-				h.Questions = append(h.Questions, question{Step: step, Settles: g.chance(70)})
+				h.Questions = append(h.Questions, question{Step: step, Settles: g.chance(70), Undecided: s.Undecided})
 			}
 		}
 	}
@@ -111,7 +112,7 @@ func (g generator) doomedHandler(index int) handler {
 	// A setback restarts the cleanup, which then repeats its earlier questions.
 	for _, step := range g.Perm(len(h.Steps)) {
 		then := work{Takes: g.between(0, 500), Responses: []string{pick(g, paid, busy, broken, hangsUp)}}
-		h.Questions = append(h.Questions, question{step, index < len(ends), then})
+		h.Questions = append(h.Questions, question{Step: step, Settles: index < len(ends), Undecided: index % 2, Then: then})
 	}
 	return h
 }
@@ -246,7 +247,7 @@ func (h history) checkCleanup() (findings []finding) {
 	// A cleanup is an ordinary job too.
 	own := h.cleanup.checkDeath()
 	for step := range h.cleanup.Steps {
-		own = append(own, h.cleanup.checkOutcomes(step)...)
+		own = slices.Concat(own, h.cleanup.checkOutcomes(step), h.cleanup.checkUndecided(step))
 	}
 	for _, f := range own {
 		findings = append(findings, finding{8, f.blame, "in a cleanup, " + f.summary, noStep})
@@ -280,7 +281,7 @@ func (h history) faultInCleanupStart() string {
 
 // mayNeedPerson reports whether a dead job has made a mistake, or may have finished.
 func (h history) mayNeedPerson() bool {
-	hasMistake := h.Mistake != "" && h.job.diedOf(h.Mistake) || h.job.diedOf(returnedDuringStep)
+	hasMistake := h.Mistake != "" && h.job.diedOf(h.Mistake)
 	return hasMistake || strings.Contains(h.job.Reason, mayHaveFinished)
 }
 
@@ -354,11 +355,11 @@ func (h history) judgeWrongAnswer(question int) blame {
 	settlements := slices.Concat(selectEvents(h.events, settleEvent, step), h.cleanup.settlements(question))
 
 	for _, run := range h.runs(step) {
-		hasOvertaken := func(e event) bool { return e.token > run.token && e.at < run.at }
+		hasOvertaken := func(e event) bool { return e.response != undecided && e.token > run.token && e.at < run.at }
 		if !slices.ContainsFunc(settlements, hasOvertaken) {
 			continue
 		}
-		if slices.ContainsFunc(h.incidentsOf(run.token), func(it incident) bool { return isHarmful(it.kind) }) {
+		if h.metHarmfulFault(run.token) {
 			return excused
 		}
 		return unsure

@@ -45,8 +45,8 @@ func TestExactlyTheBadEndsGetACleanup(t *testing.T) {
 }
 
 func TestAMistakeGetsNoCleanup(t *testing.T) {
-	h := transfer(paid).dieOf("a wait must stand alone")
-	h.Mistake = waitBesideStep
+	h := transfer(paid).dieOf("steps and waits run one at a time")
+	h.Mistake = notOneAtATime
 	h.withoutCleanup().expectCleanup(t)
 
 	h.cleanUp(bookedResult, booking).cleanup.job.Ended.Cause = "rejected"

@@ -9,9 +9,8 @@ import (
 
 // Parts of the errors that all clients have in common.
 const (
-	waitBesideStep     = "stand alone"
+	notOneAtATime      = "one at a time"
 	waitAfterKeyedCall = "outside of a step"
-	returnedDuringStep = "returned while"
 )
 
 // mayHaveFinished is a part of the server's reason for an unconfirmed job.
@@ -20,6 +19,9 @@ const mayHaveFinished = "may have finished"
 func (h history) checkDeath() []finding {
 	if h.Mistake != "" && h.job.State == "done" {
 		return []finding{{7, violated, "a job is done in spite of its mistake", noStep}}
+	}
+	if h.hasRunRefusedStep() {
+		return []finding{{7, violated, "a step that must be refused has begun its work", noStep}}
 	}
 	if h.job.State != "dead" || h.hasFatalReason() {
 		return nil
@@ -44,14 +46,25 @@ func (h history) checkDeath() []finding {
 
 // hasFatalReason reports whether something has happened that no retry can cure.
 func (h history) hasFatalReason() bool {
-	switch {
-	case h.Mistake != "":
+	if h.Mistake != "" {
 		return h.job.diedOf(h.Mistake)
-	case h.hasUndo():
-		// Another branch may begin its step after the failure has left the join.
-		return h.hasUncaughtFailure() && h.hasJoin() && h.job.diedOf(returnedDuringStep)
 	}
-	return h.hasUncaughtFailure()
+	return h.hasUncaughtFailure() && !h.hasUndo()
+}
+
+// hasRunRefusedStep allows for one step of a join, which a client may admit before it sees the other.
+func (h history) hasRunRefusedStep() bool {
+	begun := 0
+	for step, s := range h.Steps {
+		if len(h.runs(step)) == 0 {
+			continue
+		}
+		if s.IsNested {
+			return true
+		}
+		begun++
+	}
+	return h.Joins && begun > 1
 }
 
 // hasUncaughtFailure reports whether a step without a `catch` of its own has stored a failure.
@@ -112,7 +125,7 @@ func (h history) judgeUsedAttempt(token uint64) blame {
 	}
 
 	past := h.job.delivery(token)
-	if past.How != "failed" || h.neededRenewal(past) || h.mayHaveCancelledBranch(token) {
+	if past.How != "failed" || h.neededRenewal(past) {
 		return unsure
 	}
 	return blame

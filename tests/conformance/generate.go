@@ -195,9 +195,23 @@ func (r trialResult) findings() (groups []findingGroup) {
 		f := finding{4, blame, "a handler made a change after a step without a stored outcome", noStep}
 		groups = append(groups, findingGroup{finding: f})
 	}
+	if mostAtOnce(r.activities()) > r.slots {
+		f := finding{9, violated, "a worker ran more handlers than it has slots", noStep}
+		groups = append(groups, findingGroup{finding: f})
+	}
 
 	slices.SortStableFunc(groups, func(a, b findingGroup) int { return cmp.Compare(b.blame, a.blame) })
 	return groups
+}
+
+func (r trialResult) activities() (all []activity) {
+	for _, h := range r.histories {
+		all = append(all, h.activities()...)
+		if h.cleanup != nil {
+			all = append(all, h.cleanup.activities()...)
+		}
+	}
+	return all
 }
 
 // judgeCompensations compares two counts, because all handlers change the same key.

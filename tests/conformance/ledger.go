@@ -89,26 +89,14 @@ func (h history) checkReceipts() (findings []finding) {
 			continue
 		}
 
-		at := h.positionInResult(step)
-		if at >= len(values) {
+		if step >= len(values) {
 			return append(findings, finding{6, violated, "a job's result is incomplete", noStep})
 		}
-		if s.Wait == nil && !h.agreesWithLedger(step, values[at]) {
+		if s.Wait == nil && !h.agreesWithLedger(step, values[step]) {
 			findings = append(findings, finding{6, violated, "a job's result differs from the ledger", step})
 		}
 	}
 	return findings
-}
-
-// positionInResult allows for pauses, which have a value too.
-func (h handler) positionInResult(step int) int {
-	position := step
-	for _, s := range h.Steps[:step+1] {
-		if s.Pause > 0 {
-			position++
-		}
-	}
-	return position
 }
 
 func flatten(value any) (values []any) {
@@ -144,26 +132,20 @@ func (h history) checkRefund() (findings []finding) {
 	for step := range undo {
 		for _, charge := range h.charges(step) {
 			if charge.at > refunds[0].at {
-				blame := h.judgeLateCharge(charge, h.outcomes(undo))
-				findings = append(findings, finding{6, blame, "a job is declined, but was charged", step})
+				findings = append(findings, finding{6, h.judgeLateCharge(charge), "a job is declined, but was charged", step})
 			}
 		}
 	}
 	return findings
 }
 
-// judgeLateCharge judges a charge that the refund has missed. A client can only notice it while it
-// runs, so the handler must have returned during it. A handler returns when it has seen its undo.
-func (h history) judgeLateCharge(charge event, undone []event) blame {
-	margin := h.lease / 3
-	mayHaveMissedIt := func(e event) bool {
-		return e.token != charge.token || e.at < charge.at || e.at+margin > charge.ends
-	}
-	if len(undone) == 0 || slices.ContainsFunc(undone, mayHaveMissedIt) {
+// judgeLateCharge judges a charge that the refund has missed. Steps run one at a time, so only the
+// request of a worker that has lost its job can arrive that late.
+func (h history) judgeLateCharge(charge event) blame {
+	switch {
+	case h.metHarmfulFault(charge.token):
 		return excused
-	}
-
-	if h.metIncident(charge.token) {
+	case h.metIncident(charge.token):
 		return unsure
 	}
 	return violated

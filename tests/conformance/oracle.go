@@ -1,6 +1,6 @@
 package main
 
-// The oracle checks the history of a generated handler against the eight promises in README.md. It
+// The oracle checks the history of a generated handler against the nine promises in README.md. It
 // is a function of what the provider has recorded, the faults, and the job's final state.
 //
 // Promise 2 excuses a frozen worker, and a busy machine can freeze one at any time. So a finding
@@ -156,7 +156,8 @@ func (h history) check() []finding {
 			findings = append(findings, h.checkWait(step)...)
 			continue
 		}
-		findings = slices.Concat(findings, h.checkOutcomes(step), h.checkRepeats(step), h.checkUnknown(step))
+		findings = slices.Concat(findings, h.checkOutcomes(step), h.checkRepeats(step))
+		findings = slices.Concat(findings, h.checkUndecided(step), h.checkUnknown(step))
 	}
 	findings = slices.Concat(findings, h.checkLedger(), h.checkDeath(), h.checkCleanup())
 	return slices.DeleteFunc(findings, func(f finding) bool { return f.blame == excused })
@@ -247,6 +248,31 @@ func (h history) wasSettled(run event) bool {
 	return answer.value != ""
 }
 
+// checkUndecided checks the deliveries in which a settle function has had no answer. The job must
+// ask again later, without using an attempt and without a person.
+func (h history) checkUndecided(step int) (findings []finding) {
+	add := func(summary string) { findings = append(findings, finding{2, violated, summary, step}) }
+
+	for _, question := range selectEvents(h.events, settleEvent, step) {
+		if question.response != undecided {
+			continue
+		}
+
+		_, hasRun := inDelivery(h.runs(step), question.token)
+		_, hasOutcome := inDelivery(h.outcomes(step), question.token)
+		if hasRun || hasOutcome {
+			add("a handler went on although settle was undecided")
+		}
+		if h.job.delivery(question.token).How == "failed" && !h.metIncident(question.token) {
+			add("an undecided settle function used an attempt")
+		}
+		if h.job.State == "needs-decision" && slices.Contains(h.job.WaitingFor, strconv.Itoa(step)) && h.Steps[step].Policy == "settle" {
+			add("a job waits for a person instead of asking settle again")
+		}
+	}
+	return findings
+}
+
 // checkUnknown also covers a skipped step, which is a decision that was made in advance.
 func (h history) checkUnknown(step int) []finding {
 	symptom, isUnknown := map[string]string{
@@ -283,11 +309,12 @@ func (h history) checkUnknown(step int) []finding {
 }
 
 func (h history) hasReached(token uint64, step int) bool {
-	own := h.Steps[step]
-	for earlier, s := range h.Steps[:step] {
-		isInOtherBranch := s.Branch > 0 && own.Branch > 0 && s.Branch != own.Branch
-		mustPrecede := !s.Beside && !isInOtherBranch && !own.Undoes
-		if _, isSeen := inDelivery(h.outcomes(earlier), token); mustPrecede && !isSeen {
+	if h.Joins || h.Steps[step].Undoes {
+		return true
+	}
+
+	for earlier := range step {
+		if _, isSeen := inDelivery(h.outcomes(earlier), token); !isSeen {
 			return false
 		}
 	}
@@ -297,24 +324,14 @@ func (h history) hasReached(token uint64, step int) bool {
 // explain judges a delivery that has not reported how the work of a step ended.
 func (h history) explain(token uint64, step int) (_ blame, cause string) {
 	blame, cause := h.explainByFaults(token, step)
-	if slices.ContainsFunc(h.incidentsOf(token), h.isStallOfMachine) || h.mayHaveCancelledBranch(token) {
+	if slices.ContainsFunc(h.incidentsOf(token), h.isStallOfMachine) {
 		blame = min(blame, unsure)
 	}
 	return blame, cause
 }
 
-// mayHaveCancelledBranch reports whether a task group may have got a failure just as another branch
-// began. That needs a quick failure, such as a replay, and a thread that starts late.
-func (h history) mayHaveCancelledBranch(token uint64) bool {
-	for step, s := range h.Steps {
-		if !h.Cancels || s.Branch == 0 || s.Catch || h.job.stateOf(step) != "failed" {
-			continue
-		}
-		if run, _ := inDelivery(h.runs(step), token); run.ends-run.at < h.lease/6 {
-			return true
-		}
-	}
-	return false
+func (h history) metHarmfulFault(token uint64) bool {
+	return slices.ContainsFunc(h.incidentsOf(token), func(it incident) bool { return isHarmful(it.kind) })
 }
 
 func (h history) metIncident(token uint64) bool {
@@ -406,10 +423,9 @@ func (h history) incidentsOf(token uint64) (met []incident) {
 }
 
 // missedHandover reports whether a stopping worker has begun a step in the second half of its grace
-// period, although it had stored one and was running none.
+// period, although it had stored one.
 func (h history) missedHandover(token uint64, step int, stop incident, past pastDelivery) bool {
-	hasParallelSteps := slices.ContainsFunc(h.Steps[:step], handlerStep.isParallel) || h.Steps[step].Branch > 0
-	if step == 0 || h.MaxAttempts == 1 || hasParallelSteps || h.Steps[step].Undoes {
+	if step == 0 || h.MaxAttempts == 1 || h.Steps[step].Undoes {
 		return false
 	}
 
@@ -477,18 +493,57 @@ func (h history) hasFinished(start event) bool {
 }
 
 // lateCatches counts the caught errors after which a change may have got through. A client refuses
-// changes only until it has reported the attempt, which can overtake another branch, or a handler
-// that is interrupted.
+// changes only until it has reported the attempt, which can overtake a handler that is interrupted.
 func (h history) lateCatches() (count int) {
 	for _, e := range h.events {
 		if e.kind != seenEvent || e.value != caughtError {
 			continue
 		}
-		if h.Steps[e.step].isParallel() || h.metIncident(e.token) || !h.job.delivery(e.token).keptLease() {
+		if h.metIncident(e.token) || !h.job.delivery(e.token).keptLease() {
 			count++
 		}
 	}
 	return count
+}
+
+// ---- Promise 9: a worker runs no more handlers than it has slots ----
+
+// activity is a time during which a worker has certainly run a handler.
+type activity struct {
+	worker       int
+	began, ended time.Duration
+}
+
+// activities leaves out the deliveries whose handler may have outlived its slot.
+func (h history) activities() (all []activity) {
+	for _, start := range h.starts() {
+		if h.Joins || h.metIncident(start.token) {
+			continue
+		}
+
+		own := activity{start.worker, start.at, start.at}
+		for _, e := range h.events {
+			if e.token == start.token && e.kind != cancelEvent {
+				own.ended = max(own.ended, e.at, e.ends)
+			}
+		}
+		all = append(all, own)
+	}
+	return all
+}
+
+// mostAtOnce returns the largest number of handlers that one worker has run at the same time.
+func mostAtOnce(all []activity) (most int) {
+	for _, newest := range all {
+		running := 0
+		for _, other := range all {
+			if other.worker == newest.worker && other.began <= newest.began && newest.began <= other.ended {
+				running++
+			}
+		}
+		most = max(most, running)
+	}
+	return most
 }
 
 // describe returns the lines that show what has happened to a step, or to the whole job.

@@ -42,6 +42,11 @@ func (h *history) meet(kind string, worker int, began, ended float64) *history {
 	return h
 }
 
+func (h *history) joined() *history {
+	h.Joins = true
+	return h
+}
+
 func (h *history) endDelivery(how string, after millis) *history {
 	h.job.Attempts = []pastDelivery{{Token: 1, How: how, BeganAgo: after}}
 	return h
@@ -200,7 +205,6 @@ func TestTheGracePeriodExcusesAStepUnlessAHandoverWasDue(t *testing.T) {
 	interrupted(asks, 14).expect(t, "2")
 	interrupted(asks, 14).endDelivery("expired", 5000).expect(t)
 	interrupted(asks, 12).expect(t)
-	interrupted(handlerStep{Beside: true}, 14).expect(t)
 	interrupted(asks, 14).meet(stall, 0, 10, 13).expect(t)
 
 	h := interrupted(asks, 14)
@@ -261,7 +265,7 @@ func TestAChangeAfterAnErrorIsUnsureOnlyIfItCanBeLate(t *testing.T) {
 	caught := func(s handlerStep) *history { return newHistory(s).see(11, 1, 0, caughtError) }
 	expect := func(h *history, changes int, wanted blame) {
 		t.Helper()
-		if got := (trialResult{[]history{*h}, changes}).judgeCompensations(); got != wanted {
+		if got := (trialResult{histories: []history{*h}, compensations: changes}).judgeCompensations(); got != wanted {
 			t.Errorf("wanted the blame %d, got %d", wanted, got)
 		}
 	}
@@ -269,8 +273,7 @@ func TestAChangeAfterAnErrorIsUnsureOnlyIfItCanBeLate(t *testing.T) {
 	expect(caught(asks), 0, excused)
 	expect(caught(asks), 1, violated)
 	expect(caught(asks).meet(stall, 0, 10, 12), 1, unsure)
-	expect(caught(handlerStep{Branch: 1}), 1, unsure)
-	expect(caught(handlerStep{Branch: 1}), 2, violated)
+	expect(caught(asks).meet(stall, 0, 10, 12), 2, violated)
 	expect(newHistory(asks).meet(kill, 0, 11, 11), 1, unsure)
 }
 
@@ -321,33 +324,56 @@ func TestAChargedStepHasNotFailed(t *testing.T) {
 }
 
 func TestAResultListsTheCharges(t *testing.T) {
-	charged := func() *history { return newHistory(handlerStep{Branch: 1, Pause: 1}).charge(10, 11, 1, 0) }
-	charged().returns(`[[[null, "receipt-0"]]]`, "completed").expectMoney(t)
-	charged().returns(`[[[null, "receipt-7"]]]`, "completed").expectMoney(t, "6")
-	charged().returns(`[[[null, {"code": "http_402"}]]]`, "completed").expectMoney(t, "6")
-	charged().returns(`[[[null, null]]]`, "completed").expectMoney(t, "6")
-	charged().returns(`[[[null, null]]]`, "skipped").expectMoney(t)
+	charged := func() *history { return newHistory(asks).charge(10, 11, 1, 0) }
+	charged().returns(`["receipt-0"]`, "completed").expectMoney(t)
+	charged().returns(`["receipt-7"]`, "completed").expectMoney(t, "6")
+	charged().returns(`[{"code": "http_402"}]`, "completed").expectMoney(t, "6")
+	charged().returns(`[null]`, "completed").expectMoney(t, "6")
+	charged().returns(`[null]`, "skipped").expectMoney(t)
 	charged().returns(`[]`, "completed").expectMoney(t, "6")
 }
 
-// undone describes an order whose first branch has failed, and whose refund runs from 12 to 14 s.
+// undone describes an order whose second step has failed, and whose refund runs from 12 to 14 s.
 func undone() *history {
-	h := newHistory(handlerStep{Branch: 1, Declare: true}, handlerStep{Branch: 2}, handlerStep{Undoes: true})
-	return h.run(10, 1, 0, declined).charge(12, 14, 1, 2).see(14, 1, 2, "receipt-2")
+	h := newHistory(asks, handlerStep{Declare: true}, handlerStep{Undoes: true})
+	return h.run(11, 1, 1, declined).charge(12, 14, 1, 2).see(14, 1, 2, "receipt-2")
 }
 
 func TestADeclinedOrderIsRefunded(t *testing.T) {
-	isDeclined := func(h *history) *history { return h.returns(declinedResult, "failed", "completed", "completed") }
-	isDeclined(undone().charge(10, 11, 1, 1)).expectMoney(t)
-	isDeclined(undone().charge(13, 19, 1, 1)).expectMoney(t, "6")
-	isDeclined(undone().charge(13, 19, 1, 1).meet(stall, 0, 14, 19)).expectMoney(t, "6 unsure")
+	isDeclined := func(h *history) *history { return h.returns(declinedResult, "completed", "failed", "completed") }
+	isDeclined(undone().charge(10, 11, 1, 0)).expectMoney(t)
+	isDeclined(undone().charge(13, 19, 1, 0)).expectMoney(t, "6")
+	isDeclined(undone().charge(13, 19, 1, 0).meet(stall, 0, 14, 19)).expectMoney(t, "6 unsure")
+	isDeclined(undone().charge(13, 19, 1, 0).meet(freeze, 0, 10, 13)).expectMoney(t)
 	isDeclined(newHistory(asks, asks, handlerStep{Undoes: true})).expectMoney(t, "6")
 
-	// The handler may have returned after the charge, in this attempt or a later one.
-	isDeclined(undone().charge(13, 15, 1, 1)).expectMoney(t)
-	isDeclined(undone().charge(13, 19, 1, 1).see(21, 2, 2, "receipt-2")).expectMoney(t)
-
 	isDeclined(undone()).expect(t)
+}
+
+func TestAnUndecidedSettleFunctionOnlyDelaysItsJob(t *testing.T) {
+	asked := func(how string) *history {
+		h := newHistory(handlerStep{Policy: "settle"}).run(10, 1, 0, broken).start(20, 2, paid)
+		h.job.Attempts = append(h.job.Attempts, pastDelivery{Token: 2, How: how})
+		return h.add(20, event{kind: settleEvent, token: 2, response: undecided})
+	}
+	asked("released").expect(t)
+	asked("released").run(21, 2, 0, paid).expect(t, "2")
+	asked("failed").expect(t, "2")
+
+	waiting := asked("released").end("needs-decision", "needs-reconcile")
+	waiting.job.WaitingFor = []string{"0"}
+	waiting.expect(t, "2")
+}
+
+func TestOnlyTheHandlersOfOneWorkerShareItsSlots(t *testing.T) {
+	first := newHistory(asks).charge(10, 15, 1, 0).activities()
+	overlapping := []activity{{worker: 0, began: seconds(14), ended: seconds(16)}}
+	elsewhere := []activity{{worker: 1, began: seconds(14), ended: seconds(16)}}
+	later := []activity{{worker: 0, began: seconds(17), ended: seconds(18)}}
+
+	if most := mostAtOnce(slices.Concat(first, overlapping, elsewhere, later)); most != 2 {
+		t.Errorf("wanted 2 handlers at once, got %d", most)
+	}
 }
 
 func TestADeadJobHasUsedItsAttempts(t *testing.T) {
@@ -377,8 +403,7 @@ func (h *history) dieOf(message string, steps ...string) *history {
 func TestOnlyAnUncaughtFailureIsFatal(t *testing.T) {
 	newHistory(asks).dieOf("status 402", "failed").expectDeath(t)
 	newHistory(handlerStep{Catch: true}).dieOf("status 402", "failed").expectDeath(t, "7")
-	undone().dieOf("status 402", "failed").expectDeath(t, "7")
-	undone().dieOf("the handler returned while a step was running", "failed").expectDeath(t)
+	undone().dieOf("status 402", "completed", "failed").expectDeath(t, "7")
 }
 
 func TestAMistakeKillsItsJobWithItsOwnError(t *testing.T) {
@@ -387,10 +412,21 @@ func TestAMistakeKillsItsJobWithItsOwnError(t *testing.T) {
 		h.Mistake = mistake
 		return h
 	}
-	mistaken(waitBesideStep).dieOf("a wait must stand alone").expectDeath(t)
-	mistaken(waitAfterKeyedCall).dieOf("a wait must stand alone").expectDeath(t, "7")
-	mistaken("").dieOf("a wait must stand alone").expectDeath(t, "7")
-	mistaken(waitBesideStep).end("done").expectDeath(t, "7")
+	mistaken(notOneAtATime).dieOf("steps and waits run one at a time").expectDeath(t)
+	mistaken(waitAfterKeyedCall).dieOf("steps and waits run one at a time").expectDeath(t, "7")
+	mistaken("").dieOf("steps and waits run one at a time").expectDeath(t, "7")
+	mistaken(notOneAtATime).end("done").expectDeath(t, "7")
+}
+
+func TestARefusedStepBeginsNoWork(t *testing.T) {
+	refused := func(steps ...handlerStep) *history {
+		h := newHistory(steps...).dieOf("steps and waits run one at a time")
+		h.Mistake = notOneAtATime
+		return h
+	}
+	refused(asks, asks).joined().run(10, 1, 0, paid).expectDeath(t)
+	refused(asks, asks).joined().run(10, 1, 0, paid).run(10, 1, 1, paid).expectDeath(t, "7")
+	refused(handlerStep{IsNested: true}).run(10, 1, 0, paid).expectDeath(t, "7")
 }
 
 func TestAPrintedScenarioIsThePlanOfItsSeed(t *testing.T) {

@@ -14,6 +14,7 @@ import (
 type plan struct {
 	Lease    millis    `json:"lease_ms"`
 	Grace    millis    `json:"grace_ms"`
+	Slots    int       `json:"slots"` // of each worker
 	IsAsync  bool      `json:"async"` // for a client that has both threads and an event loop
 	Faults   []fault   `json:"faults"`
 	Handlers []handler `json:"handlers"`
@@ -61,14 +62,11 @@ type handler struct {
 	Effect      work          `json:"effect"`
 	Steps       []handlerStep `json:"steps,omitempty"`
 
-	Cancels bool   `json:"cancels,omitempty"` // its join is a task group
 	Mistake string `json:"mistake,omitempty"` // a part of the error with which the job must die
+	Joins   bool   `json:"joins,omitempty"`   // by mistake, each step is a branch of a join
+	Cancels bool   `json:"cancels,omitempty"` // that join is a task group
 
 	Questions []question `json:"questions,omitempty"` // what its cleanup asks
-}
-
-func (h handler) hasJoin() bool {
-	return slices.ContainsFunc(h.Steps, func(s handlerStep) bool { return s.Branch > 0 })
 }
 
 func (h handler) hasUndo() bool { return len(h.Steps) > 0 && h.Steps[len(h.Steps)-1].Undoes }
@@ -94,6 +92,8 @@ const (
 	lostDecline = "lost-decline" // declined, but there is no response
 
 	conflict = "conflict" // 409: the first request with this key still runs; never planned
+
+	undecided = "undecided" // 503 for a settle function, which cannot decide yet
 )
 
 // handlerStep has the options of a driver's step. Its name is its position.
@@ -102,20 +102,18 @@ type handlerStep struct {
 	Policy      string `json:"policy,omitempty"` // retry, skip or settle; empty for the default
 	Declare     bool   `json:"declare,omitempty"`
 	Catch       bool   `json:"catch,omitempty"`
-	Beside      bool   `json:"beside,omitempty"`
 	Cancellable bool   `json:"cancellable,omitempty"`
 	Retry       millis `json:"retry_ms,omitempty"`
 
-	// Neighbouring steps with a branch form a join. The branches are in order, and count from 1.
-	Branch int    `json:"branch,omitempty"`
-	Pause  millis `json:"pause_ms,omitempty"` // before the step, outside of it
+	// How many of the first questions of its settle function get no answer.
+	Undecided int `json:"undecided,omitempty"`
+	// By mistake, it is called in the work of another step.
+	IsNested bool `json:"nested,omitempty"`
 	// Only for the last step: it runs if a failure leaves the others, and refunds their charges.
 	Undoes bool `json:"undoes,omitempty"`
 
-	Wait *plannedWait `json:"wait,omitempty"` // if set, only Catch and Branch apply too
+	Wait *plannedWait `json:"wait,omitempty"` // if set, only Catch and IsNested apply too
 }
-
-func (s handlerStep) isParallel() bool { return s.Beside || s.Branch > 0 }
 
 // stepLease is long enough that a step cannot expire before its job. So the job's history shows
 // whether a worker has missed its renewals.
@@ -127,8 +125,8 @@ func (p plan) needsStore() bool {
 
 // check finds mistakes in a plan that was edited by hand.
 func (p plan) check() error {
-	if p.Lease < 1000 || len(p.Handlers) == 0 {
-		return errors.New("a scenario needs handlers, and a lease_ms of at least 1000")
+	if p.Lease < 1000 || p.Slots < 1 || len(p.Handlers) == 0 {
+		return errors.New("a scenario needs handlers, slots, and a lease_ms of at least 1000")
 	}
 	for _, f := range p.Faults {
 		if err := checkFaultKind(f.Kind); err != nil {
@@ -172,9 +170,9 @@ func (p plan) String() string {
 	for _, h := range p.Handlers {
 		handlers = append(handlers, show(h))
 	}
-	return fmt.Sprintf("{\"lease_ms\": %d, \"grace_ms\": %d, \"async\": %t, \"cleanups\": %t, "+
-		"\"faults\": %s, \"handlers\": [\n %s\n]}",
-		p.Lease, p.Grace, p.IsAsync, p.HasCleanups, show(p.Faults), strings.Join(handlers, ",\n "))
+	return fmt.Sprintf("{\"lease_ms\": %d, \"grace_ms\": %d, \"slots\": %d, \"async\": %t, "+
+		"\"cleanups\": %t, \"faults\": %s, \"handlers\": [\n %s\n]}",
+		p.Lease, p.Grace, p.Slots, p.IsAsync, p.HasCleanups, show(p.Faults), strings.Join(handlers, ",\n "))
 }
 
 // ---- From a seed ----
@@ -190,6 +188,9 @@ type generator struct {
 // cover them all. After the first round, a seed has up to two more faults.
 func generate(seed uint64, kinds []string) plan {
 	g := generator{rand.New(rand.NewPCG(seed, 0)), plan{Lease: 6000, Grace: 4000}}
+
+	// Jobs wait for free slots, as in any worker with a backlog.
+	g.Slots = pick(g, 48, 64, 80)
 	for i := range handlersPerSeed {
 		g.Handlers = append(g.Handlers, g.handler(i))
 	}
@@ -259,11 +260,12 @@ func (g generator) handler(index int) handler {
 		h.Steps = []handlerStep{{work: work{Takes: 2 * g.Lease}, Cancellable: true}}
 	case index < 39: // nothing but waits
 		h.Steps = []handlerStep{g.wait(), g.wait()}
-	case index < 41:
-		g.addMistake(&h)
-	case index < 44:
-		g.addRacingBranches(&h)
-	case index < 52: // any options with any responses, which often ends badly
+	case index < 39+len(mistakes):
+		mistakes[index-39](g, &h)
+	case index < 47: // an unknown outcome, about which the provider cannot answer at once
+		lost := work{Takes: g.between(0, 500), Responses: []string{pick(g, broken, hangsUp, lostDecline)}}
+		h.Steps = []handlerStep{{work: lost, Policy: "settle", Declare: true, Catch: true, Undecided: 1 + g.IntN(2)}}
+	case index < 55: // any options with any responses, which often ends badly
 		h.MaxAttempts = pick(g, 1, 2, 5, 5)
 		g.addSteps(&h, g.carelessStep)
 	case index < 72: // an order that is undone after a failure
@@ -274,43 +276,16 @@ func (g generator) handler(index int) handler {
 	return h
 }
 
-// addSteps adds steps that run in sequence, in the background or in a join, and waits between them.
+// addSteps adds steps, and waits between them.
 func (g generator) addSteps(h *handler, step func() handlerStep) {
 	for range 1 + g.IntN(5) {
 		h.Steps = append(h.Steps, step())
-	}
-
-	if g.chance(30) {
-		g.formJoin(h)
-	} else {
-		for i := range h.Steps {
-			h.Steps[i].Beside = g.chance(25)
-		}
 	}
 
 	// A keyed call outside of steps would be a mistake before a wait.
 	h.Effect.Enqueues = g.chance(10)
 	if !h.Effect.Enqueues {
 		g.insertWaits(h)
-	}
-}
-
-// formJoin makes branches of some neighbouring steps.
-func (g generator) formJoin(h *handler) {
-	if len(h.Steps) < 2 {
-		return
-	}
-	first := g.IntN(len(h.Steps) - 1)
-	count := 2 + g.IntN(len(h.Steps)-first-1)
-
-	// A task group may cancel a branch just as its second step begins, so those have only one.
-	h.Cancels = g.chance(50)
-	branch := 0
-	for i := range count {
-		if i < 2 || h.Cancels || g.chance(50) {
-			branch++
-		}
-		h.Steps[first+i].Branch = branch
 	}
 }
 
@@ -321,25 +296,45 @@ func (g generator) addOrder(h *handler) {
 		s.Catch = false
 		h.Steps = append(h.Steps, s)
 	}
-	if g.chance(60) {
-		g.formJoin(h)
-	}
 	g.insertWaits(h)
 
 	refund := handlerStep{work: g.work(busy, broken, hangsUp, slow), Policy: "retry", Undoes: true}
 	h.Steps = append(h.Steps, refund)
 }
 
-// addRacingBranches adds an order with a branch that fails, and another that pauses before its step.
-// That step usually begins during the refund. It outlasts the refund, because no client can notice
-// a late step that has ended before the handler returns.
-func (g generator) addRacingBranches(h *handler) {
-	failure := work{Takes: g.between(0, 500), Responses: []string{declined}}
-	h.Steps = []handlerStep{
-		{work: failure, Policy: "retry", Declare: true, Branch: 1},
-		{work: work{Takes: g.Lease}, Policy: "retry", Branch: 2, Pause: g.between(1000, 2500)},
-		{work: work{Takes: g.between(2000, 3000)}, Policy: "retry", Undoes: true},
+// mistakes must each make a job dead, whatever the timing is.
+var mistakes = []func(generator, *handler){
+	func(g generator, h *handler) { g.join(h, g.carefulStep(), g.carefulStep()) },
+	func(g generator, h *handler) { g.join(h, g.carefulStep(), g.wait()) },
+	generator.nestStep,
+	generator.waitAfterKeyedCall,
+}
+
+func (g generator) join(h *handler, steps ...handlerStep) {
+	g.Shuffle(len(steps), func(i, j int) { steps[i], steps[j] = steps[j], steps[i] })
+
+	// No client can refuse the change that a `catch` makes in a foreign task.
+	for i := range steps {
+		steps[i].Catch = false
 	}
+
+	h.Steps = steps
+	h.Joins = true
+	h.Cancels = g.chance(50)
+	h.Mistake = notOneAtATime
+}
+
+func (g generator) nestStep(h *handler) {
+	inner := g.carefulStep()
+	inner.IsNested = true
+	h.Steps = []handlerStep{inner}
+	h.Mistake = notOneAtATime
+}
+
+func (g generator) waitAfterKeyedCall(h *handler) {
+	h.Effect.Enqueues = true
+	h.Steps = []handlerStep{{work: work{Takes: g.between(0, 1500)}, Policy: "retry"}, g.wait()}
+	h.Mistake = waitAfterKeyedCall
 }
 
 // carefulStep has options that can deal with all responses that it gets.
@@ -366,6 +361,7 @@ func (g generator) carelessStep() handlerStep {
 		Catch:       g.chance(50),
 		Cancellable: g.chance(60),
 		Retry:       pick[millis](g, 0, 0, 100),
+		Undecided:   pick(g, 0, 0, 1),
 	}
 }
 

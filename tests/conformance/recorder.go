@@ -29,6 +29,7 @@ var statusOf = map[string]int{
 	slow:        http.StatusGatewayTimeout,
 	lostDecline: http.StatusPaymentRequired,
 	conflict:    http.StatusConflict,
+	undecided:   http.StatusServiceUnavailable,
 }
 
 func newRecorder(handlers []handler) *recorder {
@@ -81,7 +82,8 @@ func (w work) fields(index, step int, kind string) object {
 }
 
 // entries translates each step of the handler with this index.
-func (p plan) entries(h handler, index int) (entries []object) {
+func (p plan) entries(h handler, index int) []object {
+	entries := []object{}
 	for i, s := range h.Steps {
 		var fields object
 		switch {
@@ -97,8 +99,10 @@ func (p plan) entries(h handler, index int) (entries []object) {
 		fields["name"] = strconv.Itoa(i)
 		fields["seen"] = providerURL(index, i, seenEvent) + "?outcome="
 		fields["catch"] = s.Catch
-		fields["beside"] = s.Beside
 		fields["cancellable"] = s.Cancellable
+		if s.IsNested {
+			fields["inside"] = "step"
+		}
 		if s.Declare {
 			fields["declare"] = true
 		}
@@ -115,37 +119,17 @@ func (p plan) entries(h handler, index int) (entries []object) {
 	return entries
 }
 
-// arrange puts the entries of a handler's steps into their join and their `try`.
+// arrange puts the entries of a handler's steps into their join or their `try`.
 func (h handler) arrange(entries []object) []object {
-	list := []object{}
-	var branches [][]object
-	for i, s := range h.Steps {
-		if s.Undoes {
-			return []object{{"try": list, "undo": entries[i:]}}
-		}
-
-		own := []object{entries[i]}
-		if s.Pause > 0 {
-			own = []object{{"pause_ms": s.Pause}, entries[i]}
-		}
-		if s.Branch == 0 {
-			list = append(list, own...)
-			continue
-		}
-
-		if s.Branch > len(branches) {
-			branches = append(branches, nil)
-		}
-		last := len(branches) - 1
-		branches[last] = append(branches[last], own...)
-
-		endsJoin := i+1 == len(h.Steps) || h.Steps[i+1].Branch == 0
-		if endsJoin {
-			list = append(list, object{"join": branches, "cancels": h.Cancels})
-			branches = nil
-		}
+	if h.Joins {
+		branches := slices.Collect(slices.Chunk(entries, 1))
+		return []object{{"join": branches, "cancels": h.Cancels}}
 	}
-	return list
+	if h.hasUndo() {
+		undo := len(entries) - 1
+		return []object{{"try": entries[:undo], "undo": entries[undo:]}}
+	}
+	return entries
 }
 
 func (r *recorder) ServeHTTP(w http.ResponseWriter, request *http.Request) {
@@ -197,6 +181,8 @@ func (r *recorder) record(index int, e *event) (takes millis) {
 		r.remember(e)
 	case e.kind == runEvent:
 		e.response, e.value = first.replay(h.Steps[e.step], e.at)
+	case e.kind == settleEvent && len(selectEvents(r.events[index], settleEvent, e.step)) < h.Steps[e.step].Undecided:
+		e.response = undecided
 	case e.kind == settleEvent && first != nil:
 		e.response, e.value = first.outcome()
 	}

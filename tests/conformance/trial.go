@@ -45,6 +45,7 @@ type trialResult struct {
 	histories []history
 	// How many changes the handlers could make after they had caught an error that ends an attempt.
 	compensations int
+	slots         int
 }
 
 const generatedQueue = "generated"
@@ -236,7 +237,7 @@ func (t *trial) putToWork(index int) error {
 	args := object{
 		"queue":         generatedQueue,
 		"url":           fmt.Sprint(t.providerURL, "/", index),
-		"concurrency":   len(t.Handlers),
+		"concurrency":   t.Slots,
 		"visibility_ms": t.Lease,
 		"grace_ms":      t.Grace,
 		"async":         t.IsAsync,
@@ -438,6 +439,8 @@ func (t *trial) collect(jobs []jobStatus) (result trialResult, _ error) {
 			return result, fmt.Errorf("a worker does not exit after SIGTERM; its last words:\n%s", w.lastWords())
 		}
 	}
+
+	result.slots = t.Slots
 
 	// This comes before the events, which must account for each of these changes.
 	var err error

@@ -46,33 +46,10 @@ func (g generator) wait() handlerStep {
 	return handlerStep{Wait: w, Catch: g.chance(50)}
 }
 
-// insertWaits adds waits where they stand alone: outside of the join, and before any step that
-// runs in the background.
 func (g generator) insertWaits(h *handler) {
 	for len(h.Steps) < 7 && g.chance(35) {
-		at := g.IntN(len(h.Steps) + 1)
-		followsBackground := slices.ContainsFunc(h.Steps[:at], func(s handlerStep) bool { return s.Beside })
-		splitsJoin := at > 0 && at < len(h.Steps) && h.Steps[at-1].Branch > 0 && h.Steps[at].Branch > 0
-		if !followsBackground && !splitsJoin {
-			h.Steps = slices.Insert(h.Steps, at, g.wait())
-		}
+		h.Steps = slices.Insert(h.Steps, g.IntN(len(h.Steps)+1), g.wait())
 	}
-}
-
-// addMistake adds a wait that must make its job dead, whatever the timing is.
-func (g generator) addMistake(h *handler) {
-	h.Steps = []handlerStep{{work: work{Takes: g.between(0, 1500)}, Policy: "retry"}, g.wait()}
-	h.Mistake = pick(g, waitBesideStep, waitAfterKeyedCall)
-	if h.Mistake == waitAfterKeyedCall {
-		h.Effect.Enqueues = true
-		return
-	}
-
-	if g.chance(50) {
-		slices.Reverse(h.Steps)
-	}
-	h.Steps[0].Branch = 1
-	h.Steps[1].Branch = 2
 }
 
 // ---- Senders ----

@@ -11,7 +11,6 @@ import (
 	"os"
 	"os/signal"
 	"strings"
-	"sync"
 	"syscall"
 	"time"
 
@@ -25,20 +24,20 @@ const (
 
 // step is an entry in the list of a handler, such as a step that calls the provider, or a wait.
 type step struct {
-	Name, URL, Settle  string
-	OnUnknown          string `json:"on_unknown"`
-	Retry              ms     `json:"retry_ms"`
-	Declare            any
-	Value, Gate        string
-	Catch, Odd, Beside bool
-	TTL                ms `json:"ttl_ms"`
-	Enqueue, Seen      string
-	Cancellable        bool
-	Wait               *ms `json:"wait_ms"`
-	Sleep              *ms `json:"sleep_ms"`
-	Inside             string
-	Timeout            ms   `json:"timeout_ms"`
-	AwaitsCancel       bool `json:"awaits_cancel"`
+	Name, URL, Settle string
+	OnUnknown         string `json:"on_unknown"`
+	Retry             ms     `json:"retry_ms"`
+	Declare           any
+	Value, Gate       string
+	Catch, Odd        bool
+	TTL               ms `json:"ttl_ms"`
+	Enqueue, Seen     string
+	Cancellable       bool
+	Wait              *ms `json:"wait_ms"`
+	Sleep             *ms `json:"sleep_ms"`
+	Inside            string
+	Timeout           ms   `json:"timeout_ms"`
+	AwaitsCancel      bool `json:"awaits_cancel"`
 
 	Join             [][]step
 	Cancels          bool
@@ -166,31 +165,13 @@ func runSteps(ctx context.Context, c *tenure.Client, job *tenure.Job, steps []st
 		defer lock.Release(ctx)
 	}
 
-	var outcomes []func() (any, error)
+	values := []any{}
 	for _, s := range steps {
-		starting, begun := context.WithCancel(context.Background())
-		outcome := sync.OnceValues(func() (any, error) {
-			defer begun()
-			value, err := s.run(ctx, c, job, begun)
-			if err != nil {
-				return nil, err
-			}
-			return value, s.reportSeen(value)
-		})
-		outcomes = append(outcomes, outcome)
-
-		if s.Beside {
-			go outcome()
-			<-starting.Done()
-		} else if _, err := outcome(); err != nil {
+		value, err := s.run(ctx, c, job)
+		if err != nil {
 			return nil, err
 		}
-	}
-
-	values := []any{}
-	for _, outcome := range outcomes {
-		value, err := outcome()
-		if err != nil {
+		if err := s.reportSeen(value); err != nil {
 			return nil, err
 		}
 		values = append(values, value)
@@ -198,12 +179,12 @@ func runSteps(ctx context.Context, c *tenure.Client, job *tenure.Job, steps []st
 	return values, nil
 }
 
-func (s step) run(ctx context.Context, c *tenure.Client, job *tenure.Job, begun func()) (any, error) {
+func (s step) run(ctx context.Context, c *tenure.Client, job *tenure.Job) (any, error) {
 	if s.Outcome != "" {
 		return s.branchOnOutcome(ctx, c, job)
 	}
 
-	value, err := s.runUncaught(ctx, c, job, begun)
+	value, err := s.runUncaught(ctx, c, job)
 	return s.applyCatch(ctx, c, value, err)
 }
 
@@ -220,12 +201,9 @@ func (s step) applyCatch(ctx context.Context, c *tenure.Client, value any, err e
 	return "caught", nil
 }
 
-func (s step) runUncaught(
-	ctx context.Context, c *tenure.Client, job *tenure.Job, begun func(),
-) (any, error) {
+func (s step) runUncaught(ctx context.Context, c *tenure.Client, job *tenure.Job) (any, error) {
 	switch {
 	case s.Wait != nil || s.Sleep != nil:
-		begun()
 		return s.runInside(ctx, c, job, func(ctx context.Context) (any, error) {
 			return s.wait(ctx, job)
 		})
@@ -246,7 +224,7 @@ func (s step) runUncaught(
 		return nil, nil
 	}
 	return s.runInside(ctx, c, job, func(ctx context.Context) (any, error) {
-		return s.runStep(ctx, c, job, begun)
+		return s.runStep(ctx, c, job)
 	})
 }
 
@@ -361,13 +339,12 @@ func (s step) callWithKey(ctx context.Context, c *tenure.Client) (err error) {
 	return err
 }
 
-func (s step) runStep(ctx context.Context, c *tenure.Client, job *tenure.Job, begun func()) (any, error) {
+func (s step) runStep(ctx context.Context, c *tenure.Client, job *tenure.Job) (any, error) {
 	onUnknown := tenure.OnUnknown(strings.ToUpper(cmp.Or(s.OnUnknown, "ask")))
 	ttl := cmp.Or(tenure.TTL(s.TTL.duration()), longTTL)
 	options := []tenure.StepOption{onUnknown, settleAt(s.Settle), ttl, declaring(s.Declare)}
 
 	work := func(ctx context.Context, attempt tenure.Attempt) (string, error) {
-		begun()
 		for s.AwaitsCancel && !job.CancelRequested() {
 			time.Sleep(pollInterval)
 		}
