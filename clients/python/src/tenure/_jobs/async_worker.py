@@ -146,6 +146,9 @@ class _Supervisor:
         await self._wait_until(math.inf)
         self._cancel()
 
+        if self._task.done():
+            job._stop = lambda: None  # This breaks a reference cycle.
+
     async def _wait_until(self, deadline: float) -> None:
         """Returns early if the task is done, or must be abandoned."""
         while not self._task.done():

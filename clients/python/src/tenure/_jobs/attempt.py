@@ -186,8 +186,9 @@ class JobAttempt(LeaseOwner):
 
     def __exit__(self, *error: object) -> None:
         self._handler_state = HandlerState.EXITED
-        self._scope.begun = None
+        self._scope.leave_job()
         self._binding.__exit__()
+        del self._binding  # It refers to this attempt.
 
     def in_task(self) -> JobAttempt:
         """Declares that the handler is async, and returns the attempt for its `with` block."""

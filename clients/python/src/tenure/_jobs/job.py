@@ -28,9 +28,11 @@ from .._leases import django_db
 from .._leases.lease import Lease, WorkLease, keep_renewed, revive
 from .._leases.session import TTL
 from .._once.failures import FailsWith
+from .._once.scope import WorkScope
 from .._once.settle import SettleResult, UnknownAttempt
 from .._once.work import Attempt, begin_body
 from .._transport import traces
+from .._transport.context import BegunWork
 from .._transport.core import Core, Json, milliseconds, read_payload
 from .._transport.errors import (
     InvalidError,
@@ -91,8 +93,11 @@ class Job:
         self._trace_context = traces.carrier_of(job)
 
         self._lease: Lease = WorkLease(self._label, int(job["visibility_ms"]) / 1000, began)
-        self._steps: JobSteps = JobSteps(self, timeout)
-        self._attempt: JobAttempt = self._steps.attempt
+        scope = WorkScope(job=self._steps)
+        self._attempt: JobAttempt = JobAttempt(
+            self.id, self._lease, scope, timeout, self.max_attempts
+        )
+        scope.begun = BegunWork(core, self._attempt.is_wanted)
 
         self.ended = EndedJob(self, job["ended"]) if job.get("ended") else None
         """If this job is a cleanup: the job that has ended badly. Cleanups are a preview."""
@@ -107,7 +112,7 @@ class Job:
         self._span: traces.Span
 
         # What is on its way to the server.
-        self._progress = Progress(self)
+        self._progress = Progress()
         self._result: Json = {}
         self._exits = False
         """The handler has called `sys.exit`."""
@@ -117,6 +122,11 @@ class Job:
         """The background thread has delivered the ack."""
 
         core.background.renew(self._lease, self._send_heartbeats())
+
+    @property
+    def _steps(self) -> JobSteps:
+        """A field would make each job a reference cycle, which is slow to collect."""
+        return JobSteps(self)
 
     @property
     def effect_key(self) -> str:
@@ -226,7 +236,8 @@ class Job:
         if not allow_transaction:
             django_db.refuse_transaction("step", name, "it would stay done after a rollback")
 
-        return self._steps.run(StepWork(self._steps, name, body, work, settle, fails_with))
+        steps = self._steps
+        return steps.run(StepWork(steps, name, body, work, settle, fails_with))
 
     @ends_attempt_if_misused
     def wait(self, name: str, timeout: float) -> Any:
@@ -259,7 +270,7 @@ class Job:
         """Shows the first 16 KiB of `text` in the job's status while this attempt runs. The newest
         report is sent in the background, at most once a second. This never blocks or raises, and
         needs no `await`."""
-        self._progress.report(text)
+        self._progress.report(self, text)
 
     @property
     def cancel_requested(self) -> bool:
@@ -335,14 +346,13 @@ class Progress:
     """The newest progress report. The background thread sends it as an extra heartbeat, so no
     handler waits."""
 
-    def __init__(self, job: Job) -> None:
-        self._job = job
+    def __init__(self) -> None:
         self._newest = ""
         self._sent = ""
         self._is_sending = False
         self._mutex = mutex()
 
-    def report(self, text: str) -> None:
+    def report(self, job: Job, text: str) -> None:
         encoded = message_of(text).encode(errors="replace")
         with self._mutex:
             self._newest = encoded[:PROGRESS_BYTES_MAX].decode(errors="ignore")
@@ -350,10 +360,9 @@ class Progress:
                 return
             self._is_sending = True
 
-        self._job._core.background.spawn(self._send())
+        job._core.background.spawn(self._send(job))
 
-    def _send(self) -> Flow[None]:
-        job = self._job
+    def _send(self, job: Job) -> Flow[None]:
         while not (job._attempt.has_exited or job._lease.has_ended()):
             with self._mutex:
                 text = self._newest

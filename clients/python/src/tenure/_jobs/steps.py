@@ -36,11 +36,10 @@ from typing import (
 
 from .._once.foreign_errors import readable
 from .._once.results import NO_VALUE, encode_exactly, json_or_text, lacks_value
-from .._once.scope import WorkScope
 from .._once.settle import Done
 from .._once.work import Once, Work, run_once
 from .._transport.clock import now
-from .._transport.context import BegunWork, outside_of_work
+from .._transport.context import outside_of_work
 from .._transport.core import Core, Json, named
 from .._transport.errors import (
     AttemptEnded,
@@ -72,14 +71,18 @@ after_work: Optional[Callable[[StepWork], None]] = None
 
 
 class JobSteps:
-    """Runs the steps of one attempt, and reports their events to it."""
+    """Runs the steps of one attempt, and reports their events to it. It has no state."""
 
-    def __init__(self, job: Job, timeout: float) -> None:
+    def __init__(self, job: Job) -> None:
         self._job = job
-        self.job_label = job._label
-        scope = WorkScope(job=self)
-        self.attempt = JobAttempt(job.id, job._lease, scope, timeout, job.max_attempts)
-        scope.begun = BegunWork(job._core, self.attempt.is_wanted)
+
+    @property
+    def attempt(self) -> JobAttempt:
+        return self._job._attempt
+
+    @property
+    def job_label(self) -> str:
+        return self._job._label
 
     def run(self, step: StepWork) -> Any:
         """Returns the step's value, or a coroutine in an async worker."""

@@ -84,6 +84,12 @@ class WorkScope(RunningWork):
         self.is_over = True
         self.begun = None
 
+    def leave_job(self) -> None:
+        """Called when the handler has ended. Its job refers to this scope, so the two would
+        otherwise remain a reference cycle."""
+        self._job = None
+        self.begun = None
+
     def end(self, error: Exception) -> None:
         for scope in self.enclosing():
             if scope.error is None:

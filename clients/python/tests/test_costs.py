@@ -1,0 +1,34 @@
+"""What a job with steps must not spend CPU time on. These tests count, and time nothing."""
+
+from __future__ import annotations
+
+import gc
+import weakref
+from typing import Any, Iterator
+
+import pytest
+import tenure
+from patience import LONG, until
+from test_steps import both_workers, outcome
+
+
+@pytest.fixture
+def no_garbage_collector() -> Iterator[None]:
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@both_workers
+def test_a_finished_job_is_freed_without_the_garbage_collector(
+    client: tenure.Client, name: str, is_async: bool, no_garbage_collector: None
+) -> None:
+    references: Any = []
+
+    def handle(job: tenure.Job) -> Any:
+        references.extend([weakref.ref(job), weakref.ref(job._attempt)])
+        return job.step("charge", lambda step: 1, ttl=LONG)
+
+    outcome(client, name, handle, is_async)
+
+    until(lambda: not any(reference() for reference in references), "the end of the job's objects")
