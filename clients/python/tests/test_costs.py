@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import weakref
 from typing import Any, Iterator
+from unittest.mock import Mock
 
 import pytest
 import tenure
@@ -32,3 +33,27 @@ def test_a_finished_job_is_freed_without_the_garbage_collector(
     outcome(client, name, handle, is_async)
 
     until(lambda: not any(reference() for reference in references), "the end of the job's objects")
+
+
+def test_plain_work_needs_no_signature(
+    client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    signature = Mock()
+
+    with monkeypatch.context() as patch:
+        patch.setattr("inspect.signature", signature)
+        client.once(name, lambda attempt: 1)
+
+    signature.assert_not_called()
+
+
+def test_the_host_is_asked_for_its_name_only_once(
+    client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client.once(f"{name}-first", lambda attempt: 1)
+    gethostname = Mock(return_value="host")
+    monkeypatch.setattr("socket.gethostname", gethostname)
+
+    client.once(f"{name}-second", lambda attempt: 1)
+
+    gethostname.assert_not_called()

@@ -165,6 +165,7 @@ def test_misuse_makes_the_job_dead_before_the_step_begins(client: tenure.Client,
     declarations = [Exception, OSError, (CardError, TimeoutError), tenure.HeldError, "a", bool, id]
     mistakes: List[Any] = [{"work": print, "fails_with": one} for one in declarations]
     mistakes += [{"work": "receipt"}, {"work": lambda: None}, {"work": print, "retries": 3}]
+    mistakes += [{"work": lambda step, order: None}, {"work": lambda step, *, order: None}]
 
     def handle(job: tenure.Job) -> None:
         with contextlib.suppress(Exception):

@@ -112,7 +112,7 @@ class Lease:
 
     def has_ended_locally(self) -> bool:
         """Whether only this process's clock has ended the lease, so a renewal may revive it."""
-        return self.lost() is not None and not self.has_ended()
+        return self.left() <= 0 and not self.has_ended()
 
     def is_stale(self) -> bool:
         """Whether the lease must be renewed before new work relies on it."""
@@ -163,6 +163,10 @@ class WorkLease(Lease):
     so renewals continue after the deadline, and checks succeed again once a renewal does."""
 
     _ends_at_deadline = False
+
+    def has_ended(self) -> bool:
+        """The clock never ends this lease for good, so it need not be read."""
+        return self._end_reason is not None or self.is_inherited()
 
 
 class PendingLease(Lease):

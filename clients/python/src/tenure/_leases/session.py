@@ -128,7 +128,12 @@ def _notice_loss(holdings: Set[Holding], reason: str) -> None:
 
 def process() -> str:
     """Returns a human-readable name for this process."""
-    return f"{socket.gethostname()}/{os.getpid()}"
+    return _process_name(os.getpid())
+
+
+@functools.lru_cache(maxsize=1)
+def _process_name(pid: int) -> str:
+    return f"{socket.gethostname()}/{pid}"
 
 
 def start(core: Core, kind: Type[S], ttl: float, name: str = "") -> Flow[S]:

@@ -101,8 +101,8 @@ def _serialize(value: object) -> Tuple[bytes, Optional[str]]:
 
 def to_json(value: object) -> bytes:
     """Encodes a value as JSON that every language can read, or raises."""
-    text = json.dumps(value, allow_nan=False, ensure_ascii=False, separators=(",", ":"))
-    json.loads(text, object_pairs_hook=_check_names)
+    text = _ENCODER.encode(value)
+    _NAME_CHECKER.decode(text)
     return text.encode(errors="backslashreplace")
 
 
@@ -144,6 +144,11 @@ def _check_names(pairs: List[Tuple[str, Any]]) -> Dict[str, Any]:
     if len(fields) < len(pairs):
         raise ValueError("two keys of a dict are the same as text")
     return fields
+
+
+# With options, `json.dumps` and `json.loads` would build these again for each value.
+_ENCODER = json.JSONEncoder(allow_nan=False, ensure_ascii=False, separators=(",", ":"))
+_NAME_CHECKER = json.JSONDecoder(object_pairs_hook=_check_names)
 
 
 def _not_retained(body: bytes) -> Json:

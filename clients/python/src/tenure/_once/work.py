@@ -300,6 +300,11 @@ def _check_function(function: object) -> None:
     if not callable(function):
         raise InvalidError(f"the work is a {type(function).__name__}: {hint}")
 
+    # `inspect.signature` is slow, and most work is a plain function with one parameter.
+    code = function.__code__ if inspect.isfunction(function) else None
+    if code and code.co_argcount == 1 and not code.co_kwonlyargcount:
+        return
+
     try:
         # A decorator may supply some arguments of the function that it wraps.
         signature = inspect.signature(function, follow_wrapped=False)

@@ -8,9 +8,11 @@ the two clients.
 
 from __future__ import annotations
 
+import collections.abc
 import functools
 import inspect
 import json
+import types
 from dataclasses import dataclass
 from typing import (
     TYPE_CHECKING,
@@ -99,13 +101,14 @@ Flow = Generator[Action, object, T]
 def has_run(result: T) -> T:
     """Returns the result of the user's function. Raises `InvalidError` for a coroutine or a
     generator, whose code has not run yet."""
-    # `inspect.iscoroutine` misses the coroutines of aiohttp, Cython and others.
-    if isinstance(result, Coroutine) or inspect.isgenerator(result) or inspect.isasyncgen(result):
+    if isinstance(result, _UNSTARTED):
         kind = type(result).__name__.replace("_", " ")
         raise InvalidError(f"the function has returned a {kind}, so nothing of it has run: {_HINT}")
     return result
 
 
+# `types.CoroutineType` would miss the coroutines of aiohttp, Cython and others.
+_UNSTARTED = (collections.abc.Coroutine, types.GeneratorType, types.AsyncGeneratorType)
 _HINT = "use AsyncClient for coroutine functions, and do not use `yield` in the function"
 
 

@@ -10,7 +10,7 @@ A number is never used for two changes, and a response that may still be needed 
 from __future__ import annotations
 
 import secrets
-from typing import Any, Dict, Set
+from typing import Any, Dict
 
 from .threads import mutex
 
@@ -25,10 +25,11 @@ class Series:
     def __init__(self) -> None:
         self.id = str(secrets.randbits(64))
         self.next = 1
-        self.open: Set[int] = set()
+        self.open: Dict[int, None] = {}
+        """The open numbers, oldest first."""
 
     def oldest(self) -> int:
-        return min(self.open, default=self.next)
+        return next(iter(self.open), self.next)
 
 
 class Request:
@@ -39,7 +40,7 @@ class Request:
         self._series = series
         self._number = series.next
         series.next += 1
-        series.open.add(self._number)
+        series.open[self._number] = None
         seq = str(self._number)
         oldest = str(series.oldest())
         self.name = f"{series.id}-{seq}"
@@ -69,4 +70,4 @@ class IdAllocator:
 
     def done(self, series: Series, number: int) -> None:
         with self._mutex:
-            series.open.discard(number)
+            series.open.pop(number, None)

@@ -127,7 +127,10 @@ class Retries:
 
     def time_left(self) -> float:
         """Seconds for further tries. The call ends unless this is positive."""
-        if self.count and self._has_lost_lock() and current_context().begun_work(self._core):
+        if not self.count:
+            return max(self._deadline() - now(), 0)
+
+        if self._has_lost_lock() and current_context().begun_work(self._core):
             return 0
 
         works = self._enclosing_work()
@@ -139,7 +142,7 @@ class Retries:
 
         # Skip a very short last try if nothing was sent yet: it could turn a known outcome into an
         # unknown one.
-        if self.count and self._first_sent is None and left < min(self._timeout / 10, 1):
+        if self._first_sent is None and left < min(self._timeout / 10, 1):
             return 0
         return left
 
