@@ -21,9 +21,9 @@ from .http import CONNECT_TIMEOUT, AsyncHttp, Http, Origin, locate
 CALLS_MAX = 128
 # The server accepts 1 MiB. Calls above `CALL_BYTES_MAX` are sent alone, so a batch always fits.
 CALL_BYTES_MAX = 8000
-# Threads batch their calls only while this many requests are in flight. With fewer, batching is
-# slower.
-IN_FLIGHT_MAX = 4
+# Threads batch their calls only while this many requests are in flight. A lower limit makes larger
+# batches, which save CPU time, but more calls wait for up to `GATHER_SECONDS`.
+IN_FLIGHT_MAX = 2
 # How long a batch collects calls while it waits for a request in flight to finish.
 GATHER_SECONDS = 0.005
 
