@@ -14,7 +14,7 @@ from unittest.mock import Mock
 import pytest
 import tenure
 from conftest import Network, Server
-from pages import GUIDE, run_example
+from pages import STEPS, run_example
 from patience import LONG, SOON, until
 from test_step_outcomes import death, raises, states
 from test_steps import outcome
@@ -174,11 +174,26 @@ def test_a_step_may_run_beside_a_once(client: tenure.Client, name: str) -> None:
     outcome(client, name, handle)
 
 
+def test_the_guides_jobs_for_each_seller_are_added_once(client: tenure.Client, name: str) -> None:
+    queues = Mock(enqueue=lambda _, *rest, **options: client.enqueue(f"{name}-2", *rest, **options))
+    start_payouts = run_example(STEPS, "start_payouts", tenure=queues, sellers=["ada", "bob"])
+
+    def handle(job: tenure.Job) -> None:
+        start_payouts["start_payouts"](job)
+        if job.attempt == 1:
+            raise tenure.RetryableError
+
+    outcome(client, name, handle, attempts=2)
+
+    jobs = client.read("jobs", {"queue": f"{name}-2"})["jobs"]
+    assert sorted(job["key"].rpartition("-")[2] for job in jobs) == ["ada", "bob"]
+
+
 def test_the_guides_parallel_payouts_pay_each_seller_once(client: tenure.Client, name: str) -> None:
     transfers = {seller: Mock(return_value=None) for seller in ("ada", "bob", "eve")}
     transfers["bob"].side_effect = [tenure.RetryableError, None]
     names = {"client": tenure.AsyncClient(), "sellers": transfers, "pay": transfers.get}
-    handle = run_example(GUIDE, "pay_all", asyncio=asyncio, **names)["handle"]
+    handle = run_example(STEPS, "pay_all", asyncio=asyncio, **names)["handle"]
 
     outcome(client, name, handle, is_async=True, attempts=2)
 
