@@ -107,3 +107,38 @@ test("a slip in reading an outcome never leads to the refund, even if it is caug
     assert.match(`${status.lastError}`, message);
   }
 });
+
+test("a missed step makes the cleanup dead at its next step, or at its return", async () => {
+  for (const hasStep of [true, false]) {
+    let isRefunded = false;
+    const status = await cleanup(async (job) => {
+      await job.ended.outcome("pay");
+      if (hasStep) await job.step("refund", () => (isRefunded = true)).catch(() => {});
+    });
+
+    assert.deepEqual([status.state, isRefunded], ["dead", false]);
+    assert.match(`${status.lastError}`, /`pay` never began, but .* about `transfer`, which did/);
+  }
+});
+
+test("a cleanup continues unless it misses a step and leaves another out", async () => {
+  for (const questions of [["fee", "transfer"], ["transfer", "fee"], []]) {
+    const status = await cleanup(async (job) => {
+      for (const step of questions) await job.ended.outcome(step);
+      await job.step("book", () => {});
+    });
+
+    assert.equal(status.state, "done", `${questions}`);
+  }
+});
+
+test("a missed step lists at most ten others", async () => {
+  const { queue } = await payout(async (job) => {
+    for (const name of "abcdefghijkl") await job.step(name, () => {});
+    throw new Reject("no booking");
+  });
+
+  const status = await attempt(`${queue}-cleanups`, (job) => job.ended?.outcome("transfer"));
+
+  assert.match(`${status.lastError}`, /about (`\w`, ){9}`\w` and 2 more, which did/);
+});

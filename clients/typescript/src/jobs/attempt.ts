@@ -39,6 +39,9 @@ import { isUsageError, releaseForStep, Snooze, uncaughtFailure } from "./job-fai
 const PARALLEL_HINT =
   "To work in parallel, enqueue a job for each item, or give each item its own `once` inside one step";
 
+/** How many steps an error lists by name. */
+const LISTED_STEPS_MAX = 10;
+
 export type Phase = "running" | "ended" | "draining" | "closed";
 export type StopLevel = "none" | "requested" | "stopped" | "abandoned";
 
@@ -185,6 +188,11 @@ export class AttemptState implements LeaseOwner {
   /** The first call with a key outside of steps. No wait may follow it. */
   #keyedCall: string | undefined;
 
+  // What a cleanup has asked about its ended job.
+  #unaskedSteps: readonly string[] = [];
+  /** The first question about a step that never began. */
+  #missedStep: HandlerCall | undefined;
+
   // What it holds. A lock counts until its release, even if it is lost.
   readonly #locks = new Set<HeldLock>();
   readonly #holds = new Set<object>();
@@ -302,7 +310,10 @@ export class AttemptState implements LeaseOwner {
     }
 
     if (isWait(call)) this.#requireSuspendable(call);
-    if (call.kind === "step") this.#requireWaitsAwaited();
+    if (call.kind === "step") {
+      this.#requireWaitsAwaited();
+      this.#requireNoMissedStep();
+    }
     this.#currentStep = call;
   }
 
@@ -404,6 +415,35 @@ export class AttemptState implements LeaseOwner {
     throw this.endForMistake(forgotten, `${labelOf(forgotten)} is not awaited: ${hint}`);
   }
 
+  // A cleanup that misses a step must ask about all the others.
+
+  /** Records that this is a cleanup, whose ended job has begun these steps. */
+  noteEndedSteps(names: readonly string[]): void {
+    this.#unaskedSteps = names;
+  }
+
+  noteAsked(question: HandlerCall, { neverBegan }: { neverBegan: boolean }): void {
+    this.#unaskedSteps = this.#unaskedSteps.filter((name) => name !== question.name);
+    if (neverBegan) this.#missedStep ??= question;
+  }
+
+  /** A misspelt name looks like a step that never began. The real step is then left over. */
+  #requireNoMissedStep(): void {
+    const missed = this.#missedStep;
+    if (!missed || this.#unaskedSteps.length === 0) return;
+
+    const names = this.#unaskedSteps.map((name) => `\`${name}\``);
+    let listed = names.slice(0, LISTED_STEPS_MAX).join(", ");
+    if (names.length > LISTED_STEPS_MAX) listed += ` and ${names.length - LISTED_STEPS_MAX} more`;
+
+    throw this.endForMistake(
+      missed,
+      `the step \`${missed.name}\` never began, but the cleanup has not asked about ${listed}, ` +
+        `which did. If \`${missed.name}\` is misspelt, correct it. ` +
+        "Otherwise ask about every step in `job.ended.steps` first",
+    );
+  }
+
   // The handover.
 
   /** Records that half of the worker's grace period, which ends at `deadline`, has passed. */
@@ -499,6 +539,8 @@ export class AttemptState implements LeaseOwner {
   requireSuccess(): void {
     if (this.#endedBy) throw this.#endedBy;
     this.#requireWaitsAwaited();
+    // A handler that has given up on request had no chance to ask its remaining questions.
+    if (this.stop.completion !== "gave-up") this.#requireNoMissedStep();
 
     // A stored failure that the handler has never awaited is reported, but starts no cleanup.
     for (const { failure, promise } of this.#begun.values()) {

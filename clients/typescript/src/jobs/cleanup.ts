@@ -83,7 +83,11 @@ export class EndedJob {
   }
 
   /**
-   * Reads the outcome of this job's step. **A misspelled name is a step that never began.**
+   * Reads the outcome of this job's step.
+   *
+   * A misspelt name looks like a step that never began. So after asking about such a step, the
+   * cleanup must also have asked about all of `steps` before its next step or its return. Otherwise
+   * it becomes a dead letter.
    *
    * An unknown outcome is never returned: `settle` decides it, or else the cleanup waits for a
    * person. That, and any error, ends the attempt with an `AttemptEndedError`, as for a step.
@@ -94,6 +98,9 @@ export class EndedJob {
     const promise = this.#cleanup.steps.startWithoutWork(call, async () => {
       const response = await this.#readAndSettle(name, options);
       const outcome = this.#outcomeOf(call, response) as StepOutcome<T>;
+
+      const neverBegan = response.outcome === "no-effect" && !this.steps.includes(name);
+      this.#cleanup.attemptState.noteAsked(call, { neverBegan });
       return this.#forbid(outcome, MISTAKEN_FIELDS, call, `has only the fields ${OUTCOME_FIELDS.join(", ")}`);
     });
     return this.#forbid(promise, [...OUTCOME_FIELDS, ...MISTAKEN_FIELDS], call, "is a promise: await it");

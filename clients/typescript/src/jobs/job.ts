@@ -137,6 +137,7 @@ export class Job {
     const label = jobLabel(job.id, this.key);
     const onEnd = (error: Error) => WorkScope.endAroundCaller(this.attemptState, error);
     this.attemptState = new AttemptState(label, job.max_attempts, onEnd);
+    if (job.ended) this.attemptState.noteEndedSteps(job.ended.steps);
     this.lease = new Lease(label, this.#visibilityMs, sent, this.attemptState);
     this.cancellation = new Cancellation(label, this.lease, this.attemptState.stop);
     this.steps = new Steps(calls, this, job.step_scope);
