@@ -28,6 +28,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -48,6 +49,11 @@ type jobAttempt struct {
 	running   []*workScope    // each step, Once and wait in progress, the oldest first
 	keyedCall string          // a call outside of steps that has used a key
 	failures  map[string]int  // for each step that has failed, how many had begun by then
+
+	// What a cleanup has asked about its ended job.
+	endedSteps []string // the steps that have begun; the handler may change the public list
+	asked      []string
+	missedStep string // the first step that it has asked about, but that never began
 
 	// A handover depends on these.
 	hasStoredStep bool
@@ -93,6 +99,9 @@ func newJobAttempt(ctx context.Context, job *Job, report func(error)) *jobAttemp
 		failures: map[string]int{},
 	}
 	a.root = &workScope{attempt: a}
+	if job.Ended != nil {
+		a.endedSteps = slices.Clone(job.Ended.Steps)
+	}
 	return a
 }
 
@@ -213,7 +222,50 @@ func (a *jobAttempt) mistakeIn(call *workScope) error {
 	if step := a.runningStep(); step != nil && step.kind == waitKind {
 		return notAloneError(step, call)
 	}
+	if call.kind == stepKind {
+		return a.checkMissedStep()
+	}
 	return nil
+}
+
+// noteAsked records that a cleanup has got the outcome of a step.
+func (a *jobAttempt) noteAsked(step string, hadNoEffect bool) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+
+	a.asked = append(a.asked, step)
+	if hadNoEffect && !slices.Contains(a.endedSteps, step) {
+		a.missedStep = cmp.Or(a.missedStep, step)
+	}
+}
+
+// listedStepsMax is how many steps an error lists by name.
+const listedStepsMax = 10
+
+// checkMissedStep returns an error if a cleanup may have misspelt a name. That looks like a step
+// that never began, and the real step is left over. The caller holds the mutex.
+func (a *jobAttempt) checkMissedStep() error {
+	if a.missedStep == "" {
+		return nil
+	}
+
+	var unasked []string
+	for _, step := range a.endedSteps {
+		if !slices.Contains(a.asked, step) {
+			unasked = append(unasked, "`"+step+"`")
+		}
+	}
+	if len(unasked) == 0 {
+		return nil
+	}
+
+	listed := strings.Join(unasked[:min(len(unasked), listedStepsMax)], ", ")
+	if len(unasked) > listedStepsMax {
+		listed += fmt.Sprintf(" and %d more", len(unasked)-listedStepsMax)
+	}
+	return invalid("the step `%[1]s` never began, but the cleanup has not asked about %[2]s, "+
+		"which did. If `%[1]s` is misspelt, correct it. "+
+		"Otherwise ask about every step in job.Ended.Steps first", a.missedStep, listed)
 }
 
 // checkMayWait returns why the job could not be suspended here. The caller holds the mutex.
@@ -394,6 +446,12 @@ func (a *jobAttempt) isHandoverDue(worker *handover) bool {
 func (a *jobAttempt) handlerReturned(err error) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
+	if a.root.err == nil && err == nil {
+		if missed := a.checkMissedStep(); missed != nil {
+			a.root.endLocked(mistake(missed))
+		}
+	}
 
 	a.root.hasReturned = true
 	return cmp.Or(a.root.err, err)

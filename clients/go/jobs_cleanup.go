@@ -76,8 +76,12 @@ func (o StepOutcome[T]) checked() StepOutcome[T] {
 }
 
 // OutcomeOf tells a cleanup what a step of job.Ended has done. T is the type that the step returns.
-// A misspelled name is a step that never began. The cleanup may ask repeatedly, and may use the
-// same name for a step of its own. This is a preview.
+// The cleanup may ask repeatedly, and may use the same name for a step of its own. This is a
+// preview.
+//
+// A misspelt name looks like a step that never began. So after asking about such a step, the
+// cleanup must also have asked about all of job.Ended.Steps before its next step, and before it
+// returns nil. Otherwise it becomes a dead letter.
 //
 // An unknown outcome is never guessed. If settle is nil, the cleanup waits for a person's decision.
 // Otherwise its verdict is stored, and NotDone means that the step has had no effect.
@@ -100,7 +104,12 @@ func OutcomeOf[T any](
 		if err == nil {
 			outcome, err = decodeOutcome[T](scope, reply)
 		}
-		return job.handleBeginError(step, err)
+		if err != nil {
+			return job.handleBeginError(step, err)
+		}
+
+		job.attempt.noteAsked(step, reply.Outcome == "no-effect")
+		return nil
 	})
 	return outcome, err
 }

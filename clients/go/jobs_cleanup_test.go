@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"math"
+	"strings"
 	"testing"
 	"time"
 )
@@ -80,5 +81,64 @@ func TestReadingAMissingValueMakesACleanupDead(t *testing.T) {
 		})
 
 		wantsDead(t, EnqueuedJob{JobHandle: client.Job(cleanup.ID)}, "check HasValue first")
+	}
+}
+
+func rejectAfterTransfer(ctx context.Context, job *Job) error {
+	Step(ctx, job, "transfer", returning("transfer-1"))
+	return Reject(errors.New("no booking"))
+}
+
+func TestAMissedStepMakesACleanupDeadAtItsNextStepOrItsReturn(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	refund := func(context.Context, Attempt) (string, error) {
+		t.Error("the seller is refunded")
+		return "", nil
+	}
+
+	for _, hasStep := range []bool{true, false} {
+		cleanUp := func(ctx context.Context, job *Job) error {
+			OutcomeOf[string](ctx, job, "pay", nil)
+			if hasStep {
+				Step(ctx, job, "refund", refund)
+			}
+			return nil
+		}
+		cleanup := endBadly(t, client, rejectAfterTransfer, cleanUp)
+
+		wantsDead(t, EnqueuedJob{JobHandle: client.Job(cleanup.ID)},
+			"`pay` never began, but the cleanup has not asked about `transfer`, which did")
+	}
+}
+
+func TestACleanupContinuesUnlessItMissesAStepAndLeavesAnotherOut(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+
+	for _, questions := range [][]string{{"fee", "transfer"}, {"transfer", "fee"}, {}} {
+		cleanUp := func(ctx context.Context, job *Job) error {
+			for _, step := range questions {
+				OutcomeOf[string](ctx, job, step, nil)
+			}
+			_, err := Step(ctx, job, "book", returning(""))
+			return err
+		}
+		cleanup := endBadly(t, client, rejectAfterTransfer, cleanUp)
+
+		awaitDone(t, client, cleanup.ID)
+	}
+}
+
+func TestAMissedStepListsAtMostTenOthers(t *testing.T) {
+	t.Parallel()
+	job := &Job{Ended: &EndedJob{Steps: strings.Split("abcdefghijkl", "")}}
+	attempt := newJobAttempt(t.Context(), job, nil)
+	attempt.noteAsked("transfer", true)
+
+	err := attempt.handlerReturned(nil)
+
+	if err == nil || !strings.Contains(err.Error(), "`i`, `j` and 2 more, which did") {
+		t.Errorf("the error is %v", err)
 	}
 }
