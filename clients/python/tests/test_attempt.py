@@ -80,6 +80,15 @@ def test_a_cancellation_waits_for_work_in_progress(attempt: JobAttempt) -> None:
     assert attempt.cancel_if_idle()
 
 
+def test_a_missed_step_lists_at_most_ten_others(attempt: JobAttempt) -> None:
+    attempt.note_ended_steps([f"mail-{number}" for number in range(13)])
+    attempt.note_asked("transfer", never_began=True)
+    attempt.note_asked("mail-0", never_began=False)
+
+    with pytest.raises(tenure.AttemptEnded, match=r"about `mail-1`, .*`mail-10` and 2 more, which"):
+        begin_step(attempt, "refund")
+
+
 def test_a_handover_needs_a_stored_outcome(attempt: JobAttempt, grace: GracePeriod) -> None:
     grace.began = now() - LONG / 2
     step = begin_step(attempt, "charge")

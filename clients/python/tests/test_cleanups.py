@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from typing import Any, Callable
+from typing import Any, Callable, List
 from unittest.mock import Mock
 
 import pytest
@@ -11,6 +11,7 @@ import tenure
 from patience import SOON
 from test_queue import working
 from test_step_outcomes import death
+from test_steps import both_workers
 
 
 def cleanup_of_transfer(client: tenure.Client, queue: str) -> tenure.JobHandle:
@@ -61,6 +62,55 @@ def test_a_misread_outcome_never_leads_to_a_refund(
             cleanup.result(wait=SOON)
 
     refund.assert_not_called()
+
+
+MISSED = "`pay` never began, but the cleanup has not asked about `transfer`, which did"
+
+
+def test_a_missed_step_prevents_the_refund_even_if_the_error_is_caught(
+    client: tenure.Client, name: str
+) -> None:
+    cleanup = cleanup_of_transfer(client, name)
+    refund = Mock()
+
+    def clean_up(job: tenure.Job) -> None:
+        assert job.ended
+        job.ended.outcome("pay")
+        with contextlib.suppress(BaseException):
+            job.step("refund", refund)
+
+    with working(name, clean_up, is_async=False):
+        with pytest.raises(tenure.JobFailedError, match=MISSED):
+            cleanup.result(wait=SOON)
+
+    refund.assert_not_called()
+
+
+@both_workers
+def test_a_cleanup_cannot_return_after_a_missed_step(
+    client: tenure.Client, name: str, is_async: bool
+) -> None:
+    cleanup = cleanup_of_transfer(client, name)
+
+    with working(name, lambda job: job.ended.outcome("pay"), is_async):
+        with pytest.raises(tenure.JobFailedError, match=MISSED):
+            cleanup.result(wait=SOON)
+
+
+@pytest.mark.parametrize("questions", [["fee", "transfer"], ["transfer", "fee"], []])
+def test_a_cleanup_continues_unless_it_misses_a_step_and_leaves_another_out(
+    client: tenure.Client, name: str, questions: List[str]
+) -> None:
+    cleanup = cleanup_of_transfer(client, name)
+
+    def clean_up(job: tenure.Job) -> Any:
+        assert job.ended
+        for step in questions:
+            job.ended.outcome(step)
+        return job.step("book", lambda _: "booked")
+
+    with working(name, clean_up, is_async=False):
+        assert cleanup.result(wait=SOON) == "booked"
 
 
 @pytest.mark.parametrize(

@@ -254,7 +254,7 @@ class AsyncWorker(WorkerBase):
                 if inspect.isawaitable(result):
                     result = await result
                 has_run(result)
-                job._attempt.check_awaited()
+                job._attempt.check_return()
             self._set_result(job, result)
         except SystemExit as error:
             # On `SystemExit`, asyncio ends the program, and `_process` only sees a cancelled task.

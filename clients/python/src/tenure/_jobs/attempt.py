@@ -24,7 +24,7 @@ import enum
 import math
 import shlex
 import threading
-from typing import TYPE_CHECKING, Any, Callable, List, NoReturn, Optional, Set
+from typing import TYPE_CHECKING, Any, Callable, List, NoReturn, Optional, Sequence, Set
 
 from .._leases.lease import Lease
 from .._once.foreign_errors import ended_other_work, with_causes
@@ -54,6 +54,8 @@ GRACE = 30.0
 # How long a handler may take to end after its attempt has timed out, or its task was cancelled
 # at the end of the grace period.
 ABANDON_AFTER = 5.0
+# How many steps an error lists by name.
+LISTED_STEPS_MAX = 10
 
 _ONE_AT_A_TIME = "steps and waits run one at a time"
 _WORK_IN_PARALLEL = (
@@ -163,6 +165,11 @@ class JobAttempt(LeaseOwner):
         self._acted_on: Set[FailedError] = set()
         """The failures after which the handler has called another step."""
 
+        # What a cleanup has asked about its ended job.
+        self._unasked_steps: List[str] = []
+        self._missed_step: Optional[str] = None
+        """The first step that it has asked about, but that never began."""
+
         # What a restart of the handler would lose or repeat.
         self._holds: List[Callable[[], bool]] = []
         self._locks: List[Callable[[], bool]] = []
@@ -242,6 +249,9 @@ class JobAttempt(LeaseOwner):
         # The server checks the lease, which may have survived an outage.
         if self._has_seen_stop or self._stop_reasons or not self.is_wanted():
             self._check_before_step()
+
+        if step.kind == "step":
+            self._refuse_if_step_missed()
 
         if step.is_wait:
             self._refuse_unless_alone(step)
@@ -367,6 +377,34 @@ class JobAttempt(LeaseOwner):
         return InvalidError(
             f"{step} was called after its job was suspended for {cause.args[0]}, and has not run: "
             f"{_ONE_AT_A_TIME}, so call it in the handler itself"
+        )
+
+    # A cleanup that misses a step must ask about all the others.
+
+    def note_ended_steps(self, names: Sequence[str]) -> None:
+        """This is a cleanup, whose ended job has begun these steps."""
+        self._unasked_steps = list(names)
+
+    def note_asked(self, name: str, *, never_began: bool) -> None:
+        if name in self._unasked_steps:
+            self._unasked_steps.remove(name)
+        if never_began and self._missed_step is None:
+            self._missed_step = name
+
+    def _refuse_if_step_missed(self) -> None:
+        """A misspelt name looks like a step that never began. The real step is then left over."""
+        missed = self._missed_step
+        unasked = self._unasked_steps
+        if missed is None or not unasked:
+            return
+
+        listed = ", ".join(f"`{name}`" for name in unasked[:LISTED_STEPS_MAX])
+        if len(unasked) > LISTED_STEPS_MAX:
+            listed += f" and {len(unasked) - LISTED_STEPS_MAX} more"
+        self.refuse(
+            f"the step `{missed}` never began, but the cleanup has not asked about {listed}, "
+            f"which did. If `{missed}` is misspelt, correct it. "
+            "Otherwise ask about every step in `job.ended.steps` first"
         )
 
     # What a restart of the handler would lose or repeat.
@@ -566,10 +604,14 @@ class JobAttempt(LeaseOwner):
         error.__cause__ = cause
         return error
 
-    def check_awaited(self) -> None:
-        """Raises if the handler has returned without awaiting a step."""
-        if self._unstarted and self.result_counts():
+    def check_return(self) -> None:
+        """Raises if the handler has returned without awaiting a step, or has missed one."""
+        if not self.result_counts():
+            return
+
+        if self._unstarted:
             self.refuse_unawaited(self._unstarted[0])
+        self._refuse_if_step_missed()
 
     # What is reported.
 

@@ -44,13 +44,19 @@ class EndedJob:
 
         self._cleanup = cleanup
         self._steps = cleanup._steps
+        self._begun_steps = tuple(self.steps)  # The handler may change the public list.
+        cleanup._attempt.note_ended_steps(self._begun_steps)
 
     @ends_attempt_if_misused
     def outcome(self, name: str, settle: Optional[Settle] = None) -> StepOutcome:
         """Returns what this job's step has done. In an `AsyncWorker`, await it.
 
-        name: the step's name. A misspelled name is a step that never began.
+        name: the step's name.
         settle: looks up an unknown outcome, as for a step. `NotDone()` means that it had no effect.
+
+        A misspelt name looks like a step that never began. So after asking about such a step, the
+        cleanup must also have asked about all of `steps` before its next step or its return.
+        Otherwise it is dead.
 
         Like steps, these calls run one at a time, in the handler's own task or thread.
 
@@ -133,7 +139,10 @@ class OutcomeRead(StepWork):
         finally:
             self.steps.end_work(self)
 
-        return Once(self._outcome_of(reply))
+        outcome = self._outcome_of(reply)
+        never_began = reply["outcome"] == "no-effect" and self.name not in self._ended._begun_steps
+        self.steps.attempt.note_asked(self.name, never_began=never_began)
+        return Once(outcome)
 
     def _read_or_settle(self, core: Core) -> Flow[Json]:
         cleanup = self._ended._cleanup

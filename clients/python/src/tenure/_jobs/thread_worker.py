@@ -56,6 +56,7 @@ class Worker(WorkerBase):
             self._core.run(self._admit(job))
             with job._attempt:
                 result = has_run(self._handlers[job.queue](job))
+                job._attempt.check_return()
                 self._set_result(job, result)
             is_done = job._attempt.result_counts()
         except SystemExit as error:
