@@ -29,6 +29,8 @@ from typing import (
     Generator,
     NoReturn,
     Optional,
+    Set,
+    Tuple,
     TypeVar,
     Union,
     cast,
@@ -69,6 +71,9 @@ F = TypeVar("F", bound=Callable[..., Any])
 # Called between the work of a step and its report. `tenure.testing` sets it during a test.
 after_work: Optional[Callable[[StepWork], None]] = None
 
+# The queues and error types that `warn_of_repeat` has reported. Step names would have no bound.
+_warned_failures: Set[Tuple[str, str]] = set()
+
 
 class JobSteps:
     """Runs the steps of one attempt, and reports their events to it. It has no state."""
@@ -83,6 +88,10 @@ class JobSteps:
     @property
     def job_label(self) -> str:
         return self._job._label
+
+    @property
+    def queue(self) -> str:
+        return self._job.queue
 
     def run(self, step: StepWork) -> Any:
         """Returns the step's value, or a coroutine in an async worker."""
@@ -310,6 +319,20 @@ class StepWork(Work):
             )
         message = "the step `%s` raised %s, so its outcome is unknown and the attempt ends; %s"
         log.warning(message, self.name, kind.__name__, advice)
+
+    def warn_of_repeat(self, error_type: str, doubt: str) -> None:
+        failure = (self.steps.queue, error_type)
+        if self.body["on_unknown"] != "RETRY" or failure in _warned_failures:
+            return
+        _warned_failures.add(failure)
+
+        message = (
+            "the failure of the step `%s` (%s) would not count after an unknown outcome, because "
+            "%s: after a timeout or a 5xx, a job of `%s` would use up its attempts. Give the step "
+            "a `settle` function instead of `retry`, or raise your own error for the provider's "
+            "decline code outside of the `except` block, and declare it with `fails_with`"
+        )
+        log.warning(message, self.name, error_type, doubt, self.steps.queue)
 
     def encode(self, value: object) -> Json:
         stored, self.unstorable = encode_exactly(value)

@@ -110,20 +110,24 @@ def find_doubt(error: BaseException, began: float, outer: Optional[BaseException
     return "its causes cannot be inspected"
 
 
-def covers_earlier_attempt(
+def find_doubt_in_repeat(
     error: BaseException, outer: Optional[BaseException], fails_with: Predicate
-) -> bool:
-    """Whether a declared error proves that an attempt with an unknown outcome has failed too."""
+) -> Optional[str]:
+    """Returns why a declared error cannot prove that an attempt with an unknown outcome has failed
+    too, if there is a reason."""
     with contextlib.suppress(Exception):  # A property may raise anything.
         linked = _linked_errors(error, outer)
         if any(may_refuse_only_repeat(one) for one in linked):
-            return False
+            return "it is a violated constraint, or a gRPC code that may refuse only the repeat"
 
         statuses = {status for one in linked for status in possible_statuses(one)}
-        if statuses:
-            return statuses == {402}
-        return any(type(one) is not Reject and accepts(fails_with, one) for one in linked)
-    return False
+        if other_statuses := statuses - {402}:
+            return f"it has the status {min(other_statuses)}"
+
+        if statuses or any(type(one) is not Reject and accepts(fails_with, one) for one in linked):
+            return None
+        return "it is a `Reject` without an error that `fails_with` declares"
+    return "its causes cannot be inspected"
 
 
 def mark_unproven(error: BaseException) -> str:

@@ -50,11 +50,11 @@ from .failures import (
     UNPROVEN,
     FailsWith,
     accepts,
-    covers_earlier_attempt,
     declaration,
     decode_failure,
     encode_failure,
     find_doubt,
+    find_doubt_in_repeat,
     mark_unproven,
 )
 from .foreign_errors import releases_key, with_causes
@@ -254,6 +254,9 @@ class Work:
 
     def log_undeclared(self, error: BaseException, doubt: Optional[str]) -> None:
         """The caller of `once` gets the error itself, so it needs no explanation."""
+
+    def warn_of_repeat(self, error_type: str, doubt: str) -> None:
+        """Called after storing a failure that would not have counted after an unknown outcome."""
 
     def encode(self, value: object) -> Json:
         """The work is done, so its completion is recorded even if the value cannot be stored."""
@@ -689,9 +692,12 @@ def _run_work(work: Work, attempt: Attempt) -> Flow[Union[Once, FailedError]]:
         is_declared = work.declares(error)
         reason = describe(error)
         if is_declared and not doubt:
-            is_only_attempt = not attempt._is_after_unknown
-            if is_only_attempt or covers_earlier_attempt(error, outer, work.fails_with):
-                return (yield from _store_failure(work, attempt, error))
+            doubt_in_repeat = find_doubt_in_repeat(error, outer, work.fails_with)
+            if not (doubt_in_repeat and attempt._is_after_unknown):
+                failure = yield from _store_failure(work, attempt, error)
+                if doubt_in_repeat:
+                    work.warn_of_repeat(failure.type or type(error).__name__, doubt_in_repeat)
+                return failure
             doubt = UNPROVEN
             reason = mark_unproven(error)
 
