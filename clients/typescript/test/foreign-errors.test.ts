@@ -8,7 +8,7 @@ import { inspect } from "node:util";
 
 import pg from "pg";
 
-import { coversEarlierAttempts, doubtAbout } from "../src/once/failures.js";
+import { doubtAbout, doubtInRepeat } from "../src/once/failures.js";
 import { nextRun, showsNothingDone } from "../src/once/outcome.js";
 
 const failure = (fields: object) => Object.assign(new Error("a new wording"), fields);
@@ -65,7 +65,7 @@ test("a lost response is not stored as a failure, whatever its message is", asyn
 });
 
 test("a violated constraint does not rule out an earlier success, whatever its message is", () => {
-  const covers = (fields: object) => coversEarlierAttempts(failure(fields), () => true);
+  const covers = (fields: object) => doubtInRepeat(failure(fields), () => true) === undefined;
 
   assert(covers({ code: "declined" }));
   assert(!covers({ code: "ERR_SQLITE_ERROR", errcode: 2067 }));

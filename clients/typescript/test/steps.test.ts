@@ -26,7 +26,7 @@ import {
   Snooze,
 } from "tenure-client";
 
-import { logged } from "./logs.js";
+import { logged, warningsOf } from "./logs.js";
 import { LONG } from "./patience.js";
 import { Program, serve, soon } from "./server.js";
 
@@ -578,4 +578,49 @@ test("a mail is retryable if the server has refused all of it, with any code", a
     for (const refusal of ["421 busy", "550 no"]) await assert.rejects(send(verb, refusal), RetryableError);
   }
   await assert.rejects(send("."), { name: "Error" });
+});
+
+describe("a failure that would not count in a repeat", () => {
+  const responseWith = (status: number) => Object.assign(new Error("refused"), { status });
+  const wrapped = new CardError("no funds", { cause: responseWith(422) });
+
+  test("is warned of once, with the reason", async () => {
+    const reasons = { "it has the status 422": wrapped, "it is a `Reject`": new Reject("fraud") };
+
+    for (const [reason, error] of Object.entries(reasons)) {
+      const queue = `repeats-${queues++}`;
+      const failures: unknown[] = [];
+      await attempt(async (job) => {
+        for (const name of ["charge-1", "charge-2"]) {
+          failures.push(await caught(job.step(name, { ...declared, onUnknown: "retry" }, () => Promise.reject(error))));
+        }
+      }, queue);
+
+      assert(failures.every((failure) => failure instanceof FailedError));
+      assert.equal(warningsOf(queue).length, 1);
+      assert.match(warningsOf(queue).join(), new RegExp(`\`charge-1\`.* because ${reason}`));
+    }
+  });
+
+  test("is stored without a warning after each remedy, even after a 503", async () => {
+    const remedies = [
+      [{ settle: () => ({ outcome: "not-done" as const }) }, wrapped],
+      [{ onUnknown: "retry" }, new CardError("no funds")],
+    ] as const;
+
+    for (const [options, declined] of remedies) {
+      for (const responses of [[declined], [responseWith(503), declined]]) {
+        const queue = `repeats-${queues++}`;
+        let failure: unknown;
+        for (const error of responses) {
+          await attempt(async (job) => {
+            failure = await caught(job.step("charge", { ...declared, ...options }, () => Promise.reject(error)));
+          }, queue);
+        }
+
+        assert(failure instanceof FailedError);
+        assert.deepEqual(warningsOf(queue), []);
+      }
+    }
+  });
 });

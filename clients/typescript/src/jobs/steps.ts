@@ -19,7 +19,7 @@ import { bootTime } from "../transport/clock.js";
 import { currentScope, withContext } from "../transport/context.js";
 import { shared } from "../transport/copies.js";
 import { type Duration, millis } from "../transport/duration.js";
-import { InvalidError, log, refused, RefusedError } from "../transport/errors.js";
+import { InvalidError, log, refused, RefusedError, warn } from "../transport/errors.js";
 import { isInstance } from "../transport/thrown.js";
 import { nextTurn } from "../transport/timers.js";
 import { type AttemptState, type HandlerCall, Handover, labelOf } from "./attempt.js";
@@ -46,6 +46,9 @@ interface WaitResponse {
 
 /** @internal Lets `tenure-client/testing` crash a step between its work and its report. */
 export const stepHooks = shared<{ afterWork?: (name: string, key: string) => Promise<void> }>("stepHooks", {});
+
+/** The queues and error types that `warnOfRepeat` has reported. Step names would have no bound. */
+const warnedFailures = shared("warnedFailures", new Set<string>());
 
 /** Knows whether the handler has awaited it. If not, its rejection does not end the process. */
 class StepPromise<T> extends Promise<T> {
@@ -208,7 +211,11 @@ export class Steps {
       hasRun = true;
       await stepHooks.afterWork?.(name, key);
     };
-    const step = { name, receipt: { job_id: job.id, job_token: job.token }, beforeWork, afterWork };
+    const warnOfRepeat = (errorType: string, doubt: string) => {
+      if (onUnknown === "retry") this.#warnOfRepeat(call, errorType, doubt);
+    };
+    const receipt = { job_id: job.id, job_token: job.token };
+    const step = { name, receipt, beforeWork, afterWork, warnOfRepeat };
     const options = { onUnknown, failsWith, settle, ttl } as OnceOptions<T>;
 
     try {
@@ -220,6 +227,20 @@ export class Steps {
     } finally {
       this.#attempt.noteStepDuration(bootTime() - start);
     }
+  }
+
+  #warnOfRepeat(call: HandlerCall, errorType: string, doubt: string): void {
+    const { queue } = this.#job;
+    const failure = JSON.stringify([queue, errorType]);
+    if (warnedFailures.has(failure)) return;
+    warnedFailures.add(failure);
+
+    warn(
+      `the failure of ${labelOf(call)} (${errorType}) would not count after an unknown outcome, ` +
+        `because ${doubt}: after a timeout or a 5xx, a job of \`${queue}\` would use up its attempts. ` +
+        "Give the step a `settle` function instead of `retry`, or throw your own error for the provider's " +
+        "decline code, without the provider's error as its cause, and declare it with `failsWith`",
+    );
   }
 
   /** Returns the stored outcome of a wait, or suspends the job. */

@@ -66,17 +66,23 @@ export function doubtAbout(thrown: unknown, run: number): string | undefined {
 }
 
 /**
- * Whether a declared error also shows that earlier attempts have failed. A provider repeats its
- * decline with the status 402. Without a status, only a type that `failsWith` names is believed.
+ * Why a declared error does not show that earlier attempts have failed too, if it does not. A
+ * provider repeats its decline with the status 402. Without a status, only a type that `failsWith`
+ * names is believed.
  */
-export function coversEarlierAttempts(thrown: unknown, isDeclared: (error: unknown) => boolean): boolean {
-  return orElse(false, () => {
+export function doubtInRepeat(thrown: unknown, isDeclared: (error: unknown) => boolean): string | undefined {
+  return orElse("its causes cannot be examined", () => {
     const errors = unwrap(thrown);
-    if (errors.some(mayBeAboutRepeat)) return false;
+    if (errors.some(mayBeAboutRepeat)) {
+      return "it is a violated constraint, or a gRPC code that may refuse only the repeat";
+    }
 
     const statuses = errors.flatMap(possibleStatuses);
-    if (statuses.length > 0) return statuses.every((status) => status === 402);
-    return [thrown, ...errors].some(isDeclared);
+    const otherStatus = statuses.find((status) => status !== 402);
+    if (otherStatus !== undefined) return `it has the status ${otherStatus}`;
+
+    if (statuses.length > 0 || [thrown, ...errors].some(isDeclared)) return undefined;
+    return "it is a `Reject` without an error that `failsWith` declares";
   });
 }
 

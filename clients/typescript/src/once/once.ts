@@ -16,9 +16,9 @@ import { describeError, errorType, isInstance, orElse } from "../transport/throw
 import { Span } from "../transport/tracing.js";
 import { BegunWork, Execution } from "./begun-work.js";
 import {
-  coversEarlierAttempts,
   declaredErrors,
   doubtAbout,
+  doubtInRepeat,
   encodeFailure,
   failedError,
   type FailsWith,
@@ -98,7 +98,14 @@ export interface Once<T> {
 
 /** The record of some work. */
 interface Target extends RecordName {
-  step?: { name: string; receipt: Body; beforeWork(): void; afterWork(): Promise<void> };
+  step?: {
+    name: string;
+    receipt: Body;
+    beforeWork(): void;
+    afterWork(): Promise<void>;
+    /** Called after storing a failure that would not have counted after an unknown outcome. */
+    warnOfRepeat(errorType: string, doubt: string): void;
+  };
 }
 
 type TargetName = { key: string; step?: { name: string } };
@@ -211,7 +218,12 @@ async function runOrReplay<T>(
     // After a mistake in the work, such as a nested step, nothing that it returns or throws counts.
     const error = currentScope()?.endedBy ?? thrown;
     const verdict = isAbortReason(error, signal) ? "unknown" : judge(target, attempt, error, run, isDeclared);
-    if (verdict === "failed") return storeFailure(target, attempt, error);
+    if (verdict === "failed") {
+      const stored = await storeFailure(target, attempt, error);
+      const doubt = doubtInRepeat(error, isDeclared);
+      if (doubt) step?.warnOfRepeat(stored.failure.type || "error", doubt);
+      return stored;
+    }
 
     if (verdict === "unproven") markUnproven(error);
 
@@ -283,7 +295,7 @@ function judge(
     return "unknown";
   }
 
-  if (attempt.isAfterUnknown && (doubt || !coversEarlierAttempts(error, isDeclared))) {
+  if (attempt.isAfterUnknown && (doubt || doubtInRepeat(error, isDeclared))) {
     log(unknown + UNPROVEN);
     return "unproven";
   }
