@@ -1,10 +1,12 @@
 package tenure
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"strings"
+	"sync"
 )
 
 // Step runs one effect of a job once, and returns its stored value, encoded as in [OnceJSON]. Work
@@ -71,6 +73,9 @@ func runStep[T any](
 	o.step = name
 	o.scope = job.stepScope
 	o.fields = Fields{"job_id": job.ID, "job_token": job.Token}
+	if o.onUnknown == Retry {
+		o.afterFailure = func(cause error) { job.warnOfRepeat(o, cause) }
+	}
 	key := name + "@" + job.EffectKey
 	ctx = job.withHandlerWork(ctx)
 
@@ -88,6 +93,29 @@ func runStep[T any](
 		err = job.handleBeginError(name, err)
 	}
 	return done.Result, err
+}
+
+// warnedFailures has a key for each queue and error type that warnOfRepeat has reported. Step names
+// would have no bound.
+var warnedFailures sync.Map
+
+// warnOfRepeat warns if a stored failure would not have counted after an unknown outcome.
+func (j *Job) warnOfRepeat(o workOptions, cause error) {
+	doubt := o.doubtInRepeat(cause)
+	if doubt == "" {
+		return
+	}
+
+	errorType := cmp.Or(describeFailure(cause).Type, "error")
+	if _, hasWarned := warnedFailures.LoadOrStore([2]string{j.Queue, errorType}, nil); hasWarned {
+		return
+	}
+
+	j.client.log.Warn("tenure: the failure of a step would not count after an unknown outcome: "+
+		"after a timeout or a 5xx, the job would use up its attempts. "+
+		"Give the step a Settle function instead of Retry, or return your own error for the "+
+		"provider's decline code without wrapping the provider's, and declare it with FailsWith",
+		j.logFields("step", o.step, "type", errorType, "because", doubt)...)
 }
 
 // withHandlerWork lets calls wait out an outage, even if ctx does not come from the handler.

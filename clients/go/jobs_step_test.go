@@ -446,3 +446,64 @@ func TestCallsThatNeedMemoryNameTheirJob(t *testing.T) {
 		t.Fatalf("only %d operations have named the job", named.Load())
 	}
 }
+
+type providerStatus int
+
+func (s providerStatus) Error() string   { return "the provider has refused the request" }
+func (s providerStatus) StatusCode() int { return int(s) }
+
+var errNoFunds = errors.New("no funds")
+
+const repeatWarning = "would not count after an unknown outcome"
+
+func TestAFailureThatWouldNotCountInARepeatIsWarnedOfOnce(t *testing.T) {
+	t.Parallel()
+	reasons := map[string]error{
+		"it has the status 422": fmt.Errorf("%w: %w", errNoFunds, providerStatus(422)),
+		"it is a Reject":        Reject(errors.New("fraud")),
+	}
+
+	for reason, cause := range reasons {
+		client := connect(t)
+		log := recordLog(client)
+
+		added := startJob(t, client, func(ctx context.Context, job *Job) error {
+			Step(ctx, job, "charge-1", failing(cause), Retry, FailsWith(errNoFunds))
+			Step(ctx, job, "charge-2", failing(cause), Retry, FailsWith(errNoFunds))
+			return nil
+		})
+		awaitDone(t, client, added.ID)
+
+		log.wants(t, repeatWarning, 1)
+		log.wants(t, reason, 1)
+	}
+}
+
+func TestEachRemedyStoresADeclineWithoutAWarning(t *testing.T) {
+	t.Parallel()
+	notDone := Settle(func(context.Context, UnknownAttempt) (Verdict, error) { return NotDone(), nil })
+	remedies := map[error]StepOption{
+		fmt.Errorf("%w: %w", errNoFunds, providerStatus(422)): notDone,
+		errNoFunds: Retry,
+	}
+
+	for decline, option := range remedies {
+		for _, responses := range [][]error{{decline}, {providerStatus(503), decline}} {
+			client := connect(t)
+			log := recordLog(client)
+
+			added := startJobWithAttempts(t, client, 2, func(ctx context.Context, job *Job) error {
+				work := failing(responses[job.Attempt-1])
+				Step(ctx, job, "charge", work, option, FailsWith(errNoFunds))
+				return nil
+			})
+			eventually(t, "the job is done", func() bool {
+				added.RunNow(t.Context()) // skips the backoff
+				state, _ := readJob(t, client, added.ID)
+				return state == "done"
+			})
+
+			log.wants(t, repeatWarning, 0)
+		}
+	}
+}

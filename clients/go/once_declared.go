@@ -195,25 +195,38 @@ var (
 var ownSentinels = []error{ErrUnknown, ErrUnavailable, ErrLost, ErrRetryable, ErrAttemptEnded,
 	ErrJobTimeout, errStopping, errJobCancelled}
 
-// coversEarlierAttempts reports whether a declared error also proves that earlier attempts have
-// failed. A provider replays its decline as a 402, and a program can vouch for its own errors.
-func (o workOptions) coversEarlierAttempts(err error) bool {
-	return accepts(func(err error) bool {
-		isDecline := false
-		all, _ := flatten(err, possibleCausesOf)
-		for _, cause := range all {
-			if isRefusedRepeat(cause) || mayHideStatus(cause, http.StatusPaymentRequired) {
-				return false
-			}
-			for _, status := range possibleStatusesOf(cause) {
-				if status != http.StatusPaymentRequired {
-					return false
-				}
-				isDecline = true
-			}
+// doubtInRepeat returns why a declared error does not prove that earlier attempts have failed too,
+// or "" if it does.
+func (o workOptions) doubtInRepeat(err error) string {
+	doubt := "its causes cannot be inspected"
+	survives(func() { doubt = o.findDoubtInRepeat(err) })
+	return doubt
+}
+
+// findDoubtInRepeat believes a 402, with which a provider replays its decline, and the program's
+// own errors. It panics if a method of the error does.
+func (o workOptions) findDoubtInRepeat(err error) string {
+	isDecline := false
+	all, _ := flatten(err, possibleCausesOf)
+	for _, cause := range all {
+		if isRefusedRepeat(cause) {
+			return "it is a violated constraint, or a gRPC code that may refuse only the repeat"
 		}
-		return isDecline || o.matchesFailsWith(err)
-	}, err)
+		if mayHideStatus(cause, http.StatusPaymentRequired) {
+			return "it has a private field that may be a status other than 402"
+		}
+		for _, status := range possibleStatusesOf(cause) {
+			if status != http.StatusPaymentRequired {
+				return fmt.Sprint("it has the status ", status)
+			}
+			isDecline = true
+		}
+	}
+
+	if isDecline || o.matchesFailsWith(err) {
+		return ""
+	}
+	return "it is a Reject without an error that FailsWith declares"
 }
 
 const unprovenHint = "; an earlier attempt may have succeeded, so this error proves nothing: " +

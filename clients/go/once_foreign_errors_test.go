@@ -68,7 +68,7 @@ func TestChangedInternalsDoNotProveThatAnEarlierAttemptHasFailed(t *testing.T) {
 		{error: errProbe, raw: &http.Response{StatusCode: 401}}: false,
 		{error: rewordedError("AlreadyExists")}:                 false,
 	} {
-		if got := o.coversEarlierAttempts(err); got != want {
+		if got := o.doubtInRepeat(err) == ""; got != want {
 			t.Errorf("%#v gives %v", err, got)
 		}
 	}
@@ -87,7 +87,7 @@ func TestANumberInADeclineIsAStatusOnlyIfItsFieldSaysSo(t *testing.T) {
 		{status: 499}:                        false,
 	} {
 		err.error = errProbe
-		if got := o.coversEarlierAttempts(err); got != want {
+		if got := o.doubtInRepeat(err) == ""; got != want {
 			t.Errorf("as a decline, %#v gives %v", err, got)
 		}
 	}

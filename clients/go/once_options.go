@@ -41,6 +41,7 @@ type workOptions struct {
 	budget *waitBudget    // set for each web request
 
 	encodeSettled func(Verdict) (Fields, error) // returns the stored form of WasDone or Failed
+	afterFailure  func(cause error)             // is called when a failure is stored; may be nil
 }
 
 var errUnusedSettle = invalid("with Retry, Skip or Webhook, Settle is never called: remove one of the options")

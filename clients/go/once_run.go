@@ -240,12 +240,12 @@ func runWork[T any](
 	case !a.client.isFinal(err, name, o): // the outcome is unknown
 		reason = reasonOf(err)
 		return Done[T]{}, o.unstored(err)
-	case a.isAfterUnknown && !o.coversEarlierAttempts(err):
+	case a.isAfterUnknown && o.doubtInRepeat(err) != "":
 		reason = truncate(reasonOf(err), recordReasonMax-len(unprovenHint)) + unprovenHint
 		return Done[T]{}, unprovenError{inconclusiveError{err}}
 	default:
 		isReported = true
-		return Done[T]{}, a.storeFailure(ctx, name, o.step, err)
+		return Done[T]{}, a.storeFailure(ctx, name, o, err)
 	}
 }
 
@@ -286,18 +286,21 @@ func storeResult[T any](ctx context.Context, a *onceAttempt, name string, result
 }
 
 // storeFailure ends an attempt for good, and returns the failure as later callers will get it.
-func (a *onceAttempt) storeFailure(ctx context.Context, name, step string, cause error) error {
+func (a *onceAttempt) storeFailure(ctx context.Context, name string, o workOptions, cause error) error {
 	failed := describeFailure(cause)
 	isRetained, err := a.store(ctx, "fail", Fields{"final": failed.encode()})
 	if err != nil {
 		return fmt.Errorf("tenure: %s has failed (%s), but this could not be stored: %w",
-			workName(name, step), failed.Message, err)
+			workName(name, o.step), failed.Message, err)
+	}
+	if o.afterFailure != nil {
+		o.afterFailure(cause)
 	}
 
 	if !isRetained {
 		failed = FailedError{Status: failed.Status}
 	}
 	failed.Key = name
-	failed.Step = step
+	failed.Step = o.step
 	return &failed
 }
