@@ -7,6 +7,7 @@ import json
 import math
 import sqlite3
 import time
+import unittest
 from contextlib import AsyncExitStack, ExitStack, closing, suppress
 from datetime import datetime, timezone
 from pathlib import Path
@@ -22,6 +23,7 @@ import sqlalchemy
 import tenure
 from conftest import Programs, guard_sql
 from django.db import connection, connections, transaction
+from django.test import TestCase, TransactionTestCase
 from pages import OUTBOX, run_example
 from patience import LONG, SOON, until
 from sqlalchemy.ext import asyncio as sqlalchemy_asyncio
@@ -148,15 +150,20 @@ def test_a_cursor_keeps_its_unread_rows(tx: Any) -> None:
     assert cursor.fetchall() == [(1,), (2,)]
 
 
-@both_databases
-def test_djangos_row_follows_the_atomic_block(database: Database, stack: ExitStack) -> None:
+def connect_django(database: Database, stack: ExitStack) -> Any:
+    """Returns Django's connection to this database, whose alias is `shop`."""
     settings = {**connections.settings["default"], "NAME": database.file}
     if database.system == "postgres":
         settings.update(ENGINE="django.db.backends.postgresql", NAME="postgres")
     connections.settings["shop"] = settings
     stack.callback(connections.settings.pop, "shop")
     stack.callback(connections.__delitem__, "shop")
-    db = stack.enter_context(closing(connections["shop"]))
+    return stack.enter_context(closing(connections["shop"]))
+
+
+@both_databases
+def test_djangos_row_follows_the_atomic_block(database: Database, stack: ExitStack) -> None:
+    db = connect_django(database, stack)
 
     for tx in (db, db.cursor()):
         with not_in_a_transaction():
@@ -171,6 +178,27 @@ def test_djangos_row_follows_the_atomic_block(database: Database, stack: ExitSta
     with transaction.atomic("shop"), not_in_a_transaction():
         tenure.add_to_outbox(connection, "refused", PAYLOAD)
     assert database.committed() == [("kept", PAYLOAD)] * 2
+
+
+@both_databases
+@pytest.mark.parametrize("base", [TestCase, TransactionTestCase])
+def test_djangos_tests_need_an_atomic_block_too(
+    database: Database, stack: ExitStack, base: Any
+) -> None:
+    db = connect_django(database, stack)
+
+    class Case(base):  # type: ignore[misc]
+        databases = frozenset(["shop"])
+
+        def test(self) -> None:
+            with not_in_a_transaction():
+                tenure.add_to_outbox(db, "refused", PAYLOAD)
+            with transaction.atomic("shop"):
+                tenure.add_to_outbox(db, "accepted", PAYLOAD)
+
+    result = unittest.TestSuite([Case("test")]).run(unittest.TestResult())
+
+    assert (result.testsRun, result.errors, result.failures) == (1, [], [])
 
 
 @drivers

@@ -15,6 +15,7 @@ import time
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Dict, Iterator, Optional, TypedDict, cast
 
+from .._leases import django_db
 from .._once.keys import Id
 from .._once.scope import current_work
 from .._transport import traces
@@ -90,7 +91,7 @@ def add_to_outbox(
 
     tx: Django's `connection`, a `Session` or `Connection` of SQLAlchemy, or a connection or cursor
     of psycopg, psycopg2, PyMySQL, mysqlclient or sqlite3. In autocommit mode, it must have an open
-    transaction. For asyncio, use `add_to_outbox_async`.
+    transaction, other than that of Django's `TestCase`. For asyncio, use `add_to_outbox_async`.
     payload: as in `enqueue`, but bytes must be UTF-8, and NUL is not allowed.
     options: as in `enqueue`, but without `merge_key`, `merge_until` and `on_duplicate`.
     `key_retention` must be at least 7 days. With `at` or `delay`, the row stays in the table until
@@ -272,7 +273,9 @@ def _commits_at_once(kind: str, connection: Any) -> bool:
     if kind == "sqlite3":
         is_explicit = getattr(connection, "autocommit", None) is True  # Since Python 3.12.
         return (is_explicit or connection.isolation_level is None) and not connection.in_transaction
-    # Django turns autocommit off inside `atomic`. mysqlclient does not report transactions.
+    if kind == "django":
+        return django_db.would_commit_at_once(connection)
+    # mysqlclient does not report transactions.
     return bool(connection.get_autocommit())
 
 
@@ -292,7 +295,8 @@ def _require_transaction(commits_at_once: bool) -> None:
     if commits_at_once:
         raise InvalidError(
             "tx is not in a transaction, so the job would not be atomic with your changes: "
-            "begin one, as with Django's `transaction.atomic()`, or turn autocommit off"
+            "begin one, as with Django's `transaction.atomic()`, or turn autocommit off. "
+            "The transaction of Django's `TestCase` does not count"
         )
 
 

@@ -41,6 +41,17 @@ def open_transaction() -> Optional[str]:
     return next((one.alias for one in _connected() if _has_transaction(one)), None)
 
 
+def would_commit_at_once(database: Any) -> bool:
+    """Whether a write would commit at once, were it not for the transaction of a `TestCase`."""
+    # Django turns autocommit off inside `atomic`.
+    if database.get_autocommit():
+        return True
+
+    # Before Django 4.1, a `TestCase` also hides the program's own `atomic`.
+    can_tell = sys.modules["django"].VERSION >= (4, 1)
+    return can_tell and database.settings_dict["AUTOCOMMIT"] and not _has_transaction(database)
+
+
 def close_old() -> None:
     """Does what Django does before and after each request."""
     if uses_django():
