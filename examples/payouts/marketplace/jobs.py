@@ -12,7 +12,8 @@ from .models import Payout
 
 log = logging.getLogger(__name__)
 
-# The cleanup asks about this step, and would take a misspelled name for a step that never began.
+# The steps of a payout. Its cleanup asks about each of them.
+ASK = "ask"
 TRANSFER = "transfer"
 
 
@@ -37,7 +38,7 @@ def pay_out(job):
     payout = Payout.objects.get(key=job.key)
 
     if payout.cents >= settings.LARGE_PAYOUT:
-        job.step("ask", lambda _: ask_for_approval(payout), on_unknown="retry")
+        job.step(ASK, lambda _: ask_for_approval(payout), on_unknown="retry")
         decision = job.wait("approval", timeout=settings.APPROVAL_TIMEOUT)
         if decision != "approved":
             raise tenure.Reject(f"the payout was {decision or 'not approved in time'}")
@@ -63,7 +64,10 @@ def clean_up(job):
     """A payout that has failed may still have moved the money, so this asks before it refunds."""
     payout = Payout.objects.get(key=job.key)
 
+    # If in doubt, count the request for approval as sent. It needs no undoing, because a late approval is refused.
+    job.ended.outcome(ASK, settle=lambda _: tenure.Done())
     transfer = job.ended.outcome(TRANSFER, settle=settle_transfer)
+
     if transfer.is_done:
         job.step("book", lambda _: ledger.book(payout, transfer.value), on_unknown="retry")
         result = "booked"

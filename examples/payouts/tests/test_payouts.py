@@ -7,6 +7,7 @@ import re
 import subprocess
 import sys
 import threading
+from unittest.mock import Mock
 from urllib.request import urlopen
 
 import pytest
@@ -17,7 +18,7 @@ from django.db import connection, transaction
 from django.test import Client
 
 from demo.system import ROOT, add_seller, until
-from marketplace import ledger
+from marketplace import jobs, ledger
 from marketplace.models import Order, Payout, Run, Seller
 
 web = Client(SERVER_NAME="localhost")
@@ -176,6 +177,15 @@ def test_a_payout_without_an_approval_is_refunded(provider, tenure_server, end):
 
     assert_refunded(provider)
     assert web.post(f"/payouts/{payout.key}/approve").status_code == 409
+
+
+def test_an_unknown_request_for_approval_does_not_block_the_refund(provider, monkeypatch):
+    monkeypatch.setattr(jobs, "ask_for_approval", Mock(side_effect=TimeoutError))
+
+    run, _ = start_payout(provider, LARGE)
+    finish(run)
+
+    assert_refunded(provider)
 
 
 def test_after_the_deadline_the_report_counts_the_open_payouts(provider, monkeypatch):
