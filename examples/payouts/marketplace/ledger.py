@@ -15,11 +15,11 @@ def place_order(order_id, seller, cents):
     if not is_new:
         return
 
-    key = f"order-{order_id}"
-    add_entry(key, seller.id, cents)
+    add_entry(f"order-{order_id}", seller.id, cents)
 
+    # The job has no key, because an order's id may be issued again after a restore of the database.
     mail = {"to": seller.email, "subject": f"Order {order_id} has earned you {euros(cents)}"}
-    tenure.add_to_outbox(connection, "mails", mail, key=key)
+    tenure.add_to_outbox(connection, "mails", mail)
 
 
 @transaction.atomic
@@ -30,7 +30,8 @@ def start_payouts(day):
         return
 
     for seller in Seller.objects.select_for_update().filter(balance__gt=0):
-        key = f"payout-{day}-seller-{seller.id}"
+        # If a restored database starts this night again, the same key keeps the seller from being paid twice.
+        key = f"payout-{day}-seller-{seller.reference}"
         Payout.objects.create(key=key, run=run, seller=seller, account=seller.account, cents=seller.balance)
         add_entry(key, seller.id, -seller.balance)
         tenure.add_to_outbox(connection, "payouts", {"seller": seller.id}, key=key)
@@ -51,6 +52,7 @@ def refund(payout):
 def send_report(day):
     if Run.objects.filter(day=day, is_reported=False).update(is_reported=True):
         mail = {"to": settings.FINANCE_ADDRESS, "subject": f"Payouts of {day}: {describe(totals(day))}"}
+        # This key repeats on purpose: one report for each night.
         tenure.add_to_outbox(connection, "mails", mail, key=f"report-{day}")
 
 

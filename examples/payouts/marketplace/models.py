@@ -1,7 +1,11 @@
+import uuid
+
 from django.db import models
 
 
 class Seller(models.Model):
+    # Job keys use this instead of the id, which a restored database would give to another seller.
+    reference = models.UUIDField(default=uuid.uuid4, unique=True)
     email = models.EmailField()
     account = models.CharField(max_length=34)
     # What we owe the seller, in cents: the sum of the seller's entries.

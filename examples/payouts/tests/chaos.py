@@ -37,7 +37,7 @@ def decision(seller):
 
 
 def seller_of(key):
-    return int(key.rpartition("-")[2])
+    return Payout.objects.get(key=key).seller_id
 
 
 def earnings(seller):

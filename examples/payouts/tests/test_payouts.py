@@ -19,7 +19,7 @@ from django.test import Client
 
 from demo.system import ROOT, add_seller, until
 from marketplace import jobs, ledger
-from marketplace.models import Order, Payout, Run, Seller
+from marketplace.models import Entry, Order, Payout, Run, Seller
 
 web = Client(SERVER_NAME="localhost")
 LARGE = 2500_00
@@ -93,8 +93,22 @@ def test_an_order_that_is_rolled_back_has_no_job(provider):
 
     until("the second order's mail is sent", lambda: provider.subjects("Order 49"))
     assert Order.objects.get().id == "49"
-    with pytest.raises(tenure.NotFoundError):
-        tenure.job(queue="mails", key="order-48").status()
+    assert provider.subjects("Order 48") == []
+
+
+def test_ids_that_a_restored_database_issues_again_get_their_own_jobs(provider):
+    run, lost = start_payout(provider)
+    finish(run)
+    until("the order's mail is sent", lambda: provider.subjects("Order 48"))
+    for model in (Payout, Run, Entry, Order, Seller):
+        model.objects.all().delete()
+
+    ledger.place_order("48", add_seller(provider, 1), 30_00)
+    ledger.start_payouts(lost.run_id)
+
+    until("the new seller is paid", lambda: "paid" in ledger.totals(lost.run_id))
+    until("the new order's mail is sent", lambda: len(provider.subjects("Order 48")) == 2)
+    assert len(provider.transfers) == 2
 
 
 @pytest.mark.parametrize("step", ["start", "transfer", "report"])

@@ -1,3 +1,5 @@
+import uuid
+
 import django.db.models.deletion
 from django.db import migrations, models
 
@@ -19,6 +21,7 @@ class Migration(migrations.Migration):
             name="Seller",
             fields=[
                 ("id", models.BigAutoField(auto_created=True, primary_key=True, serialize=False, verbose_name="ID")),
+                ("reference", models.UUIDField(default=uuid.uuid4, unique=True)),
                 ("email", models.EmailField(max_length=254)),
                 ("account", models.CharField(max_length=34)),
                 ("balance", models.PositiveBigIntegerField(default=0)),
