@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import Any, Callable, List
@@ -13,9 +14,10 @@ from unittest.mock import Mock
 import pytest
 import tenure
 from conftest import Network
-from patience import LONG, SOON, until
+from patience import LONG, SOON, skip, until
 from tenure import testing
-from test_queue import await_state, read_job, working
+from tenure._jobs import attempt
+from test_queue import await_state, both_workers, read_job, working
 from test_steps import outcome
 
 
@@ -229,3 +231,86 @@ def test_a_test_can_skip_a_sleep_and_a_wait() -> None:
             server.skip_wait("invoices", "another", wait=0)
         server.skip_wait("invoices", "paid")
         assert job.result(wait=SOON) is True
+
+
+# A job that dies of an unread value, on each path that acknowledges it.
+
+
+def job_with_unread_value(client: tenure.Client, queue: str) -> tenure.JobHandle:
+    job = client.enqueue(queue, "waited")
+    with working(queue, lambda job: job.wait("paid", timeout=LONG), is_async=False):
+        await_state(client, job.id, "waiting")
+    job.send("paid", True)
+    return job
+
+
+def assert_reported(job: tenure.JobHandle, on_error: Mock, messages: List[str]) -> None:
+    [call] = [call for call in on_error.call_args_list if "without reading" in str(call.args[0])]
+    error, dead = call.args
+    assert (type(error), dead.id) == (tenure.InvalidError, job.id)
+    assert messages.count(str(error)) == 1
+
+
+@both_workers
+@pytest.mark.parametrize("is_ack_alone", [False, True])
+def test_a_death_of_an_unread_value_is_reported(
+    client: tenure.Client,
+    name: str,
+    caplog: pytest.LogCaptureFixture,
+    is_async: bool,
+    is_ack_alone: bool,
+) -> None:
+    job = job_with_unread_value(client, name)
+    on_error = Mock()
+
+    def handle(_: tenure.Job) -> None:
+        if is_ack_alone:
+            worker.stop()
+
+    owner = tenure.AsyncClient() if is_async else client
+    worker: Any = owner.worker(name, handle, on_error=on_error)
+    with ThreadPoolExecutor(1) as threads:
+        threads.submit(lambda: asyncio.run(worker.run()) if is_async else worker.run())
+        try:
+            until(lambda: on_error.called, "the report")
+        finally:
+            worker.stop()
+
+    assert_reported(job, on_error, caplog.messages)
+
+
+def test_an_unread_value_is_reported_after_a_blocked_event_loop(
+    client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    job = job_with_unread_value(client, name)
+    client.enqueue(name, "blocks")
+    on_error = Mock()
+
+    async def handle(current: tenure.Job) -> None:
+        if current.id != job.id:
+            await_state(client, job.id, "dead")
+
+    with working(name, handle, is_async=True, concurrency=2, on_error=on_error):
+        until(lambda: on_error.called, "the report")
+
+    assert_reported(job, on_error, caplog.messages)
+
+
+def test_an_unread_value_of_an_abandoned_handler_is_reported(
+    client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    client.configure_queue(name, backoff_first=LONG, backoff_max=LONG, visibility=LONG)
+    job = job_with_unread_value(client, name)
+    on_error = Mock()
+    may_return = threading.Event()
+
+    def handle(_: tenure.Job) -> None:
+        skip(60 + attempt.ABANDON_AFTER)
+        may_return.wait(SOON)
+
+    with working(name, handle, is_async=False, job_timeout=60, on_error=on_error):
+        await_state(client, job.id, "backoff")
+        may_return.set()
+        until(lambda: on_error.call_count == 2, "the timeout and the death")
+
+    assert_reported(job, on_error, caplog.messages)

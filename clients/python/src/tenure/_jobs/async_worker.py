@@ -282,8 +282,9 @@ class AsyncWorker(WorkerBase):
                 self._core.background.spawn(self._ack_in_background(job))
 
     def _ack_in_background(self, job: Job) -> Flow[None]:
-        yield from self._core.retry_until_response(*reports.ack(job))
-        job._is_acknowledged = True
+        response = yield from self._core.retry_until_response(*reports.ack(job))
+        # If the job has died, the event loop repeats the ack, because only it may call `on_error`.
+        job._is_acknowledged = reports.unread_value_error(job, response) is None
         job._lease.end("this worker is done with it")
 
     def _watch_receive(self, receiver: Receiver, drained: asyncio.Future[None]) -> Flow[None]:

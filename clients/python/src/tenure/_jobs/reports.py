@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shlex
 import traceback
 from typing import Optional, Tuple
 
@@ -38,6 +39,19 @@ _PACKAGE_DIRECTORY = os.path.dirname(os.path.dirname(__file__)) + os.sep
 
 def ack(*jobs: Job) -> Tuple[str, Json]:
     return ACK, {"receipts": [{**receipt(job), **job._result} for job in jobs]}
+
+
+def unread_value_error(job: Job, response: Json) -> Optional[InvalidError]:
+    """The error for a job whose ack has made it dead instead of done."""
+    receipts = response.get("settled", ())
+    if not any(one.get("value_unread") and one["id"] == job.id for one in receipts):
+        return None
+
+    return InvalidError(
+        f"{job._label} is dead: its handler has returned without reading a value that it had "
+        f"waited for. Correct the handler and run `tenure queue redrive {shlex.quote(job.queue)}`, "
+        f"or see `tenure job get {job.id}`"
+    )
 
 
 def put_back(job: Job) -> Tuple[str, Json]:

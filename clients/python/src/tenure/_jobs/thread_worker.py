@@ -69,7 +69,7 @@ class Worker(WorkerBase):
             was_abandoned = self._threads.pop(job, None) is None
             if was_abandoned:
                 if is_done:
-                    self._core.deliver_later(*reports.ack(job))
+                    self._core.run(self._ack_late(job))
                 raise Abandoned
 
     def _claim_overdue(self) -> List[Job]:

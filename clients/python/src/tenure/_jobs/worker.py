@@ -128,6 +128,14 @@ class Stage(NamedTuple):
     """False for the stages that only call the server, such as a round."""
 
 
+class Received(NamedTuple):
+    """What a round's call has returned."""
+
+    jobs: List[Job]
+    has_waited: bool
+    response: Json
+
+
 class Receiver:
     """The state of a worker's receive loop."""
 
@@ -294,10 +302,14 @@ class WorkerBase(HasCore):
             del self._unreported[job]
             job._lease.end("this worker is done with it")
 
-        jobs, has_waited = received
+        jobs, has_waited, response = received
         for job in jobs:
             self._unreported[job] = reports.put_back(job)
             job._latest_start = self._get_latest_start
+
+        for job in call.finished:
+            yield from self._publish_unread_value(job, response)
+
         slots.end_round(taken=len(jobs), has_backlog=len(jobs) == call.wanted and not has_waited)
         stages = [Stage(self._run_job(receiver, job), runs_job=True) for job in jobs]
         return stages + self._next_round(receiver)
@@ -404,9 +416,8 @@ class WorkerBase(HasCore):
             return None if self._stopping else error
         return None
 
-    def _receive(self, receiver: Receiver, call: Call) -> Flow[Optional[Tuple[List[Job], bool]]]:
-        """Returns the new jobs, and whether the call has waited. Returns `None` if the worker is
-        stopping and makes no call, or if the call was given up."""
+    def _receive(self, receiver: Receiver, call: Call) -> Flow[Optional[Received]]:
+        """Returns `None` if the worker is stopping and makes no call, or the call was given up."""
         # The job's lease counts from `sent`, so a slow lookup must come before that.
         yield from wait_for_any(self._core.hosts, LOOKUP_WAIT_MAX)
 
@@ -458,7 +469,7 @@ class WorkerBase(HasCore):
 
         waited = int(response["waited_ms"]) / 1000
         jobs = [Job(core, job, sent + waited, self._job_timeout) for job in response["jobs"]]
-        return jobs, waited > 0
+        return Received(jobs, waited > 0, response)
 
     def _receive_request(self, receiver: Receiver, call: Call) -> Json:
         wait = RECEIVE_WAIT if call.may_wait else 0
@@ -600,6 +611,11 @@ class WorkerBase(HasCore):
         log_failure(error, job)
         yield from self._call_on_error(error, job)
 
+    def _publish_unread_value(self, job: Job, response: Json) -> Flow[None]:
+        if error := reports.unread_value_error(job, response):
+            log.error("%s", error)
+            yield from self._call_on_error(error, job)
+
     def _call_on_error(self, error: Exception, job: Job) -> Flow[None]:
         hook = self._on_error
         if hook is not None:
@@ -612,17 +628,30 @@ class WorkerBase(HasCore):
     def _report(self, job: Job, path: str, body: Json) -> Flow[None]:
         """Reports the outcome of a job, even after the worker has stopped."""
         self._unreported[job] = (path, body)
+        response: Json = {}
         if not job._attempt.is_interrupted:
             try:
-                yield from self._core.change(path, body, retry=False)
+                response = yield from self._core.change(path, body, retry=False)
             except TenureError:
                 self._core.background.spawn(self._check_connection())
-                yield from self._core.retry_until_response(path, body)
+                response = yield from self._core.retry_until_response(path, body)
 
         # Check again, because the interruption may have come during the call.
-        if job._attempt.is_interrupted:
-            self._core.deliver_later(path, body)
+        if job._attempt.is_interrupted and not response:
+            self._core.deliver_later(path, body, on_response=_unread_value_logger(job))
         self._unreported.pop(job, None)
+
+        yield from self._publish_unread_value(job, response)
+
+    def _ack_late(self, job: Job) -> Flow[None]:
+        """Reports that an abandoned handler has succeeded. Its attempt has already failed."""
+        path, body = reports.ack(job)
+        try:
+            response = yield from self._core.change(path, body, retry=False)
+        except TenureError:
+            self._core.deliver_later(path, body, on_response=_unread_value_logger(job))
+        else:
+            yield from self._publish_unread_value(job, response)
 
     def _has_time(self, grace: float) -> bool:
         """Whether `run` should keep waiting for its stages. The grace period applies only while
@@ -643,7 +672,18 @@ class WorkerBase(HasCore):
         for id in list(self._receivers):
             self._end_receiver(id)
         for job, (path, body) in self._unreported.copy().items():
-            self._core.deliver_later(path, body, self._quiet_since, ends=job._lease)
+            on_response = _unread_value_logger(job)
+            self._core.deliver_later(path, body, self._quiet_since, job._lease, on_response)
+
+
+def _unread_value_logger(job: Job) -> Callable[[Json], None]:
+    """For a report from the background thread, which must not run the program's `on_error`."""
+
+    def log_if_unread(response: Json) -> None:
+        if error := reports.unread_value_error(job, response):
+            log.error("%s", error)
+
+    return log_if_unread
 
 
 def _handlers(

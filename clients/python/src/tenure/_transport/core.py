@@ -679,21 +679,26 @@ class Core:
         return now() < began + retry_for or (has_outlived_id and wait_left(works, began) > 0)
 
     def deliver_later(
-        self, path: str, body: Json, began: Optional[float] = None, ends: Optional[Renewable] = None
+        self,
+        path: str,
+        body: Json,
+        began: Optional[float] = None,
+        ends: Optional[Renewable] = None,
+        on_response: Callable[[Json], None] = lambda response: None,
     ) -> None:
         """Like `deliver`, but entirely in the background."""
 
         def send() -> Flow[None]:
-            yield from self.retry_until_response(path, body)
+            on_response((yield from self.retry_until_response(path, body)))
             _end(ends)
 
         label = f"{path} for `{body['key']}`" if "key" in body else path
         if not self.background.finish(label, send, began):
             _end(ends)
 
-    def retry_until_response(self, path: str, body: Json) -> Flow[None]:
+    def retry_until_response(self, path: str, body: Json) -> Flow[Json]:
         """Repeats a change until a server has accepted it, or refused it for good."""
-        yield from self.persist(lambda: self.change(path, body))
+        return (yield from self.persist(lambda: self.change(path, body)))
 
     def persist(self, call: Callable[[], Flow[Json]]) -> Flow[Json]:
         """Repeats a call until it gets a definite response. The result is empty after a refusal."""
