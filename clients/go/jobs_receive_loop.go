@@ -56,14 +56,15 @@ func (l *receiveLoop) run(ctx context.Context) error {
 
 	for l.slots.awaitFree(ctx) {
 		call := l.slots.planCall(l.hasBacklog)
-		jobs, err := l.receive(ctx, call)
+		reply, err := l.receive(ctx, call)
 
 		switch {
 		case err == nil:
 			l.noteSuccess()
-			l.start(ctx, jobs)
+			l.start(ctx, reply.Jobs)
 			for _, job := range call.finished {
 				job.stopHeartbeat()
+				l.reportUnreadValue(job, reply.Settled)
 			}
 		case len(call.finished) > 0:
 			// One stale receipt refuses the whole call. If the receive was the cause instead, the
@@ -135,9 +136,15 @@ func (l *receiveLoop) noteFailure(ctx context.Context, err error) {
 	}
 }
 
+type receiveResponse struct {
+	Jobs    []*Job
+	Waited  int64            `json:"waited_ms,string"`
+	Settled []settledReceipt // one for each ack in the call
+}
+
 // receive makes a call. When ctx ends, it ends the wait, but still returns the jobs that were being
 // delivered: no other worker would get them before their visibility ends.
-func (l *receiveLoop) receive(ctx context.Context, call receiveCall) ([]*Job, error) {
+func (l *receiveLoop) receive(ctx context.Context, call receiveCall) (receiveResponse, error) {
 	// The call does not end with ctx, because its response may contain jobs.
 	open, endCall := context.WithCancel(context.WithoutCancel(ctx))
 	cancelled := make(chan struct{})
@@ -148,12 +155,12 @@ func (l *receiveLoop) receive(ctx context.Context, call receiveCall) ([]*Job, er
 		close(cancelled)
 	})
 
-	jobs, err := l.receiveOnce(open, call)
+	reply, err := l.receiveOnce(open, call)
 	endCall()
 	if !unregister() {
 		<-cancelled
 	}
-	return jobs, err
+	return reply, err
 }
 
 // cancelWait asks the server to end the wait of a stopping worker, for as long as its call is open.
@@ -173,7 +180,7 @@ func (l *receiveLoop) cancelWait(ctx, open context.Context) {
 
 // receiveOnce makes one try of a call. It has no request id, so the wait ends with its connection,
 // and a killed process gets no job.
-func (l *receiveLoop) receiveOnce(ctx context.Context, call receiveCall) ([]*Job, error) {
+func (l *receiveLoop) receiveOnce(ctx context.Context, call receiveCall) (receiveResponse, error) {
 	name := "queues:receive"
 	body := l.nextReceive(call)
 	if len(call.finished) > 0 {
@@ -190,16 +197,13 @@ func (l *receiveLoop) receiveOnce(ctx context.Context, call receiveCall) ([]*Job
 		timeout = 2*receiveWait + l.client.timeout
 	}
 
-	var reply struct {
-		Jobs   []*Job
-		Waited int64 `json:"waited_ms,string"`
-	}
+	var reply receiveResponse
 	sent := bootTime()
 	err := l.client.once(ctx, timeout, l.client.waits, name, body, &reply)
 	l.receiver.endTry(err)
 	l.hasBacklog = err == nil && len(reply.Jobs) == call.max && reply.Waited == 0
 	if err != nil {
-		return nil, err
+		return receiveResponse{}, err
 	}
 
 	// A lease counts from the earliest time at which its job can have been delivered.
@@ -207,7 +211,7 @@ func (l *receiveLoop) receiveOnce(ctx context.Context, call receiveCall) ([]*Job
 		job.client = l.client
 		job.lease.sent = sent + millis(reply.Waited)
 	}
-	return reply.Jobs, nil
+	return reply, nil
 }
 
 // nextReceive begins a try of the receiver, and returns its request.

@@ -154,3 +154,42 @@ func TestProgressIsCutToTheServersLimit(t *testing.T) {
 		return status.Progress == strings.Repeat("€", progressMax/3)
 	})
 }
+
+func TestADeathOfAnUnreadValueIsReported(t *testing.T) {
+	t.Parallel()
+	waitForPayment := func(ctx context.Context, job *Job) error {
+		_, _, err := WaitFor[bool](ctx, job, "paid", time.Hour)
+		return err
+	}
+
+	for _, isAckAlone := range []bool{true, false} {
+		client, queue := connect(t), unique()
+		log := recordLog(client)
+		added, err := client.Enqueue(t.Context(), queue, nil)
+		check(t, err)
+		stopWaiting := startWorker(t, client.Worker(queue, waitForPayment))
+		awaitState(t, client, added.ID, "waiting")
+		stopWaiting()
+		_, err = added.Send(t.Context(), "paid", true)
+		check(t, err)
+
+		// A worker that is stopping makes no further receive call for the ack to join.
+		ctx, stop := context.WithTimeout(t.Context(), time.Minute)
+		skipWait := func(context.Context, *Job) error {
+			if isAckAlone {
+				stop()
+			}
+			return nil
+		}
+		var reported error
+		onError := OnError(func(err error, _ *Job) {
+			reported = err
+			stop()
+		})
+		check(t, client.Worker(queue, skipWait, onError).Run(ctx))
+		stop()
+
+		wants(t, reported, ErrInvalid)
+		log.wants(t, "without reading", 1)
+	}
+}

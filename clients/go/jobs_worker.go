@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"slices"
 	"sync/atomic"
 	"time"
 )
@@ -126,7 +127,8 @@ func (jobTimeoutError) Unwrap() []error { return []error{ErrJobTimeout, context.
 
 // OnError calls report for each error of the handler and for each timeout, for example to send it
 // to an error tracker. After a panic, the error is a *PanicError. A panic of report is only logged.
-// It also gets the error of a step or wait that a goroutine calls after the handler has returned.
+// It also gets the error of a step or wait that a goroutine calls after the handler has returned,
+// and ErrInvalid if a job dies because its handler has not read a value that it had waited for.
 func OnError(report func(err error, job *Job)) WorkerOption {
 	return workerOption(func(w *Worker) { w.onError = report })
 }
@@ -385,15 +387,36 @@ func (w *Worker) sendOutcome(ctx context.Context, job *Job, outcome error) {
 	}
 
 	call, body := w.outcomeCall(job, outcome)
+	var reply struct{ Settled []settledReceipt }
 	err := retryUntilResponse(ctx, func() error {
 		releasing, cancel := w.client.releaseContextAfter(ctx, w.stopLimit())
 		defer cancel()
-		return w.client.Change(releasing, call, body, nil)
+		return w.client.Change(releasing, call, body, &reply)
 	})
 	if err != nil {
 		w.client.log.Warn("tenure: could not store the outcome of a job, which may run again",
 			job.logFields("error", err)...)
+		return
 	}
+	w.reportUnreadValue(job, reply.Settled)
+}
+
+// settledReceipt is the server's response to the ack of one job.
+type settledReceipt struct {
+	ID          string
+	ValueUnread bool `json:"value_unread"`
+}
+
+// reportUnreadValue reports a job whose ack has made it dead instead of done.
+func (w *Worker) reportUnreadValue(job *Job, settled []settledReceipt) {
+	if !slices.Contains(settled, settledReceipt{ID: job.ID, ValueUnread: true}) {
+		return
+	}
+
+	err := invalid("%s is dead: its handler has returned without reading a value that it had "+
+		"waited for. Correct the handler and run `tenure queue redrive %s`, or see `tenure job get %s`",
+		jobName(job.ID, job.Key), shellWord(job.Queue), job.ID)
+	w.report(err, job)
 }
 
 // outcomeCall returns the ack, release or nack for an attempt that has ended with err.
