@@ -27,7 +27,9 @@ from pygments.util import ClassNotFound
 ROOT = pathlib.Path(__file__).resolve().parents[1]
 HOME = "docs/README.md"
 IMAGES = (".svg", ".png", ".webp", ".jpg", ".gif")
-LANGUAGES = ("Python", "TypeScript", "Go")
+LANGUAGES = ("Python", "TypeScript", "Go", "Rust")
+# An example may leave out Rust.
+REQUIRED_LANGUAGES = LANGUAGES[:3]
 GENERATED = ("api", "commands", "metrics", "settings")
 # These pages mention nearly every term, so the search would rank them above the guides.
 DEMOTED = ("docs/internals/record.md", "CHANGELOG.md", *(f"docs/reference/{it}" for it in GENERATED))
@@ -83,22 +85,26 @@ def page_of(path):
 
 
 def navigation():
-    sections, listed = [{"Home": HOME}], targets(HOME)
+    sections = [{"Home": HOME}]
     for section in (ROOT / HOME).read_text().split("\n## ")[1:]:
         entries = []
         for item in section.split("\n- ")[1:]:
             links = [(title, resolve(HOME, link)) for title, link in re.findall(r"\[([^]]+)\]\((.+?)\)", item)]
-            if not item.startswith("["):
+            if item.startswith("["):
+                entries.append(navigation_entry(*links[0]))
+            else:
                 # A group: `- Title: [one](one.md), [two](two.md)`.
-                entries.append({item.split(":")[0]: [{title: page} for title, page in links]})
-                continue
-            title, page = links[0]
-            directory = page.removesuffix(".md").removesuffix("/README") + "/"
-            linked = targets(page) if (ROOT / page).exists() else []
-            children = [it for it in linked if it.startswith(directory) and it.endswith(".md") and it not in listed]
-            entries.append({title: [{"Overview": page}, *children] if children else page})
+                entries.append({item.split(":")[0]: [navigation_entry(*link) for link in links]})
         sections.append({section.split("\n")[0]: entries})
     return sections
+
+
+def navigation_entry(title, page):
+    """A page, with the pages of its directory that it links to and that the home page does not list."""
+    directory = page.removesuffix(".md").removesuffix("/README") + "/"
+    linked = targets(page) if (ROOT / page).exists() else []
+    children = [it for it in linked if it.startswith(directory) and it.endswith(".md") and it not in targets(HOME)]
+    return {title: [{"Overview": page}, *children] if children else page}
 
 
 def source_page(path, names):
@@ -192,12 +198,15 @@ def make_tabs(root, page):
     at = 0
     while at < len(root):
         if label_of(root[at]) in LANGUAGES:
-            end = at + 2 * len(LANGUAGES)
+            has_rust = tuple(map(label_of, root[at : at + 2 * len(LANGUAGES) : 2])) == LANGUAGES
+            languages = LANGUAGES if has_rust else REQUIRED_LANGUAGES
+            end = at + 2 * len(languages)
+
             labels, blocks = root[at:end:2], root[at + 1 : end : 2]
-            if tuple(map(label_of, labels)) == LANGUAGES and all(map(is_code_block, blocks)):
+            if tuple(map(label_of, labels)) == languages and all(map(is_code_block, blocks)):
                 root[at:end] = [tab_set(at, blocks)]
             else:
-                log.warning("%s: tabs need one code block for each of %s", page, ", ".join(LANGUAGES))
+                log.warning("%s: tabs need one code block for each of %s", page, ", ".join(languages))
         at += 1
 
 

@@ -46,36 +46,6 @@ func TestAWriteIsRefusedAfterALostLock(t *testing.T) {
 	wantsError(t, err, tenure.ErrNotFound)
 }
 
-func leadPricing(ctx context.Context, client *tenure.Client, writePrices func(context.Context, uint64) error) error {
-	schedule := func(ctx context.Context, leader *tenure.Lock) error {
-		for ctx.Err() == nil {
-			if err := writePrices(ctx, leader.Token()); err != nil {
-				return err
-			}
-			time.Sleep(time.Second)
-		}
-		return nil
-	}
-	return client.RunAsLeader(ctx, "pricing", schedule, tenure.Value("10.0.0.7:8080"))
-}
-
-func TestALeaderWhoseWriteIsRefusedAfterALossLeadsAgain(t *testing.T) {
-	ctx, client, server := start(t)
-	errSecondTerm := errors.New("the second term has begun")
-	isFirstTerm := true
-
-	err := leadPricing(ctx, client, func(context.Context, uint64) error {
-		if !isFirstTerm {
-			return errSecondTerm
-		}
-		isFirstTerm = false
-		server.RevokeLock("pricing")
-		return errors.New("the token is stale")
-	})
-
-	wantsError(t, err, errSecondTerm)
-}
-
 func TestALockKeepsOthersOutAndItsTokenGrows(t *testing.T) {
 	ctx, client, _ := start(t)
 	var tokens []uint64

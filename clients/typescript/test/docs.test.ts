@@ -14,7 +14,16 @@ import { promisify } from "node:util";
 import express from "express";
 import fastify from "fastify";
 import Stripe from "stripe";
-import { Client, effectKey, FailedError, type Handler, type Job, retryableIfRefused } from "tenure-client";
+import {
+  Client,
+  effectKey,
+  FailedError,
+  type Handler,
+  type Job,
+  pickInstance,
+  RetryableError,
+  retryableIfRefused,
+} from "tenure-client";
 import { tenureServer } from "tenure-client/testing";
 
 import { directory, example, replaced, root, run, unclaimedExamples } from "./examples.js";
@@ -175,20 +184,6 @@ describe("the guides to locks and reservations", () => {
     assert.equal((await client.get("report"))?.value, "fresh");
   });
 
-  const lead = example("docs/guides/clients/locks.md", "client.runAsLeader");
-  test("the leader writes again in its next term", async (t) => {
-    const { names, server } = await setUp(t);
-    const tokens: number[] = [];
-    const writePrices = async (token: number) => {
-      tokens.push(token);
-      if (tokens.length === 1) await server.revokeLock("pricing");
-      else if (token !== tokens[0]) throw new Error("the second term has begun");
-    };
-    const sleep = () => new Promise((resolve) => setTimeout(resolve, 20));
-
-    await assert.rejects(run(lead, { ...names, writePrices, sleep }), /the second term has begun/);
-  });
-
   const reserve = example("docs/guides/clients/reservations.md", "client.reserve");
   test("a seat stays taken after a timeout, and the repeated order pays with the same effect key", async (t) => {
     const { names, client } = await setUp(t);
@@ -278,6 +273,20 @@ describe("the guides to jobs", () => {
     assert.equal(restock.calls.length, 1);
   });
 
+  const payouts = example("docs/guides/steps.md", "payAll");
+  test("each seller is paid once, although one payout must be retried", async (t) => {
+    const { client, startWorker } = await setUp(t);
+    await client.configureQueue("payouts", { backoffFirst: "1ms" });
+    const refuse = () => Promise.reject(new RetryableError("busy"));
+    const transfers: Record<string, ReturnType<typeof stub>> = { ada: stub(), bob: stub(refuse, () => {}) };
+    const pay = (seller: string) => transfers[seller];
+    startWorker("payouts", (job) => run(payouts, { client, job, pay, sellers: Object.keys(transfers) }));
+
+    await resultOf(await client.enqueue("payouts", "monday"));
+
+    assert.deepEqual([transfers.ada?.calls.length, transfers.bob?.calls.length], [1, 2]);
+  });
+
   const waiting = example("docs/guides/waits.md", "job.wait");
   const endsOfWait = [
     { name: "a webhook ships the order, without a second charge", webhook: "paid", checks: 0, result: "shipped" },
@@ -310,11 +319,14 @@ describe("the guides to jobs", () => {
     const configure = t.mock.method(client, "configureQueue");
     const working = run(cleanup, { ...names, ...bank });
     await until("the queue is configured", () => configure.mock.calls[0]?.result?.then(() => true));
-    startWorker("payouts", (job) => job.step("transfer", timeOut));
+    startWorker("payouts", async (job) => {
+      await job.step("notify", job.key === "cy" ? timeOut : () => {});
+      await job.step("transfer", timeOut);
+    });
 
-    for (const key of ["ada", "bob"]) {
+    for (const key of ["ada", "bob", "cy"]) {
       const payout = await client.enqueue("payouts", "", { key });
-      await until("the transfer has timed out", async () => (await payout.status()).lastError);
+      await until("a step has timed out", async () => (await payout.status()).lastError);
       await payout.cancel();
       await until("the cleanup is done", async () => (await payout.status()).cleanup?.state === "done");
     }
@@ -322,7 +334,80 @@ describe("the guides to jobs", () => {
     await soon("the worker stops", working);
 
     assert.deepEqual(bank.book.calls, [["ada", "transfer-1"]]);
-    assert.match(bank.refund.calls.join(" "), /^bob,\w+$/);
+    assert.match(bank.refund.calls.join(" "), /^bob,\w+ cy,\w+$/);
+  });
+});
+
+describe("the guides to leaders, settings and discovery", () => {
+  const lead = example("docs/guides/leaders.md", "client.runAsLeader");
+  test("the leader writes again in its next term", async (t) => {
+    const { names, server } = await setUp(t);
+    const tokens: number[] = [];
+    const writePrices = async (token: number) => {
+      tokens.push(token);
+      if (tokens.length === 1) await server.revokeLock("pricing");
+      else if (token !== tokens[0]) throw new Error("the second term has begun");
+    };
+    const sleep = () => new Promise((resolve) => setTimeout(resolve, 20));
+
+    await assert.rejects(run(lead, { ...names, writePrices, sleep }), /the second term has begun/);
+  });
+
+  const forward = example("docs/guides/leaders.md", "followLeader");
+  test("the leader's address is known while it leads", async (t) => {
+    const { client } = await setUp(t);
+    const leaderAddress = await run(forward, { client }, "leaderAddress");
+    assert.equal(leaderAddress(), undefined);
+
+    await client.runAsLeader("pricing", { value: "10.0.0.7:8080" }, () =>
+      until("the address is known", () => leaderAddress() === "10.0.0.7:8080"),
+    );
+
+    await until("nobody leads", () => leaderAddress() === undefined);
+  });
+
+  const settings = example("docs/guides/settings.md", "client.settings");
+  test("the price follows the margin, but not a bad one", async (t) => {
+    const { client } = await setUp(t);
+    const publish = (percent: number) =>
+      client.change("configs:publish", { key: "pricing/margin", content: JSON.stringify({ percent }) });
+    const code = replaced(settings, '"margin.last"', JSON.stringify(join(directory, "margin.last")));
+    const [margin, price] = await run(code, { client }, "[margin, price]");
+    assert.equal(price(100), 110);
+
+    await publish(20);
+    await until("the margin has changed", () => price(100) === 120);
+
+    await publish(2000);
+    await until("the margin is refused", () => margin.isStale);
+    assert.equal(price(100), 120);
+  });
+
+  const register = example("docs/guides/discovery.md", "deregister");
+  test("an instance deregisters and pauses before it stops serving", async (t) => {
+    const { names, client, stop } = await setUp(t);
+    const countInstances = async () => (await client.registry().find("pricing")).length;
+    const order: string[] = [];
+    const sleep = async () => order.push(`pause with ${await countInstances()} instances`);
+    const server = { close: () => order.push("close") };
+
+    const serving = run(register, { ...names, events, sleep, server });
+    await until("it has registered", async () => (await countInstances()) === 1);
+    stop();
+    await soon("it stops", serving);
+
+    assert.deepEqual(order, ["pause with 0 instances", "close"]);
+  });
+
+  const call = example("docs/guides/discovery.md", "pickInstance");
+  test("a caller gets the URL of a registered instance", async (t) => {
+    const { client } = await setUp(t);
+    const priceUrl = await run(call, { client, pickInstance }, "priceUrl");
+    assert.equal(priceUrl(), undefined);
+
+    await client.registry().register("pricing", "10.0.0.7", 8080);
+
+    await until("the instance is known", () => priceUrl() === "http://10.0.0.7:8080/prices");
   });
 });
 
@@ -361,18 +446,6 @@ describe("the page about the interface", () => {
     assert.deepEqual([job.queue, job.payload], ["reports", "sales"]);
     assert.equal(tick?.toLocaleTimeString("en-GB", { timeZone: "Europe/Berlin" }), "03:00:00");
     assert.equal((await nightly.get())?.paused, true);
-  });
-
-  const registry = example(page, "client.registry");
-  test("a registered instance is found until it deregisters", async (t) => {
-    const { client } = await setUp(t);
-
-    const [registration, instances] = await run(registry, { client }, "[registration, instances]");
-    await registration.deregister();
-
-    const addresses = instances.map(({ address, port }: any) => `${address}:${port}`);
-    assert.deepEqual(addresses, ["10.0.0.7:8080"]);
-    assert.deepEqual(await client.registry().find("billing"), []);
   });
 });
 

@@ -16,7 +16,7 @@ use axum::{Router, routing::post};
 use tenure_client::testing::TestServer;
 use tenure_client::tower::IdempotencyLayer;
 use tenure_client::{
-    Attempt, Client, Code, Decision, Error, NewJob, OnUnknown, StoredResult, Term,
+    Attempt, Client, Code, Decision, Error, NewJob, OnUnknown, StoredResult, Term, v1,
 };
 use tonic::codegen::Service as _;
 
@@ -53,7 +53,9 @@ fn every_example_is_in_a_test() {
     for document in documents(&root().join("docs")) {
         for rest in fs::read_to_string(&document).unwrap().split("```rust\n").skip(1) {
             let (example, _) = rest.split_once("```").unwrap();
-            let example = without_indentation(example).replace("\"127.0.0.1:2379\"", "endpoint");
+            let example = without_indentation(example)
+                .replace("\"127.0.0.1:2379\"", "endpoint")
+                .replace("\"margin.last\"", "margin_file");
 
             assert!(tests.contains(&example), "no test has this of {document:?}:\n{example}");
             count += 1;
@@ -105,6 +107,124 @@ async fn the_leader_of_the_clients_readme_writes_and_steps_down_at_its_stop() {
     until("it has stepped down", is_free).await;
 }
 
+#[tokio::test]
+async fn a_handler_in_the_form_of_the_clients_readme_can_capture_a_pool() {
+    let server = TestServer::start().await;
+    let mails = server.client().queue("mails");
+    mails.enqueue(NewJob::new("ada")).await.unwrap();
+    let pool = server.client().clone();
+
+    let worker = mails.work(async move |job| {
+        let address = job.payload_str().unwrap().to_owned();
+        pool.put(address, "sent").await?;
+        Ok::<(), Error>(())
+    });
+
+    let is_sent = async || server.client().get("ada").await.unwrap().is_some();
+    worker.run_until(until("the mail is sent", is_sent)).await.unwrap();
+}
+
+#[rustfmt::skip]
+#[tokio::test]
+async fn the_guides_leader_writes_and_its_address_is_known() -> Result<(), Error> {
+    let server = TestServer::start().await;
+    let client = server.client();
+    let written_token = AtomicU64::new(0);
+    let write_prices = async |token| {
+        written_token.store(token, Ordering::Relaxed);
+        Ok::<(), Error>(())
+    };
+
+    let pricing = client.follow_leader("pricing").await?;
+
+    let leader_address = || Option::as_ref(&pricing.get()).map(|leader| leader.value.clone());
+    assert_eq!(leader_address(), None);
+
+    let stop = until("it leads", async || {
+        written_token.load(Ordering::Relaxed) > 0
+            && leader_address().as_deref() == Some("10.0.0.7:8080")
+    });
+    let schedule = async |term: Term| {
+        while term.check().is_ok() {
+            write_prices(term.token()).await?;
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        Ok::<(), Error>(())
+    };
+    client.candidate("pricing").value("10.0.0.7:8080").run_as_leader(stop, schedule).await?;
+
+    until("nobody leads", async || leader_address().is_none()).await;
+    Ok(())
+}
+
+#[rustfmt::skip]
+#[tokio::test]
+async fn the_guides_price_follows_the_margin_but_not_a_bad_one() -> Result<(), Error> {
+    let server = TestServer::start().await;
+    let client = server.client();
+    let directory = tempfile::tempdir().unwrap();
+    let margin_file = directory.path().join("margin.last");
+    let publish = async |content: &str| {
+        let key = "pricing/margin".into();
+        let content = content.to_owned();
+        client.change(v1::ConfigPublishRequest { key, content, ..Default::default() }).await
+    };
+
+    #[derive(serde::Deserialize)]
+    struct Margin {
+        percent: f64,
+    }
+
+    let setting = client.settings("pricing/margin").default(r#"{"percent": 10}"#);
+    let opening = setting.cache(margin_file).open(|content| {
+        match serde_json::from_slice::<Margin>(content)?.percent {
+            percent @ 0.0..=100.0 => Ok(percent),
+            _ => Err("percent must be from 0 to 100".into()),
+        }
+    });
+    let margin = opening.await?;
+
+    let price = |cost: f64| cost * (100.0 + *margin.get()) / 100.0;
+    let has_price = |expected: f64| (price(100.0) - expected).abs() < 0.001;
+    assert!(has_price(110.0));
+
+    publish(r#"{"percent": 20}"#).await?;
+    until("the margin has changed", async || has_price(120.0)).await;
+
+    publish(r#"{"percent": 2000}"#).await?;
+    until("the margin is refused", async || margin.is_stale()).await;
+    assert!(has_price(120.0));
+    Ok(())
+}
+
+#[rustfmt::skip]
+#[tokio::test]
+async fn the_guides_caller_finds_an_instance_until_it_shuts_down() -> Result<(), Error> {
+    let server = TestServer::start().await;
+    let client = server.client();
+
+    let pricing = client.registry().follow("pricing").await?;
+
+    let price_url = || pricing.get().pick().map(|one| format!("http://{}/prices", one.authority()));
+    assert_eq!(price_url(), None);
+
+    let is_known = async || price_url().as_deref() == Some("http://10.0.0.7:8080/prices");
+    let sigterm = until("the instance is known", is_known);
+    let shut_down_server = async || {
+        assert!(client.registry().find("pricing").await.unwrap().instances.is_empty());
+    };
+    let registry = client.registry();
+    let registration = registry.register("pricing", "pricing-1", "10.0.0.7", 8080).await?;
+    sigterm.await;
+
+    if let Err(error) = registration.deregister().await {
+        eprintln!("{error}"); // in an outage, the instance expires instead
+    }
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    shut_down_server().await;
+    Ok(())
+}
+
 /// The lines that [`readme_program`] has printed.
 static PRINTED: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
@@ -136,7 +256,7 @@ async fn readme_program(endpoint: &str, interrupt: impl Future) -> Result<(), Bo
     // Add a job once, and run a worker until Ctrl-C.
     let mails = client.queue("mails");
     mails.enqueue(NewJob::new("ada").key("welcome-ada")).await?;
-    let worker = mails.work(async |job| {
+    let worker = mails.work(async move |job| {
         println!("mail to {}", job.payload_str().ok_or("not text")?);
         Ok::<(), &str>(())
     });
