@@ -137,6 +137,21 @@ pub(crate) const PAYOUTS: Suite =
         t.run(&python, "", args)
     });
 
+/// The tests of the pricing example. `-m tests.chaos` runs it under faults instead.
+pub(crate) const PRICING: Suite =
+    suite("own-clients/pricing", &[GO, PYTHON, POSTGRESQL], "", |t, args| {
+        let python = tools::own_python(t)? + "/bin/python";
+        let t = t.in_directory("examples/pricing").with("TENURE_BINARY", &ours(t, "tenure")?);
+        if !args.is_empty() {
+            return t.run(&python, "", args);
+        }
+
+        t.run("sh", "-c", &["test -z \"$(gofmt -l . | tee /dev/stderr)\""])?;
+        t.run("go", "vet ./...", &[])?;
+        t.run("go", "test -count=1 -vet=off ./...", &[])?;
+        t.run(&python, "-m pytest -q", &[])
+    });
+
 /// Each client's own tests, and the scenarios that all clients must pass.
 pub(crate) const OWN: &[Suite] = &[
     PYTHON_CLIENT,
@@ -151,6 +166,7 @@ pub(crate) const OWN: &[Suite] = &[
     DEPLOY,
     BILLING,
     PAYOUTS,
+    PRICING,
 ];
 
 fn page(t: &Runner, args: &[&str]) -> Result {
