@@ -228,6 +228,26 @@ describe("while the event loop is blocked", { concurrency: true }, () => {
     assert.doesNotMatch(program.out, /tenure:/);
   });
 
+  test("a finished job that dies of an unread value is reported once", async () => {
+    const job = await client.enqueue("unread", "");
+    const stop = new AbortController();
+    await client.worker("unread", { signal: stop.signal }, (job) => {
+      stop.abort();
+      return job.wait("paid", "1d");
+    });
+    await job.send("paid", true);
+    await client.enqueue("unread", "blocks");
+    const handler = '(job) => (job.text === "blocks" ? block() : undefined)';
+    const setup = { handler, jobs: 2, workerOptions: { visibility: "10m" } };
+    const program = await untilBlocked("-e", source("unread", setup));
+
+    await until("the thread's ack", async () => (await jobOf(job.id)).state === "dead");
+    program.resume();
+
+    assert.equal(await program.ended, 0, program.out);
+    assert.equal(program.out.match(/without reading/g)?.length, 1, program.out);
+  });
+
   test("a finished job is kept while its ack fails, and is acknowledged afterwards", async () => {
     const proxy = await serveWithoutAcks();
     const { id } = await client.enqueue("unacknowledged", "");

@@ -14,7 +14,7 @@ import {
   type WorkerOptions,
 } from "tenure-client";
 
-import { logOf } from "./logs.js";
+import { logged, logOf } from "./logs.js";
 import { LONG } from "./patience.js";
 import { Program, serve, soon, TestProxy, until } from "./server.js";
 
@@ -211,4 +211,32 @@ describe("a handle", { concurrency: true }, () => {
     await handle.cancel();
     assert.deepEqual(new Set(await Promise.all(results)), new Set(["cancelled"]));
   });
+});
+
+describe("a job that dies of an unread value", { concurrency: true }, () => {
+  for (const path of ["alone", "with the next receive", "late"]) {
+    test(`is reported if its ack is sent ${path}`, async () => {
+      const job = await newJob();
+      const { queue } = await deliver(job, (job) => job.wait("paid", "1d"));
+      await client.configureQueue(queue, { backoffFirst: LONG, backoffMax: LONG });
+      await job.send("paid", true);
+
+      const stop = new AbortController();
+      const errors: unknown[] = [];
+      const onError = (error: unknown) => errors.push(error);
+      const options = { signal: stop.signal, visibility: LONG, onError };
+      const jobTimeout = path === "late" ? "10ms" : LONG;
+      const working = client.worker(queue, { ...options, jobTimeout }, async () => {
+        if (path === "alone") stop.abort();
+        if (path === "late") await until("the timeout", async () => (await job.status()).state === "backoff");
+      });
+      await until("the report", () => errors.some((error) => error instanceof InvalidError));
+      stop.abort();
+      const { done, failed } = await soon("the worker stops", working);
+
+      assert.deepEqual([done, failed], [0, 1]);
+      assert.match(`${errors.at(-1)}`, /is dead: its handler has returned without reading/);
+      assert.equal(logged.filter((message) => message.includes(`redrive ${queue}\``)).length, 1);
+    });
+  }
 });

@@ -43,6 +43,18 @@ const TURN_MS = 25;
 /** The codes of permanent refusals, which a retry would get again. */
 const FINAL = ["INVALID", "DENIED", "UNAUTHENTICATED", "NOT_FOUND", "TOO_LARGE"];
 
+/** The server's response to the ack of one job. */
+export interface SettledReceipt {
+  id: string;
+  /** The job is dead instead of done. */
+  value_unread: boolean;
+}
+
+interface Received {
+  jobs: Job[];
+  settled: SettledReceipt[] | undefined;
+}
+
 /** What the loop needs from its worker. */
 export interface JobRunner {
   /** Aborted when no new jobs must be taken. */
@@ -53,7 +65,7 @@ export interface JobRunner {
   process(job: Job): Promise<boolean>;
   /** Sends an ack alone, until a server responds. Never rejects. */
   ack(job: Job): Promise<void>;
-  noteAcked(job: Job): void;
+  noteAcked(job: Job, settled?: SettledReceipt[]): void;
   checkConnection(): Promise<void>;
 }
 
@@ -136,20 +148,20 @@ export class ReceiveLoop {
     const expectsAcks = this.#finished.length > 0 || (this.#hasBacklog && this.#busySlots > 0);
     this.#sendsAcksAlone = !expectsAcks;
 
-    let jobs: Job[] | undefined;
+    let received: Received | undefined;
     try {
-      jobs = await this.#ackAndReceive(finished, max, expectsAcks ? 0 : RECEIVE_WAIT_MS);
+      received = await this.#ackAndReceive(finished, max, expectsAcks ? 0 : RECEIVE_WAIT_MS);
     } catch (error) {
       return this.#recover(error, finished);
     }
-    if (jobs === undefined) return this.#repeatAcks(finished);
+    if (received === undefined) return this.#repeatAcks(finished);
 
     this.#tries.last_received = this.#tries.sequence;
     this.#pauseMs = PAUSE_MIN_MS;
     this.#timeoutsInARow = 0;
-    for (const job of finished) this.#runner.noteAcked(job);
+    for (const job of finished) this.#runner.noteAcked(job, received.settled);
 
-    await this.#startHandlers(jobs);
+    await this.#startHandlers(received.jobs);
   }
 
   /** Removes as many finished jobs as fit into one call. */
@@ -168,7 +180,7 @@ export class ReceiveLoop {
    * Receives jobs, and acks `finished` in the same call. When the worker stops, the wait ends, but
    * jobs that were delivered still arrive. Returns nothing if the try was given up.
    */
-  async #ackAndReceive(finished: Job[], max: number, waitMs: number): Promise<Job[] | undefined> {
+  async #ackAndReceive(finished: Job[], max: number, waitMs: number): Promise<Received | undefined> {
     const receive = this.#nextRequest(max, waitMs);
     const receipts = finished.map((job) => job.ackReceipt);
     const path = receipts.length > 0 ? "/v1/queues:ack" : "/v1/queues:receive";
@@ -176,7 +188,7 @@ export class ReceiveLoop {
     const timeoutMs = this.#timeoutsInARow < 2 ? RECEIVE_TIMEOUT_MS : SLOW_RECEIVE_MS + this.#calls.timeoutMs;
 
     const sent = notAfterNow();
-    let reply: { jobs: WireJob[]; waited_ms: string };
+    let reply: { jobs: WireJob[]; waited_ms: string; settled?: SettledReceipt[] };
     let isUsed: boolean;
     this.#isCallOpen = true;
     this.#openReceive.open(this.#tries.sequence, this.#tries.last_received);
@@ -196,7 +208,8 @@ export class ReceiveLoop {
 
     const waitedMs = Number(reply.waited_ms);
     this.#hasBacklog = reply.jobs.length === max && waitedMs === 0;
-    return reply.jobs.map((job) => new Job(this.#calls, job, sent + waitedMs, this.#runner.abandonAfterMs));
+    const jobs = reply.jobs.map((job) => new Job(this.#calls, job, sent + waitedMs, this.#runner.abandonAfterMs));
+    return { jobs, settled: reply.settled };
   }
 
   /** Asks the server to end the open call. Closing the connection could lose a delivery. */

@@ -11,6 +11,7 @@
 import type { ResultFields } from "../leases/renewal-thread.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { awakeTime, bootTime } from "../transport/clock.js";
+import { shellWord } from "../transport/commands.js";
 import { outsideScope, outsideWork, withContext } from "../transport/context.js";
 import { type Duration, millis, millisOr } from "../transport/duration.js";
 import {
@@ -31,7 +32,7 @@ import type { FailedAttempt, Outcome } from "./attempt.js";
 import type { Job } from "./job.js";
 import { failureNack } from "./job-failure.js";
 import { encodeJobResult } from "./job-result.js";
-import { type JobRunner, ReceiveLoop } from "./receive-loop.js";
+import { type JobRunner, ReceiveLoop, type SettledReceipt } from "./receive-loop.js";
 
 /** The options of `worker`. */
 export interface WorkerOptions {
@@ -64,7 +65,10 @@ export interface WorkerOptions {
    * A handler that is interrupted at the end of the period uses an attempt.
    */
   grace?: Duration | undefined;
-  /** Gets each error of the handler, for an error tracker. The error is logged in any case. */
+  /**
+   * Gets each error of the handler, for an error tracker. The error is logged in any case. It also
+   * gets an `InvalidError` if a job dies because it has not read a value that it had waited for.
+   */
   onError?: ((error: unknown, job: Job) => unknown) | undefined;
 }
 
@@ -365,7 +369,8 @@ class Worker implements JobRunner {
     const { completion } = job.attemptState.stop;
     if (completion === "done") {
       this.#rememberLate(job);
-      await this.#report("/v1/queues:ack", { receipts: [job.ackReceipt] });
+      const settled = await this.#sendAck(job);
+      if (hasUnreadValue(job, settled)) this.#publishUnreadValue(job);
     } else if (completion === "unconfirmed") {
       void this.#publishUnconfirmed(job);
       await this.#report("/v1/queues:nack", { ...job.receipt, ...unconfirmedNack(job) });
@@ -392,6 +397,16 @@ class Worker implements JobRunner {
     await this.#callOnError(error, job);
   }
 
+  #publishUnreadValue(job: Job): void {
+    const error = new InvalidError(
+      `${job.label} is dead: its handler has returned without reading a value that it had waited for. ` +
+        `Correct the handler and run \`tenure queue redrive ${shellWord(job.queue)}\`, ` +
+        `or see \`tenure job get ${job.id}\``,
+    );
+    log(error.message);
+    void this.#callOnError(error, job);
+  }
+
   async #callOnError(error: unknown, job: Job): Promise<void> {
     try {
       await alive(() => this.#onError?.(error, job));
@@ -415,15 +430,21 @@ class Worker implements JobRunner {
     for (const abandon of this.#onLeave.values()) abandon();
   }
 
-  noteAcked(job: Job): void {
+  /** This also covers an ack by the renewal thread, whose repetition gets the same response. */
+  noteAcked(job: Job, settled: SettledReceipt[] = []): void {
     job.settled();
-    this.count.done += 1;
+
+    if (hasUnreadValue(job, settled)) {
+      this.count.failed += 1;
+      this.#publishUnreadValue(job);
+    } else {
+      this.count.done += 1;
+    }
   }
 
   async ack(job: Job): Promise<void> {
     try {
-      await this.#report("/v1/queues:ack", { receipts: [job.ackReceipt] });
-      this.noteAcked(job);
+      this.noteAcked(job, await this.#sendAck(job));
     } catch (error) {
       // The state "gone" means that an earlier try succeeded, and that the queue does not keep
       // finished jobs.
@@ -433,6 +454,12 @@ class Worker implements JobRunner {
       job.settled();
       this.count.lost += 1;
     }
+  }
+
+  async #sendAck(job: Job): Promise<SettledReceipt[]> {
+    const body = { receipts: [job.ackReceipt] };
+    const { settled } = await this.#report<{ settled: SettledReceipt[] }>("/v1/queues:ack", body);
+    return settled;
   }
 
   /** Returns a job to the queue. Its visibility is extended until a server responds. */
@@ -456,10 +483,10 @@ class Worker implements JobRunner {
   }
 
   /** Sends a job's outcome until a server responds. Once `signal` is aborted, it tries briefly. */
-  async #report(path: string, body: Body, signal = this.#graceOver.signal): Promise<void> {
+  async #report<T>(path: string, body: Body, signal = this.#graceOver.signal): Promise<T> {
     while (!signal.aborted) {
       try {
-        return await this.#calls.repeat(path, body, { signal });
+        return await this.#calls.repeat<T>(path, body, { signal });
       } catch (error) {
         const mayRetry = isTemporary(error) || error === signal.reason;
         if (!mayRetry || this.#calls.closed.aborted) throw error;
@@ -467,13 +494,17 @@ class Worker implements JobRunner {
       await sleep(REPORT_PAUSE_MS, signal).catch(() => {});
     }
 
-    await this.#calls.repeat(path, body, { timeoutMs: this.#calls.lastReportMs });
+    return this.#calls.repeat<T>(path, body, { timeoutMs: this.#calls.lastReportMs });
   }
 }
 
 /** A handler that was asked to stop, and did, has not failed. */
 function hasObeyedStop(job: Job, error: unknown): boolean {
   return job.stopReason !== undefined && !job.wasLeaseLost && withCauses(error).includes(job.stopReason);
+}
+
+function hasUnreadValue(job: Job, settled: SettledReceipt[]): boolean {
+  return settled.some(({ id, value_unread }) => value_unread && id === job.id);
 }
 
 function lateKey(job: Job): string {
