@@ -86,6 +86,15 @@ test("a mistake starts no cleanup, even inside a Reject", async () => {
   }
 });
 
+test("an InvalidError that spends the last attempt starts a cleanup", async () => {
+  await client.configureQueue("spent", { cleanup: "spent-cleanups", maxAttempts: 1 });
+  await client.enqueue("spent", "not JSON");
+
+  const status = await attempt("spent", () => client.once("key", { failsWith: Error }, () => {}));
+
+  assert.deepEqual([status.state, status.cleanup?.state], ["dead", "ready"]);
+});
+
 test("a slip in reading an outcome never leads to the refund, even if it is caught", async () => {
   const slips: [(job: any) => Promise<unknown>, RegExp][] = [
     [async (job) => job.ended.outcome("transfer").isDone, /await it/],
