@@ -358,11 +358,16 @@ describe("while the event loop is blocked", { concurrency: true }, () => {
   }
 
   test("the renewals move past servers that are silent, down or of another cluster", async () => {
-    const [silent, foreign] = [await TestProxy.to(address), await serve()];
+    const silent = await TestProxy.to(address);
+    const foreign = await TestProxy.to((await serve()).address);
+    // A new client counts only the servers that respond within a second. On a busy machine, that
+    // could be the foreign one alone.
+    foreign.isDown = true;
     const endpoints = [silent.address, nowhere, foreign.address, address, address];
     const setup = { clientOptions: { endpoints }, workerOptions: { visibility: "20s" } };
     const { id, program } = await blockOnJob("failover", setup);
 
+    foreign.isDown = false;
     silent.isFrozen = true;
     await outlastLease(id);
 
