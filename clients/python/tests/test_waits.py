@@ -236,7 +236,7 @@ def test_a_test_can_skip_a_sleep_and_a_wait() -> None:
 # A job that dies of an unread value, on each path that acknowledges it.
 
 
-def job_with_unread_value(client: tenure.Client, queue: str) -> tenure.JobHandle:
+def job_with_unread_value(client: tenure.Client, queue: str) -> tenure.EnqueuedJob:
     job = client.enqueue(queue, "waited")
     with working(queue, lambda job: job.wait("paid", timeout=LONG), is_async=False):
         await_state(client, job.id, "waiting")
@@ -244,7 +244,7 @@ def job_with_unread_value(client: tenure.Client, queue: str) -> tenure.JobHandle
     return job
 
 
-def assert_reported(job: tenure.JobHandle, on_error: Mock, messages: List[str]) -> None:
+def assert_reported(job: tenure.EnqueuedJob, on_error: Mock, messages: List[str]) -> None:
     [call] = [call for call in on_error.call_args_list if "without reading" in str(call.args[0])]
     error, dead = call.args
     assert (type(error), dead.id) == (tenure.InvalidError, job.id)
@@ -303,12 +303,11 @@ def test_an_unread_value_of_an_abandoned_handler_is_reported(
     job = job_with_unread_value(client, name)
     on_error = Mock()
     may_return = threading.Event()
-
-    def handle(_: tenure.Job) -> None:
-        skip(60 + attempt.ABANDON_AFTER)
-        may_return.wait(SOON)
+    handle = Mock(side_effect=lambda _: may_return.wait(SOON))
 
     with working(name, handle, is_async=False, job_timeout=60, on_error=on_error):
+        until(lambda: handle.called, "the handler")
+        skip(60 + attempt.ABANDON_AFTER)
         await_state(client, job.id, "backoff")
         may_return.set()
         until(lambda: on_error.call_count == 2, "the timeout and the death")
