@@ -833,7 +833,7 @@ function jobActions(jobs, selection, queue, selected) {
     !["leased", "done", "cancelled"].includes(selected) &&
       act("Delete", {
         harmful: true,
-        description: `This cannot be undone${ifCleanups(", and starts no cleanup")}. Jobs added in the meantime are kept.`,
+        description: `This cannot be undone. ${ifCleanups("Jobs that need a cleanup must be cancelled instead. ")}Jobs added in the meantime are kept.`,
         fields: { confirm: { label: "Queue name", hint: name } },
         call: "queues:purge",
         byIds: true,

@@ -11,7 +11,7 @@ use tenure_wire::tenure::v1;
 
 use crate::commands::find::RecordPages;
 use crate::commands::once::{DecisionArg, ErrorArgs, ResultArgs, for_scope};
-use crate::commands::queue::note_no_cleanup;
+use crate::commands::queue::{purge_request, with_cancel_hint};
 use crate::common::{duration, print_deleted, quoted, readable, text_or_bytes};
 use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit, optional};
@@ -97,8 +97,14 @@ pub(crate) enum JobCommand {
         #[arg(long)]
         force: bool,
     },
-    /// Delete a job that is not running, without a cleanup
-    Delete(JobArg),
+    /// Delete a job that is not running
+    Delete {
+        #[command(flatten)]
+        job: JobArg,
+        /// Delete it even if it would miss its cleanup
+        #[arg(long)]
+        force: bool,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -211,7 +217,7 @@ pub(crate) async fn run(common: &CommonArgs, command: JobCommand) -> CommandResu
             let reply = client.change(request).await?;
             show_cancellation(job.name(), &reply.state)
         }
-        JobCommand::Delete(job) => delete(&client, &job).await,
+        JobCommand::Delete { job, force } => delete(&client, &job, force).await,
     }
 }
 
@@ -454,23 +460,16 @@ fn show_cancellation(id: &str, state: &str) -> CommandResult {
 }
 
 /// Deletes a job by purging it from its queue, or explains why the server kept it.
-async fn delete(client: &Client, job: &JobArg) -> CommandResult {
+async fn delete(client: &Client, job: &JobArg, force: bool) -> CommandResult {
     let Some(job) = optional(job.read(client).await)? else {
         return show::<v1::SweepReply>(job.name(), || print_deleted(false));
     };
     let id = job.id.clone();
-    let request = v1::PurgeRequest {
-        queue: job.queue.clone(),
-        confirm: job.queue.clone(),
-        ids: vec![id.clone()],
-        ..Default::default()
-    };
-    let reply = client.change(request).await?;
+    let request = v1::PurgeRequest { ids: vec![id.clone()], force, ..purge_request(&job.queue) };
+    let reply = client.change(request.clone()).await;
+    let reply = reply.map_err(|error| with_cancel_hint(error, &request))?;
 
     if reply.count > 0 {
-        if job.cleanup.is_none() && job.state != "done" {
-            note_no_cleanup(client, &job.queue).await;
-        }
         return show::<v1::SweepReply>(&id, || print_deleted(true));
     }
 

@@ -19,7 +19,7 @@ use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use rustix::process::Signal;
-use tenure_client::{BootTime, Client, Delivery, JobFailure, Work};
+use tenure_client::{BootTime, Client, Delivery, Error, JobFailure, Work};
 use tenure_wire::tenure::v1;
 use tenure_wire::tenure::v1::schedule_expect::Fact;
 use tokio::sync::watch;
@@ -31,7 +31,7 @@ use crate::common::{
     BuilderExt as _, default_holder_name, duration, duration_ms, locked, parse_pair, payload,
     print_deleted, quoted, readable, text_or_bytes,
 };
-use crate::connection::CommonArgs;
+use crate::connection::{CommonArgs, command_prefix};
 use crate::error::{CommandResult, Failure, exit, optional};
 use crate::output::{
     ListArgs, format_duration, format_duration_ms, preview, print_fields, replace_response, show,
@@ -117,17 +117,20 @@ pub(crate) enum QueueCommand {
     /// Delete the jobs that wait to be delivered, and keep the queue
     ///
     /// A job that has begun a step, a wait or a sleep is halfway through its work, and so is a
-    /// cleanup. Only --state deletes such jobs. A purge starts no cleanup.
+    /// cleanup. Only --state deletes such jobs.
     Purge {
         queue: String,
         /// Delete the jobs in this state instead; repeatable
         #[arg(long, value_parser = PossibleValuesParser::new(job::STATES))]
         state: Vec<String>,
+        /// Delete jobs even if they would miss their cleanups
+        #[arg(long)]
+        force: bool,
     },
     /// Delete a queue with its settings and all its jobs
     Delete {
         queue: String,
-        /// Delete it even if jobs are running
+        /// Delete it even if jobs are running, or would miss their cleanups
         #[arg(long)]
         force: bool,
     },
@@ -357,12 +360,10 @@ pub(crate) async fn run(common: &CommonArgs, command: QueueCommand) -> CommandRe
         QueueCommand::Jobs(args) => job::list(&client, args).await,
         QueueCommand::Pause { queue } => set_paused(&client, &queue, true).await,
         QueueCommand::Resume { queue } => set_paused(&client, &queue, false).await,
-        QueueCommand::Purge { queue, state } => {
+        QueueCommand::Purge { queue, state, force } => {
             let keeps_begun_jobs = state.is_empty();
-            let purged = purge(&client, &queue, state, AfterPurge::KeepQueue).await?;
-            if purged.count > 0 {
-                note_no_cleanup(&client, &queue).await;
-            }
+            let request = v1::PurgeRequest { states: state, force, ..purge_request(&queue) };
+            let purged = purge(&client, request).await?;
             if let Some(count) = purged.with_cleanup {
                 err!("note: jobs whose cleanup has not ended were kept ({count})");
             }
@@ -468,30 +469,16 @@ async fn redrive(
     }
 }
 
-#[derive(Clone, Copy)]
-enum AfterPurge {
-    KeepQueue,
-    RemoveQueue,
+pub(crate) fn purge_request(queue: &str) -> v1::PurgeRequest {
+    v1::PurgeRequest { queue: queue.to_owned(), confirm: queue.to_owned(), ..Default::default() }
 }
 
 /// Purges a queue in as many calls as needed, and returns the combined result.
-async fn purge(
-    client: &Client,
-    name: &str,
-    states: Vec<String>,
-    after: AfterPurge,
-) -> Result<v1::SweepReply, Failure> {
-    let request = v1::PurgeRequest {
-        queue: name.to_owned(),
-        confirm: name.to_owned(),
-        states,
-        remove: matches!(after, AfterPurge::RemoveQueue),
-        ..Default::default()
-    };
-
+async fn purge(client: &Client, request: v1::PurgeRequest) -> Result<v1::SweepReply, Failure> {
     let mut count = 0;
     loop {
-        let part = client.change(request.clone()).await?;
+        let part = client.change(request.clone()).await;
+        let part = part.map_err(|error| with_cancel_hint(error, &request))?;
         count += part.count;
         if part.next.is_empty() {
             let all = v1::SweepReply { count, ..part };
@@ -501,12 +488,19 @@ async fn purge(
     }
 }
 
-/// Says that deleted jobs get no cleanup, if this queue's jobs usually do.
-pub(crate) async fn note_no_cleanup(client: &Client, name: &str) {
-    let settings = read(client, name).await.ok().and_then(|queue| queue.settings);
-    if settings.is_some_and(|settings| settings.cleanup.is_some()) {
-        err!("note: unlike a cancellation, a deletion starts no cleanup");
+/// Adds the command that cancels a job, if a purge is refused because of its cleanup.
+pub(crate) fn with_cancel_hint(error: Error, purge: &v1::PurgeRequest) -> Failure {
+    let facts = error.problem().map(|problem| &problem.facts);
+    let facts = facts.filter(|facts| facts.contains_key("cleanup_queue"));
+    let Some(id) = facts.and_then(|facts| facts.get("name")).cloned() else { return error.into() };
+
+    let tenure = command_prefix();
+    let mut hint = format!("`{tenure} job cancel {id}` cancels it");
+    if purge.ids.is_empty() {
+        let queue = quoted(&purge.queue);
+        hint += &format!(", and `{tenure} queue jobs {queue}` lists the others");
     }
+    Failure::from(error).hint(format!("{hint}. --force deletes without a cleanup"))
 }
 
 /// Explains why a purge has left jobs that wait to be delivered.
@@ -534,9 +528,9 @@ async fn delete(client: &Client, name: &str, force: bool) -> CommandResult {
         return Err(failure.hint("stop its workers first, or add --force"));
     }
 
-    note_no_cleanup(client, name).await;
     let states = job::STATES.map(str::to_owned).into();
-    let purged = purge(client, name, states, AfterPurge::RemoveQueue).await?;
+    let request = v1::PurgeRequest { states, remove: true, force, ..purge_request(name) };
+    let purged = purge(client, request).await?;
     if let Some(count) = purged.with_cleanup {
         let reason = format!(
             "queue `{name}` stays, with the jobs whose cleanup has not ended ({count}). Its other \

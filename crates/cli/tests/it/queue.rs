@@ -749,3 +749,25 @@ fn a_command_cleans_up_after_a_job_that_cannot_be_retried() {
     wait_for("its end", || ok(at, &["queue", "jobs", "q", "--state", "cleaned-up"]).contains(id));
     assert_eq!(std::fs::read_to_string(out).unwrap(), format!("order {id} expired 0\n"));
 }
+
+#[test]
+fn a_deletion_that_would_skip_a_cleanup_is_refused_with_the_command_that_starts_it() {
+    let server = Server::start(&[]);
+    let at = &server.address;
+    ok(at, &["queue", "configure", "q", "--cleanup", "cleanups"]);
+    let id = ok(at, &["queue", "put", "q", "first"]);
+    let id = id.trim();
+
+    for deletion in [["queue", "purge", "q"], ["queue", "delete", "q"], ["job", "delete", id]] {
+        let output = tenure(at, &deletion);
+        assert!(
+            output.code == 10 && output.err.contains(&format!("job cancel {id}`")),
+            "{output:?}"
+        );
+    }
+    ok(at, &["job", "cancel", id]);
+    assert_eq!(ok(at, &["queue", "jobs", "cleanups", "-o", "name"]).lines().count(), 1);
+
+    ok(at, &["queue", "put", "q", "second"]);
+    assert_eq!(ok(at, &["queue", "purge", "q", "--force"]), "purged 1\n");
+}

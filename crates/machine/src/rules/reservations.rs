@@ -195,7 +195,7 @@ impl Rule for v1::PoolReturnRequest {
         let reserve = v1::ReserveRequest { pool: name, key: text, quantity, ..Default::default() };
         if let Some(work_key) = WorkKey::of_reservation(&reserve) {
             let end = commit.ended_work(key.namespace(), &work_key, pool.created)?;
-            let end =
+            let (end, _) =
                 end.ok_or_else(|| RuleError::not_found("confirmed reservation", &self.key))?;
             if end.state == RETURNED {
                 return Ok(pool.reply(&self.name));
@@ -530,7 +530,7 @@ impl Commit<'_> {
         }
 
         // The keys of a deleted pool with the same name say nothing about these units.
-        let Some(end) = self.ended_work(key.namespace(), work_key, pool.created)? else {
+        let Some((end, _)) = self.ended_work(key.namespace(), work_key, pool.created)? else {
             return Ok(None);
         };
         if end.state == RETURNED {

@@ -175,13 +175,13 @@ impl Machine {
 }
 
 impl Commit<'_> {
-    /// How the key's work has ended, unless it began before `since`. Refuses other content.
+    /// How and when the key's work has ended, unless it began before `since`. Refuses other content.
     pub(super) fn ended_work(
         &self,
         namespace: NamespaceId,
         key: &WorkKey,
         since: Revision,
-    ) -> Result<Option<WorkEnd>, RuleError> {
+    ) -> Result<Option<(WorkEnd, LogTime)>, RuleError> {
         // A tick leaves no record, so schedules never need the record store.
         let record =
             if key.retention_ms == 0 { None } else { self.record(&key.record_key(namespace))? };
@@ -198,11 +198,8 @@ impl Commit<'_> {
             &key.fingerprint
         };
         key.check_content(record.fingerprint().is_some_and(|stored| stored.digest == expected))?;
-        Ok(Some(WorkEnd {
-            revision: record.attempt,
-            index: done.stored_result().status,
-            state: record.number,
-        }))
+        let index = done.stored_result().status;
+        Ok(Some((WorkEnd { revision: record.attempt, index, state: record.number }, done.at)))
     }
 
     /// Stores a finished record for the key of a job or a reservation, so that a repeat learns how

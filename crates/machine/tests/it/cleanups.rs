@@ -80,6 +80,35 @@ fn purge(queue: &str, state: &str) -> v1::PurgeRequest {
 }
 
 #[test]
+fn a_purge_skips_a_cleanup_only_by_force() {
+    let mut ready = Log::default();
+    enqueue(&mut ready, "q", payout());
+    let (mut leased, job) = running_job();
+    let mut dead = leased.fork();
+    dead.run(v1::NackRequest { dead: true, mistake: true, ..nack(&job) });
+
+    for (mut log, state) in [(ready, "ready"), (leased, "leased"), (dead, "dead")] {
+        let refusal = call(&mut log, purge("q", state)).unwrap_err();
+        assert!(refusal.contains("without its cleanup"), "{refusal}");
+        assert_eq!(jobs_in(&log, state), 1);
+
+        log.run(v1::PurgeRequest { force: true, ..purge("q", state) });
+        assert_eq!(jobs_in(&log, state), 0);
+        assert!(receive(&mut log, "cleanups").is_empty());
+    }
+}
+
+#[test]
+fn a_job_that_is_done_needs_no_force() {
+    let (mut log, job) = running_job();
+    ack(&mut log, &job);
+
+    log.run(purge("q", "done"));
+
+    assert_eq!(jobs_in(&log, "done"), 0);
+}
+
+#[test]
 fn each_bad_end_starts_one_cleanup_with_the_payload_and_the_key() {
     let (mut running, job) = running_job();
     let ends: [(Op, &str); 3] = [

@@ -1639,6 +1639,10 @@ pub struct EnqueuedJob {
     /// For a duplicate: the state of the existing job, as named in Job.
     #[prost(string, optional, tag = "3")]
     pub state: ::core::option::Option<::prost::alloc::string::String>,
+    /// For a duplicate: how long ago the existing job was added, in milliseconds. If only its key is
+    /// still kept, this counts from the job's end.
+    #[prost(uint64, optional, tag = "4")]
+    pub age_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReceiveRequest {
@@ -1823,6 +1827,10 @@ pub struct SettledReceipt {
     /// Why this receipt had no effect. Only with `each`.
     #[prost(message, optional, tag = "3")]
     pub error: ::core::option::Option<Error>,
+    /// The job is dead instead of done, because its handler has returned without reading a value that
+    /// it had waited for.
+    #[prost(bool, tag = "4")]
+    pub value_unread: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JobReceipt {
@@ -2206,6 +2214,9 @@ pub struct PurgeRequest {
     /// Only these jobs, at most 1,000. Default: all jobs in these states.
     #[prost(string, repeated, tag = "5")]
     pub ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Also delete jobs that would get a cleanup if they were cancelled. They get none.
+    #[prost(bool, tag = "6")]
+    pub force: bool,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "15")]

@@ -202,8 +202,7 @@ impl Rule for v1::RedriveRequest {
             }
 
             // Only a caller that names the job can have seen why it died.
-            let has_missed_value =
-                job.state.finished().is_some_and(|end| *end.reason == *texts::VALUE_UNREAD);
+            let has_missed_value = job.has_died_of_unread_value();
             if has_missed_value && !self.ids.is_empty() && !self.require_read {
                 job.waive_missed_values();
             }
@@ -332,8 +331,12 @@ impl Commit<'_> {
             // An ended job that is halfway must stay for its cleanup.
             let unfinished = states.iter().filter(|state| **state <= LEASED);
             let unfinished = unfinished.flat_map(|state| queued.of_state(*state, None));
-            let ended = states.iter().filter(|state| **state > LEASED);
-            let all = unfinished.chain(ended.flat_map(|state| queued.backlog(*state)));
+
+            // The jobs that may need a cleanup come first, so that a purge of many calls is refused
+            // before it has deleted anything.
+            let dead = states.iter().filter(|state| **state == DEAD);
+            let others = states.iter().filter(|state| **state > LEASED && **state != DEAD);
+            let all = unfinished.chain(dead.chain(others).flat_map(|state| queued.backlog(*state)));
             return Ok(all.take(SWEPT_MAX + 1).collect());
         }
 
@@ -348,6 +351,26 @@ impl Commit<'_> {
         let named: BTreeSet<JobId> =
             ids.iter().map(|id| job_id("ids", id)).collect::<Result<_, _>>()?;
         Ok(named.into_iter().filter(is_selected).collect())
+    }
+
+    /// Refuses to delete a job that a cancellation would clean up, for example by refunding it.
+    fn check_no_cleanup_is_missed(
+        &self,
+        queue: &ObjectKey,
+        ids: &[JobId],
+    ) -> Result<(), RuleError> {
+        let Some(cleanup_queue) = &self.queue(queue).settings.cleanup else { return Ok(()) };
+        let needs_cleanup = |id: &&JobId| {
+            let job = self.object::<Job>(&id.key(queue.namespace()));
+            job.is_some_and(|job| !job.is_final() && self.cleanup_queue(queue, job).is_some())
+        };
+        let Some(id) = ids.iter().find(needs_cleanup).map(JobId::to_string) else { return Ok(()) };
+
+        let reason = format!(
+            "job {id} would be deleted without its cleanup in the queue `{cleanup_queue}`: cancel \
+             such jobs instead, which starts their cleanups, or force the deletion"
+        );
+        Err(RuleError::conflict(&id, reason).fact("cleanup_queue", cleanup_queue))
     }
 
     /// How many of these jobs one call may remove. A job's steps go with it, so they count too.
@@ -462,6 +485,9 @@ impl Rule for v1::PurgeRequest {
             commit.object(&id.key(key.namespace())).and_then(Job::open_cleanup).is_none()
         });
         with_cleanup += (selected - ids.len()) as u64;
+        if !self.force {
+            commit.check_no_cleanup_is_missed(&key, &ids)?;
+        }
 
         let batch_len = commit.purgeable_count(&ids);
         let has_more = ids.len() > batch_len;

@@ -138,13 +138,17 @@ impl Commit<'_> {
             if let Some(first) = self.m.open_work(key.namespace(), work_key)? {
                 return self.duplicate_job(key, JobId::of_key(first), new);
             }
-            if let Some(WorkEnd { revision, index, state }) =
+            if let Some((WorkEnd { revision, index, state }, ended_at)) =
                 self.ended_work(key.namespace(), work_key, Revision(0))?
                 // A dead job that a restore has lost could never be redriven.
                 && !(state as usize == DEAD && self.m.is_in_lost_period(revision))
             {
                 let first = JobId { revision: revision.0, index };
-                return duplicate(first, job_state_name(state as usize), new);
+                let age_ms = match self.object::<Job>(&first.key(key.namespace())) {
+                    Some(job) => self.age_ms_of(job),
+                    None => self.m.stamp.0.saturating_sub(ended_at.0),
+                };
+                return duplicate(first, job_state_name(state as usize), age_ms, new);
             }
         }
 
@@ -171,7 +175,7 @@ impl Commit<'_> {
         };
 
         self.put_object(&id.key(key.namespace()), job);
-        Ok(v1::EnqueuedJob { id: id.to_string(), duplicate: false, state: None })
+        Ok(v1::EnqueuedJob { id: id.to_string(), ..Default::default() })
     }
 
     /// A job that is enqueued now. The caller sets its rank, its options and its state.
@@ -222,6 +226,7 @@ impl Commit<'_> {
         let key = id.key(queue.namespace());
         let job = self.object::<Job>(&key).expect("it is indexed");
         let state = job.state.name();
+        let age_ms = self.age_ms_of(job);
         if new.on_duplicate() == v1::OnDuplicate::ReplacePayload {
             // A provider may have seen the old payload under the job's effect key.
             if job.token != Revision(0) {
@@ -238,7 +243,11 @@ impl Commit<'_> {
             let payload = text_or_bytes_field("payload", &new.payload, &new.payload_bytes)?.into();
             self.put_object(&key, Job { payload, ..job.clone() });
         }
-        duplicate(id, state, new)
+        duplicate(id, state, age_ms, new)
+    }
+
+    fn age_ms_of(&self, job: &Job) -> u64 {
+        self.m.age().0.saturating_sub(job.enqueued_age.0)
     }
 
     /// Removes the record of a dead job that is redriven or ends again. It may be in the record
@@ -277,12 +286,22 @@ impl Commit<'_> {
     }
 }
 
-fn duplicate(id: JobId, state: &str, new: &v1::NewJob) -> Result<v1::EnqueuedJob, RuleError> {
+fn duplicate(
+    id: JobId,
+    state: &str,
+    age_ms: u64,
+    new: &v1::NewJob,
+) -> Result<v1::EnqueuedJob, RuleError> {
     if new.on_duplicate() == v1::OnDuplicate::Error {
         let reason = format!("job {id} has the same key and is {state}");
         return Err(RuleError::new(RuleErrorCode::Duplicate, reason)
             .fact("job", id)
             .fact("state", state));
     }
-    Ok(v1::EnqueuedJob { id: id.to_string(), duplicate: true, state: Some(state.to_owned()) })
+    Ok(v1::EnqueuedJob {
+        id: id.to_string(),
+        duplicate: true,
+        state: Some(state.to_owned()),
+        age_ms: Some(age_ms),
+    })
 }

@@ -183,7 +183,8 @@ impl Rule for v1::AckRequest {
                 }
                 Err(refusal) => return Err(refusal.into()),
             };
-            settled.push(v1::SettledReceipt { id: receipt.id.clone(), again, error });
+            let value_unread = error.is_none() && commit.has_died_of_unread_value(&receipt.id);
+            settled.push(v1::SettledReceipt { id: receipt.id.clone(), again, error, value_unread });
         }
 
         // A call that achieves nothing at all fails as a whole.
@@ -483,6 +484,11 @@ impl Commit<'_> {
             Some(at) => self.retract_failure(key, at),
             None => self.count_for_breaker(key, AttemptOutcome::Success),
         }
+    }
+
+    fn has_died_of_unread_value(&self, id: &str) -> bool {
+        let key = job_id("receipts.id", id).map(|id| id.key(self.txn.namespace));
+        key.ok().and_then(|key| self.object::<Job>(&key)).is_some_and(Job::has_died_of_unread_value)
     }
 
     /// Makes a job dead although its handler has succeeded. The history shows that success, so

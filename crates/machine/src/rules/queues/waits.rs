@@ -25,6 +25,7 @@ use crate::commit::Commit;
 use crate::entry::command::{JobId, Receipt};
 use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure};
+use crate::entry::texts;
 use crate::rules::calls::Rule;
 use crate::rules::queues::job::{DELAY_MAX_MS, PAYLOAD_START_BYTES};
 use crate::rules::queues::selector::JobSelector;
@@ -314,6 +315,10 @@ impl SentValue {
 }
 
 impl Job {
+    pub(super) fn has_died_of_unread_value(&self) -> bool {
+        self.state.finished().is_some_and(|end| *end.reason == *texts::VALUE_UNREAD)
+    }
+
     pub(super) fn unread_names(&self) -> Vec<String> {
         let is_unread = |wait: &&JobWait| wait.value.as_ref().is_some_and(|value| !value.is_read);
         self.waits().iter().filter(is_unread).map(|wait| wait.name.to_string()).collect()

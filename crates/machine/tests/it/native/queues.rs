@@ -101,10 +101,10 @@ pub(super) fn op(line: &ScriptLine<'_>) -> Option<Op> {
         .into(),
         "purge" => {
             let (states, confirm, remove) = (list("states"), text("confirm"), line.has("remove"));
-            let ids = (1..).map_while(|n| line.plain(n)).filter(|word| *word != "remove");
-            let ids = ids.map(str::to_owned).collect();
-            v1::PurgeRequest { queue: queue(), ids, states, confirm, remove, ..Default::default() }
-                .into()
+            let is_id = |word: &&str| !["remove", "force"].contains(word);
+            let ids = (1..).map_while(|n| line.plain(n)).filter(is_id).map(str::to_owned).collect();
+            let request = v1::PurgeRequest { queue: queue(), ids, states, ..Default::default() };
+            v1::PurgeRequest { confirm, remove, force: line.has("force"), ..request }.into()
         }
         "queue" => {
             let settings = Some(settings(line));
@@ -237,6 +237,7 @@ pub(super) fn format_reply(reply: &CallReply) -> Option<String> {
         }
         CallReply::JobReceive(received) | CallReply::JobAck(received) => {
             let settled = received.settled.iter().map(|one| match &one.error {
+                None if one.value_unread => format!("settled {} with an unread value, ", one.id),
                 None => format!("settled {}{}, ", one.id, if one.again { " again" } else { "" }),
                 Some(error) => format!("refused {}: {}, ", one.id, error.message),
             });
