@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use tenure_client::testing::TestServer;
 use tenure_client::{
-    Attempt, Client, ClientOptions, Delivery, Error, Failure, NewJob, OnUnknown, RetryableError,
-    RunError, StoredResult, v1,
+    Attempt, Client, ClientOptions, Delivery, Error, Failure, JobFailure, JobStep, NewJob,
+    OnUnknown, RetryableError, RunError, StoredResult, v1,
 };
 
 use crate::common::LIMIT;
 use crate::rust_client::{until, within_limit};
+use crate::rust_worker::Log;
 
 #[derive(Debug)]
 struct CardError;
@@ -557,4 +558,54 @@ async fn the_futures_of_steps_and_waits_are_small() {
         size_of_val(&job.wait("paid", THREE_DAYS)),
     ];
     assert!(sizes.iter().all(|size| *size < 4_096), "{sizes:?}");
+}
+
+#[tokio::test]
+async fn a_rejection_starts_no_cleanup_if_it_wraps_a_mistake() {
+    for (reason, has_cleanup) in [(None, true), (Some(Error::Invalid("a bug".into())), false)] {
+        let server = start_with_job(5).await;
+        run_command(&server, "tenure queue configure q --cleanup cleanups").await;
+        let job = server.client().queue("q").receive().await.unwrap().remove(0);
+
+        let rejection = reason.map_or(JobFailure::reject("no account"), JobFailure::reject);
+        job.nack(rejection).await.unwrap();
+
+        let dead = read_job(&server).await;
+        assert_eq!((&*dead.state, dead.cleanup.is_some()), ("dead", has_cleanup));
+    }
+}
+
+#[derive(Debug)]
+struct ProviderError {
+    status: u16,
+}
+
+impl std::fmt::Display for ProviderError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "status {}", self.status)
+    }
+}
+
+impl std::error::Error for ProviderError {}
+
+#[tokio::test]
+async fn a_decline_that_would_not_count_in_a_repeat_is_reported_once() {
+    let log = Log::capture();
+    let server = start_with_job(1).await;
+    let job = server.client().queue("q").receive().await.unwrap().remove(0);
+    let decline = async |step: JobStep<'_>, status| {
+        let step = step.fails_with(|_: &ProviderError| Some(String::new()));
+        let outcome = step.run(async |_| Err(ProviderError { status }.into())).await;
+        assert!(matches!(outcome, Err(RunError::Failed(_))), "{outcome:?}");
+    };
+    let retried = |name| job.step(name).on_unknown(OnUnknown::Retry);
+
+    decline(retried("replayed"), 402).await;
+    decline(job.step("never repeated"), 422).await;
+    decline(job.step("settled").settle(async |_| Ok(None)), 422).await;
+    assert_eq!(log.count("would not count"), 0);
+
+    decline(retried("first"), 422).await;
+    decline(retried("second"), 422).await;
+    assert_eq!(log.count("would not count"), 1);
 }

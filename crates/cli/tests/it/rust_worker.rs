@@ -16,7 +16,7 @@ use crate::common::{LIMIT, Server, wait_for};
 use crate::rust_client::{HOUR, until, within_limit};
 
 /// The log of this thread, on which `#[tokio::test]` runs all tasks.
-struct Log {
+pub(crate) struct Log {
     file: tempfile::NamedTempFile,
     _subscribed: tracing::subscriber::DefaultGuard,
     /// A second `tracing` subscriber. With only one, a thread that has no subscriber can disable a
@@ -25,7 +25,7 @@ struct Log {
 }
 
 impl Log {
-    fn capture() -> Self {
+    pub(crate) fn capture() -> Self {
         let file = tempfile::NamedTempFile::new().unwrap();
         let subscriber =
             tracing_subscriber::fmt().with_ansi(false).with_writer(file.reopen().unwrap()).finish();
@@ -33,7 +33,7 @@ impl Log {
         Self { file, _second: second, _subscribed: tracing::subscriber::set_default(subscriber) }
     }
 
-    fn count(&self, text: &str) -> usize {
+    pub(crate) fn count(&self, text: &str) -> usize {
         std::fs::read_to_string(&self.file)
             .unwrap()
             .lines()

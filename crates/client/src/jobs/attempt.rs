@@ -32,6 +32,9 @@ pub(crate) const ONE_AT_A_TIME: &str = "steps and waits run one at a time";
 const IN_PARALLEL: &str = "To work in parallel, enqueue a job for each item, or give each item \
     its own `once` inside one step";
 
+/// How many names an error lists.
+const LISTED_MAX: usize = 10;
+
 /// One attempt of a handler.
 #[derive(Debug)]
 pub(crate) struct JobAttempt {
@@ -84,6 +87,10 @@ struct StepLog {
     /// The steps with a stored failure, and how many names were used by then.
     failures: BTreeMap<String, usize>,
     longest: Duration,
+    /// The steps of the ended job whose outcomes a cleanup has read.
+    read_outcomes: BTreeSet<String>,
+    /// The first of those that never began.
+    never_began: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -350,6 +357,43 @@ impl RunningStep<'_> {
 impl Drop for RunningStep<'_> {
     fn drop(&mut self) {
         self.attempt.end_step(self);
+    }
+}
+
+// ---- Cleanups ----
+
+impl JobAttempt {
+    pub(crate) fn note_outcome(&self, step: &str, has_never_begun: bool) {
+        self.state.send_modify(|JobAttemptState { steps, .. }| {
+            steps.read_outcomes.insert(step.to_owned());
+            if has_never_begun {
+                steps.never_began.get_or_insert_with(|| step.to_owned());
+            }
+        });
+    }
+
+    /// A misspelt name looks like a step that never began, and would refund a paid job. So a
+    /// cleanup may only act on that answer if it has also asked about all steps that have `begun`.
+    pub(crate) fn check_outcomes_are_read(&self, begun: &[String]) -> Result<(), Error> {
+        let steps = &self.state.borrow().steps;
+        let Some(never_began) = &steps.never_began else { return Ok(()) };
+
+        let unread = begun.iter().filter(|name| !steps.read_outcomes.contains(*name));
+        let unread: Vec<_> = unread.map(|name| format!("`{name}`")).collect();
+        if unread.is_empty() {
+            return Ok(());
+        }
+
+        let (listed, others) = unread.split_at(unread.len().min(LISTED_MAX));
+        let mut list = listed.join(", ");
+        if !others.is_empty() {
+            list += &format!(" and {} more", others.len());
+        }
+        Err(Error::Invalid(format!(
+            "the step `{never_began}` never began, but the cleanup has not asked about {list}, \
+             which did. If `{never_began}` is misspelt, correct it. Otherwise ask about every step \
+             in `ended.steps` first"
+        )))
     }
 }
 

@@ -35,6 +35,11 @@ impl Delivery {
     pub fn ended(&self) -> Option<EndedJob<'_>> {
         Some(EndedJob { cleanup: self, message: self.message().ended.as_deref()? })
     }
+
+    /// Fails if this is a cleanup that may be acting on a misspelt name.
+    pub(crate) fn check_outcomes_are_read(&self) -> Result<(), Error> {
+        self.ended().map_or(Ok(()), |ended| self.attempt.check_outcomes_are_read(&ended.steps))
+    }
 }
 
 /// A job that has ended badly; see [`Delivery::ended`]. It has the fields of [`v1::EndedJob`].
@@ -64,7 +69,10 @@ pub enum StepOutcome {
 }
 
 impl<'a> EndedJob<'a> {
-    /// Reads the outcome of this job's step. **A misspelled name is a step that never began.**
+    /// Reads the outcome of this job's step.
+    ///
+    /// A misspelt name looks like a step that never began. So after that answer, the cleanup must
+    /// ask about every name in `steps` before its next step and before it returns, or it is dead.
     ///
     /// An unknown outcome is never returned. Unless [`ReadOutcome::settle`] decides it, the call
     /// fails with [`RunError::AttemptEnded`], and the cleanup waits for a person's decision.
@@ -167,7 +175,12 @@ impl<'a> IntoFuture for ReadOutcome<'a> {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
             let step = self.job.cleanup.step_without_work(StepKind::Outcome, &self.step);
-            step.track(self.read().boxed()).await
+            let outcome = step.track(self.read().boxed()).await?;
+
+            let has_never_begun =
+                outcome == StepOutcome::NoEffect && !self.job.steps.contains(&self.step);
+            self.job.cleanup.attempt.note_outcome(&self.step, has_never_begun);
+            Ok(outcome)
         })
     }
 }

@@ -18,6 +18,7 @@ use tenure_wire::tenure::v1;
 
 use crate::jobs::attempt::JobAttempt;
 use crate::jobs::job_failure::{JobAction, JobFailure};
+use crate::jobs::step::shell_word;
 use crate::jobs::worker::ErrorHook;
 use crate::leases::job_lease::JobLease;
 use crate::once::scope::{Abandonment, RunGuard, Scope};
@@ -331,7 +332,26 @@ impl Delivery {
         self.attempt.scope().check()?;
         let request = self.acknowledgement(result.to_vec().into());
         // An ack needs no request id, because repeating it succeeds.
-        self.client.change_raw(self.client.plan::<v1::AckRequest>(), request).await.map(drop)
+        let reply = self.client.change_raw(self.client.plan::<v1::AckRequest>(), request).await?;
+
+        reply.settled.iter().for_each(|settled| self.report_if_dead(settled));
+        Ok(())
+    }
+
+    /// Reports a job that its acknowledgement has made dead. Its handler has seen no error.
+    pub(crate) fn report_if_dead(&self, settled: &v1::SettledReceipt) {
+        if !settled.value_unread {
+            return;
+        }
+
+        let (id, queue) = (self.id(), self.queue());
+        let error = Error::Invalid(format!(
+            "job {id} is dead: its handler has returned without reading a value that it had waited \
+             for. Correct the handler and run `tenure queue redrive {}`, or see `tenure job get {id}`",
+            shell_word(queue)
+        ));
+        tracing::error!(queue, job = id, key = self.key(), %error, "a job has failed");
+        self.call_error_hook(&error);
     }
 
     pub(crate) fn acknowledgement(&self, result_bytes: Bytes) -> v1::AckRequest {

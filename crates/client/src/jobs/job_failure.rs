@@ -100,6 +100,21 @@ impl JobAction {
     }
 }
 
+/// Whether this is an error of the client that only a fix of the program can cure.
+fn is_misuse(error: &(dyn std::error::Error + 'static)) -> bool {
+    let error = match error.downcast_ref() {
+        Some(RunError::Service(error)) => Some(error),
+        _ => error.downcast_ref::<Error>(),
+    };
+    error.is_some_and(|error| {
+        matches!(error, Error::Invalid(_))
+            || matches!(
+                error.code(),
+                Some(Code::Invalid | Code::TooLarge | Code::ResultNotRetained)
+            )
+    })
+}
+
 impl JobFailure {
     /// Retries the job after the queue's backoff.
     #[must_use]
@@ -108,13 +123,19 @@ impl JobFailure {
     }
 
     /// Makes the job a dead letter, because no attempt can succeed. This starts its
-    /// [cleanup](crate::Delivery::ended), if its queue has them.
+    /// [cleanup](crate::Delivery::ended), if its queue has them. If `reason` wraps an error that
+    /// only a fix of the program can cure, such as [`Error::Invalid`], the job gets no cleanup, and
+    /// can be retried.
     #[must_use]
     pub fn reject(reason: impl Into<Box<DynError>>) -> Self {
-        Self { error: Some(reason.into().into()), action: JobAction::Reject, hint: None }
+        let error: Arc<DynError> = reason.into().into();
+        let is_mistake = chain(&*error).any(is_misuse);
+
+        let action = if is_mistake { JobAction::Mistake } else { JobAction::Reject };
+        Self { error: Some(error), action, hint: None }
     }
 
-    pub(crate) fn mistake(reason: &str) -> Self {
+    pub(crate) fn mistake(reason: impl Into<Box<DynError>>) -> Self {
         Self { action: JobAction::Mistake, ..Self::retry(reason) }
     }
 

@@ -5,6 +5,7 @@
 //! automatically.
 
 use std::future::IntoFuture;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::BoxFuture;
@@ -131,7 +132,13 @@ impl Queue {
             max: Some(1),
             ..Default::default()
         };
-        Receive { client: self.client.clone(), request, acks: Vec::new(), single_try: None }
+        Receive {
+            client: self.client.clone(),
+            request,
+            acks: Vec::new(),
+            acked_jobs: Vec::new(),
+            single_try: None,
+        }
     }
 }
 
@@ -230,6 +237,8 @@ pub struct Receive {
     /// The full request. The builder methods set the common fields.
     pub request: v1::ReceiveRequest,
     acks: Vec<v1::JobReceipt>,
+    /// For a worker: the deliveries of `acks`, in the same order.
+    pub(crate) acked_jobs: Vec<Arc<Delivery>>,
     /// For a worker, which numbers its tries: the time limit of the only try.
     pub(crate) single_try: Option<Duration>,
 }
@@ -276,6 +285,10 @@ impl Receive {
             let request = v1::AckRequest { receipts: self.acks, receive, ..Default::default() };
             client.change_raw(plan, request).await?
         };
+
+        for (job, settled) in self.acked_jobs.iter().zip(&reply.settled) {
+            job.report_if_dead(settled);
+        }
 
         // The server started the deliveries no earlier than the send time plus the wait.
         let began = sent.plus(Duration::from_millis(reply.waited_ms));

@@ -121,7 +121,9 @@ impl ReceiveLoop {
         let wanted = self.slots.free().min(JOBS_PER_CALL);
         let expects_acks = self.has_backlog && !self.slots.tasks.is_empty();
         let may_wait = !expects_acks && self.slots.unacknowledged.is_empty();
-        let call = acks.iter().fold(self.next_call(wanted, may_wait), |call, job| call.ack(job));
+        let mut call =
+            acks.iter().fold(self.next_call(wanted, may_wait), |call, job| call.ack(job));
+        call.acked_jobs = acks.to_vec();
 
         let due = Instant::now() + RECEIVE_WAIT;
         let client = &self.work.queue.client;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::TryFutureExt as _;
 use tenure_wire::tenure::v1::OnUnknown;
 
-use crate::jobs::attempt::{ONE_AT_A_TIME, StepEnd, StepKind};
+use crate::jobs::attempt::{ONE_AT_A_TIME, RunningStep, StepEnd, StepKind};
 use crate::jobs::delivery::Delivery;
 use crate::jobs::job_failure::{JobAction, JobFailure};
 use crate::leases::job_lease::Supervision;
@@ -74,7 +74,9 @@ impl Delivery {
         handler: impl Future<Output = Result<(), JobFailure>>,
     ) -> Result<(), JobFailure> {
         let returned = self.attempt.scope().around(handler).await;
-        let Err(failure) = self.attempt.close(returned).await else { return Ok(()) };
+        let Err(failure) = self.attempt.close(returned).await else {
+            return self.check_outcomes_are_read().map_err(JobFailure::mistake);
+        };
 
         match failure.failed_step().map(|step| self.hint_for_failure(step)) {
             Some(hint) => Err(failure.with_hint(hint)),
@@ -246,7 +248,7 @@ impl JobStep<'_> {
             return Err(RunError::AttemptEnded(Arc::new(Error::AttemptEnded.into())));
         }
 
-        let running = match attempt.begin_step(self.kind, &self.name, self.job.is_in_other_task()) {
+        let running = match self.begin() {
             Ok(running) => running,
             Err(mistake) => {
                 let mistake = Arc::new(mistake.into());
@@ -265,6 +267,13 @@ impl JobStep<'_> {
         let (end, outcome) = self.classify(outcome);
         running.finish(end);
         outcome
+    }
+
+    fn begin(&self) -> Result<RunningStep<'_>, Error> {
+        if self.kind == StepKind::Work {
+            self.job.check_outcomes_are_read()?;
+        }
+        self.job.attempt.begin_step(self.kind, &self.name, self.job.is_in_other_task())
     }
 
     /// What the outcome of this step means for the attempt, and what the handler receives.
@@ -333,7 +342,7 @@ impl JobStep<'_> {
     }
 }
 
-fn shell_word(text: &str) -> String {
+pub(crate) fn shell_word(text: &str) -> String {
     let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "@-_./:=".contains(c));
     if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }

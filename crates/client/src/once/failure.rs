@@ -10,9 +10,10 @@
 //! mean that the first request has succeeded.
 
 use std::any::{TypeId, type_name};
+use std::collections::BTreeSet;
 use std::error::Error as StdError;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -197,24 +198,58 @@ struct UnprovenFailure(#[source] BoxError);
 impl Failure {
     /// Makes a declared error final, unless it leaves open what an attempt has done.
     pub(crate) fn judged(self, declarations: &[Declaration], follows_unknown: bool) -> Self {
+        let is_unproven = follows_unknown && self.doubt_in_repeat().is_some();
         match self {
             Self::Unknown(error) => {
                 let declared = declarations.iter().find_map(|one| one.failure_of(&*error));
                 match declared {
                     None => Self::Unknown(error),
-                    Some(_) if follows_unknown && chain(&*error).any(may_concern_only_repeat) => {
-                        Self::Unknown(UnprovenFailure(error).into())
-                    }
+                    Some(_) if is_unproven => Self::Unknown(UnprovenFailure(error).into()),
                     Some(result) => Self::Final(result),
                 }
             }
-            Self::Final(result) if follows_unknown && result.status != PAYMENT_REQUIRED => {
+            Self::Final(result) if is_unproven => {
                 let message = StoredFailure::from(result).message;
                 Self::Unknown(UnprovenFailure(message.into()).into())
             }
             other => other,
         }
     }
+
+    /// Why this failure would not prove that an earlier attempt has failed too.
+    pub(crate) fn doubt_in_repeat(&self) -> Option<&'static str> {
+        match self {
+            Self::Unknown(error) if chain(&**error).any(may_concern_only_repeat) => {
+                Some("it has a status other than 402, or reports a violated constraint")
+            }
+            Self::Final(result) if result.status != PAYMENT_REQUIRED => {
+                Some("it is a `Failure::Final` without the status 402")
+            }
+            _ => None,
+        }
+    }
+}
+
+/// Warns that a step's failure only counts for as long as nothing else goes wrong, which its first
+/// test would not show. Warns once for each type of error in `scope`, the steps of one queue.
+pub(crate) fn warn_of_doubt(scope: &str, step: &str, failure: &StoredResult, doubt: &str) {
+    const WARNINGS_MAX: usize = 1_000;
+    static WARNED: Mutex<BTreeSet<(String, String)>> = Mutex::new(BTreeSet::new());
+
+    let error_type = failure.header(TYPE_HEADER).unwrap_or_default();
+    let mut warned = WARNED.lock().unwrap_or_else(PoisonError::into_inner);
+    if warned.len() >= WARNINGS_MAX || !warned.insert((scope.to_owned(), error_type.to_owned())) {
+        return;
+    }
+
+    tracing::warn!(
+        step,
+        error_type,
+        "this failure would not count after an unknown outcome, because {doubt}: after a timeout \
+         or a 5xx, the job would use up its attempts. Replace `Retry` with a `settle` \
+         function, or return your own error for the provider's decline code, without the \
+         provider's error as its source"
+    );
 }
 
 #[cfg(test)]

@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::leases::lease::{LeaseTiming, LostReason};
-use crate::once::failure::{Declaration, RetryableError, Snooze, StoredFailure};
+use crate::once::failure::{Declaration, RetryableError, Snooze, StoredFailure, warn_of_doubt};
 use crate::once::foreign_errors::{chain, describe, did_nothing};
 use crate::once::key::check_once_key;
 use crate::once::scope::{
@@ -1127,9 +1127,15 @@ impl Idempotent {
 
         // Store a final outcome, free the key for a retry, or mark the outcome as unknown.
         let follows_unknown = attempt.follows_unknown();
+        let doubt = outcome.as_ref().err().and_then(Failure::doubt_in_repeat);
         match outcome.map_err(|failure| failure.judged(&self.declarations, follows_unknown)) {
             Ok(result) => self.store_outcome(attempt, result, ResultKind::Success).await,
             Err(Failure::Final(result)) => {
+                let is_retried = self.request.on_unknown() == OnUnknown::Retry;
+                if let Some(doubt) = doubt.filter(|_| self.is_step() && is_retried) {
+                    let step = key.rsplit_once('@').map_or(key, |(name, _)| name);
+                    warn_of_doubt(&self.request.scope, step, &result, doubt);
+                }
                 self.store_outcome(attempt, result, ResultKind::Failure).await
             }
             Err(Failure::Retryable(error)) => {
