@@ -9,6 +9,7 @@ package main
 import (
 	"encoding/json"
 	"fmt"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -58,18 +59,22 @@ func (p plan) cleanupPayload(job int) object {
 	h, index := p.Handlers[job], p.cleanupIndex(job)
 	steps := p.entries(h.cleanupHandler(), index)
 
-	entries := []object{}
+	// It asks about all steps first, and then again about each one that it acts on.
+	questions, actions := []object{}, []object{}
 	for i, q := range h.Questions {
-		entry := object{
-			"outcome":   strconv.Itoa(q.Step),
-			"if_done":   []object{steps[bookStep(i)]},
-			"otherwise": []object{steps[refundStep(i)]},
-		}
+		entry := object{"outcome": strconv.Itoa(q.Step)}
 		if q.Settles {
 			entry["settle"] = providerURL(index, bookStep(i), settleEvent)
 		}
-		entries = append(entries, entry)
+		questions = append(questions, entry)
+
+		action := maps.Clone(entry)
+		action["if_done"] = []object{steps[bookStep(i)]}
+		action["otherwise"] = []object{steps[refundStep(i)]}
+		actions = append(actions, action)
 	}
+
+	entries := append(questions, actions...)
 	return object{"effect": work{}.fields(index, 0, startEvent), "steps": entries}
 }
 
@@ -79,12 +84,17 @@ func (p plan) cleanupPayload(job int) object {
 func (g generator) withCleanups() plan {
 	g.HasCleanups = true
 
-	// These jobs may die late, so their cleanups are quick. A question about a skipped step would
-	// make it unknown again, and hide the skip from promise 2.
+	// These jobs may die late, so their cleanups are quick. A cleanup must ask about all steps or none,
+	// and a question about a skipped step would make it unknown again, and hide the skip from promise 2.
+	cannotBeAsked := func(s handlerStep) bool { return s.Policy == "skip" || s.IsNested }
 	for i := range g.Handlers {
 		h := &g.Handlers[i]
+		if slices.ContainsFunc(h.Steps, cannotBeAsked) {
+			continue
+		}
+
 		for step, s := range h.Steps {
-			if s.Wait == nil && s.Policy != "skip" && len(h.Questions) < 5 {
+			if s.Wait == nil {
 				h.Questions = append(h.Questions, question{Step: step, Settles: g.chance(70), Undecided: s.Undecided})
 			}
 		}
