@@ -146,6 +146,7 @@ create table if not exists tenure_outbox (
 );
 create index if not exists tenure_outbox_due on tenure_outbox (queue, send_at_unix_ms, id) where refused is null;
 create index if not exists tenure_outbox_job_key on tenure_outbox (job_key) where job_key is not null;
+create index if not exists tenure_outbox_refused on tenure_outbox (id) where refused is not null;
 
 -- Where `tenure relay` sends the outbox: the issuer of a cluster, and any namespace after a `/`.
 -- All tables are empty after the installation, so that a dump of data can be loaded.

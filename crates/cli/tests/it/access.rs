@@ -843,3 +843,18 @@ fn a_member_on_loopback_refuses_names_of_the_local_network_until_they_are_allowe
     let response = get(&Server::start(&["--allowed-hosts", "wpad.local"]));
     assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 }
+
+#[test]
+fn a_relay_with_a_wrong_password_exits_although_no_row_is_due() {
+    let server = Server::start(&[]);
+    Person::new(&server).enable_access_control();
+    let operator = Person::new(&server);
+    let url = crate::relay::create_outbox(operator.home.path(), "");
+    let password = operator.file("password", "last month's");
+
+    let login = ["--user", "root", "--password-file", &password];
+    let output = operator.run(&[&["relay", "--database", &url], &login[..]].concat());
+
+    assert!(output.code != 0 && output.err.contains("password"), "{output:?}");
+    assert!(!output.err.contains("relaying"), "{output:?}");
+}

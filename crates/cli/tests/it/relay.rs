@@ -1,9 +1,13 @@
-//! The URLs that `tenure relay` accepts. The tests of the relay itself are in `tenure-guard`.
+//! The URLs that `tenure relay` accepts, its start and its pages. The tests of the relay itself are
+//! in `tenure-guard`.
 
 use std::io::{Read as _, Write as _};
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
+use std::path::Path;
 
-use crate::common::{LIMIT, Server, tenure};
+use sqlx::{ConnectOptions as _, Executor as _};
+
+use crate::common::{LIMIT, Server, http, metric, ok, tenure, wait_for};
 use crate::supervise::{Process, tenure_at};
 
 /// The length and the code of PostgreSQL's request for TLS.
@@ -87,4 +91,80 @@ fn with_the_hinted_parameters_the_relay_sends_nothing_in_plain_text() {
         connection.read_to_end(&mut received).unwrap();
         assert_eq!(received, TLS_REQUEST, "{query}");
     }
+}
+
+/// Creates an SQLite database with an outbox and these `rows`, and returns its URL.
+pub(crate) fn create_outbox(directory: &Path, rows: &str) -> String {
+    let file = directory.join("shop.db");
+    let sql = ok("127.0.0.1:1", &["guard", "sql", "sqlite"]) + rows;
+
+    let creating = async {
+        let options = sqlx::sqlite::SqliteConnectOptions::new().filename(&file);
+        let mut database = options.create_if_missing(true).connect().await?;
+        database.execute(sqlx::raw_sql(sqlx::AssertSqlSafe(sql))).await
+    };
+    tokio::runtime::Runtime::new().unwrap().block_on(creating).unwrap();
+    format!("sqlite:{}", file.display())
+}
+
+#[test]
+fn a_relay_waits_out_an_outage_and_its_pages_show_that() {
+    let mut server = Server::start(&[]);
+    let rows = "insert into tenure_outbox (queue, payload, refused)
+        values ('mail', 'a', null), ('mail', 'b', 'wrong');";
+    let url = create_outbox(server.directory.path(), rows);
+    server.kill();
+
+    let flags = ["relay", "--database", &url, "--admin-listen", "127.0.0.1:0"];
+    let relay = Process::start(tenure_at(&server.address).args(flags).arg("--command-timeout=1s"));
+    relay.await_stderr("still trying");
+    let log = relay.stderr();
+    let pages = log.lines().find_map(|line| line.strip_prefix("pages: http://")).unwrap();
+    let get = |path| http(pages, "GET", path, "", b"").unwrap();
+
+    assert_eq!([get("/livez").status, get("/readyz").status], [200, 503]);
+    assert!(metric(pages, "tenure_relay_oldest_due_seconds") > 0.0);
+    assert_eq!(metric(pages, "tenure_relay_refused_rows") as u64, 1);
+
+    server.start_again(&[]);
+    wait_for("it is ready", || get("/readyz").status == 200);
+    assert_eq!(metric(pages, "tenure_relay_sent_rows_total") as u64, 1);
+}
+
+/// Sends one packet of MySQL's protocol, and reads the client's response.
+fn exchange(connection: &mut TcpStream, sequence: u8, payload: &[u8]) {
+    connection.write_all(&[&[payload.len() as u8, 0, 0, sequence], payload].concat()).unwrap();
+
+    let mut header = [0; 4];
+    if connection.read_exact(&mut header).is_ok() {
+        let length = u16::from_le_bytes([header[0], header[1]]);
+        connection.read_exact(&mut vec![0; length.into()]).unwrap();
+    }
+}
+
+#[test]
+fn a_mysql_server_that_wants_tls_for_the_password_gets_a_useful_error() {
+    let database = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("mysql://shop:secret@{}/shop", database.local_addr().unwrap());
+    let mut relay = Process::start(tenure_at("127.0.0.1:1").args(["relay", "--database", &url]));
+
+    // The greeting of MySQL 8 without TLS: its version, a connection id, the first part of a nonce,
+    // its capabilities, the rest of the nonce, and its way to log in.
+    let greeting = [
+        &b"\x0a8.4.2\0"[..],
+        &[1, 0, 0, 0],
+        b"12345678\0",
+        &[0xff, 0xf7, 0xff, 2, 0, 0xff, 0xdf, 21],
+        &[0; 10],
+        b"123456789012\0caching_sha2_password\0",
+    ];
+    let (mut connection, _) = database.accept().unwrap();
+    connection.set_read_timeout(Some(LIMIT)).unwrap();
+    exchange(&mut connection, 0, &greeting.concat());
+    // The password is not in its cache, so it offers a public key.
+    exchange(&mut connection, 2, &[1, 4]);
+    exchange(&mut connection, 4, b"\x01a public key");
+
+    assert_eq!(relay.wait(), Some(1));
+    assert!(relay.stderr().contains("ssl-mode=required"), "{}", relay.stderr());
 }

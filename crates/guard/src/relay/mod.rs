@@ -17,6 +17,10 @@
 //! - The outbox remembers its cluster and its namespace. If a copy of the database or a wrong flag
 //!   leads elsewhere, nothing is sent until an operator allows it.
 //!
+//! An empty outbox would hide a wrong password until the first order. So the relay also *checks*
+//! the database, its login and the namespace: at its start, where a refusal ends it, and then every
+//! few seconds, for its [`Status`].
+//!
 //! Limits:
 //! - If a relay dies between sending a row and deleting it, and no relay runs until the key is
 //!   forgotten, the row becomes a second job.
@@ -30,6 +34,7 @@ use std::time::{Duration, Instant};
 
 use sqlx::Connection;
 use tenure_client::{Client, Code, Error as ClientError, v1};
+use tokio::sync::watch;
 
 use self::row::DueRow;
 use self::table::{DatabaseTime, PAGE_ROWS, Table};
@@ -40,6 +45,10 @@ use crate::tx;
 const IDLE_PAUSE: Duration = Duration::from_millis(200);
 /// The pause before the relay tries again after an error, for one queue or for all.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// How often the relay measures its backlog, and checks that Tenure still accepts it.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How much older than its row a job may seem, because two clocks have measured their ages.
+const AGE_TOLERANCE_MS: i64 = 5_000;
 /// A queue's wait is reported after this time. Shorter ones are usual, for example when two relays
 /// read the same rows.
 const REPORT_AFTER: Duration = Duration::from_secs(2);
@@ -48,6 +57,9 @@ const REPORT_AFTER: Duration = Duration::from_secs(2);
 const BACKLOG_MAX: u64 = 100_000;
 /// The size of one call, well below the server's limit for a request.
 const CALL_BYTES_MAX: usize = 512 << 10;
+
+/// The SQLSTATEs of a refused login, an unknown database and a missing permission.
+const REFUSED_BY_DATABASE: [&str; 5] = ["28000", "28P01", "3D000", "42501", "42000"];
 
 const ROW_IS_LOCKED: &str = "an open transaction has locked a row that is due";
 
@@ -74,6 +86,13 @@ pub enum Error {
     /// The database could not be reached, or has not responded in time.
     #[error("the database does not respond: check that it runs, and the host and port in its URL")]
     DatabaseTimeout,
+    /// MySQL's default way to log in needs an encrypted connection.
+    #[error(
+        "MySQL accepts this user's password only over TLS, and this connection has none. Add \
+         `?ssl-mode=required` to the URL, in place of any other mode, and turn TLS on in the server \
+         if it is off"
+    )]
+    PasswordNeedsTls,
     /// Tenure could not be reached, or has refused the relay.
     #[error("Tenure: {0}")]
     Service(#[from] ClientError),
@@ -83,6 +102,45 @@ impl Error {
     fn needs_operator(&self) -> bool {
         matches!(self, Self::OtherDestination { .. } | Self::Database(tx::Error::Pack(..)))
     }
+
+    /// Whether this shows that the relay was started with wrong settings. Anything else may be an
+    /// outage.
+    fn is_misconfiguration(&self) -> bool {
+        match self {
+            Self::PasswordNeedsTls | Self::Database(tx::Error::Database(sqlx::Error::Tls(_))) => {
+                true
+            }
+            Self::Database(tx::Error::Database(sqlx::Error::Database(error))) => {
+                error.code().is_some_and(|code| REFUSED_BY_DATABASE.contains(&&*code))
+            }
+            Self::Service(error) => {
+                matches!(error.code(), Some(Code::Unauthenticated | Code::Denied | Code::NotFound))
+            }
+            _ => false,
+        }
+    }
+}
+
+/// How a running relay is doing; see [`Relay::status`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Status {
+    /// Why the relay can send nothing. `None` if it reaches both the database and Tenure, even if
+    /// the rows of single queues must wait.
+    pub problem: Option<String>,
+    /// The last measurement, which is repeated every 5 s while the database responds.
+    pub backlog: Backlog,
+    /// How many rows the relay has sent since its start.
+    pub sent_rows: u64,
+}
+
+/// What is left in an outbox.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Backlog {
+    /// For how long the oldest row that is not refused has been due. Zero if none is due.
+    pub oldest_due: Duration,
+    /// The number of rows that wait for a correction.
+    pub refused_rows: u64,
 }
 
 /// The result of one sweep.
@@ -103,6 +161,15 @@ pub struct Relay<DB: Dialect> {
     allowed_destination: Option<String>,
     /// The queues that have accepted no row in their last sweep.
     stalls: BTreeMap<String, Stall>,
+    status: watch::Sender<Status>,
+    /// When the last check has passed. `None` at the start, and after an error.
+    checked_at: Option<Instant>,
+}
+
+enum Binding {
+    Bound,
+    /// The outbox is new. This is the client's destination.
+    Unbound(String),
 }
 
 struct Stall {
@@ -124,8 +191,23 @@ impl<DB: Dialect> Relay<DB> {
     /// Creates a relay from the outbox in the database at `address`, to the cluster and the
     /// namespace of `client`. It connects in its first sweep.
     pub fn new(address: <DB::Connection as Connection>::Options, client: Client) -> Self {
-        let table = Table::new(address);
-        Self { table, client, allowed_destination: None, stalls: BTreeMap::new() }
+        let problem = Some("the relay is starting".to_owned());
+        let status = Status { problem, backlog: Backlog::default(), sent_rows: 0 };
+
+        Self {
+            table: Table::new(address),
+            client,
+            allowed_destination: None,
+            stalls: BTreeMap::new(),
+            status: watch::Sender::new(status),
+            checked_at: None,
+        }
+    }
+
+    /// Returns the status that [`Relay::run`] keeps up to date, for a health check and metrics.
+    #[must_use]
+    pub fn status(&self) -> watch::Receiver<Status> {
+        self.status.subscribe()
     }
 
     /// Allows sending to this destination, even if the outbox is bound to another one: see
@@ -138,30 +220,67 @@ impl<DB: Dialect> Relay<DB> {
 
     /// Sends rows until an error needs an operator's attention. Retries after any other error, and
     /// reports it on standard error.
+    ///
+    /// A refused login or an unknown namespace ends the relay only until it has worked once. Later,
+    /// someone may be in the middle of changing a password.
     pub async fn run(mut self) -> Error {
-        let mut last_status = String::new();
+        let mut has_worked = false;
         loop {
-            let (status, pause) = match self.sweep().await {
+            let pause = match self.check_and_sweep().await {
                 Ok(sweep) => {
-                    let is_idle = sweep.sent + sweep.refused == 0;
-                    let pause = if is_idle { IDLE_PAUSE } else { Duration::ZERO };
-                    ("relaying the outbox".to_owned(), pause)
+                    has_worked = true;
+                    self.report(None);
+                    if sweep.sent + sweep.refused == 0 { IDLE_PAUSE } else { Duration::ZERO }
                 }
                 Err(error) if error.needs_operator() => return error,
+                Err(error) if !has_worked && error.is_misconfiguration() => return error,
                 Err(error) => {
                     if matches!(error, Error::Database(_) | Error::DatabaseTimeout) {
                         self.table.reconnect();
                     }
-                    (format!("warning: {error}; still trying"), RETRY_PAUSE)
+                    self.checked_at = None;
+                    self.report(Some(error.to_string()));
+                    RETRY_PAUSE
                 }
             };
-
-            if status != last_status {
-                eprintln!("{status}");
-                last_status = status;
-            }
             tokio::time::sleep(pause).await;
         }
+    }
+
+    async fn check_and_sweep(&mut self) -> Result<Sweep, Error> {
+        if self.checked_at.is_none_or(|at| at.elapsed() >= CHECK_INTERVAL) {
+            self.check().await?;
+            self.checked_at = Some(Instant::now());
+        }
+        self.sweep().await
+    }
+
+    /// Measures the backlog, and finds out whether a due row could be sent.
+    async fn check(&self) -> Result<(), Error> {
+        // This comes first, because the backlog matters most while Tenure is down.
+        let backlog = self.table.backlog().await?;
+        self.status.send_modify(|status| status.backlog = backlog);
+
+        // On SQLite, this takes the one lock that the application's writes need.
+        if self.checked_at.is_none() {
+            self.table.check_writable().await?;
+        }
+
+        self.check_namespace_exists().await?;
+        self.check_destination().await.map(drop)
+    }
+
+    /// Logs a problem once, and also its end.
+    fn report(&self, problem: Option<String>) {
+        if self.status.borrow().problem == problem {
+            return;
+        }
+
+        match &problem {
+            Some(problem) => eprintln!("warning: {problem}; still trying"),
+            None => eprintln!("relaying the outbox"),
+        }
+        self.status.send_modify(|status| status.problem = problem);
     }
 
     /// Sends up to 100 due rows to each queue. A queue that keeps accepting none is left out for up
@@ -180,7 +299,7 @@ impl<DB: Dialect> Relay<DB> {
         }
 
         self.table.check_writable().await?;
-        self.check_destination().await?;
+        self.bind_destination().await?;
 
         let mut sweep = Sweep::default();
         for queue in queues {
@@ -199,32 +318,37 @@ impl<DB: Dialect> Relay<DB> {
         Ok(sweep)
     }
 
-    /// Checks that the outbox is bound to the client's cluster and namespace. A new outbox is bound
-    /// to the first ones that it meets.
-    async fn check_destination(&self) -> Result<(), Error> {
+    /// Binds a new outbox to the client's cluster and namespace. This waits for the first due row, so
+    /// that a relay with a wrong flag leaves no trace before it has done anything.
+    async fn bind_destination(&self) -> Result<(), Error> {
+        // Another relay may store a different one first, so the loop checks again.
+        while let Binding::Unbound(destination) = self.check_destination().await? {
+            self.check_namespace_exists().await?;
+            self.table.add_destination(&destination).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the outbox belongs to no other cluster or namespace than the client's.
+    async fn check_destination(&self) -> Result<Binding, Error> {
         let issuer = self.client.issuer().await?;
         let met = match self.client.namespace() {
             "" | "default" => issuer,
             namespace => format!("{issuer}/{namespace}"),
         };
 
-        loop {
-            match self.table.destination().await? {
-                Some(remembered) if remembered == met => return Ok(()),
-                Some(remembered) if self.allowed_destination.as_ref() != Some(&met) => {
-                    return Err(Error::OtherDestination { remembered, met });
-                }
-                Some(_) => self.table.replace_destination(&met).await?,
-                // Another relay may store a different one first, so the loop checks again.
-                None => {
-                    self.check_namespace_exists().await?;
-                    self.table.add_destination(&met).await?;
-                }
+        match self.table.destination().await? {
+            None => return Ok(Binding::Unbound(met)),
+            Some(remembered) if remembered == met => {}
+            Some(remembered) if self.allowed_destination.as_ref() != Some(&met) => {
+                return Err(Error::OtherDestination { remembered, met });
             }
+            Some(_) => self.table.replace_destination(&met).await?,
         }
+        Ok(Binding::Bound)
     }
 
-    /// Keeps a misspelled namespace from being remembered.
+    /// Also fails if the server refuses the login.
     async fn check_namespace_exists(&self) -> Result<(), ClientError> {
         let any_read = v1::QueueListRequest { limit: Some(1), ..Default::default() };
         match self.client.read(any_read).await {
@@ -247,6 +371,7 @@ impl<DB: Dialect> Relay<DB> {
 
         self.table.delete(&outcome.sent).await?;
         sweep.sent += outcome.sent.len();
+        self.status.send_modify(|status| status.sent_rows += outcome.sent.len() as u64);
         for (row, reason) in &outcome.refused {
             self.table.mark_refused(row, reason).await?;
             sweep.refused += 1;
@@ -310,12 +435,15 @@ impl<DB: Dialect> Relay<DB> {
 
         let reply = self.client.change(request).await?;
 
+        // Read the clock after the call, so that a slow call cannot make a job seem older.
+        let now_unix_ms = now.advanced_unix_ms();
         for (row, job) in rows.iter().zip(&reply.jobs) {
-            if let Some(state @ ("dead" | "cancelled")) = job.state.as_deref() {
-                let (row, job) = (row.id, &job.id);
+            if let Some(reason) = suspicious_repeat(row, job, now_unix_ms) {
                 eprintln!(
-                    "warning: row {row} has added nothing to `{queue}`: job {job} has its key, and \
-                     is {state}"
+                    "warning: row {} has added nothing to `{queue}`: job {} has its key `{}`, and {reason}",
+                    row.id,
+                    job.id,
+                    row.key().unwrap_or_default().escape_debug(),
                 );
             }
         }
@@ -346,6 +474,21 @@ impl<DB: Dialect> Relay<DB> {
             eprintln!("the rows for queue `{queue}` are being sent again");
         }
     }
+}
+
+/// Why a row that has added no job may still be work that someone expects.
+fn suspicious_repeat(row: &DueRow, job: &v1::EnqueuedJob, now_unix_ms: i64) -> Option<String> {
+    // A row that is only sent twice is older than its job.
+    let job_age_ms = i64::try_from(job.age_ms?).ok()?;
+    let row_age_ms = row.created_at_unix_ms.map(|created_at| now_unix_ms - created_at);
+    if row_age_ms.is_some_and(|row_age_ms| job_age_ms > row_age_ms + AGE_TOLERANCE_MS) {
+        let reason = "is older than the row. If the database was restored, and has issued an id \
+            again, this work has no job: add it under a new key";
+        return Some(reason.to_owned());
+    }
+
+    let state = job.state.as_deref().filter(|state| ["dead", "cancelled"].contains(state))?;
+    Some(format!("is {state}"))
 }
 
 /// How many of the first rows fit into one call: at least one, and at most `rows_max`.

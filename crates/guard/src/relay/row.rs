@@ -14,6 +14,8 @@ pub(super) struct DueRow {
     pub(super) id: i64,
     pub(super) row_key: String,
     pub(super) send_at_unix_ms: i64,
+    /// `None` if the column holds no date, which only SQLite allows.
+    pub(super) created_at_unix_ms: Option<i64>,
     /// Empty if the job has no key of its own.
     pub(super) job_key: Option<String>,
     pub(super) payload: Option<String>,
@@ -43,14 +45,19 @@ impl DueRow {
         [&self.job_key, &self.payload, &self.options].into_iter().flatten().map(String::len).sum()
     }
 
+    /// The key of its job.
+    pub(super) fn key(&self) -> Result<&str, Error> {
+        let own_key = text("job_key", &self.job_key)?;
+        Ok(if own_key.is_empty() { &self.row_key } else { own_key })
+    }
+
     /// The job to enqueue at this time of the database's clock.
     ///
     /// # Errors
     /// [`Error::Invalid`], which names the column that is wrong.
     pub(super) fn job(&self, now_unix_ms: i64) -> Result<v1::NewJob, Error> {
         let payload = text("payload", &self.payload)?;
-        let own_key = text("job_key", &self.job_key)?;
-        let key = if own_key.is_empty() { &self.row_key } else { own_key };
+        let key = self.key()?;
         check_once_key(key)?;
         let options = parse_options(text("options", &self.options)?)?;
 

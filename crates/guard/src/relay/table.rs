@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 use sqlx::Pool;
 use sqlx::pool::PoolOptions;
 
-use super::Error;
 use super::row::DueRow;
+use super::{Backlog, Error};
 use crate::Pack;
 use crate::dialect::{ConnectOptions, Dialect, Value};
 use crate::tx;
@@ -38,23 +38,40 @@ struct Statements {
     /// The `row_key`s of the first page of queue `$1` at time `$2`. It must not return a row that
     /// an open transaction has deleted or postponed, or a cancelled job would be sent.
     due_keys: &'static str,
+    /// The earliest `send_at_unix_ms` of all rows that are not refused.
+    earliest_send_at: &'static str,
+    count_refused: &'static str,
+    /// Reads a page of rows by their keys.
+    read: fn() -> &'static str,
     /// Deletes a page of rows by their keys.
     delete: fn() -> &'static str,
 }
 
-/// Neither PostgreSQL nor SQLite reliably skips through an index by itself, so this statement jumps
-/// from each queue to the next.
-const DUE_QUEUES_BY_JUMPS: &str = "
-    with recursive queues (name) as (
-        select min(queue) from tenure_outbox where refused is null
-        union all
-        select (select min(queue) from tenure_outbox where refused is null and queue > name)
-        from queues where name is not null
-    )
-    select name from queues
-    where (
-        select min(send_at_unix_ms) from tenure_outbox where refused is null and queue = name
-    ) <= $1";
+/// Neither PostgreSQL nor SQLite reliably skips through an index by itself, so this begins a
+/// statement that jumps from each queue to the next. Its table `heads` has their earliest rows.
+macro_rules! with_heads {
+    ($statement:literal) => {
+        concat!(
+            "with recursive queues (name) as (
+                select min(queue) from tenure_outbox where refused is null
+                union all
+                select (select min(queue) from tenure_outbox where refused is null and queue > name)
+                from queues where name is not null
+            ), heads (name, send_at_unix_ms) as (
+                select name, (
+                    select min(send_at_unix_ms) from tenure_outbox
+                    where refused is null and queue = name
+                ) from queues
+            ) ",
+            $statement
+        )
+    };
+}
+
+const DUE_QUEUES_BY_JUMPS: &str = with_heads!("select name from heads where send_at_unix_ms <= $1");
+const EARLIEST_BY_JUMPS: &str = with_heads!("select cast(min(send_at_unix_ms) as text) from heads");
+const COUNT_REFUSED: &str =
+    "select cast(count(*) as text) from tenure_outbox where refused is not null";
 
 const POSTGRES: Statements = Statements {
     connect: None,
@@ -70,6 +87,9 @@ const POSTGRES: Statements = Statements {
         where refused is null and queue = $1 and send_at_unix_ms <= $2
         order by send_at_unix_ms, id limit 100
         for update nowait",
+    earliest_send_at: EARLIEST_BY_JUMPS,
+    count_refused: COUNT_REFUSED,
+    read: || &READ_POSTGRES_PAGE,
     delete: || &DELETE_PAGE,
 };
 
@@ -95,6 +115,16 @@ const MYSQL: Statements = Statements {
         straight_join tenure_outbox o force index (primary)
             on o.id = due.id and o.send_at_unix_ms = due.send_at_unix_ms
         for update nowait",
+    earliest_send_at: "
+        select cast(min(earliest) as char) from (
+            select min(send_at_unix_ms) as earliest
+            from tenure_outbox force index (tenure_outbox_due)
+            group by is_refused, queue having is_refused = 0
+        ) heads",
+    count_refused: "
+        select cast(count(*) as char) from tenure_outbox force index (tenure_outbox_due)
+        where is_refused = 1",
+    read: || &READ_MYSQL_PAGE,
     delete: || &DELETE_PAGE_BY_INDEX,
 };
 
@@ -108,26 +138,37 @@ const SQLITE: Statements = Statements {
         select row_key from tenure_outbox
         where refused is null and queue = $1 and send_at_unix_ms <= $2
         order by send_at_unix_ms, id limit 100",
+    earliest_send_at: EARLIEST_BY_JUMPS,
+    count_refused: COUNT_REFUSED,
+    read: || &READ_SQLITE_PAGE,
     delete: || &DELETE_PAGE,
 };
 
-/// The columns of [`parse_row`]. A cast column must not keep its name, or PostgreSQL would sort the
-/// rows by its text.
-static READ_PAGE: LazyLock<String> = LazyLock::new(|| {
-    format!(
-        "select cast(id as char(20)) as id_text, row_key,
-            cast(send_at_unix_ms as char(20)) as send_at_text,
-            coalesce(job_key, ''), payload, coalesce(options, '{{}}')
-         from tenure_outbox where {} order by send_at_unix_ms, id",
-        has_key_of_page()
-    )
-});
+static READ_POSTGRES_PAGE: LazyLock<String> =
+    LazyLock::new(|| read_page("floor(extract(epoch from created_at) * 1000)"));
+static READ_MYSQL_PAGE: LazyLock<String> =
+    LazyLock::new(|| read_page("unix_timestamp(created_at) * 1000"));
+static READ_SQLITE_PAGE: LazyLock<String> =
+    LazyLock::new(|| read_page("strftime('%s', created_at) * 1000"));
 static DELETE_PAGE: LazyLock<String> =
     LazyLock::new(|| format!("delete from tenure_outbox where {}", has_key_of_page()));
 static DELETE_PAGE_BY_INDEX: LazyLock<String> = LazyLock::new(|| {
     let table = "tenure_outbox o force index (tenure_outbox_row_key)";
     format!("delete o from {table} where {}", has_key_of_page())
 });
+
+/// Selects the columns of [`parse_row`]. A cast column must not keep its name, or PostgreSQL would
+/// sort the rows by its text.
+fn read_page(created_at_unix_ms: &str) -> String {
+    format!(
+        "select cast(id as char(20)) as id_text, row_key,
+            cast(send_at_unix_ms as char(20)) as send_at_text,
+            cast({created_at_unix_ms} as char(20)) as created_at_text,
+            coalesce(job_key, ''), payload, coalesce(options, '{{}}')
+         from tenure_outbox where {} order by send_at_unix_ms, id",
+        has_key_of_page()
+    )
+}
 
 /// A condition with one parameter for each row of a page.
 fn has_key_of_page() -> String {
@@ -182,9 +223,21 @@ impl<DB: Dialect> Table<DB> {
 
     pub(super) async fn now(&self) -> Result<DatabaseTime, Error> {
         let rows = self.run(Self::STATEMENTS.now, &[]).await?;
-        let unix_ms = first_column(rows).find_map(|text| text.parse().ok());
+        let unix_ms = first_number(rows).ok_or_else(unreadable)?;
 
-        Ok(DatabaseTime { unix_ms: unix_ms.ok_or_else(unreadable)?, read_at: Instant::now() })
+        Ok(DatabaseTime { unix_ms, read_at: Instant::now() })
+    }
+
+    pub(super) async fn backlog(&self) -> Result<Backlog, Error> {
+        let earliest = first_number(self.run(Self::STATEMENTS.earliest_send_at, &[]).await?);
+        let refused = first_number(self.run(Self::STATEMENTS.count_refused, &[]).await?);
+        let now = self.now().await?;
+
+        let overdue_ms = earliest.map_or(0, |earliest| now.unix_ms - earliest);
+        Ok(Backlog {
+            oldest_due: Duration::from_millis(overdue_ms.try_into().unwrap_or_default()),
+            refused_rows: refused.ok_or_else(unreadable)?.unsigned_abs(),
+        })
     }
 
     pub(super) async fn due_queues(&self, now: DatabaseTime) -> Result<Vec<String>, Error> {
@@ -204,7 +257,8 @@ impl<DB: Dialect> Table<DB> {
         let keys: Vec<_> =
             first_column(self.run(Self::STATEMENTS.due_keys, &values).await?).collect();
 
-        let rows = self.run_for_page(&READ_PAGE, keys.iter().map(String::as_str)).await?;
+        let rows =
+            self.run_for_page((Self::STATEMENTS.read)(), keys.iter().map(String::as_str)).await?;
         rows.into_iter().map(|row| parse_row(row).ok_or_else(unreadable)).collect()
     }
 
@@ -275,6 +329,7 @@ impl<DB: Dialect> Table<DB> {
         match tokio::time::timeout(STATEMENT_TIMEOUT, self.run_and_commit(sql, values)).await {
             Ok(Ok(rows)) => Ok(rows),
             Ok(Err(sqlx::Error::PoolTimedOut)) | Err(_) => Err(Error::DatabaseTimeout),
+            Ok(Err(error)) if needs_tls_for_password(&error) => Err(Error::PasswordNeedsTls),
             Ok(Err(error)) => Err(tx::error::<DB>(error).into()),
         }
     }
@@ -296,17 +351,32 @@ impl<DB: Dialect> Table<DB> {
     }
 }
 
+/// Without TLS, MySQL 8 wants the password encrypted with a key that nobody has verified. The
+/// driver is built without that, and only its message says so.
+fn needs_tls_for_password(error: &sqlx::Error) -> bool {
+    matches!(error, sqlx::Error::Configuration(reason) if reason.to_string().contains("RSA"))
+}
+
 fn first_column(rows: Vec<TextRow>) -> impl Iterator<Item = String> {
     rows.into_iter().filter_map(|row| row.into_iter().next().flatten())
 }
 
+fn first_number(rows: Vec<TextRow>) -> Option<i64> {
+    parse_number(&first_column(rows).next()?)
+}
+
+/// SQLite keeps a fraction even in an integer column.
+fn parse_number(text: &str) -> Option<i64> {
+    Some(text.trim().parse::<f64>().ok()? as i64)
+}
+
 fn parse_row(row: TextRow) -> Option<DueRow> {
-    let [id, row_key, send_at_unix_ms, job_key, payload, options] = row.try_into().ok()?;
+    let [id, row_key, send_at, created_at, job_key, payload, options] = row.try_into().ok()?;
     Some(DueRow {
         id: id?.trim().parse().ok()?,
         row_key: row_key?,
-        // SQLite keeps a fraction even in an integer column.
-        send_at_unix_ms: send_at_unix_ms?.trim().parse::<f64>().ok()? as i64,
+        send_at_unix_ms: parse_number(&send_at?)?,
+        created_at_unix_ms: created_at.and_then(|text| parse_number(&text)),
         job_key,
         payload,
         options,

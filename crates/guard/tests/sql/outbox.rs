@@ -2,17 +2,18 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use tenure_client::{NewJob, v1};
-use tenure_guard::relay::{Error, Relay, Sweep};
+use tenure_client::{Client, ClientOptions, NewJob, v1};
+use tenure_guard::relay::{Backlog, Error, Relay, Status, Sweep};
 use tenure_guard::{Dialect, Tx, add_to_outbox};
+use tokio::time::timeout;
 
 use crate::servers::{
     SqlConnection, Tenure, TestDatabase, TestDialect, home, pgbouncer, statement, tenure,
     tenure_program,
 };
-use crate::{has_time_limits, tests, wait_for};
+use crate::{LIMIT, has_time_limits, tests, wait_for};
 
 tests! {
     a_deleted_row_does_not_hide_the_next: postgres mysql sqlite;
@@ -34,6 +35,10 @@ tests! {
     a_sweep_skips_the_rows_that_are_not_due: mysql;
     a_backlog_holds_up_no_other_queue: postgres mysql sqlite;
     a_backlog_waits_at_a_full_queue: postgres mysql sqlite;
+    a_key_that_is_issued_again_is_reported_but_a_row_that_is_sent_again_is_not: postgres mysql sqlite;
+    the_status_has_the_oldest_due_row_and_the_refused_ones: postgres mysql sqlite;
+    a_refused_login_ends_the_start_although_no_row_is_due: postgres mysql;
+    an_idle_relay_does_not_bind_its_outbox: sqlite;
     a_missing_namespace_refuses_no_row: sqlite;
     a_relay_in_another_namespace_sends_nothing: sqlite;
     a_relay_leaves_a_server_that_has_become_read_only: postgres;
@@ -500,7 +505,84 @@ async fn a_backlog_waits_at_a_full_queue<DB: TestDialect>() {
     assert_eq!(mail(&tenure).await, numbers(250).collect::<Vec<_>>());
 }
 
+/// After a restore, a database issues its ids again.
+async fn a_key_that_is_issued_again_is_reported_but_a_row_that_is_sent_again_is_not<
+    DB: TestDialect,
+>() {
+    let (home, tenure) = (home::<DB>().await, tenure().await);
+    let order = |key| NewJob::new("order").key(key);
+    post_all(&home, "mail", [order("sent-twice"), order("issued-again")]).await;
+    sweep(&home, &tenure).await;
+
+    // A job cannot be made older, so one row is dated back, and the other one forward.
+    post_all(&home, "mail", [order("sent-twice"), order("issued-again")]).await;
+    let mut database = home.connect().await;
+    for (key, year) in [("sent-twice", 2001), ("issued-again", 2037)] {
+        let date = format!("created_at = '{year}-01-01 00:00:00'");
+        database.run(&format!("update tenure_outbox set {date} where job_key = '{key}'")).await;
+    }
+
+    let warning = RelayProcess::start(&home, &tenure).await_line("warning");
+
+    assert!(warning.contains("`issued-again`, and is older than the row"), "{warning}");
+}
+
+// ---- The relay's status ----
+
+/// Runs a relay until its status satisfies `is_wanted`.
+async fn status_when<DB: Dialect>(relay: Relay<DB>, is_wanted: fn(&Status) -> bool) -> Status {
+    let mut status = relay.status();
+    tokio::select! {
+        error = relay.run() => panic!("the relay has ended: {error}"),
+        status = timeout(LIMIT, status.wait_for(is_wanted)) => status.unwrap().unwrap().clone(),
+    }
+}
+
+async fn the_status_has_the_oldest_due_row_and_the_refused_ones<DB: TestDialect>() {
+    let home = home::<DB>().await;
+    let mut database = home.connect().await;
+    let rows = format!(
+        "('a', '', {LONG_AGO_MS} - 86400000000, 'wrong'), ('a', '', 9 * {LONG_AGO_MS}, null), \
+         ('b', '', {LONG_AGO_MS}, null), ('c', '', {LONG_AGO_MS} + 86400000000, null)"
+    );
+    let columns = "queue, payload, send_at_unix_ms, refused";
+    database.run(&format!("insert into tenure_outbox ({columns}) values {rows}")).await;
+
+    // Tenure is down, which must not hide the backlog.
+    let options = ClientOptions::default().timeout(Duration::from_millis(100));
+    let unreachable = Client::with_options(["127.0.0.1:1"], options).unwrap();
+    let relay = Relay::<DB>::new((*home.pool.connect_options()).clone(), unreachable);
+    let has_failed =
+        |status: &Status| status.problem.as_ref().is_some_and(|it| it.contains("Tenure"));
+    let backlog = status_when(relay, has_failed).await.backlog;
+
+    let since_long_ago = UNIX_EPOCH.elapsed().unwrap() - Duration::from_millis(LONG_AGO_MS);
+    assert!(backlog.oldest_due.abs_diff(since_long_ago) < DAY, "{backlog:?}");
+    assert_eq!(backlog.refused_rows, 1);
+}
+
+async fn an_idle_relay_does_not_bind_its_outbox<DB: TestDialect>() {
+    let (home, staging, production) = (home::<DB>().await, tenure().await, tenure().await);
+
+    let status = status_when(relay(&home, &staging), |status| status.problem.is_none()).await;
+    assert_eq!(status.backlog, Backlog::default());
+
+    post(&home, "one").await;
+    assert_eq!(sweep(&home, &production).await.sent, 1);
+}
+
 // ---- The relay's set-up ----
+
+async fn a_refused_login_ends_the_start_although_no_row_is_due<DB: TestDialect>() {
+    let (home, tenure) = (home::<DB>().await, tenure().await);
+    let url = home.url.replace("postgres@", "nobody:x@").replace("root@", "nobody:x@");
+
+    let mut relay =
+        RelayProcess::with_flags(&["--database", &url, "--endpoints", &tenure.endpoint]);
+
+    relay.await_line("nobody");
+    assert!(!relay.0.wait().unwrap().success());
+}
 
 /// A wrong setting of the relay must not mark rows as refused.
 async fn a_missing_namespace_refuses_no_row<DB: TestDialect>() {
@@ -508,9 +590,10 @@ async fn a_missing_namespace_refuses_no_row<DB: TestDialect>() {
     post(&home, "one").await;
 
     let flags = ["--database", &home.url, "--endpoints", &tenure.endpoint, "--namespace", "shpo"];
-    let warning = RelayProcess::with_flags(&flags).await_line("warning");
+    let mut relay = RelayProcess::with_flags(&flags);
 
-    assert!(warning.contains("unknown namespace `shpo`"), "{warning}");
+    relay.await_line("unknown namespace `shpo`");
+    assert!(!relay.0.wait().unwrap().success());
     assert_eq!(sweep(&home, &tenure).await.sent, 1);
 }
 
@@ -519,6 +602,9 @@ async fn a_relay_in_another_namespace_sends_nothing<DB: TestDialect>() {
     post(&home, "one").await;
     sweep(&home, &tenure).await;
     post(&home, "two").await;
+
+    let shop = v1::NamespaceCreateRequest { name: "shop".into(), ..Default::default() };
+    tenure.client.change(shop).await.unwrap();
 
     let flags = ["--database", &home.url, "--endpoints", &tenure.endpoint, "--namespace", "shop"];
     let error = RelayProcess::with_flags(&flags).await_line("--allow");
@@ -591,7 +677,7 @@ async fn a_copy_of_the_database_sends_nothing<DB: TestDialect>() {
     drop(allowed);
     assert_eq!(mail(&staging).await, ["two"]);
 
-    // From now on, production is the other cluster. An empty outbox does not check that.
+    // From now on, production is the other cluster. A sweep without a due row does not check that.
     sweep(&home, &production).await;
     post(&home, "three").await;
     assert!(matches!(relay(&home, &production).sweep().await, Err(Error::OtherDestination { .. })));

@@ -1,6 +1,8 @@
 //! `tenure relay`: sends the outbox of a database to the queues. The relay itself is in the crate
 //! `tenure-guard`.
 
+mod pages;
+
 use std::path::Path;
 use std::process::ExitCode;
 use std::str::FromStr as _;
@@ -12,6 +14,7 @@ use sqlx::sqlite::SqliteConnectOptions;
 use sqlx::{Connection, MySql, Postgres, Sqlite};
 use tenure_guard::Dialect;
 use tenure_guard::relay::{Error, Relay};
+use tokio::net::TcpListener;
 
 use crate::connection::CommonArgs;
 use crate::error::{CommandResult, Failure, exit};
@@ -24,8 +27,8 @@ use crate::supervise::signals;
   tenure relay --database sqlite:shop.db
 
 `tenure guard sql` creates the table tenure_outbox. Each of its rows becomes one job, when it is \
-committed and due. You can kill a relay at any time, and run several at once. See \
-docs/guides/outbox.md for details.")]
+committed and due. You can kill a relay at any time, and run several at once. It exits if its \
+login is refused at the start, and waits out an outage. See docs/guides/outbox.md for details.")]
 pub(crate) struct RelayArgs {
     /// The database: postgres://USER@HOST/NAME, mysql://USER@HOST/NAME or sqlite:FILE. If the URL
     /// has a password, use the variable
@@ -34,6 +37,9 @@ pub(crate) struct RelayArgs {
     /// Send to this cluster and namespace, even if the outbox belongs to others
     #[arg(long, value_name = "ISSUER[/NAMESPACE]")]
     allow: Option<String>,
+    /// Address for the relay's metrics and health checks: /metrics, /livez and /readyz
+    #[arg(long, env = "TENURE_RELAY_ADMIN_LISTEN", value_name = "HOST:PORT")]
+    admin_listen: Option<String>,
 }
 
 pub(crate) async fn run(common: &CommonArgs, args: RelayArgs) -> CommandResult {
@@ -45,17 +51,17 @@ pub(crate) async fn run(common: &CommonArgs, args: RelayArgs) -> CommandResult {
             let address = PgConnectOptions::from_str(url).map_err(invalid_url)?;
             check_postgres_url(url, &address)?;
             // PgBouncer refuses settings that it does not know.
-            relay::<Postgres>(common, address.extra_float_digits(None), args.allow).await
+            relay::<Postgres>(common, address.extra_float_digits(None), &args).await
         }
         Some("mysql" | "mariadb") => {
             let address = MySqlConnectOptions::from_str(url).map_err(invalid_url)?;
             check_mysql_url(url, &address)?;
-            relay::<MySql>(common, address, args.allow).await
+            relay::<MySql>(common, address, &args).await
         }
         Some("sqlite") => {
             let address = SqliteConnectOptions::from_str(url).map_err(invalid_url)?;
             check_sqlite_file(url, address.get_filename())?;
-            relay::<Sqlite>(common, address, args.allow).await
+            relay::<Sqlite>(common, address, &args).await
         }
         _ => Err(Failure::usage("--database must start with postgres:, mysql: or sqlite:")),
     }
@@ -65,18 +71,29 @@ pub(crate) async fn run(common: &CommonArgs, args: RelayArgs) -> CommandResult {
 async fn relay<DB: Dialect>(
     common: &CommonArgs,
     address: <DB::Connection as Connection>::Options,
-    allowed_destination: Option<String>,
+    args: &RelayArgs,
 ) -> CommandResult {
     let client = common.quiet_client(&common.endpoints)?;
-    let relay = Relay::<DB>::new(address, client).allow(allowed_destination);
+    let relay = Relay::<DB>::new(address, client).allow(args.allow.clone());
+
+    if let Some(address) = &args.admin_listen {
+        let listener = TcpListener::bind(address).await;
+        let listener = listener
+            .map_err(|error| Failure::usage(format!("--admin-listen {address}: {error}")))?;
+        err!("pages: http://{}", listener.local_addr()?);
+        tokio::spawn(pages::serve(listener, relay.status()));
+    }
 
     let error = tokio::select! {
         error = relay.run() => error,
         _ = signals::wait_for_termination() => return Ok(ExitCode::SUCCESS),
     };
 
-    let is_conflict = matches!(error, Error::OtherDestination { .. });
-    Err(Failure::new(if is_conflict { exit::CONFLICT } else { exit::FAILURE }, error.to_string()))
+    Err(match error {
+        Error::Service(error) => Failure::from(error),
+        Error::OtherDestination { .. } => Failure::new(exit::CONFLICT, error.to_string()),
+        _ => Failure::new(exit::FAILURE, error.to_string()),
+    })
 }
 
 // ---- URLs ----
