@@ -498,4 +498,4 @@ def test_the_examples_in_the_guide_add_their_jobs(database: Database, tx: Any) -
     run_example(OUTBOX, "fetchone")["place_order"](tx, "bob")
     asyncio.run(place_with_asyncpg())
 
-    assert database.committed("job_key, payload") == [(n, f'{{"order":{n}}}') for n in "123"]
+    assert database.committed("job_key, payload") == [(None, f'{{"order":{n}}}') for n in "123"]

@@ -213,7 +213,7 @@ def test_enqueue_on_commit(postgres: None, programs: Programs, own_server: Serve
         assert db.execute("select id from orders").fetchall() == [("2",)]
     with tenure.Client(own_server.address) as client:
         jobs = client.change("queues:receive", {"queues": ["charges"], "max": 10})["jobs"]
-    assert [(job["key"], json.loads(job["payload"])) for job in jobs] == [("2", {"order": "2"})]
+    assert [json.loads(job["payload"]) for job in jobs] == [{"order": "2"}]
 
 
 def test_worker_pool(programs: Programs, client: tenure.Client, name: str) -> None:

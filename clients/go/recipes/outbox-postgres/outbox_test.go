@@ -123,7 +123,7 @@ func (f fixture) wantsShipment(order string) {
 	f.Helper()
 	jobs := f.relayed("shipments")
 
-	if !slices.ContainsFunc(jobs, func(job tenure.Fields) bool { return job["key"] == order }) {
+	if !slices.ContainsFunc(jobs, func(job tenure.Fields) bool { return job["payload"] == order }) {
 		f.Fatalf("the order %s has no job in %v", order, jobs)
 	}
 }
@@ -256,7 +256,7 @@ func placeOrder(ctx context.Context, client *tenure.Client, db *sql.DB, order st
 	if _, err := tx.ExecContext(ctx, "insert into orders values ($1)", order); err != nil {
 		return err
 	}
-	err = client.AddToOutbox(ctx, tenure.PostgresTx(tx), "shipments", []byte(order), tenure.IdempotencyKey(order))
+	err = client.AddToOutbox(ctx, tenure.PostgresTx(tx), "shipments", []byte(order))
 	if err != nil {
 		return err
 	}
@@ -268,6 +268,6 @@ func placeOrderWithPgx(ctx context.Context, client *tenure.Client, pool *pgxpool
 		if _, err := tx.Exec(ctx, "insert into orders values ($1)", order); err != nil {
 			return err
 		}
-		return client.AddToOutbox(ctx, tenure.PgxTx(tx), "shipments", []byte(order), tenure.IdempotencyKey(order))
+		return client.AddToOutbox(ctx, tenure.PgxTx(tx), "shipments", []byte(order))
 	})
 }
