@@ -260,19 +260,25 @@ func TestAWebhookShipsTheOrderAndATimeoutAsksTheProvider(t *testing.T) {
 type Transfer struct{ ID string }
 
 func TestACleanupBooksATransferThatWasMade(t *testing.T) {
-	done := cleanUpAfterUnknownTransfer(t, tenure.WasDone(Transfer{"tr_7"}))
+	done := cleanUpAfterUnknownStep(t, "transfer", tenure.WasDone(Transfer{"tr_7"}))
 
 	wantsEqual(t, done, []string{"book tr_7"})
 }
 
 func TestACleanupRefundsATransferThatWasNotMade(t *testing.T) {
-	done := cleanUpAfterUnknownTransfer(t, tenure.NotDone())
+	done := cleanUpAfterUnknownStep(t, "transfer", tenure.NotDone())
 
 	wantsEqual(t, done, []string{"refund"})
 }
 
-// cleanUpAfterUnknownTransfer returns the effects of the cleanup, given what the bank reports.
-func cleanUpAfterUnknownTransfer(t *testing.T, verdict tenure.Verdict) []string {
+func TestACleanupRefundsAPayoutThatEndedBeforeItsTransfer(t *testing.T) {
+	done := cleanUpAfterUnknownStep(t, "notify", tenure.NotDone())
+
+	wantsEqual(t, done, []string{"refund"})
+}
+
+// cleanUpAfterUnknownStep returns the effects of the cleanup, given what the bank reports.
+func cleanUpAfterUnknownStep(t *testing.T, step string, verdict tenure.Verdict) []string {
 	ctx, client, _ := start(t)
 	done := new(effects)
 	findTransfer := func(context.Context, tenure.UnknownAttempt) (tenure.Verdict, error) { return verdict, nil }
@@ -282,7 +288,14 @@ func cleanUpAfterUnknownTransfer(t *testing.T, verdict tenure.Verdict) []string 
 		return done.step("book "+transfer.ID, "")
 	}
 	inBackground(t, ctx, func(ctx context.Context) error {
+		// A mail needs no undoing.
+		assumeSent := func(context.Context, tenure.UnknownAttempt) (tenure.Verdict, error) {
+			return tenure.WasDone(nil), nil
+		}
 		cleanUp := func(ctx context.Context, job *tenure.Job) error {
+			if _, err := tenure.OutcomeOf[struct{}](ctx, job, "notify", assumeSent); err != nil {
+				return err
+			}
 			transfer, err := tenure.OutcomeOf[Transfer](ctx, job, "transfer", findTransfer)
 			if err != nil {
 				return err
@@ -306,9 +319,9 @@ func cleanUpAfterUnknownTransfer(t *testing.T, verdict tenure.Verdict) []string 
 		check(t, ctx.Err())
 	}
 
-	transfer := func(context.Context, tenure.Attempt) (Transfer, error) { return Transfer{}, errNoReply }
+	timeOut := func(context.Context, tenure.Attempt) (Transfer, error) { return Transfer{}, errNoReply }
 	payOut := func(ctx context.Context, job *tenure.Job) error {
-		_, err := tenure.Step(ctx, job, "transfer", transfer, tenure.Retry)
+		_, err := tenure.Step(ctx, job, step, timeOut, tenure.Retry)
 		return err
 	}
 	inBackground(t, ctx, client.Worker("payouts", payOut).Run)

@@ -96,9 +96,14 @@ def test_the_cleanup_books_or_refunds_each_payout(programs: Programs) -> None:
     (programs.directory / "bank.py").write_text(BANK)
 
     def pay(job: tenure.Job) -> None:
+        def notify(step: tenure.Attempt) -> None:
+            if job.key == "cy":
+                raise TimeoutError
+
         def transfer(step: tenure.Attempt) -> None:
             raise TimeoutError if job.key == "ada" else tenure.Reject("the account is closed")
 
+        job.step("notify", notify, on_unknown="retry")
         job.step("transfer", transfer, on_unknown="retry")
 
     with testing.serve() as server:
@@ -108,7 +113,7 @@ def test_the_cleanup_books_or_refunds_each_payout(programs: Programs) -> None:
         until(lambda: client.read("queues", {})["queues"], "the queue's setting")
 
         with running(client.worker("payouts", pay)):
-            for seller in ("ada", "bob"):
+            for seller in ("ada", "bob", "cy"):
                 payout = client.enqueue("payouts", "", key=seller, max_attempts=1)
                 with pytest.raises(tenure.JobFailedError):
                     payout.result(wait=SOON)
@@ -120,7 +125,7 @@ def test_the_cleanup_books_or_refunds_each_payout(programs: Programs) -> None:
         program.terminate()
         output, _ = program.communicate(timeout=SOON)
 
-    assert output == "book ada t1\nrefund bob\n"
+    assert output == "book ada t1\nrefund bob\nrefund cy\n"
 
 
 def test_the_programs_of_the_clients_readme_run(programs: Programs) -> None:
