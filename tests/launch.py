@@ -9,6 +9,7 @@ is the path of the binary.
 """
 
 import http.client
+import contextlib
 import json
 import os
 import pathlib
@@ -16,6 +17,7 @@ import re
 import shutil
 import signal
 import socket
+import sqlite3
 import subprocess
 import sys
 import tempfile
@@ -236,6 +238,29 @@ class Member(Running):
         self.kill()
         _started.pop(self, None)
         shutil.rmtree(self.directory, ignore_errors=True)
+
+
+class Relay(Member):
+    """One process of `tenure relay`, with an empty outbox in SQLite. `endpoint` serves its metrics."""
+
+    def __init__(self, member, name="relay"):
+        super().__init__(name=name)
+        self.member = member
+        self.database = f"{self.directory}/shop.db"
+
+        with contextlib.closing(sqlite3.connect(self.database)) as database:
+            database.executescript(subprocess.check_output([TENURE, "guard", "sql", "sqlite"], text=True))
+
+    def command(self):
+        flags = [f"--database=sqlite:{self.database}", f"--endpoints={self.member.endpoint}"]
+        return [TENURE, "relay", *flags, "--admin-listen=127.0.0.1:0"]
+
+    def is_ready(self):
+        return "relaying the outbox" in self.log()
+
+    @property
+    def endpoint(self):
+        return re.search(r"pages: http://(\S+)\n", self.log())[1]
 
 
 class Cluster(Running):

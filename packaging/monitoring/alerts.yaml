@@ -1,6 +1,6 @@
 # Prometheus alert rules for Tenure. docs/operating/monitor.md#with-prometheus shows how to install them.
 #
-# `critical` means that writes fail, or will fail within the hour. A `warning` can wait for the
+# `critical` means that writes fail, will fail within the hour, or get no jobs. A `warning` can wait for the
 # morning. Members report on the whole cluster, so most rules drop the labels `instance` and `pod`:
 # one problem gives one alert. All other labels must be equal for the members of a cluster.
 groups:
@@ -342,6 +342,34 @@ groups:
         annotations:
           summary: "{{ $value }} idempotency records in {{ $labels.job }} need a decision: their work may or may not have run."
           runbook_url: docs/operating/applications.md#unknown-outcomes
+  - name: tenure-relay
+    rules:
+      # One ready relay is enough. A relay that has vanished from Prometheus counts for a day, and
+      # one that has never started is known by the name of its job.
+      - alert: TenureRelayDown
+        expr: >-
+          (max without (instance, pod) (last_over_time(tenure_relay_ready[1d]))
+          or max without (instance, pod) (up{job=~"tenure-relay.*"}))
+          unless max without (instance, pod) (tenure_relay_ready) == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "No relay of {{ $labels.job }} works, so the rows of its outbox get no jobs."
+          runbook_url: docs/operating/applications.md#the-outbox-is-not-relayed
+      - alert: TenureRelayBehind
+        expr: max without (instance, pod) (tenure_relay_oldest_due_seconds and tenure_relay_ready == 1) > 300
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A row in the outbox of {{ $labels.job }} has been due for {{ $value | humanizeDuration }}."
+          runbook_url: docs/operating/applications.md#the-outbox-is-not-relayed
+      - alert: TenureRelayRefusedRows
+        expr: max without (instance, pod) (tenure_relay_refused_rows and tenure_relay_ready == 1) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} rows in the outbox of {{ $labels.job }} get no job until they are corrected."
+          runbook_url: docs/operating/applications.md#the-outbox-is-not-relayed
   - name: tenure-protocols
     rules:
       - alert: TenureNativeRequestsFail

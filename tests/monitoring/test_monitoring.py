@@ -77,6 +77,9 @@ CAUSES = {
     "TenureJobsFailing": {"tenure_jobs_failing": 1},
     "TenureDeadJobs": {'tenure_jobs{state="dead"': 1},
     "TenureUnknownOutcomes": {"tenure_idempotency_undecided": 1},
+    "TenureRelayDown": {"tenure_relay_ready": 0},
+    "TenureRelayBehind": {"tenure_relay_oldest_due_seconds": per_minute(60)},
+    "TenureRelayRefusedRows": {"tenure_relay_refused_rows": 1},
     "TenureNativeRequestsFail": {'grpc_server_handled_total{grpc_code="Unavailable".*"tenure.v1': per_minute(1)},
     "TenureEtcdRequestsFail": {'grpc_server_handled_total{grpc_code="Unavailable".*"etcdserverpb': per_minute(1)},
     "TenureZooKeeperSlow": {"tenure_zookeeper_request(s|_seconds)_total": per_minute(60)},
@@ -115,7 +118,13 @@ def healthy():
             return all(line in page for page in pages.values() for line in lines) and pages
 
         pages = launch.until(scrape, "all members to be healthy")
+        with launch.Relay(cluster[0]) as relay:
+            relay_page = "up 1\n" + relay.read("metrics")
+
     series = {}
+    for instance in "r0", "r1":
+        for name, value in re.findall(r"^(\w+) (\S+)$", relay_page, re.MULTILINE):
+            series[f'{name}{{job="tenure-relay",instance="{instance}"}}'] = value
     for member, page in pages.items():
         # A member estimates this only after its state has grown for a while.
         page += "tenure_memory_full_in_seconds 1000000\n"
@@ -193,6 +202,19 @@ def test_a_queue_may_have_no_running_job_without_an_alert(healthy, tmp_path, cas
     queues = {name: it for name, it in healthy.items() if name.startswith(("tenure_queue_", "tenure_job"))}
     series = changed(queues, {RUNNING_JOBS: 0} | HARMLESS_QUEUES[case])
     check(tmp_path, series, ['absent_over_time(ALERTS{alertstate="firing"}[1h])'])
+
+
+def test_one_working_relay_is_enough(healthy, tmp_path):
+    stuck = {'tenure_relay_ready.*"r0"': 0, 'tenure_relay_(oldest_due_seconds|refused_rows).*"r0"': 1000}
+    check(tmp_path, changed(healthy, stuck), ["absent(ALERTS)"])
+
+
+def test_relays_that_have_vanished_or_never_started_are_down(healthy, tmp_path):
+    firing = ['ALERTS{alertname="TenureRelayDown", alertstate="firing"}']
+    check(tmp_path, changed(healthy, {'.*job="tenure-relay"': "1x10 stale"}), firing)
+
+    without_metrics = {name: it for name, it in healthy.items() if not name.startswith("tenure_relay_")}
+    check(tmp_path, changed(without_metrics, {'up{job="tenure-relay"': 0}), firing)
 
 
 def test_a_successful_repair_fires_no_alert(healthy, tmp_path):
