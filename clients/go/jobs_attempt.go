@@ -265,7 +265,7 @@ func (a *jobAttempt) checkMissedStep() error {
 	}
 	return invalid("the step `%[1]s` never began, but the cleanup has not asked about %[2]s, "+
 		"which did. If `%[1]s` is misspelt, correct it. "+
-		"Otherwise ask about every step in job.Ended.Steps first", a.missedStep, listed)
+		"Otherwise ask about each of those steps too, by its name", a.missedStep, listed)
 }
 
 // checkMayWait returns why the job could not be suspended here. The caller holds the mutex.

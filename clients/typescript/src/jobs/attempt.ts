@@ -440,7 +440,7 @@ export class AttemptState implements LeaseOwner {
       missed,
       `the step \`${missed.name}\` never began, but the cleanup has not asked about ${listed}, ` +
         `which did. If \`${missed.name}\` is misspelt, correct it. ` +
-        "Otherwise ask about every step in `job.ended.steps` first",
+        "Otherwise ask about each of those steps too, by its name",
     );
   }
 

@@ -391,8 +391,8 @@ impl JobAttempt {
         }
         Err(Error::Invalid(format!(
             "the step `{never_began}` never began, but the cleanup has not asked about {list}, \
-             which did. If `{never_began}` is misspelt, correct it. Otherwise ask about every step \
-             in `ended.steps` first"
+             which did. If `{never_began}` is misspelt, correct it. Otherwise ask about each of \
+             those steps too, by its name"
         )))
     }
 }

@@ -404,7 +404,7 @@ class JobAttempt(LeaseOwner):
         self.refuse(
             f"the step `{missed}` never began, but the cleanup has not asked about {listed}, "
             f"which did. If `{missed}` is misspelt, correct it. "
-            "Otherwise ask about every step in `job.ended.steps` first"
+            "Otherwise ask about each of those steps too, by its name"
         )
 
     # What a restart of the handler would lose or repeat.
