@@ -30,7 +30,8 @@ def start_payouts(day):
         return
 
     for seller in Seller.objects.select_for_update().filter(balance__gt=0):
-        # If a restored database starts this night again, the same key keeps the seller from being paid twice.
+        # If a restored database starts this night again, the same key keeps the seller from being
+        # paid twice.
         key = f"payout-{day}-seller-{seller.reference}"
         Payout.objects.create(key=key, run=run, seller=seller, account=seller.account, cents=seller.balance)
         add_entry(key, seller.id, -seller.balance)

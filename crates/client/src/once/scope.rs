@@ -3,8 +3,8 @@
 //!
 //! - **Whether a call waits out an outage.** Inside a scope it does, because its error would repeat
 //!   the work or leave its outcome unknown.
-//! - **Whether a change is still allowed.** A step without a stored outcome ends its handler's scope,
-//!   because that code would continue on a guess. A `once` beside that step can finish.
+//! - **Whether a change is still allowed.** A step without a stored outcome ends its handler's
+//!   scope, because that code would continue on a guess. A `once` beside that step can finish.
 //! - **What stops if a job's lease runs out on this machine's clock.** Work that no other worker
 //!   can begin is *protected*, and continues. Any other scope is cancelled, but only once no step
 //!   or `once` is in progress inside it, because dropping it would drop those too.

@@ -318,8 +318,8 @@ impl<DB: Dialect> Relay<DB> {
         Ok(sweep)
     }
 
-    /// Binds a new outbox to the client's cluster and namespace. This waits for the first due row, so
-    /// that a relay with a wrong flag leaves no trace before it has done anything.
+    /// Binds a new outbox to the client's cluster and namespace. This waits for the first due row,
+    /// so that a relay with a wrong flag leaves no trace before it has done anything.
     async fn bind_destination(&self) -> Result<(), Error> {
         // Another relay may store a different one first, so the loop checks again.
         while let Binding::Unbound(destination) = self.check_destination().await? {

@@ -175,7 +175,8 @@ impl Machine {
 }
 
 impl Commit<'_> {
-    /// How and when the key's work has ended, unless it began before `since`. Refuses other content.
+    /// How and when the key's work has ended, unless it began before `since`. Refuses other
+    /// content.
     pub(super) fn ended_work(
         &self,
         namespace: NamespaceId,
