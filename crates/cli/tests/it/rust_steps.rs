@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tenure_client::testing::TestServer;
 use tenure_client::{
-    Attempt, Client, ClientOptions, Delivery, Error, Failure, JobFailure, JobStep, NewJob,
+    Attempt, Client, ClientOptions, Code, Delivery, Error, Failure, JobFailure, JobStep, NewJob,
     OnUnknown, RetryableError, RunError, StoredResult, v1,
 };
 
@@ -210,6 +210,29 @@ async fn work_that_swallows_the_refusal_of_its_task_does_not_free_its_key() {
 }
 
 #[tokio::test]
+async fn work_stores_no_guess_even_if_its_step_is_not_the_first_to_be_refused() {
+    let server = start_with_job(5).await;
+    let records = server.client().idempotent("");
+    let in_handler = records.clone();
+
+    let handler = async move |job: Arc<Delivery>| {
+        let both_have_begun = tokio::sync::Barrier::new(2);
+        let guess = async |_| {
+            both_have_begun.wait().await;
+            Ok(job.step("inner").run(panics).await.is_ok())
+        };
+        let _ = tokio::join!(in_handler.run_json("a", guess), in_handler.run_json("b", guess));
+        Ok(())
+    };
+    run_job(&server, handler).await;
+
+    for key in ["a", "b"] {
+        let Err(RunError::Service(error)) = records.run(key, panics).await else { panic!("{key}") };
+        assert_eq!(error.code(), Some(Code::NeedsReconcile));
+    }
+}
+
+#[tokio::test]
 async fn a_step_is_refused_in_the_settle_function_of_a_once() {
     let server = start_with_job(5).await;
     let records = server.client().idempotent("");
@@ -242,9 +265,10 @@ async fn a_once_for_each_seller_pays_each_once_although_one_is_busy() {
             ledger.lock().unwrap().push(seller);
             Ok(())
         };
-        let pay_all = |step: Attempt| async move {
+        let job_key = job.effect_key();
+        let pay_all = |_| async move {
             let calls = ["ann", "bob", "cy"].map(|seller| {
-                let key = format!("{}-{seller}", step.effect_key());
+                let key = format!("{job_key}-payout-{seller}");
                 payouts.run_json(key, move |attempt| pay(seller, attempt))
             });
             for outcome in futures_util::future::join_all(calls).await {

@@ -176,13 +176,17 @@ impl JobAttempt {
 
     /// Ends the attempt because a step was refused.
     pub(crate) fn refuse(&self, mistake: JobFailure) {
-        // The work that has called the step must not act on its error. Another task may have been
-        // spawned by any work.
+        self.end_calling_work();
+        self.state.send_modify(|state| state.phase.end(EndCause::Failure(mistake)));
+    }
+
+    /// Keeps the work that has called a step from acting on its refusal. Another task may have been
+    /// spawned by any work.
+    pub(crate) fn end_calling_work(&self) {
         match Scope::current().filter(|caller| caller.is_within(&self.scope)) {
             Some(caller) => caller.end(),
             None => self.scope.end_with_all_work(),
         }
-        self.state.send_modify(|state| state.phase.end(EndCause::Failure(mistake)));
     }
 
     /// Closes the attempt of a handler that has `returned`, and returns the outcome to report.

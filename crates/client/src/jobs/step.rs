@@ -244,6 +244,7 @@ impl JobStep<'_> {
     ) -> Result<T, RunError> {
         let attempt = &self.job.attempt;
         if !attempt.is_open() {
+            attempt.end_calling_work();
             self.report_if_stray();
             return Err(RunError::AttemptEnded(Arc::new(Error::AttemptEnded.into())));
         }
