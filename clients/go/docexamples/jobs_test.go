@@ -166,18 +166,18 @@ func TestParallelPayoutsPayEachSellerOnce(t *testing.T) {
 	pay := func(seller string) func(context.Context, tenure.Attempt) (string, error) {
 		return func(context.Context, tenure.Attempt) (string, error) {
 			if seller == "bob" && isBusy.Swap(false) {
-				return "", tenure.ErrRetryable
+				return "", errors.New("the bank has not responded")
 			}
 			paid <- seller
 			return "paid", nil
 		}
 	}
 	payOut := func(ctx context.Context, job *tenure.Job) error {
-		payAll := func(ctx context.Context, step tenure.Attempt) (struct{}, error) {
+		payAll := func(ctx context.Context, _ tenure.Attempt) (struct{}, error) {
 			errs := make(chan error)
 			for _, seller := range sellers {
 				go func() {
-					_, err := client.Once(ctx, step.EffectKey+"-"+seller, pay(seller))
+					_, err := client.Once(ctx, job.EffectKey+"-payout-"+seller, pay(seller), tenure.Retry)
 					errs <- err
 				}()
 			}

@@ -16,7 +16,8 @@ import tenure
 from conftest import Network, Server
 from pages import STEPS, run_example
 from patience import LONG, SOON, until
-from test_step_outcomes import death, raises, states
+from test_queue import working
+from test_step_outcomes import DAY, death, follow_hint, raises, states
 from test_steps import outcome
 from test_waits import in_thread
 
@@ -189,15 +190,54 @@ def test_the_guides_jobs_for_each_seller_are_added_once(client: tenure.Client, n
     assert sorted(job["key"].rpartition("-")[2] for job in jobs) == ["ada", "bob"]
 
 
-def test_the_guides_parallel_payouts_pay_each_seller_once(client: tenure.Client, name: str) -> None:
+def test_the_guides_jobs_keep_their_keys_while_their_parent_can_be_retried() -> None:
+    queues = Mock()
+    job = Mock(effect_key="monday", step=lambda name, work, **options: work(Mock()))
+
+    run_example(STEPS, "start_payouts", tenure=queues, sellers=["ada"])["start_payouts"](job)
+
+    options = queues.enqueue.call_args.kwargs
+    assert options["key"] == "monday-payout-ada"
+    assert options["key_retention"] > 14 * DAY
+
+
+@pytest.mark.parametrize("error", [tenure.RetryableError, TimeoutError])
+def test_the_guides_parallel_payouts_repeat_only_the_failed_one(
+    client: tenure.Client, name: str, error: type
+) -> None:
     transfers = {seller: Mock(return_value=None) for seller in ("ada", "bob", "eve")}
-    transfers["bob"].side_effect = [tenure.RetryableError, None]
+    transfers["bob"].side_effect = [error, None]
     names = {"client": tenure.AsyncClient(), "sellers": transfers, "pay": transfers.get}
     handle = run_example(STEPS, "pay_all", asyncio=asyncio, **names)["handle"]
 
     outcome(client, name, handle, is_async=True, attempts=2)
 
     assert [transfer.call_count for transfer in transfers.values()] == [1, 2, 1]
+
+
+def test_the_guides_payouts_are_not_repeated_under_a_new_effect_key_of_their_step(
+    client: tenure.Client, name: str
+) -> None:
+    async_client = tenure.AsyncClient()
+    transfers = {seller: Mock(return_value=None) for seller in ("ada", "bob")}
+    closed_accounts = [transfers["bob"]]
+
+    async def once(key: str, transfer: Mock, **options: Any) -> None:
+        if transfer in closed_accounts:
+            raise tenure.Reject("the account is closed")
+        await async_client.once(key, transfer, **options)
+
+    names = {"client": Mock(once=once), "sellers": transfers, "pay": transfers.get}
+    handle = run_example(STEPS, "pay_all", asyncio=asyncio, **names)["handle"]
+    job = death(client, name, handle, is_async=True)
+    assert "tenure once delete payouts@" in job["error"]
+
+    closed_accounts.clear()
+    follow_hint(job)
+    with working(name, handle, True):
+        client.job(job["id"]).result(wait=SOON)
+
+    assert [transfer.call_count for transfer in transfers.values()] == [1, 1]
 
 
 def test_once_calls_that_outlive_their_attempt_are_stored(client: tenure.Client, name: str) -> None:
@@ -217,7 +257,7 @@ def test_once_calls_that_outlive_their_attempt_are_stored(client: tenure.Client,
             # The second attempt may meet the calls that the first one has left running.
             payouts = [
                 async_client.once(
-                    f"{step.effect_key}-{seller}", partial(pay, seller), ttl=LONG, wait=SOON
+                    f"{job.effect_key}-{seller}", partial(pay, seller), ttl=LONG, wait=SOON
                 )
                 for seller in sellers
             ]

@@ -21,7 +21,6 @@ import {
   type Handler,
   type Job,
   pickInstance,
-  RetryableError,
   retryableIfRefused,
 } from "tenure-client";
 import { tenureServer } from "tenure-client/testing";
@@ -277,14 +276,28 @@ describe("the guides to jobs", () => {
   test("each seller is paid once, although one payout must be retried", async (t) => {
     const { client, startWorker } = await setUp(t);
     await client.configureQueue("payouts", { backoffFirst: "1ms" });
-    const refuse = () => Promise.reject(new RetryableError("busy"));
-    const transfers: Record<string, ReturnType<typeof stub>> = { ada: stub(), bob: stub(refuse, () => {}) };
+    const timeOut = () => Promise.reject(new Error("the bank has not responded"));
+    const transfers: Record<string, ReturnType<typeof stub>> = { ada: stub(), bob: stub(timeOut, () => {}) };
     const pay = (seller: string) => transfers[seller];
     startWorker("payouts", (job) => run(payouts, { client, job, pay, sellers: Object.keys(transfers) }));
 
     await resultOf(await client.enqueue("payouts", "monday"));
 
     assert.deepEqual([transfers.ada?.calls.length, transfers.bob?.calls.length], [1, 2]);
+  });
+
+  test("the step of the payouts fails only after all of them have ended", async () => {
+    const ended: string[] = [];
+    const once = async (key: string) => {
+      if (key.endsWith("ada")) throw new Error("the bank has not responded");
+      await new Promise(setImmediate);
+      ended.push(key);
+    };
+    const job = { effectKey: "monday", step: (_name: string, _options: object, work: any) => work({}) };
+
+    await assert.rejects(run(payouts, { client: { once }, job, pay: stub(), sellers: ["ada", "bob"] }), /the bank/);
+
+    assert.deepEqual(ended, ["monday-payout-bob"]);
   });
 
   const waiting = example("docs/guides/waits.md", "job.wait");
