@@ -6,7 +6,8 @@ package tenure
 // have the job, so the handler must stop. But that would leave a running step to a person, although
 // without Retry or Settle nobody else can begin it. Such work is *protected*:
 //
-//   - While it runs, the handler's context stays alive. Only the other work is cancelled.
+//   - Until its outcome is stored, the handler's context stays alive, as does that of enclosing
+//     work. Only the other work is cancelled.
 //   - The same holds while a step or Once only waits for Tenure, unless other work is running.
 //
 // A context cannot be revived. So it is only cancelled once the handler could notice that, and a
@@ -125,10 +126,12 @@ func (s *supervisor) stopIfCancelled() {
 	}
 }
 
-// hasProtectedWork reports whether protected work is running in this task, or for nil anywhere.
+// hasProtectedWork reports whether protected work is running or storing its outcome in this task,
+// or for nil anywhere.
 func (s *supervisor) hasProtectedWork(within *task) bool {
 	for t := range s.tasks {
-		if t.runsProtectedWork() && t.isWithin(within) {
+		hasStarted := t.lease != nil
+		if hasStarted && !t.mayRepeat && t.isWithin(within) {
 			return true
 		}
 	}

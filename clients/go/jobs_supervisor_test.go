@@ -103,6 +103,29 @@ func TestALocalEndDoesNotCancelAStepThatOnlyWaitsForTenure(t *testing.T) {
 	}))
 }
 
+func TestAOnceIsProtectedUntilItsOutcomeIsStored(t *testing.T) {
+	t.Parallel()
+	var running atomic.Pointer[Job]
+	var hasRefused atomic.Bool
+	client := connect(t, startRefusingProxy(t, func(call, _ string) Code {
+		if call != "idempotency:complete" || hasRefused.Swap(true) {
+			return ""
+		}
+		endLocally(running.Load())
+		return ErrNoQuorum
+	}))
+	payAll := func(ctx context.Context, _ Attempt) (string, error) {
+		_, err := client.Once(ctx, unique(), returning(""), TTL(time.Hour))
+		return "", errors.Join(err, ctx.Err())
+	}
+
+	wantsDone(t, startJob(t, client, func(ctx context.Context, job *Job) error {
+		running.Store(job)
+		_, err := Step(ctx, job, "payouts", payAll, Retry, TTL(time.Hour))
+		return err
+	}))
+}
+
 func TestALocalEndCancelsOnlyTheWorkThatMayRepeat(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
