@@ -54,7 +54,7 @@ def test_no_step_begins_after_its_handler() -> None:
     with attempt:
         pass
 
-    with pytest.raises(tenure.LostError, match="its handler has ended"):
+    with pytest.raises(tenure.AttemptEnded, match="after its handler had ended"):
         begin_step(attempt, "mail")
 
 

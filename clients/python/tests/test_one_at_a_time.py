@@ -13,7 +13,7 @@ from unittest.mock import Mock
 
 import pytest
 import tenure
-from conftest import Network, Server
+from conftest import Network, Server, logged
 from pages import STEPS, run_example
 from patience import LONG, SOON, until
 from test_queue import working
@@ -70,6 +70,44 @@ def test_a_refusal_starts_no_cleanup(client: tenure.Client, name: str) -> None:
         raise tenure.Reject
 
     assert not death(client, name, handle).get("cleanup")
+
+
+def test_a_task_that_the_handler_leaves_behind_makes_the_job_dead(
+    client: tenure.Client, name: str
+) -> None:
+    client.configure_queue(name, cleanup=f"{name}-cleanups")
+    mail = Mock()
+    tasks = []
+
+    async def send_mail(job: tenure.Job) -> None:
+        await job.step("mail", mail)
+
+    async def handle(job: tenure.Job) -> None:
+        tasks.append(asyncio.gather(send_mail(job), return_exceptions=True))
+
+    job = death(client, name, handle, is_async=True, attempts=2)
+
+    assert (job["attempt"], job.get("cleanup"), mail.called) == (1, None, False)
+    assert "one at a time" in job["error"]
+
+
+def test_every_call_after_a_success_is_reported(
+    client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    jobs: List[tenure.Job] = []
+    errors: List[str] = []
+
+    with working(name, jobs.append, False, on_error=lambda error, job: errors.append(str(error))):
+        client.enqueue(name, "").result(wait=SOON)
+        with pytest.raises(tenure.AttemptEnded):
+            jobs[0].step("mail", print)
+        with pytest.raises(tenure.AttemptEnded):
+            jobs[0].sleep("pause", 0)
+
+    [mail, pause] = errors
+    assert "the step `mail` was called after its handler had ended" in mail
+    assert "the sleep `pause` was called after its handler had ended" in pause
+    assert len(logged(caplog, "one at a time")) == 2
 
 
 def directly(function: Callable[[], object]) -> None:

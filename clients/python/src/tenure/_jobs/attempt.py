@@ -141,6 +141,10 @@ class JobAttempt(LeaseOwner):
         self._missing_value: Optional[Exception] = None
         self._fatal_error: Optional[Exception] = None
 
+        # What the worker reports. Once that is decided, no mistake can make the job dead.
+        self._is_decided = False
+        self._has_failed = False
+
         # The handler, and what can stop it.
         self._handler_state = HandlerState.QUEUED
         self._handler: object = None
@@ -241,8 +245,7 @@ class JobAttempt(LeaseOwner):
             self._unstarted.remove(step)
 
         if self.has_exited:
-            self._scope.check_step()
-            raise LostError(f"{step} cannot begin: its handler has ended")
+            self._refuse_late_call(step)
         self._refuse_if_misplaced(step)
         self._scope.check_step()
 
@@ -329,6 +332,30 @@ class JobAttempt(LeaseOwner):
                 work.scope.end(mistake)
         self._end_job(mistake)
 
+    def _refuse_late_call(self, step: StepWork) -> NoReturn:
+        # A new mistake must not change the report of a failure, which may be on its way.
+        if self._has_failed:
+            self._end_caller(self._late_mistake(step))
+        self._end_job(self._late_mistake(step))
+
+    def late_call_error(self, step: StepWork) -> Optional[InvalidError]:
+        """The error for a branch that a success or a suspension has left behind, if it is too late
+        to make the job dead."""
+        is_unreported = self._is_decided and not self._has_failed
+        return self._late_mistake(step) if is_unreported else None
+
+    def _late_mistake(self, step: StepWork) -> InvalidError:
+        cause = self._scope.error
+        if isinstance(cause, Suspension):
+            event = f"its job was suspended for {cause.args[0]}"
+        else:
+            event = "its handler had ended"
+
+        return InvalidError(
+            f"{step} was called after {event}, and has not run: "
+            f"{_ONE_AT_A_TIME}, so call it in the handler itself"
+        )
+
     # A wait must stand alone.
 
     def _refuse_unless_alone(self, wait: StepWork) -> None:
@@ -366,18 +393,6 @@ class JobAttempt(LeaseOwner):
 
     def refuse_unawaited(self, step: StepWork) -> NoReturn:
         self.refuse(f"{step} has not run: await it where its outcome is needed")
-
-    def late_call_error(self, step: StepWork) -> Optional[InvalidError]:
-        """The error for a branch that a suspension has left behind. It is too late to make the job
-        dead."""
-        cause = self._scope.error
-        if not (self.has_exited and isinstance(cause, Suspension)):
-            return None
-
-        return InvalidError(
-            f"{step} was called after its job was suspended for {cause.args[0]}, and has not run: "
-            f"{_ONE_AT_A_TIME}, so call it in the handler itself"
-        )
 
     # A cleanup that misses a step must ask about all the others.
 
@@ -630,10 +645,17 @@ class JobAttempt(LeaseOwner):
         return not self.has_cause and self._fatal_error is None and not self._has_seen_stop
 
     def error_to_report(self, raised: Optional[Exception]) -> Optional[Exception]:
-        """The error that the handler has `raised` counts only if nothing has ended the attempt."""
+        """Decides the report. The error that the handler has `raised` counts only if nothing has
+        ended the attempt."""
+        # This comes first, so that another thread's late step is either fatal, or reported.
+        self._is_decided = True
+
+        error = self._scope.error if self.has_cause else raised
         if self._fatal_error is not None:
-            return self._fatal_error
-        return self._scope.error if self.has_cause else raised
+            error = self._fatal_error
+
+        self._has_failed = error is not None and not isinstance(error, Suspension)
+        return error
 
     def is_final(self, error: Exception) -> bool:
         """Whether no attempt can get past the error that this one reports."""

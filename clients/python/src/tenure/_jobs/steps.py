@@ -168,7 +168,7 @@ class JobSteps:
             self.end_work(wait)
 
     def _report_if_late(self, step: StepWork) -> Flow[None]:
-        """Reports a branch that a suspension has left behind."""
+        """Reports a branch that a success or a suspension has left behind."""
         mistake = self.attempt.late_call_error(step)
         if mistake is None:
             return
