@@ -139,6 +139,23 @@ def test_work_that_hides_a_refusal_has_an_unknown_outcome(
         client.once(name, print)
 
 
+def test_a_once_in_a_thread_pool_that_hides_a_refusal_has_an_unknown_outcome(
+    client: tenure.Client, name: str
+) -> None:
+    def handle(job: tenure.Job) -> None:
+        def work(attempt: tenure.Attempt) -> str:
+            with contextlib.suppress(BaseException):
+                job.step("inner", print)
+            return "sold out"
+
+        job.step("outer", lambda step: in_thread(lambda: client.once(name, work)))
+
+    death(client, name, handle, attempts=5)
+
+    with pytest.raises(tenure.NeedsReconcileError):
+        client.once(name, print)
+
+
 @pytest.mark.parametrize("call", [directly, in_thread])
 def test_a_settle_function_that_hides_a_refusal_decides_nothing(
     restored_server: Server, name: str, call: Any

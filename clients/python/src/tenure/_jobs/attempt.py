@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any, Callable, List, NoReturn, Optional, Seque
 
 from .._leases.lease import Lease
 from .._once.foreign_errors import ended_other_work, with_causes
-from .._once.scope import WorkScope, current_work
+from .._once.scope import WorkScope, current_work, end_work_outside_of_jobs
 from .._once.work import Work
 from .._transport.clock import now
 from .._transport.context import Binding, LeaseOwner
@@ -607,6 +607,7 @@ class JobAttempt(LeaseOwner):
 
     def _end_job(self, mistake: Exception) -> NoReturn:
         self.note_mistake(mistake)
+        end_work_outside_of_jobs(mistake)
         self._end_caller(mistake)
 
     def _end_caller(self, error: Exception) -> NoReturn:

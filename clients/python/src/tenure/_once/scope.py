@@ -128,3 +128,15 @@ _OUTSIDE = WorkScope()
 def current_work() -> WorkScope:
     work = current_context().work
     return work if isinstance(work, WorkScope) else _OUTSIDE
+
+
+def end_work_outside_of_jobs(error: Exception) -> None:
+    """Ends the work around the caller if it belongs to no job. A handler's `once` looks like that
+    in a thread pool, which does not pass the context on."""
+    *works, outermost = current_work().enclosing()
+    if outermost is not _OUTSIDE:
+        return
+
+    for work in works:
+        if work.error is None:
+            work.error = error
