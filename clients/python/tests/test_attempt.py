@@ -58,6 +58,16 @@ def test_no_step_begins_after_its_handler() -> None:
         begin_step(attempt, "mail")
 
 
+def test_a_return_during_a_step_is_a_mistake(attempt: JobAttempt) -> None:
+    # Without monkey-patching, a greenlet runs in the handler's own thread.
+    begin_step(attempt, "charge")
+
+    with pytest.raises(tenure.AttemptEnded):
+        attempt.check_return()
+
+    assert "returned while the step `charge` was running" in str(attempt.fatal_error)
+
+
 def test_a_result_counts_until_the_handler_has_seen_its_stop(attempt: JobAttempt) -> None:
     attempt.ask_to_stop(StopReason.INTERRUPTED)
     assert attempt.result_counts()

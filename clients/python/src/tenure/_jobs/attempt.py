@@ -625,6 +625,12 @@ class JobAttempt(LeaseOwner):
         if not self.result_counts():
             return
 
+        # Without monkey-patching, a greenlet cannot be told from the handler's own thread.
+        if self._step is not None:
+            self.refuse(
+                f"the handler returned while {self._step} was running: {_ONE_AT_A_TIME}, "
+                "so call it in the handler itself"
+            )
         if self._unstarted:
             self.refuse_unawaited(self._unstarted[0])
         self._refuse_if_step_missed()
