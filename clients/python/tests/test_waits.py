@@ -178,9 +178,11 @@ def test_a_forgotten_await_is_found_before_the_next_effect(
     assert (dead["attempt"], dead["steps"], ship.called) == (1, [], False)
 
 
-def test_a_wait_in_another_task_is_refused_with_a_hint(client: tenure.Client, name: str) -> None:
-    with pytest.raises(tenure.JobFailedError, match=r"own task.*`asyncio.timeout` in place of"):
+def test_a_wait_in_another_task_is_refused(client: tenure.Client, name: str) -> None:
+    with pytest.raises(tenure.JobFailedError, match="own task") as failure:
         outcome(client, name, lambda job: asyncio.create_task(job.wait("paid", 0)), is_async=True)
+
+    assert "asyncio.timeout" not in failure.value.last_error
 
 
 def test_a_timedelta_is_refused_with_a_hint(client: tenure.Client, name: str) -> None:

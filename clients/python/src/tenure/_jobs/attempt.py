@@ -66,8 +66,6 @@ _WAIT_ALONE = (
     "a wait must stand alone, so finish the other work first, and then wait. "
     "A value that arrives early is kept"
 )
-# Before Python 3.12, `wait_for` runs its argument in another task.
-_USE_ASYNCIO_TIMEOUT = ". For a time limit, use `asyncio.timeout` in place of `asyncio.wait_for`"
 
 
 class StopReason(enum.IntEnum):
@@ -311,10 +309,9 @@ class JobAttempt(LeaseOwner):
 
         if self._caller() is not self._handler:
             branch = "task" if self._is_async else "thread"
-            hint = _USE_ASYNCIO_TIMEOUT if self._is_async else ""
             self._refuse_stray_call(
                 f"{step} is outside of the handler's own {branch}: {_ONE_AT_A_TIME}, "
-                f"so call it in the handler itself. {_WORK_IN_PARALLEL}{hint}"
+                f"so call it in the handler itself. {_WORK_IN_PARALLEL}"
             )
 
         # The running step has called this one in another context.
