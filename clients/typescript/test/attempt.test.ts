@@ -13,6 +13,18 @@ const lostResponse = { error: new Error("no response"), isPermanent: false };
 
 const newAttempt = () => new AttemptState("job 1", 20, () => {});
 
+test("a step between the handler's return and the decision about its result is a mistake", () => {
+  const attempt = newAttempt();
+  attempt.noteResult();
+  attempt.noteHandlerReturned();
+
+  const refusal = attempt.refusalOf(mail);
+
+  const { error } = attempt.outcomeOf(refusal) as { error: Error };
+  assert.match(error.message, /one at a time/);
+  assert.deepEqual([attempt.isPermanent(error), attempt.isRejection(error)], [true, false]);
+});
+
 test("no step begins after the handler has returned", () => {
   const attempt = newAttempt();
   assert.equal(attempt.phase, "running");

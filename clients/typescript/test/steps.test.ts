@@ -470,6 +470,22 @@ describe("steps run one at a time", { concurrency: true }, () => {
     assert.match(reason, /`ask` is inside the step `charge`/);
   });
 
+  test("so every step or wait after the handler's return is reported", async () => {
+    const work = mock.fn();
+    const jobs: Job[] = [];
+    const { state, errors } = await attempt((job) => void jobs.push(job));
+
+    for (const job of jobs) {
+      await caught(job.step("late-mail", work));
+      await caught(job.sleep("late-pause", 0));
+    }
+
+    assert.deepEqual([state, work.mock.callCount(), errors.length], ["done", 0, 2]);
+    assert.match(errors[0].message, /^the step `late-mail` was called after its handler .* one at a time/);
+    assert.match(errors[1].message, /^the sleep `late-pause` was called after its handler .* one at a time/);
+    assert.equal(logged.filter((message) => message.includes("`late-mail`")).length, 1);
+  });
+
   test("but a step may run beside a `once`, or in the context of finished work", async () => {
     const events = new EventTarget();
 

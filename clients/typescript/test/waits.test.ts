@@ -75,7 +75,10 @@ describe("a suspension", { concurrency: true }, () => {
     const program = new Program(["--input-type=module", "-e", source], "survives", { TENURE_ENDPOINTS: address });
 
     assert.deepEqual([await program.ended, (await handle.status()).state], [0, "sleeping"]);
-    assert.match(program.out, /onError: the step `ask` was called after its job was suspended for `pause`/);
+    assert.match(
+      program.out,
+      /onError: the step `ask` was called after its job was suspended for `pause`.*one at a time/,
+    );
   });
 });
 

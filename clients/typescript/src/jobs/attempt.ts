@@ -172,6 +172,8 @@ export class AttemptState implements LeaseOwner {
   #phase: Phase = "running";
   /** The report of an abandoned handler can come in any phase. */
   #isReported = false;
+  /** The handler's result. A late step can overturn it until it is accepted. */
+  #result: "none" | "returned" | "accepted" = "none";
 
   // Why the attempt has ended. A mistake overrides an ending, which overrides a suspension.
   #endedBy: AttemptEndedError | undefined;
@@ -228,6 +230,11 @@ export class AttemptState implements LeaseOwner {
     return this.#suspendedFor !== undefined;
   }
 
+  /** Whether a step comes too late to make the job dead, so that only a report shows it. */
+  get reportsLateCalls(): boolean {
+    return this.#result === "accepted" || (this.hasHandlerReturned && this.isSuspended);
+  }
+
   /** The first error that has ended the attempt, as the handler got it. */
   get endedBy(): AttemptEndedError | undefined {
     return this.#endedBy;
@@ -262,6 +269,11 @@ export class AttemptState implements LeaseOwner {
     const error = this.#endWith(`${labelOf(wait)} has suspended the job, whose handler will run again`);
     error.isExpected = true;
     return error;
+  }
+
+  /** Records that the handler has returned normally, and has no step running. */
+  noteResult(): void {
+    if (!this.#endedBy && this.stop.completion === "done") this.#result = "returned";
   }
 
   noteHandlerReturned(): void {
@@ -342,16 +354,16 @@ export class AttemptState implements LeaseOwner {
   refusalOf(call: HandlerCall): Error | undefined {
     if (!this.hasHandlerReturned) return this.#endedBy;
 
-    if (!this.isSuspended) {
-      this.#endWith(`${labelOf(call)} was called after its handler had ended: await it`);
-      return this.#endedBy;
-    }
+    // A `catch` around a wait runs before the handler ends, so this call is another branch's.
+    const event = this.isSuspended ? `its job was suspended for \`${this.#suspendedFor}\`` : "its handler had ended";
+    const problem =
+      `${labelOf(call)} was called after ${event}, and has not run: ` +
+      "steps and waits run one at a time, so await each in the handler itself";
+    if (this.#result === "returned") return this.endForMistake(call, problem);
 
-    // A `catch` around the wait runs before the handler ends, so this call is another branch's.
-    const error = this.#endWith(
-      `${labelOf(call)} was called after its job was suspended for \`${this.#suspendedFor}\`, and has not run: ` +
-        "a wait must stand alone, so finish the steps first, and then wait",
-    );
+    const error = this.#endWith(problem);
+    if (!this.reportsLateCalls) return this.#endedBy;
+
     error.isExpected = true;
     return error;
   }
@@ -548,6 +560,7 @@ export class AttemptState implements LeaseOwner {
       this.#mistake = { error: failure, isPermanent: true };
       throw failure;
     }
+    this.#result = "accepted";
   }
 
   /** Decides what an error means for the job. `timeout` is set if the time limit has passed. */

@@ -70,7 +70,7 @@ class StepPromise<T> extends Promise<T> {
 
 /** @internal */
 export class Steps {
-  /** Gets the error for each step or wait that another branch calls after the suspension. */
+  /** Gets the error for each step or wait that is called after a success or a suspension. */
   onLateCall: ((error: Error) => void) | undefined;
   readonly #calls: Calls;
   readonly #job: Job;
@@ -92,6 +92,7 @@ export class Steps {
     try {
       result = await this.#handlerScope.run(async () => handler());
       this.#attempt.requireNoneRunning(() => this.#job.wasLeaseLost);
+      this.#attempt.noteResult();
     } finally {
       this.#attempt.noteHandlerReturned();
       await this.#drain();
@@ -163,7 +164,7 @@ export class Steps {
     try {
       attempt.beginStep(call, WorkScope.ofCaller(attempt)?.label);
     } catch (refusal) {
-      if (attempt.hasHandlerReturned && attempt.isSuspended) this.onLateCall?.(refusal as Error);
+      if (attempt.reportsLateCalls) this.onLateCall?.(refusal as Error);
       throw refusal;
     }
   }
