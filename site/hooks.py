@@ -49,6 +49,7 @@ SECONDARY = ("COMPAT.md", "docs/tour/", "docs/guides/http/")
 UNSEARCHED = ("docs/reference/conformance.md#scenarios",)
 # Words that readers search for, and that the headings of the right page lack.
 KEYWORDS = {
+    "docs/guides/leaders.md": ["leader election"],
     "docs/operating/access.md": ["users", "permissions"],
     "docs/operating/backup.md": ["backup"],
     "docs/operating/members.md": ["add a member"],
