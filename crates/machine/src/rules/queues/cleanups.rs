@@ -132,6 +132,7 @@ impl Commit<'_> {
             cause,
             may_have_lost_steps: is_from_backup || may_be_repeat,
             awaited_step: Box::default(),
+            begun_steps: job.step_count() as u32,
         };
 
         let mut options =
@@ -361,6 +362,7 @@ impl Machine {
             _ => job.last_error(),
         };
         let steps = job.steps().into_iter().flat_map(|steps| &steps.names);
+        let steps = steps.take(ended.begun_steps as usize);
 
         message.queue = text(self.objects.indexes.jobs.name(job.queue)?.name());
         message.reason = reason.to_owned();

@@ -84,6 +84,9 @@ coded_struct! {
         pub(crate) may_have_lost_steps: bool,
         /// The last step whose outcome the cleanup has found unknown, or empty.
         pub(crate) awaited_step: Box<str>,
+        /// How many steps the job had begun. After a restore, it gains further names by the
+        /// cleanup's questions, which may be misspelt.
+        pub(crate) begun_steps: u32,
     }
 }
 
