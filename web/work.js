@@ -799,6 +799,8 @@ function jobActions(jobs, selection, queue, selected) {
   const ids = jobs.map((job) => job.id);
   const hasCleanups = queue.settings.cleanup || jobs.some((job) => job.cleanup);
   const ifCleanups = (text) => (hasCleanups ? text : "");
+  // Such a job cannot be deleted before it is cancelled.
+  const needsCleanup = (job) => job.ended || (hasCleanups && !job.cleanup);
   const act = (confirmLabel, options) =>
     bulkButton(`${confirmLabel} ${countLabel}`, ids, {
       title: `${confirmLabel} ${plural(jobs.length, `${stateLabel} job`)} of ${name}?`,
@@ -820,7 +822,7 @@ function jobActions(jobs, selection, queue, selected) {
         past: "retried",
         skipped: `${ifCleanups("it has a cleanup, is ")}no longer dead, or a newer job has the same key`,
       }),
-    !ENDED.includes(selected) &&
+    (!ENDED.includes(selected) || (selected === "dead" && jobs.some(needsCleanup))) &&
       act("Cancel", {
         confirmLabel: "Cancel jobs",
         harmful: true,

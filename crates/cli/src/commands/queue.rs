@@ -525,7 +525,9 @@ async fn delete(client: &Client, name: &str, force: bool) -> CommandResult {
             exit::CONFLICT,
             format!("cannot delete queue `{name}`: it has running jobs"),
         );
-        return Err(failure.hint("stop its workers first, or add --force"));
+        let has_cleanups = queue.settings.is_some_and(|settings| settings.cleanup.is_some());
+        let price = if has_cleanups { ", which deletes all jobs without cleanups" } else { "" };
+        return Err(failure.hint(format!("stop its workers first, or add --force{price}")));
     }
 
     let states = job::STATES.map(str::to_owned).into();

@@ -220,7 +220,7 @@ fn a_dead_job_counts_as_a_problem_until_its_cleanup_is_done() {
     assert!(call(&mut log, m!(RedriveRequest, queue: "cleanups", to: "q")).is_err());
 
     let mut given_up = log.fork();
-    given_up.run(purge("cleanups", "dead"));
+    given_up.run(v1::PurgeRequest { force: true, ..purge("cleanups", "dead") });
     assert_eq!(jobs_in(&given_up, "dead"), 1);
     assert_final(&mut given_up);
 
@@ -427,7 +427,9 @@ fn a_cancelled_job_whose_cleanup_is_deleted_becomes_a_dead_letter() {
     enqueue(&mut log, "q", payout());
     cancel(&mut log);
 
-    log.run(purge("cleanups", "ready"));
+    let refusal = call(&mut log, purge("cleanups", "ready")).unwrap_err();
+    assert!(refusal.contains("is the cleanup of job"), "{refusal}");
+    log.run(v1::PurgeRequest { force: true, ..purge("cleanups", "ready") });
 
     assert_eq!(jobs_in(&log, "dead"), 1);
     assert_final(&mut log);
@@ -547,6 +549,11 @@ fn after_a_restore_a_step_that_seems_never_to_have_begun_is_unknown() {
 
     ask(&mut restored, &cleanup, Some(Decision::Release(true)));
     assert_eq!(ask(&mut restored, &cleanup, None).outcome, "no-effect");
+
+    // The name may be misspelt, so the next attempt must not take it for a step that has begun.
+    restored.run(nack(&cleanup));
+    restored.apply(LEASES_MS, Vec::new());
+    assert_eq!(only_cleanup(&mut restored).ended.unwrap().steps, [""; 0]);
 }
 
 #[test]

@@ -665,7 +665,7 @@ fn queues(world: &mut World) {
 
     world.call(CROWD, m!(RedriveRequest, queue: "failing", contains: "nothing"));
     world.call(BATCH, m!(RedriveRequest, queue: "failing"));
-    world.call(BATCH, m!(PurgeRequest, queue: queue, confirm: queue));
+    world.call(BATCH, m!(PurgeRequest, queue: queue, confirm: queue, force: true));
 }
 
 fn services_and_schedules(world: &mut World) {

@@ -353,24 +353,39 @@ impl Commit<'_> {
         Ok(named.into_iter().filter(is_selected).collect())
     }
 
-    /// Refuses to delete a job that a cancellation would clean up, for example by refunding it.
+    /// Refuses to delete a job that a cancellation would clean up, for example by refunding it, or
+    /// a cleanup that has not finished.
     fn check_no_cleanup_is_missed(
-        &self,
+        &mut self,
         queue: &ObjectKey,
         ids: &[JobId],
     ) -> Result<(), RuleError> {
-        let Some(cleanup_queue) = &self.queue(queue).settings.cleanup else { return Ok(()) };
-        let needs_cleanup = |id: &&JobId| {
-            let job = self.object::<Job>(&id.key(queue.namespace()));
-            job.is_some_and(|job| !job.is_final() && self.cleanup_queue(queue, job).is_some())
-        };
-        let Some(id) = ids.iter().find(needs_cleanup).map(JobId::to_string) else { return Ok(()) };
+        let refusal = ids.iter().find_map(|id| self.missed_cleanup(queue, *id));
+        let Some(refusal) = refusal else { return Ok(()) };
 
+        // A refused purge removes nothing, so only this pays for the selection.
+        self.meter.charge_reads(ids.len() as _);
+        Err(refusal)
+    }
+
+    fn missed_cleanup(&self, queue: &ObjectKey, id: JobId) -> Option<RuleError> {
+        let job = self.object::<Job>(&id.key(queue.namespace())).filter(|job| !job.is_final())?;
+
+        if let Some(ended) = job.ended_job() {
+            let reason = format!(
+                "job {id} is the cleanup of job {}, and has not finished: let it run, or force the \
+                 deletion",
+                ended.id
+            );
+            return Some(RuleError::conflict(&id.to_string(), reason));
+        }
+
+        let cleanup_queue = self.queue(queue).settings.cleanup.as_ref()?;
         let reason = format!(
             "job {id} would be deleted without its cleanup in the queue `{cleanup_queue}`: cancel \
              such jobs instead, which starts their cleanups, or force the deletion"
         );
-        Err(RuleError::conflict(&id, reason).fact("cleanup_queue", cleanup_queue))
+        Some(RuleError::conflict(&id.to_string(), reason).fact("cleanup_queue", cleanup_queue))
     }
 
     /// How many of these jobs one call may remove. A job's steps go with it, so they count too.
