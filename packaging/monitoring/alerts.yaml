@@ -1,7 +1,7 @@
 # Prometheus alert rules for Tenure. docs/operating/monitor.md#with-prometheus shows how to install them.
 #
-# `critical` means that writes fail, will fail within the hour, or get no jobs. A `warning` can wait for the
-# morning. Members report on the whole cluster, so most rules drop the labels `instance` and `pod`:
+# `critical` means that writes fail or will fail within the hour, or that no relay works. A `warning`
+# can wait for the morning. Members report on the whole cluster, so most rules drop the labels `instance` and `pod`:
 # one problem gives one alert. All other labels must be equal for the members of a cluster.
 groups:
   - name: tenure-members
@@ -357,14 +357,14 @@ groups:
           summary: "No relay of {{ $labels.job }} works, so the rows of its outbox get no jobs."
           runbook_url: docs/operating/applications.md#the-outbox-is-not-relayed
       - alert: TenureRelayBehind
-        expr: max without (instance, pod) (tenure_relay_oldest_due_seconds and tenure_relay_ready == 1) > 300
+        expr: max without (instance, pod) (tenure_relay_oldest_due_seconds and max_over_time(tenure_relay_ready[5m]) == 1) > 300
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "A row in the outbox of {{ $labels.job }} has been due for {{ $value | humanizeDuration }}."
           runbook_url: docs/operating/applications.md#the-outbox-is-not-relayed
       - alert: TenureRelayRefusedRows
-        expr: max without (instance, pod) (tenure_relay_refused_rows and tenure_relay_ready == 1) > 0
+        expr: max without (instance, pod) (tenure_relay_refused_rows and max_over_time(tenure_relay_ready[5m]) == 1) > 0
         for: 5m
         labels: {severity: warning}
         annotations:

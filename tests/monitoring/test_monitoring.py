@@ -209,6 +209,11 @@ def test_one_working_relay_is_enough(healthy, tmp_path):
     check(tmp_path, changed(healthy, stuck), ["absent(ALERTS)"])
 
 
+def test_a_relay_that_is_only_ready_now_and_then_is_behind(healthy, tmp_path):
+    flapping = {"tenure_relay_ready": "0x2 1 " * MINUTES, "tenure_relay_oldest_due_seconds": 7200}
+    check(tmp_path, changed(healthy, flapping), ['ALERTS{alertname="TenureRelayBehind", alertstate="firing"}'])
+
+
 def test_relays_that_have_vanished_or_never_started_are_down(healthy, tmp_path):
     firing = ['ALERTS{alertname="TenureRelayDown", alertstate="firing"}']
     check(tmp_path, changed(healthy, {'.*job="tenure-relay"': "1x10 stale"}), firing)

@@ -26,6 +26,7 @@ fn a_parameter_that_the_driver_would_ignore_is_refused() {
         ("postgres", "user=a#&sslmode=require", "%23"),
         ("postgres", "user=a?sslmode=require", "join parameters with `&`"),
         ("mysql+pymysql", "ssl_verify_cert=true", "ssl-mode=verify_identity"),
+        ("postgres", "password=ab&cd", "%26"),
         ("mysql", "tls=true", "ssl-mode=verify_identity"),
         ("mysql", "ssl-ca=ca.crt", "checks no certificate"),
     ];
@@ -129,6 +130,24 @@ fn a_relay_waits_out_an_outage_and_its_pages_show_that() {
     server.start_again(&[]);
     wait_for("it is ready", || get("/readyz").status == 200);
     assert_eq!(metric(pages, "tenure_relay_sent_rows_total") as u64, 1);
+}
+
+#[test]
+fn a_relay_follows_an_sqlite_file_that_is_replaced() {
+    let server = Server::start(&[]);
+    let directory = server.directory.path();
+    let url = create_outbox(directory, "");
+    let relay = Process::start(tenure_at(&server.address).args(["relay", "--database", &url]));
+    relay.await_stderr("relaying the outbox");
+
+    let backup = tempfile::tempdir_in(directory).unwrap();
+    create_outbox(
+        backup.path(),
+        "insert into tenure_outbox (queue, payload) values ('mail', 'a');",
+    );
+    std::fs::rename(backup.path().join("shop.db"), directory.join("shop.db")).unwrap();
+
+    wait_for("its job", || ok(&server.address, &["queue", "list"]).contains("mail"));
 }
 
 /// Sends one packet of MySQL's protocol, and reads the client's response.

@@ -39,7 +39,7 @@ use tokio::sync::watch;
 use self::row::DueRow;
 use self::table::{DatabaseTime, PAGE_ROWS, Table};
 use crate::dialect::Dialect;
-use crate::tx;
+use crate::{Pack, tx};
 
 /// How often an idle relay checks the outbox.
 const IDLE_PAUSE: Duration = Duration::from_millis(200);
@@ -59,7 +59,9 @@ const BACKLOG_MAX: u64 = 100_000;
 const CALL_BYTES_MAX: usize = 512 << 10;
 
 /// The SQLSTATEs of a refused login, an unknown database and a missing permission.
-const REFUSED_BY_DATABASE: [&str; 5] = ["28000", "28P01", "3D000", "42501", "42000"];
+const REFUSED_BY_DATABASE: [&str; 4] = ["28000", "28P01", "3D000", "42501"];
+/// MySQL's SQLSTATE for the latter two, but also for a user who has too many connections.
+const MYSQL_ACCESS_RULE: &str = "42000";
 
 const ROW_IS_LOCKED: &str = "an open transaction has locked a row that is due";
 
@@ -84,7 +86,10 @@ pub enum Error {
     #[error("the database: {0}")]
     Database(#[from] tx::Error),
     /// The database could not be reached, or has not responded in time.
-    #[error("the database does not respond: check that it runs, and the host and port in its URL")]
+    #[error(
+        "the database does not respond: check the host and port in its URL, and that it has started \
+         and has a free connection"
+    )]
     DatabaseTimeout,
     /// MySQL's default way to log in needs an encrypted connection.
     #[error(
@@ -111,7 +116,9 @@ impl Error {
                 true
             }
             Self::Database(tx::Error::Database(sqlx::Error::Database(error))) => {
-                error.code().is_some_and(|code| REFUSED_BY_DATABASE.contains(&&*code))
+                let code = error.code().unwrap_or_default();
+                let is_denied = code == MYSQL_ACCESS_RULE && error.message().contains("denied");
+                is_denied || REFUSED_BY_DATABASE.contains(&&*code)
             }
             Self::Service(error) => {
                 matches!(error.code(), Some(Code::Unauthenticated | Code::Denied | Code::NotFound))
@@ -256,7 +263,12 @@ impl<DB: Dialect> Relay<DB> {
     }
 
     /// Measures the backlog, and finds out whether a due row could be sent.
-    async fn check(&self) -> Result<(), Error> {
+    async fn check(&mut self) -> Result<(), Error> {
+        // A restore may have replaced the file, and an old connection would never see a new row.
+        if DB::PACK == Pack::Sqlite {
+            self.table.reconnect();
+        }
+
         // This comes first, because the backlog matters most while Tenure is down.
         let backlog = self.table.backlog().await?;
         self.status.send_modify(|status| status.backlog = backlog);
@@ -478,17 +490,18 @@ impl<DB: Dialect> Relay<DB> {
 
 /// Why a row that has added no job may still be work that someone expects.
 fn suspicious_repeat(row: &DueRow, job: &v1::EnqueuedJob, now_unix_ms: i64) -> Option<String> {
-    // A row that is only sent twice is older than its job.
-    let job_age_ms = i64::try_from(job.age_ms?).ok()?;
-    let row_age_ms = row.created_at_unix_ms.map(|created_at| now_unix_ms - created_at);
-    if row_age_ms.is_some_and(|row_age_ms| job_age_ms > row_age_ms + AGE_TOLERANCE_MS) {
-        let reason = "is older than the row. If the database was restored, and has issued an id \
-            again, this work has no job: add it under a new key";
-        return Some(reason.to_owned());
+    let state = job.state.as_deref()?;
+    if ["dead", "cancelled"].contains(&state) {
+        return Some(format!("is {state}"));
     }
 
-    let state = job.state.as_deref().filter(|state| ["dead", "cancelled"].contains(state))?;
-    Some(format!("is {state}"))
+    // A row that is only sent twice is older than its job.
+    let job_age_ms = i64::try_from(job.age_ms?).ok()?;
+    let row_age_ms = now_unix_ms - row.created_at_unix_ms?;
+    let reason = "is older than the row. That is harmless if your program has repeated the same \
+        work. But if a restored database has issued an id again, this work has no job: add it under \
+        a new key";
+    (job_age_ms > row_age_ms + AGE_TOLERANCE_MS).then(|| reason.to_owned())
 }
 
 /// How many of the first rows fit into one call: at least one, and at most `rows_max`.

@@ -4,6 +4,7 @@ use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use sqlx::Connection as _;
 use tenure_client::{Client, ClientOptions, NewJob, v1};
 use tenure_guard::relay::{Backlog, Error, Relay, Status, Sweep};
 use tenure_guard::{Dialect, Tx, add_to_outbox};
@@ -39,6 +40,7 @@ tests! {
     the_status_has_the_oldest_due_row_and_the_refused_ones: postgres mysql sqlite;
     a_refused_login_ends_the_start_although_no_row_is_due: postgres mysql;
     an_idle_relay_does_not_bind_its_outbox: sqlite;
+    a_relay_waits_for_a_free_connection_at_its_start: mysql;
     a_missing_namespace_refuses_no_row: sqlite;
     a_relay_in_another_namespace_sends_nothing: sqlite;
     a_relay_leaves_a_server_that_has_become_read_only: postgres;
@@ -522,7 +524,7 @@ async fn a_key_that_is_issued_again_is_reported_but_a_row_that_is_sent_again_is_
         database.run(&format!("update tenure_outbox set {date} where job_key = '{key}'")).await;
     }
 
-    let warning = RelayProcess::start(&home, &tenure).await_line("warning");
+    let warning = RelayProcess::start(&home, &tenure).await_line("has added nothing");
 
     assert!(warning.contains("`issued-again`, and is older than the row"), "{warning}");
 }
@@ -572,6 +574,21 @@ async fn an_idle_relay_does_not_bind_its_outbox<DB: TestDialect>() {
 }
 
 // ---- The relay's set-up ----
+
+async fn a_relay_waits_for_a_free_connection_at_its_start<DB: TestDialect>() {
+    let (home, tenure) = (home::<DB>().await, tenure().await);
+    let name = home.url.rsplit_once('/').unwrap().1;
+    let mut database = home.connect().await;
+    database.run(&format!("create user busy_{name} with max_user_connections 1")).await;
+    database.run(&format!("grant all on {name}.* to busy_{name}")).await;
+    let url = home.url.replace("root@", &format!("busy_{name}@"));
+    let _only_connection = DB::Connection::connect(&url).await.unwrap();
+
+    let mut relay =
+        RelayProcess::with_flags(&["--database", &url, "--endpoints", &tenure.endpoint]);
+
+    relay.await_line("still trying");
+}
 
 async fn a_refused_login_ends_the_start_although_no_row_is_due<DB: TestDialect>() {
     let (home, tenure) = (home::<DB>().await, tenure().await);

@@ -196,7 +196,11 @@ impl UrlRules {
             return Err(failure.hint("join parameters with `&`, or write it as %3F"));
         }
         for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
-            let name = parameter.split_once('=').map_or(parameter, |(name, _)| name);
+            // This may be the rest of a password, so it is not shown.
+            let Some((name, _)) = parameter.split_once('=') else {
+                let failure = Failure::usage("--database has a parameter without a value");
+                return Err(failure.hint("in a password, write `&` as %26, and `?` as %3F"));
+            };
             self.check_parameter(name, &verification)?;
         }
 
