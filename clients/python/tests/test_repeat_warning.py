@@ -59,7 +59,8 @@ def test_the_worker_warns_once_with_the_reason(
     def handle(job: tenure.Job) -> List[str]:
         return [charge(job, f"charge-{number}", work, on_unknown="retry") for number in (1, 2)]
 
-    assert outcome(client, name, handle) == ["declined", "declined"]
+    with pytest.warns(RuntimeWarning, match="would not count"):
+        assert outcome(client, name, handle) == ["declined", "declined"]
 
     [warning] = warnings(caplog)
     assert "the step `charge-1`" in warning

@@ -19,8 +19,10 @@ from __future__ import annotations
 import functools
 import inspect
 import logging
+import os
 import shlex
 import traceback
+import warnings
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -332,7 +334,12 @@ class StepWork(Work):
             "a `settle` function instead of `retry`, or raise your own error for the provider's "
             "decline code outside of the `except` block, and declare it with `fails_with`"
         )
-        log.warning(message, self.name, error_type, doubt, self.steps.queue)
+        details = (self.name, error_type, doubt, self.steps.queue)
+        log.warning(message, *details)
+
+        # pytest hides the log of a test that passes, but lists its warnings.
+        if "PYTEST_CURRENT_TEST" in os.environ:
+            warnings.warn(message % details, RuntimeWarning, stacklevel=1)
 
     def encode(self, value: object) -> Json:
         stored, self.unstorable = encode_exactly(value)
