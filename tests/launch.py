@@ -8,8 +8,8 @@ A suite derives its own `Member` and `Cluster`, with the flags and the calls of 
 is the path of the binary.
 """
 
-import http.client
 import contextlib
+import http.client
 import json
 import os
 import pathlib
