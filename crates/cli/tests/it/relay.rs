@@ -26,7 +26,8 @@ fn a_parameter_that_the_driver_would_ignore_is_refused() {
         ("postgres", "user=a#&sslmode=require", "%23"),
         ("postgres", "user=a?sslmode=require", "join parameters with `&`"),
         ("mysql+pymysql", "ssl_verify_cert=true", "ssl-mode=verify_identity"),
-        ("postgres", "password=ab&cd", "%26"),
+        ("postgres", "password=ab&swordfish", "%26"),
+        ("postgres", "password=ab&swordfish==", "%26"),
         ("mysql", "tls=true", "ssl-mode=verify_identity"),
         ("mysql", "ssl-ca=ca.crt", "checks no certificate"),
     ];
@@ -146,6 +147,22 @@ fn a_relay_follows_an_sqlite_file_that_is_replaced() {
         "insert into tenure_outbox (queue, payload) values ('mail', 'a');",
     );
     std::fs::rename(backup.path().join("shop.db"), directory.join("shop.db")).unwrap();
+
+    wait_for("its job", || ok(&server.address, &["queue", "list"]).contains("mail"));
+}
+
+#[test]
+fn a_relay_outlasts_a_restore_that_has_not_created_its_table_yet() {
+    let server = Server::start(&[]);
+    let directory = server.directory.path();
+    let url = create_outbox(directory, "");
+    let relay = Process::start(tenure_at(&server.address).args(["relay", "--database", &url]));
+    relay.await_stderr("relaying the outbox");
+
+    std::fs::write(directory.join("empty.db"), "").unwrap();
+    std::fs::rename(directory.join("empty.db"), directory.join("shop.db")).unwrap();
+    relay.await_stderr("no such table");
+    create_outbox(directory, "insert into tenure_outbox (queue, payload) values ('mail', 'a');");
 
     wait_for("its job", || ok(&server.address, &["queue", "list"]).contains("mail"));
 }

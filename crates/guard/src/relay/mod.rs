@@ -104,17 +104,12 @@ pub enum Error {
 }
 
 impl Error {
-    fn needs_operator(&self) -> bool {
-        matches!(self, Self::OtherDestination { .. } | Self::Database(tx::Error::Pack(..)))
-    }
-
     /// Whether this shows that the relay was started with wrong settings. Anything else may be an
     /// outage.
     fn is_misconfiguration(&self) -> bool {
         match self {
-            Self::PasswordNeedsTls | Self::Database(tx::Error::Database(sqlx::Error::Tls(_))) => {
-                true
-            }
+            Self::PasswordNeedsTls
+            | Self::Database(tx::Error::Pack(_) | tx::Error::Database(sqlx::Error::Tls(_))) => true,
             Self::Database(tx::Error::Database(sqlx::Error::Database(error))) => {
                 let code = error.code().unwrap_or_default();
                 let is_denied = code == MYSQL_ACCESS_RULE && error.message().contains("denied");
@@ -228,8 +223,8 @@ impl<DB: Dialect> Relay<DB> {
     /// Sends rows until an error needs an operator's attention. Retries after any other error, and
     /// reports it on standard error.
     ///
-    /// A refused login or an unknown namespace ends the relay only until it has worked once. Later,
-    /// someone may be in the middle of changing a password.
+    /// A refused login, a missing table or an unknown namespace ends the relay only until it has
+    /// worked once. Later, someone may be in the middle of changing a password, or of a restore.
     pub async fn run(mut self) -> Error {
         let mut has_worked = false;
         loop {
@@ -239,7 +234,7 @@ impl<DB: Dialect> Relay<DB> {
                     self.report(None);
                     if sweep.sent + sweep.refused == 0 { IDLE_PAUSE } else { Duration::ZERO }
                 }
-                Err(error) if error.needs_operator() => return error,
+                Err(error @ Error::OtherDestination { .. }) => return error,
                 Err(error) if !has_worked && error.is_misconfiguration() => return error,
                 Err(error) => {
                     if matches!(error, Error::Database(_) | Error::DatabaseTimeout) {

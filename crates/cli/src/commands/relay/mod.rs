@@ -195,13 +195,26 @@ impl UrlRules {
             let failure = Failure::usage("--database has a second `?`, which starts no parameter");
             return Err(failure.hint("join parameters with `&`, or write it as %3F"));
         }
+
+        let mut follows_password = false;
         for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
             // This may be the rest of a password, so it is not shown.
             let Some((name, _)) = parameter.split_once('=') else {
                 let failure = Failure::usage("--database has a parameter without a value");
                 return Err(failure.hint("in a password, write `&` as %26, and `?` as %3F"));
             };
-            self.check_parameter(name, &verification)?;
+
+            match self.check_parameter(name, &verification) {
+                Err(_) if follows_password => {
+                    let failure =
+                        Failure::usage("--database has a wrong parameter after `password`");
+                    let hint = "in a password, write `&` as %26. Otherwise, put `password` last, and \
+                        this error names the parameter";
+                    return Err(failure.hint(hint));
+                }
+                checked => checked?,
+            }
+            follows_password |= name == "password";
         }
 
         // The driver trusts the system's authorities beside the given one.
