@@ -525,9 +525,9 @@ async fn delete(client: &Client, name: &str, force: bool) -> CommandResult {
             exit::CONFLICT,
             format!("cannot delete queue `{name}`: it has running jobs"),
         );
-        let has_cleanups = queue.settings.is_some_and(|settings| settings.cleanup.is_some());
-        let price = if has_cleanups { ", which deletes all jobs without cleanups" } else { "" };
-        return Err(failure.hint(format!("stop its workers first, or add --force{price}")));
+        let hint = "stop its workers first. --force deletes all its jobs at once, even unfinished \
+            cleanups and jobs that need one";
+        return Err(failure.hint(hint));
     }
 
     let states = job::STATES.map(str::to_owned).into();

@@ -771,3 +771,20 @@ fn a_deletion_that_would_skip_a_cleanup_is_refused_with_the_command_that_starts_
     ok(at, &["queue", "put", "q", "second"]);
     assert_eq!(ok(at, &["queue", "purge", "q", "--force"]), "purged 1\n");
 }
+
+#[test]
+fn the_refusal_to_delete_a_busy_queue_says_that_force_drops_cleanups() {
+    let server = Server::start(&[]);
+    let at = &server.address;
+    ok(at, &["queue", "configure", "payouts", "--cleanup", "q"]);
+    let id = ok(at, &["queue", "put", "payouts", "first"]);
+    ok(at, &["job", "cancel", id.trim()]);
+    let _worker = worker(at, &["--", "sleep", "600"]);
+    wait_for("the cleanup", || {
+        !ok(at, &["queue", "jobs", "q", "--state", "leased", "-o", "name"]).is_empty()
+    });
+
+    let refusal = tenure(at, &["queue", "delete", "q"]);
+
+    assert!(refusal.code == 10 && refusal.err.contains("unfinished cleanups"), "{refusal:?}");
+}
