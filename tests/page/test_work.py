@@ -321,6 +321,22 @@ def test_forget_needs_a_filter_by_key(shop, reader):
     expect(page.locator("button", has_text="Forget")).to_have_text("Forget 10 records")
 
 
+def test_a_dead_job_without_a_cleanup_can_be_cancelled_to_get_one(member, browser, shot):
+    member.call("queues:configure", queue="payouts", settings={"cleanup": "cleanups"})
+    member.call("queues:enqueue", queue="payouts", jobs=[{"payload": "4200"}])
+    job = member.call("queues:receive", queues=["payouts"], visibility_ms=3_600_000)["jobs"][0]
+    member.call("queues:nack", id=job["id"], token=job["token"], dead=True, mistake=True, reason="a bug")
+
+    page = browser.open(member.url, "work?kind=queue&name=payouts")
+    page.get_by_role("button", name="Cancel 1 job").click()
+    page.get_by_role("dialog").get_by_label("Reason").fill("refund it")
+    shot(page, "cancel-dead-job")
+    submit(page)
+    closed(page)
+
+    assert len(member.call("queues:receive", queues=["cleanups"], wait_ms=20_000)["jobs"]) == 1
+
+
 def test_a_cleanup_leads_from_a_dead_job_to_its_decision(member, browser, shot):
     key = "nightly-payout-of-the-marketplace-2027-01-03-seller-123"
     member.call("queues:configure", queue="payouts", settings={"cleanup": "cleanups"})
