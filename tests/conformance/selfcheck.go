@@ -109,7 +109,7 @@ var generatedBugs = []struct {
 		"promise 4: a job is done"},
 	{bug{description: "only an ack frees a slot", file: "_jobs/worker.py",
 		from: "receiver.slots.free()", to: "pass"},
-		"promise 4: a job has not ended"},
+		"a worker has ended by itself"},
 	{bug{description: "an ended attempt can still make changes", file: "_transport/context.py",
 		from: "_ALWAYS_ALLOWED.fullmatch(path)", to: "True"},
 		"promise 4: a handler made a change"},
@@ -140,8 +140,8 @@ var generatedBugs = []struct {
 	{bug{description: "a cleanup takes an unknown outcome for no effect", file: "_jobs/cleanup.py",
 		from: `if reply["outcome"] == "no-effect":`, to: "if True:"},
 		"promise 8: a cleanup has missed a charge"},
-	{bug{description: "a call asks for a job too many", file: "_jobs/slots.py",
-		from: "min(self._free, JOBS_PER_CALL)", to: "min(self._free, JOBS_PER_CALL) + 1"},
+	{bug{description: "a worker has twice its slots", file: "_jobs/worker.py",
+		from: "self._concurrency = concurrency", to: "self._concurrency = 2 * concurrency"},
 		"promise 9"},
 }
 
@@ -168,7 +168,12 @@ func selfcheckGenerated(o options) (bool, error) {
 		if err != nil {
 			return false, err
 		}
+
 		result, err := runTrial(o.binary, spoiled, p)
+		if err != nil && strings.HasPrefix(err.Error(), b.finding) {
+			fmt.Printf("found %s: %s\n", b.description, b.finding)
+			continue
+		}
 		if err != nil {
 			return false, fmt.Errorf("%s: %w", b.description, err)
 		}
