@@ -19,7 +19,7 @@ def build_site():
     try:
         build(load_config(str(ROOT / "site/mkdocs.yml")))
     except Abort as error:
-        sys.exit(f"{error.message} Every link needs a target, and every page an entry in docs/README.md.")
+        sys.exit(f"{error.message} Every link needs a target, and every page an entry in docs/contents.md.")
     check_search()
     print("To read the site, run: python3 -m http.server --bind 127.0.0.1 --directory target/site")
 

@@ -2,7 +2,7 @@
 
 - Every Markdown file is a page, and is parsed as CommonMark with tables.
 - A source file or directory that a page links to gets a page too, outside the search index.
-- The headings and lists of docs/README.md are the navigation. A listed index page, `NAME/README.md`
+- The headings and lists of docs/contents.md are the navigation. A listed index page, `NAME/README.md`
   or `NAME.md`, adds the pages in `NAME/` that it links to.
 - Code blocks under the bold labels of `LANGUAGES` become tabs. As plain Markdown, they follow each other.
 """
@@ -26,6 +26,7 @@ from pygments.util import ClassNotFound
 
 ROOT = pathlib.Path(__file__).resolve().parents[1]
 HOME = "docs/README.md"
+CONTENTS = "docs/contents.md"
 IMAGES = (".svg", ".png", ".webp", ".jpg", ".gif")
 LANGUAGES = ("Python", "TypeScript", "Go", "Rust")
 # An example may leave out Rust.
@@ -43,8 +44,8 @@ INTERNAL = (
     "docs/design/",
     "docs/internals/formats",
 )
-# These repeat the guides' topics as a story or for one protocol.
-SECONDARY = ("COMPAT.md", "docs/tour/", "docs/guides/http/")
+# These repeat the guides' topics as an overview, as a story or for one protocol.
+SECONDARY = (HOME, CONTENTS, "COMPAT.md", "docs/tour/", "docs/guides/http/")
 # The table of test scenarios matches almost any search, and answers none.
 UNSEARCHED = ("docs/reference/conformance.md#scenarios",)
 # Words that readers search for, and that the headings of the right page lack.
@@ -87,24 +88,25 @@ def page_of(path):
 
 def navigation():
     sections = [{"Home": HOME}]
-    for section in (ROOT / HOME).read_text().split("\n## ")[1:]:
+    for section in (ROOT / CONTENTS).read_text().split("\n## ")[1:]:
         entries = []
         for item in section.split("\n- ")[1:]:
-            links = [(title, resolve(HOME, link)) for title, link in re.findall(r"\[([^]]+)\]\((.+?)\)", item)]
+            links = [(title, resolve(CONTENTS, link)) for title, link in re.findall(r"\[([^]]+)\]\((.+?)\)", item)]
             if item.startswith("["):
                 entries.append(navigation_entry(*links[0]))
             else:
                 # A group: `- Title: [one](one.md), [two](two.md)`.
                 entries.append({item.split(":")[0]: [navigation_entry(*link) for link in links]})
         sections.append({section.split("\n")[0]: entries})
-    return sections
+    return [*sections, {"All pages": CONTENTS}]
 
 
 def navigation_entry(title, page):
-    """A page, with the pages of its directory that it links to and that the home page does not list."""
+    """A page, with the pages of its directory that it links to and that the contents do not list."""
     directory = page.removesuffix(".md").removesuffix("/README") + "/"
     linked = targets(page) if (ROOT / page).exists() else []
-    children = [it for it in linked if it.startswith(directory) and it.endswith(".md") and it not in targets(HOME)]
+    listed = targets(CONTENTS)
+    children = [it for it in linked if it.startswith(directory) and it.endswith(".md") and it not in listed]
     return {title: [{"Overview": page}, *children] if children else page}
 
 
@@ -144,6 +146,9 @@ def on_files(files, config):
 
 def on_page_markdown(_, page, **__):
     COMMONMARK.page = page.file.src_uri
+    if page.file.src_uri == HOME:
+        page.meta["hide"] = ["navigation", "toc", "footer"]
+
     if page.file.src_uri in KEYWORDS:
         page.meta["tags"] = KEYWORDS[page.file.src_uri]
     if page.file.src_uri.startswith(DEMOTED):

@@ -1,11 +1,11 @@
-# `cargo xtask site` builds the site. hooks.py adds the pages, in the order of docs/README.md.
+# `cargo xtask site` builds the site. hooks.py adds the pages, in the order of docs/contents.md.
 site_name: Tenure
 site_description: Tenure is a coordination service that makes concurrent systems correct
 docs_dir: assets
 site_dir: ../target/site
 use_directory_urls: false
 hooks: [hooks.py]
-extra_css: [style.css]
+extra_css: [style.css, home.css]
 extra: {generator: false}
 
 strict: true
