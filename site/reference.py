@@ -33,6 +33,12 @@ def page(name, title, *blocks):
     return f"reference/{name}.md", "\n\n".join([f"# {title}", NOTICE, *filter(None, blocks)]) + "\n"
 
 
+def link_to_page(path):
+    """A help text names a page by its path, but a reader of the site knows it by its title."""
+    title = (ROOT / path[0]).read_text().splitlines()[0].removeprefix("# ")
+    return f"[“{title}”](../../../{path[0]})"
+
+
 def prose(text):
     """Plain text as one line of Markdown. Code spans are kept, and flags become code."""
     parts = re.split(r"(`[^`]*`)", " ".join(text.split()))
@@ -100,7 +106,7 @@ def command(*words):
         elif title.endswith(":") and re.match(r" +[-<\[]", body):
             blocks += [title, definitions(block)] if entries(block) else []
         elif not title.startswith("`tenure options`"):
-            text = re.sub(r"(?<!\S)[\w/-]+\.md\b", r"[\g<0>](../../../\g<0>)", prose(block))
+            text = re.sub(r"(?<!\S)[\w/-]+\.md\b", link_to_page, prose(block))
             blocks.append(code(block) if "  " in block else text)
     blocks[0] = blocks[0].rstrip(".") + "."
     for name, _ in subcommands:
