@@ -9,6 +9,7 @@ package tenure
 import (
 	"context"
 	"errors"
+	"maps"
 	"math/rand/v2"
 	"os"
 	"strings"
@@ -64,6 +65,8 @@ func (c *Client) RunAsLeader(
 	if err != nil {
 		return err
 	}
+	maps.Copy(o.fields, asCandidate)
+
 	p := &campaign{client: c, name: name, options: o, work: work}
 	for _, option := range options {
 		if handler, ok := option.(OnStuck); ok {

@@ -364,3 +364,34 @@ func TestStuckWorkEndsTheProcess(t *testing.T) {
 		t.Fatalf("%v: %s", child.ProcessState, output)
 	}
 }
+
+func wantsElection(t *testing.T, name string, wanted bool) {
+	t.Helper()
+	var reply struct{ Lock struct{ Election bool } }
+	check(t, connect(t).Read(t.Context(), "locks:get", Fields{"name": name}, &reply))
+	if reply.Lock.Election != wanted {
+		t.Errorf("election is %v, want %v", reply.Lock.Election, wanted)
+	}
+}
+
+func TestACampaignIsAnElection(t *testing.T) {
+	t.Parallel()
+	name := unique()
+
+	startCandidate(t, connect(t), name).nextTerm(t)
+
+	wantsElection(t, name, true)
+}
+
+func TestLeaderIsAnElectionButALockIsNot(t *testing.T) {
+	t.Parallel()
+	client, led, locked := connect(t), unique(), unique()
+
+	_, err := client.Leader(t.Context(), led, TTL(time.Hour))
+	check(t, err)
+	_, err = client.Lock(t.Context(), locked, TTL(time.Hour), Value("10.0.0.4:80"))
+	check(t, err)
+
+	wantsElection(t, led, true)
+	wantsElection(t, locked, false)
+}

@@ -5,6 +5,9 @@ import (
 	"fmt"
 )
 
+// asCandidate makes the dashboard show the lock as an election.
+var asCandidate = lockOption{"campaign": true}
+
 // Leader waits until this process is the leader, or until ctx ends. A leader is the holder of a
 // lock, and publishes a Value such as its address. RequireLock therefore refuses the writes of a
 // former leader, and Release passes leadership to the next candidate.
@@ -12,7 +15,7 @@ import (
 // With Wait, Leader returns ErrHeld or ErrTimeoutWaiting if another process still leads after that
 // time. Leader suits a program that exits at a loss. Other programs use RunAsLeader.
 func (c *Client) Leader(ctx context.Context, name string, options ...LockOption) (*Lock, error) {
-	return c.Lock(ctx, name, append([]LockOption{Forever}, options...)...)
+	return c.Lock(ctx, name, append([]LockOption{Forever, asCandidate}, options...)...)
 }
 
 // Publish replaces the Value of the lock.

@@ -423,3 +423,19 @@ def test_stuck_work_fails_a_test_of_the_user(soon_stuck: None) -> None:
     with pytest.raises(AssertionError, match="would have exited"):
         with tenure.testing.serve() as server:
             server.client.run_as_leader("scheduler", work, ttl=LONG)
+
+
+def is_election(client: tenure.Client, name: str) -> bool:
+    return bool(client.read("locks:get", {"name": name})["lock"]["election"])
+
+
+def test_a_campaign_is_an_election(client: tenure.Client, name: str) -> None:
+    assert client.run_as_leader(name, lambda term: is_election(client, name), ttl=LONG)
+
+
+def test_leader_is_an_election_but_a_lock_is_not(client: tenure.Client, name: str) -> None:
+    with client.leader(name, ttl=LONG):
+        assert is_election(client, name)
+
+    with client.lock(name, ttl=LONG):
+        assert not is_election(client, name)

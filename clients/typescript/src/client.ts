@@ -87,7 +87,8 @@ export class Client {
   leader(name: string, options?: LockOptions): Promise<LockGuard>;
   async leader<T>(name: string, ...rest: Rest<LockOptions, LockGuard, T>): Promise<T | LockGuard> {
     const [options, work] = split(rest);
-    const held = await named("leader", lock(this.#calls, name, { ...options, wait: options.wait ?? Infinity }));
+    const wait = options.wait ?? Infinity;
+    const held = await named("leader", lock(this.#calls, name, { ...options, wait, campaign: true }));
     return work ? withLock(held, work) : held;
   }
 

@@ -259,3 +259,12 @@ test("with the kit for tests, work that ignores a loss fails the test", async (t
   await assert.rejects(done, /still running/);
   await assert.rejects(server.stop(), /still running/);
 });
+
+test("`runAsLeader` and `leader` are elections, but a lock with a value is not", async () => {
+  const isElection = async ({ name }: LockGuard) => (await lockOf(name)).election;
+  const options = { ttl: LONG, value: "10.0.0.4:80" };
+
+  assert.equal(await client.runAsLeader("marked", options, isElection), true);
+  assert.equal(await client.leader("marked", options, isElection), true);
+  assert.equal(await client.lock("marked", options, isElection), false);
+});

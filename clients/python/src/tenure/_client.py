@@ -50,7 +50,7 @@ from ._primitives.reservations import HOLD, AsyncPool, AsyncReservation, Pool, R
 from ._primitives.settings import AsyncSettings, Settings, SettingsSubscription
 from ._primitives.watch import AsyncWatch, Watch
 from ._transport import core as _core
-from ._transport.core import Core, payload
+from ._transport.core import Core
 from ._transport.endpoints import (
     addresses,
     is_allowed,
@@ -207,7 +207,7 @@ class ClientBase(Redirectable, Generic[L, W]):
         wait: how many seconds to wait for the leadership. After that, `HeldError` is raised.
         priority, allow_transaction: as in `lock`.
         """
-        body = {**payload("value", value), "priority": priority}
+        body = _locks.campaign_body(value, priority)
         return self._lock(
             self._core,
             name,
@@ -367,7 +367,7 @@ class Client(ClientBase[Lock, Worker]):
             Ctrl-C or `SystemExit`, and passes those on.
         on_stuck: replaces the exit. It is called with the term, in another thread.
         """
-        body = {**payload("value", value), "priority": priority}
+        body = _locks.campaign_body(value, priority)
         campaign: Campaign[T] = Campaign(self._core, name, work, body, ttl, stop, on_stuck)
         return campaign.run(allow_transaction)
 
@@ -561,7 +561,7 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
         """Runs `work` in a task whenever this process is the leader of `name`, and cancels that
         task after a loss or a stop. Cancelling this call is a stop too. See `Client.run_as_leader`.
         """
-        body = {**payload("value", value), "priority": priority}
+        body = _locks.campaign_body(value, priority)
         campaign: Campaign[T] = Campaign(self._core, name, work, body, ttl, stop, on_stuck)
         return await campaign.run_async(allow_transaction)
 

@@ -177,17 +177,19 @@ class Campaign implements WaitObserver {
   }
 
   async #acquire(): Promise<LockGuard> {
+    const options = { ...this.#options, campaign: true } as const;
+
     // A waiting acquire gets no response while it is queued, so the first one does not wait.
     if (!this.#wasAccepted) {
       try {
-        return await lock(this.#calls, this.#name, this.#options, this);
+        return await lock(this.#calls, this.#name, options, this);
       } catch (error) {
         // The lock is held, or its grant came too late to be used.
         if (error instanceof HeldError || error instanceof LostError) this.#noteAccepted();
         else throw error;
       }
     }
-    return lock(this.#calls, this.#name, { ...this.#options, wait: Infinity }, this);
+    return lock(this.#calls, this.#name, { ...options, wait: Infinity }, this);
   }
 
   /** Runs one term. Returns the outcome of the whole call, or `undefined` if only the term is over. */

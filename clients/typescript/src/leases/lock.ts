@@ -55,6 +55,12 @@ export interface LockOptions extends SessionOptions {
   permits?: { take: number; of: number } | undefined;
 }
 
+/** The options of a lock, and one that only `leader` and `runAsLeader` set. */
+export interface AcquireOptions extends LockOptions {
+  /** Makes the dashboard show the lock as an election. */
+  campaign?: true;
+}
+
 /** The lock, session and owner of an acquire call. */
 interface Acquire {
   name: string;
@@ -255,7 +261,7 @@ export class LockGuard implements AsyncDisposable {
 
 brand({ LockGuard });
 
-export function lock(calls: Calls, name: string, options: LockOptions, observer?: WaitObserver): Promise<LockGuard> {
+export function lock(calls: Calls, name: string, options: AcquireOptions, observer?: WaitObserver): Promise<LockGuard> {
   const span = new Span("lock", "INTERNAL", { "tenure.lock.name": name });
   return span.endAfter(async () => {
     refuseIfAbandoned();
@@ -275,15 +281,15 @@ function modeOf({ permits, shared }: LockOptions): string {
 async function acquireLock(
   calls: Calls,
   name: string,
-  options: LockOptions,
+  options: AcquireOptions,
   observer?: WaitObserver,
 ): Promise<LockGuard> {
-  const { permits, priority, value, session, signal } = options;
+  const { campaign, permits, priority, value, session, signal } = options;
   const waitMs = waitMillis(options.wait);
   const mode = modeOf(options);
   // Each acquire has its own owner id, so two tasks under one session exclude each other.
   const owner_id = `${PROCESS.host}/${PROCESS.pid}/${randomInt(2 ** 32).toString(16)}`;
-  const fields = { name, owner_id, mode, permits: permits?.take, of: permits?.of, priority, value };
+  const fields = { name, owner_id, mode, permits: permits?.take, of: permits?.of, priority, value, campaign };
   const wait = waitMs === Infinity ? { forever: true } : { wait_ms: waitMs };
 
   if (!session) {

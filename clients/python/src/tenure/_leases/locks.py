@@ -19,11 +19,11 @@ import secrets
 import sys
 import weakref
 from dataclasses import dataclass
-from typing import Any, Callable, Coroutine, Dict, List, Optional, Tuple, Type, TypeVar
+from typing import Any, Callable, Coroutine, Dict, List, Optional, Tuple, Type, TypeVar, Union
 
 from .._transport.clock import now
 from .._transport.context import add_lock_guard, current_context
-from .._transport.core import Core, Json, milliseconds, read_payload
+from .._transport.core import Core, Json, milliseconds, payload, read_payload
 from .._transport.errors import (
     FencedError,
     InvalidError,
@@ -507,6 +507,11 @@ def lock_body(shared: bool, permits: Optional[int], of: Optional[int], priority:
     elif shared:
         body["mode"] = "SHARED"
     return body
+
+
+def campaign_body(value: Union[str, bytes], priority: int) -> Json:
+    """The request fields of a candidate. `campaign` makes the dashboard show an election."""
+    return {**payload("value", value), "priority": priority, "campaign": True}
 
 
 @dataclass(frozen=True)
