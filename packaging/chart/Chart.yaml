@@ -2,6 +2,7 @@ apiVersion: v2
 name: tenure
 description: Locks, leaders, idempotency keys, queues, settings and counters that stay correct
 type: application
-version: VERSION
-appVersion: VERSION
+# `cargo xtask stamp` writes both versions.
+version: 0.1.0
+appVersion: 0.1.0
 kubeVersion: ">=1.25.0-0"
