@@ -28,10 +28,11 @@ tls: false
 
 # Other flags of `tenure serve`, by their long names. The services and the network policy include the
 # ports of `zookeeper`, `consul` and `dns`. DNS needs no login, even with `tls`.
-settings: {}
+settings:
+  # The largest size of the state. If you raise it, raise `resources` too.
+  memory-hard-limit: 512MiB
   # label: production
   # zookeeper: 0.0.0.0:2181
-  # memory-hard-limit: 2GiB
 
 storage:
   # The volume of one member: eight times the state at its largest, plus 1 GiB, plus the record
@@ -49,20 +50,18 @@ recordStore:
   # How many copied records the members keep; by default 2 million.
   window: null
 
-# The state is kept in memory: at most 4 GiB, or settings.memory-hard-limit. While a member loads
-# the state, it needs twice as much. A pod that exceeds its memory limit is killed again after every
-# restart. So if you set limits.memory, make it 1 GiB more than twice settings.memory-hard-limit.
-# Leave room in the state for a provider's outage: at 25 requests a second, each hour adds 54 MB of
-# unknown outcomes, or 360 MB of failing jobs.
+# The state is kept in memory, and a member needs twice its size while it loads it. So request 1 GiB
+# more than twice settings.memory-hard-limit. Set limits.memory no lower: a pod that exceeds its
+# limit is killed again after every restart. README.md says how many keys fit.
 # The backup gets the same resources, because it loads the state to verify it.
 resources:
   requests:
     cpu: 250m
-    memory: 512Mi
+    memory: 2Gi
 
 # Where the pods run: nodeSelector, tolerations, affinity, topologySpreadConstraints,
 # priorityClassName, imagePullSecrets. Members run on different nodes if there are enough.
-# The backup gets only tolerations and imagePullSecrets.
+# The backup and the relay get only tolerations and imagePullSecrets.
 pod: {}
 
 backup:
@@ -86,4 +85,37 @@ backup:
   # If the cluster has users: a secret with `user` and `password` of a user with the permissions
   # `read backups` and `write backups`. Create the secret before you set this. The user can be
   # added later.
+  login: ""
+
+# Run `tenure relay`, which turns the rows of a database's outbox into jobs. See docs/guides/outbox.md.
+relay:
+  # A secret with the database's postgres:// or mysql:// URL as `url`. Setting it turns the relay on.
+  secret: ""
+  # A secret with the database's certificate authority as `ca.crt`. The URL must name the file, which
+  # is /database/ca.crt.
+  ca: ""
+  # The namespace of Tenure that gets the jobs.
+  namespace: default
+  # The value of `--allow`, if the relay's log says that the outbox belongs to another cluster.
+  allow: ""
+  # One is enough. More shorten the pause when a node fails, and 0 stops the relay.
+  replicas: 1
+  # Like backup.certificate and backup.login. The user needs `write queues`.
+  certificate: ""
+  login: ""
+  resources:
+    requests:
+      cpu: 50m
+      memory: 64Mi
+
+# Objects for the Prometheus Operator, which must be installed first.
+monitoring:
+  # Scrape the members and the relay.
+  podMonitor: false
+  # Add the alert rules. They cover all clusters, so one release for each Prometheus is enough.
+  rules: false
+  # The labels by which your Prometheus selects monitors and rules, such as `release: prometheus`.
+  labels: {}
+  # Like backup.certificate and backup.login. The user needs `read members`.
+  certificate: ""
   login: ""

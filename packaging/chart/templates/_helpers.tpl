@@ -83,3 +83,45 @@ seccompProfile: {type: RuntimeDefault}
 {{- end }}
 {{- toJson $ports }}
 {{- end }}
+
+{{/* Non-empty while the members are stopped or being restored. Their clients then stop too. */}}
+{{- define "tenure.isStopped" -}}
+{{ if or .Values.restore (eq (toString .Values.replicas) "0") }}true{{ end }}
+{{- end }}
+
+{{/*
+The variables, mounts and volumes with which a container logs in to the members. The argument is a
+list of the root context, and the values with `certificate` and `login`.
+*/}}
+{{- define "tenure.clientEnv" -}}
+{{- if (first .).Values.tls }}
+- {name: TENURE_CACERT, value: /certificate/ca.crt}
+- {name: TENURE_CERT, value: /certificate/tls.crt}
+- {name: TENURE_CERT_KEY, value: /certificate/tls.key}
+{{- end }}
+{{- with (last .).login }}
+- name: TENURE_USER
+  valueFrom: {secretKeyRef: {name: {{ quote . }}, key: user}}
+- {name: TENURE_PASSWORD_FILE, value: /login/password}
+{{- end }}
+{{- end }}
+
+{{- define "tenure.clientMounts" -}}
+{{- if (first .).Values.tls }}
+- {name: certificate, mountPath: /certificate, readOnly: true}
+{{- end }}
+{{- if (last .).login }}
+- {name: login, mountPath: /login, readOnly: true}
+{{- end }}
+{{- end }}
+
+{{- define "tenure.clientVolumes" -}}
+{{- if (first .).Values.tls }}
+- name: certificate
+  secret: {secretName: {{ quote (last .).certificate }}, defaultMode: 0440}
+{{- end }}
+{{- with (last .).login }}
+- name: login
+  secret: {secretName: {{ quote . }}, defaultMode: 0440}
+{{- end }}
+{{- end }}

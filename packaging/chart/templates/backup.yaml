@@ -10,6 +10,7 @@
 {{- range until (int .Values.members) }}
   {{- $endpoints = append $endpoints (printf "%s://%s-%d.%s-peers.%s.svc:2379" (ternary "https" "http" $.Values.tls) $name . $name $.Release.Namespace) }}
 {{- end }}
+{{- $client := list . .Values.backup }}
 {{- $selector := include "tenure.selector" . | replace "component: member" "component: backup" }}
 apiVersion: apps/v1
 kind: Deployment
@@ -18,7 +19,7 @@ metadata:
   labels: {{- include "tenure.labels" . | nindent 4 }}
 spec:
   # Only one node can mount the volume. So this pod stops for a restore, and before its successor starts.
-  replicas: {{ if or .Values.restore (eq (toString .Values.replicas) "0") }}0{{ else }}1{{ end }}
+  replicas: {{ if include "tenure.isStopped" . }}0{{ else }}1{{ end }}
   strategy: {type: Recreate}
   selector:
     matchLabels: {{- $selector | nindent 6 }}
@@ -51,34 +52,13 @@ spec:
             {{- if .Values.backup.secret }}
             - {name: TENURE_BACKUP_KEY_FILE, value: /key/key}
             {{- end }}
-            {{- if .Values.tls }}
-            - {name: TENURE_CACERT, value: /certificate/ca.crt}
-            - {name: TENURE_CERT, value: /certificate/tls.crt}
-            - {name: TENURE_CERT_KEY, value: /certificate/tls.key}
-            {{- end }}
-            {{- with .Values.backup.login }}
-            - name: TENURE_USER
-              valueFrom: {secretKeyRef: {name: {{ . }}, key: user}}
-            - {name: TENURE_PASSWORD_FILE, value: /login/password}
-            {{- end }}
+            {{- include "tenure.clientEnv" $client | trim | nindent 12 }}
           resources: {{- toYaml .Values.resources | nindent 12 }}
           securityContext: {{- include "tenure.confined" . | nindent 12 }}
           volumeMounts: {{- include "tenure.backupMounts" . | nindent 12 }}
-            {{- if .Values.tls }}
-            - {name: certificate, mountPath: /certificate, readOnly: true}
-            {{- end }}
-            {{- if .Values.backup.login }}
-            - {name: login, mountPath: /login, readOnly: true}
-            {{- end }}
+            {{- include "tenure.clientMounts" $client | trim | nindent 12 }}
       volumes: {{- include "tenure.backupVolumes" . | nindent 8 }}
-        {{- if .Values.tls }}
-        - name: certificate
-          secret: {secretName: {{ .Values.backup.certificate }}, defaultMode: 0440}
-        {{- end }}
-        {{- with .Values.backup.login }}
-        - name: login
-          secret: {secretName: {{ . }}, defaultMode: 0440}
-        {{- end }}
+        {{- include "tenure.clientVolumes" $client | trim | nindent 8 }}
 ---
 # Before empty members found a cluster, they ask here whether a backup exists.
 apiVersion: v1

@@ -59,6 +59,8 @@ spec:
         - name: restore
           image: {{ include "tenure.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
+          # The log then omits the advice for other installations, such as flags of `tenure serve`.
+          env: [{name: TENURE_CHART, value: "1"}]
           args:
             - restore
             - {{ include "tenure.backupUrl" . }}
