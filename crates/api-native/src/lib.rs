@@ -387,7 +387,12 @@ pub(crate) async fn run(context: &Context, plan: Plan) -> Result<Bytes, Status> 
         }
     };
     let stale = contact_of(context, &request);
-    let outcome = context.request(request).await;
+    let outcome = match request {
+        Request::Write(txn) if txn.may_wait() => {
+            Box::pin(waits::wait_until_stop(context, txn)).await.map_err(into_status)?
+        }
+        request => context.request(request).await,
+    };
     complete(context, encoder, outcome, stale).await.map_err(into_status)
 }
 

@@ -288,6 +288,7 @@ impl Driver {
             peer_rtt: transport.peer_rtt.clone(),
             stats: Arc::default(),
             stopping: Arc::default(),
+            stop_begun: Arc::default(),
             file_scan: Arc::default(),
             snapshot_pacer: Default::default(),
             store: StoreClient::default(),
@@ -353,6 +354,8 @@ impl Driver {
     /// Lets a running repair finish. Then, if this member is the leader, transfers leadership and
     /// waits for the transfer. Requests are still served meanwhile.
     pub async fn begin_stop(&self) {
+        self.handle.stop_begun.store(true, Ordering::Release);
+
         let _ = tokio::time::timeout(REPAIR_TIMEOUT, async {
             while self.handle.query(Consistency::Stale, |view| view.member.is_repairing()).await
                 == Ok(true)

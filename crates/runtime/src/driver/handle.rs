@@ -68,9 +68,6 @@ impl std::fmt::Display for RequestError {
             Self::Unknown => {
                 f.write_str("the response was lost: the call may or may not have taken effect")
             }
-            Self::Refused(AdmissionError::NoQuorum) => f.write_str(
-                "no leader: an election is under way, or this member cannot reach a majority",
-            ),
             Self::Refused(AdmissionError::Memory(overload)) => {
                 write!(
                     f,
@@ -375,6 +372,7 @@ pub struct DriverShared {
     pub store: StoreClient,
     pub(crate) stats: Arc<Mutex<MemberStats>>,
     pub(crate) stopping: Arc<AtomicBool>,
+    pub(crate) stop_begun: Arc<AtomicBool>,
     /// Held while a whole record file is read, so that lists cannot fill the memory.
     pub(crate) file_scan: Arc<tokio::sync::Mutex<()>>,
     pub(crate) snapshot_pacer: SnapshotPacer,
@@ -396,6 +394,7 @@ impl Handle {
             peer_rtt: Arc::default(),
             stats: Arc::default(),
             stopping: Arc::default(),
+            stop_begun: Arc::default(),
             file_scan: Arc::default(),
             snapshot_pacer: Default::default(),
             store: StoreClient::default(),
@@ -756,9 +755,14 @@ impl Handle {
         lock(&self.stats).clone()
     }
 
-    /// Ends watches and pipelines, so that a graceful stop does not wait for them.
+    /// Ends watches, pipelines and waiting calls, so that a graceful stop does not wait for them.
     pub fn end_streams(&self) {
         self.service.send_replace(ServiceState::Ending);
+    }
+
+    /// Whether a graceful stop has begun. The member still serves while it hands over.
+    pub fn has_begun_stop(&self) -> bool {
+        self.stop_begun.load(Ordering::Acquire)
     }
 
     pub fn is_stopping(&self) -> bool {

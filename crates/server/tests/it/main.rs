@@ -13,6 +13,7 @@ mod etcd;
 mod logins;
 mod native;
 mod schedules;
+mod stops;
 mod unread;
 mod watch;
 mod watches;
