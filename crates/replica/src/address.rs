@@ -11,6 +11,11 @@ fn host(address: &str) -> &str {
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
+/// Whether the address has a host name that other machines can use, instead of an IP address.
+pub(crate) fn is_name(address: &str) -> bool {
+    host(address).parse::<IpAddr>().is_err() && !is_loopback(address)
+}
+
 /// Whether only processes on the same machine can reach this address.
 pub fn is_loopback(address: &str) -> bool {
     let host = host(address);

@@ -697,6 +697,26 @@ fn a_mistyped_address_costs_nothing_and_is_corrected() {
 }
 
 #[test]
+fn a_member_that_is_reached_by_its_ip_address_keeps_its_name() {
+    let mut group = Group::new(3);
+    let leader = group.leader();
+    group.until("all are registered", |g| g.is_registered(3));
+    let follower = leader % 3 + 1;
+    let name = peer_of(&mut group, follower);
+
+    // The member restarts at a new IP address, and its name still leads to the old one.
+    let at = group.at(follower);
+    group.crash(follower);
+    group.nodes[at].at = "10.0.0.7:1".to_owned();
+    group.nodes[at].config.peers[at].2 = "10.0.0.7:1".to_owned();
+    group.start(follower);
+    group.pass(10_000);
+
+    group.done(follower, put("k", b"v"));
+    assert_eq!(peer_of(&mut group, follower), name);
+}
+
+#[test]
 fn an_unreachable_learner_is_never_promoted() {
     let mut group = Group::new(1);
     group.leader();

@@ -28,6 +28,7 @@
 //! because the callers may only have an outdated address.
 
 use super::cluster_view::ClusterView;
+use crate::address::is_name;
 use crate::disk::{Disk, read_if_exists, remove_if_exists};
 use crate::fault::{Fault, OpenError};
 use crate::identity;
@@ -196,6 +197,9 @@ impl Registration {
 
     /// The correct address for this member, if the membership table has a wrong one. An address at
     /// which peers have reached the member is preferred, because flags may be outdated or mistyped.
+    ///
+    /// An IP address never replaces a name. Peers also reach a member by its IP address while DNS
+    /// is stale or down, as after each replacement of a pod, and the name is what lasts.
     pub(super) fn corrected_address(
         &mut self,
         listed: &str,
@@ -209,7 +213,9 @@ impl Registration {
         if now < self.listed.1 + TRIAL_MS || found.contains(listed) {
             return None;
         }
+
         let configured = configured.filter(|configured| found.contains(configured));
-        configured.or_else(|| found.first().copied()).map(Into::into)
+        let mut candidates = configured.into_iter().chain(found.iter().copied());
+        candidates.find(|candidate| is_name(candidate) || !is_name(listed)).map(Into::into)
     }
 }
