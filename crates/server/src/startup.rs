@@ -29,7 +29,8 @@ fn invalid_setting(reason: &str) -> Result<(), StartError> {
 fn check_values(config: &Config) -> Result<(), StartError> {
     if config.memory_soft_limit > config.memory_hard_limit {
         return invalid_setting(
-            "the soft memory limit is above the hard one: raise --memory-hard-limit",
+            "the soft memory limit is above the hard one: raise --memory-hard-limit, or leave out \
+             --memory-soft-limit",
         );
     }
     if config.tick.is_zero()

@@ -231,6 +231,19 @@ fn a_dev_server_with_open_calls_stops_cleanly() {
 }
 
 #[test]
+fn the_soft_memory_limit_follows_a_lower_hard_one() {
+    let soft_limit = |hard_limit| {
+        let server = Server::start(&["--memory-hard-limit", hard_limit]);
+        let status: serde_json::Value =
+            serde_json::from_str(&server.get("/v1/status").body).unwrap();
+        status["memory_soft_limit_bytes"].as_str().unwrap().parse::<u64>().unwrap()
+    };
+
+    assert_eq!(soft_limit("512MiB"), 384 << 20);
+    assert_eq!(soft_limit("16GiB"), 3 << 30);
+}
+
+#[test]
 fn a_dev_server_deletes_only_the_data_of_killed_ones() {
     let temp = tempfile::tempdir().unwrap();
     fs::create_dir_all(temp.path().join("tenure-dev-mine/data")).unwrap();

@@ -313,15 +313,9 @@ pub(crate) struct ServeArgs {
     ///
     /// Finished work is: records of finished jobs, events of free locks, and the responses that
     /// are kept for request ids. History is cut where it takes more than its quarter, whatever the
-    /// rest needs.
-    #[arg(
-        long,
-        env = "TENURE_MEMORY_SOFT_LIMIT",
-        default_value = "3GiB",
-        value_parser = bytes,
-        value_name = "SIZE"
-    )]
-    memory_soft_limit: u64,
+    /// rest needs. Default: 3GiB, or three quarters of --memory-hard-limit if that is less.
+    #[arg(long, env = "TENURE_MEMORY_SOFT_LIMIT", value_parser = bytes, value_name = "SIZE")]
+    memory_soft_limit: Option<u64>,
     /// Size of the state above which it may not grow. Deleting, releasing and renewing still work
     #[arg(
         long,
@@ -863,19 +857,24 @@ pub(crate) fn config(args: ServeArgs) -> Result<Config, Failure> {
         }
     };
 
+    // Lowering the hard limit alone must give a member that starts.
+    let default_soft_limit =
+        Config::default().memory_soft_limit.min(args.memory_hard_limit / 4 * 3);
+    let memory_soft_limit = args.memory_soft_limit.unwrap_or(default_soft_limit);
+
     // The remaining flags are copied to the fields of the same name.
     macro_rules! config {
         ($($flag:ident)*) => {
             Config {
                 $($flag: args.$flag,)*
                 backup, ports, cluster_secret, peer_tls, client_tls, http, fsync, active_checks,
-                record_store, ..Config::default()
+                record_store, memory_soft_limit, ..Config::default()
             }
         };
     }
     Ok(config! {
         name label data_dir advertise peer_listen peer_advertise cluster cluster_token join
-        allowed_hosts insecure memory_soft_limit memory_hard_limit max_request_bytes max_txn_ops
+        allowed_hosts insecure memory_hard_limit max_request_bytes max_txn_ops
         max_txn_keys max_txn_response_bytes max_watch_streams auth_token auth_token_ttl bcrypt_cost
         audit_log audit_reads audit_required election_timeout heartbeat snapshot_log_bytes
         disk_reserve history history_revisions watch_progress_interval check_networks
