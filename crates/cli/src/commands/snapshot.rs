@@ -687,6 +687,12 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
         out!("restored {file} into {directory}: revision {backup_revision} became {revision}");
         out!("member {:016x}, cluster {cluster:016x}, issuer {issuer}", member.0);
         out!("idempotency records: {record_count}{stored}; jobs: {jobs}");
+        if is_in_chart() {
+            print_losses(&args, &restored);
+            print_chart_steps(&args, !stored.is_empty());
+            return;
+        }
+
         if !stored.is_empty() {
             print_record_store_steps(&args);
         }
@@ -694,6 +700,24 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
         args.member.print_restored_steps(config.voters, &old_voters);
         print_secret_steps(&args);
     })
+}
+
+/// Whether the Helm chart runs this command. The chart sets the members' flags and secret itself.
+fn is_in_chart() -> bool {
+    std::env::var_os("TENURE_CHART").is_some()
+}
+
+/// Prints how to continue in the Helm chart. `has_store` says that the backup has a record store.
+fn print_chart_steps(args: &RestoreArgs, has_store: bool) {
+    out!(
+        "now clear the value `restore`, and set `replicas` to the number of members. The others \
+         receive this member's data"
+    );
+    if has_store && args.replace {
+        out!("then run `tenure store claim`, which shuts the old cluster out of the record store");
+    } else if has_store {
+        out!("the clone is detached from the record store, so those old keys are new to it");
+    }
 }
 
 fn warn_of_continuous_backups(machine: &Machine) {

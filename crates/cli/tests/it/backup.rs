@@ -13,6 +13,7 @@ use crate::common::{
     COMMAND_TIMEOUT, CommandOutput, STABLE_LEADER, Server, assert_fast, http, isolated, ok,
     refused_start, tenure, wait_for,
 };
+use crate::supervise::tenure_at;
 use crate::znodes::ZooKeeperClient;
 use serde_json::Value;
 
@@ -139,6 +140,19 @@ fn backup_of(server: &Server) -> PathBuf {
     let file = server.directory.path().join("backup");
     save(server, &file);
     file
+}
+
+#[test]
+fn a_restore_in_the_chart_gives_neither_flags_nor_advice_on_certificates() {
+    let (server, file, _) = saved();
+    let mut restore = tenure_at("127.0.0.1:1");
+    restore.arg("restore").arg(file).arg("--data-dir").arg(server.directory.path().join("a"));
+
+    let output = restore.args(["--name", "r", "--replace"]).env("TENURE_CHART", "1").output();
+
+    let text = String::from_utf8(output.unwrap().stdout).unwrap();
+    assert!(text.contains("can run again") && text.contains("clear the value `restore`"), "{text}");
+    assert!(!text.contains(" --") && !text.contains("certificate"), "{text}");
 }
 
 #[test]
