@@ -140,6 +140,7 @@ fn read_log(view: &View<'_>, index: u64, backup: &str) -> Result<v1::SnapshotFol
         is_rolled_back: machine.is_rolled_back(),
         backup: backup.cloned(),
         restored_from: machine.restored_from(),
+        last_write_id: machine.last_write_id(),
     })
 }
 

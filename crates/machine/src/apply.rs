@@ -180,6 +180,7 @@ impl Machine {
             self.end_denied_waits(out);
         }
 
+        self.record_write(&batch, revision_before);
         self.record_entry(revision_before);
         Ok(())
     }

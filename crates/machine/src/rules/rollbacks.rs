@@ -10,6 +10,10 @@
 //! the disks, which must not stop the original. Restoring a copy's entries would make the original
 //! forget its own work, so the alarm then offers no restore.
 //!
+//! A fork is harmless if the lost history has only a start, as when an operator tries an upgrade
+//! and goes back before any client has connected. So the state also identifies its *last write*:
+//! the newest entry with more than the members' own housekeeping.
+//!
 //! # The hold
 //!
 //! The cluster holds new work back after a rollback. Workers are faster than a backup, so it also
@@ -30,6 +34,9 @@ use std::collections::BTreeSet;
 use tenure_wire::tenure::v1::{self, BackupForkCause};
 
 use crate::commit::{Commit, sum_event};
+use crate::entry::calls::Call;
+use crate::entry::codec::mix;
+use crate::entry::command::{Batch, Op, SYSTEM, Txn};
 use crate::entry::reply::{ApplyOutput, Rejection};
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure};
 use crate::rules::access::checks::{Caller, CheckPermissions, NameSet};
@@ -39,7 +46,7 @@ use crate::state::Machine;
 use crate::tables::permissions::Verb;
 use crate::tables::schema::{BackupFork, BackupForkState, Kind, Rollbacks};
 use crate::tables::waits::WaitTarget;
-use crate::types::{Index, NamespaceId, SessionId};
+use crate::types::{Index, NamespaceId, Revision, SessionId};
 
 /// How many restarts the state remembers. A list of this length may lack older ones.
 pub const RESTARTS_MAX: usize = 64;
@@ -52,6 +59,25 @@ impl Machine {
     /// The newest starts of a majority since the last restore, oldest first.
     pub fn restarts(&self) -> &[v1::ClusterRestart] {
         &self.rollbacks.restarts
+    }
+
+    /// Identifies the newest entry that can have changed anything for a client. Two histories with
+    /// the same id differ only in the members' housekeeping.
+    pub fn last_write_id(&self) -> u64 {
+        self.rollbacks.last_write_id
+    }
+
+    /// Updates [`Self::last_write_id`] after an entry.
+    pub(crate) fn record_write(&mut self, batch: &Batch, revision_before: Revision) {
+        // A deadline can take a revision in any entry. But many writes take none, such as a new
+        // password or the lease of an etcd client.
+        if self.revision == revision_before && batch.txns.iter().all(is_housekeeping) {
+            return;
+        }
+
+        // Forked histories reuse indexes and terms.
+        let position = mix(self.position.index.0, self.position.term.0 << 32);
+        self.rollbacks.last_write_id = mix(position, self.wall.0);
     }
 
     /// The forks that wait for an operator's decision.
@@ -120,6 +146,7 @@ impl Machine {
             revision: self.revision.0,
             committed_index: committed.0,
             unix_ms: self.wall.0,
+            last_write_id: self.rollbacks.last_write_id,
         });
         self.sums.event([sum_event::RESTORED, id, index]);
         self.await_backups();
@@ -183,6 +210,29 @@ impl Machine {
                 commit.waiter_removed(&key)
             });
         }
+    }
+}
+
+/// Whether a cluster runs this transaction without any client, and no client would miss it. What is
+/// not listed counts as a write, which is the safe error.
+fn is_housekeeping(txn: &Txn) -> bool {
+    if !txn.otherwise.is_empty() {
+        return false;
+    }
+
+    match &txn.then[..] {
+        [Op::Call(logged)] => matches!(logged.call, Call::BackupReport(_)),
+        // A member also registers itself in Consul's catalog at each start.
+        [Op::Compact { .. } | Op::Consul(_)] => *txn.principal == *SYSTEM,
+        [
+            Op::MajorityRestarted { .. }
+            | Op::MemberRegister { .. }
+            | Op::MemberSeen { .. }
+            | Op::SetLimit { .. }
+            | Op::SessionCheckpoint { .. }
+            | Op::EndReceives { .. },
+        ] => true,
+        _ => false,
     }
 }
 

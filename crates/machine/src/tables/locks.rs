@@ -225,6 +225,8 @@ coded_struct! {
         /// should yield to a waiter with a lower rank.
         pub(crate) rank: i64,
         pub(crate) published: Option<PublishedValue>,
+        /// Whether the holder took the lock as a candidate in an election.
+        pub(crate) campaign: bool,
     }
 }
 
@@ -306,6 +308,7 @@ impl PlainLock {
             delay: None,
             rank: 0,
             published: None,
+            campaign: false,
         }
     }
 

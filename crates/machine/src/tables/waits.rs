@@ -94,6 +94,8 @@ coded_struct! {
         pub(crate) many: bool,
         /// The value that the holder publishes; empty if there is none.
         pub(crate) value: Arc<[u8]>,
+        /// Whether the caller is a candidate in an election.
+        pub(crate) campaign: bool,
     }
 }
 
@@ -122,7 +124,8 @@ impl Acquire {
     pub(crate) fn is_plain(&self, mode: HoldMode) -> bool {
         let options = &self.options;
         let has_delay = options.delay_ms != 0 || options.min_hold_ms != 0;
-        mode == HoldMode::Exclusive && !has_delay && self.rank == 0 && options.value.is_empty()
+        let is_candidate = options.campaign || !options.value.is_empty();
+        mode == HoldMode::Exclusive && !has_delay && self.rank == 0 && !is_candidate
     }
 }
 

@@ -37,21 +37,45 @@ fn put(key: &str, value: &str) -> v1::PutRequest {
     v1::PutRequest { key: key.to_owned(), value: value.to_owned(), ..Default::default() }
 }
 
-fn uuid(n: u8) -> Option<v1::RequestMeta> {
+pub(crate) fn uuid(n: u8) -> Option<v1::RequestMeta> {
     Some(v1::RequestMeta { id: Some(v1::request_meta::Id::Uuid(format!("{n:032x}"))) })
 }
 
-fn acquire(name: &str, session: u64) -> v1::LockAcquireRequest {
+pub(crate) fn acquire(name: &str, session: u64) -> v1::LockAcquireRequest {
     v1::LockAcquireRequest { name: name.to_owned(), session, ..Default::default() }
 }
 
-async fn session(sessions: &mut Caller) -> u64 {
+pub(crate) async fn session(sessions: &mut Caller) -> u64 {
     sessions
         .call(v1::SessionCreateRequest { ttl_ms: Some(HOUR_MS), ..Default::default() })
         .await
         .unwrap()
         .into_inner()
         .id
+}
+
+#[tokio::test]
+async fn only_a_campaign_makes_a_lock_an_election() {
+    let fixture = Fixture::start().await;
+    let mut caller = Caller::new(fixture.channel().await);
+    let holder = session(&mut caller).await;
+    let campaign = |name| v1::LockAcquireRequest { campaign: true, ..acquire(name, holder) };
+
+    caller.call(campaign("planner")).await.unwrap();
+    let with_value = v1::LockAcquireRequest { value: "a".into(), ..acquire("report", holder) };
+    caller.call(with_value).await.unwrap();
+    let shared = v1::LockAcquireRequest { mode: v1::LockMode::Shared.into(), ..campaign("docs") };
+    let refusal = error(&caller.call(shared).await.unwrap_err());
+
+    let mut list = async |elections| {
+        let reply = caller.call(v1::LockListRequest { elections, ..Default::default() }).await;
+        let locks = reply.unwrap().into_inner().locks.into_iter();
+        locks.map(|lock| (lock.name, lock.election)).collect::<Vec<_>>()
+    };
+    assert_eq!(list(false).await, [("planner".into(), true), ("report".into(), false)]);
+    assert_eq!(list(true).await, [("planner".into(), true)]);
+    assert_eq!(refusal.facts["field"], "campaign");
+    fixture.server.stop().await;
 }
 
 #[tokio::test]

@@ -4266,6 +4266,10 @@ pub struct LockAcquireRequest {
     /// Replaces `value` for data that is not valid UTF-8.
     #[prost(bytes = "bytes", tag = "20")]
     pub value_bytes: ::prost::bytes::Bytes,
+    /// The caller campaigns to lead, so a long wait is normal. This only changes how the lock is
+    /// shown: see `election` in Lock. Only for EXCLUSIVE.
+    #[prost(bool, tag = "22")]
+    pub campaign: bool,
     /// Absent: do not wait.
     #[prost(oneof = "lock_acquire_request::Wait", tags = "5, 6")]
     pub wait: ::core::option::Option<lock_acquire_request::Wait>,
@@ -4647,6 +4651,10 @@ pub struct Lock {
     /// The API through which the lock was taken. Only locks of TENURE have events.
     #[prost(enumeration = "LockProtocol", tag = "12")]
     pub protocol: i32,
+    /// The holder or the first waiter has set `campaign`. The holder is then a leader, and the
+    /// waiters are its standbys.
+    #[prost(bool, tag = "13")]
+    pub election: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LockEvent {
@@ -4800,13 +4808,17 @@ pub struct LockListRequest {
     #[prost(bool, tag = "5")]
     pub waited: bool,
     /// List the history instead: locks that had events within this many milliseconds, even if they are
-    /// now free. Only their names and these events are returned. INVALID with `waited`.
+    /// now free. Only their names and these events are returned. INVALID with `waited` or
+    /// `elections`.
     #[prost(uint64, tag = "6")]
     pub history_ms: u64,
     /// Only the locks with exactly this name, of any protocol, each with its first 100 waiters.
-    /// INVALID with `prefix`, `waited` or `history_ms`.
+    /// INVALID with `prefix`, `waited`, `elections` or `history_ms`.
     #[prost(string, tag = "7")]
     pub name: ::prost::alloc::string::String,
+    /// Only locks whose `election` is true. A page can then be empty although `next` is set.
+    #[prost(bool, tag = "8")]
+    pub elections: bool,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
 }
@@ -6955,6 +6967,10 @@ pub struct SnapshotFollowReply {
     /// The state from which the cluster was last restored. Absent if it was never restored.
     #[prost(message, optional, tag = "10")]
     pub restored_from: ::core::option::Option<RestorePoint>,
+    /// Identifies the newest applied entry that can have changed anything for a client. A start of
+    /// the members, or a report of a backup, does not change it.
+    #[prost(fixed64, tag = "11")]
+    pub last_write_id: u64,
 }
 /// The end of the backup from which a cluster was restored.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6995,6 +7011,9 @@ pub struct ClusterRestart {
     /// The leader's clock at the start, in milliseconds since 1970.
     #[prost(uint64, tag = "5")]
     pub unix_ms: u64,
+    /// `last_write_id` before the start. A history that still has this id has nothing to lose.
+    #[prost(fixed64, tag = "6")]
+    pub last_write_id: u64,
 }
 /// An entry of the Raft log.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

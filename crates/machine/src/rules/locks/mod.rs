@@ -19,6 +19,9 @@
 //! see it. A waiter with a higher priority does not take the lock away: the holder learns that it
 //! should yield, and can hand the lock to a waiter of its choice.
 //!
+//! A candidate says that it campaigns. No rule depends on that, but it lets an operator tell
+//! standbys from callers that are stuck.
+//!
 //! # The end of a hold
 //!
 //! A hold ends when it is released, when its session ends, or when an operator force-releases it.
@@ -101,10 +104,11 @@ struct AcquireParams<'a> {
     min_hold_ms: u64,
     on_deadlock: i32,
     value: &'a [u8],
+    campaign: bool,
 }
 
 macro_rules! params {
-    ($it:ident, $reentrant:expr, $value:expr) => {
+    ($it:ident, $reentrant:expr, $value:expr, $campaign:expr) => {
         AcquireParams {
             session: $it.session,
             ttl_ms: $it.ttl_ms,
@@ -119,6 +123,7 @@ macro_rules! params {
             min_hold_ms: $it.min_hold_ms,
             on_deadlock: $it.on_deadlock,
             value: $value,
+            campaign: $campaign,
         }
     };
 }
@@ -183,8 +188,10 @@ impl Rule for v1::LockAcquireRequest {
         let value = value_of(&self.value, &self.value_bytes)?;
         let may_publish = value.is_empty() || mode == HoldMode::Exclusive;
         ensure(may_publish, "value", "only an exclusive holder can publish a value")?;
+        let may_campaign = !self.campaign || mode == HoldMode::Exclusive;
+        ensure(may_campaign, "campaign", "an election has one leader, so use the mode EXCLUSIVE")?;
         self.check_wait()?;
-        params!(self, self.reentrant, value).check()
+        params!(self, self.reentrant, value, self.campaign).check()
     }
 
     fn may_wait(&self) -> bool {
@@ -203,8 +210,8 @@ impl Rule for v1::LockAcquireRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::LockAcquireReply, Rejection> {
         let mode = hold_mode("", self.mode, self.permits, self.of)?;
         let items = vec![(lock_key(commit.txn.namespace, self.name.as_bytes()), mode)];
-        let (want, granted) =
-            commit.acquire(&params!(self, self.reentrant, given_value(self)), items, false)?;
+        let params = params!(self, self.reentrant, given_value(self), self.campaign);
+        let (want, granted) = commit.acquire(&params, items, false)?;
         granted.map_or_else(
             || Ok(Self::Reply::default()),
             |granted| commit.single_lock_reply(&want, granted, 0),
@@ -247,7 +254,7 @@ impl Rule for v1::LockAcquireManyRequest {
             hold_mode(&format!("locks[{n}]."), lock.mode, lock.permits, lock.of)?;
         }
         self.check_wait()?;
-        params!(self, false, &[]).check()
+        params!(self, false, &[], false).check()
     }
 
     fn may_wait(&self) -> bool {
@@ -266,7 +273,7 @@ impl Rule for v1::LockAcquireManyRequest {
         };
         let mut items = self.locks.iter().map(item).collect::<Result<Vec<_>, RuleError>>()?;
         items.sort_by(|(a, _), (b, _)| a.cmp(b));
-        let (want, granted) = commit.acquire(&params!(self, false, &[]), items, true)?;
+        let (want, granted) = commit.acquire(&params!(self, false, &[], false), items, true)?;
         granted.map_or_else(
             || Ok(Self::Reply::default()),
             |granted| commit.multi_lock_reply(&want, granted, 0),
@@ -444,6 +451,7 @@ impl AcquireParams<'_> {
             on_deadlock,
             many,
             value: self.value.into(),
+            campaign: self.campaign,
         };
 
         let owner = self.owner_id.as_bytes().into();
@@ -943,6 +951,7 @@ impl Commit<'_> {
             delay: None,
             rank: want.rank,
             published: published(&want.options.value, at),
+            campaign: want.options.campaign,
         };
 
         self.lock_event(key, LockEvent::of(LockEventKind::Granted, &hold.holder, self.m.stamp));

@@ -12,6 +12,7 @@ use crate::rules::reads::{QueryContext, Read};
 use crate::state::Machine;
 use crate::tables::locks::{HoldInfo, HoldMode, Lock, LockHold, LockInfo, WaiterInfo, lock_key};
 use crate::tables::schema::{Kind, LOCKS, LockEvent, LockEventKind, LockEvents, ObjectKey};
+use crate::tables::waits::WaitTarget;
 use crate::types::*;
 
 const WAITERS_DEFAULT: usize = 100;
@@ -72,27 +73,30 @@ fn native_locks<'a>(view: &'a QueryContext<'a>, request: &'a v1::LockListRequest
     };
 
     Box::new(keys.map(move |key| {
-        let lock = machine.lock_info(key, 0).map(|info| lock_message(view, &info));
-        (text(key.name()), lock)
+        let is_selected = !request.elections || machine.is_election(key);
+        let info = is_selected.then(|| machine.lock_info(key, 0)).flatten();
+        (text(key.name()), info.map(|info| lock_message(view, &info)))
     }))
 }
 
 impl Read for v1::LockListRequest {
     /// Lists the locks with one name, those with recent events, or the current ones.
     fn read(&self, view: &QueryContext<'_>) -> Result<v1::LockListReply, RuleError> {
+        let is_filtered = self.waited || self.elections;
         if !self.name.is_empty() {
-            let is_alone = self.prefix.is_empty() && !self.waited && self.history_ms == 0;
+            let is_alone = self.prefix.is_empty() && !is_filtered && self.history_ms == 0;
             ensure(
                 is_alone,
                 "name",
-                "`name` cannot be used with `prefix`, `waited` or `history_ms`",
+                "`name` cannot be used with `prefix`, `waited`, `elections` or `history_ms`",
             )?;
             let locks = locks_named(view, &self.name);
             return Ok(v1::LockListReply { locks, ..Default::default() });
         }
 
         if self.history_ms > 0 {
-            ensure(!self.waited, "history_ms", "use `history_ms` or `waited`, not both")?;
+            let reason = "`history_ms` cannot be used with `waited` or `elections`";
+            ensure(!is_filtered, "history_ms", reason)?;
             let with_events = |name, all| history(view.now(), name, all, self.history_ms);
             let (locks, next) =
                 view.list::<LockEvents, _>((&self.prefix, &self.after, self.limit), with_events)?;
@@ -101,8 +105,10 @@ impl Read for v1::LockListRequest {
 
         // Each protocol has its own sorted list. A page is cut from the merged lists.
         let mut lists = vec![native_locks(view, self)];
-        for protocol in recipes::PROTOCOLS {
-            lists.push(Box::new(recipes::list(view, protocol, self)));
+        if !self.elections {
+            for protocol in recipes::PROTOCOLS {
+                lists.push(Box::new(recipes::list(view, protocol, self)));
+            }
         }
         let (groups, next) = page(merge(lists), page_limit(self.limit)?);
         let locks = groups.into_iter().flat_map(|group| group.locks).collect();
@@ -175,6 +181,19 @@ impl Machine {
         }
         Some(info)
     }
+
+    /// Whether the lock's holder or its first waiter campaigns. A leader in its lock delay counts.
+    fn is_election(&self, key: &ObjectKey) -> bool {
+        let first_hold = self.locks.wide(key).and_then(|wide| wide.holds.values().next());
+        if first_hold.is_some_and(|hold| hold.campaign) {
+            return true;
+        }
+
+        let first_waiter = self.waits.head(key).and_then(|number| self.waits.get(number));
+        first_waiter.is_some_and(
+            |waiter| matches!(&waiter.target, WaitTarget::Lock(options) if options.campaign),
+        )
+    }
 }
 
 /// A lock with its events of the last `span_ms`. `None` if there are none.
@@ -213,6 +232,7 @@ fn lock_message(view: &QueryContext<'_>, info: &LockInfo) -> v1::Lock {
         waited_ms: since.map_or(0, |since| view.now().0.saturating_sub(since.0)),
         should_yield: view.machine.should_yield(&key),
         protocol: v1::LockProtocol::Tenure.into(),
+        election: view.machine.is_election(&key),
     }
 }
 

@@ -39,6 +39,8 @@ coded_struct! {
         /// The first revision after the newest rollback that an operator has accepted, or zero.
         pub(crate) accepted_at: Revision,
         pub(crate) restored_from: Option<v1::RestorePoint>,
+        /// Identifies the newest entry that can have changed anything for a client.
+        pub(crate) last_write_id: u64,
     }
 }
 
