@@ -228,6 +228,11 @@ class Member(Running):
     def thaw(self):
         self.process.send_signal(signal.SIGCONT)
 
+    def stop(self):
+        """Ends the process gracefully, as an operator does."""
+        self.process.terminate()
+        self.process.wait(WAIT)
+
     def kill(self):
         """Ends the process as if its machine were lost. The data stays."""
         if self.process:

@@ -8,11 +8,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from clusters import Cluster, Listed, find, hinted, refusal, run, tenure
+from clusters import Cluster, Listed, find, hinted, refusal, request, run, tenure
 from images import (
     HOUR_MS,
     assert_holds_work,
     assert_serves,
+    await_guard,
     drop_log,
     enqueue,
     has_waiting_worker,
@@ -21,7 +22,7 @@ from images import (
     roll_back,
     take_images,
 )
-from launch import WAIT, until
+from launch import WAIT, reserve_address, until
 
 DENIED = 77
 
@@ -61,6 +62,68 @@ def test_after_a_second_try_of_the_images_the_alarm_still_names_the_lost_chain(l
     roll_back(lone.cluster)
     until(lambda: len(backup.chains()) == 3, "a third chain")
     assert lost in lone.await_alarm("ROLLED_BACK")
+
+
+def try_a_start(member, backup):
+    """Stops the member, takes an image of its disk, and starts it, until the backup has stored that."""
+    member.pay("kept")
+    backup.await_stored(member)
+    member.stop()
+    shutil.copytree(member.data, f"{member.data}.image")
+
+    stored = backup.objects("log")
+    member.start()
+    until(lambda: backup.objects("log") != stored, "the start in the backup")
+    await_guard(member)
+
+
+@pytest.mark.parametrize("backup_process", ["keeps running", "restarts"])
+def test_going_back_from_a_start_without_writes_is_no_rollback(lone, backup, backup_process):
+    # With Consul's port, a member writes more at each start.
+    lone.kill()
+    lone.flags += ["--consul", reserve_address()]
+    await_guard(lone.start())
+    try_a_start(lone, backup)
+    (abandoned,) = backup.chains()
+
+    if backup_process == "restarts":
+        backup.kill()
+    roll_back(lone.cluster)
+    if backup_process == "restarts":
+        backup.follow(lone)
+    until(lambda: len(backup.chains()) == 2, "a new chain")
+
+    assert_serves(lone)
+    lone.pay("later")
+    backup.await_stored(lone, other_than=[abandoned])
+
+    # A restore need not ask which history is meant.
+    backup.kill()
+    lone.destroy()
+    lone.restore()
+    lone.cluster.start().assert_paid("later")
+
+
+@pytest.mark.parametrize("backup_process", ["keeps running", "restarts"])
+@pytest.mark.parametrize("write", ["user", "lease"])
+def test_going_back_from_a_write_without_a_revision_is_a_rollback(lone, backup, write, backup_process):
+    try_a_start(lone, backup)
+    revision = lone.status()["revision"]
+    stored = backup.objects("log")
+    if write == "user":
+        lone.tenure("user", "add", "ada", "--no-password")
+    else:
+        request(f"http://{lone.endpoint}/v3/lease/grant", {"TTL": 3600})
+    until(lambda: backup.objects("log") != stored, "the write in the backup")
+    assert lone.status()["revision"] == revision
+
+    if backup_process == "restarts":
+        backup.kill()
+    roll_back(lone.cluster)
+    if backup_process == "restarts":
+        backup.follow(lone)
+
+    assert_holds_work(lone)
 
 
 def test_a_lagging_writer_neither_hides_a_rollback_nor_damages_the_lost_chain(lone, backup):

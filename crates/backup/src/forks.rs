@@ -4,12 +4,15 @@
 //! then reuse the same indexes and terms, and either may be the longer one. But each start of a
 //! majority leaves a random id in the state, and each stored segment has the list of those ids. So
 //! two logs can be compared long after the members have dropped their entries.
+//!
+//! A history that has nothing after the fork but starts is an *abandoned start*. No client can miss
+//! it, so it is no rollback, and a restore does not offer it as a choice.
 
 use tenure_machine::{BACKUP_WAIT_MS, RESTARTS_MAX};
 use tenure_wire::tenure::v1::{ClusterRestart, LogEntry, RestorePoint, SnapshotFollowReply};
 
 use crate::Error;
-use crate::chain::{Chain, Segment, segments};
+use crate::chain::{Chain, Segment, Until, segments};
 use crate::object_storage::Store;
 use crate::replay::{decode_segment, digest_of};
 
@@ -25,6 +28,8 @@ pub struct Lineage<'a> {
     pub(crate) last: LogEntry,
     /// The cluster's revision at about that entry.
     pub revision: u64,
+    /// Identifies the newest entry that can have changed anything for a client.
+    pub(crate) last_write_id: u64,
 }
 
 /// The point at which a history parts from another.
@@ -35,8 +40,10 @@ pub struct Fork {
     /// The first entry that differs, and the revision before it.
     pub index: u64,
     pub revision: u64,
-    /// Whether this history has started from disk there. If not, the other one is that of a copy.
-    has_restarted: bool,
+    /// The start from disk with which this history has left the other. Without one, the other
+    /// history is that of a copy.
+    restart: Option<ClusterRestart>,
+    have_both_restarted: bool,
     /// If both have started from disk there, and this one first: by how many ms, on their leaders'
     /// clocks.
     lead_ms: Option<u64>,
@@ -57,7 +64,22 @@ impl Fork {
 
         let is_original = self.lead_ms.is_some_and(|ms| !has_just_started || ms < BACKUP_WAIT_MS);
         let was_judged_before = self.may_be_older && was_compared;
-        self.has_restarted && !is_original && !was_judged_before
+        self.restart.is_some() && !is_original && !was_judged_before
+    }
+
+    /// Whether this history has started from all writes of the other, whose last one is given.
+    pub(crate) fn keeps_writes(&self, last_write_id: u64) -> bool {
+        self.restart.is_some_and(|restart| restart.last_write_id == last_write_id)
+    }
+
+    /// Whether the other history, which ends in `chain`, has turned out to be that of a running
+    /// copy. It may have looked like an abandoned start when the cluster compared it. Holding the
+    /// cluster now would invite a restore that forgets the work since then.
+    pub(crate) fn is_outlived_by(&self, chain: &Chain, cluster: &SnapshotFollowReply) -> bool {
+        let was_compared =
+            cluster.backup.as_ref().is_some_and(|it| self.index <= it.compared_index);
+        let has_grown = self.restart.is_some_and(|restart| restart.unix_ms < chain.last_time_ms);
+        self.have_both_restarted && was_compared && has_grown
     }
 }
 
@@ -100,12 +122,28 @@ impl<'a> Lineage<'a> {
         segment: &Segment,
     ) -> Result<Option<Self>, Error> {
         let Some(stored) = read_intact(store, chain, segment).await? else { return Ok(None) };
-        let SnapshotFollowReply {
-            entries, restored_at, restarts, revision, is_rolled_back, ..
-        } = stored;
+        let last = stored.entries.into_iter().rfind(|entry| !entry.data.is_empty());
+        Ok(last.map(|last| Self {
+            chain,
+            restored_at: stored.restored_at,
+            restarts: stored.restarts,
+            is_rolled_back: stored.is_rolled_back,
+            last,
+            revision: stored.revision,
+            last_write_id: stored.last_write_id,
+        }))
+    }
 
-        let last = entries.into_iter().rfind(|entry| !entry.data.is_empty());
-        Ok(last.map(|last| Self { chain, restored_at, restarts, is_rolled_back, last, revision }))
+    /// Whether this chain ends in an abandoned start, and `later` has begun again without it.
+    fn is_abandoned_for(&self, later: &Self) -> bool {
+        let Some(fork) = later.fork_from(self) else { return false };
+
+        // Histories that have run side by side are for the operator to choose from.
+        let ended_ms = self.chain.last_time_ms;
+        let has_ended_first = fork.restart.is_some_and(|restart| ended_ms < restart.unix_ms);
+        has_ended_first
+            && ended_ms < later.chain.last_time_ms
+            && fork.keeps_writes(self.last_write_id)
     }
 
     /// Where this chain parts from another chain of the same cluster and restore.
@@ -172,10 +210,40 @@ pub fn heads<'a>(lineages: &[Lineage<'a>]) -> Vec<&'a Chain> {
             (later.last.index, &later.chain.name) > (earlier.last.index, &earlier.chain.name);
         is_longer && later.fork_from(earlier).is_none()
     };
-    current()
-        .filter(|lineage| !current().any(|later| continues(later, lineage)))
-        .map(|head| head.chain)
-        .collect()
+    let ends: Vec<_> =
+        current().filter(|lineage| !current().any(|later| continues(later, lineage))).collect();
+
+    let is_abandoned = |end: &Lineage<'a>| ends.iter().any(|later| end.is_abandoned_for(later));
+    ends.iter().filter(|end| !is_abandoned(end)).map(|head| head.chain).collect()
+}
+
+/// The chains that a restore up to `until` may choose from, among those whose names begin with
+/// `prefix`. An abandoned start is left out if its successor reaches that point, because its log
+/// may be the longer one.
+///
+/// # Errors
+/// If the store fails, or the key is wrong.
+pub async fn without_abandoned_starts(
+    store: &Store,
+    chains: &[Chain],
+    prefix: &str,
+    until: Until,
+) -> Result<Vec<Chain>, Error> {
+    let mut named = chains.to_vec();
+    named.retain(|chain| chain.name.starts_with(prefix));
+    if named.len() < 2 || named.iter().any(|chain| chain.cluster() != named[0].cluster()) {
+        return Ok(named);
+    }
+
+    let lineages = Lineage::read_all(store, &named).await?;
+    let reaches =
+        |it: &&Lineage<'_>| it.chain.bases.first().is_some_and(|base| until.includes(base));
+    let is_abandoned = |chain: &Chain| {
+        let lineage = lineages.iter().find(|it| it.chain == chain);
+        let mut successors = lineages.iter().filter(reaches);
+        lineage.is_some_and(|it| successors.any(|later| it.is_abandoned_for(later)))
+    };
+    Ok(named.iter().filter(|chain| !is_abandoned(chain)).cloned().collect())
 }
 
 /// Compares two histories, given by their restarts, up to the entry `last_index`.
@@ -201,7 +269,8 @@ pub(crate) fn find_fork(
         id,
         index: first.index,
         revision: first.revision,
-        has_restarted: restart_here.is_some(),
+        restart: restart_here.copied(),
+        have_both_restarted: both_here.is_some(),
         lead_ms: both_here.and_then(|(own, other)| other.unix_ms.checked_sub(own.unix_ms)),
         may_be_older: has_forgotten && !own.iter().any(|restart| other.contains(restart)),
     })
@@ -223,12 +292,19 @@ mod tests {
     use super::*;
 
     fn restart(id: u64, index: u64) -> ClusterRestart {
-        ClusterRestart { id, index, revision: index, committed_index: index - 1, unix_ms: id }
+        ClusterRestart {
+            id,
+            index,
+            revision: index,
+            committed_index: index - 1,
+            unix_ms: id,
+            last_write_id: index - 1,
+        }
     }
 
     /// Whether the cluster has restarted at the fork, if there is one in a log of 50 entries.
     fn has_gone_back(cluster: &[ClusterRestart], stored: &[ClusterRestart]) -> Option<bool> {
-        find_fork(cluster, stored, 50).map(|fork| fork.has_restarted)
+        find_fork(cluster, stored, 50).map(|fork| fork.restart.is_some())
     }
 
     #[test]
@@ -311,6 +387,44 @@ mod tests {
     }
 
     #[test]
+    fn a_start_is_only_abandoned_if_it_has_no_write_and_has_ended() {
+        let count_heads = |last_write_id, last_time_ms| {
+            let tried = Chain { name: "tried".into(), last_time_ms, ..Chain::default() };
+            let new = Chain { name: "new".into(), last_time_ms: 900, ..Chain::default() };
+            let lineage = |chain, started_ms, last_write_id| Lineage {
+                chain,
+                restored_at: 0,
+                restarts: vec![restart(started_ms, 10)],
+                is_rolled_back: false,
+                last: LogEntry { index: 20, ..LogEntry::default() },
+                revision: 10,
+                last_write_id,
+            };
+            heads(&[lineage(&tried, 100, last_write_id), lineage(&new, 200, 15)]).len()
+        };
+
+        assert_eq!(count_heads(9, 150), 1);
+        assert_eq!(count_heads(12, 150), 2, "a client has written after the start");
+        assert_eq!(count_heads(9, 250), 2, "both have run at the same time");
+    }
+
+    #[test]
+    fn a_copy_that_outlives_the_comparison_is_no_rollback() {
+        let is_outlived = |stored: &[ClusterRestart], last_time_ms, compared_index| {
+            let backup = Some(BackupStatus { compared_index, ..Default::default() });
+            let cluster = SnapshotFollowReply { backup, ..Default::default() };
+            let chain = Chain { last_time_ms, ..Chain::default() };
+            let fork = find_fork(&[restart(200, 10)], stored, 50).expect("the histories differ");
+            fork.is_outlived_by(&chain, &cluster)
+        };
+
+        assert!(is_outlived(&[restart(100, 10)], 300, 10));
+        assert!(!is_outlived(&[restart(100, 10)], 150, 10));
+        assert!(!is_outlived(&[restart(100, 10)], 300, 0), "the clock may have gone back");
+        assert!(!is_outlived(&[], 300, 10), "a history that has kept running is never the copy");
+    }
+
+    #[test]
     fn each_history_has_one_head_whichever_is_longer() {
         let chains = ["early", "lost", "new", "restored"]
             .map(|name| Chain { name: name.into(), ..Chain::default() });
@@ -323,6 +437,7 @@ mod tests {
                 is_rolled_back: false,
                 last,
                 revision: index,
+                last_write_id: index,
             }
         };
 

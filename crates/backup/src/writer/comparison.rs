@@ -32,8 +32,19 @@ const SAMPLE_PATIENCE: Duration = Duration::from_millis(300);
 pub(super) enum Sample {
     Nothing,
     Rollback(Fork, Box<Chain>),
+    /// A fork without writes. Its chain cannot be continued, but nothing is lost.
+    AbandonedStart(Fork),
     /// Only the full comparison can tell.
     Unclear,
+}
+
+impl Sample {
+    pub(super) fn fork(&self) -> Option<Fork> {
+        match self {
+            Self::Rollback(fork, _) | Self::AbandonedStart(fork) => Some(*fork),
+            Self::Nothing | Self::Unclear => None,
+        }
+    }
 }
 
 /// The result of comparing all chains with the cluster.
@@ -122,7 +133,8 @@ impl<E: Environment> Writer<E> {
 
         if let Some(fork) = find_fork(&cluster.restarts, &known.restarts, last_index) {
             // After an earlier rollback, another chain is the one to restore.
-            if fork.is_rollback_of(cluster) && !known.is_rolled_back {
+            let has_lost_writes = !fork.keeps_writes(known.last_write_id);
+            if fork.is_rollback_of(cluster) && has_lost_writes && !known.is_rolled_back {
                 let chain = Chain { name: chain.to_owned(), last_index, ..Chain::default() };
                 self.report_fork(cluster.cluster_id, fork.id, &chain, ForkCause::Rollback).await?;
             }
@@ -131,7 +143,9 @@ impl<E: Environment> Writer<E> {
 
         // A second writer may have stored more than this one has received.
         let sample = self.sample(cluster, newest_restart(&known).index);
-        if let Ok(Ok(Sample::Rollback(fork, _))) = timeout(SAMPLE_PATIENCE, sample).await {
+        if let Ok(Ok(sample)) = timeout(SAMPLE_PATIENCE, sample).await
+            && let Some(fork) = sample.fork()
+        {
             return Err(forked_at(fork));
         }
         self.report_comparison(cluster);
@@ -147,7 +161,7 @@ impl<E: Environment> Writer<E> {
                 sleep(LISTING_PATIENCE).await;
                 self.report_fork(cluster.cluster_id, fork.id, &chain, ForkCause::Rollback).await?;
             }
-            Sample::Unclear => {}
+            Sample::AbandonedStart(_) | Sample::Unclear => {}
         }
         Ok(())
     }
@@ -168,19 +182,32 @@ impl<E: Environment> Writer<E> {
             return Ok(Sample::Nothing);
         }
 
-        for (name, segment) in names.into_iter().zip(segments).rev() {
-            let Some(segment) = segment else { continue };
-            let chain = Chain { name, last_index: segment.last, ..Chain::default() };
-            if let Some(lineage) = Lineage::at(&self.store, &chain, &segment).await?
-                && lineage.restored_at == cluster.restored_at
-                && let Some(fork) = lineage.fork_of_cluster(cluster)
-                && restarts().any(|restart| restart.id == fork.id)
-                && fork.is_rollback_of(cluster)
-            {
-                return Ok(Sample::Rollback(fork, Box::new(chain)));
+        let mut sample = Sample::Unclear;
+        for (name, mut next) in names.into_iter().zip(segments).rev() {
+            while let Some(segment) = next {
+                let chain =
+                    Chain { name: name.clone(), last_index: segment.last, ..Chain::default() };
+                let Some(lineage) = Lineage::at(&self.store, &chain, &segment).await? else {
+                    break;
+                };
+                let is_rollback = |fork: &Fork| {
+                    lineage.restored_at == cluster.restored_at
+                        && restarts().any(|restart| restart.id == fork.id)
+                        && fork.is_rollback_of(cluster)
+                };
+                let Some(fork) = lineage.fork_of_cluster(cluster).filter(is_rollback) else {
+                    break;
+                };
+                if !fork.keeps_writes(lineage.last_write_id) {
+                    return Ok(Sample::Rollback(fork, Box::new(chain)));
+                }
+
+                // So far the lost history has only starts, but writes may follow.
+                sample = Sample::AbandonedStart(fork);
+                next = any_segment(&self.store, &name, segment.last + 1).await?;
             }
         }
-        Ok(Sample::Unclear)
+        Ok(sample)
     }
 
     // The full comparison.
@@ -204,6 +231,10 @@ impl<E: Environment> Writer<E> {
         let mut comparison = Comparison::default();
         let mut forks = BTreeMap::<_, Vec<_>>::new();
         for lineage in &lineages {
+            if is_abandoned_start(lineage, &cluster) {
+                comparison.histories.earlier.insert(lineage.chain.name.clone());
+                continue;
+            }
             match self.find_cause(&cluster, lineage, comparison.shared_index).await? {
                 Some((id, cause)) => {
                     comparison.histories.forked.insert(lineage.chain.name.clone());
@@ -277,7 +308,9 @@ impl<E: Environment> Writer<E> {
         if let Some(fork) = lineage.fork_of_cluster(cluster) {
             // If an older chain has the cluster's log beyond the fork, the cluster has started
             // first, whatever the clocks say.
-            let is_rollback = fork.is_rollback_of(cluster) && shared_index < fork.index;
+            let is_rollback = fork.is_rollback_of(cluster)
+                && shared_index < fork.index
+                && !fork.is_outlived_by(lineage.chain, cluster);
             let cause = if is_rollback { ForkCause::Rollback } else { ForkCause::DiskClone };
             return Ok(Some((fork.id, cause)));
         }
@@ -373,6 +406,14 @@ impl Comparison {
             self.histories.earlier.insert(lineage.chain.name.clone());
         }
     }
+}
+
+/// Whether the cluster has gone back from a chain that has nothing but starts beyond the fork.
+fn is_abandoned_start(lineage: &Lineage<'_>, cluster: &SnapshotFollowReply) -> bool {
+    let has_lost_nothing =
+        |fork: Fork| fork.is_rollback_of(cluster) && fork.keeps_writes(lineage.last_write_id);
+    lineage.restored_at == cluster.restored_at
+        && lineage.fork_of_cluster(cluster).is_some_and(has_lost_nothing)
 }
 
 /// The cluster's newest restart. Without one, all its numbers are zero.

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use serde_json::json;
 use tenure_backup::Error;
 use tenure_backup::chain::{Chain, Until, choose, older_rivals};
-use tenure_backup::forks::{Lineage, heads};
+use tenure_backup::forks::{Lineage, heads, without_abandoned_starts};
 use tenure_backup::object_storage::{Key, Store};
 use tenure_backup::replay::{Event, LaterWork, Replayed, Replayer};
 use tenure_backup::writer::{Environment, Options, Writer};
@@ -488,7 +488,10 @@ fn print_events() -> impl Fn(Event<'_>) {
 async fn verify(url: &str, source: &SourceArgs, bases: usize) -> CommandResult {
     let store = Store::open(url, source.key.read()?, false)?;
     let chains = Chain::list(&store).await?;
-    let chain = choose(&chains, source.chain.as_deref().unwrap_or_default(), Until::End)?;
+    let prefix = source.chain.as_deref().unwrap_or_default();
+    let candidates = without_abandoned_starts(&store, &chains, prefix, Until::End).await?;
+    let chain = choose(&candidates, prefix, Until::End)?;
+
     let replayer =
         Replayer { store: &store, temp_dir: &std::env::temp_dir(), on_event: &print_events() };
     let state = replayer.verify(chain, bases).await?;
@@ -547,7 +550,8 @@ pub(crate) async fn read(
 
     let prefix = source.chain.as_deref().unwrap_or_default();
     check_one_history(&store, &chains, prefix, intent.until).await?;
-    let chain = choose(&chains, prefix, intent.until)?;
+    let candidates = without_abandoned_starts(&store, &chains, prefix, intent.until).await?;
+    let chain = choose(&candidates, prefix, intent.until)?;
     let related = of_same_cluster(&chains, chain);
 
     let temp_dir = std::path::absolute(data_dir)?;
