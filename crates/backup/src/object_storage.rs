@@ -11,8 +11,8 @@
 //! damage from a wrong key.
 
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
@@ -25,6 +25,14 @@ use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::hmac;
 
 use crate::Error;
+use crate::writer::lock;
+
+/// Why a write to a full store has failed. It becomes the text of the cluster's alarm.
+const NO_SPACE: &str = "the storage is full. Enlarge it, or restart `tenure backup run` with a \
+    shorter --retention, which deletes the oldest bases once a newer one is verified. Do not \
+    delete files by hand, because bases share them";
+/// How long a store counts as full after such a failure.
+const FULL_FOR: Duration = Duration::from_secs(60);
 
 const MAGIC: &[u8; 8] = b"TENUREBK";
 const FORMAT: u16 = 1;
@@ -94,6 +102,8 @@ pub struct Store {
     /// How long a failed operation is retried, and who learns of its first error.
     patience: (Duration, fn(&Error)),
     hook: Option<FaultHook>,
+    /// When a write was last refused for lack of space.
+    full_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Store {
@@ -142,6 +152,7 @@ impl Store {
             root,
             patience: (Duration::ZERO, |_| {}),
             hook: None,
+            full_at: Arc::default(),
         })
     }
 
@@ -383,12 +394,27 @@ impl Store {
                 let reason = "the directory has vanished: mount it again, or restart this command";
                 return Err(reason.to_owned());
             }
-            operation.await.map_err(|error| describe(&error))
+            operation.await.map_err(|error| self.explain(&error))
         };
         let result = tokio::time::timeout(timeout, operation).await;
         check()?;
         let late = |_| failed(format!("no response within {} s", timeout.as_secs()));
         result.map_err(late)?.map_err(failed)
+    }
+
+    /// Describes a failed operation. If the store is full, also says how to make room.
+    fn explain(&self, error: &object_store::Error) -> String {
+        if !is_out_of_space(error) {
+            return describe(error);
+        }
+        *lock(&self.full_at) = Some(Instant::now());
+        NO_SPACE.to_owned()
+    }
+
+    /// Whether the store has lately refused a write for lack of space. Small writes may succeed in
+    /// between, so a success proves nothing.
+    pub(crate) fn is_full(&self) -> bool {
+        lock(&self.full_at).is_some_and(|at| at.elapsed() < FULL_FOR)
     }
 
     /// Builds an object from its content, in the layout that the module header describes.
@@ -468,6 +494,21 @@ fn absent_as_none<T>(result: object_store::Result<T>) -> object_store::Result<Op
         Err(object_store::Error::NotFound { .. }) => Ok(None),
         result => result.map(Some),
     }
+}
+
+/// Whether a volume, or the quota of a user or a bucket, is used up.
+fn is_out_of_space(error: &(dyn std::error::Error + 'static)) -> bool {
+    use std::io::ErrorKind::{QuotaExceeded, StorageFull};
+
+    let mut causes = std::iter::successors(Some(error), |error| error.source());
+    let is_disk_full = causes.any(|cause| {
+        let kind = cause.downcast_ref().map(std::io::Error::kind);
+        matches!(kind, Some(StorageFull | QuotaExceeded))
+    });
+
+    // S3 itself has no limit. These are the error codes of Ceph and MinIO.
+    let text = describe(error);
+    is_disk_full || text.contains("QuotaExceeded") || text.contains("XMinioStorageFull")
 }
 
 /// An error on one line, with its root cause, such as a refused connection.

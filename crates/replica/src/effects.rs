@@ -108,7 +108,8 @@ impl fmt::Display for AdmissionError {
             Self::Overloaded => write!(f, "too many requests are waiting; try again later"),
             Self::NoQuorum => write!(
                 f,
-                "no leader: an election is under way, or this member cannot reach a majority"
+                "Tenure's members have no leader: they are electing one, or this member cannot \
+                 reach a majority"
             ),
             Self::AwaitingMembers => {
                 write!(f, "this restored cluster waits for more members: see `tenure status`")
@@ -559,8 +560,8 @@ impl fmt::Display for Alarm {
             ),
             Self::BackupFailed { name, error } => write!(
                 f,
-                "backup `{name}` has failed ({error}), so none of it expires: see the log of \
-                 `tenure backup run`, and save a file with `tenure backup save`"
+                "backup `{name}` has failed ({error}): see the log of `tenure backup run`, and \
+                 save a file elsewhere with `tenure backup save`"
             ),
             Self::RecordStore { cause, refuses_calls: true } => {
                 write!(

@@ -38,7 +38,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-use self::comparison::{Sample, forked_at, newest_restart};
+use self::comparison::{forked_at, newest_restart};
 use crate::Error;
 use crate::chain::{self, Base, Chain, Clocks, Segment};
 use crate::expiry::{self, Verified};
@@ -227,7 +227,7 @@ pub struct Writer<E> {
     clock_reading: Mutex<(Instant, u64)>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
@@ -643,7 +643,7 @@ impl<E: Environment> Writer<E> {
         // Adding to that chain would make it unrestorable.
         let cluster = lock(&self.progress).cluster.clone();
         let checked_restart = lock(&self.progress).checked_restart;
-        if let Sample::Rollback(fork, _) = self.sample(&cluster, checked_restart).await? {
+        if let Some(fork) = self.sample(&cluster, checked_restart).await?.fork() {
             return Err(forked_at(fork));
         }
         lock(&self.progress).checked_restart = newest_restart(&cluster).index;
@@ -888,8 +888,10 @@ impl<E: Environment> Writer<E> {
     async fn wait_for_work(&self, chain: &Chain, state: &Maintenance) {
         let until = Instant::now()
             + (self.options.retention / 100).min(VERIFY_TIME).max(self.options.report_interval);
+        let was_full = self.store.is_full();
         while lock(&self.progress).is_restorable
             && lock(&self.report).has_verdict
+            && self.store.is_full() == was_full
             && !(Instant::now() >= until
                 || self.is_base_due(chain, state)
                 || self.is_verdict_old(state))
@@ -956,7 +958,7 @@ impl<E: Environment> Writer<E> {
             verified,
             self.clocks(),
             self.keep_ms(),
-            state.is_full,
+            state.is_full || self.store.is_full(),
             histories.as_ref(),
             &mut state.orphans,
         )
@@ -1001,7 +1003,8 @@ impl<E: Environment> Writer<E> {
                 state.verified = None;
                 state.is_repairing = !was_repairing;
                 lock(&self.progress).wants_base |= state.is_repairing;
-                self.set_alarm(Alarm::Verification, Some(format!("verification: {error}")));
+                let reason = format!("verification: {error}; nothing expires meanwhile");
+                self.set_alarm(Alarm::Verification, Some(reason));
             }
         }
 
