@@ -353,7 +353,9 @@ pub(crate) async fn elect(common: &CommonArgs, args: ElectArgs) -> CommandResult
         command: &args.command,
     };
     locked
-        .run(common, |session| session.lock(name).value(args.value.clone()).priority(args.priority))
+        .run(common, |session| {
+            session.lock(name).campaign().value(args.value.clone()).priority(args.priority)
+        })
         .await
 }
 

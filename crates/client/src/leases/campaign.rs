@@ -259,13 +259,14 @@ impl Candidate {
 
     /// Waits for the lock under a new session. A failure drops that session, which ends it.
     async fn try_to_win(&self, progress: &mut Progress) -> Result<LockGuard, Error> {
-        let session = self.client.session().name(format!("candidate for {}", self.name));
+        let session = self.client.session();
         let session = match self.ttl {
             Some(ttl) => session.ttl(ttl).await?,
             None => session.await?,
         };
         let acquire = session
             .lock(&self.name)
+            .campaign()
             .value(self.value.clone())
             .lock_delay(self.lock_delay)
             .priority(self.priority);

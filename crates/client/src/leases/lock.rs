@@ -143,6 +143,10 @@ setters! { impl Acquire<'_>;
     /// Publishes a value while the lock is held, such as the address of a leader. At most 64 KiB.
     /// Others read it with [`Client::lock_info`] or watch it.
     fn value(it, value: impl Into<Bytes>) { it.request.value_bytes = value.into() }
+
+    /// Marks the lock as an election, so that the dashboard shows its waiters as standbys.
+    /// [`Self::lead`] and [`Client::candidate`] do this by themselves.
+    fn campaign(it) { it.request.campaign = true }
 }
 
 impl<'a> Acquire<'a> {
@@ -173,7 +177,7 @@ impl<'a> Acquire<'a> {
         F: FnOnce(Arc<LockGuard>) -> W,
         W: Future<Output = T>,
     {
-        let guard = Arc::new(self.await?);
+        let guard = Arc::new(self.campaign().await?);
         let done = {
             let work = work(Arc::clone(&guard));
             tokio::select! {

@@ -37,6 +37,9 @@ use crate::transport::requests::jitter;
 /// this limits how late the session notices an expiry after resuming.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
+/// The server's limit for the name of a session.
+const NAME_BYTES_MAX: usize = 255;
+
 /// A call that creates a session; see [`Client::session`].
 #[derive(Clone, Debug)]
 pub struct CreateSession<'a> {
@@ -60,8 +63,21 @@ impl Client {
     /// ```
     #[must_use = "no session is created before .await"]
     pub fn session(&self) -> CreateSession<'_> {
-        CreateSession { client: self, request: v1::SessionCreateRequest::default(), margin: None }
+        CreateSession { client: self, request: describe_process(), margin: None }
     }
+}
+
+/// A request for a session that names this program, its host and its process id, so that errors and
+/// the dashboard can say who holds a lock.
+fn describe_process() -> v1::SessionCreateRequest {
+    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let path = std::path::PathBuf::from(std::env::args_os().next().unwrap_or_default());
+    let program = path.file_name().unwrap_or_default().to_string_lossy();
+
+    let mut name = format!("{program} on {host}");
+    name.truncate(name.floor_char_boundary(NAME_BYTES_MAX));
+    let metadata = [("host".to_owned(), host), ("pid".to_owned(), std::process::id().to_string())];
+    v1::SessionCreateRequest { name, metadata: metadata.into(), ..Default::default() }
 }
 
 setters! { impl CreateSession<'_>;
@@ -73,11 +89,11 @@ setters! { impl CreateSession<'_>;
     /// but at least 200 ms. At most half of the TTL.
     fn margin(it, margin: Duration) { it.margin = Some(margin) }
 
-    /// A display name, such as the host or the process.
+    /// A display name. Default: the program and its host, as in "pricing on web-1".
     fn name(it, name: impl Into<String>) { it.request.name = name.into() }
 
-    /// Metadata that is shown with the locks of the session, such as a host, a process or a trace
-    /// id.
+    /// Metadata that is shown with the locks of the session, such as a trace id. `host` and `pid`
+    /// are set by default.
     fn metadata(it, key: impl Into<String>, value: impl Into<String>) {
         it.request.metadata.insert(key.into(), value.into());
     }
