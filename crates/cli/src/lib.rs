@@ -66,7 +66,7 @@ enum CliCommand {
     /// Add jobs at certain times
     #[command(subcommand, after_help = queue::SCHEDULE_EXAMPLES)]
     Schedule(queue::ScheduleCommand),
-    /// Turn the rows of a database's outbox into jobs
+    /// Turn the rows of a database's outbox into jobs (preview)
     Relay(relay::RelayArgs),
     /// Hold units of a limited pool, such as seats
     Reserve(reserve::ReserveArgs),

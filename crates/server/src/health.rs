@@ -610,7 +610,7 @@ fn primitives(out: &mut Exposition, stats: &MemberStats) {
         let help = "Attempts to begin under an idempotency key, by result.";
         out.counter("tenure_idempotency_begins_total", help, &[("outcome", outcome)], count as f64);
     }
-    let help = "Idempotency records whose outcome is unknown, and that wait for a reconciliation.";
+    let help = "Idempotency records whose outcome is unknown, and that need a decision.";
     out.gauge("tenure_idempotency_undecided", help, &[], stats.unknown_outcomes as f64);
 
     for kind in FENCED_KINDS {

@@ -62,7 +62,7 @@ pub(crate) enum JobCommand {
         #[arg(long, value_name = "DURATION", value_parser = duration)]
         wait: Option<Duration>,
     },
-    /// Send a value to a job that waits for it, or will
+    /// Send a value to a job that waits for it, or will (preview)
     ///
     /// The first value wins, and a repeat changes nothing. Exits with 15 if the name has another
     /// value, with 10 if it is too late, with 19 if there is no such job, and with 21 if the job
