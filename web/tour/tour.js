@@ -35,7 +35,7 @@ function link(story, ...children) {
 
 function contents(groups) {
   const card = (story) =>
-    element("li", {}, link(story, element("strong", {}, story.title), element("span", {}, story.intro)));
+    element("li", {}, link(story, element("strong", {}, story.title), element("span", {}, story.subtitle)));
   const group = ({ title, stories }) =>
     element("section", {}, element("h2", {}, title), element("ul", {}, stories.map(card)));
   return [
@@ -46,6 +46,7 @@ function contents(groups) {
       "Each story runs for real: first without the mechanism that prevents the failure, then with it. ",
       "It has a temporary member of its own, and never touches your data.",
     ),
+    element("p", {}, withCode("To test yourself, `tenure tour --quiz` asks ten questions in a terminal.")),
     element("div", { class: "groups" }, groups.map(group)),
   ];
 }
@@ -68,7 +69,7 @@ function rule(story, next) {
     "section",
     { id: "rule" },
     element("h2", {}, "The rule"),
-    element("p", { class: "lead" }, story.rule),
+    element("p", { class: "lead" }, withCode(story.rule)),
     element("h3", {}, "Try it"),
     story.commands.map(command),
     story.code && [element("h3", {}, `In ${story.language}`), element("pre", {}, story.code)],
@@ -81,7 +82,8 @@ function addAct(parent, act) {
   const diagram = element("figure", { tabindex: 0, "aria-label": act.says });
   const steps = element("ol", {});
   const badge = element("span", { class: act.guarded ? "with" : "without" }, act.heading);
-  const section = element("section", { class: "act" }, element("h2", {}, badge, " ", act.says), diagram);
+  const description = element("p", {}, withCode(act.says));
+  const section = element("section", { class: "act" }, element("h2", {}, badge), description, diagram);
   parent.append(section);
   // Keep the lane names visible while the diagram scrolls.
   const pinNames = () => {
@@ -164,7 +166,8 @@ function chapter(story, group, next) {
   return [
     element("p", { class: "quiet" }, group.title),
     element("h1", { tabindex: -1 }, story.title),
-    element("p", { class: "lead" }, story.intro),
+    element("p", { class: "subtitle" }, story.subtitle),
+    element("p", { class: "lead" }, withCode(story.intro)),
     element("div", { class: "controls" }, button, status),
     acts,
   ];

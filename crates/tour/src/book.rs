@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 
 use crate::scene::Scene;
 use crate::svg::{draw, escaped, escaped_lines};
-use crate::{Act, ActRun, GROUPS, StoryRun};
+use crate::{ActRun, GROUPS, Story, StoryRun};
 
 const STYLE: &str = "body{font:16px/1.55 system-ui,sans-serif;max-width:62rem;margin:2rem \
     auto;padding:0 \
@@ -41,9 +41,13 @@ fn head(title: &str) -> String {
     )
 }
 
-/// The heading of an act (one run of a tutorial story).
-pub fn heading(act: &Act) -> &'static str {
-    act.heading
+/// Escapes a text, and sets its parts between backquotes as code.
+fn with_code(text: &str) -> String {
+    let part = |(number, part): (usize, &str)| match number % 2 {
+        0 => escaped(part),
+        _ => format!("<code>{}</code>", escaped(part)),
+    };
+    text.split('`').enumerate().map(part).collect()
 }
 
 /// One page with all of these stories.
@@ -51,20 +55,30 @@ pub fn page(runs: &[StoryRun]) -> String {
     let mut html = head("What goes wrong when programs run at the same time");
     html.push_str(
         "<p>Each story was run for real: first without the mechanism that prevents the \
-        failure, then with it.</p>\n<ul>\n",
+        failure, then with it.</p>\n",
     );
 
     // Writing to a `String` cannot fail, so the results of `writeln!` are ignored.
-    for StoryRun { story, .. } in runs {
-        let _ = writeln!(html, "<li><a href=\"#{}\">{}</a></li>", story.name, escaped(story.title));
+    for (subject, stories) in GROUPS {
+        let has_run = |story: &&&Story| runs.iter().any(|run| run.story.name == story.name);
+        let item = |story: &&Story| {
+            let title = escaped(story.title);
+            let subtitle = escaped(story.subtitle);
+            format!("<li><a href=\"#{}\">{title}</a><br>{subtitle}</li>\n", story.name)
+        };
+        let items: String = stories.iter().filter(has_run).map(item).collect();
+        if !items.is_empty() {
+            let _ = writeln!(html, "<p><strong>{subject}</strong></p>\n<ul>\n{items}</ul>");
+        }
     }
-    html.push_str("</ul>\n");
 
     for run in runs {
         let name = run.story.name;
         let title = escaped(run.story.title);
-        let intro = escaped(run.story.intro);
-        let _ = write!(html, "<h2 id=\"{name}\">{title}</h2>\n<p>{intro}</p>\n{}", body(run));
+        let subtitle = escaped(run.story.subtitle);
+        let intro = with_code(run.story.intro);
+        let _ = writeln!(html, "<h2 id=\"{name}\">{title}</h2>\n<p><em>{subtitle}</em></p>");
+        let _ = write!(html, "<p>{intro}</p>\n{}", body(run));
     }
     html.push_str("</body>\n</html>\n");
     html
@@ -86,7 +100,7 @@ fn body(run: &StoryRun) -> String {
     let _ = writeln!(
         html,
         "<p class=\"rule\">{}</p>\n<pre>{}</pre>",
-        escaped(story.rule),
+        with_code(story.rule),
         escaped_lines(&commands.join("\n"))
     );
     if !story.code.is_empty() {
@@ -105,9 +119,10 @@ fn act(played: &ActRun) -> String {
     let ending = &played.ending;
     let class = if ending.damage > 0 { "harm" } else { "well" };
     let mut html = format!(
-        "<h3>{}: {}</h3>\n<figure>{}</figure>\n<p class=\"{class}\"><strong>{}</strong></p>\n",
-        heading(act),
-        escaped(act.description),
+        "<h3>{}</h3>\n<p>{}</p>\n<figure>{}</figure>\n\
+         <p class=\"{class}\"><strong>{}</strong></p>\n",
+        escaped(act.heading),
+        with_code(act.description),
         draw(&played.scene, act.description),
         escaped(&ending.summary)
     );
@@ -154,13 +169,15 @@ fn contents() -> String {
     let mut text = "# What goes wrong, and what prevents it\n\n\
         These chapters are stories of `tenure tour`. Each was run for real: first without the \
         mechanism that\n\
-        prevents the failure, then with it. `tenure tour NAME` runs one on your machine.\n"
+        prevents the failure, then with it. `tenure tour NAME` runs one on your machine.\n\n\
+        To test yourself, `tenure tour --quiz` asks ten questions, and answers each with an \
+        experiment.\n"
         .to_owned();
     for (title, stories) in GROUPS {
         let _ = write!(text, "\n## {title}\n\n");
-        text.extend(
-            stories.iter().map(|story| format!("- [{}]({}.md)\n", story.title, story.name)),
-        );
+        for story in *stories {
+            let _ = writeln!(text, "- [{}]({}.md)<br>{}", story.title, story.name, story.subtitle);
+        }
     }
     text
 }

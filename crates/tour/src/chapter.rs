@@ -1,7 +1,8 @@
 //! The chapters of `docs/tour`, which hold the text of the tutorial stories.
 //!
-//! A chapter has an introduction, a section for each act, and the rule at the end. In the section
-//! of an act, everything after the picture is the result of the last recorded run.
+//! A chapter has a subtitle, an introduction, a section for each act, and the rule at the end. An
+//! act is guarded if its heading begins with the word "With". In the section of an act, everything
+//! after the picture is the result of the last recorded run.
 
 use crate::{Act, ActFuture, ActRun, Stage, Story};
 
@@ -10,6 +11,8 @@ pub struct Chapter {
     /// The story's name, as in `tenure tour lost-reply`.
     pub name: &'static str,
     pub title: &'static str,
+    /// The terms that the story teaches, in one line.
+    pub subtitle: &'static str,
     /// Introduces the story's problem in two or three sentences, for a reader who is new to it.
     pub intro: &'static str,
     pub acts: Vec<Act>,
@@ -40,7 +43,7 @@ impl Chapter {
         // An act's section begins with its heading and its description.
         let act = |(section, play): (&&str, &fn(Stage) -> ActFuture)| Act {
             heading: paragraph(section, 0),
-            guarded: paragraph(section, 0) != "Without",
+            guarded: paragraph(section, 0).starts_with("With "),
             description: paragraph(section, 1),
             play: *play,
         };
@@ -55,7 +58,8 @@ impl Chapter {
         Self {
             name,
             title: paragraph(opening, 0).trim_start_matches("# "),
-            intro: paragraph(opening, 1),
+            subtitle: paragraph(opening, 1).trim_matches('*'),
+            intro: paragraph(opening, 2),
             acts: acts.iter().zip(plays).map(act).collect(),
             rule: paragraph(rule, 1),
             commands: commands(code(rule, "```sh\n")),
@@ -85,7 +89,7 @@ impl Chapter {
 
             *section += &format!("\n\n{}\n", wrapped(&format!("**{}**", ending.summary), 100));
             if !ending.numbers.is_empty() {
-                *section += "\n| | |\n| --- | --- |\n";
+                *section += "\n| Measured | Value |\n| --- | --- |\n";
                 section.extend(
                     ending.numbers.iter().map(|(name, value)| format!("| {name} | {value} |\n")),
                 );

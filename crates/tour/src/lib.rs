@@ -40,7 +40,7 @@ pub type Story = LazyLock<Chapter>;
 pub type ActFuture = Pin<Box<dyn Future<Output = Result<Ending>> + Send>>;
 
 pub struct Act {
-    /// "Without", or what this act adds, as in "With a lease".
+    /// What this act lacks or adds, as in "Without a lease" and "With a lease".
     pub heading: &'static str,
     /// Whether this act (one run of a story) uses the protective mechanism, such as a fencing
     /// token. An unprotected run must cause damage; a protected run must not.

@@ -3,7 +3,7 @@
 //! Lines break between words. A long command continues after a backslash, so it can still be
 //! copied. Code is printed as the chapter has it.
 
-use crate::book::{heading, with_endpoint};
+use crate::book::with_endpoint;
 use crate::chapter::wrapped;
 use crate::quiz::Question;
 use crate::scene::Step;
@@ -21,29 +21,28 @@ pub fn list() -> String {
     let mut text = String::new();
     for (title, stories) in GROUPS {
         text += &format!("\n{title}\n");
-        text.extend(
-            stories
-                .iter()
-                .map(|story| paragraph(&format!("  {:<22}", story.name), story.title) + "\n"),
-        );
+        for story in *stories {
+            text += &(paragraph(&format!("  {:<22}", story.name), story.title) + "\n");
+            text += &(paragraph(&" ".repeat(26), story.subtitle) + "\n");
+        }
     }
     let first = stories().next().map_or("", |story| story.name);
     text + &format!(
         "\n`tenure tour NAME` runs one: first without the protection, then with it.\n\
          `tenure tour --serve` shows them in a browser, with pictures.\n\
+         `tenure tour --quiz` asks ten questions, and answers each with an experiment.\n\
          Begin with `tenure tour {first}`."
     )
 }
 
 pub fn opening(story: &Story) -> String {
-    format!("\n{}\n\n{}", paragraph("", &story.title.to_uppercase()), paragraph("  ", story.intro))
+    let title = paragraph("", &story.title.to_uppercase());
+    format!("\n{title}\n{}\n\n{}", paragraph("", story.subtitle), paragraph("  ", story.intro))
 }
 
 pub fn act(act: &Act) -> String {
-    format!(
-        "\n{}",
-        paragraph("  ", &format!("{}: {}", heading(act).to_uppercase(), act.description))
-    )
+    let heading = paragraph("  ", &act.heading.to_uppercase());
+    format!("\n{heading}\n{}", paragraph("  ", act.description))
 }
 
 /// Renders a story's closing rule, and its example commands for the server at `address`.

@@ -17,6 +17,9 @@ async fn shows(name: &str) {
         story.acts.iter().any(|act| act.guarded) && story.acts.iter().any(|act| !act.guarded),
         "{name}"
     );
+    assert!(story.acts.iter().all(|act| act.heading.contains(' ')), "a heading says too little");
+    assert!(story.subtitle.chars().count() <= 60, "{name} has no subtitle of one line");
+
     let print =
         |scene: &Scene| println!("{}", Colours(false).step(scene, scene.steps.last().unwrap()));
     let run = tenure_tour::run_story(story, Arc::new(print), |progress| {

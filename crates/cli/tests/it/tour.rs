@@ -36,7 +36,7 @@ fn a_story_touches_no_other_cluster_and_its_commands_name_their_own() {
     let output = tenure(&address, &["tour", "lost-reply"]);
     assert_eq!(output.code, 0, "{}", output.err);
     for expected in [
-        "WITHOUT",
+        "WITHOUT AN IDEMPOTENCY KEY",
         "WITH AN IDEMPOTENCY KEY",
         "✗ Ada bought once and paid twice.",
         "tenure --endpoints 127.0.0.1:2379 once order-42",

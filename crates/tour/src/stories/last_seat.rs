@@ -1,16 +1,23 @@
-//! Hundreds of buyers for a few seats: without a check, with retries, and in a queue.
+//! Hundreds of buyers for a few seats: without a check, with retries, under a lock, and with
+//! reservations.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use tenure_client::{Client, Code, Error, v1};
+use tenure_client::{Client, Code, Error, Session, v1};
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 
-use crate::{Ending, Stage, Tone};
+use crate::{Ending, Lane, Stage, Tone};
 
-story!("last-seat", play(Strategy::Careless), play(Strategy::Retry), play(Strategy::Reserve));
+story!(
+    "last-seat",
+    play(Strategy::Careless),
+    play(Strategy::Retry),
+    compare(),
+    play(Strategy::Reserve)
+);
 
 const SEATS: u64 = 10;
 const BUYERS: usize = 300;
@@ -21,37 +28,83 @@ const FREE: &str = "concert/free";
 enum Strategy {
     Careless,
     Retry,
+    Lock,
     Reserve,
 }
 
-/// The counts of tickets, calls and refusals, for one buyer or summed over all buyers.
+/// What buying took, for one buyer or for all of them.
 #[derive(Default)]
 struct Sale {
     tickets: u64,
     calls: u64,
-    refusals: u64,
+    /// The writes that were refused because another buyer was faster.
+    retries: u64,
     longest: Duration,
 }
 
-/// All buyers try to get a seat at once, with the same `strategy`. Counts the tickets sold and the
-/// calls that it took.
+/// All buyers try to get a seat at once, with the same `strategy`.
 async fn play(stage: Stage, strategy: Strategy) -> Result<Ending> {
     let buyers = stage.lane("buyers");
     let concert = stage.lane("concert");
+    let sale = sell(&stage, strategy, &buyers, &concert).await?;
+
+    let summary = match strategy {
+        Strategy::Careless => "All of them saw free seats, and all of them have a ticket.",
+        Strategy::Retry => {
+            "Each seat is sold once. But after each sale, all other buyers had to try again."
+        }
+        Strategy::Lock | Strategy::Reserve => {
+            "Each seat is sold once, and no buyer had to ask twice."
+        }
+    };
+    Ok(Ending::new(sale.tickets.abs_diff(SEATS), summary)
+        .number("seats", SEATS)
+        .number("tickets", sale.tickets)
+        .number("retries", sale.retries)
+        .number("calls", sale.calls)
+        .number("longest wait, ms", sale.longest.as_millis()))
+}
+
+/// Sells the seats with compare-and-set, and then once more under a lock, in one picture.
+async fn compare(stage: Stage) -> Result<Ending> {
+    let optimists = stage.lane("optimistic");
+    let concert = stage.lane("concert");
+    let pessimists = stage.lane("pessimistic");
+    let optimistic = sell(&stage, Strategy::Retry, &optimists, &concert).await?;
+    let locked = sell(&stage, Strategy::Lock, &pessimists, &concert).await?;
+
+    let damage = optimistic.tickets.abs_diff(SEATS) + locked.tickets.abs_diff(SEATS);
+    let summary = "Each seat is sold once, and under the lock no buyer had to try again. They \
+        waited in line instead.";
+    Ok(Ending::new(damage, summary)
+        .number("tickets", locked.tickets)
+        .number("retries, optimistic", optimistic.retries)
+        .number("retries, pessimistic", locked.retries)
+        .number("calls, optimistic", optimistic.calls)
+        .number("calls, pessimistic", locked.calls)
+        .number("longest wait, optimistic, ms", optimistic.longest.as_millis())
+        .number("longest wait, pessimistic, ms", locked.longest.as_millis()))
+}
+
+/// Opens the sale, lets all buyers loose, and draws the totals.
+async fn sell(stage: &Stage, strategy: Strategy, buyers: &Lane, concert: &Lane) -> Result<Sale> {
     let client = stage.client();
+    if matches!(strategy, Strategy::Reserve) {
+        let name = "concert".to_owned();
+        client
+            .change(v1::PoolCreateRequest { name, capacity: SEATS, ..Default::default() })
+            .await?;
+    } else {
+        client.put(FREE, SEATS.to_string()).await?;
+    }
+    concert.state(Tone::Held, format!("{SEATS} seats"));
+    buyers.state(Tone::Waiting, format!("{BUYERS} buyers"));
 
-    // The seats exist both as a number in a key and as a pool. Each strategy uses one of the two.
-    client.put(FREE, SEATS.to_string()).await?;
-    let pool =
-        v1::PoolCreateRequest { name: "concert".to_owned(), capacity: SEATS, ..Default::default() };
-    client.change(pool).await?;
-    concert.state(Tone::Held, format!("{SEATS} free seats"));
-    buyers.state(Tone::Waiting, format!("{BUYERS} press “buy”"));
-
+    let shop = client.session().ttl(Duration::from_secs(600)).await?;
     let all_buyers = Arc::new(Barrier::new(BUYERS));
     let mut buying = JoinSet::new();
     for _ in 0..BUYERS {
-        buying.spawn(buy(client.clone(), all_buyers.clone(), strategy));
+        buying.spawn(buy(shop.clone(), all_buyers.clone(), strategy));
     }
 
     let mut total = Sale::default();
@@ -59,39 +112,32 @@ async fn play(stage: Stage, strategy: Strategy) -> Result<Ending> {
         let sale = sale??;
         total.tickets += sale.tickets;
         total.calls += sale.calls;
-        total.refusals += sale.refusals;
+        total.retries += sale.retries;
         total.longest = total.longest.max(sale.longest);
     }
 
-    let Sale { tickets, calls, refusals, longest } = total;
-    buyers.sends(&concert, Tone::Plain, format!("{calls} calls"));
-    concert.sends(&buyers, Tone::Plain, format!("{refusals} times “too late”"));
-    concert.state(
-        if tickets == SEATS { Tone::Done } else { Tone::Wrong },
-        format!("{tickets} tickets"),
-    );
-    buyers.idle(format!("last response after {} ms", longest.as_millis()));
-
-    let summary = match strategy {
-        Strategy::Careless => "All of them saw free seats, and all of them have a ticket.",
-        Strategy::Retry => {
-            "Each seat is sold once. But after each sale, all other buyers had to try again."
-        }
-        Strategy::Reserve => "Each seat is sold once, and no buyer had to ask twice.",
+    buyers.sends(concert, Tone::Plain, format!("{} calls", total.calls));
+    let tone = if total.retries > 0 { Tone::Waiting } else { Tone::Plain };
+    let responses = match strategy {
+        Strategy::Retry | Strategy::Lock => format!("{} times “try again”", total.retries),
+        _ => format!("{} times “sold out”", BUYERS as u64 - total.tickets),
     };
-    let ending = Ending::new(tickets.abs_diff(SEATS), summary)
-        .number("seats", SEATS)
-        .number("tickets", tickets);
-    Ok(ending.number("calls", calls).number("longest wait, ms", longest.as_millis()))
+    concert.sends(buyers, tone, responses);
+
+    let tone = if total.tickets == SEATS { Tone::Done } else { Tone::Wrong };
+    concert.state(tone, format!("{} tickets", total.tickets));
+    buyers.idle(format!("done after {} ms", total.longest.as_millis()));
+    Ok(total)
 }
 
-async fn buy(client: Client, all_buyers: Arc<Barrier>, strategy: Strategy) -> Result<Sale, Error> {
+async fn buy(shop: Session, all_buyers: Arc<Barrier>, strategy: Strategy) -> Result<Sale, Error> {
     all_buyers.wait().await;
     let noon = Instant::now();
     let bought = match strategy {
-        Strategy::Careless => careless(&client, &all_buyers).await?,
-        Strategy::Retry => retry(&client).await?,
-        Strategy::Reserve => reserve(&client).await?,
+        Strategy::Careless => careless(shop.client(), &all_buyers).await?,
+        Strategy::Retry => retry(shop.client()).await?,
+        Strategy::Lock => under_lock(&shop).await?,
+        Strategy::Reserve => reserve(shop.client()).await?,
     };
     Ok(Sale { longest: noon.elapsed(), ..bought })
 }
@@ -101,7 +147,7 @@ async fn careless(client: &Client, all_buyers: &Barrier) -> Result<Sale, Error> 
     // Force the race: all buyers read the number of free seats before any of them buys.
     all_buyers.wait().await;
     if free == 0 {
-        return Ok(Sale { calls: 1, refusals: 1, ..Sale::default() });
+        return Ok(Sale { calls: 1, ..Sale::default() });
     }
     client.put(FREE, (free - 1).to_string()).await?;
     Ok(Sale { tickets: 1, calls: 2, ..Sale::default() })
@@ -113,15 +159,28 @@ async fn retry(client: &Client) -> Result<Sale, Error> {
         let (free, version) = read_free_seats(client).await?;
         sale.calls += 1;
         if free == 0 {
-            return Ok(Sale { refusals: sale.refusals + 1, ..sale });
+            return Ok(sale);
         }
         sale.calls += 1;
         match client.put(FREE, (free - 1).to_string()).expect_version(version).await {
             Ok(_) => return Ok(Sale { tickets: 1, ..sale }),
-            Err(error) if error.code() == Some(Code::Conflict) => sale.refusals += 1,
+            Err(error) if error.code() == Some(Code::Conflict) => sale.retries += 1,
             Err(error) => return Err(error),
         }
     }
+}
+
+/// Holds the lock only from the read to the write, as a row lock in a short transaction does.
+async fn under_lock(shop: &Session) -> Result<Sale, Error> {
+    let lock = shop.lock("concert").wait_for_ever().await?;
+    let (free, _) = read_free_seats(shop.client()).await?;
+    if free > 0 {
+        shop.client().put(FREE, (free - 1).to_string()).require_lock(&lock).await?;
+    }
+    lock.release().await?;
+
+    let tickets = u64::from(free > 0);
+    Ok(Sale { tickets, calls: 3 + tickets, ..Sale::default() })
 }
 
 async fn reserve(client: &Client) -> Result<Sale, Error> {
@@ -129,9 +188,7 @@ async fn reserve(client: &Client) -> Result<Sale, Error> {
         Ok(mut seat) => {
             seat.confirm().await.map(|_| Sale { tickets: 1, calls: 2, ..Sale::default() })
         }
-        Err(error) if error.code() == Some(Code::Held) => {
-            Ok(Sale { calls: 1, refusals: 1, ..Sale::default() })
-        }
+        Err(error) if error.code() == Some(Code::Held) => Ok(Sale { calls: 1, ..Sale::default() }),
         Err(error) => Err(error),
     }
 }

@@ -258,6 +258,7 @@ fn document(outcome: &StoryRun) -> Value {
         "name": story.name,
         "theme": group.map(|(title, _)| title),
         "title": story.title,
+        "subtitle": story.subtitle,
         "intro": story.intro,
         "rule": story.rule,
         "commands": commands.collect::<Vec<_>>(),

@@ -24,7 +24,7 @@ use tenure_http::origin_check::OriginCheck;
 use tenure_http::web::set_page_headers;
 use tenure_platform::PLATFORM;
 use tenure_server::TourBody;
-use tenure_tour::book::{self, DEFAULT_ADDRESS, with_endpoint};
+use tenure_tour::book::{DEFAULT_ADDRESS, with_endpoint};
 use tenure_tour::{ActRun, GROUPS, Progress, Scene, Story, svg};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::TcpListener;
@@ -148,8 +148,9 @@ fn contents() -> Value {
         let commands: Vec<_> =
             story.commands.iter().map(|command| with_endpoint(command, DEFAULT_ADDRESS)).collect();
         json!({
-            "name": story.name, "title": story.title, "intro": story.intro, "rule": story.rule,
-            "commands": commands, "code": story.code, "language": story.language,
+            "name": story.name, "title": story.title, "subtitle": story.subtitle,
+            "intro": story.intro, "rule": story.rule, "commands": commands, "code": story.code,
+            "language": story.language,
         })
     };
     let groups =
@@ -234,9 +235,8 @@ pub(super) async fn print_events(story: &'static Story) {
     };
     let playing = tenure_tour::run_story(story, Arc::new(on_step), |progress| match progress {
         Progress::Begins(act) => {
-            let heading = book::heading(act);
             let act =
-                json!({ "guarded": act.guarded, "heading": heading, "says": act.description });
+                json!({ "guarded": act.guarded, "heading": act.heading, "says": act.description });
             print(json!({ "act": act }));
         }
         Progress::Ended(ActRun { ending, .. }) => {
