@@ -7,7 +7,7 @@ members: 3
 replicas: null
 
 # The secret with which members authenticate each other. Create it once, before the installation;
-# the chart never changes it. A lone member needs none.
+# the chart never changes it. A lone member needs it only with `tls`.
 #   kubectl create secret generic tenure-cluster --from-literal=secret="$(tenure member secret)"
 clusterSecret: tenure-cluster
 

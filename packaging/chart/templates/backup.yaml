@@ -8,7 +8,7 @@
 {{- end }}
 {{- $endpoints := list }}
 {{- range until (int .Values.members) }}
-  {{- $endpoints = append $endpoints (printf "%s://%s-%d.%s-peers.%s.svc:2379" (ternary "https" "http" $.Values.tls) $name . $name $.Release.Namespace) }}
+  {{- $endpoints = append $endpoints (printf "%s://%s-%d.%s.svc:2379" (ternary "https" "http" $.Values.tls) $name . $.Release.Namespace) }}
 {{- end }}
 {{- $client := list . .Values.backup }}
 {{- $selector := include "tenure.selector" . | replace "component: member" "component: backup" }}

@@ -13,23 +13,27 @@ spec:
     {{- range $ports }}
     - {name: {{ .name }}, port: {{ int .port }}, targetPort: {{ .name }}, protocol: {{ .protocol }}}
     {{- end }}
+{{- range until (int .Values.members) }}
 ---
-# The peer service, which gives each member a DNS name even before it is ready.
+# Each member has a service, whose address outlasts its pod. With a headless service, DNS would
+# return a replaced pod's old address for 30 s, and a quick rollout could lose the majority.
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ $name }}-peers
-  labels: {{- include "tenure.labels" . | nindent 4 }}
+  name: {{ $name }}-{{ . }}
+  labels: {{- include "tenure.labels" $ | nindent 4 }}
 spec:
-  clusterIP: None
+  # Members need each other to become ready.
   publishNotReadyAddresses: true
-  selector: {{- include "tenure.selector" . | nindent 4 }}
+  selector: {{- include "tenure.selector" $ | nindent 4 }}
+    statefulset.kubernetes.io/pod-name: {{ $name }}-{{ . }}
   ports:
     - {name: client, port: 2379, targetPort: client}
     - {name: peer, port: 2380, targetPort: peer}
     {{- range $ports }}
     - {name: {{ .name }}, port: {{ int .port }}, targetPort: {{ .name }}, protocol: {{ .protocol }}}
     {{- end }}
+{{- end }}
 ---
 # Only members may connect to the peer port.
 apiVersion: networking.k8s.io/v1

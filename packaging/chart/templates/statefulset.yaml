@@ -11,11 +11,13 @@
 {{- if and (or $store.ca $store.window) (not $store.secret) }}
   {{- fail "recordStore: set recordStore.secret to a secret with the database's URL" }}
 {{- end }}
-{{- $peers := printf "%s-peers.%s.svc" $name .Release.Namespace }}
+{{- /* The certificate authority derives from the secret, and must outlast a lone member's volume too. */}}
+{{- $hasSecret := or (gt $members 1) .Values.tls }}
+{{- $domain := printf "%s.svc" .Release.Namespace }}
 {{- $service := printf "%s.%s" $name .Release.Namespace }}
 {{- $cluster := list }}
 {{- range until $members }}
-  {{- $cluster = append $cluster (printf "%s-%d=%s-%d.%s:2380" $name . $name . $peers) }}
+  {{- $cluster = append $cluster (printf "%s-%d=%s-%d.%s:2380" $name . $name . $domain) }}
 {{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -24,7 +26,7 @@ metadata:
   labels: {{- include "tenure.labels" . | nindent 4 }}
 spec:
   replicas: {{ $replicas }}
-  serviceName: {{ $name }}-peers
+  serviceName: {{ $name }}
   # Start all members at once: they need each other to become ready, even if one node is down.
   podManagementPolicy: Parallel
   persistentVolumeClaimRetentionPolicy: {whenScaled: Retain, whenDeleted: Retain}
@@ -105,11 +107,13 @@ spec:
             # Use a subdirectory, because the volume itself belongs to root.
             - --data-dir=/data/tenure
             - --listen=0.0.0.0:2379
-            - --advertise=$(POD).{{ $peers }}:2379
+            - --advertise=$(POD).{{ $domain }}:2379
             - --peer-listen=0.0.0.0:2380
-            - --peer-advertise=$(POD).{{ $peers }}:2380
+            - --peer-advertise=$(POD).{{ $domain }}:2380
             {{- if gt $members 1 }}
             - --cluster={{ join "," $cluster }}
+            {{- end }}
+            {{- if $hasSecret }}
             - --cluster-secret-file=/secret/secret
             {{- end }}
             {{- if and .Values.backup.enabled (not .Values.settings.backup) }}
@@ -160,20 +164,20 @@ spec:
           securityContext: {{- include "tenure.confined" . | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /data}
-            {{- if gt $members 1 }}
+            {{- if $hasSecret }}
             - {name: secret, mountPath: /secret, readOnly: true}
             {{- end }}
             {{- if $store.ca }}
             - {name: record-store, mountPath: /record-store, readOnly: true}
             {{- end }}
-      {{- if or (gt $members 1) .Values.restore $store.ca }}
+      {{- if or $hasSecret .Values.restore $store.ca }}
       volumes:
         {{- with $store.ca }}
         - name: record-store
           # The secret may also have the authority's private key.
           secret: {secretName: {{ quote . }}, items: [{key: ca.crt, path: ca.crt}]}
         {{- end }}
-        {{- if gt $members 1 }}
+        {{- if $hasSecret }}
         - name: secret
           secret: {secretName: {{ .Values.clusterSecret }}, defaultMode: 0440}
         {{- end }}
