@@ -5,7 +5,6 @@ import {
   ago,
   copyButton,
   count,
-  exactTime,
   facts,
   collapsible,
   h,
@@ -18,6 +17,7 @@ import {
   drawName,
   state,
   table,
+  when,
 } from "./dom.js";
 import { diff } from "./diff.js";
 import { numberColumn, filter, hidden, namedList, sortableTable, tab, to, top } from "./lists.js";
@@ -422,7 +422,7 @@ function editDialog(first) {
 const text = (version) => version.content ?? version.content_bytes;
 
 const config = {
-  title: "Settings",
+  title: "Setting",
   async load({ name, tab }) {
     const [current, history] = await Promise.all([
       get("configs", { key: name }),
@@ -485,7 +485,7 @@ function versionTable(history, currentVersion, chosen, route) {
       ["State", versionState],
       ["By", (version) => version.author],
       ["Comment", (version) => version.comment],
-      ["When", (version) => Number(version.time_ms) > 0 && exactTime(version.time_ms)],
+      ["When", (version) => Number(version.time_ms) > 0 && when(version.time_ms)],
     ],
     empty: "No versions.",
   });
@@ -631,7 +631,7 @@ const pool = {
                 ["Waiter", (waiter) => waiter.owner_id || "unknown"],
                 ["Position", (waiter) => waiter.position],
                 ["Units", (waiter) => count(waiter.quantity)],
-                ["Since", (waiter) => ago(waiter.waited_ms)],
+                ["Waiting for", (waiter) => since(waiter.waited_ms)],
               ],
             }),
           ]
@@ -647,7 +647,7 @@ const node = {
   draw: ({ node }) => [
     facts([
       ["Version", count(node.version)],
-      ["Changed", node.changed_ms !== "0" && exactTime(node.changed_ms)],
+      ["Changed", node.changed_ms !== "0" && when(node.changed_ms)],
       ["Children", children(node.path, count(node.children))],
       ["Owned by", sessionLink(node)],
       ["ACL", node.acl.join(", ")],

@@ -140,7 +140,7 @@ const WORDS = {
 };
 
 /** Cached, because creating a formatter costs more than using it a hundred times. */
-const EXACT = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "long" });
+const EXACT = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "long", hourCycle: "h23" });
 
 /**
  * Date and time in the reader's time zone. The zone is included, because people send such times to
@@ -179,7 +179,8 @@ export function showExact() {
 export const ago = (ms) => clock(now() - Number(ms), "ago");
 export const since = (ms) => clock(now() - Number(ms), "for");
 export const left = (ms) => clock(now() + Number(ms), "left");
-const TIME_OF_DAY = new Intl.DateTimeFormat(undefined, { timeStyle: "medium" });
+/** All times on the page use the 24-hour clock, like the logs that people compare them with. */
+export const TIME_OF_DAY = new Intl.DateTimeFormat(undefined, { timeStyle: "medium", hourCycle: "h23" });
 /** A past moment, in milliseconds since 1970: its time of day, and how long ago it was. */
 export const when = (unixMs) => [
   `${TIME_OF_DAY.format(Number(unixMs))} `,
@@ -372,6 +373,9 @@ export const withCode = (text) =>
   text.split(/\x60([^\x60]+)\x60/).map((part, at) => (at % 2 ? h("code", {}, part) : part));
 
 export const state = (tone, text) => h("span", { class: `state ${tone}` }, text);
+
+/** A sentence after the symbol of its tone. */
+export const sentence = (tone, text) => h("span", { class: "sentence" }, state(tone, ""), h("span", {}, text));
 
 /** A text that may be long, such as an error. Lists show only its first lines. */
 export const excerpt = (text) => text && h("span", { class: "excerpt" }, text);

@@ -4,11 +4,12 @@
 // changes that the member retains for watches. It polls instead of keeping streams open, because
 // browsers limit connections, and it shows the size of values instead of their content.
 
-import { count, h, link, size, state, table, when } from "./dom.js";
+import { count, drawName, h, link, sentence, size, table, when, withCode } from "./dom.js";
 import { choice, filter, hidden, top } from "./lists.js";
-import { eventState, holder } from "./locks.js";
+import { describeEvent, holder } from "./locks.js";
 import { isRoot, readPermissions, mayReadAll } from "./permissions.js";
 import { all, changes, cluster } from "./server.js";
+import { hostAndPort } from "./services.js";
 
 export const title = "Events";
 
@@ -22,6 +23,8 @@ const PAST_MS = [60_000, 7 * 86_400_000];
 /** The maximum number of changes in one response, and of polls for loading past changes. */
 const POLL_EVENTS = 1_000;
 const POLLS_MAX = 30;
+/** The most objects of one source whose last state is remembered. */
+const STATES_MAX = 10_000;
 /**
  * Consecutive reads of the lock history overlap by this many milliseconds, because a request takes
  * time.
@@ -43,21 +46,25 @@ const KINDS_WITH_ACTOR = ["lock", "session", "config"];
 
 /**
  * The sources of the current filter. A source is one kind and prefix, with the rows that it has
- * read and the position from which it continues.
+ * read and the position from which it continues. The rows of `sessions` are not shown.
  */
 let cache = { filter: null };
 
 export async function load({ of = "", prefix = "", actor = "" }) {
   const filter = JSON.stringify([of, prefix, actor]);
-  if (cache.filter !== filter) cache = { filter, sources: {} };
-  const { sources } = cache;
+  if (cache.filter !== filter) cache = { filter, sources: {}, sessions: { kind: "session", rows: [] } };
+  const { sources, sessions } = cache;
 
   // Sessions have no names that a prefix could match.
   const kinds = (actor ? KINDS_WITH_ACTOR : Object.keys(KINDS)).filter((kind) =>
     of ? kind === of : !prefix || kind !== "session",
   );
 
+  // Only the end of its session shows that a removed instance has died.
+  const needsSessions = kinds.includes("service") && !kinds.includes("session") && mayReadAll("sessions");
+
   const reads = [];
+  if (needsSessions) reads.push(readChanges(sessions));
   for (const kind of kinds) {
     const { permission } = KINDS[kind];
     // For a user who may read only some prefixes, watch each of those prefixes.
@@ -71,8 +78,11 @@ export async function load({ of = "", prefix = "", actor = "" }) {
   }
   await Promise.all(reads);
 
+  const rows = Object.values(sources).flatMap((source) => source.rows);
+  const sessionEnds = [...rows, ...sessions.rows].filter((row) => row.isSessionEnd);
   return {
-    rows: newest(Object.values(sources).flatMap((source) => source.rows)),
+    sessionEnds: new Set(sessionEnds.map((row) => row.revision)),
+    rows: newest(rows),
     missed: Object.values(sources).some((source) => source.missed),
   };
 }
@@ -106,12 +116,8 @@ const lockRows = ({ name, events }) =>
     at: Number(event.unix_ms),
     revision: Number(event.token),
     index,
-    kind: "lock",
-    name,
-    action: () => eventState(event),
-    actor: () => holder(event),
+    describe: () => describeLockEvent(name, event),
     people: [...Object.values(event.metadata), event.owner_id, event.detail],
-    details: [`token ${event.token}`, event.detail].filter(Boolean).join(" · "),
   }));
 
 /** Adds the changes since the last read. */
@@ -144,9 +150,15 @@ async function poll(source, from) {
   // Request the previous state, because only that identifies the owner of an ended session.
   if (kind === "session") target = { kind, prev: true };
 
+  // After a jump to another position, the remembered states are no longer the previous ones.
+  if (!from.resume || source.states.size > STATES_MAX) source.states = new Map();
+
   try {
     const { events, resume, header } = await changes({ ...target, ...from, prefix: true, brief: true, wait_ms: 1 });
-    add(source, events.filter((event) => event.type === "PUT" || event.type === "DELETE").map(changeRow));
+    const changed = events.filter((event) => event.type === "PUT" || event.type === "DELETE");
+    const rows = changed.map((event) => changeRow(event, previousState(source, event)));
+    add(source, rows);
+
     const isFull = events.length >= POLL_EVENTS || events.some((event) => event.type === "RESYNC_REQUIRED");
     return { resume, isFull, revision: Number(header.revision) };
   } catch (error) {
@@ -155,49 +167,132 @@ async function poll(source, from) {
   }
 }
 
-function describeFact([fact, value]) {
-  if (fact.endsWith("_size")) return `${fact.slice(0, -"_size".length)} of ${size(value)}`;
-  return `${fact.replaceAll("_", " ")} ${value}`;
+/**
+ * The facts of an object before this event, or undefined if they are not known. The member sends
+ * them for sessions. For instances and settings, the page remembers the last event that it has read.
+ */
+function previousState({ states }, { kind, name, facts, prev_facts: sent }) {
+  if (kind === "session") return sent;
+  if (kind !== "service" && kind !== "config") return undefined;
+
+  const before = states.get(name);
+  states.set(name, facts);
+  return before;
 }
 
 /** The row for a watch event. Keys come with a `record`, and all other objects with `facts`. */
-function changeRow({ type, revision, index, kind, name, record, facts, prev_facts: before, unix_ms: at }) {
-  const allFacts = { ...before, ...facts };
-  const metadata = Object.fromEntries(["host", "command", "user"].map((fact) => [fact, allFacts[`metadata.${fact}`]]));
-  const isSession = kind === "session";
-  const [putLabel, deleteLabel] = isSession ? ["began", "ended"] : ["changed", "deleted"];
-
-  let details = "";
-  if (record) {
-    if (type === "PUT") details = `version ${record.version}, ${size(record.size)}`;
-  } else if (!isSession) {
-    details = Object.entries(facts)
-      .filter(([fact, value]) => value !== "" && fact !== "author")
-      .map(describeFact)
-      .join(" · ");
-  }
+function changeRow(event, before) {
+  const { type, revision, index, kind, facts } = event;
+  const known = { ...before, ...facts };
+  const change = { ...event, before, known, isDeleted: type === "DELETE" };
+  const { host, command, user } = sessionMetadata(known);
 
   return {
     key: `${revision} ${index} ${kind}`,
-    at: Number(at),
+    at: Number(event.unix_ms),
     revision: Number(revision),
     index,
-    kind: record ? "key" : kind,
-    name: record ? (record.key ?? record.key_bytes) : name,
-    action: () => (type === "PUT" ? state("held", putLabel) : state("over", deleteLabel)),
-    actor: () => (isSession ? holder({ session: name, session_name: allFacts.name, metadata }) : allFacts.author),
-    people: [...Object.values(metadata), allFacts.name, allFacts.author],
-    details,
+    isSessionEnd: kind === "session" && change.isDeleted,
+    describe: (hasSessionEnded) => DESCRIBE[event.record ? "key" : kind](change, hasSessionEnded),
+    people: [host, command, user, known.name, facts.author],
   };
 }
 
-/** Instances have no details of their own, so their link opens the service. */
-const objectLink = ({ kind, name }) =>
-  link(kind, kind === "service" ? name.slice(0, name.lastIndexOf("/")) : name, name);
+const sessionMetadata = (facts) =>
+  Object.fromEntries(["host", "command", "pid", "user"].map((name) => [name, facts[`metadata.${name}`]]));
+
+// ---- Sentences: each function returns a colour and a text ----
+
+function describeLockEvent(name, event) {
+  const token = event.kind === "granted" ? ` with token ${event.token}` : "";
+  return describeEvent(event, ["the lock ", link("lock", name), token]);
+}
+
+function describeKey({ record, isDeleted }) {
+  const name = record.key === undefined ? link("bytes", record.key_bytes) : link("key", record.key);
+  const key = ["The key ", name];
+  if (isDeleted) return ["over", [key, " was deleted."]];
+
+  const action = record.version === "1" ? "was created" : `changed to version ${count(record.version)}`;
+  return ["held", [key, ` ${action} (${size(record.size)}).`]];
+}
+
+function describeSession({ name, known, isDeleted }) {
+  const who = holder({ session: name, session_name: known.name, metadata: sessionMetadata(known) });
+  return isDeleted ? ["over", ["The session of ", who, " ended."]] : ["held", [who, " began a session."]];
+}
+
+/** The reasons that the server gives for an instance that has stopped reporting. */
+const DEATHS = ["no heartbeat came in time", "its session ended"];
+
+/** `hasSessionEnded` means that the same commit has ended a session. */
+function describeInstance({ name, revision, facts, before, isDeleted }, hasSessionEnded) {
+  // Instances have no details of their own, so the link opens the service.
+  const slash = name.lastIndexOf("/");
+  const id = h("strong", {}, drawName(name.slice(slash + 1)));
+  const instance = ["The instance ", id, " of ", link("service", name.slice(0, slash))];
+
+  if (isDeleted) {
+    const wasOut = ["critical", "draining"].includes(before?.health);
+    if (wasOut) return ["over", [instance, ` was removed while it was ${before.health}.`]];
+    return hasSessionEnded ? ["wrong", [instance, " died: its session ended."]] : ["over", [instance, " was removed."]];
+  }
+
+  // The token of a registration is the revision of its commit.
+  if (facts.token === revision) {
+    const health = facts.health === "passing" ? "" : `, with the health “${facts.health}”`;
+    return ["held", [instance, ` registered at ${hostAndPort(facts)}${health}.`]];
+  }
+
+  const reason = facts.reason ? [": ", withCode(facts.reason.replace(/\.$/, "")), "."] : ".";
+  if (facts.health === "critical")
+    return ["wrong", [instance, DEATHS.includes(facts.reason) ? " died" : " is critical", reason]];
+  if (facts.health === "warning") return ["waiting", [instance, " reports a warning", reason]];
+  if (facts.health === "draining") return ["over", [instance, " is draining, and gets no new callers."]];
+  return ["done", [instance, " is passing", reason]];
+}
+
+function describeSetting({ name, facts, before, isDeleted }) {
+  const setting = ["The setting ", link("config", name)];
+  if (isDeleted || (before?.version && !facts.version)) return ["over", [setting, " was deleted."]];
+
+  if (facts.version && facts.version !== before?.version) {
+    const author = facts.author && `, published by ${facts.author}`;
+    const comment = facts.comment && ` (${facts.comment})`;
+    return ["held", [setting, ` is now at version ${count(facts.version)}${author}${comment}.`]];
+  }
+  if (Number(facts.newest) > Number(before?.newest))
+    return ["held", [setting, ` has version ${count(facts.newest)} as a candidate for a rollout.`]];
+  return ["held", [setting, facts.version ? " had its rollout or its schema changed." : " has no current version."]];
+}
+
+/** Describes a counter, a sequence or a pool. `describeState` continues the sentence. */
+const describeNumbers =
+  (kind, describeState) =>
+  ({ name, facts, isDeleted }) => {
+    const object = [`The ${kind} `, link(kind, name)];
+    return isDeleted ? ["over", [object, " was deleted."]] : ["held", [object, ` ${describeState(facts)}.`]];
+  };
+
+const DESCRIBE = {
+  key: describeKey,
+  session: describeSession,
+  service: describeInstance,
+  config: describeSetting,
+  counter: describeNumbers("counter", ({ value }) => `changed to ${count(value)}`),
+  sequence: describeNumbers("sequence", ({ next }) => `continues at ${count(next)}`),
+  pool: describeNumbers(
+    "pool",
+    ({ available, capacity, held, confirmed }) =>
+      `now has ${count(available)} of ${count(capacity)} available, ${count(held)} held and ${count(confirmed)} confirmed`,
+  ),
+};
+
+// ---- The list ----
 
 const note = (text) => h("p", { key: text, class: "quiet" }, text);
 
-export function draw({ rows, missed }, route) {
+export function draw({ rows, sessionEnds, missed }, route) {
   const { of = "", prefix = "", actor } = route;
   const kinds = { "": "everything" };
   for (const kind in KINDS) kinds[kind] = KINDS[kind].title;
@@ -221,11 +316,7 @@ export function draw({ rows, missed }, route) {
       columns: [
         // A member has no timestamps for changes that happened before it started.
         ["When", (row) => (row.at ? when(row.at) : "earlier")],
-        ["What", (row) => row.action()],
-        ["Kind", (row) => row.kind, "less"],
-        ["Name", objectLink],
-        ["Who", (row) => row.actor()],
-        ["Details", (row) => row.details],
+        ["What happened", (row) => sentence(...row.describe(sessionEnds.has(row.revision)))],
       ],
       empty:
         (Object.hasOwn(KINDS, of) && hidden(KINDS[of].permission, prefix)) ||

@@ -1,6 +1,6 @@
 // Graphics: timelines with one row per client or step, and charts of the last hour.
 
-import { duration, h, now, span } from "./dom.js";
+import { TIME_OF_DAY, duration, h, now, span } from "./dom.js";
 
 /** Round durations that can serve as the tick interval of a time axis. */
 const STEPS = [1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1_200, 1_800, 3_600, 7_200, 10_800, 21_600, 43_200, 86_400].map(
@@ -85,8 +85,6 @@ export function compressedLanes(rows, label, gapMax) {
 /** The member takes a sample every five seconds. A longer pause than this appears as a gap. */
 const GAP = 12_000;
 
-const TIME = new Intl.DateTimeFormat(undefined, { timeStyle: "medium", hourCycle: "h23" });
-
 /**
  * A line chart, captioned with its newest value. `value` extracts a number or null from a sample,
  * and each sample has its time in `at`.
@@ -147,7 +145,7 @@ export function chart(title, all, value, format) {
       // Labels near the edges would be cut off.
       ticks
         .filter((at) => x(at) > 9 && x(at) < 91)
-        .map((at) => h("span", { style: { left: `${x(at)}%` } }, TIME.format(at).slice(0, timeLength))),
+        .map((at) => h("span", { style: { left: `${x(at)}%` } }, TIME_OF_DAY.format(at).slice(0, timeLength))),
     ),
   );
 }

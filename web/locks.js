@@ -1,20 +1,26 @@
 // Locks: who holds each one, what the holder publishes, and who waits for whom.
 //
+// A lock is an election if its candidates say so. Its waiters are standbys, so they are not
+// highlighted, and they are not in the wait graph: two leaders that are each other's standby would
+// look like a deadlock.
+//
 // The list includes the locks of etcd, ZooKeeper and Consul clients. Those have no history, and
-// only the end of the holder's session frees them. They are often elections, so their waiters are
-// not highlighted, and they are not in the wait graph: two leaders that are each other's standby
-// would look like a deadlock.
+// only the end of the holder's session frees them. Any of them may be an election, so their waiters
+// are treated like standbys.
 
 import {
   copyButton,
   count,
+  duration,
   exactTime,
   facts,
   h,
   left,
   link,
+  moment,
   now,
   plural,
+  sentence,
   since,
   size,
   state,
@@ -43,6 +49,8 @@ export const PROTOCOLS = {
 // A member of an older release does not send the protocol.
 export const lockKind = ({ protocol = "TENURE" }) => PROTOCOLS[protocol].kind;
 export const isNative = (lock) => lockKind(lock) === "lock";
+/** Whether the waiters of a lock are held up by it, and are not known or likely to be standbys. */
+export const isBlocking = (lock) => isNative(lock) && !lock.election;
 export const lockLink = (lock) => link(lockKind(lock), lock.name);
 
 /** The lock with this protocol and name, with its first waiters. Undefined if it is free. */
@@ -64,7 +72,7 @@ export async function load({ prefix = "", after = "" }) {
 
   // The wait graph needs the waiters of each lock.
   const longest = (waited.rows ?? [])
-    .filter(isNative)
+    .filter(isBlocking)
     .sort((a, b) => b.waited_ms - a.waited_ms)
     .slice(0, GRAPH_MAX);
   // Ignore failed reads: a lock may have been released since the list was read.
@@ -74,17 +82,44 @@ export async function load({ prefix = "", after = "" }) {
   return { locks, waits: details.filter(Boolean).map((reply) => reply.lock) };
 }
 
-/**
- * Describes a session by its host, command and user, if known, so that users can find the program.
- */
-function describeSession({ session_name: name, metadata = {}, session, owner_id: owner = "" }) {
-  const program = metadata.command ?? name;
-  // Clients build the owner id from the process and a random suffix for each lock. Strip the
-  // suffix.
-  const process = owner.replace(/(^|\/)[0-9a-f-]{16,}$/, "");
-  const parts = [metadata.host, program, process === owner ? owner : null, metadata.user].filter(Boolean);
-  return [...new Set(parts)].join(" · ") || process || `session …${String(session).slice(-4)}`;
+/** Clients build the owner id of a lock from the host, the process id and a random suffix. */
+const GENERATED_OWNER = /^(?:([^/]+)\/(\d+)\/)?([0-9a-f-]+)$/;
+const RANDOM_SUFFIX_MIN = 16;
+
+/** Removes the host from a session's name. Clients call their sessions "PROGRAM on HOST". */
+export function withoutHost(name, host) {
+  const suffix = ` on ${host}`;
+  return name.endsWith(suffix) ? name.slice(0, -suffix.length) : name;
 }
+
+/**
+ * What is known about the process behind a session, with no part repeated. The events of a lock
+ * have the process id only in their owner id.
+ */
+function identify({ session_name: name = "", metadata = {}, session, owner_id: owner = "" }) {
+  const [, ownerHost, ownerPid, suffix = ""] = owner.match(GENERATED_OWNER) ?? [];
+  const isGenerated = suffix.length >= RANDOM_SUFFIX_MIN || (ownerHost && ownerHost === metadata.host);
+  const host = metadata.host || (isGenerated && ownerHost) || "";
+  const pid = metadata.pid || (isGenerated && ownerPid);
+  const chosenOwner = isGenerated ? "" : owner;
+
+  let program = withoutHost(metadata.command ?? name, host);
+  if (program === host) program = "";
+  if (!program && !host) program = chosenOwner || `session …${String(session).slice(-4)}`;
+
+  const isOwnerNew = !["", program, host].includes(chosenOwner);
+  const notes = [pid && `pid ${pid}`, metadata.user && `user ${metadata.user}`, isOwnerNew && chosenOwner];
+  return { program, host, notes: notes.filter(Boolean).join(", ") };
+}
+
+const METADATA_LABELS = { command: "Command", host: "Host", pid: "Process ID", user: "User" };
+
+/** A session's metadata as pairs for `facts`. Names that a program has chosen stay as they are. */
+export const metadataFacts = (metadata) =>
+  Object.entries(metadata).map(([name, value]) => [
+    Object.hasOwn(METADATA_LABELS, name) ? METADATA_LABELS[name] : h("code", {}, name),
+    value,
+  ]);
 
 /**
  * Names a client of another protocol as briefly as possible, because the protocol is shown beside
@@ -97,16 +132,23 @@ function recipeClient(owner, { protocol }) {
 
 const COMMAND_MAX = 60;
 
-/** A link to a session: its host in bold without the domain, and its command without the path. */
+/**
+ * A link to a session, such as "pricing on web-1 (pid 412)". Only its tooltip has the paths in the
+ * command, and the domain of the host.
+ */
 export function holder(owner, lock = {}) {
-  const title = describeSession(isNative(lock) ? owner : recipeClient(owner, lock));
-  const [host, ...rest] = title.split(" · ");
-  const program = rest
-    .map((part) => ` · ${part.replace(/(^|\s)\/\S*\/(?=\S)/g, (_, space) => space && " …/")}`)
-    .join("");
-  const name = host === owner.metadata?.host ? host.replace(/\.[a-z].*/i, "") : host;
-  const short = program.length > COMMAND_MAX ? `${program.slice(0, COMMAND_MAX)}…` : program;
-  return link("session", owner.session, [h("strong", {}, name), short], { class: "holder", title });
+  const { program, host, notes } = identify(isNative(lock) ? owner : recipeClient(owner, lock));
+  const on = program && host && " on ";
+  const brackets = notes && ` (${notes})`;
+
+  const bare = program.replace(/(^|\s)\/\S*\/(?=\S)/g, (_, space) => space && " …/");
+  const short = bare.length > COMMAND_MAX ? `${bare.slice(0, COMMAND_MAX)}…` : bare;
+  const parts = [
+    program ? h("span", { class: "program" }, short) : null,
+    host ? h("span", {}, on, h("strong", {}, host.replace(/\.[a-z].*/i, ""))) : null,
+    notes ? h("small", {}, brackets) : null,
+  ];
+  return link("session", owner.session, parts, { class: "holder", title: program + on + host + brackets });
 }
 
 const VALUE_MAX = 80;
@@ -114,10 +156,25 @@ const VALUE_MAX = 80;
 /**
  * The value that a holder publishes, such as a leader's address, or only its size if it is long.
  */
-const published = ({ value, value_bytes: bytes }) =>
+export const published = ({ value, value_bytes: bytes }) =>
   value.length <= VALUE_MAX && !bytes ? value : size(valueSize(value, bytes));
 
 const protocolTitle = ({ protocol = "TENURE" }) => PROTOCOLS[protocol].title;
+
+/** The holder of an election. During a lock delay, the former leader is still listed. */
+export const leaderOf = (lock) => lock.holders.find((one) => one.depth);
+
+function lockState(lock) {
+  if (lock.election) return leaderOf(lock) ? ["held", "election"] : ["waiting", "no leader"];
+  if (!Number(lock.waiter_count)) return ["held", "held"];
+  return [isBlocking(lock) ? "waiting" : "held", "has waiters"];
+}
+
+/** Says when an election without a leader can have one again. */
+export function nextLeader({ holders: [former] }) {
+  const ms = Number(former?.delay_remaining_ms);
+  return ms ? ["A standby can take over ", moment(now() + ms), "."] : null;
+}
 
 export function draw({ locks, waits }, route) {
   const first = (lock) => lock.holders[0];
@@ -134,10 +191,7 @@ export function draw({ locks, waits }, route) {
         ...found,
         age,
         waiters: waiterCount,
-        states: (lock) => [
-          Number(lock.waiter_count) ? [isNative(lock) ? "waiting" : "held", "has waiters"] : ["held", "held"],
-          lock.should_yield && ["waiting", "should yield"],
-        ],
+        states: (lock) => [lockState(lock), lock.should_yield && ["waiting", "should yield"]],
         key: (lock) => `${lock.protocol} ${lock.name}`,
         columns: [
           ["Lock", lockLink],
@@ -229,7 +283,35 @@ const others = ({ holder_count: holders }) =>
   Number(holders) > 1 ? `, shared with ${plural(holders - 1, "other holder")}` : "";
 
 const ENDS = { released: "done", lost: "wrong", "force-released": "wrong" };
-export const eventState = ({ kind }) => state(ENDS[kind] ?? (kind === "granted" ? "held" : "plain"), kind);
+
+/** The colour of a lock's event, and a sentence about it. `lock` is how that names the lock. */
+export function describeEvent(event, lock) {
+  const who = holder(event);
+  const time = duration(Number(event.after_ms));
+  switch (event.kind) {
+    case "granted":
+      return ["held", [who, " acquired ", lock, "."]];
+    case "released":
+      return ["done", [who, " released ", lock, ` after ${time}.`]];
+    case "lost":
+      return ["wrong", [who, " lost ", lock, ` after ${time}, because its session ended.`]];
+    case "force-released":
+      return ["wrong", ["An operator took ", lock, " away from ", who, ` (${event.detail}).`]];
+    case "timed-out":
+      return ["over", [who, " timed out waiting for ", lock, ` after ${time}.`]];
+    case "cancelled":
+      return ["over", [who, " stopped waiting for ", lock, ` after ${time}.`]];
+    case "deadlock":
+      return ["wrong", [who, " was refused ", lock, ", because waiting would have caused a deadlock."]];
+    case "delay-over":
+      return ["over", ["The delay on ", lock, " ended, so others can acquire it."]];
+    case "resized":
+      return ["plain", ["An operator resized ", lock, ` from ${event.detail}.`]];
+    default:
+      return ["plain", [who, " caused the event ", h("code", {}, event.kind), " on ", lock, "."]];
+  }
+}
+
 /** How many earlier holders and waiters the timeline shows. */
 const ENDED_MAX = 8;
 const WAITERS_MAX = 8;
@@ -257,15 +339,16 @@ function history(lock) {
       from: ended + Number(event.after_ms),
       to: ended,
       tone: ENDS[event.kind],
-      text: event.token,
+      text: `token ${event.token}`,
     });
     if (event.kind !== "released") row(event).marks.push({ at: ended, tone: "wrong", text: event.kind });
   }
 
   for (const one of lock.holders)
     row(one).bars.push({ from: Number(one.held_ms), to: 0, tone: "held", text: `token ${one.token}` });
+  const wait = lock.election ? { tone: "plain", text: "standby" } : { tone: "waiting", text: "waiting" };
   for (const one of lock.waiters.slice(0, WAITERS_MAX))
-    row(one).bars.push({ from: Number(one.waited_ms), to: 0, tone: "waiting", text: "waiting" });
+    row(one).bars.push({ from: Number(one.waited_ms), to: 0, ...wait });
 
   return lanes([...rows.values()], `Who held ${lock.name} when`);
 }
@@ -288,7 +371,7 @@ function heldAt({ events, holders }, route) {
       "p",
       {},
       [holder(owner), ` with token ${owner.token}, from `, when(begin)],
-      owner.kind ? [" to ", when(end), " ", eventState(owner), " ", owner.detail] : " until now",
+      owner.kind ? [" to ", when(end), " ", state(ENDS[owner.kind], owner.kind), " ", owner.detail] : " until now",
     );
 
   const onchange = ({ target }) => {
@@ -311,7 +394,24 @@ function heldAt({ events, holders }, route) {
   );
 }
 
+function electionSummary(lock) {
+  const leader = leaderOf(lock);
+  const standbys = `It has ${plural(lock.waiter_count, "standby")}.`;
+  if (!leader) return h("p", { class: "lead" }, "This election has no leader. ", standbys, " ", nextLeader(lock));
+  return h(
+    "p",
+    { class: "lead" },
+    holder(leader),
+    " has led this election for ",
+    since(leader.held_ms),
+    ". ",
+    standbys,
+  );
+}
+
 function summary(lock) {
+  if (lock.election) return electionSummary(lock);
+
   const [first] = lock.holders;
   if (!first) return h("p", { class: "lead" }, "This lock is free.");
 
@@ -362,7 +462,7 @@ const lock = {
             ["Token", copyButton(one.token)],
             ["Lease", lease(one.remaining_ms)],
             ["Session", link("session", one.session)],
-            ...Object.entries(one.metadata),
+            ...metadataFacts(one.metadata),
             ["Slots", one.slots.join(", ")],
             ["Value", holderValue(one)],
             ["Priority", one.priority || ""],
@@ -374,14 +474,14 @@ const lock = {
 
       Number(lock.waiter_count)
         ? [
-            h("h3", {}, "Waiters, in order"),
+            h("h3", {}, lock.election ? "Standbys, in order" : "Waiters, in order"),
             table({
               id: "waiters",
               label: "Waiting",
               rows: lock.waiters,
               key: (waiter) => `${waiter.session} ${waiter.owner_id}`,
               columns: [
-                ["Waiter", holder],
+                [lock.election ? "Standby" : "Waiter", holder],
                 ["Position", (waiter) => waiter.position],
                 ["Priority", (waiter) => waiter.priority || ""],
                 ["Waiting for", (waiter) => since(waiter.waited_ms)],
@@ -400,10 +500,8 @@ const lock = {
         key: (event) => `${event.token} ${event.kind} ${event.session} ${event.detail}`,
         columns: [
           ["When", (event) => when(event.unix_ms)],
-          ["What", eventState],
+          ["What happened", (event) => sentence(...describeEvent(event, "the lock"))],
           ["Token", (event) => copyButton(event.token)],
-          ["Who", holder],
-          ["Reason", (event) => event.detail],
         ],
         empty: "No events in the last seven days.",
       }),
@@ -435,7 +533,7 @@ const recipeLock = (protocol, objectTitle, kind) => ({
             ["Token", copyButton(one.token)],
             ["Lease", lease(one.remaining_ms)],
             ["Session", link("session", one.session)],
-            ...Object.entries(one.metadata),
+            ...metadataFacts(one.metadata),
             [objectTitle, object(one)],
             ["Value", holderValue(one)],
           ]),

@@ -310,8 +310,8 @@ let renderedRevision;
 function drawHealth() {
   if (!renderedRevision || document.hidden) renderedRevision = cluster.status?.revision;
   const [tone, word] = now.condition();
-  const at = cluster.status && h("span", { "aria-hidden": true }, `revision ${count(renderedRevision)} · `);
-  patch(health, h("p", { id: "health", role: "status", class: tone }, at, word));
+  const revision = cluster.status && h("span", { "aria-hidden": true }, ` · revision ${count(renderedRevision)}`);
+  patch(health, h("p", { id: "health", role: "status", class: tone }, word, revision));
 }
 
 /** Updates everything that shows the state of the cluster: header, banner, views and navigation. */

@@ -3,7 +3,7 @@
 import { copyButton, count, facts, h, link, plural, since, size, span, state, table, when, withCode } from "./dom.js";
 import { numberColumn, lease, namedList, tab, to, top } from "./lists.js";
 import { button, command, drawResponse, shell } from "./dialog.js";
-import { PROTOCOLS, findLock, isNative, lockLink } from "./locks.js";
+import { PROTOCOLS, findLock, isNative, lockLink, metadataFacts, withoutHost } from "./locks.js";
 import { isRoot } from "./permissions.js";
 import { all, cluster, get, isUp } from "./server.js";
 import * as users from "./users.js";
@@ -147,11 +147,12 @@ function drawMembers(sessions, route) {
         columns: [
           [
             "Session",
-            (session) => link("session", session.id, session.name || session.id),
+            (session) => link("session", session.id, withoutHost(session.name, session.metadata.host) || session.id),
             null,
             (session) => session.name,
           ],
           ["Host", (session) => h("strong", {}, session.metadata.host), null, (session) => session.metadata.host ?? ""],
+          ["Process ID", (session) => session.metadata.pid, "less"],
           ["Age", (session) => since(session.age_ms), null, "age_ms"],
           ["Lease", (session) => lease(session.remaining_ms)],
           numberColumn("Owns", "owned_count"),
@@ -250,8 +251,10 @@ function lostLocks({ owned }, isComplete) {
   ];
 }
 
-const ownedKind = ({ kind, lock }) =>
-  lock && !isNative(lock) ? `${PROTOCOLS[lock.protocol].title} lock` : OWNED[kind][0];
+function ownedKind({ kind, lock }) {
+  if (lock && !isNative(lock)) return `${PROTOCOLS[lock.protocol].title} lock`;
+  return kind === "ZNODE" ? "znode" : OWNED[kind][0];
+}
 
 const session = {
   title: "Session",
@@ -263,7 +266,7 @@ const session = {
         ["ID", copyButton(session.id)],
         ["Token", copyButton(session.token)],
         ["Lease", lease(session.remaining_ms)],
-        ...Object.entries(session.metadata),
+        ...metadataFacts(session.metadata),
       ]),
 
       h("h3", {}, `Owns ${count(session.owned_count)}`),

@@ -1,12 +1,12 @@
-// The start page: overall health, and the problems that need a decision.
+// The start page: overall health, the problems that need a decision, elections and services.
 
-import { ago, count, excerpt, h, link, now, plural, since, span, state, verb, withCode } from "./dom.js";
+import { ago, count, excerpt, facts, h, link, now, plural, since, span, state, verb, withCode } from "./dom.js";
 import { chart, lanes } from "./lanes.js";
-import { PROTOCOLS, holder, isNative, lockLink } from "./locks.js";
+import { PROTOCOLS, holder, isBlocking, isNative, leaderOf, lockLink, nextLeader, published } from "./locks.js";
 import { command, shell } from "./dialog.js";
 import { isRoot, may, mayReadAll } from "./permissions.js";
 import { access, all, cluster, get, isUp, loadNamespaces, namespace, namespaceUrl, readHistory } from "./server.js";
-import { isDown } from "./services.js";
+import { exceptions, healthState, instanceCount, isDown, servingText } from "./services.js";
 import {
   addLastError,
   decisions,
@@ -36,6 +36,9 @@ const LONG_READY = 10_000;
  */
 const ROWS_MAX = 5;
 const WAITS_MAX = 12;
+const ELECTIONS_MAX = 5;
+const STANDBYS_MAX = 3;
+const SERVICES_MAX = 8;
 
 /** The kinds of objects that are checked for problems. */
 const CHECKED = ["idempotency", "queues", "schedules", "services", "locks"];
@@ -64,11 +67,8 @@ async function check(name) {
     if (reason && reason.code !== "NOT_FOUND") lists.failed.push(`${part}${name && ` of ${name}`}: ${reason.message}`);
   });
 
-  // A holder that publishes a value is an elected leader, and is expected to hold its lock for a
-  // long time. In the other protocols, any lock may be an election.
-  const long = lists.locks
-    .filter(isNative)
-    .filter(({ holders: [first] }) => first?.held_ms > LONG_HELD && !first.value);
+  // A leader is expected to hold its lock for a long time.
+  const long = lists.locks.filter(isBlocking).filter(({ holders: [first] }) => first?.held_ms > LONG_HELD);
   if (long.length > HISTORIES_MAX) lists.cut.push("locks");
 
   // Report only the holds that have lasted over twice as long as any earlier one.
@@ -100,11 +100,32 @@ export function badge(section) {
 export async function load() {
   const found = await loadProblems();
   const { services, queues } = found.own;
-  const listed = [services.filter(isDown), services.filter(isPartlyCritical)].flatMap((all) =>
-    all.slice(0, ROWS_MAX + 1),
-  );
-  const [samples] = await Promise.all([readHistory(), addLastErrors(queues), ...listed.map(addReason)]);
-  return { ...found, samples };
+  const listed = [isDown, isGuarded, isPartlyCritical].flatMap((has) => services.filter(has).slice(0, ROWS_MAX + 1));
+  const [samples, elections] = await Promise.all([
+    readHistory(),
+    loadElections(found.own),
+    addLastErrors(queues),
+    ...listed.map(addReason),
+  ]);
+  return { ...found, samples, elections };
+}
+
+/** Reads the first elections with their first standbys, and finds out whether there are more. */
+async function loadElections({ failed }) {
+  const { rows } = await all("locks", { elections: true }, "locks", undefined, ELECTIONS_MAX + 1).catch((error) => {
+    failed.push(`elections: ${error.message}`);
+    return { rows: [] };
+  });
+
+  // Lists only count the waiters. If a read fails, the page shows that count without names.
+  const withStandbys = async (lock) => {
+    if (!Number(lock.waiter_count)) return lock;
+    const query = { name: lock.name, waiters_limit: STANDBYS_MAX, events_limit: 0 };
+    const reply = await get("locks", query).catch(() => null);
+    return reply?.lock.election ? reply.lock : lock;
+  };
+  const locks = await Promise.all(rows.slice(0, ELECTIONS_MAX).map(withStandbys));
+  return { locks, hasMore: rows.length > ELECTIONS_MAX };
 }
 
 /** Adds the last error to each queue that gets a row for its failures. */
@@ -181,7 +202,7 @@ export function condition() {
 const WELL = "All is well.";
 
 /** The headline, and a line about members, locks and callers. */
-function headline(problems, { failed, cut }) {
+function headline(problems, { failed, cut, standbys }) {
   const { status } = cluster;
   if (trouble()) return null;
 
@@ -191,7 +212,8 @@ function headline(problems, { failed, cut }) {
   const members = voters > 1 ? `${synced} of ${voters} members are up, and ${leader} is the leader. ` : "";
 
   const locks = `${plural(status.locks, "lock")} ${verb(status.locks, "are", "is")} held`;
-  const callers = `${plural(status.lock_waiters, "caller")} ${verb(status.lock_waiters, "are", "is")} waiting`;
+  const waiters = Math.max(0, status.lock_waiters - standbys);
+  const callers = `${plural(waiters, "caller")} ${verb(waiters, "are", "is")} waiting`;
   // The lock and waiter counts cover all namespaces.
   const counts = isRoot() ? `${access.namespaces.length > 1 ? "In all namespaces, " : ""}${locks} and ${callers}.` : "";
 
@@ -267,19 +289,19 @@ function alarms() {
   ];
 }
 
-const isPartlyCritical = (service) => Number(service.critical) && !isDown(service);
+const isGuarded = (service) => service.guarded;
+const isPartlyCritical = (service) => Number(service.critical) && !isDown(service) && !isGuarded(service);
 
 const critical = (service) => {
-  const all = ["passing", "warning", "critical", "draining"].reduce((sum, health) => sum + Number(service[health]), 0);
-  const message = `${service.critical} of ${plural(all, "instance")} critical`;
+  const message = `${count(service.critical)} of ${plural(instanceCount(service), "instance")} critical`;
   return [
     link("service", service.service),
-    state(isDown(service) ? "wrong" : "waiting", message),
+    isGuarded(service) ? wrong(`${message}, kept by the guard`) : state("waiting", message),
     service.reason && excerpt(withCode(service.reason)),
   ];
 };
 
-const WARNINGS = ["without workers", "partly critical", "held unusually long"];
+const WARNINGS = ["without workers", "partly critical", "without a leader", "held unusually long"];
 
 /**
  * For each kind of problem: its section, the kind of object, a description, a function that finds
@@ -291,6 +313,17 @@ const KINDS = [
     kind: "service",
     problem: "down",
     find: (lists) => lists.services.filter(isDown),
+    draw: (service) => [
+      link("service", service.service),
+      wrong("no instance serves"),
+      excerpt([exceptions(service), service.reason && [" · ", withCode(service.reason)]]),
+    ],
+  },
+  {
+    section: "services",
+    kind: "service",
+    problem: "with a mass failure",
+    find: (lists) => lists.services.filter(isGuarded),
     draw: critical,
   },
   {
@@ -352,6 +385,17 @@ const KINDS = [
     problem: "partly critical",
     find: (lists) => lists.services.filter(isPartlyCritical),
     draw: critical,
+  },
+  {
+    section: "locks",
+    kind: "election",
+    problem: "without a leader",
+    find: (lists) => lists.locks.filter((lock) => lock.election && !leaderOf(lock)),
+    draw: (lock) => [
+      lockLink(lock),
+      state("waiting", `${plural(lock.waiter_count, "standby")} and no leader`),
+      excerpt(nextLeader(lock)),
+    ],
   },
   {
     section: "locks",
@@ -426,6 +470,61 @@ export function problems({ own, others }, only) {
   return { total, list };
 }
 
+// ---- Elections and services ----
+
+/** A panel with a row for each object: its link, and lines about it. `more` links to the rest. */
+function overviewPanel(title, rows, more) {
+  if (!rows.length) return null;
+  const item = ([name, ...lines]) => h("li", { key: name.href }, name, h("div", {}, lines));
+  return h(
+    "section",
+    { key: title, id: `now-${title.toLowerCase()}`, class: "panel" },
+    h("h2", {}, title),
+    h("ul", {}, rows.map(item)),
+    more ? h("p", {}, more) : null,
+  );
+}
+
+function electionRow(lock) {
+  const leader = leaderOf(lock);
+  const unnamed = lock.waiter_count - lock.waiters.length;
+  const standbys = lock.waiters.map((waiter) => h("div", {}, holder(waiter)));
+  if (unnamed > 0) standbys.push(standbys.length ? `and ${count(unnamed)} more` : count(unnamed));
+
+  return [
+    lockLink(lock),
+    facts([
+      ["Leader", leader ? [holder(leader), " for ", since(leader.held_ms)] : state("waiting", "none")],
+      ["Value", leader && published(leader)],
+      ["Standbys", standbys.length ? standbys : "none"],
+    ]),
+  ];
+}
+
+function electionPanel({ locks, hasMore }) {
+  const more = hasMore && h("a", { href: "#locks?locks.state=election" }, "More elections");
+  return overviewPanel("Elections", locks.map(electionRow), more);
+}
+
+function serviceRow(service) {
+  const serving = Number(service.passing) + Number(service.warning);
+  const rest = exceptions(service);
+  // The list does not say how many critical instances an active guard keeps.
+  const text = service.guarded ? "critical instances still get calls" : servingText(serving, instanceCount(service));
+  return [link("service", service.service), state(...healthState(service)), ` ${text} `, rest && h("small", {}, rest)];
+}
+
+/** Lists the first services that have instances, the worst first. */
+function servicePanel({ services }) {
+  const rank = (service) => ["wrong", "waiting", "done"].indexOf(healthState(service)[0]);
+  const sorted = services.filter(instanceCount).sort((a, b) => rank(a) - rank(b));
+  const rest = sorted.length - SERVICES_MAX;
+  const more = rest > 0 && h("a", { href: "#services" }, plural(rest, "more service"));
+  return overviewPanel("Services", sorted.slice(0, SERVICES_MAX).map(serviceRow), more);
+}
+
+// ---- Waits, and the page as a whole ----
+
 /** What clients and jobs wait for. */
 function waiting({ locks, pools, queues }) {
   const callers = ({ waiter_count: number }) => `${plural(number, "caller")} waiting`;
@@ -436,14 +535,15 @@ function waiting({ locks, pools, queues }) {
   };
 
   const waits = [
-    ...locks.filter(isNative).map(ofLock),
+    ...locks.filter(isBlocking).map(ofLock),
     ...pools.map((pool) => [link("pool", pool.name), pool.waited_ms, callers(pool)]),
     ...queues
       .filter((queue) => Number(queue.ready) && queue.oldest_ready_ms > LONG_READY)
       .map((queue) => [link("queue", queue.name), queue.oldest_ready_ms, `${plural(queue.ready, "job")} ready`]),
   ];
 
-  // The standbys of an election wait for weeks, so they get a neutral colour and their own scale.
+  // In the other protocols, any lock may be an election, whose standbys wait for weeks. So their
+  // waiters get a neutral colour and their own scale.
   const standbys = locks.filter((lock) => !isNative(lock)).map(ofLock);
   return [waitPanel("Waiting", "waiting", waits), waitPanel("Waiting or on standby", "plain", standbys)];
 }
@@ -471,12 +571,16 @@ export function draw(data) {
   const cut = [...new Set(namespaces.flatMap((lists) => lists.cut))];
   if (data.isCut) cut.push("namespaces");
 
+  const elections = namespaces.flatMap((lists) => lists.locks).filter((lock) => lock.election);
+  const standbys = elections.reduce((sum, lock) => sum + Number(lock.waiter_count), 0);
+
   const isEmpty = isRoot() && cluster.status?.revision === NEW && access.namespaces.length < 2;
   const { samples } = data;
   return [
-    h("div", { id: "headline" }, headline(total, { failed, cut })),
+    h("div", { id: "headline" }, headline(total, { failed, cut, standbys })),
     failed.map((text) => h("p", { class: "refusal", key: text }, `Could not load ${text}`)),
     list,
+    h("div", { key: "overview", class: "overview" }, electionPanel(data.elections), servicePanel(data.own)),
     waiting(data.own),
     isEmpty ? examples() : null,
 

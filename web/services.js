@@ -1,6 +1,6 @@
 // Services and the health of their instances.
 
-import { copyButton, facts, h, link, plural, size, state, withCode } from "./dom.js";
+import { copyButton, count, facts, h, link, plural, size, state, withCode } from "./dom.js";
 import { numberColumn, namedList, top } from "./lists.js";
 import { button, command, shell } from "./dialog.js";
 import { all, get } from "./server.js";
@@ -12,15 +12,37 @@ const worstFirst = (a, b) => Object.keys(TONES).indexOf(a.health) - Object.keys(
 
 export const load = ({ after }) => all("services", { after });
 
-export const isDown = (service) => Number(service.critical) && !Number(service.passing) && !Number(service.warning);
+export const instanceCount = ({ passing, warning, critical, draining }) =>
+  Number(passing) + Number(warning) + Number(critical) + Number(draining);
 
-function healthState(service) {
+/**
+ * Whether a service has instances, but a lookup finds none. A lookup returns those that pass or
+ * have a warning, and the critical ones that an active guard keeps.
+ */
+export const isDown = (service) =>
+  instanceCount(service) > 0 && !Number(service.passing) && !Number(service.warning) && !service.guarded;
+
+export function healthState(service) {
   if (isDown(service)) return ["wrong", "down"];
+  if (service.guarded) return ["wrong", "guarded"];
   if (Number(service.critical) + Number(service.warning)) return ["waiting", "degraded"];
-  return Number(service.passing) ? ["done", "healthy"] : ["over", "not serving"];
+  return Number(service.passing) ? ["done", "healthy"] : ["over", "no instances"];
 }
 
-const states = (service) => [healthState(service), service.guarded && ["wrong", "guarded"]];
+/** Counts the instances that are not passing: `1 with a warning, 2 draining`. */
+export function exceptions({ warning, critical, draining }) {
+  const counts = [
+    [warning, "with a warning"],
+    [critical, "critical"],
+    [draining, "draining"],
+  ];
+  return counts
+    .filter(([number]) => Number(number))
+    .map(([number, text]) => `${count(number)} ${text}`)
+    .join(", ");
+}
+
+export const servingText = (serving, total) => `${count(serving)} of ${plural(total, "instance")} serving`;
 
 export const draw = (found, route) => [
   top(title),
@@ -29,7 +51,7 @@ export const draw = (found, route) => [
     label: "Services",
     ...found,
     prefix: "",
-    states,
+    states: (service) => [healthState(service)],
     key: (service) => service.service,
     columns: [
       ["Service", (service) => link("service", service.service)],
@@ -45,21 +67,22 @@ export const draw = (found, route) => [
 /** For longer metadata, only the size is shown. */
 const VALUE_MAX = 80;
 
+export const hostAndPort = ({ address, port }) => `${address.includes(":") ? `[${address}]` : address}:${port}`;
+
 function drawInstance(service, instance) {
-  const host = instance.address.includes(":") ? `[${instance.address}]` : instance.address;
   return h(
     "section",
     { key: instance.instance, class: "card" },
     h("h3", {}, instance.instance, " ", state(TONES[instance.health], instance.health.toLowerCase())),
     facts([
-      ["Address", copyButton(`${host}:${instance.port}`)],
+      ["Address", copyButton(hostAndPort(instance))],
       ["Reason", instance.reason && h("span", { class: "lines" }, withCode(instance.reason))],
       ["Host", instance.host],
       ["Tags", instance.tags.join(", ")],
       ["Weight", instance.weight !== 1 && instance.weight],
       ["Owned by", instance.session !== "0" && link("session", instance.session)],
       ...Object.entries(instance.meta).map(([name, value]) => [
-        name,
+        h("code", {}, name),
         value.length > VALUE_MAX ? size(value.length) : value,
       ]),
     ]),
@@ -101,9 +124,12 @@ const service = {
   title: "Service",
   load: ({ name }) => get("services", { service: name, all: true }),
   draw({ instances, guarded, guard_percent: percent }, { name: service }) {
-    const passing = instances.filter((one) => one.health === "PASSING").length;
+    const serving = instances.filter((one) => ["PASSING", "WARNING"].includes(one.health) || one.kept_by_guard);
+    const having = (health) => instances.filter((one) => one.health === health).length;
+    const rest = exceptions({ warning: having("WARNING"), critical: having("CRITICAL"), draining: having("DRAINING") });
+
     return [
-      h("p", { class: "lead" }, `${passing} of ${plural(instances.length, "instance")} healthy.`),
+      h("p", { class: "lead" }, servingText(serving.length, instances.length), rest && ` (${rest})`, "."),
       guarded
         ? h(
             "p",

@@ -1165,6 +1165,7 @@ const schedule = {
         day: "numeric",
         hour: "2-digit",
         minute: "2-digit",
+        hourCycle: "h23",
         timeZoneName: "short",
       });
 

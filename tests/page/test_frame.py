@@ -92,7 +92,7 @@ def test_a_member_that_is_newer_than_the_page(person, cluster):
 
 
 def test_a_list_that_fails_to_render_hides_nothing_else(person, cluster):
-    person.expects("Cannot read properties")
+    person.expects("TypeError")
     page = person.at(cluster.url, "services")
     page.route("**/v1/services?*", lambda route: route.fulfill(json={"services": None}))
     expect(page.locator("#list")).to_contain_text("reload the page")
@@ -344,5 +344,5 @@ def test_the_leader_is_killed_while_the_page_is_open(browser):
         expect(page.locator("#headline")).to_contain_text(f"{leader.name} is down")
         page.evaluate("hold()")
         leader.start()
-        expect(gone.locator("#health")).to_have_text(re.compile("healthy$"))
+        expect(gone.locator("#health")).to_have_text(re.compile("^healthy"))
         expect(page.locator("#headline")).to_contain_text("3 of 3 members are up")

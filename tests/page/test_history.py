@@ -33,7 +33,7 @@ def test_who_had_the_lock_and_who_took_it_away(member, browser):
 
     page = browser.open(member.url, "locks?kind=lock&name=backup", browser.context(timezone_id="UTC"))
     response = page.locator("#held-at")
-    for minutes, says in ((0, "db-1 · ./backup.sh · ann with token"), (-1, "The history begins"), (99, "future")):
+    for minutes, says in ((0, "./backup.sh on db-1 (user ann) with token"), (-1, "The history begins"), (99, "future")):
         response.locator("input").fill(f"{granted + datetime.timedelta(minutes=minutes):%Y-%m-%dT%H:%M}")
         expect(response).to_contain_text(says)
         expect(response.get_by_text("root: it hangs")).to_have_count(int(minutes == 0))

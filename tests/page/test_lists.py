@@ -92,7 +92,7 @@ def test_rows_have_one_line_even_beside_details(shop, reader):
     page = reader.at(shop.url, "locks?prefix=lock/109")
     holder = page.locator("#locks .holder").first
     expect(holder.locator("strong")).to_have_text("web-1")
-    expect(holder).to_have_text(re.compile("^web-1 · python3 …/run.py --flag.*…$"))
+    expect(holder).to_have_text(re.compile("^python3 …/run.py --flag.*… on web-1"))
     row = page.locator("#locks tbody tr").first
     before = row.bounding_box()
     assert before["height"] < 45

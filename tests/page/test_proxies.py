@@ -16,7 +16,7 @@ from proxy import below
 from test_actions import details_url
 
 # A member that works is not always healthy: its disk may be nearly full.
-WORKS = re.compile("(healthy|warning|degraded)$")
+WORKS = re.compile("^(healthy|warning|degraded)")
 FRAGMENTS = [
     "now",
     "locks",
@@ -258,7 +258,7 @@ def test_a_member_that_restarts_behind_a_proxy(far, start_proxy, browser):
     expect(page).to_have_title(f"Data · 127.0.0.1:{port}/ops/tenure")
     page.evaluate("window.mark = 1")
     far.kill()
-    expect(page.locator("#health")).to_have_text(re.compile("no response$"))
+    expect(page.locator("#health")).to_have_text(re.compile("^no response"))
     page.get_by_text("This data is stale").wait_for()
     far.start()
     expect(page.locator("#health")).to_have_text(WORKS)
@@ -283,7 +283,7 @@ def test_the_login_of_a_proxy_ends(response, member, start_proxy, browser):
     ended.touch()
     again = page.locator("#trouble").get_by_role("button", name="Log in again")
     expect(again).to_be_visible()
-    expect(page.locator("#health")).to_have_text(re.compile("logged out$"))
+    expect(page.locator("#health")).to_have_text(re.compile("^logged out"))
     expect(page.locator("body")).not_to_contain_text("is not responding")
     # The user logs in, in another tab.
     ended.unlink()

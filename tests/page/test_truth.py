@@ -120,7 +120,7 @@ def test_two_of_three_members_are_dead(browser):
         # The age of the data is outside of the alert element, or a screen reader would repeat the
         # alert every second.
         expect(alarm.get_by_role("alert")).to_have_text("No majority: writes are refused. Down: n0 and n1.")
-        expect(page.locator("#health")).to_have_text(re.compile("no majority$"))
+        expect(page.locator("#health")).to_have_text(re.compile("^no majority"))
         for fragment, text in (
             (details_url("locks", "lock", "last/lock"), "No one is waiting"),
             (details_url("data", "key", "last/key"), "Show value"),
@@ -187,13 +187,13 @@ def test_who_held_it_last_night(cluster, person, browser):
     owner = "web-7/412/01c229c90e684dbcb915ab8facd33449"
     grant = cluster.call("locks:acquire", name="last/night", session=session, owner_id=owner)
     page = person.at(cluster.url, details_url("locks", "lock", "last/night"))
-    expect(page.locator("#open .lead")).to_contain_text("Held by web-7 · report")
+    expect(page.locator("#open .lead")).to_contain_text("Held by report on web-7 (pid 412)")
     cluster.call("locks:release", name="last/night", session=session, token=grant["token"])
     cluster.call("sessions:end", id=session)
     expect(page.locator("#open .lead")).to_have_text("This lock is free.")
     later = browser.open(cluster.url, details_url("locks", "lock", "last/night"))
-    expect(later.locator("#open .lanes .who")).to_have_text("web-7 · report")
-    expect(later.locator("#lock-events tbody tr").first).to_contain_text("web-7 · report")
+    expect(later.locator("#open .lanes .who")).to_have_text("report on web-7 (pid 412)")
+    expect(later.locator("#lock-events tbody tr").first).to_contain_text("report on web-7 (pid 412)")
 
 
 def test_those_who_wait_for_each_other(cluster, person):
@@ -205,7 +205,7 @@ def test_those_who_wait_for_each_other(cluster, person):
         cluster.wait("locks:acquire", name=name, session=mover, owner_id=f"waits for {name}", forever=True)
     page = person.at(cluster.url, "locks?prefix=circle/")
     graph = page.locator(".graph")
-    expect(graph).to_contain_text("mover 2 · waits for circle/ann waits for circle/ann")
+    expect(graph).to_contain_text("mover 2 (waits for circle/ann) waits for circle/ann")
     expect(graph).to_contain_text("deadlock")
     for mover in movers:
         cluster.call("sessions:end", id=mover)
@@ -328,7 +328,7 @@ def test_problems_are_sorted_by_severity(member, browser):
     expect(needs.last).to_contain_text("mails")
     expect(page.locator(".problems")).to_contain_text("35 more attempts with an unknown outcome")
     page.locator(".problems").get_by_role("link", name="shop").click()
-    expect(needs.nth(1)).to_contain_text("2 of 2 instances critical")
+    expect(needs.nth(1)).to_contain_text("no instance serves2 critical · no database")
 
 
 def test_a_lock_is_compared_with_its_earlier_holders(member, browser):
@@ -344,7 +344,7 @@ def test_a_lock_is_compared_with_its_earlier_holders(member, browser):
     def older(route):
         response = route.fetch()
         message = response.json()
-        for lock in message.get("locks") or [message["lock"]]:
+        for lock in message["locks"] if "locks" in message else [message["lock"]]:
             lock["holders"][0]["held_ms"] = "3600000"
             for event in lock["events"]:
                 event["after_ms"] = str(60_000 * minutes[lock["name"]])
@@ -435,7 +435,7 @@ def test_an_address_is_one_that_programs_take(cluster, person):
     check = {"ttl_ms": 600_000}
     cluster.call("services:register", service="six", instance="a", address="fe80::1", port=8080, check=check)
     page = person.at(cluster.url, details_url("services", "service", "six"))
-    expect(page.locator("#open")).to_contain_text("1 of 1 instance healthy.")
+    expect(page.locator("#open")).to_contain_text("1 of 1 instance serving.")
     expect(page.locator("#open")).to_contain_text("[fe80::1]:8080")
 
 

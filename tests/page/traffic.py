@@ -49,17 +49,17 @@ def locks(shop):
     assert first["token"] != second["token"]
 
 
-def leaders(shop):
-    """Creates locks whose holders publish their address. A waiter asks the holder of `scheduler` to
-    yield."""
+def leaders(shop, priority=5):
+    """Creates elections whose leaders publish their address. Standbys with a priority ask the
+    leader of `scheduler` to yield."""
     for name, value, hosts in (
         ("scheduler", "10.0.0.4:8080", ["worker-1", "worker-2", "worker-3"]),
         ("mailer", "10.0.0.5:25", ["worker-2"]),
     ):
         leader, *others = [shop.session(host, f"./{name}", f"elect {name}") for host in hosts]
-        shop.call("locks:acquire", name=name, session=leader, value=value)
+        shop.call("locks:acquire", name=name, session=leader, value=value, campaign=True)
         for other in others:
-            shop.wait("locks:acquire", name=name, session=other, priority=5, forever=True)
+            shop.wait("locks:acquire", name=name, session=other, priority=priority, forever=True, campaign=True)
 
 
 # The flags of a member that `other_protocols` needs.
@@ -292,7 +292,7 @@ def services(shop):
             if health == "DRAINING":
                 shop.call("services:drain", service=service, instance=name)
             else:
-                reason = {"WARNING": "slow: 900 ms", "CRITICAL": "no response of the database"}.get(health, "")
+                reason = {"WARNING": "slow: 900 ms", "CRITICAL": "the database does not respond"}.get(health, "")
                 shop.call("services:heartbeat", service=service, instance=name, health=health, reason=reason)
 
 
