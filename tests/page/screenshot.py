@@ -18,20 +18,21 @@ IMAGES = pathlib.Path(__file__).parents[2] / "docs/images"
 
 with Cluster(3, *traffic.ALL_PORTS) as shop, sync_playwright() as playwright:
     job = traffic.checkout(shop, "order-10004", lambda: time.sleep(0.4))
-    traffic.other_protocols(shop[0])
     shop.hold("jobs/nightly", "web-1", "./nightly.sh --full")
     waiter = shop.session("web-2", "./nightly.sh --full")
     shop.wait("locks:acquire", name="jobs/nightly", session=waiter, forever=True)
     shop.hold("reports/monthly", "web-3", "python3 report.py")
     traffic.unknown(shop, "order-1042", "POST /payments")
-    for part in (traffic.leaders, traffic.queues, traffic.keep_busy):
+    traffic.leaders(shop, priority=0)
+    for part in (traffic.queues, traffic.services, traffic.keep_busy):
         time.sleep(6)  # Gives the bars different lengths.
         part(shop)
-    traffic.failing(shop, "receipts", 20)
     browser = Browser(playwright.chromium.launch(**CHROMIUM))
-    page = browser.open(shop.url, "now", browser.context(viewport={"width": 1280, "height": 812}))
+    page = browser.open(shop.url, "now", browser.context(viewport={"width": 1280, "height": 850}))
     page.wait_for_timeout(10_000)  # Lets the page notice the queue that has no worker.
     page.screenshot(path=IMAGES / "page.png")
+    traffic.other_protocols(shop[0])
+    page.wait_for_timeout(3_000)  # Gives their locks an age.
     page.set_viewport_size({"width": 1440, "height": 462})
     page.goto(f"{shop.url}#locks")
     page.locator("#locks").wait_for()
