@@ -678,3 +678,18 @@ def test_two_threads_may_drop_the_same_event_loop(server: Server, name: str) -> 
     loops[ended] = None
     assert asyncio.run(client.counter(name).add()) == 1
     asyncio.run(client.close())
+
+
+@pytest.mark.parametrize(
+    "argument, program",
+    [("/srv/report.py", "report.py"), ("/srv/shop/__main__.py", "shop"), ("-c", "python")],
+)
+def test_a_session_is_named_after_the_program(
+    client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch, argument: str, program: str
+) -> None:
+    monkeypatch.setattr("sys.argv", [argument, "--password=secret"])
+
+    with client.lock(name, ttl=LONG):
+        (holder,) = client.read("locks:get", {"name": name})["lock"]["holders"]
+
+    assert holder["session_name"] == f"{program} on {socket.gethostname()}"

@@ -21,6 +21,12 @@ const start = (text: string, role: Role, endpoints: string) =>
   new Program(["--input-type=module", "--eval", text], role, { TENURE_ENDPOINTS: endpoints });
 
 describe("locks", { concurrency: true }, () => {
+  test("a session is named after the program", async () => {
+    const { lock } = await client.lock("program", () => client.read<any>("locks:get", { name: "program" }));
+
+    assert.match(lock.holders[0].session_name, /^lock\.test\.js on ./);
+  });
+
   test("if another caller holds it, the work never runs, and the error names the holder", async () => {
     await client.lock("taken", async (held) => {
       const second = client.lock("taken", () => assert.fail("it ran"));

@@ -470,7 +470,7 @@ class Client(ClientBase[Lock, Worker]):
         """Creates a session, which is renewed in the background until it is ended or lost.
 
         ttl: how many seconds its locks and keys outlast this process: at least 1.
-        name: what lists show. The default is the host name.
+        name: what lists show. The default names the program and the host: "shop.py on web-1".
         """
         return self._core.run(_session.start(self._core, Session, ttl, name), "session")
 

@@ -18,6 +18,7 @@
 
 import { randomInt } from "node:crypto";
 import { hostname } from "node:os";
+import { basename } from "node:path";
 
 import type { Body, CallOptions, Calls } from "../transport/calls.js";
 import { notAfterNow } from "../transport/clock.js";
@@ -30,7 +31,10 @@ import { Lease, PendingLease, renewIfLate } from "./lease.js";
 export interface SessionOptions {
   /** How long the session outlives its last renewal: at least 1 s. Default: 15 s. */
   ttl?: Duration | undefined;
-  /** A human-readable name that identifies the holder of a lock, such as the name of a job. */
+  /**
+   * A human-readable name that identifies the holder of a lock, such as the name of a job. Default:
+   * the program and the host, as in "server.js on web-1".
+   */
   name?: string | undefined;
   /** Further human-readable details about the holder. */
   metadata?: Record<string, string> | undefined;
@@ -84,6 +88,11 @@ const explicitSessions = shared("explicitSessions", new Map<string, Session>());
 
 /** @internal The host and pid that identify this process to operators. */
 export const PROCESS = { host: hostname(), pid: `${process.pid}` };
+
+/** The longest name of a session, in bytes. */
+const NAME_MAX = 255;
+const PROGRAM_ON_HOST = `${basename(process.argv[1] ?? "node")} on ${PROCESS.host}`;
+const DEFAULT_NAME = Buffer.byteLength(PROGRAM_ON_HOST) <= NAME_MAX ? PROGRAM_ON_HOST : "";
 
 /** Proves that this process is alive. When it ends, its locks and keys are released. */
 export class Session implements AsyncDisposable {
@@ -306,7 +315,7 @@ export function noteBindings(body: unknown): void {
 }
 
 /** The fields of a new session. */
-function describe({ ttl, name, metadata }: SessionOptions) {
+function describe({ ttl, name = DEFAULT_NAME, metadata }: SessionOptions) {
   // Ids are below 2^63.
   const id = ((BigInt(randomInt(2 ** 31)) << 32n) | BigInt(randomInt(1, 2 ** 32))).toString();
   // Add the host and pid, so that errors can name the process that holds a lock.

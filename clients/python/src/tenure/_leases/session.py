@@ -20,6 +20,7 @@ import logging
 import os
 import secrets
 import socket
+import sys
 from dataclasses import dataclass, field
 from typing import Any, Callable, Optional, Set, Tuple, Type, TypeVar
 
@@ -47,6 +48,8 @@ TTL_MIN = 1.0
 
 TAKEN = "it was taken away from this process"
 
+# The longest name of a session, in bytes.
+_NAME_MAX = 255
 _RENEW = "/v1/sessions:renew"
 
 
@@ -144,7 +147,7 @@ def start(core: Core, kind: Type[S], ttl: float, name: str = "") -> Flow[S]:
     body = {
         "id": id,
         "ttl_ms": milliseconds(ttl, "ttl"),
-        "name": name or socket.gethostname(),
+        "name": name or _default_name(),
         "metadata": _metadata(),
     }
 
@@ -178,7 +181,7 @@ def start_with_lock(
         **acquire,
         "session_id": id,
         "ttl_ms": milliseconds(ttl, "ttl"),
-        "session_name": socket.gethostname(),
+        "session_name": _default_name(),
         "session_metadata": _metadata(),
     }
 
@@ -232,6 +235,18 @@ def _renew_late_grant(core: Core, id: int, token: int) -> Flow[float]:
 
 def _new_id() -> int:
     return secrets.randbelow(2**63 - 1) + 1
+
+
+def _default_name() -> str:
+    """Returns "PROGRAM on HOST". The arguments are left out, because they may contain secrets."""
+    directory, program = os.path.split(sys.argv[0] if sys.argv else "")
+    if program == "__main__.py":
+        program = os.path.basename(directory)
+    if program in ("", "-", "-c", "-m"):
+        program = "python"
+
+    name = f"{program} on {socket.gethostname()}"
+    return name.encode(errors="replace")[:_NAME_MAX].decode(errors="ignore")
 
 
 def _metadata() -> Json:
