@@ -21,6 +21,7 @@ import secrets
 import shlex
 import shutil
 import signal
+import socket
 import ssl
 import subprocess
 import sys
@@ -171,6 +172,17 @@ def service_address():
     return get("service/tenure")["spec"]["clusterIP"]
 
 
+def await_service():
+    """Waits until the service accepts connections, which is a moment after a pod becomes ready."""
+
+    def accepts():
+        with contextlib.suppress(OSError), socket.create_connection((service_address(), 2379), timeout=5):
+            return True
+        return False
+
+    until(accepts, "the service")
+
+
 def save_secret(reference):
     """Writes one key of a secret into a file, and returns its path."""
     encoded = get("secret", reference["name"])["data"][reference["key"]]
@@ -256,6 +268,7 @@ class Proof:
     def await_members(self):
         """Waits until all three pods are ready, and their members vote."""
         until(lambda: sum(map(is_ready, pods("member"))) == len(MEMBERS), "three ready pods")
+        await_service()
 
         def all_vote():
             members = json.loads(self.tenure("member", "list", "--output=json"))["members"]
@@ -408,7 +421,7 @@ class Proof:
         run("kubectl", "delete", "pods", *MEMBERS)
 
         def all_ask_for_restore():
-            assert not any(map(is_ready, pods("member"))), "the empty members have founded a new cluster"
+            assert not any(map(is_ready, pods("member"))), "a member without data is ready to serve"
             logs = [subprocess.run(["kubectl", "logs", name], capture_output=True).stdout for name in MEMBERS]
             return all(b"tenure restore" in log for log in logs)
 
@@ -452,6 +465,7 @@ class Proof:
 
         run(*install)
         run(*rollout)
+        await_service()
         url = f"http://{service_address()}:2379"
         run("tenure", "put", "greeting", "hello", f"--endpoints={url}", "--command-timeout=60s")
         await_backup(lambda path: fetch(f"{url}{path}"))
@@ -465,6 +479,7 @@ class Proof:
         assert_restore_log_holds(run("kubectl", "logs", "tenure-0", "--container=restore"))
         run("helm", "upgrade", "tenure", self.chart, "--reuse-values", "--set=restore=")
         run(*rollout)
+        await_service()
 
         # The certificate from the first step is still valid.
         self.use_service()
