@@ -704,6 +704,7 @@ impl EntryGenerator {
                 storage: [self.random.below(3) as u8; 16],
                 boots: self.random.between(1, 3),
                 peer,
+                reached_at: "i:1".into(),
                 clients: vec!["c".into()],
                 ports: vec![1],
                 cluster_version: self.random.below(3) as u16,

@@ -542,6 +542,8 @@ coded_enum! {
             boots: u64,
             /// The peer address. Empty to keep the address in the member table.
             peer: Box<str>,
+            /// See `MemberRecord::reached_at`.
+            reached_at: Box<str>,
             /// URLs for clients.
             clients: Vec<Box<str>>,
             /// All TCP ports on which the member listens.

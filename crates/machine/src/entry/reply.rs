@@ -177,6 +177,9 @@ coded_struct! {
         pub name: Box<str>,
         /// `host:port` for other members.
         pub peer: Box<str>,
+        /// The IP address and port at which others reach the member while the name in `peer` leads
+        /// elsewhere. It is only dialled, and never shown. Empty if the name works.
+        pub reached_at: Box<str>,
         /// URLs for clients, as the member has registered them.
         pub clients: Vec<Box<str>>,
         /// All TCP ports on which the member listens. Health checks never connect to them.

@@ -60,6 +60,7 @@ fn bytes_of(record: &MemberRecord) -> u64 {
     (MEMBER_BYTES
         + record.name.len()
         + record.peer.len()
+        + record.reached_at.len()
         + record.release.len()
         + clients
         + 2 * record.ports.len()) as u64
@@ -95,6 +96,7 @@ impl Members {
                 id: *id,
                 name: name.clone(),
                 peer: peer.clone(),
+                reached_at: "".into(),
                 clients: Vec::new(),
                 ports: Vec::new(),
                 role: *role,
@@ -120,6 +122,7 @@ impl Members {
                 storage,
                 boots,
                 peer,
+                reached_at,
                 clients,
                 ports,
                 cluster_version: supported,
@@ -130,6 +133,7 @@ impl Members {
                     storage: *storage,
                     boots: *boots,
                     peer: if peer.is_empty() { before.peer.clone() } else { peer.clone() },
+                    reached_at: reached_at.clone(),
                     clients: clients.clone(),
                     ports: ports.clone(),
                     cluster_version: *supported,
@@ -257,6 +261,7 @@ impl Members {
         cluster_version: u16,
     ) -> Result<(), Rejection> {
         check_text("the peer address of a member", &new.peer, 1)?;
+        check_text("the IP address of a member", &new.reached_at, 0)?;
         check_text("the release of a member", &new.release, 0)?;
         new.clients.iter().try_for_each(|url| check_text("a URL of a member", url, 1))?;
         if new.clients.len() > CLIENTS_MAX {

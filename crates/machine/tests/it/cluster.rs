@@ -52,6 +52,7 @@ fn register(id: u64, cluster_version: u16) -> Op {
         storage: [id as u8; 16],
         boots: 1,
         peer: "".into(),
+        reached_at: "".into(),
         clients: vec!["http://h:2".into()],
         ports: vec![2],
         cluster_version,

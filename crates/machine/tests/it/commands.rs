@@ -368,6 +368,7 @@ fn members(walk: &mut Walk) {
             storage: [n as u8; 16],
             boots: 1,
             peer: "".into(),
+            reached_at: "".into(),
             clients: Vec::new(),
             cluster_version: CLUSTER_VERSION,
             release: "1".into(),

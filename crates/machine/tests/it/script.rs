@@ -596,6 +596,7 @@ impl Script {
                         storage: [number("storage") as u8; 16],
                         boots: number("boots"),
                         peer,
+                        reached_at: "".into(),
                         clients: option("url").map(Into::into).into_iter().collect(),
                         ports: Vec::new(),
                         cluster_version: option("version")

@@ -97,8 +97,8 @@ impl<'a> ClusterView<'a> {
     }
 
     /// The members to connect to: id, name, and candidate addresses. The address from the
-    /// membership table comes first, then the addresses that the peer reported, and last the
-    /// addresses from this start's flags or join token, which may be outdated.
+    /// membership table comes first, then the addresses that the peer reported or others have
+    /// reached, and last the addresses from this start's flags or join token, which may be outdated.
     pub(super) fn peers(self) -> Vec<(MemberId, String, Vec<String>)> {
         let mut peers: BTreeMap<MemberId, (String, Vec<String>)> = BTreeMap::new();
         let mut add = |id: MemberId, name: &str, address: &str| {
@@ -115,6 +115,9 @@ impl<'a> ClusterView<'a> {
             for address in addresses {
                 add(*id, name, address);
             }
+        }
+        for record in self.machine.members() {
+            add(record.id, &record.name, &record.reached_at);
         }
 
         // The flags of a restored or imported member may list initial members that its cluster

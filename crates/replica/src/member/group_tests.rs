@@ -697,23 +697,28 @@ fn a_mistyped_address_costs_nothing_and_is_corrected() {
 }
 
 #[test]
-fn a_member_that_is_reached_by_its_ip_address_keeps_its_name() {
+fn members_with_stale_names_keep_them_and_still_find_each_other() {
     let mut group = Group::new(3);
     let leader = group.leader();
     group.until("all are registered", |g| g.is_registered(3));
-    let follower = leader % 3 + 1;
-    let name = peer_of(&mut group, follower);
+    let followers = group.others(leader);
 
-    // The member restarts at a new IP address, and its name still leads to the old one.
-    let at = group.at(follower);
-    group.crash(follower);
-    group.nodes[at].at = "10.0.0.7:1".to_owned();
-    group.nodes[at].config.peers[at].2 = "10.0.0.7:1".to_owned();
-    group.start(follower);
-    group.pass(10_000);
+    // The followers restart at new IP addresses, and their names still lead to the old ones.
+    for &id in &followers {
+        let at = group.at(id);
+        group.crash(id);
+        group.nodes[at].at = format!("10.0.0.{id}:1");
+        group.nodes[at].config.peers[at].2 = format!("10.0.0.{id}:1");
+        group.start(id);
+        group.pass(10_000);
+    }
+    group.crash(leader);
 
-    group.done(follower, put("k", b"v"));
-    assert_eq!(peer_of(&mut group, follower), name);
+    let leader = group.leader();
+    group.done(leader, put("k", b"v"));
+    for id in followers {
+        assert_eq!(peer_of(&mut group, id), format!("host{id}:1"));
+    }
 }
 
 #[test]
@@ -1404,6 +1409,7 @@ fn leader_only_operations_are_not_accepted_from_peers() {
         storage: [9; 16],
         boots: u64::MAX,
         peer: "evil:1".into(),
+        reached_at: "".into(),
         clients: Vec::new(),
         ports: Vec::new(),
         cluster_version: 1,

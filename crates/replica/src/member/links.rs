@@ -26,7 +26,7 @@
 
 use crate::peer::{Hello, LogReport, PeerStats};
 use raft::eraftpb::ConfState;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use tenure_machine::MemberId;
 
 const PROBLEMS_MAX: usize = 32;
@@ -254,6 +254,12 @@ impl Links {
     }
 
     // Addresses.
+
+    /// The addresses at which the selected peers have reached this member.
+    pub(super) fn found_at(&self, is_selected: impl Fn(MemberId) -> bool) -> BTreeSet<&str> {
+        let selected = self.iter().filter(|(id, _)| is_selected(*id));
+        selected.map(|(_, link)| link.found_at()).filter(|at| !at.is_empty()).collect()
+    }
 
     pub(super) fn reported_addresses(&self) -> &BTreeMap<MemberId, (String, Vec<String>)> {
         &self.reported_addresses

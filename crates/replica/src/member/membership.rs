@@ -28,7 +28,7 @@ use super::requests::Requester;
 use super::successor::{self, TransferReason};
 use super::timers::Timer;
 use super::{Member, removed};
-use crate::address::is_loopback;
+use crate::address::{is_loopback, is_name};
 use crate::config::has_bug;
 use crate::disk::Disk;
 use crate::effects::AdmissionError;
@@ -71,10 +71,22 @@ impl<D: Disk> Member<D> {
                 .filter(|configured| is_new_start && **configured != *record.peer)
                 .map(Into::into);
         }
-        let members = self.links.iter().filter(|(id, _)| self.raft.is_configured(*id));
-        let found: BTreeSet<&str> =
-            members.map(|(_, link)| link.found_at()).filter(|at| !at.is_empty()).collect();
+        let found = self.links.found_at(|id| self.raft.is_configured(id));
         self.registration.corrected_address(&record.peer, configured, &found, self.clock.elapsed)
+    }
+
+    /// The IP address at which peers reach this member although it is listed by a name. Two members
+    /// that both have new addresses and stale DNS can only find each other through the table.
+    fn reached_at(&self, record: &MemberRecord) -> Box<str> {
+        if !is_name(&record.peer) {
+            return Box::default();
+        }
+
+        let found = self.links.found_at(|id| self.raft.is_configured(id));
+        if found.is_empty() || found.contains(&*record.reached_at) {
+            return record.reached_at.clone();
+        }
+        found.into_iter().find(|address| !is_name(address)).unwrap_or_default().into()
     }
 
     /// The client URLs that this member publishes. Loopback URLs are omitted if any member runs on
@@ -106,10 +118,12 @@ impl<D: Disk> Member<D> {
         let boots = self.registration.boots();
         let clients = self.client_urls();
         let peer = self.corrected_address(&record);
+        let reached_at = self.reached_at(&record);
         let is_up_to_date = record.storage == self.identity.storage
             && record.boots == boots
             && record.fork == ForkState::None
             && peer.is_none()
+            && record.reached_at == reached_at
             && record.clients == clients
             && record.ports == self.config.ports
             && record.cluster_version == self.config.cluster_version
@@ -124,6 +138,7 @@ impl<D: Disk> Member<D> {
             storage: self.identity.storage,
             boots,
             peer: peer.unwrap_or_default(),
+            reached_at,
             clients,
             ports: self.config.ports.clone(),
             cluster_version: self.config.cluster_version,

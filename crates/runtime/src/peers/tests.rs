@@ -1036,6 +1036,7 @@ mod secret {
             id: MemberId(id),
             name: format!("n{id}").into(),
             peer: "h:1".into(),
+            reached_at: "".into(),
             clients: Vec::new(),
             ports: Vec::new(),
             role: MemberRole::Voter,

@@ -51,6 +51,7 @@ impl Members {
                 storage,
                 boots,
                 peer,
+                reached_at,
                 clients,
                 ports,
                 cluster_version,
@@ -82,6 +83,7 @@ impl Members {
                 new.clients = clients.clone();
                 new.ports = ports.clone();
                 new.release = release.clone();
+                new.reached_at = reached_at.clone();
                 if !peer.is_empty() {
                     new.peer = peer.clone();
                 }
@@ -119,6 +121,7 @@ impl Members {
             id,
             name: name.clone(),
             peer: peer.clone(),
+            reached_at: "".into(),
             clients: Vec::new(),
             ports: Vec::new(),
             role: *role,
