@@ -180,6 +180,10 @@ impl Machine {
             self.end_denied_waits(out);
         }
 
+        if self.restarts().last().is_some_and(|restart| restart.index + 1 == at.index.0) {
+            self.end_orphaned_waits(out);
+        }
+
         self.record_write(&batch, revision_before);
         self.record_entry(revision_before);
         Ok(())
@@ -224,11 +228,25 @@ impl Machine {
         self.sums.record(self.position.index);
     }
 
-    /// Ends the waits of callers that have lost their permission, then serves the waiters that were
-    /// queued behind them.
+    /// Ends the waits of callers that have lost their permission.
     fn end_denied_waits(&mut self, out: &mut ApplyOutput) {
+        self.refuse_waits(self.denied_waits(), out);
+    }
+
+    /// Ends the waits that no retry can resume, after a majority has restarted. Their members could
+    /// not cancel them, so they would get locks and attempts that no caller learns of.
+    fn end_orphaned_waits(&mut self, out: &mut ApplyOutput) {
+        let reason = "the wait has ended, because the cluster has restarted: ask again";
+        let waits = self.waits.table.iter();
+        let orphans = waits.filter(|(_, waiter)| waiter.request.is_none_or(|id| id.is_generated()));
+        let refusal = RuleError::new(RuleErrorCode::Cancelled, reason);
+        self.refuse_waits(orphans.map(|(number, _)| (*number, refusal.clone())).collect(), out);
+    }
+
+    /// Ends these waits, then serves the waiters that were queued behind them.
+    fn refuse_waits(&mut self, refusals: Vec<(WaiterNumber, RuleError)>, out: &mut ApplyOutput) {
         let mut queues = BTreeSet::new();
-        for (number, refusal) in self.denied_waits() {
+        for (number, refusal) in refusals {
             queues.extend(
                 self.waits.get(number).into_iter().flat_map(|waiter| waiter.on.iter().cloned()),
             );

@@ -67,6 +67,11 @@ impl Machine {
         self.rollbacks.last_write_id
     }
 
+    /// Whether there has been no write since the newest restart.
+    pub fn has_only_started(&self) -> bool {
+        self.restarts().last().is_some_and(|restart| restart.last_write_id == self.last_write_id())
+    }
+
     /// Updates [`Self::last_write_id`] after an entry.
     pub(crate) fn record_write(&mut self, batch: &Batch, revision_before: Revision) {
         // A deadline can take a revision in any entry. But many writes take none, such as a new
@@ -229,7 +234,8 @@ fn is_housekeeping(txn: &Txn) -> bool {
             | Op::MemberRegister { .. }
             | Op::MemberSeen { .. }
             | Op::SetLimit { .. }
-            | Op::SessionCheckpoint { .. }
+            // A checkpoint without a time records a client's renewal.
+            | Op::SessionCheckpoint { remaining_ms: Some(_), .. }
             | Op::EndReceives { .. },
         ] => true,
         _ => false,

@@ -38,6 +38,11 @@ fn acquire(name: &str, session: u64) -> v1::LockAcquireRequest {
     m!(LockAcquireRequest, name: name, session: session, wait: wait)
 }
 
+/// Applies a call whose caller can send it again, so that its wait outlasts a restart.
+fn run_with_id(log: &mut Log, id: u8, op: impl Into<Op>) {
+    log.submit(Txn { request: Some(RequestId::Uuid([id; 16])), ..Txn::of(op.into()) }).unwrap();
+}
+
 /// Applies a call that grants something, and returns the token.
 fn token_of(log: &mut Log, op: impl Into<Op>) -> u64 {
     log.run(op);
@@ -142,10 +147,10 @@ fn waiters_keep_their_places_and_are_served_when_the_wait_ends() {
     for times_out in [false, true] {
         let mut log = with_backups(&["b"]);
         log.run(acquire("l", 1));
-        log.run(acquire("l", 2));
+        run_with_id(&mut log, 1, acquire("l", 2));
         log.run(m!(ReserveRequest, pool: "p", quantity: 1u64, session: 1u64));
         let wait = v1::reserve_request::Wait::WaitMs(DAY_MS);
-        log.run(m!(ReserveRequest, pool: "p", quantity: 1u64, wait: wait));
+        run_with_id(&mut log, 2, m!(ReserveRequest, pool: "p", quantity: 1u64, wait: wait));
         log.run(m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, group: "g")]));
 
         restart(&mut log, RESTART);
@@ -163,6 +168,37 @@ fn waiters_keep_their_places_and_are_served_when_the_wait_ends() {
         assert!(log.out.replies.iter().all(|(_, reply)| reply.result.is_ok()));
         assert_eq!(receive(&mut log, "q"), [], "the waiting worker has the job");
     }
+}
+
+#[test]
+fn a_restart_ends_the_waits_that_no_caller_can_resume() {
+    let mut log = with_backups(&[]);
+    log.run(acquire("l", 1));
+    log.run(acquire("l", 2));
+    log.run(m!(IdempotencyBeginRequest, key: "k"));
+    log.run(m!(IdempotencyBeginRequest, key: "k", wait_ms: 20_000u64));
+    run_with_id(&mut log, 1, m!(IdempotencyBeginRequest, key: "k", wait_ms: 20_000u64));
+    assert_eq!(log.machine.counts().waiters, 3);
+
+    restart(&mut log, RESTART);
+
+    assert_eq!(log.machine.counts().waiters, 1);
+}
+
+#[test]
+fn a_renewal_after_a_start_is_a_write_but_a_report_or_a_checkpoint_is_not() {
+    let mut log = with_backups(&["b"]);
+    let session = SessionId(1);
+    let token = log.machine.session(session).unwrap().token;
+    let checkpoint = |remaining_ms| Op::SessionCheckpoint { session, token, remaining_ms };
+
+    restart(&mut log, RESTART);
+    compare(&mut log, "b", RESTART);
+    log.run(checkpoint(Some(1_000)));
+    assert!(log.fork().machine.has_only_started());
+
+    log.run(checkpoint(None));
+    assert!(!log.machine.has_only_started());
 }
 
 #[test]
