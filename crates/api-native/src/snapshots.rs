@@ -95,6 +95,8 @@ async fn follow(
 
     let mut sent_at: Option<Instant> = None;
     loop {
+        let first_write = context.first_write.notified();
+
         // A stale read would make a member that lags look as if it had everything.
         let read_at = Instant::now();
         let backup = backup.clone();
@@ -117,7 +119,7 @@ async fn follow(
             return Err(Status::unavailable("this member is behind the leader"));
         }
         if is_caught_up {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            let _ = tokio::time::timeout(POLL_INTERVAL, first_write).await;
         }
     }
 }

@@ -773,3 +773,38 @@ async fn maintain_peers(
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use tenure_machine::{Txn, v1};
+    use tenure_runtime::Consistency;
+
+    use super::*;
+
+    /// A backup that learnt of this write only at its next poll could miss it if the member stops.
+    #[tokio::test]
+    async fn the_first_write_after_a_restart_wakes_the_backups() {
+        let directory = tempfile::tempdir().unwrap();
+        let config = Config { fsync: false, ..Config::local(directory.path()) };
+        let first = Server::start(config.clone()).await.unwrap();
+        first.ready().await;
+        first.stop().await;
+        drop(first);
+
+        let server = Server::start(config).await.unwrap();
+        server.ready().await;
+        let handle = &server.driver.handle;
+        let has_only_started =
+            || handle.query(Consistency::Linearizable, |view| view.machine.has_only_started());
+        assert_eq!(has_only_started().await, Ok(true));
+        let wake_up = handle.first_write.notified();
+
+        let begin = v1::IdempotencyBeginRequest { key: "k".into(), ..Default::default() };
+        handle.write(Txn::of(begin.into())).await.unwrap();
+
+        assert_eq!(has_only_started().await, Ok(false));
+        assert!(wake_up.now_or_never().is_some());
+        server.stop().await;
+    }
+}

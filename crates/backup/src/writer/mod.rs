@@ -221,8 +221,8 @@ pub struct Writer<E> {
     report: Mutex<Report>,
     /// Wakes `send_reports`.
     has_compared: Notify,
-    /// Wakes `upload` at the end of a chain.
-    has_ended: Notify,
+    /// Wakes `upload` at the end of a chain, and at the first write after a restart.
+    upload_now: Notify,
     /// When the time of day was last trusted, and what it was, in ms since 1970.
     clock_reading: Mutex<(Instant, u64)>,
 }
@@ -280,7 +280,7 @@ impl<E: Environment> Writer<E> {
             progress,
             report,
             has_compared: Notify::new(),
-            has_ended: Notify::new(),
+            upload_now: Notify::new(),
             clock_reading: Mutex::new((Instant::now(), unix_ms())),
         }
     }
@@ -337,7 +337,7 @@ impl<E: Environment> Writer<E> {
                 };
                 tracing::warn!("{reason}, so chain {chain} ends");
                 // The cluster may be waiting, and the next regular upload may be a minute away.
-                self.has_ended.notify_one();
+                self.upload_now.notify_one();
                 while self.has_unstored() {
                     sleep(POLL_MARGIN).await;
                 }
@@ -577,7 +577,15 @@ impl<E: Environment> Writer<E> {
         self.record(Task::Follow, Ok(()));
         loop {
             self.compare_after_restart(&reply, chain).await?;
+
+            // Until this write is stored, the chain looks like a start that lost nothing.
+            let is_first_write =
+                has_only_started(&lock(&self.progress).cluster) && !has_only_started(&reply);
             lock(&self.progress).receive(reply);
+            if is_first_write {
+                self.upload_now.notify_one();
+            }
+
             while lock(&self.progress).buffer_bytes >= BUFFER_BYTES {
                 sleep(self.options.interval / 10).await;
             }
@@ -626,7 +634,7 @@ impl<E: Environment> Writer<E> {
             }
 
             self.record(Task::Upload, result.as_ref().copied());
-            let _ = timeout_at(began + self.options.interval, self.has_ended.notified()).await;
+            let _ = timeout_at(began + self.options.interval, self.upload_now.notified()).await;
         }
     }
 
@@ -1333,6 +1341,11 @@ impl Progress {
         self.needed = self.needed.max(index);
         self.stored < index
     }
+}
+
+/// Whether the cluster has had no write since its newest restart.
+fn has_only_started(cluster: &SnapshotFollowReply) -> bool {
+    cluster.restarts.last().is_some_and(|restart| restart.last_write_id == cluster.last_write_id)
 }
 
 fn size_of_entry(entry: &LogEntry) -> usize {

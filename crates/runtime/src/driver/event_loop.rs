@@ -289,6 +289,7 @@ impl Driver {
             stats: Arc::default(),
             stopping: Arc::default(),
             stop_begun: Arc::default(),
+            first_write: Arc::default(),
             file_scan: Arc::default(),
             snapshot_pacer: Default::default(),
             store: StoreClient::default(),
@@ -491,6 +492,8 @@ pub struct DriverLoop {
     stats_due_at: u64,
     /// Alarms that were already logged.
     logged_alarms: Vec<Alarm>,
+    /// Whether the state had no write since its newest restart, after the last iteration.
+    had_only_started: bool,
     stopping: bool,
     fault: Option<Fault>,
 }
@@ -558,6 +561,7 @@ impl DriverLoop {
             ready: Some(ready),
             stats_due_at: 0,
             logged_alarms: Vec::new(),
+            had_only_started: false,
             stopping: false,
             fault: None,
         }
@@ -635,6 +639,7 @@ impl DriverLoop {
         }
         self.log_leader();
         self.backup_wait.log_changes(self.member.machine());
+        self.announce_first_write();
         for job in effects.jobs.drain(..) {
             let worker = if job.is_urgent() { &self.jobs.urgent } else { &self.jobs.ordered };
             // The send cannot fail, because the worker thread outlives the driver.
@@ -740,6 +745,13 @@ impl DriverLoop {
                 tracing::info!(term, "{message}");
             }
             (None, term) => tracing::info!(term, "no member leads"),
+        }
+    }
+
+    fn announce_first_write(&mut self) {
+        let has_only_started = self.member.machine().has_only_started();
+        if std::mem::replace(&mut self.had_only_started, has_only_started) && !has_only_started {
+            self.handle.first_write.notify_waiters();
         }
     }
 

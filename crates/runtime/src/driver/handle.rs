@@ -373,6 +373,9 @@ pub struct DriverShared {
     pub(crate) stats: Arc<Mutex<MemberStats>>,
     pub(crate) stopping: Arc<AtomicBool>,
     pub(crate) stop_begun: Arc<AtomicBool>,
+    /// Notified at the first write after a restart. Until a backup has learnt of that write, it
+    /// would take a return to older disks for harmless.
+    pub first_write: Arc<tokio::sync::Notify>,
     /// Held while a whole record file is read, so that lists cannot fill the memory.
     pub(crate) file_scan: Arc<tokio::sync::Mutex<()>>,
     pub(crate) snapshot_pacer: SnapshotPacer,
@@ -395,6 +398,7 @@ impl Handle {
             stats: Arc::default(),
             stopping: Arc::default(),
             stop_begun: Arc::default(),
+            first_write: Arc::default(),
             file_scan: Arc::default(),
             snapshot_pacer: Default::default(),
             store: StoreClient::default(),
