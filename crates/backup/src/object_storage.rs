@@ -28,9 +28,9 @@ use crate::Error;
 use crate::writer::lock;
 
 /// Why a write to a full store has failed. It becomes the text of the cluster's alarm.
-const NO_SPACE: &str = "the storage is full. Enlarge it, or restart `tenure backup run` with a \
-    shorter --retention, which deletes the oldest bases once a newer one is verified. Do not \
-    delete files by hand, because bases share them";
+const NO_SPACE: &str = "the storage is full. Enlarge it. If `tenure backup list` shows \
+    several bases, you can instead restart `tenure backup run` with a shorter --retention, which \
+    deletes the older ones. Do not delete files by hand, because bases share them";
 /// How long a store counts as full after such a failure.
 const FULL_FOR: Duration = Duration::from_secs(60);
 
