@@ -486,10 +486,12 @@ impl LockedCommand<'_> {
     }
 
     async fn create_session(&self, client: &Client) -> Result<Session, Error> {
+        // The name of a lock may be longer than that of a session.
+        let name = &self.name[..self.name.floor_char_boundary(200)];
         client
             .session()
             .ttl(self.hold.ttl)
-            .name(format!("tenure lock {}", self.name))
+            .name(format!("tenure lock {name}"))
             .metadata("command", redacted_command(self.command))
             .metadata("host", hostname())
             .metadata("pid", std::process::id().to_string())
@@ -831,8 +833,17 @@ fn row(info: &v1::Lock) -> Vec<String> {
     }
 }
 
-/// Prints a summary of a lock, and then tables of its holders, waiters and recent events.
-fn print_lock(info: &v1::Lock) {
+fn election_summary(info: &v1::Lock) -> String {
+    let leader = if info.holder_count > 0 { "has a leader" } else { "has no leader" };
+    let standbys = match info.waiter_count {
+        0 => "no standby".to_owned(),
+        1 => "1 standby".to_owned(),
+        count => format!("{count} standbys"),
+    };
+    format!("election `{}` {leader} and {standbys}", single_line(&info.name))
+}
+
+fn lock_summary(info: &v1::Lock) -> String {
     // Only a semaphore has permits.
     let free = match info.permits {
         0 => String::new(),
@@ -852,7 +863,12 @@ fn print_lock(info: &v1::Lock) {
         v1::LockProtocol::Consul => "waiters unknown".to_owned(),
         _ => format!("{} waiting", info.waiter_count),
     };
-    out!("lock `{}`{protocol_note}: {held}{free}, {waiting}", single_line(&info.name));
+    format!("lock `{}`{protocol_note}: {held}{free}, {waiting}", single_line(&info.name))
+}
+
+/// Prints a summary of a lock, and then tables of its holders, waiters and recent events.
+fn print_lock(info: &v1::Lock) {
+    out!("{}", if info.election { election_summary(info) } else { lock_summary(info) });
 
     let value = holder(info).map(|holder| text_or_bytes(&holder.value, &holder.value_bytes));
     if let Some(value) = value

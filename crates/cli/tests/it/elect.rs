@@ -34,10 +34,17 @@ fn a_command_runs_while_elected() {
     let mut second = elect(&server, &["e", "--value", "two", "--priority", "3", "--", "true"]);
     wait_for("a waiter", || json(at, &["elect", "e"])["lock"]["waiter_count"] == "1");
     let printed = ok(at, &["elect", "e"]);
+    assert!(printed.starts_with("election `e` has a leader and 1 standby"), "{printed}");
     assert!(printed.contains("should yield") && printed.contains("value: one"), "{printed}");
     first.signal(Signal::TERM);
     assert_eq!(first.wait(), Some(143), "the command's signal");
     assert_eq!(second.wait(), Some(0), "the next was elected");
+}
+
+#[test]
+fn a_name_may_be_longer_than_that_of_a_session() {
+    let server = Server::start(&[]);
+    ok(&server.address, &["elect", &"ä".repeat(500), "--", "true"]);
 }
 
 #[test]
