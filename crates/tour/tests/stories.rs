@@ -75,18 +75,19 @@ fn the_list_and_the_quiz_fit_a_terminal() {
 
 fn is_in_the_book(run: StoryRun) {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/tour");
-    for (name, text) in book::chapters(&[run]) {
-        let file = directory.join(&name);
-        let known = std::fs::read_to_string(&file).unwrap_or_default();
-        if without_numbers(&known) == without_numbers(&text) {
-            continue;
-        }
-        assert!(
-            std::env::var_os("UPDATE").is_some(),
-            "docs/tour/{name} is old: run this test with UPDATE=1"
-        );
-        std::fs::create_dir_all(&directory).unwrap();
-        std::fs::write(file, text).unwrap();
+    let files = book::chapters(&[run]);
+    let is_old = |(name, text): &&(String, String)| {
+        let known = std::fs::read_to_string(directory.join(name)).unwrap_or_default();
+        without_numbers(&known) != without_numbers(text)
+    };
+    let Some((name, _)) = files.iter().find(is_old) else { return };
+
+    let may_update = std::env::var_os("UPDATE").is_some();
+    assert!(may_update, "docs/tour/{name} is old: run this test with UPDATE=1");
+
+    // The tables and the pictures must have the numbers of the same run.
+    for (name, text) in files {
+        std::fs::write(directory.join(name), text).unwrap();
     }
 }
 

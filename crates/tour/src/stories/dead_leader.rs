@@ -91,7 +91,7 @@ async fn play(stage: Stage, ends_with_session: bool) -> Result<Ending> {
 
     let summary = match served {
         0 => "The second server waits forever, and every phone calls the dead one.",
-        _ => "The second server noticed at once, and the phones find it.",
+        _ => "The second server took over when the key was deleted, and the phones found it.",
     };
     Ok(Ending::new(CUSTOMERS - served, summary)
         .number("customers without a taxi", CUSTOMERS - served))

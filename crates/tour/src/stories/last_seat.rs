@@ -65,17 +65,18 @@ async fn play(stage: Stage, strategy: Strategy) -> Result<Ending> {
         .number("longest wait, ms", sale.longest.as_millis()))
 }
 
-/// Sells the seats with compare-and-set, and then once more under a lock, in one picture.
+/// Sells one concert with compare-and-set, and another under a lock, in one picture.
 async fn compare(stage: Stage) -> Result<Ending> {
     let optimists = stage.lane("optimistic");
-    let concert = stage.lane("concert");
+    let first_concert = stage.lane("concert 1");
     let pessimists = stage.lane("pessimistic");
-    let optimistic = sell(&stage, Strategy::Retry, &optimists, &concert).await?;
-    let locked = sell(&stage, Strategy::Lock, &pessimists, &concert).await?;
+    let second_concert = stage.lane("concert 2");
+    let optimistic = sell(&stage, Strategy::Retry, &optimists, &first_concert).await?;
+    let locked = sell(&stage, Strategy::Lock, &pessimists, &second_concert).await?;
 
     let damage = optimistic.tickets.abs_diff(SEATS) + locked.tickets.abs_diff(SEATS);
     let summary = "Each seat is sold once, and under the lock no buyer had to try again. They \
-        waited in line instead.";
+        waited in line instead, even after the last seat was gone.";
     Ok(Ending::new(damage, summary)
         .number("tickets", locked.tickets)
         .number("retries, optimistic", optimistic.retries)
@@ -120,7 +121,8 @@ async fn sell(stage: &Stage, strategy: Strategy, buyers: &Lane, concert: &Lane) 
     let tone = if total.retries > 0 { Tone::Waiting } else { Tone::Plain };
     let responses = match strategy {
         Strategy::Retry | Strategy::Lock => format!("{} times “try again”", total.retries),
-        _ => format!("{} times “sold out”", BUYERS as u64 - total.tickets),
+        Strategy::Careless => "“yes” to all".to_owned(),
+        Strategy::Reserve => format!("{} times “sold out”", BUYERS as u64 - total.tickets),
     };
     concert.sends(buyers, tone, responses);
 
