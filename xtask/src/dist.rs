@@ -55,7 +55,18 @@ pub(crate) const PROOFS: &[Suite] = &[
         };
         t.run(&path("packaging/smoke"), "--qemu", &[&binary])
     }),
+    // The proof names whatever else it lacks, and then fails instead of being skipped.
+    suite("chart", &[PYTHON], "", prove_chart).wanting(&[POSTGRESQL, OPENSSL, IP]),
 ];
+
+/// Installs Kubernetes' programs unless they are there, and runs the chart on them.
+fn prove_chart(t: &Runner, args: &[&str]) -> Result {
+    // The script writes this file last.
+    if !std::path::Path::new(&path("target/tools/kubernetes/bin/nft")).exists() {
+        t.run(&path("tests/chart/install-tools"), "", &[])?;
+    }
+    with_member(t, "")?.run(&(tools::own_python(t)? + "/bin/python"), "tests/chart/proof.py", args)
+}
 
 /// Installs every package into an empty system or project, and tests it there. `--quick` skips the
 /// checks with tools of other projects.

@@ -109,6 +109,7 @@ Proofs:
   etcd-clients      ten rounds of etcd's clients with members that lag, the Go client with TLS and users, and the Rust client
   patroni           PostgreSQL under Patroni on three members: switchover, kill -9 of the primary and of the leader
   kubernetes        two API servers of Kubernetes on three members whose leaders are killed; ten minutes to build
+  chart             follows the Helm chart's README on a real Kubernetes, while an application pays; needs root
   zookeeper         more seeds and clients, Kafka, HBase, SolrCloud and ClickHouse while members are killed, and the load of both
   consul            more clients and applications of Consul while members are killed; the same requests and load on the real one";
 
