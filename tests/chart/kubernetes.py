@@ -301,7 +301,7 @@ def start_node(kubeconfig):
         "--oom-score-adj=0",
     )
 
-    # kubeadm sets the same TTL and cache. They matter: a replaced pod's name is stale for that long.
+    # kubeadm sets the same TTL and cache. A replaced pod's name is stale for that long.
     zone = f""". {{
         bind {NODE}
         kubernetes cluster.local {{

@@ -98,7 +98,8 @@ impl<'a> ClusterView<'a> {
 
     /// The members to connect to: id, name, and candidate addresses. The address from the
     /// membership table comes first, then the addresses that the peer reported or others have
-    /// reached, and last the addresses from this start's flags or join token, which may be outdated.
+    /// reached, and last the addresses from this start's flags or join token, which may be
+    /// outdated.
     pub(super) fn peers(self) -> Vec<(MemberId, String, Vec<String>)> {
         let mut peers: BTreeMap<MemberId, (String, Vec<String>)> = BTreeMap::new();
         let mut add = |id: MemberId, name: &str, address: &str| {
