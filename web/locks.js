@@ -11,6 +11,7 @@
 import {
   copyButton,
   count,
+  drawName,
   duration,
   exactTime,
   facts,
@@ -151,13 +152,16 @@ export function holder(owner, lock = {}) {
   return link("session", owner.session, parts, { class: "holder", title: program + on + host + brackets });
 }
 
-const VALUE_MAX = 80;
+const VALUE_MAX = 256;
 
-/**
- * The value that a holder publishes, such as a leader's address, or only its size if it is long.
- */
-export const published = ({ value, value_bytes: bytes }) =>
-  value.length <= VALUE_MAX && !bytes ? value : size(valueSize(value, bytes));
+/** A binary value has `value_bytes` instead of `value`. */
+const isShortText = ({ value }) => value !== undefined && value.length <= VALUE_MAX;
+
+/** The value that a holder publishes, or only its size if it is long or binary. */
+export function published(owner) {
+  if (!isShortText(owner)) return size(valueSize(owner.value, owner.value_bytes));
+  return owner.value && h("bdi", {}, drawName(owner.value));
+}
 
 const protocolTitle = ({ protocol = "TENURE" }) => PROTOCOLS[protocol].title;
 
@@ -424,7 +428,7 @@ function summary(lock) {
   return h("p", { class: "lead" }, held, waiters);
 }
 
-const holderValue = (one) => (published(one) === one.value ? one.value : secret(one.value, one.value_bytes));
+const holderValue = (one) => (isShortText(one) ? published(one) : secret(one.value, one.value_bytes));
 
 const lock = {
   title: "Lock",

@@ -9,6 +9,8 @@ from launch import until
 from members import HOUR
 from test_actions import details_url
 
+LONG_URL = "https://pricing-7d9f8b6c5-x2k4q.pricing.production.svc.cluster.local:8443/api/v2/quotes"
+
 
 def session(member, pid):
     """A session like those of the client libraries."""
@@ -116,6 +118,31 @@ def test_the_first_page_lists_only_a_few_elections_and_services(member, browser)
     expect(page.locator("#locks tbody tr")).to_have_count(10)
 
 
+@pytest.mark.parametrize(
+    "value, expected",
+    [({"value_bytes": "/wAB"}, "3 bytes"), ({"value": LONG_URL}, LONG_URL), ({"value": "x" * 300}, "300 bytes")],
+    ids=["binary", "url", "long"],
+)
+def test_only_a_binary_or_long_value_is_shown_as_its_size(member, browser, value, expected):
+    elect(member, "pricing", **value)
+
+    page = browser.open(member.url, "now")
+
+    expect(page.locator("#now-elections dd").nth(1)).to_have_text(expected)
+    page.goto(f"{member.url}#{details_url('locks', 'lock', 'pricing')}")
+    expect(page.locator("#locks")).to_contain_text(expected)
+    expect(page.locator("#open .card").first).to_contain_text(expected)
+
+
+def test_a_value_cannot_reverse_its_own_text(member, browser):
+    elect(member, "pricing", value="a\u202ebc")
+
+    page = browser.open(member.url, "now")
+
+    mark = page.locator("#now-elections bdi [data-as='U+202E']")
+    expect(mark).to_have_css("unicode-bidi", "isolate")
+
+
 # ---- Services ----
 
 
@@ -215,6 +242,26 @@ def test_every_kind_of_event_is_a_sentence(member, browser):
         "The instance i1 of pricing is draining, and gets no new callers.",
     ):
         expect(page.locator("#events")).to_contain_text(text)
+
+
+def test_events_describe_binary_and_empty_data(member, browser):
+    elect(member, "pricing", value_bytes="/wAB")
+    member.call("kv:put", key_bytes="//79", value_bytes="/wAB")
+    member.call("kv:delete", key_bytes="//79")
+    member.put("empty", "")
+    member.call("configs:publish", key="logo", content_bytes="/wAB")
+
+    page = browser.open(member.url, "events")
+
+    for text in (
+        "acquired the lock pricing",
+        "The key //79 was created (3 bytes).",
+        "The key //79 was deleted.",
+        "The key empty was created (0 bytes).",
+        "The setting logo is now at version 1",
+    ):
+        expect(page.locator("#events")).to_contain_text(text)
+    expect(page.locator("#events")).not_to_contain_text("undefined")
 
 
 def test_only_an_instance_that_dies_stands_out(member, browser):
