@@ -129,8 +129,11 @@ export function span(ms) {
   return nextUnit && whole < 10 && rest ? `${whole} ${unit} ${rest} ${nextUnit}` : `${whole} ${unit}`;
 }
 
-/** Like `span`, but in milliseconds if it is short. */
-export const duration = (ms) => (ms < 10_000 ? `${count(Math.max(0, ms))}\u00a0ms` : span(ms));
+/** Like `span`, but more exact if it is short: `250 ms`, `9.8 s`, `10 s`. */
+export function duration(ms) {
+  if (ms < 1_000) return `${Math.max(0, ms)}\u00a0ms`;
+  return ms < 10_000 ? `${Math.floor(ms / 100) / 10}\u00a0s` : span(ms);
+}
 
 const WORDS = {
   ago: (ms) => (ms < 1_000 ? "now" : `${span(ms)} ago`),

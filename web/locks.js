@@ -109,7 +109,9 @@ function identify({ session_name: name = "", metadata = {}, session, owner_id: o
   if (!program && !host) program = chosenOwner || `session …${String(session).slice(-4)}`;
 
   const isOwnerNew = !["", program, host].includes(chosenOwner);
-  const notes = [pid && `pid ${pid}`, metadata.user && `user ${metadata.user}`, isOwnerNew && chosenOwner];
+  // The command line sends "uid 1000" for a user without a name.
+  const user = metadata.user && (/^uid \d+$/.test(metadata.user) ? metadata.user : `user ${metadata.user}`);
+  const notes = [pid && `pid ${pid}`, user, isOwnerNew && chosenOwner];
   return { program, host, notes: notes.filter(Boolean).join(", ") };
 }
 
@@ -400,7 +402,7 @@ function heldAt({ events, holders }, route) {
 
 function electionSummary(lock) {
   const leader = leaderOf(lock);
-  const standbys = `It has ${plural(lock.waiter_count, "standby")}.`;
+  const standbys = `It has ${Number(lock.waiter_count) ? plural(lock.waiter_count, "standby") : "no standbys"}.`;
   if (!leader) return h("p", { class: "lead" }, "This election has no leader. ", standbys, " ", nextLeader(lock));
   return h(
     "p",
@@ -432,6 +434,7 @@ const holderValue = (one) => (isShortText(one) ? published(one) : secret(one.val
 
 const lock = {
   title: "Lock",
+  titleOf: ({ lock }) => (lock.election ? "Election" : "Lock"),
   load: ({ name }) => get("locks", { name }),
   draw({ lock }, route) {
     const [first] = lock.holders;

@@ -148,7 +148,7 @@ class Pane {
       "div",
       { class: isStale ? "old" : null },
       // Always render the header: on a phone it has the only way to close the details.
-      this.view.head?.(),
+      this.view.head?.(this.data),
       this.error && !isKnownError
         ? h("div", { key: "error", class: "error" }, h("p", {}, "Could not load this."), drawError(this.error))
         : null,
@@ -253,7 +253,7 @@ function navigate() {
   const detailView = Object.hasOwn(DETAIL_VIEWS, kind) ? DETAIL_VIEWS[kind] : null;
   const before = detailPane.contentKey && detailPane.route;
   detailPane.show(
-    detailView && { ...detailView, head: () => head(name, detailView) },
+    detailView && { ...detailView, head: (data) => head(name, detailView, data) },
     route,
     detailView && `${kind} ${name}`,
   );
@@ -279,14 +279,15 @@ function moveFocus(before, after, wasCovered) {
   back?.focus({ preventScroll: !wasCovered });
 }
 
-function head(name, detailView) {
+/** The header of the details. Once `data` has loaded, a view may choose a more exact title. */
+function head(name, detailView, data) {
   return h(
     "header",
     { key: "head", class: "details-head" },
     h(
       "div",
       {},
-      h("p", { class: "quiet" }, detailView.title),
+      h("p", { class: "quiet" }, (data && detailView.titleOf?.(data)) ?? detailView.title),
       h("h2", {}, drawName((detailView.displayName ?? String)(name) || "(no name)")),
     ),
     h("a", { href: address(), "aria-label": "Close the details", class: "close" }, "×"),

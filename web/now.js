@@ -201,6 +201,8 @@ export function condition() {
 
 const WELL = "All is well.";
 
+const capitalize = (text) => text[0].toUpperCase() + text.slice(1);
+
 /** The headline, and a line about members, locks and callers. */
 function headline(problems, { failed, cut, standbys }) {
   const { status } = cluster;
@@ -211,11 +213,14 @@ function headline(problems, { failed, cut, standbys }) {
   const leader = status.members.find((member) => member.id === status.leader)?.name;
   const members = voters > 1 ? `${synced} of ${voters} members are up, and ${leader} is the leader. ` : "";
 
-  const locks = `${plural(status.locks, "lock")} ${verb(status.locks, "are", "is")} held`;
+  const locks = Number(status.locks)
+    ? `${plural(status.locks, "lock")} ${verb(status.locks, "are", "is")} held`
+    : "no locks are held";
   const waiters = Math.max(0, status.lock_waiters - standbys);
-  const callers = `${plural(waiters, "caller")} ${verb(waiters, "are", "is")} waiting`;
+  const callers = waiters ? `${plural(waiters, "caller")} ${verb(waiters, "are", "is")} waiting` : "no one is waiting";
   // The lock and waiter counts cover all namespaces.
-  const counts = isRoot() ? `${access.namespaces.length > 1 ? "In all namespaces, " : ""}${locks} and ${callers}.` : "";
+  const scope = access.namespaces.length > 1 ? "in all namespaces, " : "";
+  const counts = isRoot() ? capitalize(`${scope}${locks} and ${callers}.`) : "";
 
   let message;
   if (level === "unavailable") message = `${summary}.`;

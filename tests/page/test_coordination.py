@@ -66,7 +66,7 @@ def test_a_healthy_election_is_not_a_jam(member, browser):
     expect(leader).to_contain_text("pricing on vm (pid 100) for")
     expect(value).to_have_text("10.0.0.4:8080")
     expect(standbys).to_have_text(re.compile(r"pid 101.*pid 102.*pid 103\)and 1 more"))
-    expect(page.locator("#headline")).to_have_text("All is well.1 lock is held and 0 callers are waiting.")
+    expect(page.locator("#headline")).to_have_text("All is well.1 lock is held and no one is waiting.")
     expect(page.locator("#list .waiting")).to_have_count(0)
     page.context.unroute_all(behavior="ignoreErrors")
 
@@ -79,6 +79,27 @@ def test_standbys_are_neutral_in_the_list_and_the_details(member, browser):
     expect(page.locator("#locks .state")).to_have_text("election")
     expect(page.locator("#open .bar.plain")).to_have_text("standby")
     expect(page.locator("main .waiting, .graph")).to_have_count(0)
+
+
+def test_the_details_call_an_election_by_that_name(member, browser):
+    elect(member, "pricing")
+
+    page = browser.open(member.url, details_url("locks", "lock", "pricing"))
+
+    expect(page.locator(".details-head p")).to_have_text("Election")
+    expect(page.locator("#open .lead")).to_contain_text("It has no standbys.")
+
+
+@pytest.mark.parametrize("width", [1280, 390])
+def test_an_ordinary_name_takes_one_line_and_a_long_one_two(member, browser, width):
+    elect(member, "A" * 200)
+    register(member, "mostlydrained", "PASSING")
+
+    page = browser.open(member.url, "now", browser.context(viewport={"width": width, "height": 800}))
+
+    lines = "a => Math.round(a.offsetHeight / parseFloat(getComputedStyle(a).lineHeight))"
+    assert page.locator("#now-services li > a").evaluate(lines) == 1
+    assert page.locator("#now-elections li > a").evaluate(lines) == 2
 
 
 def test_a_value_does_not_make_a_lock_an_election(member, browser):
@@ -188,6 +209,7 @@ def test_instances_that_the_guard_keeps_serve_but_are_a_problem(member, browser)
         ("pricing on vm", {"host": "vm", "pid": "7"}, "vm/7/3fa9", "pricing on vm (pid 7)"),
         ("vm", {"host": "vm", "pid": "7"}, "vm/7/3fa9", "vm (pid 7)"),
         ("", {}, "vm/7/01c229c90e684dbc", "vm (pid 7)"),
+        ("vm", {"host": "vm", "user": "uid 0"}, "vm/7/3fa9", "vm (pid 7, uid 0)"),
         ("import", {}, "orders/42/1", "import (orders/42/1)"),
     ],
 )
@@ -282,6 +304,20 @@ def test_only_an_instance_that_dies_stands_out(member, browser):
             "The instance silent of web died: no heartbeat came in time.",
         ]
     )
+
+
+def test_a_duration_of_a_second_or_more_is_in_seconds(member, browser):
+    page = browser.open(member.url, "now")
+
+    texts = page.evaluate(
+        """async () => {
+          const main = performance.getEntriesByType("resource").find(({ name }) => name.endsWith("/main.js"));
+          const { duration } = await import(new URL("dom.js", main.name));
+          return [999, 1_000, 9_808, 10_000].map((ms) => duration(ms).replace("\\u00a0", " "));
+        }"""
+    )
+
+    assert texts == ["999 ms", "1 s", "9.8 s", "10 s"]
 
 
 def test_the_header_has_the_icon_and_times_have_24_hours(member, browser):
