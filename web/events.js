@@ -9,7 +9,7 @@ import { choice, filter, hidden, top } from "./lists.js";
 import { describeEvent, holder } from "./locks.js";
 import { isRoot, readPermissions, mayReadAll } from "./permissions.js";
 import { all, changes, cluster } from "./server.js";
-import { hostAndPort } from "./services.js";
+import { NOT_CHECKED, hostAndPort } from "./services.js";
 
 export const title = "Events";
 
@@ -240,7 +240,8 @@ function describeInstance({ name, revision, facts, before, isDeleted }, hasSessi
 
   // The token of a registration is the revision of its commit.
   if (facts.token === revision) {
-    const health = facts.health === "passing" ? "" : `, with the health “${facts.health}”`;
+    let health = facts.health === "passing" ? "" : `, with the health “${facts.health}”`;
+    if (facts.reason === NOT_CHECKED) health = ", and waits for its first check";
     return ["held", [instance, ` registered at ${hostAndPort(facts)}${health}.`]];
   }
 

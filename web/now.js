@@ -6,7 +6,16 @@ import { PROTOCOLS, holder, isBlocking, isNative, leaderOf, lockLink, nextLeader
 import { command, shell } from "./dialog.js";
 import { isRoot, may, mayReadAll } from "./permissions.js";
 import { access, all, cluster, get, isUp, loadNamespaces, namespace, namespaceUrl, readHistory } from "./server.js";
-import { exceptions, healthState, instanceCount, isDown, servingText } from "./services.js";
+import {
+  exceptions,
+  healthState,
+  instanceCount,
+  isDown,
+  isGuarded,
+  isPartlyCritical,
+  listServices,
+  servingText,
+} from "./services.js";
 import {
   addLastError,
   decisions,
@@ -48,7 +57,7 @@ const PARTS = {
   attempts: listRecords,
   queues: listQueues,
   schedules: (of) => all("schedules", of),
-  services: (of) => all("services", of),
+  services: listServices,
   locks: (of) => all("locks", { ...of, waited: true }),
   pools: (of) => all("pools", { ...of, waited: true }),
 };
@@ -99,13 +108,10 @@ export function badge(section) {
 
 export async function load() {
   const found = await loadProblems();
-  const { services, queues } = found.own;
-  const listed = [isDown, isGuarded, isPartlyCritical].flatMap((has) => services.filter(has).slice(0, ROWS_MAX + 1));
   const [samples, elections] = await Promise.all([
     readHistory(),
     loadElections(found.own),
-    addLastErrors(queues),
-    ...listed.map(addReason),
+    addLastErrors(found.own.queues),
   ]);
   return { ...found, samples, elections };
 }
@@ -136,12 +142,6 @@ export const addLastErrors = (queues) =>
       .slice(0, ROWS_MAX + 1)
       .map(addLastError),
   );
-
-/** Adds the reason why one of a service's instances is critical. */
-async function addReason(service) {
-  const reply = await get("services", { service: service.service, all: true }).catch(() => null);
-  service.reason = reply?.instances.find((one) => one.health === "CRITICAL" && one.reason)?.reason;
-}
 
 /** Checks the selected namespace (`own`) and all others, and updates the badges. */
 export async function loadProblems() {
@@ -293,9 +293,6 @@ function alarms() {
     ...access.full.map((name) => `The namespace ${name} is full: writes that would exceed its limits are refused`),
   ];
 }
-
-const isGuarded = (service) => service.guarded;
-const isPartlyCritical = (service) => Number(service.critical) && !isDown(service) && !isGuarded(service);
 
 const critical = (service) => {
   const message = `${count(service.critical)} of ${plural(instanceCount(service), "instance")} critical`;
@@ -521,7 +518,7 @@ function serviceRow(service) {
 
 /** Lists the first services that have instances, the worst first. */
 function servicePanel({ services }) {
-  const rank = (service) => ["wrong", "waiting", "done"].indexOf(healthState(service)[0]);
+  const rank = (service) => ["wrong", "waiting", "plain", "done"].indexOf(healthState(service)[0]);
   const sorted = services.filter(instanceCount).sort((a, b) => rank(a) - rank(b));
   const rest = sorted.length - SERVICES_MAX;
   const more = rest > 0 && h("a", { href: "#services" }, plural(rest, "more service"));

@@ -6,7 +6,7 @@ import pytest
 from playwright.sync_api import expect
 
 from launch import until
-from members import HOUR
+from members import HOUR, Member
 from test_actions import details_url
 
 LONG_URL = "https://pricing-7d9f8b6c5-x2k4q.pricing.production.svc.cluster.local:8443/api/v2/quotes"
@@ -198,6 +198,85 @@ def test_instances_that_the_guard_keeps_serve_but_are_a_problem(member, browser)
 
     expect(page.locator(".problems li")).to_contain_text("2 of 2 instances critical, kept by the guard")
     expect(page.locator("#open .lead")).to_contain_text("2 of 2 instances serving")
+
+
+@pytest.fixture
+def unprobed():
+    """A member that runs no probes, so that probed instances stay unchecked."""
+    with Member("--no-active-checks") as member:
+        yield member
+
+
+def register_probed(member, service, **options):
+    probed = {"instance": "new", "address": "127.0.0.1", "port": 80, "check": {"tcp": {}}}
+    member.call("services:register", service=service, **probed, **options)
+
+
+def open_with_age(browser, member, fragment, age_ms):
+    """Opens a page on which the changes of instances seem older by this time."""
+
+    def shifted(route):
+        message = route.fetch().json()
+        for event in message["events"]:
+            event["unix_ms"] = str(int(event["unix_ms"]) - age_ms)
+        route.fulfill(json=message)
+
+    context = browser.context()
+    context.route(re.compile(r"/v1/watch:poll"), shifted)
+    return browser.open(member.url, fragment, context)
+
+
+# A negative age keeps an instance young, however slowly the test runs.
+YOUNG = -HOUR
+
+
+def test_an_instance_that_has_just_registered_is_starting(unprobed, browser):
+    register_probed(unprobed, "fresh")
+    register(unprobed, "growing", "PASSING")
+    register_probed(unprobed, "growing")
+    unprobed.call("namespaces:create", name="shop")
+    register_probed(unprobed, "elsewhere", namespace="shop")
+
+    page = open_with_age(browser, unprobed, details_url("now", "service", "fresh"), YOUNG)
+
+    expect(page.locator("#headline h1")).to_have_text("All is well.")
+    expect(page.locator("#now-services li")).to_have_text(
+        ["freshstarting 0 of 1 instance serving 1 starting", "growinghealthy 1 of 2 instances serving 1 starting"]
+    )
+    expect(page.locator("#open h3 .state")).to_have_text("starting")
+    page.goto(f"{unprobed.url}#services")
+    expect(page.locator("#services .state")).to_have_text(["healthy", "starting"])
+    page.goto(f"{unprobed.url}#events")
+    expect(page.locator("#events")).to_contain_text("registered at 127.0.0.1:80, and waits for its first check.")
+    page.context.unroute_all(behavior="ignoreErrors")
+
+
+def test_an_instance_that_stays_unchecked_is_a_problem(unprobed, browser):
+    register_probed(unprobed, "fresh")
+    register(unprobed, "growing", "PASSING")
+    register_probed(unprobed, "growing")
+
+    page = open_with_age(browser, unprobed, "now", HOUR)
+
+    expect(page.locator(".problems li")).to_have_text(
+        ["freshno instance serves1 critical · not checked yet", "growing1 of 2 instances criticalnot checked yet"]
+    )
+    page.context.unroute_all(behavior="ignoreErrors")
+
+
+def test_a_starting_instance_does_not_hide_the_loss_of_all_others(unprobed, browser):
+    register(unprobed, "failed", "CRITICAL")
+    register(unprobed, "gone", "PASSING")
+    unprobed.call("services:deregister", service="gone", instance="i0")
+    for service in ("failed", "gone"):
+        register_probed(unprobed, service)
+
+    page = open_with_age(browser, unprobed, "now", YOUNG)
+
+    expect(page.locator(".problems li")).to_have_text(
+        ["failedno instance serves1 critical, 1 starting · no database", "goneno instance serves1 starting"]
+    )
+    page.context.unroute_all(behavior="ignoreErrors")
 
 
 # ---- Holders and events ----
