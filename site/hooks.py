@@ -3,7 +3,7 @@
 - Every Markdown file is a page, and is parsed as CommonMark with tables.
 - A source file or directory that a page links to gets a page too, outside the search index.
 - The headings and lists of docs/contents.md are the navigation. A listed index page, `NAME/README.md`
-  or `NAME.md`, adds the pages in `NAME/` that it links to.
+  or `NAME.md`, adds the pages in `NAME/` that it links to. The tour's are grouped by its headings.
 - Code blocks under the bold labels of `LANGUAGES` become tabs. As plain Markdown, they follow each other.
 """
 
@@ -27,6 +27,7 @@ from pygments.util import ClassNotFound
 ROOT = pathlib.Path(__file__).resolve().parents[1]
 HOME = "docs/README.md"
 CONTENTS = "docs/contents.md"
+TOUR = "docs/tour/README.md"
 IMAGES = (".svg", ".png", ".webp", ".jpg", ".gif")
 LANGUAGES = ("Python", "TypeScript", "Go", "Rust")
 # An example may leave out Rust.
@@ -103,11 +104,23 @@ def navigation():
 
 def navigation_entry(title, page):
     """A page, with the pages of its directory that it links to and that the contents do not list."""
+    if page == TOUR:
+        return {title: [{"Overview": page}, *grouped_by_heading(page)]}
+
     directory = page.removesuffix(".md").removesuffix("/README") + "/"
     linked = targets(page) if (ROOT / page).exists() else []
     listed = targets(CONTENTS)
     children = [it for it in linked if it.startswith(directory) and it.endswith(".md") and it not in listed]
     return {title: [{"Overview": page}, *children] if children else page}
+
+
+def grouped_by_heading(page):
+    """For each section of an index page, the pages that its list links to."""
+    groups = []
+    for section in (ROOT / page).read_text().split("\n## ")[1:]:
+        links = re.findall(r"^- \[[^]]+\]\((.+?)\)", section, re.MULTILINE)
+        groups.append({section.split("\n")[0]: [resolve(page, link) for link in links]})
+    return groups
 
 
 def source_page(path, names):
