@@ -180,10 +180,6 @@ impl Machine {
             self.end_denied_waits(out);
         }
 
-        if self.restarts().last().is_some_and(|restart| restart.index + 1 == at.index.0) {
-            self.end_orphaned_waits(out);
-        }
-
         self.record_write(&batch, revision_before);
         self.record_entry(revision_before);
         Ok(())
@@ -202,6 +198,9 @@ impl Machine {
                 out.replies.push((ticket, reply));
             }
 
+            if matches!(txn.then[..], [Op::MemberRegister { .. }]) {
+                self.end_orphaned_waits(ticket, out);
+            }
             if self.is_archiving_due(txn.namespace) {
                 self.system_commit(out, |commit| {
                     commit.archive_records(txn.namespace);
@@ -233,13 +232,18 @@ impl Machine {
         self.refuse_waits(self.denied_waits(), out);
     }
 
-    /// Ends the waits that no retry can resume, after a majority has restarted. Their members could
-    /// not cancel them, so they would get locks and attempts that no caller learns of.
-    fn end_orphaned_waits(&mut self, out: &mut ApplyOutput) {
-        let reason = "the wait has ended, because the cluster has restarted: ask again";
-        let waits = self.waits.table.iter();
-        let orphans = waits.filter(|(_, waiter)| waiter.request.is_none_or(|id| id.is_generated()));
-        let refusal = RuleError::new(RuleErrorCode::Cancelled, reason);
+    /// Ends the waits whose callers were at an earlier start of the member that has sent `ticket`,
+    /// unless a retry can resume them. A member that crashes, or stops without a majority, cannot
+    /// cancel them, and they would get locks and attempts that no caller learns of.
+    fn end_orphaned_waits(&mut self, ticket: Ticket, out: &mut ApplyOutput) {
+        let is_gone =
+            |caller: &Ticket| caller.member == ticket.member && caller.boot != ticket.boot;
+        let is_orphan = |waiter: &Waiter| {
+            waiter.request.is_none_or(|id| id.is_generated()) && waiter.callers.iter().all(is_gone)
+        };
+
+        let refusal = RuleError::new(RuleErrorCode::Cancelled, "the caller's member has restarted");
+        let orphans = self.waits.table.iter().filter(|(_, waiter)| is_orphan(waiter));
         self.refuse_waits(orphans.map(|(number, _)| (*number, refusal.clone())).collect(), out);
     }
 

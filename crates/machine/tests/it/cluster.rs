@@ -41,12 +41,12 @@ impl Log {
     }
 }
 
-fn add(id: u64, role: MemberRole) -> Op {
+pub(crate) fn add(id: u64, role: MemberRole) -> Op {
     let (name, peer) = (format!("n{id}").into(), format!("h{id}:1").into());
     Op::MemberAdd { id: MemberId(id), name, peer, role, replaces: None, join: [0; 32] }
 }
 
-fn register(id: u64, cluster_version: u16) -> Op {
+pub(crate) fn register(id: u64, cluster_version: u16) -> Op {
     Op::MemberRegister {
         id: MemberId(id),
         storage: [id as u8; 16],

@@ -2,6 +2,7 @@
 
 use tenure_machine::*;
 
+use crate::cluster::{add, register};
 use crate::job_steps::{DAY_MS, call, receive};
 use crate::work::{Log, m, put, session};
 
@@ -36,11 +37,6 @@ fn roll_back(log: &mut Log) {
 fn acquire(name: &str, session: u64) -> v1::LockAcquireRequest {
     let wait = v1::lock_acquire_request::Wait::WaitMs(DAY_MS);
     m!(LockAcquireRequest, name: name, session: session, wait: wait)
-}
-
-/// Applies a call whose caller can send it again, so that its wait outlasts a restart.
-fn run_with_id(log: &mut Log, id: u8, op: impl Into<Op>) {
-    log.submit(Txn { request: Some(RequestId::Uuid([id; 16])), ..Txn::of(op.into()) }).unwrap();
 }
 
 /// Applies a call that grants something, and returns the token.
@@ -147,10 +143,10 @@ fn waiters_keep_their_places_and_are_served_when_the_wait_ends() {
     for times_out in [false, true] {
         let mut log = with_backups(&["b"]);
         log.run(acquire("l", 1));
-        run_with_id(&mut log, 1, acquire("l", 2));
+        log.run(acquire("l", 2));
         log.run(m!(ReserveRequest, pool: "p", quantity: 1u64, session: 1u64));
         let wait = v1::reserve_request::Wait::WaitMs(DAY_MS);
-        run_with_id(&mut log, 2, m!(ReserveRequest, pool: "p", quantity: 1u64, wait: wait));
+        log.run(m!(ReserveRequest, pool: "p", quantity: 1u64, wait: wait));
         log.run(m!(EnqueueRequest, queue: "q", jobs: [m!(NewJob, group: "g")]));
 
         restart(&mut log, RESTART);
@@ -171,18 +167,33 @@ fn waiters_keep_their_places_and_are_served_when_the_wait_ends() {
 }
 
 #[test]
-fn a_restart_ends_the_waits_that_no_caller_can_resume() {
+fn a_members_next_start_ends_the_waits_that_no_caller_can_resume() {
     let mut log = with_backups(&[]);
+    log.run(add(1, MemberRole::Voter));
     log.run(acquire("l", 1));
     log.run(acquire("l", 2));
     log.run(m!(IdempotencyBeginRequest, key: "k"));
-    log.run(m!(IdempotencyBeginRequest, key: "k", wait_ms: 20_000u64));
-    run_with_id(&mut log, 1, m!(IdempotencyBeginRequest, key: "k", wait_ms: 20_000u64));
-    assert_eq!(log.machine.counts().waiters, 3);
+    let begin = || Txn::of(m!(IdempotencyBeginRequest, key: "k", wait_ms: 20_000u64).into());
+    log.submit(begin()).unwrap();
+    log.submit(Txn { request: Some(RequestId::Uuid([1; 16])), ..begin() }).unwrap();
 
-    restart(&mut log, RESTART);
+    // All callers wait at boot 1 of member 1.
+    let mut waiters_after_start = |member, boot| {
+        let at = Position { index: Index(log.machine.position().index.0 + 1), term: Term(1) };
+        let batch = Batch {
+            cluster_version: CLUSTER_VERSION,
+            stamp: log.machine.stamp(),
+            origin: Origin { member: MemberId(member), boot, first: 1 },
+            txns: vec![Txn::of_member(register(member, CLUSTER_VERSION))],
+            ..Batch::default()
+        };
+        log.machine.apply(at, batch, &mut log.out).unwrap();
+        log.machine.counts().waiters
+    };
 
-    assert_eq!(log.machine.counts().waiters, 1);
+    assert_eq!(waiters_after_start(1, 1), 3);
+    assert_eq!(waiters_after_start(2, 2), 3);
+    assert_eq!(waiters_after_start(1, 2), 1);
 }
 
 #[test]
