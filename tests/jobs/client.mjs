@@ -1,11 +1,13 @@
 // The Node side of the benchmark, for Tenure, BullMQ and Graphile Worker. It takes a system and its
-// server's address as arguments, and runs the commands that proof.py describes.
+// server's address as arguments, and runs the commands that proof.py describes. A number of slots
+// as a third argument selects a queue of steps.mjs.
 //
 // Each queue has `enqueue`, `enqueueMany` and `startWorker`. The latter returns a function that
 // stops the worker and waits for its acknowledgements.
 
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
+import * as steps from "./steps.mjs";
 
 const BULK_SIZE = 100;
 const TRICKLE_PAUSE_MS = 10;
@@ -92,6 +94,10 @@ class Benchmark {
     }
   }
 
+  async concurrent(command) {
+    await this.#queue.enqueueMany(payloads(command));
+  }
+
   async work({ count, slots, handler_ms }) {
     this.#ranIds = [];
     const finished = this.#nextRun();
@@ -126,9 +132,9 @@ class Benchmark {
   }
 }
 
-const [system, address] = process.argv.slice(2);
-const open = { tenure: openTenure, bullmq: openBullMQ, graphile: openGraphile }[system];
-const benchmark = new Benchmark(await open(address));
+const [system, address, slots] = process.argv.slice(2);
+const queues = slots ? steps.queues : { tenure: openTenure, bullmq: openBullMQ, graphile: openGraphile };
+const benchmark = new Benchmark(await queues[system](address, Number(slots)));
 console.log('"ready"');
 
 for await (const line of createInterface({ input: process.stdin })) {

@@ -1,18 +1,24 @@
 """The Python side of the benchmark, for Tenure and Dramatiq.
 
 It takes a system and its server's address as arguments, and runs the commands that proof.py
-describes. A queue's `start_worker` returns a function that stops the worker and waits for its
+describes. A number of slots as a third argument selects a queue of steps.py.
+
+A queue's `start_worker` returns a function that stops the worker and waits for its
 acknowledgements.
 """
 
 import itertools
 import json
+import pathlib
 import sys
 import threading
 import time
 from queue import SimpleQueue
 
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[1]))
+
 import dramatiq
+import steps
 import tenure
 from dramatiq.brokers.redis import RedisBroker
 
@@ -91,6 +97,9 @@ class Benchmark:
         for start in range(0, count, BULK_SIZE):
             self.queue.enqueue_many(jobs[start : start + BULK_SIZE])
 
+    def concurrent(self, first_id, count):
+        self.queue.enqueue_many(payloads(first_id, count))
+
     def work(self, count, slots, handler_ms):
         self.ran_ids = []
         # Receives the time at which the backlog's last job ran, and that of each later job.
@@ -122,8 +131,11 @@ class Benchmark:
         return self.ran_ids
 
 
-def main(system, address):
-    queue = {"tenure": TenureQueue, "dramatiq": DramatiqQueue}[system](address)
+def main(system, address, slots=None):
+    if slots:
+        queue = steps.QUEUES[system](address, int(slots))
+    else:
+        queue = {"tenure": TenureQueue, "dramatiq": DramatiqQueue}[system](address)
     benchmark = Benchmark(queue)
     print('"ready"', flush=True)
 

@@ -1,6 +1,6 @@
-"""Compares Tenure's workers with other job queues, and prints a table for the performance page.
+"""Compares Tenure's workers with other systems, and prints a table for the performance page.
 
-A run takes about eight minutes, and needs an idle machine. It fails unless every job runs exactly
+A run takes about a quarter of an hour, and needs an idle machine. It fails unless every job runs exactly
 once. A slow result is printed, but is not a failure. README.md explains the rows and the settings.
 """
 
@@ -23,7 +23,7 @@ sys.path.append(str(pathlib.Path(__file__).resolve().parents[1]))
 
 import servers
 
-from launch import environment
+from launch import environment, until
 
 HERE = pathlib.Path(__file__).resolve().parent
 # The limit for one command, in seconds. It only ends a run that has lost a job, or hangs.
@@ -41,6 +41,16 @@ SYSTEMS = [
     System("Python", "Tenure", "tenure", servers.Tenure),
     System("Python", "Dramatiq", "dramatiq", servers.for_dramatiq),
 ]
+# These run jobs with a key and three steps. Their `server` takes the number of slots.
+STEP_SYSTEMS = [
+    System("Node", "Tenure", "tenure", lambda _: servers.Tenure()),
+    System("Node", "Restate", "restate", servers.Restate),
+    System("Node", "DBOS", "dbos", lambda _: servers.for_dbos()),
+    System("Python", "Tenure", "tenure", lambda _: servers.Tenure()),
+    System("Python", "Tenure with asyncio", "tenure-asyncio", lambda _: servers.Tenure()),
+    System("Python", "Restate", "restate", servers.Restate),
+    System("Python", "DBOS", "dbos", lambda _: servers.for_dbos()),
+]
 # Faster languages get more jobs, so that their phases last long enough.
 JOB_FACTORS = {"Go": 3, "Node": 2, "Python": 1}
 THREE_MEMBERS = "100 slots on three members"
@@ -50,14 +60,17 @@ class Client:
     """A client program. It prints "ready", and then answers each line of JSON with another.
 
     - `enqueue` and `bulk` add `count` jobs, with IDs from `first_id`.
+    - `concurrent` adds them with a key each, and with as many callers as there are `step_slots`.
     - `work` starts a worker with `slots`, whose handler sleeps for `handler_ms`. It responds when
       `count` jobs have run, and leaves the worker running.
     - `trickle` is like `enqueue`, but pauses before each job, and waits until that worker runs it.
       It returns the milliseconds from each enqueue to its handler.
     - `stop` stops the worker, and returns the job's ID for each run of the handler.
+
+    With `step_slots`, each job has three steps, and only `concurrent` can add jobs.
     """
 
-    def __init__(self, system, address):
+    def __init__(self, system, address, step_slots):
         if system.language == "Go":
             program = [os.environ["GO_JOBS"]]
         elif system.language == "Node":
@@ -66,8 +79,8 @@ class Client:
             program = [sys.executable, HERE / "client.py"]
 
         self.process = subprocess.Popen(
-            [*program, system.library, address],
-            env=environment(),
+            [*program, system.library, address, *([str(step_slots)] if step_slots else [])],
+            env=environment(RESTATE_LOGGING="ERROR"),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -123,6 +136,20 @@ class Benchmark:
         self.add_jobs("bulk", count)
         return self.work(slots, handler_ms)
 
+    def steps(self, count, slots):
+        """Adds jobs with steps and runs them. The metrics cover both, because DBOS does both at once."""
+        start = self.clocks()
+        self.add_jobs("concurrent", count)
+        self.client.call("work", count=count, slots=slots, handler_ms=0)
+        seconds = time.monotonic() - start["wall"]
+        ran_ids = self.client.call("stop")
+        metrics = self.metrics(count, start)
+
+        # Restate's SDK cannot wait until the server has stored a handler's result.
+        until(lambda: not self.server.unfinished_jobs(), "the last jobs to finish")
+        self.verify(ran_ids)
+        return {**metrics, "per_second": count / seconds}
+
     def trickle(self, count, slots):
         # A first backlog makes the worker open its connections.
         self.add_jobs("bulk", slots)
@@ -173,8 +200,8 @@ class Benchmark:
 
 
 @contextlib.contextmanager
-def deployed(system, server):
-    with server, contextlib.closing(Client(system, server.address)) as client:
+def deployed(system, server, step_slots=None):
+    with server, contextlib.closing(Client(system, server.address, step_slots)) as client:
         client.read_response("start")
         yield Benchmark(server, client)
 
@@ -217,6 +244,18 @@ def measure(system, scale):
     }
 
 
+def measure_steps(system, scale):
+    """Like `measure`, for jobs with a key and three steps."""
+    works = {}
+    for work, slots, jobs in [("three steps, 1 slot", 1, 200), ("three steps, 50 slots", 50, 800)]:
+        count = max(1, round(jobs * JOB_FACTORS[system.language] * scale))
+        with deployed(system, system.server(slots), slots) as benchmark:
+            # The first time only warms up.
+            benchmark.steps(count, slots)
+            works[work] = benchmark.steps(count, slots)
+    return works
+
+
 def print_row(*cells):
     print("|", " | ".join(cells), "|")
 
@@ -255,11 +294,15 @@ def print_table(results):
 
     for work, systems in results.items():
         for (language, name), rounds in systems.items():
-            is_peer = name != "Tenure"
+            is_peer = not name.startswith("Tenure")
             ours = systems.get((language, "Tenure"))
             label = f"{name}, not replicated" if is_peer and work == THREE_MEMBERS else name
             ratios = ratio_cells(ours, rounds) if is_peer and ours else ["", ""]
             print_row(work, language, label, *(median_cell(rounds, metric) for metric in columns), *ratios)
+
+
+def node_version():
+    return int(subprocess.check_output(["node", "--print", "parseInt(process.versions.node)"]))
 
 
 def main():
@@ -269,18 +312,24 @@ def main():
     parser.add_argument("--scale", type=float, default=1, help="multiply the number of jobs in each phase")
     options = parser.parse_args()
 
-    systems = [it for it in SYSTEMS if re.search(options.only, f"{it.language} {it.name}", re.IGNORECASE)]
-    if not systems:
-        parser.error("--only matches none of: " + ", ".join(f"{it.language} {it.name}" for it in SYSTEMS))
+    all_runs = {f"{it.language} {it.name}": (measure, it) for it in SYSTEMS}
+    all_runs |= {f"steps {it.language} {it.name}": (measure_steps, it) for it in STEP_SYSTEMS}
+    titles = [it for it in all_runs if re.search(options.only, it, re.IGNORECASE)]
+    if not titles:
+        parser.error("--only matches none of: " + ", ".join(all_runs))
+    if "steps Node Restate" in titles and node_version() < 22:
+        parser.error("Restate's SDK does not run on Node 20: put Node 24 first in PATH, or use --only")
+
     # An exception stops the servers and removes their data.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
 
     results = collections.defaultdict(lambda: collections.defaultdict(list))
     for number in range(1, options.rounds + 1):
         # The order alternates, so that a machine that slows down favours no system.
-        for system in systems if number % 2 else reversed(systems):
-            print(f"round {number}: {system.language} {system.name}, load {os.getloadavg()[0]:.1f}", file=sys.stderr)
-            for work, metrics in measure(system, options.scale).items():
+        for title in titles if number % 2 else reversed(titles):
+            print(f"round {number}: {title}, load {os.getloadavg()[0]:.1f}", file=sys.stderr)
+            run, system = all_runs[title]
+            for work, metrics in run(system, options.scale).items():
                 results[work][system.language, system.name].append(metrics)
     print_table(results)
 

@@ -13,10 +13,13 @@ import signal
 import subprocess
 import tempfile
 import time
+import urllib.request
 
 import redis
 
-from launch import Cluster, Running, reserve_port, until
+from launch import Cluster, Running, reserve_address, reserve_port, until
+
+HERE = pathlib.Path(__file__).resolve().parent
 
 
 def cpu_seconds(process):
@@ -151,12 +154,60 @@ class Redis(PeerServer):
         return self.count_unfinished(self.client)
 
 
+class Restate(PeerServer):
+    """Its `address` is that of the ingress and that of the admin API, with a comma between them."""
+
+    def __init__(self, slots):
+        super().__init__()
+        self.slots = slots
+        self.ingress, self.admin = self.address, reserve_address()
+        self.address = f"{self.ingress},{self.admin}"
+
+    def command(self):
+        node_address = reserve_address()
+        settings = {
+            "LISTEN_MODE": "tcp",
+            "BIND_ADDRESS": node_address,
+            "ADVERTISED_ADDRESS": f"http://{node_address}",
+            "INGRESS__BIND_ADDRESS": self.ingress,
+            "ADMIN__BIND_ADDRESS": self.admin,
+            "DISABLE_TELEMETRY": "true",
+            "LOG_FILTER": "error",
+            "DEFAULT_NUM_PARTITIONS": 1,
+            "WORKER__INVOKER__CONCURRENT_INVOCATIONS_LIMIT": self.slots,
+            # The first handlers wait until the backlog is complete.
+            "WORKER__INVOKER__INACTIVITY_TIMEOUT": "10m",
+        }
+        program = next(HERE.glob("node_modules/@restatedev/restate-server-*/bin/restate-server"))
+        return ["env", *(f"RESTATE_{name}={value}" for name, value in settings.items()), program]
+
+    def request(self, url, body=None):
+        headers = {"accept": "application/json", "content-type": "application/json"}
+        without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with without_proxy.open(urllib.request.Request(url, body, headers)) as response:
+            return response.read()
+
+    def is_ready(self):
+        return self.request(f"http://{self.admin}/deployments") and self.request(
+            f"http://{self.ingress}/restate/health"
+        )
+
+    def unfinished_jobs(self):
+        query = {"query": "SELECT count(*) AS jobs FROM sys_invocation_status WHERE status <> 'completed'"}
+        response = self.request(f"http://{self.admin}/query", json.dumps(query).encode())
+        return json.loads(response)["rows"][0]["jobs"]
+
+
 def for_river():
     return Postgres("river_job WHERE state <> 'completed'")
 
 
 def for_graphile():
     return Postgres("graphile_worker.jobs")
+
+
+def for_dbos():
+    return Postgres("dbos.workflow_status WHERE status <> 'SUCCESS'")
 
 
 def for_bullmq(fsync=True):
