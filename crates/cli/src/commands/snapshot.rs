@@ -639,6 +639,12 @@ async fn read_source(
 /// lost and what to do next.
 pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
     let NewMemberArgs { data_dir, name, cluster_token } = &args.member;
+    let chart = ChartRestore::of(data_dir);
+    if chart.as_ref().is_some_and(ChartRestore::is_done) {
+        out!("this volume was already restored, by the pod before this one");
+        return Ok(ExitCode::SUCCESS);
+    }
+
     let mut config = RestoreConfig {
         newest_ms: 0,
         newest_revision: 0,
@@ -664,6 +670,9 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
         old_voters.map(|member| (member.name.to_string(), member.peer.to_string())).collect();
 
     let restored = backup::restore(machine, records, &config).map_err(restore_failure)?;
+    if let Some(chart) = &chart {
+        chart.mark_done()?;
+    }
 
     let RestoredMember { member, cluster, revision, backup_revision, .. } = restored;
     let file = args.file.display();
@@ -687,7 +696,7 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
         out!("restored {file} into {directory}: revision {backup_revision} became {revision}");
         out!("member {:016x}, cluster {cluster:016x}, issuer {issuer}", member.0);
         out!("idempotency records: {record_count}{stored}; jobs: {jobs}");
-        if is_in_chart() {
+        if chart.is_some() {
             print_losses(&args, &restored);
             print_chart_steps(&args, !stored.is_empty());
             return;
@@ -702,21 +711,51 @@ pub(crate) async fn restore(args: RestoreArgs) -> CommandResult {
     })
 }
 
-/// Whether the Helm chart runs this command. The chart sets the members' flags and secret itself.
-fn is_in_chart() -> bool {
-    std::env::var_os("TENURE_CHART").is_some()
+/// A restore that the Helm chart runs, in an init container. Kubernetes runs that again whenever it
+/// replaces the pod, and a refusal would then keep the restored member from starting.
+struct ChartRestore<'a> {
+    data_dir: &'a Path,
+    /// The Helm revision that has asked for the restore.
+    revision: String,
+}
+
+impl<'a> ChartRestore<'a> {
+    fn of(data_dir: &'a Path) -> Option<Self> {
+        Some(Self { data_dir, revision: std::env::var("TENURE_CHART").ok()? })
+    }
+
+    fn marker(&self) -> PathBuf {
+        self.data_dir.with_extension("restored")
+    }
+
+    fn is_done(&self) -> bool {
+        let is_marked = std::fs::read_to_string(self.marker()).is_ok_and(|it| it == self.revision);
+        is_marked && backup::check_empty(self.data_dir).is_err()
+    }
+
+    fn mark_done(&self) -> std::io::Result<()> {
+        std::fs::write(self.marker(), &self.revision)
+    }
 }
 
 /// Prints how to continue in the Helm chart. `has_store` says that the backup has a record store.
 fn print_chart_steps(args: &RestoreArgs, has_store: bool) {
+    if args.clone {
+        out!(
+            "this is a clone. To replace the cluster instead, delete its volume, and restore again"
+        );
+        if has_store {
+            out!("it is detached from the record store, so those old keys are new to it");
+        }
+        return;
+    }
+
     out!(
         "now clear the value `restore`, and set `replicas` to the number of members. The others \
          receive this member's data"
     );
-    if has_store && args.replace {
+    if has_store {
         out!("then run `tenure store claim`, which shuts the old cluster out of the record store");
-    } else if has_store {
-        out!("the clone is detached from the record store, so those old keys are new to it");
     }
 }
 

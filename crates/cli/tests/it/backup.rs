@@ -142,17 +142,36 @@ fn backup_of(server: &Server) -> PathBuf {
     file
 }
 
+/// Restores as the Helm chart does in this revision of its release.
+fn restore_in_chart(server: &Server, file: &Path, revision: &str) -> (bool, String) {
+    let mut restore = tenure_at("127.0.0.1:1");
+    restore.arg("restore").arg(file).arg("--data-dir").arg(server.directory.path().join("a"));
+    restore.args(["--name", "r", "--replace"]).env("TENURE_CHART", revision);
+
+    let output = restore.output().unwrap();
+    (output.status.success(), String::from_utf8(output.stdout).unwrap())
+}
+
 #[test]
 fn a_restore_in_the_chart_gives_neither_flags_nor_advice_on_certificates() {
     let (server, file, _) = saved();
-    let mut restore = tenure_at("127.0.0.1:1");
-    restore.arg("restore").arg(file).arg("--data-dir").arg(server.directory.path().join("a"));
 
-    let output = restore.args(["--name", "r", "--replace"]).env("TENURE_CHART", "1").output();
+    let (_, text) = restore_in_chart(&server, &file, "1");
 
-    let text = String::from_utf8(output.unwrap().stdout).unwrap();
     assert!(text.contains("can run again") && text.contains("clear the value `restore`"), "{text}");
     assert!(!text.contains(" --") && !text.contains("certificate"), "{text}");
+}
+
+#[test]
+fn a_replaced_pod_does_not_restore_again_but_a_new_request_is_refused() {
+    let (server, file, _) = saved();
+    restore_in_chart(&server, &file, "4");
+
+    let (has_succeeded, text) = restore_in_chart(&server, &file, "4");
+    assert!(has_succeeded && text.contains("already restored"), "{text}");
+
+    let (has_succeeded, text) = restore_in_chart(&server, &file, "9");
+    assert!(!has_succeeded, "{text}");
 }
 
 #[test]
