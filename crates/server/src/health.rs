@@ -554,7 +554,7 @@ fn connections(out: &mut Exposition, metrics: &PeerStats) {
     }
 
     for link in &metrics.links {
-        let labels = [("name", link.name.as_str()), ("address", link.address.as_str())];
+        let labels = [("name", link.name.as_str())];
         let help = "Whether there is a connection for messages to a member.";
         out.gauge(
             "tenure_peer_connected",
