@@ -4,6 +4,7 @@ A chart is a list of comparisons: a title, a unit, and each server's result. The
 the chart's alternative text in the page. The table of jobs and the README's chart come from here too.
 """
 
+import collections
 import html
 import pathlib
 import re
@@ -14,6 +15,7 @@ STYLE = (
     "@media(prefers-color-scheme:dark){svg{--paper:#272a35;--ours:#92b4ff;--peer:#6b7482;--quiet:#a0a8b5;fill:#e6e8ec}}"
     ".paper{fill:var(--paper)}.ours{fill:var(--ours)}.peer{fill:var(--peer)}.quiet{fill:var(--quiet)}"
 )
+RANGE_STYLE = ".range{stroke:#1b1f27}@media(prefers-color-scheme:dark){.range{stroke:#e6e8ec}}"
 RATE, PER_CPU = "per second; more is better", "per second of server CPU time; more is better"
 CPU, TIME, MEMORY = "µs of server CPU time; less is better", "ms; less is better", "MiB; less is better"
 FAILOVER = "Three members: leader killed, to the next write"
@@ -29,17 +31,37 @@ JOB_WORKS = [
     THREE_MEMBERS,
     "time to start",
 ]
+STEP_WORKS = ["three steps, 50 slots", "three steps, 1 slot"]
+# The columns of a round in jobs.txt, after its labels.
+JOBS_PER_SECOND, JOBS_PER_CPU_SECOND, DELAY_MS, SECONDS = 0, 3, 4, 5
+CHARTED_SECONDS = 10
+
+# `rounds` has the value of each round, if the results include them.
+Bar = collections.namedtuple("Bar", "server value label rounds", defaults=[()])
 
 
-def row(file, *labels):
-    """The first number of each further cell, in the table row that begins with these labels."""
+def rows(file, *labels):
+    """The first number of each further cell, for each table row that begins with these labels."""
     for line in (DOCS / f"performance/{file}.txt").read_text().splitlines():
         # tests/zookeeper/load.py prints columns of a fixed width. All others print Markdown.
         cells = [line[:47], line[47:68], line[68:]] if file == "zookeeper" else line.strip("|").split("|")
         if tuple(it.strip() for it in cells[: len(labels)]) == labels:
             numbers = [re.search(r"\d[\d.]*", it.replace(",", "")) for it in cells[len(labels) :]]
-            return [it and float(it[0]) for it in numbers]
+            yield [it and float(it[0]) for it in numbers]
+
+
+def row(file, *labels):
+    for numbers in rows(file, *labels):
+        return numbers
     raise SystemExit(f"docs/operating/performance/{file}.txt has no row {labels}")
+
+
+def job_rounds(work, language, system):
+    """The numbers of each round. The list is empty for results that have only medians."""
+    rounds = []
+    while found := list(rows("jobs", f"round {len(rounds) + 1}", work, language, system)):
+        rounds += found
+    return rounds
 
 
 def number(value):
@@ -47,7 +69,7 @@ def number(value):
 
 
 def bar(server, value):
-    return server, value, number(value)
+    return Bar(server, value, number(value))
 
 
 def etcd(*labels):
@@ -75,7 +97,7 @@ def size(label):
 
 def client(language, callers):
     ours, _, factor = row("speed", "[speed/clients]", language, callers, "lock")[:3]
-    return [bar("Tenure", ours), ("Redis", ours * factor, f"× {factor}")]
+    return [bar("Tenure", ours), Bar("Redis", ours * factor, f"× {factor}")]
 
 
 def gate(work, column):
@@ -85,33 +107,78 @@ def gate(work, column):
     return [bar(name, row("speed", "[speed/gate]", work, it)[column]) for name, it in proxies.items()]
 
 
+def job_bar(name, work, language, system, column):
+    rounds = job_rounds(work, language, system)
+    if any(it[SECONDS] < CHARTED_SECONDS for it in rounds):
+        raise SystemExit(f"a round of '{work}' for {system} in {language} lasted less than {CHARTED_SECONDS} s")
+
+    median = row("jobs", work, language, system)[column]
+    return Bar(name, median, number(median), [it[column] for it in rounds])
+
+
+def steps(work, language, column):
+    systems = {"Tenure": "Tenure", "Tenure async": "Tenure with asyncio", "Restate": "Restate", "DBOS": "DBOS"}
+    if language != "Python":
+        del systems["Tenure async"]
+    return [job_bar(name, work, language, it, column) for name, it in systems.items()]
+
+
 def workers(language, column):
     """A chart only has the peers that keep each confirmed job, as Tenure does."""
     systems = ["Tenure", *(it for it in QUEUES[language] if "without fsync" not in it)]
-    return [bar(it.split()[0], row("jobs", "100 slots", language, it)[column]) for it in systems]
+    return [job_bar(it.split()[0], "100 slots", language, it, column) for it in systems]
+
+
+def is_level(work, language, peer, column):
+    """Whether the range of Tenure's rounds overlaps that of the peer's."""
+    ours = [it[column] for it in job_rounds(work, language, "Tenure")]
+    theirs = [it[column] for it in job_rounds(work, language, peer)]
+    return bool(ours) and min(ours) <= max(theirs) and min(theirs) <= max(ours)
+
+
+def ratio_text(ratio):
+    """A loss is bold."""
+    text = f"{ratio:.2f}" if ratio < 10 else f"{ratio:.0f}"
+    return f"**{text}**" if ratio < 1 else text
 
 
 def jobs_cell(work, language, peer):
-    """Tenure's advantage in speed and in CPU time. A loss is bold."""
+    """Tenure's advantage in speed and in CPU time."""
     label = f"{peer}, not replicated" if work == THREE_MEMBERS else peer
-    ratios = [f"{it:.2f}" if it < 10 else f"{it:.0f}" for it in row("jobs", work, language, label)[5:]]
-    return "&nbsp;/&nbsp;".join(f"**{it}**" if float(it) < 1 else it for it in ratios)
+    ratios = row("jobs", work, language, label)[5:]
+    columns = [DELAY_MS if work == "time to start" else JOBS_PER_SECOND, JOBS_PER_CPU_SECOND]
+
+    texts = [
+        "level" if is_level(work, language, peer, column) else ratio_text(it) for column, it in zip(columns, ratios)
+    ]
+    return "&nbsp;/&nbsp;".join(texts)
 
 
 def jobs_table():
     columns = [(language, peer) for language, peers in QUEUES.items() for peer in peers]
-    rows = [["Speed / CPU", *(f"{peer} ({language})" for language, peer in columns)], ["---"] * (len(columns) + 1)]
-    rows += [[work, *(jobs_cell(work, *it) for it in columns)] for work in JOB_WORKS]
-    return "".join(f"| {' | '.join(cells)} |\n" for cells in rows)
+    lines = [["Speed / CPU", *(f"{peer} ({language})" for language, peer in columns)], ["---"] * (len(columns) + 1)]
+    lines += [[work, *(jobs_cell(work, *it) for it in columns)] for work in JOB_WORKS]
+    return "".join(f"| {' | '.join(cells)} |\n" for cells in lines)
 
 
 def charts():
     jobs_per_cpu = "jobs per CPU second of worker and server; more is better"
+    jobs_per_second = "jobs per second; more is better"
+    if any(rows("jobs", STEP_WORKS[0])):
+        yield (
+            "steps",
+            [
+                (f"{language}: a key and {work}", unit, steps(work, language, column))
+                for unit, column in [(jobs_per_second, JOBS_PER_SECOND), (jobs_per_cpu, JOBS_PER_CPU_SECOND)]
+                for work in STEP_WORKS
+                for language in ("Node", "Python")
+            ],
+        )
     yield (
         "jobs",
         [
-            *((f"{it}: a worker with 100 slots", "jobs per second; more is better", workers(it, 0)) for it in QUEUES),
-            *((f"{it}: the same, by CPU time", jobs_per_cpu, workers(it, 3)) for it in QUEUES),
+            *((f"{it}: a worker with 100 slots", jobs_per_second, workers(it, JOBS_PER_SECOND)) for it in QUEUES),
+            *((f"{it}: the same, by CPU time", jobs_per_cpu, workers(it, JOBS_PER_CPU_SECOND)) for it in QUEUES),
         ],
     )
     yield (
@@ -216,6 +283,11 @@ def charts():
     )
 
 
+def range_line(left, right, y):
+    """A line across a bar, with a tick at each end."""
+    return f'<path d="M{left} {y + 4}v7m0 -3.5H{right}m0 -3.5v7" class="range"/>'
+
+
 def svg(comparisons):
     """A chart that is narrow enough for a phone. Each comparison has its own scale, from zero."""
     lines, y = [], 0
@@ -223,24 +295,36 @@ def svg(comparisons):
         lines.append(f'<text x="14" y="{y + 26}" font-weight="600">{html.escape(title)}</text>')
         lines.append(f'<text x="14" y="{y + 42}" font-size="11.5" class="quiet">{unit}</text>')
         y += 50
-        for server, value, label in bars:
-            width = max(1, round(220 * value / (max(it[1] for it in bars) or 1)))
-            kind = "ours" if server == "Tenure" else "peer"
+        largest = max(value for it in bars for value in [it.value, *it.rounds]) or 1
+        for server, value, label, rounds in bars:
+            width, *round_widths = [max(1, round(220 * it / largest)) for it in [value, *rounds]]
+            kind = "ours" if server.startswith("Tenure") else "peer"
             lines.append(
                 f'<text x="14" y="{y + 12}">{server}</text>'
                 f'<rect x="96" y="{y}" width="{width}" height="15" rx="2" class="{kind}"/>'
-                f'<text x="{102 + width}" y="{y + 12}">{label}</text>'
+                f'<text x="{102 + max([width, *round_widths])}" y="{y + 12}">{label}</text>'
             )
+            if rounds:
+                lines.append(range_line(96 + min(round_widths), 96 + max(round_widths), y))
             y += 19
+
+    has_ranges = any(it.rounds for _, _, bars in comparisons for it in bars)
+    style = STYLE + RANGE_STYLE if has_ranges else STYLE
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" width="380" height="{y + 12}" viewBox="0 0 380 {y + 12}"'
-        f' font-family="system-ui, sans-serif" font-size="12.5">\n<style>{STYLE}</style>\n'
+        f' font-family="system-ui, sans-serif" font-size="12.5">\n<style>{style}</style>\n'
         '<rect class="paper" width="100%" height="100%" rx="10"/>\n' + "\n".join(lines) + "\n</svg>\n"
     )
 
 
+def bar_text(server, _value, label, rounds):
+    if not rounds:
+        return f"{server} {label}"
+    return f"{server} {label} ({number(min(rounds))} to {number(max(rounds))})"
+
+
 def description(title, unit, bars):
-    return f"{title} ({unit}): " + ", ".join(f"{server} {label}" for server, _, label in bars) + "."
+    return f"{title} ({unit}): " + ", ".join(bar_text(*it) for it in bars) + "."
 
 
 def replace_once(pattern, replacement, page):
@@ -266,7 +350,7 @@ def files():
         for at, half in enumerate([comparisons[:middle], comparisons[middle:]], 1):
             file = f"performance/{name}-{at}.svg"
             page = with_description(page, file, half)
-            if file == "performance/jobs-1.svg":
+            if f"](docs/operating/{file})" in readme:
                 readme = with_description(readme, f"docs/operating/{file}", half)
             yield f"operating/{file}", svg(half)
 

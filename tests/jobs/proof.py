@@ -1,6 +1,6 @@
-"""Compares Tenure's workers with other systems, and prints a table for the performance page.
+"""Compares Tenure's workers with other systems, and prints the tables for the performance page.
 
-A run takes about a quarter of an hour, and needs an idle machine. It fails unless every job runs exactly
+A run takes about half an hour, and needs an idle machine. It fails unless every job runs exactly
 once. A slow result is printed, but is not a failure. README.md explains the rows and the settings.
 """
 
@@ -9,6 +9,7 @@ import collections
 import contextlib
 import functools
 import json
+import math
 import os
 import pathlib
 import re
@@ -28,6 +29,9 @@ from launch import environment, until
 HERE = pathlib.Path(__file__).resolve().parent
 # The limit for one command, in seconds. It only ends a run that has lost a job, or hangs.
 COMMAND_TIMEOUT = 300
+# The shortest phase for a chart, in seconds. A shorter one depends too much on its start, and on
+# whether it includes a snapshot or a checkpoint.
+CHARTED_SECONDS = 10
 
 # `library` is the client program's name for the system, and `server` creates its server.
 System = collections.namedtuple("System", "language name library server")
@@ -54,6 +58,13 @@ STEP_SYSTEMS = [
 # Faster languages get more jobs, so that their phases last long enough.
 JOB_FACTORS = {"Go": 3, "Node": 2, "Python": 1}
 THREE_MEMBERS = "100 slots on three members"
+COLUMNS = {
+    "per_second": "jobs per second",
+    "client_us": "client CPU µs each",
+    "server_us": "server CPU µs each",
+    "per_cpu_second": "jobs per CPU second",
+    "delay_ms": "median ms to the start",
+}
 
 
 class Client:
@@ -130,7 +141,7 @@ class Benchmark:
         metrics = self.metrics(count, start)
 
         self.verify(ran_ids)
-        return {**metrics, "per_second": count / seconds}
+        return {**metrics, "seconds": seconds, "per_second": count / seconds}
 
     def enqueue_and_work(self, count, slots, handler_ms=0):
         self.add_jobs("bulk", count)
@@ -148,7 +159,7 @@ class Benchmark:
         # Restate's SDK cannot wait until the server has stored a handler's result.
         until(lambda: not self.server.unfinished_jobs(), "the last jobs to finish")
         self.verify(ran_ids)
-        return {**metrics, "per_second": count / seconds}
+        return {**metrics, "seconds": seconds, "per_second": count / seconds}
 
     def trickle(self, count, slots):
         # A first backlog makes the worker open its connections.
@@ -192,6 +203,7 @@ class Benchmark:
     def metrics(self, count, start):
         seconds = {clock: now - start[clock] for clock, now in self.clocks().items()}
         return {
+            "seconds": seconds["wall"],
             "per_second": count / seconds["wall"],
             "client_us": 1e6 * seconds["client"] / count,
             "server_us": 1e6 * seconds["server"] / count,
@@ -204,6 +216,17 @@ def deployed(system, server, step_slots=None):
     with server, contextlib.closing(Client(system, server.address, step_slots)) as client:
         client.read_response("start")
         yield Benchmark(server, client)
+
+
+def lengthened(phase, count, scale):
+    """Repeats `phase` with more jobs until it lasts long enough, and returns its last metrics."""
+    minimum = CHARTED_SECONDS * scale
+    while True:
+        metrics = phase(count)
+        if metrics["seconds"] >= minimum:
+            return metrics
+        # The margin makes a further attempt rare.
+        count = math.ceil(1.3 * minimum * metrics["per_second"])
 
 
 def measure(system, scale):
@@ -221,16 +244,18 @@ def measure(system, scale):
         one_slot = benchmark.work(slots=1)
         ten_slots = benchmark.enqueue_and_work(jobs(2500), slots=10)
         bulk = benchmark.enqueue("bulk", jobs(5000))
-        hundred_slots = benchmark.work(slots=100)
+        benchmark.work(slots=100)
         slow_handlers = benchmark.enqueue_and_work(jobs(5000, factor=1), slots=100, handler_ms=20)
         trickle = benchmark.trickle(jobs(150, factor=1), slots=10)
+        # This is last, because it leaves each system with a different number of finished jobs.
+        hundred_slots = lengthened(functools.partial(benchmark.enqueue_and_work, slots=100), jobs(5000), scale)
 
     # The peers are not replicated, so this row repeats their result on one server.
     three_members = hundred_slots
     if system.name == "Tenure":
         with deployed(system, servers.Tenure(size=3)) as benchmark:
             benchmark.enqueue_and_work(jobs(4000), slots=100)
-            three_members = benchmark.enqueue_and_work(jobs(5000), slots=100)
+            three_members = lengthened(functools.partial(benchmark.enqueue_and_work, slots=100), jobs(5000), scale)
 
     return {
         "single enqueues": single,
@@ -252,7 +277,7 @@ def measure_steps(system, scale):
         with deployed(system, system.server(slots), slots) as benchmark:
             # The first time only warms up.
             benchmark.steps(count, slots)
-            works[work] = benchmark.steps(count, slots)
+            works[work] = lengthened(functools.partial(benchmark.steps, slots=slots), count, scale)
     return works
 
 
@@ -263,7 +288,7 @@ def print_row(*cells):
 def median_cell(rounds, metric):
     if metric not in rounds[0]:
         return ""
-    digits = 2 if metric == "delay_ms" else 0
+    digits = 2 if metric in ("delay_ms", "seconds") else 0
     return f"{statistics.median(it[metric] for it in rounds):.{digits}f}"
 
 
@@ -279,16 +304,9 @@ def ratio_cells(ours, theirs):
     return [f"{statistics.median(it):.2f} ({min(it):.2f} to {max(it):.2f})" for it in (speed, cpu)]
 
 
-def print_table(results):
+def print_medians(results):
     """`results[work][language, name]` has the metrics of each round."""
-    columns = {
-        "per_second": "jobs per second",
-        "client_us": "client CPU µs each",
-        "server_us": "server CPU µs each",
-        "per_cpu_second": "jobs per CPU second",
-        "delay_ms": "median ms to the start",
-    }
-    headings = ["work", "language", "system", *columns.values(), "Tenure's ratio in speed", "Tenure's ratio in CPU"]
+    headings = ["work", "language", "system", *COLUMNS.values(), "Tenure's ratio in speed", "Tenure's ratio in CPU"]
     print_row(*headings)
     print_row(*["---"] * len(headings))
 
@@ -298,7 +316,20 @@ def print_table(results):
             ours = systems.get((language, "Tenure"))
             label = f"{name}, not replicated" if is_peer and work == THREE_MEMBERS else name
             ratios = ratio_cells(ours, rounds) if is_peer and ours else ["", ""]
-            print_row(work, language, label, *(median_cell(rounds, metric) for metric in columns), *ratios)
+            print_row(work, language, label, *(median_cell(rounds, metric) for metric in COLUMNS), *ratios)
+
+
+def print_rounds(results):
+    """Prints every round, from which site/charts.py takes the ranges."""
+    columns = {**COLUMNS, "seconds": "seconds"}
+    headings = ["round", "work", "language", "system", *columns.values()]
+    print_row(*headings)
+    print_row(*["---"] * len(headings))
+
+    for work, systems in results.items():
+        for (language, name), rounds in systems.items():
+            for number, metrics in enumerate(rounds, 1):
+                print_row(f"round {number}", work, language, name, *(median_cell([metrics], it) for it in columns))
 
 
 def node_version():
@@ -309,7 +340,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", default="", metavar="REGEX", help="select by language and system: 'node (ten|bull)'")
     parser.add_argument("--rounds", type=int, default=3, help="set the number of rounds (default: 3)")
-    parser.add_argument("--scale", type=float, default=1, help="multiply the number of jobs in each phase")
+    parser.add_argument("--scale", type=float, default=1, help="multiply each phase's jobs and its shortest time")
     options = parser.parse_args()
 
     all_runs = {f"{it.language} {it.name}": (measure, it) for it in SYSTEMS}
@@ -331,7 +362,9 @@ def main():
             run, system = all_runs[title]
             for work, metrics in run(system, options.scale).items():
                 results[work][system.language, system.name].append(metrics)
-    print_table(results)
+    print_medians(results)
+    print()
+    print_rounds(results)
 
 
 if __name__ == "__main__":
