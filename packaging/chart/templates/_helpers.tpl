@@ -1,7 +1,15 @@
 {{/* The name of everything. Kubernetes appends suffixes to it, and allows 63 letters. */}}
 {{- define "tenure.name" -}}
 {{- $name := ternary .Release.Name (printf "%s-tenure" .Release.Name) (contains "tenure" .Release.Name) -}}
+{{- if not (regexMatch "^[a-z][a-z0-9-]*$" $name) -}}
+  {{- fail (printf "the release's name `%s` must start with a letter and have no dots, because services are named after it" .Release.Name) -}}
+{{- end -}}
 {{- $name | trunc 40 | trimSuffix "-" -}}
+{{- end }}
+
+{{/* How many members run. */}}
+{{- define "tenure.replicas" -}}
+{{ ternary .Values.members .Values.replicas (kindIs "invalid" .Values.replicas) }}
 {{- end }}
 
 {{/* These may never change: Kubernetes finds the pods by them. */}}

@@ -64,6 +64,4 @@ spec:
           # The secret may also have the authority's private key.
           secret: {secretName: {{ quote . }}, items: [{key: ca.crt, path: ca.crt}]}
         {{- end }}
-{{- else if or $relay.ca $relay.certificate $relay.login }}
-  {{- fail "relay: set relay.secret to a secret with the database's URL" }}
 {{- end }}
