@@ -6,9 +6,15 @@ members: 3
 # cluster needs all members.
 replicas: null
 
+# The chart refuses an upgrade that could take the majority away, because members are down. Set this
+# to the revision that the error names, to allow that one upgrade.
+allowOutage: null
+
 # The secret with which members authenticate each other. Create it once, before the installation;
-# the chart never changes it. A lone member needs it only with `tls`.
-#   kubectl create secret generic tenure-cluster --from-literal=secret="$(tenure member secret)"
+# the chart never changes it. A lone member needs it only with `tls`. Give each release its own,
+# because releases with the same secret accept each other's client certificates.
+#   (umask 077; tenure member secret > secret)
+#   kubectl create secret generic tenure-cluster --from-file=secret
 clusterSecret: tenure-cluster
 
 # Flags of `tenure restore`, such as "--replace". While this is set, the first member is restored from
@@ -22,8 +28,8 @@ image:
   pullPolicy: IfNotPresent
 
 # Use TLS for clients. Without it, every pod that can reach the service may read and change all
-# data. With it, each client needs a certificate: `tenure certs client NAME --data-dir /data/tenure`
-# creates one in the pod of a member.
+# data. With it, each client needs a certificate. Create it on your own machine:
+#   tenure certs client NAME --cluster-secret-file secret
 tls: false
 
 # Other flags of `tenure serve`, by their long names. The services and the network policy include the
@@ -37,6 +43,7 @@ settings:
 storage:
   # The volume of one member: eight times the state at its largest, plus 1 GiB, plus the record
   # files, which hold finished idempotency records. See docs/operating/sizing.md.
+  # Neither value can be changed after the installation.
   size: 20Gi
   className: null
 
@@ -75,7 +82,8 @@ backup:
   # How far back the backup reaches.
   retention: 7d
   # The volume. Like the members' default, this is enough for 25 new idempotency keys a second with
-  # responses of 1 KiB. docs/operating/sizing.md has the formula.
+  # responses of 1 KiB, if responses are kept for a day and keys for a week.
+  # docs/operating/sizing.md has the formula.
   size: 80Gi
   # An existing volume claim. By default the chart creates one, and never deletes it.
   claim: ""
@@ -89,7 +97,7 @@ backup:
 
 # Run `tenure relay`, which turns the rows of a database's outbox into jobs. See docs/guides/outbox.md.
 relay:
-  # A secret with the database's postgres:// or mysql:// URL as `url`. Setting it turns the relay on.
+  # A secret with the database's postgres:// or mysql:// URL as `url`. Without it, no relay runs.
   secret: ""
   # A secret with the database's certificate authority as `ca.crt`. The URL must name the file, which
   # is /database/ca.crt.

@@ -4,7 +4,7 @@ The proof runs each block of commands as it is printed, and fails if it has neit
 one. It needs root, the binary in the variable TENURE, a Python with Tenure's client, PostgreSQL, and
 the programs of `install-tools`. kubernetes.py explains how it is confined.
 
-A run takes about eight minutes. The application keeps the client's default timeouts, so a machine
+A run takes about ten minutes. The application keeps the client's default timeouts, so a machine
 that stalls for 5 s fails the proof.
 """
 
@@ -36,6 +36,7 @@ from kubernetes import NODE, TIMEOUT, get, run, succeeds, until
 POSTGRES = max(pathlib.Path("/usr/lib/postgresql").glob("*/bin"), default=None)
 MEMBERS = ["tenure-0", "tenure-1", "tenure-2"]
 RELEASE = "--selector=app.kubernetes.io/instance=tenure"
+ROLLOUT = ["kubectl", "rollout", "status", "statefulset/tenure"]
 SERVICE = "https://tenure.default.svc:2379"
 # The address of a pod or of a service.
 IP_ADDRESS = re.compile(r"10\.7[78]\.0\.\d+")
@@ -168,6 +169,26 @@ def is_ready(pod):
     return conditions.get("Ready") == "True" and "deletionTimestamp" not in pod["metadata"]
 
 
+def await_failed_restore():
+    """Waits until the restore of the newest spec has failed."""
+
+    def has_failed():
+        newest = get("statefulset/tenure")["spec"]["template"]["spec"]["initContainers"][0]["env"]
+        for pod in pods("member"):
+            if pod["spec"]["initContainers"][0]["env"] == newest:
+                return any(it["restartCount"] for it in pod["status"].get("initContainerStatuses", []))
+        return False
+
+    until(has_failed, "the restore to fail")
+
+
+def refusal(*words):
+    """Runs a command that must fail, and returns its error."""
+    done = subprocess.run(words, text=True, capture_output=True, timeout=TIMEOUT)
+    assert done.returncode, f"this was not refused: {words}"
+    return done.stderr
+
+
 def service_address():
     return get("service/tenure")["spec"]["clusterIP"]
 
@@ -259,6 +280,9 @@ class Proof:
         kubernetes.cover("/etc/hosts", f"127.0.0.1 localhost\n{service_address()} tenure.default.svc\n")
         self.terminal.variables["TENURE_ENDPOINTS"] = SERVICE
 
+    def upgrade_command(self, values):
+        return ["helm", "upgrade", "tenure", self.chart, "--reuse-values", f"--set={values}"]
+
     def fetch(self, path):
         directory = self.terminal.directory
         context = ssl.create_default_context(cafile=directory / "ca.crt")
@@ -321,6 +345,8 @@ class Proof:
         output = self.upgrade_guide.run("backup verify")
         assert "verified" in output and "error" not in output, output
 
+        history = json.loads(run("helm", "history", "tenure", "--output=json"))
+        self.terminal.variables["revision"] = str(history[-1]["revision"])
         self.terminal.variables["chart"] = str(new_chart)
         self.upgrade_guide.run("helm upgrade")
         assert self.member_images() == {"tenure:NEW"}
@@ -357,6 +383,32 @@ class Proof:
         self.replace_volume()
         self.shop.assert_undisturbed()
         self.assert_names_kept()
+
+    def lose_backup_volume(self):
+        old = get("pvc/tenure-backup")["spec"]["volumeName"]
+
+        self.readme.run("kubectl delete pvc tenure-backup")
+
+        assert get("pvc/tenure-backup")["spec"]["volumeName"] != old
+        await_backup(self.fetch)
+        self.shop.assert_undisturbed()
+
+    def upgrade_while_member_is_down(self):
+        # On a cordoned node, the pod's successor stays pending.
+        (node,) = [it["metadata"]["name"] for it in get("nodes")["items"]]
+        run("kubectl", "cordon", node)
+        run("kubectl", "delete", "pod", "tenure-0")
+
+        error = refusal(*self.upgrade_command("settings.label=other"))
+        assert "not ready: tenure-0." in error, error
+
+        # The override holds for one upgrade. This one replaces no pod.
+        run(*self.upgrade_command(re.search(r"--set (allowOutage=\d+)", error)[1]))
+        assert "not ready: tenure-0." in refusal(*self.upgrade_command("settings.label=other"))
+
+        run("kubectl", "uncordon", node)
+        self.await_members()
+        self.shop.assert_undisturbed()
 
     def assert_relayed(self):
         key = secrets.token_hex(8)
@@ -446,7 +498,6 @@ class Proof:
         (self.terminal.directory / "url").write_text(self.database.create("records"))
 
         self.readme.run("recordStore.secret")
-        run("kubectl", "rollout", "status", "statefulset/tenure")
 
         connections = "select count(*) from pg_stat_activity where usename = 'records'"
         until(lambda: self.database.query("postgres", connections) != "0", "a connection to the record store")
@@ -457,28 +508,59 @@ class Proof:
         self.readme.run("helm uninstall")
         assert not get("pvc")["items"]
 
-    def restore_into_one_member(self):
-        """Covers other values: an encrypted backup of members without TLS becomes a lone member with TLS."""
+    def install_command(self, values):
+        """Covers other values than the README's: the backup is encrypted, and TLS is off by default."""
+        return ["helm", "install", "tenure", self.chart, f"--set=backup.secret=key,{values}"]
+
+    def correct_wrong_image(self):
         run("kubectl", "create", "secret", "generic", "key", f"--from-literal=key={secrets.token_hex(32)}")
-        install = ["helm", "install", "tenure", self.chart, "--set=backup.secret=key"]
-        rollout = ["kubectl", "rollout", "status", "statefulset/tenure"]
+        run(*self.install_command("image.repository=wrong"))
+        until(lambda: len(pods("member")) == len(MEMBERS), "the pods with the wrong image")
 
-        run(*install)
-        run(*rollout)
+        run(*self.upgrade_command("image.repository=tenure"))
+        self.readme.run("component=member")
+
+        assert all(map(is_ready, pods("member")))
+
+    def prepare_restore(self):
+        """Stops the cluster right after a write, as soon as the README allows it."""
         await_service()
-        url = f"http://{service_address()}:2379"
-        run("tenure", "put", "greeting", "hello", f"--endpoints={url}", "--command-timeout=60s")
-        await_backup(lambda path: fetch(f"{url}{path}"))
+        plain = Terminal(self.terminal.directory)
+        plain.variables["TENURE_ENDPOINTS"] = f"http://{service_address()}:2379"
+        await_backup(lambda path: fetch(plain.variables["TENURE_ENDPOINTS"] + path))
+        plain.run("tenure put greeting hello")
 
+        def has_caught_up():
+            output = plain.run(self.readme.take("backup verify"))
+            cluster, backup = map(int, re.findall(r"(?m)^revision +(\d+)", output))
+            return "\nverified " in output and backup >= cluster
+
+        until(has_caught_up, "the backup to catch up")
         run("helm", "uninstall", "tenure")
         run("kubectl", "wait", "--for=delete", f"--timeout={TIMEOUT}s", "pod", RELEASE)
-        run("kubectl", "delete", "pvc", *(f"data-{name}" for name in MEMBERS))
 
-        run(*install, "--set=members=1,replicas=1,restore=--replace,tls=true,backup.certificate=tenure-backup")
-        run(*rollout)
+    def restore_into_one_member(self):
+        install = self.install_command("members=1,replicas=1,restore=--clone,tls=true,backup.certificate=tenure-backup")
+        assert "belongs to a cluster of 3" in refusal(*install)
+
+        run("kubectl", "delete", "pvc", *(f"data-{name}" for name in MEMBERS))
+        run(*install)
+        run(*ROLLOUT)
+
+        # The flag was wrong, and the right one needs an empty volume.
+        run(*self.upgrade_command("restore=--replace"))
+        await_failed_restore()
+        run("kubectl", "delete", "pvc", "data-tenure-0", "--wait=false")
+        run("kubectl", "delete", "pod", "tenure-0")
+        until(lambda: any(map(is_ready, pods("member"))), "the restored member")
         assert_restore_log_holds(run("kubectl", "logs", "tenure-0", "--container=restore"))
-        run("helm", "upgrade", "tenure", self.chart, "--reuse-values", "--set=restore=")
-        run(*rollout)
+
+        run("kubectl", "delete", "pod", "tenure-0")
+        until(lambda: any(map(is_ready, pods("member"))), "the pod's successor")
+        assert "already restored" in run("kubectl", "logs", "tenure-0", "--container=restore")
+
+        run(*self.upgrade_command("restore="))
+        run(*ROLLOUT)
         await_service()
 
         # The certificate from the first step is still valid.
@@ -499,6 +581,8 @@ STEPS = [
     Proof.upgrade_and_roll_back,
     Proof.evict,
     Proof.lose_volume,
+    Proof.lose_backup_volume,
+    Proof.upgrade_while_member_is_down,
     Proof.relay,
     Proof.monitor,
     Proof.delete_all_pods,
@@ -508,6 +592,8 @@ STEPS = [
     Proof.lose_restored_volume,
     Proof.add_record_store,
     Proof.start_afresh,
+    Proof.correct_wrong_image,
+    Proof.prepare_restore,
     Proof.restore_into_one_member,
     Proof.check_all_blocks,
 ]

@@ -1,6 +1,6 @@
 {{- $name := include "tenure.name" . }}
 {{- $members := int .Values.members }}
-{{- $replicas := ternary $members (int .Values.replicas) (kindIs "invalid" .Values.replicas) }}
+{{- $replicas := include "tenure.replicas" . | int }}
 {{- if gt $replicas $members }}
   {{- fail (printf "replicas: the cluster has %d members, so at most %d can run" $members $members) }}
 {{- end }}
@@ -14,7 +14,11 @@
 {{- /* The certificate authority derives from the secret, and must outlast a lone member's volume too. */}}
 {{- $hasSecret := or (gt $members 1) .Values.tls }}
 {{- $domain := printf "%s.svc" .Release.Namespace }}
-{{- $service := printf "%s.%s" $name .Release.Namespace }}
+{{- $hosts := list }}
+{{- range list $name "$(POD)" }}
+  {{- $host := printf "%s.%s" . $.Release.Namespace }}
+  {{- $hosts = concat $hosts (list . $host (print $host ".svc") (print $host ".svc.cluster.local")) }}
+{{- end }}
 {{- $cluster := list }}
 {{- range until $members }}
   {{- $cluster = append $cluster (printf "%s-%d=%s-%d.%s:2380" $name . $name . $domain) }}
@@ -62,7 +66,8 @@ spec:
           image: {{ include "tenure.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           # The log then omits the advice for other installations, such as flags of `tenure serve`.
-          env: [{name: TENURE_CHART, value: "1"}]
+          # The volume records the revision, so that a replaced pod does not restore again.
+          env: [{name: TENURE_CHART, value: {{ quote .Release.Revision }}}]
           args:
             - restore
             - {{ include "tenure.backupUrl" . }}
@@ -128,8 +133,8 @@ spec:
             {{- else }}
             - --insecure
             {{- end }}
-            # All names of the service, for the certificate and for JSON requests.
-            - --allowed-hosts={{ $name }},{{ $service }},{{ $service }}.svc,{{ $service }}.svc.cluster.local
+            # All names of both services, for the certificate and for JSON requests.
+            - --allowed-hosts={{ join "," $hosts }}
             {{- range $flag, $value := .Values.settings }}
             {{- if kindIs "bool" $value }}
             {{- if $value }}
