@@ -1,4 +1,5 @@
 //! Runs `tenure-bench` against the binary of the packages, or the one that `--tenure FILE` names.
+//! The benchmark of jobs uses a `--release` build, which is what most users get.
 
 use crate::needs::{GO, NGINX, NODE, POSTGRESQL, PYTHON, PYTHON_3_11, REDIS};
 use crate::run::{Result, Runner};
@@ -33,11 +34,11 @@ pub(crate) const PROOFS: &[Suite] = &[
     BENCH.named("speed/cluster").with_args("--members 3 --cells put64,put256,get64"),
 ];
 
-/// Compares our workers with other job queues.
+/// Compares our workers with other job queues, and with Restate and DBOS.
 fn jobs(t: &Runner, args: &[&str]) -> Result {
     let (server, args) = match args {
         ["--tenure", server, rest @ ..] => ((*server).to_owned(), rest),
-        _ => (crate::dist::server(t)?, args),
+        _ => (tools::release(t, "tenure")?, args),
     };
 
     crate::clients::build_typescript(t)?;
@@ -45,7 +46,7 @@ fn jobs(t: &Runner, args: &[&str]) -> Result {
     let go_program = tools::build_go(t, "tests/jobs", ".", "go-jobs")?;
 
     let t = t.with("TENURE", &server).with("GO_JOBS", &go_program);
-    t.run(&tools::dramatiq(&t)?, "tests/jobs/proof.py", args)
+    t.run(&tools::job_peers(&t)?, "tests/jobs/proof.py", args)
 }
 
 /// Compares our clients with the Redis clients.

@@ -75,7 +75,7 @@ Other tasks:
   bench             compares everything that etcd can do too with the real etcd
 
 Proofs:
-  jobs              the workers for Go, Node and Python beside River, BullMQ, Graphile Worker and Dramatiq: `--only node`
+  jobs              our workers beside River, BullMQ, Graphile Worker, Dramatiq, Restate and DBOS: `--only steps`
   recipes           the jobs of the tutorial and the recipes, each killed in the middle, and every way to end a supervisor
   gate              500 clients repeat one request while connections are cut and the gate is killed, twenty times
   objects           guarded objects and continuous backups in a real S3 server

@@ -132,10 +132,11 @@ pub(crate) fn dbos(t: &Runner) -> Result<String> {
     Ok(python(t, "dbos", packages)? + "/bin/python")
 }
 
-/// A Python interpreter with Dramatiq and our own client.
-pub(crate) fn dramatiq(t: &Runner) -> Result<String> {
-    let packages = "--editable clients/python[fast] dramatiq[redis] hiredis --constraint=tests/jobs/constraints.txt";
-    Ok(python(t, "dramatiq", packages)? + "/bin/python")
+/// A Python interpreter with Dramatiq, DBOS, Restate's SDK and our own client.
+pub(crate) fn job_peers(t: &Runner) -> Result<String> {
+    let packages = "--editable clients/python[fast] dramatiq[redis] hiredis dbos \
+        restate-sdk granian uvloop --constraint=tests/jobs/constraints.txt";
+    Ok(python(t, "jobs", packages)? + "/bin/python")
 }
 
 /// Like `own_python`, with the other supported major version of each web framework. `FastAPI` has
