@@ -124,12 +124,12 @@ class Pane {
   }
 
   /**
-   * Renders the view, or an error if rendering fails because the page is older than the member or
+   * Calls `render`, or renders an error if that fails because the page is older than the member or
    * has a bug.
    */
-  content() {
+  guarded(render) {
     try {
-      return this.view.draw(this.data, this.route);
+      return render();
     } catch (failure) {
       reportError(failure);
       const text = "This could not be displayed. The member may have been upgraded: reload the page.";
@@ -144,15 +144,17 @@ class Pane {
     const isStale = hasData && (this.error || !cluster.live || cluster.status?.has_majority === false);
     // The banner at the top already reports that the member is not responding.
     const isKnownError = hasData && (!cluster.live || cluster.isLoggedOut);
+    // `drawError` throws any error that is not the member's.
+    const error = () => [h("p", {}, "Could not load this."), drawError(this.error)];
+    const content = () => this.view.draw(this.data, this.route);
+
     const next = h(
       "div",
       { class: isStale ? "old" : null },
       // Always render the header: on a phone it has the only way to close the details.
       this.view.head?.(this.data),
-      this.error && !isKnownError
-        ? h("div", { key: "error", class: "error" }, h("p", {}, "Could not load this."), drawError(this.error))
-        : null,
-      hasData ? h("div", { key: "view" }, this.content()) : null,
+      this.error && !isKnownError ? h("div", { key: "error", class: "error" }, this.guarded(error)) : null,
+      hasData ? h("div", { key: "view" }, this.guarded(content)) : null,
     );
 
     const hadFocus = this.root.contains(document.activeElement);

@@ -99,6 +99,7 @@ def test_a_list_that_fails_to_render_hides_nothing_else(person, cluster):
     page.goto(f"{cluster.url}#{details_url('services', 'lock', 'jobs/nightly')}")
     expect(page.locator("#open")).to_contain_text("Held by")
     page.unroute("**/v1/services?*")
+    expect(page.locator("#list")).not_to_contain_text("reload the page")
     expect(page.locator("#list")).to_contain_text("billing")
 
 
