@@ -197,17 +197,7 @@ fn mount_planned(router: &mut Routes<'_>, context: &Context, path: &'static str,
             let plan = in_namespace(&context, || planned(&context, &caller, message.clone()))
                 .await
                 .map_err(into_status)?;
-
-            // If the client disconnects, dropping `waits` cancels a wait that it cannot resume.
-            // Its ids only matter in a pipeline, which has many requests.
-            const ONLY_REQUEST: u64 = 0;
-            let waits = waits::OpenWaits::of(&context);
-            if let Plan::Ready(request, _) = &plan {
-                waits.register(ONLY_REQUEST, request);
-            }
-            let response = run(&context, plan).await;
-            waits.complete(ONLY_REQUEST);
-            response
+            run(&context, plan).await
         }
     });
 }
@@ -388,9 +378,7 @@ pub(crate) async fn run(context: &Context, plan: Plan) -> Result<Bytes, Status> 
     };
     let stale = contact_of(context, &request);
     let outcome = match request {
-        Request::Write(txn) if txn.may_wait() => {
-            Box::pin(waits::wait_until_stop(context, txn)).await.map_err(into_status)?
-        }
+        Request::Write(txn) => waits::write(context, txn).await.map_err(into_status)?,
         request => context.request(request).await,
     };
     complete(context, encoder, outcome, stale).await.map_err(into_status)

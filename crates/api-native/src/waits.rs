@@ -29,33 +29,53 @@ const FRESH_CALL: Duration = Duration::from_millis(500);
 /// How long a stopping member waits for a cancellation. Without a majority it never commits.
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Runs a transaction that may wait, until it has a reply or the member stops.
+/// Runs the transaction of a single call, until it has a reply or the member stops. Dropping the
+/// future cancels a wait that its caller cannot resume.
 ///
 /// # Errors
 /// If the stop has ended the wait. The error tells the caller to ask again.
-pub(crate) async fn wait_until_stop(context: &Context, txn: Txn) -> Result<Outcome, ApiError> {
-    let fresh_until = Instant::now() + FRESH_CALL;
-    let cancel = txn.disconnect_txn();
+pub(crate) async fn write(context: &Context, txn: Txn) -> Result<Outcome, ApiError> {
+    let may_wait = txn.may_wait();
+    let mut cancel = CancelOnDrop { context, txn: txn.disconnect_txn() };
+    let is_resumable = cancel.txn.is_none();
     let mut reply = pin!(context.request(Request::Write(txn)));
 
-    let stop = async {
-        Interruption::of(context).wait_for_shutdown().await;
-        sleep_until(fresh_until).await;
-    };
     let outcome = tokio::select! {
         biased;
         outcome = &mut reply => outcome,
-        () = stop => {
-            let cancel = cancel.clone().ok_or_else(stopped_with_wait_kept)?;
+        () = stop_of(context), if may_wait => {
+            let cancel = cancel.txn.take().ok_or_else(stopped_with_wait_kept)?;
             cancel_wait(context, cancel, reply).await
         }
     };
+    cancel.txn = None;
 
     // A leader hands over before it stops, and that also ends the receives that cannot be resumed.
-    if cancel.is_some() && context.has_begun_stop() && is_cancellation(&outcome) {
+    if may_wait && !is_resumable && context.has_begun_stop() && is_cancellation(&outcome) {
         return Ok(Err(RequestError::Stopping));
     }
     Ok(outcome)
+}
+
+/// Proposes a transaction when it is dropped, as it is if the caller disconnects.
+struct CancelOnDrop<'a> {
+    context: &'a Context,
+    txn: Option<Txn>,
+}
+
+impl Drop for CancelOnDrop<'_> {
+    fn drop(&mut self) {
+        if let Some(cancel) = self.txn.take() {
+            self.context.write_detached(cancel);
+        }
+    }
+}
+
+/// Returns when the member stops, but not within `FRESH_CALL` of the first poll.
+async fn stop_of(context: &Context) {
+    let fresh_until = Instant::now() + FRESH_CALL;
+    Interruption::of(context).wait_for_shutdown().await;
+    sleep_until(fresh_until).await;
 }
 
 /// Proposes `cancel`, and returns the reply of the wait, which may have been granted just before.
@@ -108,8 +128,7 @@ fn stopped_with_wait_kept() -> ApiError {
     Box::new(v1::Error { message: reason.to_owned(), ..unknown })
 }
 
-/// The potentially blocking requests of one call or pipeline, each with the transaction that
-/// cancels it.
+/// The potentially blocking requests of one pipeline, each with the transaction that cancels it.
 #[derive(Default)]
 pub(crate) struct OpenWaits {
     context: Option<Context>,
