@@ -403,7 +403,7 @@ async fn old_bases_expire_only_after_a_verification() {
         options,
     );
     let has_alarm =
-        || ok(&server.address, &["status"]).contains("has failed (verification: planted)");
+        || ok(&server.address, &["status"]).contains("has failed (verification: planted;");
     tokio::select! {
         error = writer.run() => panic!("{error}"),
         () = until(async || bases().await.len() >= 5 && has_alarm()) => {}
