@@ -223,6 +223,22 @@ async fn a_loss_drops_the_work_and_the_next_term_has_a_higher_token() {
 }
 
 #[tokio::test]
+async fn a_leader_is_shown_as_one_with_its_process() {
+    let server = TestServer::start().await;
+    let client = server.client();
+    let session = client.session().ttl(HOUR).await.unwrap();
+
+    let of_campaign = client.candidate("e").run_as_leader(pending(), |_| client.lock_info("e"));
+    let of_campaign = within_limit(of_campaign).await.unwrap().unwrap();
+    let of_lead = session.lock("f").lead(|_| client.lock_info("f")).await.unwrap().unwrap();
+
+    for lock in [of_campaign, of_lead] {
+        assert!(lock.election);
+        assert_eq!(lock.holders[0].metadata["pid"], std::process::id().to_string());
+    }
+}
+
+#[tokio::test]
 async fn a_campaign_inside_its_own_work_or_a_once_is_refused() {
     let server = TestServer::start().await;
     let client = server.client();
