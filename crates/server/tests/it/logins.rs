@@ -137,11 +137,11 @@ async fn a_flood_of_logins_is_refused_and_renewals_succeed() {
     let alone = renewals(&mut all, &root, &renew).await;
     let channel = fixture.channel().await;
     let mut logins: tokio::task::JoinSet<_> = (0..500)
-        .map(|_| {
+        .map(|number| {
             let mut one = Caller::new(channel.clone());
-            // Wrong passwords are not cached, so each is hashed.
-            let login =
-                v1::LoginRequest { user: text("root"), password: text("wrong"), ttl_ms: None };
+            // A wrong password is cached too, so only different ones fill the queue.
+            let password = format!("wrong-{number}");
+            let login = v1::LoginRequest { user: text("root"), password, ttl_ms: None };
             async move { one.call(login).await.unwrap_err().code() }
         })
         .collect();
