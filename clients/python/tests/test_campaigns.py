@@ -304,6 +304,9 @@ def test_a_loop_that_is_blocked_between_the_grant_and_the_work_loses_the_lock(
     assert (len(terms), stuck) == (1, [])
 
 
+# The main thread sleeps in short slices, because a signal that arrives just before a blocking call
+# is not handled until that call returns. It does not poll a future: `SystemExit` could leave that
+# future's mutex locked.
 SLEEPERS = {
     "threads": """
 def work(term):
@@ -320,10 +323,11 @@ def lead(term):
     term.wait_lost()
     tenure.put(name, "last", lock=term)
 def work(term):
-    with ThreadPoolExecutor() as pool:
-        leading = pool.submit(lead, term)
+    with ThreadPoolExecutor() as pool:  # Leaving this block waits for `lead`.
+        pool.submit(lead, term)
         print("leads", flush=True)
-        leading.result()
+        while True:
+            time.sleep(0.05)
 tenure.run_as_leader(name, work, ttl=600)
 """,
     "another thread": """
@@ -333,7 +337,8 @@ def work(term):
     term.wait_lost()
     tenure.put(name, "last", lock=term)
 threading.Thread(target=lambda: tenure.run_as_leader(name, work, ttl=600)).start()
-time.sleep(600)
+while True:
+    time.sleep(0.05)
 """,
     "asyncio": """
 async def work(term):
