@@ -118,6 +118,8 @@ const (
 //   - ErrNotFound: the job is unknown, and the value is not kept.
 //   - ErrResultNotRetained: the job has ended, and only its key is still kept.
 //   - ErrInvalid: the value is nil or a []byte, or JSON cannot hold it.
+//
+// Waits are a preview.
 func (j JobHandle) Send(ctx context.Context, name string, value any) (SendOutcome, error) {
 	text, err := encodeSentValue(value)
 	if err != nil {

@@ -21,6 +21,7 @@ var errSuspended = &snoozeError{Fields{"suspend": true}}
 
 // WaitFor returns the value that [JobHandle.Send] gives to this job under this name, even if it has
 // arrived earlier. If the timeout passes first, ok is false. Every attempt gets the same outcome.
+// Waits are a preview.
 //
 // The timeout counts from the first call, and is at most 366 days. With 0 or less, WaitFor only
 // takes a value that has already arrived. The name follows the rules of a [Step].
@@ -52,6 +53,7 @@ func WaitFor[T any](ctx context.Context, job *Job, name string, timeout time.Dur
 
 // Sleep returns nil once the duration has passed since its first call: at most 366 days. A negative
 // duration counts as 0. Until then, it suspends the job, with the rules and errors of [WaitFor].
+// It is a preview too.
 func Sleep(ctx context.Context, job *Job, name string, duration time.Duration) error {
 	return job.wait(ctx, name, Fields{"timeout_ms": max(duration.Milliseconds(), 0), "sleep": true}, nil)
 }

@@ -122,6 +122,7 @@ export class JobHandle {
    * Sends a value for the handler's `job.wait(name, ...)`. The first value wins, and is kept if the
    * wait has not begun. It is up to 256 KiB of JSON: `null` and bytes throw an `InvalidError`.
    * Throws a `NotRetainedError` if the job has ended, and only its key is still kept.
+   * Waits are a preview.
    */
   async send(name: string, value: unknown = true, options?: CallOptions): Promise<SendOutcome> {
     const body = { name, value: encodeValue(value) };

@@ -238,7 +238,7 @@ export class Job {
   /**
    * Returns the value that `JobHandle.send` gives this job under `name`, or `undefined` if none has
    * arrived within `timeout`: at most 366 days, or 0 to only look. The outcome is stored like that
-   * of a step, and the same rules apply to the name.
+   * of a step, and the same rules apply to the name. Waits are a preview.
    *
    * Until then, the job is suspended: this throws an `AttemptEndedError`, and the worker releases
    * the job. That uses no attempt. **When the job wakes, its handler runs again from the start**,
@@ -256,7 +256,7 @@ export class Job {
 
   /**
    * Like `wait`, but accepts no value. The time counts from the job's first call with this name,
-   * and a negative one counts as 0. `JobHandle.runNow` ends it early.
+   * and a negative one counts as 0. `JobHandle.runNow` ends it early. It is a preview too.
    */
   sleep(name: string, duration: Duration | 0): Promise<void> {
     return this.steps.startWait("sleep", name, duration) as Promise<void>;

@@ -152,7 +152,7 @@ impl JobHandle {
     }
 
     /// Sends a value of up to 256 KiB to the job's [wait](crate::Delivery::wait) with this name.
-    /// The first value wins, and is kept if the wait has not begun yet.
+    /// The first value wins, and is kept if the wait has not begun yet. Waits are a preview.
     ///
     /// # Errors
     /// [`Code::NotFound`] if there is no such job, [`Code::ResultNotRetained`] if it has ended and

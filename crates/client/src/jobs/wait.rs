@@ -25,7 +25,8 @@ pub(crate) struct Suspension(String);
 impl Delivery {
     /// Returns the value that is [sent](crate::JobHandle::send) to this job under `name`, or `None`
     /// if `timeout` has passed first. The timeout counts from the first attempt that gets here, and
-    /// can be up to 366 days. With zero, it only takes a value that has already arrived.
+    /// can be up to 366 days. With zero, it only takes a value that has already arrived. Waits are
+    /// a preview.
     ///
     /// **The handler ends while the job waits, and then runs again from its start.** So put every
     /// effect into a [step](Delivery::step). Waits and steps share their names.
@@ -71,7 +72,7 @@ impl Delivery {
         self.run_wait(self.wait_request(name, timeout), decode).await
     }
 
-    /// Like [`Delivery::wait`], but only waits for `duration`.
+    /// Like [`Delivery::wait`], but only waits for `duration`. It is a preview too.
     ///
     /// # Errors
     /// The errors of [`Delivery::wait`].

@@ -242,7 +242,7 @@ class Job:
     @ends_attempt_if_misused
     def wait(self, name: str, timeout: float) -> Any:
         """Returns the value that `JobHandle.send` sends to this job under `name`, or `None` if the
-        time runs out first. In an `AsyncWorker`, await it.
+        time runs out first. In an `AsyncWorker`, await it. Waits are a preview.
 
             payment = job.wait("paid", timeout=3600)
 
@@ -262,7 +262,7 @@ class Job:
     @ends_attempt_if_misused
     def sleep(self, name: str, duration: float) -> Any:
         """Suspends the job for `duration` seconds, up to 366 days. A negative duration counts as 0.
-        The `name` and the rules are those of `wait`. In an `AsyncWorker`, await it."""
+        The `name` and the rules are those of `wait`. In an `AsyncWorker`, await it. It is a preview."""
         request = {**receipt(self), "timeout_ms": _wait_ms(duration, "duration")}
         return self._steps.run(Wait(self._steps, "sleep", name, request))
 
