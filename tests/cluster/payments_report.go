@@ -78,7 +78,7 @@ func (p *paymentsRun) results() string {
 	}
 	build, neither, lostTime := "a debug build", on(tenureRoutes-1), (p.lostPeriod.to - p.lostPeriod.from).Seconds()
 	if p.o.old != "" {
-		build = "optimised builds"
+		build = "an optimised build"
 	}
 	size, result := p.headline()
 	write("**%s: %s**, at providers with idempotency keys or lookups.\n", size, result)

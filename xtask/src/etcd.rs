@@ -56,9 +56,11 @@ pub(crate) const PROOFS: &[Suite] = &[
     suite("payments", &[GO, PYTHON, NODE, IP, POSTGRESQL, ROOT], "", |t, args| {
         payments(t, &ours(t, "tenure")?, &[&["-payments", "4000", "-rate", "20"], args].concat())
     }),
-    // Only a debug build can pretend to be the next release, so this upgrades to another build.
+    // Only a debug build can pretend to be the next release. So the members are "upgraded" to the
+    // same build, unless `--tenure FILE` names another one.
     suite("payments-long", &[GO, PYTHON, NODE, IP, POSTGRESQL, ROOT], "", |t, args| {
-        let (old, new) = (tools::release(t, "tenure")?, crate::dist::server(t)?);
+        let old = tools::release(t, "tenure")?;
+        let (new, args) = tools::chosen_server(t, args)?;
         payments(t, &new, &[&["-payments", "45000", "-rate", "30", "-old", &old], args].concat())
     }),
     KILL_LOOP.named("kills").with_args("-rounds 500"),

@@ -101,7 +101,7 @@ Proofs:
   replicas          three leaders in each client, under kills, freezes, deployments and outages, with the time until one leads
   discovery         a front end in each client follows three instances under kills, deployments and outages
   payments          payments with default settings, under faults and a restore, with none charged twice or lost: `-seed 17`
-  payments-long     the same for half an hour, with optimised builds
+  payments-long     the same for half an hour, with a --release build
   dbos              the same checkout on Tenure and on DBOS: CPU time, latency, recovery and double charges
   kills             500 rounds of kill -9 under load by the real etcd client
   etcd              1,000 seeds of `diff-etcd`

@@ -30,6 +30,18 @@ pub(crate) fn release(t: &Runner, package: &str) -> Result<String> {
     Ok(path(&format!("target/release/{package}")))
 }
 
+/// The server that `--tenure FILE` names at the start of `args`, or else a `--release` build.
+/// Returns its path and the other arguments.
+pub(crate) fn chosen_server<'a>(
+    t: &Runner,
+    args: &'a [&'a str],
+) -> Result<(String, &'a [&'a str])> {
+    match args {
+        ["--tenure", server, rest @ ..] => Ok(((*server).to_owned(), rest)),
+        _ => Ok((release(t, "tenure")?, args)),
+    }
+}
+
 /// Builds a Go package from the module in `directory`.
 pub(crate) fn build_go(t: &Runner, directory: &str, package: &str, name: &str) -> Result<String> {
     let program = built(name);
