@@ -98,6 +98,9 @@ async def in_tasks(one: Work, keys: List[str], until: float) -> List[List[float]
 async def measure(given: argparse.Namespace, ours: Any, theirs: Any) -> None:
     keys = [f"bench/{number}" for number in range(given.clients)]
     for (peer, work), one in works(ours, theirs, given.asyncio).items():
+        if given.only not in (None, work):
+            continue
+
         began, cpu = time.perf_counter(), time.process_time()
         try:
             if given.asyncio:
@@ -126,6 +129,7 @@ async def main() -> None:
     parser.add_argument("--redis", required=True, metavar="HOST:PORT")
     parser.add_argument("--clients", type=int, default=1)
     parser.add_argument("--seconds", type=float, default=5)
+    parser.add_argument("--only", choices=["put", "get", "lock", "once"], help="measure only this work")
     parser.add_argument("--asyncio", action="store_true", help="measure the clients for asyncio")
     given = parser.parse_args()
     url = f"redis://{given.redis}"

@@ -10,10 +10,10 @@ import { Redis } from "ioredis";
 import { Client } from "tenure-client";
 
 const text = { type: "string" } as const;
-const { values } = parseArgs({ options: { tenure: text, redis: text, clients: text, seconds: text } });
+const { values } = parseArgs({ options: { tenure: text, redis: text, clients: text, seconds: text, only: text } });
 const [clients, seconds] = [Number(values.clients), Number(values.seconds)];
 if (!values.tenure || !values.redis || !(clients >= 1) || !(seconds > 0)) {
-  console.error("usage: bench --tenure HOST:PORT --redis HOST:PORT --clients N --seconds S");
+  console.error("usage: bench --tenure HOST:PORT --redis HOST:PORT --clients N --seconds S [--only put|get|lock|once]");
   process.exit(1);
 }
 
@@ -23,6 +23,8 @@ const tenure = new Client({ endpoints: values.tenure });
 const redis = new Redis(`redis://${values.redis}`, { retryStrategy: () => null });
 
 async function measure(peer: string, work: string, call: (key: string) => Promise<unknown>): Promise<void> {
+  if (values.only && values.only !== work) return;
+
   const took: number[] = [];
   const began = performance.now();
   const end = began + seconds * 1000;

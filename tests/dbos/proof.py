@@ -26,7 +26,7 @@ from deployments import OnDbos, OnTenure, cpu_seconds
 from launch import until
 
 SYSTEMS = OnTenure, OnDbos
-SPEED_ROUNDS, ROUND_SECONDS, RECOVERY_ROUNDS = 5, 3, 3
+SPEED_ROUNDS, ROUND_SECONDS, RECOVERY_ROUNDS = 3, 10, 3
 KILL_ROUNDS, KILLED_INSTANCES = 10, 4
 # The providers' response time while processes are killed, in seconds.
 DELAY = 0.1

@@ -4,7 +4,7 @@
 
 TENURE is the path of a tenure binary, best a release build, and ZOOKEEPER the directory with the jars of
 ZooKeeper. Every client waits for a response before its next request. What counts is the processor time
-of the server, because the clients run on the same machine.
+of the server, because the clients run on the same machine. Repeated work gets a row for each round.
 """
 
 import argparse
@@ -12,7 +12,6 @@ import contextlib
 import os
 import resource
 import select
-import statistics
 import struct
 import time
 
@@ -23,6 +22,7 @@ DATA = b"x" * 256
 WATCHERS = 10_000
 NODES = 1_000_000
 KILLS = 5
+ROUNDS = 3
 
 
 def frame(number, body, xid=1):
@@ -128,11 +128,15 @@ def measure(address, pid, seconds):
         load.close()
         return name, f"{cpu / done * 1e6:.1f} us, {done / took:,.0f}/s"
 
+    # This warms up the JVM.
     for request in (change, read_request):
         timed("", 64, lambda load, request=request: load.run(seconds, request))
-    yield timed("set, 256 bytes, 64 clients", 64, lambda load: load.run(seconds, change))
+
+    for _ in range(ROUNDS):
+        yield timed("set, 256 bytes, 64 clients", 64, lambda load: load.run(seconds, change))
+        yield timed("getData, 64 clients", 64, lambda load: load.run(seconds, read_request))
     yield timed("set, 256 bytes, 256 clients", 256, lambda load: load.run(seconds, change))
-    yield timed("getData, 64 clients", 64, lambda load: load.run(seconds, read_request))
+
     many = Load(address, 1)
     sequential = frame(1, Wire().text("/load/n").buffer(DATA).acl(ANYONE).int(2))
     for _ in range(NODES // 500):
@@ -172,7 +176,7 @@ class Ensemble(Cluster):
 
 
 def failover(cluster):
-    """The time from `kill -9` of the leader to the next write of a client of another member."""
+    """The milliseconds from each `kill -9` of the leader to the next write of a client of another member."""
     times = []
     with cluster:
         for _ in range(KILLS):
@@ -193,23 +197,27 @@ def failover(cluster):
                     with contextlib.suppress(EOFError, OSError):
                         session = Session(address, Names(), old=session)
             times.append(1_000 * (time.monotonic() - began))
-    return f"{statistics.median(times):.0f} ms, at most {max(times):.0f}"
+    return times
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seconds", type=int, default=5)
+    parser.add_argument("--seconds", type=int, default=10)
     args = parser.parse_args()
     resource.setrlimit(resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE)[1:] * 2)
     with Member(durable=True) as member, ZooKeeper() as real:
         theirs = list(measure(real.address, real.process.pid, args.seconds))
         real.kill()
         ours = list(measure(member.address, member.process.pid, args.seconds))
-        print(f"{'':<46} {'ZooKeeper':<20} Tenure")
-        for (name, one), (_, other) in zip(theirs, ours):
-            print(f"{name:<46} {one:<20} {other}", flush=True)
-    one, other = failover(Ensemble()), failover(Cluster(3, durable=True, election_timeout="1s"))
-    print(f"{'kill -9 of the leader to the next write':<46} {one:<20} {other}")
+
+    print("| Work | ZooKeeper | Tenure |\n| --- | --- | --- |")
+    for (name, their_result), (_, our_result) in zip(theirs, ours):
+        print(f"| {name} | {their_result} | {our_result} |", flush=True)
+
+    theirs = failover(Ensemble())
+    ours = failover(Cluster(3, durable=True, election_timeout="1s"))
+    for their_ms, our_ms in zip(theirs, ours):
+        print(f"| kill -9 of the leader to the next write | {their_ms:.0f} ms | {our_ms:.0f} ms |")
 
 
 if __name__ == "__main__":

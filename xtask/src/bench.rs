@@ -1,14 +1,15 @@
-//! Runs `tenure-bench` against the binary of the packages, or the one that `--tenure FILE` names.
-//! The benchmark of jobs uses a `--release` build, which is what most users get.
+//! Runs the benchmarks against a `--release` build, which is what most users get. To measure another
+//! server, begin the arguments with `--tenure FILE`.
 
 use crate::needs::{GO, NGINX, NODE, POSTGRESQL, PYTHON, PYTHON_3_11, REDIS};
 use crate::run::{Result, Runner};
 use crate::suite::{Suite, suite};
 use crate::tools;
 
-pub(crate) const BENCH: Suite = suite("bench", &[GO], "", |t, args| {
-    measure(t, "compare --etcd", &[&[tools::etcd(t)?.as_str()], args].concat())
-});
+/// How often `speed` repeats each measurement. The charts show the median and the range.
+const ROUNDS: usize = 3;
+
+pub(crate) const BENCH: Suite = suite("bench", &[GO], "", compare_with_etcd);
 
 pub(crate) const PROOFS: &[Suite] = &[
     suite("records", &[], "", |t, args| measure(t, "records", args)),
@@ -20,26 +21,34 @@ pub(crate) const PROOFS: &[Suite] = &[
     crate::dist::STORE_FAULTS,
     suite("store/size", &[POSTGRESQL], "", |t, args| measure(t, "store", args)),
     suite("dbos", &[PYTHON_3_11, POSTGRESQL], "", |t, args| {
-        t.with("TENURE", &crate::dist::server(t)?).run(
-            &tools::dbos(t)?,
-            "tests/dbos/proof.py",
-            args,
-        )
+        let (server, args) = tools::chosen_server(t, args)?;
+        t.with("TENURE", &server).run(&tools::dbos(t)?, "tests/dbos/proof.py", args)
     }),
     suite("jobs", &[PYTHON_3_11, NODE, GO, POSTGRESQL, REDIS], "", jobs),
-    suite("speed/peers", &[POSTGRESQL, REDIS], "", |t, args| measure(t, "peers", args)),
-    suite("speed/gate", &[NGINX], "", |t, args| measure(t, "gate", args)),
-    suite("speed/clients", &[PYTHON, NODE, GO, REDIS], "--duration 3", clients),
-    BENCH.named("speed/member").with_args("--only empty,put,get"),
-    BENCH.named("speed/cluster").with_args("--members 3 --cells put64,put256,get64"),
+    suite("speed/peers", &[POSTGRESQL, REDIS], "", |t, args| {
+        in_rounds(|| measure(t, "peers", args))
+    }),
+    suite("speed/gate", &[NGINX], "", |t, args| in_rounds(|| measure(t, "gate", args))),
+    suite("speed/clients", &[PYTHON, NODE, GO, REDIS], "--only lock", clients),
+    suite("speed/member", &[GO], "--only empty,put64,get64,lock", |t, args| {
+        in_rounds(|| compare_with_etcd(t, args))
+    }),
+    suite("speed/cluster", &[GO], "--members 3 --cells put64", |t, args| {
+        in_rounds(|| compare_with_etcd(t, args))
+    }),
 ];
+
+fn in_rounds(round: impl Fn() -> Result) -> Result {
+    (0..ROUNDS).try_for_each(|_| round())
+}
+
+fn compare_with_etcd(t: &Runner, args: &[&str]) -> Result {
+    measure(t, "compare", &[args, &["--etcd", &tools::etcd(t)?]].concat())
+}
 
 /// Compares our workers with other job queues, and with Restate and DBOS.
 fn jobs(t: &Runner, args: &[&str]) -> Result {
-    let (server, args) = match args {
-        ["--tenure", server, rest @ ..] => ((*server).to_owned(), rest),
-        _ => (tools::release(t, "tenure")?, args),
-    };
+    let (server, args) = tools::chosen_server(t, args)?;
 
     crate::clients::build_typescript(t)?;
     tools::node_modules(t, "tests/jobs")?;
@@ -57,17 +66,14 @@ fn clients(t: &Runner, args: &[&str]) -> Result {
     t.in_directory("clients/typescript").run("npm", "run --silent build", &[])?;
     let programs = [
         &format!("Python={python}/bin/python3 clients/python/bench.py"),
-        &format!("asyncio={python}/bin/python3 clients/python/bench.py --asyncio"),
         "Node=node clients/typescript/build/bench.js",
         &format!("Go={}", tools::build_go(t, "clients/go/cmd/bench", ".", "go-bench")?),
     ];
-    measure(t, "languages", &[args, &programs].concat())
+    in_rounds(|| measure(t, "languages", &[args, &programs].concat()))
 }
 
 fn measure(t: &Runner, words: &str, args: &[&str]) -> Result {
     let bench = tools::release(t, "tenure-bench")?;
-    match args.contains(&"--tenure") {
-        true => t.run(&bench, words, args),
-        false => t.run(&bench, words, &[args, &["--tenure", &crate::dist::server(t)?]].concat()),
-    }
+    let (server, args) = tools::chosen_server(t, args)?;
+    t.run(&bench, words, &[args, &["--tenure", &server]].concat())
 }

@@ -80,7 +80,7 @@ Proofs:
   gate              500 clients repeat one request while connections are cut and the gate is killed, twenty times
   objects           guarded objects and continuous backups in a real S3 server
   page              the dashboard with 10,000 locks and 100,000 jobs, and 3,000 changes a second for a minute
-  speed             measures the packaged binary beside PostgreSQL, Redis, nginx and etcd
+  speed             three rounds beside PostgreSQL, Redis, nginx and etcd: about 35 minutes
   platforms         checks that it compiles for macOS and for Linux on arm64; tests the code for macOS on Linux
   arm64             builds a static program for arm64, and takes a lock with it in QEMU
   crates            cargo's dry run for the published crates, and a new project that takes a lock with their archives

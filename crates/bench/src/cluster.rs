@@ -64,6 +64,10 @@ impl Cluster {
         self.members[member].signal(signal)
     }
 
+    pub(crate) fn freeze(&self, member: usize) -> Result<()> {
+        self.members[member].freeze()
+    }
+
     pub(crate) async fn wait_for_end(&mut self, member: usize) -> Result<()> {
         self.members[member].wait_for_end().await
     }

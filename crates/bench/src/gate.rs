@@ -7,7 +7,7 @@
 
 use crate::http1::HttpStream;
 use crate::load::{Load, Target, closed_loop};
-use crate::measure::{Rounds, RunStats};
+use crate::measure::RunStats;
 use crate::member::{Directory, free_port};
 use crate::peers::servers::{Server, find};
 use crate::{TenureArg, duration};
@@ -22,12 +22,9 @@ use tokio::net::{TcpListener, TcpStream};
 pub(crate) struct GateArgs {
     #[command(flatten)]
     tenure: TenureArg,
-    /// How long to measure each proxy in each round
-    #[arg(long, default_value = "2s", value_parser = duration)]
+    /// How long to measure each proxy
+    #[arg(long, default_value = "10s", value_parser = duration)]
     duration: Duration,
-    /// How often to measure each proxy
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
-    rounds: u8,
     /// Only the workloads whose name contains this
     #[arg(long, default_value = "")]
     only: String,
@@ -50,15 +47,14 @@ const CELLS: [(RequestKind, usize, &str); 4] = [
     (RequestKind::KeyedPost, 64, "POST with a key, 64 clients"),
 ];
 
-/// Measures each workload through each proxy, in alternating rounds, and prints the medians.
+/// Measures each workload through each proxy, and prints a row for each.
 pub(crate) async fn run(args: GateArgs) -> Result<()> {
     let tenure = args.tenure.program()?;
     let application = nginx("application", None, Connections::New).await?;
     println!(
-        "| work | proxy | requests/s | p50 ms | p99 ms | proxy us/request | per proxy CPU s | gate \
-         / this |"
+        "| work | proxy | requests/s | p50 ms | p99 ms | proxy us/request | per proxy CPU s |"
     );
-    println!("|---|---|---|---|---|---|---|---|");
+    println!("|---|---|---|---|---|---|---|");
 
     for (work, clients, name) in CELLS.into_iter().filter(|(.., name)| name.contains(&args.only)) {
         let proxies: &[&str] = if work == RequestKind::KeyedPost {
@@ -67,21 +63,14 @@ pub(crate) async fn run(args: GateArgs) -> Result<()> {
             &["tenure gate", "nginx"]
         };
 
-        let mut results: Vec<_> = proxies.iter().map(|_| Rounds::default()).collect();
-        for _ in 0..args.rounds {
-            for (proxy, rounds) in proxies.iter().zip(&mut results) {
-                let server = match *proxy {
-                    "tenure gate" => gate(&tenure, application.port).await?,
-                    "nginx" => nginx("nginx", Some(application.port), Connections::Reused).await?,
-                    _ => nginx("nginx", Some(application.port), Connections::New).await?,
-                };
-                let stats = measure(&server, work, clients, args.duration).await?;
-                rounds.add(stats.printed(proxy, name))?;
-            }
-        }
-
-        for (proxy, rounds) in proxies.iter().zip(&results) {
-            println!("| {name} | {proxy} | {} |", rounds.cells(results.first()));
+        for &proxy in proxies {
+            let server = match proxy {
+                "tenure gate" => gate(&tenure, application.port).await?,
+                "nginx" => nginx("nginx", Some(application.port), Connections::Reused).await?,
+                _ => nginx("nginx", Some(application.port), Connections::New).await?,
+            };
+            let stats = measure(&server, work, clients, args.duration).await?;
+            println!("| {name} | {proxy} | {} |", stats.cells()?);
         }
     }
     Ok(())

@@ -12,16 +12,21 @@ use serde::Deserialize;
 use std::process::Command;
 use std::time::Duration;
 
+const CALLS: [&str; 4] = ["put", "lock", "once", "get"];
+
 #[derive(clap::Args)]
 pub(crate) struct LanguagesArgs {
     #[command(flatten)]
     tenure: TenureArg,
     /// How long each call is measured, in whole seconds
-    #[arg(long, default_value = "4s", value_parser = duration)]
+    #[arg(long, default_value = "10s", value_parser = duration)]
     duration: Duration,
     /// Numbers of concurrent callers to measure, comma separated
     #[arg(long, value_delimiter = ',', default_value = "1,32")]
     clients: Vec<usize>,
+    /// Only measure this call
+    #[arg(long, value_parser = CALLS)]
+    only: Option<String>,
     /// A language, and the command that measures its clients
     #[arg(required = true, value_name = "NAME=COMMAND", value_parser = program)]
     programs: Vec<(String, String)>,
@@ -44,6 +49,9 @@ struct Measurement {
 /// Runs each language's benchmark program against new servers, and prints a row for each call.
 pub(crate) async fn run(args: LanguagesArgs) -> Result<()> {
     let program = args.tenure.program()?;
+    let calls = args.only.as_deref().map_or(CALLS.to_vec(), |call| vec![call]);
+    let filter = args.only.as_ref().map_or(String::new(), |call| format!(" --only {call}"));
+
     println!(
         "| client | callers | call | Tenure, calls/s | Redis, calls/s | factor | Tenure, p50 ms | \
          Redis, p50 ms |"
@@ -57,7 +65,7 @@ pub(crate) async fn run(args: LanguagesArgs) -> Result<()> {
 
             let line = format!(
                 "exec {command} --tenure 127.0.0.1:{} --redis 127.0.0.1:{} --clients {clients} \
-                 --seconds {}",
+                 --seconds {}{filter}",
                 tenure.port,
                 redis.port,
                 args.duration.as_secs().max(1)
@@ -77,7 +85,7 @@ pub(crate) async fn run(args: LanguagesArgs) -> Result<()> {
                 .collect::<Result<_, _>>()
                 .with_context(|| line.clone())?;
 
-            for work in ["put", "lock", "once", "get"] {
+            for &work in &calls {
                 let find = |peer: &str| {
                     measurements.iter().find(|row| row.peer == peer && row.work == work)
                 };

@@ -134,9 +134,10 @@ struct CompareArgs {
     #[command(flatten)]
     tenure: TenureArg,
     /// How long to measure each workload
-    #[arg(long, visible_alias = "seconds", default_value = "4s", value_parser = duration)]
+    #[arg(long, visible_alias = "seconds", default_value = "10s", value_parser = duration)]
     duration: Duration,
-    /// Only run the rows whose name contains one of these, comma separated; for one member only
+    /// With one member: run only these, comma separated: empty, put1, put64, put256, get64, get256,
+    /// lock, watch, lease, million
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
     /// Number of members in each cluster

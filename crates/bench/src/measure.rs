@@ -139,42 +139,16 @@ impl RunStats {
     pub(crate) fn p(&self, q: f64) -> f64 {
         self.latencies.percentile_ms(q)
     }
-}
 
-/// The results of one server in all rounds.
-#[derive(Default)]
-pub(crate) struct Rounds(Vec<RunStats>);
+    /// The cells of a table row: the rate, p50, p99, CPU time per operation, and rate per CPU
+    /// second. Fails if an operation has failed, because a failure may be cheaper than the work.
+    pub(crate) fn cells(&self) -> Result<String> {
+        anyhow::ensure!(self.errors == 0, "{} operations failed", self.errors);
 
-impl Rounds {
-    /// Fails if an operation has failed, because a failure may be cheaper than the work.
-    pub(crate) fn add(&mut self, round: RunStats) -> Result<()> {
-        anyhow::ensure!(round.errors == 0, "{} operations failed", round.errors);
-        self.0.push(round);
-        Ok(())
+        let (rate, p50, p99) = (self.rate(), self.p(0.5), self.p(0.99));
+        let (cpu, per_cpu) = (self.server_us_per_op(), self.per_cpu());
+        Ok(format!("{rate:.0} | {p50:.3} | {p99:.3} | {cpu:.1} | {per_cpu:.0}"))
     }
-
-    /// The cells of a table row: the medians of the rate, p50, p99, CPU time per operation, rate
-    /// per CPU second, and of how much more `ours` did per CPU second in the same round.
-    pub(crate) fn cells(&self, ours: Option<&Self>) -> String {
-        let of = |value: fn(&RunStats) -> f64| median(self.0.iter().map(value));
-        let pairs = ours.into_iter().flat_map(|ours| ours.0.iter().zip(&self.0));
-        let ratio = median(pairs.map(|(ours, theirs)| ours.per_cpu() / theirs.per_cpu()));
-
-        let rate = of(RunStats::rate);
-        let p50 = of(|stats| stats.p(0.5));
-        let p99 = of(|stats| stats.p(0.99));
-        let cpu = of(RunStats::server_us_per_op);
-        let per_cpu = of(RunStats::per_cpu);
-        format!("{rate:.0} | {p50:.2} | {p99:.2} | {cpu:.0} | {per_cpu:.0} | {ratio:.2}")
-    }
-}
-
-/// NaN if there are no values.
-fn median(values: impl Iterator<Item = f64>) -> f64 {
-    let mut values: Vec<f64> = values.collect();
-    values.sort_by(f64::total_cmp);
-    let middle = |index: usize| values.get(index / 2).copied().unwrap_or(f64::NAN);
-    middle(values.len()).midpoint(middle(values.len().saturating_sub(1)))
 }
 
 impl fmt::Display for RunStats {

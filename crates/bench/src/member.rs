@@ -4,7 +4,7 @@
 use crate::measure::rss_mib;
 use crate::rpc::Rpc;
 use anyhow::{Context as _, Result, bail, ensure};
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -158,9 +158,17 @@ impl Member {
     }
 
     pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
-        let pid =
-            rustix::process::Pid::from_raw(self.child.id() as i32).context("the process id")?;
-        Ok(rustix::process::kill_process(pid, signal)?)
+        Ok(kill_process(Pid::from_child(&self.child), signal)?)
+    }
+
+    /// Sends SIGSTOP, and waits until every thread of the process has stopped.
+    pub(crate) fn freeze(&self) -> Result<()> {
+        self.signal(Signal::STOP)?;
+
+        let status = waitpid(Some(Pid::from_child(&self.child)), WaitOptions::UNTRACED)?;
+        let is_stopped = status.is_some_and(|(_, status)| status.stopped());
+        ensure!(is_stopped, "{} ended instead of stopping", self.title());
+        Ok(())
     }
 
     /// Waits for the process to exit after a signal.

@@ -1,7 +1,7 @@
 //! Compares one Tenure member with one etcd member, for docs/operating/performance.md.
 
 use crate::load::{self, Target};
-use crate::measure::cpu_seconds;
+use crate::measure::{RunStats, cpu_seconds};
 use crate::member::{Directory, Kind, Member, Programs};
 use crate::native;
 use crate::table::{PER_CPU, Table, median};
@@ -18,10 +18,20 @@ pub(crate) async fn run(programs: &Programs, duration: Duration, only: &[String]
     if wants("empty") {
         empty(&mut table, programs).await?;
     }
-    if wants("put") {
-        puts(&mut table, programs, duration).await?;
+    if wants("put1") {
+        single_puts(&mut table, programs, duration).await?;
     }
-    if wants("get") || wants("range") {
+    if wants("put64") {
+        puts(&mut table, programs, 64, duration).await?;
+    }
+    if wants("put256") {
+        let etcd = puts(&mut table, programs, 256, duration).await?;
+        native_puts(&mut table, programs, &etcd, duration).await?;
+    }
+    if wants("get64") {
+        gets(&mut table, programs, duration).await?;
+    }
+    if wants("get256") || wants("range") {
         reads(&mut table, programs, duration).await?;
     }
     if wants("lock") {
@@ -62,51 +72,79 @@ fn target(member: &Member, clients: usize, duration: Duration) -> Target {
     }
 }
 
-/// Compares puts from 1, 64 and 256 clients. The last argument of each row is its goal.
-async fn puts(table: &mut Table, programs: &Programs, duration: Duration) -> Result<()> {
-    let put = async |clients: usize| {
-        let name = format!("put, {clients} clients");
-        both(programs, async |member| {
-            load::fill(&member.endpoint(), 10_000, 256).await?;
-            Ok(load::put(&target(member, clients, duration)).await?.printed(member.name(), &name))
-        })
-        .await
-    };
+/// Measures puts on a fresh server of each kind. Returns Tenure's result first, then etcd's.
+async fn measure_puts(
+    programs: &Programs,
+    clients: usize,
+    duration: Duration,
+) -> Result<(RunStats, RunStats)> {
+    let name = format!("put, {clients} clients");
+    both(programs, async |member| {
+        load::fill(&member.endpoint(), 10_000, 256).await?;
+        Ok(load::put(&target(member, clients, duration)).await?.printed(member.name(), &name))
+    })
+    .await
+}
+
+/// Compares the latency of one client's puts.
+async fn single_puts(table: &mut Table, programs: &Programs, duration: Duration) -> Result<()> {
+    let (ours, theirs) = measure_puts(programs, 1, duration).await?;
 
     // No durable put can be faster than one sync and one round trip.
-    let (ours, theirs) = put(1).await?;
     let floor = sync_ms()? + round_trip_ms()?;
     eprintln!("one fdatasync plus one loopback round trip: {floor:.3} ms");
     table.below("put p50, 1 client (floor x 1.5)", "ms", ours.p(0.5), theirs.p(0.5), floor * 1.5);
+    Ok(())
+}
 
-    let (ours, theirs) = put(64).await?;
-    table.at_least("put 256 B, 64 clients", PER_CPU, ours.per_cpu(), theirs.per_cpu(), 4.0);
-    table.at_most("put p99, 64 clients", "ms", ours.p(0.99), theirs.p(0.99), 1.0);
+/// Compares puts from many clients, and returns etcd's result. A row's last argument is its goal.
+async fn puts(
+    table: &mut Table,
+    programs: &Programs,
+    clients: usize,
+    duration: Duration,
+) -> Result<RunStats> {
+    let (ours, theirs) = measure_puts(programs, clients, duration).await?;
 
-    let (ours, theirs) = put(256).await?;
-    table.at_least("put 256 B, 256 clients", PER_CPU, ours.per_cpu(), theirs.per_cpu(), 4.0);
-    table.at_most("put p99, 256 clients", "ms", ours.p(0.99), theirs.p(0.99), 1.0);
+    let name = format!("put 256 B, {clients} clients");
+    table.at_least(&name, PER_CPU, ours.per_cpu(), theirs.per_cpu(), 4.0);
+    table.at_most(&format!("put p99, {clients} clients"), "ms", ours.p(0.99), theirs.p(0.99), 1.0);
+    Ok(theirs)
+}
 
-    // etcd has no native API, so this row compares with its 256 clients from above.
+/// etcd has no native API, so this compares with its ordinary puts from 256 clients.
+async fn native_puts(
+    table: &mut Table,
+    programs: &Programs,
+    etcd: &RunStats,
+    duration: Duration,
+) -> Result<()> {
     let member = Member::start(Kind::Tenure, programs).await?;
     load::fill(&member.endpoint(), 10_000, 256).await?;
     let native = native::put(&target(&member, 256, duration))
         .await?
         .printed("tenure", "native put, 256 callers");
-    table.at_least(
-        "native put 256 B, 256 callers",
-        PER_CPU,
-        native.per_cpu(),
-        theirs.per_cpu(),
-        8.0,
-    );
+
+    table.at_least("native put 256 B, 256 callers", PER_CPU, native.per_cpu(), etcd.per_cpu(), 8.0);
     Ok(())
 }
 
-/// Compares gets and large ranges by the work done per second of server CPU time.
+/// Compares gets from 64 clients by the work done per second of server CPU time.
+async fn gets(table: &mut Table, programs: &Programs, duration: Duration) -> Result<()> {
+    let name = "linearizable get, 64 clients";
+    let (ours, theirs) = both(programs, async |member| {
+        load::fill(&member.endpoint(), 10_000, 256).await?;
+        Ok(load::get(&target(member, 64, duration)).await?.printed(member.name(), name).per_cpu())
+    })
+    .await?;
+
+    table.at_least(name, PER_CPU, ours, theirs, 3.0);
+    Ok(())
+}
+
+/// Like [`gets`], for 256 clients and for large ranges.
 async fn reads(table: &mut Table, programs: &Programs, duration: Duration) -> Result<()> {
     struct PerCpu {
-        get64: f64,
         get256: f64,
         range: f64,
         native: f64,
@@ -116,8 +154,6 @@ async fn reads(table: &mut Table, programs: &Programs, duration: Duration) -> Re
         load::fill(&member.endpoint(), 10_000, 256).await?;
 
         let name = member.name();
-        let get64 =
-            load::get(&target(member, 64, duration)).await?.printed(name, "get, 64 clients");
         let get256 =
             load::get(&target(member, 256, duration)).await?.printed(name, "get, 256 clients");
         let range = load::range(&target(member, 1, duration), 10_000)
@@ -130,17 +166,11 @@ async fn reads(table: &mut Table, programs: &Programs, duration: Duration) -> Re
             // etcd has no native API, so its ordinary gets are the comparison.
             Kind::Etcd => get256.clone(),
         };
-        Ok(PerCpu {
-            get64: get64.per_cpu(),
-            get256: get256.per_cpu(),
-            range: range.per_cpu(),
-            native: native.per_cpu(),
-        })
+        Ok(PerCpu { get256: get256.per_cpu(), range: range.per_cpu(), native: native.per_cpu() })
     })
     .await?;
 
     // The last argument is the goal: the factor by which Tenure should beat etcd.
-    table.at_least("linearizable get, 64 clients", PER_CPU, ours.get64, theirs.get64, 3.0);
     table.at_least("linearizable get, 256 clients", PER_CPU, ours.get256, theirs.get256, 1.8);
     table.at_least("range of 10,000 keys", "keys/server CPU s", ours.range, theirs.range, 4.0);
     table.at_least("native get, 256 callers", PER_CPU, ours.native, theirs.native, 8.0);

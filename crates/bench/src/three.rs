@@ -37,7 +37,7 @@ enum Cell {
     Native,
     /// Linearizable gets from 64 clients over the etcd API
     Get64,
-    /// From kill -9 of the leader to the next acknowledged write
+    /// From killing or freezing the leader to the next acknowledged write
     Failover,
     /// Longest gap between writes during a leadership transfer
     #[value(name = "handover")]
@@ -187,32 +187,36 @@ impl Run<'_> {
         }
     }
 
+    /// Measures how long writes pause when the leader fails.
     async fn failover(&mut self) {
         let rounds = self.settings.rounds;
-        let both = self
-            .both("failover", async |cluster| {
-                let mut times = Vec::new();
-                for round in 1..=rounds {
-                    times.push(kill_leader(cluster).await?);
-                    eprintln!(
-                        "{} failover {round}: {:.0} ms",
-                        cluster.name(),
-                        times[times.len() - 1]
-                    );
-                }
-                Ok(times)
-            })
-            .await;
-        let (ours, theirs) = both.map(|times| median(times.clone()));
-        self.table.below(
-            &format!("kill -9 of the leader: median of {rounds}"),
-            "ms",
-            ours,
-            theirs,
-            400.0,
-        );
-        let (ours, theirs) = both.map(|times| most(times));
-        self.table.add("kill -9 of the leader: longest", "ms", ours, theirs);
+        for fault in [Fault::Kill, Fault::Freeze] {
+            let name = fault.name();
+            let both = self
+                .both(name, async |cluster| {
+                    let mut times = Vec::new();
+                    for round in 1..=rounds {
+                        let time = fail_leader(cluster, fault).await?;
+                        eprintln!("{} {name} {round}: {time:.0} ms", cluster.name());
+                        times.push(time);
+                    }
+                    Ok(times)
+                })
+                .await;
+
+            let label = format!("{name}: median of {rounds}");
+            let (ours, theirs) = both.map(|times| median(times.clone()));
+            match fault {
+                Fault::Kill => self.table.below(&label, "ms", ours, theirs, 400.0),
+                // Both systems must wait for their election timeout, so there is no goal.
+                Fault::Freeze => self.table.add(&label, "ms", ours, theirs),
+            }
+
+            let (ours, theirs) = both.map(|times| least(times));
+            self.table.add(&format!("{name}: shortest"), "ms", ours, theirs);
+            let (ours, theirs) = both.map(|times| most(times));
+            self.table.add(&format!("{name}: longest"), "ms", ours, theirs);
+        }
     }
 
     /// Measures how long writes pause when the leader hands over, beside their usual longest pause.
@@ -339,6 +343,10 @@ async fn filled(
     })
 }
 
+fn least(values: &[f64]) -> f64 {
+    values.iter().copied().fold(f64::NAN, f64::min)
+}
+
 fn most(values: &[f64]) -> f64 {
     values.iter().copied().fold(f64::NAN, f64::max)
 }
@@ -347,23 +355,53 @@ fn ms(time: Duration) -> f64 {
     time.as_secs_f64() * 1e3
 }
 
-/// Kills the leader with `kill -9`. Returns the milliseconds until the first acknowledgement of a
-/// write that started after the process exited. The writer alternates between the two other
-/// members. Afterwards, the killed member is restarted.
-async fn kill_leader(cluster: &mut Cluster) -> Result<f64> {
+/// How the leader fails.
+#[derive(Clone, Copy)]
+enum Fault {
+    /// The process dies, and the kernel closes its connections.
+    Kill,
+    /// The process stops, and its connections stay open, as when its machine hangs.
+    Freeze,
+}
+
+impl Fault {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Kill => "kill -9 of the leader",
+            Self::Freeze => "SIGSTOP of the leader",
+        }
+    }
+}
+
+/// Returns the milliseconds from the fault to the first acknowledgement of a write that started
+/// after it. The writer alternates between the two other members. Afterwards, the old leader
+/// rejoins the cluster.
+async fn fail_leader(cluster: &mut Cluster, fault: Fault) -> Result<f64> {
     let leader = cluster.leader().await?;
     let mut survivors = cluster.endpoints();
     survivors.remove(leader);
     let mut writer = Writer::start(&survivors).await?;
     tokio::time::sleep(Duration::from_millis(500)).await;
-    let killed = Instant::now();
-    cluster.signal(leader, Signal::KILL)?;
-    cluster.wait_for_end(leader).await?;
-    let gone = Instant::now();
-    let acknowledged = writer.first_begun_after(gone).await?;
+
+    let began = Instant::now();
+    match fault {
+        Fault::Kill => {
+            cluster.signal(leader, Signal::KILL)?;
+            cluster.wait_for_end(leader).await?;
+        }
+        Fault::Freeze => cluster.freeze(leader)?,
+    }
+    let acknowledged = writer.first_begun_after(Instant::now()).await?;
     drop(writer);
-    cluster.restart(leader).await?;
-    Ok(ms(acknowledged - killed))
+
+    match fault {
+        Fault::Kill => cluster.restart(leader).await?,
+        Fault::Freeze => {
+            cluster.signal(leader, Signal::CONT)?;
+            cluster.wait_until_caught_up().await?;
+        }
+    }
+    Ok(ms(acknowledged - began))
 }
 
 /// How a leadership transfer is triggered.

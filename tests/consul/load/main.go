@@ -1,6 +1,6 @@
 // Measures Tenure beside Consul v1.16.3, both with fsync, and prints a Markdown table.
 //
-//	go run .                                                        about three minutes
+//	go run .                                                        about six minutes
 //	go run . -time 300ms -readers 100 -questions 500 -rounds 1      only shows that it works
 //
 // TENURE and CONSUL are the paths of the binaries. The servers keep their data in TMPDIR, which
@@ -22,11 +22,11 @@ import (
 )
 
 var (
-	duration  = flag.Duration("time", 6*time.Second, "length of each timed measurement")
+	duration  = flag.Duration("time", 10*time.Second, "length of each timed measurement")
 	clients   = flag.Int("clients", 64, "clients that put and get")
 	readers   = flag.Int("readers", 10000, "readers of their own keys; a tenth as many share one key")
 	questions = flag.Int("questions", 10000, "DNS questions a second")
-	rounds    = flag.Int("rounds", 3, "leaders to kill; the shared key gets three times as many puts")
+	rounds    = flag.Int("rounds", 3, "rounds of puts and gets, and leaders to kill; the shared key gets three times as many puts")
 	only      = flag.String("only", "", "run only these: keys, shared, waiting, dns, failover")
 	scratch   string
 )
@@ -36,6 +36,12 @@ var (
 type metric struct {
 	name, unit           string
 	value, factor, limit float64
+}
+
+// A work measures some metrics on new servers of a product: "Consul" or "Tenure".
+type work struct {
+	name    string
+	measure func(product string) []metric
 }
 
 func main() {
@@ -48,10 +54,10 @@ func run() int {
 	defer os.RemoveAll(scratch)
 	fmt.Println("| Work | Consul | Tenure | Factor | Wanted | |\n|---|--:|--:|--:|---|---|")
 	results, failures := map[string]int{}, ""
-	for _, work := range []struct {
-		name    string
-		measure func(product string) []metric
-	}{{"keys", keys}, {"shared", shared}, {"waiting", waiting}, {"dns", dns}, {"failover", failover}} {
+
+	works := slices.Repeat([]work{{"keys", keys}}, *rounds)
+	works = append(works, work{"shared", shared}, work{"waiting", waiting}, work{"dns", dns}, work{"failover", failover})
+	for _, work := range works {
 		if *only != "" && !strings.Contains(*only, work.name) {
 			continue
 		}

@@ -40,14 +40,15 @@ func main() {
 	theirs := flag.String("redis", "127.0.0.1:6379", "`HOST:PORT` of Redis")
 	clients := flag.Int("clients", 64, "how many goroutines do one operation after the other")
 	seconds := flag.Float64("seconds", 5, "how long each kind of work is measured")
+	only := flag.String("only", "", "measure only this work: put, get, lock or once")
 	flag.Parse()
-	if err := run(*ours, *theirs, *clients, time.Duration(*seconds*float64(time.Second))); err != nil {
+	if err := run(*ours, *theirs, *only, *clients, time.Duration(*seconds*float64(time.Second))); err != nil {
 		fmt.Fprintln(os.Stderr, "bench:", err)
 		os.Exit(1)
 	}
 }
 
-func run(ours, theirs string, clients int, length time.Duration) error {
+func run(ours, theirs, only string, clients int, length time.Duration) error {
 	ctx, value := context.Background(), strings.Repeat("x", 256)
 	client, err := tenure.New(tenure.Options{Endpoints: []string{ours}})
 	if err != nil {
@@ -102,6 +103,10 @@ func run(ours, theirs string, clients int, length time.Duration) error {
 		{"tenure", "once", once},
 		{"redis", "once", peerOnce},
 	} {
+		if only != "" && only != one.work {
+			continue
+		}
+
 		took, err := measure(clients, length, one.do)
 		if err != nil {
 			return fmt.Errorf("%s %s: %w", one.peer, one.work, err)

@@ -4,8 +4,8 @@
 //! before their response, and each caller has its own connection. Tenure gets the JSON that its
 //! clients send. The *floor* gets the same requests, and only syncs them and responds.
 //!
-//! A machine's speed changes from minute to minute. So the servers take turns, each round begins
-//! with new servers, and the table has the medians. CPU time covers all of a server's processes.
+//! A machine's speed changes from minute to minute. So the servers take turns, and each workload
+//! begins with new servers. CPU time covers all of a server's processes.
 
 pub(crate) mod floor;
 pub(crate) mod postgres;
@@ -15,7 +15,7 @@ pub(crate) mod servers;
 mod tenure;
 
 use crate::load::{Load, Rng, Target, closed_loop};
-use crate::measure::{Rounds, RunStats};
+use crate::measure::RunStats;
 use crate::member::Programs;
 use crate::{TenureArg, duration};
 use anyhow::Result;
@@ -32,12 +32,9 @@ const LEASE_MS: u64 = 60_000;
 pub(crate) struct PeersArgs {
     #[command(flatten)]
     tenure: TenureArg,
-    /// How long to measure each server in each round
-    #[arg(long, default_value = "2s", value_parser = duration)]
+    /// How long to measure each server
+    #[arg(long, default_value = "10s", value_parser = duration)]
     duration: Duration,
-    /// How often to measure each server
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
-    rounds: u8,
     /// Only the workloads whose name contains this
     #[arg(long, default_value = "")]
     only: String,
@@ -100,7 +97,7 @@ impl Caller {
     }
 }
 
-/// Measures each workload on each server, in alternating rounds, and prints the medians.
+/// Measures each workload on each server, and prints a row for each.
 pub(crate) async fn run(args: PeersArgs) -> Result<()> {
     let program = args.tenure.program()?;
     if let Some(count) = args.scale {
@@ -108,10 +105,9 @@ pub(crate) async fn run(args: PeersArgs) -> Result<()> {
     }
 
     println!(
-        "| work | server | operations/s | p50 ms | p99 ms | server us/operation | per server CPU s \
-         | Tenure / this |"
+        "| work | server | operations/s | p50 ms | p99 ms | server us/operation | per server CPU s |"
     );
-    println!("|---|---|---|---|---|---|---|---|");
+    println!("|---|---|---|---|---|---|---|");
 
     for (name, work, callers) in
         WORKLOADS.into_iter().filter(|(name, ..)| name.contains(&args.only))
@@ -121,18 +117,9 @@ pub(crate) async fn run(args: PeersArgs) -> Result<()> {
             .servers
             .iter()
             .filter(|engine| **engine != Engine::Floor || work != Work::SharedLock);
-        let mut results: Vec<_> = engines.map(|engine| (*engine, Rounds::default())).collect();
-        for _ in 0..args.rounds {
-            for (engine, rounds) in &mut results {
-                let stats = measure(*engine, &program, work, callers, args.duration).await?;
-                rounds.add(stats.printed(engine.name(), name))?;
-            }
-        }
-
-        let ours =
-            results.iter().find(|(engine, _)| *engine == Engine::Tenure).map(|(_, rounds)| rounds);
-        for (engine, rounds) in &results {
-            println!("| {name} | {} | {} |", engine.name(), rounds.cells(ours));
+        for &engine in engines {
+            let stats = measure(engine, &program, work, callers, args.duration).await?;
+            println!("| {name} | {} | {} |", engine.name(), stats.cells()?);
         }
     }
     Ok(())
