@@ -179,7 +179,8 @@ def run_now(handle: JobHandleBase) -> Flow[bool]:
 
 
 def send(handle: JobHandleBase, name: str, value: object = True) -> Flow[SendOutcome]:
-    """Sends a value to the job's wait with this `name`, which need not have begun. Waits are a preview.
+    """Sends a value to the job's wait with this `name`, which need not have begun.
+    Waits are a preview.
 
     value: up to 256 KiB of anything that JSON can hold, except `None`.
 

@@ -262,7 +262,8 @@ class Job:
     @ends_attempt_if_misused
     def sleep(self, name: str, duration: float) -> Any:
         """Suspends the job for `duration` seconds, up to 366 days. A negative duration counts as 0.
-        The `name` and the rules are those of `wait`. In an `AsyncWorker`, await it. It is a preview."""
+        The `name` and the rules are those of `wait`. In an `AsyncWorker`, await it.
+        It is a preview."""
         request = {**receipt(self), "timeout_ms": _wait_ms(duration, "duration")}
         return self._steps.run(Wait(self._steps, "sleep", name, request))
 
