@@ -129,7 +129,9 @@ async def main() -> None:
     parser.add_argument("--redis", required=True, metavar="HOST:PORT")
     parser.add_argument("--clients", type=int, default=1)
     parser.add_argument("--seconds", type=float, default=5)
-    parser.add_argument("--only", choices=["put", "get", "lock", "once"], help="measure only this work")
+    parser.add_argument(
+        "--only", choices=["put", "get", "lock", "once"], help="measure only this work"
+    )
     parser.add_argument("--asyncio", action="store_true", help="measure the clients for asyncio")
     given = parser.parse_args()
     url = f"redis://{given.redis}"
