@@ -20,12 +20,14 @@ pub(crate) const ONCE: &[&str] = &[
     "update once set result = $3, owner = null, expires = now() + interval '1 day' where key = $1 \
      and owner = $2",
 ];
+/// The condition on `done` makes the delete run first. Otherwise, two workers can deadlock, because
+/// `skip locked` may keep a lock on a job that the other one has leased and is about to delete.
 const JOB: &[&str] = &[
     "insert into jobs (payload) values ($1)",
-    "with done as (delete from jobs where id = $2 and worker = $1)
+    "with done as (delete from jobs where id = $2 and worker = $1 returning id)
      update jobs set worker = $1, leased_until = now() + interval '1 minute'
-     where id = (select id from jobs where worker is null order by id for update skip locked limit \
-1)
+     where id = (select id from jobs where worker is null and (select count(*) from done) >= 0
+                 order by id for update skip locked limit 1)
      returning id, payload",
 ];
 const OWN_LOCK: &[&str] = &[
