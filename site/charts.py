@@ -1,24 +1,31 @@
 """Draws the charts of docs/operating/performance.md from the benchmark output in docs/operating/performance.
 
 A chart is a list of comparisons: a title, a unit, and each server's result. The same numbers become
-the chart's alternative text in the page. The table of jobs and the README's chart come from here too.
+the chart's alternative text in the page. The tables of jobs and the README's chart come from here too.
+
+A bar is the median of its rounds, and a line shows their range.
+A peer whose range overlaps Tenure's is *level* with it.
 """
 
 import collections
 import html
 import pathlib
 import re
+import statistics
 
 DOCS = pathlib.Path(__file__).resolve().parents[1] / "docs/operating"
 STYLE = (
-    "svg{--paper:#f6f7f9;--ours:#2f5fd0;--peer:#9aa3b0;--quiet:#59616e;fill:#1b1f27}"
-    "@media(prefers-color-scheme:dark){svg{--paper:#272a35;--ours:#92b4ff;--peer:#6b7482;--quiet:#a0a8b5;fill:#e6e8ec}}"
+    "svg{--paper:#f6f7f9;--ours:#2f5fd0;--peer:#9aa3b0;--quiet:#59616e;--ink:#1b1f27;fill:var(--ink)}"
+    "@media(prefers-color-scheme:dark){"
+    "svg{--paper:#272a35;--ours:#92b4ff;--peer:#6b7482;--quiet:#a0a8b5;--ink:#e6e8ec}}"
     ".paper{fill:var(--paper)}.ours{fill:var(--ours)}.peer{fill:var(--peer)}.quiet{fill:var(--quiet)}"
+    ".range{stroke:var(--ink)}"
 )
-RANGE_STYLE = ".range{stroke:#1b1f27}@media(prefers-color-scheme:dark){.range{stroke:#e6e8ec}}"
+# Where the bars begin, and the length of the longest, in pixels.
+BAR_LEFT, BAR_WIDTH = 102, 190
 RATE, PER_CPU = "per second; more is better", "per second of server CPU time; more is better"
 CPU, TIME, MEMORY = "µs of server CPU time; less is better", "ms; less is better", "MiB; less is better"
-FAILOVER = "Three members: leader killed, to the next write"
+KILLED, FROZEN = "Leader killed, to the next write", "Leader frozen, to the next write"
 QUEUES = {"Go": ["River"], "Node": ["BullMQ", "BullMQ without fsync", "Graphile Worker"], "Python": ["Dramatiq"]}
 THREE_MEMBERS = "100 slots on three members"
 JOB_WORKS = [
@@ -31,89 +38,104 @@ JOB_WORKS = [
     THREE_MEMBERS,
     "time to start",
 ]
+# The headings of the two tables of jobs.
+SPEED, EFFICIENCY = "Speed", "Work per CPU second"
 STEP_WORKS = ["three steps, 50 slots", "three steps, 1 slot"]
 # The columns of a round in jobs.txt, after its labels.
 JOBS_PER_SECOND, JOBS_PER_CPU_SECOND, DELAY_MS, SECONDS = 0, 3, 4, 5
-CHARTED_SECONDS = 10
+JOB_ROUNDS, CHARTED_SECONDS = 3, 10
 
-# `rounds` has the value of each round, if the results include them.
-Bar = collections.namedtuple("Bar", "server value label rounds", defaults=[()])
+# `rounds` has the value of each round, or only the lowest and the highest. It is empty for a single run.
+Bar = collections.namedtuple("Bar", "server value rounds", defaults=[()])
 
 
 def rows(file, *labels):
-    """The first number of each further cell, for each table row that begins with these labels."""
-    for line in (DOCS / f"performance/{file}.txt").read_text().splitlines():
-        # tests/zookeeper/load.py prints columns of a fixed width. All others print Markdown.
-        cells = [line[:47], line[47:68], line[68:]] if file == "zookeeper" else line.strip("|").split("|")
-        if tuple(it.strip() for it in cells[: len(labels)]) == labels:
-            numbers = [re.search(r"\d[\d.]*", it.replace(",", "")) for it in cells[len(labels) :]]
-            yield [it and float(it[0]) for it in numbers]
+    """The further cells of each table row that begins with these labels."""
+    lines = (DOCS / f"performance/{file}.txt").read_text().splitlines()
+    table = [[cell.strip() for cell in line.strip("|").split("|")] for line in lines]
+    return [cells[len(labels) :] for cells in table if tuple(cells[: len(labels)]) == labels]
 
 
-def row(file, *labels):
-    for numbers in rows(file, *labels):
-        return numbers
-    raise SystemExit(f"docs/operating/performance/{file}.txt has no row {labels}")
+def numbers(cell):
+    return [float(it) for it in re.findall(r"\d[\d.]*", cell.replace(",", ""))]
 
 
-def job_rounds(work, language, system):
-    """The numbers of each round. The list is empty for results that have only medians."""
-    rounds = []
-    while found := list(rows("jobs", f"round {len(rounds) + 1}", work, language, system)):
-        rounds += found
-    return rounds
+def values(column, file, *labels):
+    """The first number in one column of those rows, which have one round each."""
+    found = [numbers(cells[column])[0] for cells in rows(file, *labels)]
+    if not found:
+        raise SystemExit(f"docs/operating/performance/{file}.txt has no row {labels}")
+    return found
 
 
 def number(value):
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
 
 
-def bar(server, value):
-    return Bar(server, value, number(value))
+def bar(server, rounds):
+    return Bar(server, statistics.median(rounds), rounds if len(rounds) > 1 else ())
+
+
+def is_level(ours, theirs):
+    """Whether the ranges of two bars overlap."""
+    if not (ours.rounds and theirs.rounds):
+        return False
+    return min(ours.rounds) <= max(theirs.rounds) and min(theirs.rounds) <= max(ours.rounds)
 
 
 def etcd(*labels):
-    return list(map(bar, ["Tenure", "etcd"], row(*labels)))
+    return [bar(server, values(column, *labels)) for column, server in enumerate(["Tenure", "etcd"])]
+
+
+def failover(fault):
+    labels = [f"{fault} of the leader: {it}" for it in ("median of 9", "shortest", "longest")]
+    return [
+        Bar(median.server, median.value, [shortest.value, longest.value])
+        for median, shortest, longest in zip(*(etcd("failover", it) for it in labels))
+    ]
 
 
 def beside(peer, label):
-    theirs, ours = row(peer.lower(), label)[:2]
-    return [bar("Tenure", ours), bar(peer, theirs)]
+    return [bar("Tenure", values(1, peer.lower(), label)), bar(peer, values(0, peer.lower(), label))]
 
 
 def peers(work):
     """The floor cannot make a caller wait, so it has no row for a shared lock."""
     servers = ["Tenure", "PostgreSQL", "Redis", "floor"][: 3 if "waiters" in work else 4]
-    return [bar(it, row("speed", "[speed/peers]", work, it)[3]) for it in servers]
+    return [bar(it, values(3, "speed", "[speed/peers]", work, it)) for it in servers]
 
 
 def dbos(*labels):
-    return list(map(bar, ["Tenure", "DBOS"], row("dbos", *labels)))
+    """Each cell has a count, or a median and its range."""
+    [cells] = rows("dbos", *labels)
+    results = map(numbers, cells)
+    return [Bar(server, value, ends) for server, (value, *ends) in zip(["Tenure", "DBOS"], results)]
 
 
 def size(label):
-    return [bar(it, row("scale", label, it)[3]) for it in ("Tenure", "Redis")]
+    return [bar(it, values(3, "scale", label, it)) for it in ("Tenure", "Redis")]
 
 
 def client(language, callers):
-    ours, _, factor = row("speed", "[speed/clients]", language, callers, "lock")[:3]
-    return [bar("Tenure", ours), Bar("Redis", ours * factor, f"× {factor}")]
+    labels = "speed", "[speed/clients]", language, callers, "lock"
+    return [bar("Tenure", values(0, *labels)), bar("Redis", values(1, *labels))]
 
 
 def gate(work, column):
     proxies = {"Tenure": "tenure gate", "nginx": "nginx", "nginx, new": "nginx, new connections"}
     if "key" not in work:
         del proxies["nginx, new"]
-    return [bar(name, row("speed", "[speed/gate]", work, it)[column]) for name, it in proxies.items()]
+    return [bar(name, values(column, "speed", "[speed/gate]", work, it)) for name, it in proxies.items()]
+
+
+def job_rounds(work, language, system, column):
+    return [values(column, "jobs", f"round {it}", work, language, system)[0] for it in range(1, JOB_ROUNDS + 1)]
 
 
 def job_bar(name, work, language, system, column):
-    rounds = job_rounds(work, language, system)
-    if any(it[SECONDS] < CHARTED_SECONDS for it in rounds):
+    if min(job_rounds(work, language, system, SECONDS)) < CHARTED_SECONDS:
         raise SystemExit(f"a round of '{work}' for {system} in {language} lasted less than {CHARTED_SECONDS} s")
-
-    median = row("jobs", work, language, system)[column]
-    return Bar(name, median, number(median), [it[column] for it in rounds])
+    return bar(name, job_rounds(work, language, system, column))
 
 
 def steps(work, language, column):
@@ -129,51 +151,43 @@ def workers(language, column):
     return [job_bar(it.split()[0], "100 slots", language, it, column) for it in systems]
 
 
-def is_level(work, language, peer, column):
-    """Whether the range of Tenure's rounds overlaps that of the peer's."""
-    ours = [it[column] for it in job_rounds(work, language, "Tenure")]
-    theirs = [it[column] for it in job_rounds(work, language, peer)]
-    return bool(ours) and min(ours) <= max(theirs) and min(theirs) <= max(ours)
+def jobs_cell(metric, work, language, peer):
+    """Tenure's advantage over a peer. A loss is bold."""
+    label = f"{peer}, not replicated" if work == THREE_MEMBERS else peer
+    [[*_, speed_ratio, cpu_ratio]] = rows("jobs", work, language, label)
+    if metric == SPEED:
+        ratio = numbers(speed_ratio)[0]
+        column = DELAY_MS if work == "time to start" else JOBS_PER_SECOND
+    else:
+        ratio = numbers(cpu_ratio)[0]
+        column = JOBS_PER_CPU_SECOND
 
-
-def ratio_text(ratio):
-    """A loss is bold."""
     text = f"{ratio:.2f}" if ratio < 10 else f"{ratio:.0f}"
+    ours, theirs = (bar(it, job_rounds(work, language, it, column)) for it in ("Tenure", peer))
+    if is_level(ours, theirs):
+        return f"level&nbsp;({text})"
     return f"**{text}**" if ratio < 1 else text
 
 
-def jobs_cell(work, language, peer):
-    """Tenure's advantage in speed and in CPU time."""
-    label = f"{peer}, not replicated" if work == THREE_MEMBERS else peer
-    ratios = row("jobs", work, language, label)[5:]
-    columns = [DELAY_MS if work == "time to start" else JOBS_PER_SECOND, JOBS_PER_CPU_SECOND]
-
-    texts = [
-        "level" if is_level(work, language, peer, column) else ratio_text(it) for column, it in zip(columns, ratios)
-    ]
-    return "&nbsp;/&nbsp;".join(texts)
-
-
-def jobs_table():
+def jobs_table(metric):
     columns = [(language, peer) for language, peers in QUEUES.items() for peer in peers]
-    lines = [["Speed / CPU", *(f"{peer} ({language})" for language, peer in columns)], ["---"] * (len(columns) + 1)]
-    lines += [[work, *(jobs_cell(work, *it) for it in columns)] for work in JOB_WORKS]
+    lines = [[metric, *(f"{peer} ({language})" for language, peer in columns)], ["---"] * (len(columns) + 1)]
+    lines += [[work, *(jobs_cell(metric, work, *it) for it in columns)] for work in JOB_WORKS]
     return "".join(f"| {' | '.join(cells)} |\n" for cells in lines)
 
 
 def charts():
     jobs_per_cpu = "jobs per CPU second of worker and server; more is better"
     jobs_per_second = "jobs per second; more is better"
-    if any(rows("jobs", STEP_WORKS[0])):
-        yield (
-            "steps",
-            [
-                (f"{language}: a key and {work}", unit, steps(work, language, column))
-                for unit, column in [(jobs_per_second, JOBS_PER_SECOND), (jobs_per_cpu, JOBS_PER_CPU_SECOND)]
-                for work in STEP_WORKS
-                for language in ("Node", "Python")
-            ],
-        )
+    yield (
+        "steps",
+        [
+            (f"{language}: a key and {work}", unit, steps(work, language, column))
+            for unit, column in [(jobs_per_second, JOBS_PER_SECOND), (jobs_per_cpu, JOBS_PER_CPU_SECOND)]
+            for work in STEP_WORKS
+            for language in ("Node", "Python")
+        ],
+    )
     yield (
         "jobs",
         [
@@ -186,8 +200,8 @@ def charts():
         [
             ("Puts, 64 clients", PER_CPU, etcd("speed", "[speed/member]", "put 256 B, 64 clients")),
             ("Linearizable gets, 64 clients", PER_CPU, etcd("speed", "[speed/member]", "linearizable get, 64 clients")),
-            ("Lock and release, one client", RATE, etcd("etcd", "lock acquire + release, 1 client")),
-            ("Handoffs of one lock, 64 waiters", RATE, etcd("etcd", "one lock, 64 contenders")),
+            ("Lock and release, one client", RATE, etcd("speed", "[speed/member]", "lock acquire + release, 1 client")),
+            ("Handoffs of one lock, 64 waiters", RATE, etcd("speed", "[speed/member]", "one lock, 64 contenders")),
             ("Memory with a million keys", MEMORY, etcd("etcd", "a million keys of 256 B: resident memory")),
             (
                 "Empty member: start to first write",
@@ -195,16 +209,16 @@ def charts():
                 etcd("speed", "[speed/member]", "empty: start to first write"),
             ),
             ("Three members: puts, 64 clients", PER_CPU, etcd("speed", "[speed/cluster]", "put 256 B, 64 clients")),
-            (FAILOVER, TIME, etcd("failover", "kill -9 of the leader: median of 9")),
         ],
     )
+    yield "failover", [(KILLED, TIME, failover("kill -9")), (FROZEN, TIME, failover("SIGSTOP"))]
     yield (
         "zookeeper",
         [
             ("A write, 64 clients", CPU, beside("ZooKeeper", "set, 256 bytes, 64 clients")),
             ("A read, 64 clients", CPU, beside("ZooKeeper", "getData, 64 clients")),
             ("Memory with a million znodes", MEMORY, beside("ZooKeeper", "memory with 1,000,000 nodes of 256 bytes")),
-            (FAILOVER, TIME, beside("ZooKeeper", "kill -9 of the leader to the next write")),
+            (KILLED, TIME, beside("ZooKeeper", "kill -9 of the leader to the next write")),
         ],
     )
     yield (
@@ -288,6 +302,12 @@ def range_line(left, right, y):
     return f'<path d="M{left} {y + 4}v7m0 -3.5H{right}m0 -3.5v7" class="range"/>'
 
 
+def verdict(it, bars):
+    """What follows a bar's number. The first bar is Tenure's."""
+    is_peer = not it.server.startswith("Tenure")
+    return " level" if is_peer and is_level(bars[0], it) else ""
+
+
 def svg(comparisons):
     """A chart that is narrow enough for a phone. Each comparison has its own scale, from zero."""
     lines, y = [], 0
@@ -295,36 +315,35 @@ def svg(comparisons):
         lines.append(f'<text x="14" y="{y + 26}" font-weight="600">{html.escape(title)}</text>')
         lines.append(f'<text x="14" y="{y + 42}" font-size="11.5" class="quiet">{unit}</text>')
         y += 50
+
         largest = max(value for it in bars for value in [it.value, *it.rounds]) or 1
-        for server, value, label, rounds in bars:
-            width, *round_widths = [max(1, round(220 * it / largest)) for it in [value, *rounds]]
-            kind = "ours" if server.startswith("Tenure") else "peer"
+        for it in bars:
+            width, *round_widths = [max(1, round(BAR_WIDTH * value / largest)) for value in [it.value, *it.rounds]]
+            kind = "ours" if it.server.startswith("Tenure") else "peer"
+            label_x = BAR_LEFT + max([width, *round_widths]) + 6
             lines.append(
-                f'<text x="14" y="{y + 12}">{server}</text>'
-                f'<rect x="96" y="{y}" width="{width}" height="15" rx="2" class="{kind}"/>'
-                f'<text x="{102 + max([width, *round_widths])}" y="{y + 12}">{label}</text>'
+                f'<text x="14" y="{y + 12}">{it.server}</text>'
+                f'<rect x="{BAR_LEFT}" y="{y}" width="{width}" height="15" rx="2" class="{kind}"/>'
+                f'<text x="{label_x}" y="{y + 12}">{number(it.value)}{verdict(it, bars)}</text>'
             )
-            if rounds:
-                lines.append(range_line(96 + min(round_widths), 96 + max(round_widths), y))
+            if it.rounds:
+                lines.append(range_line(BAR_LEFT + min(round_widths), BAR_LEFT + max(round_widths), y))
             y += 19
 
-    has_ranges = any(it.rounds for _, _, bars in comparisons for it in bars)
-    style = STYLE + RANGE_STYLE if has_ranges else STYLE
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" width="380" height="{y + 12}" viewBox="0 0 380 {y + 12}"'
-        f' font-family="system-ui, sans-serif" font-size="12.5">\n<style>{style}</style>\n'
+        f' font-family="system-ui, sans-serif" font-size="12.5">\n<style>{STYLE}</style>\n'
         '<rect class="paper" width="100%" height="100%" rx="10"/>\n' + "\n".join(lines) + "\n</svg>\n"
     )
 
 
-def bar_text(server, _value, label, rounds):
-    if not rounds:
-        return f"{server} {label}"
-    return f"{server} {label} ({number(min(rounds))} to {number(max(rounds))})"
+def bar_text(it, bars):
+    spread = f" ({number(min(it.rounds))} to {number(max(it.rounds))})" if it.rounds else ""
+    return f"{it.server} {number(it.value)}{spread}{verdict(it, bars)}"
 
 
 def description(title, unit, bars):
-    return f"{title} ({unit}): " + ", ".join(bar_text(*it) for it in bars) + "."
+    return f"{title} ({unit}): " + ", ".join(bar_text(it, bars) for it in bars) + "."
 
 
 def replace_once(pattern, replacement, page):
@@ -341,7 +360,8 @@ def with_description(page, file, comparisons):
 def files():
     """Yields the path of each file, relative to `docs`, and its text."""
     page = (DOCS / "performance.md").read_text()
-    page = replace_once(r"\| Speed / CPU .*\n(\|.*\n)*", jobs_table(), page)
+    for metric in SPEED, EFFICIENCY:
+        page = replace_once(rf"\| {metric} \|.*\n(\|.*\n)*", jobs_table(metric), page)
     readme = (DOCS / "../../README.md").read_text()
 
     for name, comparisons in charts():
