@@ -45,7 +45,8 @@ STEP_WORKS = ["three steps, 50 slots", "three steps, 1 slot"]
 JOBS_PER_SECOND, JOBS_PER_CPU_SECOND, DELAY_MS, SECONDS = 0, 3, 4, 5
 JOB_ROUNDS, CHARTED_SECONDS = 3, 10
 
-# `rounds` has the value of each round, or only the lowest and the highest. It is empty for a single run.
+# `rounds` has the value of each round, or only the lowest and the highest.
+# It is empty for a single run.
 Bar = collections.namedtuple("Bar", "server value rounds", defaults=[()])
 
 

@@ -1,5 +1,5 @@
-//! Runs the benchmarks against a `--release` build, which is what most users get. To measure another
-//! server, begin the arguments with `--tenure FILE`.
+//! Runs the benchmarks against a `--release` build, which is what most users get. To measure
+//! another server, begin the arguments with `--tenure FILE`.
 
 use crate::needs::{GO, NGINX, NODE, POSTGRESQL, PYTHON, PYTHON_3_11, REDIS};
 use crate::run::{Result, Runner};
