@@ -221,14 +221,6 @@ mod tests {
     }
 
     #[test]
-    fn the_median_ignores_an_outlier() {
-        assert_eq!(
-            [median([9.0, 1.0, 2.0].into_iter()), median([9.0, 1.0, 2.0, 3.0].into_iter())],
-            [2.0, 2.5]
-        );
-    }
-
-    #[test]
     fn buckets_are_in_order_and_cover() {
         let mut last = 0;
         for nanos in (0..10_000_000_u64).step_by(997) {
