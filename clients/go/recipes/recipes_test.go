@@ -161,6 +161,17 @@ func begun(t *testing.T, directory, file string) {
 	eventually(t, file+" has a line", func() bool { return len(lines(directory, file)) > 0 })
 }
 
+// waiters returns the length of a lock's queue.
+func waiters(t *testing.T, name string) int {
+	var reply struct {
+		Lock struct {
+			Count int `json:"waiter_count,string"`
+		}
+	}
+	check(t, client.Read(t.Context(), "locks:get", tenure.Fields{"name": name}, &reply))
+	return reply.Lock.Count
+}
+
 // The next three functions end a lease, so that a test need not wait for the recipe's default TTL.
 
 func endAttempt(t *testing.T, key string) {
@@ -428,6 +439,8 @@ func TestLeadSafely(t *testing.T) {
 		t.Fatal(ann.says())
 	}
 
+	// Bob campaigns again too, and would win if he reached the queue first.
+	eventually(t, "ann is in the queue", func() bool { return waiters(t, "main") == 1 })
 	endLeadership(t, "main")
 	eventually(t, "ann leads again", address("ann:5432"))
 }
