@@ -1,6 +1,6 @@
 apiVersion: v2
 name: tenure
-description: Locks, leaders, idempotency keys, queues, settings and counters that stay correct
+description: Locks, leaders, idempotency keys, queues, settings and counters that stay correct (this chart is a preview)
 type: application
 # `cargo xtask stamp` writes both versions.
 version: 0.1.0
