@@ -169,6 +169,23 @@ def is_ready(pod):
     return conditions.get("Ready") == "True" and "deletionTimestamp" not in pod["metadata"]
 
 
+def delete_pods(*selection):
+    """Deletes pods, given by names or by a selector, and waits until they are gone.
+
+    The wait of kubectl 1.34 can mistake a successor for the pod of the same name, and then never ends:
+    https://github.com/kubernetes/kubernetes/issues/135562
+    """
+
+    def uids(*words):
+        return set(run("kubectl", "get", "pods", *words, "--output=custom-columns=:metadata.uid").split())
+
+    old = uids(*selection)
+    assert old, f"no pod matches {selection}"
+
+    run("kubectl", "delete", "pods", "--wait=false", *selection)
+    until(lambda: old.isdisjoint(uids()), "the deleted pods to end")
+
+
 def await_failed_restore():
     """Waits until the restore of the newest spec has failed."""
 
@@ -397,7 +414,7 @@ class Proof:
         # On a cordoned node, the pod's successor stays pending.
         (node,) = [it["metadata"]["name"] for it in get("nodes")["items"]]
         run("kubectl", "cordon", node)
-        run("kubectl", "delete", "pod", "tenure-0")
+        delete_pods("tenure-0")
 
         error = refusal(*self.upgrade_command("settings.label=other"))
         assert "not ready: tenure-0." in error, error
@@ -457,7 +474,7 @@ class Proof:
 
     def delete_all_pods(self):
         keys = self.shop.paid_keys()
-        run("kubectl", "delete", "pods", RELEASE)
+        delete_pods(RELEASE)
         self.assert_recovered(keys)
 
     def stop_and_start(self):
@@ -470,7 +487,7 @@ class Proof:
         await_backup(self.fetch)
 
         run("kubectl", "delete", "pvc", "--wait=false", *(f"data-{name}" for name in MEMBERS))
-        run("kubectl", "delete", "pods", *MEMBERS)
+        delete_pods(*MEMBERS)
 
         def all_ask_for_restore():
             assert not any(map(is_ready, pods("member"))), "a member without data is ready to serve"
@@ -551,11 +568,11 @@ class Proof:
         run(*self.upgrade_command("restore=--replace"))
         await_failed_restore()
         run("kubectl", "delete", "pvc", "data-tenure-0", "--wait=false")
-        run("kubectl", "delete", "pod", "tenure-0")
+        delete_pods("tenure-0")
         until(lambda: any(map(is_ready, pods("member"))), "the restored member")
         assert_restore_log_holds(run("kubectl", "logs", "tenure-0", "--container=restore"))
 
-        run("kubectl", "delete", "pod", "tenure-0")
+        delete_pods("tenure-0")
         until(lambda: any(map(is_ready, pods("member"))), "the pod's successor")
         assert "already restored" in run("kubectl", "logs", "tenure-0", "--container=restore")
 
