@@ -65,7 +65,7 @@ def works(ours: Any, theirs: Any, is_async: bool) -> Dict[Tuple[str, str], Work]
         ("redis", "get"): theirs.get,
         ("tenure", "lock"): lambda key: held(ours.lock(f"{key}/lock", ttl=TTL)),
         ("redis", "lock"): lambda key: held(theirs.lock(f"{key}/lock", TTL, blocking=False)),
-        ("tenure", "once"): lambda key: ours.once(new(key), lambda _: RESULT),
+        ("tenure", "once"): lambda key: ours.once(new(key), lambda _: RESULT, scope="bench"),
         ("redis", "once"): lambda key: once(new(key)),
     }
 

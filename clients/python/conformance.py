@@ -190,6 +190,7 @@ def once(a: Args) -> Any:
     done = client.once(
         a["key"],
         work,
+        scope=a.get("scope", ""),
         ttl=ttl,
         on_unknown=a["on_unknown"],
         retention=retention,
@@ -199,7 +200,7 @@ def once(a: Args) -> Any:
 
 
 def once_json(a: Args) -> Any:
-    done = client.once(a["key"], lambda attempt: a["result"])
+    done = client.once(a["key"], lambda attempt: a["result"], scope=a.get("scope", ""))
     return {"result": done.result, "ran": done.ran}
 
 
@@ -276,7 +277,13 @@ def once_charge(a: Args) -> Any:
 
     on_unknown, settle = a.get("on_unknown", "ask"), settle_at(a.get("settle"))
     done = client.once(
-        a["key"], work, ttl=600, on_unknown=on_unknown, settle=settle, fails_with=declared(a)
+        a["key"],
+        work,
+        scope=a.get("scope", ""),
+        ttl=600,
+        on_unknown=on_unknown,
+        settle=settle,
+        fails_with=declared(a),
     )
     return {"result": done.result, "ran": done.ran}
 
@@ -356,7 +363,7 @@ class Step:
         if a.get("inside") == "step":
             return self.job.step("outer", call, ttl=600)
         if a.get("inside") == "once":
-            return self.client.once("outer", call, ttl=600).result
+            return self.client.once("outer", call, scope="", ttl=600).result
         return call()
 
     def step(self, attempt: object = None) -> Any:
@@ -392,7 +399,7 @@ class Step:
     def call_keyed(self, attempt: object = None) -> None:
         call, key = self.a["keyed"], self.a["name"]
         if call == "once":
-            self.client.once(key, lambda attempt: None, ttl=600)
+            self.client.once(key, lambda attempt: None, scope="", ttl=600)
         elif call == "enqueue":
             self.client.enqueue("mails", key, key=key)
         elif call == "take":
@@ -476,7 +483,7 @@ class AsyncStep:
         if a.get("inside") == "step":
             return await self.job.step("outer", call, ttl=600)
         if a.get("inside") == "once":
-            return (await self.client.once("outer", call, ttl=600)).result
+            return (await self.client.once("outer", call, scope="", ttl=600)).result
         return await call()
 
     async def step(self, attempt: object = None) -> Any:
@@ -520,7 +527,7 @@ class AsyncStep:
     async def call_keyed(self, attempt: object = None) -> None:
         call, key = self.a["keyed"], self.a["name"]
         if call == "once":
-            await self.client.once(key, lambda attempt: None, ttl=600)
+            await self.client.once(key, lambda attempt: None, scope="", ttl=600)
         elif call == "enqueue":
             await self.client.enqueue("mails", key, key=key)
         elif call == "take":
@@ -817,7 +824,7 @@ class Work:
             return None
         if "once" in a:
             ttl, settle = a["visibility_ms"] / 1000, settle_at(a.get("settle"))
-            client.once(a["once"], lambda attempt: self.work(job), ttl=ttl, settle=settle)
+            client.once(a["once"], lambda attempt: self.work(job), scope="", ttl=ttl, settle=settle)
         else:
             self.work(job)
         if "url" in a:
@@ -891,6 +898,7 @@ def shop(on_unknown: Any, profile: Any, has_caller: bool, settle: Optional[str])
 
     @app.post("/pay")
     @client.idempotent(
+        service="shop",
         key=lambda request: request.headers["Idempotency-Key"],
         caller=(lambda request: request.headers["X-User"]) if has_caller else None,
         on_unknown=on_unknown,
@@ -900,10 +908,11 @@ def shop(on_unknown: Any, profile: Any, has_caller: bool, settle: Optional[str])
     def pay() -> Any:
         a = flask.request.environ["scenario.args"]
         time.sleep(a.get("work_ms", 0) / 1000)
+        headers = a.get("headers", {})
         if "url" not in a:
-            return flask.request.get_data(), a["status"]
+            return flask.request.get_data(), a["status"], headers
         try:
-            return fetch(a, tenure.effect_key())
+            return *fetch(a, tenure.effect_key()), headers
         except WorkError as error:
             return str(error), 500
 
@@ -914,10 +923,12 @@ def idempotent(a: Args) -> Any:
     headers = {"X-User": a["caller"]} if "caller" in a else {}
     if "key" in a:
         headers["Idempotency-Key"] = a["key"]
+    if "host" in a:
+        headers["Host"] = a["host"]
     browser = shop(
         a.get("on_unknown"), a.get("profile"), "caller" in a, a.get("settle")
     ).test_client()
-    environ = {"scenario.args": a}
+    environ = {"scenario.args": a, "QUERY_STRING": a.get("query", "")}
     response = browser.post("/pay", headers=headers, data=a["body"], environ_overrides=environ)
     replayed = response.headers.get("Idempotent-Replayed") == "true"
     return {"status": response.status_code, "body": response.text, "replayed": replayed}

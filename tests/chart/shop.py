@@ -21,7 +21,7 @@ def report(event, **fields):
 
 
 def pay(key):
-    return tenure.once(key, lambda attempt: f"receipt of {key}", on_unknown="retry")
+    return tenure.once(key, lambda attempt: f"receipt of {key}", scope="charge", on_unknown="retry")
 
 
 def pay_until_failure(keys):

@@ -242,7 +242,7 @@ def test_the_status_says_while_settle_holds_work_back(lone):
     with Client(lone.endpoint) as client:
 
         def pay():
-            return client.once("new", lambda _: "paid", settle=lambda _: Undecided())
+            return client.once("new", lambda _: "paid", scope="charge", settle=lambda _: Undecided())
 
         with pytest.raises(InFlightError):
             pay()

@@ -19,7 +19,7 @@ PYTHON_WORKER = """
 import tenure
 def charge(job):
     print("started", flush=True)
-    tenure.once("charge", lambda _: 1)
+    tenure.once("charge", lambda _: 1, scope="")
 tenure.worker("charges", charge).run()
 """
 SCRIPT = 'echo started; TENURE_COMMAND_TIMEOUT=5s "$0" once charge-for-the-job true'

@@ -5,8 +5,9 @@ from shop import charge
 
 order = sys.argv[1]
 done = tenure.once(
-    f"charge={order}",
+    order,
     lambda attempt: charge(order, attempt.effect_key),
+    scope="charge",
     wait=60,
     on_unknown="retry",
 )

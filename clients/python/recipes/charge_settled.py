@@ -13,8 +13,9 @@ def settle(attempt: tenure.UnknownAttempt) -> tenure.Decision:
 
 order = sys.argv[1]
 done = tenure.once(
-    f"charge={order}",
+    order,
     lambda attempt: charge(order, attempt.effect_key),
+    scope="charge",
     wait=60,
     settle=settle,
 )

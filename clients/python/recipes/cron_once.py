@@ -5,8 +5,9 @@ from shop import write_report
 
 today = datetime.date.today()
 tenure.once(
-    f"report={today}",
+    today.isoformat(),
     lambda attempt: write_report(attempt.effect_key),
+    scope="report",
     wait=7200,
     on_unknown="retry",
 )

@@ -14,4 +14,5 @@ def write_total(attempt: tenure.Attempt) -> None:
         db.execute(add, [total, *fence, attempt.effect_key])
 
 
-tenure.once(f"total={datetime.date.today()}", write_total, wait=7200, on_unknown="retry")
+today = datetime.date.today()
+tenure.once(today.isoformat(), write_total, scope="total", wait=7200, on_unknown="retry")

@@ -14,7 +14,9 @@ from patience import SOON, until
 
 
 def idempotent(handler: Any) -> Any:
-    return tenure.idempotent(caller=lambda request: request.headers["X-User"], wait=SOON)(handler)
+    return tenure.idempotent(
+        service="shop", caller=lambda request: request.headers["X-User"], wait=SOON
+    )(handler)
 
 
 def events(file: str) -> Iterator[bytes]:

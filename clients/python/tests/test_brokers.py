@@ -61,12 +61,12 @@ def read_until(program: subprocess.Popen[str], pattern: str) -> str:
 def kill_during_the_charge(programs: Programs, server: Server) -> None:
     """Kills the process that waits for `HANGING_SHOP`. Nobody has to wait for its ttl."""
     until(lambda: programs.lines("requests.log"), "the charge")
-    server.expire_attempt({"charge": 42})
+    server.expire_attempt(42)
     os.kill(int(programs.lines("pid")[0]), signal.SIGKILL)
 
 
 def stored_receipt() -> object:
-    return tenure.once({"charge": 42}, lambda attempt: "nothing was stored").result
+    return tenure.once(42, lambda attempt: "nothing was stored", scope="charge").result
 
 
 # Celery.
@@ -125,7 +125,7 @@ def test_a_task_is_retried_while_another_worker_runs_its_order(
 
     send_task(programs)
 
-    tenure.once({"charge": 42}, charge_elsewhere, ttl=LONG, on_unknown="retry")
+    tenure.once(42, charge_elsewhere, scope="charge", ttl=LONG, on_unknown="retry")
 
     assert next_result(workers[0]) == "'the other receipt'"
     assert programs.lines("charges.log") == []
@@ -208,7 +208,7 @@ def test_the_consumer_repeats_an_interrupted_charge_with_the_same_effect_key(
         raise TimeoutError
 
     with pytest.raises(TimeoutError):
-        tenure.once({"charge": 42}, time_out, on_unknown="retry")
+        tenure.once(42, time_out, scope="charge", on_unknown="retry")
     publish(producer, 42)
 
     line = read_until(programs.start("consumer.py"), "^42 .*")

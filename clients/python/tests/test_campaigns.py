@@ -210,7 +210,7 @@ def test_a_campaign_is_refused_inside_other_work(client: tenure.Client, name: st
 
         return work
 
-    assert client.once(name, refused("inside a job")).result == "refused"
+    assert client.once(name, refused("inside a job"), scope="test").result == "refused"
     assert client.run_as_leader(name, refused("wait for itself")) == "refused"
 
 

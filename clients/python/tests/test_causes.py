@@ -4,25 +4,32 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import smtplib
 import socket
 import threading
 import urllib.request
+from http.server import BaseHTTPRequestHandler
+from types import SimpleNamespace
 from typing import Any, Callable, Iterator
 
 import httpx
 import pytest
+import requests
+import stripe
 import tenure
+import urllib3
 from patience import LONG, SOON, skip
+from providers import serving
 
 
 def is_unknown(client: tenure.Client, key: str, work: Callable[[], object]) -> bool:
     """Runs work that raises, and returns whether its key then needs a decision."""
     with pytest.raises(Exception):  # noqa: B017
-        client.once(key, lambda attempt: work(), ttl=LONG, on_unknown="skip")
+        client.once(key, lambda attempt: work(), scope="test", ttl=LONG, on_unknown="skip")
 
     try:
-        assert client.once(key, lambda attempt: None, on_unknown="skip").ran
+        assert client.once(key, lambda attempt: None, scope="test", on_unknown="skip").ran
     except tenure.NeedsReconcileError:
         return True
     return False
@@ -54,6 +61,8 @@ def provider(fault: str) -> Iterator[str]:
     def hang_up() -> None:
         with listener.accept()[0] as connection:
             connection.recv(1 << 16)
+            if fault == "crashed":
+                listener.shutdown(socket.SHUT_RDWR)  # The port now refuses connections.
             if fault == "truncated":
                 connection.sendall(b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\npaid")
             if fault == "redirected":
@@ -67,7 +76,7 @@ def provider(fault: str) -> Iterator[str]:
             listener.listen(0)
         if fault == "connect timeout":
             other.connect(listener.getsockname())  # This fills the backlog.
-        if fault in ("closed", "truncated", "redirected"):
+        if fault in ("closed", "crashed", "truncated", "redirected"):
             threading.Thread(target=hang_up, daemon=True).start()
         yield f"http://127.0.0.1:{listener.getsockname()[1]}"
 
@@ -95,6 +104,81 @@ def test_a_request_that_was_sent_may_have_happened(
 
     with provider(fault) as url:
         assert is_unknown(client, name, work) == (fault not in ("refused", "connect timeout"))
+
+
+@pytest.mark.parametrize("fault", ["refused", "crashed"])
+@pytest.mark.parametrize("library", ["urllib3", "requests"])
+def test_a_refusal_after_a_retry_of_urllib3_counts_only_if_no_try_was_sent(
+    client: tenure.Client, name: str, library: str, fault: str
+) -> None:
+    @tenure.retryable_if_refused()
+    def work() -> None:
+        if library == "urllib3":
+            urllib3.PoolManager().request("PUT", url)
+        else:
+            retrying_session().put(url)
+
+    with provider(fault) as url:
+        assert is_unknown(client, name, work) == (fault == "crashed")
+
+
+def retrying_session() -> requests.Session:
+    session = requests.Session()
+    session.trust_env = False
+    session.mount("http://", requests.adapters.HTTPAdapter(max_retries=1))
+    return session
+
+
+@pytest.mark.parametrize("was_sent_before", [False, True])
+def test_a_429_counts_only_if_no_earlier_try_was_sent(
+    client: tenure.Client, name: str, was_sent_before: bool
+) -> None:
+    hangs_up = iter([was_sent_before, False])
+
+    class Busy(BaseHTTPRequestHandler):
+        def do_PUT(self) -> None:
+            if not next(hangs_up):
+                self.send_error(429)
+
+    @tenure.retryable_if_refused()
+    def work() -> None:
+        retrying_session().put(f"http://127.0.0.1:{port}").raise_for_status()
+
+    with serving(Busy) as port:
+        assert is_unknown(client, name, work) == was_sent_before
+
+
+@pytest.mark.parametrize("fault, retries", [("refused", 0), ("crashed", 1)])
+def test_a_refusal_after_a_retry_of_stripe_proves_nothing(
+    client: tenure.Client, name: str, fault: str, retries: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    @tenure.retryable_if_refused()
+    def work() -> None:
+        api = stripe.StripeClient(
+            "sk_test", base_addresses={"api": url}, max_network_retries=retries
+        )
+        api.v1.payment_intents.create({"amount": 30, "currency": "eur"})
+
+    monkeypatch.setenv("no_proxy", "*")
+    with provider(fault) as url:
+        assert is_unknown(client, name, work) == (fault == "crashed")
+
+
+@pytest.mark.parametrize("tries", [1, 2])
+def test_an_error_that_counts_several_tries_proves_nothing(
+    client: tenure.Client, name: str, tries: int
+) -> None:
+    refused = ConnectionRefusedError()
+    metadata = {"HTTPStatusCode": 429, "RetryAttempts": tries - 1}
+    errors = [
+        with_fields(response={"ResponseMetadata": metadata}),
+        linked(with_fields(attempts=tries), __cause__=refused),
+        linked(with_fields(last_attempt=SimpleNamespace(attempt_number=tries)), __cause__=refused),
+    ]
+
+    for number, error in enumerate(errors):
+        work = functools.partial(throw_wrapped, error)
+        assert is_unknown(client, f"{name}-{number}", work) == (tries > 1), number
 
 
 def test_only_a_few_errors_are_refusals(client: tenure.Client, name: str) -> None:
@@ -156,15 +240,17 @@ def test_a_nested_once_releases_only_its_own_key(
     client: tenure.Client, name: str, error: Exception
 ) -> None:
     assert is_unknown(
-        client, name, lambda: client.once(f"{name}-mail", lambda _: throw_wrapped(error))
+        client,
+        name,
+        lambda: client.once(f"{name}-mail", lambda _: throw_wrapped(error), scope="test"),
     )
-    assert client.once(f"{name}-mail", lambda _: None).ran
+    assert client.once(f"{name}-mail", lambda _: None, scope="test").ran
 
 
 def test_a_refusal_counts_only_inside_the_wrapper(client: tenure.Client, name: str) -> None:
     def nested() -> None:
         with tenure.retryable_if_refused():
-            client.once(f"{name}-mail", lambda _: throw(ConnectionRefusedError()))
+            client.once(f"{name}-mail", lambda _: throw(ConnectionRefusedError()), scope="test")
 
     assert is_unknown(client, name, lambda: throw(with_fields(status=429)))
     assert is_unknown(client, f"{name}-outer", nested)
@@ -172,9 +258,9 @@ def test_a_refusal_counts_only_inside_the_wrapper(client: tenure.Client, name: s
 
 def test_the_record_keeps_the_error(client: tenure.Client, name: str) -> None:
     with pytest.raises(ValueError):
-        client.once(name, lambda _: throw(ValueError("bad \udcff" + "é" * 2_000_000)))
+        client.once(name, lambda _: throw(ValueError("bad \udcff" + "é" * 2_000_000)), scope="test")
     with pytest.raises(tenure.NeedsReconcileError) as raised:
-        client.once(name, lambda _: None)
+        client.once(name, lambda _: None, scope="test")
     assert raised.value.facts["reason"].startswith("ValueError: bad ?é")
 
 

@@ -6,8 +6,8 @@ import inspect
 import re
 import smtplib
 import urllib.request
-from types import ModuleType
-from typing import Any, Callable
+from types import ModuleType, SimpleNamespace
+from typing import Any, Callable, Optional
 
 import httpx
 import pytest
@@ -75,9 +75,23 @@ def test_a_rewritten_http_client_proves_nothing(library: str) -> None:
 
 @pytest.mark.parametrize("local", ["history = []", "history = [303]", "redirects = []"])
 def test_aiohttp_must_show_an_empty_history(local: str) -> None:
-    module = load("aiohttp.client", f"def post(): {local}; raise ConnectionRefusedError")
+    module = load(
+        "aiohttp.client", f"def post(method='POST'): {local}; raise ConnectionRefusedError"
+    )
 
     assert is_refusal(module.post) == (local == "history = []")
+
+
+@pytest.mark.parametrize("method", ["POST", "patch", "PUT", "DELETE", "GET", "PURGE", None])
+def test_aiohttp_must_show_a_method_that_it_does_not_repeat(method: Optional[str]) -> None:
+    """After a broken connection, aiohttp sends a PUT again, and raises only the second error."""
+    source = "def request(method): history = []; raise ConnectionRefusedError"
+    module = load("aiohttp.client", source)
+    busy = type("ClientResponseError", (Exception,), {"__module__": "aiohttp", "status": 429})()
+    vars(busy).update(history=(), request_info=SimpleNamespace(method=method))
+
+    assert is_refusal(lambda: module.request(method)) == (method in ("POST", "patch"))
+    assert is_refusal(lambda: throw(busy)) == (method in ("POST", "patch"))
 
 
 def test_a_connect_error_without_its_frames_proves_nothing() -> None:

@@ -118,7 +118,7 @@ def test_a_cleanup_continues_unless_it_misses_a_step_and_leaves_another_out(
     [
         lambda client, job: job.step("pay", Mock(), fails_with=Exception),
         lambda client, job: job.step("pay", lambda _: object()).id,
-        lambda client, job: client.once("seller-None", Mock()),
+        lambda client, job: client.once("seller-None", Mock(), scope="test"),
     ],
 )
 def test_a_mistake_inside_a_reject_starts_no_cleanup(

@@ -42,7 +42,7 @@ def test_plain_work_needs_no_signature(
 
     with monkeypatch.context() as patch:
         patch.setattr("inspect.signature", signature)
-        client.once(name, lambda attempt: 1)
+        client.once(name, lambda attempt: 1, scope="test")
 
     signature.assert_not_called()
 
@@ -50,10 +50,10 @@ def test_plain_work_needs_no_signature(
 def test_the_host_is_asked_for_its_name_only_once(
     client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    client.once(f"{name}-first", lambda attempt: 1)
+    client.once(f"{name}-first", lambda attempt: 1, scope="test")
     gethostname = Mock(return_value="host")
     monkeypatch.setattr("socket.gethostname", gethostname)
 
-    client.once(f"{name}-second", lambda attempt: 1)
+    client.once(f"{name}-second", lambda attempt: 1, scope="test")
 
     gethostname.assert_not_called()

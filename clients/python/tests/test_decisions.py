@@ -31,11 +31,13 @@ from tenure._web.exchange import Exchange
 from tenure._web.request_identity import (
     GUESTS,
     check_guest_key,
+    event_address,
     fingerprint,
     is_placeholder,
+    is_random,
     key_in,
+    owner_of,
     scope,
-    service_of_host,
 )
 
 LOST = NoResponse("the connection broke", sent=True)
@@ -409,11 +411,11 @@ def test_an_open_change_does_not_block_others() -> None:
         lambda c: c.worker("a", print, concurrency=0),
         lambda c: c.put("a", 3),
         lambda c: c.put("a", "b", timeout=0),
-        lambda c: c.once("a=1", str, on_unknown="maybe"),
-        lambda c: c.once("a=1", str, on_unknown="skip", settle=print),
-        lambda c: c.idempotent(profile="webhook", settle=print),
+        lambda c: c.once("a=1", str, scope="test", on_unknown="maybe"),
+        lambda c: c.once("a=1", str, scope="test", on_unknown="skip", settle=print),
+        lambda c: c.idempotent(service="shop", profile="webhook", settle=print),
         lambda c: c.put("a", "b", if_revision=1, if_version=1),
-        lambda c: c.once({"mail": "welcome", "user": ""}, str),
+        lambda c: c.once({"mail": "welcome", "user": ""}, str, scope="test"),
         lambda c: tenure.Client("no port:x"),
         lambda c: tenure.Client([]),
         lambda c: tenure.Client(timeout=0),
@@ -470,7 +472,11 @@ def test_keys_scopes_and_fingerprints_are_those_of_all_clients() -> None:
         path = unquote_to_bytes(one["path"])
         assert scope(one["service"], one["caller"], one["method"], path) == one["scope"]
     for one in shared["hosts"]:
-        assert service_of_host(one["host"]) == one["service"]
+        assert owner_of(one["host"], one.get("forwarded_host", "")) == one["owner"]
+    for one in shared["random_keys"]:
+        assert is_random(one["key"]) == one["random"], one
+    for one in shared["events"]:
+        assert event_address(one["path"], one["query"].encode()) == one["address"]
 
 
 def test_a_form_that_was_read_before_is_the_same() -> None:

@@ -122,6 +122,7 @@ class Shop:
         return self.client.once(
             order.key,
             lambda attempt: self.provider.charge(order.key, attempt.effect_key),
+            scope="",
             wait=SOON,
             settle=settle if order.has_settle else None,
         ).text

@@ -111,7 +111,7 @@ def test_settle_finds_the_receipt_instead_of_charging_again() -> None:
 
     run_example(ONCE, "def find_out", charge=charge, find_receipt=find_receipt)
 
-    assert tenure.once("order-48", charge).result == "receipt"
+    assert tenure.once("order-48", charge, scope="charge").result == "receipt"
     charge.assert_called_once()
     find_receipt.assert_called_once_with(charge.call_args.args[0].effect_key)
 

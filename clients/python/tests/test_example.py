@@ -9,7 +9,7 @@ from tenure.testing import Server
 
 
 def charge(order: int, pay: Callable[[str], object]) -> object:
-    return tenure.once({"charge": order}, lambda attempt: pay(attempt.effect_key)).result
+    return tenure.once(order, lambda attempt: pay(attempt.effect_key), scope="charge").result
 
 
 def publish_report(build: Callable[[], str]) -> None:
@@ -25,7 +25,7 @@ def test_a_retry_charges_once(tenure_server: Server) -> None:
 
 def test_after_a_crash_someone_must_reconcile(tenure_server: Server) -> None:
     with pytest.raises(tenure.FencedError):
-        charge(43, lambda key: tenure_server.expire_attempt({"charge": 43}))
+        charge(43, lambda key: tenure_server.expire_attempt(43))
     with pytest.raises(tenure.NeedsReconcileError):
         charge(43, lambda key: pytest.fail("charged twice"))
 

@@ -25,7 +25,7 @@ from test_step_outcomes import FrozenError
 
 def is_stored(client: tenure.Client, key: str, work: Callable[[], object], fails_with: Any) -> bool:
     with pytest.raises(Exception) as raised:
-        client.once(key, lambda attempt: work(), fails_with=fails_with, ttl=LONG)
+        client.once(key, lambda attempt: work(), scope="", fails_with=fails_with, ttl=LONG)
 
     state = client.read("idempotency:get", {"key": key})["record"]["state"]
     assert state == ("failed" if raised.type is tenure.FailedError else "needs-reconcile")
@@ -93,7 +93,13 @@ def test_a_doubt_counts_wherever_it_is_wrapped(
 def test_few_errors_speak_for_an_earlier_attempt(client: tenure.Client, name: str) -> None:
     def fails(key: str, error: BaseException) -> bool:
         with pytest.raises(Exception) as raised:
-            client.once(key, lambda _: throw(error), fails_with=nearly_anything, on_unknown="retry")
+            client.once(
+                key,
+                lambda _: throw(error),
+                scope="",
+                fails_with=nearly_anything,
+                on_unknown="retry",
+            )
         return raised.type is tenure.FailedError
 
     codes = [401, 409, "ABORTED", "ALREADY_EXISTS", "PERMISSION_DENIED", "UNAUTHENTICATED"]
@@ -171,7 +177,9 @@ def test_only_an_operator_can_fail_a_request(
     app = flask.Flask(name)
 
     @app.post("/")
-    @client.idempotent(caller=lambda _: "ada", settle=lambda *_: tenure.Failed("no funds"))
+    @client.idempotent(
+        service="shop", caller=lambda _: "ada", settle=lambda *_: tenure.Failed("no funds")
+    )
     def pay() -> str:
         raise FrozenError
 

@@ -202,7 +202,7 @@ def test_a_follower_is_no_part_of_the_work_that_starts_it(server: Server, name: 
             await own.settings(name, 0, on_change=lambda _: contexts.put(current_context()))
 
         async with tenure.AsyncClient(server.address) as own:
-            await own.once(name, work, ttl=LONG)
+            await own.once(name, work, scope="test", ttl=LONG)
             await own.change("configs:publish", {"key": name, "content": "1"})
 
             first, second = await contexts.get(), await contexts.get()

@@ -42,7 +42,7 @@ def outlive(lease):
     print("kept")
 with tenure.lock(name, ttl=patience.LONG) as held:
     outlive(held._session._lease)
-tenure.once(name, lambda attempt: outlive(attempt._lease), ttl=patience.LONG)
+tenure.once(name, lambda attempt: outlive(attempt._lease), scope="test", ttl=patience.LONG)
 tenure.enqueue(name, "")
 def handle(job):
     outlive(job._lease)

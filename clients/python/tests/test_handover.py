@@ -48,7 +48,14 @@ def test_when_a_job_is_handed_over(
 
         if case == "beside once":
             with ThreadPoolExecutor() as pool:
-                pool.submit(contextvars.copy_context().run, client.once, name, await_mail, ttl=LONG)
+                pool.submit(
+                    contextvars.copy_context().run,
+                    client.once,
+                    name,
+                    await_mail,
+                    scope="test",
+                    ttl=LONG,
+                )
                 until(job._attempt.in_progress.all)
                 job.step("mail", mail, ttl=LONG)
         elif case.endswith("hold"):

@@ -519,7 +519,7 @@ def test_an_effect_happens_once(client: tenure.Client, name: str) -> None:
         raise tenure.RetryableError("not this time")
 
     with pytest.raises(tenure.RetryableError):
-        client.once(f"mail={name}", fails)
+        client.once(f"mail={name}", fails, scope="test")
 
     perform, is_waiting = client._core._perform, threading.Event()
 
@@ -535,9 +535,11 @@ def test_an_effect_happens_once(client: tenure.Client, name: str) -> None:
 
     client._core._perform = spied  # type: ignore[method-assign]
     with ThreadPoolExecutor(2) as threads:
-        both = threads.map(lambda _: client.once(f"mail={name}", sends, wait=SOON).ran, "ab")
+        both = threads.map(
+            lambda _: client.once(f"mail={name}", sends, scope="test", wait=SOON).ran, "ab"
+        )
         assert sorted(both) == [False, True]
-    done = client.once(f"mail={name}", sends)
+    done = client.once(f"mail={name}", sends, scope="test")
     assert (done.text, done.ran, done.unconfirmed) == ("sent", False, False)
     assert [one.number for one in attempts] == [1, 2]
     # Both attempts have the same effect key, so other systems can detect the repetition.
@@ -546,10 +548,12 @@ def test_an_effect_happens_once(client: tenure.Client, name: str) -> None:
 
 
 def test_the_fields_of_a_key_may_be_in_any_order(client: tenure.Client, name: str) -> None:
-    assert client.once({"mail": "welcome", "user": name}, lambda _: "sent").ran
-    assert not client.once({"user": name, "mail": "welcome"}, lambda _: "sent").ran
-    assert not client.once(f"user={name},mail=welcome", lambda _: "sent").ran
-    assert client.once({"mail": "welcome", "user": f"{name},mail=welcome"}, lambda _: "sent").ran
+    assert client.once({"mail": "welcome", "user": name}, lambda _: "sent", scope="test").ran
+    assert not client.once({"user": name, "mail": "welcome"}, lambda _: "sent", scope="test").ran
+    assert not client.once(f"user={name},mail=welcome", lambda _: "sent", scope="test").ran
+    assert client.once(
+        {"mail": "welcome", "user": f"{name},mail=welcome"}, lambda _: "sent", scope="test"
+    ).ran
 
 
 @pytest.mark.parametrize(
@@ -558,8 +562,10 @@ def test_the_fields_of_a_key_may_be_in_any_order(client: tenure.Client, name: st
 def test_an_effect_happens_once_whatever_it_returns(
     client: tenure.Client, name: str, result: Any
 ) -> None:
-    client.once(f"mail={name}", lambda _: result, on_unknown="retry")
-    assert not client.once(f"mail={name}", lambda _: pytest.fail("twice"), on_unknown="retry").ran
+    client.once(f"mail={name}", lambda _: result, scope="test", on_unknown="retry")
+    assert not client.once(
+        f"mail={name}", lambda _: pytest.fail("twice"), scope="test", on_unknown="retry"
+    ).ran
 
 
 def test_an_effect_that_may_have_happened_is_not_done_again(
@@ -569,9 +575,9 @@ def test_an_effect_that_may_have_happened_is_not_done_again(
         raise tenure.UnknownError("no response to counters:add, so it may have happened")
 
     with pytest.raises(tenure.UnknownError):
-        client.once(f"pay={name}", pays)
+        client.once(f"pay={name}", pays, scope="test")
     with pytest.raises(tenure.NeedsReconcileError):
-        client.once(f"pay={name}", lambda _: pytest.fail("twice"), wait=SOON)
+        client.once(f"pay={name}", lambda _: pytest.fail("twice"), scope="test", wait=SOON)
 
 
 @pytest.mark.filterwarnings("ignore:coroutine")
@@ -582,8 +588,8 @@ def test_an_effect_that_was_only_promised_has_not_happened(
         return "sent"
 
     with pytest.raises(tenure.InvalidError, match="nothing of it has run"):
-        client.once(f"mail={name}", sends)
-    assert client.once(f"mail={name}", lambda _: "sent").ran
+        client.once(f"mail={name}", sends, scope="test")
+    assert client.once(f"mail={name}", lambda _: "sent", scope="test").ran
 
 
 @pytest.mark.parametrize("instead", [KeyboardInterrupt(), NoResponse("cut off", sent=True)])
@@ -602,8 +608,10 @@ def test_an_effect_whose_claim_was_not_received_has_not_begun(
 
         unlucky._core._perform = lose_responses  # type: ignore[method-assign]
         with pytest.raises((KeyboardInterrupt, tenure.UnknownError)):
-            unlucky.once(f"mail={name}", lambda _: pytest.fail("the client knows no attempt"))
-        assert client.once(f"mail={name}", lambda _: "sent", wait=SOON).ran
+            unlucky.once(
+                f"mail={name}", lambda _: pytest.fail("the client knows no attempt"), scope="test"
+            )
+        assert client.once(f"mail={name}", lambda _: "sent", scope="test", wait=SOON).ran
 
 
 def test_an_effect_whose_task_was_cancelled_while_it_was_claimed_has_not_begun(
@@ -622,10 +630,14 @@ def test_an_effect_whose_task_was_cancelled_while_it_was_claimed_has_not_begun(
                 return result
 
             client._core._perform_async = hang  # type: ignore[method-assign]
-            beginning = asyncio.ensure_future(client.once(f"mail={name}", lambda _: "too late"))
+            beginning = asyncio.ensure_future(
+                client.once(f"mail={name}", lambda _: "too late", scope="test")
+            )
             await has_begun.wait()
             beginning.cancel()
-            assert (await client.once(f"mail={name}", lambda _: "sent", wait=SOON)).ran
+            assert (
+                await client.once(f"mail={name}", lambda _: "sent", scope="test", wait=SOON)
+            ).ran
 
     run(test())
 
@@ -637,19 +649,19 @@ def test_an_effect_of_a_task(server: Server, name: str) -> None:
 
     async def test() -> None:
         async with tenure.AsyncClient(server.address) as client:
-            assert (await client.once(f"mail={name}", sends)).text == "sent"
+            assert (await client.once(f"mail={name}", sends, scope="test")).text == "sent"
             has_begun = asyncio.Event()
 
             async def hangs(attempt: tenure.Attempt) -> None:
                 has_begun.set()
                 await asyncio.sleep(LONG)
 
-            slow = asyncio.ensure_future(client.once(f"slow={name}", hangs))
+            slow = asyncio.ensure_future(client.once(f"slow={name}", hangs, scope="test"))
             await has_begun.wait()
             slow.cancel()
             # The attempt was cancelled during its work, so its outcome is unknown.
             with pytest.raises(tenure.NeedsReconcileError):
-                await client.once(f"slow={name}", sends, wait=SOON)
+                await client.once(f"slow={name}", sends, scope="test", wait=SOON)
 
     run(test())
 

@@ -129,14 +129,14 @@ def test_work_that_hides_a_refusal_has_an_unknown_outcome(
                 call(lambda: job.step("inner", print))
             return Mock(side_effect=[ending])()
 
-        job.step("outer", lambda step: client.once(name, work))
+        job.step("outer", lambda step: client.once(name, work, scope="test"))
 
     job = death(client, name, handle, attempts=5)
 
     assert "one at a time" in job["error"]
     assert states(job) == {"outer": "needs-reconcile"}
     with pytest.raises(tenure.NeedsReconcileError):
-        client.once(name, print)
+        client.once(name, print, scope="test")
 
 
 def test_a_once_in_a_thread_pool_that_hides_a_refusal_has_an_unknown_outcome(
@@ -148,12 +148,12 @@ def test_a_once_in_a_thread_pool_that_hides_a_refusal_has_an_unknown_outcome(
                 job.step("inner", print)
             return "sold out"
 
-        job.step("outer", lambda step: in_thread(lambda: client.once(name, work)))
+        job.step("outer", lambda step: in_thread(lambda: client.once(name, work, scope="test")))
 
     death(client, name, handle, attempts=5)
 
     with pytest.raises(tenure.NeedsReconcileError):
-        client.once(name, print)
+        client.once(name, print, scope="test")
 
 
 @pytest.mark.parametrize("call", [directly, in_thread])
@@ -169,7 +169,7 @@ def test_a_settle_function_that_hides_a_refusal_decides_nothing(
             return tenure.NotDone()
 
         worker.stop()
-        client.once(name, charge, settle=settle)
+        client.once(name, charge, scope="test", settle=settle)
 
     with tenure.Client(restored_server.address) as client:
         job = client.enqueue(name, "")
@@ -222,7 +222,7 @@ def test_a_step_may_run_beside_a_once(client: tenure.Client, name: str) -> None:
 
         with ThreadPoolExecutor() as pool:
             context = contextvars.copy_context()
-            charging = pool.submit(context.run, lambda: client.once(name, charge))
+            charging = pool.submit(context.run, lambda: client.once(name, charge, scope="test"))
             assert began.wait(SOON)
             job.step("mail", lambda step: mailed.set())
         charging.result()
@@ -312,7 +312,11 @@ def test_once_calls_that_outlive_their_attempt_are_stored(client: tenure.Client,
             # The second attempt may meet the calls that the first one has left running.
             payouts = [
                 async_client.once(
-                    f"{job.effect_key}-{seller}", partial(pay, seller), ttl=LONG, wait=SOON
+                    f"{job.effect_key}-{seller}",
+                    partial(pay, seller),
+                    scope="test",
+                    ttl=LONG,
+                    wait=SOON,
                 )
                 for seller in sellers
             ]

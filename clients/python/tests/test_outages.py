@@ -57,11 +57,13 @@ def test_only_begun_work_waits(client: tenure.Client, name: str, network: Networ
         return "done"
 
     assert deliver(client, name, work)["state"] == "done"
-    assert client.once(name, work, ttl=LONG).result == "done"
+    assert client.once(name, work, scope="test", ttl=LONG).result == "done"
 
     with pytest.raises(OSError):
-        client.once(name + "/b", Mock(side_effect=OSError), ttl=LONG)
-    settled: tenure.Once = client.once(name + "/b", Mock(), settle=lambda it: tenure.Done(work(it)))
+        client.once(name + "/b", Mock(side_effect=OSError), scope="test", ttl=LONG)
+    settled: tenure.Once = client.once(
+        name + "/b", Mock(), scope="test", settle=lambda it: tenure.Done(work(it))
+    )
     assert settled.result == "done"
 
     for outlived in contexts.copy():
@@ -76,7 +78,7 @@ def test_a_protected_request_waits(
     app = flask.Flask(name)
 
     @app.post("/pay")
-    @client.idempotent(caller=lambda request: "ann", ttl=LONG)
+    @client.idempotent(service="shop", caller=lambda request: "ann", ttl=LONG)
     def pay() -> str:
         delay_next(network, "kv:put")
         client.put(name, "x")
@@ -102,7 +104,7 @@ def test_a_lease_is_usable_after_a_long_wait(
         with acquire[call]() as held:
             held.check()
 
-    client.once(name, work, ttl=LONG)
+    client.once(name, work, scope="test", ttl=LONG)
 
 
 @pytest.fixture
@@ -131,7 +133,7 @@ def test_a_write_is_not_resent_after_its_lock_is_lost(
         delay_next(network, "kv:put")
         client.put(name, "after the block")
 
-    client.once(name, work, ttl=LONG)
+    client.once(name, work, scope="test", ttl=LONG)
     assert len(network.calls("kv:put")) == 5
 
 
@@ -145,7 +147,9 @@ def test_a_lock_around_begun_work_guards_its_writes(
 
             delay_next(network, "kv:put")
             with pytest.raises(tenure.UnavailableError):
-                await client.once(name, lambda attempt: client.put(name, "stale"), ttl=LONG)
+                await client.once(
+                    name, lambda attempt: client.put(name, "stale"), scope="test", ttl=LONG
+                )
 
     asyncio.run(main())
 
@@ -165,7 +169,7 @@ def test_protected_work_outlasts_its_leases(
             if is_step:
                 await job.step(name, charge, ttl=LONG)
             else:
-                await other.once(name, charge, ttl=LONG)
+                await other.once(name, charge, scope="test", ttl=LONG)
             job.check()
 
     assert deliver(client, name, handle, is_async=True)["state"] == "done"
@@ -227,7 +231,11 @@ def test_only_unprotected_work_is_cancelled(
 
         charges = []
         if has_protected:
-            charges.append(asyncio.ensure_future(tenure.AsyncClient().once(name, charge, ttl=LONG)))
+            charges.append(
+                asyncio.ensure_future(
+                    tenure.AsyncClient().once(name, charge, scope="test", ttl=LONG)
+                )
+            )
             await is_charging.wait()
         try:
             await job.step("mail", mail, on_unknown="retry", ttl=LONG)
@@ -247,7 +255,7 @@ def test_unprotected_work_is_cancelled_in_a_task_that_is_not_awaited_yet(
         await asyncio.sleep(LONG)
 
     async def handle(job: tenure.Job) -> None:
-        mailing = tenure.AsyncClient().once(name, mail, on_unknown="retry", ttl=LONG)
+        mailing = tenure.AsyncClient().once(name, mail, scope="test", on_unknown="retry", ttl=LONG)
         task = asyncio.ensure_future(mailing)
         try:
             await asyncio.sleep(LONG)

@@ -440,7 +440,7 @@ from django import conf, db, http, test, urls
 database = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "ATOMIC_REQUESTS": True}
 conf.settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], DATABASES={"default": database})
 
-@tenure.idempotent(key=lambda request: "1", caller=lambda request: sys.argv[1])
+@tenure.idempotent(service="shop", key=lambda request: "1", caller=lambda request: sys.argv[1])
 def order(request, divisor):
     with contextlib.suppress(db.DataError):
         db.connection.cursor().execute(f"select 1 / {divisor}")

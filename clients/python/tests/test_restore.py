@@ -20,13 +20,15 @@ def server(restored_server: Server) -> Server:
 
 
 def assert_is_asked_again(client: tenure.Client, key: str) -> None:
-    done = client.once(key, twice, settle=lambda attempt: tenure.Done([attempt.reason]))
+    done = client.once(
+        key, twice, scope="test", settle=lambda attempt: tenure.Done([attempt.reason])
+    )
     assert (done.result, done.ran) == (["the cluster was restored from a backup"], False)
-    assert client.once(key, twice).result == done.result
+    assert client.once(key, twice, scope="test").result == done.result
 
 
 def test_work_without_settle_runs_at_once(client: tenure.Client, name: str) -> None:
-    assert client.once(name, lambda _: None).ran
+    assert client.once(name, lambda _: None, scope="test").ran
 
 
 def test_not_done_runs_the_work_and_decides_the_key(client: tenure.Client, name: str) -> None:
@@ -40,8 +42,10 @@ def test_not_done_runs_the_work_and_decides_the_key(client: tenure.Client, name:
         raise tenure.RetryableError
 
     with pytest.raises(tenure.RetryableError):
-        client.once(name, declined, settle=settle)
-    effect_key = client.once(name, lambda attempt: attempt.effect_key, settle=settle).result
+        client.once(name, declined, scope="test", settle=settle)
+    effect_key = client.once(
+        name, lambda attempt: attempt.effect_key, scope="test", settle=settle
+    ).result
     assert [(one.key, one.effect_key, one.number) for one in asked] == [(name, effect_key, 1)]
 
 
@@ -49,7 +53,7 @@ def test_no_decision_neither_runs_nor_skips_the_work(client: tenure.Client, name
     settle: Any
     for settle in (lambda _: tenure.Undecided(), lambda _: None, lambda _: 1 / 0):
         with pytest.raises(tenure.InFlightError, match="may have run") as raised:
-            client.once(name, twice, settle=settle, wait=LONG)
+            client.once(name, twice, scope="test", settle=settle, wait=LONG)
         error = pickle.loads(pickle.dumps(raised.value))
         assert (error.facts, error.retry_after) == ({"undecided": "true"}, 5)
     assert_is_asked_again(client, name)
@@ -64,7 +68,7 @@ def test_a_cancelled_settle_decides_nothing(
             return await asyncio.sleep(SOON, tenure.NotDone())
 
         async with tenure.AsyncClient(server.address) as other:
-            call = asyncio.ensure_future(other.once(name, twice, settle=settle))
+            call = asyncio.ensure_future(other.once(name, twice, scope="test", settle=settle))
             with pytest.raises(asyncio.CancelledError):
                 await call
 
@@ -80,7 +84,7 @@ def test_work_does_not_run_if_its_lease_lapsed_during_settle(
         return tenure.NotDone()
 
     with pytest.MonkeyPatch.context() as patch, pytest.raises(tenure.InFlightError):
-        client.once(name, twice, settle=settle)
+        client.once(name, twice, scope="test", settle=settle)
     assert_is_asked_again(client, name)
 
 

@@ -114,7 +114,7 @@ def test_a_lease_is_renewed_until_its_result_has_arrived(
 
     def send() -> None:
         with contextlib.suppress(tenure.UnknownError):
-            client.once(name, held.append, ttl=LONG)
+            client.once(name, held.append, scope="test", ttl=LONG)
 
     client.pool(name).create(1)
     drop(network, report)
@@ -199,7 +199,7 @@ def test_an_abandoned_handler_loses_its_leases_but_its_results_count(
                     with pytest.raises(tenure.LostError):
                         one.check()
                 with pytest.raises(tenure.LostError):
-                    client.once(f"{name}-2", print)
+                    client.once(f"{name}-2", print, scope="test")
                 with pytest.raises(tenure.LostError):
                     client.reserve(name)
                 with pytest.raises(tenure.LostError):
@@ -211,7 +211,7 @@ def test_an_abandoned_handler_loses_its_leases_but_its_results_count(
             client.lock(f"{name}-2", session=shared).acquire(),
         )
         with client.lock(name, ttl=LONG) as own:
-            client.once(name, work, ttl=LONG)
+            client.once(name, work, scope="test", ttl=LONG)
 
     client.pool(name).create(1)
     id = client.enqueue(name, "", max_attempts=1).id
@@ -224,7 +224,7 @@ def test_an_abandoned_handler_loses_its_leases_but_its_results_count(
         assert available(client, name) == 0 and client.get_leader(name)
         may_end.set()
         thread.join()
-        assert client.once(name, print).result == "sent"
+        assert client.once(name, print, scope="test").result == "sent"
         await_state(client, id, "dead" if checks else "done")
     assert read_job(client, id)["attempt"] == 1
 

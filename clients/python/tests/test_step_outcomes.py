@@ -136,10 +136,10 @@ def test_an_uncaught_failure_of_once_is_final_unless_nested(
     client: tenure.Client, name: str, is_nested: bool
 ) -> None:
     def charge(caller: object) -> None:
-        client.once(name, raises(CardError()), fails_with=CardError)
+        client.once(name, raises(CardError()), scope="test", fails_with=CardError)
 
     def nest(job: tenure.Job) -> None:
-        client.once(f"{name}-outer", charge, on_unknown="retry")
+        client.once(f"{name}-outer", charge, scope="test", on_unknown="retry")
 
     job = death(client, name, nest if is_nested else charge, attempts=2)
     assert job["attempt"] == (2 if is_nested else 1)
@@ -152,7 +152,7 @@ def test_a_nested_failure_says_nothing_about_its_step(
 ) -> None:
     def handle(job: tenure.Job) -> None:
         def work(step: tenure.Attempt) -> None:
-            client.once(name, raises(kind()), on_unknown="retry")
+            client.once(name, raises(kind()), scope="test", on_unknown="retry")
 
         job.step("outer", work, on_unknown="retry", fails_with=CardError)
 
@@ -197,7 +197,7 @@ def test_an_ended_handler_can_only_read_and_release(
                 client.lock("other").acquire,
                 lambda: pool.give_back("sold"),
                 lambda: client.reserve(name),
-                lambda: client.once(name, print),
+                lambda: client.once(name, print, scope="test"),
                 lambda: client.read("kv:put", {"key": name}),
                 lambda: client.transaction(tenure.Transaction().put(name, "")),
                 lambda: job.step("undo", print),
@@ -376,7 +376,7 @@ def test_settle_stores_a_failure_after_a_restore(restored_server: Server, name: 
     with tenure.Client(restored_server.address) as client:
         for _ in range(2):
             with pytest.raises(tenure.FailedError, match="Decline: no funds") as raised:
-                client.once(name, print, settle=settle)
+                client.once(name, print, scope="test", settle=settle)
             assert raised.value.code == "5 1"
     settle.assert_called_once()
 

@@ -246,7 +246,7 @@ def test_calls_that_need_memory_name_their_job(
     def handle(job: tenure.Job) -> str:
         job.step("stock", lambda step: client.pool(name).take("a"), ttl=LONG)
         client.reserve(name, ttl=LONG).cancel()
-        client.once(name, lambda attempt: client.enqueue(other, "").id, ttl=LONG)
+        client.once(name, lambda attempt: client.enqueue(other, "").id, scope="test", ttl=LONG)
         client.change("txn:run", transaction)
         return job.id
 

@@ -115,14 +115,27 @@ def test_a_route_from_before_the_test_can_crash(client: tenure.Client, name: str
         assert record["state"] == "needs-reconcile"
 
 
+def test_a_key_that_runs_in_two_scopes_needs_its_scope(tenure_server: testing.Server) -> None:
+    def refund(attempt: tenure.Attempt) -> None:
+        with pytest.raises(tenure.InvalidError, match="pass one of them as `scope`"):
+            tenure_server.expire_attempt("order-48")
+        tenure_server.expire_attempt("order-48", scope="refund")
+
+    def charge(attempt: tenure.Attempt) -> None:
+        with pytest.raises(tenure.FencedError):
+            tenure.once("order-48", refund, scope="refund")
+
+    assert tenure.once("order-48", charge, scope="charge").ran
+
+
 def test_an_expired_attempt_follows_on_unknown(tenure_server: testing.Server) -> None:
     def crash(attempt: tenure.Attempt) -> None:
         tenure_server.expire_attempt("mail")
         raise OSError("this failure must not make a retry look safe")
 
     with pytest.raises(OSError):
-        tenure.once("mail", crash, on_unknown="skip")
-    assert tenure.once("mail", crash).unconfirmed
+        tenure.once("mail", crash, scope="test", on_unknown="skip")
+    assert tenure.once("mail", crash, scope="test").unconfirmed
     for helper in (tenure_server.expire_attempt, tenure_server.revoke_lock):
         with pytest.raises(tenure.InvalidError, match="call this"):
             helper("mail")

@@ -195,9 +195,9 @@ def test_spans_and_errors_name_the_job_and_a_snooze_is_not_an_error(
 
 def test_once_is_the_parent_of_its_work(client: tenure.Client, name: str, traces: Traces) -> None:
     for _ in range(2):
-        client.once(name, lambda attempt: traces.tracer.start_span("query").end())
+        client.once(name, lambda attempt: traces.tracer.start_span("query").end(), scope="test")
     with pytest.raises(ZeroDivisionError):
-        client.once(f"{name}-2", lambda attempt: 1 / 0)
+        client.once(f"{name}-2", lambda attempt: 1 / 0, scope="test")
     first, again, failed = traces.named("once")
     assert (first.kind, failure(first)) == (SpanKind.INTERNAL, None)
     assert first.attributes == {"tenure.once.key": name, "tenure.once.ran": True}
@@ -226,7 +226,7 @@ name = sys.argv[1]
 def work(job):
     worker.stop()
     with tenure.lock(name):
-        print(tenure.once(name, lambda attempt: job.text).result)
+        print(tenure.once(name, lambda attempt: job.text, scope="test").result)
 SETUP
 tenure.enqueue(name, "done")
 tenure.transaction(tenure.Transaction().enqueue(name, "later"))

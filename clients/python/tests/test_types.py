@@ -38,20 +38,37 @@ if TYPE_CHECKING:
         assert_type(job.step("i", parse), Any)
 
     def blocking_once(client: tenure.Client, untyped: Any) -> None:
-        assert_type(client.once("a", lambda attempt: attempt.number), tenure.Once[int])
-        assert_type(tenure.once("b", lambda attempt: attempt.effect_key, ttl=5).result, str)
-        assert_type(tenure.once("c", lambda it: it.number, on_unknown="skip").result, Optional[int])
-        assert_type(client.once("d", blocking_pair).result, Tuple[int, str])
-        assert_type(client.once("e", lambda _: untyped()).result, Any)
-        assert_type(client.once("f", parse).result, Any)
+        assert_type(
+            client.once("a", lambda attempt: attempt.number, scope="test"), tenure.Once[int]
+        )
+        assert_type(
+            tenure.once("b", lambda attempt: attempt.effect_key, scope="test", ttl=5).result, str
+        )
+        assert_type(
+            tenure.once("c", lambda it: it.number, scope="test", on_unknown="skip").result,
+            Optional[int],
+        )
+        assert_type(client.once("d", blocking_pair, scope="test").result, Tuple[int, str])
+        assert_type(client.once("e", lambda _: untyped(), scope="test").result, Any)
+        assert_type(client.once("f", parse, scope="test").result, Any)
+
+    def once_needs_a_scope(client: tenure.Client) -> None:
+        client.once("a", parse)  # type: ignore[call-overload]
 
     async def awaiting_once(client: tenure.AsyncClient) -> None:
-        assert_type(await client.once("a", count), tenure.Once[int])
-        assert_type(await client.once("b", lambda attempt: count(attempt)), tenure.Once[int])
-        assert_type(await client.once("c", lambda attempt: attempt.number), tenure.Once[int])
-        assert_type(await client.once("d", count, on_unknown="skip"), tenure.Once[Optional[int]])
-        assert_type(await client.once("e", pair), tenure.Once[Tuple[int, str]])
-        assert_type(await client.once("f", unstorable), tenure.Once[object])
+        assert_type(await client.once("a", count, scope="test"), tenure.Once[int])
+        assert_type(
+            await client.once("b", lambda attempt: count(attempt), scope="test"), tenure.Once[int]
+        )
+        assert_type(
+            await client.once("c", lambda attempt: attempt.number, scope="test"), tenure.Once[int]
+        )
+        assert_type(
+            await client.once("d", count, scope="test", on_unknown="skip"),
+            tenure.Once[Optional[int]],
+        )
+        assert_type(await client.once("e", pair, scope="test"), tenure.Once[Tuple[int, str]])
+        assert_type(await client.once("f", unstorable, scope="test"), tenure.Once[object])
 
     async def campaigns(client: tenure.AsyncClient) -> None:
         async def lead(term: tenure.AsyncTerm) -> bool:
@@ -69,7 +86,7 @@ if TYPE_CHECKING:
             assert_type(await leader.wait_changed(), bool)
 
     async def decorators(attempt: tenure.Attempt) -> None:
-        @tenure.idempotent()
+        @tenure.idempotent(service="shop")
         def pay(cents: int) -> str:
             return "paid"
 
@@ -78,11 +95,11 @@ if TYPE_CHECKING:
             return b"sent"
 
         assert_type(pay(1), str)
-        assert_type(await tenure.idempotent()(count)(attempt), int)
-        assert_type(tenure.once("a", send).result, bytes)
+        assert_type(await tenure.idempotent(service="shop")(count)(attempt), int)
+        assert_type(tenure.once("a", send, scope="test").result, bytes)
 
 
 def test_the_static_type_of_once_has_all_its_options() -> None:
     parameters = inspect.signature(tenure.once).parameters
 
-    assert set(parameters) == {"key", "work", "on_unknown", *OnceOptions.__annotations__}
+    assert set(parameters) == {"key", "work", "scope", "on_unknown", *OnceOptions.__annotations__}

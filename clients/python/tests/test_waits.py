@@ -121,7 +121,7 @@ def test_a_once_cannot_begin_during_the_request_of_a_wait(client: tenure.Client,
     ask = Mock()
 
     async def handle(job: tenure.Job) -> None:
-        asking = asyncio.ensure_future(tenure.AsyncClient().once(name, ask))
+        asking = asyncio.ensure_future(tenure.AsyncClient().once(name, ask, scope="test"))
         try:
             await job.wait("approval", 0)
             ask()

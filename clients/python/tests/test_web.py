@@ -82,6 +82,7 @@ def options() -> Dict[str, Any]:
     return {
         "key": lambda request: request.headers["Idempotency-Key"],
         "caller": lambda request: request.headers["X-User"],
+        "service": "shop",
         "wait": 0,
     }
 
@@ -405,7 +406,7 @@ def test_one_application_mounted_twice_has_two_routes(
     app = flask.Flask("shop")
 
     @app.post("/pay")
-    @client.idempotent(key=lambda request: "1", caller=lambda request: name)
+    @client.idempotent(service="shop", key=lambda request: "1", caller=lambda request: name)
     def pay() -> Any:
         return shop.pay(flask.request.root_path)
 
@@ -418,7 +419,7 @@ def test_a_route_of_fastapi_without_content_has_none(client: tenure.Client, name
     app = fastapi.FastAPI()
 
     @app.post("/leave", status_code=204)
-    @client.idempotent(key=lambda request: "1", caller=lambda request: name)
+    @client.idempotent(service="shop", key=lambda request: "1", caller=lambda request: name)
     def leave() -> None: ...
 
     results = [fastapi.testclient.TestClient(app).post("/leave") for _ in range(2)]
@@ -429,7 +430,7 @@ def test_a_route_of_fastapi_may_take_the_request(client: tenure.Client, name: st
     app = fastapi.FastAPI()
 
     @app.post("/pay")
-    @client.idempotent(key=lambda request: "1", caller=lambda request: name)
+    @client.idempotent(service="shop", key=lambda request: "1", caller=lambda request: name)
     def pay(request: fastapi.Request) -> str:
         return request.method
 
@@ -445,7 +446,9 @@ def test_an_object_is_not_a_caller(client: tenure.Client, shop: Shop, make_calle
     app.testing = True
 
     @app.post("/pay")
-    @client.idempotent(key=lambda request: "1", caller=lambda request: make_caller())
+    @client.idempotent(
+        service="shop", key=lambda request: "1", caller=lambda request: make_caller()
+    )
     def pay() -> Any:
         return shop.pay("card")
 
@@ -560,11 +563,14 @@ def test_statuses_mean_the_same_as_in_all_clients(client: tenure.Client, name: s
     app, ran = flask.Flask("shop"), []
 
     @app.post("/<int:number>")
-    @client.idempotent(caller=lambda request: name)
+    @client.idempotent(service="shop", caller=lambda request: name)
     def respond(number: int) -> Any:
         ran.append(number)
         example = SHARED["statuses"][number]
-        return "", example["status"], {"Idempotency-Outcome": example.get("outcome", "")}
+        headers = {"Idempotency-Outcome": example.get("outcome", "")}
+        if "retry_after" in example:
+            headers["Retry-After"] = example["retry_after"]
+        return example.get("body", ""), example["status"], headers
 
     for number, example in enumerate(SHARED["statuses"]):
         for _ in range(2):
@@ -576,7 +582,7 @@ def test_statuses_mean_the_same_as_in_all_clients(client: tenure.Client, name: s
 
 
 def test_the_defaults_are_those_of_all_clients(client: tenure.Client) -> None:
-    rule = client.idempotent(caller=str)
+    rule = client.idempotent(service="shop", caller=str)
     assert SHARED["defaults"] == {
         "max_body_bytes": rule.max_body,
         "wait_ms": WAIT * 1000,
@@ -591,7 +597,9 @@ def test_a_retry_waits_for_the_first_response(
     app = flask.Flask("shop")
 
     @app.post("/pay")
-    @client.idempotent(key=lambda request: "1", caller=lambda request: name, wait=SOON)
+    @client.idempotent(
+        service="shop", key=lambda request: "1", caller=lambda request: name, wait=SOON
+    )
     def pay() -> Any:
         return shop.pay("card")
 
@@ -613,7 +621,9 @@ def test_waiting_retries_leave_threads_for_other_requests(
     client: tenure.Client, shop: Shop, name: str, framework: str, waiters: int
 ) -> None:
     app: Any = flask.Flask("shop") if framework == "flask" else fastapi.FastAPI()
-    idempotent = client.idempotent(key=lambda _: "1", caller=lambda _: name, wait=LONG)
+    idempotent = client.idempotent(
+        service="shop", key=lambda _: "1", caller=lambda _: name, wait=LONG
+    )
     app.post("/pay")(idempotent(lambda: shop.pay("card")))
 
     async def post() -> Any:
@@ -669,7 +679,9 @@ def test_by_default_a_retry_waits_only_where_that_is_cheap(
 
     monkeypatch.setattr("tenure._web.decorator.Pause", pause)
     monkeypatch.setattr("tenure._web.decorator.WAIT", LONG)
-    idempotent = client.idempotent(key=lambda _: "1", caller=lambda _: name, ttl=LONG)
+    idempotent = client.idempotent(
+        service="shop", key=lambda _: "1", caller=lambda _: name, ttl=LONG
+    )
     post = route(framework, idempotent, lambda body: 201 if shop.pay("card") else 500)
     shop.go_on.clear()
     with ThreadPoolExecutor(1) as pool:
@@ -689,7 +701,9 @@ def test_the_lease_is_15_seconds_and_is_renewed_while_the_event_loop_is_blocked(
         until(lambda: network.calls("idempotency:heartbeat"), "the renewal")
         return 201
 
-    post = route("fastapi", client.idempotent(key=lambda _: "1", caller=lambda _: name), work)
+    post = route(
+        "fastapi", client.idempotent(service="shop", key=lambda _: "1", caller=lambda _: name), work
+    )
     assert post("/pay", b"", {}).status == 201
     begin = next(one for one in network.requests if one.url.endswith("idempotency:begin"))
     assert json.loads(begin.body)["attempt_ttl_ms"] == 15_000
@@ -707,7 +721,11 @@ def test_a_request_that_outlasts_its_lease_runs_once_and_is_stored(
             pool.submit(until, lambda: b"needs-reconcile" in post("/pay", b"", {}).body).result()
         return 201
 
-    post = route("flask", client.idempotent(key=lambda _: "1", caller=lambda _: name, ttl=1), work)
+    post = route(
+        "flask",
+        client.idempotent(service="shop", key=lambda _: "1", caller=lambda _: name, ttl=1),
+        work,
+    )
     # On a stalled machine, the lease can end before the handler begins.
     until(lambda: post("/pay", b"", {}).status == 201, "the first response")
     assert (post("/pay", b"", {}).status, len(runs)) == (201, 1)
@@ -736,6 +754,7 @@ def test_only_a_success_ends_a_webhook_event(
     [
         ({}, "caller"),
         ({"profile": "hook"}, "profile"),
+        ({"profile": "webhook", "service": 7}, "service"),
         ({"profile": "webhook", "on_unknown": "ask"}, "on_unknown"),
         ({"profile": "webhook", "retention": 2}, "retention"),
     ],
@@ -771,7 +790,9 @@ def test_a_form_whose_csrf_token_is_refused_runs_again(client: tenure.Client, na
     app = flask.Flask("shop")
 
     @app.post("/pay")
-    @client.idempotent(key=lambda request: request.form["key"], caller=lambda request: name)
+    @client.idempotent(
+        service="shop", key=lambda request: request.form["key"], caller=lambda request: name
+    )
     def pay() -> Any:
         return "", 201 if flask.request.form["csrf_token"] == "new" else 400
 
@@ -786,7 +807,7 @@ def test_fastapi_takes_the_caller_from_a_dependency(client: tenure.Client, name:
         return f"{name}-{authorization}"
 
     @app.post("/pay")
-    @client.idempotent(caller=fastapi.Depends(user))
+    @client.idempotent(service="shop", caller=fastapi.Depends(user))
     def pay() -> str:
         return uuid.uuid4().hex
 
@@ -811,7 +832,10 @@ def test_a_route_of_fastapi_may_yield(
     async def async_events() -> AsyncIterator[Dict[str, int]]:
         yield shop.pay("card")
 
-    app, idempotent = fastapi.FastAPI(), client.idempotent(caller=lambda request: name)
+    app, idempotent = (
+        fastapi.FastAPI(),
+        client.idempotent(service="shop", caller=lambda request: name),
+    )
     route = app.post("/pay", response_class=fastapi.sse.EventSourceResponse)
     route(idempotent(async_events) if is_async else idempotent(events))
     browser = fastapi.testclient.TestClient(app, headers={"Idempotency-Key": "1"})
@@ -822,7 +846,7 @@ def test_a_route_of_fastapi_may_yield(
 
 
 def test_a_route_of_starlette_runs_once(client: tenure.Client, shop: Shop, name: str) -> None:
-    @client.idempotent(key=lambda request: "1", caller=lambda request: name)
+    @client.idempotent(service="shop", key=lambda request: "1", caller=lambda request: name)
     async def pay(request: Any) -> Any:
         return fastapi.responses.JSONResponse([shop.pay("card"), await request.json()])
 
@@ -839,7 +863,7 @@ def test_a_route_of_starlette_runs_once(client: tenure.Client, shop: Shop, name:
 def test_flask_fails_if_it_cannot_see_the_outcome(client: tenure.Client, name: str) -> None:
     app = flask.Flask("shop")
     app.config["PROPAGATE_EXCEPTIONS"] = True
-    app.post("/pay")(client.idempotent(caller=lambda request: name)(lambda: "paid"))
+    app.post("/pay")(client.idempotent(service="shop", caller=lambda request: name)(lambda: "paid"))
     with pytest.raises(tenure.InvalidError, match="WsgiMiddleware"):
         werkzeug.Client(app.wsgi_app).post("/pay", environ_base={"REMOTE_ADDR": "10.0.0.7"})
 
@@ -847,7 +871,9 @@ def test_flask_fails_if_it_cannot_see_the_outcome(client: tenure.Client, name: s
 def test_unit_tests_can_call_handlers_directly(
     client: tenure.Client, shop: Shop, name: str
 ) -> None:
-    idempotent: Any = client.idempotent(key=lambda request: "1", caller=lambda request: name)
+    idempotent: Any = client.idempotent(
+        service="shop", key=lambda request: "1", caller=lambda request: name
+    )
     view = idempotent(lambda request: django.http.JsonResponse(shop.pay("django")))
     handler = idempotent(lambda kind: shop.pay(kind))
     for _ in range(2):
@@ -867,7 +893,9 @@ def test_an_unavailable_store_is_a_503_without_its_address(
     monkeypatch.setattr(client._core, "wait", refuse)
     monkeypatch.setattr("tenure._default.default", lambda: client)
     app = flask.Flask("shop")
-    app.post("/pay")(tenure.idempotent(key=lambda _: "1", caller=lambda _: name)(lambda: "paid"))
+    app.post("/pay")(
+        tenure.idempotent(service="shop", key=lambda _: "1", caller=lambda _: name)(lambda: "paid")
+    )
     response = app.test_client().post("/pay")
     assert (response.status_code, response.headers["retry-after"]) == (503, "1")
     assert "db.internal" not in response.text
@@ -878,7 +906,9 @@ def test_the_default_client_is_chosen_for_each_request(
 ) -> None:
     app = flask.Flask("shop")
     monkeypatch.setattr("tenure._default.default", lambda: tenure.Client(reserved, timeout=0.1))
-    app.post("/pay")(tenure.idempotent(key=lambda _: "1", caller=lambda _: name)(lambda: "paid"))
+    app.post("/pay")(
+        tenure.idempotent(service="shop", key=lambda _: "1", caller=lambda _: name)(lambda: "paid")
+    )
     assert app.test_client().post("/pay").status_code == 503
     monkeypatch.setattr("tenure._default.default", lambda: client)
     assert app.test_client().post("/pay").status_code == 200
@@ -899,7 +929,9 @@ def test_a_plain_decorator_may_wrap_an_async_route(
 
     app = fastapi.FastAPI()
     app.post("/plain")(logged(stream if yields else pay))
-    idempotent = client.idempotent(key=lambda request: "1", caller=lambda request: name)
+    idempotent = client.idempotent(
+        service="shop", key=lambda request: "1", caller=lambda request: name
+    )
     app.post("/pay")(idempotent(logged(stream if yields else pay)))
     post = django_site.asgi(app)
     if b"payment" not in post("/plain", b"", {}).body:
@@ -909,7 +941,7 @@ def test_a_plain_decorator_may_wrap_an_async_route(
 
 
 def test_a_plain_handler_never_blocks_the_event_loop(client: tenure.Client, name: str) -> None:
-    @client.idempotent(key=lambda request: "1", caller=lambda request: name)
+    @client.idempotent(service="shop", key=lambda request: "1", caller=lambda request: name)
     def pay(request: Any) -> Any:
         pytest.fail("the handler runs")
 
@@ -929,7 +961,9 @@ def test_a_key_or_caller_made_by_mistake_is_refused(
     client: tenure.Client, shop: Shop, key: object, caller: str, status: int
 ) -> None:
     app = flask.Flask("shop")
-    idempotent = client.idempotent(key=lambda request: key, caller=lambda request: caller)
+    idempotent = client.idempotent(
+        service="shop", key=lambda request: key, caller=lambda request: caller
+    )
     app.post("/pay")(idempotent(lambda: shop.pay("card")))
     assert (app.test_client().post("/pay").status_code, shop.paid) == (status, [])
 
@@ -937,7 +971,9 @@ def test_a_key_or_caller_made_by_mistake_is_refused(
 @pytest.mark.parametrize("limit", [50e6, float("inf")])
 def test_max_body_may_be_a_float(client: tenure.Client, name: str, limit: Any) -> None:
     app = flask.Flask("shop")
-    idempotent = client.idempotent(key=lambda request: "1", caller=lambda _: name, max_body=limit)
+    idempotent = client.idempotent(
+        service="shop", key=lambda request: "1", caller=lambda _: name, max_body=limit
+    )
     app.post("/pay")(idempotent(lambda: "paid"))
     as_gunicorn = {"wsgi.input_terminated": True}
     assert app.test_client().post("/pay", environ_overrides=as_gunicorn).status_code == 200

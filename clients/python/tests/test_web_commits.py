@@ -37,7 +37,7 @@ KNOWN, UNKNOWN = 1, 7
 
 @pytest.fixture
 def idempotent(client: tenure.Client, name: str) -> Any:
-    return client.idempotent(caller=lambda request: name, wait=0)
+    return client.idempotent(service="shop", caller=lambda request: name, wait=0)
 
 
 def order(post: Post, customer: int) -> Response:

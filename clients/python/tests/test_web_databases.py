@@ -24,7 +24,7 @@ def use(request: pytest.FixtureRequest, client: tenure.Client, name: str) -> Cal
 
     def use(**options: Any) -> None:
         if request.param == "once":
-            assert client.once(name, work, ttl=LONG, **options).ran
+            assert client.once(name, work, scope="test", ttl=LONG, **options).ran
         else:
             with getattr(client, request.param)(name, ttl=LONG, **options) as held:
                 work(held)

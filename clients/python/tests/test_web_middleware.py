@@ -103,7 +103,9 @@ def in_fastapi(idempotent: Any) -> Post:
 
 @pytest.fixture(params=["flask", "fastapi", "test", "wsgi", "asgi"])
 def pay(request: Any, client: tenure.Client, name: str) -> Any:
-    idempotent = client.idempotent(caller=lambda request: request.headers["X-User"], max_body=9)
+    idempotent = client.idempotent(
+        service="shop", caller=lambda request: request.headers["X-User"], max_body=9
+    )
     build = {"flask": in_flask, "fastapi": in_fastapi}.get(request.param)
     post = build(idempotent) if build else in_django(idempotent, request.param)
 

@@ -101,7 +101,7 @@ def test_django_finishes_a_view_without_its_client(programs: Programs, name: str
 def test_the_decorator_may_be_older_than_the_framework(programs: Programs, name: str) -> None:
     text = f"""
 import tenure
-idempotent = tenure.idempotent(key=lambda request: "1", caller=lambda request: "{name}")
+idempotent = tenure.idempotent(service="shop", key=lambda _: "1", caller=lambda _: "{name}")
 import flask
 app = flask.Flask("shop")
 app.post("/pay")(idempotent(lambda: "paid"))

@@ -262,7 +262,7 @@ class ClientBase(Redirectable, Generic[L, W]):
         *,
         caller: Optional[Callable[[Any], object]] = None,
         key: Union[str, Callable[[Any], object], None] = None,
-        service: Optional[str] = None,
+        service: Union[str, Callable[[Any], object], None] = None,
         ttl: float = TTL,
         wait: Optional[float] = None,
         retention: float = RETENTION,
@@ -283,12 +283,12 @@ class ClientBase(Redirectable, Generic[L, W]):
         handler, `tenure.effect_key()` returns a key for a payment provider.
 
         caller: returns the id of the user, after your login has checked it. `None` is refused with
-        401. Return `guest` for users without a login: their keys need 16 random characters. In
-        FastAPI, this can also be `Depends(...)`.
+        401. Return `guest` for users without a login: their keys need 16 characters, and only a
+        random key gets a replay. In FastAPI, this can also be `Depends(...)`.
         key: the name of a header, a pointer into a JSON body such as `/id`, or a function of the
         request. The default is the header `Idempotency-Key`.
-        service: the name of the service, the same in all of its processes (`TENURE_SERVICE`). The
-        default is the host name of the request, or the name of this program if that is an address.
+        service: the name of the service, which must never change, or a function of the request that
+        returns it. This is required, unless `TENURE_SERVICE` is set.
         ttl: how soon others notice that a process has died during a request. The default is 15 s.
         The lease is renewed in the background, so a request may take longer.
         wait: how many seconds a retry waits for the first request. After that, it gets 409. The

@@ -1,7 +1,7 @@
 """A pytest plugin that gives each test an empty server.
 
     def test_charge(tenure_server):
-        assert tenure.once("order-1", lambda attempt: "receipt").ran
+        assert tenure.once("order-1", lambda attempt: "receipt", scope="charge").ran
 
 With `unittest`, use `serve()`, which does not need pytest.
 
@@ -22,7 +22,7 @@ import subprocess
 import tempfile
 import time
 import weakref
-from typing import Dict, Iterator, List, Sequence, Union
+from typing import Dict, Iterator, List, Optional, Sequence, Union
 
 from .__main__ import find_binary
 from ._client import TEST_ENDPOINTS, Client
@@ -63,9 +63,10 @@ class Server:
         self._allowed += addresses(endpoints)
         os.environ[TEST_ENDPOINTS] = ",".join(self._allowed)
 
-    def expire_attempt(self, key: Key) -> None:
+    def expire_attempt(self, key: Key, *, scope: Optional[str] = None) -> None:
         """Ends the running attempt of the `once` or request with `key`, or of the step with that
         name, as if its process had died. The next caller is handled according to `on_unknown`.
+        If the key is running in several scopes, `scope` must say which one is meant.
 
         The attempt cannot report any more: if its work returns, `once` raises `FencedError`. A
         second attempt is used to fence it, so the next one has the number 3.
@@ -74,11 +75,15 @@ class Server:
         running = {"all_scopes": True, "state": "running", "limit": 1000}
         records = self.client.read("idempotency", running)["records"]
         matches = [record for record in records if _is_named(record, text)]
+        matches = [record for record in matches if scope in (None, record["scope"])]
 
         if not matches:
             problem = f"no attempt of `{text}` is running: call this during its work"
         elif len(matches) > 1 and _is_step(matches[0]):
             problem = f"several steps named `{text}` are running: use crash_step"
+        elif len(matches) > 1:
+            scopes = ", ".join(f"`{record['scope']}`" for record in matches)
+            problem = f"`{text}` is running in the scopes {scopes}: pass one of them as `scope`"
         else:
             return self._expire(matches[0])
 

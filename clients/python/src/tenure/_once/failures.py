@@ -176,11 +176,12 @@ def encode_failure(error: Union[BaseException, str], kind: str = "", code: str =
     return {"status": 1, "headers": headers, "body": _cut(message_of(error), MESSAGE_BYTES_MAX)}
 
 
-def decode_failure(key: str, step: str, stored: Json) -> FailedError:
+def decode_failure(key: str, step: str, stored: Json, scope: str = "") -> FailedError:
     headers = headers_of(stored)
     kind = headers.get("error-type", "")
     code = headers.get("error-code", "")
-    return FailedError(key, stored["status"], read_payload(stored, "body"), kind, code, step)
+    output = read_payload(stored, "body")
+    return FailedError(key, stored["status"], output, kind, code, step, scope)
 
 
 def _header(value: object) -> str:

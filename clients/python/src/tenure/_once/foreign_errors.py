@@ -5,8 +5,8 @@ Around a single call, `retryable_if_refused` turns a refusal into that marker. B
 another error wraps them. If several errors are involved, each of them must qualify. An HTTP status
 other than 429, or a redirect, shows that a server has handled a request.
 
-Only the error is visible here. If a library retries and raises only its last error, an earlier
-timeout goes unnoticed.
+A refusal proves nothing if the library may have sent the request before. But only the error is
+visible here. If it shows no trace of a library's retries, an earlier timeout goes unnoticed.
 
 Some evidence is only in a traceback, and a library may change those details in any release. So a
 detail counts only if it is found. If it is missing, the outcome is unknown.
@@ -41,6 +41,8 @@ _CONNECT_ERRORS = re.compile(
 _SMTP_HANDSHAKE = ("connect", "ehlo", "helo", "starttls", "login")
 # The packages that follow redirects. Their refusal counts only if it is about the first request.
 _HTTP_CLIENTS = frozenset(["aiohttp", "httpx", "requests", "urllib", "urllib3"])
+# After a broken connection, aiohttp repeats other methods by itself, and keeps no trace of that.
+_AIOHTTP_SENDS_ONCE = {"POST", "PATCH"}
 # These libraries create a new request object for each redirect.
 _REQUEST_CLASSES = {"httpx": "Request", "requests": "PreparedRequest", "urllib": "Request"}
 # These errors stand for any bad response, so they prove nothing without its status.
@@ -119,9 +121,10 @@ def retryable_if_refused() -> _RefusalBlock:
             send_mail(address)
 
     A refusal is a connection that was never made, HTTP status 429, or a reply that refuses the
-    whole mail of `smtplib`. So is any error of its handshake or login. Other errors pass unchanged.
-    Wrap only the call that has the effect, and only if the work has had no effect before it. The
-    block may `await`.
+    whole mail of `smtplib`. So is any error of its handshake or login. Other errors pass unchanged,
+    as does the refusal of a request that its library may have sent before, such as a PUT of
+    aiohttp. Wrap only the call that has the effect, and only if the work has had no effect before
+    it. The block may `await`.
 
     Never retry the block inside the work: a refusal says nothing about an earlier try.
     """
@@ -196,7 +199,7 @@ def _shows_nothing_done(
         if isinstance(one, TenureError):
             return False
         status = next(iter(http_statuses(one)), None)
-        if status not in (None, 429):
+        if status not in (None, 429) or _counts_earlier_tries(one):
             return False
 
         # Only the outermost error of a client has its whole traceback, so that one needs the proof.
@@ -289,7 +292,22 @@ def _was_raised_in(error: BaseException, module: str, function: str) -> bool:
     )
 
 
-# Redirects. A connect error has no response, so only its traceback shows an earlier request.
+# Redirects and retries. A connect error has no response, so only its traceback shows an earlier
+# request.
+
+
+def _counts_earlier_tries(error: BaseException) -> bool:
+    """Whether the error is the last of several. The others may have been sent."""
+    tries = [field_of(error, "attempts")]
+    tries.append(field_of(field_of(error, "last_attempt"), "attempt_number"))  # tenacity
+
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    retries = [it.f_locals.get("num_retries") for it in frames if _package_of(it) == "stripe"]
+    if isinstance(response := field_of(error, "response"), dict):  # botocore
+        retries.append(response.get("ResponseMetadata", {}).get("RetryAttempts"))
+
+    has_tries = any(isinstance(count, int) and count > 1 for count in tries)
+    return has_tries or any(retries)
 
 
 def _http_clients(error: BaseException) -> FrozenSet[str]:
@@ -309,21 +327,44 @@ def _is_first_request(error: BaseException, client: str) -> Optional[bool]:
     histories = [frame.f_locals["history"] for frame in frames if "history" in frame.f_locals]
     if client in ("aiohttp", "httpx") and any(histories):
         return False
-    if _redirect_history(error) in ([], ()):
-        return True
 
+    # A response of `requests` has the retries of the urllib3 below it.
+    retries = _locals_of_class(frames, "urllib3.Retry")
+    if retry := field_of(field_of(field_of(error, "response"), "raw"), "retries"):
+        retries.append(retry)
+    if not all(_was_refused(earlier) for retry in retries for earlier in retry.history):
+        return False
+
+    has_no_redirects = _redirect_history(error) in ([], ())
     if client == "aiohttp":
-        return True if [] in histories else None
+        methods = _aiohttp_methods(error, frames)
+        if not methods <= _AIOHTTP_SENDS_ONCE:
+            return False
+        return True if methods and (has_no_redirects or [] in histories) else None
+    if has_no_redirects:
+        return True
     if client == "urllib3":
-        retries = _locals_of_class(frames, "urllib3.Retry")
-        statuses = {earlier.status for retry in retries for earlier in retry.history}
-        return statuses <= {None, 429} if retries else None
+        return True if retries else None
 
     requests = _locals_of_class(frames, f"{client}.{_REQUEST_CLASSES[client]}")
     responses = _locals_of_class(frames, f"{client}.Response")
     if len(requests) > 1:
         return False
     return True if requests and not responses else None
+
+
+def _was_refused(earlier: Any) -> bool:
+    """Whether a try in urllib3's `Retry.history` did nothing."""
+    if earlier.error is None:
+        return bool(earlier.status == 429)
+    # A `ProxyError` wraps the error of the connection to the proxy.
+    return _is_connect_error(field_of(earlier.error, "original_error") or earlier.error)
+
+
+def _aiohttp_methods(error: BaseException, frames: List[FrameType]) -> Set[str]:
+    methods = [frame.f_locals.get("method") for frame in frames]
+    methods.append(field_of(field_of(error, "request_info"), "method"))
+    return {method.upper() for method in methods if isinstance(method, str)}
 
 
 def _redirect_history(error: BaseException) -> object:

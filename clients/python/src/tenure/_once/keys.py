@@ -74,6 +74,20 @@ def id_text(key: Id) -> str:
     return text
 
 
+def check_scope(scope: object, spelling: str = "scope={}") -> None:
+    """Refuses a call that does not name its work. Any default would be a guess: with one scope for
+    all, a refund gets the receipt of its charge, and a function's name changes with a rename."""
+    if isinstance(scope, str):
+        return
+
+    problem = "is missing" if scope is None else f"has the type {type(scope).__name__}"
+    empty, named = spelling.format('""'), spelling.format('"charge"')
+    raise InvalidError(
+        f"scope {problem}: if this call has run before, pass `{empty}`, so that its keys still "
+        f"count. Otherwise, give the work a name that never changes, such as `{named}`"
+    )
+
+
 def key_fields(key: Optional[Id], retention: Optional[float]) -> Json:
     """Returns the idempotency key of a job or a reservation as request fields."""
     fields: Json = {} if key is None else {"key": id_text(key)}
@@ -91,7 +105,7 @@ def is_made_by_mistake(text: str) -> bool:
 
 def with_checked_keys(part: Any, name: str = "") -> Any:
     """Returns a part of a transaction, with its idempotency keys and job keys validated and
-    converted to text."""
+    converted to text. An idempotency key needs a scope."""
     if isinstance(part, (list, tuple)):
         return [with_checked_keys(item, name) for item in part]
     if not isinstance(part, Mapping) or name in ("headers", "metadata"):
@@ -99,6 +113,7 @@ def with_checked_keys(part: Any, name: str = "") -> Any:
     checked = {field: with_checked_keys(value, field) for field, value in part.items()}
     if name in _KEYED:
         checked["key"] = key_text(checked.get("key", ""))
+        check_scope(checked.get("scope"), '"scope": {}')
     if name in ("jobs", "reserve"):
         checked.update({it: id_text(part[it]) for it in ("key", "merge_key") if it in part})
     return checked

@@ -52,6 +52,7 @@ class BlockingOnce(Protocol):
         key: Key,
         work: Callable[[Attempt], T],
         *,
+        scope: str,
         on_unknown: Literal["ask", "retry"] = ...,
         **options: Unpack[OnceOptions],
     ) -> Once[T]: ...
@@ -62,6 +63,7 @@ class BlockingOnce(Protocol):
         key: Key,
         work: Callable[[Attempt], T],
         *,
+        scope: str,
         on_unknown: Literal["skip"],
         **options: Unpack[OnceOptions],
     ) -> Once[Optional[T]]: ...
@@ -79,6 +81,7 @@ class AwaitingOnce(Protocol):
         key: Key,
         work: Callable[[Attempt], Awaitable[T]],
         *,
+        scope: str,
         on_unknown: Literal["ask", "retry"] = ...,
         **options: Unpack[OnceOptions],
     ) -> Coroutine[Any, Any, Once[T]]: ...
@@ -89,6 +92,7 @@ class AwaitingOnce(Protocol):
         key: Key,
         work: Callable[[Attempt], Awaitable[T]],
         *,
+        scope: str,
         on_unknown: Literal["skip"],
         **options: Unpack[OnceOptions],
     ) -> Coroutine[Any, Any, Once[Optional[T]]]: ...
@@ -99,6 +103,7 @@ class AwaitingOnce(Protocol):
         key: Key,
         work: Callable[[Attempt], Union[Awaitable[T], T]],
         *,
+        scope: str,
         on_unknown: Literal["ask", "retry"] = ...,
         **options: Unpack[OnceOptions],
     ) -> Coroutine[Any, Any, Once[T]]: ...
@@ -109,6 +114,7 @@ class AwaitingOnce(Protocol):
         key: Key,
         work: Callable[[Attempt], Union[Awaitable[T], T]],
         *,
+        scope: str,
         on_unknown: Literal["skip"],
         **options: Unpack[OnceOptions],
     ) -> Coroutine[Any, Any, Once[Optional[T]]]: ...

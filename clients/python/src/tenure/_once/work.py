@@ -58,7 +58,7 @@ from .failures import (
     mark_unproven,
 )
 from .foreign_errors import releases_key, with_causes
-from .keys import Key, key_text
+from .keys import Key, check_scope, key_text
 from .results import decode, encode, fingerprint_of
 from .scope import WorkScope, current_work
 from .settle import Done, Settler, SettleResult, UnknownAttempt, check_settle
@@ -274,6 +274,12 @@ class Work:
 
     def without_stored_value(self, value: object) -> Once:
         return Once(value, ran=True)
+
+    def failure(self, stored: Json) -> FailedError:
+        return decode_failure(self.key, self.name, stored, self.body["scope"])
+
+    def unretained_failure(self, status: int) -> FailedError:
+        return FailedError(self.key, status, None, step=self.name, scope=self.body["scope"])
 
 
 class WorkSpan(Span):
@@ -507,6 +513,7 @@ def once(
     key: Key,
     work: Callable[[Attempt], object],
     *,
+    scope: Optional[str] = None,
     fails_with: FailsWith = None,
     fingerprint: object = None,
     ttl: float = TTL,
@@ -518,10 +525,12 @@ def once(
 ) -> Flow[Once]:
     """Does `work` unless it was done before, and returns its result in both cases:
 
-        tenure.once({"mail": "welcome", "user": user.id}, lambda attempt: send(user))
+        tenure.once(user.id, lambda attempt: send(user), scope="welcome-mail")
 
-    key: names the work: text, an integer, a UUID, or fields with such values. A key that looks like
-    a mistake, such as `user-None`, raises `InvalidError`.
+    key: text, an integer, a UUID, or fields with such values. A key that looks like a mistake, such
+    as `user-None`, raises `InvalidError`.
+    scope: required. It names the kind of work, and must never change: the same key in another scope
+    is other work. Keys that were stored without a scope are in the scope `""`.
     work: gets an `Attempt`, and returns bytes, or up to 256 KiB of anything that JSON can hold.
     Every caller gets the stored form, in which a tuple is a list. Other results are not stored, but
     the work counts as done. If it raises anything but `RetryableError` or a declared failure, the
@@ -554,6 +563,8 @@ def once(
     until = now() + wait
 
     body = begin_body(key_text(key), ttl, on_unknown, settle)
+    check_scope(scope)
+    body["scope"] = scope
     if not allow_transaction:
         refuse_transaction("once", body["key"], "it would stay done after a rollback")
     if retention is not None:
@@ -622,7 +633,7 @@ def _begin_and_run(core: Core, work: Work, until: float) -> Flow[Union[Once, Fai
             # The work has ended, but its value or error is not stored.
             if error.facts.get("failed") != "true":
                 return Once(missing=error)
-            outcome = FailedError(work.key, error.number("status"), None, step=work.name)
+            outcome = work.unretained_failure(error.number("status"))
         else:
             if isinstance(begun, Attempt):
                 yield from _prepare_in_job(work, begun)
@@ -672,7 +683,7 @@ def _prepare_in_job(work: Work, attempt: Attempt) -> Flow[None]:
 
 def _replay(work: Work, replay: Json) -> Union[Once, FailedError]:
     if replay["failed"]:
-        return decode_failure(work.key, work.name, replay["result"])
+        return work.failure(replay["result"])
     if replay["unconfirmed"]:
         return Once(unconfirmed=True)
     return work.replay(replay["result"])
@@ -751,8 +762,8 @@ def _store_failure(work: Work, attempt: Attempt, error: BaseException) -> Flow[F
     stored = encode_failure(error)
     reply = yield from _store(attempt, "fail", {"final": stored})
     if reply.get("not_retained"):
-        return FailedError(work.key, stored["status"], None, step=work.name)
-    return decode_failure(work.key, work.name, stored)
+        return work.unretained_failure(stored["status"])
+    return work.failure(stored)
 
 
 def _store(attempt: Attempt, call: str, outcome: Json) -> Flow[Json]:

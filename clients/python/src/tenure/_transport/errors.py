@@ -115,9 +115,11 @@ class FailedError(TenureError):
         type: str = "",
         code: str = "",
         step: str = "",
+        scope: str = "",
     ) -> None:
         super().__init__(key, status, output)
         self.key = key
+        self._scope = scope
         self.step = step
         """The name of the step. Empty for `once`."""
         self.type = type
@@ -135,9 +137,12 @@ class FailedError(TenureError):
         if self.step or self.type:
             subject = f"the step `{self.step}`" if self.step else f"`{self.key}`"
             return ": ".join(filter(None, [f"{subject} has failed", self.type, self.message]))
+
+        scope = ["--scope", self._scope] if self._scope else []
+        delete = shlex.join(["tenure", "once", "delete", self.key, *scope])
         return (
             f"`{self.key}` has run before, and failed with status {self.status}. "
-            "To run it again, remove its record with `tenure once delete`"
+            f"To run it again, remove its record with `{delete}`"
         )
 
 

@@ -19,6 +19,7 @@ import base64
 import contextlib
 import functools
 import inspect
+import logging
 import math
 import os
 import secrets
@@ -28,13 +29,19 @@ import uuid
 from dataclasses import dataclass
 from typing import Any, Callable, Dict, List, Optional, Tuple, TypeVar, Union, cast
 
-from .._once.foreign_errors import releases_key
+from .._once.foreign_errors import ended_other_work, releases_key
 from .._once.keys import is_made_by_mistake
 from .._once.settle import Settler, UnknownAttempt, check_settle
 from .._once.work import Attempt, begin, begin_or_settle, undo
 from .._transport.clock import now
 from .._transport.core import FOREVER_MS, Core, Json, milliseconds
-from .._transport.errors import InFlightError, InvalidError, TenureError, UnavailableError
+from .._transport.errors import (
+    InFlightError,
+    InvalidError,
+    NotFoundError,
+    TenureError,
+    UnavailableError,
+)
 from .._transport.flows import Do, Flow, HasCore, Pause
 from .._transport.retries import PAUSE_MAX, PAUSE_MIN
 from .._transport.threads import is_in_greenlet
@@ -46,15 +53,19 @@ from .request_identity import (
     GUESTS,
     Field,
     check_guest_key,
+    event_address,
     fingerprint,
     has_forgery_token,
     is_placeholder,
+    is_random,
     key_in,
     key_in_json,
+    owner_of,
     scope,
-    service_of_host,
 )
-from .responses import Response, problem, refusal, replay
+from .responses import Response, problem, refusal, replay, withheld
+
+log = logging.getLogger("tenure")
 
 F = TypeVar("F", bound=Callable[..., Any])
 # A request body, or the fields of a form that was already parsed.
@@ -71,6 +82,12 @@ REQUEST = "tenure_request"
 CALLER = "tenure_caller"
 KEY_MISSING = (
     "this request needs an idempotency key{where}: a new random one, and the same for each retry"
+)
+SERVICE_MISSING = (
+    'service is missing: pass `service="NAME"`, or set TENURE_SERVICE. If this service has run '
+    "before, use the name under which its keys are stored, which is the first word of their scope "
+    "in `tenure once list` (its host name, or the program's name). Otherwise, choose a name that "
+    "never changes"
 )
 BLOCKS_LOOP = (
     "a plain function with @idempotent was called on the event loop, and would block it forever: "
@@ -90,7 +107,7 @@ class Rule:
     client: HasCore
     caller: Any
     key: Union[str, Callable[[Any], object], None]
-    service: Optional[str]
+    service: Union[str, Callable[[Any], object], None]
     ttl: float
     wait: Optional[float]
     retention: float
@@ -122,7 +139,6 @@ class Rule:
 
         if not self.max_body > 0:
             raise InvalidError(f"max_body is {self.max_body} bytes: it must be greater than 0")
-        self.service = self.service or os.environ.get("TENURE_SERVICE")
         key_retention = max(self.key_retention, self.retention)
         self.options = {
             "attempt_ttl_ms": milliseconds(self.ttl, "ttl"),
@@ -132,6 +148,13 @@ class Rule:
         }
         if self.retention < 60:
             raise InvalidError(f"retention is {self.retention} s: it must be at least 60")
+
+        self.service = self.service or os.environ.get("TENURE_SERVICE")
+        if not self.service:
+            raise InvalidError(SERVICE_MISSING)
+        if not (isinstance(self.service, str) or callable(self.service)):
+            kind = type(self.service).__name__
+            raise InvalidError(f"service is a {kind}: pass a name, or a function of the request")
 
         BodyCopy.limit = max(BodyCopy.limit, self.max_body)
         BodyCopy.has_custom_keys |= self.key is not None
@@ -295,6 +318,7 @@ class Call:
 
         adapter.before_handler()
         result = yield from self._run(exchange)
+        exchange.has_returned_conflict = getattr(result, "status_code", None) == 409
         if exchange.attempt is not None:
             # Django's transactions belong to the thread of the synchronous middleware.
             watch = adapter.off_loop(adapter.watch_commits) if is_async else adapter.watch_commits
@@ -313,8 +337,18 @@ class Call:
             except BaseException as error:
                 exchange.record_error(error)
                 if not is_nested:
+                    self._note_if_uncaught(exchange, error, began)
                     exchange.did_nothing = releases_key(error, began, outer)
                 raise
+
+    def _note_if_uncaught(self, exchange: Exchange, error: BaseException, began: float) -> None:
+        """An HTTP exception of the framework is raised on purpose, so it counts as a response."""
+        if self.adapter is None or self.adapter.status_of(error) < 500:
+            return
+
+        # A refusal that has passed through the work of a `once` has interrupted that work.
+        never_began = isinstance(error, InFlightError) and not ended_other_work(error, began)
+        exchange.handler_error = "in-flight" if never_began else "uncaught"
 
     def _serve_test(self, adapter: Adapter) -> Flow[Any]:
         """Serves a handler that a test calls directly. No framework will finish this request, so it
@@ -387,23 +421,38 @@ class Call:
             detail = "a request with a key needs a known caller"
             return problem(401, "caller-missing", "same-key", detail)
 
+        service = yield from self._read_service(adapter, exchange)
+        if service is None:
+            detail = "the service has no name for this request: nothing was done"
+            return problem(500, "service-missing", "same-key", detail)
+
         # From here on, the middleware records the response.
         exchange.is_claimed = True
         exchange.stores_only_success = rule.is_webhook
+        exchange.url = adapter.url()
+        may_share_key = not (rule.is_webhook or is_random(key))
+        if may_share_key:
+            hosts = adapter.header("host"), adapter.header("x-forwarded-host")
+            exchange.response_owner = owner_of(*hosts)
         content = yield from self._read_content(adapter, exchange)
         if isinstance(content, Response):
             return content
 
         # The server grants an attempt, returns the stored response, or refuses.
-        body = self._begin_body(adapter, key, caller)
+        body = self._begin_body(adapter, key)
         if not rule.is_webhook:
             body["fingerprint"] = _fingerprint(adapter, exchange, content)
         try:
+            body["scope"] = yield from self._find_scope(adapter, service, caller, key)
             begun = yield from self._begin_or_settle(adapter, exchange, body)
         except TenureError as error:
             return refusal(error)
 
         if not isinstance(begun, Attempt):
+            is_guest = caller.lower() in GUESTS
+            if may_share_key and (refused := withheld(begun, exchange.response_owner, is_guest)):
+                return refused
+
             origin = request.headers.get("origin", "")
             encodings = request.headers.get("accept-encoding", "")
             response, exchange.replay = replay(begun, origin, encodings)
@@ -426,23 +475,25 @@ class Call:
             check_guest_key(key)
         return key
 
-    def _begin_body(self, adapter: Adapter, key: str, caller: str) -> Json:
-        """Names the request's record. Each service, caller and route has its own keys."""
-        rule = self.rule
-        request = adapter.request
-        path, query = adapter.target()
+    def _begin_body(self, adapter: Adapter, key: str) -> Json:
+        path, _ = adapter.target()
+        note = _raw(f"{adapter.request.method} {path}")[:200].decode(errors="ignore")
+        return {"key": key, "note": note, **self.rule.options}
 
-        # A provider sends an event to each registered URL, and these may differ only in the query.
-        address = f"{path}?{query}" if rule.is_webhook and query else path
-        service = (
-            rule.service or service_of_host(request.headers.get("host", "")) or self._program()
-        )
-        return {
-            "scope": scope(service, caller, request.method, _raw(address)),
-            "key": key,
-            "note": _raw(f"{request.method} {path}")[:200].decode(errors="ignore"),
-            **rule.options,
-        }
+    def _find_scope(self, adapter: Adapter, service: str, caller: str, key: str) -> Flow[str]:
+        """Each service, caller and route has its own keys."""
+        scope_at = functools.partial(scope, service, caller, adapter.request.method)
+        path, query = adapter.target()
+        if not (self.rule.is_webhook and query):
+            return scope_at(_raw(path))
+
+        # Version 0.1.0 stored the query itself. An event that began there must keep its record.
+        old_scope = scope_at(_raw(f"{path}?{query}"))
+        try:
+            yield from self.core.read("/v1/idempotency:get", {"scope": old_scope, "key": key})
+        except NotFoundError:
+            return scope_at(_raw(event_address(path, _raw(query))))
+        return old_scope
 
     def _begin_or_settle(
         self, adapter: Adapter, exchange: Exchange, body: Json
@@ -455,7 +506,8 @@ class Call:
         label = f"`{body['key']}`"
         settler = None
         if self.rule.settle is not None:
-            settler = Settler(ask, settled_response, label, can_fail=False)
+            encode = functools.partial(settled_response, owner=exchange.response_owner)
+            settler = Settler(ask, encode, label, can_fail=False)
 
         begin_waiting = functools.partial(self._begin, adapter, exchange, label)
         return begin_or_settle(self.core, body, begin_waiting, settler)
@@ -549,6 +601,16 @@ class Call:
         text = str(caller)
         return None if is_placeholder(text) or is_made_by_mistake(text) else text
 
+    def _read_service(self, adapter: Adapter, exchange: Exchange) -> Flow[Optional[str]]:
+        """Returns the name of the service, or `None` if its function gives none."""
+        service = self.rule.service
+        name = (yield from self._read(adapter, exchange, service)) if callable(service) else service
+        if isinstance(name, str) and name:
+            return name
+
+        log.error("a request is refused, because `service` must return a name, and not %r", name)
+        return None
+
     def _read_content(self, adapter: Adapter, exchange: Exchange) -> Flow[Union[Content, Response]]:
         """Reads the body, and leaves it for the handler to read."""
         request = adapter.request
@@ -575,7 +637,7 @@ class Call:
         return too_large if is_too_large else cast(Content, content)
 
     def _read(self, adapter: Adapter, exchange: Exchange, function: Any) -> Flow[Any]:
-        """Calls the user's `key` or `caller` function. A `KeyError`, as from
+        """Calls the user's `key`, `caller` or `service` function. A `KeyError`, as from
         `request.headers["X-User"]` without that header, yields `None`."""
         function = adapter.off_loop(function) if self.is_async else function
         try:
@@ -597,11 +659,6 @@ class Call:
         if isinstance(exchange, AsgiExchange):
             return asyncio.run_coroutine_threadsafe(wait(), exchange.loop).result()
         return asyncio.run(wait())
-
-    def _program(self) -> str:
-        """Names the service if the user has not named it and the host is an address."""
-        package: str = self.handler.__module__.partition(".")[0]
-        return os.path.basename(sys.argv[0]) if package == "__main__" else package
 
 
 def _fingerprint(adapter: Adapter, exchange: Exchange, content: Content) -> Json:

@@ -14,7 +14,7 @@ import hashlib
 import logging
 import re
 import threading
-from typing import Any, Callable, Generator, Iterable, Iterator, List, Optional, Set, Tuple
+from typing import Any, Callable, Generator, Iterable, Iterator, List, Literal, Optional, Set, Tuple
 
 from .._once.results import RESULT_BYTES_MAX, encode
 from .._once.settle import Done
@@ -24,7 +24,8 @@ from .._transport.context import BegunWork, Binding, RunningWork, current_contex
 from .._transport.core import Core, Json, payload
 from .._transport.errors import FencedError, InvalidError, TenureError, describe, is_temporary
 from .._transport.flows import Flow
-from .responses import Headers, Response, restore, superseded
+from .request_identity import Url
+from .responses import OWNER, Headers, Response, is_in_flight_problem, restore, superseded
 
 log = logging.getLogger("tenure")
 
@@ -33,8 +34,8 @@ REQUEST_WAIT_MAX = 20.0
 # The name of the exchange in a WSGI environment or an ASGI scope.
 EXCHANGE = "tenure.exchange"
 # Statuses that mean that nothing was done, or that the request may succeed later. They free the key
-# for any other request.
-RELEASED = (307, 308, 401, 403, 407, 409, 412, 419, 421, 423, 425, 428, 429)
+# for any other request. Only some 307, 308 and 409 do so: see `_says_nothing_ran`.
+RELEASED = (401, 403, 407, 412, 419, 421, 423, 425, 428, 429)
 # A handler can set the outcome itself with this header: `final` or `retryable`. The client does not
 # receive it.
 OUTCOME = "idempotency-outcome"
@@ -42,7 +43,7 @@ OUTCOME = "idempotency-outcome"
 NOT_STORED = (
     *("set-cookie", "date", "content-length", "connection", "keep-alive", "proxy-authenticate"),
     *("proxy-authorization", "proxy-connection", "te", "trailer", "transfer-encoding", "upgrade"),
-    *("traceparent", "tracestate", "x-request-id", "x-correlation-id"),
+    *("traceparent", "tracestate", "x-request-id", "x-correlation-id", OWNER),
 )
 # The most header bytes that the server stores with a response.
 HEADER_BYTES_MAX = 64 << 10
@@ -86,9 +87,16 @@ class Exchange(RunningWork):
         self.is_finished = False
         self.did_nothing = False
         """True if the handler has raised `RetryableError`."""
+        self.handler_error: Optional[Literal["uncaught", "in-flight"]] = None
+        """Set if the handler has raised anything but an HTTP exception of its framework."""
+        self.has_returned_conflict = False
+        """True if the handler has returned a response object with the status 409."""
         self.effect_key = ""
         self.has_forgery_token = False
         self.stores_only_success = False
+        self.url = Url("", "", "", "")
+        self.response_owner = ""
+        """Stored with the response, unless it is empty: see `owner_of`."""
 
         self.replay: Optional[Response] = None
         """The stored response to send to the client, if this request is a replay."""
@@ -154,7 +162,7 @@ class Exchange(RunningWork):
         """Records the head of the response, and returns the headers for the client."""
         head = Response(status, headers)
         self._outcome = head.header(OUTCOME)
-        head.headers = head.without(OUTCOME)
+        head.headers = head.without(OUTCOME, OWNER)
 
         length = "0" if status in (204, 304) else head.header("content-length")
         self.length = int(length) if length.isdecimal() else None
@@ -292,14 +300,14 @@ class Exchange(RunningWork):
         if self._outcome == "retryable":
             return "fail", {"retryable": True}
         if self._outcome != "final":
-            # After a stale CSRF token, the page may send the same request again with a new token.
-            may_be_stale = self.has_forgery_token and head.status in (400, 422)
-            if head.status in RELEASED or may_be_stale:
+            if self._says_nothing_ran(head):
                 return "fail", {"nothing_ran": True}
             if head.status == 408 or head.status >= 500:
                 return self._unknown(f"status {head.status}")
             if self.stores_only_success and not 200 <= head.status < 300:
                 return "fail", {"nothing_ran": True}
+            if head.status == 409 and self._has_uncaught_error():
+                return self._unknown("status 409 after an error")
 
         # Never replay a success that was rolled back, or half a response.
         if head.status < 400 and self._uncommitted:
@@ -308,13 +316,32 @@ class Exchange(RunningWork):
             return self._unknown(f"status {head.status}, but the request did not finish")
         return "complete", {"result": self._encode_response(head)}
 
+    def _says_nothing_ran(self, head: Response) -> bool:
+        if head.status in (307, 308):
+            # A handler may also redirect after its work, as FastAPI's `RedirectResponse` does.
+            return _leads_to_login(head) or self.url.is_moved_to(head.header("location"))
+
+        if head.status == 409:
+            response = Response(head.status, head.headers, bytes(self._body))
+            is_in_flight = self.handler_error == "in-flight" or is_in_flight_problem(response)
+            return is_in_flight or bool(head.header("retry-after"))
+
+        # After a stale CSRF token, the page may send the same request again with a new token.
+        may_be_stale = self.has_forgery_token and head.status in (400, 422)
+        return head.status in RELEASED or may_be_stale
+
+    def _has_uncaught_error(self) -> bool:
+        """Whether a 409 stands for an error of the handler, or of the commit after it."""
+        has_failed_to_commit = bool(self._uncommitted) and not self.has_returned_conflict
+        return self.handler_error is not None or has_failed_to_commit
+
     def _encode_response(self, head: Response) -> Json:
         """The stored form of the response. If it is too large, a hash replaces its content."""
         # After a 4xx or a redirect to a login page, a different request may reuse the key.
         is_replaceable = 400 <= head.status < 500 or _leads_to_login(head)
         result: Json = {"status": head.status, "replaceable": is_replaceable}
 
-        headers = head.without(*NOT_STORED)
+        headers = _stored_headers(head, self.response_owner)
         header_bytes = sum(len(f"{name}{value}".encode()) for name, value in headers)
         if self._size <= RESULT_BYTES_MAX and header_bytes <= HEADER_BYTES_MAX:
             result["headers"] = [{"name": name, "value": value} for name, value in headers]
@@ -325,7 +352,7 @@ class Exchange(RunningWork):
         return result
 
 
-def settled_response(done: Done) -> Json:
+def settled_response(done: Done, owner: str) -> Json:
     """Encodes the response that a `settle` function has returned."""
     result, reason = encode("" if done.result is None else done.result)
     if reason is not None:
@@ -334,13 +361,17 @@ def settled_response(done: Done) -> Json:
         raise InvalidError(f"status is {done.status}: it must be from 200 to 599")
 
     head = Response(done.status, list(done.headers.items()))
-    headers = [{"name": name, "value": str(value)} for name, value in head.without(*NOT_STORED)]
+    headers = [{"name": name, "value": str(value)} for name, value in _stored_headers(head, owner)]
     if not head.header("content-type"):
         text = {"name": "Content-Type", "value": "text/plain; charset=utf-8"}
         headers += result["headers"] or [text]
 
     is_replaceable = 400 <= done.status < 500
     return {**result, "status": done.status, "headers": headers, "replaceable": is_replaceable}
+
+
+def _stored_headers(head: Response, owner: str) -> Headers:
+    return head.without(*NOT_STORED) + ([(OWNER, owner)] if owner else [])
 
 
 def _leads_to_login(head: Response) -> bool:

@@ -38,8 +38,8 @@ from typing import (
 from .._transport.errors import InvalidError
 from .exchange import OUTCOME, Exchange
 from .middleware import AsgiExchange, WsgiInput, WsgiMiddleware, serve_asgi
-from .request_identity import Field
-from .responses import Response
+from .request_identity import Field, Url
+from .responses import OWNER, Response
 
 BODY_IS_GONE = (
     "the request body was consumed before @idempotent could compare it with that of a retry. Read "
@@ -147,6 +147,19 @@ class Adapter:
         """The decoded path and the query."""
         raise NotImplementedError
 
+    def header(self, name: str) -> str:
+        """All values of a header of the request, separated by commas."""
+        return str(self.request.headers.get(name, ""))
+
+    def scheme(self) -> str:
+        return str(self.request.scheme)
+
+    def url(self) -> Url:
+        """The address of the request, before any proxy."""
+        scheme = self.header("x-forwarded-proto").partition(",")[0].strip()
+        host = self.header("x-forwarded-host").partition(",")[0].strip()
+        return Url(scheme or self.scheme(), host or self.header("host"), *self.target())
+
     def unwrapped_exchange(self) -> Optional[Exchange]:
         """For a request that has no exchange: a new one, or `None` if a test calls the handler."""
         raise NotImplementedError
@@ -164,7 +177,7 @@ class Adapter:
         raise NotImplementedError
 
     def status_of(self, error: BaseException) -> int:
-        """For a test that calls the handler: the status that the framework would send."""
+        """The status of one of the framework's HTTP exceptions, and 500 for any other error."""
         raise NotImplementedError
 
     def off_loop(self, function: Callable[[Any], Any]) -> Callable[[Any], Any]:
@@ -291,6 +304,9 @@ class Django(Adapter):
         rest = sys.modules.get("rest_framework.exceptions")
         if rest and isinstance(error, rest.APIException):
             return int(error.status_code)
+        ninja = sys.modules.get("ninja.errors")
+        if ninja and isinstance(error, ninja.HttpError):
+            return int(error.status_code)
         known = {Http404: 404, exceptions.PermissionDenied: 403, exceptions.BadRequest: 400}
         return next((status for kind, status in known.items() if isinstance(error, kind)), 500)
 
@@ -416,6 +432,7 @@ class DjangoExchange(Exchange):
         """Hooks into Django's final response, to record its body and to see when it is closed."""
         self.start(response.status_code, list(response.items()))
         del response[OUTCOME]
+        del response[OWNER]
         replacement = self.replacement()
         if replacement is not None:
             _overwrite(response, replacement)
@@ -478,6 +495,12 @@ class Starlette(Adapter):
 
     def target(self) -> Tuple[str, str]:
         return self.context["path"], self.context.get("query_string", b"").decode(errors="replace")
+
+    def header(self, name: str) -> str:
+        return ",".join(self.request.headers.getlist(name))
+
+    def scheme(self) -> str:
+        return str(self.context.get("scheme", "http"))
 
     def unwrapped_exchange(self) -> None:
         if "router" in self.context or "endpoint" in self.context:

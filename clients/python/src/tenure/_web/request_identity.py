@@ -10,8 +10,8 @@ import hashlib
 import ipaddress
 import json
 import re
-from typing import Any, Iterable, List, Optional, Tuple
-from urllib.parse import unquote_to_bytes
+from typing import Any, Iterable, List, NamedTuple, Optional, Tuple
+from urllib.parse import unquote, unquote_to_bytes, urlsplit
 
 # Fingerprints of different rules cannot be compared, so a change of the rules needs a new name.
 ALGORITHM = "sha256-http-1"
@@ -25,6 +25,7 @@ EXACT_MAX = 2.0**53
 DEPTH_MAX = 100
 SCOPE_MAX = 1024
 GUEST_KEY_MIN = 16
+RANDOM_KEY_MIN = 16
 GUESTS = {"guest", "anonymous", "anonymoususer", "nobody", "visitor"}
 
 # Strings that buggy programs send when a value is missing.
@@ -34,8 +35,41 @@ PLACEHOLDER = re.compile(
     r"\[object |^\$\w+$|\$\{.*\}|\$\(.*\)|\{\{.*\}\}|^\{.+\}$|^<.+>$|^%.+%$", re.ASCII | re.I
 )
 
+UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.ASCII | re.I)
+# A UUID without dashes, a ULID, or 16 or more lower-case hex digits with a letter.
+RANDOM_ID = re.compile(
+    r"[0-9a-fA-F]{32}|[0-7][0-9a-hjkmnp-tv-zA-HJKMNP-TV-Z]{25}|(?=.*[a-f])[0-9a-f]{16,}"
+)
+
 # A form field: its name, its file name, and its content.
 Field = Tuple[bytes, bytes, bytes]
+
+
+class Url(NamedTuple):
+    """The address of a request, as its client has sent it."""
+
+    scheme: str
+    host: str
+    path: str
+    """The decoded path."""
+    query: str
+
+    def is_moved_to(self, location: str) -> bool:
+        """Whether a redirect changes the scheme or the host, and nothing else."""
+        try:
+            target = urlsplit(location)
+        except ValueError:
+            return False
+
+        is_same_resource = (unquote(target.path) or "/", target.query) == (self.path, self.query)
+        origin = _origin(target.scheme or self.scheme, target.netloc)
+        return (
+            bool(target.netloc) and is_same_resource and origin != _origin(self.scheme, self.host)
+        )
+
+
+def _origin(scheme: str, host: str) -> Tuple[str, str]:
+    return scheme.lower(), re.sub(r":(80|443)$", "", host.lower())
 
 
 def is_placeholder(text: str) -> bool:
@@ -81,20 +115,45 @@ def key_in_json(body: bytes, pointer: str) -> Optional[str]:
 
 
 def check_guest_key(key: str) -> None:
-    """Callers without a login share one scope, so their keys must be random."""
-    if len(key) < GUEST_KEY_MIN or len(set(re.findall("[A-Za-z0-9]", key))) < 4:
+    """Callers without a login share one scope, so their keys must be long."""
+    if len(key) < GUEST_KEY_MIN:
         raise ValueError("without a login, a key needs at least 16 random characters: use a UUID")
 
 
-def service_of_host(host: str) -> Optional[str]:
-    """Returns the service that a `Host` header names, or `None` for `localhost` and IP addresses,
-    which can differ between the processes of a service."""
+def is_random(key: str) -> bool:
+    """Whether no other customer can have chosen this key. This can miss a random key, so it must
+    never refuse a first request."""
+    runs = re.findall("[A-Za-z0-9]{4,}", key)
+    if UUID.search(key) or any(RANDOM_ID.fullmatch(run) for run in runs):
+        return True
+
+    # People write words and numbers. Chance makes pieces that are very short, or have no vowel.
+    pieces = [piece for run in runs for piece in re.findall("[A-Z]?[a-z]+|[A-Z]+|[0-9]+", run)]
+    scraps = [it for it in pieces if len(it) <= 2 or not re.search("[0-9aeiouy]", it, re.I)]
+    return len(key) >= RANDOM_KEY_MIN and len(scraps) >= 4
+
+
+def owner_of(host: str, forwarded_host: str) -> str:
+    """Names the site that a request is for, from its headers `Host` and `X-Forwarded-Host`."""
+    if forwarded_host.strip():
+        return "forwarded=" + ",".join(map(_host_name, forwarded_host.split(",")))
+    return "host=" + _host_name(host)
+
+
+def _host_name(host: str) -> str:
+    """Empty for `localhost` and IP addresses, which can differ between a service's processes."""
     name = re.sub(r":\d*$", "", host.strip()).rstrip(".").lower()
     try:
         ipaddress.ip_address(name.strip("[]"))
     except ValueError:
-        return None if name in ("", "localhost") else name
-    return None
+        return "" if name == "localhost" else name
+    return ""
+
+
+def event_address(path: str, query: bytes) -> str:
+    """A provider sends an event to each registered URL, and these may differ only in the query.
+    That often has a token, so only its digest is stored."""
+    return f"{path}?sha256:{hashlib.sha256(query).hexdigest()}" if query else path
 
 
 def scope(service: str, caller: str, method: str, path: bytes) -> str:

@@ -17,6 +17,7 @@ from http import HTTPStatus
 from typing import List, Optional, Tuple
 from wsgiref.util import is_hop_by_hop
 
+from .._once.results import headers_of
 from .._transport.core import Json, read_payload
 from .._transport.errors import (
     InFlightError,
@@ -31,6 +32,8 @@ log = logging.getLogger("tenure")
 
 Headers = List[Tuple[str, str]]
 
+# The header of a stored response that names the site it was made for. Clients never receive it.
+OWNER = "tenure-owner"
 # Modules with a function `decompress`. An application that compresses has one of them.
 DECODERS = {
     "gzip": ("gzip",),
@@ -92,6 +95,31 @@ def replay(stored: Json, origin: str, accept_encoding: str) -> Tuple[Response, R
     return plain, for_client
 
 
+def withheld(stored: Json, owner: str, is_guest: bool) -> Optional[Response]:
+    """For a key that is not random: the refusal to send instead of a stored response that may
+    belong to another customer."""
+    if is_guest:
+        reason = "guests cannot be told apart. Send a UUID as the key, or let `caller` find a user"
+        detail = "without a login, a response is repeated only for a random key: use a UUID"
+    elif headers_of(stored["result"]).get(OWNER, owner) != owner:
+        reason = (
+            "it was stored under another host name. "
+            "Let `caller` include the tenant, or make `service` a function of the request"
+        )
+        detail = "its response may belong to another caller"
+    else:
+        return None
+
+    log.warning("a stored response is withheld, because its key is not random, and %s", reason)
+    return problem(409, "caller-unsure", "ask", f"a request with this key has run, but {detail}")
+
+
+def is_in_flight_problem(response: Response) -> bool:
+    """Whether a response passes on the `in-flight` of another service."""
+    body = _decompress(response.header("content-encoding").lower(), response.body)
+    return b"urn:tenure:idempotency:in-flight" in (body or response.body)
+
+
 def _valid_response(result: Json, default_status: int) -> Response:
     """An operator can store any result, and web servers drop the connection if it is not HTTP."""
     status = result["status"] if 200 <= result["status"] <= 599 else default_status
@@ -100,7 +128,7 @@ def _valid_response(result: Json, default_status: int) -> Response:
         for one in result["headers"]
         if re.fullmatch(r"[-!#$%&'*+.^_`|~0-9A-Za-z]+", one["name"])
         and re.fullmatch(r"[\t -~\x80-\xff]*", one["value"])
-        and one["name"].lower() != "content-length"
+        and one["name"].lower() not in ("content-length", OWNER)
         and not is_hop_by_hop(one["name"])
     ]
     body = b"" if status in (204, 205, 304) else read_payload(result, "body")
