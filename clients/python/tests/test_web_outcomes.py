@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gzip
 import uuid
-from typing import Any, Callable, Dict
+from typing import Any, Callable, Dict, List
 from unittest.mock import Mock
 from urllib.parse import urlsplit
 
@@ -188,6 +188,19 @@ def test_a_409_that_the_handler_raises_on_purpose_is_stored(
     post = serve(framework, client, handler)
 
     assert outcome_of(lambda: post("/pay", b"", KEY), handler) == "store"
+
+
+@pytest.mark.parametrize(
+    "headers, statuses",
+    [({}, [500, 409, 201]), ({"Idempotency-Outcome": "final"}, [500, 409, 409])],
+)
+def test_a_409_after_an_unknown_outcome_is_stored_only_if_it_is_final(
+    client: tenure.Client, headers: Dict[str, str], statuses: List[int]
+) -> None:
+    handler = Mock(side_effect=[(500, {}), (409, headers), (201, {})])
+    post = serve("flask", client, handler, on_unknown="retry")
+
+    assert [post("/pay", b"", KEY).status for _ in range(3)] == statuses
 
 
 def test_a_webhook_runs_again_after_any_409(client: tenure.Client) -> None:

@@ -269,7 +269,7 @@ class Exchange(RunningWork):
             return taken
 
     def _end(self, attempt: Attempt, is_complete: bool) -> Flow[None]:
-        call, outcome = self._decide(is_complete)
+        call, outcome = self._decide(is_complete, attempt._is_after_unknown)
         if "unknown" in outcome:
             log.warning("the outcome of the request with key `%s` is unknown", self._key)
         try:
@@ -284,7 +284,7 @@ class Exchange(RunningWork):
     def _unknown(self, reason: str) -> Tuple[str, Json]:
         return "fail", unknown(self._error or reason)
 
-    def _decide(self, is_complete: bool) -> Tuple[str, Json]:
+    def _decide(self, is_complete: bool, is_after_unknown: bool) -> Tuple[str, Json]:
         """Decides whether to store the response, free the key, or leave the outcome unknown.
         Returns the call that ends the attempt, and its fields."""
         head = self.head
@@ -308,6 +308,9 @@ class Exchange(RunningWork):
                 return "fail", {"nothing_ran": True}
             if head.status == 409 and self._has_uncaught_error():
                 return self._unknown("status 409 after an error")
+            if head.status == 409 and is_after_unknown:
+                # A provider responds with 409 while it still works on the earlier attempt.
+                return self._unknown("status 409")
 
         # Never replay a success that was rolled back, or half a response.
         if head.status < 400 and self._uncommitted:
