@@ -32,7 +32,7 @@ WORKERS = {
 class Gate(Member):
     def __init__(self, application, member):
         super().__init__(name="gate", stable=True)
-        self.flags = [application, "--endpoints", member.endpoint, "--command-timeout=5s"]
+        self.flags = [application, "--service=shop", "--endpoints", member.endpoint, "--command-timeout=5s"]
 
     def command(self):
         return [TENURE, "gate", "--listen", self.endpoint, *self.flags]

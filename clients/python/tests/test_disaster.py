@@ -178,7 +178,7 @@ def test_nobody_pays_twice_across_a_restore(own_server: Server, tmp_path: Path) 
         enter = stack.enter_context
         upstream = enter(application(provider))
         config.write_text(f'[[route]]\nmatch = "POST /pay"\nsettle = "{upstream}/settle"\n')
-        gate = ("gate", upstream, "--listen=127.0.0.1:0", f"--config={config}")
+        gate = ("gate", upstream, "--service=shop", "--listen=127.0.0.1:0", f"--config={config}")
         _, address = enter(command(own_server, r"(?<=gate: http://)\S+(?=\n)", *gate))
         backup, _ = enter(command(own_server, "is verified", "backup", "run", store))
         client = enter(tenure.Client(own_server.address))
