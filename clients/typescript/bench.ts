@@ -64,7 +64,7 @@ try {
   await measure("redis", "get", (key) => redis.get(key));
   await measure("tenure", "lock", (key) => tenure.lock(`lock/${key}`, { ttl: "15s" }, () => {}));
   await measure("redis", "lock", (key) => redisLock(`lock/${key}`, release));
-  await measure("tenure", "once", () => tenure.once({ bench: randomUUID() }, () => "done"));
+  await measure("tenure", "once", () => tenure.once({ bench: randomUUID() }, { scope: "bench" }, () => "done"));
   await measure("redis", "once", () => redisOnce(`bench=${randomUUID()}`));
   process.exit();
 } catch (error) {

@@ -5,6 +5,7 @@ import http from "node:http";
 import { createRequire } from "node:module";
 import type { AddressInfo } from "node:net";
 import { createInterface } from "node:readline";
+import { text as readText } from "node:stream/consumers";
 import { setTimeout as sleep } from "node:timers/promises";
 import { format } from "node:util";
 
@@ -97,8 +98,19 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     return { succeeded: (await client.transaction(transaction)).succeeded };
   },
 
-  once: async ({ key, result, work_ms, ttl_ms, on_unknown, unknown, repeat, retention_ms, fingerprint }) => {
-    const options = { ttl: ms(ttl_ms), onUnknown: on_unknown, retention: ms(retention_ms), fingerprint };
+  once: async ({
+    key,
+    scope = "",
+    result,
+    work_ms,
+    ttl_ms,
+    on_unknown,
+    unknown,
+    repeat,
+    retention_ms,
+    fingerprint,
+  }) => {
+    const options = { scope, ttl: ms(ttl_ms), onUnknown: on_unknown, retention: ms(retention_ms), fingerprint };
     const done = await client.once(key, options, async () => {
       await sleep(work_ms);
       if (unknown) throw new tenure.UnknownError("the effect", "the scenario wants this");
@@ -106,10 +118,10 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     });
     return { ...done, result: done.result };
   },
-  "once.json": ({ key, result }) => client.once(key, () => result),
-  "once.charge": ({ key, url, timeout_ms, on_unknown, after, declined, settle, if_refused, declare }) => {
+  "once.json": ({ key, scope = "", result }) => client.once(key, { scope }, () => result),
+  "once.charge": ({ key, scope = "", url, timeout_ms, on_unknown, after, declined, settle, if_refused, declare }) => {
     const options = { onUnknown: on_unknown, failsWith: DECLARATIONS[declare], settle: settleAt(settle, String) };
-    return client.once(key, { ttl: "600s", ...options }, async (attempt) => {
+    return client.once(key, { scope, ttl: "600s", ...options }, async (attempt) => {
       if (declined) throw new tenure.RetryableError("nothing was done");
       const call = async () => {
         const { status, body } = await charge(url, AbortSignal.timeout(timeout_ms), attempt.effectKey);
@@ -183,9 +195,11 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
       const signal = ignores_cancel ? undefined : job.signal;
       const work = () => sleep(work_ms, "sent", { signal });
       if (once !== undefined) {
-        await client.once(once, { ttl: ms(visibility_ms), settle: settleAt(settle, String) }, work).catch((cause) => {
-          throw new WorkError("the mail failed", { cause });
-        });
+        await client
+          .once(once, { scope: "", ttl: ms(visibility_ms), settle: settleAt(settle, String) }, work)
+          .catch((cause) => {
+            throw new WorkError("the mail failed", { cause });
+          });
       } else if (slow === undefined || slow === job.text) await work();
       if (url !== undefined) {
         const { status } = await charge(url, signal, job.effectKey);
@@ -444,7 +458,7 @@ async function branchOnOutcome(client: tenure.Client, job: tenure.Job, entry: Ar
 }
 
 async function callWithKey(client: tenure.Client, { keyed, name: key }: Args): Promise<void> {
-  if (keyed === "once") await client.once(key, { ttl: "600s" }, () => {});
+  if (keyed === "once") await client.once(key, { scope: "", ttl: "600s" }, () => {});
   if (keyed === "enqueue") await client.enqueue("mails", key, { key });
   if (keyed === "take") await client.pool("stock").take(key);
   if (keyed === "reserve") await client.reserve("stock", { key, ttl: "600s" }, () => {});
@@ -488,7 +502,7 @@ async function runWait(job: tenure.Job, step: Args): Promise<unknown> {
 
 async function callInside(client: tenure.Client, job: tenure.Job, { inside }: Args, call: () => Promise<unknown>) {
   if (inside === "step") return job.step("outer", { ttl: "600s" }, call);
-  if (inside === "once") return (await client.once("outer", { ttl: "600s" }, call)).result;
+  if (inside === "once") return (await client.once("outer", { scope: "", ttl: "600s" }, call)).result;
   return call();
 }
 
@@ -547,28 +561,39 @@ function settleAt<T>(url: string | undefined, resultOf: (body: string) => T) {
 /** A route behind the middleware. The header `route` determines its options and its response. */
 const shop = http.createServer((request, response) => {
   const route = JSON.parse(`${request.headers.route}`);
-  const { status = 200, work_ms = 0, url, timeout_ms, on_unknown, profile } = route;
+  const { status = 200, work_ms = 0, url, timeout_ms, on_unknown, profile, headers = {} } = route;
   const settle = settleAt(route.settle, (body) => ({ status: 200, body }));
   const name = request.headers.caller as string | undefined;
   const caller = profile && name === undefined ? undefined : () => name;
-  client.idempotent({ caller, onUnknown: on_unknown, profile, settle })(request, response, async () => {
-    await sleep(work_ms);
-    if (url === undefined) return void request.pipe(response.writeHead(status));
-    const signal = AbortSignal.timeout(timeout_ms);
-    const charged = await charge(url, signal, tenure.effectKey(request)).catch(() => ({ status: 500, body: "" }));
-    response.writeHead(charged.status).end(charged.body);
-  });
+  client.idempotent({ service: "shop", caller, onUnknown: on_unknown, profile, settle })(
+    request,
+    response,
+    async () => {
+      await sleep(work_ms);
+      if (url === undefined) return void request.pipe(response.writeHead(status, headers));
+      const signal = AbortSignal.timeout(timeout_ms);
+      const charged = await charge(url, signal, tenure.effectKey(request)).catch(() => ({ status: 500, body: "" }));
+      response.writeHead(charged.status, headers).end(charged.body);
+    },
+  );
 });
 
-async function pay({ key, caller, body, ...route }: Args): Promise<object> {
+async function pay({ key, caller, body, host, query, ...route }: Args): Promise<object> {
   if (!shop.listening) await new Promise<void>((ready) => shop.listen(0, "127.0.0.1", ready));
   const { port } = shop.address() as AddressInfo;
-  const headers = new Headers({ route: JSON.stringify(route) });
-  if (caller !== undefined) headers.set("caller", caller);
-  if (key !== undefined) headers.set("idempotency-key", key);
-  const result = await fetch(`http://127.0.0.1:${port}/pay`, { method: "POST", headers, body });
-  const replayed = result.headers.get("idempotent-replayed") === "true";
-  return { status: result.status, body: await result.text(), replayed };
+  const headers: http.OutgoingHttpHeaders = { route: JSON.stringify(route) };
+  if (caller !== undefined) headers.caller = caller;
+  if (key !== undefined) headers["idempotency-key"] = key;
+  if (host !== undefined) headers.host = host;
+
+  // `fetch` cannot set the host.
+  const path = query ? `/pay?${query}` : "/pay";
+  const response = await new Promise<http.IncomingMessage>((resolve, reject) => {
+    const options = { host: "127.0.0.1", port, path, method: "POST", headers, agent: false };
+    http.request(options, resolve).on("error", reject).end(body);
+  });
+  const replayed = response.headers["idempotent-replayed"] === "true";
+  return { status: response.statusCode, body: await readText(response), replayed };
 }
 
 function within(timeout: number | undefined): tenure.Client {

@@ -6,6 +6,7 @@ const order = process.argv[2] ?? "";
 const { result } = await new Client().once(
   { charge: order },
   {
+    scope: "charge",
     wait: "1m",
     async settle({ effectKey, ageMs }) {
       const receipt = await findReceipt(effectKey);

@@ -11,7 +11,7 @@ import { type CampaignOptions, runAsLeader } from "./leases/campaign.js";
 import { refuseIfAbandoned } from "./leases/lease.js";
 import { lock, type LockGuard, type LockOptions, withLock } from "./leases/lock.js";
 import { noteBindings, Session, type SessionOptions } from "./leases/session.js";
-import { type Id, type IdempotencyKey, idText, keyText } from "./once/keys.js";
+import { checkedScope, type Id, type IdempotencyKey, idText, keyText } from "./once/keys.js";
 import { once, type Once, type OnceOptions } from "./once/once.js";
 import type { Attempt } from "./once/record.js";
 import { isPlainObject } from "./once/results.js";
@@ -214,18 +214,18 @@ export class Client {
   }
 
   /**
-   * Runs `work` once for each key, on whichever machine calls this first, and returns its result to
-   * every caller. If `work` throws, the outcome is unknown, and `onUnknown` decides. The next
-   * caller simply runs it again only after a `RetryableError`: see `retryableIfRefused`.
+   * Runs `work` once for each scope and key, on whichever machine calls this first, and returns its
+   * result to every caller. If `work` throws, the outcome is unknown, and `onUnknown` decides. The
+   * next caller simply runs it again only after a `RetryableError`: see `retryableIfRefused`.
    *
    * A result is bytes, or up to 256 KiB of anything that JSON can hold. If a failure is stored
    * under the key, by `failsWith` or by `tenure once`, this throws a `FailedError`.
    */
   once<T>(key: IdempotencyKey, options: OnceOptions<T>, work: (attempt: Attempt) => T | Promise<T>): Promise<Once<T>>;
-  once<T>(key: IdempotencyKey, work: (attempt: Attempt) => T | Promise<T>): Promise<Once<T>>;
   async once<T>(key: IdempotencyKey, ...rest: Rest<OnceOptions<T>, Attempt, T>): Promise<Once<T>> {
     const [options, work] = split(rest);
-    return once(this.#calls, { key: keyText(key) }, options, required(work));
+    const name = { key: keyText(key), scope: checkedScope(options.scope) };
+    return once(this.#calls, name, options, required(work));
   }
 
   /**

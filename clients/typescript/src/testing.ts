@@ -41,8 +41,10 @@ export interface TestServer extends AsyncDisposable {
    *
    * The attempt cannot report any more: if its work returns, `once` throws a `FencedError`. A
    * second attempt is used to fence it, so the next one has the number 3.
+   *
+   * If the key is running in several scopes, this throws unless `scope` selects one.
    */
-  expireAttempt(key: IdempotencyKey): Promise<void>;
+  expireAttempt(key: IdempotencyKey, options?: { scope?: string }): Promise<void>;
   /**
    * Makes the next run of this step end after its work, as if the worker had died before storing
    * the outcome. `onUnknown` applies, and the job is delivered again at once. The worker must run
@@ -118,7 +120,7 @@ export async function tenureServer(context?: TestContext): Promise<TestServer> {
     endpoint,
     client,
     allow: (endpoints) => void (process.env[TEST_ENDPOINTS] += `,${addressesOf(endpoints).join()}`),
-    expireAttempt: (key) => expireAttempt(client, keyText(key)),
+    expireAttempt: (key, options) => expireAttempt(client, keyText(key), options?.scope),
     crashStep: (name) => crashes.add(name),
     skipBackoff: (queue) => skipBackoff(client, queue),
     skipWait: (queue, name) => skipWait(client, queue, name),
@@ -205,13 +207,14 @@ async function listJobs(client: Client, queue: string, state: string, after?: st
 
 type RunningRecord = { scope: string; key: string; [field: string]: unknown };
 
-async function findRunning(client: Client, text: string): Promise<RunningRecord> {
-  const query = { all_scopes: true, state: "running", limit: 1000 };
+async function findRunning(client: Client, text: string, scope: string | undefined): Promise<RunningRecord> {
+  const query = { scope, all_scopes: scope === undefined, state: "running", limit: 1000 };
   const { records } = await client.read<{ records: RunningRecord[] }>("idempotency", query);
 
   // Ignore the order of the fields, because the server has sorted them.
   const sorted = (key: string) => key.split(",").sort().join();
-  const withKey = records.find(({ key }) => sorted(key) === sorted(text));
+  const [withKey, inAnotherScope] = records.filter(({ key }) => sorted(key) === sorted(text));
+  if (inAnotherScope) throw new InvalidError(`\`${text}\` is running in several scopes: select one with { scope }`);
   if (withKey) return withKey;
 
   const [step, another] = records.filter((record) => stepOf(record)?.name === text);
@@ -230,8 +233,8 @@ async function receiptOf(client: Client, record: RunningRecord): Promise<object>
   return { job_id: job?.id, job_token: job?.token };
 }
 
-async function expireAttempt(client: Client, text: string): Promise<void> {
-  const record = await findRunning(client, text);
+async function expireAttempt(client: Client, text: string, inScope?: string): Promise<void> {
+  const record = await findRunning(client, text, inScope);
   const receipt = await receiptOf(client, record);
 
   const { scope, key, attempt, on_unknown, retention_ms, fingerprint, note } = record;

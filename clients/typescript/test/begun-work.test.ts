@@ -55,7 +55,7 @@ const codeOf = (call: Promise<unknown>) =>
     () => "OK",
     ({ code }) => code,
   );
-const inOnce = (work: (attempt: Attempt) => unknown) => client.once(names++, { ttl: LONG }, work);
+const inOnce = (work: (attempt: Attempt) => unknown) => client.once(names++, { scope: "work", ttl: LONG }, work);
 
 /** Runs one attempt at a new job, on a worker that is stopping. */
 async function attempt(handler: Handler, options: WorkerOptions = {}, maxAttempts = 20) {
@@ -137,7 +137,10 @@ describe("a call inside begun work", () => {
       [explicit, client, "OK"],
     ] as const) {
       failTries("kv:put", SOON_MS, noConnection);
-      assert.equal(await codeOf(owner.once(names++, { ttl: LONG }, () => caller.put("key", ""))), expected);
+      assert.equal(
+        await codeOf(owner.once(names++, { scope: "work", ttl: LONG }, () => caller.put("key", ""))),
+        expected,
+      );
     }
   });
 
@@ -175,7 +178,7 @@ describe("a call inside begun work", () => {
       failTries("kv:put", 0, noConnection);
       return [afterBlip, afterOutage, await codeOf(put()), await codeOf(put())].join();
     };
-    const middleware = client.idempotent({ caller: () => "ann", ttl: LONG });
+    const middleware = client.idempotent({ service: "shop", caller: () => "ann", ttl: LONG });
     const shop = http.createServer((request, response) => {
       middleware(request, response, () => request.resume().on("end", async () => response.end(await route())));
     });
@@ -255,7 +258,7 @@ describe("a lease that ends on the worker's clock", () => {
         job.signal.throwIfAborted();
         reconnect();
       };
-      return job.step("outer", ask, async () => void (await client.once(names++, retry, inner)));
+      return job.step("outer", ask, async () => void (await client.once(names++, { scope: "work", ...retry }, inner)));
     });
     assert.deepEqual([errors, state], [[], "done"]);
   });
@@ -437,7 +440,7 @@ test("a handler names its job in the calls that need memory", async () => {
     await job.step("mail", () => client.enqueue("mails", ""));
     await inOnce(() => client.pool("stock").take(1));
 
-    const once = { record: { key: "parent" }, ops: [{ enqueue: { queue: "mails", payload: "" } }] };
+    const once = { record: { scope: "work", key: "parent" }, ops: [{ enqueue: { queue: "mails", payload: "" } }] };
     await client.transaction({ then: [{ txn: { then: [{ once }] } }] });
   });
 

@@ -148,13 +148,13 @@ describe("while the event loop is blocked", { concurrency: true }, () => {
   test("steps and `once` calls inside the job are kept, but other leases are lost", async () => {
     const before = `let outside;
       const begunOutside = new Promise((begun) => {
-        void client.once("outside", { ttl: "${TTL}" }, (attempt) => new Promise(() => begun((outside = attempt))));
+        void client.once("outside", { scope: "work", ttl: "${TTL}" }, (attempt) => new Promise(() => begun((outside = attempt))));
       });`;
     const handler = `async (job) => {
       await begunOutside;
       const held = await client.lock("beside", { ttl: "${TTL}" });
       const options = { onUnknown: "retry", ttl: "${TTL}" };
-      await job.step("dump", options, (step) => client.once("inside", options, (attempt) => {
+      await job.step("dump", options, (step) => client.once("inside", { scope: "work", ...options }, (attempt) => {
         block();
         for (const lease of [job, step, attempt]) lease.check();
         console.log("lost:", held.isLost, outside.isLost);
@@ -165,11 +165,11 @@ describe("while the event loop is blocked", { concurrency: true }, () => {
     await outlastLease(id);
     await client.lock("beside", { wait: "1m" }, () => {});
     await assert.rejects(
-      client.once("outside", { wait: "1m" }, () => {}),
+      client.once("outside", { scope: "work", wait: "1m" }, () => {}),
       { name: "NeedsReconcileError" },
     );
     await assert.rejects(
-      client.once("inside", { onUnknown: "retry" }, () => {}),
+      client.once("inside", { scope: "work", onUnknown: "retry" }, () => {}),
       { name: "InFlightError" },
     );
 

@@ -204,7 +204,9 @@ test("uses that cannot work are refused", async () => {
     await assert.rejects(client.runAsLeader("misuse", { [option]: 0 }, work), new RegExp(`InvalidError: ${option}:`));
   }
 
-  await client.once("misuse", () => assert.rejects(client.runAsLeader("misuse", work), /cannot run inside/));
+  await client.once("misuse", { scope: "work" }, () =>
+    assert.rejects(client.runAsLeader("misuse", work), /cannot run inside/),
+  );
   await client.runAsLeader("misuse", async () => {
     await assert.rejects(client.runAsLeader("misuse", work), /would wait for itself/);
     assert.equal(await client.runAsLeader("another", () => "led"), "led");

@@ -74,7 +74,7 @@ test("`null` removes the cleanup queue", async () => {
 test("a mistake starts no cleanup, even inside a Reject", async () => {
   const mistakes: Handler[] = [
     (job) => job.json(),
-    () => client.once("key", { failsWith: Error }, () => {}),
+    () => client.once("key", { scope: "work", failsWith: Error }, () => {}),
     async (job) => (await job.step("transfer", () => new Map())).size,
     (job) => Promise.all([job.step("transfer", () => {}), job.step("fee", () => {})]).catch(decline),
     (job) => (job.step("transfer", () => ({ ok: true })) as any).ok ?? decline(),
@@ -90,7 +90,7 @@ test("an InvalidError that spends the last attempt starts a cleanup", async () =
   await client.configureQueue("spent", { cleanup: "spent-cleanups", maxAttempts: 1 });
   await client.enqueue("spent", "not JSON");
 
-  const status = await attempt("spent", () => client.once("key", { failsWith: Error }, () => {}));
+  const status = await attempt("spent", () => client.once("key", { scope: "work", failsWith: Error }, () => {}));
 
   assert.deepEqual([status.state, status.cleanup?.state], ["dead", "ready"]);
 });

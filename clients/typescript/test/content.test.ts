@@ -6,15 +6,17 @@ import { test } from "node:test";
 
 import {
   DEFAULTS,
+  eventAddress,
   fingerprint,
   isGuest,
   isGuestKey,
   isLogin,
   isPlaceholder,
+  isRandom,
   keyIn,
+  ownerOf,
+  publicUrl,
   scopeOf,
-  serviceOfHost,
-  verdictOf,
 } from "../src/web/rules.js";
 
 const text = readFileSync("../../tests/conformance/idempotency.json", "utf8");
@@ -39,11 +41,24 @@ test("keys, scopes and fingerprints are the same as in all clients", () => {
   for (const { service, caller, method, path, scope } of shared.scopes) {
     assert.equal(scopeOf(service, caller, method, path), scope);
   }
-  for (const { host, service } of shared.hosts) assert.equal(serviceOfHost(host) ?? null, service, host);
+  for (const { path, query, address } of shared.events) assert.equal(eventAddress(path, query), address);
 });
 
-test("statuses, logins and limits are the same as at the gate", () => {
-  for (const { status, outcome, is } of shared.statuses) assert.equal(verdictOf(status, outcome, false), is, status);
+test("random keys and owners are the same as in all clients", () => {
+  for (const { key, random } of shared.random_keys) assert.equal(isRandom(key), random, key);
+  for (const { host, forwarded_host, owner } of shared.hosts) {
+    assert.equal(ownerOf({ host, "x-forwarded-host": forwarded_host }), owner);
+  }
+});
+
+test("the URL of a request is the one that the first proxy has received", () => {
+  const forwarded = { host: "web-1", "x-forwarded-host": "shop.example, edge", "x-forwarded-proto": "https, http" };
+
+  assert.equal(publicUrl(forwarded, false, "/pay?a=1"), "https://shop.example/pay?a=1");
+  assert.equal(publicUrl({ host: "shop.example" }, true, "/"), "https://shop.example/");
+});
+
+test("logins and limits are the same as at the gate", () => {
   for (const { path, login } of shared.logins) assert.equal(isLogin(path), login, path);
   assert.deepEqual(DEFAULTS, shared.defaults);
 });

@@ -34,7 +34,7 @@ test("the errors of another copy decide the outcome", async () => {
   const decline = () => Promise.reject(new second.RetryableError("declined"));
   for (const [key, work, expected] of [
     ["unknown", () => Promise.reject(new second.UnknownError("the charge", "502", { cause })), 1],
-    ["nested", () => otherClient.once("inner", decline), 1],
+    ["nested", () => otherClient.once("inner", { scope: "work" }, decline), 1],
     ["declined", decline, 3],
   ] as const) {
     let runs = 0;
@@ -42,10 +42,10 @@ test("the errors of another copy decide the outcome", async () => {
       runs++;
       return work();
     };
-    for (let tries = 0; tries < 3; tries++) await assert.rejects(client.once(key, counted));
+    for (let tries = 0; tries < 3; tries++) await assert.rejects(client.once(key, { scope: "work" }, counted));
     assert.equal(runs, expected, key);
   }
-  const error = await client.once("unknown", () => {}).catch((error) => error);
+  const error = await client.once("unknown", { scope: "work" }, () => {}).catch((error) => error);
   assert(error instanceof second.NeedsReconcileError);
   assert.match(`${error.name} ${error.facts.reason}`, /^NeedsReconcileError UnknownError: /);
 });
@@ -82,7 +82,7 @@ test("jobs, locks and sessions work with another copy", async () => {
 });
 
 test("a route can use the middleware of another copy", async (t) => {
-  const both = [client, otherClient].map((it) => it.idempotent({ caller: () => "ann" }));
+  const both = [client, otherClient].map((it) => it.idempotent({ service: "shop", caller: () => "ann" }));
   const app = express().post("/", express.json(), ...both, (request, response) => {
     second.storeAfter(request, Promise.reject("the commit failed"));
     response.send(second.effectKey(request));

@@ -156,7 +156,7 @@ describe("the guide to once", () => {
     await assert.rejects(pay(), { name: "NeedsReconcileError" });
     await pay();
 
-    assert.equal((await client.once("order-48", charge)).result, "receipt");
+    assert.equal((await client.once("order-48", { scope: "charge" }, charge)).result, "receipt");
     assert.equal(charge.calls.length, 1);
     assert.deepEqual(findReceipt.calls[0], [charge.calls[0]?.[0].effectKey]);
   });
@@ -297,7 +297,7 @@ describe("the guides to jobs", () => {
 
     await assert.rejects(run(payouts, { client: { once }, job, pay: stub(), sellers: ["ada", "bob"] }), /the bank/);
 
-    assert.deepEqual(ended, ["monday-payout-bob"]);
+    assert.deepEqual(ended, ["monday-bob"]);
   });
 
   const waiting = example("docs/guides/waits.md", "job.wait");

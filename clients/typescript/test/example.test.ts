@@ -9,7 +9,7 @@ import { tenureServer } from "tenure-client/testing";
 const client = new Client();
 
 async function charge(order: number, pay: (key: string) => unknown) {
-  return (await client.once({ charge: order }, (attempt) => pay(attempt.effectKey))).result;
+  return (await client.once({ charge: order }, { scope: "charge" }, (attempt) => pay(attempt.effectKey))).result;
 }
 
 function publishReport(build: () => Promise<string>) {

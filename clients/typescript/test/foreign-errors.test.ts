@@ -2,11 +2,13 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
+import http from "node:http";
 import net from "node:net";
 import { test } from "node:test";
 import { inspect } from "node:util";
 
 import pg from "pg";
+import Stripe from "stripe";
 
 import { doubtAbout, doubtInRepeat } from "../src/once/failures.js";
 import { nextRun, showsNothingDone } from "../src/once/outcome.js";
@@ -35,6 +37,53 @@ test("an error of got must show that no retry has emptied its list of redirects"
     assert(isRefused(errorWith({ retryCount: 0 })));
     assert(!isRefused(errorWith({ retryCount: 2 })));
     assert(!isRefused(errorWith({ renamedCount: 0 })));
+  }
+});
+
+test("an error that counts its tries must show that there was only one", () => {
+  const single = [
+    { $metadata: { attempts: 1 } },
+    { attempts: 1 },
+    { attemptNumber: 1 },
+    { retries: 0 },
+    { retryCount: 0 },
+  ];
+  const several = [
+    { $metadata: { attempts: 2 } },
+    { attempts: 2 },
+    { attemptNumber: 2 },
+    { retries: 1 },
+    { retryCount: 1 },
+  ];
+
+  for (const refusal of [{ code: "ECONNREFUSED" }, { status: 429 }]) {
+    for (const count of single) assert(isRefused({ ...refusal, ...count }), inspect(count));
+    for (const count of several) assert(!isRefused({ ...refusal, ...count }), inspect(count));
+    assert(!isRefused({ ...refusal, $metadata: { renamedAttempts: 1 } }));
+  }
+});
+
+test("a refusal proves nothing after stripe-node has repeated a request by itself", async (t) => {
+  for (const repeat of ["gets 429", "finds no listener"]) {
+    let charges = 0;
+    const provider = http.createServer((request, response) => {
+      if (charges > 0) return void response.writeHead(429).end('{"error":{"code":"rate_limit"}}');
+      charges++;
+      if (repeat === "finds no listener") provider.close();
+      request.socket.resetAndDestroy();
+    });
+    t.after(() => provider.close().closeAllConnections());
+    await once(provider.listen(0, "127.0.0.1"), "listening");
+    const { port } = provider.address() as net.AddressInfo;
+    const stripe = new Stripe("sk_test_1", { protocol: "http", host: "127.0.0.1", port, maxNetworkRetries: 0 });
+
+    const error = await stripe.paymentIntents.create({ amount: 100, currency: "eur" }).catch((error) => error);
+
+    assert.deepEqual(
+      [charges, error.statusCode ?? error.detail.code],
+      [1, repeat === "gets 429" ? 429 : "ECONNREFUSED"],
+    );
+    assert(!showsNothingDone(error, nextRun(), { countRefusals: true }), repeat);
   }
 });
 

@@ -48,7 +48,9 @@ test("a transaction adds and completes jobs", async () => {
   // The payload must not be checked as if it were a part of the transaction.
   const payload = { record: { key: null } };
   const enqueue = { queue: "tickets", payload, maxAttempts: 3 };
-  await client.transaction({ then: [{ once: { record: { key: { ticket: 7 } }, ops: [{ enqueue }] } }] });
+  await client.transaction({
+    then: [{ once: { record: { scope: "print", key: { ticket: 7 } }, ops: [{ enqueue }] } }],
+  });
   const stop = new AbortController();
   const { done } = await client.worker("tickets", { signal: stop.signal }, async (job) => {
     stop.abort();

@@ -30,7 +30,7 @@ test("work is warned at its deadline, and may continue after a renewal", async (
   await client.enqueue("outage", "");
   const stats = await worker.worker("outage", { visibility: LONG, grace: LONG, signal: stop.signal }, async () => {
     stop.abort();
-    await worker.once("outage", { ttl: LONG, onUnknown: "retry" }, (attempt) =>
+    await worker.once("outage", { scope: "work", ttl: LONG, onUnknown: "retry" }, (attempt) =>
       worker.reserve("seats", { ttl: LONG }, async (seat) => {
         const renewed = sentAfter(LONG_MS, proxy, ...RENEWALS);
         for (const held of [attempt, seat]) assert.throws(() => held.check(), LostError);
@@ -67,7 +67,7 @@ test("an abandoned handler begins nothing, and its leases are neither renewed no
   let [resume, ownSession] = [() => {}, ""];
   let handled: Promise<unknown> | undefined;
   await worker.worker("hung", { visibility: LONG, grace: "1ms", signal: stop.signal }, (job) => {
-    handled = worker.once("hung", { ttl: LONG }, (attempt) =>
+    handled = worker.once("hung", { scope: "work", ttl: LONG }, (attempt) =>
       worker.reserve("seats", { ttl: LONG }, async (seat) => {
         await using own = await worker.lock("own", { ttl: LONG });
         await using shared = await worker.lock("shared", { session });
@@ -77,7 +77,7 @@ test("an abandoned handler begins nothing, and its leases are neither renewed no
         await new Promise<void>((resolve) => (resume = resolve));
         for (const held of [job, attempt, seat, own, shared]) assert.throws(() => held.check(), /abandoned/);
         for (const call of [worker.once, worker.reserve, worker.lock] as any[]) {
-          await assert.rejects(call.call(worker, "seats", never), /abandoned/);
+          await assert.rejects(call.call(worker, "seats", { scope: "work" }, never), /abandoned/);
         }
         await Promise.all([assert.rejects(waiting, /abandoned/), busy.release()]);
         return "sent";
@@ -86,14 +86,14 @@ test("an abandoned handler begins nothing, and its leases are neither renewed no
     return handled;
   });
   await assert.rejects(client.lock("own"), { code: "HELD" });
-  await assert.rejects(client.once("hung", never), InFlightError);
+  await assert.rejects(client.once("hung", { scope: "work" }, never), InFlightError);
   const renewals = () => [...RENEWALS, ownSession].map((text) => proxy.count(text));
   const before = renewals();
   for (let round = 0; round < 2; round++) await sentAfter(RENEWAL_MS, proxy, "sessions:renew");
   assert.deepEqual(renewals(), before);
   resume();
   await handled;
-  assert.equal((await client.once("hung", never)).result, "sent");
+  assert.equal((await client.once("hung", { scope: "work" }, never)).result, "sent");
 });
 
 test("a reservation without work lasts a fixed time, and a repeat outwaits it", async () => {

@@ -431,3 +431,15 @@ test("a leader should yield if a caller with a higher priority waits", async () 
   await lead.release();
   await (await next).release();
 });
+
+test("a holder is named by its program, without arguments", async () => {
+  const code = `
+    const client = new (require("tenure-client").Client)();
+    client.lock("named", async () => console.log(JSON.stringify(await client.read("locks:get", { name: "named" }))));`;
+  const program = new Program(["-e", code, "hunter2"], "survives", { TENURE_ENDPOINTS: address });
+
+  assert.equal(await program.ended, 0, program.out);
+
+  assert.match(program.out, /node on /);
+  assert.doesNotMatch(program.out, /hunter2/);
+});

@@ -60,7 +60,7 @@ test("a begin without a response is undone after a long outage", async (t) => {
       const code = refusals.shift();
       return code ? slowRefusal(code) : forward(path, body);
     });
-    await assert.rejects(new Client({ endpoints }).once(key, { ttl: "1h" }, never), UnknownError);
+    await assert.rejects(new Client({ endpoints }).once(key, { scope: "", ttl: "1h" }, never), UnknownError);
     await until("the key is free", async () => (await stateOf(key)) === "NOT_FOUND");
     assert.deepEqual(refusals, []);
   }
@@ -70,7 +70,7 @@ test("an unavailable store is a refusal, unless an earlier try may have happened
   const down = () => slowRefusal("STORE_UNAVAILABLE");
   const responses = [down, () => ({ status: 503, text: "a proxy's page" }), down];
   const own = new Client({ endpoints: await relay(t, async () => responses.shift()?.() ?? down()) });
-  await assert.rejects(own.once("store-down", never), StoreUnavailableError);
+  await assert.rejects(own.once("store-down", { scope: "" }, never), StoreUnavailableError);
   await assert.rejects(own.enqueue("store-down", ""), UnknownError);
   assert.deepEqual(responses, []);
 });
@@ -84,7 +84,7 @@ test("a call goes to the next member if one cannot reach the store", async (t) =
 test("an unavailable store is a 503 without its address", async (t) => {
   const text = JSON.stringify({ code: "STORE_UNAVAILABLE", outcome: "not_applied", detail: "db.internal", facts: {} });
   const own = new Client({ endpoints: await relay(t, async () => ({ ...slowRefusal("STORE_UNAVAILABLE"), text })) });
-  const middleware = own.idempotent({ caller: () => "ann" });
+  const middleware = own.idempotent({ service: "shop", caller: () => "ann" });
   const shop = http.createServer((request, response) => middleware(request, response, never));
   await once(shop.listen(0, "127.0.0.1"), "listening");
   t.after(() => shop.close());
@@ -105,7 +105,7 @@ test("every outcome is reported after a long outage", async (t) => {
       const code = /:(fail|complete)/.test(path) && refusals.shift();
       return code ? slowRefusal(code) : forward(path, body);
     });
-    await assert.rejects(new Client({ endpoints }).once<string>(state, { ttl: "1h" }, work), error);
+    await assert.rejects(new Client({ endpoints }).once<string>(state, { scope: "", ttl: "1h" }, work), error);
     await until(state, async () => (await stateOf(state)) === state);
   }
 });
@@ -118,7 +118,7 @@ test("the backlog does not keep a process alive", async () => {
     silent.listen(0, "127.0.0.1", () => {
       clearInterval(running);
       new (require("tenure-client").Client)({ endpoints: "127.0.0.1:" + silent.address().port, timeout: "5m" })
-        .once("exit", { signal: stop.signal }, () => {}).catch((error) => console.log(error.name));
+        .once("exit", { scope: "", signal: stop.signal }, () => {}).catch((error) => console.log(error.name));
     });`;
   const program = new Program(["-e", code], "impatient", {});
   assert.deepEqual([await program.ended, program.out], [0, "AbortError\n"]);
@@ -191,8 +191,8 @@ test("a late grant is confirmed before the work starts", async (t) => {
     return path.endsWith(":heartbeat") && body.key === "unconfirmed" ? slowRefusal("NO_QUORUM") : forward(path, body);
   });
   const [late, ttl] = [new Client({ endpoints }), { ms: LONG_MS }];
-  assert((await late.once("confirmed", { ttl }, (attempt) => attempt.check())).ran);
-  await assert.rejects(late.once("unconfirmed", { ttl }, never), UnavailableError);
+  assert((await late.once("confirmed", { scope: "", ttl }, (attempt) => attempt.check())).ran);
+  await assert.rejects(late.once("unconfirmed", { scope: "", ttl }, never), UnavailableError);
   await until("the key is free", async () => (await stateOf("unconfirmed")) === "NOT_FOUND");
 });
 

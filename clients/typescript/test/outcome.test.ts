@@ -29,8 +29,8 @@ let keys = 0;
 /** Whether the next caller must ask after `work` has failed inside the wrapper. */
 async function isUnknown(work: () => Promise<unknown>, signal?: AbortSignal): Promise<boolean> {
   const key = keys++;
-  await assert.rejects(client.once(key, { ttl: LONG, signal }, () => retryableIfRefused(work)));
-  const next = await client.once(key, () => {}).catch((error) => error);
+  await assert.rejects(client.once(key, { scope: "work", ttl: LONG, signal }, () => retryableIfRefused(work)));
+  const next = await client.once(key, { scope: "work" }, () => {}).catch((error) => error);
   assert(next.ran || next instanceof NeedsReconcileError, inspect(next));
   return !next.ran;
 }
@@ -69,7 +69,7 @@ test("a refusal outside the wrapper needs a decision, even with `skip`", async (
   for (const error of [refusal(), failure("", { status: 429 })]) {
     for (const onUnknown of ["ask", "skip"] as const) {
       const key = keys++;
-      const call = () => client.once(key, { ttl: LONG, onUnknown }, () => Promise.reject(error));
+      const call = () => client.once(key, { scope: "work", ttl: LONG, onUnknown }, () => Promise.reject(error));
       await assert.rejects(call, error);
       await assert.rejects(call, NeedsReconcileError);
     }
@@ -121,7 +121,7 @@ test("an error in the wrapper leaves the outcome unknown, unless it shows that n
 
 test("the error of a nested once says nothing about the outer work", async () => {
   for (const error of [new RetryableError("no mail"), refusal()]) {
-    const inner = () => client.once("inner", () => retryableIfRefused(() => Promise.reject(error)));
+    const inner = () => client.once("inner", { scope: "work" }, () => retryableIfRefused(() => Promise.reject(error)));
     assert(await isUnknown(inner));
     assert(!(await isUnknown(() => inner().catch((cause) => Promise.reject(new RetryableError("no", { cause }))))));
   }
@@ -144,7 +144,7 @@ test("the record keeps the reason, whatever was thrown", async () => {
     [undefined, /undefined/],
   ] as const) {
     const key = keys++;
-    await assert.rejects(client.once(key, { ttl: LONG }, () => Promise.reject(error)));
-    assert.match(await client.once(key, () => {}).catch((next) => next.facts.reason), reason);
+    await assert.rejects(client.once(key, { scope: "work", ttl: LONG }, () => Promise.reject(error)));
+    assert.match(await client.once(key, { scope: "work" }, () => {}).catch((next) => next.facts.reason), reason);
   }
 });

@@ -35,7 +35,7 @@ test("the package is installed into an empty directory, and the first program of
   // OpenTelemetry is optional: npm has not installed it, and neither calls nor bundles need it.
   assert.deepEqual(readdirSync(join(directory, "node_modules")), [".package-lock.json", "tenure-client"]);
   const jobs = `const [client, stop] = [new (require("tenure-client").Client)(), new AbortController()];
-    const handler = (job) => client.once({ job: job.id }, () => stop.abort());
+    const handler = (job) => client.once({ job: job.id }, { scope: "work" }, () => stop.abort());
     client.enqueue("mails", "").then(() => client.worker("mails", { signal: stop.signal }, handler))
       .then(({ done }) => console.log("done: " + done));`;
   writeFileSync(join(directory, "jobs.cjs"), jobs);

@@ -420,14 +420,14 @@ describe("once", { concurrency: true }, () => {
   test("the first caller does the work, and all get its result", async () => {
     const welcome = { type: "welcome", user: 42 };
     let second: Promise<unknown> | undefined;
-    const first = client.once(welcome, async ({ number, effectKey }) => {
+    const first = client.once(welcome, { scope: "" }, async ({ number, effectKey }) => {
       assert.equal(number, 1);
       assert.match(effectKey, /^[0-9a-f]{64}$/);
       await assert.rejects(
-        client.once(welcome, () => assert.fail("twice")),
+        client.once(welcome, { scope: "" }, () => assert.fail("twice")),
         InFlightError,
       );
-      second = client.once("user=42,type=welcome", { wait: "1m" }, () => assert.fail("twice"));
+      second = client.once("user=42,type=welcome", { scope: "", wait: "1m" }, () => assert.fail("twice"));
       return { message: 55 };
     });
     assert.deepEqual(await first, { ran: true, unconfirmed: false, result: { message: 55 } });
@@ -435,12 +435,12 @@ describe("once", { concurrency: true }, () => {
   });
 
   test("fields are escaped, and an empty one is refused", async () => {
-    await client.once({ to: "a=b,c", share: "5%" }, () => "sent");
+    await client.once({ to: "a=b,c", share: "5%" }, { scope: "" }, () => "sent");
     const { record } = await client.read<any>("idempotency:get", { key: "to=a%3Db%2Cc,share=5%25" });
     assert.deepEqual([record.state, record.result.body], ["completed", "sent"]);
     for (const user of ["", undefined as any]) {
       await assert.rejects(
-        client.once({ user }, () => assert.fail("it ran")),
+        client.once({ user }, { scope: "" }, () => assert.fail("it ran")),
         /`user` is empty/,
       );
     }
@@ -448,19 +448,19 @@ describe("once", { concurrency: true }, () => {
 
   test("if nothing was done, the next caller tries again", async () => {
     await assert.rejects(
-      client.once("try=1", () => Promise.reject(new RetryableError("no route"))),
+      client.once("try=1", { scope: "" }, () => Promise.reject(new RetryableError("no route"))),
       /no route/,
     );
-    assert.equal((await client.once("try=1", ({ number }) => number)).result, 2);
+    assert.equal((await client.once("try=1", { scope: "" }, ({ number }) => number)).result, 2);
   });
 
   test("work with an unknown outcome is not repeated, whatever error it throws", async () => {
     const pay = () => {
       throw new Error("the payment has failed", { cause: new UnknownError("put", "no response") });
     };
-    await assert.rejects(client.once("pay=1", pay), /the payment has failed/);
+    await assert.rejects(client.once("pay=1", { scope: "" }, pay), /the payment has failed/);
     await assert.rejects(
-      client.once("pay=1", { wait: "1m" }, () => assert.fail("twice")),
+      client.once("pay=1", { scope: "", wait: "1m" }, () => assert.fail("twice")),
       NeedsReconcileError,
     );
     const stop = new AbortController();
@@ -468,9 +468,9 @@ describe("once", { concurrency: true }, () => {
       stop.abort();
       stop.signal.throwIfAborted();
     };
-    await assert.rejects(client.once("pay=2", { signal: stop.signal }, isCutOff), { name: "AbortError" });
+    await assert.rejects(client.once("pay=2", { scope: "", signal: stop.signal }, isCutOff), { name: "AbortError" });
     await assert.rejects(
-      client.once("pay=2", { wait: "1m" }, () => assert.fail("twice")),
+      client.once("pay=2", { scope: "", wait: "1m" }, () => assert.fail("twice")),
       NeedsReconcileError,
     );
   });
@@ -483,7 +483,7 @@ describe("once", { concurrency: true }, () => {
     ] as const) {
       const key = `death=${onUnknown}`;
       await client.change("idempotency:begin", { key, on_unknown: onUnknown.toUpperCase(), attempt_ttl_ms: 1000 });
-      const next = client.once(key, { onUnknown, wait: "1m" }, () => "done");
+      const next = client.once(key, { scope: "", onUnknown, wait: "1m" }, () => "done");
       if (outcome === undefined) await assert.rejects(next, NeedsReconcileError);
       else assert.deepEqual(await next, { ran: outcome, unconfirmed: !outcome, result: outcome ? "done" : undefined });
     }
@@ -519,7 +519,7 @@ test("a long job is extended, and its handler can be cancelled", async () => {
 
 test("long work keeps its attempt, which is lost once another one may begin", async () => {
   const proxy = await TestProxy.to(address);
-  const long = new Client({ endpoints: proxy.address }).once("long=1", { ttl: LONG }, async (attempt) => {
+  const long = new Client({ endpoints: proxy.address }).once("long=1", { scope: "", ttl: LONG }, async (attempt) => {
     await proxy.outlast("idempotency:heartbeat");
     attempt.check();
     await client.change("idempotency:delete", { key: "long=1", reason: "test" });
@@ -527,7 +527,7 @@ test("long work keeps its attempt, which is lost once another one may begin", as
     await sleep(SOON_MS, undefined, { signal: attempt.signal });
   });
   await assert.rejects(long, { name: "AbortError" });
-  assert.equal((await client.once("long=1", ({ number }) => number)).result, 1);
+  assert.equal((await client.once("long=1", { scope: "" }, ({ number }) => number)).result, 1);
 });
 
 test("if the response that grants an attempt is lost, the next caller can begin", async () => {
@@ -539,12 +539,14 @@ test("if the response that grants an attempt is lost, the next caller can begin"
     ["unheard=aborted", () => stop.abort(new Error("enough")), /enough/],
   ] as const) {
     proxy.losesResponses = true;
-    const beginning = deaf.once(key, { ttl: LONG, signal: stop.signal }, () => assert.fail("it was not granted"));
+    const beginning = deaf.once(key, { scope: "", ttl: LONG, signal: stop.signal }, () =>
+      assert.fail("it was not granted"),
+    );
     await until("the server has granted it", () => client.read("idempotency:get", { key }).catch(() => false));
     giveUp();
     await assert.rejects(beginning, error);
     proxy.losesResponses = false;
-    assert((await client.once(key, { wait: "1m" }, () => "done")).ran);
+    assert((await client.once(key, { scope: "", wait: "1m" }, () => "done")).ran);
   }
 });
 
@@ -628,12 +630,12 @@ describe("steps and results", () => {
 
   test("a snooze clears only the innermost work, and is not logged", async (t) => {
     const busy = () => Promise.reject(new Error("busy", { cause: new Snooze("2h") }));
-    startWorker(t, { snoozed: (job) => job.step("outer", () => client.once("snoozed", busy)) });
+    startWorker(t, { snoozed: (job) => job.step("outer", () => client.once("snoozed", { scope: "" }, busy)) });
     const id = await add("snoozed", "");
     await until("it is snoozed", async () => (await jobOf(id)).state === "snoozed");
     const { attempt, remaining_ms, steps } = await jobOf(id);
     assert.deepEqual([attempt, remaining_ms > 3_600_000, steps[0].state], [0, true, "needs-reconcile"]);
-    assert((await client.once("snoozed", () => {})).ran);
+    assert((await client.once("snoozed", { scope: "" }, () => {})).ran);
     assert.doesNotMatch(logOf("snoozed").join(), /has failed/);
   });
 

@@ -119,7 +119,10 @@ describe("recipes", { concurrency: true }, () => {
     const others = [start("cron-once", "survives", "2"), start("cron-once", "survives", "3")];
     for (const other of others) assert.equal(await other.ended, 0, other.out);
     assert.equal(readdirSync(directory).filter((name) => name.startsWith("report-")).length, 1);
-    assert.equal((await client.read<any>("idempotency:get", { key: "report=2030-01-01" })).record.attempt_no, 2);
+    assert.equal(
+      (await client.read<any>("idempotency:get", { scope: "report", key: "report=2030-01-01" })).record.attempt_no,
+      2,
+    );
   });
 
   test("cron once, with PostgreSQL: a frozen machine cannot write its old report", async () => {
@@ -139,7 +142,7 @@ describe("recipes", { concurrency: true }, () => {
     assert.match(first.out, /token \d+ for "report" is stale/);
 
     // As if the process had died before it could report that it was done.
-    await client.change("idempotency:delete", { key: `sum=${await ask("select day from report")}` });
+    await client.change("idempotency:delete", { scope: "sum", key: `sum=${await ask("select day from report")}` });
     const again = start("cron-once-postgres", "survives");
     assert.equal(await again.ended, 0, again.out);
     assert.equal(await ask("select string_agg(total::text, ' ') from report"), "150");
@@ -293,7 +296,9 @@ describe("recipes", { concurrency: true }, () => {
       assert.equal(next.out, "receipt for order 43\n");
     }
     // This charge may still be on its way to the provider.
-    await assert.rejects(client.once({ charge: 44 }, () => Promise.reject(new Error("timed out"))));
+    await assert.rejects(
+      client.once({ charge: 44 }, { scope: "charge" }, () => Promise.reject(new Error("timed out"))),
+    );
     await start("charge-order", "survives", "44").says("NeedsReconcileError");
     assert.equal(charges("order").length, 1);
   });

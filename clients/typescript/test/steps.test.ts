@@ -135,11 +135,11 @@ describe("a declared failure", { concurrency: true }, () => {
       { cause: new UniqueConstraintViolationException() },
     ]) {
       const refuse = () => Promise.reject(Object.assign(new CardError(), fields));
-      await assert.rejects(client.once(queues++, options, refuse), FailedError, inspect(fields));
+      await assert.rejects(client.once(queues++, { scope: "work", ...options }, refuse), FailedError, inspect(fields));
 
       const key = queues++;
-      await caught(client.once(key, options, lose));
-      await assert.rejects(client.once(key, options, refuse), CardError, inspect(fields));
+      await caught(client.once(key, { scope: "work", ...options }, lose));
+      await assert.rejects(client.once(key, { scope: "work", ...options }, refuse), CardError, inspect(fields));
     }
     assert.match(logged.join(), /use a `settle` function instead of `retry`/);
   });
@@ -156,9 +156,9 @@ describe("a declared failure", { concurrency: true }, () => {
 
   test("of a nested call neither fails the outer step nor ends the job", async () => {
     const nested: Handler[] = [
-      (job) => client.once(job.id, declared, decline),
-      (job) => client.once(job.id, decline),
-      (job) => client.once(job.id, () => Promise.reject(new Reject("no"))),
+      (job) => client.once(job.id, { scope: "work", ...declared }, decline),
+      (job) => client.once(job.id, { scope: "work" }, decline),
+      (job) => client.once(job.id, { scope: "work" }, () => Promise.reject(new Reject("no"))),
     ];
     const failsWith = (error: any) => error.code === "card_declined";
     for (const work of nested) {
@@ -171,15 +171,22 @@ describe("a declared failure", { concurrency: true }, () => {
     class GatewayTimeout extends Error {}
     const wrong: any[] = [Error, Object, [CardError, TypeError], FailedError, GatewayTimeout, "CardError", [undefined]];
     for (const failsWith of [...wrong, (error: any) => error.status !== 500]) {
-      await assert.rejects(client.once("wide", { failsWith }, decline), InvalidError, inspect(failsWith));
+      await assert.rejects(
+        client.once("wide", { scope: "work", failsWith }, decline),
+        InvalidError,
+        inspect(failsWith),
+      );
     }
-    await assert.rejects(client.once("wide", ((_order: string, _key: string) => {}) as any), /2 parameters/);
-    assert((await client.once("wide", () => {})).ran);
+    await assert.rejects(
+      client.once("wide", { scope: "work" }, ((_order: string, _key: string) => {}) as any),
+      /2 parameters/,
+    );
+    assert((await client.once("wide", { scope: "work" }, () => {})).ran);
   });
 
   test("does not match by a broken predicate, or if anything in it casts doubt", async () => {
     for (const failsWith of [async () => true, lose, () => assert.fail()]) {
-      await assert.rejects(client.once(queues++, { failsWith }, decline), CardError);
+      await assert.rejects(client.once(queues++, { scope: "work", failsWith }, decline), CardError);
     }
     for (const fields of [
       { cause: new DOMException("", "TimeoutError") },
@@ -189,7 +196,7 @@ describe("a declared failure", { concurrency: true }, () => {
       { code: 14, metadata: {} },
     ]) {
       const work = () => Promise.reject(Object.assign(new CardError(), fields));
-      await assert.rejects(client.once(queues++, declared, work), CardError, inspect(fields));
+      await assert.rejects(client.once(queues++, { scope: "work", ...declared }, work), CardError, inspect(fields));
     }
   });
 
@@ -262,7 +269,7 @@ describe("any other error of a step", { concurrency: true }, () => {
         other.put("ended", ""),
         client.transaction({ then: [{ put: { key: "ended", value: "" } }] }),
         client.lock("another"),
-        client.once("ended", () => {}),
+        client.once("ended", { scope: "work" }, () => {}),
         job.step("restock", () => {}),
         once(report, "end").then(() => job.step("late", () => {})),
       ];
@@ -447,12 +454,12 @@ describe("steps run one at a time", { concurrency: true }, () => {
       const swallow = (job: Job) => job.step("inner", work).catch<string>(next);
 
       const inStep = await attempt((job) => job.step("outer", () => swallow(job)));
-      const inOnce = await attempt((job) => client.once(job.id, () => swallow(job)));
+      const inOnce = await attempt((job) => client.once(job.id, { scope: "work" }, () => swallow(job)));
 
       assert.deepEqual([inStep.state, inStep.steps], ["dead", { outer: "needs-reconcile" }]);
       assert.match(inStep.reason, /^the step `inner` is inside the step `outer`: .* one at a time/);
       assert.match(inOnce.reason, /^the step `inner` is inside a `once`: .* one at a time/);
-      await assert.rejects(client.once(inOnce.id, work), { code: "NEEDS_RECONCILE" });
+      await assert.rejects(client.once(inOnce.id, { scope: "work" }, work), { code: "NEEDS_RECONCILE" });
       assert.equal(work.mock.callCount(), 0);
     }
   });
@@ -491,7 +498,7 @@ describe("steps run one at a time", { concurrency: true }, () => {
 
     const { state, reason } = await attempt(async (job) => {
       const charged = once(events, "charged");
-      const beside = client.once(job.id, async () => void (await charged));
+      const beside = client.once(job.id, { scope: "work" }, async () => void (await charged));
 
       let mail = () => job.step("mail", () => {});
       await job.step("charge", () => {
@@ -521,7 +528,8 @@ describe("steps run one at a time", { concurrency: true }, () => {
     };
     const handler = (job: Job) => {
       const payAll = async ({ effectKey }: Attempt) => {
-        const payOnce = (seller: string) => client.once(`${effectKey}-${seller}`, () => pay(job, seller));
+        const payOnce = (seller: string) =>
+          client.once(`${effectKey}-${seller}`, { scope: "work" }, () => pay(job, seller));
         await Promise.all(["ann", "bob", "eve"].map(payOnce));
       };
       return job
@@ -547,7 +555,7 @@ test("a request to cancel stops the job only if the handler sees it outside of i
   };
   const handlers: [Handler, string][] = [
     [(job) => job.step("charge", () => look(job)), "done"],
-    [(job) => client.once(job.id, () => look(job)), "done"],
+    [(job) => client.once(job.id, { scope: "work" }, () => look(job)), "done"],
     [(job) => job.step("charge", () => look(job)).then(() => job.isCancelled), "cancelled"],
   ];
   for (const [handler, expected] of handlers) assert.equal((await attempt(handler)).state, expected);

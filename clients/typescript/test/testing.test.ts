@@ -82,9 +82,20 @@ test("an expired attempt follows `onUnknown`", async (t) => {
     await server.expireAttempt("mail");
     throw new Error("this failure must not make a retry seem safe");
   };
-  await assert.rejects(production.once("mail", { onUnknown: "skip" }, crash), /seem safe/);
-  assert((await production.once("mail", crash)).unconfirmed);
+  await assert.rejects(production.once("mail", { scope: "work", onUnknown: "skip" }, crash), /seem safe/);
+  assert((await production.once("mail", { scope: "work" }, crash)).unconfirmed);
   for (const helper of [server.expireAttempt, server.revokeLock]) await assert.rejects(helper("mail"), /call this/);
+});
+
+test("a key that is running in two scopes is expired only in the given one", async (t) => {
+  const server = await tenureServer(t);
+  const refund = async () => {
+    await assert.rejects(server.expireAttempt("order-48"), /several scopes/);
+    await server.expireAttempt("order-48", { scope: "refund" });
+  };
+  const charge = () => assert.rejects(production.once("order-48", { scope: "refund" }, refund), { code: "FENCED" });
+
+  assert((await production.once("order-48", { scope: "charge" }, charge)).ran);
 });
 
 test("a test can crash a step, expire it by its name, and skip the backoff", async (t) => {

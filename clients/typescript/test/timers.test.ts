@@ -15,17 +15,17 @@ const IMPORT = `
   const { Client } = require("tenure-client"), { tenureServer } = require("tenure-client/testing");`;
 const CALLS = `
   const server = await tenureServer();
-  await server.client.once("invoice", { ttl: "10m" }, async (attempt) => {
+  await server.client.once("invoice", { scope: "work", ttl: "10m" }, async (attempt) => {
     clock.tick(86_400_000);
     attempt.check();
     // The date now stands still. Only a heartbeat can notice that the attempt has been replaced.
-    const frozen = server.client.once("frozen", { ttl: "10m" }, async ({ signal }) => {
+    const frozen = server.client.once("frozen", { scope: "work", ttl: "10m" }, async ({ signal }) => {
       await server.expireAttempt("frozen");
       skip(RENEWAL_MS);
       if (!signal.aborted) await require("node:events").once(signal, "abort");
     });
     await assert.rejects(frozen, { code: "FENCED" });
-    await assert.rejects(server.client.once("invoice", { wait: "1ms" }, () => {}), { code: "IN_FLIGHT" });
+    await assert.rejects(server.client.once("invoice", { scope: "work", wait: "1ms" }, () => {}), { code: "IN_FLIGHT" });
   });
   await server.stop();
   const silent = require("node:net").createServer((socket) => socket.unref()).listen(0, "127.0.0.1").unref();
@@ -46,7 +46,7 @@ describe("fake timers", { concurrency: true }, () => {
   }
 
   test("a fake nextTick is explained", () => {
-    const calls = ["tenureServer()", 'new Client().once("invoice", () => {})'];
+    const calls = ["tenureServer()", 'new Client().once("invoice", { scope: "work" }, () => {})'];
     return succeeds(IMPORT, `${SINON}.install();`, ...calls.map((call) => `await assert.rejects(${call}, /toFake/);`));
   });
 });

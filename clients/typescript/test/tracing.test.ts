@@ -92,7 +92,7 @@ test("a failed attempt has an error, and its span ends even if the handler is ab
 test("jobs in a transaction carry the current context, unless they have their own", async () => {
   const own = `00-${"1".repeat(32)}-${spanId}-01`;
   const add = (job: object = {}) => ({ job_enqueue: { queue: "orders", jobs: [{ payload: "", ...job }] } });
-  const nested = [{ txn: { then: [add()] } }, { once: { record: { key: "order-1" }, ops: [add()] } }];
+  const nested = [{ txn: { then: [add()] } }, { once: { record: { scope: "work", key: "order-1" }, ops: [add()] } }];
   const then = [add(), ...nested, add({ traceparent: own })];
   const before = structuredClone(then);
   await inRequest(() => client.transaction({ then }));
@@ -141,13 +141,13 @@ test("a broken span processor does not make a call fail", async (t) => {
 
 test("once is a span, which is current while the work runs", async () => {
   for (const ran of [true, false]) {
-    const { result } = await inRequest(() => client.once({ mail: 42 }, currentId));
+    const { result } = await inRequest(() => client.once({ mail: 42 }, { scope: "work" }, currentId));
     const span = last("once");
     assert.deepEqual([span.kind, span.parentSpanContext?.spanId], [SpanKind.INTERNAL, spanId]);
     assert.deepEqual(span.attributes, { "tenure.once.key": "mail=42", "tenure.once.ran": ran });
     assert.equal(result === span.spanContext().spanId, ran);
   }
-  await assert.rejects(client.once({ mail: 43 }, () => Promise.reject(new RangeError("a bug"))));
+  await assert.rejects(client.once({ mail: 43 }, { scope: "work" }, () => Promise.reject(new RangeError("a bug"))));
   const { status, attributes } = last("once");
   assert.deepEqual([status.code, attributes["error.type"]], [SpanStatusCode.ERROR, "RangeError"]);
 });

@@ -88,7 +88,10 @@ describe("a wait", { concurrency: true }, () => {
   const decline = () => Promise.reject(new Reject("declined"));
 
   const mistakes: Record<string, [Handler, RegExp]> = {
-    "before a `once` beside it": [(job) => Promise.all([pause(job), client.once(job.id, nothing)]), /stand alone/],
+    "before a `once` beside it": [
+      (job) => Promise.all([pause(job), client.once(job.id, { scope: "work" }, nothing)]),
+      /stand alone/,
+    ],
     "before a keyed call beside it": [
       (job) => Promise.all([pause(job), client.enqueue("mails", "", mail(job))]),
       /outside of a step/,
@@ -124,7 +127,9 @@ describe("a wait", { concurrency: true }, () => {
       await job.step("a", () => {
         inStep = AsyncResource.bind(inStep);
       });
-      await inStep(() => Promise.all([client.once(job.id, nothing), client.enqueue("mails", "", mail(job))]));
+      await inStep(() =>
+        Promise.all([client.once(job.id, { scope: "work" }, nothing), client.enqueue("mails", "", mail(job))]),
+      );
     },
   };
   for (const [what, prelude] of Object.entries(preludes)) {

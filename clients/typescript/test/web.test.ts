@@ -1,6 +1,7 @@
 // The middleware in Express 4 and 5, Fastify 4 and 5, and `node:http`.
 
 import assert from "node:assert/strict";
+import { randomUUID } from "node:crypto";
 import { once } from "node:events";
 import { createReadStream, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import http from "node:http";
@@ -12,6 +13,7 @@ import { PassThrough, Readable } from "node:stream";
 import { buffer } from "node:stream/consumers";
 import { pipeline } from "node:stream/promises";
 import { after, describe, test } from "node:test";
+import { inspect } from "node:util";
 import { gunzipSync, gzipSync } from "node:zlib";
 
 import express5, { type NextFunction, type Request, type RequestHandler, type Response } from "express";
@@ -27,6 +29,7 @@ import {
   storeAfter,
 } from "tenure-client";
 
+import { warningsOf } from "./logs.js";
 import { nowhere, Program, serve, soon, until, TestProxy } from "./server.js";
 
 // These packages have no types, or types that conflict with those of the newer version.
@@ -35,6 +38,7 @@ const [cors, compression, multer] = ["cors", "compression", "multer"].map((name)
 const EXPRESS: Record<string, typeof express5> = { "express 4": require("express4"), "express 5": express5 };
 const FASTIFY: Record<string, typeof fastify5> = { "fastify 4": require("fastify4"), "fastify 5": fastify5 };
 
+const shared = JSON.parse(readFileSync("../../tests/conformance/idempotency.json", "utf8"));
 const { client, address } = await serve();
 const directory = mkdtempSync(join(tmpdir(), "tenure-web-"));
 const file = join(directory, "receipt.txt");
@@ -699,16 +703,96 @@ describe("node:http", { concurrency: true }, () => {
 
   test("each status does to the key what it does at the gate", async () => {
     const url = await protect(({ headers }, response) => {
-      const outcome = headers.outcome ? ["Idempotency-Outcome", `${headers.outcome}`] : [];
-      response.writeHead(Number(headers.status), outcome).end("text");
+      if (headers.outcome) response.setHeader("Idempotency-Outcome", headers.outcome);
+      if (headers.pause) response.setHeader("Retry-After", headers.pause);
+      response.writeHead(Number(headers.status)).end(headers.text);
     });
-    const { statuses } = JSON.parse(readFileSync("../../tests/conformance/idempotency.json", "utf8"));
-    for (const [at, { status, outcome = "", is }] of statuses.entries()) {
+    for (const [at, { status, outcome = "", retry_after = "", body = "text", is }] of shared.statuses.entries()) {
       const retry = { store: `${status} replayed`, release: `${status}`, unknown: "409 needs-reconcile" }[is as string];
-      assert.deepEqual(await summaries(`${url}/${at}`, undefined, { status, outcome }), [`${status}`, retry]);
+      const given = { status, outcome, pause: retry_after, text: body };
+      assert.deepEqual(await summaries(`${url}/${at}`, undefined, given), [`${status}`, retry], inspect(given));
     }
     // A refused request with a CSRF token frees its key, because the token may have been stale.
     assert.deepEqual(await summaries(url, ["a=1&_csrf=old", "a=1&_csrf=new"], { status: 422 }), ["422", "422"]);
+  });
+
+  test("a 307 or 308 is stored, unless it leads to a login, or changes only the scheme or the host", async () => {
+    for (const { url, status, location, is } of shared.redirects) {
+      const shop = await protect((_, response) => response.writeHead(status, { location }).end());
+      const { protocol, host, pathname, search } = new URL(url);
+      const given = protocol === "https:" ? { host, "x-forwarded-proto": "https" } : { host };
+
+      const retry = is === "store" ? `${status} replayed` : `${status}`;
+      assert.deepEqual(await summaries(shop + pathname + search, undefined, given), [`${status}`, retry], location);
+    }
+  });
+
+  test("a 409 is not stored after an unknown outcome, unless the route declares it final", async () => {
+    const responses: [number, http.OutgoingHttpHeaders?][] = [[504], [409], [409, { "idempotency-outcome": "final" }]];
+    const route: http.RequestListener = (_, response) => response.writeHead(...(responses.shift() ?? [200])).end();
+    const url = await protect(route, { onUnknown: "retry" });
+
+    assert.deepEqual(await summaries(url, Array(4).fill("{}")), ["504", "409", "409", "409 replayed"]);
+  });
+
+  test("Tenure's refusal frees the key even if the service compresses it", async () => {
+    const refusal = gzipSync('{"type":"urn:tenure:idempotency:in-flight"}');
+    const url = await protect((_, response) => response.writeHead(409, { "content-encoding": "gzip" }).end(refusal));
+
+    assert.deepEqual(await summaries(url), ["409", "409"]);
+  });
+
+  test("a response is withheld under another host name, unless its key is random", async () => {
+    let runs = 0;
+    const url = await protect((_, response) => response.setHeader("Tenure-Owner", "host=b.example").end(`${++runs}`));
+    const ask = (host: string, key: string) => post(`${url}/invoices`, "{}", { host, "idempotency-key": key });
+
+    const first = await ask("a.example", "invoice-1001");
+    const other = await ask("b.example", "invoice-1001");
+    const again = await ask("A.example:8080", "invoice-1001");
+
+    assert.deepEqual([other.summary, again.summary, runs], ["409 caller-unsure", "200 replayed", 1]);
+    assert.deepEqual([other.headers["idempotency-retry"], other.headers["retry-after"]], ["ask", undefined]);
+    assert.deepEqual([first.headers["tenure-owner"], again.headers["tenure-owner"]], [undefined, undefined]);
+    assert.equal(warningsOf("POST /invoices").length, 1);
+    assert.match(`${warningsOf("POST /invoices")}`, /`caller`.*`service`/);
+
+    const key = randomUUID();
+    await ask("a.example", key);
+    assert.deepEqual([(await ask("b.example", key)).summary, runs], ["200 replayed", 2]);
+  });
+
+  test("a guest gets a replay only for a random key", async () => {
+    let runs = 0;
+    const url = await protect((_, response) => response.end(`${++runs}`));
+    const asGuest = (key: string) => summaries(`${url}/renewals`, undefined, { user: "guest", "idempotency-key": key });
+
+    assert.deepEqual(await asGuest("renewal-1"), ["400 key-malformed", "400 key-malformed"]);
+    assert.deepEqual(await asGuest("renewal-2027-01-05"), ["200", "409 caller-unsure"]);
+    assert.deepEqual(await asGuest(randomUUID()), ["200", "200 replayed"]);
+    assert.equal(runs, 2);
+    assert.match(`${warningsOf("POST /renewals")}`, /`caller`/);
+  });
+
+  test("a settled response belongs to the request that has asked", async () => {
+    const result = { status: 201, headers: { "Tenure-Owner": "host=b.example" } };
+    const settle = () => ({ outcome: "done" as const, result });
+    const url = await protect((_, response) => response.writeHead(504).end(), { settle });
+
+    assert.deepEqual(await summaries(url, undefined, { host: "a.example" }), ["504", "201 replayed"]);
+    assert.equal((await post(url, "{}", { host: "b.example" })).summary, "409 caller-unsure");
+  });
+
+  test("a function can name the service of each request, and finds the keys under that name", async () => {
+    const name = { scope: "a.example ann POST /", key: "order-1" };
+    const { granted } = await client.change<any>("idempotency:begin", { ...name, on_unknown: "RETRY" });
+    await client.change("idempotency:fail", { ...name, attempt: granted.attempt, unknown: true });
+    const service = ({ headers }: http.IncomingMessage) => headers.tenant as string | undefined;
+    const url = await protect((request, response) => response.end(effectKey(request)), { service, onUnknown: "retry" });
+
+    assert.equal((await post(url, "{}", { tenant: "a.example" })).text, granted.effect_key);
+    assert.deepEqual(await summaries(url, undefined, { tenant: "b.example" }), ["200", "200 replayed"]);
+    for (const given of [{}, { tenant: "" }]) assert.equal((await post(url, "{}", given)).summary, "500 failed");
   });
 
   test("after a redirect to a login page, the key is free for another request", async () => {
@@ -822,21 +906,22 @@ describe("node:http", { concurrency: true }, () => {
   test("if it cannot be known whether it ran before, nothing runs", async () => {
     const away = new Client({ endpoints: nowhere, timeout: "100ms" });
     const wrong: [number, Middleware][] = [
-      [503, away.idempotent({ caller: () => "ann" })],
+      [503, away.idempotent({ service: "shop", caller: () => "ann" })],
+      [503, away.idempotent({ service: "shop", profile: "webhook" })],
       // All objects convert to the same string, so all customers would share their keys.
-      [500, client.idempotent({ caller: () => ({ id: 1 }) as any })],
-      [500, client.idempotent({ caller: async () => "ann" } as any)],
-      [500, client.idempotent({ caller: (request) => request.user.id })],
-      [500, client.idempotent({ caller: () => "ann", ignoreKey: async () => false } as any)],
+      [500, client.idempotent({ service: "shop", caller: () => ({ id: 1 }) as any })],
+      [500, client.idempotent({ service: "shop", caller: async () => "ann" } as any)],
+      [500, client.idempotent({ service: "shop", caller: (request) => request.user.id })],
+      [500, client.idempotent({ service: "shop", caller: () => "ann", ignoreKey: async () => false } as any)],
     ];
     for (const [status, middleware] of wrong) {
       const run = () => assert.fail("it ran");
       const url = await listen((request, response) => middleware(request, response, run));
-      const received = await send(url, { key: "away" });
+      const received = await send(`${url}/?shop=7`, { key: "away" });
       assert.equal(received.status, status);
       assert.doesNotMatch(received.body, /127\.0\.0\.1|reading/, "callers must not see internal errors");
     }
-    assert.throws(() => client.idempotent({} as any), InvalidError);
+    assert.throws(() => client.idempotent({ service: "shop" }), InvalidError);
     assert.throws(() => idempotent({ maxBody: "1mb" as any }), InvalidError);
   });
 });
@@ -866,6 +951,40 @@ test("a webhook can have its id in a header, and a final error", async () => {
   assert.deepEqual(await summaries(url, ["1"]), ["400 key-missing"]);
   assert.throws(() => idempotent({ profile: "webhook", onUnknown: "ask" }), InvalidError);
   assert.throws(() => idempotent({ profile: "hook" as any }), InvalidError);
+});
+
+test("the query of a webhook is stored only as a digest, and its host does not count", async () => {
+  const events = idempotent({ service: "digest", profile: "webhook" });
+  const url = await listen((request, response) => events(request, response, () => response.end()));
+  const deliver = async (query: string, host: string) => (await post(`${url}/hooks?${query}`, "{}", { host })).summary;
+
+  assert.equal(await deliver("token=hunter2", "a.example"), "200");
+  assert.equal(await deliver("token=hunter2", "b.example"), "200 replayed");
+  assert.equal(await deliver("token=hunter3", "a.example"), "200");
+
+  const listed = JSON.stringify(await client.read("idempotency", { all_scopes: true, limit: 1000 }));
+  assert.match(listed, /digest ann POST \/hooks\?sha256:/);
+  assert.doesNotMatch(listed, /hunter/);
+});
+
+test("an event that is stored under its plain query does not run again", async () => {
+  const name = { scope: "plain-query ann POST /hooks?shop=7&token=s%20t", key: "order-1" };
+  const { granted } = await client.change<any>("idempotency:begin", name);
+  await client.change("idempotency:complete", { ...name, attempt: granted.attempt, result: { status: 202 } });
+
+  const events = idempotent({ service: "plain-query", profile: "webhook" });
+  const url = await listen((request, response) => events(request, response, () => response.end()));
+
+  assert.equal((await post(`${url}/hooks?shop=7&token=s%20t`)).summary, "202 replayed");
+});
+
+test("a middleware needs the name of its service", (t) => {
+  const create = () => client.idempotent({ caller: () => "ada" });
+  assert.throws(create, { name: "InvalidError", message: /has run before.*`tenure once list`.*never changes/ });
+
+  process.env.TENURE_SERVICE = "shop";
+  t.after(() => delete process.env.TENURE_SERVICE);
+  create();
 });
 
 test("a retention below a minute fails at the start", () => {
@@ -948,13 +1067,14 @@ test("an abandoned request is settled, but only with a valid status, and a 4xx i
 test("another service's status on a route's error does not free the key", async () => {
   const failure = (status: number, fields = {}) => Object.assign(new Error("no mail"), { status }, fields);
   const marker = new RetryableError("no mail");
-  const cases: [() => unknown, number, "unknown" | "free"][] = [
+  const cases: [() => unknown, number, "unknown" | "free" | "stored"][] = [
     [() => failure(401), 401, "unknown"],
     [() => failure(429, { response: { status: 429 } }), 429, "unknown"],
     [() => failure(403, { expose: true, cause: { response: {} } }), 403, "unknown"],
     [() => ({ status: 409, message: "no mail" }), 409, "unknown"],
-    [() => client.once("mail", () => Promise.reject(marker)).catch((error) => error), 500, "unknown"],
+    [() => client.once("mail", { scope: "" }, () => Promise.reject(marker)).catch((error) => error), 500, "unknown"],
     [() => failure(401, { expose: true }), 401, "free"],
+    [() => failure(409, { expose: true }), 409, "stored"],
     [() => marker, 500, "free"],
   ];
   const reasons: string[] = [];
@@ -980,8 +1100,8 @@ test("another service's status on a route's error does not free the key", async 
   }
   for (const url of await Promise.all(apps.map(listen))) {
     for (const [at, [, status, key]] of cases.entries()) {
-      const expected = [`${status}`, key === "free" ? `${status}` : "409 needs-reconcile"];
-      assert.deepEqual(await summaries(`${url}/${at}`), expected);
+      const retry = { free: `${status}`, stored: `${status} replayed`, unknown: "409 needs-reconcile" }[key];
+      assert.deepEqual(await summaries(`${url}/${at}`), [`${status}`, retry]);
       if (key === "unknown") assert.match(`${reasons.pop()}`, /no mail/);
     }
   }
@@ -1005,7 +1125,7 @@ test("finished work keeps its result if its record has been removed", async () =
     await client.change("idempotency:fail", { ...name, attempt: record.attempt, nothing_ran: true });
     return "paid";
   };
-  assert.equal((await client.once("removed", () => work({ key: "removed" }))).result, "paid");
+  assert.equal((await client.once("removed", { scope: "" }, () => work({ key: "removed" }))).result, "paid");
   const app = express5().use(idempotent({ service: "removed" }), async (_, response) => {
     response.send(await work({ scope: "removed ann POST /", key: "order-1" }));
   });

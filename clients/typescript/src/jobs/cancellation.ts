@@ -19,7 +19,7 @@
 
 import { type Lease, refuseIfAbandoned } from "../leases/lease.js";
 import { BegunWork, Execution } from "../once/begun-work.js";
-import type { OnceOptions } from "../once/once.js";
+import type { WorkOptions } from "../once/once.js";
 import type { Attempt } from "../once/record.js";
 import { unknownPolicy } from "../once/settle.js";
 import type { Calls } from "../transport/calls.js";
@@ -43,7 +43,7 @@ export class Effect extends Execution {
   controller: AbortController | undefined;
   readonly #job: Job;
 
-  constructor(calls: Calls, options: OnceOptions, job: Job) {
+  constructor(calls: Calls, options: WorkOptions, job: Job) {
     super(calls, options);
     this.isProtected = unknownPolicy(options) !== "RETRY" && !options.settle;
     this.#job = job;

@@ -11,7 +11,7 @@ import { Lease } from "../leases/lease.js";
 import type { ResultFields } from "../leases/renewal-thread.js";
 import { BegunWork, type Execution } from "../once/begun-work.js";
 import { truncate } from "../once/failures.js";
-import type { OnceOptions } from "../once/once.js";
+import type { WorkOptions } from "../once/once.js";
 import type { Attempt } from "../once/record.js";
 import { isUndecided } from "../once/settle.js";
 import type { Rest } from "../transport/arguments.js";
@@ -268,7 +268,7 @@ export class Job {
   }
 
   /** @internal */
-  newExecution(calls: Calls, options: OnceOptions): Execution {
+  newExecution(calls: Calls, options: WorkOptions): Execution {
     return new Effect(calls, options, this);
   }
 

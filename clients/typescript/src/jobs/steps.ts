@@ -9,7 +9,7 @@
 //
 // This file makes the calls. `attempt.ts` decides whether they may begin, and what is reported.
 
-import { type OnceOptions, runOnce, type StoredOutcome } from "../once/once.js";
+import { type WorkOptions, runOnce, type StoredOutcome } from "../once/once.js";
 import type { Attempt } from "../once/record.js";
 import { jsonOrText } from "../once/results.js";
 import type { Settlement, UnknownAttempt } from "../once/settle.js";
@@ -30,7 +30,7 @@ import { WorkScope } from "./work-scope.js";
 
 /** The options of `job.step`, for work that returns a `T`. */
 // biome-ignore lint/suspicious/noExplicitAny: untyped options must fit work of any type
-export interface StepOptions<T = any> extends Pick<OnceOptions<T>, "onUnknown" | "failsWith" | "ttl"> {
+export interface StepOptions<T = any> extends Pick<WorkOptions<T>, "onUnknown" | "failsWith" | "ttl"> {
   /** As for `once`. After `done` without a `result`, the step returns a placeholder. */
   settle?: ((attempt: UnknownAttempt) => StepSettlement<T> | Promise<StepSettlement<T>>) | undefined;
 }
@@ -217,7 +217,7 @@ export class Steps {
     };
     const receipt = { job_id: job.id, job_token: job.token };
     const step = { name, receipt, beforeWork, afterWork, warnOfRepeat };
-    const options = { onUnknown, failsWith, settle, ttl } as OnceOptions<T>;
+    const options = { onUnknown, failsWith, settle, ttl } as WorkOptions<T>;
 
     try {
       return await runOnce(this.#calls, { scope: this.#recordScope, key, step }, options, required(work));

@@ -91,7 +91,9 @@ export const PROCESS = { host: hostname(), pid: `${process.pid}` };
 
 /** The longest name of a session, in bytes. */
 const NAME_MAX = 255;
-const PROGRAM_ON_HOST = `${basename(process.argv[1] ?? "node")} on ${PROCESS.host}`;
+/** After `node -e` or `node -p`, `argv[1]` is an argument, which may be a secret. */
+const IS_EVALUATED = process.execArgv.some((flag) => /^(-[ep]+|--(eval|print)(=.*)?)$/s.test(flag));
+const PROGRAM_ON_HOST = `${basename((!IS_EVALUATED && process.argv[1]) || "node")} on ${PROCESS.host}`;
 const DEFAULT_NAME = Buffer.byteLength(PROGRAM_ON_HOST) <= NAME_MAX ? PROGRAM_ON_HOST : "";
 
 /** Proves that this process is alive. When it ends, its locks and keys are released. */

@@ -17,7 +17,7 @@ import {
   type RunningWork,
   withContext,
 } from "../transport/context.js";
-import type { OnceOptions } from "./once.js";
+import type { WorkOptions } from "./once.js";
 import type { Attempt } from "./record.js";
 
 /** How long a call waits out an outage in a `once` outside of jobs and requests. */
@@ -34,7 +34,7 @@ export interface EnclosingJob extends ParentJob {
   /** Whether an error only returns the job to its queue, and is not a failure. */
   isPostponedBy(error: unknown): boolean;
   /** Creates an execution that takes part in the handler's cancellation. */
-  newExecution(calls: Calls, options: OnceOptions): Execution;
+  newExecution(calls: Calls, options: WorkOptions): Execution;
 }
 
 export class BegunWork implements RunningWork {
@@ -118,7 +118,7 @@ export class Execution {
   protected readonly signal: AbortSignal | undefined;
   #attempt: Attempt | undefined;
 
-  constructor(calls: Calls, options: OnceOptions) {
+  constructor(calls: Calls, options: WorkOptions) {
     const remainingMs = (start: number) => (this.#attempt?.lease.hasEnded ? 0 : start + OUTAGE_MAX_MS - notAfterNow());
     this.work = new BegunWork(calls, { remainingMs }, { parent: BegunWork.current() });
     this.signal = options.signal;

@@ -9,6 +9,7 @@
 
 import { types } from "node:util";
 
+import { shellWord } from "../transport/commands.js";
 import { shared } from "../transport/copies.js";
 import { FailedError, InvalidError, Reject, TenureError } from "../transport/errors.js";
 import { errorType, isError, messageOf, orElse, withCauses } from "../transport/thrown.js";
@@ -21,6 +22,7 @@ import {
   unwrap,
 } from "./foreign-errors.js";
 import { hasEscaped } from "./outcome.js";
+import type { RecordName } from "./record.js";
 import { bodyOf, headerOf, type StoredResult } from "./results.js";
 
 type ErrorClass = abstract new (...args: never[]) => unknown;
@@ -111,14 +113,20 @@ export function encodeFailure(
 }
 
 /** The error for a stored failure. If that was not retained, only its status is known. */
-export function failedError(key: string, step: string | undefined, status: number, stored?: StoredResult): FailedError {
+export function failedError(
+  { scope, key }: RecordName,
+  step: string | undefined,
+  status: number,
+  stored?: StoredResult,
+): FailedError {
   const output = stored && bodyOf(stored);
   const type = stored && headerOf(stored, "error-type");
   const code = stored && headerOf(stored, "error-code");
 
   // The output of a command is not an error message.
   const hasMessage = step !== undefined || type !== undefined;
-  const hint = "To run it again, remove its record with `tenure once delete`";
+  const scopeFlag = scope ? ` --scope ${shellWord(scope)}` : "";
+  const hint = `To run it again, remove its record with \`tenure once delete ${shellWord(key)}${scopeFlag}\``;
   const message = hasMessage
     ? `${output ?? ""}`
     : `\`${key}\` has run before, and failed with status ${status}. ${hint}`;

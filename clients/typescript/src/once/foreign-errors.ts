@@ -71,6 +71,8 @@ export function refusalEvidence(error: any): "refused" | "may-have-run" | "none"
   if (error.name === "AbortError") return "may-have-run";
   // The request before the redirect may have done the work.
   if (mayBeRedirected(error)) return "may-have-run";
+  // So may an earlier try.
+  if (mayBeRetried(error)) return "may-have-run";
 
   const status = statusOf(error);
   if (status !== undefined) return status === 429 ? "refused" : "may-have-run";
@@ -112,15 +114,27 @@ function mayBeRedirected(error: any): boolean {
   const privateCount = (request?._redirectable ?? request)?._redirectCount;
   if (response?.redirected === true || privateCount > 0 || urls?.length > 0) return true;
 
-  // Each retry of got begins a new list of redirects, and it retries the GET after a 303.
-  const isGot = request !== undefined && "timings" in error;
-  if (isGot && request?.retryCount !== 0) return true;
-
   // A library that is known to count its redirects must show that there were none.
   const isAxios = error.isAxiosError === true;
   const isSuperagent = typeof response?.clientError === "boolean";
   const showsNone = privateCount === 0 || urls?.length === 0 || config?.maxRedirects === 0;
-  return (isAxios || isGot || isSuperagent) && !showsNone;
+  return (isAxios || isFromGot(error) || isSuperagent) && !showsNone;
+}
+
+/** Whether the library may have sent the request before the try that has ended with this error. */
+function mayBeRetried(error: any): boolean {
+  // stripe-node repeats a request after a reset, even with `maxNetworkRetries: 0`.
+  if ("rawType" in error || classNames(Object.getPrototypeOf(error)).includes("StripeError")) return true;
+
+  // The AWS SDK and got are known to count their tries, so they must show that there was only one.
+  if (error.$metadata !== undefined && error.$metadata?.attempts !== 1) return true;
+  if (isFromGot(error) && error.request?.retryCount !== 0) return true;
+
+  return error.attempts > 1 || error.attemptNumber > 1 || error.retries > 0 || error.retryCount > 0;
+}
+
+function isFromGot(error: any): boolean {
+  return error.request !== undefined && "timings" in error;
 }
 
 /** Whether the application has chosen this 4xx, with `http-errors` or an error of Fastify. */

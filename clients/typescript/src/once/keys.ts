@@ -32,7 +32,7 @@ const EMPTY_FIELD = /(?:^|,)([a-z_. -]*)=\s*(?:,|$)/;
  * capitals or digits.
  */
 const CUT_SHORT = /^[-a-z_:/.]*[-:]$/;
-/** The parts of a transaction whose `key` field is an idempotency key. */
+/** The parts of a transaction that name a record by its `scope` and its `key`. */
 const KEYED = ["record", "not_done", "idempotency_begin"];
 /** The parts whose `key` is optional, and a single value. */
 const OPTIONALLY_KEYED = ["jobs", "reserve", "pool_return"];
@@ -45,6 +45,15 @@ export function keyText(key: unknown): string {
   });
   if (fields.length > 0) return fields.join(",");
   throw new InvalidError('key: it has no fields. Name the work, as in { mail: "welcome", user: 42 }');
+}
+
+/** Refuses a missing scope. Without one, a refund would get the stored result of its charge. */
+export function checkedScope(scope: unknown): string {
+  if (typeof scope === "string") return scope;
+  throw new InvalidError(
+    'scope: name the kind of work. If this call has run before, give { scope: "" }, so that its keys still count. ' +
+      'Otherwise give a name that never changes, such as { scope: "charge" }',
+  );
 }
 
 /** A key that is a single value, as text. */
@@ -66,7 +75,10 @@ export function withCheckedKeys(part: unknown, name = ""): unknown {
   const checked = Object.fromEntries(
     Object.entries(part).map(([field, value]) => [field, withCheckedKeys(value, field)]),
   );
-  if (KEYED.includes(name)) checked.key = keyText(part.key);
+  if (KEYED.includes(name)) {
+    checked.key = keyText(part.key);
+    checked.scope = checkedScope(part.scope);
+  }
   if (OPTIONALLY_KEYED.includes(name) && "key" in part) checked.key = idText(part.key);
   if (part.merge_key !== undefined) checked.merge_key = idText(part.merge_key);
   return checked;

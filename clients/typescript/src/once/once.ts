@@ -36,7 +36,17 @@ const REASON_BYTES_MAX = 256;
 
 /** The options of `once`, for work that returns a `T`. */
 // biome-ignore lint/suspicious/noExplicitAny: untyped options must fit work of any type
-export interface OnceOptions<T = any> {
+export interface OnceOptions<T = any> extends WorkOptions<T> {
+  /**
+   * Names the kind of work, such as `"charge"`. The same key in another scope is other work, so
+   * never change it. Keys that were stored without a scope are in the scope `""`.
+   */
+  scope: string;
+}
+
+/** How the work of `once` or of a step runs. */
+// biome-ignore lint/suspicious/noExplicitAny: untyped options must fit work of any type
+export interface WorkOptions<T = any> {
   /**
    * What the work is about, such as its amount: text, bytes, or a value for JSON. A call with the
    * same key and another fingerprint throws a `MismatchError`. Default: none.
@@ -121,7 +131,7 @@ export type StoredOutcome<T> =
 export async function once<T>(
   calls: Calls,
   name: RecordName,
-  options: OnceOptions<T>,
+  options: WorkOptions<T>,
   work: Work<T>,
 ): Promise<Once<T>> {
   const run = () => runOnce(calls, name, options, work);
@@ -138,7 +148,7 @@ export async function once<T>(
 export async function runOnce<T>(
   calls: Calls,
   target: Target,
-  options: OnceOptions<T>,
+  options: WorkOptions<T>,
   work: Work<T>,
 ): Promise<StoredOutcome<T>> {
   if (types.isGeneratorFunction(work as unknown)) {
@@ -177,7 +187,7 @@ export async function runOnce<T>(
 async function runOrReplay<T>(
   calls: Calls,
   target: Target,
-  options: OnceOptions<T>,
+  options: WorkOptions<T>,
   execution: Execution,
   work: Work<T>,
 ): Promise<StoredOutcome<T>> {
@@ -194,7 +204,7 @@ async function runOrReplay<T>(
   } catch (error) {
     if (!(error instanceof NotRetainedError)) throw error;
     if (error.facts.failed !== "true") return { missing: error };
-    return { failure: failedError(name.key, step?.name, Number(error.facts.status)) };
+    return { failure: failedError(name, step?.name, Number(error.facts.status)) };
   }
   if (!(attempt instanceof Attempt)) return replayed(target, attempt);
   attempt.isStep = step !== undefined;
@@ -249,7 +259,7 @@ export function settleHook(target: TargetName, execution: Execution, settle: Set
 }
 
 /** The options as fields of the begin call. */
-function beginSettings({ step }: Target, options: OnceOptions): Body {
+function beginSettings({ step }: Target, options: WorkOptions): Body {
   const { fingerprint, retention } = options;
   return {
     attempt_ttl_ms: millisOr(options.ttl, "ttl", ATTEMPT_TTL_MS),
@@ -261,8 +271,8 @@ function beginSettings({ step }: Target, options: OnceOptions): Body {
   };
 }
 
-function replayed<T>({ key, step }: Target, { result, failed, unconfirmed }: Replay): StoredOutcome<T> {
-  if (failed) return { failure: failedError(key, step?.name, result.status, result) };
+function replayed<T>({ step, ...name }: Target, { result, failed, unconfirmed }: Replay): StoredOutcome<T> {
+  if (failed) return { failure: failedError(name, step?.name, result.status, result) };
 
   const isStored = headerOf(result, "tenure-value") !== "none";
   return { ran: false, unconfirmed, result: unconfirmed ? undefined : (decode(result) as T), isStored };
@@ -306,13 +316,13 @@ function judge(
 }
 
 async function storeFailure(
-  { key, step }: Target,
+  { step, ...name }: Target,
   attempt: Attempt,
   error: unknown,
 ): Promise<{ failure: FailedError }> {
   const final = encodeFailure(error);
   const { not_retained } = await attempt.fail({ final }, () => true);
-  return { failure: failedError(key, step?.name, final.status, not_retained ? undefined : final) };
+  return { failure: failedError(name, step?.name, final.status, not_retained ? undefined : final) };
 }
 
 /** The work is done, so this records its completion even if the result cannot be stored. */

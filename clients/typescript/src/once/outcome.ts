@@ -18,7 +18,8 @@ const runs = shared("runs", { count: 0, escaped: new WeakMap<object, number>() }
  * Wraps the one call that has the effect, in a step, in `once` or in a route. If the call was
  * refused, its error becomes the `cause` of a `RetryableError`, so the work may run again. Refused
  * means that no connection was made, that the error has the HTTP status 429, or that a mail server
- * has refused Nodemailer's whole mail, with any code. Other errors pass unchanged.
+ * has refused Nodemailer's whole mail, with any code. Other errors pass unchanged, and so do all
+ * errors of stripe-node, whose retries cannot be turned off.
  *
  * Turn off the library's own retries and redirects, because they hide earlier requests. For the
  * same reason, never retry this call inside the work.

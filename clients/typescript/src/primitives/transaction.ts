@@ -30,7 +30,7 @@ export type Condition = {
   /** The counter is within these inclusive bounds. */
   counter?: { name: string; min?: number; max?: number };
   /** The work of this key has not been done. */
-  not_done?: { key: IdempotencyKey; scope?: string };
+  not_done?: { key: IdempotencyKey; scope: string };
   /** Reverses the condition. Default: false. */
   not?: boolean;
 } & {
@@ -61,8 +61,8 @@ export type Change = {
   enqueue?: { queue: string; payload: unknown } & JobOptions;
   /** Completes a job. If another worker has it, the whole transaction throws a `FencedError`. */
   ack?: Job;
-  /** Makes `ops` only the first time for this key. Default of `retention_ms`: 30 days. */
-  once?: { record: { key: IdempotencyKey; scope?: string; retention_ms?: number }; ops?: readonly Change[] };
+  /** Makes `ops` only the first time for this scope and key. Default of `retention_ms`: 30 days. */
+  once?: { record: { key: IdempotencyKey; scope: string; retention_ms?: number }; ops?: readonly Change[] };
   /** A nested transaction. */
   txn?: { compares?: readonly Condition[]; then?: readonly Change[]; otherwise?: readonly Change[] };
 } & {

@@ -12,11 +12,11 @@
 
 import { randomUUID } from "node:crypto";
 import { type IncomingMessage, type ServerResponse, STATUS_CODES } from "node:http";
-import { basename } from "node:path";
 import { inspect, types } from "node:util";
 
 import { BegunWork } from "../once/begun-work.js";
-import { Attempt, ATTEMPT_TTL_MS, begin } from "../once/record.js";
+import { Attempt, ATTEMPT_TTL_MS, begin, type Replay } from "../once/record.js";
+import { headerOf } from "../once/results.js";
 import { isUndecided, type SettleHook, type Settlement, type UnknownAttempt, unknownPolicy } from "../once/settle.js";
 import type { Body, Calls } from "../transport/calls.js";
 import { bootTime } from "../transport/clock.js";
@@ -28,6 +28,7 @@ import {
   InvalidError,
   MismatchError,
   NeedsReconcileError,
+  NotFoundError,
   RefusedError,
   TenureError,
   warn,
@@ -40,11 +41,12 @@ import {
   KEY_HEADERS,
   SAFE_METHODS,
 } from "./intercept.js";
-import { isReplaceable, Recorder } from "./recorder.js";
+import { isReplaceable, Recorder, withOwner } from "./recorder.js";
 import { type FixedResponse, replayOf, respond } from "./respond.js";
 import { watchExpress, watchFastify } from "./route-errors.js";
 import {
   DEFAULTS,
+  eventAddress,
   fieldIn,
   fingerprint,
   hasForgeryToken,
@@ -52,9 +54,12 @@ import {
   isGuestKey,
   isLogin,
   isPlaceholder,
+  isRandom,
   keyIn,
+  OWNER_HEADER,
+  ownerOf,
+  publicUrl,
   scopeOf,
-  serviceOfHost,
 } from "./rules.js";
 
 /** The options of `idempotent`. Invalid ones throw an `InvalidError` at once. */
@@ -62,7 +67,8 @@ export interface IdempotentOptions<Request = any> {
   /**
    * Returns the id of the user or customer, as authenticated by your own login. Two callers can use
    * the same key. `undefined` refuses the request with 401. Return `guest` for everyone without a
-   * login: their keys must have 16 random characters. Required, except for webhooks.
+   * login: their keys must have 16 characters, and only a random key gets a replay. Required,
+   * except for webhooks.
    */
   caller?: ((request: Request) => string | number | undefined) | undefined;
   /**
@@ -71,11 +77,10 @@ export interface IdempotentOptions<Request = any> {
    */
   profile?: "webhook" | undefined;
   /**
-   * The name of your service, the same in all of its processes: keys belong to it. Default:
-   * `TENURE_SERVICE`, or the host name of the request, or the name of this program if that is an IP
-   * address.
+   * The name of your service, or a function that returns it for a request. Keys belong to it, so it
+   * must be the same in all processes, and never change. Required, unless `TENURE_SERVICE` is set.
    */
-  service?: string | undefined;
+  service?: string | ((request: Request) => string | undefined) | undefined;
   /**
    * Where the key is: a header such as `X-GitHub-Delivery`, a field of the JSON body such as `/id`,
    * or a function that returns it. Default: the header `Idempotency-Key`, or `X-Idempotency-Key`.
@@ -139,8 +144,6 @@ const REQUEST_WAIT_MS = 20_000;
 const RETENTION_MIN_MS = 60_000;
 /** How much of a request's method and path is shown in the list of records. */
 const NOTE_MAX = 80;
-/** The default service, if the host name of the request is an IP address. */
-const PROGRAM = basename(process.argv[1] ?? "node");
 
 /** A refusal by this middleware, sent as problem+json. */
 interface RefusalDetails {
@@ -156,6 +159,7 @@ interface RefusalDetails {
 interface Config<Request> {
   calls: Calls;
   options: IdempotentOptions<Request>;
+  service: NonNullable<IdempotentOptions<Request>["service"]>;
   settle: IdempotentOptions<Request>["settle"];
   isWebhook: boolean;
   maxBody: number;
@@ -272,6 +276,15 @@ function configure<Request>(calls: Calls, options: IdempotentOptions<Request>): 
     throw new InvalidError("caller: give a function that returns who sent a request, or customers share their keys");
   }
 
+  const service = options.service || process.env.TENURE_SERVICE;
+  if (!service || !["string", "function"].includes(typeof service)) {
+    throw new InvalidError(
+      "service: name your service with this option, or with TENURE_SERVICE. If it has run before, use the name under " +
+        "which its keys are stored: the first word of their scope in `tenure once list`, which is its host name or " +
+        'the name of its program. Otherwise choose a name that never changes, such as { service: "shop" }',
+    );
+  }
+
   const { maxBody = DEFAULTS.max_body_bytes, settle } = options;
   if (typeof maxBody !== "number" || !(maxBody >= 0)) {
     throw new InvalidError(`maxBody: ${inspect(maxBody)} is not a number of bytes, such as 64 * 1024 * 1024`);
@@ -288,7 +301,7 @@ function configure<Request>(calls: Calls, options: IdempotentOptions<Request>): 
   }
 
   const waitMs = waitMillis(options.wait ?? { ms: DEFAULTS.wait_ms });
-  return { calls, options, settle, isWebhook: options.profile === "webhook", maxBody, waitMs, settings };
+  return { calls, options, service, settle, isWebhook: options.profile === "webhook", maxBody, waitMs, settings };
 }
 
 /** Decides whether the route runs. If not, returns the replay or the refusal to send instead. */
@@ -315,7 +328,7 @@ async function admit<Request>(
   // Find the name of the request's record. A request that needs none runs unprotected.
   let reading: Promise<Buffer> | undefined;
   const readBody = () => (reading ??= bodyOf(request, message, config.maxBody));
-  const name = isIgnored ? undefined : await nameOf(request, message, path, options, readBody);
+  const name = isIgnored ? undefined : await nameOf(request, message, path, config, readBody);
   if (name === undefined) {
     state.effectKey ??= randomUUID();
     return "run";
@@ -326,13 +339,14 @@ async function admit<Request>(
   }
 
   // Begin an attempt, or replay the response of an earlier one.
-  const { scope, key, note } = name;
+  const { key, note, owner } = name;
   const body = await readBody();
+  const scope = await scopeInUse(calls, name);
   const digest = isWebhook ? undefined : fingerprint(message.method ?? "", target, message.headers, body);
   const limit = new RequestLimit();
-  const hook = settleHook(config, request, limit);
+  const hook = settleHook(config, request, limit, owner);
   const attempt = await begin(calls, { scope, key }, { ...settings, fingerprint: digest, note }, config.waitMs, hook);
-  if (!(attempt instanceof Attempt)) return replayOf(message, attempt);
+  if (!(attempt instanceof Attempt)) return withholding(name, attempt) ?? replayOf(message, attempt);
 
   // Free the key if the client has disconnected, or a timeout has responded, in the meantime.
   const hasClientLeft = !message.socket || message.socket.destroyed || message.socket.readableEnded;
@@ -350,6 +364,8 @@ async function admit<Request>(
   // The route's response or error will end the attempt.
   state.recorder = new Recorder(message, response, attempt, {
     earlierHeaders: new Map(Object.entries(reply.getHeaders()).map(([name, value]) => [name, String(value)])),
+    owner,
+    url: publicUrl(message.headers, Reflect.get(message.socket, "encrypted") === true, target),
     hasForgeryToken: hasForgeryToken(message.headers, body),
     isWebhook,
     idleMs: IDLE_TTLS * settings.attempt_ttl_ms,
@@ -362,12 +378,47 @@ async function admit<Request>(
   return "run";
 }
 
+/** An event that has a record under its plain query keeps that scope, so it does not run again. */
+async function scopeInUse(calls: Calls, { scope, plainQueryScope, key }: Name): Promise<string> {
+  if (plainQueryScope === undefined) return scope;
+  try {
+    await calls.active.read("/v1/idempotency:get", { scope: plainQueryScope, key });
+    return plainQueryScope;
+  } catch (error) {
+    if (error instanceof NotFoundError) return scope;
+    throw error;
+  }
+}
+
+/** The refusal to send instead of a stored response that may belong to another customer. */
+function withholding({ owner, isGuest, note }: Name, { result }: Replay): FixedResponse | undefined {
+  if (owner === undefined) return undefined;
+  const storedOwner = headerOf(result, OWNER_HEADER) ?? owner;
+  if (storedOwner === owner && !isGuest) return undefined;
+
+  const reason = isGuest
+    ? "guests cannot be told apart, and the key is not random. Let `caller` identify them, or have them send a UUID"
+    : "its key was first used under another host name. Let `caller` include the tenant, or make `service` a " +
+      "function of the request";
+  warn(`the stored response to \`${note}\` was withheld: ${reason}`);
+
+  const detail =
+    "a request with this key has run, but it may have been another caller's, so its response is withheld. " +
+    "Check whether your request has run. For new requests, use a random key, such as a UUID";
+  return problemOf({ status: 409, type: "caller-unsure", detail, retry: "ask" });
+}
+
 /** Binds the option `settle` to one request, whose outage limit it shares. */
-function settleHook<R>({ calls, settle }: Config<R>, request: R, limit: RequestLimit): SettleHook | undefined {
+function settleHook<R>(
+  { calls, settle }: Config<R>,
+  request: R,
+  limit: RequestLimit,
+  owner: string | undefined,
+): SettleHook | undefined {
   if (!settle) return undefined;
   return {
     ask: (unknown) => new BegunWork(calls.active, limit).runToEnd(() => settle(unknown, request)),
-    encode: encodeResponse,
+    encode: ({ result }) => encodeResponse(result as SettledResponse, owner),
     encodeFailure: refuseFailure,
   };
 }
@@ -394,7 +445,7 @@ function refuseFailure(): never {
 }
 
 /** Converts the response that `settle` has returned to a stored result. */
-function encodeResponse({ result }: { result: SettledResponse }): Body {
+function encodeResponse(result: SettledResponse, owner: string | undefined): Body {
   const { status, headers = {}, body = "" } = result;
   if (!Number.isInteger(status) || status < 200 || status > 599) {
     throw new InvalidError("result: give a response with an HTTP status, such as { status: 201, body }");
@@ -411,7 +462,7 @@ function encodeResponse({ result }: { result: SettledResponse }): Body {
 
   const replaceable = isReplaceable(status, findHeader("location")?.value);
   const bytes = Buffer.from(isRaw ? body : JSON.stringify(body));
-  return { status, replaceable, headers: list, body_bytes: bytes.toString("base64") };
+  return { status, replaceable, headers: withOwner(list, owner), body_bytes: bytes.toString("base64") };
 }
 
 /** Whether the middleware was added to the route of this request, rather than to many routes. */
@@ -436,6 +487,11 @@ interface Name {
   key: string;
   /** A human-readable description, for the list of records. */
   note: string;
+  isGuest: boolean;
+  /** The host of the request, if its key is one that two customers could both choose. */
+  owner?: string | undefined;
+  /** For a webhook with a query: the scope that clients of version 0.1.0 have given its events. */
+  plainQueryScope?: string | undefined;
 }
 
 /**
@@ -446,9 +502,10 @@ async function nameOf<R>(
   request: R,
   message: IncomingMessage,
   path: string,
-  options: IdempotentOptions<R>,
+  config: Config<R>,
   readBody: () => Promise<Buffer>,
 ): Promise<Name | RefusalDetails | undefined> {
+  const { options } = config;
   const method = message.method ?? "";
   if (SAFE_METHODS.includes(method)) return undefined;
 
@@ -478,7 +535,7 @@ async function nameOf<R>(
 
   const parsed = keyIn(`${rawKey}`);
   if ("reason" in parsed) return malformedKey(parsed.reason);
-  return scopedName(request, message, path, options, parsed.key);
+  return scopedName(request, message, path, config, parsed.key);
 }
 
 function malformedKey(reason: string): RefusalDetails {
@@ -491,12 +548,12 @@ function scopedName<R>(
   request: R,
   message: IncomingMessage,
   path: string,
-  options: IdempotentOptions<R>,
+  config: Config<R>,
   key: string,
 ): Name | RefusalDetails {
   const method = message.method ?? "";
 
-  const caller: unknown = options.caller?.(request);
+  const caller: unknown = config.options.caller?.(request);
   // Reject objects: they all convert to the same string, so all customers would share their keys.
   if (!["string", "number", "bigint", "undefined"].includes(typeof caller) && caller !== null) {
     throw new InvalidError("caller: return a text or a number, such as request.user.id, not an object or a promise");
@@ -507,16 +564,27 @@ function scopedName<R>(
   }
 
   // All guests share one scope, so their keys must be hard to guess.
-  const isWebhook = options.profile === "webhook";
+  const { isWebhook } = config;
   if (!isWebhook && isGuest(`${caller}`) && !isGuestKey(key)) {
     return malformedKey("without a login, a key needs at least 16 random characters: use a UUID");
   }
 
-  const service = options.service || process.env.TENURE_SERVICE || serviceOfHost(message.headers.host ?? "") || PROGRAM;
+  const service: unknown = typeof config.service === "function" ? config.service(request) : config.service;
+  if (typeof service !== "string" || service === "") {
+    throw new InvalidError(`service: the function has returned ${inspect(service)}: return a name for each request`);
+  }
+
+  const scopeFor = (address: string) => scopeOf(service, `${caller}`, method, address);
   const note = `${method} ${path}`.slice(0, NOTE_MAX).replace(/[^ -~]/g, "?");
-  // A provider sends an event to each registered URL, and these may differ only in the query.
   const query = isWebhook ? targetOf(request, message).slice(path.length + 1) : "";
-  return { scope: scopeOf(service, `${caller}`, method, query ? `${path}?${query}` : path), key, note };
+  return {
+    scope: scopeFor(eventAddress(path, query)),
+    key,
+    note,
+    isGuest: isGuest(`${caller}`),
+    owner: isWebhook || isRandom(key) ? undefined : ownerOf(message.headers),
+    plainQueryScope: query ? scopeFor(`${path}?${query}`) : undefined,
+  };
 }
 
 /** The path with the query. */

@@ -9,7 +9,8 @@
 import { createHash } from "node:crypto";
 import type { IncomingMessage, OutgoingHttpHeaders, ServerResponse } from "node:http";
 import type { Socket } from "node:net";
-import { inspect, types } from "node:util";
+import { inspect, promisify, types } from "node:util";
+import * as zlib from "node:zlib";
 
 import { nextRun } from "../once/outcome.js";
 import { type Attempt, BODY_BYTES_MAX, type Failure } from "../once/record.js";
@@ -19,7 +20,14 @@ import { describeError } from "../transport/thrown.js";
 import { clearTimeout, nextTick, setImmediate, setTimeout, type Timer } from "../transport/timers.js";
 import { applyHeaders, type Interceptor, interceptorOf } from "./intercept.js";
 import { failureOf } from "./route-errors.js";
-import { leadsToLogin, NOT_STORED_HEADERS, type Verdict, verdictOf } from "./rules.js";
+import {
+  type JudgedRequest,
+  leadsToLogin,
+  NOT_STORED_HEADERS,
+  OWNER_HEADER,
+  type Verdict,
+  verdictOf,
+} from "./rules.js";
 
 /**
  * The longest time that a response is delayed while it is being stored. A longer delay would only
@@ -31,15 +39,28 @@ const RUN_MAX_MS = 3_600_000;
 /** With this header, a route decides itself whether its response is `final` or `retryable`. */
 const OUTCOME = "idempotency-outcome";
 
-export interface RecordOptions {
+const DECODERS: Record<string, ((body: Buffer, done: zlib.CompressCallback) => void) | undefined> = {
+  gzip: zlib.gunzip,
+  deflate: zlib.inflate,
+  br: zlib.brotliDecompress,
+  // Available since Node.js 22.15.
+  zstd: Reflect.get(zlib, "zstdDecompress"),
+};
+
+export interface RecordOptions extends JudgedRequest {
   /** The headers that earlier middleware has set. It will set them again for a retry. */
   earlierHeaders: Map<string, string>;
-  hasForgeryToken: boolean;
-  isWebhook: boolean;
+  /** Is stored with the response, if others may choose the same key. */
+  owner: string | undefined;
   /** After this time without a client and without progress, the outcome counts as unknown. */
   idleMs: number;
   /** Commits that may end after the response, and whether they succeed. The route may add more. */
   commits: Promise<boolean>[];
+}
+
+interface StoredHeader {
+  name: string;
+  value: string;
 }
 
 interface Head {
@@ -57,6 +78,18 @@ export function hasBody(status: number): boolean {
 /** After a 4xx or a redirect to a login page, a different request may reuse the key. */
 export function isReplaceable(status: number, location: unknown): boolean {
   return (status >= 400 && status < 500) || leadsToLogin(status, String(location));
+}
+
+/** Adds the owner of a response, if it has one, to the headers that are stored. */
+export function withOwner(headers: StoredHeader[], owner: string | undefined): StoredHeader[] {
+  const others = headers.filter(({ name }) => name.toLowerCase() !== OWNER_HEADER);
+  return owner === undefined ? others : [...others, { name: OWNER_HEADER, value: owner }];
+}
+
+/** A body without its `content-encoding`; `undefined` if that is unknown, or the body is invalid. */
+export async function decompress(body: Buffer, encoding: string): Promise<Buffer | undefined> {
+  const decode = DECODERS[encoding.toLowerCase()];
+  return decode && promisify(decode)(body).catch(() => undefined);
 }
 
 /** Intercepts one response from its construction on, and ends the attempt with it. */
@@ -133,7 +166,7 @@ export class Recorder {
     if (!this.#isComplete) await this.#giveUp(describeError(error));
   }
 
-  /** Records the status and the headers. The client does not get the outcome header. */
+  /** Records the status and the headers. The client does not get Tenure's own headers. */
   #writeHead(args: unknown[]): ServerResponse {
     const response = this.#response;
     const { original } = this.#interceptor;
@@ -142,6 +175,7 @@ export class Recorder {
     const [status, ...statusText] = applyHeaders(response, args);
     const head = this.#currentHead(status);
     response.removeHeader(OUTCOME);
+    response.removeHeader(OWNER_HEADER);
     original.writeHead(status, ...statusText);
     this.#head = head;
     return response;
@@ -275,7 +309,8 @@ export class Recorder {
    */
   async #store(head: Head): Promise<boolean> {
     const { outcome } = head;
-    let { verdict, reason } = this.#judge(head);
+    const body = head.status === 409 ? await this.#plainBody(head) : undefined;
+    let { verdict, reason } = this.#judge(head, body);
     // An outcome that the route has declared overrides its error.
     if (outcome === "final" || outcome === "retryable") this.#routeFailure = undefined;
 
@@ -300,9 +335,15 @@ export class Recorder {
     return endAttempt(this.#attempt, failure, this.#result(head));
   }
 
+  async #plainBody({ headers }: Head): Promise<Buffer> {
+    const body = Buffer.concat(this.#parts);
+    return (await decompress(body, String(headers["content-encoding"]))) ?? body;
+  }
+
   /** What the response says about the work. `reason` describes an unknown outcome. */
-  #judge({ status, outcome, length }: Head): { verdict: Verdict; reason: string } {
-    let verdict = verdictOf(status, outcome, this.#options.hasForgeryToken, this.#options.isWebhook);
+  #judge(head: Head, body: Buffer | undefined): { verdict: Verdict; reason: string } {
+    const { status, outcome, length } = head;
+    let verdict = verdictOf(this.#options, { ...head, body });
     let reason = `status ${status}`;
 
     // Free the key: this 400 comes from a later body parser, because the body was lost with the
@@ -315,6 +356,9 @@ export class Recorder {
       verdict = "unknown";
       reason += ", and this version of the framework hides whether the route has thrown";
     }
+
+    // A provider responds with 409 while an earlier attempt's request is still running.
+    if (verdict === "store" && status === 409 && !isDeclared && this.#attempt.isAfterUnknown) verdict = "unknown";
 
     // A status that changes after it was written means that a commit failed too late.
     if (this.#response.statusCode !== status) {
@@ -337,7 +381,8 @@ export class Recorder {
     }
 
     const body_bytes = Buffer.concat(this.#parts).toString("base64");
-    return { status, replaceable, headers: storedHeaders(headers, this.#options.earlierHeaders), body_bytes };
+    const { earlierHeaders, owner } = this.#options;
+    return { status, replaceable, headers: withOwner(storedHeaders(headers, earlierHeaders), owner), body_bytes };
   }
 
   #sendOrDelay(call: () => void): void {
@@ -456,7 +501,7 @@ async function endAttempt(attempt: Attempt, failure: Failure | undefined, result
   return true;
 }
 
-function storedHeaders(headers: OutgoingHttpHeaders, earlier: Map<string, string>): { name: string; value: string }[] {
+function storedHeaders(headers: OutgoingHttpHeaders, earlier: Map<string, string>): StoredHeader[] {
   return Object.entries(headers).flatMap(([name, values]) => {
     // Always store `content-*` headers, which belong to this body: `content-security-policy` has
     // its nonce, for example.

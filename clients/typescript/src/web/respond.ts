@@ -7,12 +7,10 @@
 
 import { isUtf8 } from "node:buffer";
 import type { IncomingMessage, ServerResponse } from "node:http";
-import { promisify } from "node:util";
-import * as zlib from "node:zlib";
 
 import type { Replay } from "../once/record.js";
 import { applyHeaders, interceptorOf } from "./intercept.js";
-import { discard, hasBody } from "./recorder.js";
+import { decompress, discard, hasBody } from "./recorder.js";
 import { NOT_STORED_HEADERS } from "./rules.js";
 
 export interface FixedResponse {
@@ -23,14 +21,6 @@ export interface FixedResponse {
   /** The body without its `content-encoding`, if it has one. */
   decoded?: Buffer | undefined;
 }
-
-const DECODERS: Record<string, ((body: Buffer, done: zlib.CompressCallback) => void) | undefined> = {
-  gzip: zlib.gunzip,
-  deflate: zlib.inflate,
-  br: zlib.brotliDecompress,
-  // Available since Node.js 22.15.
-  zstd: (zlib as any).zstdDecompress,
-};
 
 /** Adapts a stored response to a retry, which may have another origin or `accept-encoding`. */
 export async function replayOf(retry: IncomingMessage, replay: Replay): Promise<FixedResponse> {
@@ -44,8 +34,7 @@ export async function replayOf(retry: IncomingMessage, replay: Replay): Promise<
 
   // A compressed body is sent decompressed if the retry does not accept its encoding.
   const encoding = String(headers.get("content-encoding")).toLowerCase();
-  const decode = DECODERS[encoding];
-  const decoded = decode && (await promisify(decode)(body).catch(() => undefined));
+  const decoded = await decompress(body, encoding);
   if (!decoded || accepts(retry, encoding)) return { status, headers, body, decoded };
   headers.delete("content-encoding");
   return { status, headers, body: decoded };

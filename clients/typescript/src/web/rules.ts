@@ -3,7 +3,7 @@
 // `tests/conformance/idempotency.json` has the examples that test every client and the gate.
 
 import { createHash } from "node:crypto";
-import type { IncomingHttpHeaders } from "node:http";
+import type { IncomingHttpHeaders, OutgoingHttpHeaders } from "node:http";
 import { isIP } from "node:net";
 
 import type { Body } from "../transport/calls.js";
@@ -24,7 +24,9 @@ const SCOPE_BYTES_MAX = 1024;
 const GUEST_KEY_MIN = 16;
 const GUESTS = ["guest", "anonymous", "anonymoususer", "nobody", "visitor"];
 /** A request is a login if the last segment of its path is in this list. */
-const LOGINS = ["login", "log_in", "log-in", "logon", "wp-login", "signin", "sign_in", "sign-in", "authenticate"];
+const LOGINS = ["login", "log_in", "log-in", "logon", "wp-login", "signin", "sign_in", "sign-in"];
+/** `authenticate` is a login only after such segments, because a payment is authenticated too. */
+const BEFORE_AUTHENTICATE = /^(api|auth|users?|accounts?|sessions?|v\d+)$/;
 /**
  * Words in the URLs of login pages. `auth` is left out, because banks use it in URLs that continue
  * a card payment.
@@ -33,13 +35,26 @@ const LOGIN_PAGE = /(?<![\w-])(log[_-]?in|wp-login|sign[_-]?in|oauth2?|openid-co
 /** Headers that can select a different operation for an otherwise identical request. */
 const OPERATIONS = ["x-http-method-override", "x-http-method", "x-method-override", "soapaction", "x-amz-target"];
 /** Statuses that mean that nothing was done and a retry may succeed. They free the key. */
-const RELEASED = [307, 308, 401, 403, 407, 409, 412, 419, 421, 423, 425, 428, 429];
+const RELEASED = [401, 403, 407, 412, 419, 421, 423, 425, 428, 429];
+/** The type of Tenure's refusal of work that never began, which a service may pass on. */
+const IN_FLIGHT = "urn:tenure:idempotency:in-flight";
+/** The scheme, host, path and query of a URL that has a host. */
+const URL_WITH_HOST = /^(?:([a-z][a-z\d+.-]*):)?\/\/([^/?#]+)([^?#]*)(?:\?([^#]*))?/i;
+
+const UUID = /[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}/i;
+/** A UUID without dashes, a ULID, or 16 or more lowercase hex digits with a letter among them. */
+const RANDOM_ID = /^([0-9a-fA-F]{32}|[0-7][0-9a-hjkmnp-tv-zA-HJKMNP-TV-Z]{25}|(?=.*[a-f])[0-9a-f]{16,})$/;
+const RANDOM_KEY_MIN = 16;
+const RANDOM_SCRAPS_MIN = 4;
+
+/** The header of a stored response that names its owner. No HTTP client gets it. */
+export const OWNER_HEADER = "tenure-owner";
 
 /** Headers that are not stored, because they belong to one login, time, connection or trace. */
 export const NOT_STORED_HEADERS = [
   ...["set-cookie", "date", "content-length", "connection", "keep-alive", "te", "trailer"],
   ...["transfer-encoding", "upgrade", "proxy-authenticate", "proxy-authorization", "proxy-connection"],
-  ...["traceparent", "tracestate", "x-request-id", "x-correlation-id"],
+  ...["traceparent", "tracestate", "x-request-id", "x-correlation-id", OWNER_HEADER],
 ];
 
 /** The default limits, which are the same as in the gate, Tenure's idempotency proxy. */
@@ -111,21 +126,37 @@ export function fieldIn(body: Buffer, pointer: string): string | undefined {
   return typeof value === "string" ? value : undefined;
 }
 
-/**
- * Whether a key is random enough for a caller without a login. All such callers share one scope.
- */
+/** Whether a key is long enough for a caller without a login. All such callers share one scope. */
 export function isGuestKey(key: string): boolean {
-  return key.length >= GUEST_KEY_MIN && new Set(key.match(/[A-Za-z0-9]/g)).size >= 4;
+  return key.length >= GUEST_KEY_MIN;
 }
 
 /**
- * The service that a `Host` header names. `undefined` for `localhost` and IP addresses, because
- * these are different for each process of a service.
+ * Whether a key is random, so that no two customers choose it. This can miss a random key, so it
+ * must never refuse a first request.
  */
-export function serviceOfHost(host: string): string | undefined {
+export function isRandom(key: string): boolean {
+  const runs = key.match(/[A-Za-z0-9]{4,}/g) ?? [];
+  if (UUID.test(key) || runs.some((run) => RANDOM_ID.test(run))) return true;
+
+  // People write words and numbers. Random text falls into short or unpronounceable scraps.
+  const pieces = runs.flatMap((run) => run.match(/[A-Z]?[a-z]+|[A-Z]+|[0-9]+/g) ?? []);
+  const scraps = pieces.filter((piece) => piece.length <= 2 || !/[0-9aeiouy]/i.test(piece));
+  return key.length >= RANDOM_KEY_MIN && scraps.length >= RANDOM_SCRAPS_MIN;
+}
+
+/** The host that a request was sent to. Two tenants can each have a user 7 with the key `1`. */
+export function ownerOf(headers: IncomingHttpHeaders): string {
+  const forwarded = `${headers["x-forwarded-host"] ?? ""}`;
+  if (forwarded === "") return `host=${hostName(headers.host ?? "")}`;
+  return `forwarded=${forwarded.split(",").map(hostName).join(",")}`;
+}
+
+/** Empty for `localhost` and IP addresses, which are different for each process of a service. */
+function hostName(host: string): string {
   const name = host.trim().replace(/:\d*$/, "").replace(/\.+$/, "").toLowerCase();
-  const isAddress = name === "" || name === "localhost" || isIP(name.replace(/^\[|\]$/g, "")) !== 0;
-  return isAddress ? undefined : name;
+  const isAddress = name === "localhost" || isIP(name.replace(/^\[|\]$/g, "")) !== 0;
+  return isAddress ? "" : name;
 }
 
 /**
@@ -133,14 +164,43 @@ export function serviceOfHost(host: string): string | undefined {
  * responses are secret.
  */
 export function isLogin(path: string): boolean {
-  const [last = "", before = ""] = decoded(path).toString().toLowerCase().split("/").filter(Boolean).reverse();
+  const [last = "", ...earlier] = decoded(path).toString().toLowerCase().split("/").filter(Boolean).reverse();
   const name = last.split(".")[0] ?? "";
-  return LOGINS.includes(name) || (name === "token" && /(oauth2?|openid-connect)$/.test(before));
+  if (name === "authenticate") return earlier.every((segment) => BEFORE_AUTHENTICATE.test(segment));
+  return LOGINS.includes(name) || (name === "token" && /(oauth2?|openid-connect)$/.test(earlier[0] ?? ""));
 }
 
 /** Whether a response redirects to a login page, which means that nothing was done. */
 export function leadsToLogin(status: number, location: string): boolean {
   return status >= 300 && status < 400 && LOGIN_PAGE.test(location.split("?")[0] ?? "");
+}
+
+/** The URL that the client has asked for, even if a proxy has forwarded the request. */
+export function publicUrl(headers: IncomingHttpHeaders, isEncrypted: boolean, target: string): string {
+  const firstOf = (name: string) => `${headers[name] ?? ""}`.split(",")[0]?.trim();
+  const scheme = firstOf("x-forwarded-proto") || (isEncrypted ? "https" : "http");
+  return `${scheme}://${firstOf("x-forwarded-host") || headers.host || ""}${target}`;
+}
+
+/** Whether a redirect changes only the scheme or the host of a URL, as one to HTTPS does. */
+function changesOnlyOrigin(url: string, location: string): boolean {
+  const from = urlParts(url);
+  const to = urlParts(location);
+  if (!from || !to) return false;
+
+  const isSameOrigin = (to.scheme || from.scheme) === from.scheme && to.host === from.host;
+  return !isSameOrigin && to.path.equals(from.path) && to.query === from.query;
+}
+
+function urlParts(url: string): { scheme: string; host: string; path: Buffer; query: string } | undefined {
+  const [, scheme = "", host, path, query = ""] = URL_WITH_HOST.exec(url) ?? [];
+  if (host === undefined) return undefined;
+  return {
+    scheme: scheme.toLowerCase(),
+    host: host.toLowerCase().replace(/:(80|443)$/, ""),
+    path: decoded(path || "/"),
+    query,
+  };
 }
 
 /** Whether a request has a CSRF token, in its form or in a header. */
@@ -154,14 +214,51 @@ export function hasForgeryToken(headers: IncomingHttpHeaders, body: Buffer): boo
 /** The effect of a response on its idempotency key. */
 export type Verdict = "store" | "release" | "unknown";
 
-/** Decides the effect of a response on its key. `outcome` is the header `Idempotency-Outcome`. */
-export function verdictOf(status: number, outcome: unknown, hasForgeryToken: boolean, isWebhook = false): Verdict {
+/** The parts of a request that affect the verdict. */
+export interface JudgedRequest {
+  /** The result of `publicUrl`. */
+  url: string;
+  hasForgeryToken: boolean;
+  isWebhook: boolean;
+}
+
+/** The parts of a response that affect the verdict. */
+export interface JudgedResponse {
+  status: number;
+  /** The header `Idempotency-Outcome`. */
+  outcome: unknown;
+  headers: OutgoingHttpHeaders;
+  /** The body without its `content-encoding`. Only that of a 409 counts. */
+  body: Buffer | undefined;
+}
+
+/** Decides the effect of a response on its key. */
+export function verdictOf({ url, hasForgeryToken, isWebhook }: JudgedRequest, response: JudgedResponse): Verdict {
+  const { status, outcome } = response;
   if (outcome === "final") return "store";
   // If the CSRF token is stale, the page sends the same request again with a new one.
   const mayBeStale = hasForgeryToken && (status === 400 || status === 422);
-  if (outcome === "retryable" || mayBeStale || RELEASED.includes(status)) return "release";
+  if (outcome === "retryable" || mayBeStale || saysNothingDone(url, response)) return "release";
   if (status === 408 || status >= 500) return "unknown";
   return isWebhook && status >= 300 ? "release" : "store";
+}
+
+/** A 307, a 308 or a 409 may also follow an effect, so these need more than their status. */
+function saysNothingDone(url: string, { status, headers, body }: JudgedResponse): boolean {
+  if (status === 307 || status === 308) {
+    const location = `${headers.location ?? ""}`;
+    return leadsToLogin(status, location) || changesOnlyOrigin(url, location);
+  }
+  if (status === 409) return `${headers["retry-after"] ?? ""}` !== "" || body?.includes(IN_FLIGHT) === true;
+  return RELEASED.includes(status);
+}
+
+/**
+ * What stands for the path in a webhook's scope. A provider sends an event to each registered URL,
+ * and these may differ only in the query. That often holds a secret, so only its digest is stored.
+ */
+export function eventAddress(path: string, query: string): string {
+  return query ? `${path}?sha256:${sha256(query).toString("hex")}` : path;
 }
 
 /** The scope of a key: which service, caller, method and path it belongs to. */
