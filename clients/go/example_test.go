@@ -29,7 +29,7 @@ func ExampleClient_Once() {
 	ctx, client := context.Background(), connect()
 	charge := func(context.Context, tenure.Attempt) (string, error) { return "receipt 17", nil }
 	for range 2 {
-		done, err := client.Once(ctx, tenure.Effect{"charge": 1042}, charge)
+		done, err := client.Once(ctx, tenure.Effect{"charge": 1042}, charge, tenure.Scope("charge"))
 		if err != nil {
 			log.Fatal(err)
 		}

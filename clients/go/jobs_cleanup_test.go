@@ -34,11 +34,11 @@ func timeOutInTransfer(ctx context.Context, job *Job) error {
 func TestARejectionStartsACleanupUnlessItWrapsAMistake(t *testing.T) {
 	t.Parallel()
 	client, key := connect(t), unique()
-	_, err := client.Once(t.Context(), key, returning("text"))
+	_, err := client.Once(t.Context(), key, returning("text"), Scope("work"))
 	check(t, err)
 
-	_, undecodable := OnceJSON(t.Context(), client, key, func(context.Context, Attempt) (int, error) { return 0, nil })
-	_, badDeclaration := client.Once(t.Context(), key, returning(""), FailsWith(ErrorType[error]()))
+	_, undecodable := OnceJSON(t.Context(), client, key, func(context.Context, Attempt) (int, error) { return 0, nil }, Scope("work"))
+	_, badDeclaration := client.Once(t.Context(), key, returning(""), Scope("work"), FailsWith(ErrorType[error]()))
 	causes := map[error]bool{nil: true, errors.New("closed"): true, undecodable: false, badDeclaration: false}
 
 	for cause, wantsCleanup := range causes {

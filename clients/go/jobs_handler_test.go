@@ -43,7 +43,7 @@ func TestTheFingerprintOfAStructIsSortedJSON(t *testing.T) {
 		t.Error(string(got), err)
 	}
 	for _, content := range []any{nil, func() {}, struct{ cents int }{10}} {
-		_, err := connect(t).Once(t.Context(), unique(), returning(""), Fingerprint(content))
+		_, err := connect(t).Once(t.Context(), unique(), returning(""), Scope("work"), Fingerprint(content))
 		wants(t, err, ErrInvalid)
 	}
 }
@@ -101,7 +101,7 @@ func TestAReturnAfterTheGracePeriodFollowsTheSameRule(t *testing.T) {
 				stop()
 				<-unobserved(ctx).Done()
 				return "", nil
-			})
+			}, Scope("work"))
 			use(ctx)
 			return err
 		}, Grace(0)).Run(running))
@@ -154,7 +154,7 @@ func TestTheLeasesOfAnAbandonedHandlerExpire(t *testing.T) {
 	check(t, err)
 	_, err = client.Once(ctx, name, func(ctx context.Context, attempt Attempt) (string, error) {
 		handler.abandon()
-		_, newOnce := client.Once(ctx, unique(), returning(""))
+		_, newOnce := client.Once(ctx, unique(), returning(""), Scope("work"))
 		_, newHold := client.Reserve(ctx, name, 1)
 		_, newLock := client.Lock(ctx, unique())
 		_, newSession := client.Session(ctx)
@@ -163,14 +163,14 @@ func TestTheLeasesOfAnAbandonedHandlerExpire(t *testing.T) {
 			wants(t, err, errAbandoned)
 		}
 		eventually(t, "all have expired", func() bool {
-			_, outcome := client.Once(t.Context(), name, returning(""))
+			_, outcome := client.Once(t.Context(), name, returning(""), Scope("work"))
 			_, _, holder := client.GetLeader(t.Context(), lock.Name())
 			return errors.Is(outcome, ErrNeedsReconcile) && errors.Is(holder, ErrNotFound) && isFree()
 		})
 		return "late", nil
-	}, TTL(renewedTTL))
+	}, Scope("work"), TTL(renewedTTL))
 	check(t, err)
-	if done, err := client.Once(t.Context(), name, returning("")); done.Result != "late" {
+	if done, err := client.Once(t.Context(), name, returning(""), Scope("work")); done.Result != "late" {
 		t.Error(done, err)
 	}
 	_, err = client.Lock(t.Context(), longLock.Name())
@@ -198,7 +198,7 @@ func TestAForgottenHoldExpires(t *testing.T) {
 	client.Once(t.Context(), unique(), func(ctx context.Context, _ Attempt) (string, error) {
 		kept = append(kept, reserve(ctx))
 		return "", nil
-	})
+	}, Scope("work"))
 	runtime.GC()
 	for _, isFree := range pools {
 		eventually(t, "the hold expires", isFree)
@@ -227,17 +227,17 @@ func TestLeasesAreRenewedUntilTheirResultsArrive(t *testing.T) {
 	_, err = c.Once(ctx, name, func(context.Context, Attempt) (string, error) {
 		cancel()
 		return "", nil
-	}, TTL(renewedTTL))
+	}, Scope("work"), TTL(renewedTTL))
 	wants(t, err, ErrUnknown)
 	eventually(t, "Confirm has begun", hold.lease.isReporting.Load)
 	handler.abandon()
 	awaitServerTTL(t, direct, renewedTTL)
 	check(t, hold.Cancel(ctx)) // does nothing, because the units may have been paid for
-	_, err = direct.Once(t.Context(), name, returning(""))
+	_, err = direct.Once(t.Context(), name, returning(""), Scope("work"))
 	wants(t, err, ErrInFlight)
 	isOpen.Store(true)
 	check(t, <-confirmed)
-	_, err = direct.Once(t.Context(), name, returning(""), Forever)
+	_, err = direct.Once(t.Context(), name, returning(""), Scope("work"), Forever)
 	check(t, err)
 }
 
@@ -280,11 +280,11 @@ func TestWorkThatGivesUpInOnceDoesNotCompleteItsJob(t *testing.T) {
 				<-unobserved(ctx).Done()
 				c.use(ctx)
 				return "half", nil
-			})
+			}, Scope("work"))
 			return err
 		}, Grace(0)).Run(running))
 		awaitState(t, client, added.ID, c.state)
-		if _, err := client.Once(t.Context(), queue, returning(""), Forever); !errors.Is(err, c.repeat) {
+		if _, err := client.Once(t.Context(), queue, returning(""), Scope("work"), Forever); !errors.Is(err, c.repeat) {
 			t.Error(c.state, err)
 		}
 	}

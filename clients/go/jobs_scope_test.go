@@ -46,7 +46,7 @@ func onceInBackground(ctx context.Context, client *Client, key string) (finish f
 		return "paid", nil
 	}
 	go func() {
-		_, err := client.Once(ctx, key, work)
+		_, err := client.Once(ctx, key, work, Scope("work"))
 		result <- err
 	}()
 
@@ -157,14 +157,14 @@ func TestAOnceThatIgnoresTheRefusalOfANestedStepHasAnUnknownOutcome(t *testing.T
 					nest(handling, working, mail)
 					return "", ErrRetryable
 				}
-				client.Once(handling, key, charge)
+				client.Once(handling, key, charge, Scope("work"))
 				return nil
 			}
 
 			added := startJobWithAttempts(t, client, 5, handle)
 
 			wantsDead(t, added, "the step `mail` is inside a Once")
-			_, err := client.Once(t.Context(), key, forbidden(t))
+			_, err := client.Once(t.Context(), key, forbidden(t), Scope("work"))
 			wants(t, err, ErrNeedsReconcile)
 		})
 	}
@@ -262,7 +262,7 @@ func TestAOnceThatOutlastsItsStepAndItsAttemptIsStored(t *testing.T) {
 	finish := <-finishers
 	check(t, finish())
 
-	done, err := client.Once(t.Context(), key, forbidden(t))
+	done, err := client.Once(t.Context(), key, forbidden(t), Scope("work"))
 	if err != nil || done.Result != "paid" {
 		t.Fatal(done, err)
 	}

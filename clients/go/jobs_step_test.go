@@ -65,7 +65,7 @@ func TestAfterAStepsErrorAHandlerCanOnlyReadAndRelease(t *testing.T) {
 			errorOf(Step(context.Background(), job, "restock", returning(""))),
 			errorOf(other.Put(context.WithoutCancel(ctx), name, "")),
 			errorOf(client.Enqueue(lock.Context(), name, nil)),
-			errorOf(client.Once(ctx, name, returning(""))),
+			errorOf(client.Once(ctx, name, returning(""), Scope("work"))),
 			errorOf(client.Lock(ctx, unique())),
 			errorOf(client.Pool(name).Take(ctx, 7, 1)),
 			errorOf(client.Transaction().Then(OpPut(name, "")).Commit(ctx)),
@@ -127,7 +127,7 @@ func TestTheFailureOfANestedOnceDecidesNothingAboutItsStep(t *testing.T) {
 	client := connect(t)
 	for _, wrap := range []func(error) error{Reject, func(err error) error { return err }} {
 		work := func(ctx context.Context, _ Attempt) (string, error) {
-			_, err := client.Once(ctx, unique(), failing(errDeclined), FailsWith(errDeclined))
+			_, err := client.Once(ctx, unique(), failing(errDeclined), Scope("work"), FailsWith(errDeclined))
 			return "", wrap(err)
 		}
 		wantsUnknownStep(t, client, work)
@@ -138,7 +138,7 @@ func TestTheRejectionOfANestedOnceDecidesNothingAboutItsStep(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
 	wantsUnknownStep(t, client, func(ctx context.Context, _ Attempt) (string, error) {
-		_, err := client.Once(ctx, unique(), failing(Reject(errDeclined)))
+		_, err := client.Once(ctx, unique(), failing(Reject(errDeclined)), Scope("work"))
 		return "", err
 	})
 }
@@ -171,7 +171,7 @@ func TestAnUncaughtFailureOfOnceMakesTheJobDead(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
 	added := startJobWithAttempts(t, client, 2, func(ctx context.Context, _ *Job) error {
-		_, err := client.Once(ctx, unique(), failing(errDeclined), FailsWith(errDeclined))
+		_, err := client.Once(ctx, unique(), failing(errDeclined), Scope("work"), FailsWith(errDeclined))
 		return err
 	})
 	wantsDead(t, added, "declined")
@@ -361,7 +361,7 @@ func TestASnoozeClearsOnlyTheInnermostWork(t *testing.T) {
 	added := startJob(t, client, func(ctx context.Context, job *Job) error {
 		_, err := Step(ctx, job, "outer", func(ctx context.Context, _ Attempt) (string, error) {
 			busy := fmt.Errorf("busy: %w", Snooze(2*time.Hour))
-			_, err := client.Once(ctx, key, failing(busy))
+			_, err := client.Once(ctx, key, failing(busy), Scope("work"))
 			return "", err
 		})
 		return err
@@ -378,7 +378,7 @@ func TestASnoozeClearsOnlyTheInnermostWork(t *testing.T) {
 	if millis(reply.Job.Remaining) < time.Hour || steps[0].State != "needs-reconcile" {
 		t.Fatal(reply)
 	}
-	_, err := client.Once(t.Context(), key, returning(""))
+	_, err := client.Once(t.Context(), key, returning(""), Scope("work"))
 	check(t, err)
 }
 
@@ -435,8 +435,8 @@ func TestCallsThatNeedMemoryNameTheirJob(t *testing.T) {
 		_, enqueued := client.Enqueue(ctx, name, nil)
 		_, taken := client.Pool(name).Take(ctx, 7, 1)
 		_, reserved := client.Reserve(ctx, name, 1)
-		_, ran := client.Once(ctx, name, returning(""))
-		_, committed := client.Transaction().Then(OpOnce(unique(), OpEnqueue(name, nil))).Commit(ctx)
+		_, ran := client.Once(ctx, name, returning(""), Scope("work"))
+		_, committed := client.Transaction().Then(OpOnce(unique(), Scope("work"), OpEnqueue(name, nil))).Commit(ctx)
 		return "", errors.Join(enqueued, taken, reserved, ran, committed)
 	}
 	wantsDone(t, startJob(t, client, Returning(func(ctx context.Context, job *Job) (string, error) {

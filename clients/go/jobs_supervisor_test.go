@@ -40,7 +40,7 @@ func TestALocalEndDoesNotCancelProtectedWorkOrWhatIsNestedWithIt(t *testing.T) {
 				return "", errors.Join(ctx.Err(), handling.Err(), a.Check(), job.Check())
 			}
 			outer := func(ctx context.Context, _ Attempt) (string, error) {
-				done, err := job.client.Once(ctx, unique(), inner, policies[1], TTL(time.Hour))
+				done, err := job.client.Once(ctx, unique(), inner, Scope("work"), policies[1], TTL(time.Hour))
 				return done.Result, err
 			}
 
@@ -115,7 +115,7 @@ func TestAOnceIsProtectedUntilItsOutcomeIsStored(t *testing.T) {
 		return ErrNoQuorum
 	}))
 	payAll := func(ctx context.Context, _ Attempt) (string, error) {
-		_, err := client.Once(ctx, unique(), returning(""), TTL(time.Hour))
+		_, err := client.Once(ctx, unique(), returning(""), Scope("work"), TTL(time.Hour))
 		return "", errors.Join(err, ctx.Err())
 	}
 
@@ -137,7 +137,7 @@ func TestALocalEndCancelsOnlyTheWorkThatMayRepeat(t *testing.T) {
 			return "", ctx.Err()
 		}
 		go func() {
-			_, err := client.Once(ctx, unique(), stock, Retry)
+			_, err := client.Once(ctx, unique(), stock, Scope("work"), Retry)
 			stocked <- err
 		}()
 		<-begun

@@ -62,7 +62,7 @@ func TestAOnceThatBeginsDuringAWaitMakesTheJobDead(t *testing.T) {
 	other := connect(t)
 	client := connect(t, startRefusingProxy(t, func(call, _ string) Code {
 		if call == "jobs:wait" {
-			other.Once(*handling.Load(), "charge", returning("paid"))
+			other.Once(*handling.Load(), "charge", returning("paid"), Scope("work"))
 		}
 		return ""
 	}))
@@ -82,7 +82,7 @@ func TestAKeyInATransactionMustNotPrecedeAWait(t *testing.T) {
 	client := connect(t)
 	for call, op := range map[string]Op{
 		"`Enqueue`": OpEnqueue(unique(), nil, IdempotencyKey(7)),
-		"`Once`":    OpOnce(unique(), OpPut(unique(), "")),
+		"`Once`":    OpOnce(unique(), Scope("work"), OpPut(unique(), "")),
 	} {
 		added := startJobWithAttempts(t, client, 5, func(ctx context.Context, job *Job) error {
 			client.Transaction().Else(op).Commit(ctx)
@@ -105,7 +105,7 @@ func TestAWaitMayFollowWorkThatHasEnded(t *testing.T) {
 		Step(ctx, job, "mail", func(working context.Context, _ Attempt) (string, error) {
 			client.Enqueue(ctx, name, nil, IdempotencyKey(1))
 			return "", recovering(func() error {
-				_, err := client.Once(working, name, returning(""))
+				_, err := client.Once(working, name, returning(""), Scope("work"))
 				return err
 			})
 		})

@@ -39,7 +39,7 @@ func TestADeclarationThatIsTooWideOrCannotMatchIsRefused(t *testing.T) {
 		context.DeadlineExceeded, io.EOF, ErrHeld, ErrRetryable, &stripeError{}, (*stripeError)(nil), nil, "declined",
 		func(err error) bool { return !os.IsTimeout(err) },
 	} {
-		_, err := connect(t).Once(t.Context(), unique(), returning(""), FailsWith(declaration))
+		_, err := connect(t).Once(t.Context(), unique(), returning(""), Scope("work"), FailsWith(declaration))
 		if !errors.Is(err, ErrInvalid) {
 			t.Errorf("%v got %v", declaration, err)
 		}
@@ -64,7 +64,7 @@ func TestEveryCallerGetsTheSameFailure(t *testing.T) {
 	} {
 		want.Key, want.Status = unique(), 1
 		for _, workErr := range []error{cause, nil} {
-			_, err := client.Once(t.Context(), want.Key, failing(workErr), declared)
+			_, err := client.Once(t.Context(), want.Key, failing(workErr), Scope("work"), declared)
 			if failed, _ := err.(*FailedError); failed == nil || *failed != want {
 				t.Errorf("got %#v, not %#v", err, want)
 			}
@@ -91,7 +91,7 @@ func TestADeclaredErrorWithASignOfALostResponseIsNotStored(t *testing.T) {
 
 	for _, cause := range errs {
 		log.Reset()
-		_, err := client.Once(t.Context(), unique(), failing(cause), FailsWith(errDeclined, ErrorType[*providerError]()))
+		_, err := client.Once(t.Context(), unique(), failing(cause), Scope("work"), FailsWith(errDeclined, ErrorType[*providerError]()))
 		if errors.As(err, new(*FailedError)) || !strings.Contains(log.String(), "because_of") {
 			t.Errorf("%#v got %v", cause, err)
 		}
@@ -120,8 +120,8 @@ func TestANumberThatIsNoStatusLeavesAFailureInARepeat(t *testing.T) {
 		&providerError{Inner: gatewayError{error: errProbe, replyStatus: 200}},
 	} {
 		key := unique()
-		client.Once(t.Context(), key, failing(io.EOF), Retry)
-		_, err := client.Once(t.Context(), key, failing(cause), Retry, declared)
+		client.Once(t.Context(), key, failing(io.EOF), Scope("work"), Retry)
+		_, err := client.Once(t.Context(), key, failing(cause), Scope("work"), Retry, declared)
 		if !errors.As(err, new(*FailedError)) {
 			t.Errorf("%#v got %v", cause, err)
 		}
@@ -154,11 +154,11 @@ func TestAnErrorThatARepeatCanCauseIsAFailureOnlyInTheFirstAttempt(t *testing.T)
 
 	for _, cause := range causes {
 		refuse := failing(&providerError{Inner: cause})
-		_, first := client.Once(t.Context(), unique(), refuse, declared)
+		_, first := client.Once(t.Context(), unique(), refuse, Scope("work"), declared)
 
 		key := unique()
-		client.Once(t.Context(), key, failing(io.EOF), Retry)
-		_, repeat := client.Once(t.Context(), key, refuse, Retry, declared)
+		client.Once(t.Context(), key, failing(io.EOF), Scope("work"), Retry)
+		_, repeat := client.Once(t.Context(), key, refuse, Scope("work"), Retry, declared)
 
 		if !errors.As(first, new(*FailedError)) || !errors.As(repeat, new(unprovenError)) {
 			t.Errorf("%v got %v, and in a repeat %v", cause, first, repeat)
@@ -178,9 +178,9 @@ func TestTheCauseOfACancellationSaysNothingAboutTheWork(t *testing.T) {
 		client.Once(ctx, key, func(ctx context.Context, _ Attempt) (string, error) {
 			cancel(cause)
 			return "", context.Cause(ctx)
-		}, FailsWith(errDeclined))
+		}, Scope("work"), FailsWith(errDeclined))
 
-		_, err := client.Once(t.Context(), key, returning(""))
+		_, err := client.Once(t.Context(), key, returning(""), Scope("work"))
 		wants(t, err, ErrNeedsReconcile)
 	}
 }

@@ -96,6 +96,23 @@ var (
 	singleTry = regexp.MustCompile(`(?i)\b1 (failed )?(attempt|tries)|\b(attempts|tries)[,:= ]+1\b|\b0 retries`)
 )
 
+// These match the names of the fields that count all tries, and those after the first.
+var (
+	triesName   = regexp.MustCompile(`^(num)?(attempts?|tries)(count)?$`)
+	retriesName = regexp.MustCompile(`^(num)?(retry|retries)(count)?$`)
+)
+
+// countsSeveralTries reports whether a field of an error shows that the call was repeated.
+func countsSeveralTries(err error) bool {
+	for name, field := range fieldsIn(reflect.ValueOf(err)) {
+		count := integerIn(field)
+		if (count > 1 && triesName.MatchString(name)) || (count > 0 && retriesName.MatchString(name)) {
+			return true
+		}
+	}
+	return false
+}
+
 // showsNoEffect reports whether all causes of an error are marked, or with orRefused, are refusals.
 // errors.Is is satisfied with one of several causes, and looks into Tenure's own errors.
 func showsNoEffect(err error, orRefused bool) bool {
@@ -114,6 +131,12 @@ func showsNoEffect(err error, orRefused bool) bool {
 			return orRefused && (err.Op == "dial" || err.Op == "proxyconnect")
 		case unsentMailError:
 			return orRefused
+		case *url.Error:
+			// If a reused connection breaks, net/http dials again to repeat a GET, or any request with
+			// an Idempotency-Key. Its error shows neither that header nor the first try.
+			if orRefused {
+				return nothingWasDone(err.Err)
+			}
 		}
 
 		causes := slices.DeleteFunc(slices.Clone(causesOf(err)), isNil)
@@ -127,7 +150,7 @@ func showsNoEffect(err error, orRefused bool) bool {
 		if isMarker(err) || isMarked {
 			return true
 		}
-		if orRefused && mayHideStatusUnderAnyName(err) {
+		if orRefused && (mayHideStatusUnderAnyName(err) || countsSeveralTries(err)) {
 			return false
 		}
 

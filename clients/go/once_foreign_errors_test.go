@@ -113,6 +113,23 @@ func TestAMentionOfRetriesCastsDoubtOnARefusal(t *testing.T) {
 	}
 }
 
+// countingError counts the tries of a call, and does not mention them in its message.
+type countingError struct {
+	error
+	Attempts, retryCount int
+}
+
+func (e countingError) Unwrap() error { return e.error }
+
+func TestACountOfSeveralTriesCastsDoubtOnARefusal(t *testing.T) {
+	for err, want := range map[countingError]bool{{Attempts: 1}: true, {Attempts: 2}: false, {retryCount: 1}: false} {
+		err.error = &net.OpError{Op: "dial", Err: syscall.ECONNREFUSED}
+		if got := nothingWasDone(RetryableIfRefused(err)); got != want {
+			t.Errorf("%#v gives %v", err, got)
+		}
+	}
+}
+
 func TestARewordedErrorOfGRPCIsJudgedByItsCode(t *testing.T) {
 	lost := doubtAbout(rewordedError("Unavailable"))
 	declined := doubtAbout(rewordedError("FailedPrecondition"))

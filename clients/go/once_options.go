@@ -33,10 +33,11 @@ type workOptions struct {
 	hasOnUnknown bool
 	failsWith    []func(error) bool
 	settle       Settle
+	scope        string // of the record; a step has that of its queue
+	hasScope     bool
 
 	// The client sets these itself.
 	step   string         // the name of a step; empty for other work
-	scope  string         // the scope of a step's record
 	task   supervisedTask // unsupervised outside of a handler
 	budget *waitBudget    // set for each web request
 
@@ -67,6 +68,22 @@ func collectWorkOptions[O workOption](all []O) (workOptions, error) {
 func (t TTL) applyToWork(o *workOptions) error       { return t.apply(&o.options) }
 func (w Wait) applyToWork(o *workOptions) error      { return w.apply(&o.options) }
 func (r Retention) applyToWork(o *workOptions) error { return r.apply(&o.options) }
+
+// Scope names the kind of work, such as "charge". Once requires it, so that a refund never gets the
+// result of a charge with the same key. The same key in another scope is other work, so never change
+// a scope. Keys that were stored without a scope are in Scope("").
+type Scope string
+
+var errNoScope = invalid(`Once needs a scope that names the kind of work. If this call has run before, ` +
+	`pass tenure.Scope(""), so that its keys still count. Otherwise pass a name that never changes, ` +
+	`such as tenure.Scope("charge")`)
+
+func (s Scope) applyToWork(o *workOptions) error {
+	o.scope, o.hasScope = string(s), true
+	return nil
+}
+
+func (Scope) forOnce() {}
 
 // OnUnknown decides what the next caller gets if the work may or may not have been done, because it
 // returned an error or its process died.

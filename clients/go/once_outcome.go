@@ -27,7 +27,7 @@ type releasedError struct{ error }
 func (r releasedError) Unwrap() error { return r.error }
 
 // RetryableIfRefused adds ErrRetryable to an error that shows that a call was refused:
-//   - a failed dial or DNS lookup, except in a call to Tenure;
+//   - a failed dial or DNS lookup, except in a call to Tenure or of an http.Client;
 //   - the HTTP status 429, in a field or method StatusCode or HTTPStatusCode, or in a field Status
 //     or Response;
 //   - an error of [SendMail] for a mail that was not sent, whatever the code of the reply. A reply
@@ -35,6 +35,10 @@ func (r releasedError) Unwrap() error { return r.error }
 //
 // If errors are joined, this must hold for all of them. Other errors and nil are returned
 // unchanged.
+//
+// An http.Client repeats some requests by itself: a GET, HEAD, OPTIONS or TRACE, and any request with
+// the header Idempotency-Key or X-Idempotency-Key. Its *url.Error does not show that, and so proves
+// nothing. For any other request that follows no redirects, pass the Err of that error instead.
 //
 // Use it only for the call that has the work's first effect. If a library retries or follows
 // redirects, its last error says nothing about its earlier requests. For the same reason, never

@@ -12,6 +12,7 @@ import (
 	"net/url"
 	"os"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 )
@@ -43,11 +44,12 @@ func failing(err error) func(context.Context, Attempt) (string, error) {
 func TestTheCausesOfAnErrorDecideWhetherTheWorkRunsAgain(t *testing.T) {
 	t.Parallel()
 	client, timeout := connect(t), context.DeadlineExceeded
-	_, refused := http.Post("http://"+nowhere, "", nil)
+	_, fromClient := http.Post("http://"+nowhere, "", nil)
+	refused := fromClient.(*url.Error).Err
 	retryable := fmt.Errorf("%w: %w", ErrRetryable, timeout)
-	_, nested := client.Once(t.Context(), "causes-nested", failing(retryable))
+	_, nested := client.Once(t.Context(), "causes-nested", failing(retryable), Scope("work"))
 	for want, causes := range map[error][]error{
-		ErrNeedsReconcile: {errors.New("no receipt"), timeout, circle{}, (*url.Error)(nil), nested,
+		ErrNeedsReconcile: {errors.New("no receipt"), timeout, circle{}, (*url.Error)(nil), nested, fromClient,
 			&stripeError{504}, &stripeError{402}, responseError{}, &net.OpError{Op: "read", Err: io.EOF},
 			ErrHeld, &FailedError{Status: 429}, &failure{kind: ErrUnavailable, cause: refused},
 			fmt.Errorf("%w: %w", ErrUnknown, refused), fmt.Errorf("%w: %w", ErrUnknown, ErrRetryable),
@@ -56,7 +58,7 @@ func TestTheCausesOfAnErrorDecideWhetherTheWorkRunsAgain(t *testing.T) {
 			errors.Join(timeout, refused), errors.Join(timeout, ErrRetryable),
 			&textproto.Error{Code: 451}, fmt.Errorf("%v, then %w", timeout, refused)},
 		nil: {refused, retryable, ErrRetryable, errors.Join(refused, retryable), &net.DNSError{IsTimeout: true},
-			RetryableAfter(time.Hour, timeout), &url.Error{Err: &net.OpError{Op: "dial", Err: os.ErrDeadlineExceeded}},
+			RetryableAfter(time.Hour, timeout), &net.OpError{Op: "dial", Err: os.ErrDeadlineExceeded},
 			&stripeError{429}, statusError{errors.New("slow down"), 429}, responseError{&http.Response{StatusCode: 429}},
 			fmt.Errorf("%w: %v", ErrRetryable, timeout), fmt.Errorf("%w: %w", ErrRetryable, nested)},
 	} {
@@ -64,11 +66,39 @@ func TestTheCausesOfAnErrorDecideWhetherTheWorkRunsAgain(t *testing.T) {
 			key := fmt.Sprint("causes-", want == nil, i)
 			client.Once(t.Context(), key, func(context.Context, Attempt) (string, error) {
 				return "", fmt.Errorf("the charge failed: %w", RetryableIfRefused(cause))
-			}, TTL(time.Hour))
-			if _, err := client.Once(t.Context(), key, returning("")); !errors.Is(err, want) {
+			}, Scope("work"), TTL(time.Hour))
+			if _, err := client.Once(t.Context(), key, returning(""), Scope("work")); !errors.Is(err, want) {
 				t.Errorf("after %v, the next caller gets %v", cause, err)
 			}
 		}
+	}
+}
+
+func TestARefusedConnectionProvesNothingAfterNetHTTPHasRepeatedTheRequest(t *testing.T) {
+	t.Parallel()
+	var credits atomic.Int32
+	provider := httptest.NewUnstartedServer(nil)
+	provider.Config.Handler = http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		if r.URL.Path == "/credits" { // book the credit, and crash
+			credits.Add(1)
+			provider.Listener.Close()
+			panic(http.ErrAbortHandler)
+		}
+	})
+	provider.Start()
+	defer provider.Close()
+	opened, err := provider.Client().Get(provider.URL) // leaves a connection to reuse
+	check(t, err)
+	opened.Body.Close()
+
+	_, err = provider.Client().Do(newRequest(t, "POST", provider.URL+"/credits", strings.NewReader("30")))
+
+	var failed *net.OpError
+	if !errors.As(err, &failed) || failed.Op != "dial" || credits.Load() != 1 {
+		t.Fatalf("net/http has not repeated the request: %v, after %d credits", err, credits.Load())
+	}
+	if nothingWasDone(RetryableIfRefused(err)) {
+		t.Fatal("the credit would be booked again")
 	}
 }
 
@@ -89,13 +119,13 @@ func TestAnExpiredAttemptStillReportsThatNothingWasDone(t *testing.T) {
 	cutOff, other := connect(t), connect(t)
 	cutOff.renewals.DialContext = func(context.Context, string, string) (net.Conn, error) { return nil, io.EOF }
 	mustAsk := func() bool {
-		_, err := other.Once(t.Context(), "expired-attempt", returning(""))
+		_, err := other.Once(t.Context(), "expired-attempt", returning(""), Scope("work"))
 		return errors.Is(err, ErrNeedsReconcile)
 	}
 	cutOff.Once(t.Context(), "expired-attempt", func(context.Context, Attempt) (string, error) {
 		eventually(t, "the attempt has expired", mustAsk)
 		return "", ErrRetryable
-	}, TTL(time.Second))
+	}, Scope("work"), TTL(time.Second))
 	if mustAsk() {
 		t.Fatal("a person must decide")
 	}
@@ -112,9 +142,9 @@ func TestTheRecordKeepsTheReason(t *testing.T) {
 		key := "reason-" + want[:5]
 		func() {
 			defer func() { recover() }()
-			client.Once(t.Context(), key, work)
+			client.Once(t.Context(), key, work, Scope("work"))
 		}()
-		_, err := client.Once(t.Context(), key, returning(""))
+		_, err := client.Once(t.Context(), key, returning(""), Scope("work"))
 		var refused *RefusedError
 		if !errors.As(err, &refused) || !strings.HasPrefix(refused.Facts["reason"], want) {
 			t.Error(want, err)
@@ -125,7 +155,7 @@ func TestTheRecordKeepsTheReason(t *testing.T) {
 func TestAHandlerThatPanicsWithTheMarkerFreesItsKey(t *testing.T) {
 	t.Parallel()
 	runs, values := 0, []error{ErrRetryable, &stripeError{429}}
-	handler := connect(t).Idempotent(func(*http.Request) string { return "ann" })(
+	handler := connect(t).Idempotent(func(*http.Request) string { return "ann" }, Service("shop"))(
 		http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
 			runs++
 			panic(values[runs-1])

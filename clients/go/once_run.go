@@ -23,6 +23,8 @@ type Done[T any] struct {
 // get ErrResultNotRetained. An error that [FailsWith] declares is stored too, and all callers get
 // it as a *FailedError.
 //
+// The option [Scope] names the kind of work. Without it, Once returns ErrInvalid.
+//
 // If another process is doing the work, Once returns ErrInFlight at once, or waits as long as Wait
 // allows.
 //
@@ -41,7 +43,8 @@ func (c *Client) Once(
 
 // OnceJSON is [Client.Once] for results of any type.
 //
-//	done, err := tenure.OnceJSON(ctx, client, order.ID, func(context.Context, tenure.Attempt) (Receipt, error) { ... })
+//	charge := func(context.Context, tenure.Attempt) (Receipt, error) { ... }
+//	done, err := tenure.OnceJSON(ctx, client, order.ID, charge, tenure.Scope("charge"))
 //
 // A string and a []byte are stored unchanged, and other values as JSON, which clients in other
 // languages can read. The first caller gets the decoded result too, so all callers get equal ones,
@@ -60,6 +63,9 @@ func OnceJSON[T any](
 	name, err := KeyText(key)
 	if err != nil {
 		return Done[T]{}, err
+	}
+	if !o.hasScope {
+		return Done[T]{}, errNoScope
 	}
 	if work == nil {
 		return Done[T]{}, invalid("the work of %s is nil", name)

@@ -51,7 +51,7 @@ func TestKeysMadeByMistakeAreRefusedBeforeAnyRequest(t *testing.T) {
 	for _, key := range []Key{nil, id, struct{ ID int }{7}, []string{"a"}, 0.5, math.NaN(), true, uuid{}, Effect{},
 		map[string]bool{"a": true}, time.Now(), fmt.Sprint("user-", id), fmt.Sprint("user-", nil)} {
 		for _, key := range []Key{key, Effect{"type": "welcome", "user": key}} {
-			_, err := client.Once(t.Context(), key, returning(""))
+			_, err := client.Once(t.Context(), key, returning(""), Scope(""))
 			wants(t, err, ErrInvalid)
 		}
 	}
@@ -61,9 +61,9 @@ func TestKeysMadeByMistakeAreRefusedBeforeAnyRequest(t *testing.T) {
 func twice[T any](t *testing.T, key string, result T) (first, later Done[T], err error) {
 	t.Helper()
 	client := connect(t)
-	first, err = OnceJSON(t.Context(), client, "typed/"+key, returning(result))
+	first, err = OnceJSON(t.Context(), client, "typed/"+key, returning(result), Scope(""))
 	check(t, err)
-	later, err = OnceJSON(t.Context(), client, "typed/"+key, returning(result))
+	later, err = OnceJSON(t.Context(), client, "typed/"+key, returning(result), Scope(""))
 	if !first.Ran || later.Ran {
 		t.Fatal(key, first.Ran, later.Ran)
 	}
@@ -96,7 +96,7 @@ func TestAResultKeepsItsType(t *testing.T) {
 	if first, later, _ := twice[any](t, "decoded", 7); first.Result != 7.0 || later.Result != 7.0 {
 		t.Error(first, later)
 	}
-	_, err := OnceJSON(t.Context(), connect(t), "typed/struct", returning(7))
+	_, err := OnceJSON(t.Context(), connect(t), "typed/struct", returning(7), Scope(""))
 	if err == nil || !strings.Contains(err.Error(), "was done before") {
 		t.Error(err)
 	}
@@ -122,7 +122,7 @@ func TestAStoredFailureIsAnError(t *testing.T) {
 		a, _, err := client.begin(t.Context(), t.Context(), Fields{"key": key}, nil, o)
 		check(t, err)
 		check(t, a.end(t.Context(), "fail", Fields{"final": Fields{"status": 3, "body": output}}))
-		_, err = client.Once(t.Context(), key, returning("done"))
+		_, err = client.Once(t.Context(), key, returning("done"), Scope(""))
 		var failed *FailedError
 		if !errors.As(err, &failed) || *failed != (FailedError{Key: key, Status: 3, Message: kept}) {
 			t.Error(err)
@@ -146,16 +146,16 @@ func TestALongerRetentionExtendsARecord(t *testing.T) {
 		options []OnceOption
 		days    int64
 	}{{[]OnceOption{Retention(48 * time.Hour)}, 2}, {nil, 2}, {[]OnceOption{RetainForever}, 36525}} {
-		_, err := client.Once(t.Context(), "retained", returning(""), c.options...)
+		_, err := client.Once(t.Context(), "retained", returning(""), append(c.options, Scope(""))...)
 		if err != nil || days("retained") != c.days {
 			t.Error(c, err, days("retained"))
 		}
 	}
-	_, err := client.Transaction().Then(OpOnceFor(RetainForever, "retained-op", OpPut("retained", "1"))).Commit(t.Context())
+	_, err := client.Transaction().Then(OpOnceFor(RetainForever, "retained-op", Scope(""), OpPut("retained", "1"))).Commit(t.Context())
 	if err != nil || days("retained-op") != 36525 {
 		t.Error(err)
 	}
-	_, err = client.Once(t.Context(), "retained", returning(""), Retention(30))
+	_, err = client.Once(t.Context(), "retained", returning(""), Scope(""), Retention(30))
 	wants(t, err, ErrInvalid)
 }
 
@@ -171,7 +171,7 @@ func TestAnEffectHappensOnceAcrossCallers(t *testing.T) {
 				runs.Add(1)
 				time.Sleep(50 * time.Millisecond)
 				return "message 55", nil
-			}, Wait(time.Minute))
+			}, Scope(""), Wait(time.Minute))
 			if err != nil || done.Result != "message 55" {
 				t.Error(done, err)
 			}
@@ -195,14 +195,14 @@ func TestAFailedEffectCanBeRetried(t *testing.T) {
 	}
 	dies := func(effect Effect, options ...OnceOption) {
 		defer func() { recover() }()
-		client.Once(ctx, effect, work(func() error { panic("the process dies") }), options...)
+		client.Once(ctx, effect, work(func() error { panic("the process dies") }), append(options, Scope(""))...)
 	}
 	succeeds := work(func() error { return nil })
 
-	_, err := client.Once(ctx, Effect{"type": "fails"}, work(func() error { return failed }))
+	_, err := client.Once(ctx, Effect{"type": "fails"}, work(func() error { return failed }), Scope(""))
 	wants(t, err, failed)
 	dies(Effect{"type": "fails"})
-	_, err = client.Once(ctx, Effect{"type": "fails"}, succeeds)
+	_, err = client.Once(ctx, Effect{"type": "fails"}, succeeds, Scope(""))
 	wants(t, err, ErrNeedsReconcile)
 	first, second := attempts[0], attempts[1]
 	if len(attempts) != 2 || first.EffectKey != second.EffectKey || first.Token >= second.Token || second.Number != 2 {
@@ -210,13 +210,13 @@ func TestAFailedEffectCanBeRetried(t *testing.T) {
 	}
 
 	dies(Effect{"type": "retried"}, Retry)
-	done, err := client.Once(ctx, Effect{"type": "retried"}, succeeds, Retry)
+	done, err := client.Once(ctx, Effect{"type": "retried"}, succeeds, Scope(""), Retry)
 	check(t, err)
 	if !done.Ran || done.Result != attempts[2].EffectKey || done.Result == first.EffectKey {
 		t.Fatal(done, attempts)
 	}
 	dies(Effect{"type": "skipped"}, Skip)
-	_, err = client.Once(ctx, Effect{"type": "skipped"}, succeeds, Skip)
+	_, err = client.Once(ctx, Effect{"type": "skipped"}, succeeds, Scope(""), Skip)
 	wants(t, err, ErrNeedsReconcile) // a panic is reported, unlike a crash
 }
 
@@ -226,14 +226,14 @@ func TestAnEffectIsItsFieldsInAnyOrder(t *testing.T) {
 	check(t, client.Change(t.Context(), "idempotency:once", Fields{
 		"key": "user=4%2C2,type=a%3Db%25", "result": Fields{"body": "sent"}}, nil))
 	twice := func(context.Context, Attempt) (string, error) { panic("it was done before") }
-	done, err := client.Once(t.Context(), Effect{"type": "a=b%", "user": "4,2"}, twice)
+	done, err := client.Once(t.Context(), Effect{"type": "a=b%", "user": "4,2"}, twice, Scope(""))
 	if err != nil || done != (Done[string]{Result: "sent"}) {
 		t.Fatal(done, err)
 	}
 	for _, effect := range []Effect{{}, {"type": "welcome", "user": ""}} {
-		_, err = client.Once(t.Context(), effect, twice)
+		_, err = client.Once(t.Context(), effect, twice, Scope(""))
 		wants(t, err, ErrInvalid)
-		_, err = client.Transaction().Then(OpOnce(effect, OpPut("effect", "1"))).Commit(t.Context())
+		_, err = client.Transaction().Then(OpOnce(effect, Scope(""), OpPut("effect", "1"))).Commit(t.Context())
 		wants(t, err, ErrInvalid)
 	}
 	if !strings.Contains(err.Error(), `"user" has an empty value`) {
@@ -246,9 +246,9 @@ func TestAnEffectThatMayHaveHappenedIsNotDoneAgain(t *testing.T) {
 	client, effect := connect(t), Effect{"type": "unheard"}
 	_, err := client.Once(t.Context(), effect, func(context.Context, Attempt) (string, error) {
 		return "", fmt.Errorf("paying: %w", ErrUnknown)
-	})
+	}, Scope(""))
 	wants(t, err, ErrUnknown)
-	_, err = client.Once(t.Context(), effect, func(context.Context, Attempt) (string, error) { panic("twice") })
+	_, err = client.Once(t.Context(), effect, func(context.Context, Attempt) (string, error) { panic("twice") }, Scope(""))
 	wants(t, err, ErrNeedsReconcile)
 }
 
@@ -260,9 +260,9 @@ func TestAnEffectThatWasCutOffIsNotRepeated(t *testing.T) {
 		cancel() // like SIGTERM while the payment is in flight
 		<-ctx.Done()
 		return "", ctx.Err()
-	})
+	}, Scope(""))
 	wants(t, err, context.Canceled)
-	_, err = client.Once(t.Context(), effect, func(context.Context, Attempt) (string, error) { panic("twice") })
+	_, err = client.Once(t.Context(), effect, func(context.Context, Attempt) (string, error) { panic("twice") }, Scope(""))
 	wants(t, err, ErrNeedsReconcile)
 }
 
@@ -270,10 +270,79 @@ func TestAResultThatIsTooLargeDoesNotRepeatTheEffect(t *testing.T) {
 	t.Parallel()
 	client, effect := connect(t), Effect{"type": "large"}
 	large := func(context.Context, Attempt) (string, error) { return strings.Repeat("x", resultMax+1), nil }
-	done, err := client.Once(t.Context(), effect, large, Retry)
+	done, err := client.Once(t.Context(), effect, large, Scope(""), Retry)
 	if err != nil || !done.Ran || len(done.Result) != resultMax+1 {
 		t.Fatal(done.Ran, err)
 	}
-	_, err = client.Once(t.Context(), effect, large, Retry)
+	_, err = client.Once(t.Context(), effect, large, Scope(""), Retry)
 	wants(t, err, ErrResultNotRetained)
+}
+
+func TestARefundDoesNotGetTheReceiptOfItsCharge(t *testing.T) {
+	t.Parallel()
+	client, order := connect(t), unique()
+	work := func(_ context.Context, attempt Attempt) (string, error) { return attempt.EffectKey, nil }
+
+	charge, err := client.Once(t.Context(), order, work, Scope("charge"))
+	check(t, err)
+	refund, err := client.Once(t.Context(), order, work, Scope("refund"))
+	check(t, err)
+	repeat, err := client.Once(t.Context(), order, forbidden(t), Scope("charge"))
+	check(t, err)
+
+	if !refund.Ran || refund.Result == charge.Result || repeat.Result != charge.Result {
+		t.Fatal(charge, refund, repeat)
+	}
+}
+
+func TestATransactionRunsOnceInEachScope(t *testing.T) {
+	t.Parallel()
+	client, order := connect(t), unique()
+	runs := client.Counter(order)
+
+	for _, scope := range []Scope{"charge", "refund", "charge"} {
+		_, err := client.Transaction().Then(OpOnce(order, scope, OpAdd(runs, 1))).Commit(t.Context())
+		check(t, err)
+	}
+
+	if count, err := runs.Get(t.Context()); count != 2 {
+		t.Fatal(count, err)
+	}
+}
+
+func TestWorkWithoutAScopeIsRefusedBeforeAnyRequest(t *testing.T) {
+	t.Parallel()
+
+	_, err := unreachableClient(t).Once(t.Context(), "order-48", forbidden(t))
+
+	wants(t, err, ErrInvalid)
+	if !strings.Contains(err.Error(), `has run before, pass tenure.Scope("")`) {
+		t.Fatal(err)
+	}
+}
+
+func TestTheEmptyScopeFindsWorkThatBeganWithoutAScope(t *testing.T) {
+	t.Parallel()
+	client, key := connect(t), unique()
+	effectKey := abandonRecord(t, Fields{"key": key})
+	work := func(_ context.Context, attempt Attempt) (string, error) { return attempt.EffectKey, nil }
+
+	done, err := client.Once(t.Context(), key, work, Scope(""), Retry)
+
+	if done.Result != effectKey {
+		t.Fatal(done, effectKey, err)
+	}
+}
+
+// abandonRecord leaves a record with an unknown outcome that allows a retry, and returns its effect
+// key.
+func abandonRecord(t *testing.T, name Fields) string {
+	t.Helper()
+	client := connect(t)
+
+	var reply beginResponse
+	check(t, client.Change(t.Context(), "idempotency:begin", name.with(Fields{"on_unknown": Retry}), &reply))
+	failure := name.with(Fields{"attempt": reply.Granted.Attempt, "unknown": true})
+	check(t, client.Change(t.Context(), "idempotency:fail", failure, nil))
+	return reply.Granted.Key
 }

@@ -22,34 +22,34 @@ func deciding(verdict Verdict, err error) Settle {
 func TestOnlyAnExplicitVerdictSettlesAnOutcome(t *testing.T) {
 	t.Parallel()
 	ctx, client := t.Context(), connect(t)
-	client.Once(ctx, "verdict", failing(io.EOF))
+	client.Once(ctx, "verdict", failing(io.EOF), Scope("work"))
 	for _, settle := range []Settle{deciding(Verdict{}, nil), deciding(NotDone(), io.EOF),
 		deciding(WasDone("another type"), nil),
 		func(context.Context, UnknownAttempt) (Verdict, error) { panic("no ledger") }} {
-		_, err := OnceJSON(ctx, client, "verdict", returning(limits{1}), settle)
+		_, err := OnceJSON(ctx, client, "verdict", returning(limits{1}), Scope("work"), settle)
 		wants(t, err, ErrNeedsReconcile)
 	}
-	done, err := OnceJSON(ctx, client, "verdict", returning(limits{1}), deciding(WasDone(limits{7}), nil))
+	done, err := OnceJSON(ctx, client, "verdict", returning(limits{1}), Scope("work"), deciding(WasDone(limits{7}), nil))
 	if err != nil || done != (Done[limits]{Result: limits{7}}) {
 		t.Fatal(done, err)
 	}
-	_, err = client.Once(ctx, "verdict", returning(""), deciding(NotDone(), nil), Retry)
+	_, err = client.Once(ctx, "verdict", returning(""), Scope("work"), deciding(NotDone(), nil), Retry)
 	wants(t, err, ErrInvalid)
 }
 
 func TestAVerdictDoesNotApplyToANewerAttempt(t *testing.T) {
 	t.Parallel()
 	ctx, client := t.Context(), connect(t)
-	client.Once(ctx, "overtaken", failing(io.EOF))
+	client.Once(ctx, "overtaken", failing(io.EOF), Scope("work"))
 	slow := func(_ context.Context, attempt UnknownAttempt) (Verdict, error) {
 		if attempt.Key != "overtaken" || attempt.Number != 1 || attempt.Reason != "error: EOF" {
 			t.Fatal(attempt)
 		}
-		_, err := client.Once(ctx, "overtaken", failing(io.EOF), deciding(NotDone(), nil))
+		_, err := client.Once(ctx, "overtaken", failing(io.EOF), Scope("work"), deciding(NotDone(), nil))
 		wants(t, err, io.EOF)
 		return NotDone(), nil
 	}
-	_, err := client.Once(ctx, "overtaken", returning(""), Settle(slow))
+	_, err := client.Once(ctx, "overtaken", returning(""), Scope("work"), Settle(slow))
 	wants(t, err, ErrNeedsReconcile)
 }
 
@@ -76,8 +76,8 @@ func TestSettleAndTheHandlerBothReadTheRequest(t *testing.T) {
 func TestASettledResultThatIsTooLargeCountsAsDone(t *testing.T) {
 	t.Parallel()
 	client, large := connect(t), WasDone(strings.Repeat("x", resultMax+1))
-	client.Once(t.Context(), "settled-large", failing(io.EOF))
-	_, err := client.Once(t.Context(), "settled-large", returning(""), deciding(large, nil))
+	client.Once(t.Context(), "settled-large", failing(io.EOF), Scope("work"))
+	_, err := client.Once(t.Context(), "settled-large", returning(""), Scope("work"), deciding(large, nil))
 	wants(t, err, ErrResultNotRetained)
 }
 
@@ -122,19 +122,19 @@ func TestAfterARestoreOnlyAVerdictInTimeStartsTheWork(t *testing.T) {
 	for _, settle := range []Settle{deciding(NotDone(), io.EOF), deciding(WasDone(7), nil),
 		func(context.Context, UnknownAttempt) (Verdict, error) { panic("no ledger") },
 		func(context.Context, UnknownAttempt) (Verdict, error) { cancel(); return NotDone(), nil }} {
-		_, err := client.Once(ctx, "lost", failing(io.EOF), settle, TTL(time.Hour))
+		_, err := client.Once(ctx, "lost", failing(io.EOF), Scope("work"), settle, TTL(time.Hour))
 		wants(t, err, errUndecided)
 		if refusal := refusalOf(err); refusal.kind != "in-flight" || refusal.retryAfter != 5*time.Second {
 			t.Fatal(refusal)
 		}
 	}
-	done, err := client.Once(t.Context(), "lost", failing(io.EOF), Forever,
+	done, err := client.Once(t.Context(), "lost", failing(io.EOF), Scope("work"), Forever,
 		Settle(func(_ context.Context, attempt UnknownAttempt) (Verdict, error) { return WasDone(attempt.Reason), nil }))
 	if err != nil || done != (Done[string]{Result: "the cluster was restored from a backup"}) {
 		t.Fatal(done, err)
 	}
 
-	_, err = client.Once(t.Context(), "declined", returning("paid"), deciding(Failed(errDeclined), nil))
+	_, err = client.Once(t.Context(), "declined", returning("paid"), Scope("work"), deciding(Failed(errDeclined), nil))
 	if failed, _ := err.(*FailedError); failed == nil || failed.Message != errDeclined.Error() {
 		t.Fatal(err)
 	}

@@ -60,7 +60,7 @@ func TestATransactionIsWholeOrNothing(t *testing.T) {
 	buy := func(buyer string) (bool, error) {
 		return client.Transaction().Require(lock).
 			If(KeyAbsent("txn/seat"), CounterWithin(sold, Max(199))).
-			Then(OpPut("txn/seat", buyer), OpAdd(sold, 1), OpEnqueue("txn/tickets", []byte(buyer)), OpOnce(Effect{"txn": buyer}, OpDelete("txn/wish"))).
+			Then(OpPut("txn/seat", buyer), OpAdd(sold, 1), OpEnqueue("txn/tickets", []byte(buyer)), OpOnce(Effect{"txn": buyer}, Scope("work"), OpDelete("txn/wish"))).
 			Else(OpPut("txn/late", buyer)).
 			Commit(ctx)
 	}

@@ -132,16 +132,17 @@ func OpAck(job *Job) Op {
 	return Op{"job_ack": Fields{"receipts": []Fields{{"id": job.ID, "token": job.Token}}}}
 }
 
-// OpOnce makes changes once: the first transaction with this key makes them, and for 30 days later
-// ones skip them. The rest of the transaction is carried out in any case.
-func OpOnce(key Key, changes ...Op) Op { return opOnce(Fields{"key": checkedKey{key}}, changes) }
+// OpOnce makes changes once: the first transaction with this key and [Scope] makes them, and for 30
+// days later ones skip them. The rest of the transaction is carried out in any case.
+func OpOnce(key Key, scope Scope, changes ...Op) Op { return opOnce(key, scope, Fields{}, changes) }
 
 // OpOnceFor is OpOnce with another retention.
-func OpOnceFor(retention Retention, key Key, changes ...Op) Op {
-	return opOnce(Fields{"key": checkedKey{key}, "retention_ms": time.Duration(retention).Milliseconds()}, changes)
+func OpOnceFor(retention Retention, key Key, scope Scope, changes ...Op) Op {
+	return opOnce(key, scope, Fields{"retention_ms": time.Duration(retention).Milliseconds()}, changes)
 }
 
-func opOnce(record Fields, changes []Op) Op {
+func opOnce(key Key, scope Scope, settings Fields, changes []Op) Op {
+	record := settings.with(Fields{"key": checkedKey{key}, "scope": string(scope)})
 	return Op{"once": Fields{"record": record, "ops": list(changes)}}
 }
 

@@ -40,7 +40,7 @@ func TestALostBeginIsUndoneEvenIfItsIDIsForgotten(t *testing.T) {
 		w.Write(reply)
 	}))
 	defer forgetful.Close()
-	_, err := connect(t, forgetful.URL).Once(ctx, "forgotten", returning(""), TTL(time.Hour))
+	_, err := connect(t, forgetful.URL).Once(ctx, "forgotten", returning(""), Scope(""), TTL(time.Hour))
 	wants(t, err, ErrUnknown)
 	eventually(t, "the key is free", func() bool {
 		return errors.Is(direct.Read(t.Context(), "idempotency:get", Fields{"key": "forgotten"}, nil), ErrNotFound)
@@ -62,7 +62,7 @@ func TestALateGrantIsConfirmedBeforeTheWorkStarts(t *testing.T) {
 		io.WriteString(w, `{"code": "FENCED"}`)
 	}))
 	defer server.Close()
-	_, err := connect(t, server.URL).Once(t.Context(), "late", failing(errors.New("the work ran")))
+	_, err := connect(t, server.URL).Once(t.Context(), "late", failing(errors.New("the work ran")), Scope(""))
 	wants(t, err, ErrFenced)
 	eventually(t, "the attempt is undone", isUndone.Load)
 }

@@ -109,12 +109,12 @@ func TestTheCallsOfARequestShareOneLimit(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
 	var first, second time.Duration
-	handler := client.Idempotent(func(*http.Request) string { return "ada" })(
+	handler := client.Idempotent(func(*http.Request) string { return "ada" }, Service("shop"))(
 		http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			client.Once(r.Context(), unique(), func(ctx context.Context, _ Attempt) (string, error) {
 				first = failTries(retrierIn(t, begunWorkOf(ctx), 0), false, io.EOF)
 				return "", nil
-			})
+			}, Scope("work"))
 			second = failTries(retrierIn(t, begunWorkOf(r.Context()), first), false, io.EOF)
 			w.WriteHeader(http.StatusOK)
 		}))
@@ -161,7 +161,7 @@ func TestAContextThatOutlivesItsWorkDoesNotWait(t *testing.T) {
 	_, err := connect(t).Once(t.Context(), unique(), func(ctx context.Context, _ Attempt) (string, error) {
 		kept = context.WithoutCancel(ctx)
 		return "", nil
-	})
+	}, Scope("work"))
 	check(t, err)
 
 	other := unreachableClient(t)
@@ -173,11 +173,11 @@ func TestAContextThatOutlivesItsWorkDoesNotWait(t *testing.T) {
 func TestAnUndecidedOnceUsesAnAttemptOfItsJob(t *testing.T) {
 	t.Parallel()
 	client, key := connect(t), unique()
-	client.Once(t.Context(), key, failing(io.EOF))
+	client.Once(t.Context(), key, failing(io.EOF), Scope("work"))
 
 	undecided := Settle(func(context.Context, UnknownAttempt) (Verdict, error) { return Undecided(), nil })
 	added := startJob(t, client, func(ctx context.Context, _ *Job) error {
-		_, err := client.Once(ctx, key, returning("paid"), undecided)
+		_, err := client.Once(ctx, key, returning("paid"), Scope("work"), undecided)
 		return err
 	})
 	wantsDead(t, added, "NEEDS_RECONCILE")

@@ -28,6 +28,8 @@ const (
 	fingerprintRules = "sha256-http-1"
 	scopeMax         = 1024
 	guestKeyMin      = 16
+	randomKeyMin     = 16
+	randomScrapsMin  = 4
 )
 
 // Fields with CSRF tokens. They change when a page is reloaded.
@@ -104,23 +106,66 @@ func fieldIn(body []byte, pointer string) (text string, ok bool) {
 }
 
 // checkGuestKey checks the key of a caller without credentials. These callers share one scope, so
-// their keys must be random.
+// their keys must be long.
 func checkGuestKey(key string) error {
-	kinds := map[rune]bool{}
-	for _, c := range key {
-		if c >= '0' && c <= '9' || c >= 'A' && c <= 'Z' || c >= 'a' && c <= 'z' {
-			kinds[c] = true
-		}
-	}
-	if len(key) < guestKeyMin || len(kinds) < 4 {
+	if len(key) < guestKeyMin {
 		return errors.New("without a login, a key needs at least 16 random characters: use a UUID")
 	}
 	return nil
 }
 
-// serviceOfHost returns the service of a Host header. It is "" for localhost and IP addresses,
-// because these differ between the processes of a service.
-func serviceOfHost(host string) string {
+func isGuest(caller string) bool { return slices.Contains(guests, strings.ToLower(caller)) }
+
+var (
+	uuidInKey = regexp.MustCompile(`(?i)[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}`)
+	// In uuidOrULID, the UUID has no dashes.
+	uuidOrULID = regexp.MustCompile(`^([0-9a-fA-F]{32}|[0-7][0-9a-hjkmnp-tv-zA-HJKMNP-TV-Z]{25})$`)
+	longHex    = regexp.MustCompile(`^[0-9a-f]{16,}$`)
+	keyRuns    = regexp.MustCompile(`[A-Za-z0-9]{4,}`)
+	keyPieces  = regexp.MustCompile(`[A-Z]?[a-z]+|[A-Z]+|[0-9]+`)
+)
+
+// isRandom reports whether a key is random, so that no two customers choose it. It can miss a
+// random key, so it must never refuse a first request.
+func isRandom(key string) bool {
+	if uuidInKey.MatchString(key) {
+		return true
+	}
+
+	scraps := 0
+	for _, run := range keyRuns.FindAllString(key, -1) {
+		if uuidOrULID.MatchString(run) || (longHex.MatchString(run) && strings.ContainsAny(run, "abcdef")) {
+			return true
+		}
+
+		// People write words and numbers. Random text falls into short or unpronounceable scraps.
+		for _, piece := range keyPieces.FindAllString(run, -1) {
+			if len(piece) <= 2 || !strings.ContainsAny(strings.ToLower(piece), "0123456789aeiouy") {
+				scraps++
+			}
+		}
+	}
+	return len(key) >= randomKeyMin && scraps >= randomScrapsMin
+}
+
+// ownerOf names the host that a request was sent to. Two tenants can each have a user 7 with the
+// key "1".
+func ownerOf(r *http.Request) string {
+	forwarded := strings.Join(r.Header.Values("X-Forwarded-Host"), ",")
+	if forwarded == "" {
+		return "host=" + hostName(r.Host)
+	}
+
+	var hosts []string
+	for host := range strings.SplitSeq(forwarded, ",") {
+		hosts = append(hosts, hostName(host))
+	}
+	return "forwarded=" + strings.Join(hosts, ",")
+}
+
+// hostName returns the name in a Host header. It is "" for localhost and IP addresses, because
+// these differ between the processes of a service.
+func hostName(host string) string {
 	host = strings.TrimSpace(host)
 	if at := strings.LastIndexByte(host, ':'); at >= 0 && strings.Trim(host[at+1:], "0123456789") == "" {
 		host = host[:at]
@@ -135,17 +180,77 @@ func serviceOfHost(host string) string {
 // isLogin reports whether requests to this path are logins.
 func isLogin(path string) bool { return loginPath.MatchString(path) }
 
-var loginPath = regexp.MustCompile(`(?i)(/(log[-_]?in|logon|wp-login|sign[-_]?in|authenticate)|` +
+// loginPath accepts "authenticate" only after general segments, because a payment is authenticated
+// too.
+var loginPath = regexp.MustCompile(`(?i)(/(log[-_]?in|logon|wp-login|sign[-_]?in)|` +
+	`^(/+(api|auth|users?|accounts?|sessions?|v\d+))*/+authenticate|` +
 	`(oauth2?|openid-connect)/token)(\.[^/]*)?/*$`)
 
 // isReplaceable reports whether a different request may reuse the key after this response: a 4xx,
 // or a redirect to a login page.
 func isReplaceable(status int, header http.Header) bool {
 	if status >= 300 && status < 400 {
-		page, _, _ := strings.Cut(header.Get("Location"), "?")
-		return loginPage.MatchString(page)
+		return leadsToLogin(header)
 	}
 	return status >= 400 && status < 500
+}
+
+// Statuses that mean that nothing was done, so a retry may succeed.
+var released = []int{401, 403, 407, 412, 419, 421, 423, 425, 428, 429}
+
+// inFlightType marks Tenure's refusal of work that never began, which a service may pass on.
+const inFlightType = "urn:tenure:idempotency:in-flight"
+
+// saysNothingDone reports whether the response to a request for this URL frees its key. A 307, a
+// 308 or a 409 may also follow an effect, so these need more than their status.
+func saysNothingDone(requested *url.URL, status int, header http.Header, body []byte) bool {
+	switch status {
+	case http.StatusTemporaryRedirect, http.StatusPermanentRedirect:
+		return leadsToLogin(header) || changesOnlyOrigin(requested, header.Get("Location"))
+	case http.StatusConflict:
+		return header.Get("Retry-After") != "" || bytes.Contains(body, []byte(inFlightType))
+	}
+	return slices.Contains(released, status)
+}
+
+// publicURL returns the URL that the client has asked for, even if a proxy has forwarded the request.
+func publicURL(r *http.Request) *url.URL {
+	firstOf := func(name string) string {
+		first, _, _ := strings.Cut(r.Header.Get(name), ",")
+		return strings.TrimSpace(first)
+	}
+	scheme := "http"
+	if r.TLS != nil {
+		scheme = "https"
+	}
+
+	path, query := target(r)
+	return &url.URL{
+		Scheme:   strings.ToLower(cmp.Or(firstOf("X-Forwarded-Proto"), scheme)),
+		Host:     cmp.Or(firstOf("X-Forwarded-Host"), r.Host),
+		Path:     path,
+		RawQuery: query,
+	}
+}
+
+var defaultPort = regexp.MustCompile(`:(80|443)$`)
+
+// changesOnlyOrigin reports whether a redirect changes only the scheme or the host of a URL, as one
+// to HTTPS does.
+func changesOnlyOrigin(from *url.URL, location string) bool {
+	to, err := url.Parse(location)
+	if err != nil || to.Host == "" {
+		return false
+	}
+
+	hostOf := func(u *url.URL) string { return defaultPort.ReplaceAllString(strings.ToLower(u.Host), "") }
+	isSameOrigin := cmp.Or(to.Scheme, from.Scheme) == from.Scheme && hostOf(to) == hostOf(from)
+	return !isSameOrigin && cmp.Or(to.Path, "/") == cmp.Or(from.Path, "/") && to.RawQuery == from.RawQuery
+}
+
+func leadsToLogin(header http.Header) bool {
+	page, _, _ := strings.Cut(header.Get("Location"), "?")
+	return loginPage.MatchString(page)
 }
 
 // loginPage matches whole words in the URLs of login pages. "auth" is left out, because banks use
@@ -168,6 +273,16 @@ func hasForgeryToken(r *http.Request, body []byte) bool {
 		fields = fieldsOf(body)
 	}
 	return slices.ContainsFunc(fields, func(one field) bool { return slices.Contains(forgeryTokens, one.name) })
+}
+
+// eventAddress returns what stands for the path in a webhook's scope. A provider sends an event to
+// each registered URL, and these may differ only in the query. That often holds a secret, so only its
+// digest is stored.
+func eventAddress(path, query string) string {
+	if query == "" {
+		return path
+	}
+	return fmt.Sprintf("%s?sha256:%x", path, sha256.Sum256([]byte(query)))
 }
 
 // scopeOf returns the scope of a key. The path must be decoded.

@@ -6,8 +6,6 @@ import (
 	"net/http/httptest"
 	"net/url"
 	"os"
-	"slices"
-	"strings"
 	"testing"
 )
 
@@ -33,7 +31,7 @@ func TestKeysScopesAndFingerprintsAreThoseOfAllClients(t *testing.T) {
 		}
 		Callers []struct{ Caller, Is string }
 		Scopes  []struct{ Service, Caller, Method, Path, Scope string }
-		Hosts   []struct{ Host, Service string }
+		Events  []struct{ Path, Query, Address string }
 	}
 	readExamples(t, &shared)
 	or := func(given, other string) string {
@@ -68,7 +66,7 @@ func TestKeysScopesAndFingerprintsAreThoseOfAllClients(t *testing.T) {
 		is := "known"
 		if isPlaceholder(one.Caller) {
 			is = "unknown"
-		} else if slices.Contains(guests, strings.ToLower(one.Caller)) {
+		} else if isGuest(one.Caller) {
 			is = "guest"
 		}
 		if is != one.Is {
@@ -82,9 +80,47 @@ func TestKeysScopesAndFingerprintsAreThoseOfAllClients(t *testing.T) {
 			t.Errorf("%q is not %q", scope, one.Scope)
 		}
 	}
-	for _, one := range shared.Hosts {
-		if service := serviceOfHost(one.Host); service != one.Service {
-			t.Errorf("the service of %q is %q", one.Host, service)
+	for _, one := range shared.Events {
+		if address := eventAddress(one.Path, one.Query); address != one.Address {
+			t.Errorf("%q is not %q", address, one.Address)
 		}
+	}
+}
+
+func TestRandomKeysAndOwnersAreThoseOfAllClients(t *testing.T) {
+	var shared struct {
+		RandomKeys []struct {
+			Key    string
+			Random bool
+		} `json:"random_keys"`
+		Hosts []struct {
+			Host, Owner   string
+			ForwardedHost string `json:"forwarded_host"`
+		}
+	}
+	readExamples(t, &shared)
+
+	for _, one := range shared.RandomKeys {
+		if isRandom(one.Key) != one.Random {
+			t.Errorf("%+v", one)
+		}
+	}
+	for _, one := range shared.Hosts {
+		r := httptest.NewRequest("POST", "/", nil)
+		r.Host = one.Host
+		r.Header.Set("X-Forwarded-Host", one.ForwardedHost)
+		if owner := ownerOf(r); owner != one.Owner {
+			t.Errorf("%+v has the owner %q", one, owner)
+		}
+	}
+}
+
+func TestTheURLOfARequestIsTheOneThatTheFirstProxyHasReceived(t *testing.T) {
+	r := httptest.NewRequest("POST", "http://web-1/pay?a=1", nil)
+	r.Header.Set("X-Forwarded-Host", "shop.example, edge")
+	r.Header.Set("X-Forwarded-Proto", "https, http")
+
+	if got := publicURL(r).String(); got != "https://shop.example/pay?a=1" {
+		t.Fatal(got)
 	}
 }

@@ -12,7 +12,6 @@ import (
 	"net/http"
 	"net/url"
 	"os"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -32,13 +31,13 @@ const (
 // storeWait is the longest time that a response is delayed while it is being stored.
 const storeWait = 5 * time.Second
 
-// IdempotentOption is an option of Idempotent: Service, MaxBody, IgnoreKey, KeyFrom, Webhook,
-// Retention, KeyRetention, TTL, Wait, OnUnknown or Settle.
+// IdempotentOption is an option of Idempotent: Service, ServiceOf, MaxBody, IgnoreKey, KeyFrom,
+// Webhook, Retention, KeyRetention, TTL, Wait, OnUnknown or Settle.
 type IdempotentOption interface{ applyToWeb(*webOptions) error }
 
 type webOptions struct {
 	workOptions
-	service   string
+	service   ServiceOf
 	maxBody   int64
 	ignoreKey IgnoreKey
 	keyFrom   string
@@ -46,14 +45,28 @@ type webOptions struct {
 }
 
 // Service is the name of the service to which keys belong. It must be the same in all processes of
-// the service. The default is TENURE_SERVICE, then the host name of the request, and for IP
-// addresses the name of the program.
+// the service, and never change. Idempotent requires it, unless it has ServiceOf or TENURE_SERVICE.
 type Service string
 
 func (s Service) applyToWeb(o *webOptions) error {
-	o.service = string(s)
+	if s != "" {
+		o.service = func(*http.Request) string { return string(s) }
+	}
 	return nil
 }
+
+// ServiceOf returns the [Service] of a request, for a program that serves several. If it returns
+// "", the request gets 500 and does not run.
+type ServiceOf func(*http.Request) string
+
+func (s ServiceOf) applyToWeb(o *webOptions) error {
+	o.service = s
+	return nil
+}
+
+var errNoService = invalid("Idempotent needs tenure.Service or TENURE_SERVICE. If this service has run before, " +
+	"use the name under which its keys are stored: the first word of their scope in `tenure once list`, which is " +
+	`its host name or the name of its program. Otherwise choose a name that never changes, such as tenure.Service("shop")`)
 
 // MaxBody is the size of the largest request with a key in bytes, by default 16 MiB. The body is
 // kept in memory while the handler runs.
@@ -88,7 +101,7 @@ func (k KeyFrom) applyToWeb(o *webOptions) error {
 // Webhook runs an event again until it gets a 2xx, so it implies Retry. Only its key and its URL
 // identify an event, and the content may change between deliveries. The caller function may be nil.
 //
-//	client.Idempotent(nil, tenure.Webhook(), tenure.KeyFrom("/id"))
+//	client.Idempotent(nil, tenure.Service("shop"), tenure.Webhook(), tenure.KeyFrom("/id"))
 func Webhook() IdempotentOption { return webhook{} }
 
 type webhook struct{}
@@ -108,7 +121,7 @@ func (s Settle) applyToWeb(o *webOptions) error       { return s.applyToWork(&o.
 // Idempotent makes a handler run once for each Idempotency-Key, across all processes of a service.
 // If a request is repeated, it gets the same response, byte for byte, for 24 hours.
 //
-//	pay := client.Idempotent(func(r *http.Request) string { return userOf(r) })(http.HandlerFunc(charge))
+//	pay := client.Idempotent(userOf, tenure.Service("shop"))(http.HandlerFunc(charge))
 //	http.Handle("POST /pay", pay)
 //
 // If middleware outside of it commits a transaction, handles errors or reads the body, also use
@@ -116,13 +129,15 @@ func (s Settle) applyToWeb(o *webOptions) error       { return s.applyToWork(&o.
 //
 // caller returns the authenticated user. A key belongs to a service, a caller, a method and a path,
 // so two customers may use the same one. If caller returns "", the response is 401. For callers
-// without credentials return "guest": their keys need 16 random characters.
+// without credentials return "guest": their keys need 16 characters.
 //
 //   - POST and PATCH without a key get 400. GET, HEAD, OPTIONS and TRACE are passed on.
 //   - Logins, such as /login or /oauth/token, are passed on too, because a retry needs a new cookie.
 //     This does not apply with Webhook, or if the handler was registered for exactly this route.
 //   - While the first request runs, others wait for its response for 10 s, or as long as Wait
 //     allows. Then they get 409 with Retry-After.
+//   - If a key is not random, its response is not replayed to a guest, or under another host name.
+//     Such a retry gets 409, and does not run.
 //   - A different request with the same key gets 422, unless the stored response is a 4xx or a
 //     redirect to a login page.
 //   - The handler runs to its end even if the client disconnects: its context does not end with the
@@ -132,9 +147,12 @@ func (s Settle) applyToWeb(o *webOptions) error       { return s.applyToWork(&o.
 //     the death of the process, the work may have been done. A retry gets 409 until a person decides
 //     (`tenure once reconcile`), or [Settle] does. With Retry, the handler runs again instead,
 //     perhaps for the second time.
-//   - 307, 308, 401, 403, 407, 409, 412, 419, 421, 423, 425, 428 and 429 free the key, because
-//     nothing was done. The header Idempotency-Outcome overrides the status: `final` stores the
-//     response, and `retryable` frees the key. So does a panic with ErrRetryable.
+//   - 401, 403, 407, 412, 419, 421, 423, 425, 428 and 429 free the key, because nothing was done. So
+//     does a 409 with Retry-After, or with Tenure's own in-flight refusal, and a 307 or 308 that leads
+//     to a login, or changes only the scheme or the host. Any other 409 is stored if the handler has
+//     written it and no earlier attempt's outcome is unknown. Otherwise its outcome is unknown.
+//   - The header Idempotency-Outcome overrides the status: `final` stores the response, and
+//     `retryable` frees the key. So does a panic with ErrRetryable.
 //   - A response that is flushed, or has more than 256 KiB, is sent while it is written. If it has
 //     more than 256 KiB it is not stored, and a retry gets 409.
 //   - The handler does not see Accept-Encoding, because a retry may accept other encodings.
@@ -164,7 +182,8 @@ func (c *Client) Idempotent(
 // middlewareOptions validates the options of Idempotent, and fills in their defaults.
 func middlewareOptions(explicit []IdempotentOption) (webOptions, error) {
 	defaults := []IdempotentOption{MaxBody(defaultMaxBody), Wait(defaultWait),
-		Retention(defaultRetention), KeyRetention(defaultKeyRetention), IgnoreKey(isUnmarkedLogin)}
+		Retention(defaultRetention), KeyRetention(defaultKeyRetention), IgnoreKey(isUnmarkedLogin),
+		Service(os.Getenv("TENURE_SERVICE"))}
 	if slices.Contains(explicit, Webhook()) {
 		defaults = append(defaults, IgnoreKey(func(*http.Request) bool { return false }))
 	}
@@ -189,7 +208,9 @@ func middlewareOptions(explicit []IdempotentOption) (webOptions, error) {
 		o.onUnknown = Retry
 	}
 
-	o.service = cmp.Or(o.service, os.Getenv("TENURE_SERVICE"))
+	if o.service == nil {
+		return o, errNoService
+	}
 	return o, nil
 }
 
@@ -447,12 +468,17 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 	ctx := context.WithoutCancel(waiting)
 	r = plainRequest(ctx, r)
 
-	// The caller function may read the body, so keep a copy for the fingerprint and the handler.
+	// The program's functions may read the body, so keep a copy for the fingerprint and the handler.
 	copied := copyBody(r, m.maxBody)
 	r.Body = copied
 	caller := m.caller(r)
 	if refusal := m.checkCaller(caller, key); refusal != nil {
 		return refusal
+	}
+	service := m.service(r)
+	if service == "" {
+		m.client.log.Error("tenure: ServiceOf has returned no name: return one for each request", "request", note(r))
+		return refuse(500, "misconfigured", "same-key", "the request was not carried out, because its service has no name")
 	}
 	body, refusal := m.readBody(r, copied, wrapped)
 	if refusal != nil {
@@ -461,18 +487,21 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 	r.Body = io.NopCloser(bytes.NewReader(copied.bytes))
 
 	// Begin an attempt, or get the response of an earlier one.
-	scope := m.scopeFor(r, caller)
+	scope, err := m.scopeFor(ctx, r, service, caller, key)
+	if err != nil {
+		return m.refuseAfter(err)
+	}
+	owner := m.ownerFor(r, key)
 	details := Fields{"note": note(r), "key_retention_ms": m.keyRetention.Milliseconds()}
 	if !m.isWebhook {
 		details["fingerprint"] = Fields{"algorithm": fingerprintRules, "digest": fingerprint(r, body)}
 	}
-	o := m.optionsFor(r, copied.bytes)
+	o := m.optionsFor(r, copied.bytes, owner)
 	a, replay, err := m.client.begin(ctx, waiting, Fields{"scope": scope, "key": key}, details, o)
 	if err != nil {
-		refusal := refusalOf(err)
-		if refusal.status == 503 { // log the details, which contain internal addresses
-			m.client.log.Warn("tenure: refused a request, because its key could not be checked", "error", err)
-		}
+		return m.refuseAfter(err)
+	}
+	if refusal := m.checkOwner(r, caller, owner, replay); refusal != nil {
 		return refusal
 	}
 
@@ -489,8 +518,17 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 		ctx, cancel = context.WithDeadline(ctx, deadline)
 		defer cancel()
 	}
-	m.runHandler(ctx, w, r, a, body, wrapped)
+	m.runHandler(ctx, w, r, a, body, owner, wrapped)
 	return nil
+}
+
+// refuseAfter returns the refusal for a failed call to Tenure.
+func (m *middleware) refuseAfter(err error) *refusal {
+	refusal := refusalOf(err)
+	if refusal.status == 503 { // log the details, which contain internal addresses
+		m.client.log.Warn("tenure: refused a request, because its key could not be checked", "error", err)
+	}
+	return refusal
 }
 
 // checkCaller refuses an unknown caller, and a guest's key that another guest could guess.
@@ -498,7 +536,7 @@ func (m *middleware) checkCaller(caller, key string) *refusal {
 	if isPlaceholder(caller) {
 		return refuse(401, "caller-missing", "same-key", "a request with a key needs a known caller")
 	}
-	if !m.isWebhook && slices.Contains(guests, strings.ToLower(caller)) {
+	if !m.isWebhook && isGuest(caller) {
 		if err := checkGuestKey(key); err != nil {
 			return refuse(400, "key-malformed", "new-key", err.Error())
 		}
@@ -507,21 +545,59 @@ func (m *middleware) checkCaller(caller, key string) *refusal {
 }
 
 // scopeFor returns the scope of a request's key: its service, caller, method and path.
-func (m *middleware) scopeFor(r *http.Request, caller string) string {
-	// A provider sends an event to each registered URL, and these may differ only in the query.
+func (m *middleware) scopeFor(ctx context.Context, r *http.Request, service, caller, key string) (string, error) {
 	path, query := target(r)
-	if m.isWebhook && query != "" {
-		decoded, _ := url.PathUnescape(query)
-		path += "?" + cmp.Or(decoded, query)
+	if !m.isWebhook || query == "" {
+		return scopeOf(service, caller, r.Method, path), nil
 	}
 
-	service := cmp.Or(m.service, serviceOfHost(r.Host), filepath.Base(os.Args[0]))
-	return scopeOf(service, caller, r.Method, path)
+	// Clients of version 0.1.0 have stored events under their plain query. Such an event keeps that
+	// scope, so it does not run again.
+	decoded, _ := url.PathUnescape(query)
+	plain := scopeOf(service, caller, r.Method, path+"?"+cmp.Or(decoded, query))
+	err := m.client.Read(ctx, "idempotency:get", Fields{"scope": plain, "key": key}, nil)
+	if errors.Is(err, ErrNotFound) {
+		return scopeOf(service, caller, r.Method, eventAddress(path, query)), nil
+	}
+	return plain, err
+}
+
+// ownerFor returns the owner of a request's response, or "" if no other customer would send its key.
+func (m *middleware) ownerFor(r *http.Request, key string) string {
+	if m.isWebhook || isRandom(key) {
+		return ""
+	}
+	return ownerOf(r)
+}
+
+// checkOwner withholds a stored response, if there is one, that may belong to another customer.
+func (m *middleware) checkOwner(r *http.Request, caller, owner string, replay *replay) *refusal {
+	if replay == nil || owner == "" {
+		return nil
+	}
+
+	var reason string
+	switch stored := replay.header(ownerHeader); {
+	case isGuest(caller):
+		reason = "guests cannot be told apart, and its key is not random. " +
+			"Let the caller function identify them, or have them send a UUID"
+	case stored != "" && stored != owner:
+		reason = "its key was first used under another host name. " +
+			"Let the caller function include the tenant, or use tenure.ServiceOf"
+	default:
+		return nil
+	}
+
+	m.client.log.Warn("tenure: withheld a stored response, because "+reason, "request", note(r))
+	return refuse(409, "caller-unsure", "ask",
+		"a request with this key has run, but it may have been another caller's, so its response is withheld. "+
+			"Check whether your request has run. For new requests, use a random key, such as a UUID")
 }
 
 // runHandler runs the handler under an attempt, and records the response that will end it.
 func (m *middleware) runHandler(
-	ctx context.Context, w http.ResponseWriter, r *http.Request, a *onceAttempt, body []byte, wrapped *wrappedRequest,
+	ctx context.Context, w http.ResponseWriter, r *http.Request, a *onceAttempt, body []byte, owner string,
+	wrapped *wrappedRequest,
 ) {
 	working, returned := a.start(ctx, outliveRecord)
 	defer returned()
@@ -530,6 +606,8 @@ func (m *middleware) runHandler(
 		attempt:         a,
 		name:            requestName(r),
 		note:            note(r),
+		url:             publicURL(r),
+		owner:           owner,
 		hasForgeryToken: hasForgeryToken(r, body),
 		isWebhook:       m.isWebhook,
 		before:          w.Header().Clone(),
@@ -551,11 +629,11 @@ func (m *middleware) runHandler(
 }
 
 // optionsFor returns the options of one request. Their Settle function gets a copy of it.
-func (m *middleware) optionsFor(r *http.Request, body []byte) workOptions {
+func (m *middleware) optionsFor(r *http.Request, body []byte, owner string) workOptions {
 	o := m.workOptions
 	o.budget = new(waitBudget)
 	if m.settle != nil {
-		o.encodeSettled = encodeSettledResponse
+		o.encodeSettled = func(v Verdict) (Fields, error) { return encodeSettledResponse(v, owner) }
 		o.settle = func(ctx context.Context, unknown UnknownAttempt) (Verdict, error) {
 			unknown.Request = r.Clone(ctx)
 			unknown.Request.Body = io.NopCloser(bytes.NewReader(body))
@@ -576,7 +654,7 @@ type Response struct {
 }
 
 // encodeSettledResponse returns the stored form of a verdict, for Idempotent.
-func encodeSettledResponse(verdict Verdict) (Fields, error) {
+func encodeSettledResponse(verdict Verdict, owner string) (Fields, error) {
 	if verdict.failure != nil {
 		return nil, invalid("Failed decides nothing for a request: use WasDone with a tenure.Response, such as a 402")
 	}
@@ -596,13 +674,7 @@ func encodeSettledResponse(verdict Verdict) (Fields, error) {
 		return result.with(notRetained([]byte(response.Body))), nil
 	}
 
-	headers := []Fields{}
-	for name, values := range response.Header {
-		for _, value := range values {
-			headers = append(headers, Fields{"name": name, "value": value})
-		}
-	}
-	result["headers"] = headers
+	result["headers"] = encodeHeaders(response.Header, owner)
 	return result.set("body", []byte(response.Body)), nil
 }
 
@@ -723,6 +795,8 @@ func (r *replay) httpStatus() int {
 type keyedRun struct {
 	attempt         *onceAttempt
 	name, note      string
+	url             *url.URL // as the client has sent it
+	owner           string   // is stored with the response; may be empty
 	hasForgeryToken bool
 	isWebhook       bool
 	before          http.Header // the headers that outer middleware had set
@@ -789,10 +863,6 @@ func (run *keyedRun) finish(final *recorder, returned bool) {
 	final.release()
 }
 
-// Statuses that mean that nothing was done, so a retry may succeed. After 307 and 308 the client
-// sends the same request to another path.
-var released = []int{307, 308, 401, 403, 407, 409, 412, 419, 421, 423, 425, 428, 429}
-
 // outcome returns the API call that ends the attempt, chosen from the response that the client
 // receives.
 func (run *keyedRun) outcome(final *recorder) func() error {
@@ -802,7 +872,8 @@ func (run *keyedRun) outcome(final *recorder) func() error {
 	isTruncated := final.isTruncated()
 
 	// If outer middleware has kept the handler's status, what the handler wrote counts too.
-	if run.returned && run.response.status == status {
+	isFromHandler := run.returned && run.response.status == status
+	if isFromHandler {
 		stated = cmp.Or(stated, run.response.header.Get(outcomeHeader))
 		isTruncated = isTruncated || run.response.isTruncated()
 		if !haveSameEncoding(final.header, run.response.header) { // a retry may accept other encodings
@@ -821,12 +892,16 @@ func (run *keyedRun) outcome(final *recorder) func() error {
 		return run.unknown("a panic")
 	case stated == "final":
 		return run.complete(response)
-	case slices.Contains(released, status), mayHaveStaleToken:
+	case saysNothingDone(run.url, status, final.header, response.body), mayHaveStaleToken:
 		return run.fail("nothing_ran")
 	case status == 408 || status >= 500:
 		return run.unknown("status " + strconv.Itoa(status))
 	case run.isWebhook && status >= 300:
 		return run.fail("nothing_ran")
+	case status == http.StatusConflict && run.attempt.isAfterUnknown: // the earlier request may still run
+		return run.unknown("status 409")
+	case status == http.StatusConflict && !isFromHandler: // such as a violated constraint, after an effect
+		return run.unknown("status 409, from outside of the handler")
 	default:
 		return run.complete(response)
 	}
@@ -836,7 +911,7 @@ func (run *keyedRun) outcome(final *recorder) func() error {
 func (run *keyedRun) complete(response *recorder) func() error {
 	status := response.status
 	result := Fields{"status": status, "replaceable": isReplaceable(status, response.header)}
-	content := response.content(run.before)
+	content := response.content(run.before, run.owner)
 	size := response.size
 	digest := response.digest.Sum(nil)
 

@@ -31,6 +31,7 @@ func openShop(t *testing.T, serve http.HandlerFunc, options ...IdempotentOption)
 	})
 
 	caller := func(r *http.Request) string { return r.Header.Get("X-User") }
+	options = append([]IdempotentOption{Service("shop")}, options...)
 	s.Server = httptest.NewServer(connect(t).Idempotent(caller, options...)(counted))
 	t.Cleanup(s.Close)
 	return s
@@ -244,17 +245,22 @@ func TestStatusAndOutcomeHeaderDecideAboutTheKey(t *testing.T) {
 	t.Parallel()
 	var shared struct {
 		Statuses []struct {
-			Status      int
-			Outcome, Is string
+			Status            int
+			Outcome, Body, Is string
+			RetryAfter        string `json:"retry_after"`
 		}
 	}
 	readExamples(t, &shared)
-	for _, c := range shared.Statuses {
+	for at, c := range shared.Statuses {
 		s := openShop(t, func(w http.ResponseWriter, _ *http.Request) {
 			w.Header().Set("Idempotency-Outcome", c.Outcome)
+			if c.RetryAfter != "" {
+				w.Header().Set("Retry-After", c.RetryAfter)
+			}
 			w.WriteHeader(c.Status)
+			io.WriteString(w, c.Body)
 		})
-		key := fmt.Sprint(c.Status, c.Outcome)
+		key := fmt.Sprint("status-", at)
 		first, _, header := s.ask(t, "/status", "ann", key, "")
 		second, body, again := s.ask(t, "/status", "ann", key, "")
 		is := "wrong"
@@ -335,5 +341,5 @@ func TestAWebhookRunsUntilItGetsA2xx(t *testing.T) {
 		}
 	}
 	defer func() { wants(t, recover().(error), ErrInvalid) }()
-	client.Idempotent(nil, Ask, Webhook())
+	client.Idempotent(nil, Service("shop"), Ask, Webhook())
 }

@@ -512,7 +512,7 @@ func TestABodyThatWasParsedIsComparedByItsBytesOrRefused(t *testing.T) {
 		next.ServeHTTP(w, r)
 	})
 	pay := func(w http.ResponseWriter, r *http.Request) { io.WriteString(w, r.FormValue("cents")) }
-	userInForm := connect(t).Idempotent(func(r *http.Request) string { return r.FormValue("user") })
+	userInForm := connect(t).Idempotent(func(r *http.Request) string { return r.FormValue("user") }, Service(t.Name()))
 	for _, isChunked := range []bool{false, true} {
 		submit := func(url, form string) received {
 			request := newRequest(t, "POST", fmt.Sprint(url, "/", isChunked), strings.NewReader(form),
@@ -692,6 +692,71 @@ func TestAReplayHasTheNonceOfItsPage(t *testing.T) {
 		replay := post(t, url, "")
 		if replay.body != first.body || !slices.Equal(replay.header[policy], []string{first.body}) {
 			t.Error(name, replay.body, replay.header[policy])
+		}
+	}
+}
+
+func TestARedirectIsStoredUnlessItLeadsToALoginOrChangesOnlyTheOrigin(t *testing.T) {
+	t.Parallel()
+	var shared struct {
+		Redirects []struct {
+			URL, Location, Is string
+			Status            int
+		}
+	}
+	readExamples(t, &shared)
+
+	for at, c := range shared.Redirects {
+		runs := 0
+		handler := protect(t)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			runs++
+			w.Header().Set("Location", c.Location)
+			w.WriteHeader(c.Status)
+		}))
+
+		postTo(handler, c.URL, fmt.Sprint("order-", at))
+		retry := postTo(handler, c.URL, fmt.Sprint("order-", at))
+
+		if retry.status != c.Status || runs != map[string]int{"store": 1, "release": 2}[c.Is] {
+			t.Errorf("%+v: %d after %d runs", c, retry.status, runs)
+		}
+	}
+}
+
+func TestAnErrorThatBecomesA409LeavesTheOutcomeUnknown(t *testing.T) {
+	t.Parallel()
+	conflict := layerOf(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+		defer func() {
+			recover()
+			w.WriteHeader(http.StatusConflict)
+		}()
+		next.ServeHTTP(w, r)
+	})
+	url := serve(t, func(_ http.ResponseWriter, r *http.Request) {
+		if r.URL.Path == "/panics" {
+			panic("duplicate key")
+		}
+	}, WrapServer, conflict, protect(t))
+
+	for _, path := range []string{"/panics", "/returns"} {
+		first, retry := post(t, url+path, ""), post(t, url+path, "")
+		if first.status != 409 || !retry.is("needs-reconcile") {
+			t.Error(path, first, retry)
+		}
+	}
+}
+
+func TestA409IsNotStoredAfterAnUnknownOutcome(t *testing.T) {
+	t.Parallel()
+	statuses := []int{504, 409, 201}
+	handler := protect(t, Retry)(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.WriteHeader(statuses[0])
+		statuses = statuses[1:]
+	}))
+
+	for _, want := range []int{504, 409, 201, 201} {
+		if got := postTo(handler, "/", "order-1"); got.status != want {
+			t.Fatal(want, got)
 		}
 	}
 }

@@ -26,9 +26,12 @@ const responseHoldMax = time.Second
 var notStored = []string{"Set-Cookie", "Date", "Content-Length", "Connection", "Keep-Alive",
 	"Proxy-Authenticate", "Proxy-Authorization", "Proxy-Connection", "Te", "Trailer",
 	"Transfer-Encoding", "Upgrade", "Traceparent", "Tracestate", "X-Request-Id", "X-Correlation-Id",
-	outcomeHeader}
+	outcomeHeader, ownerHeader}
 
 const outcomeHeader = "Idempotency-Outcome"
+
+// ownerHeader names the owner of a stored response. No HTTP client gets it.
+const ownerHeader = "Tenure-Owner"
 
 // recorder records a response, and buffers it until release is called. A response that is flushed,
 // slow or too large to store is forwarded while it is written.
@@ -178,6 +181,7 @@ func (r *recorder) goLive() {
 	clear(header)
 	maps.Copy(header, r.header.Clone())
 	header.Del(outcomeHeader)
+	header.Del(ownerHeader)
 	maps.Copy(header, trailers)
 
 	r.next.WriteHeader(r.status)
@@ -214,7 +218,7 @@ func (r *recorder) trailers() http.Header {
 
 // content returns the headers and the body that are stored. Headers that outer middleware had set
 // before are left out unless they belong to the body, because it sets them again for each retry.
-func (r *recorder) content(before http.Header) Fields {
+func (r *recorder) content(before http.Header, owner string) Fields {
 	stored := r.trailers()
 	for name, values := range r.header {
 		if slices.Contains(notStored, http.CanonicalHeaderKey(name)) {
@@ -225,14 +229,25 @@ func (r *recorder) content(before http.Header) Fields {
 			stored[name] = values
 		}
 	}
+	return Fields{"headers": encodeHeaders(stored, owner)}.set("body", r.body)
+}
 
+// encodeHeaders returns the stored form of the headers of a response, with its owner if it has one.
+func encodeHeaders(header http.Header, owner string) []Fields {
 	headers := []Fields{}
-	for name, values := range stored {
+	for name, values := range header {
+		if strings.EqualFold(name, ownerHeader) {
+			continue
+		}
 		for _, value := range values {
 			headers = append(headers, Fields{"name": name, "value": strings.ToValidUTF8(value, "?")})
 		}
 	}
-	return Fields{"headers": headers}.set("body", r.body)
+
+	if owner != "" {
+		headers = append(headers, Fields{"name": strings.ToLower(ownerHeader), "value": owner})
+	}
+	return headers
 }
 
 // belongsToBody reports whether a header must be replayed with its body, as Content-Security-Policy

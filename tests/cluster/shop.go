@@ -323,7 +323,7 @@ func (s *shop) work(ctx context.Context, job *tenure.Job) error {
 		charge := func(_ context.Context, attempt tenure.Attempt) (string, error) {
 			return s.charge(payment, attempt.EffectKey, expires)
 		}
-		done, err := s.client.Once(ctx, tenure.Effect{"charge": string(job.Payload)}, charge, onUnknown)
+		done, err := s.client.Once(ctx, tenure.Effect{"charge": string(job.Payload)}, charge, tenure.Scope("charge"), onUnknown)
 		receipt, failure = done.Result, err
 	}
 	if failure != nil {

@@ -177,7 +177,7 @@ func TestParallelPayoutsPayEachSellerOnce(t *testing.T) {
 			errs := make(chan error)
 			for _, seller := range sellers {
 				go func() {
-					_, err := client.Once(ctx, job.EffectKey+"-payout-"+seller, pay(seller), tenure.Retry)
+					_, err := client.Once(ctx, job.EffectKey+"-"+seller, pay(seller), tenure.Scope("payout"), tenure.Retry)
 					errs <- err
 				}()
 			}

@@ -21,7 +21,7 @@ func TestOnceRepeatsAnUnknownOutcomeWithTheSameKeyAndThenReplays(t *testing.T) {
 		charge := func(ctx context.Context, attempt tenure.Attempt) (Receipt, error) {
 			return pay(ctx, "48", attempt.EffectKey)
 		}
-		done, err := tenure.OnceJSON(ctx, client, "order-48", charge, tenure.Retry)
+		done, err := tenure.OnceJSON(ctx, client, "order-48", charge, tenure.Scope("charge"), tenure.Retry)
 		if err != nil {
 			return err
 		}
@@ -43,7 +43,7 @@ func TestADeclaredFailureIsStored(t *testing.T) {
 	bank := provider{errs: []error{ErrDeclined}}
 	charge := bank.charge
 	example := func() error {
-		_, err := tenure.OnceJSON(ctx, client, "order-48", charge, tenure.Retry, tenure.FailsWith(ErrDeclined))
+		_, err := tenure.OnceJSON(ctx, client, "order-48", charge, tenure.Scope("charge"), tenure.Retry, tenure.FailsWith(ErrDeclined))
 		var failure *tenure.FailedError
 		if errors.As(err, &failure) {
 			fmt.Println("declined:", failure.Message)
@@ -66,12 +66,12 @@ func TestARefusedMailLetsTheNextCallRun(t *testing.T) {
 		send := func(ctx context.Context, _ tenure.Attempt) (string, error) {
 			return "", tenure.RetryableIfRefused(tenure.SendMail(ctx, server, auth, from, to, welcome))
 		}
-		_, err := client.Once(ctx, "welcome-ada", send)
+		_, err := client.Once(ctx, "welcome-ada", send, tenure.Scope("mail"))
 		return err
 	}
 
 	wantsError(t, example(), tenure.ErrRetryable)
-	next, err := client.Once(ctx, "welcome-ada", new(effects).step("mail", ""))
+	next, err := client.Once(ctx, "welcome-ada", new(effects).step("mail", ""), tenure.Scope("mail"))
 
 	check(t, err)
 	wantsEqual(t, next.Ran, true)
@@ -95,7 +95,7 @@ func TestSettleWaitsForTheReceiptAndNeverChargesAgain(t *testing.T) {
 			}
 			return tenure.NotDone(), nil
 		}
-		_, err := tenure.OnceJSON(ctx, client, "order-48", charge, tenure.Settle(findOut))
+		_, err := tenure.OnceJSON(ctx, client, "order-48", charge, tenure.Scope("charge"), tenure.Settle(findOut))
 		return err
 	}
 
@@ -104,7 +104,7 @@ func TestSettleWaitsForTheReceiptAndNeverChargesAgain(t *testing.T) {
 	hasArrived = true
 	check(t, example())
 
-	stored, err := tenure.OnceJSON(ctx, client, "order-48", charge)
+	stored, err := tenure.OnceJSON(ctx, client, "order-48", charge, tenure.Scope("charge"))
 	check(t, err)
 	wantsEqual(t, stored.Result, Receipt{"ch_found"})
 	wantsEqual(t, len(bank.keys), 1)
@@ -117,7 +117,7 @@ func TestCharge(t *testing.T) {
 
 // charge is the program that the README tests. It panics unless the server is up and empty.
 func charge(client *tenure.Client, order string) {
-	done, err := tenure.OnceJSON(context.Background(), client, order, new(provider).charge)
+	done, err := tenure.OnceJSON(context.Background(), client, order, new(provider).charge, tenure.Scope("charge"))
 	if err != nil || !done.Ran {
 		panic(fmt.Sprint("the order was not charged: ", err))
 	}

@@ -165,7 +165,7 @@ func TestJobsOfATransactionCarryTheContextOfItsCommit(t *testing.T) {
 	for _, txn := range []*tenure.Transaction{
 		f.client.Transaction().Then(op),
 		f.client.Transaction().If(tenure.KeyIs("absent", "a")).Else(op),
-		f.client.Transaction().Then(tenure.OpOnce(t.Name(), op)),
+		f.client.Transaction().Then(tenure.OpOnce(t.Name(), tenure.Scope("work"), op)),
 	} {
 		_, err := txn.Commit(f.ctx)
 		check(t, err)
@@ -174,7 +174,7 @@ func TestJobsOfATransactionCarryTheContextOfItsCommit(t *testing.T) {
 		}
 	}
 	// In another trace, the repetition is still skipped, and the Op has kept no context.
-	_, err := f.client.Transaction().Then(tenure.OpOnce(t.Name(), op), op).Commit(t.Context())
+	_, err := f.client.Transaction().Then(tenure.OpOnce(t.Name(), tenure.Scope("work"), op), op).Commit(t.Context())
 	check(t, err)
 	if job, _ := f.work(succeed); job.Traceparent != "" {
 		t.Error(job.Traceparent)
@@ -230,7 +230,7 @@ func TestOnceIsASpanAroundItsWork(t *testing.T) {
 		return "", nil
 	}
 	for _, ran := range []bool{true, false} {
-		_, err := f.client.Once(f.ctx, "mail", work)
+		_, err := f.client.Once(f.ctx, "mail", work, tenure.Scope("work"))
 		check(t, err)
 		span := f.last("once", trace.SpanKindInternal,
 			"tenure.once.key=mail", fmt.Sprint("tenure.once.ran=", ran))
@@ -244,7 +244,7 @@ func TestOnceIsAnErrorIfItsWorkFailsOrPanics(t *testing.T) {
 	f := start(t)
 	f.client.Once(f.ctx, "fails", func(context.Context, tenure.Attempt) (string, error) {
 		return "", &fs.PathError{Err: fs.ErrNotExist}
-	})
+	}, tenure.Scope("work"))
 	f.last("once", trace.SpanKindInternal, "tenure.once.ran=true", "error.type=*fs.PathError")
 	defer func() {
 		recover()
@@ -252,7 +252,7 @@ func TestOnceIsAnErrorIfItsWorkFailsOrPanics(t *testing.T) {
 	}()
 	f.client.Once(f.ctx, "panics", func(context.Context, tenure.Attempt) (string, error) {
 		panic("a bug")
-	})
+	}, tenure.Scope("work"))
 }
 
 func TestTheSpanOfALockCoversOnlyTheWait(t *testing.T) {

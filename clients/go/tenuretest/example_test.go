@@ -17,7 +17,7 @@ func TestARetryChargesOnce(t *testing.T) {
 		return "receipt", nil
 	}
 	for range 2 {
-		done, err := server.Client.Once(t.Context(), "order-7", charge)
+		done, err := server.Client.Once(t.Context(), "order-7", charge, tenure.Scope("charge"))
 		if err != nil || done.Result != "receipt" || charges != 1 {
 			t.Fatal(done, err, charges)
 		}
@@ -29,11 +29,11 @@ func TestAfterACrashTheNextCallerMustReconcile(t *testing.T) {
 	charge := func(context.Context, tenure.Attempt) (string, error) { return "receipt", nil }
 	server.Client.Once(t.Context(), "order-7", func(context.Context, tenure.Attempt) (string, error) {
 		server.ExpireAttempt("order-7") // as if this process had died here
-		if _, err := server.Client.Once(t.Context(), "order-7", charge); !errors.Is(err, tenure.ErrNeedsReconcile) {
+		if _, err := server.Client.Once(t.Context(), "order-7", charge, tenure.Scope("charge")); !errors.Is(err, tenure.ErrNeedsReconcile) {
 			t.Error(err)
 		}
 		return "", tenure.ErrUnknown
-	})
+	}, tenure.Scope("charge"))
 }
 
 func TestAWorkerRepeatsACrashedStepWithTheSameKey(t *testing.T) {

@@ -156,7 +156,9 @@ func (r *registry) fail(endpoint, message string) {
 // Once, the Idempotency-Key of a request, or the name of a step. Call it while the work runs. With
 // Skip, it takes a second, and the work can no longer store its result. To make a job recover from
 // the loss of a step's value, use [Server.CrashStep].
-func (s *Server) ExpireAttempt(key tenure.Key) {
+//
+// If the key is running in several scopes, the test fails unless you pass the scope.
+func (s *Server) ExpireAttempt(key tenure.Key, scope ...tenure.Scope) {
 	s.t.Helper()
 	text, isText := key.(string)
 	if !isText {
@@ -164,21 +166,18 @@ func (s *Server) ExpireAttempt(key tenure.Key) {
 		text, err = tenure.KeyText(key)
 		s.check(err)
 	}
-	var found struct {
-		Record  record
-		Records []record
-	}
+	var found struct{ Records []record }
 	ctx := context.Background()
-	// Ask the server for the canonical key, because the fields may be in another order.
-	if err := s.Client.Read(ctx, "idempotency:get", tenure.Fields{"key": text}, &found); !errors.Is(err, tenure.ErrNotFound) {
-		s.check(err)
-	}
 	s.check(s.Client.Read(ctx, "idempotency", tenure.Fields{"all_scopes": true, "state": "running", "limit": 1000}, &found))
 	attempts := slices.DeleteFunc(found.Records, func(r record) bool {
-		return r.Key != cmp.Or(found.Record.Key, text) && r.stepName() != text
+		isSelected := len(scope) == 0 || slices.Contains(scope, tenure.Scope(r.Scope))
+		return !isSelected || (r.stepName() != text && r.Key != s.storedKey(r.Scope, text))
 	})
 	if len(attempts) == 0 {
 		s.t.Fatalf("tenuretest: no attempt is running for the key %q: call ExpireAttempt during the work", text)
+	}
+	if slices.ContainsFunc(attempts, func(r record) bool { return r.Scope != attempts[0].Scope }) {
+		s.t.Fatalf("tenuretest: the key %q is running in several scopes: pass its tenure.Scope to ExpireAttempt", text)
 	}
 	for _, r := range attempts {
 		if r.OnUnknown == "SKIP" {
@@ -188,6 +187,17 @@ func (s *Server) ExpireAttempt(key tenure.Key) {
 		s.check(s.Client.Change(ctx, "idempotency:fail",
 			tenure.Fields{"scope": r.Scope, "key": r.Key, "attempt": r.Attempt, "unknown": true}, nil))
 	}
+}
+
+// storedKey returns a key as a scope stores it, with its fields in the server's order, or "".
+func (s *Server) storedKey(scope, key string) string {
+	s.t.Helper()
+	var found struct{ Record record }
+	err := s.Client.Read(context.Background(), "idempotency:get", tenure.Fields{"scope": scope, "key": key}, &found)
+	if !errors.Is(err, tenure.ErrNotFound) {
+		s.check(err)
+	}
+	return found.Record.Key
 }
 
 type record struct {

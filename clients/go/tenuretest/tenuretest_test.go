@@ -100,7 +100,7 @@ func TestTheAttemptOfARequestCanBeExpired(t *testing.T) {
 		r.Header.Set("Idempotency-Key", "order-7")
 		pay.ServeHTTP(w, r)
 	}
-	pay = early.Idempotent(func(*http.Request) string { return "ann" })(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
+	pay = early.Idempotent(func(*http.Request) string { return "ann" }, tenure.Service("shop"))(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
 		s.ExpireAttempt("order-7")
 		send(retry)
 	}))
@@ -140,7 +140,7 @@ func TestAClientReachesAnotherServerOnlyIfThatIsAllowed(t *testing.T) {
 
 func TestAnExpiredAttemptIsSkipped(t *testing.T) {
 	s := Start(t)
-	options := []tenure.OnceOption{tenure.Skip, tenure.Fingerprint(30)}
+	options := []tenure.OnceOption{tenure.Scope("mail"), tenure.Skip, tenure.Fingerprint(30)}
 	work := func(context.Context, tenure.Attempt) (string, error) {
 		s.ExpireAttempt("mail-7")
 		return "sent", nil
@@ -149,6 +149,29 @@ func TestAnExpiredAttemptIsSkipped(t *testing.T) {
 	if done, err := s.Client.Once(t.Context(), "mail-7", work, options...); !done.Unconfirmed {
 		t.Fatal(done, err)
 	}
+}
+
+func TestAKeyIsExpiredOnlyInTheGivenScope(t *testing.T) {
+	s := Start(t)
+	key := "order=48,amount=30"
+	refund := func(context.Context, tenure.Attempt) (string, error) {
+		s.ExpireAttempt(key, "refund")
+		return "", errors.New("the process has died")
+	}
+	charge := func(ctx context.Context, _ tenure.Attempt) (string, error) {
+		s.Client.Once(ctx, key, refund, tenure.Scope("refund"))
+
+		var list struct{ Records []record }
+		s.check(s.Client.Read(ctx, "idempotency", tenure.Fields{"all_scopes": true, "state": "running"}, &list))
+		if len(list.Records) != 1 || list.Records[0].Scope != "charge" {
+			t.Errorf("these attempts are running: %v", list.Records)
+		}
+		return "paid", nil
+	}
+
+	_, err := s.Client.Once(t.Context(), key, charge, tenure.Scope("charge"))
+
+	s.check(err)
 }
 
 func TestAStepThatIsCrashedOrExpiredIsSkipped(t *testing.T) {

@@ -69,7 +69,7 @@ func run(ours, theirs, only string, clients int, length time.Duration) error {
 	}
 	once := func(string) error {
 		work := func(context.Context, tenure.Attempt) (string, error) { return "done", nil }
-		_, err := client.Once(ctx, tenure.Effect{"bench": rand.Text()}, work)
+		_, err := client.Once(ctx, tenure.Effect{"bench": rand.Text()}, work, tenure.Scope("bench"))
 		return err
 	}
 	claim := func(key, value string) error {

@@ -4,6 +4,7 @@ package main
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -12,6 +13,7 @@ import (
 	"log/slog"
 	"net/http"
 	"net/http/httptest"
+	"net/url"
 	"os"
 	"strconv"
 	"strings"
@@ -48,6 +50,8 @@ type line struct {
 		GivesUp                                 bool   `json:"gives_up"`
 		IfRefused                               bool   `json:"if_refused"`
 		MergeKey                                string `json:"merge_key"`
+		Scope                                   tenure.Scope
+		Host, Query                             string
 		Once, Lock                              string
 		Renew                                   *bool
 		Fingerprint                             any
@@ -382,7 +386,7 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 			}
 			return strings.Repeat(text(a.Result), max(a.Repeat, 1)), nil
 		}
-		options := []tenure.OnceOption{tenure.TTL(a.TTL.duration())}
+		options := []tenure.OnceOption{a.Scope, tenure.TTL(a.TTL.duration())}
 		if a.OnUnknown != "" {
 			options = append(options, tenure.OnUnknown(strings.ToUpper(a.OnUnknown)))
 		}
@@ -396,7 +400,7 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 		return response{"result": done.Result, "ran": done.Ran, "unconfirmed": done.Unconfirmed}, err
 	case "once.json":
 		work := func(context.Context, tenure.Attempt) (any, error) { return a.Result, nil }
-		done, err := tenure.OnceJSON(ctx, c, a.Key, work)
+		done, err := tenure.OnceJSON(ctx, c, a.Key, work, a.Scope)
 		return response{"result": done.Result, "ran": done.Ran}, err
 	case "once.charge":
 		work := func(_ context.Context, attempt tenure.Attempt) (string, error) {
@@ -408,6 +412,10 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 				err = errorFor(status, a.Declare)
 			}
 			if a.IfRefused {
+				// net/http never repeats a POST without an Idempotency-Key, so the cause counts.
+				if failed, isFromClient := err.(*url.Error); isFromClient {
+					err = failed.Err
+				}
 				err = tenure.RetryableIfRefused(err)
 			}
 			switch {
@@ -418,7 +426,7 @@ func (d *driver) call(ctx context.Context, l line) (response, error) {
 			}
 			return body, nil
 		}
-		options := []tenure.OnceOption{longTTL, settleAt(a.Settle), declaring(a.Declare)}
+		options := []tenure.OnceOption{a.Scope, longTTL, settleAt(a.Settle), declaring(a.Declare)}
 		if a.OnUnknown != "" {
 			options = append(options, tenure.OnUnknown(strings.ToUpper(a.OnUnknown)))
 		}
@@ -671,7 +679,7 @@ func callProviderContext(ctx context.Context, method, url string, timeout ms, ef
 func (d *driver) idempotent(l line) (response, error) {
 	a := l.Args
 	caller := func(r *http.Request) string { return r.Header.Get("X-Caller") }
-	options := []tenure.IdempotentOption{settleAt(a.Settle)}
+	options := []tenure.IdempotentOption{tenure.Service("shop"), settleAt(a.Settle)}
 	if a.OnUnknown != "" {
 		options = append(options, tenure.OnUnknown(strings.ToUpper(a.OnUnknown)))
 	}
@@ -683,6 +691,9 @@ func (d *driver) idempotent(l line) (response, error) {
 	}
 	handler := d.client.Idempotent(caller, options...)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		time.Sleep(a.Work.duration())
+		for name, value := range a.Headers {
+			w.Header().Set(name, value)
+		}
 		if a.URL == "" {
 			w.WriteHeader(a.Status)
 			io.Copy(w, r.Body)
@@ -693,7 +704,8 @@ func (d *driver) idempotent(l line) (response, error) {
 			io.WriteString(w, body)
 		}
 	}))
-	request := httptest.NewRequest("POST", "/work", strings.NewReader(text(a.Body)))
+	request := httptest.NewRequest("POST", strings.TrimSuffix("/pay?"+a.Query, "?"), strings.NewReader(text(a.Body)))
+	request.Host = cmp.Or(a.Host, "127.0.0.1")
 	request.Header.Set("X-Caller", a.Caller)
 	if a.Key != "" {
 		request.Header.Set("Idempotency-Key", a.Key)
@@ -774,7 +786,7 @@ func (w *runningWorker) afterSteps(ctx context.Context, job *tenure.Job, l line)
 			time.Sleep(a.Work.duration())
 			return "sent", nil
 		}
-		if _, err := w.client.Once(ctx, a.Once, work, tenure.TTL(a.Visibility.duration()), settleAt(a.Settle)); err != nil {
+		if _, err := w.client.Once(ctx, a.Once, work, tenure.Scope(""), tenure.TTL(a.Visibility.duration()), settleAt(a.Settle)); err != nil {
 			return workError{err}
 		}
 	} else if a.Slow == nil || text(a.Slow) == string(job.Payload) {

@@ -324,7 +324,7 @@ func (s step) callWithKey(ctx context.Context, c *tenure.Client) (err error) {
 	switch s.Keyed {
 	case "once":
 		work := func(context.Context, tenure.Attempt) (string, error) { return "done", nil }
-		_, err = c.Once(ctx, s.Name, work, longTTL)
+		_, err = c.Once(ctx, s.Name, work, tenure.Scope(""), longTTL)
 	case "enqueue":
 		_, err = c.Enqueue(ctx, "mails", []byte(s.Name), tenure.IdempotencyKey(s.Name))
 	case "take":
@@ -365,7 +365,7 @@ func (s step) runInside(
 	case "step":
 		return tenure.Step(ctx, job, "outer", work, longTTL)
 	case "once":
-		done, err := tenure.OnceJSON(ctx, c, "outer", work, longTTL)
+		done, err := tenure.OnceJSON(ctx, c, "outer", work, tenure.Scope(""), longTTL)
 		return done.Result, err
 	}
 	return call(ctx)

@@ -20,7 +20,7 @@ func main() {
 		receipt, err := world.Charge(attempt.EffectKey, os.Args[1])
 		return receipt, tenure.RetryableIfRefused(err)
 	}
-	done, err := client.Once(context.Background(), tenure.Effect{"order": os.Args[1]}, charge,
+	done, err := client.Once(context.Background(), tenure.Effect{"order": os.Args[1]}, charge, tenure.Scope("charge"),
 		tenure.Settle(askProvider), tenure.Wait(time.Minute))
 	if err != nil {
 		log.Fatal(err)

@@ -30,7 +30,7 @@ func main() {
 			day, world.Sales(), attempt.Token, issuer)
 		return "", errors.Join(early, late)
 	}
-	_, err = client.Once(ctx, tenure.Effect{"total": day}, count, tenure.Retry, tenure.Forever)
+	_, err = client.Once(ctx, tenure.Effect{"total": day}, count, tenure.Scope("total"), tenure.Retry, tenure.Forever)
 	if err != nil {
 		log.Fatal(err)
 	}

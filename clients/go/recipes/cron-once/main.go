@@ -18,7 +18,7 @@ func main() {
 	report := func(_ context.Context, attempt tenure.Attempt) (string, error) {
 		return "", world.Report(attempt.EffectKey, os.Args[1])
 	}
-	_, err = client.Once(context.Background(), tenure.Effect{"report": os.Args[1]}, report,
+	_, err = client.Once(context.Background(), tenure.Effect{"report": os.Args[1]}, report, tenure.Scope("report"),
 		tenure.Retry, tenure.Wait(2*time.Hour))
 	if err != nil {
 		log.Fatal(err)

@@ -18,7 +18,7 @@ func main() {
 	}
 	log.Println("stopped", client.Worker("customers", func(ctx context.Context, job *tenure.Job) error {
 		customer := string(job.Payload)
-		_, err := client.Transaction().Then(tenure.OpOnce(tenure.Effect{"welcome": customer},
+		_, err := client.Transaction().Then(tenure.OpOnce(tenure.Effect{"welcome": customer}, tenure.Scope("welcome"),
 			tenure.OpAdd(client.Counter("credit/"+customer), 500),
 			tenure.OpEnqueue("mails", job.Payload))).Commit(ctx)
 		world.Think()
