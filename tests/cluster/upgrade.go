@@ -4,8 +4,9 @@ package main
 // upgrade, while clients of all four protocols use them. Every step waits for acknowledgements of
 // all clients, never for time.
 //
-// The new release is a debug build with TENURE_NEXT_RELEASE. It changes a rule (idempotency records
-// last 60 days instead of 30) and the snapshot format, both only at cluster version 2.
+// Without -old, the new release is a debug build with TENURE_NEXT_RELEASE. It changes a rule
+// (idempotency records last 60 days instead of 30) and the snapshot format, both only at the next
+// cluster version.
 
 import (
 	"cmp"
@@ -31,6 +32,7 @@ type upgrade struct {
 	*test
 	old, new   release
 	pretends   bool // the new release is the pretended one, so its changes are known
+	oldVersion int  // the cluster version of the old release
 	version    int  // the cluster version that all members must report
 	releases   [3]release
 	zookeeper  []string // addresses, by member
@@ -92,7 +94,7 @@ func (t *test) selfcheckUpgrade() {
 // upgrade runs the scenario on an empty cluster. next is the value of TENURE_NEXT_RELEASE.
 func (t *test) upgrade(next string) error {
 	c := t.cluster
-	u := &upgrade{test: t, pretends: t.o.old == "", version: 1}
+	u := &upgrade{test: t, pretends: t.o.old == ""}
 	u.old, u.new = t.o.releases(next)
 	for _, m := range c.members {
 		u.zookeeper = append(u.zookeeper, fmt.Sprint(m.IP, ":", launch.Reserve()))
@@ -104,6 +106,11 @@ func (t *test) upgrade(next string) error {
 	for _, m := range c.members {
 		u.do(m.AwaitReady)
 	}
+	u.do(func() error {
+		status, err := c.members[0].status()
+		u.oldVersion, u.version = status.ClusterVersion, status.ClusterVersion
+		return err
+	})
 	if u.awaitHealthy(); u.err != nil {
 		return u.err
 	}
@@ -150,17 +157,19 @@ func (u *upgrade) scenario() {
 	u.expectRetention("first", 30)
 	u.roll("go back", u.old, true)
 	u.roll("upgrade again", u.new, true)
-	if !u.pretends {
-		// A real release may have no new cluster version.
-		u.do(func() error {
-			status, err := u.cluster.members[0].status()
-			if err != nil || status.Upgrade == "" {
-				return err
+	newest := 0
+	u.await("all members to register the new release", func() error {
+		status, err := u.cluster.members[0].status()
+		for i, it := range status.Members {
+			if i > 0 && it.ClusterVersion != newest {
+				err = fmt.Errorf("it reports %+v", status.Members)
 			}
-			return u.cluster.members[0].post("members:finish-upgrade", "{}", nil)
-		})
-		u.awaitHealthy()
-		u.snapshot(u.cluster.members...)
+			newest = it.ClusterVersion
+		}
+		return err
+	})
+	if newest == u.oldVersion {
+		// A real release may have no new cluster version.
 		return
 	}
 	order := u.leaderLast()
@@ -179,12 +188,12 @@ func (u *upgrade) scenario() {
 	u.expectRetention("before", 30)
 
 	u.do(func() error { return down.post("members:finish-upgrade", "{}", nil) })
-	u.version = 2
+	u.version = newest
 	u.expectRetention("after", 60)
 	u.expectRetention("before", 30)
 	u.awaitHealthy()
 	u.awaitLoad()
-	u.passes("finish: the cluster version is 2, and the new rule is in force")
+	u.passes(fmt.Sprintf("finish: the cluster version is %d", newest))
 
 	// The first member has the new version only in its log, and the second also in a snapshot.
 	u.expectNoWayBack(order[0])
@@ -327,6 +336,12 @@ func (u *upgrade) awaitHealthy() {
 			}
 			return nil
 		})
+		u.await("the cluster version at "+m.Name, func() (err error) {
+			if status, err = m.status(); err == nil && status.ClusterVersion != u.version {
+				err = fmt.Errorf("it reports %d instead of %d", status.ClusterVersion, u.version)
+			}
+			return err
+		})
 		if !u.pretends {
 			continue
 		}
@@ -337,14 +352,14 @@ func (u *upgrade) awaitHealthy() {
 			for _, it := range status.Members {
 				index := slices.IndexFunc(u.cluster.members, func(m *member) bool { return m.Name == it.Name })
 				isNew := u.releases[index] == u.new
-				if it.Version == "" || strings.HasSuffix(it.Version, "+next") != isNew || (it.ClusterVersion > 1) != isNew {
+				if it.Version == "" || strings.HasSuffix(it.Version, "+next") != isNew || (it.ClusterVersion > u.oldVersion) != isNew {
 					err = fmt.Errorf("it reports %+v", status.Members)
 				}
 			}
 			return err
 		})
 		u.do(func() error {
-			isUnderWay := u.version == 1 && slices.Contains(u.releases[:], u.new)
+			isUnderWay := u.version == u.oldVersion && slices.Contains(u.releases[:], u.new)
 			if status.ClusterVersion != u.version || (status.Upgrade != "") != isUnderWay {
 				return fmt.Errorf("expected cluster version %d (upgrade under way: %v), but %s reports %+v", u.version, isUnderWay, m.Name, status)
 			}
@@ -410,7 +425,7 @@ func (u *upgrade) expectNoWayBack(m *member) {
 	u.stop(m)
 	m.mayEnd = true
 	u.start(m, u.old)
-	u.expectExit(m, "(?s)cluster version 2.*: exit status [1-9][0-9]*\n$")
+	u.expectExit(m, fmt.Sprintf("(?s)cluster version %d.*: exit status [1-9][0-9]*\n$", u.version))
 	u.start(m, u.new)
 	m.mayEnd = false
 	u.awaitHealthy()

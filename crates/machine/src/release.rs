@@ -11,7 +11,7 @@
 use std::sync::OnceLock;
 
 /// The newest cluster version that this release supports.
-pub const CLUSTER_VERSION: u16 = 1;
+pub const CLUSTER_VERSION: u16 = 2;
 
 /// What the next release changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

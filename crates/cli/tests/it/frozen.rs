@@ -1,14 +1,15 @@
 //! The data directory, the backups and the exit codes of each release, which `tests/frozen` keeps,
-//! still work. `UPDATE=1` writes the files of this release if they are missing, and never changes
+//! still work. `FREEZE=1` writes the files of this release if they are missing, and never changes
 //! any. docs/reference/stability.md says what to do if a test fails.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use serde_json::Value;
 
-use crate::common::{Server, json, ok, tenure, wait_for};
+use crate::common::{Server, json, ok, refused_start, tenure, wait_for};
 use crate::continuous::Uploader;
 
 const FLAGS: &[&str] = &["--name=n0", "--bcrypt-cost=4"];
@@ -18,12 +19,19 @@ const NOWHERE: &str = "127.0.0.1:1";
 fn frozen(name: &str, write: impl FnOnce(&Path)) -> Vec<PathBuf> {
     let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/frozen");
     let own = releases.join(env!("CARGO_PKG_VERSION")).join(name);
-    if !own.exists() && std::env::var_os("UPDATE").is_some() {
+    if !own.exists() && std::env::var_os("FREEZE").is_some() {
         fs::create_dir_all(own.parent().unwrap()).unwrap();
         write(&own);
     }
-    assert!(own.exists(), "this release is not frozen yet: run `UPDATE=1 cargo test frozen::`");
-    fs::read_dir(releases).unwrap().map(|release| release.unwrap().path().join(name)).collect()
+    let directories = fs::read_dir(releases).unwrap().map(|release| release.unwrap().path());
+    directories.filter(|path| !path.ends_with("format-0")).map(|path| path.join(name)).collect()
+}
+
+fn unpack(archive: &Path) -> tempfile::TempDir {
+    let directory = tempfile::tempdir().unwrap();
+    let mut archive = tar::Archive::new(GzDecoder::new(File::open(archive).unwrap()));
+    archive.unpack(directory.path()).unwrap();
+    directory
 }
 
 /// Checks that `now` still has every line that a release has in its file with this name.
@@ -38,6 +46,12 @@ pub(crate) fn check_lines(name: &str, now: &str) {
             file.display()
         );
     }
+}
+
+/// The lines of the first release's file with this name.
+pub(crate) fn frozen_lines(name: &str) -> Vec<String> {
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/frozen/0.1.0").join(name);
+    fs::read_to_string(file).unwrap().lines().map(str::to_owned).collect()
 }
 
 #[test]
@@ -57,10 +71,7 @@ fn frozen_exit_codes_are_unchanged() {
 #[test]
 fn frozen_directories_start_and_frozen_backups_restore() {
     for file in frozen("files.tar.gz", write_files) {
-        let directory = tempfile::tempdir().unwrap();
-        tar::Archive::new(GzDecoder::new(File::open(file).unwrap()))
-            .unpack(directory.path())
-            .unwrap();
+        let directory = unpack(&file);
         let path = |name: &str| directory.path().join(name).display().to_string();
         // This replays the backup, and compares the result with the checksums of that release.
         ok(NOWHERE, &["backup", "verify", &path("backup"), "--key-file", &path("key")]);
@@ -81,6 +92,67 @@ fn frozen_directories_start_and_frozen_backups_restore() {
             ));
         }
     }
+}
+
+fn unpack_frozen(release: &str) -> tempfile::TempDir {
+    let frozen = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/frozen");
+    unpack(&frozen.join(release).join("files.tar.gz"))
+}
+
+#[test]
+fn a_directory_of_the_first_release_asks_to_finish_the_upgrade() {
+    let directory = unpack_frozen("0.1.0");
+    let data = directory.path().join("data");
+    let server = Server::start_in(directory, data, FLAGS);
+    let status = || tenure(&server.address, &["status"]).out;
+    wait_for("the hint", || status().contains("`tenure upgrade finish`"));
+    assert!(status().contains("cluster version 1"), "{}", status());
+
+    ok(&server.address, &["upgrade", "finish"]);
+
+    assert!(
+        status().contains("cluster version 2") && !status().contains("upgrade"),
+        "{}",
+        status()
+    );
+    check_contents(&server);
+}
+
+#[test]
+fn a_backup_file_of_format_0_restores() {
+    let directory = unpack_frozen("format-0");
+    let [saved, data] = ["saved", "restored"].map(|name| directory.path().join(name));
+
+    let target = format!("--data-dir={}", data.display());
+    ok(NOWHERE, &["restore", saved.to_str().unwrap(), &target, "--name=n0", "--replace"]);
+
+    let mut server = Server::start_in(directory, data, FLAGS);
+    check_contents(&server);
+    server.stop();
+    server.start_again(FLAGS);
+    check_contents(&server);
+}
+
+#[test]
+fn a_directory_or_a_continuous_backup_of_format_0_is_refused_with_the_way_out() {
+    let directory = unpack_frozen("format-0");
+    let path = |name: &str| directory.path().join(name).display().to_string();
+    let data = directory.path().join("data");
+    let contents = || {
+        let files = fs::read_dir(&data).unwrap().map(|file| file.unwrap().path());
+        let stored = files.filter(|file| file.to_string_lossy().contains("-000"));
+        BTreeMap::from_iter(stored.map(|file| (file.clone(), fs::read(file).unwrap())))
+    };
+    let before = contents();
+
+    let (backup, key, target) = (path("backup"), path("key"), path("restored"));
+    let restore =
+        ["restore", &backup, "--key-file", &key, "--data-dir", &target, "--name=n0", "--replace"];
+    for said in [refused_start(&data, FLAGS).1, tenure(NOWHERE, &restore).err] {
+        let said = Vec::from_iter(said.split_whitespace()).join(" ");
+        assert!(said.contains("before release 0.1.0") && said.contains("backup save"), "{said}");
+    }
+    assert!(contents() == before && !before.is_empty());
 }
 
 /// The fingerprint of a command is part of its effect key.

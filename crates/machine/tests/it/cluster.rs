@@ -140,6 +140,7 @@ fn an_older_release_is_waited_for() {
     };
     let (mut new, mut old) = (Log::new(), Log::new());
     new.machine.set_supported_version(2);
+    old.machine.set_supported_version(1);
     for op in ops() {
         assert_eq!(new.try_apply(op.clone()), old.try_apply(op));
     }

@@ -1,11 +1,11 @@
 //! A gate finds the idempotency records of earlier releases. If it named a request differently, a
 //! retry after its upgrade would run again.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{App, Gate};
 use crate::common::http;
-use crate::frozen::check_lines;
+use crate::frozen::{check_lines, frozen_lines};
 
 const SETTINGS: &str = r#"
 [[route]]
@@ -66,6 +66,23 @@ fn a_gate_names_its_records_as_earlier_releases_did() {
     let app = App::charging();
     let gate = Gate::start(&format!("http://{}", app.address), SETTINGS, &["--service", "shop"]);
     let long_path = "/long".repeat(250);
+
+    // A Basic user is now stored as a digest, unless the key has a record under the name itself.
+    for line in
+        frozen_lines("gate-records.txt").iter().filter(|line| line.contains("%20basic%20ada"))
+    {
+        let fields = serde_json::Deserializer::from_str(line).into_iter().map(Result::unwrap);
+        let [key, scope, fingerprint]: [Value; 3] = Vec::from_iter(fields).try_into().unwrap();
+        let post = |call: &str, body: Value| {
+            let (path, body) = (format!("/v1/idempotency:{call}"), body.to_string());
+            let reply = http(gate.records(), "POST", &path, "", body.as_bytes()).unwrap();
+            serde_json::from_str::<Value>(&reply.body).unwrap()
+        };
+        let begun = post("begin", json!({"key": key, "scope": scope, "fingerprint": fingerprint}));
+        let attempt = &begun["granted"]["attempt"];
+        post("fail", json!({"key": key, "scope": scope, "attempt": attempt, "retryable": true}));
+    }
+
     for &(key, path, headers, body) in
         [REQUESTS, &[("long", &long_path, &[JWT], "")]].concat().iter()
     {
@@ -77,6 +94,12 @@ fn a_gate_names_its_records_as_earlier_releases_did() {
     }
     let list = http(gate.records(), "GET", "/v1/idempotency?all_scopes=true", "", b"").unwrap();
     let list: Value = serde_json::from_str(&list.body).unwrap();
+    let basic = list["records"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter(|it| it["note"] == "POST /pay" && it["key"] == "basic");
+    assert_eq!(Vec::from_iter(basic.map(|record| &record["state"])), ["completed"]);
     let describe = |record: &Value| {
         format!("{} {} {}\n", record["key"], record["scope"], record["fingerprint"])
     };
