@@ -35,6 +35,7 @@ use crate::entry::command::{Limit, Op, RecordName, Txn};
 use crate::entry::record_store::StoreLookup;
 use crate::entry::reply::{OpReply, Reply};
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
+use crate::format0;
 use crate::rules::work_keys::is_work_key;
 use crate::state::Machine;
 use crate::tables::objects;
@@ -461,11 +462,10 @@ impl FinishedRecord {
 
     /// Returns `None` for any bytes that are not a finished record.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let (key, Object::IdempotencyRecord(record)) =
-            objects::read(&mut Reader::new(bytes)).ok()?
-        else {
-            return None;
-        };
+        // A record of format 0 is one byte short. The record store keeps those after a restore.
+        let read = objects::read(&mut Reader::new(bytes))
+            .or_else(|_| format0::object(&mut Reader::of_format_0(bytes)));
+        let (key, Object::IdempotencyRecord(record)) = read.ok()? else { return None };
         let RecordState::Done(DoneRecord { result, archived: None, .. }) = &record.state else {
             return None;
         };

@@ -19,6 +19,7 @@ use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, ensure};
 use crate::rules::access::checks::{Caller, CheckPermissions, NameSet};
 use crate::rules::calls::Rule;
+use crate::rules::reasons::remove_url_secrets;
 use crate::state::Machine;
 use crate::tables::permissions::Verb;
 use crate::tables::schema::Kind;
@@ -106,6 +107,11 @@ impl CheckPermissions for v1::BackupReportRequest {
 
 impl Rule for v1::BackupReportRequest {
     const ONLY_FINALIZES: bool = true;
+
+    fn normalize(&mut self) -> Result<(), RuleError> {
+        remove_url_secrets(&mut self.error);
+        Ok(())
+    }
 
     fn check(&self) -> Result<(), RuleError> {
         ensure(!self.name.is_empty(), "name", "a backup needs a name")?;

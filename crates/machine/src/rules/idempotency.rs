@@ -86,6 +86,7 @@ use crate::rules::queues::steps::{
     check_ordinary_scope, check_step, lacks_value, mark_missing_value, step_name,
 };
 use crate::rules::reads::{QueryContext, Read};
+use crate::rules::reasons::remove_url_secrets;
 use crate::rules::work_keys::is_work_key;
 use crate::state::Machine;
 use crate::tables::keys::Cost;
@@ -395,6 +396,7 @@ impl Rule for v1::IdempotencyDeleteRequest {
 
     fn normalize(&mut self) -> Result<(), RuleError> {
         sort_fields(&mut self.key);
+        remove_url_secrets(&mut self.reason);
         Ok(())
     }
 
@@ -519,6 +521,7 @@ impl Rule for v1::IdempotencyFailRequest {
 
     fn normalize(&mut self) -> Result<(), RuleError> {
         sort_fields(&mut self.key);
+        remove_url_secrets(&mut self.reason);
         // A refusal would leave the attempt running, so any reason is accepted.
         self.reason = self.reason[..self.reason.floor_char_boundary(NOTE_BYTES)]
             .replace(char::is_control, " ");
@@ -1781,10 +1784,11 @@ impl Commit<'_> {
         record: IdempotencyRecord,
         mut open: OpenRecord,
     ) -> Result<(), Rejection> {
-        // A refused retry says nothing about the attempt that timed out before it. A released step
-        // would vanish with its job, or be repeated by code that does not say `RETRY`.
+        // A refused retry says nothing about the attempt that timed out before it. Released work
+        // would be repeated by code that does not say `RETRY`, and a step would vanish with its job.
+        let keeps_doubt = is_step(key) || self.m.cluster_version >= 2;
         let mut phase = AttemptPhase::Released;
-        if let Some(before) = open.before.as_ref().filter(|_| is_step(key))
+        if let Some(before) = open.before.as_ref().filter(|_| keeps_doubt)
             && matches!(before.phase, AttemptPhase::Abandoned | AttemptPhase::NeedsReconcile)
         {
             phase = before.phase;

@@ -22,6 +22,7 @@ pub(crate) mod pages;
 pub(crate) mod queues;
 pub(crate) mod quota;
 pub(crate) mod reads;
+mod reasons;
 pub(crate) mod record_list;
 mod recovery;
 pub(crate) mod registry;

@@ -52,6 +52,7 @@ use crate::entry::texts;
 use crate::entry::wait::{CanWait, Wait};
 use crate::rules::access::checks::PrincipalRef;
 use crate::rules::calls::Rule;
+use crate::rules::reasons::remove_url_secrets;
 use crate::rules::sessions::check_description;
 use crate::state::Machine;
 use crate::tables::keys::Cost;
@@ -338,6 +339,11 @@ impl Rule for v1::LockCancelWaitRequest {
 
 impl Rule for v1::LockForceReleaseRequest {
     const ONLY_FINALIZES: bool = true;
+
+    fn normalize(&mut self) -> Result<(), RuleError> {
+        remove_url_secrets(&mut self.reason);
+        Ok(())
+    }
 
     fn check(&self) -> Result<(), RuleError> {
         check_name("name", &self.name)?;

@@ -16,6 +16,7 @@ use crate::rules::queues::finish::{JobOutcome, move_reply, truncate};
 use crate::rules::queues::job::{DELAY_MAX_MS, after_job, check_queue_name, job_id, state_index};
 use crate::rules::queues::ordering::Placement;
 use crate::rules::queues::selector::JobSelector;
+use crate::rules::reasons::remove_url_secrets;
 use crate::state::Machine;
 use crate::tables::keys::Cost;
 use crate::tables::queue_settings::KEY_MAX;
@@ -33,6 +34,11 @@ const COST: Cost = Cost { keys: SCANNED_MAX as u64, bytes: 0 };
 
 impl Rule for v1::JobCancelRequest {
     const ONLY_FINALIZES: bool = true;
+
+    fn normalize(&mut self) -> Result<(), RuleError> {
+        remove_url_secrets(&mut self.reason);
+        Ok(())
+    }
 
     fn check(&self) -> Result<(), RuleError> {
         JobSelector::try_from(self).map(drop)

@@ -19,6 +19,7 @@ use crate::rules::queues::job::{
 use crate::rules::queues::ordering::Placement;
 use crate::rules::queues::receive::{COST, check_receive};
 use crate::rules::queues::settings::AttemptOutcome;
+use crate::rules::reasons::remove_url_secrets;
 use crate::state::Machine;
 use crate::tables::keys::Cost;
 use crate::tables::memory::Tier;
@@ -226,6 +227,11 @@ fn stale(refusal: &RuleError) -> v1::Error {
 impl Rule for v1::NackRequest {
     const ONLY_FINALIZES: bool = true;
 
+    fn normalize(&mut self) -> Result<(), RuleError> {
+        remove_url_secrets(&mut self.reason);
+        Ok(())
+    }
+
     fn check(&self) -> Result<(), RuleError> {
         let is_soon = self.delay_ms.is_none_or(|ms| ms <= DELAY_MAX_MS);
         ensure(is_soon, "delay_ms", "a delay can be at most 366 days")?;
@@ -261,6 +267,11 @@ impl Rule for v1::NackRequest {
 
 impl Rule for v1::JobReleaseRequest {
     const ONLY_FINALIZES: bool = true;
+
+    fn normalize(&mut self) -> Result<(), RuleError> {
+        remove_url_secrets(&mut self.reason);
+        Ok(())
+    }
 
     fn check(&self) -> Result<(), RuleError> {
         ensure(self.delay_ms() <= DELAY_MAX_MS, "delay_ms", "a delay can be at most 366 days")?;

@@ -68,5 +68,5 @@ mod receive;
 mod selector;
 mod settings;
 mod step_outcomes;
-pub(super) mod steps;
+pub(crate) mod steps;
 mod waits;

@@ -43,6 +43,7 @@ use crate::entry::reply::Rejection;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, ensure, text};
 use crate::entry::texts;
 use crate::rules::calls::Rule;
+use crate::rules::reasons::remove_url_secrets;
 use crate::rules::registry::description::instance_spec;
 use crate::rules::registry::names::{InstanceRef, check_label};
 use crate::tables::schema::{
@@ -139,6 +140,11 @@ impl Rule for v1::ServiceDeregisterRequest {
 
 impl Rule for v1::ServiceHeartbeatRequest {
     const ONLY_FINALIZES: bool = true;
+
+    fn normalize(&mut self) -> Result<(), RuleError> {
+        remove_url_secrets(&mut self.reason);
+        Ok(())
+    }
 
     fn check(&self) -> Result<(), RuleError> {
         let is_known = Health::try_from(self.health).is_ok();
