@@ -35,6 +35,12 @@ pub enum Error {
     /// The objects are intact, but this release does not apply them as the cluster did.
     #[error("{0}")]
     OtherResult(String),
+    /// A build before release 0.1.0 has written the log, which this release cannot replay.
+    #[error(
+        "the continuous backup was written by a build from before release 0.1.0, whose data this \
+         release reads only from a backup file"
+    )]
+    Format0,
     /// Like `Damaged`, but everything up to this time, in ms since 1970, can be restored.
     #[error("{reason}")]
     Incomplete { reason: String, until_ms: u64 },

@@ -372,12 +372,15 @@ impl Replayer<'_> {
         }
 
         let mut disk = ReadOnlyDisk::File(file.try_clone().map_err(temp_failed)?);
-        let Backup { machine, record_files, .. } =
-            Backup::read(&mut disk, &name).map_err(|error| match error {
+        let Backup { machine, record_files, is_format_0, .. } = Backup::read(&mut disk, &name)
+            .map_err(|error| match error {
                 BackupError::Unreadable { error, .. } => temp_failed(error),
                 error @ BackupError::OtherFormat { .. } => Error::Setting(error.to_string()),
                 error => Error::Damaged(error.to_string()),
             })?;
+        if is_format_0 {
+            return Err(Error::Format0);
+        }
         Ok(Replayed { machine, file, len, record_files: record_files.unwrap_or_default() })
     }
 

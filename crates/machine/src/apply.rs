@@ -65,6 +65,10 @@ pub enum Fault {
         index: Index,
         reason: DecodeError,
     },
+    /// A build before release 0.1.0 has written the entry.
+    Format0 {
+        index: Index,
+    },
     TimeWentBackwards {
         index: Index,
         stamp: LogTime,
@@ -106,6 +110,9 @@ impl fmt::Display for Fault {
             }
             Self::Malformed { index, reason } => {
                 write!(f, "entry {index} cannot be read: {reason}")
+            }
+            Self::Format0 { index } => {
+                write!(f, "entry {index} was written by a build from before release 0.1.0")
             }
             Self::TimeWentBackwards { index, stamp, before } => {
                 write!(
@@ -277,7 +284,13 @@ impl Machine {
         entry: &[u8],
         out: &mut ApplyOutput,
     ) -> Result<(), Fault> {
-        let batch = Batch::decode(entry).map_err(|error| Fault::unreadable(at.index, error))?;
+        let batch = Batch::decode(entry).map_err(|error| {
+            if crate::format0::is_batch(entry) {
+                Fault::Format0 { index: at.index }
+            } else {
+                Fault::unreadable(at.index, error)
+            }
+        })?;
         self.apply(at, batch, out)
     }
 

@@ -20,6 +20,7 @@
 mod apply;
 mod commit;
 mod entry;
+mod format0;
 mod import;
 mod metrics;
 mod query;

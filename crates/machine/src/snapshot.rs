@@ -17,6 +17,7 @@ use crate::entry::coded::Coded;
 use crate::entry::command::Limit;
 use crate::entry::record::Record;
 use crate::entry::reply::Change;
+use crate::format0;
 use crate::release::NextChange;
 use crate::state::{Machine, Position};
 use crate::tables::all_keys::AllKeys;
@@ -258,6 +259,7 @@ pub struct SnapshotLoader {
     marks: Vec<(LogTime, Revision)>,
     blocks: u64,
     sum: u64,
+    is_format_0: bool,
 }
 
 impl Default for SnapshotLoader {
@@ -281,12 +283,32 @@ impl SnapshotLoader {
             marks: Vec::new(),
             blocks: 0,
             sum: 0,
+            is_format_0: false,
         }
     }
 
     /// Adds the next block.
     pub fn push(&mut self, block: &[u8]) -> Result<(), DecodeError> {
-        let mut r = Reader::new(block);
+        let is_header = self.section.is_none();
+        let result = self.read_block(block);
+        if is_header && result.is_err() {
+            let mut old = Self { is_format_0: true, ..Self::new() };
+            if old.read_block(block).is_ok() {
+                *self = old;
+                return Ok(());
+            }
+        }
+        result
+    }
+
+    /// Whether a build before release 0.1.0 has written the snapshot. Its state can be restored,
+    /// but no log can be applied to it.
+    pub fn is_format_0(&self) -> bool {
+        self.is_format_0
+    }
+
+    fn read_block(&mut self, block: &[u8]) -> Result<(), DecodeError> {
+        let mut r = if self.is_format_0 { Reader::of_format_0(block) } else { Reader::new(block) };
         let section = Section::read(&mut r)?;
         self.check_order(section)?;
         self.section = Some(section);
@@ -381,8 +403,13 @@ impl SnapshotLoader {
         m.requests.next_order = r.varint(SUBJECT)?;
         self.ring_floor = Revision(r.varint(SUBJECT)?);
 
-        for _ in 0..r.varint(SUBJECT)? {
+        // A header lists all limits in order. That tells formats 0 and 1 apart, because the reader
+        // of the wrong one is a number off here.
+        let limits = r.varint(SUBJECT)?;
+        ensure_valid(limits > 1, SUBJECT)?;
+        for number in 1..=limits {
             let limit = Limit::read(r, "a limit")?;
+            ensure_valid(limit as u64 == number, SUBJECT)?;
             m.limits[limit as usize - 1] = r.varint(SUBJECT)?;
         }
 
@@ -421,7 +448,8 @@ impl SnapshotLoader {
                 ensure_valid(m.waits.set(number, Some(waiter)).is_none(), "a waiter")?;
             }
             Section::Objects => {
-                let (key, object) = objects::read(r)?;
+                let (key, object) =
+                    if self.is_format_0 { format0::object(r)? } else { objects::read(r)? };
                 ensure_valid(m.objects.set(&key, Some(object)).is_none(), "an object")?;
             }
 

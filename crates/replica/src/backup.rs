@@ -27,7 +27,7 @@ use crate::identity::Identity;
 use crate::log::{Log, SegmentSizes};
 use crate::record::Configuration;
 use crate::record_file;
-use crate::snapshot::{self, LoadError, SnapshotMeta};
+use crate::snapshot::{self, LoadError, Prefix, SnapshotMeta};
 use bytes::{Buf as _, BufMut as _};
 use raft::eraftpb::ConfState;
 use sha2::Digest as _;
@@ -51,6 +51,8 @@ pub struct Backup {
     pub voters: Vec<MemberId>,
     pub learners: Vec<MemberId>,
     pub machine: Machine,
+    /// Whether a build before release 0.1.0 has written it, so that no log can continue it.
+    pub is_format_0: bool,
     /// The offset and the length of each record file in the backup. `None` for a bare snapshot.
     pub record_files: Option<BTreeMap<u64, (u64, usize)>>,
 }
@@ -210,6 +212,7 @@ fn from_load_error(file: &str, error: LoadError) -> BackupError {
         LoadError::Format(_) | LoadError::Unknown { .. } => {
             BackupError::OtherFormat { file, reason: error.to_string() }
         }
+        LoadError::Format0 => unreachable!("a backup may be of format 0"),
         LoadError::Damaged { offset, reason } => BackupError::Damaged { file, offset, reason },
     }
 }
@@ -219,7 +222,7 @@ impl Backup {
     pub fn read(disk: &mut dyn Disk, file: &str) -> Result<Self, BackupError> {
         let unreadable = |error| BackupError::Unreadable { file: file.to_owned(), error };
         let bytes = disk.len(file).map_err(unreadable)?;
-        let (meta, machine, end) =
+        let Prefix { meta, machine, is_format_0, end } =
             snapshot::load_prefix(disk, file).map_err(|error| from_load_error(file, error))?;
 
         // Any bytes after the snapshot are the parts with the record files.
@@ -236,6 +239,7 @@ impl Backup {
             voters: ids(&conf.voters),
             learners: ids(&conf.learners),
             machine,
+            is_format_0,
             record_files,
         })
     }

@@ -12,6 +12,8 @@ pub enum OpenError {
         file: String,
         reason: String,
     },
+    /// A build before release 0.1.0 has written the directory.
+    Format0,
     /// A file does not belong to the directory's identity, or there is no identity.
     Foreign {
         file: String,
@@ -77,6 +79,10 @@ impl fmt::Display for OpenError {
             Self::OtherFormat { file, reason } => {
                 write!(f, "the data directory is of another format: {file}: {reason}")
             }
+            Self::Format0 => f.write_str(
+                "the data directory was written by a build from before release 0.1.0, whose data \
+                 this release reads only from a backup file",
+            ),
             Self::Foreign { file, reason } => {
                 write!(f, "the data directory cannot be used: {file}: {reason}")
             }
@@ -124,6 +130,15 @@ impl fmt::Display for OpenError {
 }
 
 impl std::error::Error for OpenError {}
+
+impl From<tenure_machine::Fault> for OpenError {
+    fn from(fault: tenure_machine::Fault) -> Self {
+        match fault {
+            tenure_machine::Fault::Format0 { .. } => Self::Format0,
+            fault => Self::Machine(fault),
+        }
+    }
+}
 
 /// A failed disk operation, which converts into an `OpenError` or a `Fault`.
 #[derive(Debug)]

@@ -157,6 +157,8 @@ fn block_checksum(number: u64, block: &[u8]) -> u32 {
 pub(crate) enum LoadError {
     Io(io::Error),
     Format(u16),
+    /// A build before release 0.1.0 has written the snapshot, so only a restore can use it.
+    Format0,
     /// The block at `offset` is intact, but has something that this release does not know.
     Unknown {
         offset: u64,
@@ -181,6 +183,7 @@ impl std::fmt::Display for LoadError {
             Self::Format(format) => {
                 write!(f, "this release does not know format {format} of a snapshot")
             }
+            Self::Format0 => f.write_str("it was written by a build from before release 0.1.0"),
             Self::Unknown { offset, reason } => {
                 write!(f, "this release cannot read the block at byte {offset}: {reason}")
             }
@@ -191,16 +194,22 @@ impl std::fmt::Display for LoadError {
 
 pub(crate) fn load(disk: &mut dyn Disk, name: &str) -> Result<(SnapshotMeta, Machine), LoadError> {
     match load_prefix(disk, name)? {
-        (meta, machine, None) => Ok((meta, machine)),
-        (.., Some(offset)) => Err(trailing_bytes(offset)),
+        Prefix { is_format_0: true, .. } => Err(LoadError::Format0),
+        Prefix { end: Some(offset), .. } => Err(trailing_bytes(offset)),
+        Prefix { meta, machine, .. } => Ok((meta, machine)),
     }
 }
 
-/// Loads the snapshot at the start of a file. If more bytes follow, also returns their offset.
-pub(crate) fn load_prefix(
-    disk: &mut dyn Disk,
-    name: &str,
-) -> Result<(SnapshotMeta, Machine, Option<u64>), LoadError> {
+/// The snapshot at the start of a file.
+pub(crate) struct Prefix {
+    pub(crate) meta: SnapshotMeta,
+    pub(crate) machine: Machine,
+    pub(crate) is_format_0: bool,
+    /// The offset of the bytes that follow it, if any do.
+    pub(crate) end: Option<u64>,
+}
+
+pub(crate) fn load_prefix(disk: &mut dyn Disk, name: &str) -> Result<Prefix, LoadError> {
     let mut loader = SnapshotLoader::new();
     let (meta, end) = read(disk, name, |offset, block| {
         loader.push(block).map_err(|e| match e {
@@ -211,6 +220,7 @@ pub(crate) fn load_prefix(
             _ => LoadError::Damaged { offset, reason: format!("this block cannot be read: {e}") },
         })
     })?;
+    let is_format_0 = loader.is_format_0();
     let machine = loader.finish().map_err(|e| LoadError::Damaged {
         offset: 0,
         reason: format!("the blocks do not fit together: {e}"),
@@ -224,7 +234,7 @@ pub(crate) fn load_prefix(
         );
         return Err(LoadError::Damaged { offset: 0, reason });
     }
-    Ok((meta, machine, end))
+    Ok(Prefix { meta, machine, is_format_0, end })
 }
 
 /// Checks the blocks of a file one by one, and passes them to `block`. If bytes follow the trailer,

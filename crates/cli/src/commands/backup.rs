@@ -161,6 +161,11 @@ impl From<Error> for Failure {
             Error::Damaged(reason) => Self::new(exit::DAMAGED, reason),
             Error::OtherResult(reason) => Self::new(exit::DAMAGED, reason)
                 .hint("the backup is intact: use the release that the cluster ran"),
+            Error::Format0 => Self::new(exit::DAMAGED, error.to_string()).hint(
+                "the backup is intact. Run `tenure backup save FILE` with the old binary, and \
+                 `tenure restore FILE` with this one. If the old cluster is gone, first restore \
+                 and start it with the old binary. The changelog has the commands",
+            ),
             Error::Incomplete { reason, until_ms } => {
                 let time = exact_time(until_ms);
                 Self::new(

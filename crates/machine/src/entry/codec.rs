@@ -105,11 +105,21 @@ impl Write for Vec<u8> {
 pub(crate) struct Reader<'a> {
     rest: &'a [u8],
     depth: usize,
+    is_format_0: bool,
 }
 
 impl<'a> Reader<'a> {
     pub(crate) fn new(bytes: &'a [u8]) -> Self {
-        Self { rest: bytes, depth: 0 }
+        Self { rest: bytes, depth: 0, is_format_0: false }
+    }
+
+    /// A reader for what a build before release 0.1.0 has written: see `format0.rs`.
+    pub(crate) fn of_format_0(bytes: &'a [u8]) -> Self {
+        Self { is_format_0: true, ..Self::new(bytes) }
+    }
+
+    pub(crate) fn is_format_0(&self) -> bool {
+        self.is_format_0
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -5,7 +5,8 @@
 //! of variants are in the declaration and never change. A new field needs a new variant, or a new
 //! format version of the value that contains it.
 //!
-//! These encodings have no format version. The code that stores a value writes one before it.
+//! These encodings have no format version. The code that stores a value writes one before it. A
+//! name in brackets after a field's type is the function of `format0.rs` that reads its old form.
 
 use crate::entry::codec::{DecodeError, Reader, Write};
 use bytes::Bytes;
@@ -24,7 +25,7 @@ pub(crate) trait Coded: Sized {
 macro_rules! coded_struct {
     (
         $(#[$meta:meta])* $vis:vis struct $name:ident as $subject:literal {
-            $($(#[$field_meta:meta])* $field_vis:vis $field:ident: $kind:ty,)*
+            $($(#[$field_meta:meta])* $field_vis:vis $field:ident: $kind:ty $([$old:ident])?,)*
         }
     ) => {
         $(#[$meta])*
@@ -40,7 +41,7 @@ macro_rules! coded_struct {
                 r: &mut $crate::entry::codec::Reader<'_>,
                 _: &'static str,
             ) -> Result<Self, $crate::entry::codec::DecodeError> {
-                Ok(Self { $($field: $crate::entry::coded::Coded::read(r, $subject)?,)* })
+                Ok(Self { $($field: $crate::entry::coded::read_field!(r, $subject $(, $old)?),)* })
             }
         }
     };
@@ -51,7 +52,9 @@ macro_rules! coded_enum {
     ($(#[$meta:meta])* $vis:vis enum $name:ident as $subject:literal {
         $($(#[$variant_meta:meta])* $variant:ident
             $(($kind:ty))?
-            $({ $($(#[$field_meta:meta])* $field:ident: $field_kind:ty),* $(,)? })?
+            $({
+                $($(#[$field_meta:meta])* $field:ident: $field_kind:ty $([$old:ident])?),* $(,)?
+            })?
         = $number:literal,)*
     }) => {
         $(#[$meta])*
@@ -90,7 +93,9 @@ macro_rules! coded_enum {
                 match r.byte($subject)? {
                     $($number => Ok(Self::$variant
                         $((<$kind as $crate::entry::coded::Coded>::read(r, $subject)?))?
-                        $({ $($field: $crate::entry::coded::Coded::read(r, $subject)?,)* })?
+                        $({
+                            $($field: $crate::entry::coded::read_field!(r, $subject $(, $old)?),)*
+                        })?
                     ),)*
                     number => Err($crate::entry::codec::DecodeError::UnknownNumber {
                         subject: $subject,
@@ -110,7 +115,21 @@ macro_rules! bound {
     };
 }
 
-pub(crate) use {bound, coded_enum, coded_struct};
+/// Reads a field. One that differs in format 0 names its reader for that format.
+macro_rules! read_field {
+    ($r:ident, $subject:literal) => {
+        $crate::entry::coded::Coded::read($r, $subject)?
+    };
+    ($r:ident, $subject:literal, $old:ident) => {
+        if $r.is_format_0() {
+            $crate::format0::$old($r)?
+        } else {
+            $crate::entry::coded::Coded::read($r, $subject)?
+        }
+    };
+}
+
+pub(crate) use {bound, coded_enum, coded_struct, read_field};
 
 /// Implements `Coded` for the primitive types that `codec.rs` handles.
 macro_rules! coded_by_codec {

@@ -19,7 +19,7 @@ pub const SYSTEM: &str = "\0";
 /// The time to live of a session that never expires.
 pub const NEVER_EXPIRES_MS: u64 = 1 << 50;
 /// The format version of an encoded batch.
-const BATCH_FORMAT: u8 = 1;
+pub(crate) const BATCH_FORMAT: u8 = 1;
 
 coded_struct! {
     /// One log entry.
@@ -543,7 +543,7 @@ coded_enum! {
             /// The peer address. Empty to keep the address in the member table.
             peer: Box<str>,
             /// See `MemberRecord::reached_at`.
-            reached_at: Box<str>,
+            reached_at: Box<str> [absent],
             /// URLs for clients.
             clients: Vec<Box<str>>,
             /// All TCP ports on which the member listens.

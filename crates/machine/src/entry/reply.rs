@@ -14,7 +14,7 @@ use std::fmt;
 use std::sync::Arc;
 
 /// The format version of an encoded reply.
-const REPLY_FORMAT: u8 = 1;
+pub(crate) const REPLY_FORMAT: u8 = 1;
 
 coded_struct! {
     /// The reply to one transaction.
@@ -179,7 +179,7 @@ coded_struct! {
         pub peer: Box<str>,
         /// The IP address and port at which others reach the member while the name in `peer` leads
         /// elsewhere. It is only dialled, and never shown. Empty if the name works.
-        pub reached_at: Box<str>,
+        pub reached_at: Box<str> [absent],
         /// URLs for clients, as the member has registered them.
         pub clients: Vec<Box<str>>,
         /// All TCP ports on which the member listens. Health checks never connect to them.

@@ -226,7 +226,7 @@ coded_struct! {
         pub(crate) rank: i64,
         pub(crate) published: Option<PublishedValue>,
         /// Whether the holder took the lock as a candidate in an election.
-        pub(crate) campaign: bool,
+        pub(crate) campaign: bool [absent],
     }
 }
 

@@ -811,8 +811,11 @@ pub(crate) fn read<K: Coded>(r: &mut Reader<'_>) -> Result<(K, RememberedRequest
     const SUBJECT: &str = "a remembered request";
     let key = K::read(r, SUBJECT)?;
     r.format(REMEMBERED_FORMAT, SUBJECT)?;
-    let remembered = RememberedRequest::read(r, SUBJECT)?;
-    if let RequestState::Replied { reply, .. } = &remembered.state {
+    let mut remembered = RememberedRequest::read(r, SUBJECT)?;
+    if let RequestState::Replied { reply, .. } = &mut remembered.state {
+        if r.is_format_0() {
+            *reply = crate::format0::reply(reply)?;
+        }
         Reply::decode(reply)?;
     }
     Ok((key, remembered))

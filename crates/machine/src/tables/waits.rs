@@ -95,7 +95,7 @@ coded_struct! {
         /// The value that the holder publishes; empty if there is none.
         pub(crate) value: Arc<[u8]>,
         /// Whether the caller is a candidate in an election.
-        pub(crate) campaign: bool,
+        pub(crate) campaign: bool [absent],
     }
 }
 

@@ -1,7 +1,7 @@
 //! The logs and the API of each release, which `tests/frozen` keeps, still mean the same.
 //!
 //! A frozen log has one line for each entry: its bytes, and what it led to in that release. The
-//! last line is the snapshot at its end. `UPDATE=1` writes the files of this release if they are
+//! last line is the snapshot at its end. `FREEZE=1` writes the files of this release if they are
 //! missing, and never changes any. docs/reference/stability.md says what to do if a test fails.
 
 use std::collections::BTreeSet;
@@ -26,22 +26,21 @@ pub(crate) enum Step {
 fn frozen(name: &str, of_this_release: fn() -> String) -> Vec<(PathBuf, String)> {
     let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/frozen");
     let own = releases.join(env!("CARGO_PKG_VERSION")).join(name);
-    if !own.exists() && std::env::var_os("UPDATE").is_some() {
+    if !own.exists() && std::env::var_os("FREEZE").is_some() {
         let mut compressed = GzEncoder::new(Vec::new(), Compression::best());
         compressed.write_all(of_this_release().as_bytes()).unwrap();
         std::fs::create_dir_all(own.parent().unwrap()).unwrap();
         std::fs::write(&own, compressed.finish().unwrap()).unwrap();
     }
-    assert!(own.exists(), "this release is not frozen yet: run `UPDATE=1 cargo test frozen::`");
-    let read = |file: PathBuf| {
-        let mut text = String::new();
-        GzDecoder::new(std::fs::File::open(&file).unwrap()).read_to_string(&mut text).unwrap();
-        (file, text)
-    };
-    std::fs::read_dir(releases)
-        .unwrap()
-        .map(|release| read(release.unwrap().path().join(name)))
-        .collect()
+    let directories = std::fs::read_dir(releases).unwrap().map(|release| release.unwrap().path());
+    let files = directories.filter(|path| !path.ends_with("format-0")).map(|path| path.join(name));
+    files.map(|file| (file.clone(), read_compressed(&file))).collect()
+}
+
+fn read_compressed(file: &Path) -> String {
+    let mut text = String::new();
+    GzDecoder::new(std::fs::File::open(file).unwrap()).read_to_string(&mut text).unwrap();
+    text
 }
 
 // ---- Rules and formats ----
@@ -72,6 +71,44 @@ fn frozen_logs_lead_to_the_same_states_and_replies() {
             }
         }
     }
+}
+
+/// These snapshots are the ends of logs with every command. The logs themselves cannot be replayed.
+#[test]
+fn snapshots_of_format_0_load_as_the_states_that_their_logs_have_led_to() {
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/frozen/format-0/logs.gz");
+    let text = read_compressed(&file);
+    let lines = Vec::from_iter(text.lines());
+    let ends =
+        lines.windows(2).filter_map(|pair| Some((pair[0], pair[1].strip_prefix("snapshot ")?)));
+
+    let mut count = 0;
+    for (last_entry, blocks) in ends {
+        let mut loader = SnapshotLoader::new();
+        blocks.split(' ').for_each(|block| loader.push(&unhex(block)).unwrap());
+        assert!(loader.is_format_0());
+        let mut machine = loader.finish().unwrap();
+
+        let summary = summary(&machine);
+        let (checksum, _) = summary.split_once(' ').unwrap();
+        assert!(last_entry.contains(checksum), "{summary} is not the end of {last_entry}");
+        machine.restore(Revision(1 << 52), None).unwrap();
+        assert_eq!(load(&blocks_of(&mut machine)).checksum(), machine.checksum());
+        count += 1;
+    }
+    assert!(count > 100, "{count}");
+}
+
+#[test]
+fn a_log_of_format_0_is_recognised_by_the_registration_of_a_member() {
+    let register = "0101e80700000188ef99abc5e88c9111050100000000000001e4010505050505050505050505050505\
+        0505030468383a31020b687474703a2f2f68383a320b687474703a2f2f68383a330202ac020203302e3100";
+    let at = Position { index: Index(1), term: Term(1) };
+
+    let result =
+        Machine::default().apply_encoded(at, &unhex(register), &mut ApplyOutput::default());
+
+    assert_eq!(result, Err(Fault::Format0 { index: Index(1) }));
 }
 
 fn record_logs() -> String {

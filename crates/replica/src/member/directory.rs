@@ -155,7 +155,7 @@ impl DataDirectory {
                     observer.on_finish(entry.index);
                     if let Err(fault) = result {
                         observer.on_idle();
-                        return Err(OpenError::Machine(fault));
+                        return Err(fault.into());
                     }
                     snapshots.record_work(applied.work);
                     records.replayed(&mut applied);
@@ -357,6 +357,7 @@ fn damaged_snapshot(name: &str, error: LoadError) -> Result<Alarm, OpenError> {
         LoadError::Format(_) | LoadError::Unknown { .. } => {
             Err(OpenError::OtherFormat { file, reason: error.to_string() })
         }
+        LoadError::Format0 => Err(OpenError::Format0),
         LoadError::Damaged { offset, reason } => Ok(Alarm::FileDamaged { file, offset, reason }),
     }
 }

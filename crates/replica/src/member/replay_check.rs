@@ -70,9 +70,7 @@ impl Checkpoint {
                 EntryType::EntryNormal if skipped.contains(entry.index, entry.term) => {
                     machine.skip_by_operator(at)
                 }
-                EntryType::EntryNormal => machine
-                    .apply_encoded(at, &entry.data, &mut output)
-                    .map_err(OpenError::Machine)?,
+                EntryType::EntryNormal => machine.apply_encoded(at, &entry.data, &mut output)?,
                 _ => machine.skip(at),
             }
         }

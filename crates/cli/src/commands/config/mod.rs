@@ -414,6 +414,12 @@ async fn version_to_withdraw(
             format!("version {number} is itself a rollback, which withdrew version {withdrawn}"),
             choose,
         )
+    } else if current.previous == 0 && number > 1 {
+        // The key was deleted before, or its versions come from a backup that lacks this fact.
+        let delete = format!("`{config} delete {word} --if-version {number}` withdraws it");
+        let problem =
+            format!("no version of `{key}` is known to have been current before {number}");
+        (problem, format!("{choose}; {delete}"))
     } else if current.previous == 0 {
         let delete = format!("`{config} delete {word} --if-version {number}` withdraws it");
         (format!("`{key}` had no current version before version {number}"), delete)

@@ -1064,6 +1064,11 @@ fn fixed_start_hint(error: &StartError) -> Option<&'static str> {
              good and other members have the data, start this one with an empty directory, \
              --cluster and --cluster-secret-file",
         ),
+        StartError::Member(OpenError::Format0) => Some(
+            "the files are kept. Start the old binary on them, and run its `tenure backup save \
+             FILE`. Then create a new data directory with `tenure restore FILE` of this one. The \
+             changelog has the commands",
+        ),
         StartError::Member(OpenError::OtherFormat { .. }) => Some(
             "the files are kept: start the release that wrote them. If this is that release, the \
              format number is damaged: treat the directory as lost",

@@ -23,8 +23,8 @@ coded_struct! {
         pub schema: u64,
         /// The version that this one was copied from, or zero.
         pub copy_of: u64,
-        /// The version that was current when this one was published, or zero.
-        pub previous: u64,
+        /// The version that was current when this one was published, or zero if none is known.
+        pub previous: u64 [absent],
         /// Whether this version marks a deletion.
         pub deleted: bool,
         pub media: Box<str>,

@@ -86,7 +86,7 @@ coded_struct! {
         pub(crate) awaited_step: Box<str>,
         /// How many steps the job had begun. After a restore, it gains further names by the
         /// cleanup's questions, which may be misspelt.
-        pub(crate) begun_steps: u32,
+        pub(crate) begun_steps: u32 [begun_steps],
     }
 }
 

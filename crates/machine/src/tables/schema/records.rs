@@ -88,7 +88,7 @@ coded_struct! {
         /// Whether an attempt before this one has an unknown outcome that nobody has decided.
         pub(crate) follows_unknown: bool,
         /// What a person must know about those attempts before deciding.
-        pub(crate) earlier: Option<Box<EarlierAttempts>>,
+        pub(crate) earlier: Option<Box<EarlierAttempts>> [absent],
         /// The job of which this work is a step.
         pub(crate) job: Option<Box<StepOwner>>,
     }
@@ -182,7 +182,7 @@ coded_struct! {
         /// Set in the stub of an archived record, whose `result` has no headers and no body.
         pub(crate) archived: Option<Box<ArchivedResult>>,
         /// The job of which this work was a step.
-        pub(crate) job: Option<Box<JobId>>,
+        pub(crate) job: Option<Box<JobId>> [absent],
     }
 }
 

@@ -40,7 +40,7 @@ coded_struct! {
         pub(crate) accepted_at: Revision,
         pub(crate) restored_from: Option<v1::RestorePoint>,
         /// Identifies the newest entry that can have changed anything for a client.
-        pub(crate) last_write_id: u64,
+        pub(crate) last_write_id: u64 [absent],
     }
 }
 
@@ -51,7 +51,7 @@ coded_struct! {
         pub location: Box<str>,
         pub chain: Box<str>,
         pub last_index: u64,
-        pub state: BackupForkState,
+        pub state: BackupForkState [fork_state],
     }
 }
 

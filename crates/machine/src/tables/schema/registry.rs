@@ -39,14 +39,14 @@ coded_struct! {
         /// Whether the instance was up before it became critical. Only then does it count towards
         /// the service's mass-failure guard.
         pub was_up: bool,
-        pub drain: Option<Drain>,
+        pub drain: Option<Drain> [drain],
         /// When the instance will be deregistered.
         pub deregister_at: Option<LogTime>,
         /// The user whose share of the probe slots the instance uses. Empty without a login, and
         /// for an instance that is not probed.
         pub user: Box<str>,
         /// The process that has registered the instance most recently. Empty if unknown.
-        pub owner_id: Box<str>,
+        pub owner_id: Box<str> [absent],
     }
 }
 
