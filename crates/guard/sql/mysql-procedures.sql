@@ -1,5 +1,6 @@
 
--- Procedures, version 1. They need MySQL 8.0.29 or later.
+-- Procedures. They need MySQL 8.0.29 or later. This script only creates those that are missing:
+-- `tenure guard sql mysql --replace-procedures` replaces older ones.
 --
 --   call tenure_fence('reports/nightly', 34, null, null);       an error if a higher token has been used
 --   call tenure_fence('reports/nightly', 34, 9, '5f0c...');     with operation number and issuer
@@ -53,7 +54,7 @@ end//
 -- would fail after the user who installed it was dropped.
 create procedure if not exists tenure_fence(
   in in_resource varbinary(3072), in in_token bigint, in in_seq bigint, in in_issuer varbinary(64))
-modifies sql data sql security invoker
+modifies sql data sql security invoker comment 'Tenure guards, version 2'
 begin
   declare old_token, old_seq, old_uses, seen_uses, blocker bigint;
   declare old_issuer varbinary(64);
@@ -171,3 +172,7 @@ call tenure_trial();
 drop procedure if exists tenure_trial;
 set sql_mode = @tenure_sql_mode;
 do release_lock('tenure_pack');
+
+select 'the procedures are older than version 2: see `tenure guard sql --help` to replace them' as warning
+  from information_schema.routines where routine_schema = database() and routine_name = 'tenure_fence'
+  and coalesce(cast(nullif(substring_index(routine_comment, ' ', -1), '') as unsigned), 1) < 2;

@@ -1,6 +1,6 @@
--- Tenure guards for MySQL 8.0.16 or later and MariaDB 10.4 or later: tables, version 1.
+-- Tenure guards for MySQL 8.0.16 or later and MariaDB 10.4 or later, version 2.
 --
--- Install with `tenure guard sql mysql | mysql DATABASE`. Installing again changes nothing.
+-- Install with `tenure guard sql mysql | mysql DATABASE`. Installing again adds what is missing.
 --
 -- Without procedures, these statements do the work. Put them in the transaction that they protect.
 -- Names, tokens and payloads may be parameters.

@@ -1,5 +1,5 @@
 
--- Functions, version 1. Each call waits at most 5 s for another transaction. To change that:
+-- Functions. Each call waits at most 5 s for another transaction. To change that:
 -- `alter function tenure_fence set lock_timeout = '30s'`.
 --
 --   select tenure_fence('reports/nightly', 34);    an error if a higher token has been used

@@ -1,8 +1,9 @@
--- Tenure guards for PostgreSQL 14 or later: tables, version 1.
+-- Tenure guards for PostgreSQL 14 or later, version 2.
 --
 -- Install with `tenure guard sql postgres | psql -v ON_ERROR_STOP=1 "$DATABASE_URL"`. Installing
--- again changes nothing. The objects go to the first schema of the search path. A role that uses
--- them needs select, insert and update on the tables, and delete on those from which it deletes.
+-- again upgrades older guards, and keeps their rows. The objects go to the first schema of the
+-- search path. A role that uses them needs select, insert and update on the tables, and delete on
+-- those from which it deletes.
 --
 -- Without functions, these statements do the work. Put them in the transaction that they protect.
 -- Names, tokens and payloads may be parameters.

@@ -1,7 +1,7 @@
--- Tenure guards for SQLite 3.24 or later, version 1. The statements for versions and for tokens in
+-- Tenure guards for SQLite 3.24 or later, version 2. The statements for versions and for tokens in
 -- rows need its JSON functions, which SQLite 3.38 and later always have.
 --
--- Install with `tenure guard sql sqlite | sqlite3 FILE`. Installing again changes nothing.
+-- Install with `tenure guard sql sqlite | sqlite3 FILE`. Installing again adds what is missing.
 --
 -- Begin with `begin immediate`. A plain `begin` that reads first fails with "database is locked"
 -- when another process has written since. `pragma busy_timeout` says for how many milliseconds to
@@ -154,6 +154,9 @@ create table if not exists tenure_relay (
   id integer primary key check (id = 1),
   destination text not null
 );
+
+-- Each version that was installed leaves such a view.
+create view if not exists tenure_guards_version_2 as select 2 as version;
 
 -- Restore a usual timeout for programs that install this.
 pragma busy_timeout = 5000;

@@ -3,9 +3,9 @@
 //! A pack creates tables, and functions that use them. The comment at its top has statements that
 //! do the same without functions, for roles that may not create any.
 //!
-//! Later versions only add to a pack: existing tables, columns and function arguments stay. So
-//! programs can keep running while a newer pack is installed. Installing an older pack does not
-//! change a newer one.
+//! A pack has a version, which it stores in the database. Later versions keep all tables, columns
+//! and function arguments, so programs can keep running while a newer pack is installed. Installing
+//! an older pack does not change a newer one.
 
 /// The databases for which the guards exist as an SQL script, called a pack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,6 +21,14 @@ pub enum Pack {
 // Installations must not run concurrently, because two `create table if not exists` for the same
 // table can fail. So the PostgreSQL script holds an advisory lock until its transaction ends.
 impl Pack {
+    /// The SQL that replaces MySQL's procedures, which [`Pack::sql`] only creates if they are
+    /// missing. Calls fail while it runs.
+    pub const REPLACE_MYSQL_PROCEDURES: &str = concat!(
+        include_str!("../sql/mysql-replace.sql"),
+        include_str!("../sql/mysql.sql"),
+        include_str!("../sql/mysql-procedures.sql")
+    );
+
     /// The SQL to install, for `psql`, `mysql` or `sqlite3`.
     #[must_use]
     pub const fn sql(self) -> &'static str {
@@ -29,27 +37,11 @@ impl Pack {
             // transaction.
             Self::Postgres => concat!(
                 include_str!("../sql/postgres.sql"),
-                "do $pack$ begin\nperform pg_advisory_xact_lock(7305808868281148777);\n",
-                // A role without permission to create tables cannot even use `if not exists`.
-                "if to_regclass(quote_ident(current_schema()) || '.tenure_relay') is not null \
-                 then\n",
-                // After restoring a dump of the tables, the functions are missing. After renaming
-                // the schema, they still use the old name.
-                "  if (select count(*) from pg_proc\n",
-                "    where pronamespace = to_regnamespace(quote_ident(current_schema()))\n",
-                "    and proname in\n",
-                "      ('tenure_fence', 'tenure_protect', 'tenure_once', 'tenure_idem')\n",
-                "    and pg_catalog.format('search_path=%I, pg_temp', current_schema())\n",
-                "      = any(proconfig)) >= 4\n",
-                "  then return; end if;\n",
-                // The search path may start with the role's own schema. Do not install the guard
-                // tables there again: the copy would lack the stored tokens and idempotency keys.
-                "elsif current_setting('search_path') like '\"$user\"%' and \
-                 to_regproc('tenure_fence') is not null\n",
-                "  then return;\nend if;\n",
+                include_str!("../sql/postgres-check.sql"),
                 include_str!("../sql/postgres-tables.sql"),
+                "end if;\n",
                 include_str!("../sql/postgres-functions.sql"),
-                "end $pack$;\n"
+                include_str!("../sql/postgres-finish.sql")
             ),
             Self::Mysql => concat!(
                 include_str!("../sql/mysql.sql"),
@@ -109,10 +101,38 @@ mod tests {
 
     #[test]
     fn the_mysql_pack_uses_only_syntax_common_to_mysql_and_mariadb() {
-        let pack = Pack::Mysql.sql().to_lowercase();
+        let pack = Pack::REPLACE_MYSQL_PROCEDURES.to_lowercase();
         for word in NOT_BOTH {
             assert!(!pack.contains(word), "`{word}` is not in both MySQL and MariaDB");
         }
+    }
+
+    /// A database that has this version is left alone, so a change without a new one never arrives.
+    #[test]
+    fn a_change_of_the_statements_needs_a_new_version() {
+        let scripts = [Pack::Postgres.sql(), Pack::REPLACE_MYSQL_PROCEDURES, Pack::Sqlite.sql()];
+        let lines = scripts.iter().flat_map(|script| script.lines()).map(str::trim);
+        let statements = lines.filter(|line| !line.starts_with("--")).flat_map(str::bytes);
+        let digest = statements.fold(0_u32, |sum, byte| sum.wrapping_mul(31) ^ u32::from(byte));
+
+        let (version, expected) = (2, 2_467_097_365);
+        assert_eq!(digest, expected, "raise the version in all scripts, and then both numbers");
+        for (script, stored) in scripts.iter().zip([":= N;", "version N'", "version_N as select N"])
+        {
+            assert!(script.contains(&stored.replace('N', &version.to_string())), "{stored}");
+        }
+    }
+
+    #[test]
+    fn postgres_looks_for_each_table_and_index_of_its_pack() {
+        let lines = include_str!("../sql/postgres-tables.sql").lines();
+        let names =
+            lines.filter_map(|line| line.split_once(" if not exists ")?.1.split(' ').next());
+        let names = Vec::from_iter(names);
+
+        let check = include_str!("../sql/postgres-check.sql");
+        assert!(check.contains(&format!("count(*) = {} into has_tables", names.len())));
+        assert!(names.iter().all(|name| check.contains(&format!("'{name}'"))), "{names:?}");
     }
 
     #[test]

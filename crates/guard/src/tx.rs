@@ -286,8 +286,8 @@ impl<DB: Dialect> fmt::Debug for Tx<DB> {
     }
 }
 
-/// Installs the [`Pack`]. If it is already installed, this does nothing. Several processes may call
-/// it at the same time.
+/// Installs the [`Pack`], or upgrades an older one as far as the role may. MySQL's procedures are
+/// never replaced. Several processes may call it at the same time.
 ///
 /// # Errors
 /// An error of the database.

@@ -25,8 +25,9 @@ pub(crate) enum GuardCommand {
 
 Then, in the transaction of the write: select tenure_fence('reports/nightly', 34);
 
-Installing it again changes nothing. To upgrade, install a later version. The comment at the top \
-of the SQL lists every statement, and docs/guides/guards.md explains them.")]
+To upgrade, install it again: tokens and rows stay, and so does a newer version. Only MySQL's \
+procedures need --replace-procedures. The comment at the top of the SQL lists every statement, and \
+docs/guides/guards.md explains them.")]
     Sql {
         /// The kind of database
         #[arg(value_enum)]
@@ -34,6 +35,9 @@ of the SQL lists every statement, and docs/guides/guards.md explains them.")]
         /// Print only tables, for a role that may not create functions
         #[arg(long)]
         plain: bool,
+        /// Also replace MySQL's older procedures. Their calls fail meanwhile, so stop all writers
+        #[arg(long, conflicts_with = "plain")]
+        replace_procedures: bool,
     },
     /// Write standard input to a file, unless a newer token has written there
     #[command(after_help = "Example, for a script that runs under `tenure lock`:
@@ -81,8 +85,10 @@ pub(crate) enum Database {
 }
 
 pub(crate) fn run(command: GuardCommand) -> CommandResult {
-    let (database, plain) = match command {
-        GuardCommand::Sql { database, plain } => (database, plain),
+    let (database, plain, replace_procedures) = match command {
+        GuardCommand::Sql { database, plain, replace_procedures } => {
+            (database, plain, replace_procedures)
+        }
         GuardCommand::File(args) => return write_file(&args),
     };
     let pack = match database {
@@ -90,7 +96,17 @@ pub(crate) fn run(command: GuardCommand) -> CommandResult {
         Database::Mysql => Pack::Mysql,
         Database::Sqlite => Pack::Sqlite,
     };
-    common::print_raw(if plain { pack.plain() } else { pack.sql() }.as_bytes());
+    if replace_procedures && pack != Pack::Mysql {
+        return Err(Failure::usage("--replace-procedures is only for MySQL")
+            .hint("leave it out: the usual script upgrades this database"));
+    }
+
+    let script = match (plain, replace_procedures) {
+        (true, _) => pack.plain(),
+        (_, true) => Pack::REPLACE_MYSQL_PROCEDURES,
+        _ => pack.sql(),
+    };
+    common::print_raw(script.as_bytes());
     Ok(ExitCode::SUCCESS)
 }
 

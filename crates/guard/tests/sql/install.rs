@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use tenure_guard::{Error, Token, Tx, install};
+use tenure_guard::{Error, Pack, Token, Tx, install};
 
 use crate::servers::{TestDatabase, TestDialect, home, pool, statement};
 use crate::{LIMIT, tests};
@@ -21,6 +21,12 @@ tests! {
     a_role_with_a_schema_of_its_own_installs_no_second_pack: postgres;
     a_schema_that_does_not_exist_is_named_as_the_fault: postgres;
     the_installing_user_can_be_dropped: mysql;
+    an_upgrade_replaces_functions_and_keeps_what_is_stored: postgres;
+    a_role_that_does_not_own_older_guards_is_only_warned: postgres;
+    newer_functions_are_left_alone: postgres;
+    an_upgrade_adds_a_missing_index: postgres sqlite3;
+    only_the_explicit_script_replaces_procedures: mysql;
+    newer_procedures_are_not_replaced: mysql;
 }
 
 /// Builds a command that runs `program` against the database at `url`.
@@ -50,6 +56,19 @@ fn client<DB: TestDialect>(url: &str) -> Child {
     client.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
     client.spawn().unwrap_or_else(|error| panic!("{client:?}: {error}"))
 }
+
+/// Runs a script in the database's own client. Returns whether it has passed, and its messages.
+fn run_script<DB: TestDialect>(url: &str, script: &str) -> (bool, String) {
+    let mut client = client::<DB>(url);
+    // A client that meets an error stops reading.
+    let _ = client.stdin.take().unwrap().write_all(script.as_bytes());
+    let done = client.wait_with_output().unwrap();
+    (done.status.success(), String::from_utf8_lossy(&done.stderr).into_owned())
+}
+
+/// Turns PostgreSQL's guards into those of version 1, with a bug: `tenure_changed` never fails.
+const OLDER_FUNCTIONS: &str = "comment on function tenure_fence is null;
+    create or replace function tenure_changed(changed bigint) returns bigint language sql as 'select 0'";
 
 async fn eight_processes_install_at_once<DB: TestDialect>() {
     let url = DB::address().await;
@@ -110,10 +129,10 @@ async fn programs_keep_running_while_the_pack_is_upgraded<DB: TestDialect>() {
 async fn an_upgrade_waits_for_no_transaction<DB: TestDialect>() {
     let home = home::<DB>().await;
     if DB::KIND == "postgres" {
-        // Drop a function, so that the installation has work to do.
-        home.connect().await.run("drop function tenure_once").await;
+        home.connect().await.run(OLDER_FUNCTIONS).await;
     }
-    let frozen = Tx::begin(&home.pool).await.unwrap().fence("r", Token::new(1)).await.unwrap();
+    let mut frozen = Tx::begin(&home.pool).await.unwrap().fence("r", Token::new(1)).await.unwrap();
+    frozen.add_to_outbox("mail", "to=ada").await.unwrap();
     let done = tokio::time::timeout(LIMIT, install(&home.pool)).await;
     assert!(matches!(done, Ok(Ok(()))), "{done:?}");
     frozen.commit().await.unwrap();
@@ -290,4 +309,97 @@ async fn the_installing_user_can_be_dropped<DB: TestDialect>() {
         .commit()
         .await
         .unwrap();
+}
+
+async fn an_upgrade_replaces_functions_and_keeps_what_is_stored<DB: TestDialect>() {
+    let home = home::<DB>().await;
+    let mut line = home.connect().await;
+    line.run(OLDER_FUNCTIONS).await;
+    line.run(
+        "create table prices (price int); select tenure_protect('prices', 'r');
+        select tenure_fence('r', 34); insert into tenure_outbox (queue, payload) values ('q', 'p');
+        alter function tenure_fence set lock_timeout = '30s'",
+    )
+    .await;
+
+    assert_eq!(run_script::<DB>(&home.url, DB::PACK.sql()), (true, String::new()));
+
+    line.try_run("select tenure_changed(0)").await.unwrap_err();
+    line.try_run("select tenure_fence('r', 33)").await.unwrap_err();
+    line.try_run("insert into prices values (1)").await.unwrap_err();
+    assert_eq!(line.query_column("select payload from tenure_outbox").await, ["p"]);
+    let settings = "select unnest(proconfig) from pg_proc where proname = 'tenure_fence'";
+    assert!(line.query_column(settings).await.contains(&"lock_timeout=30s".to_owned()));
+}
+
+async fn a_role_that_does_not_own_older_guards_is_only_warned<DB: TestDialect>() {
+    let home = home::<DB>().await;
+    let name = home.url.rsplit_once('/').unwrap().1;
+    let mut line = home.connect().await;
+    line.run(OLDER_FUNCTIONS).await;
+    line.run(&format!(
+        "create role user_{name} login; grant create on schema public to user_{name}"
+    ))
+    .await;
+
+    let url = home.url.replace("postgres@", &format!("user_{name}@"));
+    let (has_passed, said) = run_script::<DB>(&url, DB::PACK.sql());
+
+    assert!(has_passed && said.contains("stay at version 1") && said.contains("owner"), "{said}");
+    line.run("select tenure_changed(0)").await;
+}
+
+async fn newer_functions_are_left_alone<DB: TestDialect>() {
+    let home = home::<DB>().await;
+    let mut line = home.connect().await;
+    line.run(OLDER_FUNCTIONS).await;
+    line.run("comment on function tenure_fence is 'Tenure guards, version 100'").await;
+
+    assert_eq!(run_script::<DB>(&home.url, DB::PACK.sql()), (true, String::new()));
+
+    line.run("select tenure_changed(0)").await;
+}
+
+async fn an_upgrade_adds_a_missing_index<DB: TestDialect>() {
+    let home = home::<DB>().await;
+    let drop_index = "drop index tenure_outbox_refused";
+    home.connect().await.run(drop_index).await;
+
+    assert_eq!(run_script::<DB>(&home.url, DB::PACK.sql()), (true, String::new()));
+
+    home.connect().await.run(drop_index).await;
+}
+
+/// Turns MySQL's procedures into those of another version, whose `tenure_changed` never fails.
+async fn change_procedures<DB: TestDialect>(home: &TestDatabase<DB>, comment: &str) {
+    let mut line = home.connect().await;
+    line.run(&format!("alter procedure tenure_fence comment '{comment}'")).await;
+    line.run("drop procedure tenure_changed").await;
+    line.run("create procedure tenure_changed(in changed bigint) do 0").await;
+}
+
+async fn only_the_explicit_script_replaces_procedures<DB: TestDialect>() {
+    let home = home::<DB>().await;
+    home.connect().await.run("call tenure_fence('r', 34, null, null)").await;
+    change_procedures(&home, "").await;
+
+    let warning =
+        on_database::<DB>("mariadb", &["-e", DB::PACK.sql()], &home.url).output().unwrap();
+    assert!(String::from_utf8_lossy(&warning.stdout).contains("older"), "{warning:?}");
+    home.connect().await.run("call tenure_changed(0)").await;
+
+    assert_eq!(run_script::<DB>(&home.url, Pack::REPLACE_MYSQL_PROCEDURES), (true, String::new()));
+    for refused in ["call tenure_changed(0)", "call tenure_fence('r', 33, null, null)"] {
+        home.connect().await.try_run(refused).await.unwrap_err();
+    }
+}
+
+async fn newer_procedures_are_not_replaced<DB: TestDialect>() {
+    let home = home::<DB>().await;
+    change_procedures(&home, "Tenure guards, version 100").await;
+
+    let (has_passed, said) = run_script::<DB>(&home.url, Pack::REPLACE_MYSQL_PROCEDURES);
+
+    assert!(!has_passed && said.contains("are newer"), "{said}");
+    home.connect().await.run("call tenure_changed(0)").await;
 }
