@@ -359,38 +359,11 @@ pub(crate) async fn elect(common: &CommonArgs, args: ElectArgs) -> CommandResult
         .await
 }
 
-/// Returns the start of a command line, for display to users on other machines. Passwords are
-/// masked where they can be recognised.
-fn redacted_command(command: &[OsString]) -> String {
-    const SECRETS: [&str; 4] = ["password", "passwd", "secret", "token"];
-    let is_secret = |name: &str| SECRETS.iter().any(|secret| name.to_lowercase().contains(secret));
-    let mut is_value = false;
-    let words = command.iter().map(|word| {
-        let word = word.to_string_lossy();
-        if std::mem::take(&mut is_value) {
-            return "***".to_owned();
-        }
-        match word.split_once('=') {
-            Some((name, _)) if is_secret(name) && !name.contains(' ') => format!("{name}=***"),
-            _ => {
-                is_value = word.starts_with("--") && is_secret(&word);
-                without_password(&word)
-            }
-        }
-    });
-    words.collect::<Vec<_>>().join(" ").chars().take(120).collect()
-}
-
-/// `postgres://user:password@host/db` without the password.
-fn without_password(word: &str) -> String {
-    let url = || {
-        let (scheme, rest) = word.split_once("://")?;
-        let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        let (user, host) = authority.rsplit_once('@')?;
-        let (name, _) = user.split_once(':')?;
-        Some(format!("{scheme}://{name}:***@{host}{path}"))
-    };
-    url().unwrap_or_else(|| word.to_owned())
+/// The program of a command line, for display to users on other machines. Its arguments may be
+/// secret.
+fn program_name(command: &[OsString]) -> String {
+    let program = command.first().and_then(|program| std::path::Path::new(program).file_name());
+    program.unwrap_or_default().to_string_lossy().chars().take(120).collect()
 }
 
 /// Releases the lock after the command. Fails if it was lost before the command ended.
@@ -492,7 +465,7 @@ impl LockedCommand<'_> {
             .session()
             .ttl(self.hold.ttl)
             .name(format!("tenure lock {name}"))
-            .metadata("command", redacted_command(self.command))
+            .metadata("command", program_name(self.command))
             .metadata("host", hostname())
             .metadata("pid", std::process::id().to_string())
             .metadata("user", login_name())
@@ -978,23 +951,8 @@ mod tests {
     }
 
     #[test]
-    fn passwords_in_the_command_are_masked() {
-        let check = |command: &str, expected: &str| {
-            assert_eq!(
-                redacted_command(&command.split(' ').map(OsString::from).collect::<Vec<_>>()),
-                expected
-            );
-        };
-        check("./report.sh --day=1 x", "./report.sh --day=1 x");
-        check(
-            "pg_dump postgres://ann:hush@db:5432/shop",
-            "pg_dump postgres://ann:***@db:5432/shop",
-        );
-        check("curl https://host/a@b:c", "curl https://host/a@b:c");
-        check("env PGPASSWORD=hush pg_dump", "env PGPASSWORD=*** pg_dump");
-        check(
-            "send --api-token hush --password=hush all",
-            "send --api-token *** --password=*** all",
-        );
+    fn a_holder_is_named_by_its_program_without_arguments() {
+        let command = ["/usr/bin/mysqldump", "-pWm4kq81xTz", "shop"].map(OsString::from);
+        assert_eq!(program_name(&command), "mysqldump");
     }
 }

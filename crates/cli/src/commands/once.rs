@@ -23,8 +23,8 @@ use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use tenure_client::{
-    BeginOutcome, BodySink, BootTime, Client, Code, Decision, Error, FOREVER, Fingerprint,
-    Idempotent, OnUnknown, Replay, ResultKind, StoredResult, check_once_key,
+    BODY_BYTES_MAX, BeginOutcome, BodySink, BootTime, Client, Code, Decision, Error, FOREVER,
+    Fingerprint, Idempotent, OnUnknown, Replay, ResultKind, StoredResult, check_once_key,
 };
 use tenure_gate::is_second_record;
 use tenure_wire::tenure::v1;
@@ -77,7 +77,7 @@ With the third line in the crontab of every machine, only one of them runs the r
 Exit code: the command's own, now or the first time; 128 + the signal that ended it; 14 another \
 run is doing it; 15 the key was used for another command; 16 the last outcome is unknown, and \
 someone must decide (`tenure once reconcile`); 12 the attempt was replaced while the command ran; \
-76 its lease has expired; 21 it is done, but its output is not stored (no error with --quiet); 19 \
+76 its lease has expired; 21 it is done, but its output was too large or is lost (no error with --quiet); 19 \
 the key has no record; 69 no server; 75 the record store is unavailable; 64 invalid arguments; \
 126, 127 the command cannot be started.
 
@@ -96,9 +96,10 @@ pub(crate) struct OnceArgs {
     key: Option<String>,
     #[command(flatten)]
     scope: ScopeArg,
-    /// How long the result is stored, from its completion: a duration, or `forever` [default: 30d]
+    /// Forget the key and its output this long after the completion, so that the command runs
+    /// again; or `forever` [default: the key stays for good, and the output for 30d]
     ///
-    /// If the key is already done, a longer time extends its record. A shorter one changes nothing.
+    /// If the key is already done, only a longer time that you set here extends its record.
     #[arg(long, value_name = "DURATION", value_parser = retention)]
     retention: Option<Duration>,
     /// If another run is doing it, wait at most this long for its result
@@ -985,20 +986,22 @@ async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
         .wait(args.wait)
         .on_unknown(args.on_unknown)
         .note(args.by.clone().unwrap_or_else(default_holder_name));
-    if args.mark_done {
-        return mark_done(&records, key, &args).await;
-    }
-    if args.command.is_empty() {
+    if args.command.is_empty() && !args.mark_done {
         return show_record(&records, key).await;
+    }
+    if args.mark_done {
+        return mark_done(&keeping_new_key(&records, key, &args).await?, key, &args).await;
     }
 
     let mut signals = Signals::catch()?;
+    let begin =
+        async { begin_command(&keeping_new_key(&records, key, &args).await?, key, &args).await };
     let outcome = if args.wait.is_zero() {
         // Without `--wait`, do not abort on a signal: the response arrives soon, and may grant an
         // attempt that must be released.
-        begin_command(&records, key, &args).await
+        begin.await
     } else {
-        signals.or_terminate(begin_command(&records, key, &args)).await?
+        signals.or_terminate(begin).await?
     };
 
     match outcome {
@@ -1016,8 +1019,50 @@ async fn once(common: &CommonArgs, args: OnceArgs) -> CommandResult {
             );
             Err(wait_for_undo(&client, &mut signals, key, scope).await)
         }
-        Err(error) => finish_without_attempt(error, key, scope, !args.quiet),
+        Err(error) => {
+            let has_expired = !args.quiet && has_output_expired(&records, key, &error).await;
+            if has_expired {
+                err!("already done, and its output is no longer stored");
+            }
+            finish_without_attempt(error, key, scope, !args.quiet && !has_expired)
+        }
     }
+}
+
+/// Asks to keep the key for good, unless the user has set a retention. The server would extend an
+/// existing record to any longer one, so only the run that does the work asks for this.
+async fn keeping_new_key(
+    records: &Idempotent,
+    key: &str,
+    args: &OnceArgs,
+) -> Result<Idempotent, Error> {
+    let keeps_key = args.retention.is_none() && is_free(records, key).await?;
+    // A key that is marked or skipped has no output, and lasts only as long as its result would.
+    let may_lack_output = args.mark_done || args.on_unknown == OnUnknown::Skip;
+
+    Ok(records
+        .clone()
+        .set_if(keeps_key, |records| records.key_retention(FOREVER))
+        .set_if(keeps_key && may_lack_output, |records| records.retention(FOREVER)))
+}
+
+/// Whether this run may be the one that does the work of a key. If in doubt, it may.
+async fn is_free(records: &Idempotent, key: &str) -> Result<bool, Error> {
+    match records.get(key).await {
+        Ok(record) => Ok(!["completed", "failed", "skipped"].contains(&&*record.state)),
+        Err(Error::Refused(_)) => Ok(true),
+        Err(error) => Err(error),
+    }
+}
+
+/// Whether `error` reports an output that the record has outlived, and not one that was too large
+/// or is lost.
+async fn has_output_expired(records: &Idempotent, key: &str, error: &Error) -> bool {
+    if stored_without_output(error).is_none() {
+        return false;
+    }
+    let output = records.get(key).await.ok().and_then(|record| record.result?.not_retained);
+    output.is_some_and(|output| !output.sha256.is_empty() && output.size <= BODY_BYTES_MAX as u64)
 }
 
 /// Requests an attempt for the user's command. Unless `--any-command` is set, the request has a

@@ -64,15 +64,15 @@ fn the_commands_of_the_guide_decide_unknown_outcomes() {
     let [list, get, complete, release, release_all] = commands[..] else { panic!("{commands:?}") };
 
     let server = Server::start(&[]);
-    end_as_unknown(&server, "", "paid", "timed out");
-    end_as_unknown(&server, "", "unpaid", "timed out");
-    end_as_unknown(&server, "", "outage", "connection refused");
+    end_as_unknown(&server, "charge", "paid", "timed out");
+    end_as_unknown(&server, "charge", "unpaid", "timed out");
+    end_as_unknown(&server, "charge", "outage", "connection refused");
     let run = |command: &str, key: &str| {
         let command = command.split('#').next().unwrap().replace("KEY", key);
         let arguments: Vec<_> = command.split_whitespace().skip(1).collect();
         tenure(&server.address, &arguments)
     };
-    let work = |key| once(&server, key, &["--any-command"], "echo ran");
+    let work = |key| once(&server, key, &["--any-command", "--scope", "charge"], "echo ran");
 
     assert!(run(list, "").out.contains("unpaid"));
     assert!(run(get, "unpaid").out.contains("timed out"));
@@ -149,11 +149,13 @@ fn a_repeat_that_did_nothing_does_not_hide_the_attempt_before_it() {
     end_with_policy(&server, "", "paid", "timed out", "RETRY");
 
     let (_, begun) = post(&server, "begin", &json!({"key": "paid", "on_unknown": "RETRY"}));
-    let refused = json!({"key": "paid", "attempt": begun["granted"]["attempt"], "retryable": true});
-    post(&server, "fail", &refused);
-
     let shown = ok(&server.address, &["once", "get", "paid"]);
     assert!(shown.contains("an earlier attempt may have done the work: timed out"), "{shown}");
+
+    let refused = json!({"key": "paid", "attempt": begun["granted"]["attempt"], "retryable": true});
+    post(&server, "fail", &refused);
+    let shown = ok(&server.address, &["once", "get", "paid"]);
+    assert!(shown.contains("outcome unknown: timed out"), "{shown}");
 }
 
 #[test]
@@ -700,4 +702,68 @@ async fn an_attempt_with_an_unknown_outcome_is_replaced_only_if_both_callers_all
         asks.begin("sent").await.unwrap(),
         BeginOutcome::Replay(replay) if &replay.result.body[..] == b"late"
     ));
+}
+
+#[test]
+fn a_command_keeps_its_key_for_good_and_no_replay_extends_a_retention() {
+    let server = Server::start(&[]);
+    let years_left = |key: &str| {
+        let record = &json(&server.address, &["once", "get", key])["record"];
+        record["remaining_ms"].as_str().unwrap().parse::<u64>().unwrap() / (365 * 86_400_000)
+    };
+
+    ok(&server.address, &["once", "marked", "--mark-done"]);
+    once(&server, "skippable", &["--on-unknown=skip"], "true");
+    assert!(years_left("marked") > 50 && years_left("skippable") > 50);
+
+    once(&server, "hourly", &["--retention=1h"], "true");
+    once(&server, "hourly", &["--on-unknown=skip"], "true");
+    ok(&server.address, &["once", "hourly", "--mark-done"]);
+    assert_eq!(years_left("hourly"), 0);
+}
+
+/// Only the time of the log counts, so this takes the shortest retention that there is.
+#[test]
+#[ignore = "needs time"]
+fn a_command_whose_output_has_expired_exits_as_it_did_the_first_time() {
+    let server = Server::start(&[]);
+    for (key, status) in [("passed", 0), ("failed", 3)] {
+        let begin = json!({"key": key, "retention_ms": 60_000, "key_retention_ms": 86_400_000});
+        let attempt = &post(&server, "begin", &begin).1["granted"]["attempt"];
+        let result = json!({"status": status, "body": "migrated"});
+        let (verb, field) = if status == 0 { ("complete", "result") } else { ("fail", "final") };
+        post(&server, verb, &json!({"key": key, "attempt": attempt, field: result}));
+    }
+    let age_ms = || {
+        let record = &post(&server, "get", &json!({"key": "failed"})).1["record"];
+        record["since_ms"].as_str().unwrap().parse::<u64>().unwrap()
+    };
+    wait_for("half of the retention", || age_ms() > 30_000);
+    wait_for("the expiry", || once(&server, "failed", &["--any-command"], "true").out.is_empty());
+
+    for (key, status) in [("passed", 0), ("failed", 3)] {
+        let run = once(&server, key, &[], "echo again");
+        assert_eq!((run.code, &*run.out), (status, ""), "{}", run.err);
+        assert!(run.err.contains("no longer stored"), "{}", run.err);
+    }
+}
+
+#[test]
+fn a_stored_reason_has_no_query_or_password_of_a_url() {
+    let server = Server::start(&[]);
+    let reason = "timeout of https://shop:hush@pay.example/charges?key=hush";
+    end_as_unknown(&server, "", "order-7", reason);
+    ok(&server.address, &["queue", "put", "mails", "to=ada"]);
+    let received = server.post("/v1/queues:receive", r#"{"queues": ["mails"]}"#).body;
+    let job = &serde_json::from_str::<Value>(&received).unwrap()["jobs"][0];
+    let nack = json!({"id": job["id"], "token": job["token"], "reason": reason});
+    assert_eq!(server.post("/v1/queues:nack", nack.to_string()).status, 200);
+
+    for command in [["once", "get", "order-7"], ["job", "get", job["id"].as_str().unwrap()]] {
+        let shown = ok(&server.address, &command);
+        assert!(
+            shown.contains("https://pay.example/charges") && !shown.contains("hush"),
+            "{shown}"
+        );
+    }
 }

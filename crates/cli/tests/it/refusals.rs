@@ -142,12 +142,11 @@ fn a_wait_names_the_holder() {
     let holders = kinds
         .map(|[kind, name]| Background::start(at, &[kind, name, "--ttl", "10m", "sleep", "600"]));
     let is_held = || {
-        ok(at, &["lock", "list"]).contains("sleep 600")
-            && ok(at, &["elect", "e"]).contains("sleep 600")
+        ok(at, &["lock", "list"]).contains("`sleep`") && ok(at, &["elect", "e"]).contains("`sleep`")
     };
     wait_for("both to be held", is_held);
     for ([kind, name], holder) in kinds.into_iter().zip(&holders) {
-        let holder = format!("`sleep 600` (process {} on ", holder.process.id());
+        let holder = format!("`sleep` (process {} on ", holder.process.id());
         // On a busy machine, a short wait may end before "waiting for" is printed, so that line is
         // optional.
         let output = tenure(at, &[kind, name, "--wait", "2s", "true"]);
@@ -170,7 +169,7 @@ fn a_wait_names_the_holder() {
     // The server's error only has a session id, which the CLI replaces with the name of the holding
     // process.
     let stale = tenure(at, &["--command-timeout", "1h", "put", "k", "v", "--require-lock", "l:1"]);
-    assert!(stale.code == 12 && stale.err.contains("`sleep 600` (process "), "{}", stale.err);
+    assert!(stale.code == 12 && stale.err.contains("`sleep` (process "), "{}", stale.err);
 }
 
 /// Extracts the suggested commands from an error's hint.
