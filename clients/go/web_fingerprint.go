@@ -121,6 +121,8 @@ var (
 	// In uuidOrULID, the UUID has no dashes.
 	uuidOrULID = regexp.MustCompile(`^([0-9a-fA-F]{32}|[0-7][0-9a-hjkmnp-tv-zA-HJKMNP-TV-Z]{25})$`)
 	longHex    = regexp.MustCompile(`^[0-9a-f]{16,}$`)
+	longWord   = regexp.MustCompile(`^[a-z]{24,}$`)
+	consonants = regexp.MustCompile(`[^aeiouy]{6}`)
 	keyRuns    = regexp.MustCompile(`[A-Za-z0-9]{4,}`)
 	keyPieces  = regexp.MustCompile(`[A-Z]?[a-z]+|[A-Z]+|[0-9]+`)
 )
@@ -135,6 +137,9 @@ func isRandom(key string) bool {
 	scraps := 0
 	for _, run := range keyRuns.FindAllString(key, -1) {
 		if uuidOrULID.MatchString(run) || (longHex.MatchString(run) && strings.ContainsAny(run, "abcdef")) {
+			return true
+		}
+		if longWord.MatchString(run) && consonants.MatchString(run) {
 			return true
 		}
 

@@ -249,8 +249,10 @@ impl Driver {
                 Ok(json!({"succeeded": transaction.await?.succeeded}))
             }
             "once" => {
-                let records =
-                    client.idempotent("").attempt_ttl(time("ttl_ms")).on_unknown(on_unknown(args));
+                let records = client
+                    .idempotent(text("scope"))
+                    .attempt_ttl(time("ttl_ms"))
+                    .on_unknown(on_unknown(args));
                 let records = records.retention(time("retention_ms"));
                 let records = match &args["fingerprint"] {
                     Value::Null => records,
@@ -280,7 +282,7 @@ impl Driver {
             }
             "once.charge" => {
                 let records = client
-                    .idempotent("")
+                    .idempotent(text("scope"))
                     .attempt_ttl(Duration::from_secs(600))
                     .on_unknown(on_unknown(args));
                 let records = match &args["declare"] {
@@ -319,7 +321,7 @@ impl Driver {
             }
             "once.json" => {
                 let ran = client
-                    .idempotent("")
+                    .idempotent(text("scope"))
                     .run_json(text("key"), |_| async { Ok(args["result"].clone()) })
                     .await?;
                 Ok(json!({"result": ran.result, "ran": !ran.replayed}))
@@ -1196,15 +1198,24 @@ async fn pay(client: &Client, args: &Value) -> Result<Value, Failure> {
     let order = args.clone();
     let handler = move |Extension(attempt): Extension<Attempt>, body: String| async move {
         sleep(time).await;
+        let headers = order["headers"].as_object().into_iter().flatten();
+        let headers = headers.map(|(header, value)| (header.clone(), name(value).to_owned()));
+        let headers = axum::response::AppendHeaders(Vec::from_iter(headers));
         if order["url"].is_null() {
-            return (status, body);
+            return (status, headers, body);
         }
-        charge(&order, &attempt)
+        let (status, body) = charge(&order, &attempt)
             .await
-            .unwrap_or_else(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
+            .unwrap_or_else(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()));
+        (status, headers, body)
     };
-    let mut service: Router = Router::new().route("/pay", post(handler)).layer(keys);
-    let mut request = Request::post("/pay").header("x-user", name(&args["caller"]));
+    let mut service: Router =
+        Router::new().route("/pay", post(handler)).layer(keys.service("shop"));
+    let target = args["query"].as_str().map_or("/pay".to_owned(), |query| format!("/pay?{query}"));
+    let mut request = Request::post(target).header("x-user", name(&args["caller"]));
+    if let Some(host) = args["host"].as_str() {
+        request = request.header("host", host);
+    }
     if let Some(key) = args["key"].as_str() {
         request = request.header(IDEMPOTENCY_KEY, key);
     }

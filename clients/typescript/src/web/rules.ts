@@ -44,6 +44,8 @@ const URL_WITH_HOST = /^(?:([a-z][a-z\d+.-]*):)?\/\/([^/?#]+)([^?#]*)(?:\?([^#]*
 const UUID = /[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}/i;
 /** A UUID without dashes, a ULID, or 16 or more lowercase hex digits with a letter among them. */
 const RANDOM_ID = /^([0-9a-fA-F]{32}|[0-7][0-9a-hjkmnp-tv-zA-HJKMNP-TV-Z]{25}|(?=.*[a-f])[0-9a-f]{16,})$/;
+/** Many small letters that nobody can pronounce. */
+const JUMBLE = /^(?=.*[^aeiouy]{6})[a-z]{24,}$/;
 const RANDOM_KEY_MIN = 16;
 const RANDOM_SCRAPS_MIN = 4;
 
@@ -137,7 +139,7 @@ export function isGuestKey(key: string): boolean {
  */
 export function isRandom(key: string): boolean {
   const runs = key.match(/[A-Za-z0-9]{4,}/g) ?? [];
-  if (UUID.test(key) || runs.some((run) => RANDOM_ID.test(run))) return true;
+  if (UUID.test(key) || runs.some((run) => RANDOM_ID.test(run) || JUMBLE.test(run))) return true;
 
   // People write words and numbers. Random text falls into short or unpronounceable scraps.
   const pieces = runs.flatMap((run) => run.match(/[A-Z]?[a-z]+|[A-Z]+|[0-9]+/g) ?? []);

@@ -256,8 +256,11 @@ async fn without_the_service_nothing_runs() {
     let options = tenure_client::ClientOptions::default().timeout(Duration::from_millis(300));
     let client = Client::with_options([unused], options).unwrap();
     let orders = Arc::new(Orders::default());
-    let address =
-        serve(IdempotencyLayer::new(&client, |_| Some("alice".to_owned())), orders.clone()).await;
+    let address = serve(
+        IdempotencyLayer::new(&client, |_| Some("alice".to_owned())).service("shop"),
+        orders.clone(),
+    )
+    .await;
     let refused = send_retrying(&address, "POST", "/orders", "idempotency-key: k\r\n", "{}").await;
     assert_eq!((refused.status, &*kind(&refused)), (503, "unavailable"));
     assert_eq!(orders.count.load(Ordering::SeqCst), 0);
@@ -272,7 +275,7 @@ async fn a_service_runs_in_the_span_of_its_request() {
     let _logs = tracing::subscriber::set_default(tracing_subscriber::registry());
     let span_name =
         || async { tracing::Span::current().metadata().map_or("none", tracing::Metadata::name) };
-    let layer = IdempotencyLayer::new(&client, |_| Some("alice".to_owned()));
+    let layer = IdempotencyLayer::new(&client, |_| Some("alice".to_owned())).service("shop");
     let mut app: Router = Router::new().route("/", post(span_name)).layer(layer);
     let request = axum::http::Request::post("/")
         .header("idempotency-key", "1")

@@ -24,7 +24,10 @@ use crate::rust_client::{HOUR, within_limit};
 
 fn keys(server: &TestServer) -> IdempotencyLayer {
     // Use a long lease, so that the tests fail unless the layer itself reports a dead attempt.
-    IdempotencyLayer::new(server.client(), |_| Some("ann".to_owned())).attempt_ttl(HOUR).wait(LIMIT)
+    IdempotencyLayer::new(server.client(), |_| Some("ann".to_owned()))
+        .service("shop")
+        .attempt_ttl(HOUR)
+        .wait(LIMIT)
 }
 
 fn request(path: &str, key: &str) -> axum::http::request::Builder {
@@ -266,7 +269,7 @@ async fn an_event_is_identified_by_its_id_and_its_url() {
     let server = TestServer::start().await;
     let id = |_: &_, body: &Bytes| Some(str::from_utf8(body).ok()?.split_once(':')?.0.to_owned());
     let app = Router::new().route("/events", post(|body: String| async { body }));
-    let app = app.layer(IdempotencyLayer::webhook(server.client(), id));
+    let app = app.layer(IdempotencyLayer::webhook(server.client(), id).service("shop"));
     for (url, body, expected) in [
         ("/events", "7:first", "200 7:first"),
         ("/events", "7:second", "200 7:first"),
@@ -276,4 +279,28 @@ async fn an_event_is_identified_by_its_id_and_its_url() {
     ] {
         assert_eq!(read(call(&app, Request::post(url), body).await).await, expected);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[should_panic(expected = "needs `.service(NAME)`")]
+async fn a_layer_without_the_name_of_its_service_is_refused() {
+    let server = TestServer::start().await;
+    let _: Router = Router::new().route("/", post(async || "")).layer(keys(&server).service(""));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_service_may_depend_on_the_request() {
+    let server = TestServer::start().await;
+    let by_host = keys(&server).service_of(|request| {
+        tenure_client::http::host_name(request.headers["host"].to_str().unwrap())
+    });
+    let handler = async |headers: HeaderMap| headers["host"].to_str().unwrap().to_owned();
+    let app = Router::new().route("/", post(handler)).layer(by_host);
+    let send =
+        async |host| read(call(&app, request("/", "k").header("host", host), "").await).await;
+
+    assert_eq!(send("acme.example").await, "200 acme.example");
+    assert_eq!(send("globex.example").await, "200 globex.example");
+    assert_eq!(send("acme.example:80").await, "200 acme.example");
+    assert_eq!(send("127.0.0.1").await, "500 service-missing");
 }

@@ -352,7 +352,7 @@ fn shop(client: Client) -> Router {
     let transactions = from_fn(async |request: Request, next: Next| next.run(request).await);
 
     let user = |request: &Parts| request.headers.get("x-user")?.to_str().ok().map(str::to_owned);
-    let keys = IdempotencyLayer::new(&client, user);
+    let keys = IdempotencyLayer::new(&client, user).service("shop");
     let app = Router::new().route("/orders", post(create_order)).layer(transactions).layer(keys);
 
     async fn create_order(Extension(attempt): Extension<Attempt>, Json(order): Json<Order>) -> Response {
@@ -406,7 +406,7 @@ async fn the_layer_charges_once_for_each_user_and_key() {
 #[tokio::test]
 async fn after_a_timeout_the_retry_gets_the_receipt_that_was_looked_up() {
     let server = TestServer::start().await;
-    let keys = IdempotencyLayer::new(server.client(), |_| Some("ada".to_owned()));
+    let keys = IdempotencyLayer::new(server.client(), |_| Some("ada".to_owned())).service("shop");
     let create_order = async |Json(order): Json<Order>| charge(&order, "").await;
     let app = Router::new().route("/orders", post(create_order)).layer(with_lookup(keys));
 

@@ -27,6 +27,8 @@ const TOO_MANY_REQUESTS: [&str; 2] = ["HTTP status client error (429 ", "http st
 /// How the messages of lettre begin for a negative SMTP reply. It gives up the whole mail at the
 /// first one, and ignores the reply to QUIT.
 const MAIL_REFUSED: [&str; 2] = ["transient error (4", "permanent error (5"];
+/// Words with which an error says that its request was sent more than once.
+const TRIES: [&str; 4] = ["retries", "retry", "attempts", "tries"];
 /// Parts of messages, in lower case, with which libraries report that they got no final response.
 const NO_FINAL_RESPONSE: [&str; 7] = [
     "timed out",
@@ -185,7 +187,13 @@ fn verdict(error: &(dyn StdError + 'static)) -> Option<bool> {
     let message = message_of(error);
     let starts_with = |starts: &[&str]| starts.iter().any(|start| message.starts_with(start));
     let is_limited = chain(error).count() == 1 && starts_with(&TOO_MANY_REQUESTS);
-    (is_refused || is_limited || starts_with(&MAIL_REFUSED)).then_some(true)
+    if is_refused || is_limited || starts_with(&MAIL_REFUSED) {
+        return Some(true);
+    }
+
+    // An error that counts its tries describes only the last one.
+    let mut words = message.split(|c: char| c.is_whitespace() || ",.:()".contains(c));
+    words.any(|word| TRIES.iter().any(|tries| word.eq_ignore_ascii_case(tries))).then_some(false)
 }
 
 #[cfg(test)]
@@ -197,10 +205,15 @@ mod tests {
     #[error("the charge failed")]
     struct ChargeError(#[source] BoxError);
 
-    fn examples() -> [(BoxError, bool); 11] {
+    #[derive(Debug, thiserror::Error)]
+    #[error("Request failed after 3 retries")]
+    struct RetryError(#[source] io::Error);
+
+    fn examples() -> [(BoxError, bool); 12] {
         let refused = || io::Error::from(ErrorKind::ConnectionRefused);
         [
             (refused().into(), true),
+            (RetryError(refused()).into(), false),
             ("HTTP status client error (429 Too Many Requests) for url (http://a/)".into(), true),
             ("HTTP status server error (504 Gateway Timeout) for url (http://a/429)".into(), false),
             ("transient error (421): too busy".into(), true),

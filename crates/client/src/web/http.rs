@@ -10,7 +10,8 @@
 //!
 //! A key belongs to a service, a caller, a method and a path ([`scope`]). So two services that use
 //! the same Tenure never get each other's responses, and a service can pass the key of its caller
-//! on to the next service.
+//! on to the next service. With a key that is not random, a retry must also have the [`Claim`] to a
+//! stored response.
 //!
 //! # Which requests are equal
 //!
@@ -29,8 +30,6 @@
 //! `tests/conformance/idempotency.json`.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -43,6 +42,8 @@ use sha2::{Digest, Sha256};
 use crate::once::idempotent::{Fingerprint, InFlight, Replay};
 use crate::transport::error::{Code, Error};
 use crate::transport::pipeline::SPLIT_BRAIN;
+pub use crate::web::owner::{Claim, OWNER, event_address, host_name, host_owner, is_random};
+pub use crate::web::verdict::RequestFacts;
 
 /// The header with the key.
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
@@ -63,7 +64,8 @@ pub const PROBLEM_TYPES: &str = "urn:tenure:idempotency:";
 /// Headers that are not stored with a response, because they belong to one login, time, connection
 /// or trace. All others are stored: without its `content-encoding`, for example, a response cannot
 /// be read.
-pub const NOT_STORED_HEADERS: [&str; 16] = [
+pub const NOT_STORED_HEADERS: [&str; 17] = [
+    OWNER,
     "set-cookie",
     "date",
     "content-length",
@@ -95,17 +97,11 @@ pub const RETENTION: Duration = Duration::from_secs(24 * 3_600);
 pub const KEY_RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
 
 /// A path is treated as a login endpoint if its last segment is one of these words.
-const LOGINS: [&str; 9] = [
-    "login",
-    "log_in",
-    "log-in",
-    "logon",
-    "wp-login",
-    "signin",
-    "sign_in",
-    "sign-in",
-    "authenticate",
-];
+const LOGINS: [&str; 8] =
+    ["login", "log_in", "log-in", "logon", "wp-login", "signin", "sign_in", "sign-in"];
+/// `authenticate` is a login only below these segments and versions. Payments are authenticated too.
+const LOGIN_PARENTS: [&str; 9] =
+    ["", "api", "auth", "user", "users", "account", "accounts", "session", "sessions"];
 /// Words in the URLs of login pages. `auth` is not among them, because banks use it in the URLs
 /// that continue a card payment.
 const LOGIN_WORDS: [&str; 10] = [
@@ -170,15 +166,15 @@ pub enum Verdict {
 pub type StatusPolicy = fn(StatusCode) -> Verdict;
 
 /// The default status policy: 2xx, 3xx and 4xx are stored. Some statuses free the key instead,
-/// because nothing was done and a retry may succeed: 401, 403, 407, 409, 412, 419 (Laravel: the
-/// CSRF token has expired), 421, 423, 425, 428, 429, and also 307 and 308, after which the client
-/// sends the same request to another path. After 408 and 5xx, the outcome is unknown.
+/// because nothing was done and a retry may succeed: 401, 403, 407, 412, 419 (Laravel: the CSRF
+/// token has expired), 421, 423, 425, 428 and 429. After 408 and 5xx, the outcome is unknown.
+///
+/// Under any policy, a 409 with `Retry-After` frees the key. So does a 307 or 308 that leads to a
+/// login, or that changes only the scheme or the host.
 #[must_use]
 pub fn standard(status: StatusCode) -> Verdict {
     match status.as_u16() {
-        307 | 308 | 401 | 403 | 407 | 409 | 412 | 419 | 421 | 423 | 425 | 428 | 429 => {
-            Verdict::Release
-        }
+        401 | 403 | 407 | 412 | 419 | 421 | 423 | 425 | 428 | 429 => Verdict::Release,
         408 | 500.. => Verdict::Ambiguous,
         _ => Verdict::Store,
     }
@@ -201,18 +197,6 @@ pub fn success_only(status: StatusCode) -> Verdict {
     }
 }
 
-/// Returns the verdict for a response without the header [`IDEMPOTENCY_OUTCOME`].
-#[must_use]
-pub fn verdict(policy: StatusPolicy, status: StatusCode, has_forgery_token: bool) -> Verdict {
-    // If the CSRF token is too old, Rails responds with 422 and ASP.NET with 400. The page then
-    // sends the same request with a new token.
-    if has_forgery_token && [400, 422].contains(&status.as_u16()) {
-        Verdict::Release
-    } else {
-        policy(status)
-    }
-}
-
 /// The HTTP status that corresponds to a gRPC status. gRPC itself always responds with 200.
 #[must_use]
 pub fn call_status(headers: &HeaderMap) -> Option<StatusCode> {
@@ -225,8 +209,10 @@ pub fn call_status(headers: &HeaderMap) -> Option<StatusCode> {
         b"6" => StatusCode::UNPROCESSABLE_ENTITY,
         b"7" => StatusCode::FORBIDDEN,
         b"8" => StatusCode::TOO_MANY_REQUESTS,
-        // FAILED_PRECONDITION, ABORTED.
-        b"9" | b"10" => StatusCode::CONFLICT,
+        // FAILED_PRECONDITION.
+        b"9" => StatusCode::CONFLICT,
+        // ABORTED, with which a service asks for a retry.
+        b"10" => StatusCode::LOCKED,
         // UNIMPLEMENTED.
         b"12" => StatusCode::NOT_FOUND,
         b"16" => StatusCode::UNAUTHORIZED,
@@ -244,15 +230,24 @@ pub fn is_login(path: &str) -> bool {
     let name = last.split('.').next().unwrap_or_default();
     let gives_tokens =
         ["oauth", "oauth2", "openid-connect"].iter().any(|word| before.ends_with(word));
-    LOGINS.contains(&name) || (name == "token" && gives_tokens)
+    let is_version =
+        |segment: &str| segment.strip_prefix('v').is_some_and(|n| n.parse::<u32>().is_ok());
+    let is_about_users =
+        || before.split('/').all(|it| LOGIN_PARENTS.contains(&it) || is_version(it));
+    LOGINS.contains(&name)
+        || (name == "token" && gives_tokens)
+        || (name == "authenticate" && is_about_users())
 }
 
 /// True if a response redirects to a login page, which means that nothing was done.
 #[must_use]
 pub fn leads_to_login(response: &http::response::Parts) -> bool {
     let target = response.headers.get(LOCATION).filter(|_| response.status.is_redirection());
-    let target =
-        target.and_then(|target| target.to_str().ok()).unwrap_or_default().to_ascii_lowercase();
+    target.and_then(|target| target.to_str().ok()).is_some_and(is_login_page)
+}
+
+pub(super) fn is_login_page(location: &str) -> bool {
+    let target = location.to_ascii_lowercase();
     let path = target.split('?').next().unwrap_or_default();
     path.split(|c: char| !c.is_ascii_alphanumeric() && !"-_".contains(c))
         .any(|word| LOGIN_WORDS.contains(&word))
@@ -337,13 +332,12 @@ pub fn check_key(key: &str) -> Result<(), KeyError> {
 }
 
 /// Checks the key of an anonymous caller. All anonymous callers share one scope, so their keys must
-/// be random.
+/// be long. Only a random one gets its response again: see [`Claim`].
 ///
 /// # Errors
-/// The key is too short, or has fewer than four different letters and digits.
+/// The key is too short.
 pub fn check_guest_key(key: &str) -> Result<(), KeyError> {
-    let kinds: BTreeSet<u8> = key.bytes().filter(u8::is_ascii_alphanumeric).collect();
-    if key.len() < GUEST_KEY_MIN || kinds.len() < 4 {
+    if key.len() < GUEST_KEY_MIN {
         return Err(KeyError::Guessable);
     }
     Ok(())
@@ -407,22 +401,6 @@ pub fn scope(service: &str, caller: &str, method: &str, path: &str) -> String {
 /// Percent-encodes bytes as printable text without spaces. Different inputs give different outputs.
 fn escape(bytes: &[u8]) -> String {
     percent_encode(bytes, ESCAPED).to_string()
-}
-
-/// The service that a `Host` header names. `localhost` and IP addresses are ignored, because they
-/// can differ between the processes of a service.
-#[must_use]
-pub fn service_of_host(host: &str) -> Option<String> {
-    let host = host.trim();
-    let name = match host.rsplit_once(':') {
-        Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) => name,
-        _ => host,
-    };
-    let name = name.trim_end_matches('.').to_ascii_lowercase();
-    let is_address = name.is_empty()
-        || name == "localhost"
-        || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
-    (!is_address).then_some(name)
 }
 
 /// Parses an RFC 9651 quoted string. Parameters after it are not part of the key.
@@ -495,6 +473,7 @@ pub fn replayed<B>(replay: &Replay, body: B) -> Response<B> {
     // The body alone determines these, and an operator's value could contradict it.
     headers.remove(http::header::CONTENT_LENGTH);
     headers.remove(http::header::TRANSFER_ENCODING);
+    headers.remove(OWNER);
 
     headers.insert(IDEMPOTENT_REPLAYED, HeaderValue::from_static("true"));
     headers.insert(AGE, HeaderValue::from(replay.finished.as_secs()));
@@ -1035,7 +1014,9 @@ fn number(text: &str) -> Option<String> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
     use crate::transport::error::Problem;
 
@@ -1049,12 +1030,12 @@ mod tests {
     }
 
     /// The examples with which the clients of all languages are tested.
-    fn shared() -> serde_json::Value {
+    pub(in crate::web) fn shared() -> serde_json::Value {
         serde_json::from_str(include_str!("../../../../tests/conformance/idempotency.json"))
             .unwrap()
     }
 
-    fn list(value: &serde_json::Value) -> &[serde_json::Value] {
+    pub(in crate::web) fn list(value: &serde_json::Value) -> &[serde_json::Value] {
         value.as_array().unwrap()
     }
 
@@ -1108,12 +1089,6 @@ mod tests {
                     .map(|name| example[name].as_str().unwrap());
             assert_eq!(scope(service, caller, method, path), is);
         }
-        for example in list(&shared["hosts"]) {
-            assert_eq!(
-                service_of_host(example["host"].as_str().unwrap()).as_deref(),
-                example["service"].as_str()
-            );
-        }
         for example in list(&shared["callers"]) {
             let caller = example["caller"].as_str().unwrap();
             let is = if is_placeholder(caller) {
@@ -1128,22 +1103,8 @@ mod tests {
     }
 
     #[test]
-    fn statuses_logins_and_defaults_are_those_of_all_languages() {
+    fn logins_and_defaults_are_those_of_all_languages() {
         let shared = shared();
-        for example in list(&shared["statuses"]) {
-            let outcome = example["outcome"]
-                .as_str()
-                .map(|outcome| (IDEMPOTENCY_OUTCOME, outcome.parse().unwrap()));
-            let status = example["status"].to_string().parse().unwrap();
-            let is = match take_outcome_header(&mut outcome.into_iter().collect())
-                .unwrap_or(standard(status))
-            {
-                Verdict::Store => "store",
-                Verdict::Release => "release",
-                Verdict::Ambiguous => "unknown",
-            };
-            assert_eq!(is, example["is"], "{example}");
-        }
         for example in list(&shared["logins"]) {
             assert_eq!(is_login(example["path"].as_str().unwrap()), example["login"], "{example}");
         }
@@ -1194,10 +1155,10 @@ mod tests {
     #[test]
     fn the_status_decides_whether_a_response_is_stored() {
         let verdict_for = |code| standard(StatusCode::from_u16(code).unwrap());
-        for code in [200, 201, 302, 400, 404, 422] {
+        for code in [200, 201, 302, 307, 308, 400, 404, 409, 422] {
             assert_eq!(verdict_for(code), Verdict::Store, "{code}");
         }
-        for code in [307, 308, 401, 403, 407, 409, 412, 419, 421, 423, 425, 428, 429] {
+        for code in [401, 403, 407, 412, 419, 421, 423, 425, 428, 429] {
             assert_eq!(verdict_for(code), Verdict::Release, "{code}");
         }
         for code in [408, 500, 502, 503, 504] {

@@ -2,5 +2,9 @@
 
 #[cfg(feature = "http")]
 pub mod http;
+#[cfg(feature = "http")]
+mod owner;
 #[cfg(feature = "tower")]
 pub mod tower;
+#[cfg(feature = "http")]
+mod verdict;

@@ -14,13 +14,14 @@
 //!   may be done. A person has to decide (`tenure once reconcile`). With [`OnUnknown::Retry`], the
 //!   request runs again instead. The extension [`Attempt`] has an [effect
 //!   key](Attempt::effect_key), with which other systems can detect the repeat.
+//! - 409 `caller-unsure`: the key is not random, and the stored response may be another customer's.
 //! - 413: the body is too large.
 //! - 422: the key was first used for another request.
 //! - 503: Tenure is unavailable, and nothing ran.
 //!
 //! A key belongs to a service, a caller, a method and a path ([`crate::http::scope`]). A nested
-//! router of axum removes the beginning of the path, so add the layer to the outer router. [Name
-//! the service](IdempotencyLayer::service) if several services use the same Tenure.
+//! router of axum removes the beginning of the path, so add the layer to the outer router. The
+//! layer needs the [name of the service](IdempotencyLayer::service).
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -37,7 +38,8 @@
 //! let client = Client::connect(["127.0.0.1:2379"]).await?;
 //! let keys = IdempotencyLayer::new(&client, |request| {
 //!     request.headers.get("x-user")?.to_str().ok().map(str::to_owned)
-//! });
+//! })
+//! .service("shop");
 //! let app = Router::new().route("/orders", post(create_order)).layer(keys);
 //!
 //! // On SIGTERM, finish the running requests.
@@ -79,7 +81,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use http::header::{ACCEPT_ENCODING, HOST, HeaderName};
+use http::header::{ACCEPT_ENCODING, HeaderName};
 use http::{Method, Request, Response, StatusCode, request::Parts};
 use http_body::Body;
 use http_body_util::{BodyExt as _, Full};
@@ -99,19 +101,26 @@ use crate::once::scope::Scope;
 use crate::transport::client::Client;
 use crate::transport::declare::setters;
 use crate::transport::error::Code;
+use crate::web::http::{
+    Claim, KEY_RETENTION, MAX_BODY, NOT_STORED_HEADERS, RETENTION, Rejection, RequestFacts, Retry,
+    WAIT, check_guest_key, check_key, event_address, fingerprint, host_owner, is_guest, is_login,
+    is_placeholder, is_random, key_in, replayed, replayed_trailers, scope,
+};
 pub use crate::web::http::{
     IDEMPOTENCY_FIRST_SEEN, IDEMPOTENCY_KEY, IDEMPOTENCY_OUTCOME, IDEMPOTENT_REPLAYED,
     PROBLEM_TYPES, StatusPolicy, Verdict, keep_errors, standard, success_only,
-};
-use crate::web::http::{
-    KEY_RETENTION, MAX_BODY, NOT_STORED_HEADERS, RETENTION, Rejection, Retry, WAIT,
-    check_guest_key, check_key, fingerprint, has_forgery_token, is_guest, is_login, is_placeholder,
-    key_in, replayed, replayed_trailers, scope, service_of_host,
 };
 
 /// How long to keep reading and discarding the body of a refused request.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
+const SERVICE_MISSING: &str = "the idempotency layer needs `.service(NAME)` or TENURE_SERVICE. If this \
+    service has run before, use the name under which its keys are stored: the first word of their \
+    scope in `tenure once list`. Otherwise choose a name that never changes";
+/// What the log advises if a response is withheld.
+const OWNER_ADVICE: &str = "let `principal` name each caller with its tenant, or use `service_of`";
+
+type ServiceName = Arc<dyn Fn(&Parts) -> String + Send + Sync>;
 type Principal = Arc<dyn Fn(&Parts) -> Option<String> + Send + Sync>;
 type Settle =
     Arc<dyn Fn(UnknownOutcome, Request<Bytes>) -> BoxFuture<'static, Settlement> + Send + Sync>;
@@ -124,7 +133,7 @@ pub struct IdempotencyLayer {
     wait: Duration,
     required: bool,
     protects_logins: bool,
-    service: Option<String>,
+    service: Option<ServiceName>,
     principal: Principal,
     /// Finds the key of a webhook's event. `None` for other routes.
     event_id: Option<EventId>,
@@ -150,18 +159,19 @@ impl IdempotencyLayer {
     ///
     /// `principal` returns the authenticated caller, as a value that never changes, such as the id
     /// of a user. `None` refuses a request that has a key (401). For callers without a login return
-    /// `guest`: their keys need 16 random characters.
+    /// `guest`: their keys must be random, such as UUIDs.
     #[must_use]
     pub fn new(
         client: &Client,
         principal: impl Fn(&Parts) -> Option<String> + Send + Sync + 'static,
     ) -> Self {
+        let service = std::env::var("TENURE_SERVICE").unwrap_or_default();
         Self {
             records: client.idempotent("").retention(RETENTION).key_retention(KEY_RETENTION),
             wait: WAIT,
             required: true,
             protects_logins: false,
-            service: std::env::var("TENURE_SERVICE").ok().filter(|name| !name.is_empty()),
+            service: fixed_name(service),
             principal: Arc::new(principal),
             event_id: None,
             settle: None,
@@ -185,7 +195,8 @@ impl IdempotencyLayer {
     /// # fn example(client: tenure_client::Client) {
     /// let events = tenure_client::tower::IdempotencyLayer::webhook(&client, |_, body| {
     ///     Some(serde_json::from_slice::<serde_json::Value>(body).ok()?["id"].as_str()?.to_owned())
-    /// });
+    /// })
+    /// .service("shop");
     /// # }
     /// ```
     #[must_use]
@@ -228,9 +239,15 @@ setters! { impl IdempotencyLayer;
     fn protect_logins(it, protect: bool) { it.protects_logins = protect }
 
     /// The name of the service to which the keys belong. It must be the same in all processes of
-    /// the service. Default: `TENURE_SERVICE`, then the host name of the request, and for IP
-    /// addresses the name of this program.
-    fn service(it, name: impl Into<String>) { it.service = Some(name.into()) }
+    /// the service, and never change. Default: `TENURE_SERVICE`. Without a name, adding the layer
+    /// to a service panics.
+    fn service(it, name: impl Into<String>) { it.service = fixed_name(name.into()) }
+
+    /// Like [`service`](Self::service), for a program that serves several services. A request
+    /// whose name is empty gets 500.
+    fn service_of(it, name: impl Fn(&Parts) -> String + Send + Sync + 'static) {
+        it.service = Some(Arc::new(name));
+    }
 
     /// Sets the function that decides which responses are stored: [`standard`] by default.
     fn status_policy(it, status_policy: StatusPolicy) { it.status_policy = status_policy }
@@ -275,10 +292,15 @@ setters! { impl IdempotencyLayer;
     fn exclude_header(it, header: HeaderName) { it.not_stored_headers.push(header) }
 }
 
+fn fixed_name(name: String) -> Option<ServiceName> {
+    if name.is_empty() { None } else { Some(Arc::new(move |_| name.clone())) }
+}
+
 impl<S> Layer<S> for IdempotencyLayer {
     type Service = IdempotencyService<S>;
 
     fn layer(&self, inner: S) -> Self::Service {
+        assert!(self.service.is_some(), "{SERVICE_MISSING}");
         IdempotencyService { inner, settings: Arc::new(self.clone()) }
     }
 }
@@ -338,7 +360,7 @@ where
         let body = boxed(body);
         Box::pin(async move {
             // A replay or a refusal is sent without calling the service.
-            let (attempt, body) = match begin(&settings, &parts, body, key).await {
+            let (attempt, body, claim) = match begin(&settings, &parts, body, key).await {
                 Ok(granted) => granted,
                 Err(mut response) => {
                     cors.apply(response.headers_mut());
@@ -350,7 +372,8 @@ where
             parts.headers.remove(ACCEPT_ENCODING);
             parts.extensions.insert(attempt.clone());
             let recorder = Recorder {
-                has_forgery_token: has_forgery_token(&parts.headers, &body),
+                request: RequestFacts::of(&parts, &body).running_as(&attempt),
+                claim,
                 attempt,
                 status_policy: settings.status_policy,
                 not_stored_headers: settings.not_stored_headers.clone(),
@@ -418,24 +441,24 @@ async fn begin(
     parts: &Parts,
     mut body: BoxBody,
     key: Result<KeySource, Rejection>,
-) -> Result<(Attempt, Bytes), Response<BoxBody>> {
+) -> Result<(Attempt, Bytes, Claim), Response<BoxBody>> {
     let reading = async {
         match key? {
             KeySource::Header(key) => {
-                let scope = scope_of(settings, parts, &key)?;
+                let sender = sender_of(settings, parts, &key)?;
                 let content = read(&mut body, settings.request_bytes_max).await?;
-                Ok((scope, key, content))
+                Ok((sender, key, content))
             }
             KeySource::Event(event_id) => {
                 let content = read(&mut body, settings.request_bytes_max).await?;
                 let key = event_id(parts, &content)
                     .ok_or_else(|| Rejection::malformed("the event has no id"))?;
                 check_key(&key).map_err(Rejection::malformed)?;
-                Ok((scope_of(settings, parts, &key)?, key, content))
+                Ok((sender_of(settings, parts, &key)?, key, content))
             }
         }
     };
-    let (scope, key, content) = reading.await.map_err(|refusal| {
+    let (sender, key, content) = reading.await.map_err(|refusal| {
         // Drain the body. Otherwise the connection would be reset while the client is still
         // sending, and the client would not get the refusal.
         tokio::spawn(tokio::time::timeout(DRAIN_TIMEOUT, async move {
@@ -443,6 +466,15 @@ async fn begin(
         }));
         refuse(refusal)
     })?;
+
+    let scope = scope_of(settings, parts, &sender, &key).await.map_err(refuse)?;
+    let claim = if settings.event_id.is_some() || is_random(&key) {
+        Claim::Scope
+    } else if is_guest(&sender.caller) {
+        Claim::Guest
+    } else {
+        Claim::Owner(host_owner(parts))
+    };
 
     let mut records = settings.records.clone().scope(scope);
     // A provider may change everything except the id between two deliveries of an event.
@@ -452,7 +484,11 @@ async fn begin(
     }
     if let Some(settle) = settings.settle.clone() {
         let request = Request::from_parts(parts.clone(), content.clone());
-        records = records.settle(move |unknown| settle(unknown, request.clone()));
+        let claim = claim.clone();
+        records = records.settle(move |unknown| {
+            let claim = claim.clone();
+            settle(unknown, request.clone()).map(move |found| claim.mark_settlement(found))
+        });
     }
 
     let outcome = match records.begin(&key).await {
@@ -465,8 +501,11 @@ async fn begin(
     };
 
     match outcome {
-        Ok(BeginOutcome::Granted(attempt)) => Ok((attempt, content)),
-        Ok(BeginOutcome::Replay(stored)) => Err(replay(&stored)),
+        Ok(BeginOutcome::Granted(attempt)) => Ok((attempt, content, claim)),
+        Ok(BeginOutcome::Replay(stored)) => {
+            claim.check(&stored.result, &key, OWNER_ADVICE).map_err(refuse)?;
+            Err(replay(&stored))
+        }
         Ok(BeginOutcome::InFlight(flight)) => Err(refuse(Rejection::in_flight(&flight))),
         Err(error) if settings.settle.is_some() && error.code() == Some(Code::NeedsReconcile) => {
             Err(refuse(Rejection::of(&error).until_settled()))
@@ -546,8 +585,13 @@ fn key_of(settings: &IdempotencyLayer, parts: &Parts) -> Result<Option<KeySource
     }
 }
 
-/// The scope of an idempotency key, which identifies the key's owner.
-fn scope_of(settings: &IdempotencyLayer, parts: &Parts, key: &str) -> Result<String, Rejection> {
+/// To whom an idempotency key belongs.
+struct Sender {
+    service: String,
+    caller: String,
+}
+
+fn sender_of(settings: &IdempotencyLayer, parts: &Parts, key: &str) -> Result<Sender, Rejection> {
     let Some(caller) = (settings.principal)(parts).filter(|name| !is_placeholder(name)) else {
         let reason = "a request with a key needs a known caller";
         return Err(Rejection::new(
@@ -561,22 +605,37 @@ fn scope_of(settings: &IdempotencyLayer, parts: &Parts, key: &str) -> Result<Str
         check_guest_key(key).map_err(Rejection::malformed)?;
     }
 
-    // A service without a configured name is named after its host, or else after this program.
-    let service = settings.service.clone().or_else(|| {
-        let host = parts.uri.host().or_else(|| parts.headers.get(HOST)?.to_str().ok());
-        service_of_host(host?)
-    });
-    let service = service.unwrap_or_else(|| {
-        let program = std::env::current_exe().ok();
-        program
-            .and_then(|path| Some(path.file_name()?.to_string_lossy().into_owned()))
-            .unwrap_or_default()
-    });
+    let service = settings.service.as_ref().expect("`layer` has checked it")(parts);
+    if service.is_empty() {
+        tracing::error!("`service_of` has returned no name, so the request does not run");
+        let reason = "the service of this request has no name: nothing was done";
+        let status = StatusCode::INTERNAL_SERVER_ERROR;
+        return Err(Rejection::new(status, "service-missing", Retry::SameKey, reason));
+    }
+    Ok(Sender { service, caller })
+}
+
+async fn scope_of(
+    settings: &IdempotencyLayer,
+    parts: &Parts,
+    sender: &Sender,
+    key: &str,
+) -> Result<String, Rejection> {
+    let scope_at =
+        |address: &str| scope(&sender.service, &sender.caller, parts.method.as_str(), address);
+    let path = parts.uri.path();
+    let Some(query) = parts.uri.query().filter(|_| settings.event_id.is_some()) else {
+        return Ok(scope_at(path));
+    };
 
     // A provider sends an event to each registered URL, and URLs may differ only in their query.
-    let path = match parts.uri.path_and_query() {
-        Some(with_query) if settings.event_id.is_some() => with_query.as_str(),
-        _ => parts.uri.path(),
-    };
-    Ok(scope(&service, &caller, parts.method.as_str(), path))
+    // Release 0.1.0 stored the query itself, so an event keeps that scope while it has a record.
+    let old_scope = scope_at(&format!("{path}?{query}"));
+    match settings.records.clone().scope(&old_scope).get(key).await {
+        Ok(_) => Ok(old_scope),
+        Err(error) if error.code() == Some(Code::NotFound) => {
+            Ok(scope_at(&event_address(path, query)))
+        }
+        Err(error) => Err(Rejection::of(&error)),
+    }
 }

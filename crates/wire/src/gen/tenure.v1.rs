@@ -3222,7 +3222,8 @@ pub struct IdempotencyFailRequest {
     #[prost(uint64, tag = "3")]
     pub attempt: u64,
     /// With `unknown`: the cause, for the person who decides, such as `TimeoutError: read timed out`
-    /// or `status 504`. It is shortened to one line of 256 bytes.
+    /// or `status 504`. It is shortened to one line of 256 bytes, and URLs lose their credentials and
+    /// queries.
     #[prost(string, tag = "8")]
     pub reason: ::prost::alloc::string::String,
     #[prost(string, tag = "14")]
@@ -3238,8 +3239,8 @@ pub mod idempotency_fail_request {
     /// Required.
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum How {
-        /// The work may be tried again at once. Must be `true` if set. If an earlier attempt at a job's
-        /// step has an unknown outcome, the step stays abandoned.
+        /// The work may be tried again at once. Must be `true` if set. If an earlier attempt has an
+        /// unknown outcome, the record stays abandoned.
         #[prost(bool, tag = "4")]
         Retryable(bool),
         /// The work failed permanently: later callers get this result.

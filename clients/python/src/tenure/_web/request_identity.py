@@ -40,6 +40,8 @@ UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.ASCII | re.I)
 RANDOM_ID = re.compile(
     r"[0-9a-fA-F]{32}|[0-7][0-9a-hjkmnp-tv-zA-HJKMNP-TV-Z]{25}|(?=.*[a-f])[0-9a-f]{16,}"
 )
+# Many small letters that nobody can pronounce.
+JUMBLE = re.compile(r"(?=.*[^aeiouy]{6})[a-z]{24,}")
 
 # A form field: its name, its file name, and its content.
 Field = Tuple[bytes, bytes, bytes]
@@ -124,7 +126,7 @@ def is_random(key: str) -> bool:
     """Whether no other customer can have chosen this key. This can miss a random key, so it must
     never refuse a first request."""
     runs = re.findall("[A-Za-z0-9]{4,}", key)
-    if UUID.search(key) or any(RANDOM_ID.fullmatch(run) for run in runs):
+    if UUID.search(key) or any(RANDOM_ID.fullmatch(run) or JUMBLE.fullmatch(run) for run in runs):
         return True
 
     # People write words and numbers. Chance makes pieces that are very short, or have no vowel.

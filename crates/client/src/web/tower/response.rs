@@ -28,8 +28,8 @@ use crate::once::idempotent::{Attempt, BODY_BYTES_MAX, BodySink, BoxError, Store
 use crate::transport::client::retry_until_response;
 use crate::transport::error::Problem;
 use crate::web::http::{
-    StatusPolicy, Verdict, call_status, leads_to_login, stored_headers, stored_trailers,
-    take_outcome_header, verdict,
+    Claim, RequestFacts, StatusPolicy, Verdict, call_status, leads_to_login, stored_headers,
+    stored_trailers, take_outcome_header,
 };
 
 /// The longest time that an HTTP client is kept waiting while its response is stored.
@@ -103,7 +103,8 @@ pub(super) struct Recorder {
     pub(super) status_policy: StatusPolicy,
     pub(super) not_stored_headers: Vec<HeaderName>,
     pub(super) attempt: Attempt,
-    pub(super) has_forgery_token: bool,
+    pub(super) request: RequestFacts,
+    pub(super) claim: Claim,
 }
 
 /// How an attempt ends.
@@ -137,12 +138,12 @@ impl Recorder {
         let (mut parts, body) = response.into_parts();
         let stated = take_outcome_header(&mut parts.headers);
         let status = call_status(&parts.headers).unwrap_or(parts.status);
-        let has_ended = self.end_unless_stored(stated, status).await;
+        let has_ended = self.end_unless_stored(stated, status, &parts.headers, b"").await;
         if has_ended {
             return (Response::from_parts(parts, body), None);
         }
 
-        let head = StoredResult {
+        let mut head = StoredResult {
             status: u32::from(parts.status.as_u16()),
             headers: stored_headers(&parts.headers, &self.not_stored_headers),
             // After a client error or a redirect to the login page, a corrected or authenticated
@@ -150,6 +151,7 @@ impl Recorder {
             replaceable: status.is_client_error() || leads_to_login(&parts),
             ..StoredResult::default()
         };
+        self.claim.mark(&mut head);
 
         let (on_discard, discarded) = oneshot::channel();
         // Discarding is harmless if the service has stated the outcome itself. So is replacing a
@@ -211,12 +213,13 @@ impl Recorder {
         stated: Option<Verdict>,
         status: StatusCode,
     ) -> Result<Vec<Frame<Bytes>>, BoxError> {
-        // A gRPC call has its status in the trailers.
-        if self.end_unless_stored(stated, call_status(&content.trailers).unwrap_or(status)).await {
+        // A gRPC call has its status in the trailers. The headers have had their say.
+        let status = call_status(&content.trailers).unwrap_or(status);
+        let StoredResult { body, not_retained, .. } = content.sink.finish();
+        if self.end_unless_stored(stated, status, &HeaderMap::new(), &body).await {
             return Ok(content.last);
         }
         head.headers.extend(stored_trailers(&content.trailers));
-        let StoredResult { body, not_retained, .. } = content.sink.finish();
         let is_superseded =
             self.end(AttemptEnd::Stored(StoredResult { body, not_retained, ..head })).await;
         // If this attempt was replaced, fail the response body, so that the client retries and gets
@@ -224,9 +227,16 @@ impl Recorder {
         if is_superseded { Err(SUPERSEDED.into()) } else { Ok(content.last) }
     }
 
-    /// Ends the attempt and returns true, unless a response with this status is to be stored.
-    async fn end_unless_stored(&self, stated: Option<Verdict>, status: StatusCode) -> bool {
-        match stated.unwrap_or_else(|| verdict(self.status_policy, status, self.has_forgery_token))
+    /// Ends the attempt and returns true, unless this response is to be stored.
+    async fn end_unless_stored(
+        &self,
+        stated: Option<Verdict>,
+        status: StatusCode,
+        headers: &HeaderMap,
+        body: &[u8],
+    ) -> bool {
+        match stated
+            .unwrap_or_else(|| self.request.verdict(self.status_policy, status, headers, body))
         {
             Verdict::Store => return false,
             Verdict::Ambiguous => self.unknown(&format!("status {}", status.as_u16())).await,
