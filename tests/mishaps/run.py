@@ -205,8 +205,9 @@ class Cell(contextlib.ExitStack):
 
     def records(self, *states):
         records = self.rows("idempotency", "all_scopes=true")
-        # The gate has a second record for each key, which stands for no work.
-        return [it for it in records if it["state"] in states and " token%20" not in it["scope"]]
+        # The gate has further records for each key, which stand for no work.
+        records = [it for it in records if it["note"] or not it["scope"].startswith("gate ")]
+        return [it for it in records if it["state"] in states]
 
     def jobs(self, state):
         return self.rows("jobs", f"queue={self.recipe.queue}&state={state}")

@@ -42,6 +42,7 @@ const SLOW_RUST_TESTS: &[&str] = &[
     // These wait for half a minute or more.
     "divergence::",
     "the_key_outlives_its_response",
+    "a_command_whose_output_has_expired",
     "rust_leases::stuck_work",
     // This tries many time zones.
     "clocks_change_as_for_cronie",

@@ -31,7 +31,7 @@ const BUDGETS: [(&str, Job, [usize; 2]); 4] = [
     ("once", once, [136, 46_200]),
     ("job", job, [154, 53_000]),
     ("lock", lock, [195, 47_700]),
-    ("gate", keyed_request, [505, 234_300]),
+    ("gate", keyed_request, [647, 283_500]),
 ];
 const ROUNDS: usize = 200;
 

@@ -13,11 +13,13 @@
 //! the caller. If it is renewed between attempts, the retry seems to come from another caller. It
 //! is refused and never runs.
 
+use std::borrow::Cow;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD_NO_PAD, URL_SAFE_NO_PAD};
 use http::header::{self, AUTHORIZATION, COOKIE, HOST, HeaderMap, HeaderName};
 use sha2::{Digest, Sha256};
-use tenure_client::http::{is_guest, is_placeholder, service_of_host};
+use tenure_client::http::{host_name, is_guest, is_placeholder};
 
 use crate::config::{self, KeyLocation, Profile, Route};
 
@@ -75,13 +77,40 @@ pub(crate) struct Caller {
     /// The caller's name, from its credentials. `None` if they are opaque.
     pub(crate) name: Option<String>,
     pub(crate) proof: [u8; 16],
+    /// Whether the route's settings have identified the caller.
+    pub(crate) is_from_setting: bool,
+    /// Whether the name is stored only as a digest. The user of a Basic login may be an API key.
+    has_secret_name: bool,
 }
 
 impl Caller {
     fn new(name: Option<String>, credentials: &[u8]) -> Self {
         let mut proof = [0; 16];
         proof.copy_from_slice(&Sha256::digest(credentials)[..16]);
-        Self { name, proof }
+        Self { name, proof, is_from_setting: false, has_secret_name: false }
+    }
+
+    fn from_setting(name: Option<String>, credentials: &[u8]) -> Self {
+        Self { is_from_setting: true, ..Self::new(name, credentials) }
+    }
+
+    /// The name as it appears in scopes.
+    pub(crate) fn stored_name(&self) -> Option<Cow<'_, str>> {
+        let name = self.name.as_deref()?;
+        Some(if self.has_secret_name {
+            format!("basic sha256:{:.32x}", Sha256::digest(name)).into()
+        } else {
+            name.into()
+        })
+    }
+
+    /// The caller under which release 0.1.0 has stored this one's requests, if that is another: a
+    /// guest where the route's source is missing, and the user of a Basic login by name.
+    pub(crate) fn in_old_records(&self, route: &Route) -> Option<Self> {
+        if route.caller.is_some() && !self.is_from_setting {
+            return (self.name.as_deref() != Some(GUEST)).then(|| Self::named(""));
+        }
+        self.has_secret_name.then(|| Self { has_secret_name: false, ..self.clone() })
     }
 
     /// A caller whose name comes from the application or from a proxy, so its credentials need not
@@ -89,7 +118,7 @@ impl Caller {
     /// no name.
     pub(crate) fn named(name: &str) -> Self {
         let is_known = !name.is_empty() && !is_placeholder(name) && !is_guest(name);
-        Self::new(
+        Self::from_setting(
             Some(if is_known { format!("user {}", escape_word(name)) } else { GUEST.to_owned() }),
             b"",
         )
@@ -97,20 +126,29 @@ impl Caller {
 
     /// The caller of a request. `in_query` has the credentials from its query.
     pub(crate) fn of(route: &Route, headers: &HeaderMap, in_query: &str) -> Self {
-        // The route may say how to identify its callers.
+        // The route may say how to identify its callers. Without that header or cookie, their
+        // credentials still tell them apart, except in a webhook, whose signature changes.
+        let is_event = route.profile == Profile::Webhook;
         match &route.caller {
             Some(config::CallerSource::Header(name)) => {
-                return Self::named(&String::from_utf8_lossy(&joined(headers, name)));
+                let value = joined(headers, name);
+                let value = String::from_utf8_lossy(&value);
+                if is_event || !is_placeholder(&value) {
+                    return Self::named(&value);
+                }
             }
             Some(config::CallerSource::Cookie(name)) => {
                 let cookie = cookies(headers, |given| given == name);
-                return Self::new(cookie.is_empty().then(|| GUEST.to_owned()), cookie.as_bytes());
+                if !cookie.is_empty() {
+                    return Self::from_setting(None, cookie.as_bytes());
+                }
+                if is_event {
+                    return Self::named("");
+                }
             }
             // All webhook requests count as one caller: each attempt may have a new signature, and
             // the response is not confidential.
-            None if route.profile == Profile::Webhook => {
-                return Self::new(Some("webhook".to_owned()), b"");
-            }
+            None if is_event => return Self::from_setting(Some("webhook".to_owned()), b""),
             Some(config::CallerSource::Check(_)) | None => {}
         }
 
@@ -148,7 +186,8 @@ impl Caller {
             "bearer" | "dpop" | "jwt" | "token" => jwt_subject(rest.trim()),
             _ => None,
         };
-        Self::new(name, &credentials)
+        let has_secret_name = name.is_some() && scheme.eq_ignore_ascii_case("basic");
+        Self { has_secret_name, ..Self::new(name, &credentials) }
     }
 }
 
@@ -204,12 +243,12 @@ pub(crate) fn escape_word(text: &str) -> String {
     text.replace('%', "%25").replace(' ', "%20")
 }
 
-fn joined(headers: &HeaderMap, name: &HeaderName) -> Vec<u8> {
+pub(crate) fn joined(headers: &HeaderMap, name: &HeaderName) -> Vec<u8> {
     headers.get_all(name).iter().map(http::HeaderValue::as_bytes).collect::<Vec<_>>().join(&b'\n')
 }
 
 /// The matching cookies as `NAME=VALUE`, sorted by name.
-fn cookies(headers: &HeaderMap, fits: impl Fn(&str) -> bool) -> String {
+pub(crate) fn cookies(headers: &HeaderMap, fits: impl Fn(&str) -> bool) -> String {
     let all = String::from_utf8_lossy(&joined(headers, &COOKIE)).replace('\n', ";");
     let mut found: Vec<&str> = all
         .split(';')
@@ -250,7 +289,7 @@ pub(crate) fn site(headers: &HeaderMap) -> String {
     // header. The gate has removed the header if it did not come from a proxy.
     let host = headers.get("x-forwarded-host").or_else(|| headers.get(HOST));
     let host = host.and_then(|host| host.to_str().ok()).unwrap_or_default();
-    service_of_host(host.split(',').next().unwrap_or_default()).unwrap_or_default()
+    host_name(host.split(',').next().unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -344,7 +344,16 @@ impl TryFrom<String> for CallerSource {
     fn try_from(text: String) -> Result<Self, String> {
         match text.split_once(':') {
             Some(("header", name)) => header_name(name).map(Self::Header),
-            Some(("cookie", name)) => Ok(Self::Cookie(name.to_owned())),
+            Some(("cookie", name)) => {
+                let is_token = |c: char| c.is_ascii_graphic() && !"=;,\"".contains(c);
+                if name.is_empty() || !name.chars().all(is_token) {
+                    return Err(format!(
+                        "`{text}` does not name a cookie: write it without spaces, such as \
+                         cookie:sessionid"
+                    ));
+                }
+                Ok(Self::Cookie(name.to_owned()))
+            }
             Some(("check", pointer)) if pointer.starts_with('/') => {
                 Ok(Self::Check(pointer.to_owned()))
             }

@@ -35,6 +35,12 @@
 //! callers with a name, and callers without credentials, also write a second record, in the scope
 //! that a caller with an opaque token would use. Its fingerprint is the same for all named callers,
 //! and different for visitors.
+//!
+//! # One key, several hosts
+//!
+//! The host is part of each scope, because two hosts behind one gate may use the same key. A random
+//! key under another host can only be a retry. So such a key has a third record, in a scope without
+//! the host, whose fingerprint is the host that has used it.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -52,9 +58,9 @@ use hyper::body::Incoming;
 use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
 use tenure_client::http::{
-    NOT_STORED_HEADERS, Rejection, Retry, TRAILER, Verdict, call_status, check_guest_key,
-    fingerprint, form_field, has_forgery_token, leads_to_login, replayed, replayed_trailers, scope,
-    stored_headers, stored_trailers, take_outcome_header, verdict,
+    Claim, NOT_STORED_HEADERS, Rejection, RequestFacts, Retry, TRAILER, Verdict, call_status,
+    check_guest_key, event_address, fingerprint, form_field, is_random, leads_to_login, replayed,
+    replayed_trailers, scope, stored_headers, stored_trailers, take_outcome_header,
 };
 use tenure_client::{
     Attempt, BODY_BYTES_MAX, BeginOutcome, BodySink, Code, Decision, Error, Fingerprint,
@@ -69,6 +75,7 @@ use crate::caller::{Caller, GUEST, escape_word, site, split_query};
 use crate::config::{self, KeyLocation, Route, Store};
 use crate::header_case;
 use crate::metrics::Outcome;
+use crate::owner;
 use crate::proxy::{GateState, ResponseBody, without_hops};
 use crate::spool::{BufferedBody, OnDisconnect, Relay, Spool};
 use crate::upstream::{Failure, Reuse, Upstream, UpstreamRequestBody, UpstreamResponseBody, drain};
@@ -89,8 +96,8 @@ pub(crate) const EXPIRES: HeaderName = HeaderName::from_static("idempotency-key-
 /// The prefix of the scope of every idempotency record that a gate writes.
 pub const SCOPE_PREFIX: &str = "gate ";
 
-/// Whether a record is the second one of a request, which lists leave out. `web/work.js` has the
-/// same rule.
+/// Whether a record only marks the key of a request as used, so that lists leave it out.
+/// `web/work.js` has the same rule.
 #[must_use]
 pub fn is_second_record(record: &v1::IdempotencyRecord) -> bool {
     record.scope.starts_with(SCOPE_PREFIX) && record.note.is_empty()
@@ -135,16 +142,18 @@ pub(crate) struct KeyedRequest {
     route: Arc<Route>,
     parts: Parts,
     body: BufferedBody,
-    /// True if the request comes from a web page with a CSRF token.
-    has_forgery_token: bool,
+    facts: RequestFacts,
     key: String,
     caller: Caller,
+    claim: Claim,
     /// The fingerprint of the content, without the caller.
     content: Fingerprint,
     records: Idempotent,
     /// A second idempotency record for the same key. It detects the same request with another kind
     /// of credentials, or a different request with the same opaque token.
     second: Option<Idempotent>,
+    /// The record that binds a random key to its host.
+    host: Option<Idempotent>,
     /// The resource and the fencing token of the request.
     pub(crate) fence: Option<(String, u64)>,
 }
@@ -152,12 +161,19 @@ pub(crate) struct KeyedRequest {
 /// The idempotency attempts that were granted for a running request.
 struct Run {
     attempt: Attempt,
-    /// The attempt on [`KeyedRequest::second`]. That record only marks the key as used.
-    second: Option<Attempt>,
+    marks: Marks,
     /// The second record with a longer retention, if an earlier request has finished it.
     shared: Option<Idempotent>,
     /// Keeps the gate running until the end of the attempts is stored.
     draining: watch::Receiver<bool>,
+}
+
+/// The attempts on [`KeyedRequest::second`] and [`KeyedRequest::host`]. Those records only mark the
+/// key as used.
+#[derive(Clone)]
+struct Marks {
+    second: Option<Attempt>,
+    host: Option<Attempt>,
 }
 
 /// The result of beginning an attempt on one record.
@@ -230,7 +246,8 @@ impl GateState {
         // A webhook provider may change everything except the event id between attempts. It sends
         // an event to each registered URL, so the whole URL is part of the scope.
         let is_event = route.profile == config::Profile::Webhook;
-        let address = if is_event { compared_uri } else { path.to_owned() };
+        let address = if is_event { event_address(path, &query) } else { path.to_owned() };
+        let old_address = (is_event && !query.is_empty()).then_some(compared_uri);
         let content = if is_event {
             // All events get the fingerprint of an empty request, so that only their keys count.
             fingerprint(&Request::new(()).into_parts().0, &[], &Bytes::new(), &[])
@@ -240,9 +257,9 @@ impl GateState {
         } else {
             content_fingerprint(route, &parts, &text)
         };
-        let has_forgery_token = has_forgery_token(&parts.headers, &text);
-        drop((text, memory_permit));
         parts.uri = original_uri;
+        let facts = RequestFacts::of(&parts, &text);
+        drop((text, memory_permit));
 
         let caller = match &route.caller {
             Some(config::CallerSource::Check(pointer)) => {
@@ -251,23 +268,44 @@ impl GateState {
             _ => Caller::of(route, &parts.headers, &query_credentials),
         };
 
-        // All guests share their keys, so these must be hard to guess. Event ids may be short,
+        // All guests share their keys, so these must be long. Event ids may be short,
         // because a single provider chooses all of them.
         if caller.name.as_deref() == Some(GUEST) && !is_event {
             check_guest_key(&key).map_err(|reason| Rejection::malformed(reason).into_response())?;
         }
 
-        let (records, second) = self.records_for(route, &parts, &address, &caller, &content, &key);
+        // Release 0.1.0 gave some requests another scope. They keep it while it has their record.
+        let mut chosen = self.records_for(route, &parts, &address, &caller, &content, &key);
+        let mut caller = caller;
+        let old_caller = caller.in_old_records(route);
+        if old_caller.is_some() || old_address.is_some() {
+            let old_caller = old_caller.unwrap_or_else(|| caller.clone());
+            let old_address = old_address.as_ref().unwrap_or(&address);
+            let old = self.records_for(route, &parts, old_address, &old_caller, &content, &key);
+            match Box::pin(old.0.get(&key)).await {
+                Ok(_) => (chosen, caller) = (old, old_caller),
+                Err(error) if error.code() == Some(Code::NotFound) => {}
+                Err(error) => return Err(self.refuse(Rejection::of(&error))),
+            }
+        }
+        let (records, second) = chosen;
+
+        // A provider sends an event to each registered URL, whatever its id looks like.
+        let is_random = is_random(&key);
+        let host = (is_random && !is_event).then(|| self.host_record(route, &parts));
+        let claim = owner::claim(route, &caller, &parts.headers, is_random);
         Ok(Ok(KeyedRequest {
             route: route.clone(),
             parts,
             body,
-            has_forgery_token,
+            facts,
             key,
             caller,
+            claim,
             content,
             records,
             second,
+            host,
             fence,
         }))
     }
@@ -312,16 +350,17 @@ impl GateState {
         content: &Fingerprint,
         key: &str,
     ) -> (Idempotent, Option<Idempotent>) {
-        let scope = |owner: &str| self.scope(route, parts, owner, address);
+        let site = site(&parts.headers);
+        let scope = |owner: &str| self.scope(route, parts, format!("{site} {owner}"), address);
         let content_owner = format!("content {}", hex(&content.digest[..16]));
         let second_record = |owner: &str, fingerprint: Fingerprint, retention: Duration| {
             let records = self.client.idempotent(scope(owner)).fingerprint(fingerprint);
             records.on_unknown(OnUnknown::Retry).retention(retention)
         };
 
-        let (main_scope, second) = match &caller.name {
+        let (main_scope, second) = match caller.stored_name().as_deref() {
             // This route identifies every caller by a stable name, so one record is enough.
-            Some(name) if route.names_callers() => (scope(name), None),
+            Some(name) if caller.is_from_setting && route.names_callers() => (scope(name), None),
             // The retry may come with an opaque token, so mark the record that it would use. All
             // named callers may share that mark, but a guest's differs from theirs.
             Some(name) => {
@@ -351,10 +390,17 @@ impl GateState {
         (records, second)
     }
 
+    /// The record that refuses a key under any other host than that of this request.
+    fn host_record(&self, route: &Route, parts: &Parts) -> Idempotent {
+        let scope = self.scope(route, parts, "any-host".to_owned(), parts.uri.path());
+        let records =
+            self.client.idempotent(scope).fingerprint(Fingerprint::of(site(&parts.headers)));
+        records.on_unknown(OnUnknown::Retry).retention(route.key_retention.max(route.retention))
+    }
+
     /// The scope of a key: service, caller, method and path. The route may add headers to the
     /// caller.
-    fn scope(&self, route: &Route, parts: &Parts, caller: &str, path: &str) -> String {
-        let mut caller = format!("{} {caller}", site(&parts.headers));
+    fn scope(&self, route: &Route, parts: &Parts, mut caller: String, path: &str) -> String {
         for name in &route.scope_headers {
             for value in parts.headers.get_all(name) {
                 caller.push_str(&format!(
@@ -493,65 +539,63 @@ impl GateState {
         }
     }
 
-    /// Begins an attempt on the key's main record, and on the second record, which detects a repeat
-    /// with other credentials. If the request must not run, `Err` has the stored response or a
-    /// refusal.
+    /// Begins an attempt on the key's main record, and on the records that detect a repeat with
+    /// other credentials or under another host. If the request must not run, `Err` has the stored
+    /// response or a refusal.
     async fn begin(&self, keyed: &KeyedRequest) -> Result<Run, Response<ResponseBody>> {
         let newest_token = self.tokens.newest();
         let draining = self.draining.subscribe();
-        let (outcome, second_outcome) = self.begin_both(keyed, &draining).await;
+        let (outcome, second_outcome, host_outcome) = self.begin_all(keyed, &draining).await;
 
-        // The second record is granted to this request, was finished by an earlier one, or objects.
-        // It only marks the key as used, so it does not matter if its result is gone.
-        let mut second = None;
-        let mut second_age = None;
-        let mut second_error = None;
-        match second_outcome {
-            Some(Ok(BeginOutcome::Granted(attempt))) => second = Some(attempt),
-            Some(Ok(BeginOutcome::Replay(replay))) => second_age = Some(replay.finished),
-            Some(Err(error)) if error.code() != Some(Code::ResultNotRetained) => {
-                second_error = Some(error)
-            }
-            _ => {}
-        }
+        let second_age = match &second_outcome {
+            Some(Ok(BeginOutcome::Replay(replay))) => Some(replay.finished),
+            _ => None,
+        };
+        let (second, second_error) = mark_or_objection(second_outcome);
+        let (host, host_error) = mark_or_objection(host_outcome);
+        let marks = Marks { second, host };
 
-        // An error from the second record refuses the request. But a named caller gets its own
-        // stored response, even if another caller has sent the same request with the same key.
+        // An objection refuses the request. But a named caller gets its own stored response, even
+        // if another caller has sent the same request with the same key.
         let has_name = keyed.caller.name.is_some();
-        let has_own_response = has_name && matches!(outcome, Ok(BeginOutcome::Replay(_)));
-        if let Some(error) = second_error
-            && !has_own_response
-        {
-            if let Ok(BeginOutcome::Granted(attempt)) = outcome {
-                let run = Run { attempt, second: None, shared: None, draining };
-                run.end(AttemptEnd::NothingRan).await;
-            }
-
+        let is_replay = matches!(outcome, Ok(BeginOutcome::Replay(_)));
+        let is_mismatch = |error: &Error| error.code() == Some(Code::Mismatch);
+        let refusal = match (second_error, host_error) {
+            (_, Some(error)) if !is_replay && is_mismatch(&error) => Some(other_host()),
             // A named caller's second record is found by content, so only the credentials can
             // differ.
-            let is_same_request = has_name && error.code() == Some(Code::Mismatch);
-            let refusal =
-                if is_same_request { caller_unsure(keyed) } else { Rejection::of(&error) };
+            (Some(error), _) if has_name && !is_replay && is_mismatch(&error) => {
+                Some(caller_unsure(keyed))
+            }
+            (Some(error), _) if !(has_name && is_replay) => Some(Rejection::of(&error)),
+            (_, Some(error)) if !is_replay => Some(Rejection::of(&error)),
+            _ => None,
+        };
+        if let Some(refusal) = refusal {
+            if let Ok(BeginOutcome::Granted(attempt)) = outcome {
+                Run { attempt, marks, shared: None, draining }.end(AttemptEnd::NothingRan).await;
+            } else {
+                marks.release().await;
+            }
             return Err(self.refuse(refusal));
         }
 
-        self.resolve_begin(keyed, newest_token, draining, outcome, second, second_age).await
+        self.resolve_begin(keyed, newest_token, draining, outcome, marks, second_age).await
     }
 
     /// Turns the `outcome` of beginning the key's main record into a run, or else into the client's
     /// response (`Err`). It begins again if the obstacle can be removed: by waiting for a running
     /// attempt, by settling an unknown outcome, or by checking the caller's new credentials.
     ///
-    /// `newest_token` is the newest token that the gate had seen before `outcome`. The second
-    /// record only marks the key as used: `second` is this request's attempt on it, and
-    /// `second_age` is the time since an earlier request finished it.
+    /// `newest_token` is the newest token that the gate had seen before `outcome`. `second_age`
+    /// is the time since an earlier request finished the second record.
     async fn resolve_begin(
         &self,
         keyed: &KeyedRequest,
         newest_token: u64,
         draining: watch::Receiver<bool>,
         outcome: BeginResult,
-        second: Option<Attempt>,
+        marks: Marks,
         second_age: Option<Duration>,
     ) -> Result<Run, Response<ResponseBody>> {
         let mut records = keyed.records.clone();
@@ -565,9 +609,8 @@ impl GateState {
             };
             match outcome {
                 Ok(BeginOutcome::Granted(attempt)) => {
-                    let must_run = self
-                        .settle_after_restore(keyed, &records, &attempt, second.as_ref())
-                        .await?;
+                    let must_run =
+                        self.settle_after_restore(keyed, &records, &attempt, &marks).await?;
                     if !must_run {
                         // The hook has stored a result, which the next round replays.
                         continue;
@@ -578,7 +621,7 @@ impl GateState {
                     let shared = keyed.second.clone().zip(second_age);
                     let shared =
                         shared.map(|(records, age)| records.retention(age + keyed.route.retention));
-                    let run = Run { attempt, second, shared, draining };
+                    let run = Run { attempt, marks, shared, draining };
 
                     // A token that has not grown shows that the records were lost or rolled back.
                     let are_records_intact = self.tokens.observe(newest_token, run.attempt.token());
@@ -603,10 +646,12 @@ impl GateState {
                 Ok(BeginOutcome::Replay(replay)) => {
                     // After a stored rejection, a corrected request must be able to use the key.
                     if replay.result.replaceable {
-                        release_second(second.as_ref()).await;
+                        marks.release().await;
                     } else {
-                        finish_second(second.as_ref()).await;
+                        marks.finish().await;
                     }
+                    let claimed = keyed.claim.check(&replay.result, &keyed.key, owner::ADVICE);
+                    claimed.map_err(|refusal| self.refuse(refusal))?;
 
                     // The application may have revoked the caller's access since the first request.
                     if keyed.route.check.is_some() && !has_passed_check {
@@ -641,7 +686,7 @@ impl GateState {
                     let is_same_content =
                         stored.digest.starts_with(content) || stored.digest.ends_with(content);
                     if !is_same_content {
-                        release_second(second.as_ref()).await;
+                        marks.release().await;
                         return Err(self.refuse(Rejection::of(&error)));
                     }
 
@@ -665,28 +710,27 @@ impl GateState {
         Err(self.refuse(Rejection::unavailable(reason)))
     }
 
-    /// Begins the main record and the second one concurrently, so that they share one disk sync.
-    async fn begin_both(
+    /// Begins the main record, the second one and that of the host concurrently, so that they share
+    /// one disk sync.
+    async fn begin_all(
         &self,
         keyed: &KeyedRequest,
         draining: &watch::Receiver<bool>,
-    ) -> (BeginResult, Option<BeginResult>) {
+    ) -> (BeginResult, Option<BeginResult>, Option<BeginResult>) {
         let main = keyed.records.clone();
-        let second = keyed.second.clone();
+        let (second, host) = (keyed.second.clone(), keyed.host.clone());
         let key = keyed.key.clone();
         let beginning = async move {
-            let second = async {
-                if let Some(second) = &second { Some(second.begin(&key).await) } else { None }
-            };
-            tokio::join!(main.begin(&key), second)
+            let begin = async |mark: &Option<Idempotent>| Some(mark.as_ref()?.begin(&key).await);
+            tokio::join!(main.begin(&key), begin(&second), begin(&host))
         };
 
         // If the client disconnects, undo the attempts. The gate keeps running until that is done.
         let running = draining.clone();
         finish_if_dropped(&self.client, beginning, |beginning| async move {
             let _running = running;
-            let (main, second) = beginning.await;
-            for outcome in [Some(main), second] {
+            let (main, second, host) = beginning.await;
+            for outcome in [Some(main), second, host] {
                 if let Some(Ok(BeginOutcome::Granted(attempt))) = outcome {
                     let _ = retry_until_response(|| attempt.nothing_ran()).await;
                 }
@@ -702,7 +746,7 @@ impl GateState {
         keyed: &KeyedRequest,
         records: &Idempotent,
         attempt: &Attempt,
-        second: Option<&Attempt>,
+        marks: &Marks,
     ) -> Result<bool, Response<ResponseBody>> {
         let Some(url) = &keyed.route.settle else { return Ok(true) };
         if attempt.since_restore().is_none() {
@@ -726,7 +770,7 @@ impl GateState {
         match Box::pin(records.settle_grant(attempt.clone(), ask)).await {
             Ok(granted) => Ok(granted.is_some()),
             Err(error) => {
-                release_second(second).await;
+                marks.release().await;
                 Err(denial.unwrap_or_else(|| self.refuse(Rejection::of(&error))))
             }
         }
@@ -852,28 +896,32 @@ impl GateState {
         let (mut head, body) = response.into_parts();
         let stated_verdict = take_outcome_header(&mut head.headers);
         let is_stated = stated_verdict.is_some();
-        let verdict_for = |status| {
-            stated_verdict
-                .unwrap_or_else(|| verdict(route.status_policy(), status, keyed.has_forgery_token))
+        let facts = keyed.facts.clone().running_as(&run.attempt);
+        let verdict_for = |status, headers: &HeaderMap, body: &[u8]| {
+            let policy = route.status_policy();
+            stated_verdict.unwrap_or_else(|| facts.verdict(policy, status, headers, body))
         };
 
         // A response that is not to be stored passes straight through.
         let head_status = call_status(&head.headers).unwrap_or(head.status);
-        let head_verdict = verdict_for(head_status);
+        let head_verdict = verdict_for(head_status, &head.headers, b"");
         if head_verdict != Verdict::Store {
             self.end_without_storing(keyed, &run, head_verdict, is_stated, head_status).await;
             drop(reply.send(Response::from_parts(head, ResponseBody::App(body))));
             return;
         }
 
-        let stored_head = head_to_store(route, &head, head_status).await;
+        let mut stored_head = head_to_store(route, &head, head_status).await;
+        keyed.claim.mark(&mut stored_head);
         head.headers.insert(EXPIRES, http_date(route.key_retention.max(route.retention)));
         let ReceivedBody { copy, trailers, completion, delivery } =
-            self.receive_body(route, &head, body, reply).await;
+            self.receive_body(&head, body, reply).await;
 
-        // End the attempt. The verdict may change, because gRPC has its status in the trailers.
+        // End the attempt. The verdict may change with the body, and gRPC has its status in the
+        // trailers.
+        let mut result = complete_result(stored_head, copy, &trailers);
         let final_status = call_status(&trailers).unwrap_or(head_status);
-        let final_verdict = verdict_for(final_status);
+        let final_verdict = verdict_for(final_status, &head.headers, &result.body);
         let mut is_superseded = false;
         if completion.is_err() {
             self.unknown(keyed, &run, "an incomplete response").await;
@@ -882,7 +930,9 @@ impl GateState {
             self.end_without_storing(keyed, &run, final_verdict, is_stated, final_status).await;
         } else {
             self.metrics.count(Outcome::Executed);
-            let result = complete_result(stored_head, copy, &trailers);
+            if route.store == Store::Status {
+                (result.body, result.not_retained) = Default::default();
+            }
             is_superseded = run.end(AttemptEnd::Result(result)).await;
         }
 
@@ -908,7 +958,6 @@ impl GateState {
     /// for its end.
     async fn receive_body(
         &self,
-        route: &Route,
         head: &http::response::Parts,
         mut body: UpstreamResponseBody,
         reply: oneshot::Sender<Response<ResponseBody>>,
@@ -916,9 +965,7 @@ impl GateState {
         let mut copy = BodySink::default();
         let mut trailers = HeaderMap::new();
         let mut copy_frame = |frame: &Frame<Bytes>| {
-            if let Some(data) = frame.data_ref()
-                && route.store == Store::Response
-            {
+            if let Some(data) = frame.data_ref() {
                 copy.push(data);
             }
             trailers.extend(frame.trailers_ref().cloned().unwrap_or_default());
@@ -1073,7 +1120,8 @@ async fn ask_hook(url: &str, keyed: &KeyedRequest, unknown: UnknownOutcome) -> S
         "attempt": unknown.attempt,
         "age_ms": unknown.age.as_millis(),
     });
-    Ok(hook(url, &facts).await.map_err(|reason| format!("{url}: {reason}"))?)
+    let decision = hook(url, &facts).await.map_err(|reason| format!("{url}: {reason}"))?;
+    keyed.claim.mark_settlement(Ok(decision))
 }
 
 /// Builds the request to forward to the application.
@@ -1201,15 +1249,16 @@ fn spool_full(error: &io::Error) -> Rejection {
 /// have no names and may choose the same key, only the proof separates them.
 fn with_proof(content: &Fingerprint, caller: &Caller, key: &str) -> Fingerprint {
     let mut parts = [&content.digest[..], &caller.proof];
-    if caller.name.is_none() && !is_random(key) {
+    if caller.name.is_none() && !alternates_often(key) {
         parts.reverse();
     }
     Fingerprint { algorithm: content.algorithm.clone(), digest: parts.concat() }
 }
 
 /// Whether a key resembles a UUID rather than `subscription-2026-12`: it is long, and within its
-/// words, digits and letters of either case alternate often.
-fn is_random(key: &str) -> bool {
+/// words, digits and letters of either case alternate often. It decides the order of a fingerprint,
+/// so it can never change. [`is_random`] is the better test.
+fn alternates_often(key: &str) -> bool {
     let class = |byte: u8| (byte.is_ascii_digit(), byte.is_ascii_uppercase());
     let alternates = |pair: &&[u8]| {
         pair.iter().all(u8::is_ascii_alphanumeric) && class(pair[0]) != class(pair[1])
@@ -1217,22 +1266,46 @@ fn is_random(key: &str) -> bool {
     key.len() >= 16 && key.as_bytes().windows(2).filter(alternates).count() >= 4
 }
 
-/// Undoes the attempt on [`KeyedRequest::second`], which frees the key in that record.
-async fn release_second(second: Option<&Attempt>) {
-    if let Some(second) = second
-        && let Err(error) = second.nothing_ran().await
-    {
-        tracing::debug!(%error, "a second record stays");
+/// A record that marks a key is granted to this request, was finished by an earlier one, or
+/// objects. It does not matter if its result is gone.
+fn mark_or_objection(outcome: Option<BeginResult>) -> (Option<Attempt>, Option<Error>) {
+    match outcome {
+        Some(Ok(BeginOutcome::Granted(attempt))) => (Some(attempt), None),
+        Some(Err(error)) if error.code() != Some(Code::ResultNotRetained) => (None, Some(error)),
+        _ => (None, None),
     }
 }
 
-/// Completes [`KeyedRequest::second`], because only finished records leave the server's memory.
-async fn finish_second(second: Option<&Attempt>) {
-    if let Some(second) = second
-        && let Err(error) = second.complete(&StoredResult::default()).await
-    {
-        tracing::debug!(%error, "a second record stays unfinished");
+impl Marks {
+    /// Undoes the attempts, which frees the key in their records.
+    async fn release(&self) {
+        let release = async |mark: &Option<Attempt>| {
+            if let Some(mark) = mark
+                && let Err(error) = mark.nothing_ran().await
+            {
+                tracing::debug!(%error, "a second record stays");
+            }
+        };
+        tokio::join!(release(&self.second), release(&self.host));
     }
+
+    /// Completes the attempts, because only finished records leave the server's memory.
+    async fn finish(&self) {
+        let finish = async |mark: &Option<Attempt>| {
+            if let Some(mark) = mark
+                && let Err(error) = mark.complete(&StoredResult::default()).await
+            {
+                tracing::debug!(%error, "a second record stays unfinished");
+            }
+        };
+        tokio::join!(finish(&self.second), finish(&self.host));
+    }
+}
+
+fn other_host() -> Rejection {
+    let reason = "this key was first used under another host name, so the request does not run \
+        again: send the retry there. For a new request, use a new key";
+    Rejection::new(StatusCode::CONFLICT, "caller-unsure", Retry::Ask, reason)
 }
 
 fn caller_unsure(keyed: &KeyedRequest) -> Rejection {
@@ -1362,10 +1435,10 @@ impl Run {
     /// Ends the attempt. Returns true if a newer attempt has replaced it. This retries until the
     /// Tenure server has stored the outcome, but the client waits only briefly.
     ///
-    /// The key's second record, which only marks it as used, is freed or finished along with it.
+    /// The records that only mark the key as used are freed or finished along with it.
     async fn end(&self, end: AttemptEnd) -> bool {
         let attempt = self.attempt.clone();
-        let second = self.second.clone();
+        let marks = self.marks.clone();
         let shared = self.shared.clone();
         let running = self.draining.clone();
 
@@ -1373,17 +1446,16 @@ impl Run {
             // A gate that is stopping waits until this is dropped.
             let _running = running;
 
-            // If the key becomes free, free its second record first, so that it refuses no retry.
+            // If the key becomes free, free its marks first, so that they refuse no retry.
             let frees_key = match &end {
                 AttemptEnd::NothingRan | AttemptEnd::Released => true,
                 AttemptEnd::Unknown(_) => false,
                 AttemptEnd::Result(result) => result.replaceable,
             };
-            if frees_key
-                && let Some(second) = &second
-                && let Err(error) = retry_until_response(|| second.nothing_ran()).await
-            {
-                tracing::debug!(%error, "a second record stays");
+            for mark in [&marks.second, &marks.host].into_iter().flatten().filter(|_| frees_key) {
+                if let Err(error) = retry_until_response(|| mark.nothing_ran()).await {
+                    tracing::debug!(%error, "a second record stays");
+                }
             }
 
             let stored = match end {
@@ -1391,9 +1463,13 @@ impl Run {
                 AttemptEnd::Released => retry_until_response(|| attempt.release()).await,
                 AttemptEnd::Result(result) => {
                     // Concurrently, so that they share one disk sync.
-                    let second = finish_second(second.as_ref().filter(|_| !frees_key));
+                    let finishing = async {
+                        if !frees_key {
+                            marks.finish().await;
+                        }
+                    };
                     let delivery = attempt.deliver(&result, ResultKind::Success);
-                    let (stored, _) = tokio::join!(delivery, second);
+                    let (stored, ()) = tokio::join!(delivery, finishing);
                     stored
                 }
                 AttemptEnd::Unknown(reason) => {

@@ -31,6 +31,7 @@ mod fence;
 mod header_case;
 mod keyed;
 mod metrics;
+mod owner;
 mod pages;
 mod proxy;
 mod records;

@@ -21,8 +21,8 @@ fn the_key_is_a_string_of_rfc_9651() {
     let app = App::charging();
     let gate = Gate::with_defaults(&app);
     let result = |value: &str| {
-        send_request(&gate.address, "POST /a", &format!("Idempotency-Key: {value}\r\n"), "{}")
-            .summary()
+        let headers = format!("Idempotency-Key: {value}\r\nAuthorization: Bearer ann\r\n");
+        send_request(&gate.address, "POST /a", &headers, "{}").summary()
     };
     let strings = [
         "\"8e03978e-40d5-43e8-bc93-6894a57f9324\"",

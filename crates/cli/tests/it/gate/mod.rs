@@ -7,6 +7,8 @@
 //! - `once`: something could run twice.
 //! - `retries`: an honest retry could be refused.
 //! - `responses`: a client could get a wrong response.
+//! - `owners`: a customer could get the response of another, or a secret could be stored.
+//! - `names`: a gate could lose its keys with the name of its service.
 //! - `passing`: an application could stop working behind the gate.
 //! - `draft`: the requirements of the Idempotency-Key draft.
 //! - `bad_http`: attempts to split or join requests.
@@ -22,8 +24,10 @@ mod chaos;
 mod draft;
 mod fences;
 mod frozen;
+mod names;
 mod once;
 mod operating;
+mod owners;
 mod passing;
 mod real;
 mod responses;
@@ -81,6 +85,9 @@ impl Gate {
             all.extend(
                 ["--records-listen", "127.0.0.1:0", "--command-timeout", "60s"].map(str::to_owned),
             );
+        }
+        if flags.contains(&"--endpoints") && !flags.contains(&"--service") {
+            all.extend(["--service", "shop"].map(str::to_owned));
         }
         if !settings.is_empty() {
             let file = directory.path().join("gate.toml");

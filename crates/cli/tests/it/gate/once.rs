@@ -68,9 +68,9 @@ fn half_a_request_never_arrives() {
     let app = App::charging();
     let gate = Gate::with_defaults(&app);
     for (n, half) in [
-        "POST /charge HTTP/1.1\r\nHost: a\r\nIdempotency-Key: 8f14e45f-ceea-467f\r\n\
+        "POST /charge/0 HTTP/1.1\r\nHost: a\r\nIdempotency-Key: 8f14e45f-ceea-467f\r\n\
          Content-Length: 20\r\n\r\n{\"amount\":",
-        "POST /charge HTTP/1.1\r\nHost: a\r\nIdempotency-Key: 8f14e45f-ceea-467f\r\n\
+        "POST /charge/1 HTTP/1.1\r\nHost: a\r\nIdempotency-Key: 8f14e45f-ceea-467f\r\n\
          Transfer-Encoding: chunked\r\n\r\n5\r\n{\"amo\r\n",
     ]
     .into_iter()
@@ -83,11 +83,8 @@ fn half_a_request_never_arrives() {
         // this request.
         let _ = client.read_response("POST");
         assert_eq!(app.runs(), n, "{:?}", app.requests());
-        let whole = gate.send(
-            "POST /charge",
-            &format!("Host: a{n}\r\nIdempotency-Key: 8f14e45f-ceea-467f\r\n"),
-            "{}",
-        );
+        let headers = "Host: a\r\nIdempotency-Key: 8f14e45f-ceea-467f\r\n";
+        let whole = gate.send(&format!("POST /charge/{n}"), headers, "{}");
         assert_eq!(whole.summary(), format!("201 charge {}", n + 1));
     }
 }
@@ -185,7 +182,7 @@ fn the_effect_key_belongs_to_one_request_of_one_caller() {
         );
         app.last().header("tenure-key")
     };
-    let of_ann = effect_key("/named", "X-User: ann", 409, "30");
+    let of_ann = effect_key("/named", "X-User: ann", 429, "30");
     assert_ne!(effect_key("/named", "X-User: bob", 201, "30"), of_ann);
     assert_ne!(effect_key("/named", "X-User: ann", 429, "90"), of_ann);
     for status in [429, 401, 500] {
@@ -495,9 +492,9 @@ fn a_killed_gate_leaves_an_unknown_outcome() {
 #[test]
 fn two_gates_share_their_records() {
     let (app, latch) = App::held();
-    let one = Gate::with_defaults(&app);
-    let other =
-        Gate::start(&format!("http://{}", app.address), "", &["--endpoints", one.records()]);
+    let url = format!("http://{}", app.address);
+    let one = Gate::start(&url, "", &["--service", "shop"]);
+    let other = Gate::start(&url, "", &["--endpoints", one.records(), "--service", "shop"]);
     assert_eq!(other.records(), one.records());
     assert!(
         other.line("records").len() > other.records().len(),

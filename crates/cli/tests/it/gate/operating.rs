@@ -23,7 +23,7 @@ impl Drop for KillOnDrop {
     }
 }
 
-/// Two gates on one machine, each started as in the beginning of docs/guides/gate.md.
+/// Two gates on one machine, each with a directory that its operator has named.
 #[test]
 fn a_second_gate_starts_beside_the_first() {
     let app = App::charging();
@@ -79,7 +79,7 @@ fn a_request_needs_two_syncs_and_no_connection_to_the_own_member() {
     // The byte count includes the test's own requests for metrics.
     let bytes = received() - before;
     assert!(bytes < 2_000.0, "{bytes} bytes");
-    // The calls for the two records are sent together. On a busy machine, the member may run
+    // The calls for the three records are sent together. On a busy machine, the member may run
     // between them, so only the best round shows that.
     assert_eq!(sorted_syncs(gate.records(), || (), |round| post(41 + round))[0], 2);
 }
@@ -139,6 +139,7 @@ fn a_gate_uses_a_running_server() {
     let address = free_address();
     let begin = || {
         let mut gate = command(&["gate", &format!("http://{}", app.address), "--listen", &address]);
+        gate.args(["--service", "shop"]);
         let gate = KillOnDrop(
             gate.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap(),
         );

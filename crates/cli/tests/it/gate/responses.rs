@@ -240,8 +240,9 @@ fn a_response_belongs_to_its_operation() {
     for (n, name) in
         ["X-HTTP-Method-Override", "SOAPAction", "X-Amz-Target"].into_iter().enumerate()
     {
+        let key = format!("8e03978e-40d5-43e8-bc93-6894a57f932{n}");
         let result =
-            |value: &str| gate.keyed("/a", name, &format!("{name}: {value}\r\n"), "{}").summary();
+            |value: &str| gate.keyed("/a", &key, &format!("{name}: {value}\r\n"), "{}").summary();
         assert_eq!(result("PATCH"), format!("201 charge {}", n + 1));
         assert_eq!(result("DELETE"), "422 mismatch", "{name}");
         assert_eq!(result("PATCH"), format!("201 charge {}, again", n + 1));
@@ -281,8 +282,9 @@ fn a_response_belongs_to_its_path() {
 fn a_response_belongs_to_its_service() {
     let (billing, shipping) = (App::charging(), App::charging());
     let records = Server::start(&[]);
-    let gates = [&billing, &shipping].map(|app| {
-        Gate::start(&format!("http://{}", app.address), "", &["--endpoints", &records.address])
+    let gates = [(&billing, "billing"), (&shipping, "shipping")].map(|(app, service)| {
+        let flags = ["--endpoints", &records.address, "--service", service];
+        Gate::start(&format!("http://{}", app.address), "", &flags)
     });
     for expected in ["201 charge 1", "201 charge 1, again"] {
         assert_eq!(gates.each_ref().map(|gate| gate.post("/orders", "k", "{}")), [expected; 2]);

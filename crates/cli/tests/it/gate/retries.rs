@@ -210,9 +210,9 @@ fn some_refusals_are_not_stored() {
         status => respond(conn, status.parse().unwrap(), "Retry-After: 1\r\n", "not now"),
     });
     let gate = Gate::with_defaults(&app);
-    // After 307 the client sends the same key to another path, after 412 with another `If-Match`,
-    // and after 419 with another CSRF token.
-    for status in [307, 308, 401, 403, 407, 409, 412, 419, 421, 423, 425, 428, 429] {
+    // After 412 the client sends the same key with another `If-Match`, and after 419 with another
+    // CSRF token.
+    for status in [401, 403, 407, 409, 412, 419, 421, 423, 425, 428, 429] {
         let key = format!("k{status}");
         for _ in 0..2 {
             let refused = gate.keyed("/a", &key, &format!("X-Status: {status}\r\n"), "{}");
@@ -221,7 +221,7 @@ fn some_refusals_are_not_stored() {
         }
         assert!(gate.post("/a", &key, "{\"another\":1}").starts_with("201 charge"));
     }
-    assert_eq!(app.runs(), 39);
+    assert_eq!(app.runs(), 33);
 }
 
 /// Rails responds with 422 to a page that was open for too long, and ASP.NET with 400. The page
@@ -438,6 +438,7 @@ fn a_route_names_where_the_key_is() {
         [[route]]
         match = 'POST /hooks/body'
         key = '/data/id'
+        profile = 'webhook'
         required = true
         [[route]]
         match = 'POST /hooks/form'
@@ -446,6 +447,7 @@ fn a_route_names_where_the_key_is() {
         [[route]]
         match = 'POST /hooks/header'
         key = 'Webhook-Id'
+        profile = 'webhook'
         [[route]]
         match = 'POST /hooks/php'
         key = '/data[id]'";

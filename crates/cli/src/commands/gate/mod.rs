@@ -4,6 +4,8 @@
 //! The gate stores its idempotency records in the server that other commands use, or in a member
 //! embedded in this process. The proxy itself is the crate `tenure-gate`.
 
+mod service;
+
 use std::collections::BTreeSet;
 use std::io::Write as _;
 use std::net::SocketAddr;
@@ -11,9 +13,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use tenure_client::http::percent_decoded;
-use tenure_client::{Client, ClientOptions, Code, Decision, Registration};
+use tenure_client::{Client, ClientOptions, Code, Decision, Error, Registration, ServiceInstance};
 use tenure_gate::config::{Pattern, Settings, normalize_path};
 use tenure_gate::{Gate, SCOPE_PREFIX, Upstream, is_second_record};
 use tenure_server::{DirectoryError, Server, StartError};
@@ -71,8 +74,15 @@ pub(crate) struct GateArgs {
         value_name = "HOST:PORT"
     )]
     listen: String,
-    /// Name of the application. Gates of the same name share their keys [default: its HOST:PORT]
-    #[arg(long, env = "TENURE_GATE_SERVICE", value_name = "NAME")]
+    /// Name of the application, which must never change. Gates of the same name share their keys.
+    /// Required on a shared cluster [default: the name in the gate's directory; at first, the
+    /// application's HOST:PORT]
+    #[arg(
+        long,
+        env = "TENURE_GATE_SERVICE",
+        value_name = "NAME",
+        value_parser = NonEmptyStringValueParser::new()
+    )]
     service: Option<String>,
     /// Settings and routes as TOML
     #[arg(long, env = "TENURE_GATE_CONFIG", value_name = "FILE")]
@@ -260,7 +270,8 @@ async fn start(
         bind("--admin-listen", args.admin_listen.as_deref().unwrap_or("127.0.0.1:0")).await?;
 
     let had_data = has_files(args.directory());
-    let servers = find_record_servers(common, args).await?;
+    let authority = upstream.authority();
+    let servers = find_record_servers(common, args, &authority).await?;
     let member = if servers.is_some() { None } else { Some(start_embedded_member(args).await?) };
     let endpoints = match (&member, servers) {
         (Some(member), _) => vec![serve::connectable_address(member.address()).to_string()],
@@ -273,10 +284,13 @@ async fn start(
     let command = command_for(common, &records, member.is_some())?;
     let address = listener.local_addr()?;
     let pages_address = pages.local_addr()?;
-    let authority = upstream.authority();
-    let service = args.service.clone().unwrap_or_else(|| authority.clone());
+    let flag = args.service.as_deref();
+    let service = match member {
+        Some(_) => service::in_own_directory(args.directory(), &client, flag, &authority).await?,
+        None => service::on_shared_cluster(flag, &authority)?,
+    };
     let (registered, others) =
-        register_and_find_peers(&client, address, &service, member.is_some()).await;
+        register_and_find_peers(&client, address, &service, &authority, member.is_some()).await;
 
     // Large bodies go to the data directory if there is one: /tmp may be in memory.
     let directory =
@@ -367,6 +381,7 @@ fn has_files(directory: &Path) -> bool {
 async fn find_record_servers(
     common: &CommonArgs,
     args: &GateArgs,
+    authority: &str,
 ) -> Result<Option<Vec<String>>, Failure> {
     if common.endpoints_given {
         return Ok(Some(common.endpoints.clone()));
@@ -375,21 +390,67 @@ async fn find_record_servers(
     if let Ok(servers) = std::fs::read_to_string(&file) {
         return Ok(Some(servers.trim().split(',').map(str::to_owned).collect()));
     }
-    if args.data_dir.is_some() || args.records_listen.is_some() || has_files(args.directory()) {
+    if args.data_dir.is_some() || args.records_listen.is_some() {
         return Ok(None);
     }
 
-    // Run an embedded member if no server responds, or if the server requires a login. Also do so
-    // if the server is embedded in another gate, because it stops with that gate.
-    let Ok(found) = common.client()?.registry().find(SERVICE).await else { return Ok(None) };
-    if found.instances.iter().any(|gate| gate.meta.contains_key(OWNS_RECORDS)) {
+    // A server that is embedded in another gate stops with that gate, so it is not shared unasked.
+    let found = common.client()?.registry().find(SERVICE).await.map(|found| found.instances);
+    let gates = found.as_deref().unwrap_or_default();
+    if has_files(args.directory()) || gates.iter().any(|gate| gate.meta.contains_key(OWNS_RECORDS))
+    {
+        refuse_second_records(common, args, gates, authority)?;
         return Ok(None);
     }
 
+    // Other gates may use a server that refuses this one, or that is down right now.
+    if let Err(error) = &found {
+        let may_have_peers = matches!(error, Error::Refused(_)) || args.service.is_some();
+        if !may_have_peers {
+            return Ok(None);
+        }
+        let reason = format!("other gates of this service may keep their keys elsewhere: {error}");
+        return Err(Failure::usage(reason).hint(format!(
+            "to share their keys, name their servers with --endpoints. If this is the only gate, \
+             `--data-dir {DIRECTORY}` lets it keep its own"
+        )));
+    }
+
+    service::on_shared_cluster(args.service.as_deref(), authority)?;
     std::fs::create_dir_all(args.directory())
         .and_then(|()| std::fs::write(&file, common.endpoints.join(",")))
         .map_err(|error| Failure::new(exit::FAILURE, format!("{}: {error}", file.display())))?;
     Ok(Some(common.endpoints.clone()))
+}
+
+/// Refuses records of its own to a gate whose service already has one of these running `gates`. A
+/// retry that reached the other gate would run again.
+fn refuse_second_records(
+    common: &CommonArgs,
+    args: &GateArgs,
+    gates: &[ServiceInstance],
+    authority: &str,
+) -> Result<(), Failure> {
+    let name = args.service.clone().or_else(|| service::stored(args.directory()));
+    let is_same_service = |gate: &&ServiceInstance| {
+        let has = |field: &str, value: &str| gate.meta.get(field).is_some_and(|it| it == value);
+        match &name {
+            Some(name) => has("service", name),
+            None => has("service", authority) || has("upstream", authority),
+        }
+    };
+    let Some(other) = gates.iter().find(is_same_service) else { return Ok(()) };
+
+    let service = quoted(other.meta.get("service").map_or(authority, String::as_str));
+    let endpoints = common.endpoints.join(",");
+    let reason = format!(
+        "a gate of the service {service} already keeps its keys at {endpoints}, and with keys of \
+         its own, this one would run their retries again"
+    );
+    Err(Failure::usage(reason).hint(format!(
+        "share them with `--endpoints {endpoints} --service {service}`. For another application, \
+         choose another --service"
+    )))
 }
 
 /// Returns the start of the commands that the gate suggests to operators: `tenure`, with the flags
@@ -453,6 +514,7 @@ async fn register_and_find_peers(
     client: &Client,
     address: SocketAddr,
     service: &str,
+    upstream: &str,
     owns_records: bool,
 ) -> (Option<Registration>, Vec<String>) {
     let registry = client.registry();
@@ -462,8 +524,10 @@ async fn register_and_find_peers(
     let others = others.map(|other| format!("{} on {}", other.authority(), other.host)).collect();
     let name = format!("{}-{}", crate::common::hostname(), address.port());
     let ip = address.ip().to_string();
-    let mut registering =
-        registry.register(SERVICE, name, ip, address.port()).meta("service", service);
+    let mut registering = registry
+        .register(SERVICE, name, ip, address.port())
+        .meta("service", service)
+        .meta("upstream", upstream);
     if owns_records {
         registering = registering.meta(OWNS_RECORDS, "");
     }

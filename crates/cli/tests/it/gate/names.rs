@@ -1,0 +1,109 @@
+//! The name of a gate's service, under which it finds its keys.
+
+use std::fs;
+use std::process::Command;
+
+use super::{App, Gate};
+use crate::common::{Server, TENURE, isolated, ok, run_to_exit};
+
+const UUID: &str = "8f14e45f-ceea-467f-a8d2-1b1c3e2f5a60";
+
+/// Stops the gate, and points its flags at another application.
+fn move_to(gate: &mut Gate, app: &App) {
+    gate.kill();
+    let url = gate.flags.iter_mut().find(|flag| flag.starts_with("http://")).unwrap();
+    *url = format!("http://{}", app.address);
+}
+
+/// The error of a gate that must not start, on one line.
+fn refusal(gate: &mut Command) -> String {
+    let (code, said) = run_to_exit(gate);
+    assert_eq!(code, 64, "{said}");
+    Vec::from_iter(said.split_whitespace()).join(" ")
+}
+
+#[test]
+fn a_gate_keeps_its_keys_when_the_application_moves() {
+    let (blue, green) = (App::charging(), App::charging());
+    let mut gate = Gate::with_defaults(&blue);
+    assert_eq!(gate.post("/pay", UUID, "{}"), "201 charge 1");
+
+    move_to(&mut gate, &green);
+    gate.start_again();
+
+    assert_eq!(gate.post("/pay", UUID, "{}"), "201 charge 1, again");
+    gate.kill();
+    let said = refusal(Command::new(TENURE).args(&gate.flags).args(["--service", "other"]));
+    assert!(said.contains(&format!("keys of the service `{}`", blue.address)), "{said}");
+}
+
+/// The directory of release 0.1.0 has no name.
+#[test]
+fn a_directory_without_a_name_keeps_that_of_its_records() {
+    let (blue, green) = (App::charging(), App::charging());
+    let mut gate = Gate::with_defaults(&blue);
+    gate.post("/pay", UUID, "{}");
+    let name = gate.directory.path().join("data/service");
+
+    gate.kill();
+    fs::remove_file(&name).unwrap();
+    gate.start_again();
+    assert_eq!(gate.post("/pay", UUID, "{}"), "201 charge 1, again");
+
+    move_to(&mut gate, &green);
+    fs::remove_file(&name).unwrap();
+    let said = refusal(Command::new(TENURE).args(&gate.flags));
+    assert!(said.contains(&format!("`--service {}`", blue.address)), "{said}");
+
+    gate.flags.extend(["--service".to_owned(), blue.address.clone()]);
+    gate.start_again();
+    assert_eq!(gate.post("/pay", UUID, "{}"), "201 charge 1, again");
+}
+
+#[test]
+fn a_gate_on_a_shared_cluster_needs_a_name() {
+    let server = Server::start(&[]);
+    let words =
+        ["gate", "http://127.0.0.1:1", "--listen=127.0.0.1:0", "--endpoints", &server.address];
+
+    let said = refusal(Command::new(TENURE).args(words));
+
+    assert!(said.contains("`--service 127.0.0.1:1` keeps its keys"), "{said}");
+}
+
+#[test]
+fn a_second_gate_of_a_service_does_not_start_with_records_of_its_own() {
+    let app = App::charging();
+    let upstream = format!("http://{}", app.address);
+    let mut first = Gate::start(&upstream, "", &["--service", "shop"]);
+    first.post("/pay", UUID, "{}");
+
+    // A context makes the first gate's member the usual server, as port 2379 would.
+    let directory = tempfile::tempdir().unwrap();
+    let command = |words: &[&str]| {
+        let mut command = Command::new(TENURE);
+        command.env("TENURE_CONTEXTS", directory.path().join("contexts.toml"));
+        isolated(&mut command).args(words).current_dir(directory.path());
+        command
+    };
+    for words in [
+        &["context", "put", "here", "--endpoints", first.records()][..],
+        &["context", "use", "here"],
+    ] {
+        assert!(command(words).status().unwrap().success());
+    }
+    let second = |flags: &[&str]| refusal(command(&["gate", "--listen=127.0.0.1:0"]).args(flags));
+
+    let hint = format!("`--endpoints {} --service shop`", first.records());
+    for flags in [&[&*upstream][..], &["http://127.0.0.1:1", "--service", "shop"]] {
+        let said = second(flags);
+        assert!(said.contains(&hint), "{said}");
+    }
+    let shared = Gate::start(&upstream, "", &["--endpoints", first.records(), "--service", "shop"]);
+    assert_eq!(shared.post("/pay", UUID, "{}"), "201 charge 1, again");
+    assert!(ok(first.records(), &["gate", "list", "--all"]).contains(UUID));
+
+    first.kill();
+    let said = second(&[&upstream, "--service", "shop", "--command-timeout=1s"]);
+    assert!(said.contains("--endpoints") && said.contains("--data-dir"), "{said}");
+}
