@@ -285,7 +285,7 @@ impl Machine {
         out: &mut ApplyOutput,
     ) -> Result<(), Fault> {
         let batch = Batch::decode(entry).map_err(|error| {
-            if crate::format0::is_batch(entry) {
+            if crate::entry::format0::is_batch(entry) {
                 Fault::Format0 { index: at.index }
             } else {
                 Fault::unreadable(at.index, error)

@@ -20,7 +20,6 @@
 mod apply;
 mod commit;
 mod entry;
-mod format0;
 mod import;
 mod metrics;
 mod query;

@@ -99,7 +99,7 @@ pub const KEY_RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// A path is treated as a login endpoint if its last segment is one of these words.
 const LOGINS: [&str; 8] =
     ["login", "log_in", "log-in", "logon", "wp-login", "signin", "sign_in", "sign-in"];
-/// `authenticate` is a login only below these segments and versions. Payments are authenticated too.
+/// `authenticate` is a login only below these segments and versions, unlike that of a payment.
 const LOGIN_PARENTS: [&str; 9] =
     ["", "api", "auth", "user", "users", "account", "accounts", "session", "sessions"];
 /// Words in the URLs of login pages. `auth` is not among them, because banks use it in the URLs

@@ -121,11 +121,7 @@ macro_rules! read_field {
         $crate::entry::coded::Coded::read($r, $subject)?
     };
     ($r:ident, $subject:literal, $old:ident) => {
-        if $r.is_format_0() {
-            $crate::format0::$old($r)?
-        } else {
-            $crate::entry::coded::Coded::read($r, $subject)?
-        }
+        if $r.is_format_0() { $old($r)? } else { $crate::entry::coded::Coded::read($r, $subject)? }
     };
 }
 

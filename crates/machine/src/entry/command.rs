@@ -7,6 +7,7 @@ use crate::entry::calls::{Call, CallMessage};
 use crate::entry::codec::{self, DecodeError, Reader, Write as _};
 use crate::entry::coded::{Coded, coded_enum, coded_struct, decode_all};
 use crate::entry::consul;
+use crate::entry::format0::absent;
 use crate::entry::record_store::{StoreLookup, StoreOp};
 use crate::entry::request_id::RequestId;
 use crate::entry::tree::TreeWrite;

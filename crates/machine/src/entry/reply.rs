@@ -6,6 +6,7 @@ use crate::entry::codec::{DecodeError, Reader, Write as _};
 use crate::entry::coded::{Coded, coded_enum, coded_struct, decode_all};
 use crate::entry::command::{ForkState, MemberRole, Remover, Ticket};
 use crate::entry::consul;
+use crate::entry::format0::absent;
 use crate::entry::record::Record;
 use crate::entry::rule_error::{RuleError, RuleErrorCode, text};
 use crate::entry::tree::TreeReply;

@@ -35,9 +35,9 @@ use crate::entry::command::{Limit, Op, RecordName, Txn};
 use crate::entry::record_store::StoreLookup;
 use crate::entry::reply::{OpReply, Reply};
 use crate::entry::rule_error::{RuleError, RuleErrorCode};
-use crate::format0;
 use crate::rules::work_keys::is_work_key;
 use crate::state::Machine;
+use crate::tables::format0;
 use crate::tables::objects;
 use crate::tables::record_index::{
     file_bytes, file_id, file_key, fingerprint_hash, key_hash, short_hash, split_name,

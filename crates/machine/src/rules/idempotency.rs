@@ -1785,7 +1785,7 @@ impl Commit<'_> {
         mut open: OpenRecord,
     ) -> Result<(), Rejection> {
         // A refused retry says nothing about the attempt that timed out before it. Released work
-        // would be repeated by code that does not say `RETRY`, and a step would vanish with its job.
+        // would be repeated by code that does not say `RETRY`, and a step vanish with its job.
         let keeps_doubt = is_step(key) || self.m.cluster_version >= 2;
         let mut phase = AttemptPhase::Released;
         if let Some(before) = open.before.as_ref().filter(|_| keeps_doubt)

@@ -15,6 +15,7 @@ use crate::entry::codec::Write as _;
 use crate::entry::codec::{self, DecodeError, Reader};
 use crate::entry::coded::Coded;
 use crate::entry::coded::{coded_enum, coded_struct};
+use crate::entry::format0::absent;
 use crate::entry::record::{Meta, Record};
 use crate::entry::reply::Holder;
 use crate::tables::counts::{ByNamespace, CountBy, subtract};

@@ -5,6 +5,7 @@ pub(crate) mod all_keys;
 pub(crate) mod blocks;
 pub(crate) mod changes;
 pub(crate) mod counts;
+pub(crate) mod format0;
 pub(crate) mod history;
 pub(crate) mod indexes;
 pub(crate) mod jobs;

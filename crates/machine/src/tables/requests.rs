@@ -814,7 +814,7 @@ pub(crate) fn read<K: Coded>(r: &mut Reader<'_>) -> Result<(K, RememberedRequest
     let mut remembered = RememberedRequest::read(r, SUBJECT)?;
     if let RequestState::Replied { reply, .. } = &mut remembered.state {
         if r.is_format_0() {
-            *reply = crate::format0::reply(reply)?;
+            *reply = crate::entry::format0::reply(reply)?;
         }
         Reply::decode(reply)?;
     }

@@ -16,6 +16,7 @@ use crate::entry::codec::{self, DecodeError, Reader};
 use crate::entry::coded::Coded;
 use crate::entry::coded::{coded_enum, coded_struct};
 use crate::entry::command::{LoggedCall, LoginProof, ServerInput, Ticket};
+use crate::entry::format0::absent;
 use crate::entry::reply::OpReply;
 use crate::entry::request_id::RequestId;
 use crate::tables::counts::{ByNamespace, CountBy, Delta, subtract};

@@ -68,5 +68,5 @@ mod receive;
 mod selector;
 mod settings;
 mod step_outcomes;
-pub(crate) mod steps;
+pub(super) mod steps;
 mod waits;

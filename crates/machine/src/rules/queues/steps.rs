@@ -34,7 +34,7 @@ use crate::types::{LogTime, Revision};
 pub(super) const KEPT_WITH_JOB_MS: u64 = *RETENTION_MS.end();
 /// The note of a step's record, up to the id of its job. It is only for people: anyone can write
 /// such a note.
-pub(crate) const NOTE_START: &str = "a step of job ";
+pub(super) const NOTE_START: &str = "a step of job ";
 /// The limit for a job's steps, waits and sleeps together.
 const NAMES_MAX: usize = 100;
 const NAME_BYTES_MAX: usize = 128;

@@ -6,6 +6,7 @@ use tenure_wire::tenure::v1;
 
 use super::{CONFIG_BYTES, CONFIG_VERSION_BYTES, Tracked};
 use crate::entry::coded::coded_struct;
+use crate::entry::format0::absent;
 use crate::types::*;
 
 coded_struct! {

@@ -8,6 +8,7 @@ use super::{DropRank, END_RESERVED_BYTES, ObjectKey, Tracked, WorkKey};
 use crate::entry::codec;
 use crate::entry::coded::{coded_enum, coded_struct};
 use crate::entry::command::JobId;
+use crate::tables::format0::begun_steps;
 use crate::types::*;
 
 coded_enum! {

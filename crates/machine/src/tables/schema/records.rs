@@ -12,6 +12,7 @@ use crate::entry::codec::Write as _;
 use crate::entry::codec::{DecodeError, Reader};
 use crate::entry::coded::{Coded, coded_enum, coded_struct};
 use crate::entry::command::JobId;
+use crate::entry::format0::absent;
 use crate::types::*;
 
 /// The memory that is reserved for the end of an attempt or a delivery, besides its result: for the

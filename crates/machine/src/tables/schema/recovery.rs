@@ -3,6 +3,8 @@
 use tenure_wire::tenure::v1;
 
 use crate::entry::coded::{coded_enum, coded_struct};
+use crate::entry::format0::absent;
+use crate::tables::format0::fork_state;
 use crate::types::*;
 
 coded_struct! {

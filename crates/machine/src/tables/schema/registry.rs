@@ -6,6 +6,8 @@ use tenure_wire::tenure::v1::service_check::Kind as CheckKind;
 
 use super::{Health, ObjectKey, Tracked};
 use crate::entry::coded::{coded_enum, coded_struct};
+use crate::entry::format0::absent;
+use crate::tables::format0::drain;
 use crate::types::*;
 
 coded_enum! {
