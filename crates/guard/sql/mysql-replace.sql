@@ -4,8 +4,6 @@
 -- writes. MySQL cannot replace a procedure in one step, so a call fails while it is missing. Grants
 -- on single procedures end with them: give those again.
 
-do get_lock('tenure_pack', 60);
-
 -- Stop with an error if the installed procedures are newer. Only a procedure could use `signal`.
 select if(max(cast(substring_index(routine_comment, ' ', -1) as unsigned)) > 2,
     'do `the installed Tenure guards are newer, so they stay`', 'do 0')
@@ -13,10 +11,4 @@ select if(max(cast(substring_index(routine_comment, ' ', -1) as unsigned)) > 2,
   where routine_schema = database() and routine_comment like 'Tenure guards, version %';
 prepare tenure_check from @tenure_check;
 deallocate prepare tenure_check;
-
-drop procedure if exists tenure_restart;
-drop procedure if exists tenure_refuse;
-drop procedure if exists tenure_fence;
-drop procedure if exists tenure_changed;
-do release_lock('tenure_pack');
 

@@ -27,6 +27,8 @@ tests! {
     an_upgrade_adds_a_missing_index: postgres sqlite3;
     only_the_explicit_script_replaces_procedures: mysql;
     newer_procedures_are_not_replaced: mysql;
+    a_user_who_cannot_replace_procedures_drops_none: mysql;
+    a_session_that_only_reads_is_warned_of_older_guards: postgres;
 }
 
 /// Builds a command that runs `program` against the database at `url`.
@@ -402,4 +404,32 @@ async fn newer_procedures_are_not_replaced<DB: TestDialect>() {
 
     assert!(!has_passed && said.contains("are newer"), "{said}");
     home.connect().await.run("call tenure_changed(0)").await;
+}
+
+async fn a_user_who_cannot_replace_procedures_drops_none<DB: TestDialect>() {
+    let home = home::<DB>().await;
+    let name = home.url.rsplit_once('/').unwrap().1;
+    let mut line = home.connect().await;
+
+    for (user, right) in [("a", "create"), ("b", "create routine")] {
+        line.run(&format!("create user {user}_{name}")).await;
+        line.run(&format!("grant all on {name}.* to {user}_{name}")).await;
+        line.run(&format!("revoke {right} on {name}.* from {user}_{name}")).await;
+        let url = home.url.replace("root@", &format!("{user}_{name}@"));
+
+        let (has_passed, said) = run_script::<DB>(&url, Pack::REPLACE_MYSQL_PROCEDURES);
+
+        assert!(!has_passed && said.contains("denied"), "{said}");
+        line.run("call tenure_changed(1)").await;
+    }
+}
+
+async fn a_session_that_only_reads_is_warned_of_older_guards<DB: TestDialect>() {
+    let home = home::<DB>().await;
+    home.connect().await.run(OLDER_FUNCTIONS).await;
+
+    let script = format!("set default_transaction_read_only = on;\n{}", DB::PACK.sql());
+    let (has_passed, said) = run_script::<DB>(&home.url, &script);
+
+    assert!(has_passed && said.contains("stay at version 1"), "{said}");
 }
