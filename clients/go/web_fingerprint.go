@@ -123,7 +123,8 @@ var (
 	longHex    = regexp.MustCompile(`^[0-9a-f]{16,}$`)
 	longWord   = regexp.MustCompile(`^[a-z]{24,}$`)
 	consonants = regexp.MustCompile(`[^aeiouy]{6}`)
-	keyRuns    = regexp.MustCompile(`[A-Za-z0-9]{4,}`)
+	keyRuns    = regexp.MustCompile(`[A-Za-z0-9]{8,}`)
+	keyNumber  = regexp.MustCompile(`[0-9]{4}`)
 	keyPieces  = regexp.MustCompile(`[A-Z]?[a-z]+|[A-Z]+|[0-9]+`)
 )
 
@@ -141,6 +142,11 @@ func isRandom(key string) bool {
 		}
 		if longWord.MatchString(run) && consonants.MatchString(run) {
 			return true
+		}
+
+		// Four digits in a row are a year or a counter, which people surround with single letters.
+		if keyNumber.MatchString(run) {
+			continue
 		}
 
 		// People write words and numbers. Random text falls into short or unpronounceable scraps.

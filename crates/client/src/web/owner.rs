@@ -24,11 +24,11 @@ pub(super) const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forward
 /// Whether no two callers would choose this key. That holds for a key that contains a UUID, a ULID
 /// or 16 hex digits, and for a long one whose letters and digits form no words and numbers.
 ///
-/// It misses about one in a hundred other random keys, so it must never refuse a first request.
+/// It misses about one in twenty other random keys, so it must never refuse a first request.
 #[must_use]
 pub fn is_random(key: &str) -> bool {
     let key = key.as_bytes();
-    let runs = || key.split(|byte| !byte.is_ascii_alphanumeric()).filter(|run| run.len() >= 4);
+    let runs = || key.split(|byte| !byte.is_ascii_alphanumeric()).filter(|run| run.len() >= 8);
     if key.windows(36).any(is_uuid) || runs().any(|run| is_id(run) || is_jumble(run)) {
         return true;
     }
@@ -39,7 +39,10 @@ pub fn is_random(key: &str) -> bool {
             || (a.is_ascii_digit() && b.is_ascii_digit())
             || (a.is_ascii_uppercase() && b.is_ascii_uppercase())
     };
-    let pieces = runs().flat_map(|run| run.chunk_by(is_one_piece)).flat_map(split_after_capitals);
+    // Four digits in a row are a year or a counter, which people surround with single letters.
+    let has_number = |run: &[u8]| run.windows(4).any(|part| part.iter().all(u8::is_ascii_digit));
+    let pieces = runs().filter(|run| !has_number(run)).flat_map(|run| run.chunk_by(is_one_piece));
+    let pieces = pieces.flat_map(split_after_capitals);
     let is_readable =
         |byte: &u8| byte.is_ascii_digit() || b"aeiouy".contains(&byte.to_ascii_lowercase());
     let scraps = pieces.filter(|piece| piece.len() <= 2 || !piece.iter().any(is_readable));

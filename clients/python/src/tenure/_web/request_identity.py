@@ -125,11 +125,13 @@ def check_guest_key(key: str) -> None:
 def is_random(key: str) -> bool:
     """Whether no other customer can have chosen this key. This can miss a random key, so it must
     never refuse a first request."""
-    runs = re.findall("[A-Za-z0-9]{4,}", key)
+    runs = re.findall("[A-Za-z0-9]{8,}", key)
     if UUID.search(key) or any(RANDOM_ID.fullmatch(run) or JUMBLE.fullmatch(run) for run in runs):
         return True
 
     # People write words and numbers. Chance makes pieces that are very short, or have no vowel.
+    # Four digits in a row are a year or a counter, which people surround with single letters.
+    runs = [run for run in runs if not re.search("[0-9]{4}", run)]
     pieces = [piece for run in runs for piece in re.findall("[A-Z]?[a-z]+|[A-Z]+|[0-9]+", run)]
     scraps = [it for it in pieces if len(it) <= 2 or not re.search("[0-9aeiouy]", it, re.I)]
     return len(key) >= RANDOM_KEY_MIN and len(scraps) >= 4
