@@ -362,7 +362,10 @@ pub(crate) async fn elect(common: &CommonArgs, args: ElectArgs) -> CommandResult
 /// The program of a command line, for display to users on other machines. Its arguments may be
 /// secret.
 fn program_name(command: &[OsString]) -> String {
-    let program = command.first().and_then(|program| std::path::Path::new(program).file_name());
+    // A command line in quotes is one argument.
+    let first = command.first().map(|first| first.to_string_lossy()).unwrap_or_default();
+    let program = first.split_whitespace().next().map(std::path::Path::new);
+    let program = program.and_then(std::path::Path::file_name);
     program.unwrap_or_default().to_string_lossy().chars().take(120).collect()
 }
 
@@ -954,5 +957,6 @@ mod tests {
     fn a_holder_is_named_by_its_program_without_arguments() {
         let command = ["/usr/bin/mysqldump", "-pWm4kq81xTz", "shop"].map(OsString::from);
         assert_eq!(program_name(&command), "mysqldump");
+        assert_eq!(program_name(&["mysqldump -pa/b shop".into()]), "mysqldump");
     }
 }

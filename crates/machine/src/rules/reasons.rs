@@ -6,18 +6,26 @@
 
 /// Removes the user, the password and the query from each URL in a reason.
 pub(crate) fn remove_url_secrets(reason: &mut String) {
+    // PHP escapes the slashes in JSON.
+    if reason.contains(r":\/\/") {
+        *reason = reason.replace(r"\/", "/");
+    }
     if !reason.contains('?') && !reason.contains("://") {
         return;
     }
 
     let ends_url = |c: char| c.is_whitespace() || "\"<>`".contains(c);
     let mut clean = String::with_capacity(reason.len());
+    let mut follows_query = false;
     for piece in reason.split_inclusive(ends_url) {
         let word = piece.trim_end_matches(|c: char| ends_url(c) || "'\\)]},.:;?".contains(c));
         let urls = word.split("://").enumerate();
         let urls = urls.map(|(at, rest)| if at == 0 { rest } else { without_credentials(rest) });
+        let urls = Vec::from_iter(urls).join("://");
 
-        clean.push_str(without_query(&Vec::from_iter(urls).join("://")));
+        let kept = without_query(&urls, follows_query);
+        follows_query |= kept.len() < urls.len();
+        clean.push_str(kept);
         clean.push_str(&piece[word.len()..]);
     }
     *reason = clean;
@@ -43,12 +51,19 @@ fn without_credentials(rest: &str) -> &str {
     }
 }
 
-/// Some libraries print only the path of a URL, or only its host.
-fn without_query(word: &str) -> &str {
-    match word.split_once('?') {
-        Some((location, query)) if location.contains('/') || query.contains('=') => location,
-        _ => word,
-    }
+/// Some libraries print only the path of a URL, or only its host. JDBC begins its parameters with a
+/// semicolon. A query that is not encoded may continue after a space or a quote.
+fn without_query(word: &str, follows_query: bool) -> &str {
+    let starts_query = |&(at, mark): &(usize, &str)| {
+        let (location, has_value) = (&word[..at], word[at..].contains('='));
+        match mark {
+            "?" => has_value || location.contains('/'),
+            ";" => has_value && location.contains("://"),
+            _ => has_value && follows_query,
+        }
+    };
+    let marks = ["?", ";", "&"].into_iter().filter_map(|mark| Some((word.find(mark)?, mark)));
+    &word[..marks.filter(starts_query).map(|(at, _)| at).min().unwrap_or(word.len())]
 }
 
 #[cfg(test)]
@@ -74,6 +89,9 @@ mod tests {
             ("postgres://app:S/S?S@db/shop", "postgres://db/shop"),
             ("https://S@pay.example/", "https://pay.example/"),
             ("redis://:S@a:1,redis://:S@b:2", "redis://a:1,redis://b:2"),
+            ("https://h/s?q=a b&key=S failed", "https://h/s b failed"),
+            (r"https:\/\/u:S@h\/p", "https://h/p"),
+            ("jdbc:sqlserver://h;user=a;password=S", "jdbc:sqlserver://h"),
             ("cut off at amqp://guest:SS", "cut off at amqp://"),
         ] {
             assert_eq!(cleaned(reason), expected);
