@@ -170,7 +170,7 @@ struct Run {
 
 /// The attempts on [`KeyedRequest::second`] and [`KeyedRequest::host`]. Those records only mark the
 /// key as used.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 struct Marks {
     second: Option<Attempt>,
     host: Option<Attempt>,
@@ -294,6 +294,7 @@ impl GateState {
         let is_random = is_random(&key);
         let host = (is_random && !is_event).then(|| self.host_record(route, &parts));
         let claim = owner::claim(route, &caller, &parts.headers, is_random);
+        let records = records.note(owner::add_to_note(&claim, &note(&parts), NOTE_BYTES_MAX));
         Ok(Ok(KeyedRequest {
             route: route.clone(),
             parts,
@@ -377,12 +378,10 @@ impl GateState {
             }
         };
 
-        let note = note(parts);
         let records = self
             .client
             .idempotent(main_scope)
             .fingerprint(with_proof(content, caller, key))
-            .note(&note[..note.floor_char_boundary(NOTE_BYTES_MAX)])
             .on_unknown(route.on_unknown())
             .has_settle(route.settle.is_some())
             .retention(route.retention)
@@ -644,13 +643,9 @@ impl GateState {
                 }
 
                 Ok(BeginOutcome::Replay(replay)) => {
-                    // After a stored rejection, a corrected request must be able to use the key.
-                    if replay.result.replaceable {
-                        marks.release().await;
-                    } else {
-                        marks.finish().await;
-                    }
-                    let claimed = keyed.claim.check(&replay.result, &keyed.key, owner::ADVICE);
+                    let (freed, kept) = marks.split(replay.result.replaceable);
+                    tokio::join!(freed.release(), kept.finish());
+                    let claimed = owner::check(&keyed.claim, &replay.note, &keyed.key);
                     claimed.map_err(|refusal| self.refuse(refusal))?;
 
                     // The application may have revoked the caller's access since the first request.
@@ -911,8 +906,7 @@ impl GateState {
             return;
         }
 
-        let mut stored_head = head_to_store(route, &head, head_status).await;
-        keyed.claim.mark(&mut stored_head);
+        let stored_head = head_to_store(route, &head, head_status).await;
         head.headers.insert(EXPIRES, http_date(route.key_retention.max(route.retention)));
         let ReceivedBody { copy, trailers, completion, delivery } =
             self.receive_body(&head, body, reply).await;
@@ -1121,7 +1115,7 @@ async fn ask_hook(url: &str, keyed: &KeyedRequest, unknown: UnknownOutcome) -> S
         "age_ms": unknown.age.as_millis(),
     });
     let decision = hook(url, &facts).await.map_err(|reason| format!("{url}: {reason}"))?;
-    keyed.claim.mark_settlement(Ok(decision))
+    Ok(decision)
 }
 
 /// Builds the request to forward to the application.
@@ -1277,6 +1271,17 @@ fn mark_or_objection(outcome: Option<BeginResult>) -> (Option<Attempt>, Option<E
 }
 
 impl Marks {
+    /// The marks that a stored result frees, and those that it finishes. A corrected request must
+    /// be able to use the key of a `replaceable` rejection, but not under another host: a conflict
+    /// may have come after an effect.
+    fn split(self, is_replaceable: bool) -> (Self, Self) {
+        if is_replaceable {
+            (Self { second: self.second, host: None }, Self { second: None, host: self.host })
+        } else {
+            (Self::default(), self)
+        }
+    }
+
     /// Undoes the attempts, which frees the key in their records.
     async fn release(&self) {
         let release = async |mark: &Option<Attempt>| {
@@ -1452,7 +1457,11 @@ impl Run {
                 AttemptEnd::Unknown(_) => false,
                 AttemptEnd::Result(result) => result.replaceable,
             };
-            for mark in [&marks.second, &marks.host].into_iter().flatten().filter(|_| frees_key) {
+            let (freed, kept) = match &end {
+                AttemptEnd::NothingRan | AttemptEnd::Released => (marks, Marks::default()),
+                AttemptEnd::Unknown(_) | AttemptEnd::Result(_) => marks.split(frees_key),
+            };
+            for mark in [&freed.second, &freed.host].into_iter().flatten() {
                 if let Err(error) = retry_until_response(|| mark.nothing_ran()).await {
                     tracing::debug!(%error, "a second record stays");
                 }
@@ -1463,13 +1472,8 @@ impl Run {
                 AttemptEnd::Released => retry_until_response(|| attempt.release()).await,
                 AttemptEnd::Result(result) => {
                     // Concurrently, so that they share one disk sync.
-                    let finishing = async {
-                        if !frees_key {
-                            marks.finish().await;
-                        }
-                    };
                     let delivery = attempt.deliver(&result, ResultKind::Success);
-                    let (stored, ()) = tokio::join!(delivery, finishing);
+                    let (stored, ()) = tokio::join!(delivery, kept.finish());
                     stored
                 }
                 AttemptEnd::Unknown(reason) => {

@@ -51,6 +51,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 pub use crate::keyed::{SCOPE_PREFIX, is_second_record, response_status};
+pub use crate::owner::noted_request;
 pub use crate::upstream::Upstream;
 
 /// How long a stopping gate waits for uploads and for responses that stream, which may never end.

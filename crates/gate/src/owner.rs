@@ -4,17 +4,23 @@
 //! `X-Tenant-Id`. Unless the route says how to identify callers, any cookie and any custom header
 //! may therefore be the one that matters. Their digest is the owner of a response to a key that is
 //! not random. The host needs no comparison, because it is part of the scope.
+//!
+//! The owner ends the note of the record, so it also holds for a response that an operator stores.
 
 use http::header::{COOKIE, HeaderMap, HeaderName};
 use sha2::{Digest, Sha256};
-use tenure_client::http::Claim;
+use tenure_client::StoredResult;
+use tenure_client::http::{Claim, Rejection};
 
 use crate::caller::{Caller, GUEST, cookies, joined};
 use crate::config::{KeyLocation, Profile, Route};
 
 /// What the log advises if a response is withheld.
-pub(crate) const ADVICE: &str = "set `caller` in the gate's settings to the header or the cookie \
+const ADVICE: &str = "set `caller` in the gate's settings to the header or the cookie \
     that identifies callers, and check that requests have it";
+
+/// What stands between the request and its owner in a note. A path has no space.
+const IN_NOTE: &str = " owner:";
 
 /// Headers that say nothing about the customer: those of HTTP itself, of the gate, and of proxies.
 /// `Authorization` is compared as the caller's proof.
@@ -98,6 +104,30 @@ pub(crate) fn claim(route: &Route, caller: &Caller, headers: &HeaderMap, is_rand
     }
 }
 
+/// The note of a record: the `request`, cut to fit into `bytes_max`, and its owner.
+pub(crate) fn add_to_note(claim: &Claim, request: &str, bytes_max: usize) -> String {
+    let owner = match claim {
+        Claim::Owner(owner) => format!("{IN_NOTE}{owner}"),
+        Claim::Scope | Claim::Guest => String::new(),
+    };
+    format!("{}{owner}", &request[..request.floor_char_boundary(bytes_max - owner.len())])
+}
+
+/// The method and the path in the note of a gate's record.
+#[must_use]
+pub fn noted_request(note: &str) -> &str {
+    note.split_once(IN_NOTE).map_or(note, |(request, _)| request)
+}
+
+/// Checks that a request may get the response of the record with this note.
+pub(crate) fn check(claim: &Claim, note: &str, key: &str) -> Result<(), Rejection> {
+    let mut response = StoredResult::default();
+    if let Some((_, owner)) = note.split_once(IN_NOTE) {
+        Claim::Owner(owner.to_owned()).mark(&mut response);
+    }
+    claim.check(&response, key, ADVICE)
+}
+
 fn digest(route: &Route, headers: &HeaderMap) -> String {
     let has_key = |name: &HeaderName| matches!(&route.key, KeyLocation::Header(key) if key == name);
     let mut names = Vec::from_iter(headers.keys().filter(|name| is_custom(name) && !has_key(name)));
@@ -113,7 +143,7 @@ fn digest(route: &Route, headers: &HeaderMap) -> String {
             digest.update(value);
         }
     }
-    format!("{:.32x}", digest.finalize())
+    format!("{:.16x}", digest.finalize())
 }
 
 fn is_custom(name: &HeaderName) -> bool {

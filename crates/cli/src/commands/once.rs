@@ -99,7 +99,8 @@ pub(crate) struct OnceArgs {
     /// Forget the key and its output this long after the completion, so that the command runs
     /// again; or `forever` [default: the key stays for good, and the output for 30d]
     ///
-    /// If the key is already done, only a longer time that you set here extends its record.
+    /// If the key is already done, only a longer time that you set here extends its record. In
+    /// lists, REMAINING counts down to the end of the output first, and then to that of the key.
     #[arg(long, value_name = "DURATION", value_parser = retention)]
     retention: Option<Duration>,
     /// If another run is doing it, wait at most this long for its result

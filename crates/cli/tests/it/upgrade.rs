@@ -144,7 +144,7 @@ fn every_member_can_go_back_until_the_operator_finishes() {
     // At least one of these two is a follower.
     assert_eq!(
         ok(members[1].address(), &["upgrade", "finish"]),
-        "the upgrade is finished: cluster version 1 became 2\n"
+        "the upgrade is finished: cluster version 2 became 3\n"
     );
     assert!(ok(members[2].address(), &["upgrade", "finish"]).starts_with("nothing to finish"));
     assert!(!ok(members[2].address(), &["status"]).contains("upgrade"));

@@ -18,7 +18,7 @@ use clap::{Args, Subcommand};
 use tenure_client::http::percent_decoded;
 use tenure_client::{Client, ClientOptions, Code, Decision, Error, Registration, ServiceInstance};
 use tenure_gate::config::{Pattern, Settings, normalize_path};
-use tenure_gate::{Gate, SCOPE_PREFIX, Upstream, is_second_record};
+use tenure_gate::{Gate, SCOPE_PREFIX, Upstream, is_second_record, noted_request};
 use tenure_server::{DirectoryError, Server, StartError};
 use tenure_wire::tenure::v1::{self, IdempotencyRecord};
 use tokio::net::TcpListener;
@@ -390,15 +390,14 @@ async fn find_record_servers(
     if let Ok(servers) = std::fs::read_to_string(&file) {
         return Ok(Some(servers.trim().split(',').map(str::to_owned).collect()));
     }
-    if args.data_dir.is_some() || args.records_listen.is_some() {
+    if args.data_dir.is_some() {
         return Ok(None);
     }
 
-    // A server that is embedded in another gate stops with that gate, so it is not shared unasked.
     let found = common.client()?.registry().find(SERVICE).await.map(|found| found.instances);
     let gates = found.as_deref().unwrap_or_default();
-    if has_files(args.directory()) || gates.iter().any(|gate| gate.meta.contains_key(OWNS_RECORDS))
-    {
+    refuse_sharing_unasked(common, args, gates)?;
+    if has_files(args.directory()) || args.records_listen.is_some() {
         refuse_second_records(common, args, gates, authority)?;
         return Ok(None);
     }
@@ -423,8 +422,22 @@ async fn find_record_servers(
     Ok(Some(common.endpoints.clone()))
 }
 
-/// Refuses records of its own to a gate whose service already has one of these running `gates`. A
-/// retry that reached the other gate would run again.
+/// Refuses the first start of a gate if one of these running `gates` has the usual server inside.
+/// That server stops with its gate, and nothing shows whether both serve one application.
+fn refuse_sharing_unasked(
+    common: &CommonArgs,
+    args: &GateArgs,
+    gates: &[ServiceInstance],
+) -> Result<(), Failure> {
+    let owner = gates.iter().find(|gate| gate.meta.contains_key(OWNS_RECORDS));
+    match owner {
+        Some(owner) if !has_files(args.directory()) => Err(second_gate(common, owner)),
+        _ => Ok(()),
+    }
+}
+
+/// Refuses records of its own to a gate whose service or application already has one of these
+/// running `gates`.
 fn refuse_second_records(
     common: &CommonArgs,
     args: &GateArgs,
@@ -434,23 +447,22 @@ fn refuse_second_records(
     let name = args.service.clone().or_else(|| service::stored(args.directory()));
     let is_same_service = |gate: &&ServiceInstance| {
         let has = |field: &str, value: &str| gate.meta.get(field).is_some_and(|it| it == value);
-        match &name {
-            Some(name) => has("service", name),
-            None => has("service", authority) || has("upstream", authority),
-        }
+        has("service", name.as_deref().unwrap_or(authority)) || has("upstream", authority)
     };
-    let Some(other) = gates.iter().find(is_same_service) else { return Ok(()) };
+    gates.iter().find(is_same_service).map_or(Ok(()), |other| Err(second_gate(common, other)))
+}
 
-    let service = quoted(other.meta.get("service").map_or(authority, String::as_str));
+fn second_gate(common: &CommonArgs, first: &ServiceInstance) -> Failure {
+    let service = quoted(first.meta.get("service").map_or("NAME", String::as_str));
     let endpoints = common.endpoints.join(",");
     let reason = format!(
         "a gate of the service {service} already keeps its keys at {endpoints}, and with keys of \
-         its own, this one would run their retries again"
+         its own, this one could run their retries again"
     );
-    Err(Failure::usage(reason).hint(format!(
+    Failure::usage(reason).hint(format!(
         "share them with `--endpoints {endpoints} --service {service}`. For another application, \
-         choose another --service"
-    )))
+         `--data-dir {DIRECTORY}` gives this gate keys of its own"
+    ))
 }
 
 /// Returns the start of the commands that the gate suggests to operators: `tenure`, with the flags
@@ -708,7 +720,7 @@ async fn for_requests(
 ) -> Result<(), Failure> {
     let is_match = |record: &IdempotencyRecord| {
         // The gate notes each request in its record as `METHOD PATH`.
-        let (method, path) = record.note.split_once(' ').unwrap_or_default();
+        let (method, path) = noted_request(&record.note).split_once(' ').unwrap_or_default();
         record.scope.starts_with(SCOPE_PREFIX)
             && filter.since.is_none_or(|since| Duration::from_millis(record.since_ms) <= since)
             && filter.route.as_ref().is_none_or(|route| {
@@ -783,7 +795,7 @@ fn rows(requests: &[Request]) -> Vec<Vec<String>> {
             );
             row![
                 record.key,
-                record.note,
+                noted_request(&record.note),
                 record.state,
                 response_status,
                 format_duration_ms(record.since_ms),

@@ -23,8 +23,8 @@ pub(super) fn on_shared_cluster(flag: Option<&str>, authority: &str) -> Result<S
     flag.map(str::to_owned).ok_or_else(|| {
         Failure::usage("a gate that keeps its keys in a shared cluster needs --service").hint(format!(
             "if this gate has run before, `--service {}` keeps its keys. Otherwise choose a name \
-             that never changes, such as `--service shop`. With --data-dir DIR, the gate keeps \
-             its keys by itself",
+             that never changes, such as `--service shop`. With a new --data-dir and no \
+             --endpoints, the gate keeps its keys by itself",
             quoted(authority)
         ))
     })
@@ -56,9 +56,7 @@ pub(super) async fn in_own_directory(
 
     // Without the file, the records show the name. So it needs no sync.
     let name = flag.unwrap_or(authority);
-    if flag.is_none() {
-        check_no_keys_are_left_behind(directory, client, name).await?;
-    }
+    check_no_keys_are_left_behind(directory, client, name).await?;
     std::fs::write(&file, name)
         .map_err(|error| Failure::new(exit::FAILURE, format!("{}: {error}", file.display())))?;
     Ok(name.to_owned())

@@ -52,8 +52,10 @@ fn a_directory_without_a_name_keeps_that_of_its_records() {
 
     move_to(&mut gate, &green);
     fs::remove_file(&name).unwrap();
-    let said = refusal(Command::new(TENURE).args(&gate.flags));
-    assert!(said.contains(&format!("`--service {}`", blue.address)), "{said}");
+    for flags in [&[][..], &["--service", "shop"]] {
+        let said = refusal(Command::new(TENURE).args(&gate.flags).args(flags));
+        assert!(said.contains(&format!("`--service {}`", blue.address)), "{said}");
+    }
 
     gate.flags.extend(["--service".to_owned(), blue.address.clone()]);
     gate.start_again();
@@ -95,7 +97,12 @@ fn a_second_gate_of_a_service_does_not_start_with_records_of_its_own() {
     let second = |flags: &[&str]| refusal(command(&["gate", "--listen=127.0.0.1:0"]).args(flags));
 
     let hint = format!("`--endpoints {} --service shop`", first.records());
-    for flags in [&[&*upstream][..], &["http://127.0.0.1:1", "--service", "shop"]] {
+    for flags in [
+        &[&*upstream][..],
+        &[&upstream, "--service", "store"],
+        &[&upstream, "--records-listen=127.0.0.1:0"],
+        &[&upstream.replace("127.0.0.1", "localhost")],
+    ] {
         let said = second(flags);
         assert!(said.contains(&hint), "{said}");
     }

@@ -272,10 +272,12 @@ fn unknown_outcomes_are_listed_and_settled_one_by_one() {
     assert_eq!(gate.post("/charge?a=1", "one", "{}"), "201 charge 5");
     // The key was deleted, so a request with another body may use it.
     assert_eq!(gate.post("/charge?a=1", "two", "[]"), "201 charge 6");
-    assert_eq!(gate.post("/charge?a=1", "three", "{}"), "201 receipt 3, again");
-    assert_eq!(gate.keyed("/charge", "four", "X-Fails: 500\r\n", "{}").status(), 500);
+    let three = gate.keyed("/charge?a=1", "three", "X-Fails: 408\r\n", "{}");
+    assert_eq!(three.summary(), "201 receipt 3, again");
+    let four = || gate.keyed("/charge", "four", "X-Fails: 500\r\n", "{}");
+    assert_eq!(four().status(), 500);
     ok(at, &["gate", "settle", "complete", "four"]);
-    assert_eq!(gate.post("/charge", "four", "{}"), "200 , again");
+    assert_eq!(four().summary(), "200 , again");
     assert_eq!(app.runs(), 7);
 
     let unknown = tenure(at, &["gate", "settle", "release", "nothing"]);

@@ -37,6 +37,30 @@ fn a_key_that_two_customers_share_is_replayed_only_with_the_same_headers_and_coo
 }
 
 #[test]
+fn a_response_from_an_operator_belongs_to_the_customer_whose_request_ran() {
+    let app = App::start(|_, conn| respond(conn, 500, "", ""));
+    let gate = Gate::with_defaults(&app);
+    let send = |tenant| bill(&gate, "invoice-7", &format!("{FRONT_END}X-Tenant-Id: {tenant}\r\n"));
+    send("acme");
+
+    ok(gate.records(), &["gate", "settle", "complete", "invoice-7", "--body", "paid"]);
+
+    assert_eq!([send("globex"), send("acme")], ["409 caller-unsure", "200 paid, again"]);
+}
+
+#[test]
+fn a_stored_conflict_binds_a_random_key_to_its_host() {
+    let app = App::start(|_, conn| respond(conn, 409, "", "taken"));
+    let gate = Gate::with_defaults(&app);
+    let send = |host| bill(&gate, UUID, &format!("X-Forwarded-Host: {host}\r\n"));
+
+    assert_eq!(
+        ["a.example", "b.example", "a.example", "b.example"].map(send),
+        ["409 taken", "409 caller-unsure", "409 taken, again", "409 caller-unsure"]
+    );
+}
+
+#[test]
 fn a_random_key_is_replayed_although_a_cookie_has_changed() {
     let app = App::charging();
     let gate = Gate::with_defaults(&app);
