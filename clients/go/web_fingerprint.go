@@ -144,8 +144,8 @@ func isRandom(key string) bool {
 			return true
 		}
 
-		// Four digits in a row are a year or a counter, which people surround with single letters.
-		if keyNumber.MatchString(run) {
+		// In a short run, four digits are a year or a counter, which people surround with letters.
+		if len(run) < 24 && keyNumber.MatchString(run) {
 			continue
 		}
 

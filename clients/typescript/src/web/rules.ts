@@ -142,8 +142,8 @@ export function isRandom(key: string): boolean {
   if (UUID.test(key) || runs.some((run) => RANDOM_ID.test(run) || JUMBLE.test(run))) return true;
 
   // People write words and numbers. Random text falls into short or unpronounceable scraps.
-  // Four digits in a row are a year or a counter, which people surround with single letters.
-  const words = runs.filter((run) => !/[0-9]{4}/.test(run));
+  // In a short run, four digits are a year or a counter, which people surround with letters.
+  const words = runs.filter((run) => run.length >= 24 || !/[0-9]{4}/.test(run));
   const pieces = words.flatMap((run) => run.match(/[A-Z]?[a-z]+|[A-Z]+|[0-9]+/g) ?? []);
   const scraps = pieces.filter((piece) => piece.length <= 2 || !/[0-9aeiouy]/i.test(piece));
   return key.length >= RANDOM_KEY_MIN && scraps.length >= RANDOM_SCRAPS_MIN;

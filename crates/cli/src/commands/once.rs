@@ -97,10 +97,9 @@ pub(crate) struct OnceArgs {
     #[command(flatten)]
     scope: ScopeArg,
     /// Forget the key and its output this long after the completion, so that the command runs
-    /// again; or `forever` [default: the key stays for good, and the output for 30d]
+    /// again: a duration, or `forever` [default: forever]
     ///
-    /// If the key is already done, only a longer time that you set here extends its record. In
-    /// lists, REMAINING counts down to the end of the output first, and then to that of the key.
+    /// If the key is already done, only a longer time that you set here extends its record.
     #[arg(long, value_name = "DURATION", value_parser = retention)]
     retention: Option<Duration>,
     /// If another run is doing it, wait at most this long for its result
@@ -1038,13 +1037,7 @@ async fn keeping_new_key(
     args: &OnceArgs,
 ) -> Result<Idempotent, Error> {
     let keeps_key = args.retention.is_none() && is_free(records, key).await?;
-    // A key that is marked or skipped has no output, and lasts only as long as its result would.
-    let may_lack_output = args.mark_done || args.on_unknown == OnUnknown::Skip;
-
-    Ok(records
-        .clone()
-        .set_if(keeps_key, |records| records.key_retention(FOREVER))
-        .set_if(keeps_key && may_lack_output, |records| records.retention(FOREVER)))
+    Ok(records.clone().set_if(keeps_key, |records| records.retention(FOREVER)))
 }
 
 /// Whether this run may be the one that does the work of a key. If in doubt, it may.

@@ -713,11 +713,11 @@ fn a_command_keeps_its_key_for_good_and_no_replay_extends_a_retention() {
     };
 
     ok(&server.address, &["once", "marked", "--mark-done"]);
-    once(&server, "skippable", &["--on-unknown=skip"], "true");
-    assert!(years_left("marked") > 50 && years_left("skippable") > 50);
+    once(&server, "migration", &[], "true");
+    assert!(years_left("marked") > 50 && years_left("migration") > 50);
 
     once(&server, "hourly", &["--retention=1h"], "true");
-    once(&server, "hourly", &["--on-unknown=skip"], "true");
+    once(&server, "hourly", &[], "true");
     ok(&server.address, &["once", "hourly", "--mark-done"]);
     assert_eq!(years_left("hourly"), 0);
 }

@@ -39,8 +39,10 @@ pub fn is_random(key: &str) -> bool {
             || (a.is_ascii_digit() && b.is_ascii_digit())
             || (a.is_ascii_uppercase() && b.is_ascii_uppercase())
     };
-    // Four digits in a row are a year or a counter, which people surround with single letters.
-    let has_number = |run: &[u8]| run.windows(4).any(|part| part.iter().all(u8::is_ascii_digit));
+    // In a short run, four digits are a year or a counter, which people surround with letters.
+    let has_number = |run: &[u8]| {
+        run.len() < 24 && run.windows(4).any(|part| part.iter().all(u8::is_ascii_digit))
+    };
     let pieces = runs().filter(|run| !has_number(run)).flat_map(|run| run.chunk_by(is_one_piece));
     let pieces = pieces.flat_map(split_after_capitals);
     let is_readable =

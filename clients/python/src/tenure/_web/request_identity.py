@@ -130,8 +130,8 @@ def is_random(key: str) -> bool:
         return True
 
     # People write words and numbers. Chance makes pieces that are very short, or have no vowel.
-    # Four digits in a row are a year or a counter, which people surround with single letters.
-    runs = [run for run in runs if not re.search("[0-9]{4}", run)]
+    # In a short run, four digits are a year or a counter, which people surround with letters.
+    runs = [run for run in runs if len(run) >= 24 or not re.search("[0-9]{4}", run)]
     pieces = [piece for run in runs for piece in re.findall("[A-Z]?[a-z]+|[A-Z]+|[0-9]+", run)]
     scraps = [it for it in pieces if len(it) <= 2 or not re.search("[0-9aeiouy]", it, re.I)]
     return len(key) >= RANDOM_KEY_MIN and len(scraps) >= 4
