@@ -82,7 +82,8 @@ class Recipe:
                 key = re.search(r"\$TENURE_\w*KEY|\$1|$", text)[0]
                 text = f'exec curl -fsS -X POST "$PROVIDER/effect?{key}"'
             (directory / name).write_text(text)
-        printed = re.search(re.escape(self.command).replace(r"\.\.\.", ".*"), self.page)
+        page = self.page.replace("\\\n", "")
+        printed = re.search(re.escape(self.command).replace(r"\.\.\.", ".*"), page)
         assert printed, f"{self.source} does not print `{self.command}`"
         return printed[0].replace("http://127.0.0.1:8000", "$PROVIDER").replace(":8080", ":$PORT")
 

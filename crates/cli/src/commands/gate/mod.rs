@@ -54,11 +54,12 @@ type Request = (IdempotencyRecord, String);
 #[command(
     args_conflicts_with_subcommands = true,
     after_help = "Examples:
-  tenure gate http://127.0.0.1:8000
+  tenure gate http://127.0.0.1:8000 --service shop
   curl -H 'Idempotency-Key: 8f14e45f-ceea-467f' -d item=3 127.0.0.1:8080/orders
 
 Send the same request again: the application sees it once, and you get the same response. \
-docs/guides/gate.md describes how the gate treats each response, and the settings file."
+The keys are in the running server. Without one, add `--data-dir tenure-gate`. docs/guides/gate.md \
+describes how the gate treats each response, and the settings file."
 )]
 pub(crate) struct GateArgs {
     #[command(subcommand)]
